@@ -114,14 +114,21 @@ static const char *torchrun_name(void)
     return name != NULL && strcmp(name, "none") != 0 ? name : NULL;
 }
 
-/*
- * What tells runs within a job of Slurm apart: the step; but a run of torchrun often has a step for
- * each node, and all its ranks are told one port.
- */
+/* Whether a run of torchrun is on more nodes than this step of Slurm's: then it has several steps,
+ * often one for each node. */
+static bool torchrun_has_steps(void)
+{
+    long nodes, of_step;
+
+    return number_of(getenv("GROUP_WORLD_SIZE"), INT_MAX, &nodes) &&
+           (!number_of(getenv("SLURM_STEP_NUM_NODES"), INT_MAX, &of_step) || nodes > of_step);
+}
+
+/* What tells runs within a job of Slurm apart: the step; or the port, which all ranks of a run of
+ * torchrun are told. */
 static const char *slurm_run(void)
 {
-    const bool by_torchrun = getenv("TORCHELASTIC_RUN_ID") != NULL;
-    const char *run = getenv(by_torchrun ? "MASTER_PORT" : "SLURM_STEP_ID");
+    const char *run = getenv(torchrun_has_steps() ? "MASTER_PORT" : "SLURM_STEP_ID");
 
     return run != NULL ? run : "0";
 }

@@ -23,11 +23,28 @@
 #include <cmocka.h>
 
 static const char *const variables[] = {
-    "SEQSYNC_SOCKET",       "SEQSYNC_JOB",  "SEQSYNC_RANK",   "SEQSYNC_WORLD_SIZE",
-    "SEQSYNC_TIMEOUT_MS",   "SEQSYNC_LOG",  "RANK",           "WORLD_SIZE",
-    "TORCHELASTIC_RUN_ID",  "SLURM_PROCID", "SLURM_NTASKS",   "SLURM_JOB_ID",
-    "SLURM_STEP_ID",        "PMI_RANK",     "PMI_SIZE",       "OMPI_COMM_WORLD_RANK",
-    "OMPI_COMM_WORLD_SIZE", "PMIX_RANK",    "PMIX_NAMESPACE", "MASTER_PORT",
+    "SEQSYNC_SOCKET",
+    "SEQSYNC_JOB",
+    "SEQSYNC_RANK",
+    "SEQSYNC_WORLD_SIZE",
+    "SEQSYNC_TIMEOUT_MS",
+    "SEQSYNC_LOG",
+    "RANK",
+    "WORLD_SIZE",
+    "TORCHELASTIC_RUN_ID",
+    "SLURM_PROCID",
+    "SLURM_NTASKS",
+    "SLURM_JOB_ID",
+    "SLURM_STEP_ID",
+    "PMI_RANK",
+    "PMI_SIZE",
+    "OMPI_COMM_WORLD_RANK",
+    "OMPI_COMM_WORLD_SIZE",
+    "PMIX_RANK",
+    "PMIX_NAMESPACE",
+    "MASTER_PORT",
+    "GROUP_WORLD_SIZE",
+    "SLURM_STEP_NUM_NODES",
 };
 
 static int environment_clear(void **state)
@@ -97,13 +114,20 @@ static const struct {
     {"A=b", 0, 1, "default"},
     {"SEQSYNC_RANK=1 SEQSYNC_WORLD_SIZE=3 SEQSYNC_JOB=mine", 1, 3, "mine"},
     {"RANK=2 WORLD_SIZE=4 TORCHELASTIC_RUN_ID=run-7", 2, 4, "run-7"},
-    /* torchrun without --rdzv-id: in a Slurm job, with a step for each node, and without any. */
-    {"RANK=1 WORLD_SIZE=4 TORCHELASTIC_RUN_ID=none MASTER_PORT=29500 SLURM_JOB_ID=7 "
-     "SLURM_STEP_ID=0",
+    /* torchrun without --rdzv-id in a Slurm job: a run with a step for each node; */
+    {"RANK=1 WORLD_SIZE=4 TORCHELASTIC_RUN_ID=none MASTER_PORT=29500 GROUP_WORLD_SIZE=2 "
+     "SLURM_JOB_ID=7 SLURM_STEP_ID=0 SLURM_STEP_NUM_NODES=1",
      1, 4, "7.29500"},
-    {"RANK=2 WORLD_SIZE=4 TORCHELASTIC_RUN_ID=none MASTER_PORT=29500 SLURM_JOB_ID=7 "
-     "SLURM_STEP_ID=1",
+    {"RANK=2 WORLD_SIZE=4 TORCHELASTIC_RUN_ID=none MASTER_PORT=29500 GROUP_WORLD_SIZE=2 "
+     "SLURM_JOB_ID=7 SLURM_STEP_ID=1 SLURM_STEP_NUM_NODES=1",
      2, 4, "7.29500"},
+    /* two runs, each in a step of its own; and without Slurm. */
+    {"RANK=1 WORLD_SIZE=2 TORCHELASTIC_RUN_ID=none MASTER_PORT=29500 GROUP_WORLD_SIZE=1 "
+     "SLURM_JOB_ID=7 SLURM_STEP_ID=0 SLURM_STEP_NUM_NODES=1",
+     1, 2, "7.0"},
+    {"RANK=1 WORLD_SIZE=2 TORCHELASTIC_RUN_ID=none MASTER_PORT=29500 GROUP_WORLD_SIZE=1 "
+     "SLURM_JOB_ID=7 SLURM_STEP_ID=1 SLURM_STEP_NUM_NODES=1",
+     1, 2, "7.1"},
     {"RANK=2 WORLD_SIZE=4 TORCHELASTIC_RUN_ID=none", 2, 4, "default"},
     {"SEQSYNC_JOB=none RANK=2 WORLD_SIZE=4 TORCHELASTIC_RUN_ID=run-7", 2, 4, "none"},
     {"SLURM_PROCID=1 SLURM_NTASKS=2 SLURM_JOB_ID=12 SLURM_STEP_ID=3", 1, 2, "12.3"},
