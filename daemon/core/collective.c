@@ -373,12 +373,13 @@ static bool item_is_of_step(const struct engine_job *job, const struct collectiv
 }
 
 /* When io is asked what one waits for that moves: again half a grace later, if it left that to
- * others. */
+ * others. One that has only just begun at the end of a long step waits for nobody yet. */
 static uint64_t moving_deadline_ns(const struct engine *engine, const struct engine_job *job,
                                    const struct collective *item)
 {
-    const uint64_t since_ns = item_is_of_step(job, item) ? job->step.entered_ns : item->since_ns;
-    const uint64_t later_ns = item->asked > 0 ? engine_grace_ns(engine) / 2 : 0;
+    const uint64_t timeout = engine->config.step_timeout_ns, grace = engine_grace_ns(engine);
+    const uint64_t later_ns = item->asked > 0 ? grace / 2 : 0;
+    uint64_t deadline_ns = engine_after(item->since_ns, timeout);
 
     if (!item->spans) {
         return UINT64_MAX; /* the lanes' work, which a watchdog guards */
@@ -386,7 +387,12 @@ static uint64_t moving_deadline_ns(const struct engine *engine, const struct eng
     if (item->asked == 2) {
         return UINT64_MAX; /* io's answer ends the job */
     }
-    return engine_after(since_ns, engine->config.step_timeout_ns + later_ns);
+    if (item_is_of_step(job, item)) {
+        const uint64_t step_ns = engine_after(job->step.entered_ns, timeout);
+        const uint64_t young_ns = engine_after(item->since_ns, grace / 4);
+        deadline_ns = step_ns > young_ns ? step_ns : young_ns;
+    }
+    return engine_after(deadline_ns, later_ns);
 }
 
 static uint64_t item_deadline_ns(const struct engine *engine, const struct engine_job *job,

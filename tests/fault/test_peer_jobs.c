@@ -290,8 +290,7 @@ static bool is_past(void *ctx)
 }
 
 /* Node-a, which conducts, has all that it sums, and lacks only what node-c cannot sum. The line
- * dies
- * @later_ms after the sums began. */
+ * dies @later_ms after the sums began. */
 static void expect_who_waits(const char *what, uint32_t later_ms)
 {
     const char *const argv[] = {"group_worker", what, "0", NULL};
@@ -324,6 +323,23 @@ static void who_waits_at_a_dead_line_in_a_step_says_so_for_all(void **state)
     expect_who_waits("step", 2000);
 }
 
+/* One collective or other is moving when its time is over, and no link is to blame. */
+static void a_step_of_many_collectives_that_lasts_too_long_blames_no_link(void **state)
+{
+    static const char *const argv[] = {"group_worker", "step", "0", NULL};
+    static const uint32_t nodes[] = {0, 1, 2};
+    int statuses[3];
+    (void)state;
+    cluster_run(&cluster, "sums", argv, 3, nodes);
+    assert_true(cluster_wait(&cluster, SOON_MS, statuses));
+    for (uint32_t rank = 0; rank < 3; rank++) {
+        const char *out = proc_out(cluster.workers[rank]);
+        if (statuses[rank] != 3 || strstr(out, "has not committed step 1") == NULL) {
+            fail_msg("rank %u: %d\n%s", rank, statuses[rank], out);
+        }
+    }
+}
+
 int main(int argc, char **argv)
 {
     const struct CMUnitTest tests[] = {
@@ -338,6 +354,9 @@ int main(int argc, char **argv)
                                         teardown_three),
         cmocka_unit_test_setup_teardown(who_waits_at_a_dead_line_in_a_step_says_so_for_all,
                                         setup_three, teardown_three),
+        cmocka_unit_test_setup_teardown(
+            a_step_of_many_collectives_that_lasts_too_long_blames_no_link, setup_three,
+            teardown_three),
     };
     if (argc > 1) {
         cmocka_set_test_filter(argv[1]);
