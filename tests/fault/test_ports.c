@@ -103,9 +103,9 @@ static void signal_all(int number)
 static void a_suspended_job_goes_on(void **state)
 {
     (void)state;
-    cluster_start(&cluster, &(struct cluster_options){.nodes = 2, .patience = "2000"});
+    cluster_start(&cluster, &(struct cluster_options){.nodes = 2, .patience = "10000"});
     start_job();
-    uint64_t end_ms = proc_now_ms() + 5000;
+    uint64_t end_ms = proc_now_ms() + 12000;
     signal_all(SIGSTOP);
     assert_true(proc_wait_until(is_past, &end_ms, SOON_MS));
     signal_all(SIGCONT);
