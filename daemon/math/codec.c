@@ -13,6 +13,11 @@ _Static_assert(__BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__, "words of the wire are
 #define CODEC_CHUNK (8 * CODEC_BLOCK)
 #define INT8_SCALE_BYTES sizeof(uint16_t)
 
+static const struct codec_kernels *kernels(void)
+{
+    return kernel_chosen(KERNEL_COMPUTE_BOUND)->codec;
+}
+
 size_t codec_bytes(enum codec codec, size_t n)
 {
     switch (codec) {
@@ -83,8 +88,7 @@ static bool encode_rest(enum codec codec, const float *src, const float *residua
     if (residual) {
         memcpy(old, residual, n * sizeof(*old));
     }
-    const bool finite =
-        kernel_chosen()->codec->encode[codec](x, residual ? old : NULL, lost, 1, block);
+    const bool finite = kernels()->encode[codec](x, residual ? old : NULL, lost, 1, block);
     memcpy(wire, block, codec_bytes(codec, n));
     if (ret_residual) {
         memcpy(ret_residual, lost, n * sizeof(*lost));
@@ -103,7 +107,7 @@ bool codec_encode(enum codec codec, const float *src, const float *residual, flo
         memcpy(wire, src, n * sizeof(float));
         finite = all_finite(src, n);
     } else {
-        finite = kernel_chosen()->codec->encode[codec](src, residual, ret_residual, blocks, wire);
+        finite = kernels()->encode[codec](src, residual, ret_residual, blocks, wire);
         if (whole < n) {
             finite &= encode_rest(codec, src + whole, residual ? residual + whole : NULL,
                                   ret_residual ? ret_residual + whole : NULL, n - whole,
@@ -152,11 +156,11 @@ void codec_decode(enum codec codec, const void *wire, size_t n, float *dst)
     uint8_t block[4 * CODEC_BLOCK] = {0};
     float rest[CODEC_BLOCK];
 
-    kernel_chosen()->codec->decode[codec](dst, wire, blocks);
+    kernels()->decode[codec](dst, wire, blocks);
     if (whole < n) {
         const size_t at = codec_bytes(codec, whole);
         memcpy(block, (const uint8_t *)wire + at, codec_bytes(codec, n) - at);
-        kernel_chosen()->codec->decode[codec](rest, block, 1);
+        kernels()->decode[codec](rest, block, 1);
         memcpy(dst + whole, rest, (n - whole) * sizeof(float));
     }
 }
@@ -170,11 +174,11 @@ static void add_source(double *acc, const struct codec_source *src, size_t first
     const size_t blocks = n / CODEC_BLOCK, whole = blocks * CODEC_BLOCK;
     uint8_t block[4 * CODEC_BLOCK] = {0};
 
-    kernel_chosen()->codec->add[src->codec](acc, wire, blocks, is_first);
+    kernels()->add[src->codec](acc, wire, blocks, is_first);
     if (whole < n) {
         const size_t at = codec_bytes(src->codec, whole);
         memcpy(block, wire + at, codec_bytes(src->codec, n) - at);
-        kernel_chosen()->codec->add[src->codec](acc + whole, block, 1, is_first);
+        kernels()->add[src->codec](acc + whole, block, 1, is_first);
     }
 }
 
@@ -202,7 +206,7 @@ static int32_t find_culprit(const struct codec_source *src, uint32_t source_coun
 static bool sum_chunk(float *dst, const struct codec_source *src, uint32_t source_count,
                       size_t first, size_t n, const struct kernel_how *how)
 {
-    const struct codec_kernels *codec = kernel_chosen()->codec;
+    const struct codec_kernels *codec = kernels();
     const size_t blocks = (n + CODEC_BLOCK - 1) / CODEC_BLOCK;
     struct kernel_how again = *how;
     double acc[CODEC_CHUNK];

@@ -22,9 +22,8 @@ const struct kernel *const *kernel_list(size_t *ret_count)
     return kernels;
 }
 
-static const struct kernel *kernel_choose(void)
+const struct kernel *kernel_choose(const char *wanted, size_t vector_bytes_max)
 {
-    const char *wanted = getenv("SEQSYNC_KERNELS");
     const struct kernel *best = kernels[0];
 
     for (size_t i = 0; i < sizeof(kernels) / sizeof(kernels[0]); i++) {
@@ -34,20 +33,39 @@ static const struct kernel *kernel_choose(void)
         if (wanted != NULL && strcmp(wanted, kernels[i]->name) == 0) {
             return kernels[i];
         }
-        best = kernels[i];
+        if (kernels[i]->vector_bytes <= vector_bytes_max) {
+            best = kernels[i];
+        }
     }
     return best;
 }
 
-const struct kernel *kernel_chosen(void)
+/*
+ * Intel's server processors before Ice Lake lower their clock for instructions of 512 bits, and
+ * keep it low for a while: also for the TCP that runs between two of our frames. They are those
+ * with AVX-512 but without VBMI, which holds in a virtual machine that hides the model, too.
+ */
+size_t kernel_vector_bytes_max(enum kernel_bound bound)
+{
+#if defined(__x86_64__)
+    if (bound == KERNEL_MEMORY_BOUND && !__builtin_cpu_supports("avx512vbmi")) {
+        return 32;
+    }
+#else
+    (void)bound;
+#endif
+    return SIZE_MAX;
+}
+
+const struct kernel *kernel_chosen(enum kernel_bound bound)
 {
     /* Lanes may choose at the same time; they choose the same. */
-    static _Atomic(const struct kernel *) chosen;
-    const struct kernel *now = atomic_load_explicit(&chosen, memory_order_acquire);
+    static _Atomic(const struct kernel *) chosen[KERNEL_BOUNDS_N];
+    const struct kernel *now = atomic_load_explicit(&chosen[bound], memory_order_acquire);
 
     if (now == NULL) {
-        now = kernel_choose();
-        atomic_store_explicit(&chosen, now, memory_order_release);
+        now = kernel_choose(getenv("SEQSYNC_KERNELS"), kernel_vector_bytes_max(bound));
+        atomic_store_explicit(&chosen[bound], now, memory_order_release);
     }
     return now;
 }

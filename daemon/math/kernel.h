@@ -69,6 +69,7 @@ struct half_kernels {
 
 struct kernel {
     const char *name;
+    size_t vector_bytes;
     bool (*runs_here)(void);
     const struct codec_kernels *codec;
     const struct half_kernels *half; /* [2]: of bf16, and of f16 */
@@ -79,9 +80,23 @@ struct kernel {
 /* All that were built, the widest last; *ret_count of them, the first runs everywhere. Static. */
 const struct kernel *const *kernel_list(size_t *ret_count);
 
-/* The widest that runs on this processor, or the one that SEQSYNC_KERNELS in the environment names,
- * if it does. Decided at the first call. Any thread. */
-const struct kernel *kernel_chosen(void);
+/* What a piece of work waits for. */
+enum kernel_bound {
+    KERNEL_MEMORY_BOUND,  /* sums and checksums: wider vectors gain little */
+    KERNEL_COMPUTE_BOUND, /* conversions */
+    KERNEL_BOUNDS_N,
+};
+
+/* The widest vectors that pay for such work on this processor. */
+size_t kernel_vector_bytes_max(enum kernel_bound bound);
+
+/* Of those that run here the one called @wanted, which may be NULL; else the widest within
+ * @vector_bytes_max, or the first. */
+const struct kernel *kernel_choose(const char *wanted, size_t vector_bytes_max);
+
+/* That choice for such work, with what SEQSYNC_KERNELS in the environment wants. Decided at the
+ * first call. Any thread. */
+const struct kernel *kernel_chosen(enum kernel_bound bound);
 
 /* Makes what was stored past the caches visible to other threads as ordinary stores are. */
 void kernel_fence(void);

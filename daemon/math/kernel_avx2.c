@@ -11,6 +11,7 @@ static bool runs(void)
 }
 
 const struct kernel kernel_avx2 = {.name = "avx2",
+                                   .vector_bytes = VECTOR_BYTES,
                                    .runs_here = runs,
                                    .checksum = checksum_here,
                                    .codec = &codec_kernels_here,

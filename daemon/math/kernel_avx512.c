@@ -13,6 +13,7 @@ static bool runs(void)
 }
 
 const struct kernel kernel_avx512 = {.name = "avx512",
+                                     .vector_bytes = VECTOR_BYTES,
                                      .runs_here = runs,
                                      .checksum = checksum_here,
                                      .codec = &codec_kernels_here,

@@ -363,12 +363,29 @@ static void kernels_are_what_the_environment_wants(void **state)
         if (kernels[k]->runs_here()) {
             widest = kernels[k]->name;
             if (wanted != NULL && strcmp(wanted, widest) == 0) {
+                assert_string_equal(kernel_chosen(KERNEL_COMPUTE_BOUND)->name, wanted);
                 assert_string_equal(reduce_kernels(), wanted);
                 return;
             }
         }
     }
-    assert_string_equal(reduce_kernels(), widest);
+    assert_string_equal(kernel_chosen(KERNEL_COMPUTE_BOUND)->name, widest);
+    assert_string_equal(reduce_kernels(),
+                        kernel_choose(NULL, kernel_vector_bytes_max(KERNEL_MEMORY_BOUND))->name);
+}
+
+static void kernels_are_no_wider_than_pays_unless_they_are_wanted(void **state)
+{
+    (void)state;
+    size_t kernel_count;
+    const struct kernel *const *kernels = kernel_list(&kernel_count);
+
+    for (size_t k = 0; k < kernel_count && kernels[k]->runs_here(); k++) {
+        assert_ptr_equal(kernel_choose(NULL, kernels[k]->vector_bytes), kernels[k]);
+        assert_ptr_equal(kernel_choose("unknown", kernels[k]->vector_bytes), kernels[k]);
+        assert_ptr_equal(kernel_choose(kernels[k]->name, 0), kernels[k]);
+    }
+    assert_ptr_equal(kernel_choose(NULL, 0), kernels[0]);
 }
 
 int main(int argc, char **argv)
@@ -387,6 +404,7 @@ int main(int argc, char **argv)
         TEST(an_overflow_is_nobodys_fault),
         TEST(the_first_element_names_the_culprit),
         TEST(kernels_are_what_the_environment_wants),
+        TEST(kernels_are_no_wider_than_pays_unless_they_are_wanted),
     };
     if (argc > 1) {
         cmocka_set_test_filter(argv[1]);
