@@ -78,6 +78,15 @@ static void lane_settle(uint32_t thread)
     }
 }
 
+/* Nobody is woken under the lock: it would take our processor, only to wait for us. */
+static void lanes_finish(struct lanes *lanes, struct lane_job *job)
+{
+    pthread_mutex_lock(&lanes->lock);
+    queue_push(&lanes->finished, job);
+    pthread_mutex_unlock(&lanes->lock);
+    uv_async_send(&lanes->wake);
+}
+
 static void *lane_main(void *arg)
 {
     const struct lane *lane = arg;
@@ -101,9 +110,8 @@ static void *lane_main(void *arg)
         }
         pthread_mutex_unlock(&lanes->lock);
         job->run(job);
+        lanes_finish(lanes, job);
         pthread_mutex_lock(&lanes->lock);
-        queue_push(&lanes->finished, job);
-        uv_async_send(&lanes->wake);
     }
     pthread_mutex_unlock(&lanes->lock);
     return NULL;
@@ -181,8 +189,8 @@ static void submit(struct lanes *lanes, enum lane_list where, struct lane_job *j
     pthread_mutex_lock(&lanes->lock);
     assert(!lanes->stopping);
     queue_push(&list->queued, job);
-    pthread_cond_signal(&list->work);
     pthread_mutex_unlock(&lanes->lock);
+    pthread_cond_signal(&list->work);
 }
 
 void lanes_submit_sum(struct lanes *lanes, struct lane_job *job)
@@ -215,10 +223,7 @@ void lanes_run_sum(struct lanes *lanes, struct lane_job *job)
     job->list = LANE_SUMS;
     lanes->lists[LANE_SUMS].pending++;
     job->run(job);
-    pthread_mutex_lock(&lanes->lock);
-    queue_push(&lanes->finished, job);
-    pthread_mutex_unlock(&lanes->lock);
-    uv_async_send(&lanes->wake);
+    lanes_finish(lanes, job);
 }
 
 void lanes_progress(void)
