@@ -73,6 +73,9 @@ static bool sum_is_short(const struct job *job, const struct sum_order *order)
 
     switch (order->kind) {
     case SUM_LOCAL:
+        if (!sum_adds_contributions(job, order->id) && !job_is_encoded(job, order->id)) {
+            return true;
+        }
         job_piece(job, order->id, order->piece, &first, &count);
         return count * job->local_count <= SHORT_BYTES / job_element_bytes(job, order->id);
     case SUM_TEAM:

@@ -113,11 +113,14 @@ static void add_contributions(struct sum_job *sum)
     sum->read_bytes = n * count * job_element_bytes(job, bucket);
 }
 
+bool sum_adds_contributions(const struct job *job, uint32_t bucket)
+{
+    return job->member_count == 1 || job_makes_partial(job, bucket);
+}
+
 void sum_contributions(struct sum_job *sum)
 {
-    /* A contribution that is a partial as it lies is not read: whoever sums it finds out whether it
-     * has numbers, and the first ones are on their way at once. */
-    if (sum->job->member_count == 1 || job_makes_partial(sum->job, sum->order.id)) {
+    if (sum_adds_contributions(sum->job, sum->order.id)) {
         add_contributions(sum);
     }
     if (job_is_encoded(sum->job, sum->order.id)) {

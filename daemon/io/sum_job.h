@@ -26,6 +26,10 @@ void sum_owned(struct sum_job *sum);         /* SUM_OWNED */
 void sum_parameter(struct sum_job *sum);     /* SUM_PARAMETER */
 void sum_returns(struct sum_job *sum);       /* SUM_RETURN */
 
+/* Whether SUM_LOCAL has anything to add. A contribution that is a partial as it lies is not read:
+ * whoever sums it finds out whether it has numbers, and the first ones are on their way at once. */
+bool sum_adds_contributions(const struct job *job, uint32_t bucket);
+
 /* Brings encoded results, own ones or what came, to their place, in the type of the bucket. True if
  * one is not finite in that. */
 bool sum_decode(const struct job *job, uint32_t bucket, struct job_span span);
