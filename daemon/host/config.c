@@ -89,7 +89,7 @@ void config_init(struct config *config, const struct config_host *host)
     config->handshake_ns = 5 * SECOND;
     config->curve_check_ns = 60 * SECOND;
     config->bulk_stripes = BULK_STRIPES_DEFAULT;
-    config->io_threads = 2;
+    config->io_threads = 3;
     config->direct_nodes = 16;
     config->lane_count = host->cpu_count < 1 ? 1 : host->cpu_count;
     if (config->lane_count > LANES_DEFAULT_MAX) {

@@ -21,6 +21,14 @@ int io_threads_control(void *socket)
 
 int io_threads_bulk(void *zmq, void *socket)
 {
-    /* A set that none of the context's threads is in would be an error; 0 is all of them. */
-    return err_trace(pin(socket, zmq_ctx_get(zmq, ZMQ_IO_THREADS) > 1 ? ~FIRST : 0));
+    const int threads = zmq_ctx_get(zmq, ZMQ_IO_THREADS);
+    int type;
+    size_t size = sizeof(type);
+
+    if (threads < 0 || zmq_getsockopt(socket, ZMQ_TYPE, &type, &size) != 0) {
+        return err_origin(-zmq_errno());
+    }
+    const int half = threads / 2; /* of all but the first, rounded up; none means any to libzmq */
+    const int from = type == ZMQ_PULL ? 1 : threads - half;
+    return err_trace(pin(socket, ((FIRST << half) - 1) << from));
 }

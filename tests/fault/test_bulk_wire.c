@@ -288,7 +288,7 @@ static int setup_wires(void **state, bool tcp)
     uv_timer_start(&fixture->deadline, on_deadline, DEADLINE_MS, 0);
     uv_timer_start(&fixture->look, on_look, 10, 10);
     fixture->zmq = zmq_ctx_new();
-    zmq_ctx_set(fixture->zmq, ZMQ_IO_THREADS, 2);
+    zmq_ctx_set(fixture->zmq, ZMQ_IO_THREADS, 3);
     open_nodes(fixture);
     relay_start(fixture->relay);
     for (uint32_t i = 0; i < NODES; i++) {

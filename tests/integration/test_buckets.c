@@ -111,7 +111,7 @@ static void every_type_has_the_same_bits_on_several_nodes(void **state)
 /* Frames of one transfer go by all of them, and come in any order. */
 static void every_type_has_the_same_bits_over_several_stripes(void **state)
 {
-    static const char *const extra[] = {"peers.bulk-stripes=4", "peers.io-threads=3", NULL};
+    static const char *const extra[] = {"peers.bulk-stripes=4", "peers.io-threads=4", NULL};
 
     (void)state;
     cluster_start(&cluster, &(struct cluster_options){

@@ -245,20 +245,20 @@ static uint32_t threads_named(pid_t pid, const char *name)
 }
 
 /* Each gives itself its name, some time after it was made. */
-static bool has_three_io_threads(void *ctx)
+static bool has_four_io_threads(void *ctx)
 {
     const struct fixture *f = ctx;
     const uint32_t count = threads_named(proc_pid(f->proc), "ZMQbg/IO/");
-    assert_true(count <= 3);
-    return count == 3;
+    assert_true(count <= 4);
+    return count == 4;
 }
 
 static void libzmq_has_as_many_threads_as_are_configured(void **state)
 {
     struct fixture *f = *state;
-    f->proc = start(f, "--set", "peers.io-threads=3");
+    f->proc = start(f, "--set", "peers.io-threads=4");
     assert_true(notified(f, "READY=1"));
-    assert_true(proc_wait_until(has_three_io_threads, f, SOON_MS));
+    assert_true(proc_wait_until(has_four_io_threads, f, SOON_MS));
 }
 
 /* Threads besides the first one that SIGTERM may interrupt. */
