@@ -34,6 +34,11 @@ enum bulk_kind {
                      1 if dK/dV will come back for it */
 };
 
+enum bulk_flag {
+    BULK_NONFINITE = (1 << 0), /* the transfer holds non-finite values */
+    BULK_MORE = (1 << 1),      /* another frame follows: one acknowledgement will do for both */
+};
+
 struct bulk_header {
     uint64_t job;
     uint64_t generation;
@@ -48,7 +53,7 @@ struct bulk_header {
     uint32_t length; /* payload bytes */
     uint16_t part;
     uint16_t node;  /* sender */
-    uint32_t flags; /* bit 0: the transfer holds non-finite values */
+    uint32_t flags; /* enum bulk_flag */
     uint32_t session;
     uint8_t stripe;
     uint8_t kind;   /* enum bulk_kind */

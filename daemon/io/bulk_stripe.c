@@ -217,6 +217,18 @@ static uint32_t next_peer(struct stripe *stripe, uint64_t now_ns)
     return may ? next : node_count;
 }
 
+/*
+ * Whether the frame that was just cut needs no acknowledgement of its own. Of several stripes,
+ * another may take the next one. And more must be under way to the peer than it may leave
+ * unacknowledged: so all peers together never keep the whole of UNDER_WAY_MAX.
+ */
+static bool more_follows(const struct stripe *stripe, uint32_t node)
+{
+    return stripe->bulk->config.stripes == 1 &&
+           bulk_queue_first(&stripe->bulk->peers[node].queue) != UINT64_MAX &&
+           window_under_way(&stripe->peers[node].window) >= BULK_ACK_FRAMES;
+}
+
 /* New frames, in the order of their transfers, whomever they are for. */
 static bool send_new(struct stripe *stripe, uint64_t now_ns)
 {
@@ -230,6 +242,7 @@ static bool send_new(struct stripe *stripe, uint64_t now_ns)
             continue; /* another stripe was faster, or the peer is another one now */
         }
         stripe->burst_frames++;
+        cut.header.flags |= more_follows(stripe, node) ? BULK_MORE : 0;
         struct bulk_slot *slot = window_add(&peer->window, cut.send, cut.data, &cut.header, now_ns);
         if (window_under_way(&peer->window) == 1) {
             stripe_meter_begin(stripe, node, now_ns);
@@ -314,7 +327,7 @@ static void report_arrival(struct bulk *bulk, struct bulk_report *report,
                                             .message = message,
                                             .part = header->part,
                                             .node = header->node,
-                                            .nonfinite = (header->flags & 1) != 0};
+                                            .nonfinite = (header->flags & BULK_NONFINITE) != 0};
     if (message != NULL) {
         message->key = report->arrival.key;
         message->step = header->step;
@@ -368,7 +381,7 @@ static void receive_twice(struct stripe *stripe, uint32_t node)
 }
 
 static void receive_frame(struct stripe *stripe, const struct bulk_header *header,
-                          zmq_msg_t *payload)
+                          zmq_msg_t *payload, uint64_t now_ns)
 {
     struct bulk *bulk = stripe->bulk;
     struct stripe_peer *peer = &stripe->peers[header->node];
@@ -393,6 +406,7 @@ static void receive_frame(struct stripe *stripe, const struct bulk_header *heade
     case INBOUND_NEW:
         frame_place(bulk, header, payload);
         inbound_take(&peer->inbound, header->sequence);
+        inbound_defer(&peer->inbound, header, now_ns);
         stripe_meter_receive(stripe, header);
         peer->acknowledge |= peer->inbound.unacknowledged >= ACKNOWLEDGE_AFTER;
         return;
@@ -479,7 +493,7 @@ static bool receive_one(struct stripe *stripe, uint64_t now_ns)
         bulk_header_decode(first, zmq_msg_size(&parts[0]), zmq_msg_size(&parts[1]), &header) ==
             NULL &&
         header.stripe == stripe->index && frame_is_from(bulk, &parts[1], header.node)) {
-        receive_frame(stripe, &header, &parts[1]);
+        receive_frame(stripe, &header, &parts[1], now_ns);
     } else if (r == 0 && n == 1 && bulk_ack_decode(first, zmq_msg_size(&parts[0]), &ack) == NULL &&
                ack.stripe == stripe->index && frame_is_from(bulk, &parts[0], ack.node)) {
         receive_acknowledgement(stripe, &ack, now_ns);
@@ -611,7 +625,8 @@ static bool stripe_receive(struct stripe *stripe, uint64_t now_ns)
         if (!receive_one(stripe, now_ns)) {
             /* All is read: say so, before the sender has to wait for it. */
             for (uint32_t node = 0; node < stripe->bulk->config.node_count; node++) {
-                stripe->peers[node].acknowledge |= stripe->peers[node].inbound.unacknowledged > 0;
+                struct stripe_peer *peer = &stripe->peers[node];
+                peer->acknowledge |= inbound_deadline_ns(&peer->inbound) <= now_ns;
             }
             return i > 0;
         }
@@ -625,9 +640,13 @@ static int sleep_ms(const struct stripe *stripe, uint64_t now_ns)
 
     for (uint32_t node = 0; node < stripe->bulk->config.node_count; node++) {
         const struct stripe_peer *peer = &stripe->peers[node];
-        const uint64_t ns = window_deadline_ns(&peer->window, now_ns);
-        if (ns < deadline_ns) {
-            deadline_ns = ns;
+        const uint64_t out_ns = window_deadline_ns(&peer->window, now_ns);
+        const uint64_t in_ns = inbound_deadline_ns(&peer->inbound);
+        if (out_ns < deadline_ns) {
+            deadline_ns = out_ns;
+        }
+        if (peer->has_back && in_ns < deadline_ns) {
+            deadline_ns = in_ns;
         }
     }
     /* What is overdue waits for libzmq to let go of it, or for a connection. */

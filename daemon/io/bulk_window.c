@@ -286,6 +286,22 @@ void window_restart(struct bulk_window *window, window_unref_fn *unref)
 
 /* ---- the receiving end ---- */
 
+void inbound_defer(struct bulk_inbound *inbound, const struct bulk_header *header, uint64_t now_ns)
+{
+    if ((header->flags & BULK_MORE) == 0 || inbound->unacknowledged >= BULK_ACK_FRAMES ||
+        now_ns >= inbound->prompt_ns + BULK_ACK_SPAN_NS) {
+        inbound->due_ns = now_ns;
+        inbound->prompt_ns = now_ns;
+    } else if (inbound->unacknowledged == 1) {
+        inbound->due_ns = now_ns + BULK_ACK_DELAY_NS;
+    }
+}
+
+uint64_t inbound_deadline_ns(const struct bulk_inbound *inbound)
+{
+    return inbound->unacknowledged > 0 ? inbound->due_ns : UINT64_MAX;
+}
+
 bool inbound_has(const struct bulk_inbound *inbound, const struct bulk_header *header)
 {
     if (inbound->sender != header->incarnation || inbound->session != header->session) {

@@ -28,11 +28,16 @@
 #define BULK_RESENDS_MAX 8 /* of one damaged frame: then the damage is named */
 #define BULK_HELD_MAX 8    /* frames of a window that libzmq has: urgent ones wait behind them */
 #define BULK_STUCK_NS UINT64_C(50000000) /* without an acknowledgement, see window_is_stuck() */
+/* Frames that share an acknowledgement, see inbound_defer(). */
+#define BULK_ACK_FRAMES 4
+#define BULK_ACK_SPAN_NS UINT64_C(6000000)
+#define BULK_ACK_DELAY_NS UINT64_C(20000000)
 /* A connection that lives loses nothing, so these are for what nobody has thought of. */
 #define BULK_RETRY_NS_MIN UINT64_C(2000000000)
 #define BULK_RETRY_NS_MAX UINT64_C(8000000000)
 
 _Static_assert(BULK_CREDITS <= BULK_ACK_BITS, "an acknowledgement can name the whole window");
+_Static_assert(BULK_ACK_SPAN_NS + BULK_ACK_DELAY_NS < BULK_STUCK_NS, "who defers is not stuck");
 
 struct bulk_send;
 
@@ -133,6 +138,8 @@ struct bulk_inbound {
     uint64_t damaged;    /* sequence of the last damaged frame, 0 = none since the last ack */
     uint32_t session;
     uint32_t unacknowledged; /* frames since the last ack */
+    uint64_t due_ns;         /* of the ack for those */
+    uint64_t prompt_ns;      /* when the last frame came whose ack was due at once */
     /* The last damaged frame of a session of which none has come whole, if it is what it says: it
      * is asked for again, but no session begins with it. */
     uint64_t new_sender;
@@ -153,6 +160,17 @@ enum inbound_outcome inbound_classify(struct bulk_inbound *inbound,
 
 /* The frame is taken (or was looked at and is dropped for good). */
 void inbound_take(struct bulk_inbound *inbound, uint64_t sequence);
+
+/*
+ * After inbound_take(): decides when the frame is acknowledged. That wakes five threads on two
+ * nodes, so up to BULK_ACK_FRAMES frames share it if they say BULK_MORE and come within
+ * BULK_ACK_SPAN_NS: on a slow link each has its own. Should none follow after all, it is due after
+ * BULK_ACK_DELAY_NS.
+ */
+void inbound_defer(struct bulk_inbound *inbound, const struct bulk_header *header, uint64_t now_ns);
+
+/* When what was taken must be acknowledged; UINT64_MAX = it is. */
+uint64_t inbound_deadline_ns(const struct bulk_inbound *inbound);
 
 /* Whether the frame was taken before. */
 bool inbound_has(const struct bulk_inbound *inbound, const struct bulk_header *header);

@@ -500,7 +500,7 @@ int job_send(struct job *job, const struct send_order *order)
                                              .part = (uint16_t)order->part,
                                              .piece = (uint16_t)order->piece,
                                              .kind = bulk_kind_of(order->kind),
-                                             .flags = order->nonfinite ? 1 : 0};
+                                             .flags = order->nonfinite ? BULK_NONFINITE : 0};
     send_submit(job, send);
     return 0;
 }

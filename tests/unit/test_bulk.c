@@ -39,6 +39,7 @@ struct fixture {
     char endpoints[NODES][128];
     struct node nodes[NODES];
     uint32_t sent;
+    uint32_t flags; /* of all frames that are sent */
     bool timed_out;
     uint8_t *source;
     uint8_t *target;
@@ -74,7 +75,7 @@ static void on_deadline(uv_timer_t *timer)
 }
 
 /* With @named, nobody finds the others by their endpoints, and must be told of their addresses. */
-static int setup_fixture(void **state, bool named)
+static int setup_fixture(void **state, bool named, uint32_t stripes)
 {
     struct fixture *fixture = calloc(1, sizeof(*fixture));
     static const char *const names[NODES] = {"a", "b", "c"};
@@ -112,7 +113,7 @@ static int setup_fixture(void **state, bool named)
             .incarnation = 100 + i,
             .names = names,
             .endpoints = endpoints,
-            .stripes = STRIPES,
+            .stripes = stripes,
             .ops = {.on_arrival = on_arrival, .on_broken = on_broken},
             .ctx = &fixture->nodes[i]};
         fixture->nodes[i].fixture = fixture;
@@ -138,12 +139,17 @@ static int setup_fixture(void **state, bool named)
 
 static int setup(void **state)
 {
-    return setup_fixture(state, /* named= */ false);
+    return setup_fixture(state, /* named= */ false, STRIPES);
+}
+
+static int setup_one_stripe(void **state)
+{
+    return setup_fixture(state, /* named= */ false, 1);
 }
 
 static int setup_named(void **state)
 {
-    return setup_fixture(state, /* named= */ true);
+    return setup_fixture(state, /* named= */ true, STRIPES);
 }
 
 static int teardown(void **state)
@@ -210,6 +216,7 @@ static struct bulk_send *submit(struct fixture *fixture, uint32_t from, uint32_t
                                     .node = to,
                                     .pieces = sent->pieces,
                                     .piece_count = piece_count};
+    sent->send.header.flags = fixture->flags;
     bulk_submit(fixture->nodes[from].bulk, &sent->send);
     return &sent->send;
 }
@@ -371,6 +378,38 @@ static void a_peer_that_acknowledges_nothing_delays_no_other(void **state)
     assert_int_equal(fixture->nodes[2].arrivals, 0);
 }
 
+/* Of every number up to twice the credit, so that the last frame has every place among those that
+ * share an acknowledgement. */
+static void frames_in_a_row_are_acknowledged_without_being_sent_again(void **state)
+{
+    struct fixture *fixture = *state;
+    struct bulk_piece frames[2 * BULK_CREDITS];
+    struct bulk_counters counters;
+
+    for (uint32_t count = 1; count <= 2 * BULK_CREDITS; count++) {
+        const struct bulk_piece to = {fixture->target, count};
+        frames[count - 1] = (struct bulk_piece){fixture->source + count - 1, 1};
+        memset(fixture->target, 0xFF, count);
+        expect(fixture, 1, 0, &to, 1);
+        submit(fixture, 0, 1, frames, count);
+        run_until(fixture, &fixture->nodes[1].arrivals, count);
+        run_until(fixture, &fixture->sent, count);
+        assert_memory_equal(fixture->target, fixture->source, count);
+        assert_false(fixture->nodes[1].last.nonfinite);
+    }
+    bulk_counters(fixture->nodes[0].bulk, &counters);
+    assert_int_equal(counters.resent_frames, 0);
+}
+
+/* As when what was to follow is cancelled. */
+static void frames_that_promise_more_in_vain_are_acknowledged(void **state)
+{
+    struct fixture *fixture = *state;
+
+    fixture->flags = BULK_MORE;
+    frames_in_a_row_are_acknowledged_without_being_sent_again(state);
+}
+
 /* A stranger on the socket: raw frames, good and bad. */
 static void raw_send(void *socket, const struct bulk_header *header, size_t header_bytes,
                      const void *payload, size_t length, int extra_parts)
@@ -446,6 +485,10 @@ int main(void)
                                         teardown),
         cmocka_unit_test_setup_teardown(peers_with_names_are_reached_where_they_are_said_to_be,
                                         setup_named, teardown),
+        cmocka_unit_test_setup_teardown(frames_in_a_row_are_acknowledged_without_being_sent_again,
+                                        setup_one_stripe, teardown),
+        cmocka_unit_test_setup_teardown(frames_that_promise_more_in_vain_are_acknowledged,
+                                        setup_one_stripe, teardown),
         cmocka_unit_test_setup_teardown(an_empty_transfer_arrives, setup, teardown),
         cmocka_unit_test_setup_teardown(what_nobody_expects_is_dropped_and_counted, setup,
                                         teardown),

@@ -133,7 +133,7 @@ static void each_limit_is_kept(void **state)
     header.node = SEQSYNC_NODES_MAX;
     assert_non_null(decode(&header, &got));
     header = good;
-    header.flags = 2;
+    header.flags = 4;
     assert_non_null(decode(&header, &got));
     header = good;
     header.count = -1;

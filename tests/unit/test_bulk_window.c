@@ -419,6 +419,56 @@ static void acknowledgements_that_lie_change_nothing(void **state)
     assert_int_equal(channel.unref[0], 0);
 }
 
+/* The next frame comes; true if it is acknowledged at once. */
+static bool comes(struct bulk_inbound *inbound, uint32_t flags, uint64_t now_ns)
+{
+    const struct bulk_header header = {
+        .incarnation = 5, .session = 1, .sequence = inbound->cumulative + 1, .flags = flags};
+    struct bulk_ack ack;
+
+    assert_int_equal(inbound_classify(inbound, &header), INBOUND_NEW);
+    inbound_take(inbound, header.sequence);
+    inbound_defer(inbound, &header, now_ns);
+    if (inbound_deadline_ns(inbound) > now_ns) {
+        return false;
+    }
+    assert_false(inbound_acknowledge(inbound, &ack));
+    assert_int_equal(ack.cumulative, header.sequence);
+    assert_int_equal(inbound_deadline_ns(inbound), UINT64_MAX);
+    return true;
+}
+
+static void quick_frames_share_an_acknowledgement_and_the_last_waits_for_none(void **state)
+{
+    (void)state;
+    struct bulk_inbound inbound = {0};
+
+    for (uint32_t i = 1; i <= 3 * BULK_ACK_FRAMES + 1; i++) {
+        assert_int_equal(comes(&inbound, BULK_MORE, i), i % BULK_ACK_FRAMES == 0);
+    }
+    assert_true(comes(&inbound, 0, 100));
+}
+
+static void frames_of_a_slow_link_are_acknowledged_each(void **state)
+{
+    (void)state;
+    struct bulk_inbound inbound = {0};
+
+    for (uint32_t i = 1; i <= BULK_ACK_FRAMES; i++) {
+        assert_true(comes(&inbound, BULK_MORE, i * BULK_ACK_SPAN_NS));
+    }
+}
+
+static void frames_that_nothing_follows_after_all_have_a_deadline(void **state)
+{
+    (void)state;
+    struct bulk_inbound inbound = {0};
+
+    assert_false(comes(&inbound, BULK_MORE, 10));
+    assert_false(comes(&inbound, BULK_MORE, 20));
+    assert_int_equal(inbound_deadline_ns(&inbound), 10 + BULK_ACK_DELAY_NS);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -432,6 +482,9 @@ int main(void)
         cmocka_unit_test(a_cancelled_send_lets_go_at_once_and_leaves_no_gap),
         cmocka_unit_test(a_new_session_forgets_what_was_under_way),
         cmocka_unit_test(acknowledgements_that_lie_change_nothing),
+        cmocka_unit_test(quick_frames_share_an_acknowledgement_and_the_last_waits_for_none),
+        cmocka_unit_test(frames_of_a_slow_link_are_acknowledged_each),
+        cmocka_unit_test(frames_that_nothing_follows_after_all_have_a_deadline),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
