@@ -36,7 +36,7 @@
 #define ACKNOWLEDGE_AFTER (BULK_CREDITS / 4)
 #define UNDER_WAY_MAX 16 /* new frames wait while so many are not acknowledged, see next_peer() */
 #define BURST_FRAMES 2   /* see burst_allows() */
-#define BURST_NS (10 * LOOP_NS_PER_MS)
+#define BURST_NS BULK_STUCK_NS
 #define KEPT_MAX BULK_CREDITS /* messages that wait to be read where they are */
 #define KEPT_ALIGNMENT 8      /* of every type; libzmq puts short ones anywhere */
 #define RENEW_NS (2 * (BULK_CONNECT_MS + 500) * LOOP_NS_PER_MS) /* see peer_renew() */
@@ -170,8 +170,8 @@ static bool send_again(struct stripe *stripe, struct stripe_peer *peer, uint64_t
 /*
  * After a pause, libzmq gets two frames, and then two for each that it lets go of: a link has
  * enough with that, and to check and copy sixteen megabytes would hold up what others begin at the
- * same time on these processors. For a few milliseconds only, since a slow peer may keep the first
- * ones.
+ * same time on these processors. A slow peer may keep the first ones: it holds up the others no
+ * longer than one that is stuck.
  */
 static bool burst_allows(const struct stripe *stripe, uint32_t held, uint64_t now_ns)
 {
