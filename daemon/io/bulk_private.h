@@ -105,9 +105,8 @@ void stripe_free(struct stripe *stripe);
 /* Connecting takes no longer, nor does what follows until frames can go; or it begins again. */
 #define BULK_CONNECT_MS 5000
 
-/* Whom an event of the thread's epoll is about: a node, or one of these. */
-#define STRIPE_WATCH_WAKE UINT32_MAX
-#define STRIPE_WATCH_OTHER (UINT32_MAX - 1)
+/* Whom an event of the thread's epoll is about: a node, or this. */
+#define STRIPE_WATCH_OTHER UINT32_MAX
 
 /* The sockets. Negative errno, of stripe_listen() with the reason in @ret_text; what that has made
  * is undone by stripe_unlisten(). stripe_connect() leaves both of a peer's sockets or none; none

@@ -684,12 +684,9 @@ static void stripe_wait(struct stripe *stripe, int ms)
 {
     struct epoll_event events[16]; /* what does not fit comes the next time */
     const int count = epoll_wait(stripe->poll, events, 16, ms);
-    uint64_t n;
 
     for (int i = 0; i < count; i++) {
-        if (events[i].data.u32 == STRIPE_WATCH_WAKE) {
-            (void)!read(stripe->wake, &n, sizeof(n));
-        } else if (events[i].data.u32 != STRIPE_WATCH_OTHER) {
+        if (events[i].data.u32 != STRIPE_WATCH_OTHER) {
             stripe->peers[events[i].data.u32].changed = true;
         }
     }
@@ -755,7 +752,8 @@ int stripe_open(struct stripe *stripe, struct bulk *bulk, uint32_t index, char *
     if (stripe->peers == NULL || stripe->wake < 0 || stripe->poll < 0) {
         return err_origin(stripe->peers == NULL ? -ENOMEM : -errno);
     }
-    struct epoll_event event = {.events = EPOLLIN, .data.u32 = STRIPE_WATCH_WAKE};
+    /* Each write is an edge, so it need never be read. */
+    struct epoll_event event = {.events = EPOLLIN | EPOLLET, .data.u32 = STRIPE_WATCH_OTHER};
     if (epoll_ctl(stripe->poll, EPOLL_CTL_ADD, stripe->wake, &event) != 0) {
         return err_origin(-errno);
     }
