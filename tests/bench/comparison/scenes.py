@@ -20,7 +20,7 @@ class Course:
         self.network_rounds = Rounds(5, 11, 8) if quick else Rounds(9, 21, 20)
         self.checksum_rounds = Rounds(40, 80, 12) if quick else Rounds(100, 200, 30)
         self.sizes = [4 << i for i in range(0, 27, 2)]
-        self.training_rounds = 3
+        self.training_rounds = Rounds(2, 5, 100) if quick else Rounds(3, 3, 0)
         self.training_steps = 3
         self.training_layers = 4
         if quick:

@@ -15,9 +15,9 @@ def training(comparison):
     speedup, exposed = "training_16384_tokens_speedup_2_workers", "training_16384_tokens_exposed_wait"
     seconds, waits, kept_off = {1: [], 2: []}, [], []
     try:
-        for _ in range(comparison.course.training_rounds):
+        for _ in comparison.course.training_rounds.each():
             for workers, steps in seconds.items():
-                summary, = train(comparison, workers)
+                summary, = train(comparison, workers, comparison.course.training_steps)
                 steps += summary["step_seconds"][1:]  # the first one touches all memory for the first time
             waits.append(summary["exposed_wait_fraction"])
             kept_off.append(kept_off_share(summary))
@@ -38,16 +38,12 @@ def machine_speedup(comparison):
     """What two processors are together where nobody waits for anybody: their neighbours on the real
     machine take from them, too, and not always the same."""
     try:
-        alone, = train(comparison, 1)
-        apart = train(comparison, 1, at_once=2)
+        alone, = train(comparison, 1, steps=1)
+        apart = train(comparison, 1, steps=1, at_once=2)
     except Failed as error:
         return f"and two trainings at once fail: {error}"
-    times = sum(step_seconds(alone) / step_seconds(one) for one in apart)
+    times = sum(alone["step_seconds"][0] / one["step_seconds"][0] for one in apart)
     return f"two trainings of one worker each, at once, come to {times:.2f} times one alone"
-
-
-def step_seconds(summary):
-    return statistics.median(summary["step_seconds"][1:])
 
 
 def kept_off_share(summary):
@@ -59,7 +55,7 @@ def kept_off_share(summary):
     return max(0, 1 - own / whole)
 
 
-def train(comparison, workers, at_once=1):
+def train(comparison, workers, steps, at_once=1):
     """The summaries of so many equal trainings at the same time."""
     build, course = comparison.build, comparison.course
     with workshop() as processes:
@@ -72,7 +68,7 @@ def train(comparison, workers, at_once=1):
             argv += ["--step-timeout", "30min", "--"]
             argv += [os.path.join(build, "client/trainer/seqsync-trainer"), "--synthetic", "--quiet"]
             argv += ["--no-evaluation", "--size", "256x256", "--frames", "32", "--out", out]
-            argv += ["--layers", str(course.training_layers), "--steps", str(course.training_steps)]
+            argv += ["--layers", str(course.training_layers), "--steps", str(steps)]
             started.append((processes.start(name, argv, {"OPENBLAS_NUM_THREADS": "1"}), out))
         return [summary(processes, process, out) for process, out in started]
 
