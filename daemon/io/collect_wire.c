@@ -52,7 +52,7 @@ int collect_send(struct collect_work *work, uint32_t node, uint32_t part, uint32
                                        .part = (uint16_t)part,
                                        .piece = (uint16_t)(piece % wire->window),
                                        .kind = BULK_COLLECT,
-                                       .flags = atomic_load(&work->overflow) ? 1 : 0};
+                                       .flags = atomic_load(&work->overflow) ? BULK_NONFINITE : 0};
 
     return err_trace(
         job_send_bytes(work->job, &header, wire->nodes[node], data, bytes, sent, owner));
