@@ -218,15 +218,21 @@ static uint32_t next_peer(struct stripe *stripe, uint64_t now_ns)
 }
 
 /*
- * Whether the frame that was just cut needs no acknowledgement of its own. Of several stripes,
- * another may take the next one. And more must be under way to the peer than it may leave
- * unacknowledged: so all peers together never keep the whole of UNDER_WAY_MAX.
+ * Whether the frame that was just cut needs no acknowledgement of its own: the next one goes the
+ * same way. Of several stripes, another may take that. And enough must be under way to the peer
+ * that the link does not run dry meanwhile.
  */
 static bool more_follows(const struct stripe *stripe, uint32_t node)
 {
-    return stripe->bulk->config.stripes == 1 &&
-           bulk_queue_first(&stripe->bulk->peers[node].queue) != UINT64_MAX &&
-           window_under_way(&stripe->peers[node].window) >= BULK_ACK_FRAMES;
+    const struct bulk *bulk = stripe->bulk;
+    const uint64_t order = bulk_queue_first(&bulk->peers[node].queue);
+    bool follows = bulk->config.stripes == 1 && order != UINT64_MAX &&
+                   window_under_way(&stripe->peers[node].window) >= BULK_ACK_FRAMES;
+
+    for (uint32_t other = 0; other < bulk->config.node_count && follows; other++) {
+        follows = order <= bulk_queue_first(&bulk->peers[other].queue);
+    }
+    return follows;
 }
 
 /* New frames, in the order of their transfers, whomever they are for. */
