@@ -640,28 +640,26 @@ static bool stripe_receive(struct stripe *stripe, uint64_t now_ns)
     return true;
 }
 
+/* @ns, if that is still to come and before @deadline_ns. */
+static uint64_t sooner_ns(uint64_t deadline_ns, uint64_t ns, uint64_t now_ns)
+{
+    return ns > now_ns && ns < deadline_ns ? ns : deadline_ns;
+}
+
 static int sleep_ms(const struct stripe *stripe, uint64_t now_ns)
 {
+    /* What is overdue waits for libzmq to let go of it, or for a connection. */
+    const uint64_t overdue_ns = now_ns + SLEEP_MS_OVERDUE * LOOP_NS_PER_MS;
     uint64_t deadline_ns = now_ns + SLEEP_MS_MAX * LOOP_NS_PER_MS;
 
     for (uint32_t node = 0; node < stripe->bulk->config.node_count; node++) {
         const struct stripe_peer *peer = &stripe->peers[node];
-        const uint64_t out_ns = window_deadline_ns(&peer->window, now_ns);
-        const uint64_t in_ns = inbound_deadline_ns(&peer->inbound);
-        if (out_ns < deadline_ns) {
-            deadline_ns = out_ns;
-        }
-        if (peer->has_back && in_ns < deadline_ns) {
-            deadline_ns = in_ns;
-        }
+        const uint64_t ns = window_deadline_ns(&peer->window, now_ns);
+        deadline_ns = sooner_ns(deadline_ns, ns > overdue_ns ? ns : overdue_ns, now_ns);
+        deadline_ns = sooner_ns(deadline_ns, inbound_deadline_ns(&peer->inbound), now_ns);
     }
-    /* What is overdue waits for libzmq to let go of it, or for a connection. */
-    if (deadline_ns < now_ns + SLEEP_MS_OVERDUE * LOOP_NS_PER_MS) {
-        deadline_ns = now_ns + SLEEP_MS_OVERDUE * LOOP_NS_PER_MS;
-    }
-    const uint64_t burst_end_ns = stripe->burst_ns + BURST_NS;
-    if (stripe->burst_frames > 0 && burst_end_ns > now_ns && burst_end_ns < deadline_ns) {
-        deadline_ns = burst_end_ns;
+    if (stripe->burst_frames > 0) {
+        deadline_ns = sooner_ns(deadline_ns, stripe->burst_ns + BURST_NS, now_ns);
     }
     return (int)((deadline_ns - now_ns) / LOOP_NS_PER_MS) + 1;
 }
