@@ -15,8 +15,6 @@
 #include <stdlib.h>
 #include <string.h>
 
-#define ORDER_BITS 44 /* of the number of a submission; its priority is above */
-
 /* ---- reports to the loop ---- */
 
 void bulk_report_push(struct bulk *bulk, struct bulk_report *report)
@@ -208,14 +206,14 @@ void bulk_forget_steps(struct bulk *bulk, uint64_t job)
 void bulk_submit(struct bulk *bulk, struct bulk_send *send)
 {
     assert(send->node < bulk->config.node_count && send->node != bulk->config.node);
-    assert(send->priority < UINT32_C(1) << (64 - ORDER_BITS));
+    assert(send->priority < UINT32_C(1) << (64 - BULK_ORDER_BITS));
     send->header.node = (uint16_t)bulk->config.node;
     send->header.offset = 0;
     send->header.total = 0;
     for (uint32_t i = 0; i < send->piece_count; i++) {
         send->header.total += send->pieces[i].bytes;
     }
-    send->order = (uint64_t)send->priority << ORDER_BITS | bulk->submitted++;
+    send->order = (uint64_t)send->priority << BULK_ORDER_BITS | bulk->submitted++;
     send->piece = 0;
     send->piece_offset = 0;
     send->report = (struct bulk_report){.owned = false};

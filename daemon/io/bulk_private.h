@@ -12,6 +12,9 @@
 #include "daemon/io/loop.h"
 #include "proto/wire.h"
 
+#define BULK_ORDER_BITS 44 /* of a send's order: the number of its submission, below its priority  \
+                            */
+
 struct bulk_peer {
     struct bulk_queue queue;
     _Atomic uint64_t incarnation; /* 0 = not up */

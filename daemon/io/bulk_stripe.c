@@ -37,6 +37,7 @@
 #define UNDER_WAY_MAX 16 /* new frames wait while so many are not acknowledged, see next_peer() */
 #define BURST_FRAMES 2   /* see burst_allows() */
 #define BURST_NS BULK_STUCK_NS
+#define BURST_URGENT_NS (10 * LOOP_NS_PER_MS)
 #define KEPT_MAX BULK_CREDITS /* messages that wait to be read where they are */
 #define KEPT_ALIGNMENT 8      /* of every type; libzmq puts short ones anywhere */
 #define RENEW_NS (2 * (BULK_CONNECT_MS + 500) * LOOP_NS_PER_MS) /* see peer_renew() */
@@ -171,11 +172,14 @@ static bool send_again(struct stripe *stripe, struct stripe_peer *peer, uint64_t
  * After a pause, libzmq gets two frames, and then two for each that it lets go of: a link has
  * enough with that, and to check and copy sixteen megabytes would hold up what others begin at the
  * same time on these processors. A slow peer may keep the first ones: it holds up the others no
- * longer than one that is stuck.
+ * longer than one that is stuck, and what has priority 0, which a worker waits for now, for less.
  */
-static bool burst_allows(const struct stripe *stripe, uint32_t held, uint64_t now_ns)
+static bool burst_allows(const struct stripe *stripe, uint64_t order, uint32_t held,
+                         uint64_t now_ns)
 {
-    return now_ns >= stripe->burst_ns + BURST_NS || 2 * held < BURST_FRAMES + stripe->burst_frames;
+    const uint64_t for_ns = order >> BULK_ORDER_BITS == 0 ? BURST_URGENT_NS : BURST_NS;
+
+    return now_ns >= stripe->burst_ns + for_ns || 2 * held < BURST_FRAMES + stripe->burst_frames;
 }
 
 /*
@@ -213,7 +217,7 @@ static uint32_t next_peer(struct stripe *stripe, uint64_t now_ns)
         stripe->burst_ns = now_ns;
         stripe->burst_frames = 0;
     }
-    const bool may = under_way - stuck < UNDER_WAY_MAX && burst_allows(stripe, held, now_ns);
+    const bool may = under_way - stuck < UNDER_WAY_MAX && burst_allows(stripe, first, held, now_ns);
     return may ? next : node_count;
 }
 
@@ -659,6 +663,7 @@ static int sleep_ms(const struct stripe *stripe, uint64_t now_ns)
         deadline_ns = sooner_ns(deadline_ns, inbound_deadline_ns(&peer->inbound), now_ns);
     }
     if (stripe->burst_frames > 0) {
+        deadline_ns = sooner_ns(deadline_ns, stripe->burst_ns + BURST_URGENT_NS, now_ns);
         deadline_ns = sooner_ns(deadline_ns, stripe->burst_ns + BURST_NS, now_ns);
     }
     return (int)((deadline_ns - now_ns) / LOOP_NS_PER_MS) + 1;
