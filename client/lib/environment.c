@@ -124,13 +124,19 @@ static bool torchrun_has_steps(void)
            (!number_of(getenv("SLURM_STEP_NUM_NODES"), INT_MAX, &of_step) || nodes > of_step);
 }
 
-/* What tells runs within a job of Slurm apart: the step; or the port, which all ranks of a run of
- * torchrun are told. */
-static const char *slurm_run(void)
+/* What tells runs within a job of Slurm apart: the step, if all ranks have the same; and the port
+ * that all ranks of a run of torchrun are told. */
+static void job_from_slurm(struct seqsync__environment *ret, const char *slurm)
 {
-    const char *run = getenv(torchrun_has_steps() ? "MASTER_PORT" : "SLURM_STEP_ID");
+    const char *port = getenv("TORCHELASTIC_RUN_ID") != NULL ? getenv("MASTER_PORT") : NULL;
+    const char *step = getenv("SLURM_STEP_ID");
 
-    return run != NULL ? run : "0";
+    step = step != NULL ? step : "0";
+    if (port != NULL && !torchrun_has_steps()) {
+        snprintf(ret->job, sizeof(ret->job), "%s.%s.%s", slurm, step, port);
+    } else {
+        snprintf(ret->job, sizeof(ret->job), "%s.%s", slurm, port != NULL ? port : step);
+    }
 }
 
 static void job_read(struct seqsync__environment *ret)
@@ -148,7 +154,7 @@ static void job_read(struct seqsync__environment *ret)
     if (job != NULL && *job != '\0') {
         snprintf(ret->job, sizeof(ret->job), "%s", job);
     } else if (slurm != NULL && !by_mpirun) {
-        snprintf(ret->job, sizeof(ret->job), "%s.%s", slurm, slurm_run());
+        job_from_slurm(ret, slurm);
     } else if (is_named) {
         job_from_namespace(ret, name);
     } else {

@@ -48,8 +48,8 @@ struct seqsync_session_options {
     const char
         *socket_path; /* SEQSYNC_SOCKET, else /run/seqsync/seqsync.sock. Borrowed during the call */
     const char *job;  /* SEQSYNC_JOB, TORCHELASTIC_RUN_ID (but "none"), SLURM_JOB_ID.SLURM_STEP_ID
-                         (SLURM_JOB_ID.MASTER_PORT if torchrun has several steps; neither by Open
-                         MPI's mpirun),
+                         (by torchrun with .MASTER_PORT, and without the step if it has several;
+                         not by Open MPI's mpirun),
                          PMIX_NAMESPACE, else "default", which only one run at a time can have.
                          Borrowed */
     int32_t rank;     /* -1 = from the environment; so is 0 where world_size is 0 */

@@ -121,13 +121,16 @@ static const struct {
     {"RANK=2 WORLD_SIZE=4 TORCHELASTIC_RUN_ID=none MASTER_PORT=29500 GROUP_WORLD_SIZE=2 "
      "SLURM_JOB_ID=7 SLURM_STEP_ID=1 SLURM_STEP_NUM_NODES=1",
      2, 4, "7.29500"},
-    /* two runs, each in a step of its own; and without Slurm. */
+    /* two runs, each in a step of its own, and a third beside the second; and without Slurm. */
     {"RANK=1 WORLD_SIZE=2 TORCHELASTIC_RUN_ID=none MASTER_PORT=29500 GROUP_WORLD_SIZE=1 "
      "SLURM_JOB_ID=7 SLURM_STEP_ID=0 SLURM_STEP_NUM_NODES=1",
-     1, 2, "7.0"},
+     1, 2, "7.0.29500"},
     {"RANK=1 WORLD_SIZE=2 TORCHELASTIC_RUN_ID=none MASTER_PORT=29500 GROUP_WORLD_SIZE=1 "
      "SLURM_JOB_ID=7 SLURM_STEP_ID=1 SLURM_STEP_NUM_NODES=1",
-     1, 2, "7.1"},
+     1, 2, "7.1.29500"},
+    {"RANK=1 WORLD_SIZE=2 TORCHELASTIC_RUN_ID=none MASTER_PORT=29501 GROUP_WORLD_SIZE=1 "
+     "SLURM_JOB_ID=7 SLURM_STEP_ID=1 SLURM_STEP_NUM_NODES=1",
+     1, 2, "7.1.29501"},
     {"RANK=2 WORLD_SIZE=4 TORCHELASTIC_RUN_ID=none", 2, 4, "default"},
     {"SEQSYNC_JOB=none RANK=2 WORLD_SIZE=4 TORCHELASTIC_RUN_ID=run-7", 2, 4, "none"},
     {"SLURM_PROCID=1 SLURM_NTASKS=2 SLURM_JOB_ID=12 SLURM_STEP_ID=3", 1, 2, "12.3"},
