@@ -17,7 +17,7 @@ def training(comparison):
     try:
         for _ in comparison.course.training_rounds.each():
             for workers, steps in seconds.items():
-                summary, = train(comparison, workers, comparison.course.training_steps)
+                summary, = train(comparison, workers)
                 steps += summary["step_seconds"][1:]  # the first one touches all memory for the first time
             waits.append(summary["exposed_wait_fraction"])
             kept_off.append(kept_off_share(summary))
@@ -29,20 +29,19 @@ def training(comparison):
     rows.add("training_16384_tokens_step_seconds_2_workers", "s", seconds[2])
     missed = statistics.median(seconds[1]) / statistics.median(seconds[2]) < SPEEDUP
     rows.ratio(speedup, seconds[1], seconds[2], at_least=SPEEDUP,
-               remark=machine_speedup(comparison) if missed else None)
+               remark=machine_speedup(comparison, seconds[1]) if missed else None)
     rows.add(exposed, "fraction", waits, at_most=0.03)
     rows.add("training_16384_tokens_kept_off_processors", "fraction", kept_off)
 
 
-def machine_speedup(comparison):
+def machine_speedup(comparison, alone):
     """What two processors are together where nobody waits for anybody: their neighbours on the real
     machine take from them, too, and not always the same."""
     try:
-        alone, = train(comparison, 1, steps=1)
-        apart = train(comparison, 1, steps=1, at_once=2)
+        apart = train(comparison, 1, at_once=2)
     except Failed as error:
         return f"and two trainings at once fail: {error}"
-    times = sum(alone["step_seconds"][0] / one["step_seconds"][0] for one in apart)
+    times = sum(statistics.median(alone) / statistics.median(one["step_seconds"][1:]) for one in apart)
     return f"two trainings of one worker each, at once, come to {times:.2f} times one alone"
 
 
@@ -55,7 +54,7 @@ def kept_off_share(summary):
     return max(0, 1 - own / whole)
 
 
-def train(comparison, workers, steps, at_once=1):
+def train(comparison, workers, at_once=1):
     """The summaries of so many equal trainings at the same time."""
     build, course = comparison.build, comparison.course
     with workshop() as processes:
@@ -68,7 +67,7 @@ def train(comparison, workers, steps, at_once=1):
             argv += ["--step-timeout", "30min", "--"]
             argv += [os.path.join(build, "client/trainer/seqsync-trainer"), "--synthetic", "--quiet"]
             argv += ["--no-evaluation", "--size", "256x256", "--frames", "32", "--out", out]
-            argv += ["--layers", str(course.training_layers), "--steps", str(steps)]
+            argv += ["--layers", str(course.training_layers), "--steps", str(course.training_steps)]
             started.append((processes.start(name, argv, {"OPENBLAS_NUM_THREADS": "1"}), out))
         return [summary(processes, process, out) for process, out in started]
 
