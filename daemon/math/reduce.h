@@ -70,7 +70,7 @@ bool reduce_sum_f32(float *restrict dst, const float *const *src, uint32_t sourc
  * Who cuts a reduction into pieces asks for the whole. */
 bool reduce_streams(size_t bytes, uint32_t source_count);
 
-/* The kernels in use: "avx512", "avx2" or "portable"; SEQSYNC_KERNELS in the environment chooses.
+/* The kernels of sums: "avx512", "avx2" or "portable"; SEQSYNC_KERNELS in the environment chooses.
  * Static. */
 const char *reduce_kernels(void);
 
