@@ -12,8 +12,8 @@
 #include "daemon/io/loop.h"
 #include "proto/wire.h"
 
-#define BULK_ORDER_BITS 44 /* of a send's order: the number of its submission, below its priority  \
-                            */
+/* Of a send's order: the number of its submission, below its priority. */
+#define BULK_ORDER_BITS 44
 
 struct bulk_peer {
     struct bulk_queue queue;
