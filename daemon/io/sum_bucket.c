@@ -29,7 +29,8 @@ static void sum_elements(struct sum_job *sum, void *to, const void *const *sourc
                                 .store = stream ? REDUCE_STORE_STREAM : REDUCE_STORE_AUTO,
                                 .dst = to,
                                 .n = n,
-                                .divisor = integers ? 1 : divisor};
+                                .divisor = integers ? 1 : divisor,
+                                .beside_tcp = sum->job->member_count > 1};
     int32_t source = -1;
     const bool bad = reduce(&what, &source);
 

@@ -4,5 +4,5 @@
 
 uint64_t checksum_xxh3(const void *data, size_t bytes)
 {
-    return kernel_chosen(KERNEL_MEMORY_BOUND)->checksum(bytes > 0 ? data : "", bytes);
+    return kernel_chosen(KERNEL_BESIDE_TCP)->checksum(bytes > 0 ? data : "", bytes);
 }

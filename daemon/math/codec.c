@@ -15,7 +15,7 @@ _Static_assert(__BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__, "words of the wire are
 
 static const struct codec_kernels *kernels(void)
 {
-    return kernel_chosen(KERNEL_COMPUTE_BOUND)->codec;
+    return kernel_chosen(KERNEL_WIDEST)->codec;
 }
 
 size_t codec_bytes(enum codec codec, size_t n)

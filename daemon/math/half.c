@@ -13,7 +13,7 @@
 static const struct half_kernels *kernels_of(enum seqsync_dtype dtype)
 {
     assert(dtype == SEQSYNC_BF16 || dtype == SEQSYNC_F16);
-    return &kernel_chosen(KERNEL_COMPUTE_BOUND)->half[dtype == SEQSYNC_F16];
+    return &kernel_chosen(KERNEL_WIDEST)->half[dtype == SEQSYNC_F16];
 }
 
 static bool half_is_finite(enum seqsync_dtype dtype, uint16_t bits)

@@ -45,27 +45,27 @@ const struct kernel *kernel_choose(const char *wanted, size_t vector_bytes_max)
  * keep it low for a while: also for the TCP that runs between two of our frames. They are those
  * with AVX-512 but without VBMI, which holds in a virtual machine that hides the model, too.
  */
-size_t kernel_vector_bytes_max(enum kernel_bound bound)
+size_t kernel_vector_bytes_max(enum kernel_use use)
 {
 #if defined(__x86_64__)
-    if (bound == KERNEL_MEMORY_BOUND && !__builtin_cpu_supports("avx512vbmi")) {
+    if (use == KERNEL_BESIDE_TCP && !__builtin_cpu_supports("avx512vbmi")) {
         return 32;
     }
 #else
-    (void)bound;
+    (void)use;
 #endif
     return SIZE_MAX;
 }
 
-const struct kernel *kernel_chosen(enum kernel_bound bound)
+const struct kernel *kernel_chosen(enum kernel_use use)
 {
     /* Lanes may choose at the same time; they choose the same. */
-    static _Atomic(const struct kernel *) chosen[KERNEL_BOUNDS_N];
-    const struct kernel *now = atomic_load_explicit(&chosen[bound], memory_order_acquire);
+    static _Atomic(const struct kernel *) chosen[KERNEL_USES_N];
+    const struct kernel *now = atomic_load_explicit(&chosen[use], memory_order_acquire);
 
     if (now == NULL) {
-        now = kernel_choose(getenv("SEQSYNC_KERNELS"), kernel_vector_bytes_max(bound));
-        atomic_store_explicit(&chosen[bound], now, memory_order_release);
+        now = kernel_choose(getenv("SEQSYNC_KERNELS"), kernel_vector_bytes_max(use));
+        atomic_store_explicit(&chosen[use], now, memory_order_release);
     }
     return now;
 }

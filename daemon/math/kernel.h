@@ -80,15 +80,14 @@ struct kernel {
 /* All that were built, the widest last; *ret_count of them, the first runs everywhere. Static. */
 const struct kernel *const *kernel_list(size_t *ret_count);
 
-/* What a piece of work waits for. */
-enum kernel_bound {
-    KERNEL_MEMORY_BOUND,  /* sums and checksums: wider vectors gain little */
-    KERNEL_COMPUTE_BOUND, /* conversions */
-    KERNEL_BOUNDS_N,
+enum kernel_use {
+    KERNEL_WIDEST,     /* the kernel's own time is what counts */
+    KERNEL_BESIDE_TCP, /* sums and checksums of frames, which take longer to move than to read */
+    KERNEL_USES_N,
 };
 
 /* The widest vectors that pay for such work on this processor. */
-size_t kernel_vector_bytes_max(enum kernel_bound bound);
+size_t kernel_vector_bytes_max(enum kernel_use use);
 
 /* Of those that run here the one called @wanted, which may be NULL; else the widest within
  * @vector_bytes_max, or the first. */
@@ -96,7 +95,7 @@ const struct kernel *kernel_choose(const char *wanted, size_t vector_bytes_max);
 
 /* That choice for such work, with what SEQSYNC_KERNELS in the environment wants. Decided at the
  * first call. Any thread. */
-const struct kernel *kernel_chosen(enum kernel_bound bound);
+const struct kernel *kernel_chosen(enum kernel_use use);
 
 /* Makes what was stored past the caches visible to other threads as ordinary stores are. */
 void kernel_fence(void);

@@ -18,7 +18,7 @@
 
 const char *reduce_kernels(void)
 {
-    return kernel_chosen(KERNEL_MEMORY_BOUND)->name;
+    return kernel_chosen(KERNEL_WIDEST)->name;
 }
 
 bool reduce_streams(size_t bytes, uint32_t source_count)
@@ -112,8 +112,8 @@ bool reduce(const struct reduce *what, int32_t *ret_source)
         memset(what->dst, 0, what->n * element);
         return false;
     }
-    kernel_reduce_fn *const kernel =
-        kernel_chosen(KERNEL_MEMORY_BOUND)->reduce[what->dtype - 1][what->op - 1];
+    const enum kernel_use use = what->beside_tcp ? KERNEL_BESIDE_TCP : KERNEL_WIDEST;
+    kernel_reduce_fn *const kernel = kernel_chosen(use)->reduce[what->dtype - 1][what->op - 1];
     const struct kernel_how how = how_to(what);
     for (size_t first = 0; first < what->n; first += REDUCE_BLOCK) {
         const size_t length = what->n - first < REDUCE_BLOCK ? what->n - first : REDUCE_BLOCK;

@@ -27,6 +27,7 @@ struct reduce {
     void *dst; /* overlaps no source */
     size_t n;
     int64_t divisor; /* of SEQSYNC_SUM of floats, >= 0; 1 with anything else */
+    bool beside_tcp; /* see kernel.h; the bits are the same */
 };
 
 /*
@@ -70,7 +71,7 @@ bool reduce_sum_f32(float *restrict dst, const float *const *src, uint32_t sourc
  * Who cuts a reduction into pieces asks for the whole. */
 bool reduce_streams(size_t bytes, uint32_t source_count);
 
-/* The kernels of sums: "avx512", "avx2" or "portable"; SEQSYNC_KERNELS in the environment chooses.
+/* The widest kernels: "avx512", "avx2" or "portable"; SEQSYNC_KERNELS in the environment chooses.
  * Static. */
 const char *reduce_kernels(void);
 

@@ -363,15 +363,15 @@ static void kernels_are_what_the_environment_wants(void **state)
         if (kernels[k]->runs_here()) {
             widest = kernels[k]->name;
             if (wanted != NULL && strcmp(wanted, widest) == 0) {
-                assert_string_equal(kernel_chosen(KERNEL_COMPUTE_BOUND)->name, wanted);
+                assert_string_equal(kernel_chosen(KERNEL_BESIDE_TCP)->name, wanted);
                 assert_string_equal(reduce_kernels(), wanted);
                 return;
             }
         }
     }
-    assert_string_equal(kernel_chosen(KERNEL_COMPUTE_BOUND)->name, widest);
-    assert_string_equal(reduce_kernels(),
-                        kernel_choose(NULL, kernel_vector_bytes_max(KERNEL_MEMORY_BOUND))->name);
+    assert_string_equal(reduce_kernels(), widest);
+    assert_string_equal(kernel_chosen(KERNEL_BESIDE_TCP)->name,
+                        kernel_choose(NULL, kernel_vector_bytes_max(KERNEL_BESIDE_TCP))->name);
 }
 
 static void kernels_are_no_wider_than_pays_unless_they_are_wanted(void **state)
