@@ -172,7 +172,7 @@ static bool send_again(struct stripe *stripe, struct stripe_peer *peer, uint64_t
  * After a pause, libzmq gets two frames, and then two for each that it lets go of: a link has
  * enough with that, and to check and copy sixteen megabytes would hold up what others begin at the
  * same time on these processors. A slow peer may keep the first ones: it holds up the others no
- * longer than one that is stuck, and what has priority 0, which a worker waits for now, for less.
+ * longer than one that is stuck, and keys, values and collectives (priority 0) for less.
  */
 static bool burst_allows(const struct stripe *stripe, uint64_t order, uint32_t held,
                          uint64_t now_ns)
