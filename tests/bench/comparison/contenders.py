@@ -76,6 +76,17 @@ def limit(place):
     return start("limit", place, [place.processes.start("limit", argv)], 1)
 
 
+def tcp(place, name, port, send_buffer):
+    """What TCP allows between hosts with one rank each: the bytes of an all-reduce, and no sum."""
+    started = []
+    for rank in range(place.ranks):
+        argv = [place.program("tests/bench/tcp_worker"), place.processes.path, name, rank, place.ranks,
+                place.hosts.address((rank + 1) % place.ranks), port, send_buffer]
+        started.append(place.processes.start(f"{name}-{rank}", list(map(str, argv)),
+                                             netns=place.netns(rank)))
+    return start(name, place, started, place.ranks)
+
+
 def gloo(place):
     store = os.path.join(place.processes.folder, f"gloo-{time.monotonic_ns()}")
     argv = [sys.executable, "-B", os.path.join(HERE, "gloo_worker.py"), place.processes.path, store]

@@ -59,6 +59,14 @@ class Measured:
     def median(self, name):
         return statistics.median(self.seconds[name])
 
+    def keep_fastest(self, name, variants):
+        """Makes one contender, @name, of several @variants."""
+        times = [self.seconds.pop(who) for who in variants if self.has(who)]
+        if times:
+            self.seconds[name] = min(times, key=statistics.median)
+        elif variants:
+            self.failures[name] = self.why(*variants)
+
 
 @contextlib.contextmanager
 def workshop():

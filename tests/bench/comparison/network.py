@@ -2,17 +2,21 @@
 import contextlib
 import statistics
 import time
+from functools import partial
 
 import contenders
 from hosts import PORT, Hosts, Refused
 from measure import Measured, busy_share, enter, interleave, workshop
-from node import MIB, TOKENS
+from node import KIB, MIB, TOKENS
 from processes import Failed
 
 GBIT = 10**9
 SIZE = 64 * MIB
 BUSY = 0.95  # share of the processors from which on they are what limits
 OTHERS_MAX = 0.1  # of them; beyond, a busy processor says nothing about us
+# Send buffers of bare TCP, of which the faster counts. Larger ones, as Linux chooses by itself, are
+# slower: acknowledgements wait behind the data that goes their way.
+TCP_BUFFERS = {"tcp-small": 96 * KIB, "tcp-large": 256 * KIB}
 
 
 @contextlib.contextmanager
@@ -45,20 +49,25 @@ def all_reduce(comparison, count, rate):
         return figures
 
     others = 0
+    # At 1 Gbit/s the link is the limit, which iperf3 tells.
+    limits = TCP_BUFFERS if rate > GBIT else {}
+    rounds = comparison.course.fast_rounds if rate > GBIT else comparison.course.network_rounds
     try:
         with several_hosts(comparison, count, rate, 1) as place:
             entrants, failures = enter([
                 ("seqsync", lambda: contenders.Daemons(place).workers("seqsync", "reduce_worker")),
                 ("openmpi", lambda: contenders.openmpi(place)),
                 ("gloo", lambda: contenders.gloo(place)),
-            ])
+            ] + [(who, partial(contenders.tcp, place, who, PORT + 100 + i, limits[who]))
+                 for i, who in enumerate(limits)])
             others = busy_share(lambda: time.sleep(1))[1]
-            measured = interleave(entrants, failures, SIZE // 4, comparison.course.network_rounds, watch)
+            measured = interleave(entrants, failures, SIZE // 4, rounds, watch)
+        measured.keep_fastest("tcp", limits)
     except Refused as error:
         measured = Measured({"seqsync": str(error)})
     comparison.keep(name, SIZE, measured)
     bound = bound_seconds(count, rate)
-    for who in ("seqsync", "openmpi", "gloo"):
+    for who in ("seqsync", "openmpi", "gloo", "tcp"):
         target = 0.94 if who == "seqsync" and rate == GBIT else None
         if measured.has(who):
             fractions = [bound / seconds for seconds in measured.seconds[who]]
@@ -84,7 +93,11 @@ def add_fast_rows(comparison, name, measured, busy, others):
             excuse = f"bound by the processors: {100 * statistics.median(busy):.0f} % busy"
     peers = [who for who in ("openmpi", "gloo") if measured.has(who)] or ["gloo"]
     best = min(peers, key=measured.median) if measured.has(*peers) else peers[0]
-    comparison.versus(f"{name}_vs_better_peer", measured, best, at_least=1.2, excuse=excuse)
+    remark = None
+    if measured.has("tcp", best):
+        remark = f"bare TCP, which sums nothing, comes to {measured.median(best) / measured.median('tcp'):.2f}"
+    comparison.versus(f"{name}_vs_tcp", measured, "tcp")
+    comparison.versus(f"{name}_vs_better_peer", measured, best, at_least=1.2, excuse=excuse, remark=remark)
 
 
 # ---- two workers on each host ----

@@ -8,9 +8,9 @@ matplotlib.use("Agg")
 from matplotlib import pyplot  # noqa: E402  (the backend is to be chosen first)
 
 COLORS = {"seqsync": "tab:blue", "openmpi": "tab:orange", "gloo": "tab:green", "limit": "tab:gray",
-          "one-a-host": "tab:cyan"}
+          "one-a-host": "tab:cyan", "tcp": "tab:gray"}
 LABELS = {"seqsync": "seqsync", "openmpi": "Open MPI", "gloo": "Gloo", "limit": "memory limit",
-          "one-a-host": "seqsync, one worker a host"}
+          "one-a-host": "seqsync, one worker a host", "tcp": "bare TCP, no sum"}
 
 
 def by_contender(samples, prefix):
@@ -70,7 +70,7 @@ def draw_hosts(path, machine, samples):
     if not groups:
         return
     figure, axis = pyplot.subplots(figsize=(max(5, 1.4 * len(groups)), 4.2))
-    shown = [who for who in ("seqsync", "one-a-host", "openmpi", "gloo")
+    shown = [who for who in ("seqsync", "one-a-host", "openmpi", "gloo", "tcp")
              if any(who in sample["seconds"] for *_, sample in groups)]
     width = 0.8 / len(shown)
     for i, who in enumerate(shown):

@@ -18,7 +18,9 @@ class Course:
         # Small sums are quick, and their times the most scattered: they get many rounds.
         self.rounds = Rounds(5, 41, 1.5) if quick else Rounds(11, 101, 5)
         self.network_rounds = Rounds(5, 11, 8) if quick else Rounds(9, 21, 20)
-        self.checksum_rounds = Rounds(40, 80, 12) if quick else Rounds(100, 200, 30)
+        # At 10 Gbit/s rounds differ by a tenth, and targets by less from what is measured.
+        self.fast_rounds = Rounds(11, 61, 15) if quick else Rounds(41, 121, 40)
+        self.checksum_rounds = Rounds(40, 200, 22) if quick else Rounds(100, 400, 60)
         self.sizes = [4 << i for i in range(0, 27, 2)]
         self.training_rounds = Rounds(2, 5, 100) if quick else Rounds(3, 3, 0)
         self.training_steps = 3
