@@ -39,7 +39,9 @@ struct fixture {
     char endpoints[NODES][128];
     struct node nodes[NODES];
     uint32_t sent;
-    uint32_t flags; /* of all frames that are sent */
+    uint32_t flags;    /* of all frames that are sent */
+    uint32_t priority; /* likewise */
+    void *mute;        /* see mute_peer() */
     bool timed_out;
     uint8_t *source;
     uint8_t *target;
@@ -163,6 +165,12 @@ static int teardown(void **state)
         rescues += counters.rescues;
         bulk_close(fixture->nodes[i].bulk);
     }
+    if (fixture->mute != NULL) {
+        char path[128];
+        zmq_close(fixture->mute);
+        snprintf(path, sizeof(path), "%s/mute", fixture->dir);
+        unlink(path);
+    }
     zmq_ctx_term(fixture->zmq);
     for (uint32_t i = 0; i < NODES; i++) {
         bulk_free(fixture->nodes[i].bulk);
@@ -215,7 +223,8 @@ static struct bulk_send *submit(struct fixture *fixture, uint32_t from, uint32_t
                                     .header = transfer,
                                     .node = to,
                                     .pieces = sent->pieces,
-                                    .piece_count = piece_count};
+                                    .piece_count = piece_count,
+                                    .priority = fixture->priority};
     sent->send.header.flags = fixture->flags;
     bulk_submit(fixture->nodes[from].bulk, &sent->send);
     return &sent->send;
@@ -410,6 +419,101 @@ static void frames_that_promise_more_in_vain_are_acknowledged(void **state)
     frames_in_a_row_are_acknowledged_without_being_sent_again(state);
 }
 
+/* Node 0 looks for @peer at another path from now on. */
+static void move_peer(struct fixture *fixture, uint32_t peer, const char *name)
+{
+    char endpoint[128];
+
+    snprintf(endpoint, sizeof(endpoint), "ipc://%s/%s", fixture->dir, name);
+    bulk_peer_at(fixture->nodes[0].bulk, peer, endpoint);
+    bulk_peer(fixture->nodes[0].bulk, peer, 100 + peer);
+}
+
+/* Listens at "mute", as a first stripe that acknowledges nothing and reads only what we do. */
+static void mute_peer(struct fixture *fixture)
+{
+    const int one = 1, linger = 0, deadline_ms = 20000;
+    char endpoint[128];
+
+    snprintf(endpoint, sizeof(endpoint), "ipc://%s/mute", fixture->dir);
+    fixture->mute = zmq_socket(fixture->zmq, ZMQ_PULL);
+    assert_int_equal(zmq_setsockopt(fixture->mute, ZMQ_RCVHWM, &one, sizeof(one)), 0);
+    assert_int_equal(zmq_setsockopt(fixture->mute, ZMQ_RCVTIMEO, &deadline_ms, sizeof(int)), 0);
+    assert_int_equal(zmq_setsockopt(fixture->mute, ZMQ_LINGER, &linger, sizeof(linger)), 0);
+    assert_int_equal(zmq_bind(fixture->mute, endpoint), 0);
+}
+
+/* Whether its next frame promises more. */
+static bool mute_read(struct fixture *fixture)
+{
+    uint8_t bytes[BULK_HEADER_BYTES];
+    struct bulk_header header;
+
+    assert_int_equal(zmq_recv(fixture->mute, bytes, sizeof(bytes), 0), sizeof(bytes));
+    const int length = zmq_recv(fixture->mute, fixture->target, BYTES, 0);
+    assert_true(length > 0);
+    assert_null(bulk_header_decode(bytes, sizeof(bytes), (size_t)length, &header));
+    return (header.flags & BULK_MORE) != 0;
+}
+
+/* @queued: transfers in their order, "26" for one to node 2 of 6 frames; node 1 is away. @promises:
+ * of the frames to node 2, '+' for each that promises more. */
+static void check_promises(struct fixture *fixture, const char *queued, const char *promises)
+{
+    struct bulk_piece frames[9];
+    char seen[BULK_CREDITS] = "";
+
+    for (size_t i = 0; i < 9; i++) {
+        frames[i] = (struct bulk_piece){fixture->source, 1};
+    }
+    move_peer(fixture, 1, "nobody");
+    move_peer(fixture, 2, "mute");
+    for (size_t i = 0; i < strlen(queued); i += 3) {
+        submit(fixture, 0, (uint32_t)(queued[i] - '0'), frames, (uint32_t)(queued[i + 1] - '0'));
+    }
+    mute_peer(fixture); /* only now: all is queued before the first frame is cut */
+    for (size_t i = 0; i < strlen(promises); i++) {
+        seen[i] = mute_read(fixture) ? '+' : '-';
+    }
+    assert_string_equal(seen, promises);
+}
+
+static void more_is_promised_once_enough_is_under_way_and_not_by_the_last_frame(void **state)
+{
+    check_promises(*state, "26 22", "----+++-");
+}
+
+static void more_is_not_promised_when_it_is_the_turn_of_another_peer(void **state)
+{
+    check_promises(*state, "26 11 22", "----+---");
+}
+
+static void more_is_not_promised_when_another_stripe_may_take_it(void **state)
+{
+    check_promises(*state, "26 22", "--------");
+}
+
+/* After a pause, frames go as libzmq lets go of those before: of these it never does. */
+static void a_peer_that_keeps_the_first_frames_stops_no_sum_for_another(void **state)
+{
+    struct fixture *fixture = *state;
+    const struct bulk_piece piece = {fixture->source, BYTES};
+    const struct bulk_piece to = {fixture->target, BYTES};
+
+    fixture->priority = 1;
+    mute_peer(fixture);
+    move_peer(fixture, 2, "mute");
+    for (uint32_t i = 0; i < BULK_HELD_MAX; i++) {
+        submit(fixture, 0, 2, &piece, 1);
+    }
+    (void)mute_read(fixture); /* it is connected, and its frames come first */
+    memset(fixture->target, 0, BYTES);
+    expect(fixture, 1, 0, &to, 1);
+    submit(fixture, 0, 1, &piece, 1);
+    run_until(fixture, &fixture->nodes[1].arrivals, 1);
+    assert_memory_equal(fixture->target, fixture->source, BYTES);
+}
+
 /* A stranger on the socket: raw frames, good and bad. */
 static void raw_send(void *socket, const struct bulk_header *header, size_t header_bytes,
                      const void *payload, size_t length, int extra_parts)
@@ -488,6 +592,15 @@ int main(void)
         cmocka_unit_test_setup_teardown(frames_in_a_row_are_acknowledged_without_being_sent_again,
                                         setup_one_stripe, teardown),
         cmocka_unit_test_setup_teardown(frames_that_promise_more_in_vain_are_acknowledged,
+                                        setup_one_stripe, teardown),
+        cmocka_unit_test_setup_teardown(
+            more_is_promised_once_enough_is_under_way_and_not_by_the_last_frame, setup_one_stripe,
+            teardown),
+        cmocka_unit_test_setup_teardown(more_is_not_promised_when_it_is_the_turn_of_another_peer,
+                                        setup_one_stripe, teardown),
+        cmocka_unit_test_setup_teardown(more_is_not_promised_when_another_stripe_may_take_it, setup,
+                                        teardown),
+        cmocka_unit_test_setup_teardown(a_peer_that_keeps_the_first_frames_stops_no_sum_for_another,
                                         setup_one_stripe, teardown),
         cmocka_unit_test_setup_teardown(an_empty_transfer_arrives, setup, teardown),
         cmocka_unit_test_setup_teardown(what_nobody_expects_is_dropped_and_counted, setup,
