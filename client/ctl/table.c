@@ -56,7 +56,8 @@ void table_row(struct table *table)
 }
 
 /* Adds to @text, which may be NULL, without control characters. False if out of memory. */
-static bool add_text(char **text, const char *format, va_list list)
+__attribute__((format(printf, 2, 0))) static bool add_text(char **text, const char *format,
+                                                           va_list list)
 {
     char *more;
     if (vasprintf(&more, format, list) < 0) {

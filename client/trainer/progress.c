@@ -54,7 +54,8 @@ void progress_step(struct progress *progress, const struct progress_step *step)
             step->done, progress->steps, step->loss, (double)progress->tokens / seconds, waiting);
 }
 
-static void say(const struct progress *progress, const char *format, va_list arguments)
+__attribute__((format(printf, 2, 0))) static void say(const struct progress *progress,
+                                                      const char *format, va_list arguments)
 {
     if (progress->shown && progress->terminal) {
         fputs("\r\033[K", stderr);

@@ -153,7 +153,7 @@ void convert_message_out(const struct message *message, struct convert_out *ret)
         reports_out(&message->reports, ret);
         return;
     }
-    assert(!"a message of no kind");
+    assert(false); /* a message of no kind */
 }
 
 static void formed_out(const struct entry *entry, struct convert_out *ret)

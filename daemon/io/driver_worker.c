@@ -594,7 +594,7 @@ static void worker_on_message(void *ctx, uint32_t handle, const struct worker_pe
                                                        .text = message->leave->text}});
         return;
     default:
-        assert(!"the frame decoder lets no other body pass");
+        assert(false); /* the frame decoder lets no other body pass */
     }
 }
 

@@ -34,7 +34,7 @@ static uint8_t bulk_kind_of(enum transfer_kind kind)
     case TRANSFER_ASK:
         return BULK_ASK;
     }
-    assert(!"a transfer of no kind");
+    assert(false); /* a transfer of no kind */
     return 0;
 }
 
