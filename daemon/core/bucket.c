@@ -1,7 +1,6 @@
 #include "daemon/core/bucket.h"
 
 #include <assert.h>
-#include <string.h>
 
 void bucket_init(struct bucket *bucket, struct piece *pieces, uint32_t piece_count, bool replicated)
 {
@@ -53,20 +52,17 @@ int bucket_piece_ready(struct bucket *bucket, const struct piece *piece)
     return bucket->ready_count == bucket->piece_count ? 1 : 0;
 }
 
-bool bucket_awaits(const struct bucket *bucket, const struct piece_members *members,
-                   uint64_t ret_nodes[PIECE_LINKS_N], bool *ret_partial)
+struct piece_wait bucket_awaits(const struct bucket *bucket, const struct piece_members *members)
 {
-    bool awaits = false;
+    struct piece_wait earliest = {.hop = PIECE_HOPS_N};
 
-    memset(ret_nodes, 0, PIECE_LINKS_N * sizeof(ret_nodes[0]));
-    *ret_partial = false;
     for (uint32_t i = 0; i < bucket->piece_count; i++) {
-        enum piece_link link;
-        bool partial;
-        const uint64_t nodes = piece_awaits(&bucket->pieces[i], members, &link, &partial);
-        ret_nodes[link] |= nodes;
-        *ret_partial |= partial;
-        awaits |= nodes != 0;
+        const struct piece_wait wait = piece_awaits(&bucket->pieces[i], members);
+        if (wait.hop < earliest.hop) {
+            earliest = wait;
+        } else if (wait.hop == earliest.hop) {
+            earliest.nodes |= wait.nodes;
+        }
     }
-    return awaits;
+    return earliest;
 }

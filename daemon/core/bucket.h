@@ -36,9 +36,7 @@ int bucket_contribute(struct bucket *bucket, const struct piece_members *members
  * than the others. */
 int bucket_piece_ready(struct bucket *bucket, const struct piece *piece);
 
-/* Nodes that something is awaited from, as bits of each list; false if there are none.
- * @ret_partial: a partial sum, else results only. */
-bool bucket_awaits(const struct bucket *bucket, const struct piece_members *members,
-                   uint64_t ret_nodes[PIECE_LINKS_N], bool *ret_partial);
+/* What its pieces await on the earliest hop that any does. */
+struct piece_wait bucket_awaits(const struct bucket *bucket, const struct piece_members *members);
 
 #endif

@@ -328,21 +328,28 @@ enum piece_todo piece_next(struct piece *piece, const struct piece_members *memb
     return PIECE_WAIT;
 }
 
-uint64_t piece_awaits(const struct piece *piece, const struct piece_members *members,
-                      enum piece_link *ret_link, bool *ret_partial)
+struct piece_wait piece_awaits(const struct piece *piece, const struct piece_members *members)
 {
-    *ret_partial = piece->state == PIECE_PARTIAL || piece->state == PIECE_TEAM_PARTIAL;
+    struct piece_wait wait;
+
     switch (piece->state) {
     case PIECE_PARTIAL:
+        wait = (struct piece_wait){.hop = PIECE_HOP_PARTIAL, .link = PIECE_MATE};
+        break;
     case PIECE_TEAM_PARTIAL:
-        *ret_link = piece->state == PIECE_PARTIAL ? PIECE_MATE : PIECE_COVERER;
-        return partial_senders(piece, members, *ret_link) & ~piece->partials[*ret_link];
+        wait = (struct piece_wait){.hop = PIECE_HOP_TEAM_PARTIAL, .link = PIECE_COVERER};
+        break;
     case PIECE_TEAM_RESULT:
+        wait = (struct piece_wait){.hop = PIECE_HOP_TEAM_RESULT, .link = PIECE_OWNER};
+        break;
     case PIECE_SHARED:
-        *ret_link = piece->state == PIECE_SHARED ? PIECE_MATE : PIECE_OWNER;
-        return result_senders(members, *ret_link) & ~piece->results[*ret_link];
+        wait = (struct piece_wait){.hop = PIECE_HOP_RESULT, .link = PIECE_MATE};
+        break;
     default:
-        *ret_link = PIECE_MATE;
-        return 0;
+        return (struct piece_wait){.hop = PIECE_HOPS_N};
     }
+    wait.nodes = wait.hop <= PIECE_HOP_TEAM_PARTIAL
+                     ? partial_senders(piece, members, wait.link) & ~piece->partials[wait.link]
+                     : result_senders(members, wait.link) & ~piece->results[wait.link];
+    return wait.nodes != 0 ? wait : (struct piece_wait){.hop = PIECE_HOPS_N};
 }

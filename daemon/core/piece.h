@@ -131,10 +131,24 @@ enum piece_verdict piece_judge(const struct piece *piece);
 /* Moves on if it can; the caller performs what it says and asks again. */
 enum piece_todo piece_next(struct piece *piece, const struct piece_members *members);
 
-/* Nodes that something is awaited from now, and where they stand; @ret_partial: a partial sum, else
- * a result. */
-uint64_t piece_awaits(const struct piece *piece, const struct piece_members *members,
-                      enum piece_link *ret_link, bool *ret_partial);
+/* The ways that a piece goes between nodes, in their order; without teams, the first and the last.
+ * What is missing on one is missing on all later ones, of other nodes. */
+enum piece_hop {
+    PIECE_HOP_PARTIAL = 0,
+    PIECE_HOP_TEAM_PARTIAL,
+    PIECE_HOP_TEAM_RESULT,
+    PIECE_HOP_RESULT,
+    PIECE_HOPS_N,
+};
+
+struct piece_wait {
+    enum piece_hop hop; /* PIECE_HOPS_N = nothing is awaited */
+    enum piece_link link;
+    uint64_t nodes; /* places in that list */
+};
+
+/* What is awaited of other nodes now. */
+struct piece_wait piece_awaits(const struct piece *piece, const struct piece_members *members);
 
 /* Whether a piece may go from one state to another. */
 bool piece_may_move(enum piece_state from, enum piece_state to);

@@ -35,7 +35,8 @@ static uint32_t step_laggards(const struct engine_job *job, struct rank_set *ret
 
 /*
  * Who waits only for its own workers speaks at the deadline; who has something to wait for from
- * another node as well, and so may be a victim, later.
+ * another node as well, and so may be a victim, later; and the later, the more nodes a sum has to
+ * pass before it comes here.
  */
 static uint64_t step_patience_ns(const struct engine *engine, const struct engine_job *job)
 {
@@ -55,8 +56,10 @@ static uint64_t step_patience_ns(const struct engine *engine, const struct engin
         if (collective_across(job, COLLECTIVE_RUNNING) != NULL) {
             return timeout + grace; /* io knows what that waits for, and speaks before */
         }
-        /* The conductor knows who is late for a collective, and speaks after one grace. */
-        return timeout + (work_awaits_agreement(job) ? 2 * grace : grace / 2);
+        if (work_awaits_agreement(job)) {
+            return timeout + 2 * grace; /* the conductor knows who is late, and speaks after one */
+        }
+        return timeout + grace / 2 + grace / 2 * work_awaited_hop(job) / PIECE_HOPS_N;
     default:
         return 2 * (timeout + grace); /* the conductor speaks before */
     }

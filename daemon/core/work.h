@@ -62,6 +62,10 @@ bool work_awaits_peers(const struct engine_job *job);
 /* Whether that is only that ranks of other nodes begin a collective. */
 bool work_awaits_agreement(const struct engine_job *job);
 
+/* If sums of buckets are all that is awaited: the earliest of their hops (piece.h), on which the
+ * senders may be waiting themselves for the ones before. Else 0. */
+uint32_t work_awaited_hop(const struct engine_job *job);
+
 /* What the step awaits of other nodes, and who is to blame (-1 = nobody in particular), for a
  * person. */
 void work_explain(const struct engine *engine, const struct engine_job *job, char *ret, size_t size,

@@ -231,23 +231,33 @@ static bool awaits_returns(const struct engine_job *job, const struct exchange *
     return rank_set_next(ret_nodes, 0) != RANK_SET_END;
 }
 
-/* Likewise of a bucket. @ret_partial: partial sums are missing, else results only. */
-static bool awaits_bucket(const struct engine_job *job, const struct bucket *bucket,
-                          struct rank_set *ret_nodes, bool *ret_partial)
+/* What buckets await on the earliest hop that any does; @ret_id: the first such one. */
+static struct piece_wait buckets_await(const struct engine_job *job, uint32_t *ret_id)
+{
+    struct piece_wait earliest = {.hop = PIECE_HOPS_N};
+
+    *ret_id = 0;
+    for (uint32_t i = 0; i < job->bucket_count && earliest.hop != PIECE_HOP_PARTIAL; i++) {
+        const struct piece_wait wait = bucket_awaits(&job->buckets[i], &job->members);
+        if (wait.hop < earliest.hop) {
+            earliest = wait;
+            *ret_id = i;
+        }
+    }
+    return earliest;
+}
+
+static void wait_nodes(const struct engine_job *job, const struct piece_wait *wait,
+                       struct rank_set *ret)
 {
     const uint16_t *const links[PIECE_LINKS_N] = {[PIECE_MATE] = job->links.mates,
                                                   [PIECE_COVERER] = job->links.coverers,
                                                   [PIECE_OWNER] = job->links.owners};
-    uint64_t places[PIECE_LINKS_N];
-    const bool awaits = bucket_awaits(bucket, &job->members, places, ret_partial);
 
-    rank_set_clear(ret_nodes);
-    for (uint32_t link = 0; link < PIECE_LINKS_N; link++) {
-        for (; places[link] != 0; places[link] &= places[link] - 1) {
-            rank_set_add(ret_nodes, links[link][__builtin_ctzll(places[link])]);
-        }
+    rank_set_clear(ret);
+    for (uint64_t places = wait->nodes; places != 0; places &= places - 1) {
+        rank_set_add(ret, links[wait->link][__builtin_ctzll(places)]);
     }
-    return awaits;
 }
 
 /* Whether all ranks of this node have entered a collective of the job that others have not. */
@@ -261,24 +271,33 @@ static bool awaits_entry(const struct engine_job *job)
     return job->local_count < job->world_size;
 }
 
-/* Whether anything is awaited but that others begin a collective, which the conductor knows of. */
-static bool awaits_more_than_agreement(const struct engine_job *job)
+static bool awaits_more_than_sums(const struct engine_job *job)
 {
     struct rank_set nodes;
-    bool partial;
 
     for (uint32_t i = 0; i < job->exchange_count; i++) {
         if (awaits_kv(job, &job->exchanges[i]) || awaits_returns(job, &job->exchanges[i], &nodes)) {
             return true;
         }
     }
-    for (uint32_t i = 0; i < job->bucket_count; i++) {
-        if (awaits_bucket(job, &job->buckets[i], &nodes, &partial)) {
-            return true;
-        }
-    }
     return collective_across(job, COLLECTIVE_RUNNING) != NULL || awaits_entry(job) ||
            blockers(job, /* waiting= */ true) != 0;
+}
+
+/* Whether anything is awaited but that others begin a collective, which the conductor knows of. */
+static bool awaits_more_than_agreement(const struct engine_job *job)
+{
+    uint32_t id;
+
+    return awaits_more_than_sums(job) || buckets_await(job, &id).hop != PIECE_HOPS_N;
+}
+
+uint32_t work_awaited_hop(const struct engine_job *job)
+{
+    uint32_t id;
+    const enum piece_hop hop = buckets_await(job, &id).hop;
+
+    return hop == PIECE_HOPS_N || awaits_more_than_sums(job) ? 0 : hop;
 }
 
 bool work_awaits_peers(const struct engine_job *job)
@@ -335,13 +354,14 @@ void work_explain(const struct engine *engine, const struct engine_job *job, cha
             return;
         }
     }
-    for (uint32_t i = 0; i < job->bucket_count; i++) {
-        bool partial;
-        if (awaits_bucket(job, &job->buckets[i], &nodes, &partial)) {
-            text_add(&text, "the %s of bucket %u from ", partial ? "partial sum" : "result", i);
-            explain_nodes(engine, &nodes, &text, ret_node);
-            return;
-        }
+    uint32_t bucket;
+    const struct piece_wait wait = buckets_await(job, &bucket);
+    if (wait.hop != PIECE_HOPS_N) {
+        text_add(&text, "the %s of bucket %u from ",
+                 wait.hop <= PIECE_HOP_TEAM_PARTIAL ? "partial sum" : "result", bucket);
+        wait_nodes(job, &wait, &nodes);
+        explain_nodes(engine, &nodes, &text, ret_node);
+        return;
     }
     const uint64_t waiting = blockers(job, /* waiting= */ true);
     if (begun != NULL) {

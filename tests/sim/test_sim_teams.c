@@ -284,6 +284,64 @@ static void a_rank_that_hangs_is_named_beyond_its_team(void **state)
     }
 }
 
+static void expect_named(const struct sim *sim, uint32_t one, uint32_t other)
+{
+    for (uint32_t rank = 0; rank < script.world_size; rank++) {
+        const struct sim_outcome *outcome = sim_outcome(sim, "job", rank);
+        if (outcome->code != SEQSYNC_ERR_TIMEOUT ||
+            (outcome->node != (int32_t)one && outcome->node != (int32_t)other)) {
+            fail_msg("node %u or %u is at fault, and rank %u is told: %s", one, other, rank,
+                     outcome->text);
+        }
+    }
+}
+
+/* All others wait for it in the end, most of them by way of nodes that wait themselves. */
+static void a_node_whose_sums_do_not_arrive_is_named_beyond_its_team(void **state)
+{
+    (void)state;
+    for (uint32_t nodes = 4; nodes <= 18; nodes += 7) {
+        for (uint32_t mute = 0; mute < nodes; mute++) {
+            struct sim *sim = sim_new_direct(mute, nodes, 4);
+            make_script(nodes, 2);
+            for (uint32_t to = 0; to < nodes; to++) {
+                sim_lose_transfers(sim, mute, to);
+            }
+            sim_start(sim, &script);
+            assert_true(sim_run(sim));
+            expect_named(sim, mute, mute);
+            sim_free(sim);
+        }
+    }
+}
+
+/* Within a team or between two. Links that no sum takes stop nothing. */
+static void of_a_link_that_carries_no_sums_an_end_is_named(void **state)
+{
+    const uint32_t nodes = 11;
+    uint32_t stopped = 0;
+
+    (void)state;
+    for (uint32_t one = 0; one < nodes; one++) {
+        for (uint32_t other = 0; other < one; other++) {
+            struct sim *sim = sim_new_direct(one * nodes + other, nodes, 4);
+            make_script(nodes, 2);
+            sim_lose_transfers(sim, one, other);
+            sim_lose_transfers(sim, other, one);
+            sim_start(sim, &script);
+            assert_true(sim_run(sim));
+            if (sim_outcome(sim, "job", 0)->state == SIM_DONE) {
+                expect_done(sim);
+            } else {
+                expect_named(sim, one, other);
+                stopped++;
+            }
+            sim_free(sim);
+        }
+    }
+    assert_true(stopped >= 2 * nodes);
+}
+
 int main(int argc, char **argv)
 {
     const struct CMUnitTest tests[] = {
@@ -294,6 +352,8 @@ int main(int argc, char **argv)
         cmocka_unit_test(a_lost_node_is_named_on_all_others),
         cmocka_unit_test(a_lost_first_node_takes_no_step_with_it),
         cmocka_unit_test(a_rank_that_hangs_is_named_beyond_its_team),
+        cmocka_unit_test(a_node_whose_sums_do_not_arrive_is_named_beyond_its_team),
+        cmocka_unit_test(of_a_link_that_carries_no_sums_an_end_is_named),
     };
 
     if (argc > 1) {

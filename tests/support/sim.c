@@ -449,7 +449,8 @@ static void deliver(struct sim *sim, struct sim_item *item)
         }
         return;
     case ITEM_TRANSFER:
-        if (!sim->cut[item->from][node->index]) {
+        if (!sim->cut[item->from][node->index] &&
+            !rank_set_has(&sim->unreached[item->from], node->index)) {
             sim_io_arrived(node, item);
         }
         return;
@@ -740,6 +741,11 @@ void sim_latency(struct sim *sim, uint32_t max_us)
 void sim_transfer_lag(struct sim *sim, uint32_t us)
 {
     sim->transfer_lag_us = us;
+}
+
+void sim_lose_transfers(struct sim *sim, uint32_t from, uint32_t to)
+{
+    rank_set_add(&sim->unreached[from], to);
 }
 
 void sim_stall_collectives(struct sim *sim)

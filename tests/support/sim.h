@@ -150,6 +150,8 @@ void sim_kill_rank(struct sim *sim, const char *job, uint32_t rank);
 /* The link between two nodes loses everything; and works again, over new connections. */
 void sim_cut(struct sim *sim, uint32_t a, uint32_t b);
 void sim_heal(struct sim *sim, uint32_t a, uint32_t b);
+/* Transfers from one node to another are lost from now on; their daemons still hear each other. */
+void sim_lose_transfers(struct sim *sim, uint32_t from, uint32_t to);
 /* The connection from one node to another breaks, and stands again after @ms: till then nothing
  * more arrives, and then all of it. */
 void sim_break(struct sim *sim, uint32_t from, uint32_t to, uint32_t ms);

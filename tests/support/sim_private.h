@@ -255,6 +255,7 @@ struct sim {
     struct sim_node nodes[SIM_NODES_MAX];
     uint64_t deadlines_ns[SIM_NODES_MAX]; /* of the engines, since their last step */
     bool cut[SIM_NODES_MAX][SIM_NODES_MAX];
+    struct rank_set unreached[SIM_NODES_MAX]; /* by a node's transfers */
     uint64_t connection[SIM_NODES_MAX][SIM_NODES_MAX];
     uint64_t fifo_ns[SIM_NODES_MAX][SIM_NODES_MAX];
     struct sim_worker *workers[SIM_WORKERS_MAX];
