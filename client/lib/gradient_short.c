@@ -19,9 +19,7 @@ static struct seqsync__short_bucket bucket_open(const struct seqsync_session *se
     (void)arena_bucket_offset(&session->schema, bucket,
                               &offset); /* registration has seen that it does not overflow */
     for (uint32_t i = 0; i < session->local_count; i++) {
-        const struct seqsync__map *map =
-            i == session->local_rank ? &session->gradient : &session->gradients[i];
-        ret.contributions[i] = (const float *)(const void *)(map->data + offset);
+        ret.contributions[i] = (const float *)(const void *)(session->gradients[i].data + offset);
     }
     return ret;
 }

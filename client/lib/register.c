@@ -67,7 +67,7 @@ static const char *short_map(struct seqsync_session *session,
     return why;
 }
 
-/* Small buckets: where they are summed, and what the other ranks contribute to them. */
+/* Small buckets: where they are summed, and what the ranks contribute to them. */
 static const char *sums_map(struct seqsync_session *session,
                             const Seqsync__Worker__Registered *answer, size_t bucket_bytes,
                             const struct seqsync__fds *fds)
@@ -86,9 +86,9 @@ static const char *sums_map(struct seqsync_session *session,
     why =
         why != NULL ? why : seqsync__map_open(&session->sums_view, *fd, answer->sums_bytes, false);
     for (uint32_t i = 0; i < session->local_count && why == NULL; i++) {
-        if (i != session->local_rank) {
-            why = seqsync__map_open(&session->gradients[i], *++fd, bucket_bytes, false);
-        }
+        /* Our own a second time: the caller may have unmapped what it has handed in. */
+        const int from = i == session->local_rank ? fds->fds[1] : *++fd;
+        why = seqsync__map_open(&session->gradients[i], from, bucket_bytes, false);
     }
     return why;
 }

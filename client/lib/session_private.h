@@ -148,7 +148,7 @@ struct seqsync_session {
     struct seqsync__short shortway;
     struct arena_sums sums_layout;       /* of small buckets; bytes 0 = there are none */
     struct seqsync__map sums, sums_view; /* the same, for us and for the caller to read */
-    struct seqsync__map gradients[SEQSYNC_LOCAL_RANKS_MAX]; /* of others, if there are small ones */
+    struct seqsync__map gradients[SEQSYNC_LOCAL_RANKS_MAX]; /* to read, if there are small ones */
     bool short_off;                                         /* by the environment */
     uint64_t looked_ns;   /* when the short way last looked at the socket */
     uint64_t step_number; /* last one begun */

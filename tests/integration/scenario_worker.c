@@ -274,10 +274,6 @@ int main(int argc, char **argv)
         arg_fault_rank = atoi(argv[3]);
         arg_fault_step = atol(argv[4]);
     }
-    if (strcmp(arg_fault, "unmap") == 0) {
-        /* Ranks that sum by themselves read their own. */
-        setenv("SEQSYNC_COLLECTIVES", "daemon", 1);
-    }
     check(seqsync_session_open(NULL, &session));
     register_all();
     for (step_number = 1; step_number <= steps; step_number++) {
