@@ -1,5 +1,6 @@
 #include "proto/view.h"
 
+#include <stdlib.h>
 #include <string.h>
 
 bool view_measure(const struct seqsync_view *view, uint64_t *ret_count, uint64_t *ret_end)
@@ -55,6 +56,76 @@ bool view_is_distinct(const struct seqsync_view *view)
         }
         taken[least] = true;
         reach += (view->count[least] - 1) * view->stride[least];
+    }
+    return true;
+}
+
+/* Behind the last element of a measured view, 0 if there is none. */
+static uint64_t view_end(const struct seqsync_view *view)
+{
+    uint64_t count, end = 0;
+
+    (void)view_measure(view, &count, &end);
+    return end;
+}
+
+static int by_offset(const void *a, const void *b)
+{
+    const struct seqsync_view *one = a, *other = b;
+
+    return (one->offset > other->offset) - (one->offset < other->offset);
+}
+
+static bool views_follow_each_other(struct seqsync_view *views, uint32_t count)
+{
+    qsort(views, count, sizeof(*views), by_offset);
+    for (uint32_t i = 1; i < count; i++) {
+        if (view_end(&views[i - 1]) > (uint64_t)views[i].offset) {
+            return false;
+        }
+    }
+    return true;
+}
+
+/* Makes each element its remainder by the longest stride: where remainders differ, so do the
+ * elements. False if there is no stride left, or a view's remainders are no view. */
+static bool views_fold(struct seqsync_view *views, uint32_t count)
+{
+    int64_t period = 0;
+
+    for (uint32_t i = 0; i < count; i++) {
+        for (int d = 0; d < SEQSYNC_VIEW_DIMS; d++) {
+            if (views[i].count[d] > 1 && views[i].stride[d] > period) {
+                period = views[i].stride[d];
+            }
+        }
+    }
+    for (uint32_t i = 0; i < count && period > 0; i++) {
+        views[i].offset %= period;
+        for (int d = 0; d < SEQSYNC_VIEW_DIMS; d++) {
+            views[i].count[d] = views[i].stride[d] == period ? 1 : views[i].count[d];
+        }
+        if (view_end(&views[i]) > (uint64_t)period) {
+            return false;
+        }
+    }
+    return period > 0;
+}
+
+bool view_all_apart(struct seqsync_view *views, uint32_t count)
+{
+    uint32_t filled = 0;
+
+    for (uint32_t i = 0; i < count; i++) {
+        if (view_end(&views[i]) > 0) {
+            views[filled++] = views[i];
+        }
+    }
+    /* Views that are cut along one axis have no more strides than one of them. */
+    for (int folds = 0; !views_follow_each_other(views, filled); folds++) {
+        if (folds == SEQSYNC_VIEW_DIMS || !views_fold(views, filled)) {
+            return false;
+        }
     }
     return true;
 }

@@ -18,6 +18,13 @@ bool view_measure(const struct seqsync_view *view, uint64_t *ret_count, uint64_t
  * under it. */
 bool view_is_distinct(const struct seqsync_view *view);
 
+/*
+ * Whether measured views surely have no element in common: they lie one after the other, or do so
+ * within each step of a stride, as those along one axis of an array. In time that does not depend
+ * on their sizes. @views[count] are overwritten.
+ */
+bool view_all_apart(struct seqsync_view *views, uint32_t count);
+
 /* Whether the elements lie side by side. */
 bool view_is_range(const struct seqsync_view *view);
 

@@ -304,6 +304,47 @@ static bool side_mark(const struct side *side, uint64_t first, uint8_t *marks, b
     return found;
 }
 
+/* Element by element: for views that lie in each other in an unusual way. */
+static int side_overlaps(const struct side *side, bool *ret)
+{
+    uint8_t *marks = calloc(side->end - side->first, 1);
+
+    if (marks == NULL) {
+        return SEQSYNC_ERR_NO_MEMORY;
+    }
+    for (uint32_t i = 0; i < side->count && !*ret; i++) {
+        const struct side one = {.views = &side->views[i], .count = 1};
+        *ret = side_mark(&one, side->first, marks, /* look= */ true);
+        (void)side_mark(&one, side->first, marks, /* look= */ false);
+    }
+    free(marks);
+    return 0;
+}
+
+/* Where two members write to one element, it would have that of whoever comes last. */
+static int begin_distinct(const struct seqsync__collect *collect, const struct side *to)
+{
+    const size_t bytes = to->count * sizeof(*to->views);
+    bool overlap = false;
+
+    if (to->count < 2) {
+        return 0;
+    }
+    struct seqsync_view *views = malloc(bytes);
+    int r = views == NULL ? SEQSYNC_ERR_NO_MEMORY : 0;
+    if (r == 0 && !view_all_apart(memcpy(views, to->views, bytes), to->count)) {
+        r = side_overlaps(to, &overlap);
+    }
+    free(views);
+    if (r != 0) {
+        return seqsync__fail(collect->session, r, "out of memory");
+    }
+    return overlap ? seqsync__fail(collect->session, SEQSYNC_ERR_INVALID,
+                                   "the views of two members that are written to have an element "
+                                   "in common: is an offset missing?")
+                   : 0;
+}
+
 /* Whether one side has elements between the first and the last of the other, in one buffer. */
 static bool sides_meet(const struct seqsync__collect *collect, const struct side *from,
                        const struct side *to)
@@ -412,7 +453,10 @@ int seqsync__collect_begin(struct seqsync__collect *collect, struct seqsync_coll
         return seqsync__collect_refuse(collect,
                                        "SEQSYNC_COLLECTIVES_MAX are under way: wait for one");
     }
-    int r = begin_from(collect, slot, &from);
+    int r = begin_distinct(collect, &to);
+    if (r == 0) {
+        r = begin_from(collect, slot, &from);
+    }
     if (r == 0) {
         r = begin_to(collect, slot, &to);
     }

@@ -823,6 +823,17 @@ static void misuse(void)
     }
     refused(seqsync_all_to_all(session, NULL, x, views, to_memory, same, SEQSYNC_F32), "twice");
     refused(seqsync_all_to_all(session, NULL, x, views, x, views, SEQSYNC_F32), "overlap");
+    for (int32_t r = 0; r < ranks; r++) {
+        same[r] = seqsync_view_range(r * 3, 4);
+    }
+    if (ranks > 1) {
+        refused(seqsync_all_to_all(session, NULL, x, views, to_memory, same, SEQSYNC_F32),
+                "of two members");
+    }
+    for (int32_t r = 0; r < ranks; r++) { /* in each other, and yet apart */
+        same[r] = (struct seqsync_view){(1 << r) - 1, {1, 1, 4}, {0, 0, 2 << r}};
+    }
+    check(seqsync_all_to_all(session, NULL, x, views, to_memory, same, SEQSYNC_F32));
     views[rank] = (struct seqsync_view){0, {1, 1 << 20, 1 << 20}, {0, 0, 0}};
     refused(seqsync_all_to_all(session, NULL, x, views, to_memory, views, SEQSYNC_F32),
             "more elements");

@@ -6,6 +6,7 @@
 #include <stddef.h>
 
 #include <cmocka.h>
+#include <stdlib.h>
 #include <string.h>
 
 #define ROOM 4096
@@ -127,6 +128,60 @@ static void elements_that_are_named_twice_are_seen(void **state)
     }
 }
 
+/* The parts of an array that is cut along any axis, unevenly, in any order. */
+static void views_along_an_axis_are_apart_unless_their_entries_meet(void **state)
+{
+    static const struct seqsync_view axes[][3] = {
+        {{16, {1, 1, 24}, {0, 0, 1}}, {0, {1, 1, 16}, {0, 0, 1}}, {3, {0, 1, 9}, {0, 0, 1}}},
+        {{4, {1, 5, 6}, {0, 12, 1}}, {0, {1, 5, 4}, {0, 12, 1}}, {10, {1, 5, 2}, {0, 12, 1}}},
+        {{2, {7, 5, 3}, {90, 6, 1}}, {0, {7, 5, 2}, {90, 6, 1}}, {5, {2, 5, 1}, {90, 6, 1}}},
+    };
+
+    (void)state;
+    for (size_t i = 0; i < sizeof(axes) / sizeof(axes[0]); i++) {
+        struct seqsync_view parts[3];
+        assert_true(view_all_apart(memcpy(parts, axes[i], sizeof(parts)), 3));
+        memcpy(parts, axes[i], sizeof(parts));
+        parts[0].offset--;
+        assert_false(view_all_apart(parts, 3));
+    }
+}
+
+static void views_that_are_said_to_be_apart_have_no_element_in_common(void **state)
+{
+    enum { PARTS = 3, TRIES = 100000 };
+    unsigned int seed = 1, interleaved = 0;
+
+    (void)state;
+    for (int try = 0; try < TRIES; try++) {
+        struct seqsync_view parts[PARTS];
+        int owners[256] = {0}, last = 0, changes = 0;
+        bool common = false;
+        for (int p = 0; p < PARTS; p++) {
+            struct seqsync_view *v = &parts[p];
+            *v = (struct seqsync_view){rand_r(&seed) % 30,
+                                       {1 + rand_r(&seed) % 3, rand_r(&seed) % 3, 1 + try % 2},
+                                       {24 - try % 5 * (rand_r(&seed) % 2), 4 + try % 3, 1}};
+            for (int64_t n = 0; n < v->count[0] * v->count[1] * v->count[2]; n++) {
+                int *owner =
+                    &owners[v->offset + n / v->count[2] / v->count[1] * v->stride[0] +
+                            n / v->count[2] % v->count[1] * v->stride[1] + n % v->count[2]];
+                common |= *owner != 0 && *owner != p + 1;
+                *owner = p + 1;
+            }
+        }
+        for (size_t at = 0; at < sizeof(owners) / sizeof(owners[0]); at++) {
+            changes += owners[at] != 0 && owners[at] != last;
+            last = owners[at] != 0 ? owners[at] : last;
+        }
+        if (view_all_apart(parts, PARTS)) {
+            assert_false(common);
+            interleaved += changes > PARTS;
+        }
+    }
+    assert_true(interleaved > TRIES / 100);
+}
+
 int main(int argc, char **argv)
 {
     const struct CMUnitTest tests[] = {
@@ -135,6 +190,8 @@ int main(int argc, char **argv)
         cmocka_unit_test(a_view_ends_behind_its_last_element),
         cmocka_unit_test(a_range_is_told_from_what_has_gaps),
         cmocka_unit_test(elements_that_are_named_twice_are_seen),
+        cmocka_unit_test(views_along_an_axis_are_apart_unless_their_entries_meet),
+        cmocka_unit_test(views_that_are_said_to_be_apart_have_no_element_in_common),
     };
 
     if (argc > 1) {
