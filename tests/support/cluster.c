@@ -199,6 +199,23 @@ int cluster_ctl(struct cluster *cluster, uint32_t node, const char *const *args,
     return proc_run(argv, 20000, ret_out);
 }
 
+uint64_t cluster_counter(struct cluster *cluster, uint32_t node, const char *name)
+{
+    static const char *const args[] = {"status", "--json", NULL};
+    char key[64], *out = NULL;
+
+    snprintf(key, sizeof(key), "\"%s\":", name);
+    (void)cluster_ctl(cluster, node, args, &out); /* which also tells how well the node is */
+    const char *at = out != NULL ? strstr(out, key) : NULL;
+    if (at == NULL) {
+        fprintf(stderr, "cluster: node %u tells no %s: %s\n", node, name, out != NULL ? out : "");
+        exit(1);
+    }
+    const uint64_t value = strtoull(at + strlen(key), NULL, 10);
+    free(out);
+    return value;
+}
+
 struct peers_wanted {
     struct cluster *cluster;
     uint32_t node;

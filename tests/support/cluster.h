@@ -63,6 +63,9 @@ void cluster_clear_workers(struct cluster *cluster);
  * may be NULL. */
 int cluster_ctl(struct cluster *cluster, uint32_t node, const char *const *args, char **ret_out);
 
+/* The number that "seqctl status --json" of a node has under @name. */
+uint64_t cluster_counter(struct cluster *cluster, uint32_t node, const char *name);
+
 /*
  * Stops the daemons by SIGTERM and removes everything. Returns how many things are wrong: a daemon
  * that did not exit with 0 (unless it was killed by the test), a socket or lock that one left which
