@@ -5,6 +5,10 @@
 
 #define LOOK_NS 50000000 /* the short way looks so often at what the daemon has to say */
 
+/* Of all ranks of a job on several nodes: what the conductor receives of a small all-reduce, and
+ * sends at most. That is 2 ms each way at 1 Gbit/s, and would grow with the ranks. */
+#define CONDUCTED_BYTES_MAX ((size_t)256 << 10)
+
 /* One collective; @root: see worker.proto. */
 struct collective {
     struct seqsync__short_call call;
@@ -96,6 +100,15 @@ static int reduce_call(struct seqsync_session *session, void *values, size_t byt
     return r;
 }
 
+/* The same on all ranks. */
+static size_t small_bytes_max(const struct seqsync_session *session)
+{
+    const size_t share = CONDUCTED_BYTES_MAX / (size_t)session->world_size;
+    const bool one_node = session->local_count == (uint32_t)session->world_size;
+
+    return one_node || share > SEQSYNC_ALL_REDUCE_BYTES_MAX ? SEQSYNC_ALL_REDUCE_BYTES_MAX : share;
+}
+
 int seqsync_all_reduce(struct seqsync_session *session, void *values, size_t count,
                        enum seqsync_dtype dtype, enum seqsync_op op)
 {
@@ -113,7 +126,7 @@ int seqsync_all_reduce(struct seqsync_session *session, void *values, size_t cou
         return seqsync__fail(session, SEQSYNC_ERR_INVALID, "%zu values are more than memory holds",
                              count);
     }
-    if (!small_type || count > SEQSYNC_ALL_REDUCE_BYTES_MAX / size) {
+    if (!small_type || count > small_bytes_max(session) / size) {
         return seqsync_all_reduce_among(session, NULL, values, values, (int64_t)count, dtype, op);
     }
     if (count == 0) {

@@ -436,7 +436,7 @@ void fail_collective_missing(struct job_end *ret, const struct roster *roster,
 
     fail_begin(ret, SEQSYNC_ERR_TIMEOUT, only(missing), only_node(missing, roster), &text,
                "see whether it hangs, calls fewer collectives than the others, or names another "
-               "group");
+               "group; or whether ranks give seqsync_all_reduce() different counts or types");
     text_ranks_at(&text, missing, roster);
     text_add(&text, only(missing) >= 0 ? " has" : " have");
     text_add(&text, " not begun a collective of ");

@@ -65,7 +65,7 @@ struct seqsync_group {
 /*
  * Elements of an array that are not side by side, in the order in which they travel:
  * offset + i * stride[0] + j * stride[1] + k * stride[2], k the fastest. No field is negative, and
- * views that are written to name no element twice.
+ * views that are written to name no element twice, neither one by itself nor two together.
  */
 struct seqsync_view {
     int64_t offset;
@@ -112,6 +112,10 @@ int seqsync_collective_test(const struct seqsync_collective *collective);
  * if the job has several nodes: it knows the deadlines, and who is missing. Which way a collective
  * went shows in short_collectives of seqsync_session_counters(), and nowhere else. More bytes, and
  * the other types, go the way of seqsync_all_reduce_begin().
+ *
+ * On several nodes, each rank's few bytes go to the node that conducts: the fewest messages, and
+ * the bits of one node. So there they are few only while those of all ranks together are 256 KiB at
+ * most, which is 256 bytes each of 1,024 ranks.
  */
 int seqsync_all_reduce(struct seqsync_session *session, void *values, size_t count,
                        enum seqsync_dtype dtype, enum seqsync_op op);

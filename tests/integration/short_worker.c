@@ -4,6 +4,7 @@
  * usage: short_worker table [RANK]        every type, operation and many sizes; prints a digest of
  *                                         all results. RANK asks the daemon each time.
  *        short_worker many COUNT          COUNT in a row
+ *        short_worker full COUNT          likewise, of as many bytes as the short way takes
  *        short_worker endless             barriers, until one fails
  *        short_worker again               gives up a job that never forms, and joins again at once
  *        short_worker FAULT RANK          barriers, of which on RANK the 101st is another one:
@@ -107,6 +108,25 @@ static void many(uint64_t count)
         if (value != ranks * (int64_t)(i << 8) + (int64_t)ranks * (ranks - 1) / 2) {
             printf("rank %d: collective %" PRIu64 " gave %" PRId64 "\n", rank, i + 1, value);
             exit(4);
+        }
+    }
+}
+
+static void full(uint64_t count)
+{
+    static int64_t values[SEQSYNC_ALL_REDUCE_BYTES_MAX / sizeof(int64_t)];
+    const int64_t n = sizeof(values) / sizeof(values[0]);
+
+    for (uint64_t call = 0; call < count; call++) {
+        for (int64_t i = 0; i < n; i++) {
+            values[i] = i * (rank + 1);
+        }
+        check(seqsync_all_reduce(session, values, (size_t)n, SEQSYNC_I64, SEQSYNC_SUM));
+        for (int64_t i = 0; i < n; i++) {
+            if (values[i] != i * ranks * (ranks + 1) / 2) {
+                printf("rank %d: element %" PRId64 " is %" PRId64 "\n", rank, i, values[i]);
+                exit(4);
+            }
         }
     }
 }
@@ -237,6 +257,8 @@ int main(int argc, char **argv)
         table();
     } else if (strcmp(what, "many") == 0) {
         many(strtoull(arg, NULL, 10));
+    } else if (strcmp(what, "full") == 0) {
+        full(strtoull(arg, NULL, 10));
     } else if (strcmp(what, "again") == 0) {
         again();
     } else {

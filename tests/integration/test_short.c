@@ -11,6 +11,7 @@
 
 #include <cmocka.h>
 #include <inttypes.h>
+#include <seqsync/collective.h>
 #include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -67,7 +68,7 @@ struct outcome {
 static struct outcome run(uint32_t ranks, const uint32_t *nodes, const char *what, const char *arg)
 {
     const char *const argv[] = {"short_worker", what, arg, NULL};
-    int statuses[RANKS_MAX];
+    int statuses[CLUSTER_WORKERS_MAX];
     struct outcome first = {0, 0, 0};
 
     cluster_run(&cluster, what, argv, ranks, nodes);
@@ -134,6 +135,22 @@ static void ranks_on_several_nodes_get_the_same_bits_without_a_short_way(void **
     assert_went_short(&near);
     assert_int_equal(far.went_short, 0);
     assert_int_equal(near.digest, far.digest);
+}
+
+/* Of 16 KiB each: they go as data, summed, and not one by one to the conductor. */
+static void what_many_ranks_add_leaves_their_node_once(void **state)
+{
+    enum { RANKS = 17, CALLS = 10 };
+    uint32_t nodes[RANKS];
+
+    (void)state;
+    for (uint32_t rank = 0; rank < RANKS; rank++) {
+        nodes[rank] = rank % 2;
+    }
+    const uint64_t before = cluster_counter(&cluster, 1, "bulk_sent_bytes");
+    (void)run(RANKS, nodes, "full", "10");
+    const uint64_t sent = cluster_counter(&cluster, 1, "bulk_sent_bytes") - before;
+    assert_int_equal(sent, CALLS * SEQSYNC_ALL_REDUCE_BYTES_MAX);
 }
 
 /* The first node conducts, and has none of the ranks. */
@@ -247,6 +264,7 @@ int main(int argc, char **argv)
         cmocka_unit_test_setup_teardown(a_hundred_thousand_in_a_row_are_right, start_1, stop),
         cmocka_unit_test_setup_teardown(
             ranks_on_several_nodes_get_the_same_bits_without_a_short_way, start_2, stop),
+        cmocka_unit_test_setup_teardown(what_many_ranks_add_leaves_their_node_once, start_2, stop),
         cmocka_unit_test_setup_teardown(a_node_that_only_follows_has_a_short_way_of_its_own,
                                         start_2, stop),
         cmocka_unit_test_setup_teardown(another_collective_is_named_with_its_rank_and_number,
