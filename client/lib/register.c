@@ -130,6 +130,29 @@ static const char *register_map(struct seqsync_session *session,
     return why != NULL ? why : sums_map(session, answer, bucket_bytes, fds);
 }
 
+/* Of all that a step touches; of the ranks' contributions that is the small buckets. */
+static void register_fetch(const struct seqsync_session *session)
+{
+    seqsync__map_fetch(&session->gradient, true);
+    seqsync__map_fetch(&session->result, false);
+    if (session->sums_layout.bytes == 0) {
+        return;
+    }
+    seqsync__map_fetch(&session->sums, true);
+    seqsync__map_fetch(&session->sums_view, false);
+    for (uint32_t bucket = 0; bucket < session->schema.bucket_count; bucket++) {
+        if (!seqsync__bucket_is_short(session, bucket)) {
+            continue;
+        }
+        for (uint32_t i = 0; i < session->local_count; i++) {
+            const struct seqsync__map part = {
+                seqsync__bucket_data(session, &session->gradients[i], bucket),
+                session->buckets[bucket].elements * sizeof(float)};
+            seqsync__map_fetch(&part, false);
+        }
+    }
+}
+
 int seqsync__fail_unregistered(struct seqsync_session *session)
 {
     return seqsync__fail(session, SEQSYNC_ERR_INVALID,
@@ -188,8 +211,7 @@ int seqsync_session_register(struct seqsync_session *session,
     if (why != NULL) {
         return seqsync__end_answer(session, "registering", why);
     }
-    seqsync__map_fetch(&session->gradient, true);
-    seqsync__map_fetch(&session->result, false);
+    register_fetch(session);
     session->registered = true;
     return 0;
 }

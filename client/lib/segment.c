@@ -4,6 +4,7 @@
 #include <fcntl.h>
 #include <sys/mman.h>
 #include <sys/stat.h>
+#include <unistd.h>
 
 const char seqsync__out_of_memory[] = "this process has no memory left; raise its limits (ulimit)";
 const char seqsync__out_of_files[] = "this process has too many open files; raise ulimit -n";
@@ -35,8 +36,11 @@ const char *seqsync__map_open(struct seqsync__map *map, int fd, size_t bytes, bo
 
 void seqsync__map_fetch(const struct seqsync__map *map, bool writable)
 {
+    const uintptr_t before = (uintptr_t)map->data % (uintptr_t)sysconf(_SC_PAGESIZE);
+
     /* Linux before 5.14 does not know it: there they come as they are touched. */
-    (void)madvise(map->data, map->bytes, writable ? MADV_POPULATE_WRITE : MADV_POPULATE_READ);
+    (void)madvise((void *)((uintptr_t)map->data - before), before + map->bytes,
+                  writable ? MADV_POPULATE_WRITE : MADV_POPULATE_READ);
 }
 
 void seqsync__map_close(struct seqsync__map *map)

@@ -23,9 +23,9 @@ extern const char seqsync__out_of_files[];
 const char *seqsync__map_open(struct seqsync__map *map, int fd, size_t bytes, bool writable);
 
 /*
- * Fetches the pages of a mapping now, so that no step waits for them one by one; for writing if
- * @writable. Of what all ranks have of each other that would be too much: those come as they are
- * read.
+ * Fetches the pages of a mapping, or of any part of one, now, so that no step waits for them one
+ * by one; for writing if @writable. Of all ranks' keys and values that would be too much: those
+ * come as they are read.
  */
 void seqsync__map_fetch(const struct seqsync__map *map, bool writable);
 
