@@ -267,8 +267,18 @@ void work_received_bucket(struct engine *engine, struct engine_job *job, const s
     const uint32_t part = partial ? engine->config.node : event->received.node;
     struct bucket *bucket = &job->buckets[id];
 
-    if (event->received.part != part || event->received.piece >= bucket->piece_count ||
-        receive(job, &bucket->pieces[event->received.piece], event) != 0) {
+    const int r = event->received.part != part || event->received.piece >= bucket->piece_count
+                      ? PIECE_UNEXPECTED
+                      : receive(job, &bucket->pieces[event->received.piece], event);
+    if (r == PIECE_OVERFLOW) {
+        struct job_end end;
+        char what[64];
+        snprintf(what, sizeof(what), "the count of bucket %u in step", id);
+        fail_overflow(&end, step_number(&job->step), what);
+        engine_job_fail(engine, job, &end);
+        return;
+    }
+    if (r != 0) {
         work_fail_transfer(engine, job, event,
                            partial ? "a partial sum that does not fit"
                                    : "a result that does not fit");

@@ -16,8 +16,9 @@
  *        bucket_worker small STEPS [RANK]    buckets that ranks of one node sum themselves; every
  *                                            fourth step has an infinity and is skipped; RANK (or
  *                                            "all") leaves them to the daemon
- *        bucket_worker pages STEPS           a bucket of 16 MiB, all pages of which are there
- * before the first step
+ *        bucket_worker pages STEPS           a bucket of 16 MiB and one of 4 MiB, which ranks sum
+ *                                            themselves; all pages are there before the first step
+ *        bucket_worker overflow 1            counts whose sum has no 64 bits
  *
  * Of encoded buckets, each result and the sum of all are compared with the exact ones, within
  * bounds that follow from the formats (gradient.h).
@@ -31,6 +32,7 @@
  * as "rank R failed CODE: TEXT", with exit status 3; a wrong value is 4.
  */
 #include "tests/integration/worker.h"
+#include "tests/support/sanitized.h"
 
 #include <inttypes.h>
 #include <math.h>
@@ -646,6 +648,10 @@ static void small_run(uint64_t steps)
 /* ---- pages ---- */
 
 #define PAGES ((size_t)4096)
+#define SMALL_PAGES ((size_t)1024)
+/* A fault brings 16 pages that are read, so those of another rank's small bucket take 32 or more.
+ * A sanitizer's own memory, an eighth of all that is touched, comes page by page. */
+#define FAULTS_MAX (SANITIZED ? (long)PAGES / 2 : 24)
 
 /* Writes all of the contribution and reads all of the result. */
 static void pages_step(uint64_t step)
@@ -655,13 +661,15 @@ static void pages_step(uint64_t step)
     const float *mean;
 
     getrusage(RUSAGE_THREAD, &before);
-    wire_fill(step, false, 0);
-    check(seqsync_gradient_contribute(at, 0, 1));
-    check(seqsync_gradient_wait(at, 0, &mean, NULL));
-    digest_bytes(mean, wire_first[1] * sizeof(mean[0]));
+    for (uint32_t b = 0; b < wire_buckets; b++) {
+        wire_fill(step, false, b);
+        check(seqsync_gradient_contribute(at, b, 1));
+        check(seqsync_gradient_wait(at, b, &mean, NULL));
+        digest_bytes(mean, (wire_first[b + 1] - wire_first[b]) * sizeof(mean[0]));
+    }
     getrusage(RUSAGE_THREAD, &after);
     check(seqsync_step_commit(at, NULL, NULL));
-    if (after.ru_minflt - before.ru_minflt > (long)PAGES / 2) {
+    if (after.ru_minflt - before.ru_minflt > FAULTS_MAX) {
         printf("rank %d: %ld pages had to be fetched in step %" PRIu64 "\n", rank,
                after.ru_minflt - before.ru_minflt, step);
         exit(4);
@@ -670,12 +678,24 @@ static void pages_step(uint64_t step)
 
 static void pages_run(uint64_t steps)
 {
-    const size_t first[] = {0, PAGES * 4096 / sizeof(float)};
+    const size_t page = 4096 / sizeof(float);
+    const size_t first[] = {0, PAGES * page, (PAGES + SMALL_PAGES) * page};
 
-    wire_register(SEQSYNC_WIRE_EXACT, first, 1);
+    wire_register(SEQSYNC_WIRE_EXACT, first, 2);
     for (uint64_t step = 1; step <= steps; step++) {
         pages_step(step);
     }
+}
+
+static void overflow_run(void)
+{
+    const size_t first[] = {0, 1000};
+    const float *mean;
+
+    wire_register(SEQSYNC_WIRE_EXACT, first, 1);
+    struct seqsync_step *at = begin_step();
+    check(seqsync_gradient_contribute(at, 0, INT64_MAX / ranks + 1));
+    check(seqsync_gradient_wait(at, 0, &mean, NULL));
 }
 
 static void types_run(uint64_t steps)
@@ -738,6 +758,8 @@ int main(int argc, char **argv)
         small_run(steps);
     } else if (strcmp(what, "pages") == 0) {
         pages_run(steps);
+    } else if (strcmp(what, "overflow") == 0) {
+        overflow_run();
     } else {
         return 2;
     }

@@ -136,27 +136,12 @@ static void every_type_has_the_same_bits_in_teams(void **state)
 #define WIRE_STEPS "24"
 #define WIRE_BYTES (24 * UINT64_C(300001) * 4) /* of the worker's f32, in all steps */
 
-static uint64_t sent_bytes(void)
-{
-    static const char *const args[] = {"status", "--json", NULL};
-    static const char key[] = "\"bulk_sent_bytes\":";
-    char *out;
-    uint64_t bytes = 0;
-
-    assert_int_equal(cluster_ctl(&cluster, 0, args, &out), 0);
-    const char *at = strstr(out, key);
-    assert_non_null(at);
-    assert_int_equal(sscanf(at + sizeof(key) - 1, " %" SCNu64, &bytes), 1);
-    free(out);
-    return bytes;
-}
-
 /* What one node sends in a run, which is done twice, with equal bits. */
 static uint64_t measure(const char *what, const uint32_t *nodes, uint64_t *ret_digest)
 {
-    const uint64_t before = sent_bytes();
+    const uint64_t before = cluster_counter(&cluster, 0, "bulk_sent_bytes");
     *ret_digest = run_with(RANKS_MAX, nodes, what, WIRE_STEPS, "2");
-    const uint64_t sent = sent_bytes() - before;
+    const uint64_t sent = cluster_counter(&cluster, 0, "bulk_sent_bytes") - before;
 
     assert_int_equal(run_with(RANKS_MAX, nodes, what, WIRE_STEPS, "2"), *ret_digest);
     return sent;
@@ -282,6 +267,25 @@ static void a_step_waits_for_no_page(void **state)
     (void)run(2, spreads[0], "pages", "2");
 }
 
+/* Only all five together are too much, and no node has more than one. */
+static void counts_beyond_64_bits_are_the_callers_fault_on_several_nodes_too(void **state)
+{
+    static const char *const argv[] = {"bucket_worker", "overflow", "1", NULL};
+    int statuses[RANKS_MAX];
+
+    (void)state;
+    start_teams();
+    cluster_run(&cluster, "overflow", argv, RANKS_MAX, team_spreads[0]);
+    assert_true(cluster_wait(&cluster, JOB_MS, statuses));
+    for (uint32_t rank = 0; rank < RANKS_MAX; rank++) {
+        const char *out = proc_out(cluster.workers[rank]);
+        if (statuses[rank] != 3 || !strstr(out, "INVALID") || !strstr(out, "64 bits")) {
+            fail_msg("rank %u: status %d\n%s", rank, statuses[rank], out);
+        }
+    }
+    job_end();
+}
+
 int main(int argc, char **argv)
 {
     const struct CMUnitTest tests[] = {
@@ -300,6 +304,8 @@ int main(int argc, char **argv)
         cmocka_unit_test_teardown(one_node_encodes_nothing, stop),
         cmocka_unit_test_teardown(small_buckets_have_the_same_bits_whoever_sums_them, stop),
         cmocka_unit_test_teardown(a_step_waits_for_no_page, stop),
+        cmocka_unit_test_teardown(counts_beyond_64_bits_are_the_callers_fault_on_several_nodes_too,
+                                  stop),
     };
 
     if (argc > 1) {
