@@ -20,6 +20,7 @@
 #define RANKS 4
 #define SOON_MS 20000
 #define JOB_MS 120000
+#define FLIPS 40
 
 enum plane { CONTROL, DATA, PLANES };
 
@@ -174,6 +175,19 @@ static void jobs_outlive_cut_connections(void **state)
     printf("%llu cuts of control, %llu of data, %u jobs of 50 steps\n",
            (unsigned long long)relay_cuts(relays[CONTROL]),
            (unsigned long long)relay_cuts(relays[DATA]), jobs);
+}
+
+static void jobs_stay_exact_while_bits_of_their_data_flip(void **state)
+{
+    (void)state;
+    atomic_store(&relay_faults(relays[DATA])->flip_after_max, 16 * WIRE_BULK_CHUNK_BYTES);
+    while (relay_flips(relays[DATA]) < FLIPS) {
+        run_job("50", 0);
+    }
+    const uint64_t found = cluster_counter(&cluster, 0, "checksum_errors") +
+                           cluster_counter(&cluster, 1, "checksum_errors");
+    /* Two may hit one frame, and one what libzmq puts around it. */
+    assert_in_range(found, relay_flips(relays[DATA]) / 2, UINT64_MAX);
 }
 
 static void stall(enum plane plane, bool stalled)
@@ -344,6 +358,8 @@ int main(int argc, char **argv)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test_setup_teardown(jobs_outlive_cut_connections, setup, teardown),
+        cmocka_unit_test_setup_teardown(jobs_stay_exact_while_bits_of_their_data_flip, setup,
+                                        teardown),
         cmocka_unit_test_setup_teardown(
             a_dead_line_ends_the_job_and_the_next_one_runs_when_it_lives, setup, teardown),
         cmocka_unit_test_setup_teardown(a_job_goes_on_when_data_that_stood_still_moves_again, setup,

@@ -279,6 +279,31 @@ static void buckets_beyond_the_limit_are_refused_with_what_is_free(void **state)
     job_fixture_close(&f);
 }
 
+static uint64_t bucket_charge(uint64_t elements, enum seqsync_wire wire)
+{
+    struct job_fixture f;
+
+    job_fixture_open(&f, UINT64_MAX);
+    assert_int_equal(job_fixture_new(&f, 2), 0);
+    f.job->buckets[0].elements = elements;
+    f.job->buckets[0].wire = (uint16_t)wire;
+    assert_true(job_fixture_admit(&f));
+    const uint64_t bytes = f.quota.used_bytes;
+    job_fixture_close(&f);
+    return bytes;
+}
+
+/* It is two f32 an element; what lies ready for the wire is some 2.4 bytes less than in bf16. */
+static void the_residual_of_int8_is_charged(void **state)
+{
+    const uint64_t elements = 1 << 20;
+
+    (void)state;
+    assert_in_range(bucket_charge(elements, SEQSYNC_WIRE_INT8) -
+                        bucket_charge(elements, SEQSYNC_WIRE_BF16),
+                    5 * elements, 6 * elements);
+}
+
 /* libzmq may hold the old memory a little longer than the step takes. */
 static void more_memory_waits_for_those_who_use_the_old(void **state)
 {
@@ -469,6 +494,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(a_plan_is_charged),
+        cmocka_unit_test(the_residual_of_int8_is_charged),
         cmocka_unit_test(a_batch_may_grow_to_the_whole_limit),
         cmocka_unit_test(batches_that_take_turns_make_no_memory_anew),
         cmocka_unit_test(batches_that_take_turns_at_the_limit_get_what_they_need),
