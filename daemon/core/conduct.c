@@ -37,6 +37,7 @@ int conduct_new(const struct engine_job *job, struct conduct **ret)
         conduct_free(conduct);
         return err_origin(-ENOMEM);
     }
+    conduct->suspicion_ns = UINT64_MAX;
     rank_set_clear(&ranks);
     rank_set_clear(&nodes);
     for (uint32_t rank = 0; rank < job->world_size; rank++) {
@@ -77,6 +78,19 @@ void conduct_end(struct engine *engine, struct engine_job *job, const struct job
     entry->job = job->id;
     entry->generation = job->generation;
     entry->ended = *end;
+}
+
+void conduct_suspect(struct engine *engine, struct engine_job *job, const struct job_end *end)
+{
+    struct conduct *conduct = job->conduct;
+    const bool is_first = conduct->suspicion.progress == 0;
+
+    if (is_first) {
+        conduct->suspicion_ns = engine_after(engine->now_ns, engine_grace_ns(engine) / 4);
+    }
+    if (is_first || end->progress < conduct->suspicion.progress) {
+        conduct->suspicion = *end;
+    }
 }
 
 /* ---- taking in ---- */
@@ -396,9 +410,12 @@ void conduct_explain_group(const struct engine_job *job, const struct rank_set *
 
 uint64_t conduct_deadline_ns(const struct conduct *conduct)
 {
-    uint64_t deadline = conduct->ending ? UINT64_MAX : meetings_deadline_ns(&conduct->meetings);
-
-    for (uint32_t kind = GATHER_REGISTER; kind < GATHER_KINDS_N && !conduct->ending; kind++) {
+    if (conduct->ending) {
+        return UINT64_MAX;
+    }
+    uint64_t deadline =
+        engine_earlier(meetings_deadline_ns(&conduct->meetings), conduct->suspicion_ns);
+    for (uint32_t kind = GATHER_REGISTER; kind < GATHER_KINDS_N; kind++) {
         deadline = engine_earlier(deadline, conduct->gathers[kind].deadline_ns);
     }
     return deadline;
@@ -411,6 +428,11 @@ void conduct_tick(struct engine *engine, struct engine_job *job)
     struct rank_set missing;
     struct job_end end;
 
+    if (!conduct->ending && engine->now_ns >= conduct->suspicion_ns) {
+        end = conduct->suspicion;
+        end.progress = 0;
+        engine_job_fail(engine, job, &end);
+    }
     for (uint32_t kind = GATHER_REGISTER; kind < GATHER_KINDS_N; kind++) {
         const struct gather *gather = &conduct->gathers[kind];
         if (conduct->ending || engine->now_ns < gather->deadline_ns) {

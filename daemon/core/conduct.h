@@ -17,6 +17,8 @@ struct conduct {
     struct meetings meetings; /* for collectives over groups */
     struct rank_set left;     /* ranks that said good-bye */
     bool ending;              /* the end is proposed: nothing more is agreed on */
+    struct job_end suspicion; /* the best so far, if its progress is not 0 */
+    uint64_t suspicion_ns;    /* when it is believed */
     uint32_t dtype;           /* of the open collective, as its first rank said */
     uint32_t op;
     uint32_t bytes;
@@ -38,6 +40,11 @@ void conduct_gather(struct engine *engine, struct engine_job *job, uint32_t node
 
 /* Proposes the end, once. */
 void conduct_end(struct engine *engine, struct engine_job *job, const struct job_end *end);
+
+/* An end whose culprit is not certain. All nodes that wait say so at about the same time; a little
+ * after the first, the job fails with that of the least progress, unless it has with a certain one.
+ */
+void conduct_suspect(struct engine *engine, struct engine_job *job, const struct job_end *end);
 
 /* Adds who has not said yet what all have to; other nodes than the conductor's do not know. */
 void conduct_explain(const struct engine *engine, const struct engine_job *job,

@@ -11,6 +11,7 @@ static void fail_begin(struct job_end *ret, int32_t code, int32_t rank, int32_t 
     ret->code = code;
     ret->rank = rank;
     ret->node = node;
+    ret->progress = 0;
     text_init(ret_text, ret->text, sizeof(ret->text));
     snprintf(ret->hint, sizeof(ret->hint), "%s", hint);
 }

@@ -522,6 +522,10 @@ void engine_job_fail(struct engine *engine, struct engine_job *job, const struct
         engine_drop(engine, "a second failure of a job");
         return;
     }
+    if (end->progress != 0 && engine_conducts(engine)) {
+        conduct_suspect(engine, job, end);
+        return;
+    }
     job->failing = true;
     job->end = *end;
     job->fail_deadline_ns = engine_after(engine->now_ns, engine->config.step_timeout_ns);

@@ -18,6 +18,9 @@ struct job_end {
     int32_t code; /* enum seqsync_status as a number; 0 = every rank left in good order */
     int32_t rank; /* culprit, -1 = nobody in particular */
     int32_t node; /* culprit's node, -1 = none */
+    /* 0 = the culprit is certain. Else it may only be waiting itself: of all nodes that say such a
+     * thing, the conductor believes the one with the least, see work_progress(). */
+    uint32_t progress;
     char text[MESSAGE_TEXT_MAX];
     char hint[MESSAGE_TEXT_MAX];
 };

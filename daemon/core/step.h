@@ -41,6 +41,7 @@ struct step {
     uint64_t committed;  /* likewise: have asked to */
     uint32_t unfinished; /* exchanges and buckets in use that lack something */
     bool skip;
+    bool stuck; /* this node has said whom it waits for in vain: the job is about to end */
     struct step_load exchanges;
     struct step_load buckets;
     struct step_load collectives;

@@ -35,8 +35,7 @@ static uint32_t step_laggards(const struct engine_job *job, struct rank_set *ret
 
 /*
  * Who waits only for its own workers speaks at the deadline; who has something to wait for from
- * another node as well, and so may be a victim, later; and the later, the more nodes a sum has to
- * pass before it comes here.
+ * another node as well, and so may be a victim, later.
  */
 static uint64_t step_patience_ns(const struct engine *engine, const struct engine_job *job)
 {
@@ -56,10 +55,8 @@ static uint64_t step_patience_ns(const struct engine *engine, const struct engin
         if (collective_across(job, COLLECTIVE_RUNNING) != NULL) {
             return timeout + grace; /* io knows what that waits for, and speaks before */
         }
-        if (work_awaits_agreement(job)) {
-            return timeout + 2 * grace; /* the conductor knows who is late, and speaks after one */
-        }
-        return timeout + grace / 2 + grace / 2 * work_awaited_hop(job) / PIECE_HOPS_N;
+        /* The conductor knows who is late for a collective, and speaks after one grace. */
+        return timeout + (work_awaits_agreement(job) ? 2 * grace : grace / 2);
     default:
         return 2 * (timeout + grace); /* the conductor speaks before */
     }
@@ -69,7 +66,7 @@ uint64_t step_deadline_ns(const struct engine *engine, const struct engine_job *
 {
     const uint64_t soonest_ns = engine_after(job->step.entered_ns, engine->config.step_timeout_ns);
 
-    if (job->step.state == STEP_IDLE) {
+    if (job->step.state == STEP_IDLE || job->step.stuck) {
         return UINT64_MAX;
     }
     if (engine->now_ns < soonest_ns) {
@@ -149,6 +146,8 @@ static void step_fail_open(struct engine *engine, struct engine_job *job)
         work_explain(engine, job, words, sizeof(words), &rank, &node);
         fail_step_stuck(&end, engine->config.node_names[engine->config.node],
                         step_number(&job->step), words, rank, node, engine->config.step_timeout_ns);
+        end.progress = work_progress(job, /* names_one= */ node >= 0);
+        job->step.stuck = true;
     } else {
         /* All have committed and nothing of others is missing: a sum does not end here. */
         fail_daemon(&end, engine->config.node_names, engine->config.node, SEQSYNC_ERR_TIMEOUT,

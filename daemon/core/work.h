@@ -62,9 +62,13 @@ bool work_awaits_peers(const struct engine_job *job);
 /* Whether that is only that ranks of other nodes begin a collective. */
 bool work_awaits_agreement(const struct engine_job *job);
 
-/* If sums of buckets are all that is awaited: the earliest of their hops (piece.h), on which the
- * senders may be waiting themselves for the ones before. Else 0. */
-uint32_t work_awaited_hop(const struct engine_job *job);
+/*
+ * How far a step that awaits something of other nodes has come here; not 0. Ranks make the same
+ * calls, so whoever waits for a node that waits itself has handed in more than that one, or waits
+ * for a later hop of the same sum: the least progress is next to the cause. Of equal ones, that
+ * which @names_one node is less; who awaits only that others enter a collective has the most.
+ */
+uint32_t work_progress(const struct engine_job *job, bool names_one);
 
 /* What the step awaits of other nodes, and who is to blame (-1 = nobody in particular), for a
  * person. */

@@ -271,7 +271,7 @@ static bool awaits_entry(const struct engine_job *job)
     return job->local_count < job->world_size;
 }
 
-static bool awaits_more_than_sums(const struct engine_job *job)
+static bool awaits_rows(const struct engine_job *job)
 {
     struct rank_set nodes;
 
@@ -280,8 +280,7 @@ static bool awaits_more_than_sums(const struct engine_job *job)
             return true;
         }
     }
-    return collective_across(job, COLLECTIVE_RUNNING) != NULL || awaits_entry(job) ||
-           blockers(job, /* waiting= */ true) != 0;
+    return false;
 }
 
 /* Whether anything is awaited but that others begin a collective, which the conductor knows of. */
@@ -289,15 +288,25 @@ static bool awaits_more_than_agreement(const struct engine_job *job)
 {
     uint32_t id;
 
-    return awaits_more_than_sums(job) || buckets_await(job, &id).hop != PIECE_HOPS_N;
+    return awaits_rows(job) || buckets_await(job, &id).hop != PIECE_HOPS_N ||
+           collective_across(job, COLLECTIVE_RUNNING) != NULL || awaits_entry(job) ||
+           blockers(job, /* waiting= */ true) != 0;
 }
 
-uint32_t work_awaited_hop(const struct engine_job *job)
+uint32_t work_progress(const struct engine_job *job, bool names_one)
 {
-    uint32_t id;
-    const enum piece_hop hop = buckets_await(job, &id).hop;
+    struct progress progress;
+    uint32_t id, done = UINT32_MAX;
+    const uint32_t hop = awaits_rows(job) ? 0 : buckets_await(job, &id).hop;
 
-    return hop == PIECE_HOPS_N || awaits_more_than_sums(job) ? 0 : hop;
+    if (hop == PIECE_HOPS_N) {
+        return UINT32_MAX;
+    }
+    progress_measure(&progress, job);
+    for (uint32_t i = 0; i < job->local_count; i++) {
+        done = progress.done[i] < done ? progress.done[i] : done;
+    }
+    return 1 + 2 * (done * PIECE_HOPS_N + hop) + (names_one ? 0 : 1);
 }
 
 bool work_awaits_peers(const struct engine_job *job)
@@ -348,7 +357,9 @@ void work_explain(const struct engine *engine, const struct engine_job *job, cha
             *ret_node = *ret_rank >= 0 ? (int32_t)job->rank_nodes[*ret_rank] : -1;
             return;
         }
-        if (awaits_returns(job, exchange, &nodes)) {
+    }
+    for (uint32_t i = job->exchange_count; i-- > 0;) { /* in the order of the backward pass */
+        if (awaits_returns(job, &job->exchanges[i], &nodes)) {
             text_add(&text, "the dK/dV of exchange %u from ", i);
             explain_nodes(engine, &nodes, &text, ret_node);
             return;

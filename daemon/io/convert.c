@@ -74,6 +74,7 @@ static void fail_out(const struct job_end *end, struct convert_out *ret)
     to->code = end->code;
     to->rank = end->rank;
     to->node = end->node;
+    to->progress = end->progress;
     to->text = text_out(end->text);
     to->hint = text_out(end->hint);
     ret->message.body_case = SEQSYNC__PEER__PEER_MESSAGE__BODY_FAIL;
@@ -267,6 +268,7 @@ bool convert_message_in(const Seqsync__Peer__PeerMessage *from, struct message *
         ret->fail.code = from->fail->code;
         ret->fail.rank = from->fail->rank;
         ret->fail.node = from->fail->node;
+        ret->fail.progress = from->fail->progress;
         text_in(ret->fail.text, from->fail->text);
         text_in(ret->fail.hint, from->fail->hint);
         return true;

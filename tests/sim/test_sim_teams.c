@@ -13,6 +13,7 @@
 #include <stddef.h>
 #include <stdint.h>
 #include <stdio.h>
+#include <string.h>
 
 #include <cmocka.h>
 
@@ -315,6 +316,56 @@ static void a_node_whose_sums_do_not_arrive_is_named_beyond_its_team(void **stat
     }
 }
 
+/* Keys that come a few ranks at a time are asked for: where that is what was lost, it is the silent
+ * node that waits, at its own end of the link. */
+static void expect_awaited(const struct sim_outcome *outcome, uint32_t node, uint32_t seed)
+{
+    const char *awaited = strstr(outcome->text, " from ");
+    char name[16], asks[64];
+
+    snprintf(name, sizeof(name), "node-%c", 'a' + node);
+    snprintf(asks, sizeof(asks), "%s waits for the keys", name);
+    assert_int_equal(outcome->code, SEQSYNC_ERR_TIMEOUT);
+    if (script.berths > 0 && strstr(outcome->text, asks) != NULL) {
+        return;
+    }
+    if (awaited == NULL || strstr(awaited, name) == NULL ||
+        (outcome->node >= 0 && outcome->node != (int32_t)node)) {
+        fail_msg("seed %u, %s is silent: %s", seed, name, outcome->text);
+    }
+}
+
+/* It still receives, goes on, and comes to wait for those that wait for it; so do others, a layer
+ * or a bucket later. */
+static void a_node_that_falls_silent_anywhere_in_a_step_is_named(void **state)
+{
+    (void)state;
+    for (uint32_t seed = 0; seed < 600; seed++) {
+        const uint32_t nodes = 2 + seed % 10, mute = seed / 10 % nodes;
+        struct sim *sim = sim_new_direct(seed, nodes, 4);
+        make_script(nodes, 1000);
+        script.world_size = seed % 7 < 5 ? nodes : 2 * nodes;
+        for (uint32_t rank = 0; rank < script.world_size; rank++) {
+            script.nodes[rank] = (uint16_t)(rank % nodes);
+        }
+        script.exchange_count = seed % 3 == 0 ? 0 : 3;
+        script.berths = seed % 11 == 0 ? 2 : 0;
+        script.bucket_count = SIM_BUCKETS_MAX;
+        script.one_by_one = seed % 13 < 8;
+        sim_start(sim, &script);
+        while (sim_outcome(sim, "job", 0)->steps == 0) {
+            sim_elapse_ms(sim, 1);
+        }
+        sim_elapse_ms(sim, seed % 17);
+        for (uint32_t to = 0; to < nodes; to++) {
+            sim_lose_transfers(sim, mute, to);
+        }
+        assert_true(sim_run(sim));
+        expect_awaited(sim_outcome(sim, "job", 0), mute, seed);
+        sim_free(sim);
+    }
+}
+
 /* Within a team or between two. Links that no sum takes stop nothing. */
 static void of_a_link_that_carries_no_sums_an_end_is_named(void **state)
 {
@@ -353,6 +404,7 @@ int main(int argc, char **argv)
         cmocka_unit_test(a_lost_first_node_takes_no_step_with_it),
         cmocka_unit_test(a_rank_that_hangs_is_named_beyond_its_team),
         cmocka_unit_test(a_node_whose_sums_do_not_arrive_is_named_beyond_its_team),
+        cmocka_unit_test(a_node_that_falls_silent_anywhere_in_a_step_is_named),
         cmocka_unit_test(of_a_link_that_carries_no_sums_an_end_is_named),
     };
 

@@ -93,6 +93,7 @@ struct sim_script {
     uint32_t meetings[SIM_MEETINGS];
     uint32_t masked; /* ranks whose contributions count nothing, as bits; of the first 32 */
     bool impatient;  /* commits without waiting for any result, and looks at them afterwards */
+    bool one_by_one; /* waits for each bucket before it contributes to the next */
     uint32_t berths; /* of a node for exchanges of space 0 at most; 0 = room for all rows at once */
     struct sim_fault fault;
     uint16_t nodes[SIM_RANKS_MAX]; /* where each rank runs */

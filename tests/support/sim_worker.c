@@ -600,6 +600,9 @@ static bool turn_gradient(struct turn *turn)
         go(turn, turn->script->impatient ? STAGE_COMMIT : STAGE_GRADIENT_WAIT, 0);
         return true;
     }
+    if (turn->script->one_by_one && at > 0 && turn->job->bucket_ready[at - 1] != step) {
+        return false;
+    }
     go(turn, STAGE_GRADIENT, at + 1);
     if (faulty(turn, SIM_FAULT_SKIP_GRADIENT, at)) {
         return true;

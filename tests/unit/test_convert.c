@@ -107,7 +107,7 @@ static void what_is_agreed_arrives_unchanged(void **state)
 static void a_failure_arrives_unchanged(void **state)
 {
     struct message message = {
-        .kind = MESSAGE_FAIL, .job = 1, .fail = {.code = -9, .rank = -1, .node = 2}};
+        .kind = MESSAGE_FAIL, .job = 1, .fail = {.code = -9, .rank = -1, .node = 2, .progress = 7}};
     struct message got;
     Seqsync__Peer__PeerMessage *from;
     (void)state;
