@@ -1,5 +1,7 @@
 #include "daemon/io/bulk_window.h"
 
+#include "proto/wire.h"
+
 #include <assert.h>
 #include <string.h>
 
@@ -86,14 +88,23 @@ uint32_t window_held(const struct bulk_window *window)
     return atomic_load(&window->held);
 }
 
+uint64_t window_wire_ns(const struct bulk_window *window, uint64_t bytes)
+{
+    return window->bytes_per_second == 0 ? 0 : bytes * 1000000000 / window->bytes_per_second;
+}
+
 bool window_may_send(const struct bulk_window *window)
 {
-    return window_held(window) < BULK_HELD_MAX;
+    const uint64_t bytes = atomic_load(&window->held_bytes);
+
+    return window_held(window) < BULK_HELD_MAX &&
+           (bytes < 2 * WIRE_BULK_CHUNK_BYTES || window_wire_ns(window, bytes) < BULK_HELD_NS);
 }
 
 void window_hold(struct bulk_slot *slot)
 {
     slot->held_bytes = slot->header.length;
+    atomic_fetch_add(&slot->window->held_bytes, slot->held_bytes);
     atomic_fetch_add(&slot->window->held, 1);
     atomic_fetch_add(&slot->refs, 1);
 }
@@ -102,6 +113,7 @@ void window_release(struct bulk_slot *slot, window_unref_fn *unref)
 {
     struct bulk_window *window = slot->window;
 
+    atomic_fetch_sub(&window->held_bytes, slot->held_bytes); /* while the slot is still ours */
     slot_unref(slot, unref);
     atomic_fetch_sub(&window->held, 1);
 }

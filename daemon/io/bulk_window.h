@@ -27,6 +27,8 @@
 #define BULK_CREDITS 32
 #define BULK_RESENDS_MAX 8 /* of one damaged frame: then the damage is named */
 #define BULK_HELD_MAX 8    /* frames of a window that libzmq has: urgent ones wait behind them */
+/* And no more than the link carries in so long, once that is known, or two full frames. */
+#define BULK_HELD_NS UINT64_C(8000000)
 #define BULK_STUCK_NS UINT64_C(50000000) /* without an acknowledgement, see window_is_stuck() */
 /* Frames that share an acknowledgement, see inbound_defer(). */
 #define BULK_ACK_FRAMES 4
@@ -68,7 +70,9 @@ struct bulk_window {
     uint64_t retry_ns;
     uint64_t order; /* of the next sending */
     uint64_t acknowledged_bytes;
-    atomic_uint held; /* messages that libzmq has */
+    uint64_t bytes_per_second; /* of the link, as the owner has measured it; 0 = not known */
+    atomic_uint held;          /* messages that libzmq has */
+    atomic_uint held_bytes;
     uint32_t session;
     uint32_t stripe;
     struct bulk_slot slots[BULK_CREDITS]; /* of sequence s: s % BULK_CREDITS */
@@ -93,6 +97,9 @@ bool window_is_stuck(const struct bulk_window *window, uint64_t now_ns);
 struct bulk_slot *window_add(struct bulk_window *window, struct bulk_send *send,
                              const uint8_t *data, const struct bulk_header *header,
                              uint64_t now_ns);
+
+/* How long the link takes for @bytes, which are less than 2^32; 0 if its speed is not known. */
+uint64_t window_wire_ns(const struct bulk_window *window, uint64_t bytes);
 
 /* How many messages libzmq has, and whether it may be given another; and that it was given, or has
  * let go of, one with this slot's payload. window_release(): any thread. */

@@ -469,6 +469,37 @@ static void frames_that_nothing_follows_after_all_have_a_deadline(void **state)
     assert_int_equal(inbound_deadline_ns(&inbound), 10 + BULK_ACK_DELAY_NS);
 }
 
+/* How many frames of @length libzmq is given if it lets go of none. */
+static uint32_t frames_held(uint64_t bytes_per_second, uint32_t length)
+{
+    static struct bulk_window window;
+    const struct bulk_header header = {.length = length};
+
+    window_init(&window, NULL, 1, 0);
+    window.bytes_per_second = bytes_per_second;
+    while (window_may_send(&window)) {
+        window_hold(window_add(&window, send_of(0), NULL, &header, 0));
+    }
+    const uint32_t held = window_held(&window);
+    window_release(&window.slots[1], NULL); /* the acknowledgement's reference stays */
+    assert_true(window_may_send(&window));
+    return held;
+}
+
+static void what_is_urgent_waits_behind_fewer_frames_on_a_slower_link(void **state)
+{
+    const uint32_t mebi = 1 << 20;
+
+    (void)state;
+    assert_int_equal(frames_held(0, mebi), BULK_HELD_MAX);
+    assert_int_equal(frames_held(1250000000, mebi), BULK_HELD_MAX);
+    assert_int_equal(frames_held(500000000, mebi), 4);
+    assert_int_equal(frames_held(125000000, mebi), 2);
+    assert_int_equal(frames_held(1000, mebi), 2);
+    assert_int_equal(frames_held(1000, mebi / 2), 4);
+    assert_int_equal(frames_held(1000, 100), BULK_HELD_MAX);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -483,6 +514,7 @@ int main(void)
         cmocka_unit_test(a_new_session_forgets_what_was_under_way),
         cmocka_unit_test(acknowledgements_that_lie_change_nothing),
         cmocka_unit_test(quick_frames_share_an_acknowledgement_and_the_last_waits_for_none),
+        cmocka_unit_test(what_is_urgent_waits_behind_fewer_frames_on_a_slower_link),
         cmocka_unit_test(frames_of_a_slow_link_are_acknowledged_each),
         cmocka_unit_test(frames_that_nothing_follows_after_all_have_a_deadline),
     };
