@@ -53,7 +53,8 @@ struct bulk_arrival {
     struct bulk_key key;
     uint64_t step;
     uint64_t bytes;    /* payload of the whole transfer */
-    uint64_t begun_ns; /* when its first frame came */
+    uint64_t begun_ns; /* when its first frame began to come, if the link's speed is known; else
+                          when it had */
     int64_t count;
     struct bulk_message *message; /* of bulk_expect_message(): the payload is here and not in its
                                      place; its receiver's. Else NULL */
@@ -150,8 +151,9 @@ void bulk_forget_steps(struct bulk *bulk, uint64_t job);
 struct bulk_report {
     struct bulk_report *next;
     bool broken;
-    bool owned;        /* by the list: freed when told */
-    uint64_t begun_ns; /* of the transfer that it is for */
+    bool owned;           /* by the list: freed when told */
+    uint64_t first_ns;    /* when the first frame of its transfer had come, */
+    uint32_t first_bytes; /* and how long that was */
     struct bulk_arrival arrival;
     uint64_t job; /* broken: whose, and why */
     uint32_t node;

@@ -318,9 +318,20 @@ static void report_broken(struct bulk *bulk, struct bulk_report *report, uint64_
     bulk_report_push(bulk, report);
 }
 
-static void report_arrival(struct bulk *bulk, struct bulk_report *report,
+/* libzmq tells of a frame only when it is whole, and most transfers are one frame: the time that it
+ * took is worked out, from how fast the link is the other way. */
+static uint64_t report_begun_ns(const struct bulk_report *report, const struct stripe_peer *peer)
+{
+    const uint64_t wire_ns = window_wire_ns(&peer->window, report->first_bytes);
+
+    return report->first_ns > wire_ns ? report->first_ns - wire_ns : 0;
+}
+
+static void report_arrival(struct stripe *stripe, struct bulk_report *report,
                            const struct bulk_header *header, zmq_msg_t *payload)
 {
+    const uint64_t begun_ns = report_begun_ns(report, &stripe->peers[header->node]);
+    struct bulk *bulk = stripe->bulk;
     struct bulk_message *message = report->arrival.message;
 
     report->broken = false;
@@ -332,7 +343,7 @@ static void report_arrival(struct bulk *bulk, struct bulk_report *report,
                                                     .node = header->node},
                                             .step = header->step,
                                             .bytes = header->total,
-                                            .begun_ns = report->begun_ns,
+                                            .begun_ns = begun_ns,
                                             .count = header->count,
                                             .message = message,
                                             .part = header->part,
@@ -347,8 +358,9 @@ static void report_arrival(struct bulk *bulk, struct bulk_report *report,
 }
 
 /* A frame that did not come before, and is whole. */
-static void frame_place(struct bulk *bulk, const struct bulk_header *header, zmq_msg_t *payload)
+static void frame_place(struct stripe *stripe, const struct bulk_header *header, zmq_msg_t *payload)
 {
+    struct bulk *bulk = stripe->bulk;
     const void *data = zmq_msg_data(payload);
     const bool may_keep =
         (uintptr_t)data % KEPT_ALIGNMENT == 0 && atomic_load(&bulk->kept) < KEPT_MAX;
@@ -366,7 +378,7 @@ static void frame_place(struct bulk *bulk, const struct bulk_header *header, zmq
     } else {
         atomic_fetch_add(&bulk->received_bytes, header->length);
         if (report != NULL) {
-            report_arrival(bulk, report, header, payload);
+            report_arrival(stripe, report, header, payload);
         }
     }
 }
@@ -414,7 +426,7 @@ static void receive_frame(struct stripe *stripe, const struct bulk_header *heade
     }
     switch (inbound_classify(&peer->inbound, header)) {
     case INBOUND_NEW:
-        frame_place(bulk, header, payload);
+        frame_place(stripe, header, payload);
         inbound_take(&peer->inbound, header->sequence);
         inbound_defer(&peer->inbound, header, now_ns);
         stripe_meter_receive(stripe, header);

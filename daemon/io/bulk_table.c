@@ -294,7 +294,8 @@ int bulk_table_place(struct bulk_table *table, const struct bulk_header *header,
         entry->at_most = false;
     }
     if (!entry->begun && entry->report != NULL) {
-        entry->report->begun_ns = loop_now_ns();
+        entry->report->first_ns = loop_now_ns();
+        entry->report->first_bytes = header->length;
     }
     entry->begun = true;
     entry->part = header->part;

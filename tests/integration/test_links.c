@@ -153,6 +153,21 @@ static void expect_links(uint32_t node)
     json_decref(root);
 }
 
+/* Each slice of the bucket is one frame, of which nothing is seen before it is whole. */
+static void expect_busy(void)
+{
+    json_t *root = ask(SLOW, "shards", "measured");
+    json_t *sums =
+        json_object_get(json_array_get(json_object_get(root, "shards"), SLOW), "gradients");
+    const double seconds =
+        json_number_value(json_object_get(sums, "bytes")) / (SLOW_MBITS * 1e6 / 8);
+    const double busy = json_number_value(json_object_get(sums, "busy_seconds"));
+
+    json_decref(root);
+    print_message("sums were under way for %.2f s, and take %.2f s of the link\n", busy, seconds);
+    assert_true(seconds > 0 && busy > seconds / 2 && busy < 2 * seconds);
+}
+
 /* Work is evener if one of the short sequences is cut there, and its keys come while others are
  * computed: whether that is worth it depends on what was measured. */
 static void plans_read_hardly_anything_across_a_slow_port(void **state)
@@ -171,6 +186,7 @@ static void plans_read_hardly_anything_across_a_slow_port(void **state)
     for (uint32_t node = 0; node < HOSTS; node++) {
         expect_links(node);
     }
+    expect_busy();
     end();
 }
 
