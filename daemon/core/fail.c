@@ -194,6 +194,18 @@ void fail_step_stuck(struct job_end *ret, const char *node_name, uint64_t step, 
              (unsigned long long)step, seconds(timeout_ns), node_name, what);
 }
 
+void fail_parameters_missing(struct job_end *ret, const struct roster *roster, uint32_t root,
+                             uint32_t node, uint64_t timeout_ns)
+{
+    const int32_t from = rank_node(roster, root);
+    struct text text;
+
+    fail_begin(ret, SEQSYNC_ERR_TIMEOUT, -1, from, &text,
+               "check the link between the two nodes, or raise [timeouts] step");
+    text_add(&text, "node %s sent parameters of rank %u that have not come to %s within %g s",
+             roster->node_names[from], root, roster->node_names[node], seconds(timeout_ns));
+}
+
 void fail_no_answer(struct job_end *ret, const char *const *node_names, uint64_t timeout_ns)
 {
     struct text text;

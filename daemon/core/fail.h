@@ -31,6 +31,9 @@ void fail_missing(struct job_end *ret, const struct roster *roster, enum gather_
 /* @what: e.g. "the keys and values of exchange 3 from rank 5 on node-b". */
 void fail_step_stuck(struct job_end *ret, const char *node_name, uint64_t step, const char *what,
                      int32_t rank, int32_t node, uint64_t timeout_ns);
+/* What @root has published has not come to @node. */
+void fail_parameters_missing(struct job_end *ret, const struct roster *roster, uint32_t root,
+                             uint32_t node, uint64_t timeout_ns);
 void fail_no_answer(struct job_end *ret, const char *const *node_names, uint64_t timeout_ns);
 
 /* --- ranks that differ --- */

@@ -63,9 +63,8 @@ void work_parameters_tick(struct engine *engine, struct engine_job *job)
                   "has not published its parameters within %g s, and all others wait for them",
                   seconds);
     } else {
-        fail_node(&end, &job->roster, job->rank_nodes[root], SEQSYNC_ERR_TIMEOUT,
-                  "sent parameters of rank %u that have not come to %s within %g s", root,
-                  engine->config.node_names[engine->config.node], seconds);
+        fail_parameters_missing(&end, &job->roster, root, engine->config.node,
+                                engine->config.step_timeout_ns);
     }
     engine_job_fail(engine, job, &end);
 }
