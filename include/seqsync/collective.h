@@ -115,7 +115,8 @@ int seqsync_collective_test(const struct seqsync_collective *collective);
  *
  * On several nodes, each rank's few bytes go to the node that conducts: the fewest messages, and
  * the bits of one node. So there they are few only while those of all ranks together are 256 KiB at
- * most, which is 256 bytes each of 1,024 ranks.
+ * most, which is 256 bytes each of 1,024 ranks. What is more counts among SEQSYNC_COLLECTIVES_MAX,
+ * and is added node by node, as said above.
  */
 int seqsync_all_reduce(struct seqsync_session *session, void *values, size_t count,
                        enum seqsync_dtype dtype, enum seqsync_op op);

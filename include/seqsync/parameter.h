@@ -4,6 +4,9 @@
  * seqsync_session_register(). Between steps only. Collective: one rank calls publish, all others
  * pull with that rank as @root; if they do not agree on it, the job fails with INVALID, which names
  * those that differ.
+ *
+ * The root's node sends a copy to each other node, all within [timeouts] step. Where that takes too
+ * long, seqsync_broadcast() (collective.h) lets the nodes pass them on to each other.
  */
 #ifndef SEQSYNC_PARAMETER_H
 #define SEQSYNC_PARAMETER_H
