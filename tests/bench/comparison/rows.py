@@ -9,7 +9,7 @@ def spread(values):
     if len(values) < 2 or not middle:
         return 0.0
     low, _, high = statistics.quantiles(values, n=4)
-    return (high - low) / middle
+    return (high - low) / abs(middle)
 
 
 class Rows:
