@@ -218,7 +218,8 @@ static void take_in(struct engine *engine, struct engine_job *job, uint32_t node
 void conduct_gather(struct engine *engine, struct engine_job *job, uint32_t node,
                     const struct message_gather *message)
 {
-    if (job->conduct == NULL || job->conduct->ending || !engine_job_is_live(job)) {
+    if (job->conduct == NULL || job->conduct->ending || job->conduct->suspicion.progress != 0 ||
+        !engine_job_is_live(job)) {
         engine_drop(engine, "a gather of a job that is ending");
     } else if (message->kind < GATHER_REGISTER || message->kind >= GATHER_KINDS_N ||
                !speaks_for(job, node, message)) {

@@ -43,6 +43,7 @@ void conduct_end(struct engine *engine, struct engine_job *job, const struct job
 
 /* An end whose culprit is not certain. All nodes that wait say so at about the same time; a little
  * after the first, the job fails with that of the least progress, unless it has with a certain one.
+ * Meanwhile no step is committed.
  */
 void conduct_suspect(struct engine *engine, struct engine_job *job, const struct job_end *end);
 

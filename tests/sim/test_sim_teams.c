@@ -366,6 +366,37 @@ static void a_node_that_falls_silent_anywhere_in_a_step_is_named(void **state)
     }
 }
 
+/* The sum comes while the conductor still listens for who else waits. */
+static void a_step_that_is_said_to_be_late_is_not_committed(void **state)
+{
+    uint32_t failed = 0;
+
+    (void)state;
+    for (uint32_t seed = 0; seed < 200; seed++) {
+        struct sim *sim = sim_new(seed, 2);
+        uint32_t step;
+        make_script(2, 100);
+        script.bucket_count = 1;
+        sim_start(sim, &script);
+        while (sim_outcome(sim, "job", 0)->steps == 0) {
+            sim_elapse_ms(sim, 1);
+        }
+        sim_elapse_ms(sim, seed % 17);
+        sim_transfer_lag(sim, (SIM_STEP_MS + 600) * 1000);
+        sim_elapse_ms(sim, 1);
+        sim_transfer_lag(sim, 0);
+        assert_true(sim_run(sim));
+        const struct sim_outcome *outcome = sim_outcome(sim, "job", 0);
+        if (outcome->state == SIM_FAILED) {
+            assert_int_equal(sscanf(outcome->text, "step %u is not complete", &step), 1);
+            assert_int_equal(committed_on(sim, 0), step - 1);
+            failed++;
+        }
+        sim_free(sim);
+    }
+    assert_true(failed > 0);
+}
+
 /* Within a team or between two. Links that no sum takes stop nothing. */
 static void of_a_link_that_carries_no_sums_an_end_is_named(void **state)
 {
@@ -405,6 +436,7 @@ int main(int argc, char **argv)
         cmocka_unit_test(a_rank_that_hangs_is_named_beyond_its_team),
         cmocka_unit_test(a_node_whose_sums_do_not_arrive_is_named_beyond_its_team),
         cmocka_unit_test(a_node_that_falls_silent_anywhere_in_a_step_is_named),
+        cmocka_unit_test(a_step_that_is_said_to_be_late_is_not_committed),
         cmocka_unit_test(of_a_link_that_carries_no_sums_an_end_is_named),
     };
 
