@@ -28,8 +28,8 @@ void stripe_meter_take(struct stripe *stripe, uint32_t node, uint64_t bytes, uin
     pthread_mutex_lock(&bulk->meter_lock);
     if (bytes > 0) {
         link_meter_acknowledge(&bulk->meter, node, bytes, part, now_ns);
-        stripe->peers[node].window.bytes_per_second =
-            link_meter_speed(&bulk->meter, node).bytes_per_second;
+        const struct link_speed speed = link_meter_speed(&bulk->meter, node);
+        window_set_speed(&stripe->peers[node].window, speed.bytes_per_second, now_ns);
     }
     if (window_under_way(&stripe->peers[node].window) == 0) {
         link_meter_end(&bulk->meter, node, stripe->index, now_ns);

@@ -53,6 +53,10 @@ struct bulk_slot *window_add(struct bulk_window *window, struct bulk_send *send,
     assert(window_has_room(window));
     struct bulk_slot *slot = slot_of(window, window->next);
 
+    if (window_under_way(window) == 0) {
+        window->run_ns = now_ns;
+        window->run_bytes = window->acknowledged_bytes;
+    }
     slot->send = send;
     slot->data = data;
     slot->header = *header;
@@ -86,6 +90,15 @@ static void slot_unref(struct bulk_slot *slot, window_unref_fn *unref)
 uint32_t window_held(const struct bulk_window *window)
 {
     return atomic_load(&window->held);
+}
+
+void window_set_speed(struct bulk_window *window, uint64_t measured, uint64_t now_ns)
+{
+    const double bytes = (double)(window->acknowledged_bytes - window->run_bytes);
+    const uint64_t shown =
+        now_ns > window->run_ns ? (uint64_t)(1e9 * bytes / (double)(now_ns - window->run_ns)) : 0;
+
+    window->bytes_per_second = measured > 0 && shown > measured ? shown : measured;
 }
 
 uint64_t window_wire_ns(const struct bulk_window *window, uint64_t bytes)

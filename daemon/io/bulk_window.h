@@ -70,7 +70,9 @@ struct bulk_window {
     uint64_t retry_ns;
     uint64_t order; /* of the next sending */
     uint64_t acknowledged_bytes;
-    uint64_t bytes_per_second; /* of the link, as the owner has measured it; 0 = not known */
+    uint64_t bytes_per_second; /* of the link, see window_set_speed(); 0 = not known */
+    uint64_t run_ns;           /* when a frame was added to none the last time, */
+    uint64_t run_bytes;        /* and acknowledged_bytes then */
     atomic_uint held;          /* messages that libzmq has */
     atomic_uint held_bytes;
     uint32_t session;
@@ -97,6 +99,11 @@ bool window_is_stuck(const struct bulk_window *window, uint64_t now_ns);
 struct bulk_slot *window_add(struct bulk_window *window, struct bulk_send *send,
                              const uint8_t *data, const struct bulk_header *header,
                              uint64_t now_ns);
+
+/* After an acknowledgement: the link has been measured at so many bytes a second, 0 = not yet. What
+ * the present run has shown counts if it is more: a stall may be all that was ever measured of a
+ * link that has only short runs. */
+void window_set_speed(struct bulk_window *window, uint64_t measured, uint64_t now_ns);
 
 /* How long the link takes for @bytes, which are less than 2^32; 0 if its speed is not known. */
 uint64_t window_wire_ns(const struct bulk_window *window, uint64_t bytes);

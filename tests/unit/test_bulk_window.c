@@ -500,6 +500,30 @@ static void what_is_urgent_waits_behind_fewer_frames_on_a_slower_link(void **sta
     assert_int_equal(frames_held(1000, 100), BULK_HELD_MAX);
 }
 
+static void let_go(void *owner, struct bulk_send *send)
+{
+    (void)owner, (void)send;
+}
+
+static void a_link_is_taken_for_no_slower_than_its_last_frames_have_shown(void **state)
+{
+    static struct bulk_window window;
+    const struct bulk_header header = {.length = 1000};
+    const uint64_t ms = 1000000, measured[] = {0, 1000, 2000000}, wire_ns[] = {0, ms, ms / 2};
+    struct bulk_send *broken;
+
+    (void)state;
+    window_init(&window, NULL, 1, 0);
+    for (uint64_t i = 0; i < 3; i++) { /* a frame a second, each in 1 ms */
+        const struct bulk_ack ack = {.sender = 1, .session = window.session, .cumulative = i + 1};
+        const uint64_t now_ns = i * 1000 * ms;
+        (void)window_add(&window, send_of(i), NULL, &header, now_ns);
+        assert_int_equal(window_acknowledge(&window, &ack, now_ns + ms, let_go, &broken), 1);
+        window_set_speed(&window, measured[i], now_ns + ms);
+        assert_int_equal(window_wire_ns(&window, header.length), wire_ns[i]);
+    }
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -515,6 +539,7 @@ int main(void)
         cmocka_unit_test(acknowledgements_that_lie_change_nothing),
         cmocka_unit_test(quick_frames_share_an_acknowledgement_and_the_last_waits_for_none),
         cmocka_unit_test(what_is_urgent_waits_behind_fewer_frames_on_a_slower_link),
+        cmocka_unit_test(a_link_is_taken_for_no_slower_than_its_last_frames_have_shown),
         cmocka_unit_test(frames_of_a_slow_link_are_acknowledged_each),
         cmocka_unit_test(frames_that_nothing_follows_after_all_have_a_deadline),
     };
