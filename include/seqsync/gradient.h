@@ -10,8 +10,8 @@
  * Buckets are summed in the order in which they are contributed. Number them in the order in which
  * the next forward pass uses their parameters: between nodes, the smaller number goes first,
  * also past buckets that are under way; it waits only for what has been handed to the network, for
- * each peer and stripe 2 MiB or 8 ms of its link, and 8 MiB until that has been measured. So the
- * first layers, whose gradients come last, are not waited for longest.
+ * each peer and stripe some 2 MiB or 8 ms of its link, and 8 MiB until that has been measured. So
+ * the first layers, whose gradients come last, are not waited for longest.
  *
  * What is added how, by the type of the bucket's elements:
  *
