@@ -16,8 +16,8 @@
  *        bucket_worker small STEPS [RANK]    buckets that ranks of one node sum themselves; every
  *                                            fourth step has an infinity and is skipped; RANK (or
  *                                            "all") leaves them to the daemon
- *        bucket_worker pages STEPS           a bucket of 16 MiB and one of 4 MiB, which ranks sum
- *                                            themselves; all pages are there before the first step
+ *        bucket_worker pages STEPS FAULTS    a bucket of 16 MiB and one of 4 MiB, which ranks sum
+ *                                            themselves; no step has more page faults than that
  *        bucket_worker overflow 1            counts whose sum has no 64 bits
  *
  * Of encoded buckets, each result and the sum of all are compared with the exact ones, within
@@ -32,7 +32,6 @@
  * as "rank R failed CODE: TEXT", with exit status 3; a wrong value is 4.
  */
 #include "tests/integration/worker.h"
-#include "tests/support/sanitized.h"
 
 #include <inttypes.h>
 #include <math.h>
@@ -649,12 +648,9 @@ static void small_run(uint64_t steps)
 
 #define PAGES ((size_t)4096)
 #define SMALL_PAGES ((size_t)1024)
-/* A fault brings 16 pages that are read, so those of another rank's small bucket take 32 or more.
- * A sanitizer's own memory, an eighth of all that is touched, comes page by page. */
-#define FAULTS_MAX (SANITIZED ? (long)PAGES / 2 : 24)
 
 /* Writes all of the contribution and reads all of the result. */
-static void pages_step(uint64_t step)
+static void pages_step(uint64_t step, long faults_max)
 {
     struct seqsync_step *at = begin_step();
     struct rusage before, after;
@@ -669,21 +665,21 @@ static void pages_step(uint64_t step)
     }
     getrusage(RUSAGE_THREAD, &after);
     check(seqsync_step_commit(at, NULL, NULL));
-    if (after.ru_minflt - before.ru_minflt > FAULTS_MAX) {
+    if (after.ru_minflt - before.ru_minflt > faults_max) {
         printf("rank %d: %ld pages had to be fetched in step %" PRIu64 "\n", rank,
                after.ru_minflt - before.ru_minflt, step);
         exit(4);
     }
 }
 
-static void pages_run(uint64_t steps)
+static void pages_run(uint64_t steps, long faults_max)
 {
     const size_t page = 4096 / sizeof(float);
     const size_t first[] = {0, PAGES * page, (PAGES + SMALL_PAGES) * page};
 
     wire_register(SEQSYNC_WIRE_EXACT, first, 2);
     for (uint64_t step = 1; step <= steps; step++) {
-        pages_step(step);
+        pages_step(step, faults_max);
     }
 }
 
@@ -757,7 +753,7 @@ int main(int argc, char **argv)
     } else if (strcmp(what, "small") == 0) {
         small_run(steps);
     } else if (strcmp(what, "pages") == 0) {
-        pages_run(steps);
+        pages_run(steps, argc > 3 ? atol(argv[3]) : 0);
     } else if (strcmp(what, "overflow") == 0) {
         overflow_run();
     } else {

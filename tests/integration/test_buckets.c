@@ -4,6 +4,7 @@
  * ranks have the same.
  */
 #include "tests/support/cluster.h"
+#include "tests/support/sanitized.h"
 
 #include <setjmp.h>
 #include <stdarg.h>
@@ -264,7 +265,9 @@ static void a_step_waits_for_no_page(void **state)
     skip(); /* its own memory, of many times the size, comes as it is touched */
 #endif
     start(1);
-    (void)run(2, spreads[0], "pages", "2");
+    /* A fault brings 16 pages that are read, so those of another rank's small bucket take 32 or
+     * more. A sanitizer's own memory comes page by page. */
+    (void)run_with(2, spreads[0], "pages", "2", SANITIZED ? "2048" : "24");
 }
 
 /* Only all five together are too much, and no node has more than one. */
