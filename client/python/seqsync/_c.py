@@ -1,0 +1,193 @@
+"""The types and functions of include/seqsync for ctypes. Names drop the `seqsync_` prefix."""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+from collections.abc import Callable
+from ctypes import (
+    c_char_p,
+    c_double,
+    c_float,
+    c_int32,
+    c_int64,
+    c_size_t,
+    c_uint16,
+    c_uint32,
+    c_uint64,
+    c_void_p,
+)
+from typing import Any
+
+from seqsync import _library
+
+F32, F64, I64, BF16, F16, I32 = range(1, 7)
+SUM, MIN, MAX = range(1, 4)
+MASK_FULL, MASK_CAUSAL, MASK_WINDOW, MASK_BLOCKS, MASK_RECTANGLES, MASK_SPATIAL = range(1, 7)
+SHARDED, REPLICATED, PARTIAL = range(1, 4)
+SPACE_TOKENS, SPACE_CONTEXT, SPACE_TOKENS_2, SPACE_TOKENS_3 = range(4)
+NONFINITE_PASS = 2
+TOKENS_MAX = 1 << 28
+EXCHANGES_MAX = 256
+BUCKETS_MAX = 256
+COLLECTIVES_MAX = 16
+
+
+def _fields(kind: type[Any], names: str) -> list[tuple[str, type[Any]]]:
+    return [(name, kind) for name in names.split()]
+
+
+class SessionOptions(ctypes.Structure):
+    _fields_ = (
+        _fields(c_size_t, "size")
+        + _fields(c_char_p, "socket_path job")
+        + _fields(c_int32, "rank world_size")
+        + _fields(c_uint32, "timeout_ms nonfinite")
+    )
+
+
+class SessionCounters(ctypes.Structure):
+    _fields_ = _fields(
+        c_uint64,
+        "wait_ns kv_local_bytes kv_remote_bytes return_bytes gradient_bytes shared_bytes "
+        "short_collectives",
+    )
+
+
+class ExchangeShape(ctypes.Structure):
+    _fields_ = _fields(
+        c_uint32, "space heads_kv head_dim forward_only window_left window_right heads split"
+    )
+
+
+class BucketShape(ctypes.Structure):
+    _fields_ = (
+        _fields(c_uint64, "elements") + _fields(c_uint32, "role") + _fields(c_uint16, "dtype wire")
+    )
+
+
+class MaskShape(ctypes.Structure):
+    _fields_ = _fields(c_int64, "first second") + _fields(c_uint32, "mask reserved")
+
+
+class Sequence(ctypes.Structure):
+    _fields_ = (
+        _fields(c_int64, "tokens context_tokens first second")
+        + _fields(c_uint64, "sample_id")
+        + _fields(c_uint32, "mask reserved")
+    )
+
+
+class Rectangle(ctypes.Structure):
+    _fields_ = _fields(c_int64, "q_first q_end k_first k_end")
+
+
+class Batch(ctypes.Structure):
+    _fields_ = (
+        _fields(c_size_t, "size")
+        + _fields(ctypes.POINTER(Sequence), "sequences")
+        + _fields(c_uint32, "sequence_count placement context_role rectangle_count")
+        + _fields(c_uint64, "seed content_digest")
+        + _fields(ctypes.POINTER(Rectangle), "rectangles")
+        + _fields(ctypes.POINTER(MaskShape) * 4, "masks")
+    )
+
+
+class Chunk(ctypes.Structure):
+    _fields_ = (
+        _fields(c_int64, "first count row position")
+        + _fields(c_uint32, "sequence rank")
+        + _fields(c_int32, "previous_rank next_rank")
+        + _fields(c_uint32, "turn reserved")
+    )
+
+
+class Tile(ctypes.Structure):
+    _fields_ = _fields(
+        c_int64, "q_first k_first q_count k_count q_row k_row return_row band_low band_high"
+    ) + _fields(c_uint32, "source reserved")
+
+
+class Attestation(ctypes.Structure):
+    _fields_ = (
+        _fields(c_size_t, "size")
+        + _fields(c_int64, "tokens area")
+        + _fields(c_uint64, "compute_ns parameter_digest")
+        + _fields(c_double, "loss")
+    )
+
+
+class AttentionShape(ctypes.Structure):
+    _fields_ = (
+        _fields(c_size_t, "size")
+        + _fields(c_int32, "heads heads_kv head_dim")
+        + _fields(c_float, "scale")
+    )
+
+
+class Group(ctypes.Structure):
+    _fields_ = _fields(ctypes.POINTER(c_int32), "ranks") + _fields(c_int32, "count")
+
+
+class View(ctypes.Structure):
+    _fields_ = _fields(c_int64, "offset") + _fields(c_int64 * 3, "count stride")
+
+
+_TYPES = {"p": c_void_p, "s": c_char_p, "i": c_int32, "l": c_int64, "v": None}
+
+# "result:arguments", one letter each: pointer, string, int, 64-bit int, void.
+_SIGNATURES = {
+    "status_name": "s:i",
+    "strerror": "s:i",
+    "session_open": "i:pp",
+    "session_close": "p:p",
+    "session_error": "s:p",
+    "session_rank": "i:p",
+    "session_world_size": "i:p",
+    "session_counters": "v:pp",
+    "session_register": "i:ppipi",
+    "step_begin": "i:ppp",
+    "step_commit": "i:ppp",
+    "step_rows": "l:pi",
+    "step_chunks": "p:pip",
+    "step_tiles": "p:pip",
+    "step_return_rows": "l:pi",
+    "kv_buffer": "i:pipp",
+    "kv_publish": "i:pi",
+    "kv_wait": "i:piipp",
+    "return_buffer": "i:pipp",
+    "return_publish": "i:pi",
+    "return_wait": "i:pipp",
+    "halo_rows": "i:pip",
+    "halo_publish": "i:pip",
+    "halo_wait": "i:pip",
+    "halo_return": "i:pipp",
+    "halo_return_wait": "i:pip",
+    "places_chunks": "i:pppp",
+    "places_gather": "i:plpp",
+    "places_scatter": "i:plpp",
+    "bucket_buffer": "p:pi",
+    "gradient_contribute": "i:pil",
+    "bucket_wait": "i:pipp",
+    "all_reduce": "i:pplii",
+    "all_reduce_among": "i:pppplii",
+    "all_gather": "i:ppppppi",
+    "all_to_all": "i:ppppppi",
+    "broadcast": "i:ppipli",
+    "barrier_among": "i:pp",
+    "attention_new": "i:pp",
+    "attention_free": "p:p",
+    "attention_forward": "i:ppiplpp",
+    "attention_backward": "i:ppippplpppp",
+}
+
+
+@functools.cache
+def function(name: str) -> Callable[..., Any]:
+    """The C function `seqsync_<name>`. Calls release the interpreter lock."""
+    library = _library.attention() if name.startswith("attention_") else _library.core()
+    result, arguments = _SIGNATURES[name].split(":")
+    entry = library[f"seqsync_{name}"]
+    entry.restype = _TYPES[result]
+    entry.argtypes = [_TYPES[letter] for letter in arguments]
+    return entry

@@ -1,0 +1,1 @@
+"""Sequence-parallel training of PyTorch models. See docs/pytorch.md."""
