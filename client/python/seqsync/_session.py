@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import ctypes
 import os
+import sys
 import threading
 from collections.abc import Sequence
 from typing import Any
@@ -12,7 +13,26 @@ from typing import Any
 from seqsync import _c
 from seqsync.errors import Error
 
+_RANK_VARIABLES = "SEQSYNC_RANK RANK OMPI_COMM_WORLD_RANK PMI_RANK PMIX_RANK SLURM_PROCID".split()
+
 _open: list[Session] = []
+_explicit: tuple[int, int] | None = None
+
+
+def _ranks(rank: int | None, world_size: int | None) -> tuple[int, int]:
+    """Rank and world size of a new session. (-1, 0) leaves them to the environment."""
+    global _explicit
+    if rank is not None and world_size is not None:
+        _explicit = _explicit or (rank, world_size)
+        return rank, world_size
+    if rank is not None or world_size is not None:
+        raise Error(f"pass both rank and world_size or neither, not {rank} and {world_size}")
+    if _explicit:
+        return _explicit
+    dist = sys.modules.get("torch.distributed")
+    if dist and dist.is_initialized() and not any(v in os.environ for v in _RANK_VARIABLES):
+        return dist.get_rank(), dist.get_world_size()
+    return -1, 0
 
 
 class Session:
@@ -20,6 +40,10 @@ class Session:
 
     A process may hold several sessions. `name` tells their jobs apart and is the same on all ranks.
     Non-finite values pass through every sum, as they do in PyTorch.
+
+    `rank` and `world_size` default to those that an earlier session was given, then to the
+    launcher's variables, then to torch.distributed. `store` is a `torch.distributed.Store` through
+    which private daemons find each other. `timeout` limits every wait, in seconds.
     """
 
     def __init__(
@@ -27,15 +51,27 @@ class Session:
         name: str,
         exchanges: Sequence[_c.ExchangeShape] = (),
         buckets: Sequence[_c.BucketShape] = (),
+        *,
+        rank: int | None = None,
+        world_size: int | None = None,
+        store: Any = None,
+        timeout: float | None = None,
     ) -> None:
         self.lock = threading.RLock()
         self._handle = ctypes.c_void_p()
         job = f"{os.environ.get('SEQSYNC_JOB', 'default')}.{name}"
         options = _c.SessionOptions(
-            ctypes.sizeof(_c.SessionOptions), None, job.encode(), -1, 0, 0, _c.NONFINITE_PASS
+            ctypes.sizeof(_c.SessionOptions),
+            None,
+            job.encode(),
+            *_ranks(rank, world_size),
+            0 if timeout is None else max(1, min(int(timeout * 1000), 2**30 - 1)),
+            _c.NONFINITE_PASS,
         )
         try:
-            self._check(_c.function("session_open")(ctypes.byref(options), ctypes.byref(self._handle)))
+            self._check(
+                _c.function("session_open")(ctypes.byref(options), ctypes.byref(self._handle))
+            )
             _open.append(self)
             self.call(
                 "session_register",
