@@ -102,14 +102,6 @@ int seqsync_attention_new(const struct seqsync_attention_shape *shape,
 struct seqsync_attention *seqsync_attention_free(struct seqsync_attention *attention)
 {
     if (attention) {
-        if (attention->free_by_heads) {
-            attention->free_by_heads(attention);
-        }
-        while (attention->guest_queries) {
-            struct guest_queries *kept = attention->guest_queries;
-            attention->guest_queries = kept->next;
-            free(kept);
-        }
         free(attention->delta);
         free(attention->memory);
         free(attention);

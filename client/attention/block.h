@@ -18,15 +18,6 @@
 #include "client/attention/band.h"
 #include "client/attention/kernels.h"
 
-/* Q of other ranks, kept from the forward to the backward pass of a layer: see guests.c. */
-struct guest_queries {
-    struct guest_queries *next;
-    const struct seqsync_step *of; /* sessions count their steps alike */
-    uint64_t step;
-    uint32_t exchange;
-    float q[];
-};
-
 struct seqsync_attention {
     int32_t heads;
     int32_t heads_kv;
@@ -57,12 +48,6 @@ struct seqsync_attention {
     /* Of seqsync_attention_backward(): rows x heads, grown to the most rows seen. */
     float *delta;
     size_t delta_count;
-
-    struct guest_queries *guest_queries;
-
-    /* Of layers that go by heads, which only the library with layers knows: see heads.c. */
-    struct heads_layer *by_heads;
-    void (*free_by_heads)(struct seqsync_attention *attention);
 };
 
 /* The rows of one head: rows x head_dim, row r at data + r * stride. */

@@ -24,53 +24,12 @@ static bool is_idle(const struct guests *guests)
     return guests->lent + guests->rows == 0;
 }
 
-/* ---- what is kept from the forward to the backward pass ---- */
-
-/* The kept queries of this layer, no longer the state's; frees those of steps that are over. */
-static struct guest_queries *take_kept(const struct guests *guests)
-{
-    struct seqsync_attention *attention = guests->attention;
-    struct guest_queries *found = NULL;
-
-    for (struct guest_queries **at = &attention->guest_queries; *at;) {
-        struct guest_queries *kept = *at;
-        const bool is_open =
-            kept->of == guests->step && kept->step == seqsync_step_number(guests->step);
-        if (is_open && kept->exchange != guests->exchange) {
-            at = &kept->next;
-            continue;
-        }
-        *at = kept->next;
-        if (is_open) {
-            found = kept;
-        } else {
-            free(kept);
-        }
-    }
-    return found;
-}
-
-static int keep_new(struct guests *guests)
-{
-    const size_t elements = (size_t)(guests->rows * width_of(guests));
-
-    free(take_kept(guests));
-    guests->kept = malloc(sizeof(*guests->kept) + elements * sizeof(float));
-    if (!guests->kept) {
-        return SEQSYNC_ERR_NO_MEMORY;
-    }
-    guests->kept->of = guests->step;
-    guests->kept->step = seqsync_step_number(guests->step);
-    guests->kept->exchange = guests->exchange;
-    return SEQSYNC_OK;
-}
-
 int guests_init(struct guests *guests, struct seqsync_attention *attention,
                 struct seqsync_step *step, uint32_t exchange)
 {
     struct seqsync_exchange_shape shape;
 
-    *guests = (struct guests){.attention = attention, .step = step, .exchange = exchange};
+    *guests = (struct guests){.attention = attention, .step = step};
     int r = seqsync_step_exchange(step, exchange, &shape);
     if (r < 0 || shape.space != SEQSYNC_SPACE_TOKENS) {
         return r;
@@ -84,16 +43,17 @@ int guests_init(struct guests *guests, struct seqsync_attention *attention,
         return SEQSYNC_OK;
     }
     const int64_t width = width_of(guests), heads = attention->heads;
-    const int64_t travels = width + 2 * heads;
+    const int64_t travels = 2 * (width + heads);
     guests->memory =
-        calloc((size_t)(guests->lent * travels + guests->rows * (travels + 2 * width + 2 * heads)),
+        calloc((size_t)(guests->lent * travels + guests->rows * (travels + 3 * width + 2 * heads)),
                sizeof(float));
     if (!guests->memory) {
         return SEQSYNC_ERR_NO_MEMORY;
     }
     guests->lent_rows = guests->memory;
     guests->guest_rows = guests->lent_rows + guests->lent * travels;
-    guests->o = guests->guest_rows + guests->rows * travels;
+    guests->q = guests->guest_rows + guests->rows * travels;
+    guests->o = guests->q + guests->rows * width;
     guests->dq = guests->o + guests->rows * width;
     guests->lse = guests->dq + guests->rows * width;
     guests->delta = guests->lse + guests->rows * heads;
@@ -114,12 +74,6 @@ void guests_deinit(struct guests *guests)
         (void)finish(guests);
     }
     free(guests->memory);
-    free(guests->kept);
-}
-
-const float *guests_queries(const struct guests *guests)
-{
-    return guests->kept ? guests->kept->q : NULL;
 }
 
 /* ---- rows on their way ---- */
@@ -144,12 +98,8 @@ int guests_send_queries(struct guests *guests, const float *q, int64_t stride)
     if (is_idle(guests)) {
         return SEQSYNC_OK;
     }
-    const int r = keep_new(guests);
-    if (r < 0) {
-        return r;
-    }
     pack_lent(guests, width, 0, q, stride, width);
-    return seqsync_loan_begin(guests->step, guests->lent_rows, guests->kept->q, width,
+    return seqsync_loan_begin(guests->step, guests->lent_rows, guests->q, width,
                               &guests->collective);
 }
 
@@ -161,22 +111,14 @@ int guests_receive_queries(struct guests *guests)
 int guests_return_outputs(struct guests *guests)
 {
     const int64_t width = width_of(guests), heads = guests->attention->heads;
-    struct seqsync_exchange_shape shape;
 
     if (is_idle(guests)) {
         return SEQSYNC_OK;
     }
-    int r = seqsync_step_exchange(guests->step, guests->exchange, &shape);
-    if (r == 0 && !shape.forward_only) {
-        guests->kept->next = guests->attention->guest_queries;
-        guests->attention->guest_queries = guests->kept;
-        guests->kept = NULL;
-    }
     copy_rows(guests->guest_rows, width + heads, guests->o, width, guests->rows, width);
     copy_rows(guests->guest_rows + width, width + heads, guests->lse, heads, guests->rows, heads);
-    return r < 0 ? r
-                 : seqsync_loan_return_begin(guests->step, guests->guest_rows, guests->lent_rows,
-                                             width + heads, &guests->collective);
+    return seqsync_loan_return_begin(guests->step, guests->guest_rows, guests->lent_rows,
+                                     width + heads, &guests->collective);
 }
 
 int guests_merge_outputs(struct guests *guests, float *o, int64_t stride, float *lse)
@@ -205,22 +147,19 @@ int guests_merge_outputs(struct guests *guests, float *o, int64_t stride, float 
     return r;
 }
 
-int guests_send_gradients(struct guests *guests, const float *d_o, int64_t stride, const float *lse,
-                          const float *delta)
+int guests_send_gradients(struct guests *guests, const float *q, const float *d_o, int64_t stride,
+                          const float *lse, const float *delta)
 {
     const int64_t width = width_of(guests), heads = guests->attention->heads;
-    const int64_t travels = width + 2 * heads;
+    const int64_t travels = 2 * (width + heads);
 
     if (is_idle(guests)) {
         return SEQSYNC_OK;
     }
-    guests->kept = take_kept(guests);
-    if (!guests->kept) {
-        return SEQSYNC_ERR_INVALID;
-    }
     pack_lent(guests, travels, 0, d_o, stride, width);
     pack_lent(guests, travels, width, lse, heads, heads);
     pack_lent(guests, travels, width + heads, delta, heads, heads);
+    pack_lent(guests, travels, width + 2 * heads, q, stride, width);
     return seqsync_loan_begin(guests->step, guests->lent_rows, guests->guest_rows, travels,
                               &guests->collective);
 }
@@ -228,7 +167,7 @@ int guests_send_gradients(struct guests *guests, const float *d_o, int64_t strid
 int guests_receive_gradients(struct guests *guests)
 {
     const int64_t width = width_of(guests), heads = guests->attention->heads;
-    const int64_t travels = width + 2 * heads;
+    const int64_t travels = 2 * (width + heads);
     const int r = is_idle(guests) ? SEQSYNC_OK : finish(guests);
 
     if (r == 0 && guests->rows > 0) {
@@ -236,6 +175,7 @@ int guests_receive_gradients(struct guests *guests)
         copy_rows(guests->o, width, from, travels, guests->rows, width);
         copy_rows(guests->lse, heads, from + width, travels, guests->rows, heads);
         copy_rows(guests->delta, heads, from + width + heads, travels, guests->rows, heads);
+        copy_rows(guests->q, width, from + width + 2 * heads, travels, guests->rows, width);
     }
     return r;
 }

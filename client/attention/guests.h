@@ -13,7 +13,6 @@
 struct guests {
     struct seqsync_attention *attention;
     struct seqsync_step *step;
-    uint32_t exchange;
     const struct seqsync_loan *loans; /* of own queries */
     uint32_t loan_count;
     int64_t lent;                          /* rows of these */
@@ -25,11 +24,11 @@ struct guests {
     float *lent_rows; /* as they travel, both */
     float *guest_rows;
     /* [rows][heads][head_dim] or [rows][heads], of others' queries. */
+    float *q;
     float *o; /* backward: dO */
     float *dq;
     float *lse;
     float *delta;
-    struct guest_queries *kept; /* Q */
 };
 
 /* Of a layer that goes by keys; exchanges of other spaces than SEQSYNC_SPACE_TOKENS have no guests.
@@ -38,19 +37,15 @@ int guests_init(struct guests *guests, struct seqsync_attention *attention,
                 struct seqsync_step *step, uint32_t exchange);
 void guests_deinit(struct guests *guests);
 
-/* Others' Q, once guests_receive_queries() has returned; the state keeps them until the backward
- * pass. */
-const float *guests_queries(const struct guests *guests);
-
 /* Forward. Between receiving and returning, o and lse are to be computed; then they are merged. */
 int guests_send_queries(struct guests *guests, const float *q, int64_t stride);
 int guests_receive_queries(struct guests *guests);
 int guests_return_outputs(struct guests *guests);
 int guests_merge_outputs(struct guests *guests, float *o, int64_t stride, float *lse);
 
-/* Backward, likewise with dq. SEQSYNC_ERR_INVALID: there was no forward pass in this step. */
-int guests_send_gradients(struct guests *guests, const float *d_o, int64_t stride, const float *lse,
-                          const float *delta);
+/* Backward, likewise with dq. Q is sent again: nothing is kept from the forward pass. */
+int guests_send_gradients(struct guests *guests, const float *q, const float *d_o, int64_t stride,
+                          const float *lse, const float *delta);
 int guests_receive_gradients(struct guests *guests);
 int guests_return_gradients(struct guests *guests);
 int guests_add_gradients(struct guests *guests, float *dq, int64_t stride);

@@ -1,5 +1,5 @@
 /*
- * What the forward pass got and found is kept for the backward pass, which then needs dO alone.
+ * Each pass gathers Q, K and V itself, so that its result depends on its arguments alone.
  * Heads are computed one by one with the state's scratch, so that any number of them will do, and
  * any grouping of query heads over K/V heads.
  */
@@ -13,61 +13,23 @@
 
 /* What this rank has of the layer: runs of tokens of one head each. */
 struct heads_layer {
-    struct heads_layer *next;
-    const struct seqsync_step *of; /* sessions count their steps alike */
-    uint64_t step;
-    uint32_t exchange;
     struct seqsync_heads heads;
-    struct seqsync_head_run *queries; /* [query_count] */
-    struct seqsync_head_run *keys;    /* [key_count], that these see */
+    const struct seqsync_head_run *queries; /* [query_count] */
+    const struct seqsync_head_run *keys;    /* [key_count], that these see */
     uint32_t query_count, key_count;
     int64_t rows, kv_rows; /* of all runs */
-    float *q, *k, *v, *o;  /* rows of one head */
+    float *q, *k, *v;      /* rows of one head */
+    float *o;              /* backward: dO */
     float *lse;            /* [rows] */
 };
 
-static void layer_free(struct heads_layer *layer)
+static void layer_deinit(struct heads_layer *layer)
 {
-    free(layer->queries);
-    free(layer->keys);
     free(layer->q);
     free(layer->k);
     free(layer->v);
     free(layer->o);
     free(layer->lse);
-    free(layer);
-}
-
-/* Takes the layer out of the state's list, and frees those of steps that are over. */
-static struct heads_layer *layer_take(struct seqsync_attention *attention,
-                                      const struct seqsync_step *step, uint32_t exchange)
-{
-    struct heads_layer *found = NULL;
-
-    for (struct heads_layer **at = &attention->by_heads; *at;) {
-        struct heads_layer *layer = *at;
-        const bool is_open = layer->of == step && layer->step == seqsync_step_number(step);
-        if (!is_open || layer->exchange == exchange) {
-            *at = layer->next;
-            if (is_open) {
-                found = layer;
-            } else {
-                layer_free(layer);
-            }
-        } else {
-            at = &layer->next;
-        }
-    }
-    return found;
-}
-
-static void layers_free(struct seqsync_attention *attention)
-{
-    while (attention->by_heads) {
-        struct heads_layer *layer = attention->by_heads;
-        attention->by_heads = layer->next;
-        layer_free(layer);
-    }
 }
 
 static float *floats(int64_t rows, int64_t width)
@@ -75,53 +37,43 @@ static float *floats(int64_t rows, int64_t width)
     return calloc((size_t)rows * (size_t)width + 1, sizeof(float));
 }
 
-/* This rank's runs, and how many rows they have. */
-static int runs_copy(struct seqsync_step *step, const struct seqsync_heads *heads, uint32_t kv,
-                     struct seqsync_head_run **ret, uint32_t *ret_count, int64_t *ret_rows)
+static int64_t rows_of(const struct seqsync_head_run *runs, uint32_t count)
 {
-    const struct seqsync_head_run *runs;
-    const int r = seqsync_heads_own(step, heads, kv, &runs, ret_count);
-
-    if (r < 0) {
-        return r;
-    }
-    *ret = calloc((size_t)*ret_count + 1, sizeof(**ret));
-    for (uint32_t i = 0; *ret && i < *ret_count; i++) {
-        (*ret)[i] = runs[i];
-        *ret_rows += runs[i].count;
-    }
-    return *ret ? SEQSYNC_OK : SEQSYNC_ERR_NO_MEMORY;
+    return count > 0 ? runs[count - 1].row + runs[count - 1].count : 0;
 }
 
-static int layer_new(const struct seqsync_attention *attention, struct seqsync_step *step,
-                     uint32_t exchange, struct heads_layer **ret)
+/* Gathers @q and the exchange's K and V. The caller calls layer_deinit() in any case. */
+static int layer_init(struct heads_layer *layer, const struct seqsync_attention *attention,
+                      struct seqsync_step *step, uint32_t exchange, const float *q,
+                      int64_t q_stride)
 {
-    struct heads_layer *layer = calloc(1, sizeof(*layer));
+    const int32_t dim = attention->head_dim;
+    const int64_t kv_stride = (int64_t)attention->heads_kv * dim;
+    float *k, *v;
 
-    if (!layer) {
-        return SEQSYNC_ERR_NO_MEMORY;
-    }
-    layer->of = step;
-    layer->step = seqsync_step_number(step);
-    layer->exchange = exchange;
-    layer->heads = (struct seqsync_heads){attention->heads, attention->heads_kv};
-    int r = runs_copy(step, &layer->heads, 0, &layer->queries, &layer->query_count, &layer->rows);
-    r = r < 0 ? r
-              : runs_copy(step, &layer->heads, 1, &layer->keys, &layer->key_count, &layer->kv_rows);
-    layer->q = floats(layer->rows, attention->head_dim);
-    layer->o = floats(layer->rows, attention->head_dim);
-    layer->k = floats(layer->kv_rows, attention->head_dim);
-    layer->v = floats(layer->kv_rows, attention->head_dim);
-    layer->lse = floats(layer->rows, 1);
-    if (r == 0 && (!layer->q || !layer->o || !layer->k || !layer->v || !layer->lse)) {
-        r = SEQSYNC_ERR_NO_MEMORY;
-    }
+    *layer = (struct heads_layer){.heads = {attention->heads, attention->heads_kv}};
+    int r = seqsync_kv_buffer(step, exchange, &k, &v);
+    r = r < 0 ? r : seqsync_heads_own(step, &layer->heads, 0, &layer->queries, &layer->query_count);
+    r = r < 0 ? r : seqsync_heads_own(step, &layer->heads, 1, &layer->keys, &layer->key_count);
     if (r < 0) {
-        layer_free(layer);
         return r;
     }
-    *ret = layer;
-    return SEQSYNC_OK;
+    layer->rows = rows_of(layer->queries, layer->query_count);
+    layer->kv_rows = rows_of(layer->keys, layer->key_count);
+    layer->q = floats(layer->rows, dim);
+    layer->o = floats(layer->rows, dim);
+    layer->k = floats(layer->kv_rows, dim);
+    layer->v = floats(layer->kv_rows, dim);
+    layer->lse = floats(layer->rows, 1);
+    if (!layer->q || !layer->o || !layer->k || !layer->v || !layer->lse) {
+        return SEQSYNC_ERR_NO_MEMORY;
+    }
+    /* What is gathered is read only. */
+    const struct seqsync_head_rows in[] = {
+        {.rows = (float *)q, .runs = layer->q, .stride = q_stride, .head_dim = dim},
+        {.rows = k, .runs = layer->k, .stride = kv_stride, .head_dim = dim, .kv = 1},
+        {.rows = v, .runs = layer->v, .stride = kv_stride, .head_dim = dim, .kv = 1}};
+    return seqsync_heads_gather(step, &layer->heads, in, 3);
 }
 
 /* ---- the mask of whole sequences as tiles ---- */
@@ -252,58 +204,37 @@ static struct seqsync_attention one_of(const struct seqsync_attention *attention
 /* ---- forward ---- */
 
 int heads_forward(struct seqsync_attention *attention, struct seqsync_step *step, uint32_t exchange,
-                  const float *q, int64_t q_stride, const float *k, const float *v, float *o,
-                  float *lse)
+                  const float *q, int64_t q_stride, float *o, float *lse)
 {
-    const int64_t kv_stride = (int64_t)attention->heads_kv * attention->head_dim;
-    struct seqsync_attention one = one_of(attention);
-    struct heads_layer *layer = layer_take(attention, step, exchange);
-    struct seqsync_exchange_shape shape;
-
-    if (layer) {
-        layer_free(layer); /* the forward pass is done again */
-    }
-    int r = seqsync_step_exchange(step, exchange, &shape);
-    r = r < 0 ? r : layer_new(attention, step, exchange, &layer);
-    if (r < 0) {
-        return r;
-    }
     const int32_t dim = attention->head_dim;
-    /* What is gathered is read only. */
-    const struct seqsync_head_rows in[] = {
-        {.rows = (float *)q, .runs = layer->q, .stride = q_stride, .head_dim = dim},
-        {.rows = (float *)k, .runs = layer->k, .stride = kv_stride, .head_dim = dim, .kv = 1},
-        {.rows = (float *)v, .runs = layer->v, .stride = kv_stride, .head_dim = dim, .kv = 1}};
+    struct seqsync_attention one = one_of(attention);
+    struct heads_layer layer;
+    int r = layer_init(&layer, attention, step, exchange, q, q_stride);
     const struct seqsync_head_rows out[] = {
-        {.rows = o, .runs = layer->o, .stride = q_stride, .head_dim = dim},
-        {.rows = lse, .runs = layer->lse, .stride = attention->heads, .head_dim = 1}};
-    r = seqsync_heads_gather(step, &layer->heads, in, 3);
-    seqsync_attention_forward_begin(&one, layer->rows, layer->o, dim, layer->lse);
-    for (uint32_t i = 0; r == 0 && i < layer->query_count; i++) {
-        const struct head head = head_of(&one, layer, i);
+        {.rows = o, .runs = layer.o, .stride = q_stride, .head_dim = dim},
+        {.rows = lse, .runs = layer.lse, .stride = attention->heads, .head_dim = 1}};
+
+    if (r == 0) {
+        seqsync_attention_forward_begin(&one, layer.rows, layer.o, dim, layer.lse);
+    }
+    for (uint32_t i = 0; r == 0 && i < layer.query_count; i++) {
+        const struct head head = head_of(&one, &layer, i);
         r = head_sequences(&head, step);
     }
-    r = r < 0 ? r : seqsync_heads_scatter(step, &layer->heads, out, 2);
-    if (r < 0 || shape.forward_only) {
-        layer_free(layer);
-        return r;
-    }
-    layer->next = attention->by_heads;
-    attention->by_heads = layer;
-    attention->free_by_heads = layers_free;
-    return SEQSYNC_OK;
+    r = r < 0 ? r : seqsync_heads_scatter(step, &layer.heads, out, 2);
+    layer_deinit(&layer);
+    return r;
 }
 
 /* ---- backward ---- */
 
 /* What the backward pass finds, in runs as the layer has them. */
 struct gradients {
-    float *d_o, *dq, *dk, *dv, *delta;
+    float *dq, *dk, *dv, *delta;
 };
 
 static void gradients_deinit(struct gradients *gradients)
 {
-    free(gradients->d_o);
     free(gradients->dq);
     free(gradients->dk);
     free(gradients->dv);
@@ -313,12 +244,11 @@ static void gradients_deinit(struct gradients *gradients)
 static bool gradients_init(struct gradients *gradients, const struct heads_layer *layer,
                            int32_t head_dim)
 {
-    *gradients = (struct gradients){.d_o = floats(layer->rows, head_dim),
-                                    .dq = floats(layer->rows, head_dim),
+    *gradients = (struct gradients){.dq = floats(layer->rows, head_dim),
                                     .dk = floats(layer->kv_rows, head_dim),
                                     .dv = floats(layer->kv_rows, head_dim),
                                     .delta = floats(layer->rows, 1)};
-    return gradients->d_o && gradients->dq && gradients->dk && gradients->dv && gradients->delta;
+    return gradients->dq && gradients->dk && gradients->dv && gradients->delta;
 }
 
 static int compute_backward(struct seqsync_attention *attention, const struct seqsync_step *step,
@@ -327,11 +257,9 @@ static int compute_backward(struct seqsync_attention *attention, const struct se
     struct seqsync_attention one = one_of(attention);
     int r = 0;
 
-    seqsync_attention_backward_begin(&one, layer->rows, layer->o, gradients->d_o, one.head_dim,
-                                     gradients->delta);
     for (uint32_t i = 0; r == 0 && i < layer->query_count; i++) {
         struct head head = head_of(&one, layer, i);
-        head.d_o = gradients->d_o;
+        head.d_o = layer->o;
         head.delta = gradients->delta;
         head.dq = gradients->dq;
         head.dk = gradients->dk;
@@ -342,28 +270,31 @@ static int compute_backward(struct seqsync_attention *attention, const struct se
 }
 
 int heads_backward(struct seqsync_attention *attention, struct seqsync_step *step,
-                   uint32_t exchange, const float *d_o, int64_t q_stride, float *dq, float *dk,
-                   float *dv)
+                   uint32_t exchange, const float *q, const float *d_o, int64_t q_stride,
+                   const float *lse, const float *delta, float *dq, float *dk, float *dv)
 {
-    const int32_t dim = attention->head_dim;
+    const int32_t dim = attention->head_dim, heads = attention->heads;
     const int64_t kv_stride = (int64_t)attention->heads_kv * dim;
-    struct heads_layer *layer = layer_take(attention, step, exchange);
-    struct gradients gradients;
+    struct gradients gradients = {.dq = NULL};
+    struct heads_layer layer;
+    int r = layer_init(&layer, attention, step, exchange, q, q_stride);
 
-    if (!layer) {
-        return SEQSYNC_ERR_INVALID;
+    if (r == 0 && !gradients_init(&gradients, &layer, dim)) {
+        r = SEQSYNC_ERR_NO_MEMORY;
     }
-    int r = gradients_init(&gradients, layer, dim) ? 0 : SEQSYNC_ERR_NO_MEMORY;
-    const struct seqsync_head_rows in = {
-        .rows = (float *)d_o, .runs = gradients.d_o, .stride = q_stride, .head_dim = dim};
+    /* A second all-to-all, so that the shared buffers need not grow for the backward pass. */
+    const struct seqsync_head_rows in[] = {
+        {.rows = (float *)d_o, .runs = layer.o, .stride = q_stride, .head_dim = dim},
+        {.rows = (float *)lse, .runs = layer.lse, .stride = heads, .head_dim = 1},
+        {.rows = (float *)delta, .runs = gradients.delta, .stride = heads, .head_dim = 1}};
     const struct seqsync_head_rows out[] = {
         {.rows = dq, .runs = gradients.dq, .stride = q_stride, .head_dim = dim},
         {.rows = dk, .runs = gradients.dk, .stride = kv_stride, .head_dim = dim, .kv = 1},
         {.rows = dv, .runs = gradients.dv, .stride = kv_stride, .head_dim = dim, .kv = 1}};
-    r = r < 0 ? r : seqsync_heads_gather(step, &layer->heads, &in, 1);
-    r = r < 0 ? r : compute_backward(attention, step, layer, &gradients);
-    r = r < 0 ? r : seqsync_heads_scatter(step, &layer->heads, out, 3);
+    r = r < 0 ? r : seqsync_heads_gather(step, &layer.heads, in, 3);
+    r = r < 0 ? r : compute_backward(attention, step, &layer, &gradients);
+    r = r < 0 ? r : seqsync_heads_scatter(step, &layer.heads, out, 3);
     gradients_deinit(&gradients);
-    layer_free(layer);
+    layer_deinit(&layer);
     return r;
 }

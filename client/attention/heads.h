@@ -5,12 +5,11 @@
 #include "client/attention/block.h"
 
 /* As seqsync_attention_forward() and _backward(), for exchanges of which seqsync_step_by_heads() is
- * true; @k and @v, and @dk and @dv, are rows of own tokens without gaps. */
+ * true; @delta is that of seqsync_attention_backward_begin(). */
 int heads_forward(struct seqsync_attention *attention, struct seqsync_step *step, uint32_t exchange,
-                  const float *q, int64_t q_stride, const float *k, const float *v, float *o,
-                  float *lse);
+                  const float *q, int64_t q_stride, float *o, float *lse);
 int heads_backward(struct seqsync_attention *attention, struct seqsync_step *step,
-                   uint32_t exchange, const float *d_o, int64_t q_stride, float *dq, float *dk,
-                   float *dv);
+                   uint32_t exchange, const float *q, const float *d_o, int64_t q_stride,
+                   const float *lse, const float *delta, float *dq, float *dk, float *dv);
 
 #endif

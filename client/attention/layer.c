@@ -30,6 +30,7 @@ struct layer {
     uint32_t tile_count;
     const float *q;
     int64_t q_stride;
+    bool is_forward_only;
 };
 
 /* What is written, and for the backward pass from what. */
@@ -71,7 +72,8 @@ static int layer_init(struct layer *layer, struct seqsync_attention *attention,
                             .kv_rows = seqsync_step_rows(step, space),
                             .kv_width = (int64_t)shape.heads_kv * shape.head_dim,
                             .q = q,
-                            .q_stride = q_stride};
+                            .q_stride = q_stride,
+                            .is_forward_only = shape.forward_only != 0};
     layer->tiles = seqsync_step_tiles(step, space, &layer->tile_count);
     if (shape.heads_kv != attention->heads_kv || shape.head_dim != attention->head_dim) {
         return SEQSYNC_ERR_LAYOUT;
@@ -89,7 +91,7 @@ static struct layer guests_layer(const struct layer *layer, const struct guests 
 
     ret.rows = guests->rows;
     ret.q_row = layer->rows;
-    ret.q = guests_queries(guests);
+    ret.q = guests->q;
     ret.q_stride = (int64_t)layer->attention->heads * layer->attention->head_dim;
     return ret;
 }
@@ -265,9 +267,7 @@ int seqsync_attention_forward(struct seqsync_attention *attention, struct seqsyn
         return SEQSYNC_ERR_INVALID;
     }
     if (seqsync_step_by_heads(step, exchange)) {
-        float *k, *v;
-        r = seqsync_kv_buffer(step, exchange, &k, &v);
-        return r < 0 ? r : heads_forward(attention, step, exchange, q, q_stride, k, v, o, lse);
+        return heads_forward(attention, step, exchange, q, q_stride, o, lse);
     }
     seqsync_attention_forward_begin(attention, layer.rows, o, q_stride, lse);
     return forward(&layer, &rows);
@@ -346,8 +346,8 @@ static int backward(const struct layer *layer, const struct layer_rows *rows)
                                           .dv = rows->dv};
 
     r = r < 0 ? r
-              : guests_send_gradients(&guests, rows->d_o, layer->q_stride, rows->lse_of_all,
-                                      rows->delta);
+              : guests_send_gradients(&guests, layer->q, rows->d_o, layer->q_stride,
+                                      rows->lse_of_all, rows->delta);
     r = r < 0 ? r : backward_others(layer, rows, &guests, &guest_rows);
     r = r < 0 ? r : backward_own(layer, rows, &guests, &guest_rows);
     guests_deinit(&guests);
@@ -392,14 +392,16 @@ int seqsync_attention_backward(struct seqsync_attention *attention, struct seqsy
     if ((layer.rows > 0 && (!o || !d_o || !lse || !dq)) || (layer.kv_rows > 0 && (!dk || !dv))) {
         return SEQSYNC_ERR_INVALID;
     }
-    if (seqsync_step_by_heads(step, exchange)) {
-        return heads_backward(attention, step, exchange, d_o, q_stride, dq, dk, dv);
-    }
     r = delta_grow(attention, layer.rows);
     if (r < 0) {
         return r;
     }
     seqsync_attention_backward_begin(attention, layer.rows, o, d_o, q_stride, attention->delta);
+    if (seqsync_step_by_heads(step, exchange)) {
+        return layer.is_forward_only ? SEQSYNC_ERR_INVALID
+                                     : heads_backward(attention, step, exchange, q, d_o, q_stride,
+                                                      lse, attention->delta, dq, dk, dv);
+    }
     clear_rows(dq, layer.rows, q_stride, (int64_t)attention->heads * attention->head_dim);
     clear_rows(dk, layer.kv_rows, layer.kv_width, layer.kv_width);
     clear_rows(dv, layer.kv_rows, layer.kv_width, layer.kv_width);

@@ -5,6 +5,7 @@
 #include "client/ctl/table.h"
 #include "client/ctl/text.h"
 #include "daemon/plan/bound.h"
+#include "daemon/plan/heads.h"
 #include "daemon/plan/temporal.h"
 
 #include <seqsync/exchange.h>
@@ -152,10 +153,7 @@ static struct traffic traffic_of(const struct plan_work *work)
         traffic.spared_bytes += plan->spared_rows[n] * work->input.key_bytes;
     }
     traffic.query_bytes = traffic.queries * work->input.query_bytes;
-    for (uint32_t r = 0; work->made.is_by_heads && r < work->input.rank_count; r++) {
-        traffic.head_bytes += 2 * (int64_t)work->known.model.layers * work->made.ranks[r].bytes_in;
-    }
-    traffic.head_bytes -= work->made.is_by_heads ? traffic.key_bytes : 0;
+    traffic.head_bytes = work->made.is_by_heads ? heads_traffic(plan, &work->input) : 0;
     return traffic;
 }
 

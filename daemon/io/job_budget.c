@@ -115,7 +115,8 @@ static double query_elements(const struct plan_order *order)
     for (uint32_t e = 0; e < order->job->schema.exchange_count; e++) {
         const struct seqsync_exchange_shape *shape = &order->job->exchanges[e];
         if (shape->space == SEQSYNC_SPACE_TOKENS && !order->by_heads[e]) {
-            elements = fmax(elements, (double)shape->heads * (shape->head_dim + 2));
+            elements = fmax(elements,
+                            (shape->forward_only ? 1. : 2.) * shape->heads * (shape->head_dim + 1));
         }
     }
     return elements;

@@ -178,9 +178,9 @@ static void plan_queries(struct job *job)
         if (shape->space != SEQSYNC_SPACE_TOKENS || job->by_heads[e]) {
             continue;
         }
-        /* Q, and O with the log-sum-exp; dO with that and delta, and dQ. */
+        /* Q, and O with the log-sum-exp; Q and dO with that and delta, and dQ. */
         uint64_t elements = guests * width + lent * (width + heads);
-        elements += shape->forward_only ? 0 : guests * (width + 2 * heads) + lent * width;
+        elements += shape->forward_only ? 0 : guests * 2 * (width + heads) + lent * width;
         job->query_planned_bytes += elements * sizeof(float);
         job->kv_spared_bytes += 2 * (uint64_t)plan->spared_rows[node] * job_row_bytes(job, e);
     }

@@ -93,8 +93,12 @@ void cost_loans(const struct plan *plan, const struct plan_model *model, double 
             count += loans[i].count;
         }
         loan_bytes(model, count, &there, &back);
-        const double away = share * cost_link(model, plan->node_count, to, from, (double)there);
-        const double home = share * cost_link(model, plan->node_count, from, to, (double)back);
+        /* The mean of both passes. Backward, Q, dO, the log-sum-exp and delta go, and dQ returns.
+         */
+        const double mean_there = (double)(there + 2 * back) / 2;
+        const double mean_back = (double)(back + there) / 2;
+        const double away = share * cost_link(model, plan->node_count, to, from, mean_there);
+        const double home = share * cost_link(model, plan->node_count, from, to, mean_back);
         receive[to] += away;
         send[from] += away;
         receive[from] += home;

@@ -66,7 +66,7 @@ double cost_link(const struct plan_model *model, uint32_t node_count, uint32_t t
                  double bytes);
 
 /* Adds to the seconds that links of nodes are busy, [node_count] of receiving and of sending, what
- * queries that travel and their outputs take in the forward pass of @share layers. */
+ * queries that travel and their outputs take in a pass of @share layers, the mean of both. */
 void cost_loans(const struct plan *plan, const struct plan_model *model, double share,
                 double *receive, double *send);
 

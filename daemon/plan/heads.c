@@ -148,6 +148,19 @@ static double stage_bytes(const struct shares *shares, const struct stage *stage
             a->tokens * (stage->query_out * b->heads + stage->key_out * b->kv));
 }
 
+/* Bytes between all nodes. */
+static double stage_traffic(const struct shares *shares, const struct stage *stage)
+{
+    double bytes = 0;
+
+    for (uint32_t to = 0; to < shares->plan->node_count; to++) {
+        for (uint32_t from = 0; from < shares->plan->node_count; from++) {
+            bytes += to == from ? 0 : stage_bytes(shares, stage, to, from);
+        }
+    }
+    return bytes;
+}
+
 /* Seconds until the busiest node is done. */
 static double stage_seconds(const struct shares *shares, const struct stage *stage)
 {
@@ -268,10 +281,12 @@ struct heads_price heads_price(const struct plan *plan, const struct plan_input 
                                const struct plan_model *model)
 {
     const double ranks = plan->rank_count, dim = model->head_dim;
-    /* Queries, keys and values; outputs with the logarithms of their sums; and their gradients. */
+    /* Forward: Q, K and V; O with the log-sum-exp. Backward: Q, K and V; dO with the log-sum-exp
+     * and delta; dQ, dK and dV. */
     const struct stage stages[] = {{.query_in = dim, .key_in = 2 * dim},
                                    {.query_out = dim + 1},
-                                   {.query_in = dim},
+                                   {.query_in = dim, .key_in = 2 * dim},
+                                   {.query_in = dim + 2},
                                    {.query_out = dim, .key_out = 2 * dim}};
     double in[SEQSYNC_NODES_MAX] = {0}, out[SEQSYNC_NODES_MAX] = {0};
     struct heads_price price = {.keys_seconds = 0};
@@ -279,14 +294,18 @@ struct heads_price heads_price(const struct plan *plan, const struct plan_input 
 
     shares_init(&shares, plan, model);
     price_work(plan, input, model, &price);
-    price.bytes_per_rank = 2 * dim * model->element_bytes *
-                           (double)plan->spaces[SEQSYNC_SPACE_TOKENS].total *
-                           (model->heads / ranks + shares.rank_kv) * (ranks - 1) / ranks;
+    const double head_bytes = dim * model->element_bytes *
+                              (double)plan->spaces[SEQSYNC_SPACE_TOKENS].total * (ranks - 1) /
+                              ranks;
+    price.bytes_per_rank = 2 * head_bytes * (model->heads / ranks + shares.rank_kv);
     price.bytes_per_node = forward_bytes(&shares, in, out);
     for (uint32_t i = 0; i < sizeof(stages) / sizeof(stages[0]); i++) {
         price.wait_seconds += stage_seconds(&shares, &stages[i]);
+        price.traffic_bytes += stage_traffic(&shares, &stages[i]);
     }
-    price.wait_seconds += 2 * price.bytes_per_rank * copy_seconds(model);
+    /* Of a token: Q twice, O, dO and dQ; K and V twice, dK and dV. */
+    price.wait_seconds +=
+        head_bytes * (5 * model->heads / ranks + 6 * shares.rank_kv) * copy_seconds(model);
     price.heads_seconds += price.wait_seconds;
     return price;
 }
@@ -345,6 +364,16 @@ static int64_t share_end(const struct plan *plan, int64_t total, int64_t count)
     return total / ranks * count + total % ranks * count / ranks;
 }
 
+int64_t heads_traffic(const struct plan *plan, const struct plan_input *input)
+{
+    const struct plan_model *model = input->model ? input->model : &cost_model_default;
+    const struct weights weights = weights_of(input);
+    const double share = (double)weights.spaces[SEQSYNC_SPACE_TOKENS] / (double)weights.layers;
+
+    return (int64_t)(share * (model->layers - temporal_layers(input)) *
+                     heads_price(plan, input, model).traffic_bytes);
+}
+
 void heads_cost(const struct plan *plan, const struct plan_input *input, struct cost_rank *ranks,
                 struct cost *ret)
 {
@@ -374,8 +403,7 @@ void heads_cost(const struct plan *plan, const struct plan_input *input, struct 
         const int64_t more = own - space->parts[r].area;
         struct cost_rank *rank = &ranks[r];
         rank->area += more;
-        /* Gradients of a layer take what it keeps once more. */
-        rank->memory_bytes += (int64_t)((layers + 1) * memory[r].kept + memory[r].handed);
+        rank->memory_bytes += (int64_t)(memory[r].working + memory[r].handed);
         rank->bytes_in += (int64_t)(share * in[node] / node_ranks[node]);
         rank->bytes_out += (int64_t)(share * out[node] / node_ranks[node]);
         rank->compute_seconds +=

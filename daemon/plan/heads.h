@@ -7,9 +7,9 @@
  * What a layer takes that way, beside what it takes by keys. Both compute the same pairs. By keys a
  * rank computes those of its own tokens, while keys are on their way: the longer of the two counts.
  * By heads each has an equal share of the pairs, but waits while queries, keys and values come,
- * and outputs go, and as long again in the backward pass; all of it is copied several times in
- * memory, also within a node. Of each K/V head that ranks of a node read, all tokens are taken to
- * come there, once.
+ * and outputs go, and for these and the gradients in the backward pass; all of it is copied several
+ * times in memory, also within a node. Of each K/V head that ranks of a node read, all tokens are
+ * taken to come there, once.
  */
 #ifndef SEQSYNC_PLAN_HEADS_H
 #define SEQSYNC_PLAN_HEADS_H
@@ -27,13 +27,14 @@ struct heads_price {
     double imbalance;      /* by heads: largest work by speed over the mean */
     double bytes_per_rank; /* by heads, forward: what a rank takes from others, the mean */
     double bytes_per_node; /* what the busiest node takes from others */
+    double traffic_bytes;  /* by heads, both passes: between all nodes */
 };
 
 /* Bytes that a layer takes of a rank by heads, besides its own tokens. */
 struct heads_memory {
-    double kept;   /* queries, keys, values and outputs of its heads, until the backward pass */
-    double handed; /* buffers of what it gives and gets, which serve all layers */
-    double sent;   /* what it gives to all ranks, or gets from them, at a time */
+    double working; /* Q, K, V and dO of its heads, and the gradients, during a backward call */
+    double handed;  /* buffers of what it gives and gets, which serve all layers */
+    double sent;    /* what it gives to all ranks, or gets from them, at a time */
 };
 
 /* Fills @ret[rank_count + 1]. */
@@ -51,6 +52,9 @@ struct heads_price heads_price(const struct plan *plan, const struct plan_input 
  * SEQSYNC_SPACE_TOKENS go by heads, and others by keys. Exact if there are no others. */
 void heads_cost(const struct plan *plan, const struct plan_input *input, struct cost_rank *ranks,
                 struct cost *ret);
+
+/* Bytes that all layers by heads send between nodes in a step. */
+int64_t heads_traffic(const struct plan *plan, const struct plan_input *input);
 
 /* Whether the layer should go by heads: clearly, since keys are there without anybody's waiting for
  * all others. */

@@ -1,5 +1,5 @@
 /*
- * What ranks keep and hand over of a layer by heads. Keys are read and carried as
+ * What ranks hold and hand over of a layer by heads. Keys are read and carried as
  * client/lib/share.h has it; here are no lists of them, but how many there are, and how often each
  * leaves its rank.
  */
@@ -247,9 +247,12 @@ void heads_memory(const struct plan *plan, const struct plan_model *model, struc
             (double)part->rows * model->heads + 2 * (double)rows_leaving(&count, part);
         const double by_heads = (double)rows->queries + 2 * (double)rows->carried;
         const double in_node = 2 * max_double((double)rows->passed, (double)rows->keys);
-        ret[r].kept = 2 * element * (double)(rows->queries + rows->keys);
+        /* dO travels with the log-sum-exp and delta. */
+        const double d_o = max_double((double)part->rows * model->heads, (double)rows->queries) *
+                           (element + 2. * model->element_bytes);
+        ret[r].working = element * (double)(3 * rows->queries + 4 * rows->keys);
         /* What is given first comes back in the end, and the other way around. */
-        ret[r].sent = element * max_double(by_tokens, by_heads);
+        ret[r].sent = max_double(element * max_double(by_tokens, by_heads), d_o);
         ret[r].handed = 2 * max_double(ret[r].sent, element * in_node);
     }
 }

@@ -305,10 +305,10 @@ void plan_allow_loans(struct plan_input *input, const struct plan_layers *layers
     const int64_t passes = layers->is_forward_only ? 1 : 2, heads = layers->heads;
     const int64_t row = heads * layers->head_dim * layers->element_bytes;
     const int64_t row_kv = (int64_t)layers->heads_kv * layers->head_dim * layers->element_bytes;
-    /* Q there, O and the log-sum-exp back; then dO with the logarithm and delta, and dQ back. */
+    /* Q there, O and the log-sum-exp back; then Q, dO, the log-sum-exp and delta, and dQ back. */
     const int64_t logarithms = (layers->is_forward_only ? 1 : 3) * heads * (int64_t)sizeof(float);
 
-    input->query_bytes += layers->count * (passes * 2 * row + logarithms);
+    input->query_bytes += layers->count * ((layers->is_forward_only ? 2 : 5) * row + logarithms);
     input->key_bytes += layers->count * passes * 2 * row_kv;
 }
 

@@ -39,10 +39,7 @@ extern "C" {
 struct seqsync_step; /* <seqsync/plan.h> */
 /*
  * Scratch blocks and the shape; size independent of S, but for 4 bytes a row and head in
- * seqsync_attention_backward(), and for layers that go by heads (exchange.h). Of each of those the
- * state keeps this rank's share of Q, K, V, O and lse by heads, from the forward to the backward
- * pass, or until the next step's first layer that goes by heads. Likewise the queries of others
- * that this rank computes (loan.h).
+ * seqsync_attention_backward(). No call leaves anything in it that a later call reads.
  */
 struct seqsync_attention;
 
@@ -66,6 +63,7 @@ struct seqsync_attention *seqsync_attention_free(struct seqsync_attention *atten
  * SEQSYNC_SPACE_TOKENS), over all tiles of @exchange. The own K and V must be published: other
  * ranks' are waited for here, after the own tiles have been computed, in plan order. The order is
  * fixed. Borrows everything during the call; pointers may be NULL where this rank has no rows.
+ * May be called several times for one published exchange, also with different @q.
  *
  * SEQSYNC_ERR_INVALID: the exchange is not registered, a NULL pointer. SEQSYNC_ERR_LAYOUT: it was
  * registered with another heads_kv x head_dim than @attention has, a stride that a tile could not
@@ -90,10 +88,13 @@ int seqsync_attention_forward(struct seqsync_attention *attention, struct seqsyn
  * first. Call it once per exchange and step, also with no rows: others wait for it. Nothing has to
  * be cleared before; o, d_o and dq have stride @q_stride.
  *
+ * Under every split the result depends only on the arguments and the published K and V. @o and @lse
+ * may have been changed since the forward pass, for an attention sink say, and @attention may be
+ * another one of the same shape. With head parallelism Q, K and V are therefore exchanged again,
+ * and with query passing Q.
+ *
  * Errors as forward, and as seqsync_return_buffer(), _publish() and _wait(); NO_MEMORY. On failure
- * dq, dk and dv are undefined. By heads: INVALID also without a forward of the layer by the same
- * @attention in this step, whose q, o and lse are used in place of the arguments. INVALID likewise
- * on ranks that lend queries or compute others'.
+ * dq, dk and dv are undefined.
  */
 int seqsync_attention_backward(struct seqsync_attention *attention, struct seqsync_step *step,
                                uint32_t exchange, const float *q, const float *o, const float *d_o,

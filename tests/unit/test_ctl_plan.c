@@ -490,7 +490,7 @@ static void queries_that_travel_make_other_placements_better(void **state)
     char model[TMP_PATH_MAX];
 
     fixture->ctl.plan.batch = tmp_write(&fixture->tmp, fixture->batch, "documents.jsonl",
-                                        "{\"tokens\": 10054}\n{\"tokens\": 4068}\n");
+                                        "{\"tokens\": 9600}\n{\"tokens\": 4522}\n");
     fixture->ctl.plan.model =
         tmp_write(&fixture->tmp, model, "model.json",
                   "{\"layers\": 24, \"heads\": 16, \"heads_kv\": 16, \"head_dim\": 64, "

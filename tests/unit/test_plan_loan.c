@@ -202,8 +202,8 @@ static void layers_say_what_rows_cost(void **state)
     (void)state;
     plan_forbid_loans(input);
     plan_allow_loans(input, &layers);
-    /* Q, O, dO, dQ, and three numbers of each head; K, V, dK, dV. */
-    assert_int_equal(input->query_bytes, 3 * (4 * 4 * 8 * 2 + 3 * 4 * 4));
+    /* Q twice, O, dO, dQ, and three numbers of each head; K, V, dK, dV. */
+    assert_int_equal(input->query_bytes, 3 * (5 * 4 * 8 * 2 + 3 * 4 * 4));
     assert_int_equal(input->key_bytes, 3 * 4 * 2 * 8 * 2);
     layers.is_forward_only = true;
     layers.count = 1;

@@ -214,9 +214,9 @@ static int64_t common_rows(const struct seqsync__runs *a, uint32_t a_rank,
     return rows;
 }
 
-/* Rows of one head in the largest message that a rank gives to all: its tokens, what it found of
- * its heads, or keys for its node's ranks. */
-static int64_t rows_given(const struct dealt *dealt, uint32_t rank)
+/* Elements in the largest message that a rank gives to all or gets: its tokens, what it found of
+ * its heads, keys for its node's ranks, or dO with two more numbers a row. */
+static int64_t elements_given(const struct dealt *dealt, uint32_t rank, int64_t dim)
 {
     const struct seqsync__runs *carried = &dealt->share->carried, *keys = &dealt->share->keys;
     const struct seqsync__runs *queries = &dealt->share->queries;
@@ -237,8 +237,11 @@ static int64_t rows_given(const struct dealt *dealt, uint32_t rank)
     }
     const int64_t by_heads =
         common_rows(queries, rank, queries, rank) + 2 * common_rows(carried, rank, carried, rank);
-    return larger(larger(by_tokens, by_heads),
-                  larger(passed, 2 * common_rows(keys, rank, keys, rank)));
+    const int64_t rows = larger(larger(by_tokens, by_heads),
+                                larger(passed, 2 * common_rows(keys, rank, keys, rank)));
+    const int64_t d_o =
+        larger(count * dealt->heads.heads, common_rows(queries, rank, queries, rank));
+    return larger(rows * dim, d_o * (dim + 2));
 }
 
 /* What daemons leave room for is what ranks ask for, to the row. */
@@ -246,17 +249,17 @@ static void expect_buffers(const struct dealt *dealt, uint64_t seed)
 {
     const struct plan_model model = {.heads = (uint32_t)dealt->heads.heads,
                                      .heads_kv = (uint32_t)dealt->heads.heads_kv,
-                                     .head_dim = 1,
+                                     .head_dim = 16,
                                      .element_bytes = 1};
     struct heads_memory memory[SEQSYNC_RANKS_MAX];
 
     heads_memory(dealt->fixture->plan, &model, memory);
     for (uint32_t rank = 0; rank < dealt->fixture->input.rank_count; rank++) {
         /* As much comes back. */
-        const double wanted = 2 * (double)rows_given(dealt, rank);
+        const double wanted = 2 * (double)elements_given(dealt, rank, model.head_dim);
         if (memory[rank].handed != wanted) {
-            fail_msg("seed %llu: rank %u has %g rows in buffers, not %g", (unsigned long long)seed,
-                     rank, wanted, memory[rank].handed);
+            fail_msg("seed %llu: rank %u has %g elements in buffers, not %g",
+                     (unsigned long long)seed, rank, wanted, memory[rank].handed);
         }
     }
 }
