@@ -1,5 +1,7 @@
 #include "proto/arena.h"
 
+#include "proto/wire.h"
+
 #define XXH_INLINE_ALL
 #include <string.h>
 #include <xxhash.h>
@@ -93,6 +95,9 @@ static const char *bucket_check(const struct seqsync_bucket_shape *shape)
     if (arena_bucket_element_bytes(shape) == 0) {
         return "a bucket's type is none of enum seqsync_dtype";
     }
+    if (dtype > SEQSYNC_I32) {
+        return "a bucket's type cannot be i8, u8 or i16, which are for collectives only";
+    }
     if (shape->wire > SEQSYNC_WIRE_INT8) {
         return "a bucket's wire format is none of enum seqsync_wire";
     }
@@ -173,8 +178,9 @@ bool arena_page_layout(const struct arena_schema *schema, struct arena_page *ret
     page.bucket_skip = extent_take(&extent, buckets, sizeof(uint32_t));
     page.parameter_ready = extent_take(&extent, buckets, sizeof(uint32_t));
     page.bucket_count = extent_take(&extent, buckets, sizeof(int64_t));
-    page.collective_ready = extent_take(
-        &extent, (size_t)schema->local_count * SEQSYNC_COLLECTIVES_MAX, sizeof(uint32_t));
+    page.collective_ready =
+        extent_take(&extent, (size_t)schema->local_count * WIRE_COLLECT_SLOTS, sizeof(uint32_t));
+    page.collective_last = extent_take(&extent, schema->local_count, sizeof(uint32_t));
     page.bytes = extent_pages(&extent);
     if (extent.ok) {
         *ret = page;

@@ -91,7 +91,8 @@ struct arena_page {
         bucket_skip; /* [bucket]: 1 if the result of the step is non-finite (policy skip or pass) */
     size_t parameter_ready;  /* [bucket]: result of the parameter round */
     size_t bucket_count;     /* [bucket]: global count, int64_t */
-    size_t collective_ready; /* [local_count][SEQSYNC_COLLECTIVES_MAX]: number of the collective */
+    size_t collective_ready; /* [local_count][WIRE_COLLECT_SLOTS]: number of the collective */
+    size_t collective_last;  /* [local_count]: number of the one that finished last */
     size_t bytes;            /* of the segment, a multiple of ARENA_PAGE */
 };
 bool arena_page_layout(const struct arena_schema *schema, struct arena_page *ret);

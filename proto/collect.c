@@ -6,6 +6,39 @@
 #include <string.h>
 #include <xxhash.h>
 
+_Static_assert(WIRE_COLLECT_SLOTS == SEQSYNC_COLLECTIVES_MAX + SEQSYNC_TRANSFERS_MAX,
+               "each has a slot");
+
+bool collect_is_integer(uint32_t dtype)
+{
+    return dtype == SEQSYNC_I64 || (dtype >= SEQSYNC_I32 && dtype <= SEQSYNC_I16);
+}
+
+const char *collect_check_op(uint32_t dtype, uint32_t op)
+{
+    switch (op) {
+    case SEQSYNC_SUM:
+    case SEQSYNC_MIN:
+    case SEQSYNC_MAX:
+        return NULL;
+    case SEQSYNC_AVG:
+        return collect_is_integer(dtype) ? "SEQSYNC_AVG needs a floating-point type" : NULL;
+    case SEQSYNC_PRODUCT:
+        return dtype == SEQSYNC_BF16 || dtype == SEQSYNC_F16
+                   ? "SEQSYNC_PRODUCT needs f32, f64 or an integer type"
+                   : NULL;
+    case SEQSYNC_SUM_WRAP:
+    case SEQSYNC_BAND:
+    case SEQSYNC_BOR:
+    case SEQSYNC_BXOR:
+        return collect_is_integer(dtype)
+                   ? NULL
+                   : "SEQSYNC_SUM_WRAP and the bitwise operations need an integer type";
+    default:
+        return "no such operation";
+    }
+}
+
 bool collect_reduces(uint32_t kind)
 {
     return kind == SEQSYNC__WORKER__COLLECT_KIND__COLLECT_ALL_REDUCE ||
@@ -43,13 +76,13 @@ const char *collect_check(const Seqsync__Worker__Collect *message)
         message->kind > SEQSYNC__WORKER__COLLECT_KIND__COLLECT_BARRIER) {
         return "collect: no such kind";
     }
-    if (message->slot >= SEQSYNC_COLLECTIVES_MAX || message->root >= SEQSYNC_RANKS_MAX) {
+    if (message->slot >= WIRE_COLLECT_SLOTS || message->root >= SEQSYNC_RANKS_MAX) {
         return "collect: slot or root are out of their limits";
     }
     if (barrier ? message->dtype != 0 : seqsync_dtype_bytes(message->dtype) == 0) {
         return "collect: no such type";
     }
-    if (collect_reduces(message->kind) ? message->op < SEQSYNC_SUM || message->op > SEQSYNC_MAX
+    if (collect_reduces(message->kind) ? collect_check_op(message->dtype, message->op) != NULL
                                        : message->op != 0) {
         return "collect: no such operation";
     }

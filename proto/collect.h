@@ -9,12 +9,15 @@
  *   BROADCAST         1 if root, else 0   0 if root, else 1  count
  *   BARRIER           0                   0                  -
  *
+ * A send and its receive are a BROADCAST over the two ranks, with a tag that no collective has.
+ *
  * Views of a reduction are ranges. The digest is over kind, type, operation and root as well: it
  * must be the same on all members. Counts that only two members share are compared pair by pair.
  */
 #ifndef SEQSYNC_PROTO_COLLECT_H
 #define SEQSYNC_PROTO_COLLECT_H
 
+#include "proto/wire.h"
 #include "proto/worker.pb-c.h"
 
 #include <seqsync/collective.h>
@@ -27,6 +30,10 @@
 /* NULL, or a static sentence. */
 const char *collect_check(const Seqsync__Worker__Collect *message);
 
+/* NULL, or a static sentence why elements of @dtype cannot be reduced with @op. */
+const char *collect_check_op(uint32_t dtype, uint32_t op);
+
+bool collect_is_integer(uint32_t dtype);
 bool collect_reduces(uint32_t kind);
 bool collect_has_rank(const Seqsync__Worker__Collect *message, uint32_t rank);
 uint32_t collect_member_count(const Seqsync__Worker__Collect *message);

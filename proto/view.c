@@ -217,6 +217,9 @@ static void copy_run(uint8_t *to, size_t to_stride, const uint8_t *from, size_t 
     /* Of a constant size a copy is one load and one store. */
     for (uint64_t n = 0; n < count; n++, to += to_stride, from += from_stride) {
         switch (element_bytes) {
+        case 1:
+            *to = *from;
+            break;
         case 2:
             memcpy(to, from, 2);
             break;

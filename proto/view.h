@@ -31,7 +31,7 @@ bool view_is_range(const struct seqsync_view *view);
 /*
  * Copies elements [first, first + count) of @from_view to the same ones of @to_view, in the views'
  * order. Both are measured, with the same number of elements, and do not overlap in memory.
- * @element_bytes: 2, 4 or 8.
+ * @element_bytes: 1, 2, 4 or 8.
  */
 void view_copy(void *to, const struct seqsync_view *to_view, const void *from,
                const struct seqsync_view *from_view, size_t element_bytes, uint64_t first,

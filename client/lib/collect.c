@@ -7,10 +7,16 @@
 
 #include "proto/view.h"
 
+#include <linux/futex.h>
+#include <stdatomic.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/syscall.h>
+#include <time.h>
+#include <unistd.h>
 
 #define STAGING_STEP ((uint64_t)64 * 1024) /* staging buffers grow by whole ones of these */
+#define STAGING_SLOTS (SEQSYNC_COLLECTIVES_MAX + 8) /* later slots do not keep theirs */
 
 /* ---- describing ---- */
 
@@ -61,7 +67,7 @@ int seqsync__collect_init(struct seqsync__collect *collect, struct seqsync_sessi
     if (r != 0) {
         return r;
     }
-    *collect = (struct seqsync__collect){.session = session};
+    *collect = (struct seqsync__collect){.session = session, .tag = session->collective_tag};
     if (!session->registered) {
         return seqsync__fail_unregistered(session);
     }
@@ -188,9 +194,11 @@ static int side_stage(struct seqsync_session *session, struct side *side,
 
 /* ---- beginning ---- */
 
-static struct seqsync_collective *slot_take(struct seqsync_session *session)
+static struct seqsync_collective *slot_take(struct seqsync_session *session, bool transfer)
 {
-    for (uint32_t i = 0; i < SEQSYNC_COLLECTIVES_MAX; i++) {
+    const uint32_t end = transfer ? WIRE_COLLECT_SLOTS : SEQSYNC_COLLECTIVES_MAX;
+
+    for (uint32_t i = transfer ? SEQSYNC_COLLECTIVES_MAX : 0; i < end; i++) {
         struct seqsync_collective *slot = &session->collectives[i];
         if (!slot->used) {
             slot->used = true;
@@ -394,6 +402,7 @@ static int begin_send(struct seqsync__collect *collect, struct seqsync_collectiv
     body.dtype = collect->dtype;
     body.op = collect->op;
     body.root = collect->root;
+    body.tag = collect->tag;
     body.group =
         (ProtobufCBinaryData){.len = ((size_t)session->world_size + 7) / 8, .data = collect->group};
     body.from = from->buffer != NULL ? from->buffer->id : 0;
@@ -420,9 +429,9 @@ static const char *begin_check(const struct seqsync__collect *collect, struct si
     if (!barrier && seqsync_dtype_bytes(collect->dtype) == 0) {
         return "no such type";
     }
-    if (collect_reduces(collect->kind) &&
-        (collect->op < SEQSYNC_SUM || collect->op > SEQSYNC_MAX)) {
-        return "no such operation";
+    why = collect_reduces(collect->kind) ? collect_check_op(collect->dtype, collect->op) : NULL;
+    if (why != NULL) {
+        return why;
     }
     if ((from->elements > 0 && collect->from == NULL) ||
         (to->elements > 0 && collect->to == NULL && collect->must_have_to)) {
@@ -448,10 +457,11 @@ int seqsync__collect_begin(struct seqsync__collect *collect, struct seqsync_coll
     if (why != NULL || ret == NULL) {
         return seqsync__collect_refuse(collect, why != NULL ? why : "nobody to wait for it");
     }
-    struct seqsync_collective *slot = slot_take(collect->session);
+    struct seqsync_collective *slot = slot_take(collect->session, collect->transfer);
     if (slot == NULL) {
-        return seqsync__collect_refuse(collect,
-                                       "SEQSYNC_COLLECTIVES_MAX are under way: wait for one");
+        return seqsync__collect_refuse(
+            collect, collect->transfer ? "SEQSYNC_TRANSFERS_MAX are under way: wait for one"
+                                       : "SEQSYNC_COLLECTIVES_MAX are under way: wait for one");
     }
     int r = begin_distinct(collect, &to);
     if (r == 0) {
@@ -492,7 +502,7 @@ static const void *slot_word(const struct seqsync_collective *slot)
     const struct seqsync_session *session = slot->session;
 
     return session->page.data + session->page_layout.collective_ready +
-           4 * ((size_t)session->local_rank * SEQSYNC_COLLECTIVES_MAX +
+           4 * ((size_t)session->local_rank * WIRE_COLLECT_SLOTS +
                 (size_t)(slot - session->collectives));
 }
 
@@ -504,6 +514,28 @@ int seqsync_collective_test(const struct seqsync_collective *collective)
                    seqsync__job_state(session) != 0
                ? 1
                : 0;
+}
+
+uint32_t seqsync_collective_sleep(const struct seqsync_session *session, uint32_t seen,
+                                  uint32_t timeout_ms)
+{
+    const struct timespec timeout = {.tv_sec = timeout_ms / 1000,
+                                     .tv_nsec = timeout_ms % 1000 * 1000000L};
+
+    if (session == NULL || !session->registered) {
+        return seen;
+    }
+    const void *word =
+        session->page.data + session->page_layout.collective_last + 4 * (size_t)session->local_rank;
+    syscall(SYS_futex, word, FUTEX_WAIT, seen, &timeout, NULL, 0);
+    return atomic_load_explicit((const _Atomic uint32_t *)word, memory_order_acquire);
+}
+
+int seqsync_collective_check(struct seqsync_session *session)
+{
+    const int r = seqsync__check(session);
+
+    return r != 0 ? r : seqsync__poll_failure(session, 0);
 }
 
 int seqsync_collective_wait(struct seqsync_collective *collective,
@@ -531,13 +563,17 @@ int seqsync_collective_wait(struct seqsync_collective *collective,
     if (r != 0 || ret_buffer == NULL) {
         seqsync_buffer_free(collective->result);
     }
+    if (collective - session->collectives >= STAGING_SLOTS) {
+        collective->staging[0] = seqsync_buffer_free(collective->staging[0]);
+        collective->staging[1] = seqsync_buffer_free(collective->staging[1]);
+    }
     slot_release(collective);
     return r;
 }
 
 void seqsync__collect_close(struct seqsync_session *session)
 {
-    for (uint32_t i = 0; i < SEQSYNC_COLLECTIVES_MAX; i++) {
+    for (uint32_t i = 0; i < WIRE_COLLECT_SLOTS; i++) {
         slot_release(&session->collectives[i]);
     }
 }

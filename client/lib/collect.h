@@ -7,6 +7,10 @@
 
 #include <seqsync/collective.h>
 
+/* Bits of a tag on the wire above SEQSYNC_TAG_MAX: a transfer, and one to a higher rank. */
+#define SEQSYNC__TAG_TRANSFER (UINT64_C(1) << 63)
+#define SEQSYNC__TAG_UPWARD (UINT64_C(1) << 62)
+
 /* Made by seqsync__collect_init(), given to seqsync__collect_begin() once, which frees it. */
 struct seqsync__collect {
     struct seqsync_session *session;
@@ -14,6 +18,8 @@ struct seqsync__collect {
     uint32_t dtype;
     uint32_t op;
     uint32_t root;
+    uint64_t tag;
+    bool transfer;                          /* a send or a receive */
     uint8_t group[COLLECT_GROUP_BYTES_MAX]; /* bits */
     uint32_t member_count;
     uint32_t place; /* this rank's among the members */

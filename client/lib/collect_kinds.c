@@ -208,6 +208,70 @@ int seqsync_barrier_begin(struct seqsync_session *session, const struct seqsync_
     return begin(&collect, NULL, ret);
 }
 
+/* ---- tags, send and receive ---- */
+
+static int tag_check(struct seqsync_session *session, const char *call, uint64_t tag)
+{
+    const int r = seqsync__check(session);
+
+    return r != 0 || tag <= SEQSYNC_TAG_MAX
+               ? r
+               : seqsync__fail(session, SEQSYNC_ERR_INVALID, "%s: tag is %llu, not in 0 to %llu",
+                               call, (unsigned long long)tag, (unsigned long long)SEQSYNC_TAG_MAX);
+}
+
+int seqsync_collective_tag(struct seqsync_session *session, uint64_t tag)
+{
+    const int r = tag_check(session, "seqsync_collective_tag", tag);
+
+    if (r == 0) {
+        session->collective_tag = tag;
+    }
+    return r;
+}
+
+static int transfer_begin(struct seqsync_session *session, bool sends, int32_t peer, uint64_t tag,
+                          void *data, int64_t count, enum seqsync_dtype dtype,
+                          struct seqsync_collective **ret)
+{
+    const char *call = sends ? "seqsync_send_begin" : "seqsync_receive_begin";
+    struct seqsync__collect collect;
+    int r = tag_check(session, call, tag);
+
+    if (r != 0) {
+        return r;
+    }
+    const int32_t own = session->rank;
+    if (peer < 0 || peer >= session->world_size || peer == own) {
+        return seqsync__fail(session, SEQSYNC_ERR_INVALID,
+                             "%s: peer is %d, not a rank in 0 to %d other than this one, %d", call,
+                             peer, session->world_size - 1, own);
+    }
+    const int32_t pair[] = {own < peer ? own : peer, own < peer ? peer : own};
+    const int32_t sender = sends ? own : peer;
+    r = seqsync__collect_init(&collect, session, &(struct seqsync_group){pair, 2});
+    if (r != 0) {
+        return r;
+    }
+    collect.transfer = true;
+    collect.tag = tag | SEQSYNC__TAG_TRANSFER | (sender == pair[0] ? SEQSYNC__TAG_UPWARD : 0);
+    return begin(&collect, broadcast(&collect, sender, data, count, dtype), ret);
+}
+
+int seqsync_send_begin(struct seqsync_session *session, int32_t peer, uint64_t tag,
+                       const void *data, int64_t count, enum seqsync_dtype dtype,
+                       struct seqsync_collective **ret)
+{
+    /* The root of a broadcast only reads. */
+    return transfer_begin(session, true, peer, tag, (void *)(uintptr_t)data, count, dtype, ret);
+}
+
+int seqsync_receive_begin(struct seqsync_session *session, int32_t peer, uint64_t tag, void *data,
+                          int64_t count, enum seqsync_dtype dtype, struct seqsync_collective **ret)
+{
+    return transfer_begin(session, false, peer, tag, data, count, dtype, ret);
+}
+
 /* ---- begin and wait ---- */
 
 static int run(struct seqsync__collect *collect, const char *why)

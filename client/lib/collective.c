@@ -119,14 +119,14 @@ int seqsync_all_reduce(struct seqsync_session *session, void *values, size_t cou
         return r;
     }
     const bool small_type = dtype >= SEQSYNC_F32 && dtype <= SEQSYNC_I64;
-    if (seqsync_dtype_bytes((uint32_t)dtype) == 0 || op < SEQSYNC_SUM || op > SEQSYNC_MAX) {
+    if (seqsync_dtype_bytes((uint32_t)dtype) == 0 || op < SEQSYNC_SUM || op > SEQSYNC_BXOR) {
         return seqsync__fail(session, SEQSYNC_ERR_INVALID, "no such type or operation");
     }
     if (count > INT64_MAX) {
         return seqsync__fail(session, SEQSYNC_ERR_INVALID, "%zu values are more than memory holds",
                              count);
     }
-    if (!small_type || count > small_bytes_max(session) / size) {
+    if (!small_type || op > SEQSYNC_MAX || count > small_bytes_max(session) / size) {
         return seqsync_all_reduce_among(session, NULL, values, values, (int64_t)count, dtype, op);
     }
     if (count == 0) {

@@ -142,7 +142,8 @@ struct seqsync_session {
     struct seqsync__map inbox;
     uint64_t parameter_round;
     uint64_t reduce_sequence; /* of the last collective, whichever way it went */
-    struct seqsync_collective collectives[SEQSYNC_COLLECTIVES_MAX]; /* over groups */
+    struct seqsync_collective collectives[WIRE_COLLECT_SLOTS]; /* over groups; then transfers */
+    uint64_t collective_tag;
     uint32_t collective_number;
     struct seqsync__map short_map;
     struct seqsync__short shortway;

@@ -10,8 +10,6 @@
 #include <seqsync/status.h>
 #include <stdlib.h>
 
-_Static_assert(COLLECTIVES_OF_RANK == 16, "a busy slot is a bit of uint16_t");
-
 int collectives_init(struct collectives *collectives, uint32_t local_count)
 {
     *collectives = (struct collectives){.count = 0};
@@ -52,7 +50,7 @@ static bool begin_is_legal(struct engine *engine, struct engine_job *job, uint32
         engine_job_fail(engine, job, &end);
         return false;
     }
-    if ((job->collectives_open.busy[local] >> event->collect.slot & 1) != 0) {
+    if (job->collectives_open.busy[local][event->collect.slot]) {
         fail_rank(&end, &job->roster, rank->rank, SEQSYNC_ERR_DUPLICATE,
                   "begins a collective in the place of one that is under way");
         engine_job_fail(engine, job, &end);
@@ -90,6 +88,7 @@ static struct collective *collective_join(struct engine *engine, struct engine_j
     for (uint32_t i = 0; i < open->count; i++) {
         struct collective *item = &open->items[i];
         if (item->state == COLLECTIVE_FILLING && !rank_set_has(&item->arrived, rank) &&
+            item->tag == event->collect.tag &&
             memcmp(&item->group, event->collect.group, sizeof(item->group)) == 0) {
             return item;
         }
@@ -101,6 +100,7 @@ static struct collective *collective_join(struct engine *engine, struct engine_j
     }
     struct collective *item = &open->items[open->count++];
     *item = (struct collective){.id = open->last,
+                                .tag = event->collect.tag,
                                 .group = *event->collect.group,
                                 .begun_ns = engine->now_ns,
                                 .since_ns = engine->now_ns};
@@ -171,6 +171,7 @@ static void collective_tell(struct engine *engine, struct engine_job *job,
                                             .id = (uint32_t)item->id,
                                             .digest = item->digests[local],
                                             .balance = balance,
+                                            .tag = item->tag,
                                             .group = item->group};
 
     if (engine_conducts(engine)) {
@@ -193,7 +194,7 @@ void collective_begin(struct engine *engine, struct engine_job *job, uint32_t lo
         return;
     }
     struct collective *item = collective_join(engine, job, rank->rank, event);
-    job->collectives_open.busy[local] |= (uint16_t)(1u << event->collect.slot);
+    job->collectives_open.busy[local][event->collect.slot] = true;
     rank->last = (struct activity){.kind = ACTIVITY_GROUP_COLLECTIVE, .sequence = item->id};
     rank_set_add(&item->arrived, rank->rank);
     item->arrived_count++;
@@ -245,7 +246,7 @@ static void collective_raise(struct engine *engine, struct engine_job *job, uint
     action->raise.id = item->slots[local];
     action->raise.index = job->locals[local].rank;
     action->raise.stamp = item->numbers[local];
-    job->collectives_open.busy[local] &= (uint16_t) ~(1u << item->slots[local]);
+    job->collectives_open.busy[local][item->slots[local]] = false;
 }
 
 /* Others have held up these ranks until now: who waits for them has patience from now on. */

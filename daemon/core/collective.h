@@ -6,6 +6,7 @@
  * were begun, and a rank that begins one joins the oldest over the same group that waits for it. So
  * the k-th of a rank over a group meets the k-th of every other member. When all members have come,
  * their digests are compared, and io is asked; what it has done raises a word of each member.
+ * A tag is part of the group in all this: collectives with different tags never meet.
  *
  * Of a group that spans nodes each node keeps its own members. When these have come, io makes ready
  * to receive; the conductor, which hears of every rank, says when all have (meeting.h). Of a group
@@ -22,8 +23,8 @@ struct engine;
 struct engine_job;
 struct text;
 
-/* Under way at once, of a rank; a bit each below. */
-#define COLLECTIVES_OF_RANK 16u
+/* Under way at once, of a rank, sends and receives included. */
+#define COLLECTIVES_OF_RANK 128u
 
 enum collective_state {
     COLLECTIVE_FILLING = 0, /* waits for ranks of this node */
@@ -37,6 +38,7 @@ struct collective {
     bool spans;     /* has members on other nodes */
     bool told;      /* the conductor hears who has come */
     uint32_t asked; /* how often io was, what it waits for */
+    uint64_t tag;
     struct rank_set group;
     struct rank_set arrived; /* of this node, like the counts */
     uint32_t member_count;
@@ -53,8 +55,8 @@ struct collective {
 struct collectives {
     struct collective *items; /* [COLLECTIVES_OF_RANK x local ranks], oldest first */
     uint32_t count;
-    uint64_t last;                          /* number */
-    uint16_t busy[SEQSYNC_LOCAL_RANKS_MAX]; /* slots under way */
+    uint64_t last;                                           /* number */
+    bool busy[SEQSYNC_LOCAL_RANKS_MAX][COLLECTIVES_OF_RANK]; /* slots under way */
 };
 
 /* -ENOMEM. */

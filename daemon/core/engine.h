@@ -239,6 +239,7 @@ struct event {
             uint32_t number;              /* that the word becomes */
             uint64_t digest;              /* of what all members must agree on */
             uint64_t balance;             /* see struct message_collect */
+            uint64_t tag;                 /* it meets only those with the same group and tag */
             const struct rank_set *group; /* with the rank itself */
         } collect;
         struct {

@@ -65,13 +65,13 @@ static bool group_spans(const struct engine_job *job, const struct rank_set *gro
 
 /* The oldest over @group that waits for @rank, or a new one. */
 static struct meeting *meeting_join(const struct engine *engine, const struct engine_job *job,
-                                    uint32_t rank, const struct rank_set *group)
+                                    uint32_t rank, const struct rank_set *group, uint64_t tag)
 {
     struct meetings *meetings = &job->conduct->meetings;
 
     for (uint32_t i = 0; i < meetings->count; i++) {
         struct meeting *item = &meetings->items[i];
-        if (!rank_set_has(&item->arrived, rank) &&
+        if (!rank_set_has(&item->arrived, rank) && item->tag == tag &&
             memcmp(&item->group, group, sizeof(*group)) == 0) {
             return item;
         }
@@ -81,6 +81,7 @@ static struct meeting *meeting_join(const struct engine *engine, const struct en
     *item = (struct meeting){
         .number = ++meetings->last,
         .spans = group_spans(job, group),
+        .tag = tag,
         .group = *group,
         .missing_count = rank_set_count(group),
         .deadline_ns =
@@ -172,7 +173,8 @@ void meeting_begin(struct engine *engine, struct engine_job *job, uint32_t node,
         engine_job_fail(engine, job, &end);
         return;
     }
-    struct meeting *meeting = meeting_join(engine, job, collect->rank, &collect->group);
+    struct meeting *meeting =
+        meeting_join(engine, job, collect->rank, &collect->group, collect->tag);
     if (meeting->ids[node] != 0 && meeting->ids[node] != collect->id) {
         fail_node(&end, &job->roster, node, SEQSYNC_ERR_PROTOCOL,
                   "began collectives of rank %u out of order", collect->rank);

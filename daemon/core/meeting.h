@@ -17,6 +17,7 @@ struct engine_job;
 struct meeting {
     uint64_t number; /* counts up, never 0 */
     bool spans;      /* has members on several nodes */
+    uint64_t tag;
     struct rank_set group;
     struct rank_set arrived;
     uint32_t missing_count;

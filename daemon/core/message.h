@@ -117,6 +117,7 @@ struct message_collect {
     uint32_t id; /* the node's own number of the collective, not 0; the same for all its ranks */
     uint64_t digest;
     uint64_t balance; /* 0 in the sum over all members if each takes what the others give it */
+    uint64_t tag;
     struct rank_set group;
 };
 

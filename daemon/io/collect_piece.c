@@ -9,6 +9,7 @@
 #include "daemon/io/collect_work.h"
 #include "daemon/math/half.h"
 #include "daemon/math/reduce.h"
+#include "proto/collect.h"
 #include "proto/view.h"
 
 #include <assert.h>
@@ -73,23 +74,23 @@ static void note_overflow(struct collect_work *work, bool unusual)
 {
     const uint32_t dtype = work->parts[0]->dtype;
 
-    if (unusual && (dtype == SEQSYNC_I32 || dtype == SEQSYNC_I64)) {
+    if (unusual && collect_is_integer(dtype)) {
         atomic_store_explicit(&work->overflow, true, memory_order_relaxed);
     }
 }
 
 static void sum_plain(struct collect_work *work, void *to, const void *const *sources,
-                      uint32_t source_count, size_t n)
+                      uint32_t source_count, size_t n, int64_t divisor)
 {
     const struct collect_part *part = work->parts[0];
     const struct reduce what = {.dtype = (enum seqsync_dtype)part->dtype,
-                                .op = (enum seqsync_op)part->op,
+                                .op = collect_op(part),
                                 .src = sources,
                                 .source_count = source_count,
                                 .store = REDUCE_STORE_CACHED,
                                 .dst = to,
                                 .n = n,
-                                .divisor = 1};
+                                .divisor = divisor};
     int32_t culprit;
 
     note_overflow(work, reduce(&what, &culprit));
@@ -113,7 +114,7 @@ static void sum_members(struct collect_work *work, const struct collect_stream *
     } else if (work->member_count == 1) {
         memcpy(to, sources[0], n * work->element_bytes);
     } else {
-        sum_plain(work, to, sources, work->member_count, n);
+        sum_plain(work, to, sources, work->member_count, n, 1);
     }
 }
 
@@ -135,10 +136,10 @@ static void sum_span(struct collect_work *work, const struct walk *walk,
         }
         if (is_wide(work, walk->stream)) {
             (void)half_mean(result, (enum seqsync_dtype)work->parts[0]->dtype,
-                            (const float *const *)(const void *)sources, node_count, n, 1,
-                            &culprit);
+                            (const float *const *)(const void *)sources, node_count, n,
+                            work->divisor, &culprit);
         } else {
-            sum_plain(work, result, sources, node_count, n);
+            sum_plain(work, result, sources, node_count, n, work->divisor);
         }
         for (uint32_t m = 0; m < work->member_count; m++) {
             const struct collect_part *part = work->parts[m];

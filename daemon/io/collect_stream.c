@@ -55,9 +55,9 @@ static size_t sum_element_bytes(const struct collect_work *work)
 {
     const struct collect_part *part = work->parts[0];
     const struct collect_wire *wire = work->wire;
+    const bool halves = part->dtype == SEQSYNC_BF16 || part->dtype == SEQSYNC_F16;
 
-    return work->element_bytes == 2 && part->op == SEQSYNC_SUM &&
-                   wire->place_count > wire->node_count
+    return halves && collect_op(part) == SEQSYNC_SUM && wire->place_count > wire->node_count
                ? sizeof(float)
                : work->element_bytes;
 }

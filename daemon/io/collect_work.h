@@ -46,6 +46,7 @@ struct collect_work {
     uint32_t unit_count;
     uint32_t units_left;
     size_t element_bytes;
+    int64_t divisor;   /* of the final sum: all members for an average, else 1 */
     uint64_t elements; /* of all items */
     atomic_bool overflow;
     uint64_t received_bytes;
@@ -57,6 +58,8 @@ struct collect_work {
 /* What the part gives to, and takes from, the member at @place of the group; NULL = nothing. */
 const struct seqsync_view *collect_gives(const struct collect_part *part, uint32_t place);
 const struct seqsync_view *collect_takes(const struct collect_part *part, uint32_t place);
+/* The operation for reduce(): an average is a sum, of which the final one is divided. */
+enum seqsync_op collect_op(const struct collect_part *part);
 /* 0 of NULL. */
 uint64_t collect_elements(const struct seqsync_view *view);
 /* Element @at of a range in a buffer. Any thread. */

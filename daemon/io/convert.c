@@ -90,6 +90,7 @@ static void collect_out(const struct message_collect *collect, struct convert_ou
     to->id = collect->id;
     to->digest = collect->digest;
     to->balance = collect->balance;
+    to->tag = collect->tag;
     memset(ret->group, 0, sizeof(ret->group));
     for (uint32_t rank = rank_set_next(&collect->group, 0); rank != RANK_SET_END;
          rank = rank_set_next(&collect->group, rank + 1)) {
@@ -225,6 +226,7 @@ static void collect_in(const Seqsync__Peer__Collect *from, struct message_collec
     ret->id = from->id;
     ret->digest = from->digest;
     ret->balance = from->balance;
+    ret->tag = from->tag;
     for (uint32_t rank = 0; rank < 8 * from->group.len; rank++) {
         if ((from->group.data[rank / 8] >> rank % 8 & 1) != 0) {
             rank_set_add(&ret->group, rank);

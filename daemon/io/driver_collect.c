@@ -118,5 +118,6 @@ void driver_collect(struct driver *driver, struct driver_worker *worker,
                                             .number = message->number,
                                             .digest = collect_digest(message, worker->rank),
                                             .balance = collect_balance(message, worker->rank),
+                                            .tag = message->tag,
                                             .group = &group}});
 }

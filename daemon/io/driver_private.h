@@ -19,7 +19,7 @@
 #define DRIVER_WORKERS_MAX WORKER_PORT_WORKERS_MAX
 _Static_assert(CONFIG_WORKERS_MAX == DRIVER_WORKERS_MAX,
                "whoever the port lets in has a place, and the port alone says who is too many");
-_Static_assert(PEER_PORT_OUT_MAX >= DRIVER_WORKERS_MAX * (1 + SEQSYNC_COLLECTIVES_MAX) &&
+_Static_assert(PEER_PORT_OUT_MAX >= DRIVER_WORKERS_MAX * (1 + WIRE_COLLECT_SLOTS) &&
                    PEER_PORT_OUT_BYTES_MAX > DRIVER_WORKERS_MAX * SEQSYNC_ALL_REDUCE_BYTES_MAX,
                "no burst of calls that are legal loses the conductor");
 /* Shared buffers that workers may have besides their jobs' memory. Each is a mapping of the daemon,

@@ -264,10 +264,10 @@ void job_raise(struct job *job, enum word_kind word, uint32_t id, uint32_t index
     }
     case WORD_COLLECTIVE_READY: {
         const int32_t local = job_local_index(job, index);
-        assert(local >= 0 && id < SEQSYNC_COLLECTIVES_MAX);
-        word_raise(page + layout->collective_ready +
-                       4 * ((size_t)local * SEQSYNC_COLLECTIVES_MAX + id),
+        assert(local >= 0 && id < WIRE_COLLECT_SLOTS);
+        word_raise(page + layout->collective_ready + 4 * ((size_t)local * WIRE_COLLECT_SLOTS + id),
                    mark);
+        word_raise(page + layout->collective_last + 4 * (size_t)local, mark);
         break;
     }
     case WORD_PARAMETER_READY:

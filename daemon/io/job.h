@@ -253,7 +253,7 @@ struct job {
     uint64_t query_planned_bytes;          /* likewise: of queries, and of what comes back */
     uint64_t query_moved_bytes;            /* as the local ranks tell when they commit */
 
-    struct collect_part *collects[SEQSYNC_LOCAL_RANKS_MAX][SEQSYNC_COLLECTIVES_MAX]; /* [slot] */
+    struct collect_part *collects[SEQSYNC_LOCAL_RANKS_MAX][WIRE_COLLECT_SLOTS]; /* [slot] */
     struct collect_work *collecting; /* under way, newest first */
     struct job_send *sends;          /* in flight */
     struct bulk_message *messages;   /* partials of the open step that no sum has taken yet */

@@ -19,7 +19,7 @@
 #define UNITS_MAX 256u
 #define STEP_ELEMENTS ((uint64_t)1 << 18) /* after so many a lane says that it gets on */
 
-_Static_assert(COLLECTIVES_OF_RANK == SEQSYNC_COLLECTIVES_MAX, "slots are the engine's, too");
+_Static_assert(COLLECTIVES_OF_RANK == WIRE_COLLECT_SLOTS, "slots are the engine's, too");
 
 /* Elements [first, first + count) of all items, laid end to end. */
 struct collect_unit {
@@ -43,7 +43,7 @@ struct collect_part *collect_part_free(struct collect_part *part)
 
 bool job_collect_keep(struct job *job, uint32_t local, uint32_t slot, struct collect_part *part)
 {
-    assert(local < job->local_count && slot < SEQSYNC_COLLECTIVES_MAX);
+    assert(local < job->local_count && slot < WIRE_COLLECT_SLOTS);
     if (job->collects[local][slot] != NULL) {
         return false;
     }
@@ -54,7 +54,7 @@ bool job_collect_keep(struct job *job, uint32_t local, uint32_t slot, struct col
 void job_collect_forget(struct job *job)
 {
     for (uint32_t local = 0; local < job->local_count; local++) {
-        for (uint32_t slot = 0; slot < SEQSYNC_COLLECTIVES_MAX; slot++) {
+        for (uint32_t slot = 0; slot < WIRE_COLLECT_SLOTS; slot++) {
             job->collects[local][slot] = collect_part_free(job->collects[local][slot]);
         }
     }
@@ -75,6 +75,11 @@ const struct seqsync_view *collect_takes(const struct collect_part *part, uint32
 {
     return part->to_count == 0 ? NULL
                                : &part->views[part->from_count + (part->to_count > 1 ? place : 0)];
+}
+
+enum seqsync_op collect_op(const struct collect_part *part)
+{
+    return part->op == SEQSYNC_AVG ? SEQSYNC_SUM : (enum seqsync_op)part->op;
 }
 
 uint64_t collect_elements(const struct seqsync_view *view)
@@ -111,14 +116,14 @@ static void run_sum(struct collect_work *work, const struct collect_item *item, 
     const void *sources[SEQSYNC_LOCAL_RANKS_MAX];
     const struct collect_part *own = work->parts[item->to];
     const bool to_all = own->kind == SEQSYNC__WORKER__COLLECT_KIND__COLLECT_ALL_REDUCE;
-    const bool integers = own->dtype == SEQSYNC_I32 || own->dtype == SEQSYNC_I64;
+    const bool integers = collect_is_integer(own->dtype);
     const uint64_t step = to_all ? COLLECT_BLOCK_BYTES / work->element_bytes : count;
     struct reduce reduce_it = {.dtype = (enum seqsync_dtype)own->dtype,
-                               .op = (enum seqsync_op)own->op,
+                               .op = collect_op(own),
                                .src = sources,
                                .source_count = work->member_count,
                                .store = REDUCE_STORE_CACHED,
-                               .divisor = 1};
+                               .divisor = work->divisor};
     bool unusual = false;
     int32_t culprit;
 
@@ -411,6 +416,7 @@ static void work_take(struct collect_work *work, const struct rank_set *group,
         job->collects[local][places[m++].slot] = NULL;
     }
     work->element_bytes = seqsync_dtype_bytes(work->parts[0]->dtype);
+    work->divisor = work->parts[0]->op == SEQSYNC_AVG ? rank_set_count(group) : 1;
 }
 
 int job_collect(struct job *job, uint64_t id, const struct rank_set *group,

@@ -1,4 +1,5 @@
-set(sources checksum.c codec.c copy.c half.c kernel.c kernel_portable.c reduce.c)
+set(sources checksum.c codec.c copy.c half.c kernel.c kernel_portable.c reduce.c
+    reduce_generic.c)
 # One file for each set of instructions; which one runs is decided when the program does.
 if(CMAKE_SYSTEM_PROCESSOR MATCHES "^(x86_64|AMD64|amd64)$")
     set(avx2 -mavx2 -mfma -mf16c)

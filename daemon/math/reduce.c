@@ -1,6 +1,7 @@
 #include "daemon/math/reduce.h"
 
 #include "daemon/math/kernel.h"
+#include "daemon/math/reduce_generic.h"
 
 #include <assert.h>
 #include <string.h>
@@ -45,6 +46,9 @@ static bool is_finite(enum seqsync_dtype dtype, const void *array, size_t i)
     case SEQSYNC_F16:
         memcpy(&half, (const uint8_t *)array + i * sizeof(half), sizeof(half));
         return (half & 0x7C00) != 0x7C00;
+    case SEQSYNC_I8:
+    case SEQSYNC_U8:
+    case SEQSYNC_I16:
     case SEQSYNC_I32:
     case SEQSYNC_I64:
         break;
@@ -105,7 +109,14 @@ bool reduce(const struct reduce *what, int32_t *ret_source)
     int32_t culprit = -1;
 
     assert(element > 0);
-    assert(what->op >= SEQSYNC_SUM && what->op <= SEQSYNC_MAX);
+    if (what->dtype > KERNEL_TYPES_N || what->op > KERNEL_OPS_N) {
+        const bool overflow = reduce_generic(what);
+        if (overflow) {
+            *ret_source = -1;
+        }
+        return overflow;
+    }
+    assert(what->op >= SEQSYNC_SUM);
     assert(what->divisor == 1 || (divides && what->op == SEQSYNC_SUM && what->divisor >= 0));
     assert(what->op == SEQSYNC_SUM || what->source_count > 0);
     if (what->source_count == 0 || what->divisor == 0) {

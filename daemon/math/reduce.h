@@ -51,8 +51,12 @@ struct reduce {
  * SEQSYNC_MIN, SEQSYNC_MAX: at least one source. The first of those that are equal, as -0 and +0
  * are; NaN if any source has NaN there.
  *
+ * i8, u8 and i16 are like i32. SEQSYNC_SUM_WRAP, SEQSYNC_PRODUCT and the bitwise operations: at
+ * least one source, of the types in seqsync/types.h; the answer is false. SEQSYNC_AVG is the
+ * caller's: a SEQSYNC_SUM with a divisor.
+ *
  * True if a result is no number of the type: NaN or infinite, or an integer sum that is out of
- * range, which then lies in @dst modulo 2^32 or 2^64. *ret_source is then, for sums, the first
+ * range, which then lies in @dst modulo 2^bits. *ret_source is then, for sums, the first
  * source with a value that is not finite at the first element that has one; for MIN and MAX the
  * same among elements whose result is not finite; -1 if there is none, because a sum of finite
  * values overflowed. It is not written otherwise. (Which NaN a result is, its payload, is not among

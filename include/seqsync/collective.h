@@ -12,8 +12,9 @@
  * not come is named at the daemon's deadline ([timeouts] step), a member that dies at once.
  *
  * Reductions take the ranks in ascending order: equal bits on all ranks and on every repetition.
- * f32 is accumulated in f64, bf16 and f16 in f32, and rounded once; f64 is plain; i32 and i64 are
- * exact, and a sum that does not fit ends the job with INVALID. NaN and infinity pass.
+ * f32 is accumulated in f64, bf16 and f16 in f32, and rounded once; f64 is plain; integers are
+ * exact, and a SEQSYNC_SUM that does not fit ends the job with INVALID. NaN and infinity pass.
+ * enum seqsync_op (types.h) lists the types that each of the other operations takes.
  *
  * Over several nodes each node's ranks are added first, so that each node sends one sum, whatever
  * the number of its ranks; and then the nodes' sums, in the order of their first ranks. What lies
@@ -54,6 +55,8 @@ extern "C" {
 
 #define SEQSYNC_ALL_REDUCE_BYTES_MAX 16384
 #define SEQSYNC_COLLECTIVES_MAX 16 /* begun and not waited for, of a session */
+#define SEQSYNC_TRANSFERS_MAX 112  /* sends and receives, in addition to these */
+#define SEQSYNC_TAG_MAX ((UINT64_C(1) << 62) - 1)
 #define SEQSYNC_VIEW_DIMS 3
 
 /* Ranks, ascending, this one among them. Borrowed during a call. NULL in its place: all ranks. */
@@ -102,6 +105,26 @@ int seqsync_collective_wait(struct seqsync_collective *collective,
 int seqsync_collective_test(const struct seqsync_collective *collective);
 
 /*
+ * Sleeps until any collective, send or receive of the session finishes, at most @timeout_ms; it may
+ * return early. @seen is the previous return value, 0 at first: if one has finished since then, the
+ * call returns at once. Unlike all other calls, it may run while another thread uses the session,
+ * but not while that closes it. A progress thread calls it, then seqsync_collective_test() for each
+ * pending operation, and seqsync_collective_check() if none has finished.
+ */
+uint32_t seqsync_collective_sleep(const struct seqsync_session *session, uint32_t seen,
+                                  uint32_t timeout_ms);
+
+/* Returns the job's error, DAEMON_LOST included, or 0 while the job runs. Does not wait. */
+int seqsync_collective_check(struct seqsync_session *session);
+
+/*
+ * Sets the tag, 0 to SEQSYNC_TAG_MAX, of the collectives over groups that this session begins from
+ * now on; it is 0 at first. Collectives match only if group and tag are equal, so two communicators
+ * over the same ranks may begin theirs in different orders on different ranks.
+ */
+int seqsync_collective_tag(struct seqsync_session *session, uint64_t tag);
+
+/*
  * All-reduce over all ranks, in place, and the quick way for few bytes. INVALID: ranks differ in
  * count, type or operation (the text names them). If what they call goes different ways, see below,
  * they wait for each other until the deadline: TIMEOUT.
@@ -111,7 +134,7 @@ int seqsync_collective_test(const struct seqsync_collective *collective);
  * ranks differ in what they call, if one of them comes more than 50 ms after the first, and always
  * if the job has several nodes: it knows the deadlines, and who is missing. Which way a collective
  * went shows in short_collectives of seqsync_session_counters(), and nowhere else. More bytes, and
- * the other types, go the way of seqsync_all_reduce_begin().
+ * the other types, and operations beyond SEQSYNC_MAX, go the way of seqsync_all_reduce_begin().
  *
  * On several nodes, each rank's few bytes go to the node that conducts: the fewest messages, and
  * the bits of one node. So there they are few only while those of all ranks together are 256 KiB at
@@ -174,7 +197,20 @@ int seqsync_broadcast_begin(struct seqsync_session *session, const struct seqsyn
 int seqsync_barrier_begin(struct seqsync_session *session, const struct seqsync_group *group,
                           struct seqsync_collective **ret);
 
-/* --- the same, begun and waited for; @to must be given --- */
+/*
+ * Sends @count elements to rank @peer, or receives them from it. The k-th send from one rank to
+ * another with @tag (0 to SEQSYNC_TAG_MAX) matches the k-th receive with that tag. Other tags, the
+ * opposite direction and collectives are independent, so both ranks may begin their sends first.
+ * A send finishes only after its receive has begun. Different counts or types end the job with
+ * INVALID. INVALID also: @peer is this rank; SEQSYNC_TRANSFERS_MAX are under way.
+ */
+int seqsync_send_begin(struct seqsync_session *session, int32_t peer, uint64_t tag,
+                       const void *data, int64_t count, enum seqsync_dtype dtype,
+                       struct seqsync_collective **ret);
+int seqsync_receive_begin(struct seqsync_session *session, int32_t peer, uint64_t tag, void *data,
+                          int64_t count, enum seqsync_dtype dtype, struct seqsync_collective **ret);
+
+/* --- the collectives above, begun and waited for; @to must be given --- */
 
 int seqsync_all_reduce_among(struct seqsync_session *session, const struct seqsync_group *group,
                              const void *from, void *to, int64_t count, enum seqsync_dtype dtype,

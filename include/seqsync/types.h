@@ -36,6 +36,10 @@ enum seqsync_dtype {
     SEQSYNC_BF16 = 4,
     SEQSYNC_F16 = 5,
     SEQSYNC_I32 = 6,
+    /* For collectives only, not for buckets: */
+    SEQSYNC_I8 = 7,
+    SEQSYNC_U8 = 8,
+    SEQSYNC_I16 = 9,
 };
 
 /* Bytes of an element of @dtype, enum seqsync_dtype; 0 if there is no such type. */
@@ -50,7 +54,11 @@ static inline size_t seqsync_dtype_bytes(uint32_t dtype)
         return 4;
     case SEQSYNC_BF16:
     case SEQSYNC_F16:
+    case SEQSYNC_I16:
         return 2;
+    case SEQSYNC_I8:
+    case SEQSYNC_U8:
+        return 1;
     default:
         return 0;
     }
@@ -60,6 +68,12 @@ enum seqsync_op {
     SEQSYNC_SUM = 1,
     SEQSYNC_MIN = 2,
     SEQSYNC_MAX = 3,
+    SEQSYNC_SUM_WRAP = 4, /* integers: the sum modulo 2^bits */
+    SEQSYNC_AVG = 5,      /* floats: the sum, divided by the number of ranks before it is rounded */
+    SEQSYNC_PRODUCT = 6,  /* f32 (accumulated in f64), f64, and integers modulo 2^bits */
+    SEQSYNC_BAND = 7,     /* integers: bitwise and, or, exclusive or */
+    SEQSYNC_BOR = 8,
+    SEQSYNC_BXOR = 9,
 };
 
 /* Which keys a query may see. Sequences of a batch never see each other (block-diagonal). */

@@ -127,6 +127,8 @@ static void put(enum seqsync_dtype dtype, void *memory, int64_t i, double value)
         memcpy(&bits, &narrow, sizeof(bits));
         ((uint16_t *)memory)[i] = (uint16_t)(bits >> 16);
         break;
+    default:
+        abort();
     }
 }
 
@@ -806,9 +808,9 @@ static void misuse(void)
             "not given");
     refused(seqsync_all_reduce_among(session, NULL, x, NULL, 1, SEQSYNC_F32, SEQSYNC_SUM),
             "not given");
-    refused(seqsync_all_reduce_among(session, NULL, x, x, 1, (enum seqsync_dtype)7, SEQSYNC_SUM),
+    refused(seqsync_all_reduce_among(session, NULL, x, x, 1, (enum seqsync_dtype)99, SEQSYNC_SUM),
             "no such type");
-    refused(seqsync_all_reduce_among(session, NULL, x, x, 1, SEQSYNC_F32, (enum seqsync_op)9),
+    refused(seqsync_all_reduce_among(session, NULL, x, x, 1, SEQSYNC_F32, (enum seqsync_op)99),
             "no such operation");
     refused(seqsync_all_reduce_among(session, NULL, x, x + 1, 2, SEQSYNC_F32, SEQSYNC_SUM),
             "overlap");

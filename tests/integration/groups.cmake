@@ -4,3 +4,7 @@ seqsync_program(group_worker SOURCES ${here}/group_worker.c LINK seqsync)
 seqsync_test(test_groups LABEL integration TIMEOUT 600 SOURCES ${here}/test_groups.c
     LINK seqsync_test_support PkgConfig::JANSSON)
 add_dependencies(test_groups group_worker seqsyncd seqctl)
+seqsync_program(transfer_worker SOURCES ${here}/transfer_worker.c LINK seqsync)
+seqsync_test(test_transfers LABEL integration SOURCES ${here}/test_transfers.c
+    LINK seqsync_test_support PkgConfig::JANSSON)
+add_dependencies(test_transfers transfer_worker seqsyncd seqctl)

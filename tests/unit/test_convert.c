@@ -121,12 +121,14 @@ static void a_failure_arrives_unchanged(void **state)
 
 static void a_collective_arrives_unchanged(void **state)
 {
-    struct message message = {
-        .kind = MESSAGE_COLLECT,
-        .job = 1,
-        .generation = 2,
-        .collect = {
-            .rank = 1023, .id = UINT32_MAX, .digest = UINT64_MAX, .balance = UINT64_MAX - 1}};
+    struct message message = {.kind = MESSAGE_COLLECT,
+                              .job = 1,
+                              .generation = 2,
+                              .collect = {.rank = 1023,
+                                          .id = UINT32_MAX,
+                                          .digest = UINT64_MAX,
+                                          .balance = UINT64_MAX - 1,
+                                          .tag = UINT64_MAX - 2}};
     struct message got;
     Seqsync__Peer__PeerMessage *from;
     (void)state;

@@ -204,11 +204,11 @@ static void register_job(struct count *c, uint32_t job)
     feed(c, (struct event){.kind = EVENT_MESSAGE, .message = {.node = 0, .message = &agreed}});
 }
 
-/* Each rank begins all that it may, with the next one of its node, who does not come. */
+/* Each rank begins 16 collectives, with the next one of its node, who does not come. */
 static void all_that_wait_in_collectives_are_told_of(void **state)
 {
     static struct count c;
-    const uint32_t jobs = 16, all = jobs * 64 * COLLECTIVES_OF_RANK;
+    const uint32_t jobs = 16, slots = 16, all = jobs * 64 * slots;
     uint32_t told = 0;
 
     (void)state;
@@ -219,11 +219,11 @@ static void all_that_wait_in_collectives_are_told_of(void **state)
         register_job(&c, job);
     }
     for (uint32_t i = 0; i < all; i++) {
-        const uint32_t worker = i / COLLECTIVES_OF_RANK, rank = worker % 64;
+        const uint32_t worker = i / slots, rank = worker % 64;
         const struct rank_set group = {{UINT64_C(1) << rank | UINT64_C(1) << (rank + 1) % 64}};
         feed(&c, (struct event){.kind = EVENT_WORKER_COLLECT,
                                 .collect = {.worker = 1 + worker,
-                                            .slot = i % COLLECTIVES_OF_RANK,
+                                            .slot = i % slots,
                                             .number = 1,
                                             .digest = 7,
                                             .group = &group}});

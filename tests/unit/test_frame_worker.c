@@ -395,13 +395,13 @@ static void collect_is_of_a_kind_a_type_and_a_group(void **state)
     WORKER_REFUSED(COLLECT, "operation");
     w.collect.kind = SEQSYNC__WORKER__COLLECT_KIND__COLLECT_ALL_REDUCE;
     WORKER_OK(COLLECT);
-    w.collect.op = SEQSYNC_MAX + 1;
+    w.collect.op = SEQSYNC_BXOR + 1;
     WORKER_REFUSED(COLLECT, "operation");
     w.collect.op = SEQSYNC_MAX;
-    w.collect.dtype = SEQSYNC_I32 + 1;
+    w.collect.dtype = SEQSYNC_I16 + 1;
     WORKER_REFUSED(COLLECT, "type");
     w.collect.dtype = SEQSYNC_I32;
-    w.collect.slot = SEQSYNC_COLLECTIVES_MAX;
+    w.collect.slot = WIRE_COLLECT_SLOTS;
     WORKER_REFUSED(COLLECT, "slot");
     w.collect.slot--;
     w.collect.root = SEQSYNC_RANKS_MAX;

@@ -134,7 +134,7 @@ static void what_is_counted_but_not_given_is_refused(void **state)
     refused(session, seqsync_parameter_publish(session, NULL), SEQSYNC_ERR_INVALID, "bucket 0");
     refused(session, seqsync_all_reduce(session, NULL, 1, SEQSYNC_F64, SEQSYNC_SUM),
             SEQSYNC_ERR_INVALID, "not given");
-    refused(session, seqsync_all_reduce(session, &value, 1, SEQSYNC_F64, (enum seqsync_op)4),
+    refused(session, seqsync_all_reduce(session, &value, 1, SEQSYNC_F64, (enum seqsync_op)99),
             SEQSYNC_ERR_INVALID, "operation");
     refused(session, seqsync_step_begin(session, NULL, &step), SEQSYNC_ERR_INVALID, "batch");
     assert_true(now_ms() - start < PROMPT_MS);

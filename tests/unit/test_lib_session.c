@@ -505,7 +505,7 @@ static void calls_out_of_order_are_refused_and_change_nothing(void **state)
                      SEQSYNC_ERR_INVALID);
     assert_int_equal(seqsync_all_reduce(session, values, SIZE_MAX, SEQSYNC_F32, SEQSYNC_SUM),
                      SEQSYNC_ERR_INVALID);
-    assert_int_equal(seqsync_all_reduce(session, values, 1, (enum seqsync_dtype)9, SEQSYNC_SUM),
+    assert_int_equal(seqsync_all_reduce(session, values, 1, (enum seqsync_dtype)99, SEQSYNC_SUM),
                      SEQSYNC_ERR_INVALID);
     assert_int_equal(seqsync_all_reduce(session, values, 1, SEQSYNC_F64, (enum seqsync_op)0),
                      SEQSYNC_ERR_INVALID);

@@ -157,6 +157,8 @@ static struct value value_at(enum seqsync_dtype dtype, const void *array, size_t
     case SEQSYNC_BF16:
     case SEQSYNC_F16:
         break;
+    default:
+        abort();
     }
     return (struct value){.real = half_decode(half_of(dtype), ((const uint16_t *)array)[i])};
 }
@@ -201,6 +203,8 @@ static bool is_right(enum seqsync_dtype dtype, struct value value, int64_t divis
     case SEQSYNC_BF16:
     case SEQSYNC_F16:
         break;
+    default:
+        abort();
     }
     return half_same(half_of(dtype), ((const uint16_t *)to)[i],
                      half_encode(half_of(dtype), (double)((float)value.real / by)));
@@ -247,6 +251,8 @@ static void put(struct fixture *f, enum seqsync_dtype dtype, void *array, size_t
     case SEQSYNC_F16:
         ((uint16_t *)array)[i] = half_encode(half_of(dtype), real / 4);
         break;
+    default:
+        abort();
     }
 }
 
