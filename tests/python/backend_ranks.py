@@ -1,0 +1,113 @@
+"""Runs ranks for the tests of the torch.distributed backend.
+
+A server imports a test module, and with it torch, once and forks the ranks of each test. Its two
+daemons outlive the tests.
+"""
+
+import contextlib
+import importlib
+import json
+import os
+import select
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import traceback
+from pathlib import Path
+
+from seqsync._library import NATIVE
+
+SECONDS_MAX = 120
+
+
+class Ranks:
+    def __init__(self, server, sockets):
+        self.server = server
+        self.sockets = sockets
+        self.jobs = 0
+
+    def ask(self, **request):
+        print(json.dumps(request), file=self.server.stdin, flush=True)
+        return json.loads(self.server.stdout.readline())
+
+    def query(self, function):
+        """The result of `function()` in the server."""
+        return self.ask(function=function)
+
+    def run(self, function, nodes, *arguments):
+        """Calls `function(rank, size, directory, *arguments)` on each rank; rank r is on daemon
+        `nodes[r]`. Returns the exit codes and the output."""
+        self.jobs += 1
+        sockets = [self.sockets[node] for node in nodes]
+        return self.ask(function=function, job=self.jobs, sockets=sockets, arguments=arguments)
+
+
+@contextlib.contextmanager
+def start(module, **variables):
+    environment = {**os.environ, "OMP_NUM_THREADS": "1", **variables}
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "env": environment}
+    hold = 'echo "$SEQSYNC_SOCKET"; exec sleep 3600'
+    command = [NATIVE / "bin" / "seqctl", "run", "-n2", "-w2", "--prefix=never", "sh", "-c", hold]
+    with (
+        subprocess.Popen(command, **pipes) as daemons,
+        subprocess.Popen([sys.executable, __file__, module], **pipes) as server,
+    ):
+        try:
+            yield Ranks(server, sorted(daemons.stdout.readline().strip() for _ in range(2)))
+        finally:
+            daemons.terminate()
+
+
+def run_rank(module, request, rank, directory):
+    """Ends at once, unless the function calls sys.exit() for a regular end of the interpreter."""
+    os.environ.update(SEQSYNC_SOCKET=request["sockets"][rank], SEQSYNC_JOB=f"test{request['job']}")
+    log = os.open(directory / "output", os.O_WRONLY | os.O_APPEND)
+    os.dup2(log, 1)
+    os.dup2(log, 2)
+    sys.stdout.reconfigure(line_buffering=True)
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        function = getattr(module, request["function"])
+        code = function(rank, len(request["sockets"]), directory, *request["arguments"])
+    except (Exception, KeyboardInterrupt):
+        print(f"rank {rank}: {traceback.format_exc()}")
+        code = 1
+    os._exit(code or 0)
+
+
+def reap(pids):
+    codes, seconds = [], SECONDS_MAX
+    for pid in pids:
+        descriptor = os.pidfd_open(pid)
+        if not select.select([descriptor], [], [], seconds)[0]:
+            os.kill(pid, signal.SIGKILL)
+            seconds = 0
+        os.close(descriptor)
+        codes.append(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+    return codes
+
+
+def serve(name):
+    module = importlib.import_module(name)
+    root = Path(tempfile.mkdtemp(prefix="seqsync-test-"))
+    for line in sys.stdin:
+        request = json.loads(line)
+        if "job" not in request:
+            print(json.dumps(getattr(module, request["function"])()), flush=True)
+            continue
+        directory = root / str(request["job"])
+        directory.mkdir()
+        (directory / "output").touch()
+        pids = []
+        for rank in range(len(request["sockets"])):
+            pids.append(os.fork())
+            if pids[-1] == 0:
+                run_rank(module, request, rank, directory)
+        print(json.dumps([reap(pids), (directory / "output").read_text()]), flush=True)
+    shutil.rmtree(root)
+
+
+if __name__ == "__main__":
+    serve(sys.argv[1])
