@@ -171,6 +171,7 @@ _SIGNATURES = {
     "bucket_wait": "i:pipp",
     "all_reduce": "i:pplii",
     "all_reduce_among": "i:pppplii",
+    "reduce_scatter": "i:pppppii",
     "all_gather": "i:ppppppi",
     "all_to_all": "i:ppppppi",
     "broadcast": "i:ppipli",

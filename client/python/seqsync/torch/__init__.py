@@ -1,1 +1,8 @@
 """Sequence-parallel training of PyTorch models. See docs/pytorch.md."""
+
+from seqsync.torch._context import Context, rank, world_size
+from seqsync.torch._mask import Mask
+from seqsync.torch._parallelize import parallelize, unsplit
+from seqsync.torch._step import Step
+
+__all__ = ["Context", "Mask", "Step", "parallelize", "rank", "unsplit", "world_size"]

@@ -1,0 +1,67 @@
+"""Wraps the forward method of a module in place."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Callable, Generator, Iterator
+from typing import Any
+
+import torch
+from torch import nn
+
+Arguments = tuple[tuple[Any, ...], dict[str, Any]]
+
+# A wrapper is a generator: it yields the arguments for the wrapped method, receives the method's
+# result or exception, and returns the result. In this form torch.compile sees none of the
+# wrapper's code and still compiles the method.
+Wrapping = Generator[Arguments, Any, Any]
+Wrapper = Callable[[nn.Module, tuple[Any, ...], dict[str, Any]], Wrapping]
+
+
+def wrap(module: nn.Module, wrapper: Wrapper, method: str = "forward") -> None:
+    """Leaves the module's class, attributes and signature as they are. Wraps only once."""
+    wrappers = module.__dict__.setdefault("_seqsync_wrappers", [])
+    if (wrapper, method) not in wrappers:
+        wrappers.append((wrapper, method))
+        inner = getattr(module, method)
+        outer = functools.partial(run, wrapper, module, inner)
+        setattr(module, method, functools.update_wrapper(outer, inner, updated=()))
+
+
+@torch.compiler.disable(recursive=False)
+def run(wrapper: Wrapper, module: nn.Module, inner: Any, /, *args: Any, **kwargs: Any) -> Any:
+    wrapping, args, kwargs = _before(wrapper, module, args, kwargs)
+    try:
+        result = inner(*args, **kwargs)
+    except BaseException as error:
+        return _resume(wrapping.throw, error)
+    return _resume(wrapping.send, result)
+
+
+@torch.compiler.disable
+def _before(wrapper: Wrapper, module: nn.Module, args: Any, kwargs: Any) -> Any:
+    wrapping = wrapper(module, args, kwargs)
+    return wrapping, *next(wrapping)
+
+
+@torch.compiler.disable
+def _resume(resume: Callable[[Any], Any], value: Any) -> Any:
+    try:
+        resume(value)
+    except StopIteration as stop:
+        return stop.value
+    raise AssertionError("a wrapper yields once")
+
+
+@contextlib.contextmanager
+def patched(target: object, name: str, value: object) -> Iterator[None]:
+    """Sets an attribute of `target` itself for the duration of the block."""
+    attributes = vars(target)
+    previous = {name: attributes[name]} if name in attributes else {}
+    attributes[name] = value
+    try:
+        yield
+    finally:
+        del attributes[name]
+        attributes.update(previous)
