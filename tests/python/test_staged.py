@@ -1,5 +1,6 @@
 """The accelerator path: on the CPU with staging forced, and CUDA's operators with fake tensors."""
 
+import ctypes
 import math
 import random
 
@@ -9,7 +10,10 @@ from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.utils._python_dispatch import TorchDispatchMode
 
 import seqsync
-from seqsync.torch import _staged
+from seqsync import _c
+from seqsync._session import Session
+from seqsync.torch import _staged, check
+from seqsync.torch._memory import borrow
 
 NO_LIMIT = 1 << 63
 
@@ -34,6 +38,66 @@ def test_blocks_cover_a_band_exactly_once(monkeypatch):
             assert seen.any(1).all()
             area += seen
         assert covered.equal(torch.ones_like(covered).triu(max(low, -99)).tril(min(high, 99)))
+
+
+def own_rows(session, step, space):
+    count = ctypes.c_uint32()
+    address = session.query("step_chunks", step, space, ctypes.byref(count))
+    chunks = (_c.Chunk * count.value).from_address(address) if count.value else []
+    return [chunk.first + i for chunk in chunks for i in range(chunk.count)]
+
+
+def sharded_context():
+    """The explicit API replicates the context, so this drives the session itself."""
+    case = check.Case("", None, lambda q, k: k >= 0, (50, 7), (40, 9))
+    shape = _c.ExchangeShape(_c.SPACE_CONTEXT, check.KV_HEADS, check.HEAD_DIM)
+    session, step = Session("sharded-context", [shape]), ctypes.c_void_p()
+    sizes = zip(case.lengths, case.context_lengths, strict=True)
+    sequences = (_c.Sequence * 2)(*(_c.Sequence(*size, mask=_c.MASK_FULL) for size in sizes))
+    batch = _c.Batch(ctypes.sizeof(_c.Batch), sequences, 2, 2, _c.SHARDED)
+    session.call("step_begin", session, ctypes.byref(batch), ctypes.byref(step))
+    rows, keys = (own_rows(session, step, space) for space in (_c.SPACE_TOKENS, shape.space))
+    assert len(keys) < 49
+
+    torch.manual_seed(0)
+    q, grad = torch.randn(2, 57, check.HEADS, check.HEAD_DIM)
+    k, v = torch.randn(2, 49, check.KV_HEADS, check.HEAD_DIM)
+    planes = ctypes.c_void_p(), ctypes.c_void_p()
+    session.call("kv_buffer", step, 0, *map(ctypes.byref, planes))
+    for plane, x in zip(planes, (k[keys], v[keys]), strict=True):
+        borrow(plane.value, x.shape, x.dtype).copy_(x)
+    session.call("kv_publish", step, 0)
+    layer, scale = (session, step, 0, shape, q[rows]), check.HEAD_DIM**-0.5
+    out, lse = _staged.forward(*layer, scale)
+    results = out, *_staged.backward(*layer, out, lse, grad[rows], scale)
+    session.call("step_commit", step, None, None)
+
+    exact = check._run(lambda *x: check._whole(case, *x), [x.double() for x in (q, k, v, grad)])
+    for result, whole, own in zip(results, exact, (rows, rows, keys, keys), strict=True):
+        torch.testing.assert_close(result.double(), whole[own], rtol=0, atol=1e-5)
+
+
+def test_sharded_context(ranks):
+    ranks(sharded_context, nodes=2, workers=3)
+
+
+def all_cases():
+    _staged._MASK_SIDE = 48  # so that these short sequences are cut as long ones are
+    return check.check(torch.device("cpu"))
+
+
+def test_every_mask_and_dtype_equals_one_process(ranks):
+    assert all(ranks(all_cases, nodes=2, workers=3, env={"SEQSYNC_STAGING": "1"}))
+
+
+def check_with_a_wrong_mask():
+    _staged._bias = lambda *_: None
+    check.CASES = [case for case in check.CASES if case.name == "window"]
+    return check.check(torch.device("cpu"))
+
+
+def test_check_notices_a_wrong_kernel(ranks):
+    assert not any(ranks(check_with_a_wrong_mask, env={"SEQSYNC_STAGING": "1"}))
 
 
 class Kernels(TorchDispatchMode):
