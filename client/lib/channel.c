@@ -25,20 +25,26 @@ void seqsync__fds_close(struct seqsync__fds *fds)
 
 /* 0, or -1 with errno. A daemon that is stopped, with a full queue of callers, would let connect()
  * wait for ever; the send timeout is what bounds it. */
-static int channel_connect(const struct seqsync_session *session, int fd,
+static int channel_connect(struct seqsync_session *session, int fd,
                            const struct sockaddr_un *address)
 {
-    const struct timeval longest = {.tv_sec = session->timeout_ms / 1000,
-                                    .tv_usec = (suseconds_t)(session->timeout_ms % 1000) * 1000};
-    const struct seqsync__limit limit = seqsync__limit(seqsync__limit_ms(session));
-    int r = setsockopt(fd, SOL_SOCKET, SO_SNDTIMEO, &longest, sizeof(longest));
+    const uint32_t slice_ms = session->timeout_ms < SLICE_MS ? session->timeout_ms : SLICE_MS;
+    const struct timeval slice = {.tv_usec = (suseconds_t)slice_ms * 1000};
+    struct seqsync__limit limit = seqsync__limit(session->timeout_ms);
 
-    if (r == 0) {
-        do {
-            r = connect(fd, (const struct sockaddr *)(const void *)address, sizeof(*address));
-        } while (r != 0 && errno == EINTR && seqsync__now_ns() < limit.end_ns);
+    if (setsockopt(fd, SOL_SOCKET, SO_SNDTIMEO, &slice, sizeof(slice)) != 0) {
+        return -1;
     }
-    return r;
+    while (connect(fd, (const struct sockaddr *)(const void *)address, sizeof(*address)) != 0) {
+        if (errno != EAGAIN && errno != EINTR) {
+            return -1;
+        }
+        if (seqsync__poll_interrupt(session) != 0 || seqsync__limit_left_ns(&limit) == 0) {
+            errno = EAGAIN;
+            return -1;
+        }
+    }
+    return 0;
 }
 
 int seqsync__connect(struct seqsync_session *session)
@@ -103,6 +109,10 @@ static int channel_wait(struct seqsync_session *session, short events, struct se
             return channel_lost(session, "cannot be polled");
         }
         if (left_ms > 0) {
+            const int r = seqsync__poll_interrupt(session);
+            if (r != 0) {
+                return r;
+            }
             continue;
         }
         if (what == NULL) {

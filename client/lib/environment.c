@@ -82,6 +82,7 @@ static const char *ranks_read(struct seqsync__environment *ret)
         ret->rank = (int32_t)rank;
         ret->world_size = (int32_t)world_size;
         ret->source = launcher->name;
+        ret->launched = true;
         return NULL;
     }
     ret->rank = 0;

@@ -13,6 +13,7 @@ struct seqsync__environment {
     uint32_t timeout_ms;
     const char *socket_path;
     char job[128];
+    bool launched;           /* a launcher's variables gave the rank */
     bool daemon_collectives; /* no collective goes the short way */
     const char *source;      /* which launcher's variables gave the rank, for the debug line */
     /* NULL, or a static sentence naming the variables that cannot be used. */

@@ -74,6 +74,20 @@ void seqsync_session_options_init(struct seqsync_session_options *options)
     options->rank = -1;
 }
 
+void seqsync_session_defaults_read(struct seqsync_session_defaults *ret)
+{
+    struct seqsync__environment environment;
+
+    seqsync__environment_read(&environment);
+    *ret = (struct seqsync_session_defaults){.socket_path = environment.socket_path,
+                                             .problem = environment.ranks_problem,
+                                             .rank = environment.rank,
+                                             .world_size = environment.world_size,
+                                             .launched = environment.launched,
+                                             .timeout_ms = environment.timeout_ms};
+    snprintf(ret->job, sizeof(ret->job), "%s", environment.job);
+}
+
 /* Rank, world size and timeout: what options do not say must be usable in the environment. */
 static int session_configure_numbers(struct seqsync_session *session,
                                      const struct seqsync_session_options *options,
@@ -191,6 +205,13 @@ static int session_join(struct seqsync_session *session)
 int seqsync_session_open(const struct seqsync_session_options *options,
                          struct seqsync_session **ret)
 {
+    return seqsync_session_open_interruptible(options, NULL, NULL, ret);
+}
+
+int seqsync_session_open_interruptible(const struct seqsync_session_options *options,
+                                       int (*interrupted)(void *context), void *context,
+                                       struct seqsync_session **ret)
+{
     struct seqsync_session_options defaults;
     struct seqsync_session *session;
     int r;
@@ -205,6 +226,8 @@ int seqsync_session_open(const struct seqsync_session_options *options,
     }
     session->fd = -1;
     session->pid = getpid();
+    session->interrupted = interrupted;
+    session->interrupted_context = context;
     session->memory = frame_memory_new();
     session->scratch = malloc(WIRE_WORKER_FRAME_MAX);
     if (session->memory == NULL || session->scratch == NULL) {
@@ -240,17 +263,52 @@ static void session_say_leave(struct seqsync_session *session)
     seqsync__send_last(session, &message);
 }
 
+/* Copies @from as far as it fits, with a blank for each byte that no message may contain. */
+static void text_clean(char to[WIRE_TEXT_MAX], const char *from)
+{
+    size_t used = 0;
+
+    while (*from != '\0' && used + 4 < WIRE_TEXT_MAX) {
+        char character[5] = {*from};
+        size_t length = 1;
+        for (; length < 4 && (*from & 0x80) != 0 && (from[length] & 0xC0) == 0x80; length++) {
+            character[length] = from[length];
+        }
+        if (!validate_text(character, sizeof(character))) {
+            character[0] = ' ';
+            length = 1;
+        }
+        memcpy(to + used, character, length);
+        used += length;
+        from += length;
+    }
+    to[used] = '\0';
+}
+
+void seqsync_session_leave(struct seqsync_session *session, const char *cause)
+{
+    if (session == NULL || session->fd < 0) {
+        return;
+    }
+    if (cause != NULL && (session->failed == 0 || session->was_interrupted)) {
+        char text[WIRE_TEXT_MAX];
+        text_clean(text, cause);
+        session->failed = seqsync__fail(session, SEQSYNC_ERR_JOB_FAILED, "%s", text);
+    }
+    if (session->pid == getpid()) {
+        session_say_leave(session);
+    }
+    close(session->fd);
+    session->fd = -1;
+    (void)seqsync__end(session, SEQSYNC_ERR_JOB_FAILED, "rank %d has left the job", session->rank);
+}
+
 struct seqsync_session *seqsync_session_close(struct seqsync_session *session)
 {
     if (session == NULL) {
         return NULL;
     }
-    if (session->fd >= 0) {
-        if (session->pid == getpid()) {
-            session_say_leave(session);
-        }
-        close(session->fd);
-    }
+    seqsync_session_leave(session, NULL);
     seqsync__step_close(&session->step);
     seqsync__collect_close(session);
     while (session->buffers != NULL) {

@@ -128,6 +128,9 @@ struct seqsync_session {
     uint32_t node, node_count, local_rank, local_count;
     int failed; /* first error of the job, sticky; 0 = none */
     char text[SEQSYNC__TEXT_MAX];
+    int (*interrupted)(void *context); /* or NULL */
+    void *interrupted_context;
+    bool was_interrupted; /* that is why it failed */
     uint64_t request;
     struct frame_memory *memory;
     uint8_t *scratch; /* [WIRE_WORKER_FRAME_MAX] */
@@ -265,6 +268,9 @@ int seqsync__poll_failure(struct seqsync_session *session, uint32_t wait_ms);
 int seqsync__wait_word(struct seqsync_session *session, enum seqsync__wait kind, const void *word,
                        uint32_t value, const char *format, ...)
     __attribute__((format(printf, 5, 6)));
+
+/* Asks the caller whether to go on waiting. 0, or the error that has ended the session. */
+int seqsync__poll_interrupt(struct seqsync_session *session);
 
 /* Whether the word equals @value by now. */
 bool seqsync__word_is(const void *word, uint32_t value);

@@ -51,6 +51,16 @@ uint64_t seqsync__limit_left_ns(struct seqsync__limit *limit)
     return now < limit->end_ns ? limit->end_ns - now : 0;
 }
 
+int seqsync__poll_interrupt(struct seqsync_session *session)
+{
+    if (session->interrupted == NULL || session->interrupted(session->interrupted_context) == 0) {
+        return 0;
+    }
+    session->was_interrupted = session->failed == 0;
+    return seqsync__end(session, SEQSYNC_ERR_JOB_FAILED, "a wait of rank %d was interrupted",
+                        session->rank);
+}
+
 static uint32_t word_load(const void *word)
 {
     return atomic_load_explicit((const _Atomic uint32_t *)word, memory_order_acquire);
@@ -130,7 +140,8 @@ int seqsync__wait_word(struct seqsync_session *session, enum seqsync__wait kind,
         if (word_load(word) == value) {
             break;
         }
-        r = wait_check(session);
+        r = seqsync__poll_interrupt(session);
+        r = r != 0 ? r : wait_check(session);
         if (r != 0) {
             break;
         }

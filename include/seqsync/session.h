@@ -63,6 +63,18 @@ struct seqsync_session_options {
 /* Fills in "everything from the environment". */
 void seqsync_session_options_init(struct seqsync_session_options *options);
 
+/* The values that the environment gives to options that are not set. */
+struct seqsync_session_defaults {
+    const char *socket_path; /* valid until the environment changes */
+    const char *problem;     /* NULL, or why rank and world_size are unusable; static */
+    char job[128];
+    int32_t rank;
+    int32_t world_size;
+    uint32_t launched; /* 1 if a launcher's variables gave the rank, 0 for a single process */
+    uint32_t timeout_ms;
+};
+void seqsync_session_defaults_read(struct seqsync_session_defaults *ret);
+
 /*
  * Joins the job and returns when all world_size ranks have joined on their nodes. @options may be
  * NULL.
@@ -84,6 +96,27 @@ void seqsync_session_options_init(struct seqsync_session_options *options);
  */
 int seqsync_session_open(const struct seqsync_session_options *options,
                          struct seqsync_session **ret);
+
+/*
+ * As seqsync_session_open(), with waits that the caller can interrupt. While any call of the
+ * session waits, it calls @interrupted(@context) on the waiting thread, about every 80 ms and when
+ * a signal wakes it. If that returns nonzero, the call and the session fail with JOB_FAILED.
+ * @interrupted may be NULL; it must not use the session.
+ */
+int seqsync_session_open_interruptible(const struct seqsync_session_options *options,
+                                       int (*interrupted)(void *context), void *context,
+                                       struct seqsync_session **ret);
+
+/*
+ * Leaves the job but keeps the session's memory mapped until seqsync_session_close(). Later calls
+ * answer JOB_FAILED or the session's earlier error. Accepts NULL. Waits for nobody.
+ *
+ * With a @cause, the job fails with JOB_FAILED and that text on all other ranks, unless it has
+ * failed already. Control characters and invalid UTF-8 become blanks; the text is cut to fit a
+ * message of 511 bytes. In a child after fork(), the call only closes the child's copy of the
+ * connection.
+ */
+void seqsync_session_leave(struct seqsync_session *session, const char *cause);
 
 /*
  * Leaves the job and frees everything of the session. Accepts NULL; returns NULL. Waits for nobody.
