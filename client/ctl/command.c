@@ -290,7 +290,8 @@ const struct command_entry command_table[] = {
          "Starts private daemons and workers, shows the workers' output, and leaves nothing\n"
          "behind, however it ends. Each worker finds in its environment SEQSYNC_SOCKET,\n"
          "SEQSYNC_JOB, SEQSYNC_ADMIN, RANK, WORLD_SIZE, LOCAL_RANK, LOCAL_WORLD_SIZE,\n"
-         "GROUP_RANK and, unless set already, OPENBLAS_NUM_THREADS=1. The exit status is the\n"
+         "GROUP_RANK and, unless set already, MASTER_ADDR, MASTER_PORT, OMP_NUM_THREADS,\n"
+         "OPENBLAS_NUM_THREADS=1 and PYTHONUNBUFFERED=1. The exit status is the\n"
          "first failing worker's: its own, or 128 + the number of the signal that ended it.\n",
      .options = run_options,
      .words_min = 1,

@@ -3,6 +3,8 @@
 
 #include <errno.h>
 #include <fcntl.h>
+#include <netinet/in.h>
+#include <sched.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/socket.h>
@@ -198,7 +200,37 @@ static void variables_fill(struct variables *variables, const struct guard *guar
     variables->count = guard->request->launched ? 4 : dir->path[0] ? 10 : 9;
 }
 
-static int guard_start_worker(struct guard *guard, uint32_t rank, struct error *error)
+/* Variables that all workers get unless they are set already. */
+struct defaults {
+    char threads[32];
+    char port[32];
+};
+
+/* A TCP port that is free now, or else the default port of torch.distributed. */
+static unsigned port_choose(void)
+{
+    struct sockaddr_in address = {.sin_family = AF_INET};
+    socklen_t length = sizeof(address);
+    int fd = socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0);
+    bool found = fd >= 0 && bind(fd, (const struct sockaddr *)&address, length) == 0 &&
+                 getsockname(fd, (struct sockaddr *)&address, &length) == 0;
+    if (fd >= 0) {
+        close(fd);
+    }
+    return found ? ntohs(address.sin_port) : 29500;
+}
+
+static void defaults_fill(struct defaults *defaults, const struct guard *guard)
+{
+    cpu_set_t cpus;
+    uint32_t count = sched_getaffinity(0, sizeof(cpus), &cpus) ? 1 : (uint32_t)CPU_COUNT(&cpus);
+    snprintf(defaults->threads, sizeof(defaults->threads), "OMP_NUM_THREADS=%u",
+             count > guard->worker_count ? count / guard->worker_count : 1);
+    snprintf(defaults->port, sizeof(defaults->port), "MASTER_PORT=%u", port_choose());
+}
+
+static int guard_start_worker(struct guard *guard, uint32_t rank, const struct defaults *defaults,
+                              struct error *error)
 {
     struct guard_worker *worker = &guard->workers[rank];
     struct variables variables;
@@ -219,7 +251,8 @@ static int guard_start_worker(struct guard *guard, uint32_t rank, struct error *
         .argv = guard->request->ctl->words,
         .out = out[1],
         .err = err[1],
-        .fallback = {"OPENBLAS_NUM_THREADS=1"},
+        .fallback = {"OPENBLAS_NUM_THREADS=1", "PYTHONUNBUFFERED=1", defaults->threads,
+                     "MASTER_ADDR=127.0.0.1", defaults->port},
         .mask = guard->request->mask,
         .files = guard->request->files,
     };
@@ -249,6 +282,8 @@ int guard_start_workers(struct guard *guard, struct error *error)
 {
     bool with_prefix = guard->run->prefix == CTL_PREFIX_ALWAYS ||
                        (guard->run->prefix == CTL_PREFIX_AUTO && guard->worker_count > 1);
+    struct defaults defaults;
+    defaults_fill(&defaults, guard);
     guard_place(guard);
     for (uint32_t rank = 0; rank < guard->worker_count; rank++) {
         char prefix[32] = "";
@@ -260,7 +295,7 @@ int guard_start_workers(struct guard *guard, struct error *error)
                        i == 0 ? OUTPUT_OUT : OUTPUT_ERR, prefix,
                        /* may_progress= */ rank == 0);
         }
-        int status = guard_start_worker(guard, rank, error);
+        int status = guard_start_worker(guard, rank, &defaults, error);
         if (status) {
             return status;
         }
