@@ -46,6 +46,15 @@ class SessionOptions(ctypes.Structure):
     )
 
 
+class SessionDefaults(ctypes.Structure):
+    _fields_ = (
+        _fields(c_char_p, "socket_path problem")
+        + _fields(ctypes.c_char * 128, "job")
+        + _fields(c_int32, "rank world_size")
+        + _fields(c_uint32, "launched timeout_ms")
+    )
+
+
 class SessionCounters(ctypes.Structure):
     _fields_ = _fields(
         c_uint64,
@@ -139,7 +148,9 @@ _TYPES = {"p": c_void_p, "s": c_char_p, "i": c_int32, "l": c_int64, "v": None}
 _SIGNATURES = {
     "status_name": "s:i",
     "strerror": "s:i",
-    "session_open": "i:pp",
+    "session_defaults_read": "v:p",
+    "session_open_interruptible": "i:pppp",
+    "session_leave": "v:ps",
     "session_close": "p:p",
     "session_error": "s:p",
     "session_rank": "i:p",

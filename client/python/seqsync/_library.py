@@ -5,21 +5,55 @@ from __future__ import annotations
 import ctypes
 import functools
 import os
+import signal
+import sys
 from pathlib import Path
 
-NATIVE = Path(__file__).parent / "_native"
+from seqsync.errors import Error
+
+NATIVE = Path(__file__).absolute().parent / "_native"
+
+
+def _load(name: str) -> ctypes.CDLL:
+    try:
+        return ctypes.CDLL(str(NATIVE / "lib" / name))
+    except OSError as error:
+        text = f"cannot load {name}: {error}; install seqsync with pip (docs/install.md)"
+        raise Error(text, "CONFIG") from error
 
 
 @functools.cache
 def core() -> ctypes.CDLL:
     """libseqsync."""
-    return ctypes.CDLL(str(NATIVE / "lib" / "libseqsync.so.0"))
+    return _load("libseqsync.so.0")
 
 
 @functools.cache
 def attention() -> ctypes.CDLL:
-    """libseqsync-attention, bound to its own OpenBLAS and not to the BLAS of PyTorch."""
+    """libseqsync-attention. Its OpenBLAS is linked statically and hidden from other libraries."""
     core()
-    library = ctypes.CDLL(str(NATIVE / "lib" / "libseqsync-attention.so.0"), os.RTLD_DEEPBIND)
-    library.seqsync_attention_init()
-    return library
+    before = os.environ.get("OPENBLAS_NUM_THREADS")
+    os.environ["OPENBLAS_NUM_THREADS"] = "1"  # OpenBLAS starts its threads when it is loaded.
+    try:
+        return _load("libseqsync-attention.so.0")
+    finally:
+        if before is None:
+            del os.environ["OPENBLAS_NUM_THREADS"]
+        else:
+            os.environ["OPENBLAS_NUM_THREADS"] = before
+
+
+def _execute(name: str) -> None:
+    for number in signal.SIGPIPE, signal.SIGXFSZ:  # Python ignores them, and exec would keep that.
+        signal.signal(number, signal.SIG_DFL)
+    os.execv(NATIVE / "bin" / name, [name, *sys.argv[1:]])
+
+
+def seqctl() -> None:
+    """The command `seqctl`."""
+    _execute("seqctl")
+
+
+def seqsyncd() -> None:
+    """The command `seqsyncd`."""
+    _execute("seqsyncd")

@@ -4,35 +4,56 @@ from __future__ import annotations
 
 import atexit
 import ctypes
+import functools
+import hashlib
 import os
+import re
 import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
+from types import TracebackType
 from typing import Any
 
-from seqsync import _c
-from seqsync.errors import Error
+from seqsync import _c, _launch
+from seqsync.errors import Error, UnsupportedError
 
-_RANK_VARIABLES = "SEQSYNC_RANK RANK OMPI_COMM_WORLD_RANK PMI_RANK PMIX_RANK SLURM_PROCID".split()
+_NAME_MAX = 63
+_TIMEOUT_MAX_MS = 2**30 - 1
+_EXIT_LOCK_SECONDS = 5
+# The message of an exception that has ended a job. See Session._leave().
+_REMOTE = r"rank \d+: (\w+)"
 
 _open: list[Session] = []
 _explicit: tuple[int, int] | None = None
 
 
-def _ranks(rank: int | None, world_size: int | None) -> tuple[int, int]:
-    """Rank and world size of a new session. (-1, 0) leaves them to the environment."""
+def _ranks(rank: int | None, size: int | None, defaults: _c.SessionDefaults) -> tuple[int, int]:
+    """Rank and world size of a new session."""
     global _explicit
-    if rank is not None and world_size is not None:
-        _explicit = _explicit or (rank, world_size)
-        return rank, world_size
-    if rank is not None or world_size is not None:
-        raise Error(f"pass both rank and world_size or neither, not {rank} and {world_size}")
+    if rank is not None or size is not None:
+        if rank is None or size is None or not 0 <= rank < size:
+            raise Error(f"rank is {rank} and world_size is {size}; need 0 <= rank < world_size")
+        _explicit = _explicit or (rank, size)
+        return rank, size
     if _explicit:
         return _explicit
-    dist = sys.modules.get("torch.distributed")
-    if dist and dist.is_initialized() and not any(v in os.environ for v in _RANK_VARIABLES):
+    if defaults.problem:
+        raise Error(f"CONFIG: {defaults.problem.decode()}", "CONFIG")
+    if not defaults.launched and (dist := _launch.distributed()):
         return dist.get_rank(), dist.get_world_size()
-    return -1, 0
+    return defaults.rank, defaults.world_size
+
+
+def _job(launcher: bytes, name: str, world_size: int) -> bytes:
+    """`launcher`.`name`, made a valid job name without making different names equal."""
+    if launcher == b"default":  # Unnamed runs may share a system daemon.
+        run = os.urandom(4).hex() if world_size == 1 else os.environ.get("MASTER_PORT", "0")
+        launcher += b"-" + run.encode()
+    job = launcher + b"." + name.encode()
+    valid = re.sub(rb"[^\w.-]", b"-", job)
+    if valid == job and len(job) <= _NAME_MAX:
+        return job
+    return valid[: _NAME_MAX - 13] + b"." + hashlib.sha256(job).hexdigest()[:12].encode()
 
 
 class Session:
@@ -44,6 +65,9 @@ class Session:
     `rank` and `world_size` default to those that an earlier session was given, then to the
     launcher's variables, then to torch.distributed. `store` is a `torch.distributed.Store` through
     which private daemons find each other. `timeout` limits every wait, in seconds.
+
+    Signal handlers run during waits. If one raises, as Ctrl-C does, the job is aborted and the
+    waiting call raises that exception.
     """
 
     def __init__(
@@ -57,22 +81,41 @@ class Session:
         store: Any = None,
         timeout: float | None = None,
     ) -> None:
+        if timeout is not None and not timeout > 0:
+            raise Error(f"timeout is {timeout}; it must be greater than 0 seconds")
+        defaults = _c.SessionDefaults()
+        _c.function("session_defaults_read")(ctypes.byref(defaults))
+        self.rank, self.world_size = _ranks(rank, world_size, defaults)
         self.lock = threading.RLock()
         self._handle = ctypes.c_void_p()
-        job = f"{os.environ.get('SEQSYNC_JOB', 'default')}.{name}"
+        self._ended: Error | None = None
+        self._raised: BaseException | None = None
+        self._waiting = self._watch()
+        next(self._waiting)
+        self._callback = ctypes.CFUNCTYPE(ctypes.c_int)(functools.partial(next, self._waiting, 1))
+
+        path = defaults.socket_path
+        if not os.environ.get("SEQSYNC_SOCKET") and not _launch.is_listening(path):
+            if timeout is None and "SEQSYNC_TIMEOUT_MS" in os.environ:
+                timeout = defaults.timeout_ms / 1000
+            path = _launch.private_daemon(self.rank, self.world_size, store, timeout)
+            timeout = timeout or _launch.TIMEOUT + _launch.GRACE
         options = _c.SessionOptions(
             ctypes.sizeof(_c.SessionOptions),
-            None,
-            job.encode(),
-            *_ranks(rank, world_size),
-            0 if timeout is None else max(1, min(int(timeout * 1000), 2**30 - 1)),
+            path,
+            _job(defaults.job, name, self.world_size),
+            self.rank,
+            self.world_size,
+            0 if timeout is None else max(1, int(min(timeout * 1000, _TIMEOUT_MAX_MS))),
             _c.NONFINITE_PASS,
         )
+        _install_hooks(os.getpid())
+        _open.append(self)
         try:
-            self._check(
-                _c.function("session_open")(ctypes.byref(options), ctypes.byref(self._handle))
+            handle = ctypes.byref(self._handle)
+            self.call(
+                "session_open_interruptible", ctypes.byref(options), self._callback, None, handle
             )
-            _open.append(self)
             self.call(
                 "session_register",
                 self,
@@ -81,26 +124,51 @@ class Session:
                 (_c.BucketShape * len(buckets))(*buckets),
                 len(buckets),
             )
-        except BaseException:
-            self.close()
+        except BaseException as error:
+            self.abort(error)
             raise
-        self.rank: int = self.query("session_rank", self)
-        self.world_size: int = self.query("session_world_size", self)
+
+    def _watch(self) -> Generator[int, None, None]:
+        """Yields 0 each time that the library asks whether to interrupt a wait, until it should.
+
+        ctypes discards an exception that leaves a callback, and a signal handler can raise one
+        before the first statement of a function. A generator resumes inside its `try`.
+        """
+        try:
+            while not self._ended:
+                yield 0
+                ctypes.pythonapi.PyErr_CheckSignals()
+        except GeneratorExit:
+            raise
+        except BaseException as error:
+            self._raised = error
 
     @property
     def _as_parameter_(self) -> ctypes.c_void_p:
         return self._handle
 
     @property
+    def _in_handler(self) -> bool:
+        """With the lock held: whether the caller is a signal handler that runs during a wait."""
+        return bool(self._waiting.gi_running)  # type: ignore[attr-defined]
+
+    @property
     def closed(self) -> bool:
-        return not self._handle
+        return self._ended is not None
 
     def query(self, name: str, *arguments: Any) -> Any:
         """Calls `seqsync_<name>` on this session or on something that it owns."""
         with self.lock:
-            if self.closed:
-                raise Error("the seqsync session is closed", "JOB_FAILED")
-            return _c.function(name)(*arguments)
+            if self._ended:
+                raise type(self._ended)(str(self._ended), self._ended.code)
+            if self._in_handler:
+                raise Error("a signal handler cannot use a seqsync session during one of its waits")
+            result = _c.function(name)(*arguments)
+            if self._raised:
+                error, self._raised = self._raised, None
+                self._leave(error)
+                raise error
+            return result
 
     def call(self, name: str, *arguments: Any) -> None:
         """As `query`, for a function that returns a status. Raises `Error` if it fails."""
@@ -108,25 +176,97 @@ class Session:
             self._check(self.query(name, *arguments))
 
     def _check(self, status: int) -> None:
-        if status < 0:
-            text = _c.function("session_error")(self._handle) or _c.function("strerror")(status)
-            code = _c.function("status_name")(status).decode()
-            raise Error(f"{code}: {text.decode(errors='replace')}", code)
+        if status >= 0:
+            return
+        if self._ended:
+            raise type(self._ended)(str(self._ended), self._ended.code)
+        raw = _c.function("session_error")(self._handle) or _c.function("strerror")(status)
+        text, code = raw.decode(errors="replace"), _c.function("status_name")(status).decode()
+        if remote := re.match(rf"rank \d+ on \S+ gave up: ({_REMOTE}.*)", text):
+            if remote[2] == "UnsupportedError":
+                raise UnsupportedError(remote[1])
+            raise Error(remote[1], code)
+        raise Error(f"{code}: {text}", code)
+
+    def _leave(self, cause: BaseException | None, lock_timeout: float = -1) -> None:
+        """Leaves the job and interrupts a wait on another thread. Shared memory stays mapped."""
+        text = None if cause is None else _describe(cause, self.rank)
+        reason = "the seqsync session is closed" + (f" after {text}" if text else "")
+        self._ended = self._ended or Error(reason, "JOB_FAILED")
+        if self.lock.acquire(timeout=lock_timeout):
+            try:
+                _c.function("session_leave")(self._handle, text and text.encode(errors="replace"))
+            finally:
+                self.lock.release()
 
     def abort(self, cause: BaseException) -> None:
         """Ends the job. The other ranks get an `Error` with the message of `cause`."""
+        self._leave(cause)
         self.close()
 
     def close(self) -> None:
         """Leaves the job and unmaps its shared memory."""
         with self.lock:
-            _c.function("session_close")(self._handle)
-            self._handle = ctypes.c_void_p()
-            if self in _open:
+            self._leave(None)
+            if self in _open and not self._in_handler:
                 _open.remove(self)
+                handle, self._handle = self._handle, ctypes.c_void_p()
+                _c.function("session_close")(handle)
+
+
+def _describe(cause: BaseException, rank: int) -> str:
+    """The text "rank N: TypeName: message". An error from another rank keeps its text."""
+    try:
+        message = str(cause).replace("\0", " ")
+    except Exception:
+        message = "<str() failed>"
+    if isinstance(cause, Error) and re.match(_REMOTE, message):
+        return message
+    kind = UnsupportedError if isinstance(cause, UnsupportedError) else type(cause)
+    return f"rank {rank}: {kind.__name__}" + (f": {message}" if message else "")
 
 
 @atexit.register
-def _close_all() -> None:
+def _at_exit() -> None:
+    # multiprocessing calls this while the exception of its child propagates.
+    cause = sys.exc_info()[1]
+    if cause is None and not hasattr(sys, "ps1"):  # The script may have replaced sys.excepthook.
+        cause = getattr(sys, "last_value", None)
+    if isinstance(cause, SystemExit):
+        cause = cause.__context__ if cause.code else None
     for session in list(_open):
-        session.close()
+        session._leave(cause, _EXIT_LOCK_SECONDS)
+    _launch.release()
+
+
+@functools.cache
+def _install_hooks(pid: int) -> None:
+    """Once per process: reports an uncaught exception to the other ranks."""
+    previous = sys.excepthook
+
+    def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        try:
+            previous(kind, error, trace)  # First, because launchers kill all ranks when one fails.
+        finally:
+            if not hasattr(sys, "ps1"):  # An interactive interpreter goes on.
+                for session in list(_open):
+                    session._leave(error, _EXIT_LOCK_SECONDS)
+
+    sys.excepthook = hook
+    util = sys.modules.get("multiprocessing.util")
+    if util and sys.modules["multiprocessing"].parent_process():  # Its children skip atexit.
+        util.Finalize(None, _at_exit, exitpriority=-100)
+
+
+def _after_fork() -> None:
+    """Closes a child's copies of the connections. Tensors in shared memory stay readable."""
+    global _explicit
+    _explicit = None
+    while _open:
+        session = _open.pop()
+        session.lock = threading.RLock()
+        session._ended = Error("a forked child cannot use the seqsync session of its parent")
+        session._leave(None)
+
+
+os.register_at_fork(after_in_child=_after_fork)

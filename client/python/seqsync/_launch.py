@@ -1,0 +1,287 @@
+"""Starts one private daemon per node where no daemon is running.
+
+The ranks meet in a torch.distributed store. The lowest rank of each node starts a supervisor
+(_supervisor.py), which owns the daemon. Every local rank stays connected to the supervisor.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import ipaddress
+import json
+import os
+import shutil
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from seqsync._library import NATIVE
+from seqsync.errors import Error
+
+TIMEOUT = 30 * 60
+GRACE = 60  # A rank waits this much longer than its daemon, which can name the late rank.
+_SUPERVISOR_SECONDS = 120
+_EXIT_SECONDS = 10
+
+_lock = threading.Lock()
+_daemon = (0, b"")  # The largest world that has private daemons, and this node's socket.
+_connections: list[socket.socket] = []
+_supervisors: list[subprocess.Popen[bytes]] = []
+
+
+def distributed() -> Any:
+    """torch.distributed if it is initialized, else None."""
+    dist = sys.modules.get("torch.distributed")
+    return dist if dist and dist.is_available() and dist.is_initialized() else None
+
+
+def is_listening(path: bytes, kind: int = socket.SOCK_SEQPACKET) -> bool:
+    """Whether a process has the socket `path`, even one that refuses this user."""
+    with socket.socket(socket.AF_UNIX, kind) as probe:
+        probe.setblocking(False)
+        with contextlib.suppress(PermissionError, BlockingIOError):
+            try:
+                probe.connect(path)
+            except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError):
+                return False
+    return True
+
+
+def private_daemon(rank: int, world_size: int, store: Any, timeout: float | None) -> bytes:
+    """The socket of this node's private daemon. Collective when it starts the daemons."""
+    global _daemon
+    with _lock:
+        if world_size > _daemon[0]:
+            before = len(_connections)
+            try:
+                directory = _Rendezvous(rank, world_size, store, timeout or TIMEOUT).run()
+            except BaseException as error:
+                release(keep=before)
+                if isinstance(error, Error) or not isinstance(error, OSError | RuntimeError):
+                    raise
+                raise Error(f"cannot start private daemons: {error}", "UNREACHABLE") from error
+            _daemon = (world_size, os.fsencode(f"{directory}/seqsync.sock"))
+        return _daemon[1]
+
+
+def release(keep: int = 0) -> None:
+    """Disconnects from the supervisors. The last rank of a node waits for the cleanup."""
+    while len(_connections) > keep:
+        with _connections.pop() as connection, contextlib.suppress(OSError):
+            connection.settimeout(_EXIT_SECONDS)
+            connection.shutdown(socket.SHUT_WR)
+            while connection.recv(4096):
+                pass
+    if _daemon[1] and not keep:
+        directory = os.path.dirname(_daemon[1])
+        if not is_listening(directory + b"/notify", socket.SOCK_DGRAM):  # A killed supervisor.
+            shutil.rmtree(directory, ignore_errors=True)
+
+
+def _ask(supervisor: socket.socket, request: Any) -> Any:
+    """Sends one line of JSON and reads one. A failure is returned as {"error": text}."""
+    try:
+        supervisor.sendall(json.dumps(request).encode() + b"\n")
+        with supervisor.makefile("rb") as lines:
+            return json.loads(lines.readline())
+    except (OSError, ValueError) as error:
+        return {"error": f"its supervisor does not answer: {error}"}
+
+
+def _start_supervisor() -> socket.socket:
+    ours, theirs = socket.socketpair()
+    _connections.append(ours)
+    ours.settimeout(_SUPERVISOR_SECONDS)
+    command = [sys.executable, "-I", "-S", str(Path(__file__).with_name("_supervisor.py"))]
+    with theirs:
+        # In its own session, it survives the signals that go to this rank's process group.
+        _supervisors.append(
+            subprocess.Popen(
+                command, stdin=theirs, stdout=subprocess.DEVNULL, cwd="/", start_new_session=True
+            )
+        )
+    return ours
+
+
+def _address_towards(host: str) -> str:
+    """This node's address on the route to `host`, or "". Sends no packet."""
+    with contextlib.suppress(OSError):
+        for family, kind, _, _, address in sorted(
+            socket.getaddrinfo(host, 1, 0, socket.SOCK_DGRAM)
+        ):
+            with contextlib.suppress(OSError), socket.socket(family, kind) as probe:
+                probe.connect(address)
+                return str(probe.getsockname()[0])
+    return ""
+
+
+def _is_public(address: str) -> bool:
+    return bool(address) and not ipaddress.ip_address(address).is_loopback
+
+
+class _Rendezvous:
+    """One start of the private daemons, as one rank takes part in it."""
+
+    def __init__(self, rank: int, world_size: int, store: Any, timeout: float) -> None:
+        self.rank, self.world_size, self.timeout = rank, world_size, timeout
+        self.deadline = time.monotonic() + timeout
+        self.store = store if store is not None or world_size == 1 else self._default_store()
+        self.prefix = ""
+
+    def _until(self, ready: Callable[[], Any], what: Callable[[], str]) -> Any:
+        """Polls, because a wait inside the store would not see Ctrl-C."""
+        pause = 0.002
+        while not (result := ready()):
+            if time.monotonic() > self.deadline:
+                text = f"TIMEOUT: rank {self.rank} waited {self.timeout:g} s for {what()}"
+                raise Error(text, "TIMEOUT")
+            time.sleep(pause := min(pause * 1.5, 0.1))
+        return result
+
+    def _default_store(self) -> Any:
+        if (dist := distributed()) and dist.get_world_size() == self.world_size:
+            return dist.distributed_c10d._get_default_store()
+        host, port = os.environ.get("MASTER_ADDR"), os.environ.get("MASTER_PORT", "29500")
+        if not host or not port.isdecimal() or not 0 < int(port) < 65536:
+            raise Error(
+                f"no seqsync daemon is running, and {self.world_size} ranks need MASTER_ADDR (the "
+                f"host of rank 0; now {host!r}) and MASTER_PORT (now {port!r}) to start their own; "
+                "set these, or launch with torchrun or seqctl run",
+                "CONFIG",
+            )
+        try:
+            from torch.distributed import TCPStore
+        except ImportError as error:
+            text = f"several ranks need PyTorch or seqctl run to start daemons: {error}"
+            raise Error(text, "CONFIG") from error
+
+        def is_up() -> bool:
+            with contextlib.suppress(OSError), socket.create_connection((host, int(port)), 1):
+                return True
+            return False
+
+        serves = self.rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
+        if not serves:
+            self._until(is_up, lambda: f"the store at MASTER_ADDR:MASTER_PORT, {host}:{port}")
+        limit = datetime.timedelta(seconds=min(self.timeout, TIMEOUT))
+        return TCPStore(
+            host, int(port), None, serves, limit, wait_for_workers=False, multi_tenant=True
+        )
+
+    def _set(self, key: str, value: Any) -> None:
+        self.store.set(f"seqsync/{self.prefix}{key}", json.dumps(value))
+
+    def _peek(self, key: str) -> Any:
+        key = f"seqsync/{self.prefix}{key}"
+        return json.loads(self.store.get(key)) if self.store.check([key]) else None
+
+    def _gather(self, key: str, value: Any, ranks: list[int]) -> dict[int, Any]:
+        """The `value` of each of `ranks`."""
+        if self.world_size == 1:
+            return {0: value}
+        if self.rank in ranks:
+            self._set(f"{key}/{self.rank}", value)
+        values: dict[int, Any] = {}
+
+        def complete() -> bool:
+            values.update(
+                (r, v) for r in ranks if r not in values and (v := self._peek(f"{key}/{r}"))
+            )
+            return len(values) == len(ranks)
+
+        self._until(complete, lambda: f"ranks {sorted({*ranks} - {*values})} to start seqsync")
+        return dict(sorted(values.items()))
+
+    def _meet(self, me: dict[str, str]) -> list[dict[str, str]]:
+        """Every rank's `me`. Sets a key prefix that no earlier attempt has used.
+
+        torchrun keeps its store over restarts, and its restart count can differ between nodes. So
+        rank 0 draws the prefix, and a rank accepts a list only if that has the rank's own nonce.
+        """
+        if self.rank == 0:
+            if self.world_size == 1:
+                return [me]
+            self._set("attempt", me["nonce"])
+            self.prefix = f"{me['nonce']}/"
+            ranks = list(self._gather("rank", me, list(range(self.world_size))).values())
+            self._set("ranks", ranks)
+            return ranks
+
+        def accepted() -> Any:
+            self.prefix = ""
+            self.prefix = f"{self._peek('attempt')}/"
+            self._set(f"rank/{self.rank}", me)
+            ranks = self._peek("ranks")
+            return ranks if ranks and me in ranks else None
+
+        return list(self._until(accepted, lambda: "all ranks to start seqsync; rank 0 names them"))
+
+    def _describe(self) -> dict[str, str]:
+        store = self.store
+        while hasattr(store, "underlying_store"):
+            store = store.underlying_store
+        master = getattr(store, "host", None) or os.environ.get("MASTER_ADDR")
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        network = f"{boot} {os.readlink('/proc/self/ns/net')}"
+        files = f"{os.readlink('/proc/self/ns/mnt')} {os.getuid()}"
+        return {
+            "nonce": os.urandom(8).hex(),
+            "network": network,
+            "node": f"{network} {files} {os.environ.get('GROUP_RANK')}",
+            "address": _address_towards(master or socket.gethostname()) if store else "",
+        }
+
+    def _address(self, ranks: list[dict[str, str]]) -> str:
+        """The address at which this node's daemon listens, or "" if none is known."""
+        if chosen := os.environ.get("SEQSYNC_ADDRESS"):
+            return chosen
+        if len({r["network"] for r in ranks}) == 1:
+            return "127.0.0.1"
+        # On the host that MASTER_ADDR names, the name often resolves to a loopback address.
+        public = [r["address"] for r in [ranks[self.rank], *ranks] if _is_public(r["address"])]
+        return _address_towards(public[0]) if public else ""
+
+    def run(self) -> str:
+        """Returns the directory of this node's daemon once all daemons are ready."""
+        ranks = self._meet(self._describe())
+        first = {r["node"]: i for i, r in reversed(list(enumerate(ranks)))}
+        leaders, leader = sorted(first.values()), first[ranks[self.rank]["node"]]
+        supervisor = _start_supervisor() if self.rank == leader else None
+        request = {
+            "program": str(NATIVE / "bin" / "seqsyncd"),
+            "node": leaders.index(leader),
+            "address": self._address(ranks) if len(leaders) > 1 else None,
+            "timeout": int(min(max(self.timeout - GRACE, TIMEOUT), 86400)),
+            "launcher": os.getppid() if "TORCHELASTIC_RUN_ID" in os.environ else None,
+        }
+        nodes = results = self._gather("node", supervisor and _ask(supervisor, request), leaders)
+        if not any("error" in node for node in nodes.values()):
+            members = list(nodes.values())
+            results = self._gather("ready", supervisor and _ask(supervisor, members), leaders)
+        failures = [(r, result["error"]) for r, result in results.items() if "error" in result]
+        if not failures and not supervisor:
+            _connections.append(socket.socket(socket.AF_UNIX))
+            _connections[-1].connect(f"{nodes[leader]['directory']}/supervisor.sock")
+        if self.rank == 0:  # Its process may serve the store.
+            self._gather("done", True, list(range(self.world_size)))
+        else:
+            self._set(f"done/{self.rank}", True)
+        for rank, text in failures:
+            raise Error(f"the private daemon of rank {rank} cannot start: {text}", "UNREACHABLE")
+        return str(nodes[leader]["directory"])
+
+
+def _after_fork() -> None:
+    global _daemon, _lock
+    _daemon, _lock = (0, b""), threading.Lock()
+    while _connections:
+        _connections.pop().close()
+
+
+os.register_at_fork(after_in_child=_after_fork)

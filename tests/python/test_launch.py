@@ -1,0 +1,254 @@
+"""Launching by python, torchrun, plain variables and seqctl run, on one node and on several."""
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from launch_support import SEQCTL, TORCHRUN, Place, finish, line, until
+
+from seqsync._library import NATIVE
+
+
+@pytest.fixture
+def place():
+    place = Place()
+    yield place
+    place.close()
+
+
+@pytest.fixture
+def hosts():
+    """Two network namespaces, 10.77.0.1 and 10.77.0.2, as the command prefixes that enter them."""
+    hold = ["unshare", "--net", "sh", "-c", "echo; exec cat"]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with subprocess.Popen(hold, **pipes) as first, subprocess.Popen(hold, **pipes) as second:
+        if not (first.stdout.readline() and second.stdout.readline()):
+            pytest.skip(f"cannot make network namespaces: {first.stderr.read().decode().strip()}")
+        enter = [["nsenter", "--net", "--target", str(p.pid)] for p in (first, second)]
+        link = f"ip link add wire type veth peer name wire netns {second.pid}"
+        subprocess.run([*enter[0], *link.split()], check=True)
+        for number, prefix in enumerate(enter, 1):
+            setup = f"addr add 10.77.0.{number}/24 dev wire\nlink set wire up\nlink set lo up\n"
+            subprocess.run([*prefix, "ip", "-batch", "-"], input=setup.encode(), check=True)
+        yield enter
+
+
+def free_port():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return listener.getsockname()[1]
+
+
+def on_hosts(place, hosts, body, variables):
+    script = place.script(body)
+    return [
+        place.start(
+            *hosts[rank], sys.executable, script, RANK=rank, WORLD_SIZE=2, **variables[rank]
+        )
+        for rank in range(2)
+    ]
+
+
+HOLD = """
+    session = Session("a", store=Files())
+    say(large_total(session))
+    sys.stdin.read()
+    say(large_total(session))
+"""
+
+
+def test_two_plain_runs_have_a_daemon_each(place):
+    runs = [place.python(HOLD + "    assert 'torch' not in sys.modules") for _ in range(2)]
+    assert [line(run) for run in runs] == ["1", "1"]
+    assert len(place.processes("seqsyncd")) == 2
+    for conf in place.tmp.glob("*/conf"):
+        assert "join = 1800s\nstep = 1800s" in conf.read_text()
+    for run in runs:
+        assert finish(run) == ("1\n", "")
+    assert not list(place.tmp.iterdir())
+
+
+def test_two_plain_runs_share_a_running_daemon(place):
+    notify = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+    notify.bind(str(place.folder / "notify"))
+    notify.settimeout(60)
+    (place.folder / "conf").touch()
+    daemon = place.start(
+        *[NATIVE / "bin" / "seqsyncd", "--config", "conf", "--exit-with-fd", 0],
+        SEQSYNC_NODE_RUNTIME_DIR=place.folder,
+        NOTIFY_SOCKET=place.folder / "notify",
+    )
+    with notify:
+        notify.recv(100)
+    runs = [place.python(HOLD, SEQSYNC_SOCKET=place.folder / "seqsync.sock") for _ in range(2)]
+    assert [line(run) for run in runs] == ["1", "1"]
+    assert place.processes("seqsyncd") == [daemon.pid]
+    for process in *runs, daemon:
+        finish(process)
+
+
+def test_seqctl_run_sets_variables_that_are_unset(place):
+    show = ["-q", "-w", 2, "--", "sh", "-c", "echo $OMP_NUM_THREADS $MASTER_ADDR $MASTER_PORT"]
+    lines = finish(place.start(SEQCTL, "run", *show))[0].splitlines()
+    ((threads, address, port),) = {tuple(text.split()[2:]) for text in lines}
+    assert int(threads) == max(1, len(os.sched_getaffinity(0)) // 2)
+    assert address == "127.0.0.1" and 0 < int(port) < 65536
+    run = place.start(SEQCTL, "run", *show, OMP_NUM_THREADS=7, MASTER_ADDR="m", MASTER_PORT=9)
+    assert finish(run)[0].count("] 7 m 9\n") == 2
+
+
+@pytest.mark.parametrize(
+    ("variables", "message"),
+    [
+        ({"RANK": 0, "WORLD_SIZE": 2}, "2 ranks need MASTER_ADDR"),
+        ({"RANK": 2, "WORLD_SIZE": 2}, "RANK and WORLD_SIZE do not fit"),
+        ({"SEQSYNC_SOCKET": "missing.sock"}, "cannot connect to the daemon at missing.sock"),
+        ({"SEQSYNC_ARENA_LIMIT": "much"}, "SEQSYNC_ARENA_LIMIT"),
+    ],
+)
+def test_what_is_missing_is_named(place, variables, message):
+    error = finish(place.python("Session('a')", **variables), 1)[1]
+    assert message in error.partition("seqsync.errors.Error: ")[2]
+
+
+def test_the_rendezvous_names_the_missing_ranks(place):
+    run = place.python("Session('a', rank=0, world_size=3, store=Files(), timeout=0.2)")
+    assert "waited 0.2 s for ranks [1, 2]" in finish(run, 1)[1]
+
+
+def test_a_daemon_that_cannot_start_fails_every_rank(place):
+    script = """
+        if RANK == 1:
+            os.environ["SEQSYNC_PORT"] = "many"
+        Session("a", store=Files())
+    """
+    for process in place.ranks(script, [0, 1, 1]):
+        assert "daemon of rank 1 cannot start: SEQSYNC_PORT is 'many'" in finish(process, 1)[1]
+
+
+def test_daemons_outlive_the_ranks_that_started_them(place):
+    script = """
+        session = Session("a", store=Files())
+        total(session)
+        if RANK in (0, 1):
+            session.close()
+            os._exit(0)
+        sys.stdin.readline()
+        group = _c.Group((ctypes.c_int32 * 2)(2, 3), 2)
+        for _ in range(3):
+            session.call("barrier_among", session, ctypes.byref(group))
+            threading.Event().wait(0.5)  # Supervisors look at their daemons once per second.
+    """
+    ranks = place.ranks(script, [0, 1, 1, 2])
+    assert ranks[0].wait(60) == ranks[1].wait(60) == 0
+    for process in ranks[2:]:
+        process.stdin.write(b"\n")
+    for process in reversed(ranks):
+        assert finish(process) == ("", "")
+
+
+@pytest.mark.parametrize("victims", [[0], [1], [2], [0, 1, 2]])
+def test_nothing_is_left_after_sigkill_of_workers(place, victims):
+    ranks = place.ranks(HOLD, [0, 0, 1])
+    assert [line(process) for process in ranks] == ["3"] * 3
+    assert len(place.processes("seqsyncd")) == 2
+    for rank in victims:
+        ranks[rank].kill()
+        ranks[rank].wait()
+    for process in ranks:
+        process.stdin.close()
+    for rank, process in enumerate(ranks):
+        process.wait(60)
+        assert rank in victims or f"rank {victims[0]} on node" in process.stderr.read().decode()
+
+
+@pytest.mark.parametrize("name", ["seqsyncd", "_supervisor.py"])
+def test_nothing_is_left_after_sigkill_of_the_daemon_or_its_supervisor(place, name):
+    run = place.python(HOLD)
+    line(run)
+    os.kill(*place.processes(name), signal.SIGKILL)
+    until(lambda: not place.processes("seqsyncd"), "the daemon to end")
+    assert "seqsync.errors.Error" in finish(run, 1)[1]
+
+
+def test_hosts_find_each_other_when_the_master_sees_its_name_as_loopback(place, hosts):
+    variables = [{"MASTER_ADDR": "127.0.1.1"}, {"MASTER_ADDR": "10.77.0.1", "SEQSYNC_PORT": 7400}]
+    ranks = on_hosts(place, hosts, HOLD, variables)
+    assert [line(process) for process in ranks] == ["2", "2"]
+    for conf in map(Path.read_text, place.tmp.glob("*/conf")):
+        assert "secret-key-file" in conf
+        assert "tcp://10.77.0.1:" in conf and "tcp://10.77.0.2:7400 " in conf
+    for process in ranks:
+        process.stdin.close()
+    assert [line(process) for process in ranks] == ["2", "2"]
+    assert [process.wait(60) for process in ranks] == [0, 0]
+
+
+def test_hosts_without_a_known_address_say_so(place, hosts):
+    for process in on_hosts(place, hosts, HOLD, [{"MASTER_ADDR": "127.0.0.1"}] * 2):
+        assert "set SEQSYNC_ADDRESS" in finish(process, 1)[1]
+
+
+def test_slurm_variables_and_master_addr_are_enough(place, hosts):
+    script = place.script("""
+        session = Session("a")
+        import torch.distributed as dist
+        dist.init_process_group("gloo", rank=session.rank, world_size=session.world_size)
+        dist.barrier()
+        say(large_total(session))
+        dist.destroy_process_group()
+    """)
+    job = {"SLURM_JOB_ID": 5, "SLURM_NTASKS": 2, "MASTER_ADDR": "10.77.0.1", "MASTER_PORT": 29500}
+    job["GLOO_SOCKET_IFNAME"] = "wire"
+    ranks = [place.start(*hosts[r], sys.executable, script, SLURM_PROCID=r, **job) for r in (0, 1)]
+    assert [finish(process)[0] for process in ranks] == ["2\n", "2\n"]
+
+
+def test_ranks_and_store_come_from_an_initialized_process_group(place):
+    script = """
+        import torch.distributed as dist
+        rank = int(os.environ.pop("RANK"))
+        dist.init_process_group("gloo", f"file://{HERE}/store", rank=rank, world_size=2)
+        say(total(Session("a"), rank + 1))
+        dist.destroy_process_group()
+    """
+    ranks = place.ranks(script, [0, 0], GLOO_SOCKET_IFNAME="lo")
+    assert [finish(process)[0] for process in ranks] == ["3\n", "3\n"]
+
+
+def test_torchrun_on_two_hosts_restarts_after_sigkill(place, hosts):
+    script = place.script("""
+        session = Session("a")
+        again = (HERE / "killed").exists()
+        total(session)
+        if RANK == 0 and not again:
+            (HERE / "killed").touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+        say("sum", large_total(session))
+    """)
+    options = "--nnodes 2 --max-restarts 3 --rdzv-backend c10d --rdzv-endpoint 10.77.0.1:29400"
+    agents = [
+        place.start(
+            *[*hosts[node], *TORCHRUN, *options.split(), "--nproc-per-node", 1 + node],
+            *["--local-addr", f"10.77.0.{node + 1}", "--rdzv-conf", f"is_host={node == 0}", script],
+        )
+        for node in range(2)
+    ]
+    assert [finish(agent)[0].count("sum 3") for agent in agents] == [1, 2]
+
+
+def test_nothing_is_left_after_sigkill_of_torchrun(place):
+    script = place.script("""
+        session = Session("a")
+        say(total(session))
+        while True:
+            large_total(session)
+    """)
+    agent = place.start(*TORCHRUN, "--nproc-per-node", 2, "--master-port", free_port(), script)
+    assert [line(agent), line(agent)] == ["2", "2"]
+    assert len(place.processes("seqsyncd")) == 1
+    agent.kill()
+    assert "seqsync: torchrun has ended" in finish(agent, -signal.SIGKILL)[1]
