@@ -20,6 +20,7 @@ from pathlib import Path
 from seqsync._library import NATIVE
 
 SECONDS_MAX = 120
+SKIPPED = 77  # the exit code of a rank that skips its test
 
 
 class Ranks:
