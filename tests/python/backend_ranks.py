@@ -6,9 +6,9 @@ daemons outlive the tests.
 
 import contextlib
 import importlib
+import itertools
 import json
 import os
-import select
 import shutil
 import signal
 import subprocess
@@ -20,18 +20,18 @@ from pathlib import Path
 from seqsync._library import NATIVE
 
 SECONDS_MAX = 120
+JOBS = itertools.count()
 SKIPPED = 77  # the exit code of a rank that skips its test
 
 
 class Ranks:
-    def __init__(self, server, sockets):
-        self.server = server
+    def __init__(self, process, sockets):
+        self.process = process
         self.sockets = sockets
-        self.jobs = 0
 
     def ask(self, **request):
-        print(json.dumps(request), file=self.server.stdin, flush=True)
-        return json.loads(self.server.stdout.readline())
+        print(json.dumps(request), file=self.process.stdin, flush=True)
+        return json.loads(self.process.stdout.readline())
 
     def query(self, function):
         """The result of `function()` in the server."""
@@ -40,25 +40,29 @@ class Ranks:
     def run(self, function, nodes, *arguments):
         """Calls `function(rank, size, directory, *arguments)` on each rank; rank r is on daemon
         `nodes[r]`. Returns the exit codes and the output."""
-        self.jobs += 1
         sockets = [self.sockets[node] for node in nodes]
-        return self.ask(function=function, job=self.jobs, sockets=sockets, arguments=arguments)
+        return self.ask(function=function, job=next(JOBS), sockets=sockets, arguments=arguments)
+
+
+@contextlib.contextmanager
+def daemons():
+    """The sockets of two new daemons."""
+    hold = 'echo "$SEQSYNC_SOCKET"; exec sleep 3600'
+    command = [NATIVE / "bin" / "seqctl", "run", "-n2", "-w2", "--prefix=never", "sh", "-c", hold]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as run:
+        try:
+            yield sorted(run.stdout.readline().strip() for _ in range(2))
+        finally:
+            run.terminate()
 
 
 @contextlib.contextmanager
 def start(module, **variables):
     environment = {**os.environ, "OMP_NUM_THREADS": "1", **variables}
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "env": environment}
-    hold = 'echo "$SEQSYNC_SOCKET"; exec sleep 3600'
-    command = [NATIVE / "bin" / "seqctl", "run", "-n2", "-w2", "--prefix=never", "sh", "-c", hold]
-    with (
-        subprocess.Popen(command, **pipes) as daemons,
-        subprocess.Popen([sys.executable, __file__, module], **pipes) as server,
-    ):
-        try:
-            yield Ranks(server, sorted(daemons.stdout.readline().strip() for _ in range(2)))
-        finally:
-            daemons.terminate()
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    command = [sys.executable, __file__, module]
+    with daemons() as sockets, subprocess.Popen(command, env=environment, **pipes) as server:
+        yield Ranks(server, sockets)
 
 
 def run_rank(module, request, rank, directory):
@@ -69,6 +73,7 @@ def run_rank(module, request, rank, directory):
     os.dup2(log, 2)
     sys.stdout.reconfigure(line_buffering=True)
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    signal.alarm(SECONDS_MAX)
     try:
         function = getattr(module, request["function"])
         code = function(rank, len(request["sockets"]), directory, *request["arguments"])
@@ -76,18 +81,6 @@ def run_rank(module, request, rank, directory):
         print(f"rank {rank}: {traceback.format_exc()}")
         code = 1
     os._exit(code or 0)
-
-
-def reap(pids):
-    codes, seconds = [], SECONDS_MAX
-    for pid in pids:
-        descriptor = os.pidfd_open(pid)
-        if not select.select([descriptor], [], [], seconds)[0]:
-            os.kill(pid, signal.SIGKILL)
-            seconds = 0
-        os.close(descriptor)
-        codes.append(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
-    return codes
 
 
 def serve(name):
@@ -106,7 +99,8 @@ def serve(name):
             pids.append(os.fork())
             if pids[-1] == 0:
                 run_rank(module, request, rank, directory)
-        print(json.dumps([reap(pids), (directory / "output").read_text()]), flush=True)
+        codes = [os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) for pid in pids]
+        print(json.dumps([codes, (directory / "output").read_text()]), flush=True)
     shutil.rmtree(root)
 
 

@@ -12,9 +12,7 @@ from torch.testing._internal.common_distributed import TEST_SKIPS, DistTestCases
 import seqsync.torch.backend  # noqa: F401
 
 # The suite keeps some tests to backends that it knows by name. Those for CPUs run here too.
-OTHER_BACKENDS = re.compile(
-    "one of .*'gloo'|Only MPI|GLOO Batch|Gloo backend supports sparse"
-)
+OTHER_BACKENDS = re.compile("one of .*'gloo'|Only MPI|GLOO Batch|Gloo backend supports sparse")
 
 for feature in ("ddp", "subgroup", "plugin"):
     DistTestCases.backend_feature[feature].add("seqsync")

@@ -4,6 +4,8 @@ import copy
 import functools
 import os
 import signal
+import socket
+import struct
 import sys
 import threading
 from datetime import timedelta
@@ -45,7 +47,7 @@ close = functools.partial(torch.testing.assert_close, rtol=1e-5, atol=1e-6)
 
 
 @pytest.fixture(scope="module")
-def ranks():
+def server():
     with backend_ranks.start(__name__) as started:
         yield started
 
@@ -274,18 +276,18 @@ def fsdp(rank, size):
 @pytest.mark.parametrize(
     "case", ["reductions", "moves", "subgroups", "asynchronous", "transfers", "ddp", "fsdp"]
 )
-def test_results(ranks, case, nodes):
-    codes, output = ranks.run("join", nodes, case)
+def test_results(server, case, nodes):
+    codes, output = server.run("join", nodes, case)
     assert codes == [0] * len(nodes), output
 
 
-def test_fsdp_on_a_two_dimensional_mesh(ranks):
-    codes, output = ranks.run("join", [0, 0, 1, 1], "fsdp")
+def test_fsdp_on_a_two_dimensional_mesh(server):
+    codes, output = server.run("join", [0, 0, 1, 1], "fsdp")
     assert codes == [0] * 4, output
 
 
-def test_wrong_arguments_change_nothing(ranks):
-    codes, output = ranks.run("join", ONE_DAEMON, "refusals")
+def test_wrong_arguments_change_nothing(server):
+    codes, output = server.run("join", ONE_DAEMON, "refusals")
     assert codes == [0] * 3, output
 
 
@@ -332,27 +334,67 @@ def interrupted_in_backward(rank, size):
         loss.backward()
 
 
+def exception_before_destroy(rank, size):
+    if rank == 1:
+        with pytest.raises(seqsync.Error, match="rank 0: ValueError: bad batch"):
+            dist.barrier(async_op=True).get_future().wait()
+        return
+    with pytest.raises(ValueError):
+        try:
+            raise ValueError("bad batch")
+        finally:
+            dist.group.WORLD.shutdown()
+
+
 @pytest.mark.parametrize(
-    "case", ["different_sizes", "late", "lost_in_backward", "interrupted_in_backward"]
+    "case",
+    [
+        "different_sizes",
+        "late",
+        "lost_in_backward",
+        "interrupted_in_backward",
+        "exception_before_destroy",
+    ],
 )
-def test_failure(ranks, case):
-    codes, output = ranks.run("join", [0, 1], case)
+def test_failure(server, case):
+    codes, output = server.run("join", [0, 1], case)
     assert codes == [0, 0], output
 
 
 def leave(rank, size, directory):
-    """Rank 0 destroys its group and rank 1 does not. Both have had another group before."""
+    """Without a launcher, rank 0 destroys its second group and rank 1 does not."""
+    del os.environ["SEQSYNC_SOCKET"]
     join(rank, size, directory, "moves")
     dist.init_process_group("seqsync", f"file://{directory}/second", rank=rank, world_size=size)
     model = DistributedDataParallel(nn.Linear(2, 2))
-    model(torch.ones(2)).sum().backward()
+    for batch in torch.utils.data.DataLoader(torch.ones(2, 2), num_workers=1):
+        model(batch).sum().backward()
     if rank == 0:
         dist.destroy_process_group()
     sys.exit(0)
 
 
-def test_exit_with_and_without_destroy(ranks):
-    assert ranks.run("leave", [0, 1]) == [[0, 0], ""]
+def test_exit_with_and_without_destroy(server):
+    assert server.run("leave", [0, 1]) == [[0, 0], ""]
+
+
+def lose_daemon(rank, size, directory):
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as probe:
+        probe.connect(os.environ["SEQSYNC_SOCKET"])
+        daemon = struct.unpack("3i", probe.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0]
+    dist.init_process_group("seqsync", f"file://{directory}/store", rank=rank, world_size=size)
+    with pytest.raises(seqsync.Error, match="DAEMON_LOST"):
+        work = dist.irecv(torch.empty(1), 1 - rank)
+        dist.barrier()
+        if rank == 0:
+            os.kill(daemon, signal.SIGKILL)
+        work.wait()
+
+
+def test_killed_daemon(server):
+    with backend_ranks.daemons() as sockets:
+        codes, output = backend_ranks.Ranks(server.process, sockets).run("lose_daemon", [0, 0])
+    assert codes == [0, 0], output
 
 
 def beside_gloo(rank, size, directory):
@@ -361,6 +403,6 @@ def beside_gloo(rank, size, directory):
     dist.destroy_process_group()
 
 
-def test_group_beside_another_backend(ranks):
-    codes, output = ranks.run("beside_gloo", [0, 0])
+def test_group_beside_another_backend(server):
+    codes, output = server.run("beside_gloo", [0, 0])
     assert codes == [0, 0], output

@@ -21,8 +21,8 @@ from typing import Any
 
 from seqsync import _library
 
-F32, F64, I64, BF16, F16, I32 = range(1, 7)
-SUM, MIN, MAX = range(1, 4)
+F32, F64, I64, BF16, F16, I32, I8, U8, I16 = range(1, 10)
+SUM, MIN, MAX, SUM_WRAP, AVG, PRODUCT, BAND, BOR, BXOR = range(1, 10)
 MASK_FULL, MASK_CAUSAL, MASK_WINDOW, MASK_BLOCKS, MASK_RECTANGLES, MASK_SPATIAL = range(1, 7)
 SHARDED, REPLICATED, PARTIAL = range(1, 4)
 SPACE_TOKENS, SPACE_CONTEXT, SPACE_TOKENS_2, SPACE_TOKENS_3 = range(4)
@@ -31,6 +31,7 @@ TOKENS_MAX = 1 << 28
 EXCHANGES_MAX = 256
 BUCKETS_MAX = 256
 COLLECTIVES_MAX = 16
+TRANSFERS_MAX = 112
 
 
 def _fields(kind: type[Any], names: str) -> list[tuple[str, type[Any]]]:
@@ -187,6 +188,19 @@ _SIGNATURES = {
     "all_to_all": "i:ppppppi",
     "broadcast": "i:ppipli",
     "barrier_among": "i:pp",
+    "all_reduce_begin": "i:ppppliip",
+    "reduce_scatter_begin": "i:pppppiip",
+    "all_gather_begin": "i:ppppppip",
+    "all_to_all_begin": "i:ppppppip",
+    "broadcast_begin": "i:ppiplip",
+    "barrier_begin": "i:ppp",
+    "send_begin": "i:pilplip",
+    "receive_begin": "i:pilplip",
+    "collective_tag": "i:pl",
+    "collective_test": "i:p",
+    "collective_wait": "i:pp",
+    "collective_sleep": "i:pii",
+    "collective_check": "i:p",
     "attention_new": "i:pp",
     "attention_free": "p:p",
     "attention_forward": "i:ppiplpp",

@@ -23,28 +23,11 @@ from seqsync import _c
 from seqsync._session import Session
 from seqsync.errors import Error
 
-_c._SIGNATURES |= {
-    "all_reduce_begin": "i:ppppliip",
-    "reduce_scatter_begin": "i:pppppiip",
-    "all_gather_begin": "i:ppppppip",
-    "all_to_all_begin": "i:ppppppip",
-    "broadcast_begin": "i:ppiplip",
-    "barrier_begin": "i:ppp",
-    "send_begin": "i:pilplip",
-    "receive_begin": "i:pilplip",
-    "collective_tag": "i:pl",
-    "collective_test": "i:p",
-    "collective_wait": "i:pp",
-    "collective_sleep": "i:pii",
-    "collective_check": "i:p",
-}
-_TRANSFERS_MAX = 112
-
 # Sends and receives have slots of their own, so that neither can keep the other from starting.
 _SLOTS = {
     "collective": _c.COLLECTIVES_MAX,
-    "send": _TRANSFERS_MAX // 2,
-    "receive": _TRANSFERS_MAX // 2,
+    "send": _c.TRANSFERS_MAX // 2,
+    "receive": _c.TRANSFERS_MAX // 2,
 }
 _SLOTS_PER_CHANNEL = 4
 _PENDING_MAX = 65536
@@ -92,15 +75,20 @@ class Work(dist.Work):
             self._future.set_result(self._tensors)
 
     def wait(self, timeout: timedelta | None = None) -> bool:
+        # The progress thread reports the deadline; this limit applies if that thread is held up.
+        limit = min(self.deadline + 5 - time.monotonic(), threading.TIMEOUT_MAX)
+        own = timeout.total_seconds() if timeout else limit
         try:
-            done = self._done.wait(timeout.total_seconds() if timeout else None)
+            done = self._done.wait(min(own, limit))
+            if not done and own >= limit:
+                raise Error(f"TIMEOUT: no result after {self.seconds:g} s", "TIMEOUT")
         except BaseException as cause:
             self._progress.fail(cause)
             raise
         if not done:
             raise Error(f"TIMEOUT: the operation did not finish within {timeout}", "TIMEOUT")
         if self._error:
-            raise Error(str(self._error), self._error.code)
+            raise type(self._error)(str(self._error), self._error.code)
         return True
 
     def is_completed(self) -> bool:
@@ -125,14 +113,15 @@ class Work(dist.Work):
         if torch._C._current_graph_task_id() != -1:
             # DDP ends the backward pass by waiting for its futures in C++, where neither Ctrl-C nor
             # an Error gets through. This wait comes first.
-            torch.autograd.Variable._execution_engine.queue_callback(self.wait)
+            engine: Any = torch.autograd.Variable._execution_engine
+            engine.queue_callback(self.wait)
         return self._future
 
 
 class Progress(Session):
     """A session whose operations start when a slot is free and finish on a background thread."""
 
-    def __init__(self, name: str, rank: int, size: int, store: dist.Store, timeout: float) -> None:
+    def __init__(self, name: str, rank: int, size: int, store: Any, timeout: float) -> None:
         self._pid = os.getpid()
         self._failure: Error | None = None
         self._sleeping = threading.Lock()
@@ -161,7 +150,7 @@ class Progress(Session):
         work = Work(self, tensors, timeout)
         with self.lock:
             if self._failure:
-                raise Error(str(self._failure), self._failure.code)
+                raise type(self._failure)(str(self._failure), self._failure.code)
             try:
                 if len(self._pending) + len(operations) > _PENDING_MAX:
                     raise Error(f"more than {_PENDING_MAX} operations are pending", "NO_CAPACITY")
@@ -229,7 +218,7 @@ class Progress(Session):
             elif time.monotonic() > work.deadline:
                 raise Error(
                     f"TIMEOUT: rank {self.rank} waited {work.seconds:g} s for {operation.name}; "
-                    "seqctl jobs shows which ranks are late",
+                    "check that all ranks call it, or raise the timeout of the process group",
                     "TIMEOUT",
                 )
         self._start()

@@ -1,5 +1,8 @@
 """The torch.distributed backend "seqsync". See docs/torch-distributed.md."""
 
+# The methods of the base class have overloads that c10d does not call.
+# mypy: disable-error-code="override, assignment"
+
 from __future__ import annotations
 
 import ctypes
@@ -20,8 +23,6 @@ from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._memory import on_host
 from seqsync.torch._progress import Operation, Progress, Work
 
-_I8, _U8, _I16 = range(7, 10)
-_SUM_WRAP, _AVG, _PRODUCT, _BAND, _BOR, _BXOR = range(4, 10)
 _FLOATS = {
     torch.float16: _c.F16,
     torch.bfloat16: _c.BF16,
@@ -29,21 +30,21 @@ _FLOATS = {
     torch.float64: _c.F64,
 }
 _INTEGERS = {
-    torch.int8: _I8,
-    torch.uint8: _U8,
-    torch.int16: _I16,
+    torch.int8: _c.I8,
+    torch.uint8: _c.U8,
+    torch.int16: _c.I16,
     torch.int32: _c.I32,
     torch.int64: _c.I64,
 }
 _COMPLEX = {torch.complex32: _c.F16, torch.complex64: _c.F32, torch.complex128: _c.F64}
-_SUMS = {"SUM": _c.SUM, "PREMUL_SUM": _c.SUM, "AVG": _AVG}
-_COMMON = {"MIN": _c.MIN, "MAX": _c.MAX, "PRODUCT": _PRODUCT}
-_BITS = {"BAND": _BAND, "BOR": _BOR, "BXOR": _BXOR}
+_SUMS = {"SUM": _c.SUM, "PREMUL_SUM": _c.SUM, "AVG": _c.AVG}
+_COMMON = {"MIN": _c.MIN, "MAX": _c.MAX, "PRODUCT": _c.PRODUCT}
+_BITS = {"BAND": _c.BAND, "BOR": _c.BOR, "BXOR": _c.BXOR}
 _REDUCTIONS = (
     (_FLOATS, _SUMS | _COMMON),
     (_COMPLEX, _SUMS),
-    (_INTEGERS, _COMMON | _BITS | {"SUM": _SUM_WRAP}),
-    ({torch.bool: _U8}, _COMMON | _BITS | {"SUM": _c.MAX}),
+    (_INTEGERS, _COMMON | _BITS | {"SUM": _c.SUM_WRAP}),
+    ({torch.bool: _c.U8}, _COMMON | _BITS | {"SUM": _c.MAX}),
 )
 
 
@@ -102,6 +103,8 @@ def _expect(call: str, what: str, value: int, expected: int) -> None:
 
 
 def _only(call: str, values: Sequence[Any]) -> Any:
+    if isinstance(values, Tensor):
+        raise UnsupportedError(f"{call}: pass a list of tensors, or call torch.distributed.{call}")
     _expect(call, "the length of the tensor list", len(values), 1)
     return values[0]
 
@@ -164,7 +167,7 @@ class ProcessGroup(dist.ProcessGroup):
         self._owner = owner
         self._name: str = options.group_id
         self._desc: str = getattr(options, "group_desc", "undefined")
-        self._store: dist.Store = options.store
+        self._store = options.store
         self._timeout: float = options.timeout.total_seconds()
         self._ranks = list(options.global_ranks_in_group or range(options.group_size))
         # C lists the members by ascending global rank.
@@ -193,7 +196,7 @@ class ProcessGroup(dist.ProcessGroup):
     def _views(self, sizes: Sequence[int], scale: int) -> Any:
         starts = [0, *itertools.accumulate(sizes)]
         views = [(starts[i] * scale, (1, 1, sizes[i] * scale), (0, 0, 1)) for i in self._order]
-        return (_c.View * len(sizes))(*views)
+        return (_c.View * len(sizes))(*itertools.starmap(_c.View, views))
 
     def _only_at(self, root: int, size: int) -> list[int]:
         return [size if rank == root else 0 for rank in range(self.size())]
@@ -228,7 +231,7 @@ class ProcessGroup(dist.ProcessGroup):
         _expect(call, "the size of the output", sum(_sizes(outputs)), sum(sizes))
         target, finish = _target(outputs, dtype)
         layout = self._counts(sizes, dtype.itemsize), self._views(sizes, dtype.itemsize)
-        return self._collective(call, finish, _source([tensor], dtype), target, *layout, _U8)
+        return self._collective(call, finish, _source([tensor], dtype), target, *layout, _c.U8)
 
     def _all_to_all(
         self,
@@ -247,7 +250,7 @@ class ProcessGroup(dist.ProcessGroup):
         target, finish = _target(outputs, dtype) if outputs else (None, None)
         views = self._views(gives, dtype.itemsize), self._views(takes, dtype.itemsize)
         operation = self._collective(
-            "all_to_all", finish, source, views[0], target, views[1], _U8
+            "all_to_all", finish, source, views[0], target, views[1], _c.U8
         )
         return self._submit([operation], outputs, options)
 
@@ -262,12 +265,12 @@ class ProcessGroup(dist.ProcessGroup):
             data, finish = _target(tensors, tensor.dtype)
         tag = _tag(self._name, tag)
         operation = Operation(
-            kind, (peer, tag, data, data.nbytes, _U8), (kind, tag, peer), finish
+            kind, (peer, tag, data, data.nbytes, _c.U8), (kind, tag, peer), finish
         )
         return self._submit([operation], tensors, None)
 
     def _sparse_sum(self, tensor: Tensor, options: Any) -> Work:
-        """Reduces the rows that any rank has. It blocks, since later sizes depend on its results."""
+        """Reduces the rows that any rank has. It blocks, since their number is not known."""
         if _op(options).op.name != "SUM":
             raise UnsupportedError("all_reduce: sparse tensors support only ReduceOp.SUM")
         local = tensor.detach().coalesce().cpu()
@@ -309,11 +312,9 @@ class ProcessGroup(dist.ProcessGroup):
     def reduce_scatter(
         self, outputs: list[Tensor], inputs: list[list[Tensor]], opts: Any = None
     ) -> Work:
-        operations = [
-            self._reduce_scatter(output, parts, _sizes(parts), opts)
-            for output, parts in zip(outputs, inputs, strict=True)
-        ]
-        return self._submit(operations, outputs, opts)
+        output, parts = _only("reduce_scatter", outputs), _only("reduce_scatter", inputs)
+        operation = self._reduce_scatter(output, parts, _sizes(parts), opts)
+        return self._submit([operation], outputs, opts)
 
     def reduce_scatter_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> Work:
         return self.reduce_scatter_single_coalesced([output], [tensor], opts)
@@ -330,6 +331,8 @@ class ProcessGroup(dist.ProcessGroup):
     def allgather(
         self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any = None
     ) -> Work:
+        if isinstance(inputs, Tensor):
+            outputs, inputs = [outputs], [inputs]
         operations = [
             self._all_gather(parts, _sizes(parts), tensor)
             for parts, tensor in zip(outputs, inputs, strict=True)
@@ -402,7 +405,7 @@ class ProcessGroup(dist.ProcessGroup):
             data, finish = _source(tensors, tensor.dtype), None
         else:
             data, finish = _target(tensors, tensor.dtype)
-        operation = self._collective("broadcast", finish, root, data, data.nbytes, _U8)
+        operation = self._collective("broadcast", finish, root, data, data.nbytes, _c.U8)
         return self._submit([operation], tensors, opts)
 
     def barrier(self, opts: Any = None) -> Work:
@@ -458,7 +461,7 @@ class ProcessGroup(dist.ProcessGroup):
     def getGroupDesc(self) -> str:
         return self._desc
 
-    def get_group_store(self) -> dist.Store:
+    def get_group_store(self) -> Any:
         return self._store
 
     def _get_backend(self, device: torch.device) -> Any:
