@@ -32,6 +32,9 @@
  */
 #define TURN_SPINS 32
 #define TURN_YIELDS 100
+/* On a busy machine each offer costs a time slice. After this long, sleeping is cheaper, and the
+ * caller can be interrupted in time. */
+#define TURN_YIELD_NS 10000000
 
 _Static_assert(SEQSYNC_LOCAL_RANKS_MAX <= STATE_COUNT, "the count of ranks has its bits");
 /* A futex has 32 bits: it is the lower half of the state, where all that may change is. */
@@ -148,6 +151,8 @@ static int state_sleep(_Atomic uint64_t *state, uint64_t number, uint32_t patien
 int seqsync__turn_wait(_Atomic uint64_t *state, uint64_t number,
                        const struct seqsync__patience *patience, bool help)
 {
+    struct timespec first = {0}, now;
+
     for (uint32_t i = 0; i < patience->spins + patience->yields; i++) {
         const uint64_t seen = atomic_load_explicit(state, memory_order_acquire);
         if (state_is_settled(seen, number)) {
@@ -158,9 +163,15 @@ int seqsync__turn_wait(_Atomic uint64_t *state, uint64_t number,
         }
         if (i < patience->spins) {
             spin_pause();
-        } else {
-            sched_yield();
+            continue;
         }
+        clock_gettime(CLOCK_MONOTONIC, &now);
+        first = i == patience->spins ? now : first;
+        if ((now.tv_sec - first.tv_sec) * 1000000000 + now.tv_nsec - first.tv_nsec >
+            TURN_YIELD_NS) {
+            break;
+        }
+        sched_yield();
     }
     return state_sleep(state, number, patience->ms, help);
 }
