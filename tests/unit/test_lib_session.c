@@ -353,6 +353,11 @@ static void a_missing_daemon_is_named_with_what_to_do(void **state)
     seqsync_session_close(session);
 }
 
+static int interrupt_at_second_call(void *calls)
+{
+    return ++*(int *)calls == 2;
+}
+
 /* D33: a stopped daemon accepts nobody, and its queue of callers is full. */
 static void connecting_ends_at_the_deadline(void **state)
 {
@@ -376,6 +381,13 @@ static void connecting_ends_at_the_deadline(void **state)
     assert_int_equal(seqsync_session_open(&options, &session), SEQSYNC_ERR_TIMEOUT);
     assert_true(now_ms() - start < 5000);
     assert_contains(seqsync_session_error(session), fake.path);
+    seqsync_session_close(session);
+
+    int calls = 0;
+    options.timeout_ms = 60000;
+    r = seqsync_session_open_interruptible(&options, interrupt_at_second_call, &calls, &session);
+    assert_int_equal(r, SEQSYNC_ERR_JOB_FAILED);
+    assert_contains(seqsync_session_error(session), "interrupted");
     seqsync_session_close(session);
     while (count > 0) {
         close(callers[--count]);
@@ -457,6 +469,47 @@ static void script_expect_reason(struct fake_worker *worker)
         fake_problem(worker->fake, "a worker goes for %d: %s", worker->message->leave->code,
                      worker->message->leave->text);
     }
+}
+
+static void script_expect_cause(struct fake_worker *worker)
+{
+    static const char cleaned[] = "a b  c \xe2\x82\xac\xe2\x82\xac";
+
+    fake_welcome(worker);
+    (void)fake_expect(worker, SEQSYNC__WORKER__WORKER_MESSAGE__BODY_REGISTER);
+    if (!fake_expect(worker, SEQSYNC__WORKER__WORKER_MESSAGE__BODY_LEAVE) ||
+        worker->message->leave->code != SEQSYNC_ERR_JOB_FAILED ||
+        strncmp(worker->message->leave->text, cleaned, strlen(cleaned)) != 0) {
+        fake_problem(worker->fake, "the worker does not leave with its cause");
+    }
+}
+
+static void an_interrupted_session_leaves_with_any_cause(void **state)
+{
+    (void)state;
+    struct fake fake;
+    struct seqsync_session_options options;
+    struct seqsync_session *session;
+    char cause[1000] = "a\nb\xe2\x82"
+                       "c\xff";
+    int calls = 2;
+
+    for (size_t at = strlen(cause); at + 4 <= sizeof(cause); at += 3) {
+        memcpy(cause + at, "\xe2\x82\xac", 4);
+    }
+    fake_start(&fake, 2, 1, script_expect_cause);
+    fake_options(&fake, 0, &options);
+    assert_int_equal(
+        seqsync_session_open_interruptible(&options, interrupt_at_second_call, &calls, &session),
+        0);
+    calls = 0;
+    assert_int_equal(seqsync_session_register(session, NULL, 0, NULL, 0), SEQSYNC_ERR_JOB_FAILED);
+    assert_int_equal(calls, 2);
+    seqsync_session_leave(session, cause);
+    seqsync_session_leave(session, "ignored");
+    assert_int_equal(seqsync_barrier(session), SEQSYNC_ERR_JOB_FAILED);
+    seqsync_session_close(session);
+    fake_stop(&fake);
 }
 
 static void a_session_that_gave_up_says_why_it_leaves(void **state)
@@ -1025,6 +1078,7 @@ int main(void)
         cmocka_unit_test_setup(connecting_ends_at_the_deadline, environment_clear),
         cmocka_unit_test_setup(a_job_that_never_forms_ends_at_the_deadline, environment_clear),
         cmocka_unit_test_setup(a_session_knows_its_place_and_says_good_bye, environment_clear),
+        cmocka_unit_test_setup(an_interrupted_session_leaves_with_any_cause, environment_clear),
         cmocka_unit_test_setup(a_session_that_gave_up_says_why_it_leaves, environment_clear),
         cmocka_unit_test_setup(calls_out_of_order_are_refused_and_change_nothing,
                                environment_clear),
