@@ -114,6 +114,14 @@ def test_what_is_missing_is_named(place, variables, message):
     assert message in error.partition("seqsync.errors.Error: ")[2]
 
 
+def test_later_sessions_keep_explicit_ranks(place):
+    script = """
+        Session("a", rank=1 - RANK, world_size=2, store=Files()).close()
+        say(Session("b").rank)
+    """
+    assert [finish(process)[0] for process in place.ranks(script, [0, 0])] == ["1\n", "0\n"]
+
+
 def test_the_rendezvous_names_the_missing_ranks(place):
     run = place.python("Session('a', rank=0, world_size=3, store=Files(), timeout=0.2)")
     assert "waited 0.2 s for ranks [1, 2]" in finish(run, 1)[1]

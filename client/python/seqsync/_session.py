@@ -29,11 +29,9 @@ _explicit: tuple[int, int] | None = None
 
 def _ranks(rank: int | None, size: int | None, defaults: _c.SessionDefaults) -> tuple[int, int]:
     """Rank and world size of a new session."""
-    global _explicit
     if rank is not None or size is not None:
         if rank is None or size is None or not 0 <= rank < size:
             raise Error(f"rank is {rank} and world_size is {size}; need 0 <= rank < world_size")
-        _explicit = _explicit or (rank, size)
         return rank, size
     if _explicit:
         return _explicit
@@ -81,6 +79,7 @@ class Session:
         store: Any = None,
         timeout: float | None = None,
     ) -> None:
+        global _explicit
         if timeout is not None and not timeout > 0:
             raise Error(f"timeout is {timeout}; it must be greater than 0 seconds")
         defaults = _c.SessionDefaults()
@@ -127,6 +126,8 @@ class Session:
         except BaseException as error:
             self.abort(error)
             raise
+        if rank is not None and all((s.rank, s.world_size) != _explicit for s in _open):
+            _explicit = self.rank, self.world_size
 
     def _watch(self) -> Generator[int, None, None]:
         """Yields 0 each time that the library asks whether to interrupt a wait, until it should.
