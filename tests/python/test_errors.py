@@ -2,6 +2,7 @@
 
 import pickle
 import signal
+import sys
 
 import pytest
 from launch_support import Place, finish, line, wait_until_blocked
@@ -197,7 +198,9 @@ def test_children_of_multiprocessing_leave_and_report_exceptions(place):
             [child.join() for child in children]
     """
     out = finish(place.python(script))[0]
-    assert len(out.splitlines()) == 1 and "rank 1: ValueError: child" in out
+    # Later versions of multiprocessing discard the exception before any exit handler runs.
+    causes = ["rank 1: ValueError: child"] + ["WORKER_LOST: rank 1"] * (sys.version_info >= (3, 12))
+    assert len(out.splitlines()) == 1 and out.startswith(tuple(causes))
 
 
 def test_forked_children_do_not_disturb_the_parent(place):

@@ -143,7 +143,7 @@ class View(ctypes.Structure):
     _fields_ = _fields(c_int64, "offset") + _fields(c_int64 * 3, "count stride")
 
 
-_TYPES = {"p": c_void_p, "s": c_char_p, "i": c_int32, "l": c_int64, "v": None}
+_TYPES: dict[str, Any] = {"p": c_void_p, "s": c_char_p, "i": c_int32, "l": c_int64, "v": None}
 
 # "result:arguments", one letter each: pointer, string, int, 64-bit int, void.
 _SIGNATURES = {

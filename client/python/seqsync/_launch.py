@@ -103,7 +103,11 @@ def _start_supervisor() -> socket.socket:
         # In its own session, it survives the signals that go to this rank's process group.
         _supervisors.append(
             subprocess.Popen(
-                command, stdin=theirs, stdout=subprocess.DEVNULL, cwd="/", start_new_session=True
+                command,
+                stdin=theirs.fileno(),
+                stdout=subprocess.DEVNULL,
+                cwd="/",
+                start_new_session=True,
             )
         )
     return ours
@@ -156,7 +160,7 @@ class _Rendezvous:
                 "CONFIG",
             )
         try:
-            from torch.distributed import TCPStore
+            from torch._C._distributed_c10d import TCPStore
         except ImportError as error:
             text = f"several ranks need PyTorch or seqctl run to start daemons: {error}"
             raise Error(text, "CONFIG") from error

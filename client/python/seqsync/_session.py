@@ -229,7 +229,7 @@ def _describe(cause: BaseException, rank: int) -> str:
 
 @atexit.register
 def _at_exit() -> None:
-    # multiprocessing calls this while the exception of its child propagates.
+    # Up to Python 3.12, multiprocessing calls this while the exception of its child propagates.
     cause = sys.exc_info()[1]
     if cause is None and not hasattr(sys, "ps1"):  # The script may have replaced sys.excepthook.
         cause = getattr(sys, "last_value", None)

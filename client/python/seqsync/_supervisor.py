@@ -115,7 +115,7 @@ def supervise(ranks: list[socket.socket], stack: contextlib.ExitStack) -> None:
     with theirs, log.open("wb") as output:
         daemon = subprocess.Popen(
             [program, "--config", f"{directory}/conf", "--exit-with-fd", "0"],
-            stdin=theirs,
+            stdin=theirs.fileno(),
             stderr=output,
             env=environment | {"NOTIFY_SOCKET": f"{directory}/notify"},
         )
@@ -124,6 +124,7 @@ def supervise(ranks: list[socket.socket], stack: contextlib.ExitStack) -> None:
     if notify not in select.select([notify, lifeline], [], [], START_SECONDS)[0]:
         raise OSError(log.read_text(errors="replace")[-2000:] or "seqsyncd is not ready in time")
     if len(nodes) > 1:
+        os.unlink(f"{directory}/key")
         probe(nodes[settings["node"] - 1], starter)
     fatal: list[Any] = [lifeline]
     if settings["launcher"]:
