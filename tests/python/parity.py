@@ -25,15 +25,17 @@ def gradient(module):
 
 
 def assert_same_gradients(module, reference, tolerance=TOLERANCE):
-    """As a whole, and each parameter by itself unless its gradient is only rounding noise."""
-    pairs = list(zip(module.named_parameters(), reference.parameters(), strict=True))
-    assert [name for (name, p), q in pairs if (p.grad is None) != (q.grad is None)] == []
-    assert_close(gradient(module), gradient(reference), tolerance)
-    floor = 1e-4 * gradient(reference).abs().max()
-    for (name, p), q in pairs:
-        if q.grad is not None and q.grad.abs().max() > floor:
-            assert error(p.grad, q.grad) <= 20 * tolerance, (name, error(p.grad, q.grad))
-    return error(gradient(module), gradient(reference))
+    """Relative to the largest gradient, and more loosely to that of each parameter."""
+    sizes = {}
+    for (name, p), q in zip(module.named_parameters(), reference.parameters(), strict=True):
+        assert (p.grad is None) == (q.grad is None), name
+        if q.grad is not None:
+            sizes[name] = float((p.grad - q.grad).abs_().max()), float(q.grad.abs().max())
+    largest = max(size for _, size in sizes.values())
+    for name, (difference, size) in sizes.items():
+        assert difference <= tolerance * largest, (name, difference / largest)
+        assert difference <= 20 * tolerance * max(size, 1e-2 * largest), (name, difference / size)
+    return max(difference for difference, _ in sizes.values()) / largest
 
 
 def pair(model, **options):

@@ -1,5 +1,6 @@
 """Sequence-parallel training of PyTorch models. See docs/pytorch.md."""
 
+from seqsync.torch import backend as backend  # registers "seqsync" with torch.distributed
 from seqsync.torch._context import Context, rank, world_size
 from seqsync.torch._mask import Mask
 from seqsync.torch._parallelize import parallelize, unsplit

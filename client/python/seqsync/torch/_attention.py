@@ -12,7 +12,9 @@ from torch import Tensor
 from torch.autograd.function import once_differentiable
 
 from seqsync import _c
+from seqsync._session import Session
 from seqsync.errors import Error
+from seqsync.torch import _staged
 from seqsync.torch._job import Exchange, Layer
 from seqsync.torch._memory import on_host
 
@@ -34,7 +36,7 @@ def _kernel(layer: Layer, scale: float) -> Iterator[ctypes.c_void_p]:
         _c.function("attention_free")(handle)
 
 
-def _staged(exchange: Exchange) -> tuple[Any, ...]:
+def _where(exchange: Exchange) -> tuple[Session, ctypes.c_void_p, int, _c.ExchangeShape]:
     return exchange.job.session, exchange.job.step, exchange.index, exchange.shape
 
 
@@ -70,9 +72,7 @@ class Attention(torch.autograd.Function):
     ) -> Tensor:
         layer, job = exchange.layer, exchange.job
         if layer.staged:
-            from seqsync.torch import _staged as kernels
-
-            out, lse = kernels.forward(*_staged(exchange), q, scale)
+            out, lse = _staged.forward(*_where(exchange), q, scale)
         else:
             host = on_host(q, torch.float32)
             out, lse = torch.empty_like(host), host.new_empty(q.shape[:2])
@@ -94,9 +94,7 @@ class Attention(torch.autograd.Function):
         claim(exchange)
         layer, job = exchange.layer, exchange.job
         if layer.staged:
-            from seqsync.torch import _staged as kernels
-
-            dq, dk, dv = kernels.backward(*_staged(exchange), q, out, lse, grad, scale)
+            dq, dk, dv = _staged.backward(*_where(exchange), q, out, lse, grad, scale)
         else:
             q, out, grad, lse = (on_host(x, torch.float32) for x in (q, out, grad, lse))
             dq, dk, dv = torch.empty_like(q), q.new_empty(kv_shape), q.new_empty(kv_shape)

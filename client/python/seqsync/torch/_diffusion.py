@@ -24,7 +24,7 @@ from seqsync.torch import _batch
 from seqsync.torch._adapter import Adapter, Call, Inputs, by_name
 from seqsync.torch._context import Context
 from seqsync.torch._layout import Layout
-from seqsync.torch._wrap import Wrapping, patched, wrap
+from seqsync.torch._wrap import Wrapping, patched, uncompiled, wrap
 
 
 @dataclass(frozen=True)
@@ -60,7 +60,7 @@ class _Call(Call):
 class Diffusion(Adapter):
     def __init__(self, model: Any, context: Context, per_rank: bool, check: bool) -> None:
         super().__init__(model, context, per_rank, check)
-        self.plan = OPEN_SORA_PLAN if is_open_sora(model) else model._cp_plan
+        self.plan: dict[str, Any] = OPEN_SORA_PLAN if is_open_sora(model) else model._cp_plan
         self.entries: dict[nn.Module, list[Any]] = {}
         for path, entry in self.plan.items():
             for module in _find(model, path.split(".") if path else []):
@@ -178,7 +178,7 @@ class Diffusion(Adapter):
                 stack.enter_context(patched(source, name, hook))
             return (yield args, kwargs)
 
-    @torch.compiler.disable
+    @uncompiled
     def _attend(self, module: nn.Module, original: Any, *args: Any, **kwargs: Any) -> Any:
         """Takes and returns [batch, tokens, heads, head_dim]."""
         call, group = self.call, self.context._group
@@ -245,7 +245,7 @@ class Diffusion(Adapter):
             return None
         if whole.shape[dim] % tokens:
             return None
-        streams = whole.unflatten(dim, (-1, tokens))
+        streams: Tensor = whole.unflatten(dim, (-1, tokens))
         return streams.narrow(dim + 1, part.start, len(part)).flatten(dim, dim + 1)
 
 

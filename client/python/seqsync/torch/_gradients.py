@@ -129,7 +129,7 @@ class Gradients:
 
         def intercept(grad: Tensor) -> Tensor | None:
             try:
-                torch._C._will_engine_execute_node(get_gradient_edge(parameter).node)  # type: ignore[attr-defined]
+                torch._C._will_engine_execute_node(get_gradient_edge(parameter).node)
             except RuntimeError:  # which it raises for a leaf under autograd.grad
                 return self.group.mean(grad)
             return None

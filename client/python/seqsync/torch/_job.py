@@ -124,7 +124,7 @@ class Job:
                 shapes = [_c.MaskShape(*numbers(mask), mask.kind)] * count
                 described.masks[space] = (_c.MaskShape * count)(*shapes)
         if areas:
-            described.rectangles = (_c.Rectangle * len(areas))(*areas)
+            described.rectangles = (_c.Rectangle * len(areas))(*(_c.Rectangle(*a) for a in areas))
             described.rectangle_count = len(areas)
         self.session.call(
             "step_begin", self.session, ctypes.byref(described), ctypes.byref(self.step)

@@ -42,11 +42,12 @@ class Layout:
                 f"{self.group.rank}, but {name} has shape {tuple(x.shape)}"
             )
 
-    def gather(self, x: Tensor) -> Tensor:
+    def gather(self, x: Tensor, shape: tuple[int, ...] | None = None) -> Tensor:
+        """All rows, in one dimension or in `shape`."""
         self.check(x)
         rows = self.group.gather(x, self.counts)
         order = torch.cat(list(self.held)).to(x.device)
-        return _place(rows, order, self.total)
+        return _place(rows, order, shape or (self.total,))
 
     def move(self, x: Tensor, target: Layout) -> Tensor:
         """The rows that this rank holds in `target`. Only rows that change rank are sent."""
@@ -70,9 +71,10 @@ class Layout:
             [len(rows) for rows in receive],
         )
         values = torch.cat([x.index_select(0, keep.to(x.device)), arrived])
-        return _place(values, torch.cat([kept, *receive]).to(x.device), len(target.mine))
+        return _place(values, torch.cat([kept, *receive]).to(x.device), target.mine.shape)
 
 
-def _place(rows: Tensor, index: Tensor, total: int) -> Tensor:
+def _place(rows: Tensor, index: Tensor, shape: tuple[int, ...]) -> Tensor:
     """Puts `rows` at `index` among zeros. Unlike index_copy, it saves no values for backward."""
-    return rows.new_zeros(total, *rows.shape[1:]).index_put_((index,), rows)
+    indices = (index,) if len(shape) == 1 else torch.unravel_index(index, shape)
+    return rows.new_zeros(*shape, *rows.shape[1:]).index_put_(indices, rows)

@@ -27,7 +27,7 @@ class Lazy(Tensor):
     """
 
     _compute: Callable[[], Tensor] | None
-    _values: Tensor | None
+    _data: Tensor | None
     _whole: Tensor | None
 
     @staticmethod
@@ -36,10 +36,10 @@ class Lazy(Tensor):
         return lazy
 
     def _gathered(self) -> Tensor:
-        if self._values is None:
+        if self._data is None:
             assert self._compute
-            self._values, self._compute = self._compute(), None
-        return self._values
+            self._data, self._compute = self._compute(), None
+        return self._data
 
     def _plain(self) -> Tensor:
         if self._whole is None:
@@ -85,7 +85,7 @@ class _Defer(torch.autograd.Function):
 
         tracked = shard.requires_grad
         lazy = Tensor._make_wrapper_subclass(Lazy, shape, dtype=shard.dtype, device=shard.device)
-        lazy._compute, lazy._values, lazy._whole = compute, None, None
+        lazy._compute, lazy._data, lazy._whole = compute, None, None
         ctx.graph = graph
         return lazy
 

@@ -177,9 +177,9 @@ class Step:
         results = [q[:0] + (k[:0].sum() + v[:0].sum())]  # keeps a rank without rows in the graph
         for i, parts in enumerate(zip(*(x.split(counts) for x in (q, k, v)), strict=True)):
             if counts[i] > 0:
-                inputs = (x.unflatten(0, (self._frames(i), -1)).permute(1, 2, 0, 3) for x in parts)
+                a, b, c = (x.unflatten(0, (self._frames(i), -1)).permute(1, 2, 0, 3) for x in parts)
                 out = F.scaled_dot_product_attention(
-                    *inputs, is_causal=causal, scale=scale, enable_gqa=True
+                    a, b, c, is_causal=causal, scale=scale, enable_gqa=True
                 )
                 results.append(out.permute(2, 0, 1, 3).flatten(0, 1))
         return torch.cat(results)

@@ -29,7 +29,7 @@ from seqsync.torch._layout import Layout
 from seqsync.torch._lazy import Lazy
 from seqsync.torch._mask import Mask
 from seqsync.torch._transformers_mask import Described, describe
-from seqsync.torch._wrap import Wrapping, patched, wrap
+from seqsync.torch._wrap import Wrapping, patched, uncompiled, wrap
 
 IGNORE = -100
 CACHES = ("cache", "past_key_values")
@@ -66,7 +66,6 @@ class _Call(Call):
         super().__init__(own_samples, checking)
         self.inputs = inputs
         self.masks: list[Described] = []
-        self.gathered: tuple[Tensor, Tensor] | None = None  # the stack's output, and its shard
         self.shards: list[Tensor] = []  # other outputs of layers, which later layers may take
         self.sharded = self.head_sharded = self.every_layer = False
 
@@ -76,8 +75,8 @@ class _Call(Call):
         return x.flatten(0, 1).index_select(0, rows % (len(x) * self.shape[1])).unsqueeze(0)
 
     def gather(self, x: Tensor) -> Tensor:
-        whole = self.layout.gather(x[0, : len(self.layout.mine)])
-        return self.guard_padding(whole, slice(None)).unflatten(0, self.shape)
+        whole = self.layout.gather(x[0, : len(self.layout.mine)], self.shape)
+        return self.guard_padding(whole, slice(None))
 
     def gather_own(self, x: Tensor) -> Tensor:
         """The samples of this rank, or all of them if the ranks share a batch."""
@@ -88,14 +87,18 @@ class _Call(Call):
         mine = torch.arange(own.start, own.stop, device="cpu")
         target = Layout.of_ranks(self.layout.group, mine, self.layout.total)
         rows = self.layout.move(x[0, : len(self.layout.mine)], target)
-        return self.guard_padding(rows, own).unflatten(0, (-1, tokens))
+        return self.guard_padding(rows.unflatten(0, (-1, tokens)), self.own_samples)
 
     def padding(self) -> Tensor:
         skipped = torch.ones(self.layout.total, dtype=torch.bool, device="cpu")
-        return skipped.index_fill_(0, torch.cat(list(self.layout.held)), False)
+        return skipped.index_fill_(0, torch.cat(list(self.layout.held)), False).view(self.shape)
 
-    def guard_padding(self, x: Tensor, rows: slice) -> Tensor:
-        padding = self.padding()[rows].to(x.device)
+    def is_whole(self, x: Tensor) -> bool:
+        """Whether `x`, after the stack of layers, has a row for every token."""
+        return self.step is not None and not self.sharded and x.shape[:2] == self.shape
+
+    def guard_padding(self, x: Tensor, samples: slice) -> Tensor:
+        padding = self.padding()[samples].to(x.device)
 
         def check(grad: Tensor | None) -> None:
             if grad is not None and (grad[padding].abs() > 0).any():
@@ -115,15 +118,14 @@ class Transformers(Adapter):
 
     def __init__(self, model: Any, context: Context, per_rank: bool, check: bool) -> None:
         super().__init__(model, context, per_rank, check)
-        self.layers, parent, self.owner = self._find_stack()
+        self.layers, self.parent, self.owner = self._find_stack()
         self.attention = {m for layer in self.layers for m in layer.modules() if _attends(m)}
         self.lengths: list[int] = []  # with per-rank batches, the tokens of each sample
-        self.drops_layers = parent
         for layer in self.layers:
             wrap(layer, self._layer)
         for module in self.attention:
             wrap(module, self._switch)
-        for module in {*parent.children(), *self.owner.children()}:
+        for module in {*self.parent.children(), *self.owner.children()}:
             if type(module).__name__.endswith(("LayerNorm", "RMSNorm")):
                 wrap(module, self._norm)
         wrap(self.owner, self._switch)
@@ -209,26 +211,18 @@ class Transformers(Adapter):
 
     def split(self, inputs: Inputs, own: slice | None, check: bool) -> Wrapping:
         call, config = _Call(inputs, own, check), self.model.config
-        wanted = {
-            name
-            for source in (vars(config), vars(self.owner.config), inputs)
-            for name in source
-            if name.startswith("output_") and inputs.get(name, source[name]) is True
-        }
-        wanted |= (
-            {"output_attentions"}
-            if inputs.get("output_attentions", config.output_attentions)
-            else set()
-        )
-        for name in wanted & {"output_attentions", "output_router_logits"}:
+
+        def option(name: str) -> Any:
+            return getattr(config, name, None) if inputs.get(name) is None else inputs[name]
+
+        for name in filter(option, ("output_attentions", "output_router_logits")):
             raise self.unsupported(self.model, f"cannot serve {name} on shards", "set it to False")
-        hidden_states = inputs.get("output_hidden_states", config.output_hidden_states)
+        drops = [value for key, value in vars(self.owner.config).items() if "layerdrop" in key]
         call.every_layer = bool(
-            hidden_states
-            or getattr(config, "use_weighted_layer_sum", False)
+            option("output_hidden_states")
+            or option("use_weighted_layer_sum")
             or len(self.layers) == 1
-            or self.drops_layers.training
-            and any(v for k, v in vars(self.owner.config).items() if k.endswith("layerdrop"))
+            or (self.parent.training and any(drops))
         )
         with self.calling(call):
             if self._has_causal_head():
@@ -241,11 +235,8 @@ class Transformers(Adapter):
                 raise self.unsupported(self.model, "returns no ModelOutput", "return one")
             self._complete(call, outputs)
             self.watch(call, outputs)
-        call.gathered, call.inputs = None, {}
-        as_dict = inputs.get("return_dict")
-        return (
-            outputs if (config.return_dict if as_dict is None else as_dict) else outputs.to_tuple()
-        )
+        call.inputs = {}
+        return outputs if option("return_dict") else outputs.to_tuple()
 
     def _arguments(self, inputs: Inputs) -> Inputs:
         arguments = {name: x for name, x in inputs.items() if name not in FLASH_ARGUMENTS}
@@ -329,9 +320,7 @@ class Transformers(Adapter):
 
     def _gather(self, call: _Call, shard: Tensor) -> Tensor:
         assert call.step
-        whole = call.step._watch(call.gather(shard))
-        call.gathered = (whole, shard) if call.in_forward else None
-        return whole
+        return call.step._watch(call.gather(shard))
 
     def _plan(self, call: _Call, layer: nn.Module, hidden: Tensor) -> None:
         if hidden.dim() != 3:
@@ -368,7 +357,7 @@ class Transformers(Adapter):
 
     def _labelled_padding(self, call: _Call, valid: Tensor, mask: Mask) -> Tensor:
         """Left padding that predicts a label. It sees no key, so it needs no place in the plan."""
-        labels = _shifted(call.inputs.get("labels"), call.inputs.get("shift_labels"))
+        labels: Tensor | None = _shifted(call.inputs.get("labels"), call.inputs.get("shift_labels"))
         causal = mask == Mask.causal() or mask.first > 0 == mask.second
         if labels is None or labels.shape != valid.shape or not causal:
             return torch.zeros(0, dtype=torch.int64, device="cpu")
@@ -376,18 +365,17 @@ class Transformers(Adapter):
 
     def _norm(self, norm: nn.Module, args: Any, kwargs: Any) -> Wrapping:
         call: _Call | None = self.call
-        if not (call and call.gathered and args and args[0] is call.gathered[0]):
+        if not (call and args and call.is_whole(args[0])):
             return (yield args, kwargs)
-        return self._gather(call, (yield (call.gathered[1], *args[1:]), kwargs))
+        return self._gather(call, (yield (call.shard(args[0]), *args[1:]), kwargs))
 
     def _head(self, head: nn.Module, args: Any, kwargs: Any) -> Wrapping:
         call: _Call | None = self.call
-        if call and call.step and not call.sharded and args and args[0].shape[:2] == call.shape:
-            if call.inputs.get("logits_to_keep", 0) is not None:
-                args, call.head_sharded = (call.shard(args[0]), *args[1:]), True
+        if call and args and call.is_whole(args[0]):
+            args, call.head_sharded = (call.shard(args[0]), *args[1:]), True
         return (yield args, kwargs)
 
-    @torch.compiler.disable
+    @uncompiled
     def _loss(self, logits: Tensor, labels: Tensor, vocab_size: int, **options: Any) -> Any:
         call: _Call = self.call
         if not call.head_sharded:
@@ -395,7 +383,7 @@ class Transformers(Adapter):
         assert call.step
         ignore = options.get("ignore_index", IGNORE)
         labels = _shifted(labels, options.pop("shift_labels", None), ignore).view(call.shape)
-        if (labels.flatten().cpu() != ignore)[call.padding()].any():
+        if (labels.cpu() != ignore)[call.padding()].any():
             raise UnsupportedError(
                 "a padded position has a label, and seqsync does not compute padding; set labels "
                 f"to {ignore} where attention_mask is 0, and at the token that follows a gap"
@@ -463,13 +451,15 @@ class Transformers(Adapter):
 
     def expected(self, whole: Tensor, actual: Tensor) -> Tensor | None:
         call: _Call = self._call
-        if call.step is None or whole.shape[:2] != call.shape and whole.shape == actual.shape:
-            return whole if whole.shape == actual.shape and not call.sharded else None
-        if whole.shape == actual.shape and not call.sharded and whole.shape[:2] == call.shape:
+        if whole.shape == actual.shape and call.is_whole(whole):
             padding = call.padding().view(*call.shape, *[1] * (whole.dim() - 2))
             return torch.where(padding.to(whole.device), actual, whole) if padding.any() else whole
+        if whole.shape == actual.shape and not call.sharded:
+            return whole
+        if call.step is None or whole.dim() != actual.dim():
+            return None
         for axis in range(1, min(whole.dim(), 3)):  # as in a norm of each head, or a convolution
-            rows, local = whole.movedim(axis, 1), actual.movedim(min(axis, actual.dim() - 1), 1)
+            rows, local = whole.movedim(axis, 1), actual.movedim(axis, 1)
             if rows.shape[:2] == call.shape and local.shape == (1, len(call.rows), *rows.shape[2:]):
                 held = len(call.layout.mine)
                 return torch.cat([call.shard(rows)[:, :held], local[:, held:]], 1).movedim(1, axis)
@@ -505,7 +495,7 @@ def _shard_argument(call: _Call, value: Any) -> Any:
     return value
 
 
-@torch.compiler.disable
+@uncompiled
 def _attention(
     module: Any, q: Tensor, k: Tensor, v: Tensor, attention_mask: Any, **options: Any
 ) -> Any:
@@ -515,7 +505,7 @@ def _attention(
     return sdpa_attention_forward(module, q, k, v, attention_mask, **options)
 
 
-@torch.compiler.disable
+@uncompiled
 def _mask(batch_size: int, kv_length: int, mask_function: Any, **options: Any) -> Described:
     adapter = _active.adapter
     assert adapter

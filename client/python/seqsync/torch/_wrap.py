@@ -5,11 +5,12 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable, Generator, Iterator
-from typing import Any
+from typing import Any, TypeVar, cast
 
 import torch
 from torch import nn
 
+F = TypeVar("F", bound=Callable[..., Any])
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 # A wrapper is a generator: it yields the arguments for the wrapped method, receives the method's
@@ -19,6 +20,11 @@ Wrapping = Generator[Arguments, Any, Any]
 Wrapper = Callable[[nn.Module, tuple[Any, ...], dict[str, Any]], Wrapping]
 
 
+def uncompiled(function: F, recursive: bool = True) -> F:
+    """Keeps torch.compile out of `function`, and with `recursive` out of what it calls."""
+    return cast(F, torch.compiler.disable(function, recursive=recursive))
+
+
 def wrap(module: nn.Module, wrapper: Wrapper, method: str = "forward") -> None:
     """Leaves the module's class, attributes and signature as they are. Wraps only once."""
     wrappers = module.__dict__.setdefault("_seqsync_wrappers", [])
@@ -26,10 +32,11 @@ def wrap(module: nn.Module, wrapper: Wrapper, method: str = "forward") -> None:
         wrappers.append((wrapper, method))
         inner = getattr(module, method)
         outer = functools.partial(run, wrapper, module, inner)
-        setattr(module, method, functools.update_wrapper(outer, inner, updated=()))
+        names = "__module__", "__name__", "__qualname__", "__doc__"  # all of which pickle
+        setattr(module, method, functools.update_wrapper(outer, inner, names, updated=()))
 
 
-@torch.compiler.disable(recursive=False)
+@functools.partial(uncompiled, recursive=False)
 def run(wrapper: Wrapper, module: nn.Module, inner: Any, /, *args: Any, **kwargs: Any) -> Any:
     wrapping, args, kwargs = _before(wrapper, module, args, kwargs)
     try:
@@ -39,13 +46,13 @@ def run(wrapper: Wrapper, module: nn.Module, inner: Any, /, *args: Any, **kwargs
     return _resume(wrapping.send, result)
 
 
-@torch.compiler.disable
+@uncompiled
 def _before(wrapper: Wrapper, module: nn.Module, args: Any, kwargs: Any) -> Any:
     wrapping = wrapper(module, args, kwargs)
     return wrapping, *next(wrapping)
 
 
-@torch.compiler.disable
+@uncompiled
 def _resume(resume: Callable[[Any], Any], value: Any) -> Any:
     try:
         resume(value)

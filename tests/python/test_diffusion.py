@@ -1,0 +1,208 @@
+"""`parallelize` on diffusion transformers, against one process."""
+
+import importlib
+import os
+import sys
+import types
+from unittest import mock
+
+import diffusers
+import pytest
+import torch
+from parity import assert_close, assert_same_gradients, pair
+from torch import nn
+from torch.nn import functional as F
+
+import seqsync.torch
+
+
+def wan():
+    model = diffusers.WanTransformer3DModel(
+        num_attention_heads=2,
+        attention_head_dim=12,
+        in_channels=4,
+        out_channels=4,
+        text_dim=16,
+        freq_dim=16,
+        ffn_dim=32,
+        num_layers=2,
+    )
+
+    def inputs(samples, side, words):
+        return {
+            "hidden_states": torch.randn(samples, 4, side, 2 * side, 2 * side),
+            "timestep": torch.randint(1000, (samples,)),
+            "encoder_hidden_states": torch.randn(samples, words, 16),
+        }
+
+    return model, inputs
+
+
+def flux():
+    model = diffusers.FluxTransformer2DModel(
+        in_channels=4,
+        num_layers=1,
+        num_single_layers=2,
+        attention_head_dim=16,
+        num_attention_heads=2,
+        joint_attention_dim=16,
+        pooled_projection_dim=8,
+        axes_dims_rope=(4, 6, 6),
+    )
+
+    def inputs(samples, side, words):
+        return {
+            "hidden_states": torch.randn(samples, side**3, 4),
+            "encoder_hidden_states": torch.randn(samples, words, 16),
+            "pooled_projections": torch.randn(samples, 8),
+            "timestep": torch.rand(samples),
+            "img_ids": torch.randint(9, (side**3, 3)).float(),
+            "txt_ids": torch.zeros(words, 3),
+        }
+
+    return model, inputs
+
+
+def ltx():
+    """Its plan splits the keys of cross-attention and their padding mask too."""
+    model = diffusers.LTXVideoTransformer3DModel(
+        in_channels=4,
+        out_channels=4,
+        num_attention_heads=2,
+        attention_head_dim=12,
+        cross_attention_dim=24,
+        num_layers=2,
+        caption_channels=16,
+    )
+
+    def inputs(samples, side, words):
+        return {
+            "hidden_states": torch.randn(samples, side**3, 4),
+            "encoder_hidden_states": torch.randn(samples, words, 16),
+            "timestep": torch.randint(1000, (samples,)),
+            "encoder_attention_mask": (torch.arange(words) % 3 == 0).expand(samples, -1),
+            **dict.fromkeys(("num_frames", "height", "width"), side),
+        }
+
+    return model, inputs
+
+
+def open_sora():
+    """The checkout's own files, with stand-ins for the packages that need CUDA."""
+    root = os.path.join(os.environ["OPENSORA"], "opensora")
+    for name in ("opensora", "opensora.models", "opensora.models.mmdit", "opensora.utils"):
+        sys.modules[name] = types.ModuleType(name)  # their __init__ files import every model
+        sys.modules[name].__path__ = [os.path.join(root, *name.split(".")[1:])]
+    absent = (
+        "flash_attn liger_kernel liger_kernel.ops liger_kernel.ops.rope liger_kernel.ops.rms_norm "
+        "colossalai colossalai.utils opensora.registry opensora.utils.ckpt"
+    )
+    sys.modules.update({name: mock.MagicMock() for name in absent.split()})
+    sys.modules["flash_attn"].flash_attn_func = lambda *qkv: F.scaled_dot_product_attention(
+        *(x.transpose(1, 2) for x in qkv)
+    ).transpose(1, 2)
+    norm = sys.modules["liger_kernel.ops.rms_norm"].LigerRMSNormFunction
+    norm.apply = lambda x, scale, eps, *_: F.rms_norm(x, scale.shape, scale, eps)
+    torch.compiler.set_stance("force_eager")
+    source = importlib.import_module("opensora.models.mmdit.model")
+    config = source.MMDiTConfig(
+        *(None, None, 4, 8, 16, 32, 2.0, 2, 2, 2, [4, 6, 6], 10_000, True, False), cond_embed=True
+    )
+    model = source.MMDiTModel(config)
+    checkpointing = sys.modules["opensora.acceleration.checkpoint"]
+    model.enable_gradient_checkpointing = lambda: checkpointing.set_grad_checkpoint(model)
+
+    def inputs(samples, side, words):
+        return {
+            "img": torch.randn(samples, side**3, 4),
+            "img_ids": torch.randint(9, (samples, side**3, 3)).float(),
+            "txt": torch.randn(samples, words, 16),
+            "txt_ids": torch.zeros(samples, words, 3),
+            "timesteps": torch.rand(samples),
+            "y_vec": torch.randn(samples, 8),
+            "cond": torch.randn(samples, side**3, 8),
+        }
+
+    return model, inputs
+
+
+def predict(model, batch):
+    output = model(**batch)
+    return output if isinstance(output, torch.Tensor) else output.sample
+
+
+def training(build):
+    torch.manual_seed(0)
+    model, inputs = build()
+    model, reference = pair(model)
+    worst = 0
+    for step, sizes in enumerate([(1, 4, 7), (2, 3, 2), (1, 1, 1), (1, 3, 9), (2, 5, 11)]):
+        if step == 4:
+            model.enable_gradient_checkpointing()
+        batch = inputs(*sizes)
+        wanted = [x.requires_grad_() for x in batch.values() if getattr(x, "ndim", 0) > 2][:3]
+        results = []
+        for m in (model, reference):
+            m.zero_grad()
+            output = predict(m, batch)
+            output.square().mean().backward()
+            results.append([output, *(x.grad for x in wanted)])
+            for x in wanted:
+                x.grad = None
+        for actual, expected in zip(*results, strict=True):
+            assert_close(actual, expected)
+        worst = max(worst, assert_same_gradients(model, reference))
+    assert model._seqsync.context._layers.total() >= 2  # attention went through the daemons
+    with torch.no_grad():
+        for _ in range(2):
+            assert_close(predict(model, batch), predict(reference, batch))
+    return worst
+
+
+@pytest.mark.parametrize("build, nodes, workers", [(wan, 2, 3), (flux, 3, 4), (ltx, 1, 2)])
+def test_diffusers(ranks, build, nodes, workers):
+    ranks(training, build, nodes=nodes, workers=workers)
+
+
+@pytest.mark.skipif("OPENSORA" not in os.environ, reason="OPENSORA names no Open-Sora checkout")
+def test_open_sora(ranks):
+    print("relative gradient error:", ranks(training, open_sora, nodes=2, workers=3)[0])
+
+
+def per_rank_batches():
+    torch.manual_seed(0)
+    model, inputs = wan()
+    model, reference = pair(model, per_rank_batches=True)
+    batches, rank = [inputs(1, 3, 5), inputs(2, 3, 5)], seqsync.torch.rank()
+    output, expected = predict(model, batches[rank]), [predict(reference, b) for b in batches]
+    assert_close(output, expected[rank])
+    output.square().mean().backward()
+    (sum(x.square().mean() for x in expected) / 2).backward()
+    assert_same_gradients(model, reference)
+    with pytest.raises(seqsync.UnsupportedError, match="samples of one shape"):
+        model(**inputs(1, 3 + rank, 5))
+
+
+def test_per_rank_batches(ranks):
+    ranks(per_rank_batches)
+
+
+class Centered(nn.Module):
+    def forward(self, x):
+        return x - x.mean(1, keepdim=True)
+
+
+def mixing():
+    model, inputs = flux()
+    model.single_transformer_blocks[1].act_mlp = Centered()
+    with pytest.raises(seqsync.UnsupportedError, match=r"blocks.1.act_mlp \(Centered\) is off"):
+        seqsync.torch.parallelize(model)(**inputs(1, 4, 7))
+    model, inputs = flux()
+    torch.manual_seed(0)
+    seqsync.torch.parallelize(model.bfloat16())(
+        **{k: x.bfloat16() for k, x in inputs(1, 4, 7).items()}
+    )
+
+
+def test_mixing_outside_attention_is_refused_and_bf16_rounding_is_not(ranks):
+    ranks(mixing)

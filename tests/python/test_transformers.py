@@ -1,0 +1,433 @@
+"""`parallelize` on transformers models, against one process."""
+
+import copy
+import pickle
+
+import pytest
+import torch
+import transformers
+from parity import assert_close, assert_same_gradients, gradient, pair
+from torch import nn
+from transformers import AutoConfig, AutoModel, AutoModelForCausalLM
+
+import seqsync.torch
+
+VOCABULARY = 97
+TINY = {
+    "vocab_size": VOCABULARY,
+    "hidden_size": 32,
+    "intermediate_size": 48,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "head_dim": 8,
+    "pad_token_id": 0,
+    "bos_token_id": 1,
+    "eos_token_id": 2,
+}
+WINDOW = {"sliding_window": 50, "layer_types": ["sliding_attention", "full_attention"]}
+NO_DROPOUT = {"attn_pdrop": 0, "resid_pdrop": 0, "embd_pdrop": 0}
+DECODERS = {
+    "gpt2": NO_DROPOUT,
+    "llama": {"tie_word_embeddings": True},
+    "qwen2": {"use_sliding_window": True, **WINDOW},
+    "gemma3_text": WINDOW,
+    "mixtral": {"num_local_experts": 4},
+    "gpt_neox": {},
+}
+
+
+def tiny(kind="llama", auto=AutoModelForCausalLM, **options):
+    torch.manual_seed(0)
+    config = AutoConfig.for_model(kind, **{**TINY, **DECODERS.get(kind, {}), **options})
+    return auto.from_config(config).train()
+
+
+def text(samples, tokens, left=(), right=()):
+    """A batch in which sample i has `left[i]` and `right[i]` tokens of padding."""
+    ids = torch.randint(3, VOCABULARY, (samples, tokens))
+    if not left and not right:
+        return {"input_ids": ids, "labels": ids}
+    mask = torch.ones_like(ids)
+    for row, count in enumerate(left):
+        mask[row, :count] = 0
+    for row, count in enumerate(right):
+        mask[row, tokens - count :] = 0
+    return {"input_ids": ids * mask, "attention_mask": mask, "labels": ids.where(mask > 0, -100)}
+
+
+def packed(*lengths):
+    positions = torch.cat([torch.arange(n) for n in lengths]).unsqueeze(0)
+    return {**text(1, sum(lengths)), "position_ids": positions, "use_cache": False}
+
+
+def compare(model, reference, batch):
+    actual, expected = model(**batch), reference(**batch)
+    real = batch.get("attention_mask", torch.ones(expected.logits.shape[:2])) > 0
+    assert_close(actual.loss, expected.loss)
+    assert_close(actual.logits[real], expected.logits[real])
+    actual.loss.backward()
+    expected.loss.backward()
+    worst = assert_same_gradients(model, reference)
+    model.zero_grad()
+    reference.zero_grad()
+    return worst
+
+
+def decoders(kinds):
+    for kind in kinds:
+        model, reference = pair(tiny(kind))
+        assert list(model.state_dict()) == list(reference.state_dict())
+        for batch in (
+            text(1, 2),
+            text(1, 131),
+            text(2, 64),
+            text(3, 70, left=(0, 9, 68), right=(30, 0, 0)),
+            packed(60, 1, 7, 90),
+        ):
+            compare(model, reference, batch)
+
+
+@pytest.mark.parametrize("nodes, workers", [(1, 1), (1, 2), (3, 5)])
+def test_llama(ranks, nodes, workers):
+    ranks(decoders, ["llama"], nodes=nodes, workers=workers)
+
+
+def test_other_decoders(ranks):
+    ranks(decoders, [kind for kind in DECODERS if kind != "llama"], nodes=2, workers=3)
+
+
+def encoders():
+    dropout = {"hidden_dropout_prob": 0, "attention_probs_dropout_prob": 0}
+    auto = transformers.AutoModelForSequenceClassification
+    for kind, options in (("roberta", dropout), ("modernbert", {"local_attention": 16})):
+        model, reference = pair(tiny(kind, auto, **options))
+        batch = {**text(3, 50, right=(0, 20, 45)), "labels": torch.tensor([0, 1, 1])}
+        actual, expected = (m(**batch, output_hidden_states=True) for m in (model, reference))
+        real = batch["attention_mask"] > 0
+        for ours, theirs in zip(actual.hidden_states, expected.hidden_states, strict=True):
+            assert_close(ours[real], theirs[real])
+        actual.loss.backward()
+        expected.loss.backward()
+        assert_same_gradients(model, reference)
+
+
+def test_encoders(ranks):
+    ranks(encoders, nodes=2, workers=3)
+
+
+def pretrained(name):
+    model = AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
+    words = "Long sequences are split over the ranks, and every rank gets the same numbers. " * 5
+    ids = transformers.AutoTokenizer.from_pretrained(name)(words, return_tensors="pt").input_ids
+    return compare(*pair(model), {"input_ids": ids, "labels": ids})
+
+
+def whisper(name):
+    model, reference = pair(AutoModel.from_pretrained(name).encoder)
+    features = torch.randn(1, 80, 3000, requires_grad=True)
+    weights = torch.randn(1, 1500, 384)
+    results = []
+    for encoder in (model, reference):
+        output, features.grad = encoder(features).last_hidden_state, None
+        (output * weights).mean().backward()
+        results.append((output, features.grad))
+    for actual, expected in zip(*results, strict=True):
+        assert_close(actual, expected, 1e-4)
+    return assert_same_gradients(model, reference)
+
+
+@pytest.mark.parametrize(
+    "function, name",
+    [
+        (pretrained, "distilbert/distilgpt2"),
+        (pretrained, "HuggingFaceTB/SmolLM2-135M-Instruct"),
+        (whisper, "openai/whisper-tiny"),
+    ],
+)
+def test_pretrained(ranks, function, name):
+    from huggingface_hub import snapshot_download
+
+    folder = snapshot_download(name, allow_patterns=["*.json", "model.safetensors", "merges.txt"])
+    print("relative gradient error:", ranks(function, folder, nodes=2, workers=2)[0])
+
+
+def training_loop():
+    """Accumulation, clipping, a penalty outside the model, and frozen and unused parameters."""
+    model = tiny()
+    model.unused = nn.Linear(3, 3)
+    model.model.layers[0].mlp.requires_grad_(False)
+    reference = copy.deepcopy(model)
+    if seqsync.torch.rank() > 0:  # parallelize restores both
+        torch.manual_seed(seqsync.torch.rank())
+        nn.init.normal_(model.lm_head.weight)
+    seqsync.torch.parallelize(model)
+    optimizers = [torch.optim.SGD(m.parameters(), 0.1) for m in (model, reference)]
+    for step in range(3):
+        for micro in range(3):
+            batch = text(2, 40 + micro)
+            for m in (model, reference):
+                with m.no_sync() if m is model and micro == step < 2 else torch.enable_grad():
+                    (m(**batch).loss + m.lm_head.weight.square().sum()).backward()
+        assert_same_gradients(model, reference)
+        for m, optimizer in zip((model, reference), optimizers, strict=True):
+            nn.utils.clip_grad_norm_(m.parameters(), 0.5)
+            optimizer.step()
+            optimizer.zero_grad()
+            m.model.layers[0].mlp.requires_grad_(True)
+    for reentrant in (False, True):
+        model.gradient_checkpointing_enable({"use_reentrant": reentrant})
+        compare(model, reference, text(2, 50, left=(3, 0)))
+    return model.lm_head.weight.tolist()
+
+
+def test_training_loop_keeps_equal_bits_on_all_ranks(ranks):
+    first, *others = ranks(training_loop, nodes=2, workers=3)
+    assert others == [first, first]
+
+
+class Square(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x):
+        ctx.save_for_backward(x)
+        return x * x
+
+    @staticmethod
+    def backward(ctx, grad):
+        return 2 * grad * ctx.saved_tensors[0]
+
+
+def outputs_and_inputs():
+    model, reference = pair(tiny())
+    embeddings = torch.randn(2, 33, 32, requires_grad=True)
+    for loss in (lambda x: x.logsumexp(-1).mean(), lambda x: Square.apply(x).mean()):
+        grads = []
+        for m in (model, reference):
+            embeddings.grad = None
+            loss(m(inputs_embeds=embeddings, return_dict=False)[0]).backward()
+            grads.append(embeddings.grad)
+        assert_close(*grads)
+        assert_same_gradients(model, reference)
+    ids = text(2, 20)["input_ids"]
+    with torch.no_grad():
+        expected, logits = reference(ids).logits, [model(ids).logits for _ in range(7)]
+        assert logits[0].shape == expected.shape and logits[0]._data is None  # not gathered
+        assert_close(model(ids, logits_to_keep=1).logits, expected[:, -1:])
+    uses = (
+        lambda x: torch.tensor(x.tolist()),
+        lambda x: torch.from_numpy(x.numpy()),
+        lambda x: pickle.loads(pickle.dumps(x)),
+        copy.deepcopy,
+        torch.from_dlpack,
+        lambda x: x.mul_(2) / 2,
+        lambda x: x.data if repr(x) and x.data_ptr() else None,
+    )
+    for use, lazy in zip(uses, logits, strict=True):
+        assert_close(use(lazy), expected)
+    with torch.inference_mode():
+        assert_close(model(ids).logits, expected)
+    assert_close(copy.deepcopy(model)(ids).logits, expected)
+    assert_close(pickle.loads(pickle.dumps(model))(ids).logits, expected)
+    if seqsync.torch.rank() == 0:
+        options = {"max_new_tokens": 4, "do_sample": False}
+        assert model.generate(ids, **options).equal(reference.generate(ids, **options))
+        with seqsync.torch.unsplit(model):
+            assert_close(model(ids).logits, expected)
+    with pytest.warns(UserWarning, match="depends on outputs at padded positions"):
+        model(**text(1, 20, right=(5,))).logits.sum().backward()
+
+
+def test_outputs_are_whole_and_inputs_get_whole_gradients(ranks):
+    ranks(outputs_and_inputs, nodes=2, workers=3)
+
+
+def low_precision():
+    exact, batch, ratios = tiny(hidden_size=64, head_dim=16), text(2, 150), []
+    exact(**batch).loss.backward()
+    for weights, autocast in ((torch.float32, True), (torch.bfloat16, False)):
+        errors = []
+        for model in pair(tiny(hidden_size=64, head_dim=16).to(weights)):
+            with torch.autocast("cpu", torch.bfloat16, enabled=autocast):
+                loss = model(**batch).loss
+            loss.backward()
+            errors.append(float((gradient(model).float() - gradient(exact)).norm()))
+        ratios.append(errors[0] / errors[1])
+    assert max(ratios) <= 1.25, ratios
+    model = seqsync.torch.parallelize(tiny())
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    scaler = torch.amp.GradScaler("cpu", init_scale=2.0**40, backoff_factor=2.0**-32)
+    for skipped in (True, False):
+        before = model.lm_head.weight.clone()
+        with torch.autocast("cpu", torch.float16):
+            loss = model(**text(1, 30)).loss
+        scaler.scale(loss).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        optimizer.zero_grad()
+        assert model.lm_head.weight.equal(before) == skipped
+    return ratios
+
+
+def test_bf16_and_grad_scaler(ranks):
+    print("error over that of one process:", ranks(low_precision, nodes=2, workers=3)[0])
+
+
+def per_rank_batches():
+    model, reference = pair(tiny(), per_rank_batches=True)
+    rank = seqsync.torch.rank()
+    for batches in (
+        [text(1, 90), text(2, 11), text(1, 2)],
+        [text(2, 30, right=(0, 9)), text(1, 50, left=(4,)), text(1, 30, right=(0,))],
+        [packed(20, 30), packed(7), packed(3, 3, 60)],
+    ):
+        actual, expected = model(**batches[rank]), [reference(**batch) for batch in batches]
+        counts = [(batch["labels"][:, 1:] != -100).sum() for batch in batches]
+        loss = sum(out.loss * count for out, count in zip(expected, counts, strict=True))
+        loss = loss / sum(counts)
+        real = batches[rank].get("attention_mask", batches[rank]["input_ids"]) > 0
+        assert_close(actual.loss, loss)
+        assert_close(actual.logits[real], expected[rank].logits[real])
+        # A loss of each rank's own counts as the mean over the ranks.
+        (actual.loss + actual.logits[0, -1].sum()).backward()
+        (loss + sum(out.logits[0, -1].sum() for out in expected) / 3).backward()
+        assert_same_gradients(model, reference)
+
+
+def test_per_rank_batches_form_one_global_batch(ranks):
+    ranks(per_rank_batches, nodes=2, workers=3)
+
+
+def dropout():
+    model, masks = seqsync.torch.parallelize(tiny("gpt2", resid_pdrop=0.5), placement="zigzag"), []
+    model.transformer.h[0].mlp.dropout.register_forward_hook(lambda *io: masks.append(io[2] == 0))
+    batch, grads = text(1, 64), []
+    model(**batch).loss.backward()
+    first = masks[-1]
+    state = torch.get_rng_state()
+    for checkpointed in (False, True):
+        if checkpointed:
+            model.gradient_checkpointing_enable()
+        model.zero_grad()
+        torch.set_rng_state(state)
+        model._seqsync.context._steps = 7
+        model(**batch).loss.backward()
+        grads.append(gradient(model))
+    assert_close(*grads)
+    assert not first.equal(masks[-1])
+    return first.tolist(), torch.rand(()).item()
+
+
+def test_ranks_draw_different_dropout_masks_and_equal_noise(ranks):
+    (mask, noise), (other_mask, other_noise) = ranks(dropout)
+    assert mask != other_mask and noise == other_noise
+
+
+def data_loader():
+    model, reference = pair(tiny())
+    samples = [{name: x[0] for name, x in text(1, 24).items()} for _ in range(4)]
+    options = {"shuffle": True, "num_workers": 2, "multiprocessing_context": "fork"}
+    for _ in range(2):
+        for batch in torch.utils.data.DataLoader(samples, 2, **options):
+            compare(model, reference, batch)
+
+
+def test_forking_data_loader(ranks):
+    ranks(data_loader)
+
+
+def compiled():
+    model, reference = pair(tiny())
+    graphs = []
+
+    def backend(graph, _):
+        graphs.append(graph)
+        return graph
+
+    fast = torch.compile(model, backend=backend)
+    for _ in range(2):
+        batch = text(2, 40)
+        loss = fast(**batch).loss
+        loss.backward()
+        reference(**batch).loss.backward()
+        assert_same_gradients(model, reference)
+    assert any("silu" in graph.code for graph in graphs)  # the layers are compiled
+    count = len(graphs)
+    assert_close(fast(**batch).logits, reference(**batch).logits)
+    assert len(graphs) == count
+
+
+def test_torch_compile(ranks):
+    ranks(compiled)
+
+
+def fsdp():
+    from torch.distributed.fsdp import fully_shard
+
+    torch.distributed.init_process_group(
+        "seqsync", store=torch.distributed.HashStore(), rank=seqsync.torch.rank(), world_size=3
+    )
+    model, reference = pair(tiny())
+    for module in (*model.model.layers, model):
+        fully_shard(module)
+    optimizers = [torch.optim.SGD(m.parameters(), 0.1, 0.9) for m in (model, reference)]
+    for _ in range(2):
+        batch = text(2, 50, right=(0, 7))
+        for m in (model, reference):
+            m(**batch).loss.backward()
+        assert model.lm_head.weight.to_local().numel() < reference.lm_head.weight.numel()
+        whole = torch.cat([p.grad.full_tensor().flatten() for p in model.parameters()])
+        assert_close(whole, gradient(reference))
+        for optimizer in optimizers:
+            optimizer.step()
+            optimizer.zero_grad()
+
+
+def test_fsdp2_shards_the_parameters(ranks):
+    ranks(fsdp, nodes=2, workers=3)
+
+
+class Convolved(nn.Module):
+    """Mixes tokens behind a gate that starts at zero."""
+
+    def __init__(self, inner):
+        super().__init__()
+        self.inner, self.conv = inner, nn.Conv1d(32, 32, 3, padding=1)
+        nn.init.zeros_(self.conv.weight)
+
+    def forward(self, x):
+        return self.inner(x) + self.conv(x.transpose(1, 2)).transpose(1, 2)
+
+
+def refusals():
+    def refused(model, match, batch=None, **options):
+        with pytest.raises(seqsync.UnsupportedError, match=match):
+            seqsync.torch.parallelize(model, **options)(**(batch or text(1, 40)))
+
+    for dtype in (torch.float32, torch.bfloat16):
+        model = tiny()
+        model.model.layers[1].mlp = Convolved(model.model.layers[1].mlp)
+        refused(model.to(dtype), r"model.layers.1.mlp.conv \(Conv1d\) is off by .*Context")
+        assert not model.model.layers[1].mlp.conv.weight.any()
+    refused(tiny("lfm2", layer_types=["conv", "full_attention"]), r"model.layers.0.conv")
+    refused(tiny("gpt2", attn_pdrop=0.1), r"transformer.h.0.attn .* dropout 0.1; .*attn_pdrop=0")
+    refused(tiny("gemma2"), "self_attn .* soft-caps", check=False)
+    refused(tiny("bloom"), "AttentionInterface")
+    refused(nn.Linear(2, 2), "not a transformers model")
+    bias = {**text(1, 40), "attention_mask": torch.randn(1, 1, 40, 40)}
+    refused(tiny(), "self_attn .* attention bias", bias)
+    refused(tiny(), "padded position has a label", {**text(1, 40, right=(5,)), **text(1, 40)})
+    refused(tiny("mixtral"), "router_logits", {**text(1, 40), "output_router_logits": True})
+    model, reference = pair(tiny())
+    batch = text(1, 40)
+    with pytest.raises(seqsync.Error, match="ranks 0 and 1 differ in input_ids.*per_rank_batches"):
+        model(batch["input_ids"].roll(seqsync.torch.rank()))
+    with pytest.raises(seqsync.UnsupportedError, match="use_cache=True"):
+        model(batch["input_ids"][:, -1:], past_key_values=model(**batch).past_key_values)
+    with pytest.raises(seqsync.UnsupportedError, match="step has ended"):
+        (model(**batch).loss + model(**batch).loss).backward()
+    model.zero_grad()
+    compare(model, reference, batch)
+
+
+def test_what_cannot_be_exact_raises_on_every_rank(ranks):
+    ranks(refusals, nodes=2, workers=3)
