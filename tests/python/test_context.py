@@ -2,6 +2,8 @@
 
 import copy
 import gc
+import re
+from pathlib import Path
 
 import pytest
 import torch
@@ -229,3 +231,17 @@ def misuse():
 
 def test_misuse_raises_and_the_context_recovers(ranks):
     ranks(misuse)
+
+
+def guide():
+    text = (Path(__file__).parents[2] / "docs" / "pytorch.md").read_text()
+    (code,) = (
+        block for block in re.findall(r"```python\n(.*?)```", text, re.S) if "class" in block
+    )
+    torch.manual_seed(0)
+    exec(code, names := {})
+    return names["loss"].item()
+
+
+def test_the_guide_gives_the_same_loss_on_any_ranks(ranks):
+    assert ranks(guide, workers=3)[0] == pytest.approx(ranks(guide, workers=1)[0], rel=1e-5)
