@@ -151,9 +151,9 @@ def changing_graphs():
     torch.manual_seed(0)
     block = Block()
     reference, context = copy.deepcopy(block), Context(block)
-    x, matrix = torch.randn(300, WIDTH, requires_grad=True), masks(300)["causal"][1]
+    x, (mask, matrix) = torch.randn(300, WIDTH, requires_grad=True), masks(300)["blocks"]
     for repeats, reentrant in ((1, None), (7, None), (3, True), (3, False)):
-        with context.step(300, Mask.causal()) as step:
+        with context.step(300, mask) as step:
             y, expected = step.shard(x), x
             for _ in range(repeats):
                 if reentrant is None:
@@ -165,7 +165,7 @@ def changing_graphs():
             assert step._used.total() == repeats  # recomputation takes no more shared memory
         expected.square().mean().backward()
         assert_same_gradients(block, reference)
-    with context.step(300, Mask.causal()) as step:
+    with context.step(300, mask) as step:
         loss = step.sum(block(step.shard(x), step.attention))
         (grad,) = torch.autograd.grad(loss, block.qkv.weight)
     expected = reference(x, lambda *qkv: dense_attention(*qkv, matrix)).sum()

@@ -133,7 +133,10 @@ class Context:
         self._prepare()
         if batch is not None:
             _batch.check_equal(self._group, batch)
-        if placement == "auto" and not self._layers:  # the planner knows no layer to balance yet
+        # The search needs to know the layers. It also trades tokens for attention work when it cuts
+        # causal sequences, which makes ranks wait at every layer and use unequal memory.
+        cuts_causal = len(sizes) < self._group.size and set(masks) == {Mask.causal()}
+        if placement == "auto" and (cuts_causal or not self._layers):
             placement = "zigzag"
         described = Batch(sizes, masks, _sizes("context_lengths", contexts, 0), placement)
         return self._begin(described)

@@ -9,6 +9,8 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
+from seqsync.errors import Error
+
 _PROPERTIES = (
     "shape ndim dtype device layout requires_grad grad_fn is_leaf is_cpu is_cuda is_meta "
     "is_sparse is_nested is_quantized itemsize nbytes _version _base _backward_hooks output_nr"
@@ -38,7 +40,11 @@ class Lazy(Tensor):
     def _gathered(self) -> Tensor:
         if self._data is None:
             assert self._compute
-            self._data, self._compute = self._compute(), None
+            try:
+                self._data, self._compute = self._compute(), None
+            except Error as error:
+                hint = "logits are gathered at their first use, which all ranks must make"
+                raise type(error)(f"{error}; {hint}", error.code) from None
         return self._data
 
     def _plain(self) -> Tensor:
