@@ -169,6 +169,22 @@ def test_open_sora(ranks):
     print("relative gradient error:", ranks(training, open_sora, nodes=2, workers=3)[0])
 
 
+def masked_and_checkpointed():
+    torch.manual_seed(0)
+    model, inputs = flux()
+    model, reference = pair(model, check=False)
+    batch = inputs(1, 2, 4)
+    for m, keys in ((model, 6), (reference, 12)):
+        m.enable_gradient_checkpointing()
+        mask = {"attention_mask": torch.ones(1, 1, 1, keys, dtype=torch.bool)}
+        m(**batch, joint_attention_kwargs=mask).sample.square().mean().backward()
+    assert_same_gradients(model, reference)
+
+
+def test_recomputation_is_split_where_all_attention_has_a_mask(ranks):
+    ranks(masked_and_checkpointed)
+
+
 def per_rank_batches():
     torch.manual_seed(0)
     model, inputs = wan()

@@ -242,11 +242,12 @@ def test_outputs_are_whole_and_inputs_get_whole_gradients(ranks):
 
 
 def low_precision():
-    exact, batch, ratios = tiny(hidden_size=64, head_dim=16), text(2, 150), []
+    """GPT-2 has parameters that start at zero, which the first call's check fills."""
+    exact, batch, ratios = tiny("gpt2", hidden_size=64), text(2, 150), []
     exact(**batch).loss.backward()
     for weights, autocast in ((torch.float32, True), (torch.bfloat16, False)):
         errors = []
-        for model in pair(tiny(hidden_size=64, head_dim=16).to(weights)):
+        for model in pair(tiny("gpt2", hidden_size=64).to(weights)):
             with torch.autocast("cpu", torch.bfloat16, enabled=autocast):
                 loss = model(**batch).loss
             loss.backward()
@@ -295,6 +296,37 @@ def per_rank_batches():
 
 def test_per_rank_batches_form_one_global_batch(ranks):
     ranks(per_rank_batches, nodes=2, workers=3)
+
+
+class Projected(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.model, self.projection = tiny(), nn.Linear(5, 32)
+
+    def forward(self, x):
+        return self.model(inputs_embeds=self.projection(x)).logits.square().mean()
+
+
+def per_rank_wrapper_and_layer_drop():
+    model, reference = pair(Projected(), per_rank_batches=True)
+    x, rank = torch.randn(2, 1, 20, 5), seqsync.torch.rank()
+    model(x[rank]).backward()
+    reference(x[:, 0]).backward()
+    assert_same_gradients(model, reference)
+    model = tiny("opt", num_hidden_layers=4, layerdrop=0.5, ffn_dim=8, word_embed_proj_dim=32)
+    seqsync.torch.parallelize(model, per_rank_batches=True)
+    torch.manual_seed(rank)
+    ran = []
+    for number, layer in enumerate(model.model.decoder.layers):
+        layer.register_forward_hook(lambda *_, number=number: ran.append(number))
+    for _ in range(6):
+        model(**text(1, 20)).loss.backward()
+    return ran
+
+
+def test_per_rank_batches_with_a_wrapper_and_layer_drop(ranks):
+    first, second = ranks(per_rank_wrapper_and_layer_drop)
+    assert first == second and len(first) < 8 * 4
 
 
 def dropout():
@@ -417,6 +449,17 @@ def refusals():
     refused(tiny(), "self_attn .* attention bias", bias)
     refused(tiny(), "padded position has a label", {**text(1, 40, right=(5,)), **text(1, 40)})
     refused(tiny("mixtral"), "router_logits", {**text(1, 40), "output_router_logits": True})
+    eager = tiny()
+    eager.set_attn_implementation("eager")
+    refused(eager, "left padding predicts a label", text(1, 40, left=(3,)))
+    llama4 = {"floor_scale": 80, "no_rope_layers": [0, 0], "moe_layers": []}
+    refused(tiny("llama4_text", intermediate_size_mlp=8, **llama4), "counts itself", text(1, 90))
+    answers = {"start_positions": torch.tensor([1]), "end_positions": torch.tensor([2])}
+    padded = text(1, 40, right=(5,))
+    del padded["labels"]
+    model = seqsync.torch.parallelize(tiny(auto=transformers.AutoModelForQuestionAnswering))
+    with pytest.raises(seqsync.UnsupportedError, match="depends on outputs at padded positions"):
+        model(**padded, **answers).loss.backward()
     model, reference = pair(tiny())
     batch = text(1, 40)
     with pytest.raises(seqsync.Error, match="ranks 0 and 1 differ in input_ids.*per_rank_batches"):

@@ -65,7 +65,7 @@ def concatenate(group: Group, inputs: dict[str, Any], names: list[str]) -> dict[
                 "from one size bucket, or pass the same batch on every rank"
             )
         counts = [shape[name][0] for shape in shapes]
-        joined[name] = group.gather(inputs[name], counts, scale=1 / group.size)
+        joined[name] = group.gather(inputs[name], counts)
     return joined
 
 

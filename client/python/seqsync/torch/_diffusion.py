@@ -121,6 +121,8 @@ class Diffusion(Adapter):
         for i, axis in enumerate(itertools.chain(*gathers)):
             if axis is not None and not call.whole:
                 outputs[i], call.gathered = self._gather(outputs[i], axis.gather_dim), True
+                if call.step is None:  # all attention gathered its keys; backward needs a step
+                    self.begin(call, 1)
                 self.watch(call, outputs[i])
         if gathers and call.checking:
             raise _Gathered(outputs)

@@ -142,13 +142,13 @@ class Group:
         """A copy of `x` that passes the whole gradient back to it."""
         return _linear(x, torch.clone, self.mean) if x.requires_grad else x
 
-    def gather(self, x: Tensor, counts: Sequence[int], scale: float = 1.0) -> Tensor:
-        """The rows of all ranks in rank order. The gradient is multiplied by `scale`."""
-
-        def adjoint(grad: Tensor) -> Tensor:
-            return self._reduce_scatter(grad, counts).mul_(scale)
-
-        return _linear(x, lambda rows: self._all_gather(rows, counts), adjoint)
+    def gather(self, x: Tensor, counts: Sequence[int]) -> Tensor:
+        """The rows of all ranks in rank order."""
+        return _linear(
+            x,
+            lambda rows: self._all_gather(rows, counts),
+            lambda rows: self._reduce_scatter(rows, counts),
+        )
 
     def exchange(self, x: Tensor, send: Sequence[int], receive: Sequence[int]) -> Tensor:
         """An all-to-all: `send[r]` rows go to rank r, and `receive[r]` rows come from it."""

@@ -67,7 +67,7 @@ class _Call(Call):
         self.inputs = inputs
         self.masks: list[Described] = []
         self.shards: list[Tensor] = []  # other outputs of layers, which later layers may take
-        self.sharded = self.head_sharded = self.every_layer = False
+        self.sharded = self.head_sharded = self.every_layer = self.eager = self.has_loss = False
 
     def shard(self, x: Tensor) -> Tensor:
         """[batch or 1, tokens, ...] -> [1, rows, ...]"""
@@ -101,12 +101,12 @@ class _Call(Call):
         padding = self.padding()[samples].to(x.device)
 
         def check(grad: Tensor | None) -> None:
-            if grad is not None and (grad[padding].abs() > 0).any():
-                warnings.warn(
-                    "the loss depends on outputs at padded positions, which seqsync does not "
-                    "compute and returns as zeros; mask them to get the numbers of one process",
-                    stacklevel=1,
-                )
+            if grad is None or not (grad[padding].abs() > 0).any():
+                return
+            problem = "the loss depends on outputs at padded positions, which seqsync leaves zero"
+            if self.has_loss and not self.head_sharded:
+                raise UnsupportedError(f"{problem}; mask them in a loss of your own, or do not pad")
+            warnings.warn(f"{problem}; mask them to get the numbers of one process", stacklevel=1)
 
         if x.requires_grad and padding.any():
             x.register_hook(check)
@@ -197,6 +197,9 @@ class Transformers(Adapter):
                     inputs[name] = x
         if self.lengths and inputs.get("logits_to_keep", 0) != 0:
             raise UnsupportedError("logits_to_keep needs one sequence length on all ranks; pad")
+        pools = type(self.model).__name__.endswith("SequenceClassification")
+        if self.lengths and pools and inputs.get("input_ids") is None:
+            raise UnsupportedError("a classifier needs inputs_embeds of one length on all ranks")
         first = sum(samples for samples, _ in sizes[: group.rank])
         return _batch.concatenate(group, inputs, names), slice(first, first + len(main))
 
@@ -218,13 +221,19 @@ class Transformers(Adapter):
         for name in filter(option, ("output_attentions", "output_router_logits")):
             raise self.unsupported(self.model, f"cannot serve {name} on shards", "set it to False")
         drops = [value for key, value in vars(self.owner.config).items() if "layerdrop" in key]
+        drops_layers = self.parent.training and any(drops)
         call.every_layer = bool(
             option("output_hidden_states")
             or option("use_weighted_layer_sum")
             or len(self.layers) == 1
-            or (self.parent.training and any(drops))
+            or drops_layers
         )
+        call.eager = self.owner.config._attn_implementation == "eager"
         with self.calling(call):
+            if drops_layers:  # all ranks must skip the same ones
+                call.exit.enter_context(torch.random.fork_rng(devices=()))
+                seed = self.context._group.numbers(call.seed + self.context._steps)[0][0]
+                torch.default_generator.manual_seed(seed)
             if self._has_causal_head():
                 wrap(self.model.get_output_embeddings(), self._head)
                 call.exit.enter_context(patched(self.model, "_loss_function", self._loss))
@@ -233,6 +242,7 @@ class Transformers(Adapter):
                 raise self.unsupported(self.layers[-1], "was not called", "remove unused layers")
             if not isinstance(outputs, ModelOutput):
                 raise self.unsupported(self.model, "returns no ModelOutput", "return one")
+            call.has_loss = "loss" in outputs
             self._complete(call, outputs)
             self.watch(call, outputs)
         call.inputs = {}
@@ -361,7 +371,13 @@ class Transformers(Adapter):
         causal = mask == Mask.causal() or mask.first > 0 == mask.second
         if labels is None or labels.shape != valid.shape or not causal:
             return torch.zeros(0, dtype=torch.int64, device="cpu")
-        return ((labels.cpu() != IGNORE) & (valid.cumsum(1) == 0)).flatten().nonzero()[:, 0]
+        rows = ((labels.cpu() != IGNORE) & (valid.cumsum(1) == 0)).flatten().nonzero()[:, 0]
+        if call.eager and len(rows):  # there such a row sees all keys
+            raise UnsupportedError(
+                "left padding predicts a label, which eager attention computes from masked keys; "
+                f"set the label of each sample's first token to {IGNORE}, or use sdpa"
+            )
+        return rows
 
     def _norm(self, norm: nn.Module, args: Any, kwargs: Any) -> Wrapping:
         call: _Call | None = self.call
@@ -409,6 +425,9 @@ class Transformers(Adapter):
             problems.append("takes a mask tensor or an attention bias")
         if any(x.shape[0] != 1 or x.shape[2] != len(call.rows) for x in qkv):
             problems.append("attends to other tokens than those of its layer")
+        if getattr(module, "attn_temperature_tuning", False) and not module.use_rope:
+            if call.layout.total >= module.floor_scale:  # too far for the check to reach
+                problems.append("scales queries by positions that it counts itself")
         if problems:
             remedy = (
                 "seqsync computes plain self-attention with a 2-D attention_mask; run it unsplit"

@@ -64,8 +64,10 @@ def _sensitive(adapter: Adapter) -> Iterator[None]:
             module.training = False
         for zero in zeros:
             zero.copy_(0.02 * torch.randn(zero.shape, generator=generator, device="cpu"))
+        torch.clear_autocast_cache()
         yield
     finally:
+        torch.clear_autocast_cache()  # which holds casts of the filled parameters
         for module, training in modes.items():
             module.training = training
         for zero in zeros:
