@@ -23,7 +23,7 @@ PRELOAD = [
     "pytest",
 ]
 # Holds the daemons of `seqctl run` until the test closes the pipe.
-PLACEHOLDER = 'echo "$RANK $SEQSYNC_SOCKET"; cat "$0"'
+HOLD = 'echo "$RANK $SEQSYNC_SOCKET"; cat "$0"'
 
 
 def _rank_main(environment, pipe, function, arguments):
@@ -49,7 +49,7 @@ def _daemons(nodes, workers, fifo):
     """The socket of each rank."""
     os.mkfifo(fifo)
     command = [_library.NATIVE / "bin" / "seqctl", "run", "-n", str(nodes), "-w", str(workers)]
-    command += ["--prefix", "never", "--", "sh", "-c", PLACEHOLDER, fifo]
+    command += ["--prefix", "never", "--", "sh", "-c", HOLD, fifo]
     with open(fifo, "r+b", buffering=0) as hold:
         run = subprocess.Popen(
             command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
