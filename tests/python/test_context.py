@@ -206,6 +206,10 @@ def misuse():
         step.shard(x)
     with pytest.raises(seqsync.Error, match="started from a shard"), context.step(9) as step:
         block(step.shard(x), step.attention).sum().backward()
+    with context.step(9) as step:
+        loss = block.qkv(step.shard(x)).mean()
+    with pytest.raises(seqsync.Error, match="started from a shard"):
+        loss.backward()
     with pytest.raises(seqsync.UnsupportedError, match="float64"), context.step(9) as step:
         step.attention(*(x.double() for x in block.heads(step.shard(x))))
     with pytest.raises((ValueError, seqsync.Error), match="bad sample"), context.step(9) as step:

@@ -40,7 +40,7 @@ if args.tokens < 2 or args.steps < 1:
 texts = list(topics.values())
 if args.text:
     try:
-        texts = re.split(r"\n\s*\n", args.text.read_text("utf-8-sig"))
+        texts = re.split(r"\n\s*\n", args.text.read_text("utf-8-sig").strip())
     except (OSError, UnicodeError) as error:
         parser.error(f"cannot read {args.text} as UTF-8 text: {error}")
     if any("\0" in text for text in texts):

@@ -15,8 +15,9 @@ from seqsync.torch._group import Group
 from seqsync.torch._memory import on_host
 
 SAME_BATCH = (
-    "every rank must pass the same whole batch: use the same data and seed on all ranks, or pass "
-    "per_rank_batches=True to parallelize if each rank loads its own samples"
+    "every rank must pass the same whole batch: call parallelize before drawing data, pass it "
+    "per_rank_batches=True if each rank loads its own samples, and put calls of one rank alone "
+    "inside `with seqsync.torch.unsplit(model)`"
 )
 
 

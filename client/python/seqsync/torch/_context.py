@@ -207,6 +207,7 @@ class Context:
             raise
         self._steps += 1
         self._gradients.attach(self._job)
+        self._gradients.sharded = False
         self._step = Step(self, self._job, batch)
         return self._step
 

@@ -13,7 +13,7 @@ from torch.autograd.graph import get_gradient_edge
 from torch.utils.hooks import RemovableHandle
 
 from seqsync import _c
-from seqsync.errors import UnsupportedError
+from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._group import SUMMABLE, Group
 from seqsync.torch._job import Job
 from seqsync.torch._memory import borrow
@@ -24,6 +24,13 @@ BUCKET_BYTES = 25 << 20  # larger where the model would need more buckets than t
 def after_backward(callback: Callable[[], None]) -> None:
     """Runs `callback` at the end of the backward pass that is under way."""
     torch.autograd.Variable._execution_engine.queue_callback(callback)
+
+
+def from_shard() -> Error:
+    return Error(
+        "backward() started from a shard; compute the loss from the model's outputs, "
+        "or with step.sum, step.mean or step.gather"
+    )
 
 
 def own_parameters(module: nn.Module, world_size: int) -> list[nn.Parameter]:
@@ -85,6 +92,7 @@ class Gradients:
         self._waiting: dict[int, set[int]] = {}  # unsent buckets and what they wait for
         self._sent: list[int] = []
         self.queued = False
+        self.sharded = False  # the last step has shards, and no backward pass has entered it
 
     def track(self, parameters: list[nn.Parameter]) -> bool:
         """Follows the trainable ones of `parameters`. True if the buckets have changed."""
@@ -172,6 +180,8 @@ class Gradients:
     def finish(self) -> None:
         """Completes every gradient. Collective, at the end of a backward pass."""
         self.queued = False
+        if self.sharded:
+            raise from_shard()
         if not self.enabled or not self._parameters:
             return
         if any(p.grad is None and self._has_left(p) for p in self._parameters):

@@ -31,7 +31,7 @@ class Layout:
         if x.dim() == 0 or len(x) != self.total:
             raise Error(
                 f"expected one row for each of the batch's {self.total} tokens, "
-                f"but the tensor has shape {tuple(x.shape)}"
+                f"but the tensor has shape {tuple(x.shape)}; flatten [batch, tokens] into rows"
             )
         return x.index_select(0, self.mine.to(x.device))
 

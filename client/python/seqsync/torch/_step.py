@@ -17,7 +17,7 @@ from torch.nn import functional as F
 from seqsync import _c
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch import _attention
-from seqsync.torch._gradients import after_backward
+from seqsync.torch._gradients import after_backward, from_shard
 from seqsync.torch._job import Batch, Exchange, Job, Layer
 from seqsync.torch._layout import Layout
 from seqsync.torch._mask import Mask
@@ -68,6 +68,7 @@ class Step:
 
     def shard(self, x: Tensor) -> Tensor:
         """This rank's rows of the whole tensor `x`. `x` receives the whole gradient."""
+        self._context._gradients.sharded |= torch.is_grad_enabled() and not self._in_backward
         return self._layout.shard(self.replicate(x))
 
     def replicate(self, x: Tensor) -> Tensor:
@@ -258,10 +259,7 @@ class Step:
         if not self._open or key in self._differentiated:
             raise _ended()
         if not self._in_backward:
-            raise Error(
-                "backward() started from a shard; compute the loss from the model's outputs, "
-                "or with step.sum, step.mean or step.gather"
-            )
+            raise from_shard()
         self._differentiated.add(key)
         if exchange in self._published:
             self._published.remove(exchange)
@@ -278,6 +276,7 @@ class Step:
             raise _ended()
         if not self._in_backward:
             self._in_backward = self._context._gradients.queued = True
+            self._context._gradients.sharded = False
             after_backward(self._leave_backward)
 
     def _leave_backward(self) -> None:
@@ -326,8 +325,8 @@ class Step:
 def _ended() -> UnsupportedError:
     return UnsupportedError(
         "backward() reached a forward pass whose step has ended: each forward pass allows one "
-        "backward pass, before the model is called again; concatenate the batches into one call, "
-        "add the losses before backward(), and run no_grad passes first"
+        "backward pass, before the model is called again; for a loss over two batches, "
+        "concatenate them into one call, and make no_grad calls before it"
     )
 
 
