@@ -13,14 +13,10 @@
 
 #define HEAD_DIM_MAX 1024
 
-/*
- * Measured on a Zen 3 core with 512 KiB of L2 cache: the scores, 384 KiB, and one operand fit, and
- * OpenBLAS's packing is spread over enough rows. 256 x 256 is 2 to 4 % slower, and more than 1 MiB
- * of scores gains less than 2 %.
- */
-#define BLOCK_Q 384
+/* Scores and their gradients, 204 KiB each, fit an L2 cache of 512 KiB. */
+#define BLOCK_Q 192
 #define BLOCK_K 256
-#define GROUP 4
+#define GROUP 8
 #define ALIGNMENT 64
 
 static pthread_once_t kernels_text_once = PTHREAD_ONCE_INIT;
@@ -40,17 +36,20 @@ static size_t scratch_lay(struct seqsync_attention *attention, void *memory)
     size_t queries = (size_t)attention->block_q;
     size_t group = queries * (size_t)attention->group;
     size_t keys = (size_t)attention->block_k;
+    size_t stride = (size_t)attention->stride;
     size_t width = (size_t)attention->head_dim;
     size_t used = 0;
 
     attention->memory = memory;
-    attention->scores = scratch_take(memory, &used, queries * keys);
-    attention->d_scores = scratch_take(memory, &used, queries * keys);
+    attention->scores = scratch_take(memory, &used, queries * stride);
+    attention->d_scores = scratch_take(memory, &used, queries * stride);
     attention->q = scratch_take(memory, &used, group * width);
     attention->out = scratch_take(memory, &used, group * width);
     attention->d_o = scratch_take(memory, &used, queries * width);
     attention->k = scratch_take(memory, &used, keys * width);
     attention->v = scratch_take(memory, &used, keys * width);
+    attention->k_t = scratch_take(memory, &used, width * stride);
+    attention->v_t = scratch_take(memory, &used, width * stride);
     attention->d_k = scratch_take(memory, &used, keys * width);
     attention->d_v = scratch_take(memory, &used, keys * width);
     attention->row_max = scratch_take(memory, &used, group);
@@ -88,6 +87,7 @@ int seqsync_attention_new(const struct seqsync_attention_shape *shape,
     attention->kernels = kernels_get();
     attention->block_q = BLOCK_Q;
     attention->block_k = BLOCK_K;
+    attention->stride = BLOCK_K + ALIGNMENT / sizeof(float);
     attention->group = GROUP;
     memory = aligned_alloc(ALIGNMENT, scratch_lay(attention, /* memory= */ NULL));
     if (!memory) {

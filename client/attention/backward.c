@@ -49,13 +49,15 @@ static void backward_block(const struct backward *backward, int32_t head, const 
                            int64_t k_begin)
 {
     struct seqsync_attention *attention = backward->attention;
-    int64_t skip = (block->rect.k_begin - k_begin) * attention->head_dim;
+    int64_t column = block->rect.k_begin - k_begin;
+    int64_t skip = column * attention->head_dim;
     struct score_block scores = block_view(attention, block);
 
     load_rows(backward, head, block);
-    block_scores(attention, block, attention->scale_log2, attention->q, attention->k + skip,
+    block_scores(attention, block, attention->scale_log2, attention->q, attention->k_t + column,
                  attention->scores);
-    block_scores(attention, block, 1.0f, attention->d_o, attention->v + skip, attention->d_scores);
+    block_scores(attention, block, 1.0f, attention->d_o, attention->v_t + column,
+                 attention->d_scores);
     attention->kernels->softmax_gradient(&scores, attention->d_scores, attention->row_max,
                                          attention->row_sum);
     block_add_transposed(attention, block, 1.0f, attention->scores, attention->d_o,
@@ -84,7 +86,8 @@ static bool backward_keys(const struct backward *backward, int32_t head, int64_t
         }
         if (!any) {
             block_pack(attention->k, &backward->k, begin, end, attention->head_dim);
-            block_pack(attention->v, &backward->v, begin, end, attention->head_dim);
+            block_pack_transposed(attention, attention->k_t, &backward->k, begin, end);
+            block_pack_transposed(attention, attention->v_t, &backward->v, begin, end);
             memset(attention->d_k, 0, bytes);
             memset(attention->d_v, 0, bytes);
             any = true;

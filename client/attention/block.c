@@ -8,10 +8,9 @@
  */
 #include "client/attention/block.h"
 
-#include <cblas.h>
 #include <string.h>
 
-/* Rows of a stripe: fewer make OpenBLAS slower than the columns saved are worth. */
+/* Rows of a stripe: fewer make the products slower than the columns saved are worth. */
 #define STRIPE_ROWS 96
 
 bool block_init(struct block *ret, struct seqsync_attention *attention, const struct band *band,
@@ -34,7 +33,7 @@ struct score_block block_view(const struct seqsync_attention *attention, const s
 {
     return (struct score_block){
         .scores = attention->scores,
-        .stride = attention->block_k,
+        .stride = attention->stride,
         .rows = block->rows,
         .columns = block->columns,
         .first = attention->first,
@@ -48,6 +47,16 @@ void block_pack(float *to, const struct head_rows *rows, int64_t begin, int64_t 
     for (int64_t r = begin; r < end; r++) {
         memcpy(to + (r - begin) * head_dim, rows->data + r * rows->stride,
                (size_t)head_dim * sizeof(*to));
+    }
+}
+
+void block_pack_transposed(const struct seqsync_attention *attention, float *to,
+                           const struct head_rows *rows, int64_t begin, int64_t end)
+{
+    for (int64_t r = begin; r < end; r++) {
+        for (int64_t i = 0; i < attention->head_dim; i++) {
+            to[i * attention->stride + r - begin] = rows->data[r * rows->stride + i];
+        }
     }
 }
 
@@ -102,18 +111,23 @@ void block_scores(const struct seqsync_attention *attention, const struct block 
                   const float *a, const float *b, float *scores)
 {
     int32_t head_dim = attention->head_dim;
-    int64_t stride = attention->block_k;
+    int64_t stride = attention->stride;
 
-    /* OpenBLAS clears its result four times as slowly as memset, which costs as much as the whole
-     * softmax. */
-    memset(scores, 0, (size_t)(block->rows * stride) * sizeof(*scores));
     for (int32_t row = 0; row < block->rows;) {
         struct stripe stripe = stripe_at(attention, block, row);
 
-        cblas_sgemm(CblasRowMajor, CblasNoTrans, CblasTrans, stripe.end - stripe.begin,
-                    stripe.columns, head_dim, alpha, a + (int64_t)stripe.begin * head_dim, head_dim,
-                    b + (int64_t)stripe.first * head_dim, head_dim, 1.0f,
-                    scores + stripe.begin * stride + stripe.first, (blasint)stride);
+        attention->kernels->multiply(
+            &(struct product){.rows = stripe.end - stripe.begin,
+                              .columns = stripe.columns,
+                              .depth = head_dim,
+                              .alpha = alpha,
+                              .a = a + (int64_t)stripe.begin * head_dim,
+                              .a_row_stride = head_dim,
+                              .a_column_stride = 1,
+                              .b = b + stripe.first,
+                              .b_stride = stride,
+                              .c = scores + stripe.begin * stride + stripe.first,
+                              .c_stride = stride});
         row = stripe.end;
     }
 }
@@ -128,7 +142,7 @@ static void add_seen(const struct seqsync_attention *attention, const struct blo
 
     for (int32_t r = 0; r < block->rows; r++) {
         for (int32_t c = attention->first[r]; c < attention->last[r]; c++) {
-            float weight = alpha * weights[r * (int64_t)attention->block_k + c];
+            float weight = alpha * weights[r * (int64_t)attention->stride + c];
             const float *source = from + (int64_t)(transposed ? r : c) * head_dim;
             float *target = to + (transposed ? c : r) * to_stride;
 
@@ -143,7 +157,7 @@ void block_add(const struct seqsync_attention *attention, const struct block *bl
                const float *weights, const float *from, float *to, int64_t to_stride)
 {
     int32_t head_dim = attention->head_dim;
-    int64_t stride = attention->block_k;
+    int64_t stride = attention->stride;
 
     if (block->cut && !all_finite(from, (int64_t)block->columns * head_dim)) {
         add_seen(attention, block, alpha, weights, from, to, to_stride, /* transposed= */ false);
@@ -152,10 +166,19 @@ void block_add(const struct seqsync_attention *attention, const struct block *bl
     for (int32_t row = 0; row < block->rows;) {
         struct stripe stripe = stripe_at(attention, block, row);
 
-        cblas_sgemm(CblasRowMajor, CblasNoTrans, CblasNoTrans, stripe.end - stripe.begin, head_dim,
-                    stripe.columns, alpha, weights + stripe.begin * stride + stripe.first,
-                    (blasint)stride, from + (int64_t)stripe.first * head_dim, head_dim, 1.0f,
-                    to + stripe.begin * to_stride, (blasint)to_stride);
+        attention->kernels->multiply(
+            &(struct product){.rows = stripe.end - stripe.begin,
+                              .columns = head_dim,
+                              .depth = stripe.columns,
+                              .alpha = alpha,
+                              .add = true,
+                              .a = weights + stripe.begin * stride + stripe.first,
+                              .a_row_stride = stride,
+                              .a_column_stride = 1,
+                              .b = from + (int64_t)stripe.first * head_dim,
+                              .b_stride = head_dim,
+                              .c = to + stripe.begin * to_stride,
+                              .c_stride = to_stride});
         row = stripe.end;
     }
 }
@@ -164,7 +187,7 @@ void block_add_transposed(const struct seqsync_attention *attention, const struc
                           float alpha, const float *weights, const float *from, float *to)
 {
     int32_t head_dim = attention->head_dim;
-    int64_t stride = attention->block_k;
+    int64_t stride = attention->stride;
 
     if (block->cut && !all_finite(from, (int64_t)block->rows * head_dim)) {
         add_seen(attention, block, alpha, weights, from, to, head_dim, /* transposed= */ true);
@@ -173,11 +196,19 @@ void block_add_transposed(const struct seqsync_attention *attention, const struc
     for (int32_t row = 0; row < block->rows;) {
         struct stripe stripe = stripe_at(attention, block, row);
 
-        cblas_sgemm(CblasRowMajor, CblasTrans, CblasNoTrans, stripe.columns, head_dim,
-                    stripe.end - stripe.begin, alpha,
-                    weights + stripe.begin * stride + stripe.first, (blasint)stride,
-                    from + (int64_t)stripe.begin * head_dim, head_dim, 1.0f,
-                    to + (int64_t)stripe.first * head_dim, head_dim);
+        attention->kernels->multiply(
+            &(struct product){.rows = stripe.columns,
+                              .columns = head_dim,
+                              .depth = stripe.end - stripe.begin,
+                              .alpha = alpha,
+                              .add = true,
+                              .a = weights + stripe.begin * stride + stripe.first,
+                              .a_row_stride = 1,
+                              .a_column_stride = stride,
+                              .b = from + (int64_t)stripe.begin * head_dim,
+                              .b_stride = head_dim,
+                              .c = to + (int64_t)stripe.first * head_dim,
+                              .c_stride = head_dim});
         row = stripe.end;
     }
 }

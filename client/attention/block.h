@@ -3,9 +3,8 @@
  * head's rows into it, and matrix products of a block that keep hidden values out.
  *
  * A block is at most block_q queries times block_k keys of one head. Rows of Q, K, V and dO are
- * copied into contiguous scratch first: OpenBLAS packs its operands anyway, and reads a head's rows
- * at the stride of all heads, often a power of two, 2 to 4 % slower (measured for whole products,
- * head_dim 64 and 128).
+ * copied into contiguous scratch first: read at the stride of all heads, often a power of
+ * two, they would fall into few cache sets.
  */
 #ifndef SEQSYNC_ATTENTION_BLOCK_H
 #define SEQSYNC_ATTENTION_BLOCK_H
@@ -27,7 +26,8 @@ struct seqsync_attention {
     const struct kernels *kernels;
     int32_t block_q;
     int32_t block_k;
-    int32_t group; /* forward: blocks of queries that share one copy of a block of keys */
+    int32_t stride; /* of a row of block_k columns; not a power of two */
+    int32_t group;  /* forward: blocks of queries that share one copy of a block of keys */
 
     /* One allocation, at @memory; each array aligned to 64 bytes. */
     void *memory;
@@ -38,6 +38,8 @@ struct seqsync_attention {
     float *d_o;      /* block_q x head_dim */
     float *k;        /* block_k x head_dim */
     float *v;        /* block_k x head_dim */
+    float *k_t;      /* head_dim x block_k */
+    float *v_t;      /* head_dim x block_k */
     float *d_k;      /* block_k x head_dim */
     float *d_v;      /* block_k x head_dim */
     float *row_max;  /* group * block_q; backward: the shift */
@@ -78,13 +80,17 @@ struct score_block block_view(const struct seqsync_attention *attention, const s
 void block_pack(float *to, const struct head_rows *rows, int64_t begin, int64_t end,
                 int32_t head_dim);
 
+/* Copies rows begin .. end of @rows into the columns of @to, which is head_dim x block_k. */
+void block_pack_transposed(const struct seqsync_attention *attention, float *to,
+                           const struct head_rows *rows, int64_t begin, int64_t end);
+
 /* The size of equal pieces, at most @most long, into which @count is cut; a multiple of 16 unless
  * one is enough. */
 int64_t block_size(int64_t count, int32_t most);
 
 /*
- * scores = alpha * a b^T; a: rows x head_dim, b: columns x head_dim, both contiguous. Of the hidden
- * pairs some are computed, others left as they are.
+ * scores = alpha * a b; a: rows x head_dim, contiguous; b: from block_pack_transposed(). Of the
+ * hidden pairs some are computed, others left as they are.
  */
 void block_scores(const struct seqsync_attention *attention, const struct block *block, float alpha,
                   const float *a, const float *b, float *scores);

@@ -82,11 +82,12 @@ static void forward_block(const struct forward *forward, const struct block *blo
     struct seqsync_attention *attention = forward->attention;
     int64_t row = block->rect.q_begin - forward->begin;
     int64_t at_q = row * attention->head_dim;
-    int64_t at_k = (block->rect.k_begin - k_begin) * attention->head_dim;
+    int64_t column = block->rect.k_begin - k_begin;
+    int64_t at_k = column * attention->head_dim;
     struct score_block scores = block_view(attention, block);
 
-    block_scores(attention, block, attention->scale_log2, attention->q + at_q, attention->k + at_k,
-                 attention->scores);
+    block_scores(attention, block, attention->scale_log2, attention->q + at_q,
+                 attention->k_t + column, attention->scores);
     attention->kernels->softmax(&scores, attention->row_max + row, attention->row_sum + row,
                                 attention->out + at_q, attention->head_dim);
     block_add(attention, block, 1.0f, attention->scores, attention->v + at_k, attention->out + at_q,
@@ -102,7 +103,7 @@ static void forward_keys(const struct forward *forward, int64_t begin, int64_t e
     if (!band_trim(&forward->band, &seen)) {
         return;
     }
-    block_pack(attention->k, &forward->k, seen.k_begin, seen.k_end, attention->head_dim);
+    block_pack_transposed(attention, attention->k_t, &forward->k, seen.k_begin, seen.k_end);
     block_pack(attention->v, &forward->v, seen.k_begin, seen.k_end, attention->head_dim);
     for (int64_t at = forward->begin; at < forward->end; at += forward->size_q) {
         struct band_rect rect = {at, min_i64(at + forward->size_q, forward->end), seen.k_begin,

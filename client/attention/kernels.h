@@ -1,5 +1,5 @@
 /*
- * The passes over a block of scores that BLAS does not have. One source, kernels_body.h, compiled
+ * Matrix products and the passes over a block of scores. One source, kernels_body.h, compiled
  * for several vector widths; kernels_get() picks the widest that the processor runs. Free functions
  * on plain arrays, no allocation.
  *
@@ -9,6 +9,7 @@
 #ifndef SEQSYNC_ATTENTION_KERNELS_H
 #define SEQSYNC_ATTENTION_KERNELS_H
 
+#include <stdbool.h>
 #include <stdint.h>
 
 struct score_block {
@@ -20,8 +21,26 @@ struct score_block {
     const int32_t *last;
 };
 
+/* C = alpha A B, or C += alpha A B. Rows of B and C are contiguous; one stride of A is 1. */
+struct product {
+    int64_t rows;    /* of A and C */
+    int64_t columns; /* of B and C */
+    int64_t depth;   /* columns of A and rows of B, at least 1 */
+    float alpha;
+    bool add;
+    const float *a;
+    int64_t a_row_stride;
+    int64_t a_column_stride;
+    const float *b;
+    int64_t b_stride;
+    float *c;
+    int64_t c_stride;
+};
+
 struct kernels {
     const char *name;
+
+    void (*multiply)(const struct product *product);
 
     /*
      * Online softmax of one more block (Milakov & Gimelshein, section 3): raises row_max to the

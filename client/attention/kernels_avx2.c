@@ -61,6 +61,9 @@ KERNEL_TARGET static inline float vec_reduce_add(vec x)
     return _mm_cvtss_f32(s);
 }
 
+#define TILE_VECTORS 2
+#include "client/attention/multiply_body.h"
+
 #include "client/attention/kernels_body.h"
 #else
 typedef int kernels_avx2_are_for_x86_64;

@@ -27,6 +27,9 @@ typedef __m512 vec;
 #define vec_reduce_max(x) _mm512_reduce_max_ps(x)
 #define vec_reduce_add(x) _mm512_reduce_add_ps(x)
 
+#define TILE_VECTORS 4
+#include "client/attention/multiply_body.h"
+
 #include "client/attention/kernels_body.h"
 #else
 typedef int kernels_avx512_are_for_x86_64;

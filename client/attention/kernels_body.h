@@ -3,7 +3,8 @@
  * (a string), KERNEL_TABLE (the struct kernels to define), KERNEL_TARGET (function attributes), the
  * type vec of VEC_WIDTH floats, and the operations used below: vec_part_load(p, n, fill) and
  * vec_part_store(p, n, x) touch only n < VEC_WIDTH floats, and vec_max(a, b) and vec_min(a, b)
- * return b if either is NaN, as the x86 instructions do, so that NaN gets through.
+ * return b if either is NaN, as the x86 instructions do, so that NaN gets through. The including
+ * file also defines multiply().
  */
 #include <math.h>
 #include <string.h>
@@ -183,6 +184,7 @@ KERNEL_TARGET static void blend(float *out, float a, const float *add, float b, 
 
 const struct kernels KERNEL_TABLE = {
     .name = KERNEL_NAME,
+    .multiply = multiply,
     .softmax = softmax,
     .softmax_gradient = softmax_gradient,
     .blend = blend,

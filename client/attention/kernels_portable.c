@@ -2,6 +2,7 @@
  * others. */
 #include "client/attention/kernels.h"
 
+#include <cblas.h>
 #include <math.h>
 #include <string.h>
 
@@ -88,6 +89,16 @@ static inline float vec_reduce_max(vec x)
 static inline float vec_reduce_add(vec x)
 {
     return x;
+}
+
+static void multiply(const struct product *p)
+{
+    const bool transposed = p->a_column_stride != 1;
+
+    cblas_sgemm(CblasRowMajor, transposed ? CblasTrans : CblasNoTrans, CblasNoTrans,
+                (blasint)p->rows, (blasint)p->columns, (blasint)p->depth, p->alpha, p->a,
+                (blasint)(transposed ? p->a_column_stride : p->a_row_stride), p->b,
+                (blasint)p->b_stride, p->add ? 1.0f : 0.0f, p->c, (blasint)p->c_stride);
 }
 
 #include "client/attention/kernels_body.h"

@@ -1,5 +1,5 @@
 /*
- * Blockwise attention on OpenBLAS: forward and backward over a list of tiles, with running
+ * Blockwise attention on the CPU: forward and backward over a list of tiles, with running
  * log-sum-exp, never an S x S matrix. A library of its own, libseqsync-attention, so that
  * libseqsync brings no OpenBLAS with it.
  *

@@ -192,10 +192,67 @@ static void powers_of_two_are_within_three_units_of_the_last_place(void **state)
     }
 }
 
+/* Small integers, so every order of summation gives the same exact result. */
+static void check_product(const struct kernels *kernels, int64_t rows, int64_t columns,
+                          int64_t depth, bool transposed, bool add)
+{
+    enum { SIDE = 200 };
+    static float a[SIDE * SIDE];
+    static float b[SIDE * SIDE];
+    static float c[SIDE * SIDE];
+    const struct product p = {.rows = rows,
+                              .columns = columns,
+                              .depth = depth,
+                              .alpha = 0.5f,
+                              .add = add,
+                              .a = a,
+                              .a_row_stride = transposed ? 1 : SIDE,
+                              .a_column_stride = transposed ? SIDE : 1,
+                              .b = b,
+                              .b_stride = SIDE,
+                              .c = c,
+                              .c_stride = SIDE};
+
+    for (int i = 0; i < SIDE * SIDE; i++) {
+        a[i] = (float)(i % 13 - 6);
+        b[i] = i % SIDE < columns && i / SIDE < depth ? (float)(i % 7 - 3) : NAN;
+        c[i] = 1000;
+    }
+    kernels->multiply(&p);
+    for (int64_t r = 0; r <= rows; r++) {
+        for (int64_t n = 0; n <= columns; n++) {
+            bool inside = r < rows && n < columns;
+            float right = inside && !add ? 0 : 1000;
+
+            for (int64_t k = 0; inside && k < depth; k++) {
+                right += 0.5f * a[r * p.a_row_stride + k * p.a_column_stride] * b[k * SIDE + n];
+            }
+            assert_true(c[r * SIDE + n] == right);
+        }
+    }
+}
+
+static void products_are_exact_and_stay_inside_their_matrices(void **state)
+{
+    static const int64_t shapes[][3] = {{1, 1, 1},     {6, 64, 96},  {5, 7, 3},
+                                        {13, 119, 97}, {7, 48, 199}, {12, 17, 64}};
+
+    (void)state;
+    for (size_t k = 0; k < sizeof(names) / sizeof(names[0]); k++) {
+        const struct kernels *kernels = kernels_find(names[k]);
+
+        for (size_t i = 0; kernels && i < 4 * sizeof(shapes) / sizeof(shapes[0]); i++) {
+            check_product(kernels, shapes[i / 4][0], shapes[i / 4][1], shapes[i / 4][2], i & 1,
+                          i & 2);
+        }
+    }
+}
+
 int main(int argc, char **argv)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(every_kernel_set_agrees_with_double_precision),
+        cmocka_unit_test(products_are_exact_and_stay_inside_their_matrices),
         cmocka_unit_test(a_seen_nan_reaches_the_sum_and_the_gradient),
         cmocka_unit_test(powers_of_two_are_within_three_units_of_the_last_place),
     };
