@@ -1,14 +1,14 @@
 /* seqsyncd: one per node. argv -> config -> build -> run -> exit code. */
+#include "daemon/driver/driver.h"
 #include "daemon/host/config.h"
 #include "daemon/host/log.h"
 #include "daemon/host/notify.h"
 #include "daemon/host/signals.h"
 #include "daemon/host/tcp.h"
-#include "daemon/io/curve.h"
-#include "daemon/io/driver.h"
-#include "daemon/io/endpoint.h"
-#include "daemon/io/loop.h"
-#include "daemon/io/watchdog.h"
+#include "daemon/net/zmq/curve.h"
+#include "daemon/net/zmq/endpoint.h"
+#include "daemon/runtime/loop.h"
+#include "daemon/runtime/watchdog.h"
 
 #include <errno.h>
 #include <fcntl.h>

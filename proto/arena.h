@@ -12,7 +12,8 @@
  *                   berths
  *   short     job on one node: where its ranks reduce small values among themselves
  *   sums      likewise, for small buckets: who has contributed, and the results. These two are the
- *             only ones that several processes write, see client/lib/short.h and short_bucket.h
+ *             only ones that several processes write, see client/lib/intranode/short.h and
+ * short_bucket.h
  *
  * A ready word holds the low 32 bits of the step (or round) that it is ready for; equality is
  * readiness. Words are written with release order and FUTEX_WAKE (shared), waited on with

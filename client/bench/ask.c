@@ -1,6 +1,6 @@
 /* What only the daemon knows, asked as seqctl asks. A daemon that does not answer costs figures and
  * not the run: its admin socket may be another group's. */
-#include "client/ctl/ask.h"
+#include "client/ctl/common/ask.h"
 
 #include "client/bench/bench.h"
 

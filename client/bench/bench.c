@@ -1,6 +1,6 @@
 #include "client/bench/bench.h"
 
-#include "client/ctl/error.h"
+#include "client/ctl/common/error.h"
 #include "client/exit_status.h"
 
 #include <jansson.h>

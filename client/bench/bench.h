@@ -8,8 +8,8 @@
  *
  * Rank 0 writes to standard output, a JSON object a line: {"figure", "value", "unit", "least",
  * "most", "samples"}, {"fact", "value"}, {"note", "degraded"}. Whichever rank fails writes the
- * object of client/ctl/error.h, and exits with the status that its error has. All calls are made by
- * all ranks in the same order, except where it is said. One thread.
+ * object of client/ctl/common/error.h, and exits with the status that its error has. All calls are
+ * made by all ranks in the same order, except where it is said. One thread.
  */
 #ifndef SEQSYNC_CLIENT_BENCH_BENCH_H
 #define SEQSYNC_CLIENT_BENCH_BENCH_H

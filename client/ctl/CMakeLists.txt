@@ -1,5 +1,5 @@
 # seqctl. Everything but main is a library, so that its tests link it.
-file(GLOB sources CONFIGURE_DEPENDS *.c)
+file(GLOB_RECURSE sources CONFIGURE_DEPENDS *.c)
 list(REMOVE_ITEM sources ${CMAKE_CURRENT_SOURCE_DIR}/main.c)
 seqsync_static(seqsync_ctl SOURCES ${sources}
     LINK seqsync_proto seqsync_plan PkgConfig::ZMQ PkgConfig::JANSSON PkgConfig::SMARTCOLS

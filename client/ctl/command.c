@@ -1,10 +1,10 @@
 #include "client/ctl/command.h"
 
-#include "client/ctl/bench.h"
-#include "client/ctl/guard.h"
-#include "client/ctl/plan.h"
-#include "client/ctl/run.h"
-#include "client/ctl/show.h"
+#include "client/ctl/bench/bench.h"
+#include "client/ctl/common/show.h"
+#include "client/ctl/plan/plan.h"
+#include "client/ctl/run/guard.h"
+#include "client/ctl/run/run.h"
 
 #include <seqsync/types.h>
 #include <stddef.h>

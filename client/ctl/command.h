@@ -5,8 +5,8 @@
 #ifndef SEQSYNC_CTL_COMMAND_H
 #define SEQSYNC_CTL_COMMAND_H
 
-#include "client/ctl/ctl.h"
-#include "client/ctl/error.h"
+#include "client/ctl/common/ctl.h"
+#include "client/ctl/common/error.h"
 
 enum option_kind {
     OPTION_FLAG,     /* bool */

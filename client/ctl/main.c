@@ -1,6 +1,6 @@
 /* seqctl: asks seqsync daemons, and runs jobs with daemons of its own. See seqctl(1). */
 #include "client/ctl/command.h"
-#include "client/ctl/error.h"
+#include "client/ctl/common/error.h"
 
 #include <errno.h>
 #include <langinfo.h>

@@ -1,7 +1,7 @@
 /* From argv to struct ctl, along the command table. */
 #include "client/ctl/command.h"
 
-#include "client/ctl/text.h"
+#include "client/ctl/common/text.h"
 
 #include <getopt.h>
 #include <string.h>

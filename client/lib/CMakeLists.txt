@@ -1,4 +1,4 @@
-file(GLOB sources CONFIGURE_DEPENDS *.c)
+file(GLOB sources CONFIGURE_DEPENDS *.c intranode/*.c)
 # status.c is a source here and not taken from the archive, since what it defines is to be exported.
 add_library(seqsync SHARED ${sources} ${CMAKE_SOURCE_DIR}/proto/status.c)
 target_include_directories(seqsync PUBLIC $<BUILD_INTERFACE:${CMAKE_SOURCE_DIR}/include>

@@ -2,10 +2,10 @@
 #ifndef SEQSYNC_LIB_SESSION_PRIVATE_H
 #define SEQSYNC_LIB_SESSION_PRIVATE_H
 
+#include "client/lib/intranode/short.h"
+#include "client/lib/intranode/short_bucket.h"
 #include "client/lib/segment.h"
 #include "client/lib/share.h"
-#include "client/lib/short.h"
-#include "client/lib/short_bucket.h"
 #include "proto/arena.h"
 #include "proto/frame.h"
 #include "proto/part.h"

@@ -1,6 +1,6 @@
 /* Waiting for words in shared memory. */
+#include "client/lib/intranode/spin.h"
 #include "client/lib/session_private.h"
-#include "client/lib/spin.h"
 
 #include <errno.h>
 #include <limits.h>

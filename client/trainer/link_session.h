@@ -10,9 +10,9 @@
 #include <seqsync/gradient.h>
 #include <seqsync/plan.h>
 
-#include "client/trainer/link.h"
-#include "client/trainer/model.h"
-#include "client/trainer/part.h"
+#include "client/trainer/model/link.h"
+#include "client/trainer/model/model.h"
+#include "client/trainer/model/part.h"
 
 struct link_session {
     struct link link;                /* first: the model's view */

@@ -7,9 +7,9 @@
 
 #include <seqsync/types.h>
 
-#include "client/trainer/model.h"
-#include "client/trainer/optimizer.h"
-#include "client/trainer/scene.h"
+#include "client/trainer/data/scene.h"
+#include "client/trainer/learn/optimizer.h"
+#include "client/trainer/model/model.h"
 
 #define OPTIONS_REASON_BYTES 256
 

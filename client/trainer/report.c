@@ -3,10 +3,10 @@
 #include <stdlib.h>
 #include <sys/stat.h>
 
-#include "client/trainer/memory.h"
-#include "client/trainer/picture.h"
+#include "client/trainer/output/memory.h"
+#include "client/trainer/output/picture.h"
+#include "client/trainer/output/whole_file.h"
 #include "client/trainer/trainer.h"
-#include "client/trainer/whole_file.h"
 
 #define CURVE_WIDTH 720
 #define CURVE_HEIGHT 320

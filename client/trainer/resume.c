@@ -5,9 +5,9 @@
 #include <string.h>
 #include <sysexits.h>
 
-#include "client/trainer/checkpoint.h"
+#include "client/trainer/output/checkpoint.h"
+#include "client/trainer/output/whole_file.h"
 #include "client/trainer/trainer.h"
-#include "client/trainer/whole_file.h"
 
 static struct checkpoint checkpoint_of(struct trainer *trainer)
 {

@@ -9,7 +9,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 
-#include "client/trainer/loss.h"
+#include "client/trainer/learn/loss.h"
 
 struct sequences;
 struct trainer;

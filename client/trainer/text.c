@@ -6,9 +6,9 @@
 #include <string.h>
 #include <sysexits.h>
 
-#include "client/trainer/digest.h"
-#include "client/trainer/noise.h"
-#include "client/trainer/predict.h"
+#include "client/trainer/data/digest.h"
+#include "client/trainer/learn/noise.h"
+#include "client/trainer/learn/predict.h"
 #include "client/trainer/trainer.h"
 
 /* Steps of an evaluation. Each has a batch of held-out documents, as long as there are more. */

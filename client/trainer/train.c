@@ -1,7 +1,7 @@
 #include <stdio.h>
 #include <time.h>
 
-#include "client/trainer/noise.h"
+#include "client/trainer/learn/noise.h"
 #include "client/trainer/trainer.h"
 
 static uint64_t clock_ns(clockid_t clock)

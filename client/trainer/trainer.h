@@ -12,14 +12,14 @@
 
 #include <seqsync/session.h>
 
-#include "client/trainer/corpus.h"
-#include "client/trainer/gallery.h"
+#include "client/trainer/data/corpus.h"
+#include "client/trainer/learn/optimizer.h"
 #include "client/trainer/link_session.h"
-#include "client/trainer/optimizer.h"
+#include "client/trainer/model/pass.h"
 #include "client/trainer/options.h"
-#include "client/trainer/pass.h"
-#include "client/trainer/progress.h"
-#include "client/trainer/summary.h"
+#include "client/trainer/output/gallery.h"
+#include "client/trainer/output/progress.h"
+#include "client/trainer/output/summary.h"
 #include "client/trainer/task.h"
 
 struct failure {

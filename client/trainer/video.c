@@ -6,10 +6,10 @@
 #include <string.h>
 #include <sysexits.h>
 
-#include "client/trainer/clip.h"
-#include "client/trainer/digest.h"
-#include "client/trainer/flow.h"
-#include "client/trainer/noise.h"
+#include "client/trainer/data/clip.h"
+#include "client/trainer/data/digest.h"
+#include "client/trainer/learn/flow.h"
+#include "client/trainer/learn/noise.h"
 #include "client/trainer/trainer.h"
 
 static int32_t longer(int32_t a, int32_t b)

@@ -11,7 +11,7 @@
 #ifndef SEQSYNC_CLUSTER_CONTROL_LOG_H
 #define SEQSYNC_CLUSTER_CONTROL_LOG_H
 
-#include "daemon/core/message.h"
+#include "daemon/core/types/message.h"
 
 struct control_log_ops {
     /* Sends a committed entry to a member. */

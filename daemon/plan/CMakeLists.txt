@@ -1,2 +1,2 @@
-file(GLOB sources CONFIGURE_DEPENDS *.c)
+file(GLOB_RECURSE sources CONFIGURE_DEPENDS *.c)
 seqsync_static(seqsync_plan SOURCES ${sources} LINK seqsync_base m)

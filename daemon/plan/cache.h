@@ -9,7 +9,7 @@
 
 #include <stdbool.h>
 
-#include "daemon/plan/plan.h"
+#include "daemon/plan/model/plan.h"
 
 #define PLAN_CACHE_MAX 64
 

@@ -4,9 +4,9 @@
 
 #include "daemon/base/err.h"
 #include "daemon/base/vec.h"
-#include "daemon/plan/cost.h"
-#include "daemon/plan/geometry.h"
-#include "daemon/plan/search.h"
+#include "daemon/plan/cost/cost.h"
+#include "daemon/plan/model/geometry.h"
+#include "daemon/plan/search/search.h"
 
 /* Pieces that a zigzag cut may have, for each rank, to be worth a look: with more, sequences are so
  * many that others are mostly as even, and read less. */

@@ -29,7 +29,7 @@
 
 #include <stdbool.h>
 
-#include "daemon/plan/placement.h"
+#include "daemon/plan/placement/placement.h"
 
 /* What a placement is judged by. */
 struct choice_price {

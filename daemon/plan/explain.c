@@ -1,6 +1,6 @@
 #include "daemon/plan/explain.h"
 
-#include "daemon/plan/geometry.h"
+#include "daemon/plan/model/geometry.h"
 
 void explain_ranks(const struct plan *plan, uint32_t space, int64_t row_bytes,
                    struct explain_rank *ret)

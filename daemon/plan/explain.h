@@ -2,7 +2,7 @@
 #ifndef SEQSYNC_PLAN_EXPLAIN_H
 #define SEQSYNC_PLAN_EXPLAIN_H
 
-#include "daemon/plan/plan.h"
+#include "daemon/plan/model/plan.h"
 
 /*
  * What one rank holds, computes and exchanges in one space, for one forward pass of one layer. In

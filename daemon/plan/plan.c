@@ -1,19 +1,19 @@
-#include "daemon/plan/plan.h"
+#include "daemon/plan/model/plan.h"
 
 #include <assert.h>
 #include <string.h>
 
 #include "daemon/base/err.h"
 #include "daemon/base/vec.h"
-#include "daemon/plan/digest.h"
-#include "daemon/plan/geometry.h"
-#include "daemon/plan/loan.h"
-#include "daemon/plan/move.h"
-#include "daemon/plan/need.h"
-#include "daemon/plan/placement.h"
-#include "daemon/plan/seen.h"
-#include "daemon/plan/sum.h"
-#include "daemon/plan/tiling.h"
+#include "daemon/plan/model/digest.h"
+#include "daemon/plan/model/geometry.h"
+#include "daemon/plan/placement/placement.h"
+#include "daemon/plan/schedule/loan.h"
+#include "daemon/plan/schedule/move.h"
+#include "daemon/plan/schedule/need.h"
+#include "daemon/plan/schedule/seen.h"
+#include "daemon/plan/schedule/sum.h"
+#include "daemon/plan/schedule/tiling.h"
 
 static void *copy_array(const void *items, size_t count, size_t size)
 {

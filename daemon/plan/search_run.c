@@ -2,7 +2,7 @@
 #include "daemon/base/err.h"
 #include "daemon/plan/bracket.h"
 #include "daemon/plan/choice.h"
-#include "daemon/plan/search.h"
+#include "daemon/plan/search/search.h"
 
 /* Moves for each slice, and in all, where the input does not say how many. A move looks at all
  * slices of a rank or two: where they have more than some, there are fewer moves. */

@@ -5,11 +5,11 @@
 
 #include "daemon/base/err.h"
 #include "daemon/base/vec.h"
-#include "daemon/plan/deal.h"
-#include "daemon/plan/heads.h"
-#include "daemon/plan/placement.h"
-#include "daemon/plan/profile.h"
-#include "daemon/plan/temporal.h"
+#include "daemon/plan/cost/heads.h"
+#include "daemon/plan/cost/temporal.h"
+#include "daemon/plan/model/profile.h"
+#include "daemon/plan/placement/deal.h"
+#include "daemon/plan/placement/placement.h"
 
 /* What the formulas need. */
 struct setting {

@@ -28,7 +28,7 @@
 #ifndef SEQSYNC_PLAN_STRATEGY_H
 #define SEQSYNC_PLAN_STRATEGY_H
 
-#include "daemon/plan/cost.h"
+#include "daemon/plan/cost/cost.h"
 
 enum strategy_kind {
     STRATEGY_PLANNED,

@@ -6,7 +6,7 @@
 #ifndef SEQSYNC_PLAN_TRAVEL_H
 #define SEQSYNC_PLAN_TRAVEL_H
 
-#include "daemon/plan/plan.h"
+#include "daemon/plan/model/plan.h"
 
 /*
  * @plan, made of @input, has no loans; the input says what a row of queries and of keys takes, and

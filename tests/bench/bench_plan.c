@@ -14,7 +14,7 @@
 #include <time.h>
 
 #include "daemon/plan/cache.h"
-#include "daemon/plan/cost.h"
+#include "daemon/plan/cost/cost.h"
 #include "daemon/plan/strategy.h"
 #include "tests/bench/bench_plan_data.h"
 #include "tests/bench/bench_speeds.h"

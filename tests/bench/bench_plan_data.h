@@ -10,7 +10,7 @@
 #include <stdint.h>
 #include <stdio.h>
 
-#include "daemon/plan/plan.h"
+#include "daemon/plan/model/plan.h"
 
 #define PLAN_DATA_ROWS_MAX 128
 #define PLAN_DATA_PACKS 8           /* that a figure is the mean of */

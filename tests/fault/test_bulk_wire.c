@@ -5,7 +5,7 @@
  * they are of.
  */
 #include "daemon/host/config_value.h"
-#include "daemon/io/bulk.h"
+#include "daemon/net/data/bulk.h"
 #include "proto/wire.h"
 #include "tests/support/relay.h"
 #include "tests/support/sanitized.h"

@@ -7,7 +7,7 @@
  */
 #include "daemon/host/log.h"
 #include "tests/support/relay.h"
-#include "tests/unit/test_peer_port_fixture.h"
+#include "tests/unit/net/test_peer_port_fixture.h"
 
 #include <signal.h>
 #include <sys/prctl.h>

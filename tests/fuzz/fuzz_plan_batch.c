@@ -4,7 +4,7 @@
  */
 #include "fuzz.h"
 
-#include "client/ctl/plan_batch.h"
+#include "client/ctl/plan/plan_batch.h"
 
 #include <string.h>
 #include <sys/mman.h>

@@ -1,7 +1,7 @@
 /*
  * Links whose speeds daemons measure: three hosts, one of them behind a slow port. What they tell
  * is that port's rate, all agree on it, and plans by measured speeds cut no sequence across it.
- * tests/unit/test_link_meter.c and test_plan_links.c have the rules.
+ * tests/unit/net/test_link_meter.c and test_plan_links.c have the rules.
  */
 #include "tests/support/cluster.h"
 

@@ -5,8 +5,8 @@ foreach(source ${sim_tests})
     seqsync_test(${name} LABEL sim TIMEOUT 300 SOURCES ${source}
         LINK seqsync_test_support seqsync_cluster seqsync_core seqsync_plan m)
 endforeach()
-# What io does for collectives, without its lanes and its sockets.
-target_link_libraries(test_sim_groups PRIVATE seqsync_io)
+# What a job does for collectives, without its lanes and its sockets.
+target_link_libraries(test_sim_groups PRIVATE seqsync_job)
 target_link_options(test_sim_groups PRIVATE -Wl,--wrap=lanes_run_sum,--wrap=lanes_submit_sum,--wrap=job_send_bytes
     -Wl,--wrap=bulk_expect,--wrap=bulk_expect_at_most,--wrap=bulk_forget)
 set_tests_properties(test_sim_groups test_sim_swarm test_sim_teams PROPERTIES TIMEOUT 600 COST 600) # under sanitizers

@@ -1,9 +1,9 @@
 /*
  * Collectives over groups on up to a thousand nodes: what io does for one on each node, in one
  * process. Lanes and the bulk plane are a list here from which anything may be next. Results are
- * exact, and the messages and bytes of a node stay within what core/teams.h promises.
+ * exact, and the messages and bytes of a node stay within what core/types/teams.h promises.
  */
-#include "daemon/io/collect_wire.h"
+#include "daemon/job/collective/collect_wire.h"
 #include "proto/collect.h"
 #include "tests/support/sanitized.h"
 

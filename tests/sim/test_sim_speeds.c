@@ -2,8 +2,8 @@
  * Ranks whose speeds are measured: real plans, simulated time. Each step a batch is placed by what
  * was adopted, every rank takes the time that its work takes on it, with noise, and says so.
  */
-#include "daemon/plan/plan.h"
-#include "daemon/plan/speeds.h"
+#include "daemon/plan/measure/speeds.h"
+#include "daemon/plan/model/plan.h"
 
 #include <setjmp.h>
 #include <stdarg.h>

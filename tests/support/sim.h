@@ -18,7 +18,7 @@
 #ifndef SEQSYNC_TESTS_SIM_H
 #define SEQSYNC_TESTS_SIM_H
 
-#include "daemon/core/engine.h"
+#include "daemon/core/types/engine.h"
 
 #define SIM_NODES_MAX SEQSYNC_NODES_MAX
 #define SIM_RANKS_MAX SEQSYNC_RANKS_MAX

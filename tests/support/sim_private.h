@@ -3,7 +3,7 @@
 #define SEQSYNC_TESTS_SIM_PRIVATE_H
 
 #include "daemon/cluster/control_log.h"
-#include "daemon/core/teams.h"
+#include "daemon/core/types/teams.h"
 #include "tests/support/sim.h"
 
 #define SIM_WORKERS_MAX 2048

@@ -1,0 +1,226 @@
+#include "client/ctl/common/ask.h"
+
+#include "client/exit_status.h"
+
+#include <errno.h>
+#include <seqsync/status.h>
+#include <string.h>
+#include <sys/socket.h>
+#include <sys/un.h>
+#include <time.h>
+#include <unistd.h>
+#include <zmq.h>
+
+#define ENDPOINT_SIZE 256
+
+const char *ask_endpoint(char *out, size_t size, const char *typed)
+{
+    snprintf(out, size, "%s%s", typed[0] == '/' ? "ipc://" : "", typed);
+    return out;
+}
+
+static uint64_t now_ns(void)
+{
+    struct timespec now;
+    clock_gettime(CLOCK_MONOTONIC, &now);
+    return (uint64_t)now.tv_sec * 1000000000u + (uint64_t)now.tv_nsec;
+}
+
+static uint64_t left_ns(uint64_t deadline_ns)
+{
+    uint64_t now = now_ns();
+    return now < deadline_ns ? deadline_ns - now : 0;
+}
+
+static int ask_unreachable(struct error *error, const char *endpoint, const char *call, int number)
+{
+    bool denied = number == EACCES || number == EPERM;
+    if (denied) {
+        error_set(error, EX_NOPERM, "NOT_PERMITTED", "not allowed to ask the daemon at %s",
+                  endpoint);
+        error_cause(error, "%s: %s", call, strerror(number));
+        return error_hint(error, "sudo seqctl ..., or join the group that owns the socket");
+    }
+    error_set(error, EX_UNAVAILABLE, "UNREACHABLE", "no daemon answers at %s", endpoint);
+    error_cause(error, "%s: %s", call, strerror(number));
+    return error_hint(error,
+                      "for a job of seqctl run, the --admin that it printed; for the service, "
+                      "systemctl status seqsyncd");
+}
+
+static int ask_no_answer(struct error *error, const char *endpoint, const struct ctl *ctl,
+                         int number)
+{
+    if (number != ETIMEDOUT) {
+        return ask_unreachable(error, endpoint, "zeromq", number);
+    }
+    error_set(error, EX_UNAVAILABLE, "TIMEOUT", "the daemon at %s did not answer", endpoint);
+    error_cause(error, "nothing within %.3g s", (double)ctl->timeout_ns / 1e9);
+    return error_hint(error, "--timeout 30s; if it stays silent, journalctl -u seqsyncd");
+}
+
+/*
+ * ZeroMQ connects in the background and retries for ever, which hides why nobody answers. One plain
+ * connect() to the socket's path tells it at once. A daemon that is stopped, with a full queue of
+ * callers, would let it wait for ever; the send timeout is what bounds it.
+ */
+static int ask_probe(const struct ctl *ctl, const char *endpoint, uint64_t deadline_ns,
+                     struct error *error)
+{
+    if (strncmp(endpoint, "ipc://", 6) != 0) {
+        return EX_OK;
+    }
+    struct sockaddr_un address = {.sun_family = AF_UNIX};
+    const char *path = endpoint + 6;
+    if (strlen(path) >= sizeof(address.sun_path)) {
+        error_set(error, EX_USAGE, "USAGE", "the path of %s is too long", endpoint);
+        return error_cause(error, "at most %zu bytes", sizeof(address.sun_path) - 1);
+    }
+    strcpy(address.sun_path, path);
+    int fd = socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0);
+    if (fd < 0) {
+        return ask_unreachable(error, endpoint, "socket", errno);
+    }
+    uint64_t left_us = left_ns(deadline_ns) / 1000 + 1; /* 0 would be for ever */
+    const struct timeval longest = {.tv_sec = (time_t)(left_us / 1000000),
+                                    .tv_usec = (suseconds_t)(left_us % 1000000)};
+    int r = setsockopt(fd, SOL_SOCKET, SO_SNDTIMEO, &longest, sizeof(longest));
+    r = r ? r : connect(fd, (const struct sockaddr *)&address, sizeof(address));
+    int number = errno;
+    close(fd);
+    if (r == 0) {
+        return EX_OK;
+    }
+    return number == EAGAIN ? ask_no_answer(error, endpoint, ctl, ETIMEDOUT)
+                            : ask_unreachable(error, endpoint, "connect", number);
+}
+
+static int ask_configure(void *socket)
+{
+    int linger = 0;
+    int64_t bytes_max = WIRE_ADMIN_ANSWER_MAX;
+    int ipv6 = 1;
+    if (zmq_setsockopt(socket, ZMQ_LINGER, &linger, sizeof(linger)) ||
+        zmq_setsockopt(socket, ZMQ_MAXMSGSIZE, &bytes_max, sizeof(bytes_max)) ||
+        zmq_setsockopt(socket, ZMQ_IPV6, &ipv6, sizeof(ipv6))) {
+        return -1;
+    }
+    return 0;
+}
+
+/* Waits for one message; 0, or an errno. */
+static int ask_receive(void *socket, uint64_t deadline_ns, zmq_msg_t *message)
+{
+    for (;;) {
+        uint64_t left_ms = (left_ns(deadline_ns) + 999999) / 1000000;
+        zmq_pollitem_t item = {.socket = socket, .events = ZMQ_POLLIN};
+        int r = zmq_poll(&item, 1, (long)left_ms);
+        if (r < 0 && zmq_errno() != EINTR) {
+            return zmq_errno();
+        }
+        if (r > 0) {
+            return zmq_msg_recv(message, socket, ZMQ_DONTWAIT) < 0 ? zmq_errno() : 0;
+        }
+        if (left_ms == 0) {
+            return ETIMEDOUT;
+        }
+    }
+}
+
+/* The daemon says no: its words, our exit status. */
+static int ask_refused(struct error *error, const Seqsync__Admin__Error *refusal)
+{
+    error_set(error, exit_status_of(refusal->code), seqsync_status_name(refusal->code), "%s",
+              refusal->text);
+    if (refusal->hint && refusal->hint[0]) {
+        error_hint(error, "%s", refusal->hint);
+    }
+    return error->exit_status;
+}
+
+static int ask_check(struct ask *ask, const char *endpoint, zmq_msg_t *message, struct error *error)
+{
+    Seqsync__Admin__Answer *answer = NULL;
+    const char *wrong =
+        frame_decode_answer(ask->memory, zmq_msg_data(message), zmq_msg_size(message), &answer);
+    if (wrong) {
+        error_set(error, EX_PROTOCOL, "PROTOCOL", "the answer of %s is malformed", endpoint);
+        return error_cause(error, "%s", wrong);
+    }
+    if (answer->protocol != WIRE_PROTOCOL) {
+        error_set(error, EX_PROTOCOL, "VERSION", "the daemon at %s speaks another protocol",
+                  endpoint);
+        error_cause(error, "it speaks %u, seqctl %d", answer->protocol, WIRE_PROTOCOL);
+        return error_hint(error, "the seqctl that was installed with that daemon");
+    }
+    if (answer->error && answer->error->code != SEQSYNC_OK) {
+        return ask_refused(error, answer->error);
+    }
+    ask->answer = answer;
+    return EX_OK;
+}
+
+static int ask_exchange(struct ask *ask, const struct ctl *ctl, const char *endpoint, void *socket,
+                        const Seqsync__Admin__Request *request, uint64_t deadline_ns,
+                        struct error *error)
+{
+    uint8_t bytes[WIRE_ADMIN_REQUEST_MAX];
+    size_t length = frame_encode(&request->base, bytes, sizeof(bytes));
+    if (length == 0) {
+        return error_set(error, EX_USAGE, "USAGE", "the name is too long");
+    }
+    if (ask_configure(socket) || zmq_connect(socket, endpoint) ||
+        zmq_send(socket, bytes, length, 0) < 0) {
+        return ask_unreachable(error, endpoint, "zeromq", zmq_errno());
+    }
+    zmq_msg_t message;
+    zmq_msg_init(&message);
+    int number = ask_receive(socket, deadline_ns, &message);
+    int status = number ? ask_no_answer(error, endpoint, ctl, number)
+                        : ask_check(ask, endpoint, &message, error);
+    zmq_msg_close(&message);
+    return status;
+}
+
+int ask_daemon(struct ask *ask, const struct ctl *ctl, Seqsync__Admin__Question question,
+               const char *job, struct error *error)
+{
+    char endpoint[ENDPOINT_SIZE];
+    Seqsync__Admin__Request request = SEQSYNC__ADMIN__REQUEST__INIT;
+    request.protocol = WIRE_PROTOCOL;
+    request.question = question;
+    request.job = (char *)(job ? job : "");
+    ask_endpoint(endpoint, sizeof(endpoint), ctl->admin);
+    if (strncmp(endpoint, "ipc://", 6) != 0 && strncmp(endpoint, "tcp://", 6) != 0) {
+        error_set(error, EX_USAGE, "USAGE", "no daemon can be at \"%s\"", ctl->admin);
+        error_cause(error, "expected ipc:///PATH, /PATH or tcp://HOST:PORT");
+        return error_hint(error, "--admin, or the variable SEQSYNC_ADMIN");
+    }
+    uint64_t deadline_ns = now_ns() + ctl->timeout_ns;
+    int status = ask_probe(ctl, endpoint, deadline_ns, error);
+    if (status) {
+        return status;
+    }
+    ask->memory = frame_memory_new();
+    void *context = zmq_ctx_new();
+    void *socket = context ? zmq_socket(context, ZMQ_DEALER) : NULL;
+    if (!ask->memory || !socket) {
+        status = error_set(error, EX_OSERR, "NO_MEMORY", "cannot open a socket to ask with");
+        error_cause(error, "%s", strerror(errno));
+    } else {
+        status = ask_exchange(ask, ctl, endpoint, socket, &request, deadline_ns, error);
+    }
+    if (socket) {
+        zmq_close(socket);
+    }
+    if (context) {
+        zmq_ctx_term(context);
+    }
+    return status;
+}
+
+void ask_deinit(struct ask *ask)
+{
+    ask->memory = frame_memory_free(ask->memory);
+    ask->answer = NULL;
+}

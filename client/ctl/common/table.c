@@ -1,0 +1,354 @@
+#include "client/ctl/common/table.h"
+
+#include "client/ctl/common/text.h"
+
+#include <libsmartcols/libsmartcols.h>
+#include <stdarg.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/ioctl.h>
+#include <unistd.h>
+
+struct table_cell {
+    char *text;
+    char *plain; /* in CSV; NULL: the text */
+    enum table_mood mood;
+};
+
+struct table {
+    const struct table_column *columns;
+    uint32_t column_count;
+    struct table_cell *cells; /* [capacity], row by row */
+    size_t cell_count;
+    size_t capacity;
+    size_t row_count;
+    bool failed; /* out of memory */
+};
+
+struct table *table_new(const struct table_column *columns, uint32_t count)
+{
+    struct table *table = calloc(1, sizeof(*table));
+    if (table) {
+        table->columns = columns;
+        table->column_count = count;
+    }
+    return table;
+}
+
+struct table *table_free(struct table *table)
+{
+    if (table) {
+        for (size_t i = 0; i < table->cell_count; i++) {
+            free(table->cells[i].text);
+            free(table->cells[i].plain);
+        }
+        free(table->cells);
+        free(table);
+    }
+    return NULL;
+}
+
+void table_row(struct table *table)
+{
+    if (table) {
+        table->row_count++;
+    }
+}
+
+/* Adds to @text, which may be NULL, without control characters. False if out of memory. */
+__attribute__((format(printf, 2, 0))) static bool add_text(char **text, const char *format,
+                                                           va_list list)
+{
+    char *more;
+    if (vasprintf(&more, format, list) < 0) {
+        return false;
+    }
+    size_t used = *text ? strlen(*text) : 0;
+    size_t size = strlen(more) + 1;
+    char *grown = realloc(*text, used + size);
+    if (grown) {
+        text_clean(grown + used, size, more);
+        *text = grown;
+    }
+    free(more);
+    return grown != NULL;
+}
+
+/* The cell that was added last; NULL if there is none, or was no memory for one. */
+static struct table_cell *table_last(struct table *table)
+{
+    return table && !table->failed && table->cell_count ? &table->cells[table->cell_count - 1]
+                                                        : NULL;
+}
+
+void table_cell(struct table *table, const char *format, ...)
+{
+    if (!table || table->failed) {
+        return;
+    }
+    if (table->cell_count == table->capacity) {
+        size_t capacity = table->capacity ? 2 * table->capacity : 64;
+        void *grown = reallocarray(table->cells, capacity, sizeof(table->cells[0]));
+        if (!grown) {
+            table->failed = true;
+            return;
+        }
+        table->cells = grown;
+        table->capacity = capacity;
+    }
+    va_list list;
+    struct table_cell *cell = &table->cells[table->cell_count++];
+    *cell = (struct table_cell){.text = NULL};
+    va_start(list, format);
+    table->failed = !add_text(&cell->text, format, list);
+    va_end(list);
+}
+
+void table_more(struct table *table, const char *format, ...)
+{
+    struct table_cell *cell = table_last(table);
+    va_list list;
+    va_start(list, format);
+    if (cell) {
+        table->failed = !add_text(&cell->text, format, list);
+    }
+    va_end(list);
+}
+
+void table_plain(struct table *table, const char *format, ...)
+{
+    struct table_cell *cell = table_last(table);
+    va_list list;
+    va_start(list, format);
+    if (cell) {
+        table->failed = !add_text(&cell->plain, format, list);
+    }
+    va_end(list);
+}
+
+void table_bytes(struct table *table, uint64_t bytes)
+{
+    char text[32];
+    table_cell(table, "%s", text_bytes(text, sizeof(text), bytes));
+    table_plain(table, "%llu", (unsigned long long)bytes);
+}
+
+void table_count(struct table *table, int64_t count)
+{
+    char text[32];
+    table_cell(table, "%s", text_count(text, sizeof(text), (double)count));
+    table_plain(table, "%lld", (long long)count);
+}
+
+void table_duration(struct table *table, uint64_t ns)
+{
+    char text[32];
+    table_cell(table, "%s", text_duration(text, sizeof(text), ns));
+    table_plain(table, "%.9g", (double)ns / 1e9);
+}
+
+void table_percent(struct table *table, double fraction)
+{
+    table_cell(table, "%.0f%%", 100 * fraction);
+    table_plain(table, "%.4g", fraction);
+}
+
+void table_mood(struct table *table, enum table_mood mood)
+{
+    struct table_cell *cell = table_last(table);
+    if (cell) {
+        cell->mood = mood;
+    }
+}
+
+static const struct table_cell *table_at(const struct table *table, size_t row, uint32_t column)
+{
+    return &table->cells[row * table->column_count + column];
+}
+
+static void csv_cell(FILE *out, const struct table_cell *cell)
+{
+    const char *text = cell->plain ? cell->plain : cell->text;
+    if (strcmp(text, "-") == 0) {
+        return;
+    }
+    if (!strpbrk(text, ",\"\n")) {
+        fputs(text, out);
+        return;
+    }
+    fputc('"', out);
+    for (; *text; text++) {
+        if (*text == '"') {
+            fputc('"', out);
+        }
+        fputc(*text, out);
+    }
+    fputc('"', out);
+}
+
+static int table_print_csv(const struct table *table, const struct ctl *ctl)
+{
+    for (uint32_t c = 0; c < table->column_count && !ctl->no_headers; c++) {
+        fprintf(ctl->out, "%s%s", c ? "," : "", table->columns[c].name);
+    }
+    if (!ctl->no_headers) {
+        fputc('\n', ctl->out);
+    }
+    for (size_t row = 0; row < table->row_count; row++) {
+        for (uint32_t c = 0; c < table->column_count; c++) {
+            fputs(c ? "," : "", ctl->out);
+            csv_cell(ctl->out, table_at(table, row, c));
+        }
+        fputc('\n', ctl->out);
+    }
+    return 0;
+}
+
+/* Characters, of which UTF-8 needs one to four bytes. */
+static size_t table_width(const char *text)
+{
+    size_t width = 0;
+    for (; *text; text++) {
+        width += ((unsigned char)*text & 0xc0) != 0x80;
+    }
+    return width;
+}
+
+static size_t table_column_width(const struct table *table, uint32_t column)
+{
+    size_t width = table_width(table->columns[column].name);
+    for (size_t row = 0; row < table->row_count; row++) {
+        size_t cell = table_width(table_at(table, row, column)->text);
+        width = cell > width ? cell : width;
+    }
+    return width + 1; /* the gap to the next one */
+}
+
+/* Of the terminal; 0 = there is none, and lines may be as long as they like. */
+static size_t table_room(const struct ctl *ctl)
+{
+    struct winsize size;
+    int fd = fileno(ctl->out);
+    bool known = fd >= 0 && isatty(fd) && ioctl(fd, TIOCGWINSZ, &size) == 0;
+    return known ? size.ws_col : 0;
+}
+
+/* Which columns are shown, as bits: with all of them a terminal may be too narrow, and what is cut
+ * then would be of the columns that are read first. */
+static uint32_t table_shown(const struct table *table, const struct ctl *ctl)
+{
+    bool wide = ctl->format == CTL_WIDE;
+    uint32_t shown = 0;
+    size_t room = wide ? 0 : table_room(ctl);
+    size_t used = 0;
+    for (uint32_t c = 0; c < table->column_count; c++) {
+        if (wide || !(table->columns[c].flags & TABLE_WIDE)) {
+            shown |= 1u << c;
+            used += table_column_width(table, c);
+        }
+    }
+    for (uint32_t c = 0; c < table->column_count && room && used > room + 1; c++) {
+        if ((shown >> c & 1) && (table->columns[c].flags & TABLE_SPARE)) {
+            shown &= ~(1u << c);
+            used -= table_column_width(table, c);
+        }
+    }
+    return shown;
+}
+
+static int table_fill_row(const struct table *table, size_t row, uint32_t columns,
+                          struct libscols_table *target)
+{
+    static const char *const colours[] = {NULL, "green", "yellow", "red"};
+    struct libscols_line *line = scols_table_new_line(target, NULL);
+    size_t shown = 0;
+    if (!line) {
+        return -1;
+    }
+    for (uint32_t c = 0; c < table->column_count; c++) {
+        const struct table_cell *cell = table_at(table, row, c);
+        if (!(columns >> c & 1)) {
+            continue;
+        }
+        if (scols_line_set_data(line, shown, cell->text)) {
+            return -1;
+        }
+        if (cell->mood != TABLE_PLAIN) {
+            scols_cell_set_color(scols_line_get_cell(line, shown), colours[cell->mood]);
+        }
+        shown++;
+    }
+    return 0;
+}
+
+static int table_fill(const struct table *table, const struct ctl *ctl,
+                      struct libscols_table *target)
+{
+    uint32_t shown = table_shown(table, ctl);
+    for (uint32_t c = 0; c < table->column_count; c++) {
+        const struct table_column *column = &table->columns[c];
+        int flags = (column->flags & TABLE_RIGHT ? SCOLS_FL_RIGHT : 0) |
+                    (column->flags & TABLE_TRUNC ? SCOLS_FL_TRUNC : 0);
+        if (!(shown >> c & 1)) {
+            continue;
+        }
+        if (!scols_table_new_column(target, column->name, 0, flags)) {
+            return -1;
+        }
+    }
+    for (size_t row = 0; row < table->row_count; row++) {
+        if (table_fill_row(table, row, shown, target)) {
+            return -1;
+        }
+    }
+    return 0;
+}
+
+static int table_print_columns(const struct table *table, const struct ctl *ctl)
+{
+    struct libscols_table *target = scols_new_table();
+    char *text = NULL;
+    int r = -1;
+    if (target) {
+        scols_table_enable_noheadings(target, ctl->no_headers);
+        scols_table_enable_colors(target, ctl->colour);
+        scols_table_enable_ascii(target, ctl->ascii);
+        r = table_fill(table, ctl, target);
+        if (r == 0) {
+            scols_table_set_stream(target, ctl->out);
+            r = scols_print_table_to_string(target, &text);
+        }
+    }
+    if (r == 0 && text) {
+        fputs(text, ctl->out);
+        fputs(text[0] && text[strlen(text) - 1] != '\n' ? "\n" : "", ctl->out);
+    }
+    free(text);
+    scols_unref_table(target);
+    return r;
+}
+
+int table_print(const struct table *table, const struct ctl *ctl, struct error *error)
+{
+    int r = -1;
+    if (table && !table->failed) {
+        switch (ctl->format) {
+        case CTL_CSV:
+            r = table_print_csv(table, ctl);
+            break;
+        case CTL_NAME:
+            for (size_t row = 0; row < table->row_count; row++) {
+                fprintf(ctl->out, "%s\n", table_at(table, row, 0)->text);
+            }
+            r = 0;
+            break;
+        default:
+            r = table_print_columns(table, ctl);
+            break;
+        }
+    }
+    if (r) {
+        return error_set(error, EX_OSERR, "NO_MEMORY", "not enough memory for the table");
+    }
+    return EX_OK;
+}

@@ -1,0 +1,305 @@
+/* The verb `shards`: who holds which tokens, computes what and waits how long. */
+#include "client/ctl/common/ask.h"
+#include "client/ctl/common/holds.h"
+#include "client/ctl/common/show.h"
+#include "client/ctl/common/table.h"
+#include "client/ctl/common/text.h"
+#include "client/ctl/query/heat.h"
+#include "client/ctl/query/hidden.h"
+#include "client/ctl/query/jobs.h"
+
+#include <string.h>
+#include <sys/ioctl.h>
+#include <unistd.h>
+
+#define SLOW 0.8 /* of the fastest rank's speed: worth a word */
+
+static const struct table_column columns[] = {
+    {"RANK", TABLE_RIGHT},
+    {"NODE", 0},
+    {"PID", TABLE_RIGHT | TABLE_WIDE},
+    {"TOKENS", TABLE_RIGHT},
+    {"HOLDS", TABLE_TRUNC},
+    {"TILES", TABLE_RIGHT | TABLE_SPARE},
+    {"AREA", TABLE_RIGHT | TABLE_SPARE},
+    {"NEED", TABLE_RIGHT},
+    {"REMOTE", TABLE_RIGHT},
+    {"RETURN", TABLE_RIGHT | TABLE_SPARE},
+    {"PREDICTED", TABLE_RIGHT},
+    {"COMPUTE", TABLE_RIGHT},
+    {"WAIT", TABLE_RIGHT},
+    {"SPEED", TABLE_RIGHT | TABLE_WIDE},
+    {"KV", TABLE_RIGHT | TABLE_WIDE},
+    {"KV BUSY", TABLE_RIGHT | TABLE_SPARE},
+    {"KV WAIT", TABLE_RIGHT | TABLE_SPARE},
+    {"GRAD", TABLE_RIGHT | TABLE_SPARE},
+    {"GRAD BUSY", TABLE_RIGHT | TABLE_SPARE},
+    {"GRAD WAIT", TABLE_RIGHT | TABLE_SPARE},
+    {"COLL", TABLE_RIGHT | TABLE_SPARE},
+    {"COLL BUSY", TABLE_RIGHT | TABLE_SPARE},
+    {"COLL WAIT", TABLE_RIGHT | TABLE_SPARE},
+    {"PHASE", TABLE_TRUNC},
+};
+
+static struct seqsync_chunk shard_chunk(const void *of, size_t index)
+{
+    const Seqsync__Admin__Shard *shard = of;
+    const Seqsync__Admin__Range *range = shard->chunks[index];
+    return (struct seqsync_chunk){.sequence = range->sequence,
+                                  .position = range->position,
+                                  .first = range->first,
+                                  .count = range->count};
+}
+
+static struct holds shard_holds(const Seqsync__Admin__Shard *shard)
+{
+    return (struct holds){
+        .of = shard, .at = shard_chunk, .known = shard->n_chunks, .count = shard->chunk_count};
+}
+
+static json_t *shard_cells_json(const Seqsync__Admin__Shard *shard)
+{
+    json_t *cells = json_array();
+    for (size_t i = 0; i < shard->n_cells; i++) {
+        const Seqsync__Admin__Cell *cell = shard->cells[i];
+        json_array_append_new(
+            cells, json_pack("{s:I, s:I, s:I}", "source", (json_int_t)cell->source, "area",
+                             (json_int_t)cell->area, "need_rows", (json_int_t)cell->need_rows));
+    }
+    return cells;
+}
+
+static json_t *shard_json(const Seqsync__Admin__Shard *shard)
+{
+    const struct holds holds = shard_holds(shard);
+    return json_pack(
+        "{s:I, s:I, s:o, s:I, s:I, s:o, s:I, s:I, s:I, s:I, s:I, s:I, s:o, s:o, s:o, "
+        "s:o, s:o, s:o, s:o, s:o, s:o}",
+        "rank", (json_int_t)shard->rank, "node", (json_int_t)shard->node, "node_name",
+        text_json(shard->node_name), "pid", (json_int_t)shard->pid, "tokens",
+        (json_int_t)shard->tokens, "chunks", holds_json(&holds), "chunk_count",
+        (json_int_t)shard->chunk_count, "tile_count", (json_int_t)shard->tile_count, "area",
+        (json_int_t)shard->area, "need_bytes", (json_int_t)shard->need_bytes, "need_remote_bytes",
+        (json_int_t)shard->need_remote_bytes, "return_bytes", (json_int_t)shard->return_bytes,
+        "predicted_seconds", text_json_number(shard->predicted_seconds), "compute_seconds",
+        text_json_number(shard->compute_seconds), "speed", text_json_number(shard->speed),
+        "wait_seconds", text_json_number(shard->wait_seconds), "keys", hidden_json(shard->keys),
+        "gradients", hidden_json(shard->gradients), "collectives", hidden_json(shard->collectives),
+        "cells", shard_cells_json(shard), "phase", text_json(shard->phase));
+}
+
+static json_t *links_json(const Seqsync__Admin__Shards *shards)
+{
+    json_t *links = json_array();
+    for (size_t i = 0; i < shards->n_links; i++) {
+        const Seqsync__Admin__Link *link = shards->links[i];
+        json_array_append_new(
+            links, json_pack("{s:o, s:o, s:o, s:o, s:o}", "from", text_json(link->from), "to",
+                             text_json(link->to), "bytes_per_second",
+                             text_json_number(link->bytes_per_second), "latency_seconds",
+                             text_json_number(link->latency_seconds), "planned_bytes_per_second",
+                             text_json_number(link->planned_bytes_per_second)));
+    }
+    return links;
+}
+
+static json_t *shards_json(const Seqsync__Admin__Shards *shards)
+{
+    json_t *list = json_array();
+    for (size_t i = 0; i < shards->n_shards; i++) {
+        json_array_append_new(list, shard_json(shards->shards[i]));
+    }
+    return json_pack(
+        "{s:s, s:o, s:b, s:o, s:I, s:I, s:I, s:I, s:I, s:I, s:I, s:I, s:I, s:o, s:o, s:o, s:o}",
+        "schema", "seqctl.shards/1", "strategy", text_json(shards->strategy), "by_speed",
+        shards->by_speed, "job", shards->job ? job_json(shards->job) : json_null(),
+        "sequence_count", (json_int_t)shards->sequence_count, "kv_planned_bytes",
+        (json_int_t)shards->kv_planned_bytes, "kv_moved_bytes", (json_int_t)shards->kv_moved_bytes,
+        "kv_ranks", (json_int_t)shards->kv_ranks, "kv_ranks_at_once",
+        (json_int_t)shards->kv_ranks_at_once, "kv_layers_apart",
+        (json_int_t)shards->kv_layers_apart, "kv_spared_bytes", (json_int_t)shards->kv_spared_bytes,
+        "query_planned_bytes", (json_int_t)shards->query_planned_bytes, "query_moved_bytes",
+        (json_int_t)shards->query_moved_bytes, "predicted_step_seconds",
+        text_json_number(shards->predicted_step_seconds), "predicted_imbalance",
+        text_json_number(shards->predicted_imbalance), "links", links_json(shards), "shards", list);
+}
+
+static void shards_row(struct table *table, const struct ctl *ctl,
+                       const Seqsync__Admin__Shard *shard)
+{
+    const struct holds holds = shard_holds(shard);
+    table_row(table);
+    table_cell(table, "%u", shard->rank);
+    table_cell(table, "%s", shard->node_name);
+    if (shard->pid) {
+        table_cell(table, "%d", shard->pid);
+    } else {
+        table_cell(table, "-"); /* a worker of another node */
+    }
+    table_cell(table, "%lld", (long long)shard->tokens);
+    holds_cell(table, ctl, &holds);
+    table_cell(table, "%u", shard->tile_count);
+    table_count(table, shard->area);
+    table_bytes(table, shard->need_bytes);
+    table_bytes(table, shard->need_remote_bytes);
+    table_bytes(table, shard->return_bytes);
+    hidden_seconds(table, shard->predicted_seconds);
+    hidden_seconds(table, shard->compute_seconds);
+    hidden_seconds(table, shard->wait_seconds);
+    table_percent(table, shard->speed);
+    hidden_cells(table, shard->keys);
+    hidden_cells(table, shard->gradients);
+    hidden_cells(table, shard->collectives);
+    table_cell(table, "%s", shard->phase);
+}
+
+/* The slowest, and how fast the fastest is. */
+static void links_title(const struct ctl *ctl, const Seqsync__Admin__Shards *shards)
+{
+    const Seqsync__Admin__Link *slowest = NULL;
+    char slow[32];
+    char fast[32];
+    double most = 0;
+    for (size_t i = 0; i < shards->n_links; i++) {
+        const Seqsync__Admin__Link *link = shards->links[i];
+        if (link->bytes_per_second > 0 && link->bytes_per_second < 1e18) {
+            slowest =
+                !slowest || link->bytes_per_second < slowest->bytes_per_second ? link : slowest;
+            most = link->bytes_per_second > most ? link->bytes_per_second : most;
+        }
+    }
+    if (slowest) {
+        fprintf(ctl->out, "\n links between nodes: %s/s (%s to %s) to %s/s",
+                text_bytes(slow, sizeof(slow), (uint64_t)slowest->bytes_per_second), slowest->from,
+                slowest->to, text_bytes(fast, sizeof(fast), (uint64_t)most));
+    }
+}
+
+/* Who holds the others up, where plans are the same in each run. */
+static void speeds_title(const struct ctl *ctl, const Seqsync__Admin__Shards *shards)
+{
+    const Seqsync__Admin__Shard *slowest = NULL;
+    for (size_t i = 0; i < shards->n_shards && !shards->by_speed; i++) {
+        const Seqsync__Admin__Shard *shard = shards->shards[i];
+        if (shard->speed > 0 && shard->speed < SLOW && shard->tokens > 0 &&
+            (!slowest || shard->speed < slowest->speed)) {
+            slowest = shard;
+        }
+    }
+    if (slowest) {
+        fprintf(ctl->out,
+                "\n rank %u is %.0f%% as fast as the fastest, and has work as if it were as fast: "
+                "batches with SEQSYNC_PLACE_MEASURED follow speeds",
+                slowest->rank, 100 * slowest->speed);
+    }
+}
+
+static void shards_title(const struct ctl *ctl, const Seqsync__Admin__Shards *shards)
+{
+    const Seqsync__Admin__Job *job = shards->job;
+    char moved[32];
+    char planned[32];
+    int64_t tokens = 0;
+
+    /* The job's are those of the last step that was committed. */
+    for (size_t i = 0; i < shards->n_shards; i++) {
+        tokens += shards->shards[i]->tokens;
+    }
+    fprintf(ctl->out,
+            " job %s  %s  step %llu  generation %llu   %u ranks on %u nodes   %lld tokens in %u "
+            "sequence%s\n plan: %s   keys and values to this node: %s of %s planned",
+            job->name, job->state, (unsigned long long)job->step,
+            (unsigned long long)job->generation, job->world_size, job->node_count,
+            (long long)tokens, shards->sequence_count, shards->sequence_count == 1 ? "" : "s",
+            shards->strategy, text_bytes(moved, sizeof(moved), shards->kv_moved_bytes),
+            text_bytes(planned, sizeof(planned), shards->kv_planned_bytes));
+    if (shards->kv_layers_apart > 0) {
+        fprintf(ctl->out,
+                "\n memory here is for those of %u of %u ranks at a time, in %u layer%s: they come "
+                "again for the backward pass",
+                shards->kv_ranks_at_once, shards->kv_ranks, shards->kv_layers_apart,
+                shards->kv_layers_apart == 1 ? "" : "s");
+    }
+    if (shards->query_planned_bytes > 0) {
+        char spared[32];
+        fprintf(ctl->out,
+                ", %s less as queries go to their keys\n these and their outputs to this node: %s "
+                "of %s planned",
+                text_bytes(spared, sizeof(spared), shards->kv_spared_bytes),
+                text_bytes(moved, sizeof(moved), shards->query_moved_bytes),
+                text_bytes(planned, sizeof(planned), shards->query_planned_bytes));
+    }
+    if (job->imbalance > 0) {
+        fprintf(ctl->out, "   imbalance %.2f", job->imbalance);
+    }
+    if (shards->predicted_step_seconds > 0 && shards->predicted_step_seconds < 1e9 &&
+        job->step_seconds > 0 && job->step_seconds < 1e9) {
+        fprintf(ctl->out, "\n last step: %s, predicted %s   imbalance predicted %.2f",
+                text_duration(moved, sizeof(moved), (uint64_t)(job->step_seconds * 1e9)),
+                text_duration(planned, sizeof(planned),
+                              (uint64_t)(shards->predicted_step_seconds * 1e9)),
+                shards->predicted_imbalance);
+    }
+    speeds_title(ctl, shards);
+    links_title(ctl, shards);
+    if (job->verdict) {
+        fprintf(
+            ctl->out,
+            "\n compared with uncut sequences in step %llu: the loss differs by %.1e, gradients "
+            "by %.1e",
+            (unsigned long long)job->verdict->step, job->verdict->loss, job->verdict->gradient);
+    }
+    if (job->waits_for[0] != '\0') {
+        fprintf(ctl->out, "\n has waited %s for %s",
+                text_duration(moved, sizeof(moved), (uint64_t)(job->waits_seconds * 1e9)),
+                job->waits_for);
+    }
+    fputs("\n\n", ctl->out);
+}
+
+static uint32_t terminal_columns(const struct ctl *ctl)
+{
+    struct winsize size;
+    int fd = fileno(ctl->out);
+    if (fd >= 0 && isatty(fd) && ioctl(fd, TIOCGWINSZ, &size) == 0 && size.ws_col > 0) {
+        return size.ws_col;
+    }
+    return 120;
+}
+
+static int shards_text(const struct ctl *ctl, const Seqsync__Admin__Shards *shards,
+                       struct error *error)
+{
+    bool for_people = ctl->format == CTL_TABLE || ctl->format == CTL_WIDE;
+    if (for_people && shards->job && !ctl->no_headers) {
+        shards_title(ctl, shards);
+    }
+    struct table *table = table_new(columns, sizeof(columns) / sizeof(columns[0]));
+    for (size_t i = 0; i < shards->n_shards; i++) {
+        shards_row(table, ctl, shards->shards[i]);
+    }
+    int status = table_print(table, ctl, error);
+    table_free(table);
+    if (status == EX_OK && ctl->heat && for_people) {
+        fputc('\n', ctl->out);
+        status = heat_print(ctl, shards, terminal_columns(ctl), error);
+    }
+    return status;
+}
+
+int shards_run(struct ctl *ctl, struct error *error)
+{
+    struct ask ask = ASK_NULL;
+    int status =
+        ask_daemon(&ask, ctl, SEQSYNC__ADMIN__QUESTION__QUESTION_SHARDS, ctl->words[0], error);
+    if (status == EX_OK && !ask.answer->shards) {
+        status = error_set(error, EX_PROTOCOL, "PROTOCOL", "the answer holds no shards");
+    }
+    if (status == EX_OK && ctl->json) {
+        status = show_json(ctl, shards_json(ask.answer->shards), error);
+    } else if (status == EX_OK && !ctl->quiet) {
+        status = shards_text(ctl, ask.answer->shards, error);
+    }
+    ask_deinit(&ask);
+    return status;
+}

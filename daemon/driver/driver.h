@@ -1,0 +1,58 @@
+/*
+ * The driver: turns what ports, lanes, bulk and timers report into events, feeds them to the engine
+ * one by one, and performs the actions that come back. It holds no policy: every decision is the
+ * engine's.
+ *
+ * Events that come while actions are being performed are queued, so that the engine is never
+ * entered twice and no port is called back inside its own call.
+ */
+#ifndef SEQSYNC_IO_DRIVER_H
+#define SEQSYNC_IO_DRIVER_H
+
+#include "daemon/host/config.h"
+#include "daemon/runtime/lanes.h"
+
+#include <stdbool.h>
+#include <stdint.h>
+#include <uv.h>
+
+struct driver;
+
+struct driver_health {
+    struct lane_health lanes[LANE_LISTS_N];
+    uint32_t workers;
+    uint32_t jobs;
+    uint32_t peers_up;
+    uint32_t peers;
+};
+
+/*
+ * Whether driver_new() can do with @config, as far as that can be told without opening anything:
+ * keys, and the endpoints of this node. Looks names up, which may block. Negative errno with the
+ * reason in @ret_text[size].
+ */
+int driver_check(const struct config *config, char *ret_text, size_t size);
+
+/*
+ * Checks the same, then opens lanes, bulk, ports; after success workers and peers are served as the
+ * loop runs. @config and @zmq are borrowed for the driver's life; @listen_fd (a listening worker
+ * socket, or -1) is taken. Negative errno with the reason in
+ * @ret_text[text_size]; the process can then only exit.
+ */
+int driver_new(uv_loop_t *loop, void *zmq, const struct config *config, int listen_fd,
+               struct driver **ret, char *ret_text, size_t text_size);
+
+/*
+ * Orderly shutdown: jobs end with SHUTDOWN, workers and peers are told, all sockets close.
+ * @on_closed comes when that is done; what is in flight then is only what libzmq holds: call
+ * zmq_ctx_term(), then driver_free().
+ */
+void driver_close(struct driver *driver, void (*on_closed)(void *ctx), void *ctx);
+
+/* After driver_close() has completed and zmq_ctx_term() returned. The last handles close in the
+ * next loop turn. NULL is fine. */
+void driver_free(struct driver *driver);
+
+void driver_health(const struct driver *driver, struct driver_health *ret);
+
+#endif

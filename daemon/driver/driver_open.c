@@ -1,0 +1,442 @@
+/* Opening the driver's parts, what they tell it, and freeing it. */
+#include "daemon/base/err.h"
+#include "daemon/driver/driver_private.h"
+#include "daemon/host/config_value.h"
+#include "daemon/host/log.h"
+#include "daemon/net/data/bulk_message.h"
+#include "daemon/net/zmq/endpoint.h"
+
+#include <seqsync/status.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/random.h>
+#include <unistd.h>
+
+/* ---- answers of lanes and bulk ---- */
+
+static void job_on_admitted(void *ctx, struct job *job, int32_t code, const char *error)
+{
+    struct driver *driver = ctx;
+
+    driver_feed(driver, &(struct event){.kind = EVENT_ADMITTED,
+                                        .now_ns = driver_now(driver),
+                                        .admitted = {.job = job->id,
+                                                     .error = error,
+                                                     .code = code,
+                                                     .step_bytes = job_step_bytes(job)}});
+}
+
+static void job_on_planned(void *ctx, struct job *job, uint64_t step, int32_t code,
+                           const char *error)
+{
+    struct driver *driver = ctx;
+
+    driver_feed(driver, &(struct event){.kind = EVENT_PLANNED,
+                                        .now_ns = driver_now(driver),
+                                        .planned = {.job = job->id,
+                                                    .step = step,
+                                                    .shape = error == NULL ? &job->shape : NULL,
+                                                    .error = error,
+                                                    .code = code}});
+}
+
+/* A transfer is where it is to be read. */
+static void job_on_decoded(void *ctx, struct job *job, const struct bulk_arrival *arrival)
+{
+    struct driver *driver = ctx;
+
+    driver_feed(driver, &(struct event){.kind = EVENT_RECEIVED,
+                                        .now_ns = driver_now(driver),
+                                        .received = {.job = job->id,
+                                                     .step = arrival->step,
+                                                     .kind = (enum transfer_kind)arrival->key.kind,
+                                                     .id = arrival->key.id,
+                                                     .part = arrival->part,
+                                                     .piece = arrival->key.piece,
+                                                     .node = arrival->node,
+                                                     .bytes = arrival->bytes,
+                                                     .begun_ns = arrival->begun_ns,
+                                                     .count = arrival->count,
+                                                     .nonfinite = arrival->nonfinite}});
+}
+
+static void job_on_summed(void *ctx, struct job *job, const struct sum_order *order,
+                          uint64_t begun_ns, bool nonfinite, int32_t rank)
+{
+    struct driver *driver = ctx;
+
+    driver_feed(driver, &(struct event){.kind = EVENT_SUMMED,
+                                        .now_ns = driver_now(driver),
+                                        .summed = {.job = job->id,
+                                                   .step = order->step,
+                                                   .kind = order->kind,
+                                                   .id = order->id,
+                                                   .part = order->part,
+                                                   .piece = order->piece,
+                                                   .begun_ns = begun_ns,
+                                                   .nonfinite = nonfinite,
+                                                   .rank = rank}});
+}
+
+static void job_on_sent(void *ctx, struct job *job, uint64_t step, uint32_t exchange,
+                        uint32_t holder)
+{
+    struct driver *driver = ctx;
+
+    driver_feed(
+        driver,
+        &(struct event){.kind = EVENT_SENT,
+                        .now_ns = driver_now(driver),
+                        .sent = {.job = job->id, .step = step, .id = exchange, .part = holder}});
+}
+
+static void job_on_collected(void *ctx, struct job *job, const struct collect_outcome *outcome)
+{
+    struct driver *driver = ctx;
+
+    driver_feed(driver, &(struct event){.kind = EVENT_COLLECTED,
+                                        .now_ns = driver_now(driver),
+                                        .collected = {.job = job->id,
+                                                      .id = outcome->id,
+                                                      .from = outcome->from,
+                                                      .to = outcome->to,
+                                                      .given = outcome->given,
+                                                      .taken = outcome->taken,
+                                                      .overflow = outcome->overflow,
+                                                      .bytes = outcome->bytes}});
+}
+
+static void job_on_broken(void *ctx, struct job *job, int32_t code, const char *text)
+{
+    struct driver *driver = ctx;
+
+    driver_break_job(driver, job->id, code, (int32_t)driver->node, text,
+                     "see the daemon's log on this node");
+}
+
+static void job_on_gone(void *ctx, struct job *job)
+{
+    struct driver *driver = ctx;
+
+    for (size_t i = 0; i < sizeof(driver->jobs) / sizeof(driver->jobs[0]); i++) {
+        if (driver->jobs[i] == job) {
+            driver->jobs[i] = NULL;
+        }
+    }
+}
+
+static void bulk_on_arrival(void *ctx, const struct bulk_arrival *arrival)
+{
+    struct driver *driver = ctx;
+    struct job *job = driver_job(driver, arrival->key.job);
+
+    _Static_assert((int)BULK_KV == (int)TRANSFER_KV && (int)BULK_RETURN == (int)TRANSFER_RETURN &&
+                       (int)BULK_PARTIAL == (int)TRANSFER_PARTIAL &&
+                       (int)BULK_RESULT == (int)TRANSFER_RESULT &&
+                       (int)BULK_PARAMETER == (int)TRANSFER_PARAMETER &&
+                       (int)BULK_ASK == (int)TRANSFER_ASK,
+                   "frames and transfers count alike");
+    if (job == NULL) {
+        bulk_message_free(arrival->message);
+        return; /* it ended while the frame was on its way */
+    }
+    const int r = arrival->key.kind == BULK_COLLECT ? job_collect_arrived(job, arrival)
+                                                    : job_arrived(job, arrival);
+    if (r < 0) {
+        driver_break_job(driver, job->id, SEQSYNC_ERR_NO_MEMORY, (int32_t)driver->node,
+                         "out of memory for a transfer", "free memory on this node");
+    } else if (r == 0 && arrival->key.kind != BULK_COLLECT) {
+        job_on_decoded(driver, job, arrival);
+    }
+}
+
+static void bulk_on_broken(void *ctx, uint64_t job, uint32_t node, int32_t code, const char *text)
+{
+    struct driver *driver = ctx;
+    char words[MESSAGE_TEXT_MAX];
+    /* Of a damaged frame its sender is told, at last; all else is found by who receives. */
+    const bool is_ours = code == SEQSYNC_ERR_CHECKSUM;
+    const uint32_t from = is_ours ? driver->node : node, to = is_ours ? node : driver->node;
+
+    snprintf(words, sizeof(words), "bulk data from %s to %s: %s", driver->names[from],
+             driver->names[to], text);
+    driver_break_job(driver, job, code, (int32_t)from, words,
+                     "check the link between the two nodes");
+}
+
+/* ---- life ---- */
+
+static int driver_open_engine(struct driver *driver)
+{
+    const struct config *config = driver->config;
+    const struct engine_config engine = {.node = driver->node,
+                                         .node_count = driver->node_count,
+                                         .node_names = driver->names,
+                                         .join_timeout_ns = config->join_ns,
+                                         .step_timeout_ns = config->step_ns,
+                                         .peer_silence_ns = config->peer_silence_ns,
+                                         .ping_interval_ns = config->ping_ns,
+                                         .direct_nodes = (uint32_t)config->direct_nodes,
+                                         .bulk_stripes = (uint32_t)config->bulk_stripes};
+    int r = engine_new(&engine, driver_now(driver), &driver->engine);
+
+    if (r < 0) {
+        return err_trace(r);
+    }
+    control_log_init(&driver->log, driver->node, driver->node_count, &driver_log_ops, driver);
+    quota_init(&driver->quota, config->arena_limit_bytes, config->arena_user_limit_bytes);
+    r = lanes_new(driver->loop, (uint32_t)config->lane_count, &driver->lanes);
+    if (r < 0) {
+        return err_trace(r);
+    }
+    driver->host = (struct job_host){.lanes = driver->lanes,
+                                     .quota = &driver->quota,
+                                     .ops = {.on_admitted = job_on_admitted,
+                                             .on_planned = job_on_planned,
+                                             .on_summed = job_on_summed,
+                                             .on_sent = job_on_sent,
+                                             .on_decoded = job_on_decoded,
+                                             .on_collected = job_on_collected,
+                                             .on_broken = job_on_broken,
+                                             .on_gone = job_on_gone},
+                                     .ctx = driver,
+                                     .node = driver->node};
+    return 0;
+}
+
+/*
+ * A name may stand for several addresses, in another order whenever it is looked up. Others look
+ * for bulk data at the address where they reach the control socket, so all sockets listen on one.
+ */
+static int driver_find_self(struct driver *driver, char *ret_text, size_t size)
+{
+    const char *known = driver->endpoints[driver->node], *why = "is too long";
+    bool local = false;
+
+    if (driver->node_count == 1) {
+        return 0; /* alone: it has none */
+    }
+    int r = endpoint_resolve(known, driver->endpoint, &local, &why);
+    if (r == 0 && !config_value_endpoint(driver->endpoint, driver->bulk_endpoint)) {
+        r = err_origin(-EINVAL);
+    }
+    if (r < 0) {
+        snprintf(ret_text, size, "endpoint %.100s of this node, %s, %s", known,
+                 driver->names[driver->node], why);
+        return err_trace(r);
+    }
+    driver->endpoints[driver->node] = driver->endpoint;
+    driver->bulk_endpoints[driver->node] = driver->bulk_endpoint;
+    return 0;
+}
+
+static int driver_open_curve(struct driver *driver, void *zmq, char *ret_text, size_t size)
+{
+    const struct config *config = driver->config;
+    if (driver->node_count == 1) {
+        return 0; /* alone: as driver_check() has it */
+    }
+    for (uint32_t i = 0; i < driver->node_count; i++) {
+        driver->public_keys[i] = config->members[i].public_key;
+    }
+    const struct curve_config curve = {.zmq = zmq,
+                                       .secret_key_file = config->secret_key_file,
+                                       .node = driver->node,
+                                       .node_count = driver->node_count,
+                                       .names = driver->names,
+                                       .public_keys = driver->public_keys};
+    return err_trace(curve_open(&curve, &driver->curve, ret_text, size));
+}
+
+static int driver_open_bulk(struct driver *driver, void *zmq, char *ret_text, size_t size)
+{
+    const struct bulk_config bulk = {
+        .loop = driver->loop,
+        .zmq = zmq,
+        .curve = driver->curve,
+        .allow_plaintext = driver->config->allow_plaintext,
+        .node = driver->node,
+        .node_count = driver->node_count,
+        .incarnation = driver->incarnation,
+        .names = driver->names,
+        .endpoints = driver->bulk_endpoints,
+        .stripes = (uint32_t)driver->config->bulk_stripes,
+        .ops = {.on_arrival = bulk_on_arrival, .on_broken = bulk_on_broken},
+        .ctx = driver};
+    const int r = bulk_open(&bulk, &driver->bulk, ret_text, size);
+
+    driver->host.bulk = driver->bulk;
+    return err_trace(r);
+}
+
+static int driver_open_peers(struct driver *driver, void *zmq, char *ret_text, size_t size)
+{
+    const struct config *config = driver->config;
+    const struct peer_port_config peers = {.loop = driver->loop,
+                                           .zmq = zmq,
+                                           .curve = driver->curve,
+                                           .allow_plaintext = config->allow_plaintext,
+                                           .node = driver->node,
+                                           .node_count = driver->node_count,
+                                           .names = driver->names,
+                                           .endpoints = driver->endpoints,
+                                           .bulk_endpoint = driver->bulk_endpoints[driver->node],
+                                           .incarnation = driver->incarnation,
+                                           .cluster_digest = driver->cluster_digest,
+                                           .handshake_ms =
+                                               (uint32_t)(config->handshake_ns / LOOP_NS_PER_MS),
+                                           .ops = driver_peer_ops,
+                                           .ctx = driver};
+    return err_trace(peer_port_open(&peers, &driver->peer_port, ret_text, size));
+}
+
+static int driver_open_workers(struct driver *driver, int listen_fd, char *ret_text, size_t size)
+{
+    const struct config *config = driver->config;
+    const struct worker_port_config workers = {
+        .loop = driver->loop,
+        .path = config->worker_socket,
+        .listen_fd = listen_fd,
+        .workers_max = (uint32_t)config->workers_max,
+        .workers_per_user_max = (uint32_t)config->workers_per_user_max,
+        .handshake_ms = (uint32_t)(config->handshake_ns / LOOP_NS_PER_MS),
+        .users = config->worker_users,
+        .user_count = config->worker_user_count,
+        .has_group = config->has_worker_group,
+        .group = config->worker_group,
+        .node_name = driver->names[driver->node],
+        .ops = driver_worker_ops,
+        .ctx = driver};
+    return err_trace(worker_port_open(&workers, &driver->worker_port, ret_text, size));
+}
+
+static int driver_open_admin(struct driver *driver, void *zmq, char *ret_text, size_t size)
+{
+    const struct config *config = driver->config;
+    const struct admin_port_config admin = {.loop = driver->loop,
+                                            .zmq = zmq,
+                                            .endpoint = config->admin_endpoint,
+                                            .has_group = config->has_admin_group,
+                                            .group = config->admin_group,
+                                            .ops = driver_admin_ops,
+                                            .ctx = driver};
+    return err_trace(admin_port_open(&admin, &driver->admin_port, ret_text, size));
+}
+
+static uint64_t random_incarnation(void)
+{
+    uint64_t number = 0;
+
+    while (number == 0) {
+        if (getrandom(&number, sizeof(number), 0) != (ssize_t)sizeof(number)) {
+            number = uv_hrtime() ^ (uint64_t)getpid() << 32;
+        }
+    }
+    return number;
+}
+
+/* An unknown key got in, or nobody knows: CURVE may protect nothing any more, and going on would be
+ * worse than stopping. */
+static void driver_on_curve_open(void *ctx, int r)
+{
+    (void)ctx;
+    log_msg(LOG_LEVEL_ERROR, "the check of keys: %s; stopping at once", curve_verdict_text(r));
+    _exit(EXIT_FAILURE);
+}
+
+int driver_new(uv_loop_t *loop, void *zmq, const struct config *config, int listen_fd,
+               struct driver **ret, char *ret_text, size_t text_size)
+{
+    struct driver *driver;
+    int r = driver_check(config, ret_text, text_size);
+
+    if (r < 0) {
+        return err_trace(r);
+    }
+    driver = calloc(1, sizeof(*driver));
+    snprintf(ret_text, text_size, "out of memory");
+    if (driver == NULL) {
+        return err_origin(-ENOMEM);
+    }
+    driver->loop = loop;
+    driver->config = config;
+    driver->pending_tail = &driver->pending;
+    driver->started_ns = uv_hrtime();
+    driver->incarnation = random_incarnation();
+    driver->node = config->node;
+    driver->node_count = config->member_count;
+    for (uint32_t i = 0; i < driver->node_count; i++) {
+        driver->names[i] = config->members[i].name;
+        driver->endpoints[i] = config->members[i].endpoint;
+        driver->bulk_endpoints[i] = config->members[i].bulk_endpoint;
+    }
+    driver->cluster_digest = peer_port_digest(driver->node_count, driver->names, driver->endpoints,
+                                              driver->bulk_endpoints);
+    uv_timer_init(loop, &driver->timer);
+    driver->timer.data = driver;
+    driver->timer_open = true;
+    *ret = driver;
+    r = driver_open_engine(driver);
+    r = r < 0 ? r : driver_find_self(driver, ret_text, text_size);
+    r = r < 0 ? r : driver_open_curve(driver, zmq, ret_text, text_size);
+    r = r < 0 ? r : driver_open_bulk(driver, zmq, ret_text, text_size);
+    r = r < 0 ? r : driver_open_peers(driver, zmq, ret_text, text_size);
+    r = r < 0 ? r : driver_open_admin(driver, zmq, ret_text, text_size);
+    r = r < 0 ? r : driver_open_workers(driver, listen_fd, ret_text, text_size);
+    if (r == 0 && driver->curve != NULL) {
+        r = curve_watch_start(driver->curve, loop,
+                              (uint32_t)(config->curve_check_ns / LOOP_NS_PER_MS),
+                              driver_on_curve_open, driver);
+    }
+    if (r == 0) {
+        driver_arm_timer(driver);
+    }
+    return err_trace(r);
+}
+
+/* ---- the end ---- */
+
+static void driver_on_timer_closed(uv_handle_t *handle)
+{
+    free(handle->data);
+}
+
+void driver_free(struct driver *driver)
+{
+    if (driver == NULL) {
+        return;
+    }
+    /* Sums, plans and sends in flight give their memory back here; on_gone frees the jobs. */
+    lanes_close(driver->lanes);
+    bulk_free(driver->bulk);
+    driver_worker_close(driver);
+    while (driver->pending != NULL) {
+        struct driver_pending *pending = driver->pending;
+        driver->pending = pending->next;
+        free(pending);
+    }
+    engine_free(driver->engine);
+    driver_admin_close(driver);
+    quota_deinit(&driver->quota); /* whatever a worker was lent has been given back */
+    uv_close((uv_handle_t *)&driver->timer, driver_on_timer_closed);
+}
+
+void driver_health(const struct driver *driver, struct driver_health *ret)
+{
+    struct peer_view peer;
+
+    *ret = (struct driver_health){.workers = driver->worker_count, .peers = driver->node_count - 1};
+    for (int list = 0; list < LANE_LISTS_N; list++) {
+        ret->lanes[list] = lanes_health(driver->lanes, (enum lane_list)list);
+    }
+    for (size_t i = 0; i < sizeof(driver->jobs) / sizeof(driver->jobs[0]); i++) {
+        ret->jobs += driver->jobs[i] != NULL && !driver->jobs[i]->ending;
+    }
+    for (uint32_t node = 0; node < driver->node_count; node++) {
+        if (node != driver->node) {
+            engine_peer(driver->engine, node, &peer);
+            ret->peers_up += peer.up;
+        }
+    }
+}

@@ -1,0 +1,247 @@
+/*
+ * What a job's layers and machines are to the planner; which layers go by keys and which by heads,
+ * and whether queries go to the keys of other nodes: what it predicts to be faster, on the machines
+ * as they are taken to be. That is the same in each run, as sums are to have the same bits in each,
+ * unless the batch wants ranks to be placed by what was measured: then links count as they were
+ * adopted (plan/measure/links.h), and processors by the fastest that was seen of them, to a power
+ * of two, so that the choice settles soon. All nodes are told the same reports at the same step.
+ */
+#include "daemon/base/hash.h"
+#include "daemon/job/state/job_private.h"
+#include "daemon/plan/cost/heads.h"
+#include "daemon/plan/travel.h"
+
+#include <string.h>
+
+#define STRIPE_RATE 1.25e9 /* bytes a second: what [peers] bulk-stripes has one connection for */
+#define LATENCY 1e-4       /* seconds, of a message from daemon to daemon */
+#define RANK_RATE 50e9     /* operations a second */
+
+/* Operations of a pair, in both passes. */
+static double pair_operations(const struct seqsync_exchange_shape *shape)
+{
+    const double heads = shape->heads > 0 ? shape->heads : (double)shape->heads_kv;
+
+    return 3.5 * 4 * heads * shape->head_dim;
+}
+
+struct job_machine job_machine(const struct job *job, uint32_t placement)
+{
+    struct job_machine machine = {
+        .link_rate = STRIPE_RATE * job->bulk_stripes, .rank_rate = RANK_RATE, .latency = LATENCY};
+
+    if (placement == SEQSYNC_PLACE_MEASURED) {
+        machine.link_rate = job->seen.link_rate > 0 ? job->seen.link_rate : machine.link_rate;
+        machine.rank_rate = job->seen.rank_rate > 0 ? job->seen.rank_rate : machine.rank_rate;
+        machine.latency = job->seen.latency > 0 ? job->seen.latency : machine.latency;
+        machine.links = job->seen.links;
+    }
+    return machine;
+}
+
+/* The largest power of two that is not above @rate, unless @seen is more. */
+static double fastest(double seen, double rate)
+{
+    double power = 1;
+
+    while (2 * power <= rate) {
+        power *= 2;
+    }
+    return rate >= 1 && power > seen ? power : seen;
+}
+
+void job_machine_observe(struct job *job)
+{
+    double operations = 0;
+
+    for (uint32_t e = 0; e < job->schema.exchange_count; e++) {
+        operations += pair_operations(&job->exchanges[e]);
+    }
+    if (job->speeds.unit_ns > 0) {
+        job->seen.rank_rate = fastest(job->seen.rank_rate, 1e9 * operations / job->speeds.unit_ns);
+    }
+}
+
+uint64_t job_machine_digest(const struct job_machine *machine, uint64_t key)
+{
+    struct hash hash;
+
+    hash_init(&hash);
+    hash_u64(&hash, key);
+    hash_bytes(&hash, machine, sizeof(*machine));
+    return hash_end(&hash);
+}
+
+bool job_shapes_are_alike(const struct seqsync_exchange_shape *a,
+                          const struct seqsync_exchange_shape *b)
+{
+    return a->heads == b->heads && a->heads_kv == b->heads_kv && a->head_dim == b->head_dim &&
+           a->split == b->split;
+}
+
+/* The machines, and no layers. */
+static struct plan_model machine_model(const struct plan_order *order)
+{
+    return (struct plan_model){.element_bytes = sizeof(float),
+                               .bandwidth = order->machine.link_rate,
+                               .latency = order->machine.latency,
+                               .bandwidths = order->bandwidths,
+                               .latencies = order->latencies};
+}
+
+struct plan_model plan_order_model(const struct plan_order *order)
+{
+    const struct job *job = order->job;
+    struct plan_model model = machine_model(order);
+    const struct seqsync_exchange_shape *first = NULL;
+    bool are_alike = true;
+    double elements = 0, operations = 0;
+
+    for (uint32_t e = 0; e < job->schema.exchange_count; e++) {
+        const struct seqsync_exchange_shape *shape = &job->exchanges[e];
+        if (shape->space != SEQSYNC_SPACE_CONTEXT && !order->by_heads[e]) {
+            model.layers++;
+            first = first != NULL ? first : shape;
+            are_alike &= job_shapes_are_alike(first, shape);
+            elements += (double)arena_row_elements(shape);
+            operations += pair_operations(shape);
+        }
+    }
+    if (model.layers > 0 && are_alike && first->heads > 0 && first->heads <= PLAN_HEADS_MAX &&
+        first->head_dim <= PLAN_HEADS_MAX) {
+        model.heads = first->heads;
+        model.heads_kv = (uint32_t)first->heads_kv;
+        model.head_dim = (uint32_t)first->head_dim;
+    } else if (model.layers > 0) {
+        /* Of keys and values, all that is known of some of them, only the product counts. */
+        elements /= model.layers;
+        model.head_dim = elements > PLAN_HEADS_MAX ? 64 : 1;
+        elements /= model.head_dim;
+        model.heads = elements < PLAN_HEADS_MAX ? (uint32_t)(elements + 0.5) : PLAN_HEADS_MAX;
+        model.heads_kv = model.heads;
+    }
+    if (model.layers > 0) {
+        model.pair_seconds = operations / model.layers / order->machine.rank_rate;
+    }
+    return model;
+}
+
+struct plan_model plan_order_layer(const struct plan_order *order,
+                                   const struct seqsync_exchange_shape *shape)
+{
+    struct plan_model model = machine_model(order);
+
+    model.layers = 1;
+    model.heads = shape->heads > 0 ? shape->heads : (uint32_t)shape->heads_kv;
+    model.heads_kv = (uint32_t)shape->heads_kv;
+    model.head_dim = (uint32_t)shape->head_dim;
+    model.pair_seconds = pair_operations(shape) / order->machine.rank_rate;
+    return model;
+}
+
+/* There may be as many shapes as layers, and a large job takes long for each. */
+static struct heads_price price_layer(const struct plan_order *order,
+                                      const struct seqsync_exchange_shape *shape)
+{
+    const struct plan_model model = plan_order_layer(order, shape);
+
+    lanes_progress();
+    return heads_price(order->plan, &order->input, &model);
+}
+
+/* The first exchange that takes as long as the @e-th: layers of two shapes may take turns. */
+static uint32_t first_alike(const struct seqsync_exchange_shape *exchanges, uint32_t e)
+{
+    uint32_t first = 0;
+
+    while (exchanges[first].space != exchanges[e].space ||
+           !job_shapes_are_alike(&exchanges[first], &exchanges[e])) {
+        first++;
+    }
+    return first;
+}
+
+static bool goes_by_heads(const struct plan_order *order,
+                          const struct seqsync_exchange_shape *shape, enum order_split split)
+{
+    if (shape->heads == 0 || shape->split == SEQSYNC_SPLIT_KEYS ||
+        shape->split == SEQSYNC_SPLIT_QUERIES) {
+        return false;
+    }
+    if (shape->split == SEQSYNC_SPLIT_HEADS) {
+        return true;
+    }
+    if (split != ORDER_SPLIT_BY_PRICE) {
+        return split == ORDER_SPLIT_BY_HEADS;
+    }
+    const struct heads_price price = price_layer(order, shape);
+    return heads_pay(&price);
+}
+
+void plan_order_split(struct plan_order *order, enum order_split split)
+{
+    const struct seqsync_exchange_shape *exchanges = order->job->exchanges;
+
+    memset(order->by_heads, 0, sizeof(order->by_heads));
+    for (uint32_t e = 0; heads_can(order->plan) && e < order->job->schema.exchange_count; e++) {
+        const uint32_t first = first_alike(exchanges, e);
+        order->by_heads[e] =
+            first < e ? order->by_heads[first] : goes_by_heads(order, &exchanges[e], split);
+    }
+}
+
+double plan_order_seconds(const struct plan_order *order)
+{
+    struct heads_price prices[SEQSYNC_EXCHANGES_MAX];
+    double seconds = 0;
+
+    for (uint32_t e = 0; e < order->job->schema.exchange_count; e++) {
+        const struct seqsync_exchange_shape *shape = &order->job->exchanges[e];
+        if (shape->space != SEQSYNC_SPACE_TOKENS) {
+            continue;
+        }
+        const uint32_t first = first_alike(order->job->exchanges, e);
+        prices[e] = first < e ? prices[first] : price_layer(order, shape);
+        seconds += order->by_heads[e]    ? prices[e].heads_seconds
+                   : order->in_berths[e] ? prices[e].apart_seconds
+                                         : prices[e].keys_seconds;
+    }
+    return seconds;
+}
+
+bool job_must_lend(const struct job *job)
+{
+    for (uint32_t e = 0; e < job->schema.exchange_count; e++) {
+        if (job->exchanges[e].split == SEQSYNC_SPLIT_QUERIES) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* The order has a plan without loans. Those are about the layers that go by keys under it. */
+static int try_lending(struct plan_order *order)
+{
+    const struct plan_model model = plan_order_model(order);
+    const int r = model.layers > 0 ? travel_try(&order->plan, &order->input, &model) : 0;
+
+    if (r > 0) {
+        plan_order_split(order, ORDER_SPLIT_BY_PRICE);
+    }
+    return r < 0 ? r : 0;
+}
+
+int plan_order_make(struct plan_order *order)
+{
+    struct plan_input input = order->input;
+    const bool is_open = input.query_bytes > 0 && !job_must_lend(order->job);
+
+    lanes_progress();
+    input.query_bytes = is_open ? 0 : input.query_bytes;
+    int r = plan_new(&input, order->geometry_digest, &order->plan);
+    if (r == 0) {
+        plan_order_split(order, ORDER_SPLIT_BY_PRICE);
+        r = is_open ? try_lending(order) : 0;
+    }
+    return r;
+}

@@ -1,0 +1,425 @@
+#include "daemon/job/state/job.h"
+
+#include "daemon/base/err.h"
+#include "daemon/host/numa.h"
+#include "daemon/job/state/job_private.h"
+
+#include <assert.h>
+#include <linux/futex.h>
+#include <seqsync/status.h>
+#include <stdatomic.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+
+int job_new(struct job_host *host, const struct entry *entry, uint32_t node_count, struct job **ret)
+{
+    struct job *job = calloc(1, sizeof(*job));
+
+    if (job == NULL) {
+        return err_origin(-ENOMEM);
+    }
+    job->host = host;
+    job->id = entry->job;
+    job->generation = entry->generation;
+    snprintf(job->name, sizeof(job->name), "%s", entry->formed.name);
+    job->nonfinite = entry->formed.nonfinite;
+    job->uid = entry->formed.uid;
+    job->world_size = entry->formed.world_size;
+    job->node_count = node_count;
+    job->refs = 1;
+    job->page = (struct segment)SEGMENT_NULL;
+    job->result = (struct segment)SEGMENT_NULL;
+    job->shortway = (struct segment)SEGMENT_NULL;
+    job->sums = (struct segment)SEGMENT_NULL;
+    job_step_memory_init(&job->step_memory);
+    plan_cache_init(&job->kept_plans, JOB_KEPT_PLANS);
+    for (uint32_t i = 0; i < SEQSYNC_LOCAL_RANKS_MAX; i++) {
+        job->gradients[i] = (struct segment)SEGMENT_NULL;
+        job->parts[i] = (struct segment)SEGMENT_NULL;
+        job->numa_nodes[i] = NUMA_SPREAD;
+    }
+    bool has_ranks[SEQSYNC_NODES_MAX] = {false};
+    for (uint32_t rank = 0; rank < job->world_size; rank++) {
+        job->rank_nodes[rank] = entry->formed.rank_nodes[rank];
+        has_ranks[job->rank_nodes[rank]] = true;
+        if (job->rank_nodes[rank] == host->node) {
+            assert(job->local_count < SEQSYNC_LOCAL_RANKS_MAX);
+            job->local_ranks[job->local_count++] = rank;
+        }
+    }
+    for (uint32_t node = 0; node < node_count; node++) {
+        if (has_ranks[node]) {
+            job->member = node == host->node ? job->member_count : job->member;
+            job->members[job->member_count++] = node;
+        }
+    }
+    assert(job->local_count > 0);
+    job->direct_nodes =
+        entry->formed.direct_nodes != 0 ? entry->formed.direct_nodes : TEAMS_DIRECT_DEFAULT;
+    job->bulk_stripes = entry->formed.bulk_stripes != 0 ? entry->formed.bulk_stripes : 1;
+    teams_init(&job->teams, job->member_count, job->direct_nodes);
+    teams_links(&job->teams, job->member, &job->links);
+    *ret = job;
+    return 0;
+}
+
+int32_t job_local_index(const struct job *job, uint32_t rank)
+{
+    for (uint32_t i = 0; i < job->local_count; i++) {
+        if (job->local_ranks[i] == rank) {
+            return (int32_t)i;
+        }
+    }
+    return -1;
+}
+
+int job_numa_node(const struct job *job)
+{
+    for (uint32_t i = 1; i < job->local_count; i++) {
+        if (job->numa_nodes[i] != job->numa_nodes[0]) {
+            return NUMA_SPREAD;
+        }
+    }
+    return job->numa_nodes[0];
+}
+
+int32_t job_member_of(const struct job *job, uint32_t node)
+{
+    uint32_t low = 0, high = job->member_count;
+
+    while (low < high) {
+        const uint32_t mid = low + (high - low) / 2;
+        if (job->members[mid] < node) {
+            low = mid + 1;
+        } else {
+            high = mid;
+        }
+    }
+    return low < job->member_count && job->members[low] == node ? (int32_t)low : -1;
+}
+
+const char *job_set_schema(struct job *job, const struct arena_schema *schema)
+{
+    if (job->schema.exchanges != NULL) {
+        return NULL;
+    }
+    const char *why = arena_schema_check(schema, NULL);
+    if (why != NULL) {
+        return why;
+    }
+    memcpy(job->exchanges, schema->exchanges, schema->exchange_count * sizeof(job->exchanges[0]));
+    memcpy(job->buckets, schema->buckets, schema->bucket_count * sizeof(job->buckets[0]));
+    job->schema = *schema;
+    job->schema.exchanges = job->exchanges;
+    job->schema.buckets = job->buckets;
+    return NULL;
+}
+
+const char *job_set_batch(struct job *job, const uint8_t *bytes, size_t length)
+{
+    struct batch_room room;
+    struct seqsync_batch batch;
+    const char *why = batch_decode(bytes, length, &room, &batch);
+
+    if (why != NULL) {
+        return why;
+    }
+    why = batch_check_exchanges(&batch, job->exchanges, job->schema.exchange_count);
+    if (why != NULL) {
+        return why;
+    }
+    memcpy(job->batch, bytes, length);
+    job->batch_length = length;
+    return NULL;
+}
+
+/* ---- references ---- */
+
+void job_ref(struct job *job)
+{
+    job->refs++;
+}
+
+/* All but the page: its last word, how the job ended, is for whoever looks at it late. */
+static void job_drain(const struct job *job)
+{
+    job_step_memory_drain(&job->step_memory);
+    for (uint32_t i = 0; i < job->local_count; i++) {
+        segment_drain(&job->gradients[i]);
+        segment_drain(&job->parts[i]);
+    }
+    segment_drain(&job->result);
+    segment_drain(&job->shortway);
+    segment_drain(&job->sums);
+}
+
+/* On a lane: of much memory it takes seconds. */
+static void leave_run(struct lane_job *lane)
+{
+    struct job *job = (struct job *)(void *)lane;
+
+    if (job->drain) {
+        job_drain(job);
+    }
+    job_step_memory_deinit(&job->step_memory);
+    for (uint32_t i = 0; i < job->local_count; i++) {
+        segment_deinit(&job->gradients[i]);
+        segment_deinit(&job->parts[i]);
+    }
+    segment_deinit(&job->page);
+    segment_deinit(&job->result);
+    segment_deinit(&job->shortway);
+    segment_deinit(&job->sums);
+    job_private_free(job->bucket_partials, job->bucket_partial_bytes);
+    job_private_free(job->slice_partials, job->slice_partial_bytes);
+    job_private_free(job->wire_partials, job->wire_bytes);
+    job_private_free(job->wire_results, job->wire_bytes);
+    job_private_free(job->residuals, job->residual_elements * sizeof(float));
+}
+
+static void leave_done(struct lane_job *lane)
+{
+    struct job *job = (struct job *)(void *)lane;
+
+    for (uint32_t space = 0; space < SEQSYNC_SPACES_N; space++) {
+        free(job->move_rows[space]);
+    }
+    free(job->shape_memory);
+    free(job->cuts);
+    plan_free(job->plan);
+    plan_cache_deinit(&job->kept_plans); /* its charge goes with the rest */
+    job_speeds_deinit(job);
+    links_deinit(&job->link_speeds);
+    job->host->ops.on_gone(job->host->ctx, job);
+    free(job);
+}
+
+static void job_free(struct job *job)
+{
+    job_collect_forget(job);
+    job_free_messages(job->messages);
+    job_discharge(job, job->charged_bytes);
+    job->lane = (struct lane_job){.run = leave_run, .done = leave_done};
+    lanes_submit_last(job->host->lanes, &job->lane);
+}
+
+void job_unref(struct job *job)
+{
+    assert(job->refs > 0);
+    if (--job->refs == 0) {
+        job_free(job);
+    }
+}
+
+/* ---- words ---- */
+
+static void word_raise(uint8_t *at, uint32_t value)
+{
+    atomic_store_explicit((_Atomic uint32_t *)(void *)at, value, memory_order_release);
+    syscall(SYS_futex, at, FUTEX_WAKE, INT32_MAX, NULL, NULL, 0);
+}
+
+void job_raise(struct job *job, enum word_kind word, uint32_t id, uint32_t index, uint64_t stamp,
+               int64_t count, int32_t value, bool skip)
+{
+    const struct arena_page *layout = &job->page_layout;
+    uint8_t *page = job->page.data;
+    const uint32_t mark = (uint32_t)stamp;
+
+    if (word == WORD_BUCKET_READY) {
+        job->step_nonfinite |= skip;
+        job->uncounted[id] = count == 0;
+    }
+    if (page == NULL) {
+        return; /* the job failed before its memory was made: the message tells the workers */
+    }
+    switch (word) {
+    case WORD_STATE:
+        word_raise(page + layout->state, (uint32_t)value);
+        break;
+    case WORD_KV_READY:
+        word_raise(page + layout->kv_ready + 4 * ((size_t)id * job->world_size + index),
+                   value > 0 ? arena_pass_word(stamp, (uint32_t)value) : mark);
+        break;
+    case WORD_RETURN_READY: {
+        const int32_t local = job_local_index(job, index);
+        assert(local >= 0);
+        word_raise(page + layout->return_ready +
+                       4 * ((size_t)id * job->local_count + (size_t)local),
+                   mark);
+        break;
+    }
+    case WORD_RETURN_FREE:
+        word_raise(page + layout->return_free + 4 * (size_t)id, mark);
+        break;
+    case WORD_BUCKET_READY: {
+        const uint32_t flag = skip ? 1 : 0;
+        memcpy(page + layout->bucket_count + 8 * (size_t)id, &count, sizeof(count));
+        memcpy(page + layout->bucket_skip + 4 * (size_t)id, &flag, sizeof(flag));
+        word_raise(page + layout->bucket_ready + 4 * (size_t)id, mark);
+        break;
+    }
+    case WORD_COLLECTIVE_READY: {
+        const int32_t local = job_local_index(job, index);
+        assert(local >= 0 && id < WIRE_COLLECT_SLOTS);
+        word_raise(page + layout->collective_ready + 4 * ((size_t)local * WIRE_COLLECT_SLOTS + id),
+                   mark);
+        word_raise(page + layout->collective_last + 4 * (size_t)local, mark);
+        break;
+    }
+    case WORD_PARAMETER_READY:
+        word_raise(page + layout->parameter_ready + 4 * (size_t)id, mark);
+        break;
+    }
+}
+
+/* ---- where things are ---- */
+
+size_t job_row_bytes(const struct job *job, uint32_t exchange)
+{
+    return arena_row_elements(&job->exchanges[exchange]) * sizeof(float);
+}
+
+const struct plan_move *job_move(const struct job *job, uint32_t space, uint32_t holder,
+                                 uint32_t node)
+{
+    const struct plan_space *from = &job->plan->spaces[space];
+    uint32_t low = 0, high = from->move_count;
+
+    while (low < high) {
+        const uint32_t mid = low + (high - low) / 2;
+        const struct plan_move *move = &from->moves[mid];
+        if (move->holder < holder || (move->holder == holder && move->node < node)) {
+            low = mid + 1;
+        } else {
+            high = mid;
+        }
+    }
+    if (low == from->move_count || from->moves[low].holder != holder ||
+        from->moves[low].node != node) {
+        return NULL;
+    }
+    return &from->moves[low];
+}
+
+uint32_t job_times(const struct job *job, uint32_t exchange)
+{
+    return job->in_berths[exchange] && job->exchanges[exchange].forward_only == 0 ? 2 : 1;
+}
+
+uint32_t job_berth(const struct job *job, uint32_t holder)
+{
+    const struct step_receive *receives = job->shape.spaces[SEQSYNC_SPACE_TOKENS].receives;
+    uint32_t visit = 0;
+
+    while (receives[visit].holder != holder) { /* the engine names only those that are there */
+        visit++;
+    }
+    return visit % job->berths.count;
+}
+
+void job_partial_planes(const struct job *job, uint32_t exchange, const struct plan_move *move,
+                        float **ret_dk, float **ret_dv)
+{
+    const uint32_t space = job->exchanges[exchange].space;
+
+    if (job->in_berths[exchange] && move->node == job->host->node) {
+        const struct arena_moorings *berths = &job->inbox_layout.berths;
+        const uint32_t berth = job_berth(job, move->holder);
+        *ret_dk = (float *)(void *)(job->step_memory.inbox.data + arena_berth(berths, berth, 0));
+        *ret_dv = (float *)(void *)(job->step_memory.inbox.data + arena_berth(berths, berth, 1));
+        return;
+    }
+    const size_t row_bytes = job_row_bytes(job, exchange);
+    const int64_t first = job->move_rows[space][move - job->plan->spaces[space].moves];
+
+    assert(first >= 0);
+    uint8_t *dk =
+        job->step_memory.partials + job->partial_offsets[exchange] + 2 * (size_t)first * row_bytes;
+    *ret_dk = (float *)(void *)dk;
+    *ret_dv = (float *)(void *)(dk + (size_t)move->rows * row_bytes);
+}
+
+enum seqsync_dtype job_dtype(const struct job *job, uint32_t bucket)
+{
+    return arena_bucket_dtype(&job->buckets[bucket]);
+}
+
+bool job_is_half(const struct job *job, uint32_t bucket)
+{
+    const enum seqsync_dtype dtype = job_dtype(job, bucket);
+
+    return dtype == SEQSYNC_BF16 || dtype == SEQSYNC_F16;
+}
+
+size_t job_element_bytes(const struct job *job, uint32_t bucket)
+{
+    return arena_bucket_element_bytes(&job->buckets[bucket]);
+}
+
+size_t job_bucket_bytes(const struct job *job, uint32_t bucket)
+{
+    return job->buckets[bucket].elements * job_element_bytes(job, bucket);
+}
+
+size_t job_partial_element_bytes(const struct job *job, uint32_t bucket)
+{
+    return job_is_half(job, bucket) ? sizeof(float) : job_element_bytes(job, bucket);
+}
+
+uint8_t *job_bucket_data(const struct job *job, uint8_t *segment, uint32_t bucket, size_t element)
+{
+    size_t offset = 0;
+    const bool ok = arena_bucket_offset(&job->schema, bucket, &offset);
+
+    assert(ok);
+    return segment + offset + element * job_element_bytes(job, bucket);
+}
+
+bool job_makes_partial(const struct job *job, uint32_t bucket)
+{
+    const bool replicated = job->buckets[bucket].role == SEQSYNC_REPLICATED;
+
+    return job_is_half(job, bucket) || (!replicated && job->local_count > 1);
+}
+
+uint8_t *job_bucket_partial(const struct job *job, uint32_t bucket, size_t element)
+{
+    if (!job_makes_partial(job, bucket)) {
+        /* The only rank of the node; or, of a replicated bucket, rank 0, which is the first. */
+        return job_bucket_data(job, job->gradients[0].data, bucket, element);
+    }
+    return job->bucket_partials + job->bucket_offsets[bucket] +
+           element * job_partial_element_bytes(job, bucket);
+}
+
+/* ---- wire formats ---- */
+
+bool job_is_encoded(const struct job *job, uint32_t bucket)
+{
+    return job->member_count > 1 && job->buckets[bucket].wire != SEQSYNC_WIRE_EXACT;
+}
+
+bool job_result_is_encoded(const struct job *job, uint32_t bucket)
+{
+    return job_is_encoded(job, bucket) &&
+           !(job_is_half(job, bucket) && job_codec(job, bucket) == CODEC_BF16);
+}
+
+enum codec job_codec(const struct job *job, uint32_t bucket)
+{
+    _Static_assert((int)CODEC_F32 == (int)SEQSYNC_WIRE_EXACT &&
+                       (int)CODEC_BF16 == (int)SEQSYNC_WIRE_BF16 &&
+                       (int)CODEC_INT8 == (int)SEQSYNC_WIRE_INT8,
+                   "formats count alike");
+    return (enum codec)job->buckets[bucket].wire;
+}
+
+size_t job_wire_bytes(const struct job *job, uint32_t bucket, size_t elements)
+{
+    return job_is_encoded(job, bucket) ? codec_bytes(job_codec(job, bucket), elements)
+                                       : elements * job_partial_element_bytes(job, bucket);
+}

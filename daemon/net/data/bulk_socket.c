@@ -1,0 +1,211 @@
+/*
+ * A stripe's sockets: the one that it listens on, and two to each peer.
+ */
+#include "daemon/base/err.h"
+#include "daemon/host/config_value.h"
+#include "daemon/host/tcp.h"
+#include "daemon/net/data/bulk_private.h"
+#include "daemon/net/zmq/curve.h"
+#include "daemon/net/zmq/io_threads.h"
+#include "proto/wire.h"
+
+#include <errno.h>
+#include <stdio.h>
+#include <string.h>
+#include <sys/epoll.h>
+#include <unistd.h>
+#include <zmq.h>
+
+#define HWM (2 * BULK_CREDITS) /* never reached by what a window allows */
+/* Of a connection, in the kernel, which doubles it, and allows 208 KiB if nobody has set more
+ * (net.core.wmem_max). Stripes add to it. With 64 KiB libzmq's threads wake up more often, and need
+ * 5 to 10 % more processor time; with 2 MiB the network's queues drop frames of others. With 128
+ * KiB 4 hosts on two processors are 8 % faster at 10 Gbit/s, but 8 hosts 3 % slower at 1 Gbit/s. */
+#define SEND_BUFFER_BYTES (256 * 1024)
+
+static int socket_options(void *zmq, void *socket)
+{
+    const struct {
+        int name, value;
+    } options[] = {
+        {ZMQ_SNDHWM, HWM},
+        {ZMQ_SNDBUF, SEND_BUFFER_BYTES},
+        {ZMQ_RCVHWM, HWM * SEQSYNC_NODES_MAX},
+        {ZMQ_LINGER, 0},
+        {ZMQ_IMMEDIATE, 1},
+        {ZMQ_IPV6, 1},
+        {ZMQ_RECONNECT_IVL, 50},
+        {ZMQ_RECONNECT_IVL_MAX, 1000},
+        {ZMQ_HANDSHAKE_IVL, BULK_CONNECT_MS},
+        {ZMQ_CONNECT_TIMEOUT, BULK_CONNECT_MS},
+        {ZMQ_BACKLOG, 128},
+        {ZMQ_TCP_KEEPALIVE, 1},
+        {ZMQ_TCP_KEEPALIVE_IDLE, 10},
+        {ZMQ_TCP_KEEPALIVE_INTVL, 5},
+        {ZMQ_TCP_KEEPALIVE_CNT, 3},
+        {ZMQ_TCP_MAXRT, TCP_UNTAKEN_MS},
+    };
+    /* libzmq counts what CURVE adds to a frame, too; the header decoder checks the real limit. */
+    const int64_t max = WIRE_BULK_CHUNK_BYTES + WIRE_CURVE_SLACK_BYTES;
+    int r = zmq_setsockopt(socket, ZMQ_MAXMSGSIZE, &max, sizeof(max));
+
+    for (size_t i = 0; i < sizeof(options) / sizeof(options[0]) && r == 0; i++) {
+        r = zmq_setsockopt(socket, options[i].name, &options[i].value, sizeof(int));
+    }
+    return r == 0 ? err_trace(io_threads_bulk(zmq, socket)) : err_origin(-zmq_errno());
+}
+
+/* What it has to tell comes as an event about @who. */
+static int socket_watch(struct stripe *stripe, void *socket, uint32_t who)
+{
+    struct epoll_event event = {.events = EPOLLIN | EPOLLET, .data.u32 = who}; /* as ZMQ_FD is */
+    int fd = -1;
+    size_t size = sizeof(fd);
+
+    if (zmq_getsockopt(socket, ZMQ_FD, &fd, &size) != 0) {
+        return err_origin(-zmq_errno());
+    }
+    return epoll_ctl(stripe->poll, EPOLL_CTL_ADD, fd, &event) == 0 ? 0 : err_origin(-errno);
+}
+
+static int stripe_lock(struct stripe *stripe, const char *address, char *ret_text, size_t size)
+{
+    /* A second bind to an ipc path succeeds, and steals it. */
+    if (strncmp(address, "ipc://", 6) != 0) {
+        return 0;
+    }
+    const int r = lock_take(&stripe->lock, address + 6);
+    if (r < 0) {
+        snprintf(ret_text, size, "bulk endpoint %s: %s", address,
+                 r == -EADDRINUSE ? "another daemon listens there" : strerror(-r));
+    }
+    return err_trace(r);
+}
+
+/* Where @node's stripe of this index listens; "" = not known yet. */
+static int stripe_endpoint(const struct stripe *stripe, uint32_t node, char ret[ENDPOINT_MAX])
+{
+    struct bulk *bulk = stripe->bulk;
+    const char *endpoint = bulk->peers[node].endpoint;
+
+    ret[0] = '\0';
+    pthread_mutex_lock(&bulk->lock);
+    const bool ok =
+        endpoint[0] == '\0' || config_value_stripe(endpoint, stripe->index, ret, ENDPOINT_MAX);
+    pthread_mutex_unlock(&bulk->lock);
+    return ok ? 0 : err_origin(-EINVAL);
+}
+
+int stripe_listen(struct stripe *stripe, char *ret_text, size_t size)
+{
+    const struct bulk_config *config = &stripe->bulk->config;
+    char endpoint[ENDPOINT_MAX], address[ENDPOINT_MAX];
+    const char *why = "there is no such port or path for every stripe";
+
+    int r = stripe_endpoint(stripe, config->node, endpoint);
+    r = r < 0 ? r
+              : endpoint_check_bind(endpoint, curve_enabled(config->curve), config->allow_plaintext,
+                                    address, &why);
+    if (r < 0) {
+        snprintf(ret_text, size, "bulk endpoint %s: %s", config->endpoints[config->node], why);
+        return err_trace(r);
+    }
+    r = stripe_lock(stripe, address, ret_text, size);
+    if (r < 0) {
+        return err_trace(r);
+    }
+    stripe->pull = zmq_socket(config->zmq, ZMQ_PULL);
+    if (stripe->pull == NULL || socket_options(config->zmq, stripe->pull) < 0) {
+        return err_origin(-zmq_errno());
+    }
+    r = curve_apply_server(config->curve, stripe->pull);
+    if (r < 0) {
+        return err_trace(r);
+    }
+    if (zmq_bind(stripe->pull, address) != 0) {
+        r = -zmq_errno();
+        snprintf(ret_text, size, "cannot listen on the bulk endpoint %s: %s", endpoint,
+                 zmq_strerror(-r));
+        return err_origin(r);
+    }
+    memcpy(stripe->bound, address, sizeof(stripe->bound));
+    return err_trace(socket_watch(stripe, stripe->pull, STRIPE_WATCH_OTHER));
+}
+
+static void close_socket(void **socket)
+{
+    if (*socket != NULL) {
+        zmq_close(*socket);
+    }
+    *socket = NULL;
+}
+
+void stripe_unlisten(struct stripe *stripe)
+{
+    close_socket(&stripe->pull);
+    if (strncmp(stripe->bound, "ipc://", 6) == 0) {
+        unlink(stripe->bound + 6); /* libzmq leaves it */
+    }
+    stripe->bound[0] = '\0';
+    lock_release(&stripe->lock);
+}
+
+static int socket_connect(struct stripe *stripe, uint32_t node, void **ret)
+{
+    const struct bulk_config *config = &stripe->bulk->config;
+
+    *ret = zmq_socket(config->zmq, ZMQ_PUSH);
+    if (*ret == NULL) {
+        return err_origin(-zmq_errno());
+    }
+    int r = socket_options(config->zmq, *ret);
+    r = r < 0 ? r : curve_apply_client(config->curve, *ret, node);
+    if (r < 0) {
+        return err_trace(r);
+    }
+    if (zmq_connect(*ret, stripe->peers[node].endpoint) != 0) {
+        return err_origin(-zmq_errno());
+    }
+    return err_trace(socket_watch(stripe, *ret, node));
+}
+
+int stripe_connect(struct stripe *stripe, uint32_t node)
+{
+    struct stripe_peer *peer = &stripe->peers[node];
+
+    int r = stripe_endpoint(stripe, node, peer->endpoint);
+    if (r < 0 || peer->endpoint[0] == '\0') {
+        return err_trace(r);
+    }
+    r = socket_connect(stripe, node, &peer->push);
+    r = r < 0 ? r : socket_connect(stripe, node, &peer->back);
+    if (r < 0) {
+        stripe_disconnect(peer);
+    }
+    peer->changed = true;
+    return err_trace(r);
+}
+
+int stripe_renew(struct stripe *stripe, uint32_t node, void **socket)
+{
+    struct stripe_peer *peer = &stripe->peers[node];
+    void *renewed = NULL;
+
+    const int r = socket_connect(stripe, node, &renewed);
+    if (r < 0) {
+        close_socket(&renewed);
+        return err_trace(r);
+    }
+    close_socket(socket);
+    *socket = renewed;
+    /* So that it is noticed when it comes up: what the old one had is lost. */
+    *(socket == &peer->push ? &peer->has_pipe : &peer->has_back) = false;
+    peer->changed = true;
+    return 0;
+}
+
+void stripe_disconnect(struct stripe_peer *peer)
+{
+    close_socket(&peer->push);
+    close_socket(&peer->back);
+}

@@ -1,0 +1,97 @@
+/*
+ * How long a step takes according to the model, from a finished plan: every rank computes its pairs
+ * and its tokens' other work, every node receives K/V in the forward pass and returns dK/dV in the
+ * backward pass. Traffic goes on while ranks compute, so that a rank takes as long as the longer of
+ * the two.
+ */
+#ifndef SEQSYNC_PLAN_COST_H
+#define SEQSYNC_PLAN_COST_H
+
+#include "daemon/plan/model/plan.h"
+
+/* What is said of one layer is the mean over those of different masks, and what belongs to a layer
+ * of cross-attention besides. */
+struct cost_rank {
+    int64_t area; /* of all spaces */
+    int64_t tokens;
+    int64_t rows_in;      /* K/V rows of other ranks that it reads, one layer */
+    int64_t bytes_in;     /* of these, what comes from other nodes, one layer, forward; and of
+                             queries that travel, and their outputs */
+    int64_t bytes_out;    /* its K/V that goes to other nodes, once to each; likewise */
+    int64_t memory_bytes; /* that a step takes for K, V and their gradients, as the daemon has them:
+                             of all layers its own K and V, its part of what its node reads of
+                             others, and gradients that come from and go to other nodes; of two
+                             layers at a time all others */
+    double compute_seconds;
+    double traffic_seconds; /* of its node */
+    double seconds;
+};
+
+struct cost {
+    double imbalance;       /* largest work by speed over the mean */
+    double token_imbalance; /* largest number of tokens over the mean */
+    double remote_kv_ratio; /* K/V rows read from other ranks, over what a ring moves: all to all */
+    double step_seconds;
+    double lower_bound_seconds; /* all work, evenly by speed, and no traffic */
+};
+
+/* For an input without a model: a layer of 8 heads of 64 in f32, on a core of 50 GFLOP/s, and
+ * traffic that takes no time. */
+extern const struct plan_model cost_model_default;
+
+/* Whether another way of doing things is clearly faster, as far as can be predicted. */
+#define COST_CLEARLY 0.95
+
+static inline bool cost_is_less(double seconds, double than)
+{
+    return seconds < COST_CLEARLY * than;
+}
+
+/* How often a node has the rows that it reads of others: as keys, and as the sum of its ranks'
+ * gradients, unless there is one rank, whose own will do. */
+static inline double cost_inbox_planes(uint32_t node_ranks)
+{
+    return node_ranks > 1 ? 2 : 1;
+}
+
+/* How many times as long as the fastest a rank takes. */
+double cost_slowness(const struct plan_input *input, uint32_t rank);
+
+/* Seconds that a transfer between two nodes takes if it is empty. */
+double cost_latency(const struct plan_model *model, uint32_t node_count, uint32_t to,
+                    uint32_t from);
+
+/* Seconds that the link of two nodes is busy with @bytes of one layer; 0 for none. */
+double cost_link(const struct plan_model *model, uint32_t node_count, uint32_t to, uint32_t from,
+                 double bytes);
+
+/* Adds to the seconds that links of nodes are busy, [node_count] of receiving and of sending, what
+ * queries that travel and their outputs take in a pass of @share layers, the mean of both. */
+void cost_loans(const struct plan *plan, const struct plan_model *model, double share,
+                double *receive, double *send);
+
+/* Pairs that a rank of @plan computes in one layer, and the worth of its tokens. */
+double cost_of_rank(const struct plan *plan, const struct plan_input *input, uint32_t rank);
+
+/* Fills @ret_ranks[rank_count]. 0, -ENOMEM. */
+int cost_plan(const struct plan *plan, const struct plan_input *input, struct cost_rank *ret_ranks,
+              struct cost *ret);
+
+/* The same for the whole step, from what is known of @ranks[rank_count]. */
+void cost_sum_up(const struct plan *plan, const struct plan_input *input,
+                 const struct cost_rank *ranks, struct cost *ret);
+
+/* What comes of keys apart, forward and backward, and goes of their gradients, over what does of
+ * keys that stay. */
+#define COST_APART 1.5
+
+/*
+ * Turns what cost_plan() said into what it is where a node has the rows of but one rank of other
+ * nodes at a time, in the layers that see sequences as the batch says. Gradients that come from
+ * other nodes are there for one layer, and those for ranks of the same node as before; and keys
+ * come once more for the backward pass. -ENOMEM.
+ */
+int cost_apart(const struct plan *plan, const struct plan_input *input, struct cost_rank *ranks,
+               struct cost *ret);
+
+#endif

@@ -1,0 +1,9 @@
+# One program for each noun of the engine.
+file(GLOB core_tests CONFIGURE_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/test_core_*.c
+    ${CMAKE_CURRENT_SOURCE_DIR}/test_engine_*.c)
+foreach(source ${core_tests})
+    get_filename_component(name ${source} NAME_WE)
+    seqsync_test(${name} LABEL unit TIMEOUT 60 SOURCES ${source} LINK seqsync_core m)
+endforeach()
+seqsync_test(test_quota LABEL unit SOURCES test_quota.c LINK seqsync_core)
+seqsync_test(test_control_log LABEL unit SOURCES test_control_log.c LINK seqsync_cluster)

@@ -1,0 +1,9 @@
+seqsync_static(test_frame_fixture SOURCES test_frame_fixture.c LINK seqsync_proto cmocka)
+foreach(test batch arena bulk_header status view)
+    seqsync_test(test_${test} LABEL unit SOURCES test_${test}.c LINK seqsync_proto)
+endforeach()
+foreach(test frame_scan frame_worker frame_peer frame_admin)
+    seqsync_test(test_${test} LABEL unit SOURCES test_${test}.c LINK test_frame_fixture)
+endforeach()
+# The planner's own parts are decoded, too, and then broken field by field.
+seqsync_test(test_part LABEL unit SOURCES test_part.c LINK seqsync_proto test_plan_fixture)

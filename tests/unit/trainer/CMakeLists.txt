@@ -1,0 +1,9 @@
+seqsync_compares(test_trainer_reference.c)
+seqsync_static(test_trainer_fixture
+    SOURCES test_trainer_fixture.c test_trainer_link.c test_trainer_reference.c
+    LINK seqsync_trainer cmocka Threads::Threads)
+foreach(test checkpoint flow gradient input kernels optimizer output ranks)
+    seqsync_test(test_trainer_${test} LABEL unit TIMEOUT 300
+        SOURCES test_trainer_${test}.c
+        LINK test_trainer_fixture)
+endforeach()
