@@ -3,6 +3,7 @@
 #include "client/ctl/bench/bench.h"
 #include "client/ctl/common/show.h"
 #include "client/ctl/plan/plan.h"
+#include "client/ctl/query/query.h"
 #include "client/ctl/run/guard.h"
 #include "client/ctl/run/run.h"
 

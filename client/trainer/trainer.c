@@ -10,6 +10,7 @@
 #include <seqsync/collective.h>
 #include <seqsync/parameter.h>
 
+#include "client/trainer/learn/start.h"
 #include "client/trainer/output/memory.h"
 
 static int64_t steps_to_train(const struct options *options)

@@ -1,8 +1,13 @@
 #include "daemon/driver/driver.h"
 
+#include "daemon/core/engine/engine_api.h"
 #include "daemon/driver/convert.h"
 #include "daemon/driver/driver_private.h"
 #include "daemon/host/log.h"
+#include "daemon/job/collective/collective.h"
+#include "daemon/job/job_life.h"
+#include "daemon/job/planning/planning.h"
+#include "daemon/job/step/step.h"
 
 #include <seqsync/status.h>
 #include <stdio.h>

@@ -1,8 +1,10 @@
 /* Answers for seqctl, made from what the engine and the jobs know at this moment. A question
  * changes nothing. */
+#include "daemon/core/engine/engine_api.h"
 #include "daemon/driver/driver_private.h"
 #include "daemon/plan/explain.h"
 #include "daemon/plan/model/geometry.h"
+#include "daemon/plan/planner.h"
 
 #include <math.h>
 #include <seqsync/status.h>

@@ -3,7 +3,9 @@
  * go, and what waits for them is given to libzmq; workers that are still here are told; the ports
  * close. Each wait has a deadline.
  */
+#include "daemon/core/engine/engine_api.h"
 #include "daemon/driver/driver_private.h"
+#include "daemon/job/job_life.h"
 
 #include <seqsync/status.h>
 #include <stdio.h>

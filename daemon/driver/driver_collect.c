@@ -1,5 +1,6 @@
 /* Collectives over groups: what a worker wants of one is checked against its buffers, and kept. */
 #include "daemon/driver/driver_private.h"
+#include "daemon/job/collective/collective.h"
 #include "proto/collect.h"
 
 #include <seqsync/status.h>

@@ -1,6 +1,6 @@
 /* What the driver's files share: driver.c (queue, actions), driver_open.c (life), driver_worker.c,
- * driver_buffer.c, driver_collect.c, driver_residual.c, driver_shares.c, driver_peer.c,
- * driver_admin.c, driver_close.c (shutdown). */
+ * driver_data.c, driver_buffer.c, driver_collect.c, driver_residual.c, driver_shares.c,
+ * driver_peer.c, driver_admin.c, driver_close.c (shutdown). */
 #ifndef SEQSYNC_IO_DRIVER_PRIVATE_H
 #define SEQSYNC_IO_DRIVER_PRIVATE_H
 
@@ -179,5 +179,10 @@ extern const struct control_log_ops driver_log_ops;
 /* --- driver_admin.c --- */
 extern const struct admin_port_ops driver_admin_ops;
 void driver_admin_close(struct driver *driver);
+
+/* ---- driver_data.c ---- */
+
+extern const struct job_ops driver_job_ops;
+extern const struct bulk_ops driver_bulk_ops;
 
 #endif

@@ -1,6 +1,6 @@
 /* What int8 has lost, for a worker that saves it: moved into a buffer of the worker's on a lane. */
 #include "daemon/driver/driver_private.h"
-#include "daemon/job/state/job_private.h"
+#include "daemon/job/step/step.h"
 
 #include <seqsync/status.h>
 #include <stdlib.h>

@@ -4,6 +4,7 @@
 #include "daemon/driver/driver_private.h"
 #include "daemon/host/log.h"
 #include "daemon/host/numa.h"
+#include "daemon/job/planning/planning.h"
 
 #include <assert.h>
 #include <seqsync/status.h>

@@ -2,7 +2,9 @@
  * and the private partials of buckets. */
 #include "daemon/base/err.h"
 #include "daemon/base/num.h"
-#include "daemon/job/state/job_private.h"
+#include "daemon/job/job_life.h"
+#include "daemon/job/planning/planning.h"
+#include "daemon/job/step/step.h"
 
 #include <assert.h>
 #include <seqsync/status.h>

@@ -5,6 +5,7 @@
 
 #include "daemon/base/hash.h"
 #include "daemon/plan/explain.h"
+#include "daemon/plan/planner.h"
 
 static void hash_double(struct hash *hash, double value)
 {

@@ -6,6 +6,7 @@
 #include "daemon/base/vec.h"
 #include "daemon/plan/cost/cost.h"
 #include "daemon/plan/model/geometry.h"
+#include "daemon/plan/planner.h"
 #include "daemon/plan/search/search.h"
 
 /* Pieces that a zigzag cut may have, for each rank, to be worth a look: with more, sequences are so

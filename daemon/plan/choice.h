@@ -68,4 +68,8 @@ int choice_load_nodes(struct choice *choice);
 /* True if nothing can be shorter, and all that may be held is heeded. */
 bool choice_is_settled(const struct choice *choice);
 
+/* All stages of the search: offers what it finds to @choice. 0, -ENOMEM. */
+struct search;
+int search_run(struct search *search, struct choice *choice);
+
 #endif

@@ -3,8 +3,8 @@
 #include <float.h>
 #include <stdbool.h>
 
-#include "daemon/plan/model/plan.h"
 #include "daemon/plan/placement/placement.h"
+#include "daemon/plan/planner.h"
 
 /* The sentences below name limits by their numbers. */
 _Static_assert(SEQSYNC_TOKENS_MAX == 268435456, "tokens");

@@ -1,10 +1,11 @@
-#include "daemon/plan/model/plan.h"
+#include "daemon/plan/planner.h"
 
 #include <assert.h>
 #include <string.h>
 
 #include "daemon/base/err.h"
 #include "daemon/base/vec.h"
+#include "daemon/plan/choice.h"
 #include "daemon/plan/model/digest.h"
 #include "daemon/plan/model/geometry.h"
 #include "daemon/plan/placement/placement.h"
@@ -65,23 +66,6 @@ static int copy_batch(struct plan *plan, const struct seqsync_batch *batch)
         plan->spaces[space].total = offsets[count];
     }
     return err_trace(copy_masks(plan, batch));
-}
-
-struct seqsync_batch plan_batch(const struct plan *plan)
-{
-    struct seqsync_batch batch = {.size = sizeof(batch),
-                                  .sequences = plan->sequences,
-                                  .sequence_count = plan->sequence_count,
-                                  .placement = plan->placement,
-                                  .context_role = plan->context_role,
-                                  .rectangle_count = plan->rectangle_count,
-                                  .seed = plan->seed,
-                                  .rectangles = plan->rectangles};
-
-    for (uint32_t space = 0; space < SEQSYNC_SPACES_N; space++) {
-        batch.masks[space] = plan->masks[space];
-    }
-    return batch;
 }
 
 static int space_new(struct plan_space *space, uint32_t rank_count, uint32_t node_count)
@@ -176,6 +160,12 @@ static int plan_place(struct plan *plan, const struct origin *origin, uint32_t s
     }
     if (origin->cut && space == SEQSYNC_SPACE_TOKENS) {
         return err_trace(placement_like(&placements[space], plan, origin->cut));
+    }
+    if (space == SEQSYNC_SPACE_TOKENS && plan->placement == SEQSYNC_PLACE_SEARCHED) {
+        int r = placement_open(&placements[space], plan->sequence_count);
+
+        r = r < 0 ? r : choice_make(origin->input, &placements[space]);
+        return err_trace(r < 0 ? r : placement_hand_out(&placements[space], plan, space));
     }
     return err_trace(placement_init(&placements[space], plan, origin->input, space,
                                     &placements[SEQSYNC_SPACE_TOKENS]));

@@ -10,6 +10,7 @@
 #include "daemon/plan/model/profile.h"
 #include "daemon/plan/placement/deal.h"
 #include "daemon/plan/placement/placement.h"
+#include "daemon/plan/planner.h"
 
 /* What the formulas need. */
 struct setting {

@@ -3,6 +3,7 @@
 #include "daemon/base/err.h"
 #include "daemon/base/vec.h"
 #include "daemon/plan/cost/cost.h"
+#include "daemon/plan/planner.h"
 
 /* Of the whole step: other layers may even out what these leave uneven, and wait for keys of their
  * own. -ENOMEM. */

@@ -15,7 +15,9 @@
 
 #include "daemon/plan/cache.h"
 #include "daemon/plan/cost/cost.h"
+#include "daemon/plan/planner.h"
 #include "daemon/plan/strategy.h"
+#include "daemon/plan/validate/validator.h"
 #include "tests/bench/bench_plan_data.h"
 #include "tests/bench/bench_speeds.h"
 

@@ -1,4 +1,5 @@
 /* Workers that break a rule: the job ends on all ranks with one error that names them. */
+#include "daemon/core/engine/engine_api.h"
 #include "tests/support/sim_private.h"
 
 #include <seqsync/status.h>

@@ -4,6 +4,8 @@
  * exact, and the messages and bytes of a node stay within what core/types/teams.h promises.
  */
 #include "daemon/job/collective/collect_wire.h"
+#include "daemon/job/collective/collective.h"
+#include "daemon/job/step/step.h"
 #include "proto/collect.h"
 #include "tests/support/sanitized.h"
 

@@ -1,4 +1,5 @@
 /* Workers, daemons and links that are lost: survivors learn who, where and why in time. */
+#include "daemon/core/engine/engine_api.h"
 #include "tests/support/sim.h"
 
 #include <seqsync/status.h>

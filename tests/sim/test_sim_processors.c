@@ -8,7 +8,7 @@
  * A slowed rank is stopped for half of the time, as tests/bench/bench_speeds.c does it.
  */
 #include "daemon/plan/measure/forecast.h"
-#include "daemon/plan/model/plan.h"
+#include "daemon/plan/planner.h"
 
 #include <setjmp.h>
 #include <stdarg.h>

@@ -3,7 +3,7 @@
  * was adopted, every rank takes the time that its work takes on it, with noise, and says so.
  */
 #include "daemon/plan/measure/speeds.h"
-#include "daemon/plan/model/plan.h"
+#include "daemon/plan/planner.h"
 
 #include <setjmp.h>
 #include <stdarg.h>

@@ -1,4 +1,5 @@
 /* Jobs that go well: every number that a worker reads is checked by the sim. */
+#include "daemon/core/engine/engine_api.h"
 #include "tests/support/sim.h"
 
 #include <seqsync/status.h>

@@ -2,6 +2,7 @@
  * Buckets over many nodes, up to a thousand: engines exchange in teams, and what a node has to do
  * grows with the root of their number, or not at all. Sums, counts and losses are as ever.
  */
+#include "daemon/core/engine/engine_api.h"
 #include "tests/support/sanitized.h"
 #include "tests/support/sim.h"
 

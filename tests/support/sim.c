@@ -1,5 +1,6 @@
 #include "tests/support/sim.h"
 
+#include "daemon/core/engine/engine_api.h"
 #include "tests/support/sim_private.h"
 
 #include <setjmp.h>

@@ -10,12 +10,6 @@
 
 #include <jansson.h>
 
-int status_run(struct ctl *ctl, struct error *error);
-int nodes_run(struct ctl *ctl, struct error *error);
-int jobs_run(struct ctl *ctl, struct error *error);
-int shards_run(struct ctl *ctl, struct error *error);
-int version_run(struct ctl *ctl, struct error *error);
-
 /* For a @verb whose answer is no table: EX_OK, or refuses a format that only tables have. */
 int show_check_format(const struct ctl *ctl, const char *verb, struct error *error);
 

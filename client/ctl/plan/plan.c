@@ -3,6 +3,7 @@
 #include "client/ctl/plan/plan_image.h"
 #include "client/ctl/plan/plan_work.h"
 #include "daemon/plan/cost/temporal.h"
+#include "daemon/plan/planner.h"
 
 #include <seqsync/exchange.h>
 #include <stdlib.h>

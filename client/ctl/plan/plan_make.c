@@ -1,7 +1,9 @@
 #include "client/ctl/plan/plan_memory.h"
 #include "client/ctl/plan/plan_work.h"
 #include "daemon/plan/cost/heads.h"
+#include "daemon/plan/planner.h"
 #include "daemon/plan/travel.h"
+#include "daemon/plan/validate/validator.h"
 
 #include <seqsync/exchange.h>
 #include <time.h>

@@ -5,6 +5,7 @@
 #include "client/ctl/common/show.h"
 #include "client/ctl/common/text.h"
 #include "client/ctl/query/hidden.h"
+#include "client/ctl/query/query.h"
 
 #include <math.h>
 #include <string.h>

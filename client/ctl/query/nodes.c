@@ -3,6 +3,7 @@
 #include "client/ctl/common/show.h"
 #include "client/ctl/common/table.h"
 #include "client/ctl/common/text.h"
+#include "client/ctl/query/query.h"
 
 #include <string.h>
 

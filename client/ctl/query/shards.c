@@ -7,6 +7,7 @@
 #include "client/ctl/query/heat.h"
 #include "client/ctl/query/hidden.h"
 #include "client/ctl/query/jobs.h"
+#include "client/ctl/query/query.h"
 
 #include <string.h>
 #include <sys/ioctl.h>

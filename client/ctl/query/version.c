@@ -2,6 +2,7 @@
 #include "client/ctl/common/ask.h"
 #include "client/ctl/common/show.h"
 #include "client/ctl/common/text.h"
+#include "client/ctl/query/query.h"
 
 #include <seqsync/version.h>
 

@@ -2,8 +2,8 @@
 #include <stdlib.h>
 
 #include "client/trainer/learn/noise.h"
+#include "client/trainer/learn/start.h"
 #include "client/trainer/model/condition.h"
-#include "client/trainer/model/model.h"
 
 /*
  * The patch weights start as cosines over time, height and width, times grey or one of two colour

@@ -142,9 +142,6 @@ float **model_array_new(const struct model *model);
 /* Accepts NULL; returns NULL. */
 float **model_array_free(float **array);
 
-/* Starting values: a pure function of shape and @seed. */
-void model_start(struct model *model, uint64_t seed);
-
 /* The tensors of @bucket. Borrowed from the model. */
 const struct tensor *model_tensors(const struct model *model, uint32_t bucket, size_t *ret_count);
 

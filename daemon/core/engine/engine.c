@@ -6,6 +6,7 @@
 #include "daemon/core/types/engine.h"
 
 #include "daemon/base/err.h"
+#include "daemon/core/engine/engine_api.h"
 #include "daemon/core/engine/engine_state.h"
 #include "daemon/core/engine/fail.h"
 #include "daemon/core/engine/meeting.h"

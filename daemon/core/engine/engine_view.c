@@ -1,4 +1,5 @@
 /* What seqctl may ask the engine. */
+#include "daemon/core/engine/engine_api.h"
 #include "daemon/core/engine/engine_state.h"
 
 #include <assert.h>

@@ -484,18 +484,6 @@ struct actions {
     uint32_t count;
 };
 
-/* -ENOMEM. The caller frees it. Thread: one at a time, as for every call below. */
-int engine_new(const struct engine_config *config, uint64_t now_ns, struct engine **ret);
-struct engine *engine_free(struct engine *engine);
-
-/* Never fails: what cannot be done becomes an action that says so. */
-void engine_step(struct engine *engine, const struct event *event, struct actions *ret);
-
-/* UINT64_MAX if nothing is pending, else at most a ping interval after the last event. If the next
- * one comes later than that, by more than a ping interval, the daemon has stood still: none of the
- * engine's deadlines counts that time. */
-uint64_t engine_deadline_ns(const struct engine *engine);
-
 /* --- what seqctl may ask; pointers are valid until the next engine_step() --- */
 enum job_state { JOB_FORMING = 1, JOB_RUNNING, JOB_FAILED, JOB_ENDED };
 
@@ -525,22 +513,10 @@ struct job_view {
     const struct job_end *end; /* FAILED, ENDED */
 };
 
-/* Jobs known here, running first, then the last ended ones (kept while there is room). Returns the
- * count, at most max. */
-uint32_t engine_jobs(const struct engine *engine, struct job_view *ret_jobs, uint32_t max);
-
-/*
- * For whom or what job @id waits, as far as this node knows, and what they did last: "rank 2 on
- * node-b; last: return 0 of step 18, lacks a contribution to bucket 0". "" if for nothing, or the
- * job does not run here. For how long, at the last event's time.
- */
-uint64_t engine_job_waits(const struct engine *engine, uint64_t id, char *ret, size_t size);
-
 struct peer_view {
     bool up;
     uint64_t silent_ns; /* since it was last heard, at the last event's time */
     const char *reason; /* why it is down, "" */
 };
-void engine_peer(const struct engine *engine, uint32_t node, struct peer_view *ret);
 
 #endif

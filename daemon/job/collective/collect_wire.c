@@ -22,6 +22,7 @@
 #include "daemon/job/collective/collect_wire.h"
 
 #include "daemon/base/err.h"
+#include "daemon/job/step/step.h"
 #include "proto/collect.h"
 
 #include <seqsync/status.h>

@@ -9,7 +9,7 @@
 #ifndef SEQSYNC_IO_COLLECT_WORK_H
 #define SEQSYNC_IO_COLLECT_WORK_H
 
-#include "daemon/job/state/job_private.h"
+#include "daemon/job/state/job_state.h"
 
 #include <stdatomic.h>
 

@@ -7,6 +7,7 @@
 #include "daemon/base/err.h"
 #include "daemon/core/engine/collective.h"
 #include "daemon/job/collective/collect_work.h"
+#include "daemon/job/collective/collective.h"
 #include "daemon/math/reduce.h"
 #include "proto/collect.h"
 #include "proto/view.h"

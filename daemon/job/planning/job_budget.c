@@ -3,7 +3,7 @@
  * once, by their limits, so that all of them make the same plan of a batch, and the same one again.
  */
 #include "daemon/job/collective/collect_wire.h"
-#include "daemon/job/state/job_private.h"
+#include "daemon/job/planning/planning.h"
 #include "daemon/plan/cost/heads.h"
 #include "daemon/plan/placement/deal.h"
 

@@ -1,6 +1,7 @@
 /* Of the ways to do a step for which all nodes have memory, the fastest. */
-#include "daemon/job/state/job_private.h"
+#include "daemon/job/planning/planning.h"
 #include "daemon/plan/cost/cost.h"
+#include "daemon/plan/planner.h"
 
 #include <math.h>
 

@@ -3,7 +3,7 @@
  */
 #include "daemon/base/err.h"
 #include "daemon/base/vec.h"
-#include "daemon/job/state/job_private.h"
+#include "daemon/job/planning/planning.h"
 
 #include <string.h>
 

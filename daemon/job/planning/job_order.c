@@ -3,9 +3,11 @@
 #include "daemon/base/err.h"
 #include "daemon/base/hash.h"
 #include "daemon/base/vec.h"
-#include "daemon/job/state/job_private.h"
+#include "daemon/job/planning/planning.h"
 #include "daemon/plan/cost/cost.h"
 #include "daemon/plan/explain.h"
+#include "daemon/plan/planner.h"
+#include "daemon/plan/validate/validator.h"
 
 #include <assert.h>
 #include <seqsync/status.h>
@@ -252,12 +254,4 @@ struct plan *job_take_kept(struct job *job, uint64_t key)
 
     discharge_kept(job, before);
     return plan;
-}
-
-void job_drop_kept(struct job *job)
-{
-    const uint64_t before = job->kept_plans.bytes;
-
-    plan_cache_clear(&job->kept_plans);
-    discharge_kept(job, before);
 }

@@ -1,7 +1,7 @@
 /* A rank's part of the plan, as its worker gets it: a segment for this rank and step. */
 #include "daemon/base/err.h"
 #include "daemon/base/num.h"
-#include "daemon/job/state/job_private.h"
+#include "daemon/job/planning/planning.h"
 
 #include <seqsync/status.h>
 #include <stdio.h>

@@ -10,8 +10,10 @@
  */
 #include "daemon/base/err.h"
 #include "daemon/base/hash.h"
-#include "daemon/job/state/job_private.h"
+#include "daemon/job/planning/planning.h"
+#include "daemon/job/step/step.h"
 #include "daemon/plan/explain.h"
+#include "daemon/plan/planner.h"
 #include "daemon/plan/strategy.h"
 
 #include <assert.h>
@@ -425,6 +427,19 @@ static void plan_keep(struct plan_job *work)
     plan_work_free(work);
 }
 
+/* The old memory is no longer in use, or the job ends. */
+static void job_plan_resume(struct job *job)
+{
+    struct plan_job *work = job->waiting;
+
+    job->waiting = NULL;
+    if (job->ending) {
+        plan_work_free(work);
+    } else {
+        plan_proceed(work);
+    }
+}
+
 static void plan_done(struct lane_job *lane)
 {
     struct plan_job *work = (struct plan_job *)(void *)lane;
@@ -438,18 +453,7 @@ static void plan_done(struct lane_job *lane)
     } else if (job->step_users > 0 && !may_keep_memory(work)) {
         assert(job->waiting == NULL);
         job->waiting = work;
-    } else {
-        plan_proceed(work);
-    }
-}
-
-void job_plan_resume(struct job *job)
-{
-    struct plan_job *work = job->waiting;
-
-    job->waiting = NULL;
-    if (job->ending) {
-        plan_work_free(work);
+        job->resume_waiting = job_plan_resume;
     } else {
         plan_proceed(work);
     }

@@ -1,6 +1,6 @@
 /* A plan as the engine wants it: who sends what to whom, who sums what, what is attested. */
 #include "daemon/base/err.h"
-#include "daemon/job/state/job_private.h"
+#include "daemon/job/planning/planning.h"
 
 #include <assert.h>
 #include <stdlib.h>

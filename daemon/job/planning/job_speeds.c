@@ -1,7 +1,7 @@
 /* How long the ranks of a job take: measured at each commit, predicted for each plan. */
 #include "daemon/base/err.h"
 #include "daemon/base/vec.h"
-#include "daemon/job/state/job_private.h"
+#include "daemon/job/planning/planning.h"
 
 #include <assert.h>
 #include <string.h>

@@ -7,8 +7,9 @@
  * of two, so that the choice settles soon. All nodes are told the same reports at the same step.
  */
 #include "daemon/base/hash.h"
-#include "daemon/job/state/job_private.h"
+#include "daemon/job/planning/planning.h"
 #include "daemon/plan/cost/heads.h"
+#include "daemon/plan/planner.h"
 #include "daemon/plan/travel.h"
 
 #include <string.h>

@@ -179,7 +179,7 @@ struct job {
     } shares[SEQSYNC_BUCKETS_MAX];
     struct segment gradients[SEQSYNC_LOCAL_RANKS_MAX];
     uint8_t *bucket_partials; /* several nodes: this node's partial of every bucket */
-    uint8_t *slice_partials;  /* several nodes: what is received, see job_where.c */
+    uint8_t *slice_partials;  /* several nodes: what is received, see job_slice.c */
     size_t bucket_offsets[SEQSYNC_BUCKETS_MAX]; /* bytes, of a bucket's partial */
     struct job_region mate_region;    /* of each mate's partial of the slices that we cover */
     struct job_region coverer_region; /* of each other team's partial of our slices */
@@ -259,12 +259,10 @@ struct job {
     struct bulk_message *messages;   /* partials of the open step that no sum has taken yet */
     uint32_t step_users;             /* sends and sums in flight that use step_memory */
     struct plan_job *waiting;        /* a plan that needs more memory, until nobody uses the old */
-    char error[256];                 /* of the last admission or plan that failed */
+    void (*resume_waiting)(struct job *job); /* called then */
+    void (*destroy)(struct job *job);        /* called when the last reference goes */
+    char error[256];                         /* of the last admission or plan that failed */
 };
-
-/* Copies what it needs of a committed ENTRY_JOB_FORMED in which this node has ranks. -ENOMEM. */
-int job_new(struct job_host *host, const struct entry *entry, uint32_t node_count,
-            struct job **ret);
 
 /* -1 if the rank is not of this node. */
 int32_t job_local_index(const struct job *job, uint32_t rank);
@@ -273,105 +271,18 @@ int32_t job_local_index(const struct job *job, uint32_t rank);
  * nothing: digests do. */
 const char *job_set_schema(struct job *job, const struct arena_schema *schema);
 
-/* Charges and makes page, gradients and results; answers by on_admitted(). */
-void job_admit(struct job *job);
-
-/* Bytes that this node's limits leave to the job's steps, if nobody else has charged any. */
-uint64_t job_step_bytes(const struct job *job);
-
-/* What all nodes say that they have, before the first plan: @step_bytes[world_size] uint64_t, of
- * each rank's node, which may be unaligned. */
-void job_set_budgets(struct job *job, const void *step_bytes);
-
 /* Keeps the batch that a local rank described: NULL, or why it is not legal. */
 const char *job_set_batch(struct job *job, const uint8_t *bytes, size_t length);
-
-/* Plans @step from the kept batch, makes its memory, expects its transfers; answers by
- * on_planned(). */
-void job_plan(struct job *job, uint64_t step);
-
-/*
- * A local rank says which batch comes after the open step's: its plan is made while that one runs.
- * One at a time; another one meanwhile is passed over, and planned when its step begins. NULL, or
- * why the batch is not legal.
- */
-const char *job_announce(struct job *job, const uint8_t *bytes, size_t length);
 
 /* Gives all plans back that are kept for later steps: who needs the room now goes before them. */
 void job_drop_kept(struct job *job);
 
-/* A step is committed: what its ranks said, @reports[world_size], counts for predictions and, where
- * the batch wants that, for placements. */
-void job_step_end(struct job *job, const struct rank_report *reports, uint64_t step_ns);
-
-/*
- * Makes the part of a local rank, in job->parts[local], and charges it, if planning has not done
- * so; that of the step before, which the rank has ended, goes. 0 and its length, or an enum
- * seqsync_status and job->error.
- */
-int job_part(struct job *job, uint32_t local, size_t *ret_bytes);
-
-/* Round trip of a control message to a node, 0 = not known. */
-typedef uint64_t job_round_fn(void *ctx, uint32_t node);
-
-/* What a local rank tells the others of this node's links when it commits. */
-struct link_report job_tell_link(struct job *job, job_round_fn *round_ns, void *ctx);
-
 /* Pieces that a bucket is cut into; the same on all nodes. */
 uint32_t job_piece_count(const struct job *job, uint32_t bucket);
-
-/*
- * Between steps: what this node's encodings of a bucket have lost and not made good yet, as sums
- * that a rank would contribute; 0 if nothing is lost on its way. From then on the node owes nothing
- * of it. @ret[elements]. Any thread.
- */
-void job_residual_take(struct job *job, uint32_t bucket, float *ret);
-
-/* Starts a sum; answers by on_summed(). -ENOMEM. */
-int job_sum(struct job *job, const struct sum_order *order);
-
-/* Keeps what a local rank wants of a collective: takes @part. False, and nothing is taken, if the
- * slot has one already. */
-bool job_collect_keep(struct job *job, uint32_t local, uint32_t slot, struct collect_part *part);
-struct collect_part *collect_part_free(struct collect_part *part);
-
-/*
- * Moves and sums what the members of a collective want; those of this node have kept it at
- * @places[count], by ascending rank. Answers by on_collected(), at once if they do not fit each
- * other. If @group has members on other nodes, this one makes ready to receive from them, and waits
- * for job_collect_go(). -ENOMEM, or SEQSYNC_ERR_NO_CAPACITY and job->error.
- */
-int job_collect(struct job *job, uint64_t id, const struct rank_set *group,
-                const struct collect_place *places, uint32_t count);
-
-/* The other nodes are ready, too; @ids[SEQSYNC_NODES_MAX] are their numbers of it. @unbalanced:
- * only who does not fit whom is to be found out. -ENOMEM. */
-int job_collect_go(struct job *job, uint64_t id, const uint32_t *ids, bool unbalanced);
-
-/* The node whose data it waits for; this one, if for none. @ret_passed_on: that node needs
- * something of others for it, and so may be waiting, too. */
-uint32_t job_collect_waits_for(const struct job *job, uint64_t id, bool *ret_passed_on);
-
-/* A BULK_COLLECT has arrived. -ENOMEM. */
-int job_collect_arrived(struct job *job, const struct bulk_arrival *arrival);
-
-/* Starts a send. -ENOMEM. */
-int job_send(struct job *job, const struct send_order *order);
-
-/* A transfer has arrived: accounts for it, and expects the next round of a parameter bucket. 0; 1
- * if it has to be decoded first: on_decoded() comes. -ENOMEM. */
-int job_arrived(struct job *job, const struct bulk_arrival *arrival);
 
 /* Writes a word of the page, and wakes who waits for it. */
 void job_raise(struct job *job, enum word_kind word, uint32_t id, uint32_t index, uint64_t stamp,
                int64_t count, int32_t value, bool skip);
-
-/*
- * No more sums or sends; on_gone() comes when what is in flight is done. @drain: all ranks have
- * left in good order, and nobody may keep memory. After a failure survivors may still work with the
- * results of the last step: theirs goes when they unmap it.
- */
-void job_end(struct job *job, bool drain);
 
 /* How often the plan has rows of other nodes come in a step: again for the backward pass, if they
  * come to berths. */

@@ -5,7 +5,7 @@
  * teams, who covers a slice owns it.
  */
 #include "daemon/core/state/bucket.h"
-#include "daemon/job/state/job_private.h"
+#include "daemon/job/state/job_state.h"
 #include "proto/wire.h"
 
 #include <assert.h>

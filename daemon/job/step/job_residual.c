@@ -2,7 +2,7 @@
  * Error feedback of buckets that travel as int8: what each encoding on this node has lost. Of the
  * slices that this node owns, that is something of the means; of all others, of partial sums.
  */
-#include "daemon/job/state/job_private.h"
+#include "daemon/job/step/step.h"
 
 #include <math.h>
 #include <string.h>

@@ -1,5 +1,6 @@
 /* Sums of a job: which lane they run on, and what is said when they are done. */
 #include "daemon/base/err.h"
+#include "daemon/job/step/step.h"
 #include "daemon/job/step/sum_job.h"
 #include "daemon/runtime/loop.h"
 

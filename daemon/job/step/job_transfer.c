@@ -1,6 +1,6 @@
 /* Where the job's transfers come from and go to: keys, pieces, expectations. */
 #include "daemon/base/err.h"
-#include "daemon/job/state/job_private.h"
+#include "daemon/job/step/step.h"
 #include "daemon/net/data/bulk_message.h"
 
 #include <assert.h>
@@ -505,18 +505,10 @@ int job_send(struct job *job, const struct send_order *order)
     return 0;
 }
 
-void job_end(struct job *job, bool drain)
+void job_cancel_transfers(struct job *job)
 {
-    assert(!job->ending);
-    job->ending = true;
-    job->drain = drain;
     bulk_forget_job(job->host->bulk, job->id);
     for (struct job_send *send = job->sends; send != NULL; send = send->next) {
         bulk_cancel(job->host->bulk, &send->bulk);
     }
-    if (job->waiting != NULL) {
-        job_plan_resume(job);
-    }
-    job_collect_forget(job);
-    job_unref(job);
 }

@@ -1,3 +1,4 @@
+#include "daemon/job/step/step.h"
 #include "daemon/job/step/sum_job.h"
 #include "daemon/math/half.h"
 #include "daemon/math/reduce.h"

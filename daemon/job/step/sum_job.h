@@ -6,7 +6,7 @@
 #ifndef SEQSYNC_IO_SUM_JOB_H
 #define SEQSYNC_IO_SUM_JOB_H
 
-#include "daemon/job/state/job_private.h"
+#include "daemon/job/state/job_state.h"
 
 struct sum_job {
     struct lane_job lane;

@@ -7,7 +7,6 @@
 #include "daemon/base/err.h"
 #include "daemon/base/sort.h"
 #include "daemon/base/vec.h"
-#include "daemon/plan/choice.h"
 
 static struct seqsync_chunk chunk_of(const struct placement *placement, uint32_t at,
                                      const int64_t *offsets, uint32_t rank)
@@ -104,7 +103,7 @@ static int place_near(struct placement *placement, const struct plan *plan,
     return 0;
 }
 
-static int hand_out_any(struct placement *placement, struct plan *plan, uint32_t space)
+int placement_hand_out(struct placement *placement, struct plan *plan, uint32_t space)
 {
     const bool is_replicated =
         space == SEQSYNC_SPACE_CONTEXT && plan->context_role == SEQSYNC_REPLICATED;
@@ -140,12 +139,10 @@ int placement_init(struct placement *ret, struct plan *plan, const struct plan_i
                 ? place_near(ret, plan, tokens)
                 : placement_contiguous(ret, offsets, plan->sequence_count,
                                        is_replicated ? 1 : plan->rank_count);
-    } else if (plan->placement == SEQSYNC_PLACE_SEARCHED) {
-        r = choice_make(input, ret);
     } else {
         r = placement_cut(ret, input, offsets, plan->placement);
     }
-    return err_trace(r < 0 ? r : hand_out_any(ret, plan, space));
+    return err_trace(r < 0 ? r : placement_hand_out(ret, plan, space));
 }
 
 int placement_like(struct placement *ret, struct plan *plan, const struct placement *cut)
@@ -160,7 +157,7 @@ int placement_like(struct placement *ret, struct plan *plan, const struct placem
     memcpy(ret->sequence_first, cut->sequence_first,
            ((size_t)plan->sequence_count + 1) * sizeof(*ret->sequence_first));
     ret->piece_count = ret->piece_capacity = cut->piece_count;
-    return err_trace(hand_out_any(ret, plan, SEQSYNC_SPACE_TOKENS));
+    return err_trace(placement_hand_out(ret, plan, SEQSYNC_SPACE_TOKENS));
 }
 
 /* The pieces are the chunks of all ranks, in the order of their global indices. */
@@ -223,7 +220,7 @@ int placement_again(struct placement *ret, struct plan *plan, const struct plan 
             ret->sequence_first[s + 1] = ret->sequence_first[s];
         }
     }
-    return err_trace(hand_out_any(ret, plan, space));
+    return err_trace(placement_hand_out(ret, plan, space));
 }
 
 void placement_deinit(struct placement *placement)

@@ -77,7 +77,10 @@ int64_t placement_tiles_at_most(const struct plan_input *input, uint32_t placeme
 int placement_init(struct placement *ret, struct plan *plan, const struct plan_input *input,
                    uint32_t space, const struct placement *tokens);
 
-/* The same for the tokens of @plan, cut as @cut has them. */
+/* The second half of placement_init(), for a searched placement, which that does not make. */
+int placement_hand_out(struct placement *placement, struct plan *plan, uint32_t space);
+
+/* Like placement_init(), for the tokens of @plan, cut as @cut has them. */
 int placement_like(struct placement *ret, struct plan *plan, const struct placement *cut);
 
 /* The same for @plan, empty but for its batch, as @placed places the same batch. */

@@ -141,10 +141,6 @@ void search_refine(struct search *search, uint64_t moves, uint64_t seed);
  * them: then nobody reads keys across them. */
 void search_align(struct search *search);
 
-/* All of it: offers what it finds to @choice. 0, -ENOMEM. */
-struct choice;
-int search_run(struct search *search, struct choice *choice);
-
 static inline uint32_t search_below(struct search *search, uint32_t end)
 {
     uint64_t z = (search->random += 0x9e3779b97f4a7c15u);

@@ -4,6 +4,7 @@
 
 #include "daemon/base/vec.h"
 #include "daemon/plan/model/digest.h"
+#include "daemon/plan/validate/validator.h"
 
 static const char *const OUT_OF_MEMORY = "out of memory";
 

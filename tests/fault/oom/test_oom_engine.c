@@ -3,7 +3,7 @@
  * step: the worker is told, in words, that there is no memory, the job ends for everybody, nothing
  * is left behind, and the same engine takes the next job.
  */
-#include "daemon/core/types/engine.h"
+#include "daemon/core/engine/engine_api.h"
 #include "tests/fault/oom/test_oom.h"
 
 #include <setjmp.h>

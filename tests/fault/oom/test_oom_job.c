@@ -2,6 +2,7 @@
  * A job's admission and planning with the n-th allocation failing, for every n: each time there is
  * one clear refusal, nothing is left behind, and the same daemon takes the next job.
  */
+#include "daemon/job/planning/planning.h"
 #include "tests/fault/oom/test_oom.h"
 #include "tests/unit/job/test_job_fixture.h"
 

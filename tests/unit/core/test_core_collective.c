@@ -1,6 +1,7 @@
 /* Which beginnings belong together, and what the engine asks for and says of them. */
 #include "daemon/core/engine/collective.h"
 
+#include "daemon/core/engine/engine_api.h"
 #include "daemon/core/engine/engine_state.h"
 
 #include <seqsync/status.h>

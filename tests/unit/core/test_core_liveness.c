@@ -1,7 +1,7 @@
+#include "daemon/core/engine/engine_api.h"
 #include "daemon/core/engine/step.h"
 #include "daemon/core/state/liveness.h"
 #include "daemon/core/state/parameter.h"
-#include "daemon/core/types/engine.h"
 
 #include <setjmp.h>
 #include <stdarg.h>

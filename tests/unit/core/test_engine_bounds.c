@@ -3,6 +3,7 @@
  * at once. The outbox asserts its bounds; here is counted that nobody is left without a word.
  */
 #include "daemon/core/engine/collective.h"
+#include "daemon/core/engine/engine_api.h"
 #include "daemon/core/types/outbox.h"
 
 #include <seqsync/status.h>

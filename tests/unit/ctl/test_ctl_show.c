@@ -1,6 +1,7 @@
 /* What seqctl shows, and how it says that it cannot. */
 #include "client/ctl/common/show.h"
 #include "client/ctl/common/table.h"
+#include "client/ctl/query/query.h"
 
 #include "tests/support/tmp.h"
 #include "tests/unit/ctl/test_ctl_answer.h"

@@ -1,5 +1,6 @@
 /* Whatever the engine says must arrive unchanged at another engine: out, packed, unpacked, in. */
 #include "daemon/driver/convert.h"
+#include "daemon/job/job_life.h"
 
 #include <setjmp.h>
 #include <stdarg.h>

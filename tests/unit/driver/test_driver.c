@@ -1,6 +1,8 @@
 /* A whole driver of one node in the test's own loop, and workers that speak to its socket. */
+#include "daemon/core/engine/engine_api.h"
 #include "daemon/driver/driver_private.h"
 #include "daemon/host/config_key.h"
+#include "daemon/job/planning/planning.h"
 
 #include "tests/unit/net/test_worker_port_fixture.h"
 

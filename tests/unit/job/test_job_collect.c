@@ -1,4 +1,5 @@
 /* What must not get as far as memory, though the engine let it pass. */
+#include "daemon/job/collective/collective.h"
 #include "proto/collect.h"
 #include "tests/unit/job/test_job_fixture.h"
 

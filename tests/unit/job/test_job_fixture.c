@@ -1,4 +1,6 @@
 #include "tests/unit/job/test_job_fixture.h"
+#include "daemon/job/job_life.h"
+#include "daemon/job/planning/planning.h"
 
 #include <setjmp.h>
 #include <stdarg.h>

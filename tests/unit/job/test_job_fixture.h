@@ -6,7 +6,7 @@
 #ifndef SEQSYNC_TESTS_UNIT_TEST_JOB_FIXTURE_H
 #define SEQSYNC_TESTS_UNIT_TEST_JOB_FIXTURE_H
 
-#include "daemon/job/state/job_private.h"
+#include "daemon/job/state/job_state.h"
 
 #define JOB_LOCAL_RANKS 2
 #define JOB_SEQUENCES_MAX 16

@@ -2,6 +2,8 @@
  * Memory that a plan sizes: a job may use all that its user is allowed for one step, whatever the
  * steps before used; what is too much is refused with what would fit.
  */
+#include "daemon/job/job_life.h"
+#include "daemon/job/planning/planning.h"
 #include "daemon/plan/explain.h"
 #include "tests/unit/job/test_job_fixture.h"
 

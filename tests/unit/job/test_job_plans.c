@@ -2,8 +2,10 @@
  * Which plan a step gets: one that was made before, one that was made ahead, one that fits all
  * nodes, one that follows the ranks' speeds.
  */
+#include "daemon/job/planning/planning.h"
 #include "daemon/plan/cost/heads.h"
 #include "daemon/plan/explain.h"
+#include "daemon/plan/planner.h"
 #include "tests/unit/job/test_job_fixture.h"
 
 #include <setjmp.h>

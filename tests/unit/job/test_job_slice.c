@@ -1,5 +1,5 @@
 /* How buckets are cut, so that the wire has something to do while the rest is still summed. */
-#include "daemon/job/state/job_private.h"
+#include "daemon/job/state/job_state.h"
 #include "proto/wire.h"
 
 #include <setjmp.h>

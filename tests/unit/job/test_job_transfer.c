@@ -1,4 +1,5 @@
 /* In what order a job's transfers go: what is waited for soonest goes first. */
+#include "daemon/job/step/step.h"
 #include "tests/unit/job/test_job_fixture.h"
 
 #include <setjmp.h>

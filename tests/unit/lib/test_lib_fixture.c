@@ -1,6 +1,7 @@
 #include "test_lib_fixture.h"
 
 #include "daemon/plan/cost/heads.h"
+#include "daemon/plan/planner.h"
 #include "proto/batch.h"
 
 #include <dirent.h>

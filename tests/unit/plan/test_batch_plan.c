@@ -2,6 +2,7 @@
  * A batch that a worker's library and its daemon let pass must be one that the planner takes, and
  * the other way round: else it would end the job only when all ranks have agreed on it.
  */
+#include "daemon/plan/planner.h"
 #include "proto/batch.h"
 #include "tests/unit/plan/test_plan_fixture.h"
 

@@ -12,6 +12,7 @@
 #include "daemon/plan/cache.h"
 #include "daemon/plan/cost/cost.h"
 #include "daemon/plan/model/digest.h"
+#include "daemon/plan/planner.h"
 #include "tests/unit/plan/test_plan_fixture.h"
 
 /* "0-2 7 | 3-6 | ": the tokens of rank after rank. */

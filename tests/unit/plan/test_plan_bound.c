@@ -10,6 +10,7 @@
 #include <cmocka.h>
 
 #include "daemon/plan/cost/cost.h"
+#include "daemon/plan/planner.h"
 #include "tests/unit/plan/test_plan_fixture.h"
 
 #define TOKENS_MAX 6

@@ -9,6 +9,7 @@
 
 #include <cmocka.h>
 
+#include "daemon/plan/validate/validator.h"
 #include "tests/unit/plan/test_plan_fixture.h"
 
 static int64_t rows_of(const struct fixture *fixture, uint32_t rank)

@@ -1,4 +1,6 @@
 #include "tests/unit/plan/test_plan_fixture.h"
+#include "daemon/plan/planner.h"
+#include "daemon/plan/validate/validator.h"
 
 #include <setjmp.h>
 #include <stdarg.h>

@@ -9,6 +9,7 @@
 #include <cmocka.h>
 
 #include "daemon/plan/placement/placement.h"
+#include "daemon/plan/planner.h"
 #include "tests/unit/plan/test_plan_fixture.h"
 
 /* A legal input but for one number. @part is a struct of the fixture, by its offset. */

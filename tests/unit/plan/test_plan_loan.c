@@ -8,7 +8,9 @@
 #include <cmocka.h>
 
 #include "daemon/plan/cost/cost.h"
+#include "daemon/plan/planner.h"
 #include "daemon/plan/validate/validate.h"
+#include "daemon/plan/validate/validator.h"
 #include "tests/unit/plan/test_plan_fixture.h"
 
 static uint32_t looks; /* at the keys of a query */

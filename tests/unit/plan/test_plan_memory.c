@@ -10,6 +10,8 @@
 
 #include <cmocka.h>
 
+#include "daemon/plan/planner.h"
+#include "daemon/plan/validate/validator.h"
 #include "tests/unit/plan/test_plan_fixture.h"
 
 /* The linker sends this program's own calls here (-Wl,--wrap). */

@@ -14,6 +14,7 @@
 #include <cmocka.h>
 
 #include "daemon/plan/model/digest.h"
+#include "daemon/plan/validate/validator.h"
 #include "tests/unit/plan/test_plan_fixture.h"
 
 #define SEEDS 60

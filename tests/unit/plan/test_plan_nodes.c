@@ -12,6 +12,7 @@
 
 #include "daemon/plan/cost/cost.h"
 #include "daemon/plan/placement/placement.h"
+#include "daemon/plan/planner.h"
 #include "tests/unit/plan/test_plan_fixture.h"
 
 #define NODES_MOST 4

@@ -11,6 +11,8 @@
 #include <cmocka.h>
 
 #include "daemon/plan/cost/cost.h"
+#include "daemon/plan/planner.h"
+#include "daemon/plan/validate/validator.h"
 #include "tests/support/sanitized.h"
 #include "tests/unit/plan/test_plan_fixture.h"
 

@@ -11,6 +11,7 @@
 #include <cmocka.h>
 
 #include "client/trainer/learn/noise.h"
+#include "client/trainer/learn/start.h"
 
 static void noise_of_a_piece_is_a_piece_of_the_noise(void **state)
 {

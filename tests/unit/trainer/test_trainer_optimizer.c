@@ -1,5 +1,6 @@
 /* AdamW against the formulas of its paper in double precision, warm-up, decay and clipping. */
 #include "client/trainer/learn/optimizer.h"
+#include "client/trainer/learn/start.h"
 
 #include <float.h>
 #include <math.h>

@@ -12,6 +12,7 @@
 
 #include <cmocka.h>
 
+#include "client/trainer/learn/start.h"
 #include "client/trainer/model/pass.h"
 #include "test_trainer_fixture.h"
 

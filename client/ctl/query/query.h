@@ -1,0 +1,14 @@
+/* The read-only commands of seqctl. */
+#ifndef SEQSYNC_CTL_QUERY_QUERY_H
+#define SEQSYNC_CTL_QUERY_QUERY_H
+
+#include "client/ctl/common/ctl.h"
+#include "client/ctl/common/error.h"
+
+int status_run(struct ctl *ctl, struct error *error);
+int nodes_run(struct ctl *ctl, struct error *error);
+int jobs_run(struct ctl *ctl, struct error *error);
+int shards_run(struct ctl *ctl, struct error *error);
+int version_run(struct ctl *ctl, struct error *error);
+
+#endif
