@@ -1,44 +1,114 @@
 #!/bin/sh
-# Fails if a file includes what its folder may not: the table of daemon/README.md, and that the
-# libraries, seqctl and the trainer see nothing of the daemon.
+# Checks the folder structure that docs/architecture.md describes: each source folder has a rule and
+# includes only what the rule allows, no cycle runs between folders, and no folder has more than 40
+# source files.
 #
 #     includes.sh SOURCE_TREE
 set -eu
 cd "$1"
-wrong=0
 
-# includes FOLDER ALLOWED: each include of the project in FOLDER matches the pattern ALLOWED.
-includes()
-{
-    found=$(find "$1" -name '*.[ch]' -exec grep -HnE '^ *# *include +("|<seqsync/)' {} + | sort)
-    if [ -z "$found" ]; then
-        echo "includes: nothing in $1; wrong path?" >&2
-        exit 2
-    fi
-    foreign=$(echo "$found" | grep -Ev "include +[\"<]($2)[\">]" || true)
-    if [ -n "$foreign" ]; then
-        echo "includes: $1 must not include:" >&2
-        echo "$foreign" | sed 's/^/    /' >&2
-        wrong=1
-    fi
-}
+# FOLDER, then the folders and headers that it may include besides its own. "x/*" is x and all below.
+# Every daemon folder may include daemon/base, and every client folder the public API.
+rules='
+include/seqsync
+proto                   include/seqsync
 
-types='seqsync/types\.h'
-status='seqsync/status\.h'
-public='seqsync/[a-z]+\.h'
-includes include/seqsync "$public"
-includes proto "proto/.*|$public"
-includes daemon/base 'daemon/base/.*'
-includes daemon/plan "daemon/(base|plan)/.*|$types"
-includes daemon/core "daemon/(base|core)/.*|$types|$status"
-includes daemon/math "daemon/(base|math)/.*|$types"
-includes daemon/cluster 'daemon/(base|cluster)/.*|daemon/core/message\.h'
-includes daemon/host "daemon/(base|host)/.*|proto/wire\.h|$types"
-includes daemon/io "daemon/.*|proto/.*|$public"
-includes client/lib "client/lib/.*|example\.h|proto/.*|$public"
-includes client/attention "client/attention/.*|$public"
-# seqctl plans without a daemon: the planner is pure, and these headers are all that it needs.
-includes client/ctl "client/[a-z_]+\.h|client/ctl/.*|proto/.*|daemon/plan/(plan|bound|cost|deal|heads|strategy|temporal|travel)\.h|$public"
-includes client/bench "client/[a-z_]+\.h|client/(bench|ctl)/.*|$public"
-includes client/trainer "client/[a-z_]+\.h|client/trainer/.*|$public"
-exit $wrong
+daemon/base
+daemon/math             include/seqsync/types.h
+daemon/host             include/seqsync/types.h proto/wire.h
+daemon/runtime          include/seqsync/status.h daemon/host
+
+daemon/plan/model       include/seqsync/types.h
+daemon/plan/cost        include/seqsync/types.h daemon/plan/model
+daemon/plan/search      include/seqsync/types.h daemon/plan/model
+daemon/plan/measure     include/seqsync/types.h daemon/plan/model
+daemon/plan/validate    include/seqsync/types.h daemon/plan/model
+daemon/plan/placement   include/seqsync/types.h daemon/plan/model daemon/plan/cost
+daemon/plan/schedule    include/seqsync/types.h daemon/plan/model daemon/plan/placement
+daemon/plan             include/seqsync/types.h daemon/plan/*
+
+daemon/core/types       include/seqsync/types.h include/seqsync/status.h
+daemon/core/state       include/seqsync/types.h include/seqsync/status.h daemon/core/types
+daemon/core/engine      include/seqsync/types.h include/seqsync/status.h daemon/core/*
+daemon/cluster          daemon/core/types/message.h
+
+daemon/net/zmq          include/seqsync daemon/runtime daemon/host
+daemon/net/control      include/seqsync daemon/runtime daemon/host daemon/net/zmq proto daemon/math
+daemon/net/data         include/seqsync daemon/runtime daemon/host daemon/net/zmq proto daemon/math
+daemon/net/admin        include/seqsync daemon/runtime daemon/host daemon/net/zmq proto
+daemon/net/worker       include/seqsync daemon/runtime daemon/host daemon/net/zmq/endpoint.h proto
+
+daemon/job/state        include/seqsync proto daemon/runtime daemon/host daemon/math daemon/net/data
+daemon/job/state        daemon/core/types daemon/core/state daemon/plan/*
+daemon/job/step         include/seqsync proto daemon/runtime daemon/math daemon/net/data
+daemon/job/step         daemon/job/state
+daemon/job/collective   include/seqsync proto daemon/math daemon/core/* daemon/job/state daemon/job/step
+daemon/job/planning     include/seqsync daemon/plan/* daemon/job/state daemon/job/step
+daemon/job/planning     daemon/job/collective
+daemon/job              include/seqsync daemon/host daemon/plan daemon/job/*
+
+daemon/driver           include/seqsync proto daemon/*
+daemon                  include/seqsync daemon/driver daemon/net/zmq daemon/runtime daemon/host
+
+client
+client/lib/intranode    proto
+client/lib              proto client/lib/intranode
+client/lib/example
+client/attention
+
+client/ctl/common       client proto
+client/ctl/query        client/ctl/common proto
+client/ctl/run          client/ctl/common proto
+client/ctl/bench        client/ctl/common client/ctl/run
+client/ctl/plan         client/ctl/common daemon/plan/planner.h daemon/plan/strategy.h
+client/ctl/plan         daemon/plan/travel.h daemon/plan/model/plan.h daemon/plan/cost
+client/ctl/plan         daemon/plan/placement/deal.h daemon/plan/validate/validator.h
+client/ctl              client/ctl/*
+client/bench            client client/ctl/common
+
+client/trainer/kernels
+client/trainer/model    client/trainer/kernels
+client/trainer/learn    client/trainer/model client/trainer/kernels
+client/trainer/data     client/trainer/model
+client/trainer/output   client/trainer/model client/trainer/learn
+client/trainer          client client/trainer/*
+'
+
+# Prints each include between two folders as "FROM TO", for tsort, and each violation to stderr.
+edges=$(find include proto daemon client -name '*.[ch]' | sort | RULES=$rules awk '
+    function folder(path) { sub(/\/[^\/]*$/, "", path); return path }
+    function complain(text) { print "includes: " text > "/dev/stderr"; wrong = 1 }
+    function allows(from, header,    words, i, base) {
+        for (i = split(allowed[from], words, " "); i > 0; i--) {
+            base = words[i]
+            if (sub(/\*$/, "", base) ? index(header, base) == 1 : base == header || base == folder(header))
+                return 1
+        }
+        return 0
+    }
+    BEGIN {
+        for (i = split(ENVIRON["RULES"], lines, "\n"); i > 0; i--)
+            if (split(lines[i], words, " "))
+                allowed[words[1]] = allowed[words[1]] " " lines[i] \
+                    (words[1] ~ /^daemon/ ? " daemon/base" : words[1] ~ /^client/ ? " include/seqsync" : "")
+    }
+    {
+        file = $0; from = folder(file)
+        if (!seen[from]++ && !(from in allowed)) complain(from " has no rule in includes.sh")
+        while ((getline line < file) > 0) {
+            if (line !~ /^ *# *include +("|<seqsync\/)/) continue
+            split(line, words, /["<>]/)
+            header = words[2] ~ /^seqsync\// ? "include/" words[2] : words[2] ~ /\// ? words[2] : from "/" words[2]
+            if (!allows(from, header)) complain(file " must not include " header)
+            print from, folder(header)
+        }
+        close(file)
+    }
+    END {
+        for (from in allowed) if (!(from in seen)) complain(from " has a rule but no source file")
+        exit wrong
+    }')
+echo "$edges" | tsort >/dev/null
+
+find include proto daemon client tests -name '*.[ch]' -o -name '*.py' | sed 's,/[^/]*$,,' | sort | uniq -c |
+    awk '$1 > 40 { print "includes: " $2 " has " $1 " source files; the limit is 40"; wrong = 1 } END { exit wrong }'
