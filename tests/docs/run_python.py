@@ -1,0 +1,61 @@
+"""Runs each Python file of the command line on two ranks, forked so that torch is imported once."""
+
+import multiprocessing
+import os
+import runpy
+import socket
+import sys
+
+import torch
+import torch.distributed.fsdp
+from transformers import LlamaConfig, LlamaForCausalLM
+
+import seqsync.torch
+
+RANKS = 2
+
+
+def given():
+    """The names that a sample may use without defining them."""
+    sizes = dict(vocab_size=64, hidden_size=32, intermediate_size=32, num_attention_heads=2)
+    model = LlamaForCausalLM(LlamaConfig(num_hidden_layers=1, **sizes))
+    dataset = [dict(input_ids=ids, labels=ids) for ids in torch.randint(64, (2, 50))]
+    return dict(
+        torch=torch,
+        seqsync=seqsync,
+        model=model,
+        optimizer=torch.optim.AdamW(model.parameters()),
+        dataset=dataset,
+        loader=torch.utils.data.DataLoader(dataset, shuffle=True),
+        DistributedSampler=torch.utils.data.DistributedSampler,
+    )
+
+
+def rank_main(path, names, environment):
+    os.environ.update(environment)
+    runpy.run_path(path, names, "__main__")
+
+
+def main():
+    torch.set_num_threads(1)  # A thread pool would not survive the fork.
+    names = given()
+    for number, path in enumerate(sys.argv[1:]):
+        with socket.create_server(("127.0.0.1", 0)) as free:
+            port = free.getsockname()[1]
+        job = dict(SEQSYNC_JOB=f"sample{number}", WORLD_SIZE=str(RANKS), MASTER_PORT=str(port))
+        ranks = [
+            multiprocessing.get_context("fork").Process(
+                target=rank_main, args=(path, names, dict(job, RANK=str(rank)))
+            )
+            for rank in range(RANKS)
+        ]
+        for rank in ranks:
+            rank.start()
+        for rank in ranks:
+            rank.join()
+        if any(rank.exitcode for rank in ranks):
+            sys.exit(f"the sample at {os.path.basename(path)} failed")
+
+
+if __name__ == "__main__":
+    main()
