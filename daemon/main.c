@@ -56,17 +56,17 @@ static void print_help(FILE *out)
     fprintf(
         out,
         "usage: seqsyncd [OPTION]...\n"
-        "The daemon of one node: schedules sequence shards and aggregates gradients.\n\n"
+        "Node daemon for sequence-parallel training: plans shards, moves K/V, reduces gradients.\n"
+        "\n"
         "  -c, --config FILE         read FILE instead of " CONFIG_FILE_DEFAULT "\n"
-        "  -s, --set SECTION.KEY=V   set a value, stronger than file and environment\n"
-        "      --check-config        read the configuration and exit: 0, or 78 with what is wrong\n"
-        "      --dump-config         print the effective values and where they come from\n"
-        "      --genkey FILE         make a CURVE key: the secret into FILE, the public key to "
-        "stdout\n"
-        "      --exit-with-fd FD     shut down when FD reads end of file (for a parent that may "
-        "die)\n"
-        "      --version\n"
-        "  -h, --help\n\n"
+        "  -s, --set SECTION.KEY=V   set a key, overriding the files and the environment\n"
+        "      --check-config        validate the configuration; exit with 0 if valid, else 78\n"
+        "      --dump-config         print the effective value and the source of every key\n"
+        "      --genkey FILE         write a new CURVE secret key to FILE; print the public key\n"
+        "      --exit-with-fd FD     shut down when FD reaches end of file\n"
+        "      --version             print the version\n"
+        "  -h, --help                print this help\n"
+        "\n"
         "See seqsyncd(8) and seqsync.conf(5).\n");
 }
 

@@ -1,5 +1,5 @@
-# What fetch-clip and fetch-text share: files out of Debian packages, which are unpacked without being
-# installed, into .cache/. To be sourced; $0 is the program's name. What it says goes to standard error.
+# Shell functions that fetch-clip and fetch-text source. They extract files from Debian packages into
+# .cache/ without installing the packages. Messages go to standard error, prefixed with $0's name.
 
 top=$(cd "$(dirname "$0")/.." && pwd)
 cache=${SEQSYNC_CACHE-$top/.cache}

@@ -46,7 +46,8 @@ int main(int argc, char **argv)
     const char *progress = getenv("SEQSYNC_PROGRESS");
     size_t kind;
     if (!parse_argv(argc, argv, &bench, &kind) || !job) {
-        fprintf(stderr, "usage: seqctl bench net|reduce|exchange|attention\n");
+        fprintf(stderr, "seqsync-bench-worker is started by seqctl and cannot be run directly.\n"
+                        "usage: seqctl bench net|reduce|exchange|attention\n");
         return EX_USAGE;
     }
     snprintf(bench.job, sizeof(bench.job), "%s", job);

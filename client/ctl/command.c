@@ -18,44 +18,44 @@ const struct option_entry command_global_options[] = {
      .letter = 'a',
      .kind = OPTION_TEXT,
      .argument = "ENDPOINT",
-     .help = "the daemon to ask: ipc:///PATH, /PATH or tcp://HOST:PORT; also SEQSYNC_ADMIN",
+     .help = "daemon to query: PATH, ipc:// or tcp:// (env: SEQSYNC_ADMIN)",
      .offset = AT(admin),
      .complete = COMPLETE_FILE},
     {.name = "timeout",
      .letter = 't',
      .kind = OPTION_DURATION,
      .argument = "DURATION",
-     .help = "give up after so long (5s)",
+     .help = "how long to wait for the daemon's reply (default: 5s)",
      .offset = AT(timeout_ns)},
     {.name = "format",
      .letter = 'o',
      .kind = OPTION_TEXT,
      .argument = "FORMAT",
-     .help = "table, wide, json, csv or name",
+     .help = "output format: table (default), wide, json, csv or name",
      .offset = AT(format_text),
      .complete = COMPLETE_WORDS,
      .words = "table wide json csv name"},
     {.name = "json",
      .kind = OPTION_FLAG,
-     .help = "answer and errors as JSON on standard output",
+     .help = "print results and errors as JSON on standard output",
      .offset = AT(json)},
     {.name = "no-headers",
      .kind = OPTION_FLAG,
-     .help = "tables without their first line",
+     .help = "omit table headers",
      .offset = AT(no_headers)},
     {.name = "quiet",
      .letter = 'q',
      .kind = OPTION_FLAG,
-     .help = "no answer on standard output, only the exit status",
+     .help = "print no results; only set the exit status",
      .offset = AT(quiet)},
     {.name = "help",
      .letter = 'h',
      .kind = OPTION_FLAG,
-     .help = "this help, or that of a command",
+     .help = "print general help, or help for a command",
      .offset = AT(help)},
     {.name = "version",
      .kind = OPTION_FLAG,
-     .help = "as the command version",
+     .help = "same as the version command",
      .offset = AT(version)},
     {0},
 };
@@ -63,7 +63,7 @@ const struct option_entry command_global_options[] = {
 static const struct option_entry shards_options[] = {
     {.name = "heat",
      .kind = OPTION_FLAG,
-     .help = "add a map of who reads whose keys (rows: query rank, columns: source rank)",
+     .help = "add a heat map of attention work by query rank and K/V rank",
      .offset = AT(heat)},
     {0},
 };
@@ -73,7 +73,7 @@ static const struct option_entry run_options[] = {
      .letter = 'n',
      .kind = OPTION_COUNT,
      .argument = "N",
-     .help = "how many private daemons (1)",
+     .help = "number of private daemons (default: 1)",
      .offset = AT(run.nodes),
      .least = 1,
      .most = GUARD_DAEMONS_MAX},
@@ -81,7 +81,7 @@ static const struct option_entry run_options[] = {
      .letter = 'w',
      .kind = OPTION_COUNT,
      .argument = "W",
-     .help = "how many workers, spread over the daemons in blocks (1)",
+     .help = "total number of workers (default: 1)",
      .offset = AT(run.workers),
      .least = 1,
      .most = SEQSYNC_RANKS_MAX},
@@ -89,53 +89,53 @@ static const struct option_entry run_options[] = {
      .letter = 'j',
      .kind = OPTION_TEXT,
      .argument = "NAME",
-     .help = "the job's name (that of COMMAND)",
+     .help = "job name (default: base name of COMMAND)",
      .offset = AT(run.job)},
     {.name = "prefix",
      .kind = OPTION_TEXT,
      .argument = "WHEN",
-     .help = "put [rank 2] before each line: auto, always or never (auto: with several workers)",
+     .help = "rank prefix on each line: auto (default: if W > 1), always, never",
      .offset = AT(run.prefix_text),
      .complete = COMPLETE_WORDS,
      .words = "auto always never"},
     {.name = "keep-logs",
      .kind = OPTION_TEXT,
      .argument = "DIR",
-     .help = "leave the daemons' logs and config files in DIR",
+     .help = "save the daemons' logs and configuration files in DIR",
      .offset = AT(run.keep_logs),
      .complete = COMPLETE_DIRECTORY},
     {.name = "log-level",
      .kind = OPTION_TEXT,
      .argument = "LEVEL",
-     .help = "of the daemons: error, warning, notice, info or debug (info)",
+     .help = "daemon log level: error, warning, notice, info (default) or debug",
      .offset = AT(run.log_level),
      .complete = COMPLETE_WORDS,
      .words = "error warning notice info debug"},
     {.name = "join-timeout",
      .kind = OPTION_DURATION,
      .argument = "DURATION",
-     .help = "how long the job may wait for its last worker",
+     .help = "time allowed for all workers to join (default: 60s)",
      .offset = AT(run.join_timeout_ns)},
     {.name = "step-timeout",
      .kind = OPTION_DURATION,
      .argument = "DURATION",
-     .help = "how long one training step may take",
+     .help = "time allowed for one training step (default: 5min)",
      .offset = AT(run.step_timeout_ns)},
     {.name = "peer-silence",
      .kind = OPTION_DURATION,
      .argument = "DURATION",
-     .help = "after how long a silent daemon counts as lost",
+     .help = "time until a silent daemon is considered lost (default: 3s)",
      .offset = AT(run.peer_silence_ns)},
     {.name = "grace",
      .kind = OPTION_DURATION,
      .argument = "DURATION",
-     .help = "how long the others may take to end after one failed, or after Ctrl-C (10s)",
+     .help = "time for workers to exit after a failure or Ctrl-C (default: 10s)",
      .offset = AT(run.grace_ns)},
     {.name = "set",
      .letter = 's',
      .kind = OPTION_SETTING,
      .argument = "SECTION.KEY=VALUE",
-     .help = "any other setting of seqsync.conf(5), for every daemon; may be repeated"},
+     .help = "set a seqsync.conf(5) key on all daemons; may be repeated"},
     {0},
 };
 
@@ -144,63 +144,63 @@ static const struct option_entry bench_options[] = {
      .letter = 'n',
      .kind = OPTION_COUNT,
      .argument = "N",
-     .help = "start N private daemons to measure on (1; net: 2)",
+     .help = "start N private daemons (default: 1; net: 2)",
      .offset = AT(bench.nodes),
      .least = 1,
      .most = GUARD_DAEMONS_MAX},
     {.name = "socket",
      .kind = OPTION_TEXT,
      .argument = "PATH",
-     .help = "measure on the daemon with this worker socket; also SEQSYNC_SOCKET",
+     .help = "worker socket of a running daemon (env: SEQSYNC_SOCKET)",
      .offset = AT(bench.socket),
      .complete = COMPLETE_FILE},
     {.name = "workers",
      .letter = 'w',
      .kind = OPTION_COUNT,
      .argument = "W",
-     .help = "how many workers (2, at least one a private daemon)",
+     .help = "number of workers (default: 2, or one per private daemon if more)",
      .offset = AT(bench.workers),
      .least = 1,
      .most = SEQSYNC_RANKS_MAX},
     {.name = "from",
      .kind = OPTION_BYTES,
      .argument = "SIZE",
-     .help = "the smallest size; each is four times the one before",
+     .help = "smallest size (default: reduce 4KiB, exchange 256KiB)",
      .offset = AT(bench.from_bytes),
      .least = BENCH_BYTES_LEAST,
      .most = BENCH_BYTES_MOST},
     {.name = "to",
      .kind = OPTION_BYTES,
      .argument = "SIZE",
-     .help = "the largest size",
+     .help = "largest size (default: reduce 256MiB, exchange 64MiB, net 32MiB)",
      .offset = AT(bench.to_bytes),
      .least = BENCH_BYTES_LEAST,
      .most = BENCH_BYTES_MOST},
     {.name = "tokens",
      .kind = OPTION_COUNT,
      .argument = "N",
-     .help = "of the sequence that attention is computed on (2048)",
+     .help = "sequence length for attention (default: 2048)",
      .offset = AT(bench.tokens),
      .least = 16,
      .most = 65536},
     {.name = "rounds",
      .kind = OPTION_COUNT,
      .argument = "N",
-     .help = "samples of each figure, 1 to 100",
+     .help = "samples per result, 1 to 100 (default: 11; net, attention: 5)",
      .offset = AT(bench.rounds),
      .least = 1,
      .most = 100},
     {.name = "keep-logs",
      .kind = OPTION_TEXT,
      .argument = "DIR",
-     .help = "leave the private daemons' logs and config files in DIR",
+     .help = "save the private daemons' logs and configuration files in DIR",
      .offset = AT(run.keep_logs),
      .complete = COMPLETE_DIRECTORY},
     {.name = "set",
      .letter = 's',
      .kind = OPTION_SETTING,
      .argument = "SECTION.KEY=VALUE",
-     .help = "a setting of seqsync.conf(5), for every private daemon; may be repeated"},
+     .help = "set a seqsync.conf(5) key on all private daemons; may be repeated"},
     {0},
 };
 
@@ -209,14 +209,14 @@ static const struct option_entry plan_options[] = {
      .letter = 'b',
      .kind = OPTION_TEXT,
      .argument = "FILE",
-     .help = "the sequences, one JSON object a line; - is standard input",
+     .help = "the batch (required); - reads standard input",
      .offset = AT(plan.batch),
      .complete = COMPLETE_FILE},
     {.name = "ranks",
      .letter = 'r',
      .kind = OPTION_COUNT,
      .argument = "P",
-     .help = "how many ranks",
+     .help = "number of ranks (required)",
      .offset = AT(plan.ranks),
      .least = 1,
      .most = SEQSYNC_RANKS_MAX},
@@ -224,7 +224,7 @@ static const struct option_entry plan_options[] = {
      .letter = 'n',
      .kind = OPTION_COUNT,
      .argument = "N",
-     .help = "how many nodes they are on, in blocks (one for every 8 ranks)",
+     .help = "number of nodes (default: one per 8 ranks)",
      .offset = AT(plan.nodes),
      .least = 1,
      .most = SEQSYNC_NODES_MAX},
@@ -232,52 +232,51 @@ static const struct option_entry plan_options[] = {
      .letter = 'm',
      .kind = OPTION_TEXT,
      .argument = "M",
-     .help = "of lines without one: full, causal, window:L[,R], prefix:N, blocks:N[,P], frames, "
-             "spatial",
+     .help = "mask for sequences that do not specify one (default: full)",
      .offset = AT(plan.mask)},
     {.name = "speeds",
      .kind = OPTION_TEXT,
      .argument = "LIST",
-     .help = "how fast ranks are to each other, such as 1,0.6; in turn for all ranks",
+     .help = "relative rank speeds, such as 1,0.6",
      .offset = AT(plan.speeds)},
     {.name = "memory",
      .kind = OPTION_TEXT,
      .argument = "LIST",
-     .help = "for K, V and their gradients, such as 8GiB,4GiB; in turn for all ranks",
+     .help = "memory per rank for K/V and their gradients, such as 8GiB,4GiB",
      .offset = AT(plan.memory)},
     {.name = "model",
      .kind = OPTION_TEXT,
      .argument = "FILE",
-     .help = "layers, heads, bandwidth and so on, as a JSON object",
+     .help = "model and hardware description, as a JSON object",
      .offset = AT(plan.model),
      .complete = COMPLETE_FILE},
     {.name = "place",
      .kind = OPTION_TEXT,
      .argument = "HOW",
-     .help = "auto, contiguous, zigzag, searched, whole or groups-of-4 (auto)",
+     .help = "auto (default), contiguous, zigzag, searched, whole or groups-of-4",
      .offset = AT(plan.place),
      .complete = COMPLETE_WORDS,
      .words = "auto contiguous zigzag searched whole groups-of-4"},
     {.name = "split",
      .kind = OPTION_TEXT,
      .argument = "HOW",
-     .help = "what ranks exchange for attention: auto, keys, heads or queries (auto)",
+     .help = "auto (default), keys (ring), heads (Ulysses) or queries (pass-Q)",
      .offset = AT(plan.split),
      .complete = COMPLETE_WORDS,
      .words = "auto keys heads queries"},
     {.name = "replicated",
      .kind = OPTION_FLAG,
-     .help = "every rank holds all context tokens, not a part of them",
+     .help = "replicate the cross-attention context instead of sharding it",
      .offset = AT(plan.replicated)},
     {.name = "refine",
      .kind = OPTION_FLAG,
-     .help = "search for some hundred milliseconds instead of some",
+     .help = "search longer for a better placement",
      .offset = AT(plan.refine)},
     {.name = "image",
      .letter = 'i',
      .kind = OPTION_TEXT,
      .argument = "FILE",
-     .help = "draw the mask, coloured by rank, to FILE.png or FILE.svg",
+     .help = "draw the mask, coloured by rank, to a .png or .svg file",
      .offset = AT(plan.image),
      .complete = COMPLETE_FILE},
     {0},
@@ -286,28 +285,33 @@ static const struct option_entry plan_options[] = {
 const struct command_entry command_table[] = {
     {.name = "run",
      .arguments = "[--] COMMAND [ARGUMENT ...]",
-     .summary = "run a job on this machine with daemons of its own",
+     .summary = "Launch a job on this machine with private daemons",
      .detail =
-         "Starts private daemons and workers, shows the workers' output, and leaves nothing\n"
-         "behind, however it ends. Each worker finds in its environment SEQSYNC_SOCKET,\n"
-         "SEQSYNC_JOB, SEQSYNC_ADMIN, RANK, WORLD_SIZE, LOCAL_RANK, LOCAL_WORLD_SIZE,\n"
-         "GROUP_RANK and, unless set already, MASTER_ADDR, MASTER_PORT, OMP_NUM_THREADS,\n"
-         "OPENBLAS_NUM_THREADS=1 and PYTHONUNBUFFERED=1. The exit status is the\n"
-         "first failing worker's: its own, or 128 + the number of the signal that ended it.\n",
+         "Starts the daemons and workers, prints the workers' output, and cleans up when the job\n"
+         "ends. Ranks are assigned to the daemons in consecutive blocks.\n"
+         "\n"
+         "Each worker gets RANK, WORLD_SIZE, LOCAL_RANK, LOCAL_WORLD_SIZE, GROUP_RANK,\n"
+         "SEQSYNC_SOCKET, SEQSYNC_JOB and SEQSYNC_ADMIN. Unless already set, it also gets\n"
+         "MASTER_ADDR, MASTER_PORT, OMP_NUM_THREADS, OPENBLAS_NUM_THREADS=1 and\n"
+         "PYTHONUNBUFFERED=1.\n"
+         "\n"
+         "The exit status is that of the first worker that failed, or 128 + its signal number.\n",
      .options = run_options,
      .words_min = 1,
      .words_max = -1,
      .complete = COMPLETE_COMMAND,
      .run = run_run},
     {.name = "status",
-     .summary = "one daemon's health, numbers and problems",
-     .detail = "Exit status 0: healthy, 1: degraded, 2: critical.\n",
+     .summary = "Show the health and counters of one daemon",
+     .detail = "The \"conductor\" is the coordinator node.\n"
+               "A \"forming\" job is waiting for its ranks to join.\n"
+               "Exit status: 0 healthy, 1 degraded, 2 critical.\n",
      .run = status_run},
-    {.name = "nodes", .summary = "the nodes that this daemon knows", .run = nodes_run},
-    {.name = "jobs", .summary = "the jobs that this daemon takes part in", .run = jobs_run},
+    {.name = "nodes", .summary = "List the nodes of the cluster", .run = nodes_run},
+    {.name = "jobs", .summary = "List the jobs on one daemon", .run = jobs_run},
     {.name = "shards",
      .arguments = "JOB",
-     .summary = "who holds which tokens, computes what and waits how long",
+     .summary = "Show each rank's tokens, work, traffic and wait times",
      .options = shards_options,
      .words_min = 1,
      .words_max = 1,
@@ -315,12 +319,16 @@ const struct command_entry command_table[] = {
      .run = shards_run},
     {.name = "bench",
      .arguments = "net|reduce|exchange|attention",
-     .summary = "measure sums, exchanges, links or attention",
+     .summary = "Benchmark the network, all-reduce, K/V exchange or attention",
      .detail =
-         "Measures with workers of its own, as a job of its own: on the daemon of --socket, of\n"
-         "SEQSYNC_SOCKET or of this machine, else on private ones that are gone afterwards.\n"
-         "Started by a launcher (torchrun, srun, mpirun) on every node, the processes measure\n"
-         "together, and rank 0 answers. Exit status 1: other bytes moved than planned.\n",
+         "Runs as a separate job on the daemon given by --socket or SEQSYNC_SOCKET, or on the\n"
+         "system daemon. With --nodes, or if there is no such daemon, it starts private daemons.\n"
+         "Sizes grow by a factor of four from --from to --to.\n"
+         "\n"
+         "To benchmark a cluster, start seqctl on every node with torchrun, srun or mpirun.\n"
+         "Only rank 0 prints the results.\n"
+         "\n"
+         "The exit status is 1 if the bytes transferred differ from the plan.\n",
      .options = bench_options,
      .words_min = 1,
      .words_max = 1,
@@ -328,26 +336,32 @@ const struct command_entry command_table[] = {
      .words = "net reduce exchange attention",
      .run = bench_run},
     {.name = "plan",
-     .summary = "what the planner makes of a batch, without any daemon",
+     .summary = "Plan a batch offline and predict its cost",
      .detail =
-         "Each line of the batch is {\"tokens\":N} or "
-         "{\"frames\":T,\"height\":H,\"width\":W,\"text\":L},\n"
-         "with a \"mask\" and \"context\" tokens of its own if it likes. A mask may be a list of\n"
-         "rectangles, [first query, end, first key, end]. The model has layers, heads, heads_kv,\n"
-         "head_dim, element_bytes, token_work (query-key pairs that a token's work outside "
-         "attention\n"
-         "is worth), flops or pair_seconds, bandwidth, latency, and switches (how often a pass\n"
-         "changes between spatial and temporal layers). For layers that see another mask, its\n"
-         "masks are a list of {\"layers\":N, \"mask\":M}, and for nodes whose link is another, "
-         "its\n"
-         "links one of {\"nodes\":[A,B], \"bandwidth\":X, \"latency\":Y}. What is left out has a\n"
-         "default, which seqctl(1) says.\n",
+         "The batch has one sequence per line, with the optional keys \"mask\" and \"context\":\n"
+         "  {\"tokens\":N}\n"
+         "  {\"frames\":T, \"height\":H, \"width\":W, \"text\":L}\n"
+         "\n"
+         "A mask is full, causal, window:L[,R], prefix:N, blocks:N[,P], frames or spatial. In the\n"
+         "batch it may also be a list of rectangles [first query, query end, first key, key end].\n"
+         "A LIST is repeated if there are more ranks than values.\n"
+         "\n"
+         "Keys of the model file (all optional; see seqctl(1) for the defaults):\n"
+         "  layers, heads, heads_kv, head_dim, element_bytes\n"
+         "  token_work             non-attention work per token, in query-key pairs\n"
+         "  flops or pair_seconds  speed of the fastest rank\n"
+         "  bandwidth, latency     of the network, in bytes per second and seconds\n"
+         "  switches               changes between spatial and temporal layers per forward pass\n"
+         "  masks                  layers with another mask: [{\"layers\":N, \"mask\":M}]\n"
+         "  links                  per link: [{\"nodes\":[A,B], \"bandwidth\":X, \"latency\":Y}]\n",
      .options = plan_options,
      .run = plan_run},
-    {.name = "version", .summary = "versions of seqctl and of the daemon", .run = version_run},
+    {.name = "version",
+     .summary = "Print the versions of seqctl and of the daemon",
+     .run = version_run},
     {.name = "completion",
      .arguments = "bash|zsh|fish",
-     .summary = "print a completion script for a shell",
+     .summary = "Print a shell completion script",
      .words_min = 1,
      .words_max = 1,
      .complete = COMPLETE_WORDS,
@@ -393,17 +407,22 @@ void command_help(FILE *out, const struct command_entry *command)
         if (command->options) {
             help_options(out, "options", command->options);
         }
-        help_options(out, "options of every command", command_global_options);
+        help_options(out, "global options", command_global_options);
         return;
     }
     fprintf(out, "usage: seqctl [OPTION ...] COMMAND ...\n"
-                 "Run sequence-parallel jobs and ask seqsync daemons about them.\n\ncommands:\n");
+                 "Launch, inspect, plan and benchmark sequence-parallel jobs.\n\ncommands:\n");
     for (const struct command_entry *entry = command_table; entry->name; entry++) {
         fprintf(out, "  %-12s %s\n", entry->name, entry->summary);
     }
-    help_options(out, "options of every command", command_global_options);
-    fprintf(out,
-            "\nexit status: 0 ok, 1 degraded, 2 critical, 64 usage, 65 no such thing,\n"
-            "  66 no such file, 69 daemon unreachable, 70 fault, 75 try again, 76 other version,\n"
-            "  77 not permitted, 78 configuration. See seqctl(1).\n");
+    help_options(out, "global options", command_global_options);
+    fprintf(
+        out,
+        "\nexit status:\n"
+        "  0 success, 1 degraded, 2 critical, 64 invalid command line, 65 not found or invalid\n"
+        "  input, 66 unreadable file, 69 daemon unreachable, 70 internal error, 71 resource\n"
+        "  unavailable, 73 or 74 cannot write, 75 temporary failure, 76 protocol mismatch,\n"
+        "  77 permission denied, 78 invalid configuration\n"
+        "\n"
+        "See seqctl(1).\n");
 }
