@@ -59,22 +59,38 @@ static size_t scratch_lay(struct seqsync_attention *attention, void *memory)
     return used;
 }
 
+/* Copies the caller's shape, by the rule of client/lib/sized.h. */
+static bool shape_read(struct seqsync_attention_shape *to,
+                       const struct seqsync_attention_shape *from)
+{
+    const size_t first = offsetof(struct seqsync_attention_shape, scale) + sizeof(to->scale);
+
+    if (from->size < first || from->size > sizeof(*to) ||
+        from->size % _Alignof(struct seqsync_attention_shape) != 0) {
+        return false;
+    }
+    memset(to, 0, sizeof(*to));
+    memcpy(to, from, from->size);
+    return true;
+}
+
 static bool shape_is_valid(const struct seqsync_attention_shape *shape)
 {
-    return shape->size == sizeof(*shape) && shape->heads >= 1 && shape->heads_kv >= 1 &&
-           shape->heads_kv <= shape->heads && shape->head_dim >= 1 &&
-           shape->head_dim <= HEAD_DIM_MAX && isfinite(shape->scale);
+    return shape->heads >= 1 && shape->heads_kv >= 1 && shape->heads_kv <= shape->heads &&
+           shape->head_dim >= 1 && shape->head_dim <= HEAD_DIM_MAX && isfinite(shape->scale);
 }
 
 int seqsync_attention_new(const struct seqsync_attention_shape *shape,
                           struct seqsync_attention **ret)
 {
     struct seqsync_attention *attention;
+    struct seqsync_attention_shape own;
     void *memory;
 
-    if (!shape || !ret || !shape_is_valid(shape)) {
+    if (!shape || !ret || !shape_read(&own, shape) || !shape_is_valid(&own)) {
         return SEQSYNC_ERR_INVALID;
     }
+    shape = &own;
     attention = calloc(1, sizeof(*attention));
     if (!attention) {
         return SEQSYNC_ERR_NO_MEMORY;

@@ -1,6 +1,7 @@
 #include "client/lib/session_private.h"
 
 #include "client/lib/environment.h"
+#include "client/lib/sized.h"
 #include "proto/validate.h"
 
 #include <seqsync/version.h>
@@ -69,8 +70,9 @@ int seqsync__results_check(struct seqsync_session *session, const void *first, c
 
 void seqsync_session_options_init(struct seqsync_session_options *options)
 {
-    memset(options, 0, sizeof(*options));
-    options->size = sizeof(*options);
+    /* The caller's size is unknown here; every caller has the first release's fields. */
+    memset(options, 0, SIZED_OPTIONS.first);
+    options->size = SIZED_OPTIONS.first;
     options->rank = -1;
 }
 
@@ -133,12 +135,6 @@ static int session_configure(struct seqsync_session *session,
     const char *path, *job;
 
     seqsync__environment_read(&environment);
-    if (options->size != sizeof(*options)) {
-        return seqsync__end(session, SEQSYNC_ERR_INVALID,
-                            "options.size is %zu, not sizeof(struct seqsync_session_options); use "
-                            "seqsync_session_options_init()",
-                            options->size);
-    }
     const int r = session_configure_numbers(session, options, &environment);
     if (r != 0) {
         return r;
@@ -212,7 +208,7 @@ int seqsync_session_open_interruptible(const struct seqsync_session_options *opt
                                        int (*interrupted)(void *context), void *context,
                                        struct seqsync_session **ret)
 {
-    struct seqsync_session_options defaults;
+    struct seqsync_session_options defaults, own;
     struct seqsync_session *session;
     int r;
 
@@ -238,7 +234,10 @@ int seqsync_session_open_interruptible(const struct seqsync_session_options *opt
         seqsync_session_options_init(&defaults);
         options = &defaults;
     }
-    r = session_configure(session, options);
+    if (!sized_read(SIZED_OPTIONS, &own, options, session->text, sizeof(session->text))) {
+        session->failed = SEQSYNC_ERR_INVALID;
+    }
+    r = session->failed != 0 ? session->failed : session_configure(session, &own);
     if (r == 0) {
         r = session_join(session);
     }

@@ -1,5 +1,6 @@
 #include "client/lib/session_private.h"
 
+#include "client/lib/sized.h"
 #include "proto/batch.h"
 
 #include <math.h>
@@ -212,9 +213,16 @@ int seqsync_step_begin(struct seqsync_session *session, const struct seqsync_bat
         return seqsync__fail(session, SEQSYNC_ERR_INVALID,
                              "the last step is still open: commit it first");
     }
+    if (batch == NULL || ret == NULL) {
+        return fail_batch(session, "no batch, or nowhere to put the step");
+    }
+    struct seqsync_batch own;
+    if (!sized_read(SIZED_BATCH, &own, batch, session->text, sizeof(session->text))) {
+        return SEQSYNC_ERR_INVALID;
+    }
+    batch = &own;
     size_t length = 0;
-    const char *why = batch == NULL || ret == NULL ? "no batch, or nowhere to put the step"
-                                                   : encode_batch(session, batch, bytes, &length);
+    const char *why = encode_batch(session, batch, bytes, &length);
     if (why != NULL) {
         return fail_batch(session, why);
     }
@@ -264,8 +272,15 @@ int seqsync_step_announce(struct seqsync_session *session, const struct seqsync_
     if (!session->registered) {
         return seqsync__fail_unregistered(session);
     }
+    if (batch == NULL) {
+        return fail_batch(session, "no batch");
+    }
+    struct seqsync_batch own;
+    if (!sized_read(SIZED_BATCH, &own, batch, session->text, sizeof(session->text))) {
+        return SEQSYNC_ERR_INVALID;
+    }
     size_t length = 0;
-    const char *why = batch == NULL ? "no batch" : encode_batch(session, batch, bytes, &length);
+    const char *why = encode_batch(session, &own, bytes, &length);
     if (why != NULL) {
         return fail_batch(session, why);
     }
@@ -290,10 +305,17 @@ int seqsync_step_commit(struct seqsync_step *step, const struct seqsync_attestat
         return r;
     }
     struct seqsync_session *session = step->session;
-    if (attestation != NULL && (attestation->size != sizeof(*attestation) ||
-                                attestation->tokens < 0 || attestation->area < -1)) {
+    struct seqsync_attestation own;
+    if (attestation != NULL) {
+        if (!sized_read(SIZED_ATTESTATION, &own, attestation, session->text,
+                        sizeof(session->text))) {
+            return SEQSYNC_ERR_INVALID;
+        }
+        attestation = &own;
+    }
+    if (attestation != NULL && (attestation->tokens < 0 || attestation->area < -1)) {
         return seqsync__fail(session, SEQSYNC_ERR_INVALID,
-                             "attestation.size, tokens or area is not possible");
+                             "attestation.tokens or area is not possible");
     }
     r = seqsync__short_settle(step);
     if (r != 0) {

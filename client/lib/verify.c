@@ -3,6 +3,8 @@
 
 #include "client/lib/session_private.h"
 
+#include "client/lib/sized.h"
+
 #include <math.h>
 #include <stdlib.h>
 #include <string.h>
@@ -157,7 +159,9 @@ int seqsync_verify(struct seqsync_session *session, const struct seqsync_batch *
         return r;
     }
     *ret = (struct seqsync_verdict){.loss = 0};
-    placed = *batch;
+    if (!sized_read(SIZED_BATCH, &placed, batch, session->text, sizeof(session->text))) {
+        return SEQSYNC_ERR_INVALID;
+    }
     placed.placement = SEQSYNC_PLACE_WHOLE;
     r = run_pass(session, &placed, pass, context, &reference, NULL);
     placed.placement = SEQSYNC_PLACE_ZIGZAG;

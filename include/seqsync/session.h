@@ -60,7 +60,9 @@ struct seqsync_session_options {
     uint32_t nonfinite;  /* enum seqsync_nonfinite */
 };
 
-/* Fills in "everything from the environment". */
+/* Fills in "everything from the environment". It cannot know the caller's size, so it sets @size to
+ * the first release's, which ends with @nonfinite. To use any later field, initialize the struct
+ * with {.size = sizeof(options), .rank = -1} instead. */
 void seqsync_session_options_init(struct seqsync_session_options *options);
 
 /* The values that the environment gives to options that are not set. */

@@ -9,6 +9,11 @@
  * rank's shard is an ordered list of chunks; **row** r of a shard is the r-th token of that list.
  * Positions, labels, segment ids and random-number counters derive from global indices only, so
  * they do not depend on how many ranks there are.
+ *
+ * Struct sizes. In a struct that begins with `size`, set that field to the struct's sizeof. Later
+ * releases may append fields. The libraries accept the size of every release up to their own, read
+ * missing fields as zero and access nothing beyond `size`. A size below the first release's or
+ * above the library's is SEQSYNC_ERR_INVALID. Structs without `size` never change.
  */
 #ifndef SEQSYNC_TYPES_H
 #define SEQSYNC_TYPES_H

@@ -385,26 +385,29 @@ void case_window(const struct case_arguments *arguments)
 }
 
 /*
- * Structures that an older or a newer header made shorter or longer, as their first word says: none
- * is read as if it were ours, and the session and the step go on.
+ * Structures whose size is below the first release's or above ours are rejected, and the session
+ * and the step go on.
  */
 void case_versions(const struct case_arguments *arguments)
 {
-    static const size_t others[] = {(size_t)-8, 8};
     struct seqsync_sequence sequence = {.tokens = arguments->lengths[0], .mask = SEQSYNC_MASK_FULL};
     struct seqsync_step *step;
     struct seqsync_attention *attention;
 
     case_must(seqsync_session_register(case_session, NULL, 0, NULL, 0));
     for (int i = 0; i < 2; i++) {
-        const struct seqsync_batch batch = {.size = sizeof(batch) + others[i],
+        const struct seqsync_batch batch = {.size = i == 0 ? sizeof(size_t) : sizeof(batch) + 8,
                                             .sequences = &sequence,
                                             .sequence_count = 1,
                                             .context_role = SEQSYNC_SHARDED};
-        const struct seqsync_attestation attestation = {.size = sizeof(attestation) + others[i],
+        const struct seqsync_attestation attestation = {.size = i == 0 ? sizeof(size_t)
+                                                                       : sizeof(attestation) + 8,
                                                         .tokens = arguments->lengths[0]};
-        const struct seqsync_attention_shape shape = {
-            .size = sizeof(shape) + others[i], .heads = 1, .heads_kv = 1, .head_dim = 1};
+        const struct seqsync_attention_shape shape = {.size = i == 0 ? sizeof(size_t)
+                                                                     : sizeof(shape) + 8,
+                                                      .heads = 1,
+                                                      .heads_kv = 1,
+                                                      .head_dim = 1};
         must_be_invalid(seqsync_step_begin(case_session, &batch, &step),
                         "a batch of another version");
         must_be_invalid(seqsync_attention_new(&shape, &attention), "a shape of another version");
