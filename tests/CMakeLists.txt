@@ -1,3 +1,3 @@
-foreach(folder support unit sim integration fault fuzz bench)
+foreach(folder support unit sim integration fault compat fuzz bench)
     add_subdirectory(${folder})
 endforeach()
