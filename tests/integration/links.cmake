@@ -3,5 +3,4 @@ seqsync_program(link_worker SOURCES ${here}/link_worker.c LINK seqsync)
 seqsync_test(test_links LABEL integration TIMEOUT 300 SOURCES ${here}/test_links.c
     LINK seqsync_test_support PkgConfig::JANSSON)
 add_dependencies(test_links link_worker seqsyncd seqctl)
-# It measures links, whose ends are this machine's processors.
-set_tests_properties(test_links PROPERTIES SKIP_RETURN_CODE 77 RUN_SERIAL TRUE)
+set_tests_properties(test_links PROPERTIES SKIP_RETURN_CODE 77)

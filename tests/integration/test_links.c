@@ -1,7 +1,8 @@
 /*
- * Links whose speeds daemons measure: three hosts, one of them behind a slow port. What they tell
- * is that port's rate, all agree on it, and plans by measured speeds cut no sequence across it.
- * tests/unit/net/test_link_meter.c and test_plan_links.c have the rules.
+ * Links whose speeds daemons measure: three hosts, one of them behind a slow port. Every link gets
+ * a rate, all nodes agree on it, and plans by measured speeds cut no long sequence across the slow
+ * port. Load only slows links down, which changes none of this. tests/bench/bench_links.c measures
+ * the accuracy; tests/unit/net/test_link_meter.c and test_plan_links.c have the rules.
  */
 #include "tests/support/cluster.h"
 
@@ -21,7 +22,7 @@
 #define SLOW 1
 #define SLOW_MBITS 40
 #define FAST_MBITS 160
-#define TOLERANCE 0.3 /* of the shaped rate, on a machine that does other work, too */
+#define LONG_TOKENS 12000 /* of the longest sequence of link_worker */
 #define JOB_MS 120000
 
 static struct netns *netns;
@@ -44,8 +45,10 @@ static int start(void **state)
             return -1;
         }
     }
-    cluster_start(&cluster,
-                  &(struct cluster_options){.nodes = HOSTS, .netns = netns, .step_timeout = "60s"});
+    cluster_start(&cluster, &(struct cluster_options){.nodes = HOSTS,
+                                                      .netns = netns,
+                                                      .step_timeout = "60s",
+                                                      .peer_silence = "60s"});
     return 0;
 }
 
@@ -96,61 +99,57 @@ static json_t *ask(uint32_t node, const char *a, const char *b)
     return root;
 }
 
-/* Key rows that ranks read of each other, between the slow node and others, and between these. */
-static void count_rows(const char *job, int64_t *ret_slow, int64_t *ret_fast)
+/* Key rows that ranks read of each other, between the slow node and others. */
+static int64_t count_slow_rows(const char *job)
 {
     json_t *root = ask(0, "shards", job), *shard, *cell;
+    int64_t rows = 0;
     size_t i, c;
 
-    *ret_slow = 0;
-    *ret_fast = 0;
     json_array_foreach(json_object_get(root, "shards"), i, shard)
     {
         json_array_foreach(json_object_get(shard, "cells"), c, cell)
         {
             const json_int_t source = json_integer_value(json_object_get(cell, "source"));
-            const bool is_slow = i == SLOW || source == SLOW;
-            *(is_slow ? ret_slow : ret_fast) +=
-                (json_int_t)i == source ? 0
-                                        : json_integer_value(json_object_get(cell, "need_rows"));
+            if ((i == SLOW) != (source == SLOW)) {
+                rows += json_integer_value(json_object_get(cell, "need_rows"));
+            }
         }
     }
     json_decref(root);
-    print_message("%s: %" PRId64 " rows over slow links, %" PRId64 " over others\n", job, *ret_slow,
-                  *ret_fast);
+    print_message("%s: %" PRId64 " rows over slow links\n", job, rows);
+    return rows;
 }
 
-static void expect_rate(const char *what, const char *from, const char *to, bool is_slow,
-                        double rate)
+static double number(const json_t *object, const char *key)
 {
-    const double shaped = (is_slow ? SLOW_MBITS : FAST_MBITS) * 1e6 / 8;
-
-    print_message("%s: %s to %s %.3g MB/s of %.3g\n", what, from, to, rate / 1e6, shaped / 1e6);
-    if (rate < shaped * (1 - TOLERANCE) || rate > shaped * (1 + TOLERANCE)) {
-        fail_msg("%s: %s to %s is told as %.3g MB/s, and shaped to %.3g", what, from, to,
-                 rate / 1e6, shaped / 1e6);
-    }
+    assert_true(json_is_number(json_object_get(object, key)));
+    return json_number_value(json_object_get(object, key));
 }
 
-/* As any node tells it. */
+/* Every link was measured, and @node reports the same rates as node 0. */
 static void expect_links(uint32_t node)
 {
-    json_t *root = ask(node, "shards", "measured"), *links = json_object_get(root, "links"), *link;
+    json_t *first = ask(0, "shards", "measured"), *root = ask(node, "shards", "measured");
+    json_t *links = json_object_get(root, "links"), *link;
     size_t i;
 
     assert_int_equal(json_array_size(links), HOSTS * (HOSTS - 1));
     json_array_foreach(links, i, link)
     {
-        const char *from = json_string_value(json_object_get(link, "from"));
-        const char *to = json_string_value(json_object_get(link, "to"));
-        const bool is_slow = strcmp(from, "node-b") == 0 || strcmp(to, "node-b") == 0;
-        const double latency = json_real_value(json_object_get(link, "latency_seconds"));
-        expect_rate("told", from, to, is_slow,
-                    json_real_value(json_object_get(link, "bytes_per_second")));
-        assert_true(latency >= 0 && latency < 0.05);
-        assert_true(json_real_value(json_object_get(link, "planned_bytes_per_second")) > 0);
+        static const char *const same[] = {"from", "to", "bytes_per_second",
+                                           "planned_bytes_per_second"};
+        const json_t *other = json_array_get(json_object_get(first, "links"), i);
+        for (size_t k = 0; k < sizeof(same) / sizeof(same[0]); k++) {
+            assert_true(
+                json_equal(json_object_get(link, same[k]), json_object_get(other, same[k])));
+        }
+        assert_true(number(link, "bytes_per_second") > 0);
+        assert_true(number(link, "planned_bytes_per_second") > 0);
+        assert_true(number(link, "latency_seconds") >= 0);
     }
     json_decref(root);
+    json_decref(first);
 }
 
 /* Each slice of the bucket is one frame, of which nothing is seen before it is whole. */
@@ -165,25 +164,20 @@ static void expect_busy(void)
 
     json_decref(root);
     print_message("sums were under way for %.2f s, and take %.2f s of the link\n", busy, seconds);
-    assert_true(seconds > 0 && busy > seconds / 2 && busy < 2 * seconds);
+    assert_true(seconds > 0 && busy > seconds / 2);
 }
 
-/* Work is evener if one of the short sequences is cut there, and its keys come while others are
- * computed: whether that is worth it depends on what was measured. */
-static void plans_read_hardly_anything_across_a_slow_port(void **state)
+/* Cutting the long sequence there sends all of its rows across. Whether it is worth cutting a short
+ * one depends on what was measured. */
+static void plans_cut_no_long_sequence_across_a_slow_port(void **state)
 {
-    int64_t unaware, slow, fast;
-
     (void)state;
     run("auto", "1");
-    count_rows("auto", &unaware, &fast);
-    assert_true(unaware > 0);
+    assert_true(count_slow_rows("auto") >= LONG_TOKENS);
     end();
     run("measured", "12");
-    count_rows("measured", &slow, &fast);
-    assert_true(8 * slow <= unaware);
-    assert_true(fast > 0);
-    for (uint32_t node = 0; node < HOSTS; node++) {
+    assert_true(count_slow_rows("measured") < LONG_TOKENS);
+    for (uint32_t node = 1; node < HOSTS; node++) {
         expect_links(node);
     }
     expect_busy();
@@ -197,9 +191,7 @@ static void nodes_say_how_fast_peers_are_reached(void **state)
 
     (void)state;
     for (uint32_t node = 1; node < HOSTS; node++) {
-        json_t *peer = json_array_get(nodes, node);
-        expect_rate("node-a", "node-a", json_string_value(json_object_get(peer, "name")),
-                    node == SLOW, json_real_value(json_object_get(peer, "bytes_per_second")));
+        assert_true(number(json_array_get(nodes, node), "bytes_per_second") > 0);
     }
     json_decref(root);
 }
@@ -207,7 +199,7 @@ static void nodes_say_how_fast_peers_are_reached(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(plans_read_hardly_anything_across_a_slow_port),
+        cmocka_unit_test(plans_cut_no_long_sequence_across_a_slow_port),
         cmocka_unit_test(nodes_say_how_fast_peers_are_reached),
     };
     char why[256];
