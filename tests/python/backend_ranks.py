@@ -47,13 +47,16 @@ class Ranks:
 @contextlib.contextmanager
 def daemons():
     """The sockets of two new daemons."""
-    hold = 'echo "$SEQSYNC_SOCKET"; exec sleep 3600'
+    # The workers read a pipe of this process, so the daemons end when it is closed.
+    reader, writer = os.pipe()
+    hold = f'exec </proc/{os.getpid()}/fd/{reader}; echo "$SEQSYNC_SOCKET"; exec cat'
     command = [NATIVE / "bin" / "seqctl", "run", "-n2", "-w2", "--prefix=never", "sh", "-c", hold]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as run:
         try:
             yield sorted(run.stdout.readline().strip() for _ in range(2))
         finally:
-            run.terminate()
+            os.close(writer)
+            os.close(reader)
 
 
 @contextlib.contextmanager

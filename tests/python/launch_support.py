@@ -118,10 +118,16 @@ class Place:
                         found.append(int(entry.name))
         return found
 
+    def wait_for_end(self, name: str = "") -> None:
+        """Waits until `processes(name)` is empty."""
+        while pids := self.processes(name):
+            with contextlib.suppress(ProcessLookupError), open(os.pidfd_open(pids[0])) as ended:
+                assert select.select([ended], [], [], DEADLINE)[0], f"{pids} do not end"
+
     def close(self) -> None:
         try:
             assert all(process.poll() is not None for process in self.started)
-            until(lambda: not self.processes(), "all processes to end")
+            self.wait_for_end()
             assert not list(self.tmp.glob("seqsync*"))
         finally:
             for pid in self.processes():
@@ -131,14 +137,6 @@ class Place:
                 with process:
                     process.kill()
             self._folder.cleanup()
-
-
-def until(condition, what: str) -> None:
-    """For conditions that no descriptor signals."""
-    deadline = time.monotonic() + DEADLINE
-    while not condition():
-        assert time.monotonic() < deadline, f"waited in vain for {what}"
-        time.sleep(0.01)
 
 
 def line(process: subprocess.Popen) -> str:
@@ -156,5 +154,9 @@ def finish(process: subprocess.Popen, status: int = 0) -> tuple[str, str]:
 
 
 def wait_until_blocked(process: subprocess.Popen) -> None:
+    """Polls, because no descriptor signals that a process has gone to sleep."""
     stat = Path(f"/proc/{process.pid}/stat")
-    until(lambda: stat.read_text().rpartition(") ")[2][0] == "S", "the process to block")
+    deadline = time.monotonic() + DEADLINE
+    while stat.read_text().rpartition(") ")[2][0] != "S":
+        assert time.monotonic() < deadline, "the process does not block"
+        time.sleep(0.01)

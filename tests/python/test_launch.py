@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from launch_support import SEQCTL, TORCHRUN, Place, finish, line, until
+from launch_support import SEQCTL, TORCHRUN, Place, finish, line
 
 from seqsync._library import NATIVE
 
@@ -178,7 +178,7 @@ def test_nothing_is_left_after_sigkill_of_the_daemon_or_its_supervisor(place, na
     run = place.python(HOLD)
     line(run)
     os.kill(*place.processes(name), signal.SIGKILL)
-    until(lambda: not place.processes("seqsyncd"), "the daemon to end")
+    place.wait_for_end("seqsyncd")
     assert "seqsync.errors.Error" in finish(run, 1)[1]
 
 
