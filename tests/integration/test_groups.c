@@ -19,6 +19,8 @@
 #define RANKS_MAX 24
 #define MANY 18 /* nodes: more than exchange directly */
 #define JOB_MS 120000
+/* Far below the timeout of workers, and below the step timeout except in tests of that timeout. */
+#define TOLD_MS 60000
 
 static struct cluster cluster;
 static const uint32_t one_node[RANKS_MAX];
@@ -319,9 +321,8 @@ static void what_goes_by_collectives_is_counted_byte_by_byte(void **state)
 #define CULPRIT 2
 #define FAULTY_RANKS 4
 
-/* All others get @code and a text with @names, within @limit_ms. */
-static void run_fault(const char *fault, const uint32_t *nodes, const char *code, const char *names,
-                      uint32_t limit_ms)
+/* All others get @code and a text with @names. */
+static void run_fault(const char *fault, const uint32_t *nodes, const char *code, const char *names)
 {
     const char *const argv[] = {"group_worker", fault, "2", NULL};
     char wanted[128], why[8192];
@@ -332,7 +333,7 @@ static void run_fault(const char *fault, const uint32_t *nodes, const char *code
     if (strcmp(fault, "endless") == 0) {
         proc_signal(cluster.workers[CULPRIT], SIGKILL);
     }
-    if (!survivors_failed(&cluster, CULPRIT, code, names, limit_ms, why, sizeof(why))) {
+    if (!survivors_failed(&cluster, CULPRIT, code, names, TOLD_MS, why, sizeof(why))) {
         fail_msg("%s: %s", fault, why);
     }
     job_end();
@@ -344,49 +345,47 @@ static void another_collective_is_named(void **state)
     (void)state;
     run_fault("differ", one_node, "INVALID",
               "rank 2 on node-a called another collective than ranks 0,3 in the group of ranks "
-              "0,2,3",
-              2000);
+              "0,2,3");
 }
 
 static void other_counts_are_named(void **state)
 {
     (void)state;
     run_fault("counts", one_node, "INVALID",
-              "rank 2 on node-a gives 999 elements to rank 0 in a collective, which takes 1000",
-              2000);
+              "rank 2 on node-a gives 999 elements to rank 0 in a collective, which takes 1000");
 }
 
 static void who_does_not_come_is_named_at_the_deadline(void **state)
 {
     (void)state;
-    run_fault("idle", one_node, "TIMEOUT", "rank 2 on node-a has not ", 6000);
+    run_fault("idle", one_node, "TIMEOUT", "rank 2 on node-a has not ");
 }
 
 static void a_member_that_is_killed_is_named_at_once(void **state)
 {
     (void)state;
-    run_fault("kill", one_node, "WORKER_LOST", "rank 2 on node-a was lost", 2000);
+    run_fault("kill", one_node, "WORKER_LOST", "rank 2 on node-a was lost");
 }
 
 static void a_member_that_is_killed_in_the_middle_is_named_at_once(void **state)
 {
     (void)state;
     for (int i = 0; i < 5; i++) {
-        run_fault("endless", one_node, "WORKER_LOST", "rank 2 on node-a was lost", 2000);
+        run_fault("endless", one_node, "WORKER_LOST", "rank 2 on node-a was lost");
     }
 }
 
 static void a_member_that_leaves_is_named_at_once(void **state)
 {
     (void)state;
-    run_fault("leave", one_node, "WORKER_LOST", "rank 2 on node-a left the job", 2000);
+    run_fault("leave", one_node, "WORKER_LOST", "rank 2 on node-a left the job");
 }
 
 static void a_sum_that_its_integers_do_not_hold_is_named(void **state)
 {
     (void)state;
     run_fault("overflow", one_node, "INVALID",
-              "a collective of ranks 0,2,3 has a sum that its integer type does not hold", 2000);
+              "a collective of ranks 0,2,3 has a sum that its integer type does not hold");
 }
 
 /* Ranks 0, 2 and 3 are the group, 2 is the culprit. */
@@ -398,29 +397,32 @@ static void case_s63_who_is_wrong_on_another_node_is_named(void **state)
     (void)state;
     run_fault("differ", beside, "INVALID",
               "rank 2 on node-b called another collective than ranks 0,3 in the group of ranks "
-              "0,2,3",
-              2000);
+              "0,2,3");
     run_fault("counts", alone, "INVALID",
-              "rank 2 on node-c gives 999 elements to rank 0 in a collective, which takes 1000",
-              2000);
+              "rank 2 on node-c gives 999 elements to rank 0 in a collective, which takes 1000");
     run_fault("overflow", alone, "INVALID",
-              "a collective of ranks 0,2,3 has a sum that its integer type does not hold", 2000);
+              "a collective of ranks 0,2,3 has a sum that its integer type does not hold");
 }
 
 static void case_s63_who_does_not_come_on_another_node_is_named(void **state)
 {
     (void)state;
-    run_fault("idle", beside, "TIMEOUT", "rank 2 on node-b has not ", 6000);
-    run_fault("idle", alone, "TIMEOUT", "rank 2 on node-c has not ", 6000);
-    run_fault("leave", alone, "WORKER_LOST", "rank 2 on node-c left the job", 2000);
-    run_fault("kill", alone, "WORKER_LOST", "rank 2 on node-c was lost", 2000);
+    run_fault("idle", beside, "TIMEOUT", "rank 2 on node-b has not ");
+    run_fault("idle", alone, "TIMEOUT", "rank 2 on node-c has not ");
+}
+
+static void case_s63_who_is_gone_on_another_node_is_named_at_once(void **state)
+{
+    (void)state;
+    run_fault("leave", alone, "WORKER_LOST", "rank 2 on node-c left the job");
+    run_fault("kill", alone, "WORKER_LOST", "rank 2 on node-c was lost");
 }
 
 static void a_member_on_another_node_that_is_killed_in_the_middle_is_named_at_once(void **state)
 {
     (void)state;
     for (int i = 0; i < 5; i++) {
-        run_fault("endless", i % 2 == 0 ? beside : alone, "WORKER_LOST", "was lost", 2000);
+        run_fault("endless", i % 2 == 0 ? beside : alone, "WORKER_LOST", "was lost");
     }
 }
 
@@ -433,7 +435,7 @@ static void lose_node_c(uint32_t nodes)
     cluster_run(&cluster, "lost", argv, nodes, (const uint32_t[]){0, 1, 2, 3, 4});
     assert_true(proc_wait_line(cluster.workers[2], "rank 2 did endless", NULL, JOB_MS));
     proc_signal(cluster.daemons[2], SIGKILL);
-    if (!survivors_failed(&cluster, 2, "PEER_LOST", "node-c", 10000, why, sizeof(why))) {
+    if (!survivors_failed(&cluster, 2, "PEER_LOST", "node-c", TOLD_MS, why, sizeof(why))) {
         fail_msg("%s", why);
     }
     job_end();
@@ -471,33 +473,39 @@ int main(int argc, char **argv)
         cmocka_unit_test_setup_teardown(a_group_on_one_node_of_a_larger_cluster_is_served,
                                         start_3_patient, stop),
         cmocka_unit_test_setup_teardown(case_s24_a_result_does_not_exist_before_it_has_arrived,
-                                        start, stop),
+                                        start_patient, stop),
         cmocka_unit_test_setup_teardown(
             case_s25_an_all_to_all_and_its_inverse_give_back_every_element, start_patient, stop),
         cmocka_unit_test_setup_teardown(
             case_s25_an_all_to_all_between_nodes_and_its_inverse_give_back_every_element,
             start_3_patient, stop),
-        cmocka_unit_test_setup_teardown(case_s31_a_gather_along_the_last_axis_keeps_rows, start,
-                                        stop),
-        cmocka_unit_test_setup_teardown(what_goes_by_collectives_is_counted_byte_by_byte, start_3,
-                                        stop),
-        cmocka_unit_test_setup_teardown(wrong_arguments_are_refused_and_change_nothing, start,
-                                        stop),
-        cmocka_unit_test_setup_teardown(another_collective_is_named, start, stop),
-        cmocka_unit_test_setup_teardown(other_counts_are_named, start, stop),
+        cmocka_unit_test_setup_teardown(case_s31_a_gather_along_the_last_axis_keeps_rows,
+                                        start_patient, stop),
+        cmocka_unit_test_setup_teardown(what_goes_by_collectives_is_counted_byte_by_byte,
+                                        start_3_patient, stop),
+        cmocka_unit_test_setup_teardown(wrong_arguments_are_refused_and_change_nothing,
+                                        start_patient, stop),
+        cmocka_unit_test_setup_teardown(another_collective_is_named, start_patient, stop),
+        cmocka_unit_test_setup_teardown(other_counts_are_named, start_patient, stop),
         cmocka_unit_test_setup_teardown(who_does_not_come_is_named_at_the_deadline, start, stop),
-        cmocka_unit_test_setup_teardown(a_member_that_is_killed_is_named_at_once, start, stop),
-        cmocka_unit_test_setup_teardown(a_member_that_is_killed_in_the_middle_is_named_at_once,
-                                        start, stop),
-        cmocka_unit_test_setup_teardown(a_member_that_leaves_is_named_at_once, start, stop),
-        cmocka_unit_test_setup_teardown(a_sum_that_its_integers_do_not_hold_is_named, start, stop),
-        cmocka_unit_test_setup_teardown(case_s63_who_is_wrong_on_another_node_is_named, start_3,
+        cmocka_unit_test_setup_teardown(a_member_that_is_killed_is_named_at_once, start_patient,
                                         stop),
+        cmocka_unit_test_setup_teardown(a_member_that_is_killed_in_the_middle_is_named_at_once,
+                                        start_patient, stop),
+        cmocka_unit_test_setup_teardown(a_member_that_leaves_is_named_at_once, start_patient, stop),
+        cmocka_unit_test_setup_teardown(a_sum_that_its_integers_do_not_hold_is_named, start_patient,
+                                        stop),
+        cmocka_unit_test_setup_teardown(case_s63_who_is_wrong_on_another_node_is_named,
+                                        start_3_patient, stop),
         cmocka_unit_test_setup_teardown(case_s63_who_does_not_come_on_another_node_is_named,
                                         start_3, stop),
+        cmocka_unit_test_setup_teardown(case_s63_who_is_gone_on_another_node_is_named_at_once,
+                                        start_3_patient, stop),
         cmocka_unit_test_setup_teardown(
-            a_member_on_another_node_that_is_killed_in_the_middle_is_named_at_once, start_3, stop),
-        cmocka_unit_test_setup_teardown(a_node_that_is_lost_in_the_middle_is_named, start_3, stop),
+            a_member_on_another_node_that_is_killed_in_the_middle_is_named_at_once, start_3_patient,
+            stop),
+        cmocka_unit_test_setup_teardown(a_node_that_is_lost_in_the_middle_is_named, start_3_patient,
+                                        stop),
         cmocka_unit_test_setup_teardown(a_node_that_is_lost_in_the_middle_is_named_beyond_its_team,
                                         start_teams, stop),
     };

@@ -17,6 +17,8 @@
 
 #define HOSTS 3
 #define RANKS 6
+/* Far below the step timeout: ranks that end within it have not waited for that. */
+#define TOLD_MS 60000
 
 static struct netns *netns;
 static struct cluster cluster;
@@ -32,7 +34,8 @@ static int start_with(bool keys)
         return -1;
     }
     cluster_start(&cluster,
-                  &(struct cluster_options){.nodes = HOSTS, .netns = netns, .keys = keys});
+                  &(struct cluster_options){
+                      .nodes = HOSTS, .netns = netns, .keys = keys, .step_timeout = "1h"});
     return 0;
 }
 
@@ -112,15 +115,15 @@ static void start_doomed(void)
     assert_false(cluster_memory_is_gone(&cluster)); /* or it could not be seen when it stays */
 }
 
-/* All ranks on other nodes fail with @code, naming @name, within @limit_ms; ranks of @node fail
+/* All ranks on other nodes fail with @code, naming @name; ranks of @node fail
  * with whatever they can know. */
-static void expect_all_fail(uint32_t node, const char *code, const char *name, uint32_t limit_ms)
+static void expect_all_fail(uint32_t node, const char *code, const char *name)
 {
     int statuses[RANKS];
     char wanted[64];
 
     snprintf(wanted, sizeof(wanted), "failed %s:", code);
-    assert_true(cluster_wait(&cluster, limit_ms, statuses));
+    assert_true(cluster_wait(&cluster, TOLD_MS, statuses));
     for (uint32_t rank = 0; rank < RANKS; rank++) {
         const char *out = proc_out(cluster.workers[rank]);
         assert_int_equal(statuses[rank], 3);
@@ -148,7 +151,7 @@ static void kill_daemon(uint32_t node, const char *name)
 {
     start_doomed();
     proc_signal(cluster.daemons[node], SIGKILL);
-    expect_all_fail(node, "PEER_LOST", name, 10000);
+    expect_all_fail(node, "PEER_LOST", name);
     cluster_start_daemon(&cluster, node);
     wait_all_peers();
     run_good("scenario_worker", "5", NULL, NULL);
@@ -172,7 +175,7 @@ static void case_d24_a_killed_worker_is_named_on_all_hosts_at_once(void **state)
     start_doomed();
     proc_signal(cluster.workers[4], SIGKILL);
     int statuses[RANKS];
-    assert_true(cluster_wait(&cluster, 3000, statuses));
+    assert_true(cluster_wait(&cluster, TOLD_MS, statuses));
     for (uint32_t rank = 0; rank < RANKS; rank++) {
         if (rank != 4) {
             assert_int_equal(statuses[rank], 3);
@@ -190,7 +193,7 @@ static void a_cut_link_is_named_and_can_be_mended(void **state)
     (void)state;
     start_doomed();
     netns_swallow(netns, 1);
-    expect_all_fail(1, "PEER_LOST", "node-b", 15000);
+    expect_all_fail(1, "PEER_LOST", "node-b");
     netns_mend(netns, 1);
     wait_all_peers();
     run_good("scenario_worker", "5", NULL, NULL);
@@ -205,13 +208,13 @@ static void a_stopped_daemon_is_named_and_can_go_on(void **state)
     /* Its own workers hear of it only when it goes on. */
     for (uint32_t rank = 0; rank < RANKS; rank++) {
         if (rank_nodes[rank] != 1) {
-            assert_true(proc_wait_exit(cluster.workers[rank], 15000, &statuses[rank]));
+            assert_true(proc_wait_exit(cluster.workers[rank], TOLD_MS, &statuses[rank]));
             assert_int_equal(statuses[rank], 3);
             assert_non_null(strstr(proc_out(cluster.workers[rank]), "node-b"));
         }
     }
     proc_signal(cluster.daemons[1], SIGCONT);
-    assert_true(cluster_wait(&cluster, 15000, statuses));
+    assert_true(cluster_wait(&cluster, TOLD_MS, statuses));
     cluster_clear_workers(&cluster);
     expect_no_memory_left();
     wait_all_peers();

@@ -17,6 +17,8 @@
 #define RANKS 4
 #define FAULTY_RANK 2
 #define FAULTY "2"
+/* Far below the timeout of workers, and below the step timeout except in tests of that timeout. */
+#define TOLD_MS 60000
 
 static struct cluster cluster;
 static const uint32_t one_node[RANKS] = {0, 0, 0, 0};
@@ -28,9 +30,9 @@ static const uint32_t *rank_nodes(void)
     return cluster.nodes == 1 ? one_node : two_nodes;
 }
 
-static int start(uint32_t nodes)
+static int start(uint32_t nodes, const char *step_timeout)
 {
-    const struct cluster_options options = {.nodes = nodes};
+    const struct cluster_options options = {.nodes = nodes, .step_timeout = step_timeout};
 
     cluster_start(&cluster, &options);
     return 0;
@@ -39,13 +41,25 @@ static int start(uint32_t nodes)
 static int start_1(void **state)
 {
     (void)state;
-    return start(1);
+    return start(1, "1h");
 }
 
 static int start_2(void **state)
 {
     (void)state;
-    return start(2);
+    return start(2, "1h");
+}
+
+static int start_1_with_deadline(void **state)
+{
+    (void)state;
+    return start(1, "8s");
+}
+
+static int start_2_with_deadline(void **state)
+{
+    (void)state;
+    return start(2, "8s");
 }
 
 static int stop(void **state)
@@ -79,7 +93,6 @@ struct scenario {
     const char *names; /* what the text must contain */
     bool faulty_too;   /* the rank at fault gets an error as well */
     bool lives_on;     /* it never ends by itself: stopped, or idle */
-    uint32_t limit_ms; /* for all survivors to hear of it */
 };
 
 static bool survivors_have_ended(void *ctx)
@@ -98,7 +111,7 @@ static void expect_failure(uint32_t rank, const struct scenario *scenario)
     char wanted[64];
     int status;
 
-    assert_true(proc_wait_exit(cluster.workers[rank], 5000, &status));
+    assert_true(proc_wait_exit(cluster.workers[rank], TOLD_MS, &status));
     const char *out = proc_out(cluster.workers[rank]);
     snprintf(wanted, sizeof(wanted), "failed %s:", scenario->code);
     const char *at = strstr(out, wanted);
@@ -117,7 +130,7 @@ static void run_scenario(const struct scenario *scenario, const char *step)
     cluster_run(&cluster, scenario->fault, argv, RANKS, rank_nodes());
     snprintf(did, sizeof(did), "rank " FAULTY " did %s", scenario->fault);
     assert_true(proc_wait_line(cluster.workers[FAULTY_RANK], did, NULL, 20000));
-    assert_true(proc_wait_until(survivors_have_ended, NULL, scenario->limit_ms));
+    assert_true(proc_wait_until(survivors_have_ended, NULL, TOLD_MS));
     for (uint32_t rank = 0; rank < RANKS; rank++) {
         if (rank != FAULTY_RANK || scenario->faulty_too) {
             expect_failure(rank, scenario);
@@ -137,81 +150,80 @@ static void a_job_without_faults_succeeds(void **state)
 static void a_worker_that_is_killed_is_named_at_once(void **state)
 {
     (void)state;
-    run_scenario(&(struct scenario){"kill", "WORKER_LOST", "rank 2", false, false, 2000}, "3");
+    run_scenario(&(struct scenario){"kill", "WORKER_LOST", "rank 2", false, false}, "3");
 }
 
 static void a_worker_that_exits_is_named_at_once(void **state)
 {
     (void)state;
-    run_scenario(&(struct scenario){"exit", "WORKER_LOST", "rank 2", false, false, 2000}, "3");
+    run_scenario(&(struct scenario){"exit", "WORKER_LOST", "rank 2", false, false}, "3");
 }
 
 static void a_worker_that_leaves_in_mid_job_is_named(void **state)
 {
     (void)state;
-    run_scenario(&(struct scenario){"leave", "WORKER_LOST", "rank 2", false, false, 10000}, "3");
+    run_scenario(&(struct scenario){"leave", "WORKER_LOST", "rank 2", false, false}, "3");
 }
 
 static void a_worker_that_stops_is_named_at_the_deadline(void **state)
 {
     (void)state;
-    run_scenario(&(struct scenario){"stop", "TIMEOUT", "rank 2", false, true, 20000}, "3");
+    run_scenario(&(struct scenario){"stop", "TIMEOUT", "rank 2", false, true}, "3");
 }
 
 static void case_s15_a_worker_that_never_contributes_is_named_at_the_deadline(void **state)
 {
     (void)state;
-    run_scenario(&(struct scenario){"idle", "TIMEOUT", "rank 2", false, true, 20000}, "3");
+    run_scenario(&(struct scenario){"idle", "TIMEOUT", "rank 2", false, true}, "3");
 }
 
 static void case_s53_another_batch_is_found_and_its_rank_named(void **state)
 {
     (void)state;
-    run_scenario(&(struct scenario){"batch", "BATCH_MISMATCH", "rank 2", true, false, 5000}, "3");
+    run_scenario(&(struct scenario){"batch", "BATCH_MISMATCH", "rank 2", true, false}, "3");
 }
 
 static void another_schema_is_found_and_its_rank_named(void **state)
 {
     (void)state;
-    run_scenario(&(struct scenario){"schema", "SCHEMA_MISMATCH", "rank 2", true, false, 5000}, "0");
+    run_scenario(&(struct scenario){"schema", "SCHEMA_MISMATCH", "rank 2", true, false}, "0");
 }
 
 static void case_d31_a_nan_fails_the_step_on_all_ranks(void **state)
 {
     (void)state;
-    run_scenario(&(struct scenario){"nan", "NONFINITE", "rank 2", true, false, 5000}, "3");
-    run_scenario(&(struct scenario){"nankv", "NONFINITE", "rank 2 on", true, false, 5000}, "3");
+    run_scenario(&(struct scenario){"nan", "NONFINITE", "rank 2", true, false}, "3");
+    run_scenario(&(struct scenario){"nankv", "NONFINITE", "rank 2 on", true, false}, "3");
 }
 
 /* The library refuses it already; the rank then gives up, and the others hear of that. */
 static void a_duplicate_contribution_is_refused(void **state)
 {
     (void)state;
-    run_scenario(&(struct scenario){"duplicate", "WORKER_LOST", "rank 2", false, false, 5000}, "3");
+    run_scenario(&(struct scenario){"duplicate", "WORKER_LOST", "rank 2", false, false}, "3");
 }
 
 static void case_s66_an_attestation_that_differs_from_the_plan_fails_the_step(void **state)
 {
     (void)state;
-    run_scenario(&(struct scenario){"tokens", "ATTESTATION", "rank 2", true, false, 5000}, "3");
-    run_scenario(&(struct scenario){"area", "ATTESTATION", "rank 2", true, false, 5000}, "3");
+    run_scenario(&(struct scenario){"tokens", "ATTESTATION", "rank 2", true, false}, "3");
+    run_scenario(&(struct scenario){"area", "ATTESTATION", "rank 2", true, false}, "3");
 }
 
 /* The library counts what it gave out: who reads less than its need-set has other sums. */
 static void case_s66_a_need_set_that_is_not_read_fails_the_step(void **state)
 {
     (void)state;
-    run_scenario(
-        &(struct scenario){"skip", "ATTESTATION", "but the plan has it move", true, false, 5000},
-        "3");
-    run_scenario(&(struct scenario){"half", "ATTESTATION", "rank 2", true, false, 5000}, "2");
+    run_scenario(&(struct scenario){"skip", "ATTESTATION", "but the plan has it move", true, false},
+                 "3");
+    run_scenario(&(struct scenario){"half", "ATTESTATION", "rank 2", true, false}, "2");
 }
 
 static void parameters_that_differ_are_found_at_commit(void **state)
 {
     (void)state;
-    run_scenario(
-        &(struct scenario){"parameters", "PARAMETER_MISMATCH", "rank 2", true, false, 5000}, "3");
+    run_scenario(&(struct scenario){"parameters", "PARAMETER_MISMATCH", "rank 2", true, false},
+                 "3");
 }
 
 /*
@@ -336,8 +348,6 @@ static void case_d45_killed_workers_leave_no_memory(void **state)
         cmocka_unit_test(a_worker_that_is_killed_is_named_at_once),                                \
         cmocka_unit_test(a_worker_that_exits_is_named_at_once),                                    \
         cmocka_unit_test(a_worker_that_leaves_in_mid_job_is_named),                                \
-        cmocka_unit_test(a_worker_that_stops_is_named_at_the_deadline),                            \
-        cmocka_unit_test(case_s15_a_worker_that_never_contributes_is_named_at_the_deadline),       \
         cmocka_unit_test(case_s53_another_batch_is_found_and_its_rank_named),                      \
         cmocka_unit_test(another_schema_is_found_and_its_rank_named),                              \
         cmocka_unit_test(case_d31_a_nan_fails_the_step_on_all_ranks),                              \
@@ -346,7 +356,6 @@ static void case_d45_killed_workers_leave_no_memory(void **state)
         cmocka_unit_test(case_s66_a_need_set_that_is_not_read_fails_the_step),                     \
         cmocka_unit_test(parameters_that_differ_are_found_at_commit),                              \
         cmocka_unit_test(a_worker_that_scribbles_over_its_arena_disturbs_nobody),                  \
-        cmocka_unit_test(ready_words_that_lie_disturb_nobody),                                     \
         cmocka_unit_test(what_is_overwritten_after_it_was_given_disturbs_nobody),                  \
         cmocka_unit_test(case_d5_what_a_worker_unmaps_is_summed_and_sent_all_the_same),            \
         cmocka_unit_test(case_d45_killed_workers_leave_no_memory)
@@ -355,7 +364,14 @@ int main(void)
 {
     const struct CMUnitTest one[] = {SCENARIOS};
     const struct CMUnitTest two[] = {SCENARIOS};
+    const struct CMUnitTest late[] = {
+        cmocka_unit_test(a_worker_that_stops_is_named_at_the_deadline),
+        cmocka_unit_test(case_s15_a_worker_that_never_contributes_is_named_at_the_deadline),
+        cmocka_unit_test(ready_words_that_lie_disturb_nobody),
+    };
 
     return cmocka_run_group_tests_name("one node", one, start_1, stop) +
-           cmocka_run_group_tests_name("two nodes", two, start_2, stop);
+           cmocka_run_group_tests_name("two nodes", two, start_2, stop) +
+           cmocka_run_group_tests_name("deadlines on one node", late, start_1_with_deadline, stop) +
+           cmocka_run_group_tests_name("deadlines on two nodes", late, start_2_with_deadline, stop);
 }

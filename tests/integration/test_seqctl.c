@@ -29,7 +29,7 @@ static const uint32_t rank_nodes[RANKS] = {0, 0, 1, 1};
 static int start(void **state)
 {
     (void)state;
-    cluster_start(&cluster, &(struct cluster_options){.nodes = 2});
+    cluster_start(&cluster, &(struct cluster_options){.nodes = 2, .step_timeout = "1h"});
     return 0;
 }
 
@@ -247,7 +247,7 @@ static void whom_a_job_waits_for_is_told_while_it_waits(void **state)
     char *out = NULL;
     hold_a_job();
     for (uint32_t node = 0; node < 2; node++) {
-        assert_true(proc_wait_until(names_whom_it_waits_for, &node, 4000));
+        assert_true(proc_wait_until(names_whom_it_waits_for, &node, SOON_MS));
     }
     assert_int_equal(cluster_ctl(&cluster, 1, words, &out), 0);
     assert_non_null(strstr(out, "for rank 2 on node-b; last: "));

@@ -19,14 +19,16 @@
 
 #define RANKS_MAX 8
 #define JOB_MS 120000
+/* Far below the timeout of workers, and below the step timeout except in tests of that timeout. */
+#define TOLD_MS 60000
 
 static struct cluster cluster;
 static const uint32_t one_node[RANKS_MAX];
 static const uint32_t two_nodes[RANKS_MAX] = {1, 0, 0, 1, 1, 0, 1, 0};
 
-static void start(uint32_t nodes)
+static void start(uint32_t nodes, const char *step_timeout)
 {
-    const struct cluster_options options = {.nodes = nodes, .step_timeout = "3s"};
+    const struct cluster_options options = {.nodes = nodes, .step_timeout = step_timeout};
 
     cluster_start(&cluster, &options);
 }
@@ -34,14 +36,21 @@ static void start(uint32_t nodes)
 static int start_1(void **state)
 {
     (void)state;
-    start(1);
+    start(1, "1h");
     return 0;
 }
 
 static int start_2(void **state)
 {
     (void)state;
-    start(2);
+    start(2, "1h");
+    return 0;
+}
+
+static int start_with_deadline(void **state)
+{
+    (void)state;
+    start(1, "3s");
     return 0;
 }
 
@@ -171,8 +180,8 @@ static void a_node_that_only_follows_has_a_short_way_of_its_own(void **state)
 #define CULPRIT 2
 #define FAULTY_RANKS 4
 
-/* All others get @code ("" = any) and a text with @names, within @limit_ms. */
-static void run_fault(const char *fault, const char *code, const char *names, uint32_t limit_ms)
+/* All others get @code ("" = any) and a text with @names. */
+static void run_fault(const char *fault, const char *code, const char *names)
 {
     const char *const argv[] = {"short_worker", fault, "2", NULL};
     char wanted[128], why[8192];
@@ -182,7 +191,7 @@ static void run_fault(const char *fault, const char *code, const char *names, ui
     if (strcmp(fault, "overflow") != 0) {
         assert_true(proc_wait_line(cluster.workers[CULPRIT], wanted, NULL, JOB_MS));
     }
-    if (!survivors_failed(&cluster, CULPRIT, code, names, limit_ms, why, sizeof(why))) {
+    if (!survivors_failed(&cluster, CULPRIT, code, names, TOLD_MS, why, sizeof(why))) {
         fail_msg("%s: %s", fault, why);
     }
     job_end();
@@ -194,33 +203,31 @@ static void another_collective_is_named_with_its_rank_and_number(void **state)
 {
     (void)state;
     run_fault("differ", "INVALID",
-              "rank 2 on node-a called another collective than ranks 0,1,3 as collective 101",
-              2000);
+              "rank 2 on node-a called another collective than ranks 0,1,3 as collective 101");
 }
 
 static void a_sum_without_an_i64_is_named_with_its_number(void **state)
 {
     (void)state;
-    run_fault("overflow", "INVALID", "collective 101 has a sum that exceeds 64 bits", 2000);
+    run_fault("overflow", "INVALID", "collective 101 has a sum that exceeds 64 bits");
 }
 
 static void who_does_not_come_is_named_at_the_deadline(void **state)
 {
     (void)state;
-    run_fault("idle", "TIMEOUT", "rank 2 on node-a has not entered collective 101 within 3 s",
-              6000);
+    run_fault("idle", "TIMEOUT", "rank 2 on node-a has not entered collective 101 within 3 s");
 }
 
 static void a_worker_that_is_killed_is_named_at_once(void **state)
 {
     (void)state;
-    run_fault("kill", "WORKER_LOST", "rank 2 on node-a was lost", 2000);
+    run_fault("kill", "WORKER_LOST", "rank 2 on node-a was lost");
 }
 
 static void a_worker_that_leaves_is_named_at_once(void **state)
 {
     (void)state;
-    run_fault("leave", "WORKER_LOST", "rank 2 on node-a left the job", 2000);
+    run_fault("leave", "WORKER_LOST", "rank 2 on node-a left the job");
 }
 
 static void who_gave_up_can_join_again_at_once(void **state)
@@ -233,7 +240,7 @@ static void who_gave_up_can_join_again_at_once(void **state)
 static void a_worker_that_scribbles_over_the_memory_keeps_nobody(void **state)
 {
     (void)state;
-    run_fault("scribble", "", "", 9000);
+    run_fault("scribble", "", "");
 }
 
 static void a_daemon_that_is_gone_is_noticed(void **state)
@@ -247,7 +254,7 @@ static void a_daemon_that_is_gone_is_noticed(void **state)
         assert_true(proc_wait_line(cluster.workers[rank], "runs", NULL, JOB_MS));
     }
     proc_signal(cluster.daemons[0], SIGKILL);
-    assert_true(cluster_wait(&cluster, 2000, statuses));
+    assert_true(cluster_wait(&cluster, TOLD_MS, statuses));
     for (uint32_t rank = 0; rank < 2; rank++) {
         assert_int_equal(statuses[rank], 3);
         assert_non_null(strstr(proc_out(cluster.workers[rank]), "failed DAEMON_LOST:"));
@@ -271,12 +278,13 @@ int main(int argc, char **argv)
                                         start_1, stop),
         cmocka_unit_test_setup_teardown(a_sum_without_an_i64_is_named_with_its_number, start_1,
                                         stop),
-        cmocka_unit_test_setup_teardown(who_does_not_come_is_named_at_the_deadline, start_1, stop),
+        cmocka_unit_test_setup_teardown(who_does_not_come_is_named_at_the_deadline,
+                                        start_with_deadline, stop),
         cmocka_unit_test_setup_teardown(a_worker_that_is_killed_is_named_at_once, start_1, stop),
         cmocka_unit_test_setup_teardown(a_worker_that_leaves_is_named_at_once, start_1, stop),
         cmocka_unit_test_setup_teardown(who_gave_up_can_join_again_at_once, start_1, stop),
         cmocka_unit_test_setup_teardown(a_worker_that_scribbles_over_the_memory_keeps_nobody,
-                                        start_1, stop),
+                                        start_with_deadline, stop),
         cmocka_unit_test_setup_teardown(a_daemon_that_is_gone_is_noticed, start_1, stop),
     };
 

@@ -478,8 +478,9 @@ static void daemon_that_does_not_end_is_killed_by_a_second_signal(void **state)
     assert_true(proc_wait_line(f->proc, "up", NULL, SOON_MS));
     proc_signal(f->proc, SIGTERM);
     assert_true(proc_wait_line(f->proc, "bye", NULL, SOON_MS));
-    assert_true(proc_wait_until(ended_by_signals, f, 9000)); /* not by the deadline of 10 s */
+    assert_true(proc_wait_until(ended_by_signals, f, SOON_MS));
     assert_int_equal(run_place_end(f), 128 + SIGTERM);
+    assert_null(strstr(proc_err(f->proc), "a daemon does not end")); /* said at the deadline */
     expect_nothing_left(f);
 }
 

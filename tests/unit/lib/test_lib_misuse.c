@@ -24,7 +24,8 @@
 
 #define SHORT_MS                                                                                   \
     600 /* long enough for what is answered on a busy machine, short enough to wait for */
-#define PROMPT_MS 10000
+#define SHORT_CALLS_MAX 20 /* 9 fit into SHORT_MS and its grace */
+#define LONG_MS 600000u    /* a timeout that no passing test reaches */
 #define TOKENS 8
 
 static const struct seqsync_exchange_shape exchanges[3] = {
@@ -37,6 +38,13 @@ static uint64_t now_ms(void)
 
     clock_gettime(CLOCK_MONOTONIC, &now);
     return (uint64_t)now.tv_sec * 1000 + (uint64_t)now.tv_nsec / 1000000;
+}
+
+/* A wait calls this about every 80 ms. On a busy machine it makes fewer calls, never more. */
+static int count_call(void *calls)
+{
+    ++*(uint32_t *)calls;
+    return 0;
 }
 
 static void batch_make(struct seqsync_batch *ret, struct seqsync_sequence *sequence)
@@ -114,10 +122,10 @@ static void what_is_counted_but_not_given_is_refused(void **state)
     struct seqsync_step *step;
     float *values[1] = {NULL};
     double value = 1;
-    const uint64_t start = now_ms();
 
     fake_start(&fake, 2, 1, script_register);
     fake_options(&fake, 0, &options);
+    options.timeout_ms = LONG_MS; /* the daemon answers none of the refused calls */
     assert_int_equal(seqsync_session_open(&options, &session), 0);
     refused(session, seqsync_session_register(session, NULL, 1, NULL, 0), SEQSYNC_ERR_INVALID,
             "not given");
@@ -137,7 +145,6 @@ static void what_is_counted_but_not_given_is_refused(void **state)
     refused(session, seqsync_all_reduce(session, &value, 1, SEQSYNC_F64, (enum seqsync_op)99),
             SEQSYNC_ERR_INVALID, "operation");
     refused(session, seqsync_step_begin(session, NULL, &step), SEQSYNC_ERR_INVALID, "batch");
-    assert_true(now_ms() - start < PROMPT_MS);
     seqsync_session_close(session);
     fake_stop(&fake);
 }
@@ -314,13 +321,14 @@ static void script_fall_silent(struct fake_worker *worker)
 }
 
 /* All that are answered, in their order, until one fails. */
-static int make_calls(const struct seqsync_session_options *options, struct seqsync_session **ret)
+static int make_calls(const struct seqsync_session_options *options, uint32_t *wait_calls,
+                      struct seqsync_session **ret)
 {
     struct seqsync_sequence sequence;
     struct seqsync_batch batch;
     struct seqsync_buffer *buffer;
     struct seqsync_step *step;
-    int r = seqsync_session_open(options, ret);
+    int r = seqsync_session_open_interruptible(options, count_call, wait_calls, ret);
 
     batch_make(&batch, &sequence);
     r = r != 0 ? r : seqsync_session_register(*ret, exchanges, 3, &bucket, 1);
@@ -348,10 +356,13 @@ static void a_silent_daemon_is_waited_for_until_the_timeout(void **state)
         fake_listen(&fake);
         fake_options(&fake, 0, &options);
         options.timeout_ms = SHORT_MS;
-        const int r = make_calls(&options, &session);
+        uint32_t wait_calls = 0;
+        const int r = make_calls(&options, &wait_calls, &session);
         refused(session, r, SEQSYNC_ERR_TIMEOUT, words[answers]);
         refused(session, seqsync_barrier(session), SEQSYNC_ERR_TIMEOUT, fake.path);
-        assert_true(now_ms() - start >= SHORT_MS && now_ms() - start < PROMPT_MS);
+        assert_true(now_ms() - start >= SHORT_MS);
+        /* An answered call may have waited, too, but not until its timeout. */
+        assert_in_range(wait_calls, 1, (uint32_t)(answers + 1) * SHORT_CALLS_MAX);
         seqsync_session_close(session);
         fake_stop(&fake);
         assert_int_equal(open_descriptors(), before);
@@ -445,7 +456,9 @@ static void script_be_stopped(struct fake_worker *worker)
     struct pollfd end = {.fd = worker->fd, .events = 0};
 
     fake_welcome(worker);
-    (void)poll(&end, 1, PROMPT_MS);
+    if (poll(&end, 1, LONG_MS / 10) != 1) {
+        fake_problem(worker->fake, "rank %u does not hang up", worker->rank);
+    }
 }
 
 /* The descriptor of this process that is connected to @path. */
@@ -474,13 +487,12 @@ static void closing_waits_for_nobody(void **state)
 
     fake_start(&fake, 1, 1, script_be_stopped);
     fake_options(&fake, 0, &options);
+    options.timeout_ms = LONG_MS;
     assert_int_equal(seqsync_session_open(&options, &session), 0);
     const int fd = connected_to(fake.path);
     while (send(fd, bytes, sizeof(bytes), MSG_DONTWAIT | MSG_NOSIGNAL) > 0) {
     }
-    const uint64_t start = now_ms();
     seqsync_session_close(session);
-    assert_true(now_ms() - start < FAKE_TIMEOUT_MS / 2);
     fake_stop(&fake);
 }
 

@@ -17,7 +17,6 @@
 #include <sys/socket.h>
 #include <sys/un.h>
 #include <sys/wait.h>
-#include <time.h>
 #include <unistd.h>
 
 #include <cmocka.h>
@@ -70,12 +69,11 @@ static void environment_set(const char *words)
     }
 }
 
-static uint64_t now_ms(void)
+/* A wait calls this about every 80 ms. On a busy machine it makes fewer calls, never more. */
+static int count_call(void *calls)
 {
-    struct timespec now;
-
-    clock_gettime(CLOCK_MONOTONIC, &now);
-    return (uint64_t)now.tv_sec * 1000 + (uint64_t)now.tv_nsec / 1000000;
+    ++*(uint32_t *)calls;
+    return 0;
 }
 
 static void assert_contains(const char *text, const char *part)
@@ -377,9 +375,10 @@ static void connecting_ends_at_the_deadline(void **state)
     assert_int_equal(r, -1);
     fake_options(&fake, 0, &options);
     options.timeout_ms = 500;
-    const uint64_t start = now_ms();
-    assert_int_equal(seqsync_session_open(&options, &session), SEQSYNC_ERR_TIMEOUT);
-    assert_true(now_ms() - start < 5000);
+    uint32_t wait_calls = 0;
+    r = seqsync_session_open_interruptible(&options, count_call, &wait_calls, &session);
+    assert_int_equal(r, SEQSYNC_ERR_TIMEOUT);
+    assert_in_range(wait_calls, 1, 20); /* 7 fit into the timeout */
     assert_contains(seqsync_session_error(session), fake.path);
     seqsync_session_close(session);
 
@@ -1057,11 +1056,13 @@ static void case_d38_a_session_can_be_closed_at_once_in_any_state(void **state)
         fake.ctx = &at;
         fake_listen(&fake);
         fake_options(&fake, 0, &options);
-        assert_int_equal(seqsync_session_open(&options, &session), 0);
+        uint32_t wait_calls = 0;
+        assert_int_equal(
+            seqsync_session_open_interruptible(&options, count_call, &wait_calls, &session), 0);
         go_to(session, at);
-        const uint64_t start = now_ms();
+        wait_calls = 0;
         seqsync_session_close(session);
-        assert_true(now_ms() - start < 1000);
+        assert_int_equal(wait_calls, 0);
         fake_stop(&fake);
     }
 }

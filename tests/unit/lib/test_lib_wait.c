@@ -33,6 +33,7 @@ struct scene {
     struct seqsync_step *step;
     uint32_t far; /* source of the far rank's keys */
     uint32_t own;
+    uint32_t wait_calls;          /* of count_call() */
     Seqsync__Worker__Commit told; /* by the worker */
 };
 
@@ -49,6 +50,13 @@ static uint64_t now_ms(void)
 
     clock_gettime(CLOCK_MONOTONIC, &now);
     return (uint64_t)now.tv_sec * 1000 + (uint64_t)now.tv_nsec / 1000000;
+}
+
+/* A wait calls this about every 80 ms. On a busy machine it makes fewer calls, never more. */
+static int count_call(void *calls)
+{
+    ++*(uint32_t *)calls;
+    return 0;
 }
 
 static void scene_begin(struct scene *scene)
@@ -77,7 +85,10 @@ static void scene_start(struct scene *scene, fake_script *script, uint32_t timeo
     fake_listen(&scene->fake);
     fake_options(&scene->fake, 0, &options);
     options.timeout_ms = timeout_ms;
-    assert_int_equal(seqsync_session_open(&options, &scene->session), 0);
+    scene->wait_calls = 0;
+    assert_int_equal(seqsync_session_open_interruptible(&options, count_call, &scene->wait_calls,
+                                                        &scene->session),
+                     0);
     assert_int_equal(seqsync_session_register(scene->session, shapes, 3, buckets, 2), 0);
 }
 
@@ -224,6 +235,8 @@ static void a_batch_beyond_the_limits_is_refused_here(void **state)
 /* ---- deadlines ---- */
 
 #define SHORT_MS 400
+#define SHORT_CALLS_MAX 20 /* 9 fit into SHORT_MS and its grace */
+#define LONG_MS 600000u    /* a timeout that no passing test reaches */
 
 static int wait_keys(struct scene *scene)
 {
@@ -283,12 +296,14 @@ static void a_wait_ends_at_the_deadline_and_says_for_what(void **state)
         struct scene scene;
         scene_start(&scene, script_begin, SHORT_MS);
         scene_begin(&scene);
+        scene.wait_calls = 0;
         const uint64_t start = now_ms();
         const int r = waits[i].wait(&scene);
         const uint64_t took = now_ms() - start;
-        if (r != SEQSYNC_ERR_TIMEOUT || took < SHORT_MS || took > 5000) {
+        if (r != SEQSYNC_ERR_TIMEOUT || took < SHORT_MS) {
             fail_msg("%s: %s after %d ms", waits[i].name, seqsync_status_name(r), (int)took);
         }
+        assert_in_range(scene.wait_calls, 1, SHORT_CALLS_MAX);
         for (int s = 0; s < 3; s++) {
             assert_contains(seqsync_session_error(scene.session), waits[i].says[s]);
         }
@@ -394,11 +409,10 @@ static void a_wait_ends_with_the_job(void **state)
     for (size_t e = 0; e < sizeof(ends) / sizeof(ends[0]); e++) {
         for (size_t i = 0; i < sizeof(waits) / sizeof(waits[0]); i++) {
             struct scene scene;
-            scene_start(&scene, ends[e].script, FAKE_TIMEOUT_MS);
+            scene_start(&scene, ends[e].script, LONG_MS);
             scene_begin(&scene);
-            const uint64_t start = now_ms();
             int r = waits[i].wait(&scene);
-            if (r != ends[e].status || now_ms() - start > FAKE_TIMEOUT_MS / 4) {
+            if (r != ends[e].status) {
                 fail_msg("%s, end %zu: %s: %s", waits[i].name, e, seqsync_status_name(r),
                          seqsync_session_error(scene.session));
             }

@@ -11,6 +11,7 @@ seqsync_test(test_worker_port_hostile LABEL unit
 seqsync_test(test_peer_port LABEL unit SOURCES test_peer_port.c test_peer_port_fixture.c LINK seqsync_net)
 seqsync_test(test_peer_port_hostile LABEL unit
     SOURCES test_peer_port_hostile.c test_peer_port_fixture.c LINK seqsync_net)
+target_link_options(test_peer_port_hostile PRIVATE -Wl,--wrap=zmq_connect)
 seqsync_test(test_peer_port_names LABEL unit
     SOURCES test_peer_port_names.c test_peer_port_fixture.c LINK seqsync_net)
 seqsync_test(test_peer_window LABEL unit SOURCES test_peer_window.c LINK seqsync_net)

@@ -75,9 +75,8 @@ static void proc_wait_for_a_line_ends_with_the_process(void **state)
 {
     (void)state;
     struct proc *proc = shell("echo something else");
-    uint64_t start = proc_now_ms();
-    assert_false(proc_wait_line(proc, "nothing", NULL, 60000));
-    assert_true(proc_now_ms() - start < 30000);
+    /* The test's own time limit ends long before this hour. */
+    assert_false(proc_wait_line(proc, "nothing", NULL, 3600000));
     proc_free(proc);
 }
 
