@@ -176,7 +176,6 @@ bool arena_page_layout(const struct arena_schema *schema, struct arena_page *ret
     page.return_free = extent_take(&extent, exchanges, sizeof(uint32_t));
     page.bucket_ready = extent_take(&extent, buckets, sizeof(uint32_t));
     page.bucket_skip = extent_take(&extent, buckets, sizeof(uint32_t));
-    page.parameter_ready = extent_take(&extent, buckets, sizeof(uint32_t));
     page.bucket_count = extent_take(&extent, buckets, sizeof(int64_t));
     page.collective_ready =
         extent_take(&extent, (size_t)schema->local_count * WIRE_COLLECT_SLOTS, sizeof(uint32_t));

@@ -90,7 +90,6 @@ struct arena_page {
     size_t bucket_ready; /* [bucket]: result of the step */
     size_t
         bucket_skip; /* [bucket]: 1 if the result of the step is non-finite (policy skip or pass) */
-    size_t parameter_ready;  /* [bucket]: result of the parameter round */
     size_t bucket_count;     /* [bucket]: global count, int64_t */
     size_t collective_ready; /* [local_count][WIRE_COLLECT_SLOTS]: number of the collective */
     size_t collective_last;  /* [local_count]: number of the one that finished last */

@@ -5,7 +5,7 @@
 
 #define BULK_MAGIC UINT32_C(0x31515153)     /* "SQQ1" */
 #define BULK_ACK_MAGIC UINT32_C(0x31415153) /* "SQA1" */
-#define BULK_VERSION 4
+#define BULK_VERSION 5
 #define BULK_FLAGS_KNOWN ((uint32_t)(BULK_NONFINITE | BULK_MORE))
 
 /* In the order of the bytes. */

@@ -25,12 +25,11 @@ enum bulk_kind {
         2, /* id = exchange, part = holder rank; a node's partial dK/dV, laid out like BULK_KV */
     BULK_PARTIAL = 3, /* id = bucket, part = receiver; a partial sum of what that covers or owns */
     BULK_RESULT = 4,  /* id = bucket, part = sender; what is finished of what that covers or owns */
-    BULK_PARAMETER = 5, /* id = bucket, part = root rank; parameters */
-    BULK_VOID = 6,      /* nothing: in place of a frame whose transfer was cancelled */
+    BULK_VOID = 5,    /* nothing: in place of a frame whose transfer was cancelled */
     BULK_COLLECT =
-        7,        /* id = the receiver's own number of a collective; part = enum of
+        6,        /* id = the receiver's own number of a collective; part = enum of
                      collect_wire.c, piece = place in a window, step = 1 + number of the piece */
-    BULK_ASK = 8, /* id = exchange, part = holder rank: nothing but a wish for its BULK_KV, count =
+    BULK_ASK = 7, /* id = exchange, part = holder rank: nothing but a wish for its BULK_KV, count =
                      1 if dK/dV will come back for it */
 };
 
@@ -42,7 +41,7 @@ enum bulk_flag {
 struct bulk_header {
     uint64_t job;
     uint64_t generation;
-    uint64_t step;        /* or parameter round */
+    uint64_t step;
     uint64_t incarnation; /* of the sending daemon */
     uint64_t offset;      /* of the payload in the transfer, bytes */
     uint64_t total;       /* bytes of the transfer */

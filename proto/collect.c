@@ -6,8 +6,8 @@
 #include <string.h>
 #include <xxhash.h>
 
-_Static_assert(WIRE_COLLECT_SLOTS == SEQSYNC_COLLECTIVES_MAX + SEQSYNC_TRANSFERS_MAX,
-               "each has a slot");
+_Static_assert(WIRE_COLLECT_SLOTS == SEQSYNC_COLLECTIVES_MAX + SEQSYNC_TRANSFERS_MAX + 1,
+               "each has a slot, and the library has one of its own");
 
 bool collect_is_integer(uint32_t dtype)
 {

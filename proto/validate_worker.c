@@ -82,9 +82,6 @@ static const char *reduce_check(const Seqsync__Worker__Reduce *reduce)
     if (reduce->sequence < 1 || reduce->values.len > SEQSYNC_ALL_REDUCE_BYTES_MAX) {
         return "reduce: no sequence, or too many values";
     }
-    if (reduce->root != 0 && (reduce->values.len > 0 || reduce->root > SEQSYNC_RANKS_MAX)) {
-        return "reduce: a root of parameters beside values, or beyond all ranks";
-    }
     if (reduce->values.len == 0 && reduce->dtype == 0 && reduce->op == 0) {
         return NULL; /* a barrier */
     }

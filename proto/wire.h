@@ -4,7 +4,7 @@
 
 #include <seqsync/types.h>
 
-#define WIRE_PROTOCOL 18
+#define WIRE_PROTOCOL 19
 
 /* A SEQPACKET datagram, which a socket's usual buffer takes. The longest is a batch. */
 #define WIRE_WORKER_FRAME_MAX (128 * 1024)
@@ -15,7 +15,7 @@
 #define WIRE_FDS_MAX (SEQSYNC_LOCAL_RANKS_MAX + 4) /* beside one message */
 #define WIRE_TEXT_MAX 512                          /* bytes of an error text or hint */
 #define WIRE_STRATEGY_MAX 64                       /* bytes of the words for what a plan does */
-#define WIRE_COLLECT_SLOTS 128                     /* collectives, sends and receives of a rank */
+#define WIRE_COLLECT_SLOTS 129                     /* collectives, sends and receives of a rank */
 
 #define WIRE_CURVE_SLACK_BYTES 64           /* CURVE makes a frame 33 bytes longer on the wire */
 #define WIRE_BULK_CHUNK_BYTES (1024 * 1024) /* payload of one bulk frame at most */

@@ -67,7 +67,8 @@ int seqsync__collect_init(struct seqsync__collect *collect, struct seqsync_sessi
     if (r != 0) {
         return r;
     }
-    *collect = (struct seqsync__collect){.session = session, .tag = session->collective_tag};
+    *collect = (struct seqsync__collect){
+        .session = session, .tag = session->collective_tag, .what = "all members of a collective"};
     if (!session->registered) {
         return seqsync__fail_unregistered(session);
     }
@@ -194,11 +195,14 @@ static int side_stage(struct seqsync_session *session, struct side *side,
 
 /* ---- beginning ---- */
 
-static struct seqsync_collective *slot_take(struct seqsync_session *session, bool transfer)
+static struct seqsync_collective *slot_take(struct seqsync_session *session,
+                                            enum seqsync__pool pool)
 {
-    const uint32_t end = transfer ? WIRE_COLLECT_SLOTS : SEQSYNC_COLLECTIVES_MAX;
+    static const uint32_t first[] = {0, SEQSYNC_COLLECTIVES_MAX,
+                                     SEQSYNC_COLLECTIVES_MAX + SEQSYNC_TRANSFERS_MAX,
+                                     WIRE_COLLECT_SLOTS};
 
-    for (uint32_t i = transfer ? SEQSYNC_COLLECTIVES_MAX : 0; i < end; i++) {
+    for (uint32_t i = first[pool]; i < first[pool + 1]; i++) {
         struct seqsync_collective *slot = &session->collectives[i];
         if (!slot->used) {
             slot->used = true;
@@ -457,12 +461,14 @@ int seqsync__collect_begin(struct seqsync__collect *collect, struct seqsync_coll
     if (why != NULL || ret == NULL) {
         return seqsync__collect_refuse(collect, why != NULL ? why : "nobody to wait for it");
     }
-    struct seqsync_collective *slot = slot_take(collect->session, collect->transfer);
+    struct seqsync_collective *slot = slot_take(collect->session, collect->pool);
     if (slot == NULL) {
-        return seqsync__collect_refuse(
-            collect, collect->transfer ? "SEQSYNC_TRANSFERS_MAX are under way: wait for one"
-                                       : "SEQSYNC_COLLECTIVES_MAX are under way: wait for one");
+        return seqsync__collect_refuse(collect,
+                                       collect->pool == SEQSYNC__POOL_TRANSFERS
+                                           ? "SEQSYNC_TRANSFERS_MAX are under way: wait for one"
+                                           : "SEQSYNC_COLLECTIVES_MAX are under way: wait for one");
     }
+    slot->what = collect->what;
     int r = begin_distinct(collect, &to);
     if (r == 0) {
         r = begin_from(collect, slot, &from);
@@ -549,7 +555,7 @@ int seqsync_collective_wait(struct seqsync_collective *collective,
 
     if (r == 0) {
         r = seqsync__wait_word(session, SEQSYNC__WAIT_OTHER, slot_word(collective),
-                               collective->number, "all members of a collective");
+                               collective->number, "%s", collective->what);
     }
     const struct seqsync_buffer *packed = collective->staging[collective->to_in_place ? 0 : 1];
     for (uint32_t i = 0; r == 0 && collective->to_views != NULL && i < collective->to_count; i++) {

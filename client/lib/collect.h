@@ -10,6 +10,15 @@
 /* Bits of a tag on the wire above SEQSYNC_TAG_MAX: a transfer, and one to a higher rank. */
 #define SEQSYNC__TAG_TRANSFER (UINT64_C(1) << 63)
 #define SEQSYNC__TAG_UPWARD (UINT64_C(1) << 62)
+/* Of the parameter broadcast. No transfer and no caller's collective has it. */
+#define SEQSYNC__TAG_PARAMETERS SEQSYNC__TAG_UPWARD
+
+/* The slots of a session, in this order. */
+enum seqsync__pool {
+    SEQSYNC__POOL_COLLECTIVES = 0,
+    SEQSYNC__POOL_TRANSFERS,
+    SEQSYNC__POOL_PARAMETERS, /* one slot, so that the caller's pending operations leave room */
+};
 
 /* Made by seqsync__collect_init(), given to seqsync__collect_begin() once, which frees it. */
 struct seqsync__collect {
@@ -19,7 +28,8 @@ struct seqsync__collect {
     uint32_t op;
     uint32_t root;
     uint64_t tag;
-    bool transfer;                          /* a send or a receive */
+    enum seqsync__pool pool;
+    const char *what;                       /* is waited for; borrowed until the wait returns */
     uint8_t group[COLLECT_GROUP_BYTES_MAX]; /* bits */
     uint32_t member_count;
     uint32_t place; /* this rank's among the members */
@@ -43,5 +53,9 @@ int seqsync__collect_begin(struct seqsync__collect *collect, struct seqsync_coll
 
 /* Begins it and waits. */
 int seqsync__collect_run(struct seqsync__collect *collect);
+
+/* Broadcasts @bytes of @data to all ranks, independently of the caller's collectives. */
+int seqsync__broadcast_parameters(struct seqsync_session *session, int32_t root, void *data,
+                                  size_t bytes, const char *what);
 
 #endif

@@ -253,7 +253,7 @@ static int transfer_begin(struct seqsync_session *session, bool sends, int32_t p
     if (r != 0) {
         return r;
     }
-    collect.transfer = true;
+    collect.pool = SEQSYNC__POOL_TRANSFERS;
     collect.tag = tag | SEQSYNC__TAG_TRANSFER | (sender == pair[0] ? SEQSYNC__TAG_UPWARD : 0);
     return begin(&collect, broadcast(&collect, sender, data, count, dtype), ret);
 }
@@ -326,6 +326,21 @@ int seqsync_broadcast(struct seqsync_session *session, const struct seqsync_grou
     const int r = seqsync__collect_init(&collect, session, group);
 
     return r != 0 ? r : run(&collect, broadcast(&collect, root, data, count, dtype));
+}
+
+int seqsync__broadcast_parameters(struct seqsync_session *session, int32_t root, void *data,
+                                  size_t bytes, const char *what)
+{
+    struct seqsync__collect collect;
+    const int r = seqsync__collect_init(&collect, session, NULL);
+
+    if (r != 0) {
+        return r;
+    }
+    collect.pool = SEQSYNC__POOL_PARAMETERS;
+    collect.tag = SEQSYNC__TAG_PARAMETERS;
+    collect.what = what;
+    return run(&collect, broadcast(&collect, root, data, (int64_t)bytes, SEQSYNC_U8));
 }
 
 int seqsync_barrier_among(struct seqsync_session *session, const struct seqsync_group *group)

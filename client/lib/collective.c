@@ -9,24 +9,17 @@
  * sends at most. That is 2 ms each way at 1 Gbit/s, and would grow with the ranks. */
 #define CONDUCTED_BYTES_MAX ((size_t)256 << 10)
 
-/* One collective; @root: see worker.proto. */
-struct collective {
-    struct seqsync__short_call call;
-    uint32_t root;
-};
-
-static int daemon_way(struct seqsync_session *session, const struct collective *collective,
+static int daemon_way(struct seqsync_session *session, const struct seqsync__short_call *call,
                       void *values)
 {
     Seqsync__Worker__WorkerMessage message = SEQSYNC__WORKER__WORKER_MESSAGE__INIT;
     Seqsync__Worker__Reduce reduce = SEQSYNC__WORKER__REDUCE__INIT;
     Seqsync__Worker__DaemonMessage *answer;
-    const uint32_t bytes = collective->call.bytes;
+    const uint32_t bytes = call->bytes;
 
-    reduce.sequence = collective->call.number;
-    reduce.dtype = collective->call.dtype;
-    reduce.op = collective->call.op;
-    reduce.root = collective->root;
+    reduce.sequence = call->number;
+    reduce.dtype = call->dtype;
+    reduce.op = call->op;
     reduce.values = (ProtobufCBinaryData){.len = bytes, .data = values};
     message.body_case = SEQSYNC__WORKER__WORKER_MESSAGE__BODY_REDUCE;
     message.reduce = &reduce;
@@ -67,32 +60,28 @@ static int short_is_open(struct seqsync_session *session, uint64_t now_ns)
 }
 
 static int reduce_call(struct seqsync_session *session, void *values, size_t bytes, uint32_t dtype,
-                       uint32_t op, uint32_t root)
+                       uint32_t op)
 {
     if (!session->registered) {
         return seqsync__fail_unregistered(session);
     }
     const uint64_t start = seqsync__now_ns();
-    const struct collective collective = {.call = {.number = session->reduce_sequence + 1,
-                                                   .dtype = dtype,
-                                                   .op = op,
-                                                   .bytes = (uint32_t)bytes},
-                                          .root = root};
-    /* The daemon must know of a root. */
-    int r = root == 0 ? short_is_open(session, start) : 0;
+    const struct seqsync__short_call call = {
+        .number = session->reduce_sequence + 1, .dtype = dtype, .op = op, .bytes = (uint32_t)bytes};
+    int r = short_is_open(session, start);
 
     if (r < 0) {
         return r;
     }
     session->reduce_sequence++;
     if (r == 1) {
-        r = seqsync__short_reduce(&session->shortway, &collective.call, values);
+        r = seqsync__short_reduce(&session->shortway, &call, values);
         session->counters.short_collectives += r == 0;
     } else {
         r = SEQSYNC__SHORT_DAEMON;
     }
     if (r == SEQSYNC__SHORT_DAEMON) {
-        r = daemon_way(session, &collective, values);
+        r = daemon_way(session, &call, values);
     }
     const uint64_t waited = seqsync__now_ns() - start;
     session->counters.wait_ns += waited;
@@ -136,17 +125,12 @@ int seqsync_all_reduce(struct seqsync_session *session, void *values, size_t cou
         return seqsync__fail(session, SEQSYNC_ERR_INVALID, "%zu values are counted, but not given",
                              count);
     }
-    return reduce_call(session, values, count * size, dtype, op, 0);
+    return reduce_call(session, values, count * size, dtype, op);
 }
 
 int seqsync_barrier(struct seqsync_session *session)
 {
     const int r = seqsync__check(session);
 
-    return r != 0 ? r : reduce_call(session, NULL, 0, SEQSYNC_I64, SEQSYNC_SUM, 0);
-}
-
-int seqsync__meet_root(struct seqsync_session *session, int32_t root)
-{
-    return reduce_call(session, NULL, 0, SEQSYNC_I64, SEQSYNC_SUM, (uint32_t)root + 1);
+    return r != 0 ? r : reduce_call(session, NULL, 0, SEQSYNC_I64, SEQSYNC_SUM);
 }

@@ -1,4 +1,4 @@
-#include "client/lib/session_private.h"
+#include "client/lib/collect.h"
 
 #define XXH_INLINE_ALL
 #include <seqsync/collective.h>
@@ -8,6 +8,9 @@
 #include <xxhash.h>
 
 #define PARAMETER_NAMED_MAX 16u /* ranks in an error text; 6 bytes each at most */
+/* Of one broadcast. It bounds the shared memory that a call needs, whatever the model's size. */
+#define PARAMETER_CHUNK_BYTES_MAX ((size_t)8 << 20)
+#define PARAMETER_CHUNK_BYTES_MIN ((size_t)64 << 10) /* under a tight quota */
 
 uint64_t seqsync_parameter_digest(const float *const *values,
                                   const struct seqsync_bucket_shape *buckets, uint32_t bucket_count)
@@ -23,8 +26,7 @@ uint64_t seqsync_parameter_digest(const float *const *values,
     return XXH3_64bits_digest(&state);
 }
 
-/* What both do first: checks, and counts a new round. */
-static int parameter_begin(struct seqsync_session *session, int32_t root,
+static int parameter_check(struct seqsync_session *session, int32_t root,
                            const float *const *values)
 {
     const int r = seqsync__check(session);
@@ -46,26 +48,10 @@ static int parameter_begin(struct seqsync_session *session, int32_t root,
             return seqsync__fail(session, SEQSYNC_ERR_INVALID, "no values for bucket %u", b);
         }
     }
-    /* Parameters arrive where averaged gradients lie: nobody may still be reading those. And all
-     * must have the same root. */
-    const int ready = seqsync__meet_root(session, root);
-    session->parameter_round += ready == 0;
-    return ready;
+    return 0;
 }
 
-static int parameter_wait(struct seqsync_session *session, uint32_t bucket, int32_t root)
-{
-    return seqsync__wait_word(session, SEQSYNC__WAIT_OTHER,
-                              session->page.data + session->page_layout.parameter_ready +
-                                  4 * (size_t)bucket,
-                              (uint32_t)session->parameter_round,
-                              "the parameters of bucket %u from rank %d", bucket, root);
-}
-
-/*
- * Everybody tells everybody its digest: rank r's at place r, summed with zeros. That all have
- * answered also means that nobody still reads what the next round would overwrite.
- */
+/* Every rank learns all digests: rank r's at place r, summed with zeros. */
 static int parameter_compare(struct seqsync_session *session, uint64_t digest, int32_t root)
 {
     int64_t digests[SEQSYNC_RANKS_MAX] = {0};
@@ -105,67 +91,141 @@ static size_t parameter_bytes(const struct seqsync_session *session, uint32_t bu
            arena_bucket_element_bytes(&session->buckets[bucket]);
 }
 
-int seqsync_parameter_publish(struct seqsync_session *session, const float *const *values)
-{
-    int r = parameter_begin(session, session != NULL ? session->rank : 0, values);
+/* A position in the bytes of all buckets, taken in order. */
+struct parameter_cursor {
+    uint32_t bucket;
+    size_t offset;
+};
 
-    if (r != 0) {
+/* Copies the next @bytes of the buckets into @chunk if @pack, else out of it. */
+static void parameter_copy(const struct seqsync_session *session, const float *const *values,
+                           struct parameter_cursor *at, uint8_t *chunk, size_t bytes, bool pack)
+{
+    while (bytes > 0) {
+        const size_t left = parameter_bytes(session, at->bucket) - at->offset;
+        const size_t n = left < bytes ? left : bytes;
+        /* Written only for seqsync_parameter_pull(), whose values are not const. */
+        uint8_t *data = (uint8_t *)(uintptr_t)values[at->bucket] + at->offset;
+        memcpy(pack ? chunk : data, pack ? data : chunk, n);
+        chunk += n;
+        bytes -= n;
+        at->bucket += n == left;
+        at->offset = n == left ? 0 : at->offset + n;
+    }
+}
+
+/*
+ * Creates the staging buffer, or fails on all ranks, so that nobody waits for a broadcast that will
+ * not begin. The all-reduce also makes the daemon name at once a rank that has called a barrier or
+ * a small all-reduce instead.
+ */
+static int parameter_try_stage(struct seqsync_session *session, size_t bytes,
+                               struct seqsync_buffer **ret)
+{
+    /* The daemon needs a chunk for receiving and one for sending, and keeps those of the previous
+     * broadcast until they are acknowledged. It ends the job if the quota has no room for them, so
+     * one rank of the node holds that room while the others allocate. */
+    const bool reserves =
+        session->local_rank == 0 && session->local_count < (uint32_t)session->world_size;
+    struct seqsync_buffer *reserve = NULL;
+    int own = seqsync__buffer_fit(session, ret, bytes);
+
+    own = own != 0 ? own : seqsync__buffer_fit(session, &reserve, reserves ? 4 * bytes : 0);
+    int64_t failure[2] = {own, own != 0 ? session->rank : session->world_size};
+    const int r = seqsync_all_reduce(session, failure, 2, SEQSYNC_I64, SEQSYNC_MIN);
+
+    seqsync_buffer_free(reserve);
+    if (r != 0 || failure[0] == 0) {
         return r;
     }
-    for (uint32_t b = 0; b < session->schema.bucket_count && r == 0; b++) {
-        Seqsync__Worker__WorkerMessage message = SEQSYNC__WORKER__WORKER_MESSAGE__INIT;
-        Seqsync__Worker__Ready ready = SEQSYNC__WORKER__READY__INIT;
-        memcpy(seqsync__bucket_data(session, &session->gradient, b), values[b],
-               parameter_bytes(session, b));
-        ready.kind = SEQSYNC__WORKER__READY_KIND__READY_PARAMETER;
-        ready.id = b;
-        ready.sequence = session->parameter_round;
-        ready.root = (uint32_t)session->rank;
-        message.body_case = SEQSYNC__WORKER__WORKER_MESSAGE__BODY_READY;
-        message.ready = &ready;
-        r = seqsync__send(session, &message);
+    *ret = seqsync_buffer_free(*ret);
+    if (own != 0) {
+        return own;
     }
-    for (uint32_t b = 0; b < session->schema.bucket_count && r == 0; b++) {
-        r = parameter_wait(session, b, session->rank);
-        if (r == 0) {
-            /* The daemon has its copy. Who adds gradients up in the buffer must find none there. */
-            memset(seqsync__bucket_data(session, &session->gradient, b), 0,
-                   parameter_bytes(session, b));
+    return seqsync__fail(session,
+                         failure[0] == SEQSYNC_ERR_NO_MEMORY ? SEQSYNC_ERR_NO_MEMORY
+                                                             : SEQSYNC_ERR_NO_CAPACITY,
+                         "rank %d cannot create a shared buffer of %zu bytes for the parameters",
+                         (int)failure[1], bytes);
+}
+
+/* Reduces *bytes until the staging buffers fit on every node. */
+static int parameter_stage(struct seqsync_session *session, size_t *bytes,
+                           struct seqsync_buffer **ret)
+{
+    int r = parameter_try_stage(session, *bytes, ret);
+
+    while (r != 0 && session->failed == 0 && *bytes > PARAMETER_CHUNK_BYTES_MIN) {
+        *bytes = *bytes / 4 > PARAMETER_CHUNK_BYTES_MIN ? *bytes / 4 : PARAMETER_CHUNK_BYTES_MIN;
+        r = seqsync_barrier(session); /* all have freed the larger buffers */
+        r = r != 0 ? r : parameter_try_stage(session, *bytes, ret);
+    }
+    return r;
+}
+
+static int parameter_broadcast(struct seqsync_session *session, int32_t root,
+                               const float *const *values)
+{
+    const bool is_root = root == session->rank;
+    struct parameter_cursor at = {0};
+    struct seqsync_buffer *staging = NULL;
+    size_t left = 0;
+    char what[64];
+
+    for (uint32_t b = 0; b < session->schema.bucket_count; b++) {
+        left += parameter_bytes(session, b);
+    }
+    size_t most = left < PARAMETER_CHUNK_BYTES_MAX ? left : PARAMETER_CHUNK_BYTES_MAX;
+    int r = parameter_stage(session, &most, &staging);
+    uint8_t *chunk = staging != NULL ? seqsync_buffer_data(staging) : NULL;
+    /* At least one broadcast, even of nothing: that is where the daemon compares the roots. */
+    for (bool more = r == 0; more; more = r == 0 && left > 0) {
+        const size_t bytes = left < most ? left : most;
+        snprintf(what, sizeof(what), "the parameters of bucket %u from rank %d", at.bucket, root);
+        if (is_root) {
+            parameter_copy(session, values, &at, chunk, bytes, /* pack= */ true);
         }
+        r = seqsync__broadcast_parameters(session, root, chunk, bytes, what);
+        if (r == 0 && !is_root) {
+            parameter_copy(session, values, &at, chunk, bytes, /* pack= */ false);
+        }
+        left -= bytes;
     }
+    seqsync_buffer_free(staging);
+    return r;
+}
+
+static int parameter_synchronize(struct seqsync_session *session, int32_t root,
+                                 const float *const *values)
+{
+    int r = parameter_check(session, root, values);
+
+    r = r != 0 ? r : parameter_broadcast(session, root, values);
     if (r != 0) {
         return r;
+    }
+    /* gradient.h promises that the root's gradient buffers are 0 afterwards. */
+    for (uint32_t b = 0; root == session->rank && b < session->schema.bucket_count; b++) {
+        memset(seqsync__bucket_data(session, &session->gradient, b), 0,
+               parameter_bytes(session, b));
     }
     return parameter_compare(
         session, seqsync_parameter_digest(values, session->buckets, session->schema.bucket_count),
-        session->rank);
+        root);
+}
+
+int seqsync_parameter_publish(struct seqsync_session *session, const float *const *values)
+{
+    return parameter_synchronize(session, session != NULL ? session->rank : 0, values);
 }
 
 int seqsync_parameter_pull(struct seqsync_session *session, int32_t root, float *const *values)
 {
-    int r = seqsync__check(session);
+    const int r = seqsync__check(session);
 
     if (r == 0 && root == session->rank) {
         return seqsync__fail(session, SEQSYNC_ERR_INVALID,
                              "rank %d pulls parameters from itself: let it publish them", root);
     }
-    r = r != 0 ? r : parameter_begin(session, root, (const float *const *)values);
-    if (r != 0) {
-        return r;
-    }
-    for (uint32_t b = 0; b < session->schema.bucket_count && r == 0; b++) {
-        r = parameter_wait(session, b, root);
-        if (r == 0) {
-            memcpy(values[b], seqsync__bucket_data(session, &session->result, b),
-                   parameter_bytes(session, b));
-        }
-    }
-    if (r != 0) {
-        return r;
-    }
-    return parameter_compare(session,
-                             seqsync_parameter_digest((const float *const *)values,
-                                                      session->buckets,
-                                                      session->schema.bucket_count),
-                             root);
+    return r != 0 ? r : parameter_synchronize(session, root, (const float *const *)values);
 }

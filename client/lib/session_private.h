@@ -112,6 +112,7 @@ struct seqsync_collective {
     uint32_t to_count;
     bool to_in_place; /* in staging[0] */
     size_t element_bytes;
+    const char *what; /* is waited for, in the text of a timeout */
 };
 
 struct seqsync_session {
@@ -143,9 +144,8 @@ struct seqsync_session {
     struct seqsync__map page, gradient, result;
     struct seqsync__map arenas[SEQSYNC_LOCAL_RANKS_MAX];
     struct seqsync__map inbox;
-    uint64_t parameter_round;
     uint64_t reduce_sequence; /* of the last collective, whichever way it went */
-    struct seqsync_collective collectives[WIRE_COLLECT_SLOTS]; /* over groups; then transfers */
+    struct seqsync_collective collectives[WIRE_COLLECT_SLOTS]; /* by enum seqsync__pool */
     uint64_t collective_tag;
     uint32_t collective_number;
     struct seqsync__map short_map;
@@ -209,11 +209,6 @@ uint64_t seqsync__limit_left_ns(struct seqsync__limit *limit);
 
 /* Refuses what needs a registration: INVALID. */
 int seqsync__fail_unregistered(struct seqsync_session *session);
-
-/* --- collective.c --- */
-
-/* A barrier of all ranks before the parameters of rank @root: fails unless all name the same. */
-int seqsync__meet_root(struct seqsync_session *session, int32_t root);
 
 /* --- collect.c --- */
 

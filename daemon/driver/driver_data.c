@@ -127,7 +127,6 @@ static void bulk_on_arrival(void *ctx, const struct bulk_arrival *arrival)
     _Static_assert((int)BULK_KV == (int)TRANSFER_KV && (int)BULK_RETURN == (int)TRANSFER_RETURN &&
                        (int)BULK_PARTIAL == (int)TRANSFER_PARTIAL &&
                        (int)BULK_RESULT == (int)TRANSFER_RESULT &&
-                       (int)BULK_PARAMETER == (int)TRANSFER_PARAMETER &&
                        (int)BULK_ASK == (int)TRANSFER_ASK,
                    "frames and transfers count alike");
     if (job == NULL) {

@@ -469,7 +469,7 @@ static void recv_announce(struct driver *driver, struct driver_worker *worker,
 static void recv_ready(struct driver *driver, const struct driver_worker *worker,
                        const Seqsync__Worker__Ready *message)
 {
-    _Static_assert((int)SEQSYNC__WORKER__READY_KIND__READY_PARAMETER == (int)READY_PARAMETER,
+    _Static_assert((int)SEQSYNC__WORKER__READY_KIND__READY_RELEASE == (int)READY_RELEASE,
                    "same numbers");
     driver_feed(driver, &(struct event){.kind = EVENT_WORKER_READY,
                                         .now_ns = driver_now(driver),
@@ -491,8 +491,7 @@ static void recv_reduce(struct driver *driver, const struct driver_worker *worke
                                                    .dtype = message->dtype,
                                                    .op = message->op,
                                                    .bytes = (uint32_t)message->values.len,
-                                                   .values = message->values.data,
-                                                   .root = message->root}});
+                                                   .values = message->values.data}});
 }
 
 static uint64_t round_ns(void *ctx, uint32_t node)

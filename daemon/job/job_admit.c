@@ -126,13 +126,6 @@ static int admit_open(struct job *job)
     if (links < 0) {
         return err_trace(links);
     }
-    for (uint32_t bucket = 0; bucket < job->schema.bucket_count && job->member_count > 1;
-         bucket++) {
-        const int r = job_expect_parameters(job, bucket, 1);
-        if (r < 0) {
-            return err_trace(r);
-        }
-    }
     return 0;
 }
 

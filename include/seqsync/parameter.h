@@ -1,12 +1,14 @@
 /*
  * Parameters: one rank publishes, the others pull, and the digests are compared, so that training
- * starts from equal bits. Values travel bucket by bucket, in the shapes given to
+ * starts from equal bits. Values are given bucket by bucket, in the shapes given to
  * seqsync_session_register(). Between steps only. Collective: one rank calls publish, all others
  * pull with that rank as @root; if they do not agree on it, the job fails with INVALID, which names
  * those that differ.
  *
- * The root's node sends a copy to each other node, all within [timeouts] step. Where that takes too
- * long, seqsync_broadcast() (collective.h) lets the nodes pass them on to each other.
+ * The values are broadcast (collective.h) in chunks, independently of the caller's pending
+ * collectives and tag. During the call the quota of a node is charged one chunk for each rank, and
+ * four more in a job of several nodes. Chunks are 8 MiB at most and shrink to fit; if 64 KiB do not
+ * fit, the call fails on all ranks with NO_CAPACITY or NO_MEMORY and the job goes on.
  */
 #ifndef SEQSYNC_PARAMETER_H
 #define SEQSYNC_PARAMETER_H
@@ -18,9 +20,8 @@ extern "C" {
 #endif
 
 /* @values[b]: the elements of bucket b, of its type whatever the pointer's; borrowed during the
- * call. They may not lie in the buckets' own buffers (gradient.h), through which they go, and which
- * are 0 afterwards. PARAMETER_MISMATCH names the ranks that differ; else as every collective call
- * (session.h). */
+ * call. They may not lie in the buckets' own buffers (gradient.h), which are 0 afterwards.
+ * PARAMETER_MISMATCH names the ranks that differ; else as every collective call (session.h). */
 int seqsync_parameter_publish(struct seqsync_session *session, const float *const *values);
 
 /* Fills @values[b] with the root's. INVALID also if @root is this rank itself. Else as publish;

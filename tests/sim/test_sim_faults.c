@@ -18,13 +18,11 @@ static const struct sim_script sound = {.job = "job",
                                         .exchange_count = 2,
                                         .bucket_count = 2,
                                         .think_us = 300,
-                                        .parameters = true,
                                         .collectives = true,
                                         .nodes = {0, 0, 1, 1, 1},
                                         .replicated = {0, 1}};
 
-#define IN_GROUPS 6     /* id of a fault that stops a rank between collectives over groups */
-#define IN_PARAMETERS 8 /* likewise, when all others pull its parameters */
+#define IN_GROUPS 6 /* id of a fault that stops a rank between collectives over groups */
 
 struct expectation {
     struct sim_fault fault;
@@ -76,12 +74,12 @@ static const struct expectation each_fault[] = {
     {{SIM_FAULT_HANG, 1, 2, 0},
      SEQSYNC_ERR_TIMEOUT,
      1,
-     "rank 1 on node-a has not begun step 2 within 8 s; last: collective 2",
+     "rank 1 on node-a has not begun step 2 within 8 s; last: collective 1",
      9500},
     {{SIM_FAULT_HANG, 2, 2, 5},
      SEQSYNC_ERR_TIMEOUT,
      2,
-     "rank 2 on node-b has not entered collective 3 within 8 s; last: end of step 2",
+     "rank 2 on node-b has not entered collective 2 within 8 s; last: end of step 2",
      9500},
     {{SIM_FAULT_HANG, 2, 1, 4},
      SEQSYNC_ERR_TIMEOUT,
@@ -120,18 +118,6 @@ static const struct expectation each_fault[] = {
      3,
      "rank 3 on node-b left the job ",
      1000},
-    {{SIM_FAULT_ROOT, 2, 0, 0},
-     SEQSYNC_ERR_INVALID,
-     2,
-     "rank 2 on node-b did not name the same root of the parameters as ranks 0,1,3,4 in "
-     "collective 1",
-     1000},
-    {{SIM_FAULT_UNPUBLISHED, 0, 0, 0},
-     SEQSYNC_ERR_WORKER_LOST,
-     0,
-     "rank 0 on node-a left the job before it published the parameters",
-     1000},
-    {{SIM_FAULT_UNPUBLISHED, 0, 0, 1}, SEQSYNC_ERR_WORKER_LOST, 0, "before it published", 1000},
     {{SIM_FAULT_TOKENS, 1, 2, 0},
      SEQSYNC_ERR_ATTESTATION,
      1,
@@ -156,7 +142,7 @@ static const struct expectation each_fault[] = {
     {{SIM_FAULT_COLLECTIVE, 0, 2, 0},
      SEQSYNC_ERR_INVALID,
      0,
-     "rank 0 on node-a called another collective than ranks 1-4 as collective 3",
+     "rank 0 on node-a called another collective than ranks 1-4 as collective 2",
      1000},
     {{SIM_FAULT_GROUP, 3, 2, 0},
      SEQSYNC_ERR_INVALID,
@@ -232,7 +218,7 @@ static void ranks_that_wait_for_another_node_are_not_blamed(void **state)
         struct sim_script script = sound;
         struct sim *sim = sim_new(7000 + seed, 2);
         script.steps = 100;
-        script.collectives = script.parameters = false;
+        script.collectives = false;
         sim_start(sim, &script);
         sim_elapse_ms(sim, 20 + seed % 20);
         sim_transfer_lag(sim, 10 * SIM_STEP_MS * 1000);
@@ -822,35 +808,6 @@ static void the_job_after_a_failed_one_works(void **state)
     sim_free(sim);
 }
 
-static void parameters_that_do_not_come_are_missed(void **state)
-{
-    static const char *const texts[] = {
-        "rank 0 on node-a has not published its parameters within 8 s, and all others wait for "
-        "them",
-        "node node-a sent parameters of rank 0 that have not come to node-b within 8 s"};
-
-    (void)state;
-    for (int i = 0; i < 2; i++) {
-        struct sim_script script = sound;
-        struct sim *sim = sim_new(7, 2);
-        if (i == 0) {
-            script.fault = (struct sim_fault){SIM_FAULT_HANG, 0, 0, IN_PARAMETERS};
-        } else {
-            sim_transfer_lag(sim, 10 * SIM_STEP_MS * 1000);
-        }
-        sim_start(sim, &script);
-        assert_true(sim_run(sim));
-        for (uint32_t rank = 1; rank < script.world_size; rank++) {
-            const struct sim_outcome *outcome = sim_outcome(sim, "job", rank);
-            assert_string_equal(outcome->text, texts[i]);
-            assert_int_equal(outcome->code, SEQSYNC_ERR_TIMEOUT);
-            assert_int_equal(outcome->node, 0);
-            assert_int_equal(outcome->rank, i == 0 ? 0 : -1);
-        }
-        sim_free(sim);
-    }
-}
-
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -883,7 +840,6 @@ int main(void)
         cmocka_unit_test(a_plan_that_fails_ends_the_job),
         cmocka_unit_test(io_can_break_a_job),
         cmocka_unit_test(the_job_after_a_failed_one_works),
-        cmocka_unit_test(parameters_that_do_not_come_are_missed),
     };
 
     return cmocka_run_group_tests_name("sim_faults", tests, NULL, NULL);

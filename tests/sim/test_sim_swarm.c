@@ -68,7 +68,6 @@ static void draw_script(struct chance *chance, struct scenario *ret)
                                   .exchange_count = draw(chance, SIM_EXCHANGES_MAX + 1),
                                   .bucket_count = draw(chance, SIM_BUCKETS_MAX + 1),
                                   .think_us = 1 + draw(chance, 3000),
-                                  .parameters = draw(chance, 2) == 0,
                                   .collectives = draw(chance, 2) == 0,
                                   .groups = draw(chance, 2) == 0,
                                   .idle_odd = draw(chance, 3) == 0,

@@ -61,8 +61,6 @@ enum sim_fault_kind {
     SIM_FAULT_PARAMETERS,   /* it commits with another digest */
     SIM_FAULT_COLLECTIVE,   /* it calls another operation */
     SIM_FAULT_GROUP,        /* the same, in the collective of group id */
-    SIM_FAULT_ROOT,         /* it takes itself for the root of the parameters */
-    SIM_FAULT_UNPUBLISHED,  /* it says good-bye when bucket id should be published */
     SIM_FAULT_UNREGISTERED, /* it says good-bye when it should register */
     SIM_FAULT_KINDS_N,
 };
@@ -84,7 +82,6 @@ struct sim_script {
     uint32_t exchange_count;
     uint32_t bucket_count;
     uint32_t think_us; /* longest pause between two calls */
-    bool parameters;   /* rank 0's go to all before the first step */
     bool collectives;  /* one after each step */
     bool groups;       /* then two over groups that overlap, begun in other orders */
     bool idle_odd;     /* odd steps only evaluate: no dK/dV, no gradients */

@@ -324,8 +324,6 @@ static void perform_sum(struct sim_node *node, struct sim_job *job, const struct
     case SUM_OWNED:
         done = &job->summed_owned[id][action->sum.piece];
         break;
-    case SUM_PARAMETER:
-        break;
     }
     if (done != NULL) {
         if (*done >= action->sum.step) {
@@ -491,9 +489,6 @@ void sim_io_summed(struct sim_node *node, struct event *event)
     case SUM_OWNED:
         sum_owned(node, job, event, count);
         break;
-    case SUM_PARAMETER:
-        job->parameter[event->summed.id] = job->gradient[event->summed.part][event->summed.id];
-        break;
     }
     sim_step(node, event);
 }
@@ -555,8 +550,6 @@ static struct sim_slice read_source(const struct sim_job *job, const struct even
                                         : job->team[id][event->received.piece];
     case TRANSFER_RESULT:
         return job->result[id][event->received.piece][from];
-    case TRANSFER_PARAMETER:
-        return (struct sim_slice){.sum = job->parameter[id]};
     }
     return (struct sim_slice){0};
 }
@@ -737,7 +730,7 @@ void sim_io_arrived(struct sim_node *node, struct sim_item *item)
     if (job == NULL || job->ended) {
         return;
     }
-    if (event->received.kind != TRANSFER_PARAMETER && job->armed != event->received.step) {
+    if (job->armed != event->received.step) {
         sim_violate(node->sim, "node %u is sent transfer %d of step %llu, but expects step %llu",
                     node->index, (int)event->received.kind,
                     (unsigned long long)event->received.step, (unsigned long long)job->armed);
@@ -765,9 +758,6 @@ void sim_io_arrived(struct sim_node *node, struct sim_item *item)
         take_results(job, item);
         node->traffic.received += item->slice_count;
         rank_set_add(&node->peers, item->from);
-        break;
-    case TRANSFER_PARAMETER:
-        job->parameter[id] = item->slice.sum;
         break;
     }
     sim_step(node, &item->event);
@@ -797,9 +787,6 @@ static void perform_raise(struct sim_job *job, const struct action *action)
         job->bucket_ready[id] = action->raise.stamp;
         job->bucket_count[id] = action->raise.count;
         job->bucket_skip[id] = action->raise.skip;
-        return;
-    case WORD_PARAMETER_READY:
-        job->parameter_ready[id] = action->raise.stamp;
         return;
     case WORD_COLLECTIVE_READY:
         job->collective_ready[index][id] = action->raise.stamp;

@@ -33,8 +33,7 @@ enum sim_value_kind {
     SIM_RETURN,
     SIM_GRADIENT,
     SIM_COUNT,
-    SIM_PARAMETER,
-    SIM_COLLECTIVE,
+    SIM_COLLECTIVE = 6, /* these numbers seed the simulated data, on which tests depend */
     SIM_NEED,
 };
 
@@ -111,7 +110,6 @@ struct sim_job {
     struct sim_slice team[SIM_BUCKETS_MAX][SIM_PIECES_MAX];    /* likewise, of its team */
     struct sim_slice received[SIM_BUCKETS_MAX][SIM_PIECES_MAX][SIM_NODES_MAX];
     struct sim_slice result[SIM_BUCKETS_MAX][SIM_PIECES_MAX][SIM_NODES_MAX];
-    int64_t parameter[SIM_BUCKETS_MAX];
 
     /* words */
     int32_t state;
@@ -121,7 +119,6 @@ struct sim_job {
     uint64_t bucket_ready[SIM_BUCKETS_MAX];
     int64_t bucket_count[SIM_BUCKETS_MAX];
     bool bucket_skip[SIM_BUCKETS_MAX];
-    uint64_t parameter_ready[SIM_BUCKETS_MAX];
     uint64_t collective_ready[SIM_RANKS_MAX][SIM_GROUPS + SIM_MEETINGS];
 
     /* what the engine has asked for, to see that it does so once */
@@ -137,10 +134,6 @@ enum sim_stage {
     STAGE_HELLO = 0,
     STAGE_WELCOME, /* waits for it, and so on */
     STAGE_REGISTERED,
-    STAGE_MEET, /* before parameters */
-    STAGE_MET,
-    STAGE_PUBLISH, /* parameters */
-    STAGE_PULL,
     STAGE_BEGIN,
     STAGE_START,
     STAGE_KV,

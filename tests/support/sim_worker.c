@@ -207,9 +207,9 @@ static bool meets(const struct turn *turn, uint32_t meeting)
 /* An end that was planned for a stage of the faulty step. True if the worker is gone. */
 static bool ends_here(struct turn *turn)
 {
-    static const enum sim_stage stages[] = {STAGE_BEGIN,    STAGE_KV,      STAGE_RETURN_BUFFER,
-                                            STAGE_GRADIENT, STAGE_COMMIT,  STAGE_COLLECTIVE,
-                                            STAGE_GROUPS,   STAGE_MEETING, STAGE_PUBLISH};
+    static const enum sim_stage stages[] = {STAGE_BEGIN,    STAGE_KV,     STAGE_RETURN_BUFFER,
+                                            STAGE_GRADIENT, STAGE_COMMIT, STAGE_COLLECTIVE,
+                                            STAGE_GROUPS,   STAGE_MEETING};
     const struct sim_fault *fault = &turn->script->fault;
     const enum sim_stage stage = stages[fault->id % (sizeof(stages) / sizeof(stages[0]))];
 
@@ -294,62 +294,7 @@ static bool turn_registered(struct turn *turn)
     if (!take(turn, REPLY_REGISTERED)) {
         return false;
     }
-    go(turn, turn->script->parameters ? STAGE_MEET : STAGE_BEGIN, 0);
-    return true;
-}
-
-static bool turn_meet(struct turn *turn)
-{
-    const bool other = faulty(turn, SIM_FAULT_ROOT, 0);
-
-    go(turn, STAGE_MET, 0);
-    feed(turn, (struct event){.kind = EVENT_WORKER_REDUCE,
-                              .reduce = {.worker = turn->worker->handle,
-                                         .sequence = 1,
-                                         .root = other ? turn->worker->rank + 1 : 1}});
-    return true;
-}
-
-static bool turn_met(struct turn *turn)
-{
-    if (!take(turn, REPLY_REDUCED)) {
-        return false;
-    }
-    go(turn, turn->worker->rank == 0 ? STAGE_PUBLISH : STAGE_PULL, 0);
-    return true;
-}
-
-static bool turn_publish(struct turn *turn)
-{
-    const uint32_t at = turn->worker->at;
-
-    if (at == turn->script->bucket_count) {
-        go(turn, STAGE_PULL, 0);
-        return true;
-    }
-    if (faulty(turn, SIM_FAULT_UNPUBLISHED, at)) {
-        leave_early(turn);
-        return false;
-    }
-    turn->job->gradient[0][at] = sim_value(SIM_PARAMETER, 1, at, 0, 0);
-    go(turn, STAGE_PUBLISH, at + 1);
-    feed_ready(turn, READY_PARAMETER, at, 1, 0);
-    return true;
-}
-
-static bool turn_pull(struct turn *turn)
-{
-    const uint32_t at = turn->worker->at;
-
-    if (at == turn->script->bucket_count) {
-        go(turn, STAGE_BEGIN, 0);
-        return true;
-    }
-    if (turn->job->parameter_ready[at] != 1) {
-        return false;
-    }
-    expect(turn, turn->job->parameter[at], sim_value(SIM_PARAMETER, 1, at, 0, 0), "parameters", at);
-    go(turn, STAGE_PULL, at + 1);
+    go(turn, STAGE_BEGIN, 0);
     return true;
 }
 
@@ -768,7 +713,7 @@ static bool turn_collective(struct turn *turn)
     go(turn, STAGE_REDUCED, 0);
     feed(turn, (struct event){.kind = EVENT_WORKER_REDUCE,
                               .reduce = {.worker = worker->handle,
-                                         .sequence = worker->step + turn->script->parameters,
+                                         .sequence = worker->step,
                                          .dtype = SEQSYNC_I64,
                                          .op = faulty(turn, SIM_FAULT_COLLECTIVE, 0) ? SEQSYNC_MAX
                                                                                      : SEQSYNC_SUM,
@@ -880,10 +825,6 @@ static bool (*const turns[])(struct turn *turn) = {
     [STAGE_HELLO] = turn_hello,
     [STAGE_WELCOME] = turn_welcome,
     [STAGE_REGISTERED] = turn_registered,
-    [STAGE_MEET] = turn_meet,
-    [STAGE_MET] = turn_met,
-    [STAGE_PUBLISH] = turn_publish,
-    [STAGE_PULL] = turn_pull,
     [STAGE_BEGIN] = turn_begin,
     [STAGE_START] = turn_start,
     [STAGE_KV] = turn_kv,

@@ -23,8 +23,8 @@ struct engine;
 struct engine_job;
 struct text;
 
-/* Under way at once, of a rank, sends and receives included. */
-#define COLLECTIVES_OF_RANK 128u
+/* Under way at once, of a rank, sends, receives and the library's own included. */
+#define COLLECTIVES_OF_RANK 129u
 
 enum collective_state {
     COLLECTIVE_FILLING = 0, /* waits for ranks of this node */

@@ -185,7 +185,7 @@ static void take_in(struct engine *engine, struct engine_job *job, uint32_t node
     struct gather *gather = &conduct->gathers[message->kind];
     const uint64_t digest =
         message->kind == GATHER_REDUCE
-            ? allreduce_digest(message->dtype, message->op, message->payload_bytes, message->digest)
+            ? allreduce_digest(message->dtype, message->op, message->payload_bytes)
             : message->digest;
 
     if (message->kind == GATHER_REDUCE && job->node_count == 1) {
@@ -251,18 +251,6 @@ static bool uses_differ(struct engine *engine, struct engine_job *job, const str
     return true;
 }
 
-/* Whether any of the members that came gave a root of parameters. */
-static bool has_roots(const struct gather *gather)
-{
-    for (uint32_t rank = rank_set_next(&gather->arrived, 0); rank != RANK_SET_END;
-         rank = rank_set_next(&gather->arrived, rank + 1)) {
-        if (allreduce_has_root(gather->digests[rank])) {
-            return true;
-        }
-    }
-    return false;
-}
-
 /* Fails the job if members differ. */
 static bool members_differ(struct engine *engine, struct engine_job *job,
                            const struct gather *gather)
@@ -275,8 +263,6 @@ static bool members_differ(struct engine *engine, struct engine_job *job,
     }
     if (gather->kind == GATHER_PLAN) {
         fail_nodes_differ(&end, &job->roster, gather->sequence, &odd, &others);
-    } else if (gather->kind == GATHER_REDUCE && has_roots(gather)) {
-        fail_roots_differ(&end, &job->roster, gather->sequence, &odd, &others);
     } else {
         fail_differ(&end, &job->roster, gather->kind, gather->sequence, &odd, &others);
     }

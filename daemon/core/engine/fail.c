@@ -194,18 +194,6 @@ void fail_step_stuck(struct job_end *ret, const char *node_name, uint64_t step, 
              (unsigned long long)step, seconds(timeout_ns), node_name, what);
 }
 
-void fail_parameters_missing(struct job_end *ret, const struct roster *roster, uint32_t root,
-                             uint32_t node, uint64_t timeout_ns)
-{
-    const int32_t from = rank_node(roster, root);
-    struct text text;
-
-    fail_begin(ret, SEQSYNC_ERR_TIMEOUT, -1, from, &text,
-               "check the link between the two nodes, or raise [timeouts] step");
-    text_add(&text, "node %s sent parameters of rank %u that have not come to %s within %g s",
-             roster->node_names[from], root, roster->node_names[node], seconds(timeout_ns));
-}
-
 void fail_no_answer(struct job_end *ret, const char *const *node_names, uint64_t timeout_ns)
 {
     struct text text;
@@ -262,23 +250,6 @@ void fail_differ(struct job_end *ret, const struct roster *roster, enum gather_k
     } else if (kind == GATHER_REDUCE) {
         text_add(&text, " as collective %llu", (unsigned long long)sequence);
     }
-}
-
-void fail_roots_differ(struct job_end *ret, const struct roster *roster, uint64_t sequence,
-                       const struct rank_set *odd, const struct rank_set *others)
-{
-    struct text text;
-
-    fail_begin(ret, SEQSYNC_ERR_INVALID, only(odd), only_node(odd, roster), &text,
-               "let one rank publish the parameters, and all others pull them from that rank");
-    text_ranks_at(&text, odd, roster);
-    if (rank_set_next(others, 0) != RANK_SET_END) {
-        text_add(&text, " did not name the same root of the parameters as ");
-        text_ranks(&text, others);
-    } else {
-        text_add(&text, " named different roots of the parameters");
-    }
-    text_add(&text, " in collective %llu", (unsigned long long)sequence);
 }
 
 void fail_uses_differ(struct job_end *ret, const struct roster *roster, uint64_t step,

@@ -31,17 +31,11 @@ void fail_missing(struct job_end *ret, const struct roster *roster, enum gather_
 /* @what: e.g. "the keys and values of exchange 3 from rank 5 on node-b". */
 void fail_step_stuck(struct job_end *ret, const char *node_name, uint64_t step, const char *what,
                      int32_t rank, int32_t node, uint64_t timeout_ns);
-/* What @root has published has not come to @node. */
-void fail_parameters_missing(struct job_end *ret, const struct roster *roster, uint32_t root,
-                             uint32_t node, uint64_t timeout_ns);
 void fail_no_answer(struct job_end *ret, const char *const *node_names, uint64_t timeout_ns);
 
 /* --- ranks that differ --- */
 void fail_differ(struct job_end *ret, const struct roster *roster, enum gather_kind kind,
                  uint64_t sequence, const struct rank_set *odd, const struct rank_set *others);
-/* Parameters: @odd named another root than @others, or none. @sequence: of the collective. */
-void fail_roots_differ(struct job_end *ret, const struct roster *roster, uint64_t sequence,
-                       const struct rank_set *odd, const struct rank_set *others);
 /* @odd used other exchanges or buckets than @others, who are the majority, or nobody. */
 void fail_uses_differ(struct job_end *ret, const struct roster *roster, uint64_t step,
                       const struct rank_set *odd, const struct rank_set *others);

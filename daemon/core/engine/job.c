@@ -177,7 +177,6 @@ void engine_job_free_tables(struct engine_job *job)
     free(job->exchanges);
     free(job->buckets);
     free(job->pieces);
-    free(job->parameters);
     free(job->return_sums);
     free(job->received);
     free(job->berths.items);
@@ -186,7 +185,6 @@ void engine_job_free_tables(struct engine_job *job)
     job->exchanges = NULL;
     job->buckets = NULL;
     job->pieces = NULL;
-    job->parameters = NULL;
     job->return_sums = NULL;
     job->received = NULL;
     job->berths.items = NULL;
@@ -269,14 +267,13 @@ static int job_make_tables(struct engine_job *job, const struct event *event)
     job->exchanges = calloc(exchanges + 1, sizeof(struct exchange));
     job->buckets = calloc(buckets + 1, sizeof(struct bucket));
     job->pieces = calloc(pieces + 1, sizeof(struct piece));
-    job->parameters = calloc(buckets + 1, sizeof(struct parameter));
     job->return_sums = calloc(exchanges * world + 1, sizeof(struct return_sum));
     job->received = calloc((size_t)exchanges * words + 1, sizeof(uint64_t));
     job->berths.items = calloc(world, sizeof(struct berth));
     job->asks = calloc((size_t)exchanges * sends + 1, sizeof(uint8_t));
-    if (job->exchanges == NULL || job->buckets == NULL || job->parameters == NULL ||
-        job->pieces == NULL || job->return_sums == NULL || job->received == NULL ||
-        job->berths.items == NULL || job->asks == NULL) {
+    if (job->exchanges == NULL || job->buckets == NULL || job->pieces == NULL ||
+        job->return_sums == NULL || job->received == NULL || job->berths.items == NULL ||
+        job->asks == NULL) {
         return err_origin(-ENOMEM);
     }
     const int r = collectives_init(&job->collectives_open, job->local_count);
@@ -441,12 +438,6 @@ void engine_job_leave(struct engine *engine, struct engine_job *job, uint32_t lo
     if (rank->waiting != 0 || (job->step.begun >> local & 1) != 0 ||
         collective_needs(job, rank->rank)) {
         fail_worker_left(&end, &job->roster, rank->rank, "in the middle of a step or a collective");
-        engine_job_fail(engine, job, &end);
-        return;
-    }
-    if (rank->unpublished > 0) {
-        fail_worker_left(&end, &job->roster, rank->rank,
-                         "before it published the parameters that all others wait for");
         engine_job_fail(engine, job, &end);
         return;
     }

@@ -18,7 +18,6 @@
 #include "daemon/core/state/berths.h"
 #include "daemon/core/state/bucket.h"
 #include "daemon/core/state/exchange.h"
-#include "daemon/core/state/parameter.h"
 #include "daemon/core/types/engine.h"
 #include "daemon/core/types/teams.h"
 #include "daemon/core/types/text.h"
@@ -30,7 +29,7 @@ enum job_phase {
     PHASE_ADMITTING,    /* io makes the job's memory */
     PHASE_MEETING,      /* others of the job connect: what was sent to them would be lost */
     PHASE_REGISTERING,  /* the schema is being agreed on */
-    PHASE_STEPPING,     /* steps, collectives and parameter rounds */
+    PHASE_STEPPING,     /* steps and collectives */
     PHASES_N,
 };
 
@@ -42,7 +41,6 @@ struct local_rank {
     bool left;       /* said good-bye */
     int32_t pid;
     enum gather_kind waiting; /* for whose agreement, 0 = for none */
-    uint32_t unpublished;     /* buckets whose parameters all others wait for, once they met it */
     uint64_t digest;          /* of its schema, then of the parameters that it commits with */
     struct activity last;
     struct rank_report report; /* of the commit that is being agreed on */
@@ -91,8 +89,7 @@ struct engine_job {
     uint32_t bucket_count;
     struct exchange *exchanges;
     struct bucket *buckets;
-    struct piece *pieces; /* of all buckets, one after the other */
-    struct parameter *parameters;
+    struct piece *pieces;                               /* of all buckets, one after the other */
     struct return_sum *return_sums;                     /* of all exchanges */
     uint64_t *received;                                 /* likewise: sets of holders */
     struct return_need *return_needs[SEQSYNC_SPACES_N]; /* [world_size] */
@@ -107,12 +104,7 @@ struct engine_job {
     struct collectives collectives_open; /* over groups; made when workers register */
     bool collecting;                     /* some local rank has entered the next one */
     uint64_t collecting_ns;              /* since when */
-    uint32_t collecting_root; /* 1 + that of parameters which are pulled then; 0 = none */
-    int64_t parameters_left;  /* buckets whose parameters have not come, of rounds that are agreed
-                                 on; < 0: they came before the agreement */
-    uint64_t parameters_ns;   /* when the last ones came, or the round was agreed on */
-    uint32_t parameters_root; /* of the last round */
-    struct conduct *conduct;  /* at the conductor while the job runs, else NULL */
+    struct conduct *conduct;             /* at the conductor while the job runs, else NULL */
 
     struct report report; /* for seqctl */
 };

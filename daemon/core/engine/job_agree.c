@@ -1,7 +1,6 @@
 /* What a job's ranks ask all others for, and what is agreed. */
 #include "daemon/core/engine/engine_state.h"
 #include "daemon/core/engine/fail.h"
-#include "daemon/core/engine/work.h"
 #include "daemon/core/state/allreduce.h"
 
 #include <seqsync/status.h>
@@ -21,9 +20,6 @@ bool engine_job_may_ask(struct engine *engine, struct engine_job *job, uint32_t 
         fail_rank(&end, &job->roster, rank->rank,
                   rank->waiting == kind ? SEQSYNC_ERR_DUPLICATE : SEQSYNC_ERR_INVALID,
                   "makes another call while its last one is not answered");
-    } else if (rank->unpublished > 0) {
-        fail_rank(&end, &job->roster, rank->rank, SEQSYNC_ERR_INVALID,
-                  "goes on before it has published the parameters that all others wait for");
     } else if (kind == GATHER_REGISTER && job->phase != PHASE_WELCOMED) {
         fail_rank(&end, &job->roster, rank->rank, SEQSYNC_ERR_DUPLICATE, "registers twice");
     } else if (kind != GATHER_REGISTER && job->phase != PHASE_STEPPING) {
@@ -76,9 +72,6 @@ static bool reduce_is_legal(struct engine *engine, struct engine_job *job, uint3
                   event->reduce.sequence < next ? SEQSYNC_ERR_STALE : SEQSYNC_ERR_INVALID,
                   "enters collective %llu, but the next one is %llu",
                   (unsigned long long)event->reduce.sequence, (unsigned long long)next);
-    } else if (event->reduce.root > (event->reduce.bytes == 0 ? job->world_size : 0)) {
-        fail_rank(&end, &job->roster, rank, SEQSYNC_ERR_INVALID,
-                  "names rank %u as root of the parameters", event->reduce.root - 1);
     } else if (!allreduce_is_legal(event->reduce.dtype, event->reduce.op, event->reduce.bytes)) {
         fail_rank(&end, &job->roster, rank, SEQSYNC_ERR_INVALID,
                   "asks to reduce %u bytes of type %u by operation %u", event->reduce.bytes,
@@ -101,20 +94,15 @@ void engine_job_reduce(struct engine *engine, struct engine_job *job, uint32_t l
         return;
     }
     rank->last = (struct activity){.kind = ACTIVITY_COLLECTIVE, .sequence = event->reduce.sequence};
-    if (event->reduce.root == rank->rank + 1) {
-        rank->unpublished = job->bucket_count;
-    }
     if (!job->collecting) {
         job->collecting = true;
         job->collecting_ns = engine->now_ns;
         job->collectives = event->reduce.sequence - 1;
     }
-    job->collecting_root = event->reduce.root;
     engine_job_gather(engine, job,
                       &(struct message_gather){.kind = GATHER_REDUCE,
                                                .sequence = event->reduce.sequence,
                                                .member = rank->rank,
-                                               .digest = event->reduce.root,
                                                .dtype = barrier ? 0 : event->reduce.dtype,
                                                .op = barrier ? 0 : event->reduce.op,
                                                .payload_bytes = event->reduce.bytes,
@@ -173,9 +161,6 @@ static void agreed_reduce(struct engine *engine, struct engine_job *job,
     }
     job->collectives++;
     job->collecting = false;
-    if (job->collecting_root > 0) {
-        work_begin_parameters(engine, job, job->collecting_root - 1);
-    }
     engine_job_reply_all(engine, job, GATHER_REDUCE, REPLY_REDUCED, agreed);
 }
 

@@ -175,7 +175,6 @@ uint64_t engine_job_deadline_ns(const struct engine *engine, const struct engine
     }
     uint64_t deadline = engine_earlier(step_deadline_ns(engine, job), job->links_deadline_ns);
     deadline = engine_earlier(deadline, collective_deadline_ns(engine, job));
-    deadline = engine_earlier(deadline, work_parameters_deadline_ns(engine, job));
     if (job->conduct != NULL) {
         deadline = engine_earlier(deadline, conduct_deadline_ns(job->conduct));
     }
@@ -207,9 +206,6 @@ void engine_job_tick(struct engine *engine, struct engine_job *job)
     }
     if (engine_job_is_live(job)) {
         collective_tick(engine, job);
-    }
-    if (engine_job_is_live(job)) {
-        work_parameters_tick(engine, job);
     }
     if (engine_job_is_live(job)) {
         step_tick(engine, job);

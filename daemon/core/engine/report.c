@@ -37,9 +37,6 @@ void activity_text(const struct activity *activity, char *ret, size_t size)
     case ACTIVITY_GRADIENT:
         snprintf(ret, size, "gradient %u of step %llu", activity->id, sequence);
         return;
-    case ACTIVITY_PARAMETER:
-        snprintf(ret, size, "parameters %u, round %llu", activity->id, sequence);
-        return;
     case ACTIVITY_COLLECTIVE:
         snprintf(ret, size, "collective %llu", sequence);
         return;

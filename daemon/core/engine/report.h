@@ -13,7 +13,6 @@ enum activity_kind {
     ACTIVITY_PASS, /* through the sources of an exchange in berths */
     ACTIVITY_RETURN,
     ACTIVITY_GRADIENT,
-    ACTIVITY_PARAMETER,
     ACTIVITY_COLLECTIVE,
     ACTIVITY_GROUP_COLLECTIVE, /* sequence: of the group collectives of this node */
     ACTIVITY_COMMIT,

@@ -21,13 +21,13 @@ struct action *work_emit_send(struct engine *engine, const struct engine_job *jo
     return action;
 }
 
-struct action *work_emit_sum(struct engine *engine, const struct engine_job *job, uint64_t step,
+struct action *work_emit_sum(struct engine *engine, const struct engine_job *job,
                              enum sum_kind kind, uint32_t id, uint32_t part, int64_t count)
 {
     struct action *action = outbox_action(&engine->out, ACTION_SUM);
 
     action->sum.job = job->id;
-    action->sum.step = step;
+    action->sum.step = step_number(&job->step);
     action->sum.kind = kind;
     action->sum.id = id;
     action->sum.part = part;
@@ -36,7 +36,7 @@ struct action *work_emit_sum(struct engine *engine, const struct engine_job *job
 }
 
 struct action *work_emit_raise(struct engine *engine, const struct engine_job *job,
-                               enum word_kind word, uint32_t id, uint32_t index, uint64_t stamp)
+                               enum word_kind word, uint32_t id, uint32_t index)
 {
     struct action *action = outbox_action(&engine->out, ACTION_RAISE);
 
@@ -44,7 +44,7 @@ struct action *work_emit_raise(struct engine *engine, const struct engine_job *j
     action->raise.word = word;
     action->raise.id = id;
     action->raise.index = index;
-    action->raise.stamp = stamp;
+    action->raise.stamp = step_number(&job->step);
     return action;
 }
 
@@ -166,7 +166,6 @@ static const char *ready_check_id(const struct engine_job *job, const struct eve
     case READY_RELEASE:
         return event->ready.id < job->exchange_count ? NULL : "an exchange that is not registered";
     case READY_GRADIENT:
-    case READY_PARAMETER:
         return event->ready.id < job->bucket_count ? NULL : "a bucket that is not registered";
     }
     return "something of an unknown kind";
@@ -200,7 +199,6 @@ static bool ready_is_timely(struct engine *engine, struct engine_job *job, uint3
 static const enum activity_kind activities[] = {[READY_KV] = ACTIVITY_KV,
                                                 [READY_RETURN] = ACTIVITY_RETURN,
                                                 [READY_GRADIENT] = ACTIVITY_GRADIENT,
-                                                [READY_PARAMETER] = ACTIVITY_PARAMETER,
                                                 [READY_PASS] = ACTIVITY_PASS,
                                                 [READY_RELEASE] = ACTIVITY_PASS};
 
@@ -219,7 +217,7 @@ void work_ready(struct engine *engine, struct engine_job *job, uint32_t local,
         engine_job_fail(engine, job, &end);
         return;
     }
-    if (event->ready.kind != READY_PARAMETER && !ready_is_timely(engine, job, local, event)) {
+    if (!ready_is_timely(engine, job, local, event)) {
         return;
     }
     rank->last = (struct activity){.kind = activities[event->ready.kind],
@@ -234,9 +232,6 @@ void work_ready(struct engine *engine, struct engine_job *job, uint32_t local,
         return;
     case READY_GRADIENT:
         work_ready_gradient(engine, job, local, event->ready.id, event->ready.count);
-        return;
-    case READY_PARAMETER:
-        work_ready_parameter(engine, job, local, event);
         return;
     case READY_PASS:
         work_ready_pass(engine, job, local, event->ready.id, event->ready.count != 0);
@@ -283,10 +278,6 @@ void work_received(struct engine *engine, struct engine_job *job, const struct e
         engine_drop(engine, "a transfer that belongs to nothing");
         return;
     }
-    if (kind == TRANSFER_PARAMETER) {
-        work_received_parameter(engine, job, event);
-        return;
-    }
     if (event->received.step != step_number(&job->step) || !step_is_planned(&job->step)) {
         engine_drop(engine, "a transfer of another step");
         return;
@@ -311,10 +302,6 @@ void work_summed(struct engine *engine, struct engine_job *job, const struct eve
 
     if (event->summed.id >= (kind == SUM_RETURN ? job->exchange_count : job->bucket_count)) {
         engine_drop(engine, "a sum that belongs to nothing");
-        return;
-    }
-    if (kind == SUM_PARAMETER) {
-        work_summed_parameter(engine, job, event);
         return;
     }
     if (event->summed.step != step_number(&job->step) || !step_is_planned(&job->step)) {

@@ -1,7 +1,7 @@
 /*
  * The work of an open step: words of local workers, transfers from peers, sums from the lanes, and
- * what each sets going. Also parameter rounds, which go on between steps. Every field is checked
- * against the job: a worker or a peer that breaks the rules fails its job.
+ * what each sets going. Every field is checked against the job: a worker or a peer that breaks the
+ * rules fails its job.
  */
 #ifndef SEQSYNC_CORE_WORK_H
 #define SEQSYNC_CORE_WORK_H
@@ -17,12 +17,6 @@ void work_ready(struct engine *engine, struct engine_job *job, uint32_t local,
 void work_received(struct engine *engine, struct engine_job *job, const struct event *event);
 void work_summed(struct engine *engine, struct engine_job *job, const struct event *event);
 void work_sent(struct engine *engine, struct engine_job *job, const struct event *event);
-
-/* All ranks have met to pull parameters from @root: from now on they are missed if they do not come
- * (work_parameter.c). */
-void work_begin_parameters(struct engine *engine, struct engine_job *job, uint32_t root);
-uint64_t work_parameters_deadline_ns(const struct engine *engine, const struct engine_job *job);
-void work_parameters_tick(struct engine *engine, struct engine_job *job);
 
 /* The step's shape is known: which exchanges are in berths, and how many there are. */
 void work_plan_berths(struct engine_job *job);

@@ -109,8 +109,7 @@ void work_received_berth(struct engine *engine, struct engine_job *job, const st
     }
     berth->state = BERTH_HERE;
     job->exchanges[id].kv_bytes += event->received.bytes;
-    struct action *action =
-        work_emit_raise(engine, job, WORD_KV_READY, id, holder, step_number(&job->step));
+    struct action *action = work_emit_raise(engine, job, WORD_KV_READY, id, holder);
     action->raise.value = (int32_t)berth->pass.number;
 }
 
@@ -134,7 +133,7 @@ void work_ready_release(struct engine *engine, struct engine_job *job, uint32_t 
                            &job->step.plans[SEQSYNC_SPACE_TOKENS].returns, holder)) {
             return; /* in each exchange there is but one way back */
         }
-        work_emit_sum(engine, job, step_number(&job->step), SUM_RETURN, id, holder, 0);
+        work_emit_sum(engine, job, SUM_RETURN, id, holder, 0);
         return;
     }
     berth->state = BERTH_FREE;

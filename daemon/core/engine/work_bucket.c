@@ -42,8 +42,7 @@ static void send_to(struct engine *engine, const struct engine_job *job, enum tr
 static void emit_sum(struct engine *engine, const struct engine_job *job, enum sum_kind kind,
                      uint32_t id, uint32_t index, uint32_t part, int64_t count)
 {
-    struct action *action =
-        work_emit_sum(engine, job, step_number(&job->step), kind, id, part, count);
+    struct action *action = work_emit_sum(engine, job, kind, id, part, count);
 
     action->sum.piece = index;
 }
@@ -72,8 +71,7 @@ static void finish_piece(struct engine *engine, struct engine_job *job, uint32_t
     if (r == 0) {
         return;
     }
-    struct action *action =
-        work_emit_raise(engine, job, WORD_BUCKET_READY, id, 0, step_number(&job->step));
+    struct action *action = work_emit_raise(engine, job, WORD_BUCKET_READY, id, 0);
     action->raise.count = bucket->count;
     action->raise.skip = bucket->nonfinite;
     job->step.skip |= bucket->nonfinite && job->nonfinite == POLICY_SKIP;

@@ -60,7 +60,7 @@ void work_received_kv(struct engine *engine, struct engine_job *job, const struc
     if (first && !work_begin_use(engine, job, exchange->published, work_kv, id)) {
         return;
     }
-    work_emit_raise(engine, job, WORD_KV_READY, id, holder, step_number(&job->step));
+    work_emit_raise(engine, job, WORD_KV_READY, id, holder);
     settle_kv(engine, job, exchange);
 }
 
@@ -73,8 +73,7 @@ static void run_returns(struct engine *engine, struct engine_job *job, struct ex
 
     for (int32_t i = returns_next(&exchange->returns, plan, 0, exchange->returned); i >= 0;
          i = returns_next(&exchange->returns, plan, (uint32_t)i + 1, exchange->returned)) {
-        work_emit_sum(engine, job, step_number(&job->step), SUM_RETURN, id, plan->returns[i].holder,
-                      0);
+        work_emit_sum(engine, job, SUM_RETURN, id, plan->returns[i].holder, 0);
     }
 }
 
@@ -83,7 +82,7 @@ static void settle_returns(struct engine *engine, struct engine_job *job, struct
                            uint32_t id)
 {
     if (exchange_settle_returns(exchange, job->members.ranks)) {
-        work_emit_raise(engine, job, WORD_RETURN_FREE, id, 0, step_number(&job->step));
+        work_emit_raise(engine, job, WORD_RETURN_FREE, id, 0);
         if (job->returning == (int32_t)id) {
             job->returning = -1;
             work_answer_waiting(engine, job);
@@ -123,7 +122,7 @@ void work_ready_return(struct engine *engine, struct engine_job *job, uint32_t l
     }
     if (returns_find(&plan->returns, rank) < 0) {
         /* It holds no rows: nothing is summed for it. */
-        work_emit_raise(engine, job, WORD_RETURN_READY, id, rank, step_number(&job->step));
+        work_emit_raise(engine, job, WORD_RETURN_READY, id, rank);
     }
     run_returns(engine, job, exchange, id);
     settle_returns(engine, job, exchange, id);
@@ -151,8 +150,7 @@ void work_summed_return(struct engine *engine, struct engine_job *job, const str
     }
     job->step.skip |= event->summed.nonfinite && job->nonfinite == POLICY_SKIP;
     if (engine_job_local(job, holder) >= 0) {
-        work_emit_raise(engine, job, WORD_RETURN_READY, event->summed.id, holder,
-                        step_number(&job->step));
+        work_emit_raise(engine, job, WORD_RETURN_READY, event->summed.id, holder);
     } else {
         struct action *action = work_emit_send(engine, job, TRANSFER_RETURN, event->summed.id,
                                                holder, job->rank_nodes[holder]);

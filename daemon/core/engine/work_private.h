@@ -15,10 +15,10 @@ enum work_policy {
 /* Each adds an action about the open step; what it does not ask for is 0. */
 struct action *work_emit_send(struct engine *engine, const struct engine_job *job,
                               enum transfer_kind kind, uint32_t id, uint32_t part, uint32_t node);
-struct action *work_emit_sum(struct engine *engine, const struct engine_job *job, uint64_t step,
+struct action *work_emit_sum(struct engine *engine, const struct engine_job *job,
                              enum sum_kind kind, uint32_t id, uint32_t part, int64_t count);
 struct action *work_emit_raise(struct engine *engine, const struct engine_job *job,
-                               enum word_kind word, uint32_t id, uint32_t index, uint64_t stamp);
+                               enum word_kind word, uint32_t id, uint32_t index);
 
 /* What a rank can fail to contribute, as the words before its id. */
 extern const char work_kv[];
@@ -64,13 +64,5 @@ void work_ready_gradient(struct engine *engine, struct engine_job *job, uint32_t
                          int64_t count);
 void work_received_bucket(struct engine *engine, struct engine_job *job, const struct event *event);
 void work_summed_bucket(struct engine *engine, struct engine_job *job, const struct event *event);
-
-/* work_parameter.c */
-void work_ready_parameter(struct engine *engine, struct engine_job *job, uint32_t local,
-                          const struct event *event);
-void work_received_parameter(struct engine *engine, struct engine_job *job,
-                             const struct event *event);
-void work_summed_parameter(struct engine *engine, struct engine_job *job,
-                           const struct event *event);
 
 #endif

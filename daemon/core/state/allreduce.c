@@ -18,17 +18,12 @@ bool allreduce_is_legal(uint32_t dtype, uint32_t op, uint32_t bytes)
 
 #define DIGEST_BARRIER (UINT64_C(1) << 63) /* has neither type nor operation */
 
-uint64_t allreduce_digest(uint32_t dtype, uint32_t op, uint32_t bytes, uint64_t root)
+uint64_t allreduce_digest(uint32_t dtype, uint32_t op, uint32_t bytes)
 {
     if (bytes == 0) {
-        return DIGEST_BARRIER | root;
+        return DIGEST_BARRIER;
     }
     return (uint64_t)dtype << 48 | (uint64_t)op << 40 | bytes;
-}
-
-bool allreduce_has_root(uint64_t digest)
-{
-    return digest > DIGEST_BARRIER;
 }
 
 /* @b joins @a. A NaN on either side stays. */

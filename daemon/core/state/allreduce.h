@@ -18,12 +18,8 @@ enum allreduce_outcome {
 /* Whether @bytes of @dtype can be reduced by @op; no bytes at all are a barrier and always can. */
 bool allreduce_is_legal(uint32_t dtype, uint32_t op, uint32_t bytes);
 
-/* What all ranks must agree on: type, operation and size; of a barrier, the @root of the parameter
- * round that follows (1 + rank, 0 = none follows). Never 0. */
-uint64_t allreduce_digest(uint32_t dtype, uint32_t op, uint32_t bytes, uint64_t root);
-
-/* Whether that is of a barrier before a parameter round. */
-bool allreduce_has_root(uint64_t digest);
+/* What all ranks must agree on: type, operation and size. Never 0. */
+uint64_t allreduce_digest(uint32_t dtype, uint32_t op, uint32_t bytes);
 
 /*
  * @values: rank r's at r * ALLREDUCE_BYTES_MAX, aligned for 8-byte values. Writes @ret[bytes], also

@@ -25,8 +25,7 @@
  *                       expect it yet; but a node may receive a little before its own STEP_START.
  *   WORKER_READY     KV: SEND to each node that has a move of this rank; RAISE nothing (local
  *                       readers watch the rank's own word)
- *                    RETURN, GRADIENT, PARAMETER: see returns.h, bucket.h, piece.h, parameter.h;
- *                       before parameters all ranks meet in a barrier that names their root
+ *                    RETURN, GRADIENT: see returns.h, bucket.h, piece.h
  *   RECEIVED kv      -> RAISE kv_ready
  *                    Where rows of other nodes come a few holders at a time (berths.h), a rank says
  *                       PASS and RELEASE, this node SENDs an ASK, and only then the holder's KV
@@ -84,8 +83,7 @@ enum transfer_kind {
                              receiver covers, or a team's of the one that it owns */
     TRANSFER_RESULT = 4,  /* id = bucket, part = sender: of the slices that it covers, to its team;
                              of the one that it owns, to others */
-    TRANSFER_PARAMETER = 5, /* id = bucket, part = root rank */
-    TRANSFER_ASK = 8, /* id = exchange, part = holder rank, count = 1: for a backward pass. Before
+    TRANSFER_ASK = 7, /* id = exchange, part = holder rank, count = 1: for a backward pass. Before
                          it is sent, io expects the rows in the holder's berth */
 };
 
@@ -95,9 +93,8 @@ enum sum_kind {
                        result, divided */
     SUM_OWNED = 3,  /* id = bucket: all nodes' (or teams') partials of this node's slice -> result,
                        divided */
-    SUM_PARAMETER = 4, /* id = bucket, part = root rank (local): its buffer -> result */
-    SUM_TEAM = 5,      /* id = bucket: the team's partials of slices that this node covers -> the
-                          team's partial */
+    SUM_TEAM = 4,   /* id = bucket: the team's partials of slices that this node covers -> the
+                       team's partial */
 };
 
 /* What the engine must know of a plan; made by io from struct plan, borrowed from PLANNED until
@@ -149,9 +146,8 @@ enum ready_kind {
     READY_KV = 1,
     READY_RETURN = 2,
     READY_GRADIENT = 3,
-    READY_PARAMETER = 4,
-    READY_PASS = 6,    /* count = 1: backward */
-    READY_RELEASE = 7, /* root = holder */
+    READY_PASS = 5,    /* count = 1: backward */
+    READY_RELEASE = 6, /* root = holder */
 };
 
 enum event_kind {
@@ -231,7 +227,6 @@ struct event {
             uint32_t op;
             uint32_t bytes;
             const void *values;
-            uint32_t root; /* of a barrier before a parameter round: 1 + who publishes; else 0 */
         } reduce;
         struct {
             uint32_t worker;
@@ -281,7 +276,7 @@ struct event {
         } planned;
         struct {
             uint64_t job;
-            uint64_t step; /* or parameter round */
+            uint64_t step;
             enum transfer_kind kind;
             uint32_t id;
             uint32_t part;
@@ -373,7 +368,6 @@ enum word_kind {
     WORD_RETURN_READY,     /* id = exchange, index = holder rank, one of this node */
     WORD_RETURN_FREE,      /* id = exchange */
     WORD_BUCKET_READY,     /* id = bucket, count, skip */
-    WORD_PARAMETER_READY,  /* id = bucket */
     WORD_COLLECTIVE_READY, /* id = slot, index = rank */
 };
 

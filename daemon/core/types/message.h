@@ -30,8 +30,7 @@ enum gather_kind {
                             node has for steps. The agreed one carries all of them, in rank order */
     GATHER_BATCH = 2,    /* per rank: digest of the batch */
     GATHER_PLAN = 3,     /* per node: digest of the plan; the node is ready to receive */
-    GATHER_REDUCE = 4,   /* per rank: values, type, operation; digest = 1 + root of the parameter
-                            round that follows, 0 = none follows */
+    GATHER_REDUCE = 4,   /* per rank: values, type, operation */
     GATHER_COMMIT = 5,   /* per rank: its node is prepared; payload = one rank_report */
     GATHER_LEAVE = 6,    /* per rank: it leaves in good order */
     GATHER_KINDS_N = 7,

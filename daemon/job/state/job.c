@@ -152,9 +152,6 @@ void job_raise(struct job *job, enum word_kind word, uint32_t id, uint32_t index
         word_raise(page + layout->collective_last + 4 * (size_t)local, mark);
         break;
     }
-    case WORD_PARAMETER_READY:
-        word_raise(page + layout->parameter_ready + 4 * (size_t)id, mark);
-        break;
     }
 }
 

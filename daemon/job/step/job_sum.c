@@ -23,23 +23,10 @@ static void sum_run(struct lane_job *lane)
     case SUM_OWNED:
         sum_owned(sum);
         break;
-    case SUM_PARAMETER:
-        sum_parameter(sum);
-        break;
     case SUM_RETURN:
         sum_returns(sum);
         break;
     }
-}
-
-/* The root's own node expected the round as well, since anybody could have been the root: go on to
- * the next one. */
-static int sum_parameter_done(const struct sum_job *sum)
-{
-    if (sum->order.kind != SUM_PARAMETER || sum->job->member_count == 1) {
-        return 0;
-    }
-    return err_trace(job_expect_parameters(sum->job, sum->order.id, sum->order.step + 1));
 }
 
 static void sum_done(struct lane_job *lane)
@@ -50,13 +37,8 @@ static void sum_done(struct lane_job *lane)
     job_free_messages(sum->messages);
     job->host->reduced_bytes += sum->read_bytes;
     if (!job->ending) {
-        if (sum_parameter_done(sum) < 0) {
-            job->host->ops.on_broken(job->host->ctx, job, SEQSYNC_ERR_NO_MEMORY,
-                                     "out of memory for a transfer");
-        } else {
-            job->host->ops.on_summed(job->host->ctx, job, &sum->order, sum->begun_ns,
-                                     sum->nonfinite, sum->rank);
-        }
+        job->host->ops.on_summed(job->host->ctx, job, &sum->order, sum->begun_ns, sum->nonfinite,
+                                 sum->rank);
     }
     if (sum->order.kind == SUM_RETURN) {
         job_step_unuse(job);
@@ -87,7 +69,7 @@ static bool sum_is_short(const struct job *job, const struct sum_order *order)
                                                 : job->links.coverer_count;
         return count <= SHORT_BYTES / job_partial_element_bytes(job, order->id);
     default:
-        return false; /* dK/dV and parameters have no small ones worth the question */
+        return false; /* dK/dV have no small ones worth the question */
     }
 }
 
@@ -107,7 +89,7 @@ int job_sum(struct job *job, const struct sum_order *order)
     if (order->kind == SUM_RETURN) {
         job_step_use(job);
     }
-    if (order->kind != SUM_RETURN && order->kind != SUM_PARAMETER) {
+    if (order->kind != SUM_RETURN) {
         job->residuals_written[order->id] = true;
     }
     if (order->kind == SUM_LOCAL) {

@@ -29,8 +29,6 @@ static uint8_t bulk_kind_of(enum transfer_kind kind)
         return BULK_PARTIAL;
     case TRANSFER_RESULT:
         return BULK_RESULT;
-    case TRANSFER_PARAMETER:
-        return BULK_PARAMETER;
     case TRANSFER_ASK:
         return BULK_ASK;
     }
@@ -256,15 +254,6 @@ int job_expect_step(struct job *job, uint64_t step)
     return err_trace(r);
 }
 
-int job_expect_parameters(struct job *job, uint32_t bucket, uint64_t round)
-{
-    const struct bulk_piece piece = {job_bucket_data(job, job->result.data, bucket, 0),
-                                     job_bucket_bytes(job, bucket)};
-
-    const struct bulk_key key = key_of(job, BULK_PARAMETER, bucket, 0, 0);
-    return expect(job, round, &key, &piece, 1);
-}
-
 int job_arrived(struct job *job, const struct bulk_arrival *arrival)
 {
     if (arrival->message != NULL) {
@@ -281,9 +270,6 @@ int job_arrived(struct job *job, const struct bulk_arrival *arrival)
     if (arrival->key.kind == BULK_ASK) { /* the next one comes after the answer to this one */
         return err_trace(
             expect_ask(job, arrival->step, arrival->key.id, arrival->part, arrival->node));
-    }
-    if (arrival->key.kind == BULK_PARAMETER) {
-        return err_trace(job_expect_parameters(job, arrival->key.id, arrival->step + 1));
     }
     return 0;
 }
@@ -368,12 +354,6 @@ static uint32_t send_pieces(const struct job *job, const struct send_order *orde
     case TRANSFER_PARTIAL:
     case TRANSFER_RESULT:
         return pieces_bucket(job, order, pieces);
-    case TRANSFER_PARAMETER:
-        /* Out of the result, which SUM_PARAMETER has filled: the root may write to its own buffer
-         * again. */
-        pieces[0] = (struct bulk_piece){job_bucket_data(job, job->result.data, order->id, 0),
-                                        job_bucket_bytes(job, order->id)};
-        return 1;
     case TRANSFER_ASK:
         return 0;
     }
@@ -394,7 +374,6 @@ static uint32_t send_priority(const struct send_order *order)
     case TRANSFER_PARTIAL:
         return 1 + 2 * order->id;
     case TRANSFER_RESULT:
-    case TRANSFER_PARAMETER:
         return 2 + 2 * order->id;
     }
     return 0;

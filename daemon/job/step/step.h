@@ -17,8 +17,8 @@ int job_sum(struct job *job, const struct sum_order *order);
 /* Starts a send. -ENOMEM. */
 int job_send(struct job *job, const struct send_order *order);
 
-/* A transfer has arrived: accounts for it, and expects the next round of a parameter bucket. 0; 1
- * if it has to be decoded first: on_decoded() comes. -ENOMEM. */
+/* A transfer has arrived: accounts for it. 0; 1 if it has to be decoded first: on_decoded()
+ * comes. -ENOMEM. */
 int job_arrived(struct job *job, const struct bulk_arrival *arrival);
 
 /* The residuals of @element and on, before the step and from it; NULL if the bucket has none. */
@@ -54,6 +54,5 @@ void job_free_messages(struct bulk_message *messages);
  */
 int job_send_bytes(struct job *job, const struct bulk_header *header, uint32_t node, void *data,
                    size_t bytes, void (*sent)(void *owner), void *owner);
-int job_expect_parameters(struct job *job, uint32_t bucket, uint64_t round);
 
 #endif

@@ -406,14 +406,3 @@ void sum_owned(struct sum_job *sum)
     }
     sum->read_bytes = n * job_wire_bytes(job, bucket, slice.count);
 }
-
-void sum_parameter(struct sum_job *sum)
-{
-    const struct job *job = sum->job;
-    const int32_t local = job_local_index(job, sum->order.part);
-
-    assert(local >= 0);
-    memcpy(job_bucket_data(job, job->result.data, sum->order.id, 0),
-           job_bucket_data(job, job->gradients[local].data, sum->order.id, 0),
-           job_bucket_bytes(job, sum->order.id));
-}

@@ -1,5 +1,5 @@
 /*
- * What a lane does of a sum: sum_bucket.c for gradients and parameters, sum_return.c for dK/dV.
+ * What a lane does of a sum: sum_bucket.c for gradients, sum_return.c for dK/dV.
  * Sources are read where they lie: in the workers' arenas, in this node's partials. Their order is
  * part of the contract: ranks ascending inside a node, nodes ascending, whatever arrives first.
  */
@@ -23,7 +23,6 @@ struct sum_job {
 void sum_contributions(struct sum_job *sum); /* SUM_LOCAL */
 void sum_team(struct sum_job *sum);          /* SUM_TEAM */
 void sum_owned(struct sum_job *sum);         /* SUM_OWNED */
-void sum_parameter(struct sum_job *sum);     /* SUM_PARAMETER */
 void sum_returns(struct sum_job *sum);       /* SUM_RETURN */
 
 /* Whether SUM_LOCAL has anything to add. A contribution that is a partial as it lies is not read:

@@ -32,9 +32,9 @@
 #include "proto/frame.h"
 
 /* The conductor hears of what workers begin, and they may do so all at once: 4096 of them, each an
- * all-reduce and 128 collectives, sends and receives (see driver_private.h). */
-#define PEER_PORT_OUT_MAX (4096 * (1 + 128))
-#define PEER_PORT_OUT_BYTES_MAX (4096 * (17 * 1024ul + 128 * 256ul))
+ * all-reduce and 129 collectives, sends and receives (see driver_private.h). */
+#define PEER_PORT_OUT_MAX (4096 * (1 + 129))
+#define PEER_PORT_OUT_BYTES_MAX (4096 * (17 * 1024ul + 129 * 256ul))
 #define PEER_PORT_TEXT_MAX 256
 
 struct curve;

@@ -42,9 +42,9 @@ struct bulk_piece {
 struct bulk_key {
     uint64_t job;
     uint32_t id;
-    uint16_t part; /* BULK_PARAMETER: ignored */
+    uint16_t part;
     uint16_t piece;
-    uint16_t node; /* sender; BULK_PARAMETER: ignored */
+    uint16_t node; /* sender */
     uint8_t kind;  /* enum bulk_kind */
 };
 

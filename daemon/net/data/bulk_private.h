@@ -44,7 +44,6 @@ struct stripe_peer {
 struct stripe_sent {
     const uint8_t *data;
     uint32_t length;
-    uint8_t kind;
     uint64_t job;
     uint64_t step;
     uint64_t checksum;

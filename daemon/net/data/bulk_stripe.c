@@ -72,22 +72,21 @@ static uint64_t frame_checksum(const struct bulk_header *header, uint64_t payloa
     return checksum_xxh3(bytes, sizeof(bytes));
 }
 
-/* Results and parameters go to all peers, one right after the other, and nobody writes to them
- * meanwhile: they are read for the first peer only. */
+/* Results go to all peers, one right after the other, and nobody writes to them meanwhile: they are
+ * read for the first peer only. */
 static uint64_t payload_checksum(struct stripe_sent *sent, const struct bulk_header *header,
                                  const uint8_t *data)
 {
-    const bool for_all = header->kind == BULK_RESULT || header->kind == BULK_PARAMETER;
+    const bool for_all = header->kind == BULK_RESULT;
 
     if (for_all && data == sent->data && header->length == sent->length &&
-        header->kind == sent->kind && header->job == sent->job && header->step == sent->step) {
+        header->job == sent->job && header->step == sent->step) {
         return sent->checksum;
     }
     const uint64_t checksum = checksum_xxh3(data, header->length);
     if (for_all) {
         *sent = (struct stripe_sent){.data = data,
                                      .length = header->length,
-                                     .kind = header->kind,
                                      .job = header->job,
                                      .step = header->step,
                                      .checksum = checksum};

@@ -37,18 +37,6 @@ void bulk_table_deinit(struct bulk_table *table)
     pthread_mutex_destroy(&table->lock);
 }
 
-/* Parameters may come from any root: it is not known before they come. */
-static struct bulk_key key_normal(const struct bulk_key *key)
-{
-    struct bulk_key normal = *key;
-
-    if (key->kind == BULK_PARAMETER) {
-        normal.part = 0;
-        normal.node = 0;
-    }
-    return normal;
-}
-
 static bool key_equal(const struct bulk_key *a, const struct bulk_key *b)
 {
     return a->job == b->job && a->id == b->id && a->part == b->part && a->piece == b->piece &&
@@ -82,7 +70,6 @@ static int table_expect(struct bulk_table *table, const struct bulk_key *key, ui
                         uint64_t step, const struct bulk_piece *pieces, uint32_t piece_count,
                         struct bulk_message *message, bool at_most)
 {
-    const struct bulk_key normal = key_normal(key);
     struct bulk_entry *made = calloc(1, sizeof(*made));
     struct bulk_report *report = calloc(1, sizeof(*report));
 
@@ -93,7 +80,7 @@ static int table_expect(struct bulk_table *table, const struct bulk_key *key, ui
         return err_origin(-ENOMEM);
     }
     pthread_mutex_lock(&table->lock);
-    struct bulk_entry **slot = table_slot(table, &normal);
+    struct bulk_entry **slot = table_slot(table, key);
     struct bulk_entry *entry = *slot;
     if (entry == NULL) {
         entry = made;
@@ -112,7 +99,7 @@ static int table_expect(struct bulk_table *table, const struct bulk_key *key, ui
     }
     struct bulk_entry *next = entry->next;
     *entry = (struct bulk_entry){.next = next,
-                                 .key = normal,
+                                 .key = *key,
                                  .generation = generation,
                                  .step = step,
                                  .report = report,
@@ -153,15 +140,13 @@ int bulk_table_expect_message(struct bulk_table *table, const struct bulk_key *k
 
 void bulk_table_forget(struct bulk_table *table, const struct bulk_key *key)
 {
-    const struct bulk_key normal = key_normal(key);
-
     pthread_mutex_lock(&table->lock);
-    struct bulk_entry **slot = table_slot(table, &normal);
+    struct bulk_entry **slot = table_slot(table, key);
     struct bulk_entry *entry = *slot;
     if (entry != NULL) {
         entry_wait_idle(table, entry);
         /* The slot may have moved while the lock was released. */
-        slot = table_slot(table, &normal);
+        slot = table_slot(table, key);
         *slot = entry->next;
     }
     pthread_mutex_unlock(&table->lock);
@@ -242,21 +227,17 @@ static int entry_check(const struct bulk_entry *entry, const struct bulk_header 
         *ret_text = "a transfer came twice, or more of it than planned";
         return BULK_TABLE_BROKEN;
     }
-    if (entry->begun && (entry->part != header->part || entry->node != header->node)) {
-        *ret_text = "two ranks send the same parameters";
-        return BULK_TABLE_BROKEN;
-    }
     return 0;
 }
 
 static struct bulk_key header_key(const struct bulk_header *header)
 {
-    return key_normal(&(struct bulk_key){.job = header->job,
-                                         .id = header->id,
-                                         .part = header->part,
-                                         .piece = header->piece,
-                                         .kind = header->kind,
-                                         .node = header->node});
+    return (struct bulk_key){.job = header->job,
+                             .id = header->id,
+                             .part = header->part,
+                             .piece = header->piece,
+                             .kind = header->kind,
+                             .node = header->node};
 }
 
 /* The report goes to the caller, once. */
@@ -298,8 +279,6 @@ int bulk_table_place(struct bulk_table *table, const struct bulk_header *header,
         entry->report->first_bytes = header->length;
     }
     entry->begun = true;
-    entry->part = header->part;
-    entry->node = header->node;
     entry->received += header->length; /* so that the same bytes are refused meanwhile */
     const bool keep = may_keep && entry->message != NULL && header->length == entry->total;
     pthread_mutex_unlock(&table->lock);

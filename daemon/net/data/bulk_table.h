@@ -23,9 +23,7 @@ struct bulk_entry {
         received;  /* bytes in their place, or being copied; frames come in any order, each once */
     uint32_t busy; /* threads that are copying */
     bool complete;
-    bool begun; /* then the two below are known, and stay: BULK_PARAMETER has any one root */
-    uint16_t part;
-    uint16_t node;
+    bool begun;
     struct bulk_report *report; /* for the arrival, or the break, whichever comes */
     struct bulk_message
         *message; /* that a frame may stay in which is the whole transfer, or NULL */

@@ -140,13 +140,9 @@ static void illegal_requests_are_known(void **state)
         assert_int_equal(allreduce_is_legal(table[i].dtype, table[i].op, table[i].bytes),
                          table[i].legal);
     }
-    assert_int_equal(allreduce_digest(1, 2, 0, 0), allreduce_digest(0, 0, 0, 0));
-    assert_int_not_equal(allreduce_digest(1, 1, 8, 0), allreduce_digest(1, 2, 8, 0));
-    assert_int_not_equal(allreduce_digest(1, 1, 8, 0), allreduce_digest(1, 1, 16, 0));
-    assert_int_not_equal(allreduce_digest(0, 0, 0, 1), allreduce_digest(0, 0, 0, 2));
-    assert_true(allreduce_has_root(allreduce_digest(0, 0, 0, 1)));
-    assert_false(allreduce_has_root(allreduce_digest(0, 0, 0, 0)));
-    assert_false(allreduce_has_root(allreduce_digest(3, 3, ALLREDUCE_BYTES_MAX, 0)));
+    assert_int_equal(allreduce_digest(1, 2, 0), allreduce_digest(0, 0, 0));
+    assert_int_not_equal(allreduce_digest(1, 1, 8), allreduce_digest(1, 2, 8));
+    assert_int_not_equal(allreduce_digest(1, 1, 8), allreduce_digest(1, 1, 16));
 }
 
 int main(void)

@@ -1,7 +1,6 @@
 #include "daemon/core/engine/engine_api.h"
 #include "daemon/core/engine/step.h"
 #include "daemon/core/state/liveness.h"
-#include "daemon/core/state/parameter.h"
 
 #include <setjmp.h>
 #include <stdarg.h>
@@ -128,24 +127,6 @@ static void who_stood_still_takes_nobody_for_silent(void **state)
     engine_free(engine);
 }
 
-static void parameter_rounds_follow_each_other(void **state)
-{
-    struct parameter parameter = {0};
-
-    (void)state;
-    assert_int_equal(parameter_publish(&parameter, 2, 0), PARAMETER_FUTURE);
-    assert_int_equal(parameter_publish(&parameter, 1, 5), 0);
-    assert_int_equal(parameter_publish(&parameter, 1, 6), PARAMETER_BUSY);
-    assert_int_equal(parameter_receive(&parameter, 1), PARAMETER_BUSY);
-    assert_false(parameter_copied(&parameter, 1, 6));
-    assert_true(parameter_copied(&parameter, 1, 5));
-    assert_false(parameter_copied(&parameter, 1, 5));
-    assert_int_equal(parameter_receive(&parameter, 1), PARAMETER_STALE);
-    assert_int_equal(parameter_receive(&parameter, 2), 0);
-    assert_int_equal(parameter_publish(&parameter, 0, 0), PARAMETER_STALE);
-    assert_int_equal(parameter_publish(&parameter, 3, 0), 0);
-}
-
 static void a_step_goes_through_its_states_in_order(void **state)
 {
     (void)state;
@@ -166,7 +147,6 @@ int main(void)
         cmocka_unit_test_setup(a_silent_peer_is_pinged_until_its_connection_ends, setup),
         cmocka_unit_test_setup(a_lost_connection_needs_a_new_one, setup),
         cmocka_unit_test(who_stood_still_takes_nobody_for_silent),
-        cmocka_unit_test(parameter_rounds_follow_each_other),
         cmocka_unit_test(a_step_goes_through_its_states_in_order),
     };
 

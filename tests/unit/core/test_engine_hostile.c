@@ -451,9 +451,8 @@ static void feed_message(struct hostile *h)
 
 static void feed_transfer(struct hostile *h)
 {
-    static const enum transfer_kind kinds[] = {TRANSFER_KV,        TRANSFER_RETURN,
-                                               TRANSFER_PARTIAL,   TRANSFER_RESULT,
-                                               TRANSFER_PARAMETER, TRANSFER_ASK};
+    static const enum transfer_kind kinds[] = {TRANSFER_KV, TRANSFER_RETURN, TRANSFER_PARTIAL,
+                                               TRANSFER_RESULT, TRANSFER_ASK};
 
     if (draw(h, 6) == 0) {
         feed(h, (struct event){.kind = EVENT_SENT,
@@ -466,7 +465,7 @@ static void feed_transfer(struct hostile *h)
     feed(h, (struct event){.kind = EVENT_RECEIVED,
                            .received = {.job = h->last_job,
                                         .step = draw(h, 3) == 0 ? draw_number(h) : 1,
-                                        .kind = kinds[draw(h, 6)],
+                                        .kind = kinds[draw(h, 5)],
                                         .id = (uint32_t)draw_number(h),
                                         .part = (uint32_t)draw_number(h),
                                         .piece = (uint32_t)draw_number(h) % 3,

@@ -44,7 +44,6 @@ static void what_is_used_first_goes_first(void **state)
         assert_true(partial > last);
         last = priority_of(&f, TRANSFER_RESULT, bucket);
         assert_true(last > partial);
-        assert_int_equal(priority_of(&f, TRANSFER_PARAMETER, bucket), last);
     }
     job_fixture_close(&f);
 }

@@ -417,13 +417,12 @@ static void a_word_of_another_step_ends_no_wait(void **state)
     }
 }
 
-/* The state word of no known status, and no message; the barrier before parameters is answered. */
+/* The state word of no known status, and no message. */
 static void script_end_with_nonsense(struct fake_worker *worker)
 {
     fake_welcome(worker);
     if (fake_register(worker)) {
         fake_raise(worker->fake->page.data + worker->fake->page_layout.state, 7);
-        (void)fake_barrier(worker);
         while (fake_receive(worker)) {
         }
     }
@@ -435,15 +434,12 @@ static void an_end_of_no_known_kind_is_an_end(void **state)
     struct fake fake;
     struct seqsync_session_options options;
     struct seqsync_session *session;
-    float values[5];
-    float *const list[] = {values};
 
     fake_start(&fake, 2, 1, script_end_with_nonsense);
     fake_options(&fake, 0, &options);
     assert_int_equal(seqsync_session_open(&options, &session), 0);
     assert_int_equal(seqsync_session_register(session, exchanges, 3, &bucket, 1), 0);
-    refused(session, seqsync_parameter_pull(session, 1, list), SEQSYNC_ERR_JOB_FAILED,
-            "seqctl jobs");
+    refused(session, seqsync_barrier_among(session, NULL), SEQSYNC_ERR_JOB_FAILED, "seqctl jobs");
     seqsync_session_close(session);
     fake_stop(&fake);
 }

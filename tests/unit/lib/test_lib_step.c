@@ -11,7 +11,6 @@
 #include <seqsync/collective.h>
 #include <seqsync/gradient.h>
 #include <seqsync/heads.h>
-#include <seqsync/parameter.h>
 #include <seqsync/places.h>
 #include <setjmp.h>
 #include <stdarg.h>
@@ -207,61 +206,10 @@ static bool serve_step(struct fake_worker *worker, uint64_t step)
     return fake_commit(worker, step == 2);
 }
 
-/* Rank 1's values for all, then everybody's digest for everybody. */
-static bool serve_parameters(struct fake_worker *worker, uint64_t round)
-{
-    struct fake *fake = worker->fake;
-    static int64_t sums[FAKE_RANKS_MAX][FAKE_RANKS_MAX];
-    daemon_message message = SEQSYNC__WORKER__DAEMON_MESSAGE__INIT;
-    Seqsync__Worker__Reduced reduced = SEQSYNC__WORKER__REDUCED__INIT;
-    int64_t answer[FAKE_RANKS_MAX] = {0};
-
-    if (!fake_barrier(worker)) {
-        return false;
-    }
-    if (worker->rank == 1) {
-        if (!fake_expect_ready(worker, SEQSYNC__WORKER__READY_KIND__READY_PARAMETER, 0)) {
-            return false;
-        }
-        if (worker->message->ready->root != 1 || worker->message->ready->sequence != round) {
-            fake_problem(fake, "another root or round");
-        }
-        memcpy(fake->result.data, worker->gradient.data, ELEMENTS * sizeof(float));
-        fake_raise(fake->page.data + fake->page_layout.parameter_ready, (uint32_t)round);
-    }
-    if (!fake_expect(worker, SEQSYNC__WORKER__WORKER_MESSAGE__BODY_REDUCE)) {
-        return false;
-    }
-    const Seqsync__Worker__Reduce *reduce = worker->message->reduce;
-    if (reduce->sequence != 2 * round || reduce->dtype != SEQSYNC_I64 ||
-        reduce->op != SEQSYNC_SUM || reduce->values.len != fake->ranks * sizeof(int64_t)) {
-        fake_problem(fake, "digests are compared in another way");
-        return false;
-    }
-    memcpy(sums[worker->rank], reduce->values.data, reduce->values.len);
-    fake_meet(fake);
-    for (uint32_t i = 0; i < fake->ranks; i++) {
-        for (uint32_t rank = 0; rank < fake->locals; rank++) {
-            answer[i] += sums[rank][i];
-        }
-    }
-    /* The far rank, if there is one, has what rank 1 has. */
-    for (uint32_t i = fake->locals; i < fake->ranks; i++) {
-        answer[i] = answer[1];
-    }
-    fake_meet(fake);
-    reduced.values =
-        (ProtobufCBinaryData){.len = fake->ranks * sizeof(int64_t), .data = (uint8_t *)answer};
-    message.body_case = SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_REDUCED;
-    message.reduced = &reduced;
-    fake_send(worker, &message, NULL, 0);
-    return true;
-}
-
 static void script_train(struct fake_worker *worker)
 {
     fake_welcome(worker);
-    if (!fake_register(worker) || !serve_parameters(worker, 1) || !serve_parameters(worker, 2)) {
+    if (!fake_register(worker)) {
         return;
     }
     for (uint64_t step = 1; step <= STEPS; step++) {
@@ -364,30 +312,6 @@ static bool gradient_check(struct fake_run *run, struct seqsync_step *step)
     return true;
 }
 
-static bool parameters_check(struct fake_run *run)
-{
-    float values[ELEMENTS];
-    float *const list[] = {values};
-
-    for (int round = 1; round <= 2; round++) {
-        for (uint32_t i = 0; i < ELEMENTS; i++) {
-            values[i] = run->rank == 1 ? (float)i * 0.5f + (float)round : NAN;
-        }
-        const int r = run->rank == 1
-                          ? seqsync_parameter_publish(run->session, (const float *const *)list)
-                          : seqsync_parameter_pull(run->session, 1, list);
-        if (!run_must(run, r == 0, "parameters")) {
-            return false;
-        }
-        for (uint32_t i = 0; i < ELEMENTS; i++) {
-            if (!run_must(run, values[i] == (float)i * 0.5f + (float)round, "a wrong parameter")) {
-                return false;
-            }
-        }
-    }
-    return true;
-}
-
 static bool step_check(struct fake_run *run, uint64_t number, const struct seqsync_batch *batch)
 {
     struct seqsync_step *step;
@@ -420,8 +344,7 @@ static void work_train(struct fake_run *run)
     struct seqsync_session_counters counters;
 
     if (!run_must(run, seqsync_session_register(run->session, shapes, EXCHANGES, buckets, 1) == 0,
-                  "register") ||
-        !parameters_check(run)) {
+                  "register")) {
         return;
     }
     batch_of(&batch, sequences, SEQUENCES, tokens, SEQSYNC_MASK_FULL, SEQSYNC_PLACE_ZIGZAG);

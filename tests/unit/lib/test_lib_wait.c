@@ -2,6 +2,7 @@
  * A commit tells how long they took. And calls within a step are refused in every wrong order. */
 #include "test_lib_fixture.h"
 
+#include <fcntl.h>
 #include <linux/futex.h>
 #include <math.h>
 #include <poll.h>
@@ -312,12 +313,37 @@ static void a_wait_ends_at_the_deadline_and_says_for_what(void **state)
     }
 }
 
-/* Lets all ranks meet before the parameters, and then sends none. */
-static void script_meet(struct fake_worker *worker)
+/* Gives the staging buffer and reports that all ranks have theirs, but broadcasts nothing. */
+static void script_stage(struct fake_worker *worker)
 {
+    daemon_message message = SEQSYNC__WORKER__DAEMON_MESSAGE__INIT;
+    Seqsync__Worker__Buffer buffer = SEQSYNC__WORKER__BUFFER__INIT;
+    Seqsync__Worker__Reduced reduced = SEQSYNC__WORKER__REDUCED__INIT;
+    Seqsync__Worker__Freed freed = SEQSYNC__WORKER__FREED__INIT;
+    struct fake_segment segment;
+
     fake_welcome(worker);
-    if (fake_register(worker) && fake_barrier(worker)) {
-        while (fake_receive(worker)) {
+    (void)fake_register(worker);
+    while (fake_receive(worker)) {
+        message.request = 0;
+        if (worker->message->body_case == SEQSYNC__WORKER__WORKER_MESSAGE__BODY_BUFFER_CREATE) {
+            buffer.buffer++;
+            buffer.bytes = worker->message->buffer_create->bytes;
+            fake_segment_make(&segment, buffer.bytes, F_SEAL_SHRINK | F_SEAL_GROW);
+            message.body_case = SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_BUFFER;
+            message.buffer = &buffer;
+            fake_send(worker, &message, &segment.fd, 1);
+            fake_segment_free(&segment);
+        } else if (worker->message->body_case == SEQSYNC__WORKER__WORKER_MESSAGE__BODY_REDUCE) {
+            reduced.values = worker->message->reduce->values;
+            message.body_case = SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_REDUCED;
+            message.reduced = &reduced;
+            fake_send(worker, &message, NULL, 0);
+        } else if (worker->message->body_case ==
+                   SEQSYNC__WORKER__WORKER_MESSAGE__BODY_BUFFER_FREE) {
+            message.body_case = SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_FREED;
+            message.freed = &freed;
+            fake_send(worker, &message, NULL, 0);
         }
     }
 }
@@ -329,7 +355,7 @@ static void parameters_that_never_come_are_named(void **state)
     float a[3], b[1];
     float *const values[2] = {a, b};
 
-    scene_start(&scene, script_meet, SHORT_MS);
+    scene_start(&scene, script_stage, SHORT_MS);
     assert_int_equal(seqsync_parameter_pull(scene.session, 2, values), SEQSYNC_ERR_INVALID);
     assert_int_equal(seqsync_parameter_pull(scene.session, 1, values), SEQSYNC_ERR_TIMEOUT);
     assert_contains(seqsync_session_error(scene.session), "parameters of bucket 0 from rank 1");

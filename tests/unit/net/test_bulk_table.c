@@ -279,31 +279,6 @@ static void forgetting_a_job_leaves_the_others(void **state)
     assert_true(complete);
 }
 
-static void parameters_may_come_from_any_root(void **state)
-{
-    struct fixture *fixture = *state;
-    const struct bulk_piece piece = {fixture->second, 6};
-    const struct bulk_key parameter = {.job = 3, .id = 0, .kind = BULK_PARAMETER};
-    struct bulk_header header = header_of(0, 6);
-    bool complete = false;
-
-    assert_int_equal(bulk_table_expect(&fixture->table, &parameter, 5, 1, &piece, 1), 0);
-    header.kind = BULK_PARAMETER;
-    header.id = 0;
-    header.step = 1;
-    header.part = 12;
-    header.node = 2;
-    header.total = 6;
-    header.length = 3;
-    assert_int_equal(place(fixture, &header, &complete), 0);
-    header.node = 1; /* a second root */
-    header.offset = 3;
-    assert_int_equal(place(fixture, &header, &complete), BULK_TABLE_BROKEN);
-    header.node = 2;
-    assert_int_equal(place(fixture, &header, &complete), 0);
-    assert_memory_equal(fixture->second, "abcdef", 6);
-}
-
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -322,7 +297,6 @@ int main(void)
         cmocka_unit_test_setup_teardown(what_is_forgotten_is_unexpected, setup, teardown),
         cmocka_unit_test_setup_teardown(a_transfer_has_one_report, setup, teardown),
         cmocka_unit_test_setup_teardown(forgetting_a_job_leaves_the_others, setup, teardown),
-        cmocka_unit_test_setup_teardown(parameters_may_come_from_any_root, setup, teardown),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

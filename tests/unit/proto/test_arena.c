@@ -87,7 +87,6 @@ static void a_page_has_room_for_every_word(void **state)
         place(&places, page.return_free, 4 * e);
         place(&places, page.bucket_ready, 4 * b);
         place(&places, page.bucket_skip, 4 * b);
-        place(&places, page.parameter_ready, 4 * b);
         place(&places, page.bucket_count, 8 * b);
         place(&places, page.collective_ready, 4 * l * WIRE_COLLECT_SLOTS);
         place(&places, page.collective_last, 4 * l);

@@ -51,7 +51,7 @@ static void the_bytes_are_these(void **state)
     (void)state;
     /* clang-format off */
     static const uint8_t expected[BULK_HEADER_BYTES] = {
-        0x53, 0x51, 0x51, 0x31, 4, BULK_PARTIAL, 255, 3, 255, 3, /* stripe */ 3, /* piece */ 2, 1,
+        0x53, 0x51, 0x51, 0x31, 5, BULK_PARTIAL, 255, 3, 255, 3, /* stripe */ 3, /* piece */ 2, 1,
         /* flags */ 1, 0, 0, 0, /* id */ 255, 0, 0, 0, /* length */ 0xE8, 0x03, 0, 0,
         /* session */ 7, 0, 0, 0,
         /* job */ 0x88, 0x77, 0x66, 0x55, 0x44, 0x33, 0x22, 0x11,
@@ -111,8 +111,6 @@ static void each_limit_is_kept(void **state)
         {BULK_PARTIAL, 0, 1024, false},
         {BULK_RESULT, 256, 0, false},
         {BULK_RESULT, 0, 1024, false},
-        {BULK_PARAMETER, 255, 1023, true},
-        {BULK_PARAMETER, 0, 1024, false},
         {BULK_VOID, 0, 0, false}, /* it holds something */
         {BULK_COLLECT, UINT32_MAX, 1023, true},
         {BULK_COLLECT, 0, 1024, false},

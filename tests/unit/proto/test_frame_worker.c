@@ -321,7 +321,7 @@ static void ready_says_what(void **state)
         w.ready.id = 255;
         w.ready.root = SEQSYNC_RANKS_MAX - 1;
         w.ready.count = INT64_MAX;
-        if (kind < 1 || kind > 7) {
+        if (kind < 1 || kind > 6) {
             WORKER_REFUSED(READY, "kind");
             continue;
         }
@@ -348,19 +348,11 @@ static void reduce_brings_whole_values(void **state)
 
     worker_init(&w);
     WORKER_OK(REDUCE); /* a barrier */
-    w.reduce.root = SEQSYNC_RANKS_MAX;
-    WORKER_OK(REDUCE); /* before parameters */
-    w.reduce.root++;
-    WORKER_REFUSED(REDUCE, "root of parameters");
-    w.reduce.root = 0;
     w.reduce.dtype = SEQSYNC_F32;
     WORKER_REFUSED(REDUCE, "type or operation");
     w.reduce.op = SEQSYNC_MAX;
     w.reduce.values = (ProtobufCBinaryData){SEQSYNC_ALL_REDUCE_BYTES_MAX, bytes};
     WORKER_OK(REDUCE);
-    w.reduce.root = 1;
-    WORKER_REFUSED(REDUCE, "root of parameters");
-    w.reduce.root = 0;
     w.reduce.values.len += 4;
     WORKER_REFUSED(REDUCE, "too many values");
     w.reduce.values.len = 6;
