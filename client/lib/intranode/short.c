@@ -1,5 +1,8 @@
 #include "client/lib/intranode/short.h"
 
+#include "client/lib/intranode/float_mode.h"
+#include "proto/allreduce.h"
+
 #include <string.h>
 
 void seqsync__short_init(struct seqsync__short *shortway, uint8_t *data, uint32_t local,
@@ -34,6 +37,28 @@ static uint8_t *slot_values(uint8_t *slot)
 }
 
 /* ---- the last one to come ---- */
+
+/* Not inlined: see float_mode.h. */
+static __attribute__((noinline)) bool short_run(const struct allreduce *call, uint8_t *ret)
+{
+    return allreduce_run(call, ret);
+}
+
+bool seqsync__short_compute(const uint8_t *slots, size_t stride, uint32_t rank_count,
+                            const struct seqsync__short_call *call, uint8_t *ret)
+{
+    const struct allreduce reduce = {.values = slots,
+                                     .stride = stride,
+                                     .rank_count = rank_count,
+                                     .dtype = call->dtype,
+                                     .op = call->op,
+                                     .bytes = call->bytes};
+    const unsigned mode = seqsync__float_mode_begin();
+    const bool fits = short_run(&reduce, ret);
+
+    seqsync__float_mode_end(mode);
+    return fits;
+}
 
 static bool ranks_agree(const struct seqsync__short *shortway,
                         const struct seqsync__short_call *call)

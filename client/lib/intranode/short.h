@@ -57,8 +57,8 @@ int seqsync__short_reduce(const struct seqsync__short *shortway,
                           const struct seqsync__short_call *call, void *values);
 
 /*
- * Just the arithmetic, that of daemon/core/state/allreduce.c: slot r of @slots, @stride bytes
- * apart, is rank r's. False if a sum of i64 has no i64; *ret is written in any case.
+ * proto/allreduce.h in the default floating-point mode: slot r of @slots, @stride bytes apart, is
+ * rank r's. False if a sum of i64 has no i64; *ret is written in any case.
  */
 bool seqsync__short_compute(const uint8_t *slots, size_t stride, uint32_t rank_count,
                             const struct seqsync__short_call *call, uint8_t *ret);

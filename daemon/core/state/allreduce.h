@@ -1,8 +1,4 @@
-/*
- * Small values reduced over all ranks, in rank order: the same bits wherever the ranks are. f32 is
- * accumulated in f64 and rounded once, f64 is plain, i64 is checked for overflow. A NaN in a MIN or
- * MAX stays one.
- */
+/* Small values reduced over all ranks. The arithmetic is in proto/allreduce.h. */
 #ifndef SEQSYNC_CORE_ALLREDUCE_H
 #define SEQSYNC_CORE_ALLREDUCE_H
 

@@ -28,7 +28,7 @@ daemon/plan/schedule    include/seqsync/types.h daemon/plan/model daemon/plan/pl
 daemon/plan             include/seqsync/types.h daemon/plan/*
 
 daemon/core/types       include/seqsync/types.h include/seqsync/status.h
-daemon/core/state       include/seqsync/types.h include/seqsync/status.h daemon/core/types
+daemon/core/state       include/seqsync/types.h include/seqsync/status.h daemon/core/types proto/allreduce.h
 daemon/core/engine      include/seqsync/types.h include/seqsync/status.h daemon/core/*
 daemon/cluster          daemon/core/types/message.h
 

@@ -8,7 +8,7 @@ endforeach()
 # The short way is no part of what the library exports.
 seqsync_test(test_lib_short LABEL unit
     SOURCES test_lib_short.c ${CMAKE_SOURCE_DIR}/client/lib/intranode/short.c
-        ${CMAKE_SOURCE_DIR}/client/lib/intranode/short_compute.c ${CMAKE_SOURCE_DIR}/client/lib/intranode/turn.c
+        ${CMAKE_SOURCE_DIR}/client/lib/intranode/turn.c
     LINK seqsync_core seqsync_proto Threads::Threads m)
 seqsync_test(test_lib_short_bucket LABEL unit
     SOURCES test_lib_short_bucket.c ${CMAKE_SOURCE_DIR}/client/lib/intranode/short_bucket.c

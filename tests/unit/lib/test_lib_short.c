@@ -156,28 +156,6 @@ static void fill(uint8_t *values, uint32_t dtype, uint32_t bytes, uint64_t seed)
     }
 }
 
-/* Equal bits. A NaN has to be one; of which sign is up to the compiler, which may swap summands. */
-static bool same_values(const uint8_t *a, const uint8_t *b, uint32_t dtype, uint32_t bytes)
-{
-    const uint32_t size = dtype == SEQSYNC_F32 ? 4 : 8;
-    bool same = true;
-
-    for (uint32_t at = 0; at < bytes; at += size) {
-        float narrow[2];
-        double wide[2] = {0, 0};
-        memcpy(&narrow[0], a + at, sizeof(narrow[0]));
-        memcpy(&narrow[1], b + at, sizeof(narrow[1]));
-        if (dtype == SEQSYNC_F64) {
-            memcpy(&wide[0], a + at, sizeof(wide[0]));
-            memcpy(&wide[1], b + at, sizeof(wide[1]));
-        }
-        same &= memcmp(a + at, b + at, size) == 0 ||
-                (dtype == SEQSYNC_F32 && isnan(narrow[0]) && isnan(narrow[1])) ||
-                (dtype == SEQSYNC_F64 && isnan(wide[0]) && isnan(wide[1]));
-    }
-    return same;
-}
-
 static void results_have_the_bits_of_the_daemons(void **state)
 {
     static uint8_t values[RANKS_MAX * ALLREDUCE_BYTES_MAX] __attribute__((aligned(8)));
@@ -199,7 +177,7 @@ static void results_have_the_bits_of_the_daemons(void **state)
                 seqsync__short_compute(values, ALLREDUCE_BYTES_MAX, ranks, &call, given);
             set_float_mode(mode);
             assert_true(fits);
-            assert_true(same_values(given, wanted, dtype, call.bytes));
+            assert_memory_equal(given, wanted, call.bytes);
         }
     }
 }
@@ -239,7 +217,7 @@ static void work_many(struct rank *rank)
             .number = number, .dtype = dtype, .op = op, .bytes = bytes};
         rank_must(rank, seqsync__short_reduce(&rank->shortway, &call, values) == 0, "no result",
                   number);
-        rank_must(rank, same_values(values, wanted, dtype, bytes), "a wrong value", number);
+        rank_must(rank, memcmp(values, wanted, bytes) == 0, "a wrong value", number);
     }
 }
 
