@@ -10,6 +10,7 @@
 
 #include "client/attention/block.h"
 #include "client/attention/tile.h"
+#include "client/lib/sized.h"
 
 #define HEAD_DIM_MAX 1024
 
@@ -59,19 +60,18 @@ static size_t scratch_lay(struct seqsync_attention *attention, void *memory)
     return used;
 }
 
-/* Copies the caller's shape, by the rule of client/lib/sized.h. */
+/* There is no session to keep an error message in, so SEQSYNC_LOG=debug prints it. */
 static bool shape_read(struct seqsync_attention_shape *to,
                        const struct seqsync_attention_shape *from)
 {
-    const size_t first = offsetof(struct seqsync_attention_shape, scale) + sizeof(to->scale);
+    const char *log = getenv("SEQSYNC_LOG");
+    char why[256];
+    const bool ok = sized_read(SIZED_ATTENTION_SHAPE, to, from, why, sizeof(why));
 
-    if (from->size < first || from->size > sizeof(*to) ||
-        from->size % _Alignof(struct seqsync_attention_shape) != 0) {
-        return false;
+    if (!ok && log != NULL && strcmp(log, "debug") == 0) {
+        fprintf(stderr, "seqsync: %s\n", why);
     }
-    memset(to, 0, sizeof(*to));
-    memcpy(to, from, from->size);
-    return true;
+    return ok;
 }
 
 static bool shape_is_valid(const struct seqsync_attention_shape *shape)

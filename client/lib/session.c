@@ -68,6 +68,7 @@ int seqsync__results_check(struct seqsync_session *session, const void *first, c
                : seqsync__fail(session, SEQSYNC_ERR_INVALID, "there is nowhere to put a result");
 }
 
+#undef seqsync_session_options_init
 void seqsync_session_options_init(struct seqsync_session_options *options)
 {
     /* The caller's size is unknown here; every caller has the first release's fields. */

@@ -28,6 +28,7 @@ struct sized_type {
 #define SIZED_OPTIONS SIZED_TYPE(seqsync_session_options, nonfinite)
 #define SIZED_BATCH SIZED_TYPE(seqsync_batch, masks)
 #define SIZED_ATTESTATION SIZED_TYPE(seqsync_attestation, loss)
+#define SIZED_ATTENTION_SHAPE SIZED_TYPE(seqsync_attention_shape, scale)
 
 /*
  * Copies the caller's struct @from to @to, with zero in the fields that the caller lacks and with

@@ -60,10 +60,19 @@ struct seqsync_session_options {
     uint32_t nonfinite;  /* enum seqsync_nonfinite */
 };
 
-/* Fills in "everything from the environment". It cannot know the caller's size, so it sets @size to
- * the first release's, which ends with @nonfinite. To use any later field, initialize the struct
- * with {.size = sizeof(options), .rank = -1} instead. */
+/* Fills in "everything from the environment". The exported function cannot know the caller's size
+ * and fills in only the first release's fields, so calls go to the inline version. */
 void seqsync_session_options_init(struct seqsync_session_options *options);
+
+static inline void seqsync_session_options_init_inline(struct seqsync_session_options *options)
+{
+    for (size_t i = 0; i < sizeof(*options); i++) {
+        ((unsigned char *)options)[i] = 0;
+    }
+    options->size = sizeof(*options);
+    options->rank = -1;
+}
+#define seqsync_session_options_init seqsync_session_options_init_inline
 
 /* The values that the environment gives to options that are not set. */
 struct seqsync_session_defaults {

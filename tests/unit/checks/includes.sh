@@ -54,7 +54,7 @@ client
 client/lib/intranode    proto
 client/lib              proto client/lib/intranode
 client/lib/example
-client/attention
+client/attention        client/lib/sized.h
 
 client/ctl/common       client proto
 client/ctl/query        client/ctl/common proto
