@@ -131,22 +131,15 @@ static int parameter_try_stage(struct seqsync_session *session, size_t bytes,
     int own = seqsync__buffer_fit(session, ret, bytes);
 
     own = own != 0 ? own : seqsync__buffer_fit(session, &reserve, reserves ? 4 * bytes : 0);
-    int64_t failure[2] = {own, own != 0 ? session->rank : session->world_size};
-    const int r = seqsync_all_reduce(session, failure, 2, SEQSYNC_I64, SEQSYNC_MIN);
+    int64_t failed = own != 0;
+    const int r = seqsync_all_reduce(session, &failed, 1, SEQSYNC_I64, SEQSYNC_MAX);
 
     seqsync_buffer_free(reserve);
-    if (r != 0 || failure[0] == 0) {
+    if (r != 0 || failed == 0) {
         return r;
     }
     *ret = seqsync_buffer_free(*ret);
-    if (own != 0) {
-        return own;
-    }
-    return seqsync__fail(session,
-                         failure[0] == SEQSYNC_ERR_NO_MEMORY ? SEQSYNC_ERR_NO_MEMORY
-                                                             : SEQSYNC_ERR_NO_CAPACITY,
-                         "rank %d cannot create a shared buffer of %zu bytes for the parameters",
-                         (int)failure[1], bytes);
+    return SEQSYNC_ERR_NO_CAPACITY;
 }
 
 /* Reduces *bytes until the staging buffers fit on every node. */
@@ -159,6 +152,31 @@ static int parameter_stage(struct seqsync_session *session, size_t *bytes,
         *bytes = *bytes / 4 > PARAMETER_CHUNK_BYTES_MIN ? *bytes / 4 : PARAMETER_CHUNK_BYTES_MIN;
         r = seqsync_barrier(session); /* all have freed the larger buffers */
         r = r != 0 ? r : parameter_try_stage(session, *bytes, ret);
+    }
+    return r;
+}
+
+/* With no room in the quota: small all-reduces of the root's bytes and the others' zeros. */
+static int parameter_send_unstaged(struct seqsync_session *session, int32_t root,
+                                   const float *const *values, size_t left)
+{
+    struct parameter_cursor at = {0};
+    int r = seqsync__broadcast_parameters(session, root, NULL, 0,
+                                          "the parameters"); /* compares the roots */
+
+    while (r == 0 && left > 0) {
+        int64_t chunk[SEQSYNC_ALL_REDUCE_BYTES_MAX / sizeof(int64_t)] = {0};
+        const size_t bytes = left < sizeof(chunk) ? left : sizeof(chunk);
+
+        if (root == session->rank) {
+            parameter_copy(session, values, &at, (uint8_t *)chunk, bytes, /* pack= */ true);
+        }
+        r = seqsync_all_reduce(session, chunk, sizeof(chunk) / sizeof(chunk[0]), SEQSYNC_I64,
+                               SEQSYNC_SUM);
+        if (r == 0 && root != session->rank) {
+            parameter_copy(session, values, &at, (uint8_t *)chunk, bytes, /* pack= */ false);
+        }
+        left -= bytes;
     }
     return r;
 }
@@ -177,6 +195,9 @@ static int parameter_broadcast(struct seqsync_session *session, int32_t root,
     }
     size_t most = left < PARAMETER_CHUNK_BYTES_MAX ? left : PARAMETER_CHUNK_BYTES_MAX;
     int r = parameter_stage(session, &most, &staging);
+    if (r != 0 && session->failed == 0) {
+        return parameter_send_unstaged(session, root, values, left);
+    }
     uint8_t *chunk = staging != NULL ? seqsync_buffer_data(staging) : NULL;
     /* At least one broadcast, even of nothing: that is where the daemon compares the roots. */
     for (bool more = r == 0; more; more = r == 0 && left > 0) {

@@ -8,7 +8,7 @@
  * The values are broadcast (collective.h) in chunks, independently of the caller's pending
  * collectives and tag. During the call the quota of a node is charged one chunk for each rank, and
  * four more in a job of several nodes. Chunks are 8 MiB at most and shrink to fit; if 64 KiB do not
- * fit, the call fails on all ranks with NO_CAPACITY or NO_MEMORY and the job goes on.
+ * fit, the values take a much slower path that needs no quota.
  */
 #ifndef SEQSYNC_PARAMETER_H
 #define SEQSYNC_PARAMETER_H

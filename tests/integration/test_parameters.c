@@ -97,7 +97,7 @@ static void a_rank_that_calls_something_else_is_named(void **state)
     run("leave", RANKS, three_nodes, "WORKER_LOST", "rank 2 on node-c");
 }
 
-static void a_full_quota_fails_the_call_and_a_tight_one_does_not(void **state)
+static void parameters_arrive_under_a_full_or_tight_quota(void **state)
 {
     (void)state;
     run("quota", RANKS, three_nodes, NULL, NULL);
@@ -117,8 +117,7 @@ int main(int argc, char **argv)
         cmocka_unit_test_setup_teardown(pending_collectives_and_tags_do_not_interfere, start, stop),
         cmocka_unit_test_setup_teardown(a_digest_mismatch_names_the_rank, start, stop),
         cmocka_unit_test_setup_teardown(a_rank_that_calls_something_else_is_named, start, stop),
-        cmocka_unit_test_setup_teardown(a_full_quota_fails_the_call_and_a_tight_one_does_not, start,
-                                        stop),
+        cmocka_unit_test_setup_teardown(parameters_arrive_under_a_full_or_tight_quota, start, stop),
         cmocka_unit_test_setup_teardown(a_rank_that_does_not_call_is_named,
                                         start_with_short_timeout, stop),
     };
