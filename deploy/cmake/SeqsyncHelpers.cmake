@@ -60,9 +60,10 @@ function(seqsync_compares)
     endif()
 endfunction()
 
-# seqsync_test(name LABEL unit TIMEOUT 60 SOURCES test_x.c ... LINK lib ...): a cmocka program run by ctest.
+# seqsync_test(name LABEL unit ... TIMEOUT 60 SOURCES test_x.c ... LINK lib ...): a cmocka program run by ctest.
+# docs/testing.md lists the labels.
 function(seqsync_test name)
-    cmake_parse_arguments(ARG "" "LABEL;TIMEOUT" "SOURCES;LINK" ${ARGN})
+    cmake_parse_arguments(ARG "" "TIMEOUT" "LABEL;SOURCES;LINK" ${ARGN})
     seqsync_program(${name} SOURCES ${ARG_SOURCES} LINK ${ARG_LINK} cmocka)
     add_test(NAME ${name} COMMAND ${name})
     # Those that may take long begin first, or the last one would run alone.

@@ -1,6 +1,6 @@
 seqsync_program(scenario_worker SOURCES scenario_worker.c LINK seqsync m)
 foreach(name scenarios hosts)
-    seqsync_test(test_${name} LABEL integration TIMEOUT 900 SOURCES test_${name}.c LINK test_numerics_jobs)
+    seqsync_test(test_${name} LABEL integration tsan slow TIMEOUT 900 SOURCES test_${name}.c LINK test_numerics_jobs)
     add_dependencies(test_${name} numerics_worker scenario_worker seqsyncd seqctl)
 endforeach()
 set_tests_properties(test_hosts PROPERTIES SKIP_RETURN_CODE 77)

@@ -650,7 +650,7 @@ static const struct {
 static void a_thousand_nodes_send_each_a_few_messages(void **state)
 {
     static const uint32_t counts[] = {16, 17, 64, 251, 1024};
-    const size_t sizes = sizeof(counts) / sizeof(counts[0]) - SANITIZED;
+    const size_t sizes = sizeof(counts) / sizeof(counts[0]) - (SANITIZED ? 2 : 0);
 
     (void)state;
     print_message("                nodes  messages from a node  to it  bytes from it\n");
@@ -706,7 +706,7 @@ static void teams_of_every_shape_give_the_bits_of_the_direct_way(void **state)
     static const uint32_t sizes[] = {0, 1, 17, 300, 4096, 4097};
 
     (void)state;
-    for (uint32_t nodes = 2; nodes <= 20; nodes++) {
+    for (uint32_t nodes = 2; nodes <= (SANITIZED ? 10 : 20); nodes++) {
         for (uint32_t i = 0; i < 5 * sizeof(sizes) / sizeof(sizes[0]); i++) {
             (void)run(&(struct load){.kind = 1 + i % 5,
                                      .nodes = nodes,

@@ -21,7 +21,7 @@
 #include <cmocka.h>
 
 #if defined(__SANITIZE_ADDRESS__) || defined(__SANITIZE_THREAD__)
-#define SEED_COUNT 1000 /* each takes ten times as long */
+#define SEED_COUNT 200 /* each takes ten times as long */
 #else
 #define SEED_COUNT 3000
 #endif

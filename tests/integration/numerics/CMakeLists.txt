@@ -10,4 +10,4 @@ foreach(name numerics numerics_table numerics_lengths)
     add_dependencies(test_${name} numerics_worker seqsyncd seqctl)
 endforeach()
 # Minutes under a sanitizer; there test_numerics has as many rank counts, with fewer tokens.
-set_tests_properties(test_numerics_table test_numerics_lengths PROPERTIES LABELS "integration;slow")
+set_tests_properties(test_numerics_table test_numerics_lengths PROPERTIES LABELS "integration;slow;no-asan")

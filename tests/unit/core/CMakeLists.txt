@@ -1,3 +1,5 @@
+set_property(DIRECTORY PROPERTY LABELS valgrind)
+
 # One program for each noun of the engine.
 file(GLOB core_tests CONFIGURE_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/test_core_*.c
     ${CMAKE_CURRENT_SOURCE_DIR}/test_engine_*.c)

@@ -1,14 +1,14 @@
-seqsync_test(test_ctl_text LABEL unit SOURCES test_ctl_text.c LINK seqsync_ctl)
-seqsync_test(test_ctl_parse LABEL unit SOURCES test_ctl_parse.c LINK seqsync_ctl seqsync_test_support)
+seqsync_test(test_ctl_text LABEL unit valgrind SOURCES test_ctl_text.c LINK seqsync_ctl)
+seqsync_test(test_ctl_parse LABEL unit valgrind SOURCES test_ctl_parse.c LINK seqsync_ctl seqsync_test_support)
 target_compile_definitions(test_ctl_parse PRIVATE SOURCE_FOLDER="${CMAKE_SOURCE_DIR}")
-seqsync_test(test_ctl_output LABEL unit SOURCES test_ctl_output.c LINK seqsync_ctl)
+seqsync_test(test_ctl_output LABEL unit valgrind SOURCES test_ctl_output.c LINK seqsync_ctl)
 seqsync_test(test_ctl_show LABEL unit
     SOURCES test_ctl_show.c test_ctl_answer.c
     LINK seqsync_ctl seqsync_test_support Threads::Threads)
 
 # seqctl run with a stand-in for the daemon, which does what a healthy daemon never does.
 seqsync_program(ctl_stand_in SOURCES ctl_stand_in.c)
-seqsync_test(test_ctl_run LABEL unit TIMEOUT 180
+seqsync_test(test_ctl_run LABEL unit slow TIMEOUT 180
     SOURCES test_ctl_run.c
     LINK seqsync_test_support)
 target_compile_definitions(test_ctl_run PRIVATE

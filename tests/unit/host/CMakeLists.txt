@@ -1,4 +1,4 @@
-seqsync_test(test_config LABEL unit SOURCES test_config.c LINK seqsync_host)
+seqsync_test(test_config LABEL unit valgrind SOURCES test_config.c LINK seqsync_host)
 target_compile_definitions(test_config PRIVATE SEQSYNC_CONF="${CMAKE_SOURCE_DIR}/deploy/conf/seqsync.conf")
 target_link_options(test_config PRIVATE -Wl,--wrap=getgrnam_r)
 seqsync_test(test_notify LABEL unit SOURCES test_notify.c LINK seqsync_host)

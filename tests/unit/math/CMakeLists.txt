@@ -1,4 +1,4 @@
-seqsync_test(test_reduce LABEL unit SOURCES test_reduce.c LINK seqsync_math m)
+seqsync_test(test_reduce LABEL unit tsan SOURCES test_reduce.c LINK seqsync_math m)
 seqsync_test(test_reduce_types LABEL unit SOURCES test_reduce_types.c LINK seqsync_math m)
 seqsync_test(test_half LABEL unit SOURCES test_half.c LINK seqsync_math m)
 seqsync_test(test_codec LABEL unit SOURCES test_codec.c LINK seqsync_math m)

@@ -1,7 +1,9 @@
+set_property(DIRECTORY PROPERTY LABELS tsan)
+
 seqsync_test(test_bulk_queue LABEL unit SOURCES test_bulk_queue.c LINK seqsync_net)
-seqsync_test(test_bulk_table LABEL unit SOURCES test_bulk_table.c LINK seqsync_net)
+seqsync_test(test_bulk_table LABEL unit valgrind SOURCES test_bulk_table.c LINK seqsync_net)
 seqsync_test(test_bulk LABEL unit SOURCES test_bulk.c LINK seqsync_net)
-seqsync_test(test_bulk_window LABEL unit SOURCES test_bulk_window.c LINK seqsync_net)
+seqsync_test(test_bulk_window LABEL unit valgrind SOURCES test_bulk_window.c LINK seqsync_net)
 seqsync_test(test_io_threads LABEL unit SOURCES test_io_threads.c LINK seqsync_net)
 seqsync_test(test_zsock LABEL unit SOURCES test_zsock.c LINK seqsync_net)
 seqsync_test(test_curve LABEL unit SOURCES test_curve.c LINK seqsync_net)
