@@ -54,6 +54,9 @@ int seqsync__collect_begin(struct seqsync__collect *collect, struct seqsync_coll
 /* Begins it and waits. */
 int seqsync__collect_run(struct seqsync__collect *collect);
 
+/* The largest all-reduce that needs no shared memory. The same on all ranks. */
+size_t seqsync__small_bytes_max(const struct seqsync_session *session);
+
 /* Broadcasts @bytes of @data to all ranks, independently of the caller's collectives. */
 int seqsync__broadcast_parameters(struct seqsync_session *session, int32_t root, void *data,
                                   size_t bytes, const char *what);

@@ -1,3 +1,4 @@
+#include "client/lib/collect.h"
 #include "client/lib/session_private.h"
 #include "proto/view.h"
 
@@ -89,8 +90,7 @@ static int reduce_call(struct seqsync_session *session, void *values, size_t byt
     return r;
 }
 
-/* The same on all ranks. */
-static size_t small_bytes_max(const struct seqsync_session *session)
+size_t seqsync__small_bytes_max(const struct seqsync_session *session)
 {
     const size_t share = CONDUCTED_BYTES_MAX / (size_t)session->world_size;
     const bool one_node = session->local_count == (uint32_t)session->world_size;
@@ -115,7 +115,7 @@ int seqsync_all_reduce(struct seqsync_session *session, void *values, size_t cou
         return seqsync__fail(session, SEQSYNC_ERR_INVALID, "%zu values are more than memory holds",
                              count);
     }
-    if (!small_type || op > SEQSYNC_MAX || count > small_bytes_max(session) / size) {
+    if (!small_type || op > SEQSYNC_MAX || count > seqsync__small_bytes_max(session) / size) {
         return seqsync_all_reduce_among(session, NULL, values, values, (int64_t)count, dtype, op);
     }
     if (count == 0) {

@@ -9,8 +9,8 @@
 
 #define PARAMETER_NAMED_MAX 16u /* ranks in an error text; 6 bytes each at most */
 /* Of one broadcast. It bounds the shared memory that a call needs, whatever the model's size. */
-#define PARAMETER_CHUNK_BYTES_MAX ((size_t)8 << 20)
-#define PARAMETER_CHUNK_BYTES_MIN ((size_t)64 << 10) /* under a tight quota */
+#define PARAMETER_CHUNK_BYTES_MAX ((size_t)4 << 20)
+#define PARAMETER_RESERVE_BYTES_MAX ((size_t)64 << 20)
 
 uint64_t seqsync_parameter_digest(const float *const *values,
                                   const struct seqsync_bucket_shape *buckets, uint32_t bucket_count)
@@ -119,18 +119,20 @@ static void parameter_copy(const struct seqsync_session *session, const float *c
  * not begin. The all-reduce also makes the daemon name at once a rank that has called a barrier or
  * a small all-reduce instead.
  */
-static int parameter_try_stage(struct seqsync_session *session, size_t bytes,
-                               struct seqsync_buffer **ret)
+static int parameter_stage(struct seqsync_session *session, size_t bytes,
+                           struct seqsync_buffer **ret)
 {
-    /* The daemon needs a chunk for receiving and one for sending, and keeps those of the previous
-     * broadcast until they are acknowledged. It ends the job if the quota has no room for them, so
-     * one rank of the node holds that room while the others allocate. */
+    /* The daemon needs up to three chunks for a broadcast, and keeps them until the peers
+     * acknowledge, which they do for many frames at once. It ends the job if the quota has no room,
+     * so one rank of the node holds that room while the others allocate. */
+    const size_t room =
+        64 * bytes < PARAMETER_RESERVE_BYTES_MAX ? 64 * bytes : PARAMETER_RESERVE_BYTES_MAX;
     const bool reserves =
         session->local_rank == 0 && session->local_count < (uint32_t)session->world_size;
     struct seqsync_buffer *reserve = NULL;
     int own = seqsync__buffer_fit(session, ret, bytes);
 
-    own = own != 0 ? own : seqsync__buffer_fit(session, &reserve, reserves ? 4 * bytes : 0);
+    own = own != 0 ? own : seqsync__buffer_fit(session, &reserve, reserves ? room : 0);
     int64_t failed = own != 0;
     const int r = seqsync_all_reduce(session, &failed, 1, SEQSYNC_I64, SEQSYNC_MAX);
 
@@ -142,37 +144,23 @@ static int parameter_try_stage(struct seqsync_session *session, size_t bytes,
     return SEQSYNC_ERR_NO_CAPACITY;
 }
 
-/* Reduces *bytes until the staging buffers fit on every node. */
-static int parameter_stage(struct seqsync_session *session, size_t *bytes,
-                           struct seqsync_buffer **ret)
-{
-    int r = parameter_try_stage(session, *bytes, ret);
-
-    while (r != 0 && session->failed == 0 && *bytes > PARAMETER_CHUNK_BYTES_MIN) {
-        *bytes = *bytes / 4 > PARAMETER_CHUNK_BYTES_MIN ? *bytes / 4 : PARAMETER_CHUNK_BYTES_MIN;
-        r = seqsync_barrier(session); /* all have freed the larger buffers */
-        r = r != 0 ? r : parameter_try_stage(session, *bytes, ret);
-    }
-    return r;
-}
-
 /* With no room in the quota: small all-reduces of the root's bytes and the others' zeros. */
 static int parameter_send_unstaged(struct seqsync_session *session, int32_t root,
                                    const float *const *values, size_t left)
 {
+    const size_t count = seqsync__small_bytes_max(session) / sizeof(int64_t);
     struct parameter_cursor at = {0};
     int r = seqsync__broadcast_parameters(session, root, NULL, 0,
                                           "the parameters"); /* compares the roots */
 
     while (r == 0 && left > 0) {
         int64_t chunk[SEQSYNC_ALL_REDUCE_BYTES_MAX / sizeof(int64_t)] = {0};
-        const size_t bytes = left < sizeof(chunk) ? left : sizeof(chunk);
+        const size_t bytes = left < count * sizeof(chunk[0]) ? left : count * sizeof(chunk[0]);
 
         if (root == session->rank) {
             parameter_copy(session, values, &at, (uint8_t *)chunk, bytes, /* pack= */ true);
         }
-        r = seqsync_all_reduce(session, chunk, sizeof(chunk) / sizeof(chunk[0]), SEQSYNC_I64,
-                               SEQSYNC_SUM);
+        r = seqsync_all_reduce(session, chunk, count, SEQSYNC_I64, SEQSYNC_SUM);
         if (r == 0 && root != session->rank) {
             parameter_copy(session, values, &at, (uint8_t *)chunk, bytes, /* pack= */ false);
         }
@@ -193,8 +181,8 @@ static int parameter_broadcast(struct seqsync_session *session, int32_t root,
     for (uint32_t b = 0; b < session->schema.bucket_count; b++) {
         left += parameter_bytes(session, b);
     }
-    size_t most = left < PARAMETER_CHUNK_BYTES_MAX ? left : PARAMETER_CHUNK_BYTES_MAX;
-    int r = parameter_stage(session, &most, &staging);
+    const size_t most = left < PARAMETER_CHUNK_BYTES_MAX ? left : PARAMETER_CHUNK_BYTES_MAX;
+    int r = parameter_stage(session, most, &staging);
     if (r != 0 && session->failed == 0) {
         return parameter_send_unstaged(session, root, values, left);
     }

@@ -6,9 +6,9 @@
  * those that differ.
  *
  * The values are broadcast (collective.h) in chunks, independently of the caller's pending
- * collectives and tag. During the call the quota of a node is charged one chunk for each rank, and
- * four more in a job of several nodes. Chunks are 8 MiB at most and shrink to fit; if 64 KiB do not
- * fit, the values take a much slower path that needs no quota.
+ * collectives and tag. The call uses up to 4 MiB of the quota for each rank, and in a job of
+ * several nodes up to 64 MiB more on each node. If that does not fit, the values take a much slower
+ * path that needs no quota.
  */
 #ifndef SEQSYNC_PARAMETER_H
 #define SEQSYNC_PARAMETER_H

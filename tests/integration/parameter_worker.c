@@ -137,13 +137,13 @@ static void among_pending_operations(void)
     }
 }
 
-/* One rank uses up its node's quota, and then leaves a little of it. */
+/* One rank uses up its node's quota, and then frees just enough for the staging buffers. */
 static void without_memory(void)
 {
     struct seqsync_buffer *spare = NULL, *filler;
 
     if (rank == ODD_RANK) {
-        check(seqsync_buffer_create(session, 620 << 10, &spare));
+        check(seqsync_buffer_create(session, 69 << 20, &spare));
         for (size_t bytes = (size_t)128 << 20; bytes >= 4096;) {
             bytes /= seqsync_buffer_create(session, bytes, &filler) == 0 ? 1 : 2;
         }

@@ -16,11 +16,11 @@ static const uint32_t one_node[RANKS] = {0, 0, 0, 0}, three_nodes[RANKS] = {1, 0
 
 static int start(void **state)
 {
-    static const char *const last[] = {"arena.per-user-limit=128MiB", NULL};
+    static const char *const extra[] = {"arena.per-user-limit=128MiB", NULL};
 
     (void)state;
     cluster_start(&cluster,
-                  &(struct cluster_options){.nodes = 3, .step_timeout = "60s", .last = last});
+                  &(struct cluster_options){.nodes = 5, .step_timeout = "60s", .extra = extra});
     return 0;
 }
 
@@ -42,7 +42,7 @@ static void run(const char *scenario, uint32_t ranks, const uint32_t *nodes, con
                 const char *text)
 {
     const char *const argv[] = {"parameter_worker", scenario, NULL};
-    int statuses[RANKS];
+    int statuses[CLUSTER_WORKERS_MAX];
 
     cluster_run(&cluster, scenario, argv, ranks, nodes);
     assert_true(cluster_wait(&cluster, 120000, statuses));
@@ -99,8 +99,12 @@ static void a_rank_that_calls_something_else_is_named(void **state)
 
 static void parameters_arrive_under_a_full_or_tight_quota(void **state)
 {
+    /* Beyond 16 ranks the small all-reduce shrinks. On 5 nodes, some nodes relay chunks. */
+    static const uint32_t five_nodes[] = {0, 2, 1, 3, 4, 0, 2, 3, 4, 0, 2, 3, 4, 0, 2, 3, 4};
+
     (void)state;
     run("quota", RANKS, three_nodes, NULL, NULL);
+    run("quota", sizeof(five_nodes) / sizeof(five_nodes[0]), five_nodes, NULL, NULL);
 }
 
 static void a_rank_that_does_not_call_is_named(void **state)
