@@ -4,8 +4,8 @@
 add_library(seqsync_attention_objects OBJECT
     attention.c band.c block.c forward.c backward.c places.c
     kernels.c kernels_portable.c kernels_avx2.c kernels_avx512.c)
-# Instrumented, the vector kernels are too slow for tests of whole jobs. test_attention_kernels
-# compiles an instrumented copy.
+# Instrumented, the vector kernels are too slow for tests of whole jobs. The unit tests
+# link an instrumented copy.
 seqsync_compares(kernels_avx2.c kernels_avx512.c)
 target_include_directories(seqsync_attention_objects
     PUBLIC ${CMAKE_SOURCE_DIR}/include ${CMAKE_SOURCE_DIR})

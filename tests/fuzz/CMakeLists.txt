@@ -39,12 +39,12 @@ function(seqsync_fuzz_twin library ret)
 endfunction()
 
 # seqsync_fuzz(name SOURCES fuzz_x.c ... LINK lib ... SEEDS dir ...): a program with
-# LLVMFuzzerTestOneInput. Under ctest it replays tests/fuzz/NAME.in and the SEEDS folders; with
+# LLVMFuzzerTestOneInput. Under ctest it replays tests/fuzz/NAME.in (unless SEEDS_ONLY) and the SEEDS folders; with
 # SEQSYNC_FUZZ it is a libFuzzer program as well: fuzz_x -max_total_time=60 NEW_INPUTS NAME.in
 function(seqsync_fuzz name)
-    cmake_parse_arguments(ARG "" "" "SOURCES;LINK;SEEDS" ${ARGN})
+    cmake_parse_arguments(ARG "SEEDS_ONLY" "" "SOURCES;LINK;SEEDS" ${ARGN})
     set(corpus ${ARG_SEEDS})
-    if(EXISTS ${CMAKE_CURRENT_SOURCE_DIR}/${name}.in)
+    if(NOT ARG_SEEDS_ONLY)
         list(APPEND corpus ${CMAKE_CURRENT_SOURCE_DIR}/${name}.in)
     endif()
     if(SEQSYNC_FUZZ)

@@ -16,8 +16,11 @@ foreach(target worker_frame daemon_frame peer_frame admin_request admin_answer)
         SOURCES fuzz_${target}.c fuzz_frame.c LINK seqsync_proto SEEDS ${seeds}/fuzz_${target})
     add_dependencies(fuzz_${target} fuzz_seeds)
 endforeach()
-foreach(target batch part bulk_header)
+foreach(target batch part)
     seqsync_fuzz(fuzz_${target}
         SOURCES fuzz_${target}.c LINK seqsync_proto SEEDS ${seeds}/fuzz_${target})
     add_dependencies(fuzz_${target} fuzz_seeds)
 endforeach()
+seqsync_fuzz(fuzz_bulk_header SEEDS_ONLY
+    SOURCES fuzz_bulk_header.c LINK seqsync_proto SEEDS ${seeds}/fuzz_bulk_header)
+add_dependencies(fuzz_bulk_header fuzz_seeds)

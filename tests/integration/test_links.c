@@ -127,6 +127,17 @@ static double number(const json_t *object, const char *key)
     return json_number_value(json_object_get(object, key));
 }
 
+/* Load can make a link seem arbitrarily slow, but not much faster than it is shaped. */
+static void expect_rate(double rate, bool is_slow)
+{
+    assert_in_range((uint64_t)rate, 1, 2 * (is_slow ? SLOW_MBITS : FAST_MBITS) * 1000000 / 8);
+}
+
+static bool is_slow_node(const json_t *name)
+{
+    return strcmp(json_string_value(name), "node-b") == 0;
+}
+
 /* Every link was measured, and @node reports the same rates as node 0. */
 static void expect_links(uint32_t node)
 {
@@ -144,7 +155,9 @@ static void expect_links(uint32_t node)
             assert_true(
                 json_equal(json_object_get(link, same[k]), json_object_get(other, same[k])));
         }
-        assert_true(number(link, "bytes_per_second") > 0);
+        expect_rate(number(link, "bytes_per_second"),
+                    is_slow_node(json_object_get(link, "from")) ||
+                        is_slow_node(json_object_get(link, "to")));
         assert_true(number(link, "planned_bytes_per_second") > 0);
         assert_true(number(link, "latency_seconds") >= 0);
     }
@@ -191,7 +204,7 @@ static void nodes_say_how_fast_peers_are_reached(void **state)
 
     (void)state;
     for (uint32_t node = 1; node < HOSTS; node++) {
-        assert_true(number(json_array_get(nodes, node), "bytes_per_second") > 0);
+        expect_rate(number(json_array_get(nodes, node), "bytes_per_second"), node == SLOW);
     }
     json_decref(root);
 }

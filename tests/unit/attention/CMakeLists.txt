@@ -2,15 +2,26 @@ seqsync_compares(test_attention_reference.c)
 seqsync_static(test_attention_fixture
     SOURCES test_attention_fixture.c test_attention_reference.c
     LINK seqsync_attention cmocka m)
+# The library's own vector kernels are never instrumented. These objects take their place.
+set(attention_objects seqsync_attention_objects)
+if(SEQSYNC_SANITIZE)
+    get_target_property(sources seqsync_attention_objects SOURCES)
+    list(TRANSFORM sources PREPEND ${PROJECT_SOURCE_DIR}/client/attention/)
+    add_library(instrumented_attention OBJECT ${sources})
+    target_include_directories(instrumented_attention PUBLIC ${PROJECT_SOURCE_DIR}/include ${PROJECT_SOURCE_DIR})
+    target_link_libraries(instrumented_attention PUBLIC PkgConfig::OPENBLAS m Threads::Threads PRIVATE seqsync_flags)
+    set(attention_objects instrumented_attention)
+endif()
+
 seqsync_test(test_attention LABEL unit
     SOURCES test_attention.c
     LINK test_attention_fixture)
 seqsync_test(test_attention_cases LABEL unit
     SOURCES test_attention_cases.c
-    LINK test_attention_fixture)
+    LINK test_attention_fixture ${attention_objects})
 seqsync_test(test_attention_nan LABEL unit
     SOURCES test_attention_nan.c
-    LINK test_attention_fixture)
+    LINK test_attention_fixture ${attention_objects})
 seqsync_test(test_attention_threads LABEL unit tsan
     SOURCES test_attention_threads.c
     LINK test_attention_fixture PkgConfig::OPENBLAS Threads::Threads)
@@ -23,10 +34,9 @@ seqsync_test(test_attention_layer LABEL unit valgrind
 seqsync_test(test_attention_band LABEL unit
     SOURCES test_attention_band.c
     LINK seqsync_attention_objects)
-file(GLOB kernel_sources CONFIGURE_DEPENDS ${PROJECT_SOURCE_DIR}/client/attention/kernels*.c)
 seqsync_test(test_attention_kernels LABEL unit
-    SOURCES test_attention_kernels.c ${kernel_sources}
-    LINK PkgConfig::OPENBLAS m Threads::Threads)
+    SOURCES test_attention_kernels.c
+    LINK ${attention_objects})
 
 # The whole again with each set of kernels; one that the processor lacks falls back to a narrower
 # one.

@@ -8,7 +8,8 @@ set -eu
 cd "$1"
 
 # FOLDER, then the folders and headers that it may include besides its own. "x/*" is x and all below.
-# Every daemon folder may include daemon/base, and every client folder the public API.
+# Every daemon folder may include daemon/base, every client folder the public API, and every test
+# folder both and tests/support.
 rules='
 include/seqsync
 proto                   include/seqsync
@@ -72,10 +73,27 @@ client/trainer/learn    client/trainer/model client/trainer/kernels
 client/trainer/data     client/trainer/model
 client/trainer/output   client/trainer/model client/trainer/learn
 client/trainer          client client/trainer/*
+
+tests/unit/base
+tests/unit/math         daemon/math
+tests/unit/host         daemon/host
+tests/unit/runtime      daemon/runtime
+tests/unit/proto        proto daemon/plan/* tests/unit/plan
+tests/unit/plan         proto daemon/plan/*
+tests/unit/core         daemon/core/* daemon/cluster
+tests/unit/net          proto daemon/net/* daemon/runtime daemon/host daemon/math
+tests/unit/job          proto daemon/job/* daemon/plan/*
+tests/unit/driver       daemon/* tests/unit/net
+tests/unit/lib          proto client/lib/* daemon/core/* daemon/plan/* daemon/math tests/unit/plan
+tests/unit/attention    client/attention tests/unit/lib
+tests/unit/ctl          proto client/ctl/* tests/bench/bench_plan_data.h
+tests/unit/trainer      client/trainer/*
+tests/unit/support
+tests/unit/checks       client client/trainer
 '
 
 # Prints each include between two folders as "FROM TO", for tsort, and each violation to stderr.
-edges=$(find include proto daemon client -name '*.[ch]' | sort | RULES=$rules awk '
+edges=$(find include proto daemon client tests/unit -name '*.[ch]' | sort | RULES=$rules awk '
     function folder(path) { sub(/\/[^\/]*$/, "", path); return path }
     function complain(text) { print "includes: " text > "/dev/stderr"; wrong = 1 }
     function allows(from, header,    words, i, base) {
@@ -90,7 +108,9 @@ edges=$(find include proto daemon client -name '*.[ch]' | sort | RULES=$rules aw
         for (i = split(ENVIRON["RULES"], lines, "\n"); i > 0; i--)
             if (split(lines[i], words, " "))
                 allowed[words[1]] = allowed[words[1]] " " lines[i] \
-                    (words[1] ~ /^daemon/ ? " daemon/base" : words[1] ~ /^client/ ? " include/seqsync" : "")
+                    (words[1] ~ /^(daemon|tests)/ ? " daemon/base" : "") \
+                    (words[1] ~ /^(client|tests)/ ? " include/seqsync" : "") \
+                    (words[1] ~ /^tests/ ? " tests/support" : "")
     }
     {
         file = $0; from = folder(file)

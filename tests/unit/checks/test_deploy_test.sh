@@ -64,3 +64,20 @@ expect 0 '1 0 1' run disabled
 expect 8 '1 1 0' run missing
 expect 8 '1 2 2' run fail missing skip disabled
 expect 3 '1 1 0' run
+
+# A check_each that starts while another one is under way leaves that one's results alone.
+got=$(
+    set +eu
+    # shellcheck source=/dev/null
+    . "$top/deploy/test"
+    logs=$tmp/logs jobs=1
+    rm -f "$logs/verdicts"
+    outer() { [ "$1" = first ] || { check_each inner test ok ''; true; }; }
+    check_each outer outer first second >/dev/null
+    grep -c '^run outer first$' "$logs/verdicts"
+    count fail
+)
+if [ "$(echo "$got" | xargs)" != '1 1' ]; then
+    printf 'nested check_each: passes of the first check, and failures, are %s, not 1 1\n' "$got" >&2
+    exit 1
+fi

@@ -6,7 +6,6 @@
 #include "daemon/core/engine/collective.h"
 #include "daemon/core/engine/engine_api.h"
 #include "daemon/core/engine/engine_state.h"
-#include "daemon/job/job_life.h"
 
 #include <seqsync/status.h>
 #include <setjmp.h>

@@ -389,7 +389,7 @@ bool fake_take_begin(struct fake_worker *worker)
     return true;
 }
 
-/* As job_part() of daemon/io puts it together. */
+/* As job_part() of daemon/job puts it together. */
 static void part_make(struct fake_worker *worker, uint64_t step, struct fake_segment *ret)
 {
     const struct plan *plan = worker->fake->plan;
