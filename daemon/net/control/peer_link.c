@@ -75,7 +75,7 @@ static const char *failure_text(uint16_t event, uint32_t value)
         return "it does not know our key";
     }
     if (event == ZMQ_EVENT_HANDSHAKE_FAILED_NO_DETAIL) {
-        return "who answers there ends the handshake, perhaps because it expects other keys";
+        return "the peer ends the handshake, perhaps because it expects other keys";
     }
     if (value == ZMQ_PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH) {
         return "one of us uses keys and the other does not";
@@ -83,7 +83,7 @@ static const char *failure_text(uint16_t event, uint32_t value)
     if (value == ZMQ_PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC) {
         return "it has another key than [peers] says";
     }
-    return "who answers there is no seqsyncd";
+    return "the peer is not a seqsyncd";
 }
 
 /* libzmq is about to connect again: after a try that failed, or a connection that ended. */
