@@ -61,11 +61,14 @@ function(seqsync_compares)
 endfunction()
 
 # seqsync_test(name LABEL unit ... TIMEOUT 60 SOURCES test_x.c ... LINK lib ...): a cmocka program run by ctest.
-# docs/testing.md lists the labels.
+# docs/testing.md lists the labels. SANITIZED_CASES "pattern": under a sanitizer, only the cases that match are run.
 function(seqsync_test name)
-    cmake_parse_arguments(ARG "" "TIMEOUT" "LABEL;SOURCES;LINK" ${ARGN})
+    cmake_parse_arguments(ARG "" "TIMEOUT;SANITIZED_CASES" "LABEL;SOURCES;LINK" ${ARGN})
     seqsync_program(${name} SOURCES ${ARG_SOURCES} LINK ${ARG_LINK} cmocka)
-    add_test(NAME ${name} COMMAND ${name})
+    if(NOT SEQSYNC_SANITIZE)
+        set(ARG_SANITIZED_CASES)
+    endif()
+    add_test(NAME ${name} COMMAND ${name} ${ARG_SANITIZED_CASES})
     # Those that may take long begin first, or the last one would run alone.
     if(ARG_TIMEOUT)
         set(cost ${ARG_TIMEOUT})

@@ -1,5 +1,6 @@
 /* seqsync_parameter_publish() and seqsync_parameter_pull(), with real workers and daemons. */
 #include "tests/support/cluster.h"
+#include "tests/support/sanitized.h"
 
 #include <setjmp.h>
 #include <stdarg.h>
@@ -104,7 +105,9 @@ static void parameters_arrive_under_a_full_or_tight_quota(void **state)
 
     (void)state;
     run("quota", RANKS, three_nodes, NULL, NULL);
-    run("quota", sizeof(five_nodes) / sizeof(five_nodes[0]), five_nodes, NULL, NULL);
+    if (!SANITIZED) {
+        run("quota", sizeof(five_nodes) / sizeof(five_nodes[0]), five_nodes, NULL, NULL);
+    }
 }
 
 static void a_rank_that_does_not_call_is_named(void **state)

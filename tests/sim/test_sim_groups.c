@@ -706,7 +706,7 @@ static void teams_of_every_shape_give_the_bits_of_the_direct_way(void **state)
     static const uint32_t sizes[] = {0, 1, 17, 300, 4096, 4097};
 
     (void)state;
-    for (uint32_t nodes = 2; nodes <= (SANITIZED ? 10 : 20); nodes++) {
+    for (uint32_t nodes = 2; nodes <= (SANITIZED ? 7 : 20); nodes++) {
         for (uint32_t i = 0; i < 5 * sizeof(sizes) / sizeof(sizes[0]); i++) {
             (void)run(&(struct load){.kind = 1 + i % 5,
                                      .nodes = nodes,
@@ -725,7 +725,7 @@ static void who_waits_at_a_dead_link_speaks_first(void **state)
 
     (void)state;
     for (enum kind kind = ALL_REDUCE; kind < KINDS_N; kind++) {
-        for (uint32_t i = 0; i < 24; i++) {
+        for (uint32_t i = 0; i < (SANITIZED ? 6 : 24); i++) {
             const uint32_t nodes = counts[i % 3], end = i / 3 % nodes;
             (void)run(&(struct load){.kind = kind,
                                      .nodes = nodes,

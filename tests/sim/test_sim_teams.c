@@ -75,7 +75,7 @@ static struct load measure(const struct sim *sim, uint32_t nodes)
 static void a_thousand_nodes_cost_each_no_more_than_a_few(void **state)
 {
     static const uint32_t counts[] = {16, 17, 64, 251, 1024};
-    const size_t sizes = sizeof(counts) / sizeof(counts[0]) - (SANITIZED ? 2 : 0);
+    const size_t sizes = sizeof(counts) / sizeof(counts[0]) - SANITIZED;
 
     (void)state;
     print_message(
@@ -134,7 +134,7 @@ static struct control control_of(uint32_t nodes, uint32_t steps)
 static void a_thousand_nodes_agree_at_a_cost_that_is_not_their_square(void **state)
 {
     static const uint32_t counts[] = {16, 64, 256, 1024};
-    const size_t sizes = sizeof(counts) / sizeof(counts[0]) - (SANITIZED ? 2 : 0);
+    const size_t sizes = sizeof(counts) / sizeof(counts[0]) - SANITIZED;
 
     (void)state;
     print_message("nodes  messages to the conductor  from it  KiB from it  from others (a step)\n");
@@ -160,7 +160,7 @@ static void a_thousand_nodes_agree_at_a_cost_that_is_not_their_square(void **sta
 static void teams_of_every_shape_sum_what_nodes_without_teams_do(void **state)
 {
     (void)state;
-    for (uint32_t nodes = 4; nodes <= (SANITIZED ? 10 : 20); nodes++) {
+    for (uint32_t nodes = 4; nodes <= 20; nodes++) {
         for (uint32_t seed = 0; seed < 4; seed++) {
             make_script(nodes, 3);
             script.masked = seed % 2 == 0 ? 0 : UINT32_C(0x55555555);
@@ -341,7 +341,7 @@ static void expect_awaited(const struct sim_outcome *outcome, uint32_t node, uin
 static void a_node_that_falls_silent_anywhere_in_a_step_is_named(void **state)
 {
     (void)state;
-    for (uint32_t seed = 0; seed < (SANITIZED ? 120 : 600); seed++) {
+    for (uint32_t seed = 0; seed < 600; seed++) {
         const uint32_t nodes = 2 + seed % 10, mute = seed / 10 % nodes;
         struct sim *sim = sim_new_direct(seed, nodes, 4);
         make_script(nodes, 1000);

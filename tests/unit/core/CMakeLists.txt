@@ -9,3 +9,5 @@ foreach(source ${core_tests})
 endforeach()
 seqsync_test(test_quota LABEL unit SOURCES test_quota.c LINK seqsync_core)
 seqsync_test(test_control_log LABEL unit SOURCES test_control_log.c LINK seqsync_cluster)
+# Half a minute each under valgrind.
+set_property(TEST test_core_teams test_engine_bounds APPEND PROPERTY LABELS no-valgrind)
