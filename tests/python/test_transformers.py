@@ -125,6 +125,7 @@ def pretrained(name):
 
 def whisper(name):
     model, reference = pair(AutoModel.from_pretrained(name).encoder)
+    torch.manual_seed(0)
     features = torch.randn(1, 80, 3000, requires_grad=True)
     weights = torch.randn(1, 1500, 384)
     results = []
