@@ -1,3 +1,4 @@
+seqsync_compares(scenario_worker.c)
 seqsync_program(scenario_worker SOURCES scenario_worker.c LINK seqsync m)
 foreach(name scenarios hosts)
     seqsync_test(test_${name} LABEL integration tsan slow TIMEOUT 900 SOURCES test_${name}.c LINK test_numerics_jobs)
