@@ -4,7 +4,7 @@
 
 #include <seqsync/types.h>
 
-#define WIRE_PROTOCOL 19
+#define WIRE_PROTOCOL 20
 
 /* A SEQPACKET datagram, which a socket's usual buffer takes. The longest is a batch. */
 #define WIRE_WORKER_FRAME_MAX (128 * 1024)

@@ -29,6 +29,9 @@ struct sized_type {
 #define SIZED_BATCH SIZED_TYPE(seqsync_batch, masks)
 #define SIZED_ATTESTATION SIZED_TYPE(seqsync_attestation, loss)
 #define SIZED_ATTENTION_SHAPE SIZED_TYPE(seqsync_attention_shape, scale)
+#define SIZED_ATTENTION_CALL SIZED_TYPE(seqsync_attention_call, accumulate)
+#define SIZED_ATTENTION_OPERANDS SIZED_TYPE(seqsync_attention_operands, single_head)
+#define SIZED_LAYER SIZED_TYPE(seqsync_layer, reserved)
 
 /*
  * Copies the caller's struct @from to @to, with zero in the fields that the caller lacks and with

@@ -176,7 +176,8 @@ void driver_worker_violation(struct driver *driver, struct driver_worker *worker
                                         .worker = {.worker = handle, .code = code, .text = what}});
 }
 
-static void reply_welcome(struct driver *driver, struct driver_worker *worker, uint64_t id)
+static void reply_welcome(struct driver *driver, struct driver_worker *worker, uint64_t id,
+                          uint32_t step_timeout_ms)
 {
     Seqsync__Worker__DaemonMessage message = SEQSYNC__WORKER__DAEMON_MESSAGE__INIT;
     Seqsync__Worker__Welcome welcome = SEQSYNC__WORKER__WELCOME__INIT;
@@ -191,6 +192,7 @@ static void reply_welcome(struct driver *driver, struct driver_worker *worker, u
     worker->job = job;
     welcome.job = job->id;
     welcome.generation = job->generation;
+    welcome.step_timeout_ms = step_timeout_ms;
     welcome.node = driver->node;
     welcome.node_count = driver->node_count;
     welcome.local_rank = (uint32_t)local;
@@ -315,7 +317,7 @@ void driver_worker_reply(struct driver *driver, const struct action *action)
     }
     switch (action->reply.kind) {
     case REPLY_WELCOME:
-        reply_welcome(driver, worker, action->reply.job);
+        reply_welcome(driver, worker, action->reply.job, action->reply.step_timeout_ms);
         return;
     case REPLY_REGISTERED:
         reply_registered(driver, worker);
@@ -343,15 +345,19 @@ static void recv_hello(struct driver *driver, struct driver_worker *worker,
                        const Seqsync__Worker__Hello *hello)
 {
     worker->rank = hello->rank;
-    driver_feed(driver, &(struct event){.kind = EVENT_WORKER_HELLO,
-                                        .now_ns = driver_now(driver),
-                                        .hello = {.worker = worker->handle,
-                                                  .job = hello->job,
-                                                  .rank = hello->rank,
-                                                  .world_size = hello->world_size,
-                                                  .nonfinite = hello->nonfinite,
-                                                  .uid = worker->uid,
-                                                  .pid = worker->pid}});
+    driver_feed(driver,
+                &(struct event){.kind = EVENT_WORKER_HELLO,
+                                .now_ns = driver_now(driver),
+                                .hello = {.worker = worker->handle,
+                                          .job = hello->job,
+                                          .rank = hello->rank,
+                                          .world_size = hello->world_size,
+                                          .nonfinite = hello->nonfinite,
+                                          .step_timeout_ms = hello->step_timeout_ms,
+                                          .join_timeout_ms = hello->join_timeout_ms,
+                                          .timeouts_are_defaults = hello->timeouts_are_defaults,
+                                          .uid = worker->uid,
+                                          .pid = worker->pid}});
 }
 
 static void recv_register(struct driver *driver, struct driver_worker *worker,

@@ -44,12 +44,85 @@ struct seqsync_step; /* <seqsync/plan.h> */
 struct seqsync_attention;
 
 struct seqsync_attention_shape {
-    size_t size;      /* sizeof(struct seqsync_attention_shape) */
-    int32_t heads;    /* >= 1 */
-    int32_t heads_kv; /* 1 .. heads */
-    int32_t head_dim; /* 1 .. 1024 */
-    float scale;      /* of Q K^T; 0 means 1 / sqrt(head_dim) */
+    size_t size;       /* sizeof(struct seqsync_attention_shape) */
+    int32_t heads;     /* >= 1 */
+    int32_t heads_kv;  /* 1 .. heads */
+    int32_t head_dim;  /* 1 .. 1024 */
+    float scale;       /* of Q K^T; 0 means 1 / sqrt(head_dim) */
+    int32_t value_dim; /* of a head of V and O, 1 .. 1024; 0 means head_dim */
+    uint32_t dtype;    /* of Q, K, V, O and dO: SEQSYNC_F32 (or 0), _BF16 or _F16 */
+    int32_t threads;   /* 1 .. 1024; 0 means the number that the worker was given */
+    float softcap;     /* > 0: a scaled logit x becomes softcap * tanh(x / softcap); 0: none */
+    const float *alibi_slopes; /* [heads], copied: adds -slope * |q - k| after the cap; or NULL */
 };
+
+/*
+ * The tensors of one attention call. Q, O and dO have the dtype of the shape; strides are in
+ * elements, and 0 means dense rows. Gradients are f32. The backward pass needs the dropout and the
+ * sinks of the forward pass.
+ */
+struct seqsync_attention_call {
+    size_t size;      /* sizeof(struct seqsync_attention_call) */
+    const void *q;    /* [rows][heads][head_dim] */
+    void *o;          /* [rows][heads][value_dim]; the backward pass reads it */
+    float *lse;       /* [rows][heads]; likewise */
+    int64_t q_stride; /* of q and dq */
+    int64_t o_stride; /* of o and d_o */
+    const void *d_o;  /* backward only, as are the next four */
+    float *dq;
+    float *dk;           /* [K/V rows of this rank][heads_kv][head_dim], dense */
+    float *dv;           /* [K/V rows of this rank][heads_kv][value_dim], dense */
+    float *d_sinks;      /* [heads], summed over this rank's rows; or NULL */
+    const float *sinks;  /* [heads]: one more logit in each softmax, without a value; or NULL */
+    uint64_t seed;       /* of the dropout mask, equal on all ranks */
+    float dropout;       /* 0 .. 1: the probability that an attention weight is dropped */
+    uint32_t accumulate; /* 1: the backward pass adds to dk and dv; 0: it overwrites them */
+};
+
+/* Both passes of a layer (layer.h) with every option. Otherwise as seqsync_attention_forward() and
+ * seqsync_attention_backward(). */
+int seqsync_attention_forward_call(struct seqsync_attention *attention, struct seqsync_step *step,
+                                   uint32_t layer, const struct seqsync_attention_call *call);
+int seqsync_attention_backward_call(struct seqsync_attention *attention, struct seqsync_step *step,
+                                    uint32_t layer, const struct seqsync_attention_call *call);
+
+/* Why the calling thread's last failed call of this library failed. Never NULL. */
+const char *seqsync_attention_error(void);
+
+/*
+ * The tensors of one tile, for every dtype and option. Rows are found as in
+ * seqsync_attention_forward_tile() and seqsync_attention_backward_tile(). Everything that tiles add
+ * to is f32.
+ */
+struct seqsync_attention_operands {
+    size_t size; /* sizeof(struct seqsync_attention_operands) */
+    const void *q;
+    const void *k;
+    const void *v;
+    const void *d_o; /* backward */
+    float *o;        /* forward */
+    float *lse;
+    const float *delta; /* backward, as are the next three */
+    float *dq;
+    float *dk;
+    float *dv;
+    int64_t q_stride; /* of q and dq */
+    int64_t k_stride; /* of k and dk */
+    int64_t v_stride; /* of v and dv */
+    int64_t o_stride; /* of o and d_o */
+    uint64_t seed;
+    float dropout;
+    /* 0: the tensors have all heads. h + 1: they have one head each, which is query head h for
+     * dropout and ALiBi; lse and delta then have one element a row. */
+    int32_t single_head;
+};
+
+int seqsync_attention_forward_operands(struct seqsync_attention *attention,
+                                       const struct seqsync_tile *tile,
+                                       const struct seqsync_attention_operands *operands);
+int seqsync_attention_backward_operands(struct seqsync_attention *attention,
+                                        const struct seqsync_tile *tile,
+                                        const struct seqsync_attention_operands *operands);
 
 /* Makes scratch for @shape. The caller frees it. SEQSYNC_ERR_INVALID, SEQSYNC_ERR_NO_MEMORY. */
 int seqsync_attention_new(const struct seqsync_attention_shape *shape,

@@ -194,6 +194,9 @@ struct event {
             uint32_t nonfinite;
             uint32_t uid; /* of the process, as the kernel says */
             int32_t pid;
+            uint32_t step_timeout_ms; /* these three as in the message Hello */
+            uint32_t join_timeout_ms;
+            bool timeouts_are_defaults;
         } hello;
         struct {
             uint32_t worker;
@@ -403,10 +406,11 @@ struct action {
         struct {
             uint32_t worker;
             enum reply_kind kind;
-            uint64_t job;   /* WELCOME, REGISTERED, STEP_START: whose */
-            uint64_t step;  /* STEP_START, COMMITTED */
-            bool skip;      /* COMMITTED */
-            uint32_t bytes; /* REDUCED */
+            uint64_t job;             /* WELCOME, REGISTERED, STEP_START: whose */
+            uint64_t step;            /* STEP_START, COMMITTED */
+            bool skip;                /* COMMITTED */
+            uint32_t step_timeout_ms; /* WELCOME */
+            uint32_t bytes;           /* REDUCED */
             const void *values;
             const struct job_end *end; /* FAILURE */
         } reply;
