@@ -6,8 +6,9 @@
 #include <stdlib.h>
 #include <string.h>
 
-#define FRAME_BLOCK_BYTES (512u * 1024u) /* what a frame may take unpacked, except an answer */
-#define FRAME_ANSWER_FACTOR 24u          /* what an answer may take more, for each of its bytes */
+#define FRAME_BLOCK_BYTES (512u * 1024u) /* for unpacking; only long messages need more */
+#define FRAME_FIELD_BYTES 256u  /* what unpacking a worker's message may take for each field */
+#define FRAME_ANSWER_FACTOR 24u /* what an answer may take more, for each of its bytes */
 
 struct frame_memory {
     uint8_t *block;
@@ -21,25 +22,25 @@ struct frame_plane {
     size_t bytes_max;
     uint32_t fields_max;
     const char *too_long;
+    size_t field_bytes; /* if not 0, the block grows to the length plus this much per field */
 };
 
-/* The largest legal control frame has some 2,600 fields: 256 exchanges and 256 buckets. */
-static const struct frame_plane plane_worker = {&seqsync__worker__worker_message__descriptor,
-                                                WIRE_WORKER_FRAME_MAX, 4096,
-                                                "longer than a worker's message may be"};
+static const struct frame_plane plane_worker = {
+    &seqsync__worker__worker_message__descriptor, WIRE_WORKER_MESSAGE_MAX, WIRE_WORKER_FIELDS_MAX,
+    "longer than a worker's message may be", FRAME_FIELD_BYTES};
 static const struct frame_plane plane_daemon = {&seqsync__worker__daemon_message__descriptor,
                                                 WIRE_WORKER_FRAME_MAX, 4096,
-                                                "longer than a daemon's message may be"};
+                                                "longer than a daemon's message may be", 0};
 static const struct frame_plane plane_peer = {&seqsync__peer__peer_message__descriptor,
                                               WIRE_PEER_FRAME_MAX, 4096,
-                                              "longer than a peer's message may be"};
+                                              "longer than a peer's message may be", 0};
 static const struct frame_plane plane_request = {&seqsync__admin__request__descriptor,
                                                  WIRE_ADMIN_REQUEST_MAX, 16,
-                                                 "longer than a question may be"};
+                                                 "longer than a question may be", 0};
 /* An answer may list every range and cell of every rank; its length is the bound. */
 static const struct frame_plane plane_answer = {&seqsync__admin__answer__descriptor,
                                                 WIRE_ADMIN_ANSWER_MAX, WIRE_ADMIN_ANSWER_MAX / 2,
-                                                "longer than an answer may be"};
+                                                "longer than an answer may be", 0};
 
 struct frame_memory *frame_memory_new(void)
 {
@@ -86,12 +87,8 @@ static void memory_release(void *ctx, void *pointer)
     (void)pointer;
 }
 
-/* An answer is larger than any frame: its block grows, and stays so for the next one. */
-static bool memory_reserve(struct frame_memory *memory, size_t bytes)
+static bool memory_resize(struct frame_memory *memory, size_t bytes)
 {
-    if (bytes <= memory->capacity) {
-        return true;
-    }
     uint8_t *block = malloc(bytes);
     if (block == NULL) {
         return false;
@@ -100,6 +97,19 @@ static bool memory_reserve(struct frame_memory *memory, size_t bytes)
     memory->block = block;
     memory->capacity = bytes;
     return true;
+}
+
+/* The block grows, and stays so until it is trimmed. */
+static bool memory_reserve(struct frame_memory *memory, size_t bytes)
+{
+    return bytes <= memory->capacity || memory_resize(memory, bytes);
+}
+
+void frame_memory_trim(struct frame_memory *memory)
+{
+    if (memory->capacity > FRAME_BLOCK_BYTES) {
+        (void)memory_resize(memory, FRAME_BLOCK_BYTES); /* on failure the larger block stays */
+    }
 }
 
 static const char *frame_unpack(struct frame_memory *memory, const struct frame_plane *plane,
@@ -114,9 +124,13 @@ static const char *frame_unpack(struct frame_memory *memory, const struct frame_
     if (length > plane->bytes_max) {
         return plane->too_long;
     }
-    const char *why = scan_message(plane->descriptor, bytes, length, plane->fields_max);
+    uint32_t fields = 0;
+    const char *why = scan_message(plane->descriptor, bytes, length, plane->fields_max, &fields);
     if (why != NULL) {
         return why;
+    }
+    if (plane->field_bytes > 0 && !memory_reserve(memory, length + plane->field_bytes * fields)) {
+        return "there is no memory to unpack it";
     }
     memory->used = 0;
     ProtobufCMessage *message =

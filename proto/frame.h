@@ -1,7 +1,7 @@
 /*
  * From untrusted bytes to a checked protobuf message, and back. Before libprotobuf-c sees a byte,
  * the frame is scanned iteratively for depth, field count and lengths; unpacking allocates from a
- * block of fixed size; afterwards every enum, oneof, string, count and range is checked, so that
+ * block of bounded size; afterwards every enum, oneof, string, count and range is checked, so that
  * whoever gets a message may rely on the limits of types.h and wire.h.
  *
  * include "proto/worker.pb-c.h" etc. for the message types (generated).
@@ -24,6 +24,9 @@ struct frame_memory;
 struct frame_memory *frame_memory_new(void);
 struct frame_memory *
 frame_memory_free(struct frame_memory *memory); /* accepts NULL; returns NULL */
+
+/* Gives back what a long message has added to the block. The decoded message becomes invalid. */
+void frame_memory_trim(struct frame_memory *memory);
 
 /*
  * Each decode answers NULL and sets *ret, or a static sentence saying what is wrong with the bytes.

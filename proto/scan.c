@@ -194,7 +194,7 @@ static const char *scan_field(struct scan *scan)
 }
 
 const char *scan_message(const ProtobufCMessageDescriptor *descriptor, const uint8_t *bytes,
-                         size_t length, uint32_t fields_max)
+                         size_t length, uint32_t fields_max, uint32_t *ret_fields)
 {
     struct scan scan = {.fields_left = fields_max, .at = bytes};
 
@@ -206,6 +206,7 @@ const char *scan_message(const ProtobufCMessageDescriptor *descriptor, const uin
                 return why;
             }
         } else if (scan.depth == 0) {
+            *ret_fields = fields_max - scan.fields_left;
             return NULL;
         } else {
             scan.depth--;

@@ -13,10 +13,10 @@
 
 /*
  * NULL, or a static sentence saying what is wrong. At most @fields_max fields are let through, in
- * all messages together; elements of packed arrays count. Every message known to @descriptor has at
- * most 64 fields.
+ * all messages together; elements of packed arrays count. *@ret_fields is their number. Every
+ * message known to @descriptor has at most 64 fields.
  */
 const char *scan_message(const ProtobufCMessageDescriptor *descriptor, const uint8_t *bytes,
-                         size_t length, uint32_t fields_max);
+                         size_t length, uint32_t fields_max, uint32_t *ret_fields);
 
 #endif

@@ -7,7 +7,7 @@
 #include <seqsync/exchange.h>
 #include <seqsync/session.h>
 
-_Static_assert(BATCH_BYTES_MAX + 1024 <= WIRE_WORKER_FRAME_MAX, "a batch fits a message");
+_Static_assert(BATCH_BYTES_MAX + 1024 <= WIRE_WORKER_MESSAGE_MAX, "a batch fits a message");
 
 /* ---- worker -> daemon ---- */
 

@@ -6,8 +6,11 @@
 
 #define WIRE_PROTOCOL 20
 
-/* A SEQPACKET datagram, which a socket's usual buffer takes. The longest is a batch. */
+/* A SEQPACKET datagram, which a socket's usual buffer takes. */
 #define WIRE_WORKER_FRAME_MAX (128 * 1024)
+/* A worker's message, in fragments if need be (fragment.h). The longest is a batch. */
+#define WIRE_WORKER_MESSAGE_MAX ((size_t)16 * 1024 * 1024)
+#define WIRE_WORKER_FIELDS_MAX (1 << 18) /* protobuf fields in it; a registration has most */
 #define WIRE_PEER_FRAME_MAX                                                                        \
     (120 * 1024) /* peer control message; the longest has a thousand reports */
 #define WIRE_ADMIN_REQUEST_MAX (4 * 1024)

@@ -2,9 +2,12 @@
  */
 #include "client/lib/session_private.h"
 
+#include "proto/fragment.h"
+
 #include <errno.h>
 #include <fcntl.h>
 #include <poll.h>
+#include <stdlib.h>
 #include <string.h>
 #include <sys/socket.h>
 #include <sys/time.h>
@@ -127,15 +130,10 @@ static int channel_wait(struct seqsync_session *session, short events, struct se
     }
 }
 
-static int channel_send(struct seqsync_session *session, Seqsync__Worker__WorkerMessage *message,
-                        struct seqsync__limit *limit)
+/* Sends the first @length bytes of the scratch buffer as one datagram. */
+static int channel_send_datagram(struct seqsync_session *session, size_t length,
+                                 struct seqsync__limit *limit)
 {
-    const size_t length = frame_encode(&message->base, session->scratch, WIRE_WORKER_FRAME_MAX);
-
-    if (length == 0) {
-        return seqsync__fail(session, SEQSYNC_ERR_INVALID, "a message of more than %d bytes",
-                             WIRE_WORKER_FRAME_MAX);
-    }
     for (;;) {
         if (send(session->fd, session->scratch, length, MSG_NOSIGNAL | MSG_DONTWAIT) ==
             (ssize_t)length) {
@@ -154,6 +152,40 @@ static int channel_send(struct seqsync_session *session, Seqsync__Worker__Worker
             return channel_lost(session, strerror(errno));
         }
     }
+}
+
+static int channel_send_fragments(struct seqsync_session *session,
+                                  Seqsync__Worker__WorkerMessage *message,
+                                  struct seqsync__limit *limit)
+{
+    const size_t length = protobuf_c_message_get_packed_size(&message->base);
+    int r = 0;
+
+    if (length > WIRE_WORKER_MESSAGE_MAX) {
+        return seqsync__fail(session, SEQSYNC_ERR_INVALID,
+                             "a message to the daemon has %zu bytes, but the limit is %zu", length,
+                             WIRE_WORKER_MESSAGE_MAX);
+    }
+    uint8_t *bytes = malloc(length);
+    if (bytes == NULL) {
+        return seqsync__fail(session, SEQSYNC_ERR_NO_MEMORY, "%s", seqsync__out_of_memory);
+    }
+    protobuf_c_message_pack(&message->base, bytes);
+    for (size_t offset = 0; offset < length && r == 0;) {
+        r = channel_send_datagram(session,
+                                  fragment_encode(bytes, length, &offset, session->scratch), limit);
+    }
+    free(bytes);
+    return r;
+}
+
+static int channel_send(struct seqsync_session *session, Seqsync__Worker__WorkerMessage *message,
+                        struct seqsync__limit *limit)
+{
+    const size_t length = frame_encode(&message->base, session->scratch, WIRE_WORKER_FRAME_MAX);
+
+    return length > 0 ? channel_send_datagram(session, length, limit)
+                      : channel_send_fragments(session, message, limit);
 }
 
 int seqsync__send(struct seqsync_session *session, Seqsync__Worker__WorkerMessage *message)

@@ -15,6 +15,6 @@ static const char *decode(struct frame_memory *memory, const uint8_t *bytes, siz
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 {
-    fuzz_frame(decode, data, size, WIRE_WORKER_FRAME_MAX);
+    fuzz_frame(decode, data, size, WIRE_WORKER_MESSAGE_MAX);
     return 0;
 }

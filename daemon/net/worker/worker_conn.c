@@ -52,6 +52,7 @@ static void conn_on_empty(struct loop_handles *handles)
     if (conn->pidfd >= 0) {
         close(conn->pidfd);
     }
+    fragments_clear(&conn->fragments);
     free(conn);
     port->conn_count--;
     worker_port_maybe_free(port);

@@ -84,11 +84,11 @@ static void conn_greet(struct worker_conn *conn, const Seqsync__Worker__WorkerMe
     port->config.ops.on_message(port->config.ctx, conn->worker, &conn->peer, message);
 }
 
-static void conn_take(struct worker_conn *conn, size_t length)
+static void conn_take(struct worker_conn *conn, const uint8_t *bytes, size_t length)
 {
     struct worker_port *port = conn->port;
     Seqsync__Worker__WorkerMessage *message = NULL;
-    const char *wrong = frame_decode_worker(port->memory, port->in, length, &message);
+    const char *wrong = frame_decode_worker(port->memory, bytes, length, &message);
     if (wrong != NULL) {
         conn_violation(conn, wrong);
     } else if (conn->state == CONN_GREETING) {
@@ -98,6 +98,25 @@ static void conn_take(struct worker_conn *conn, size_t length)
     } else {
         port->config.ops.on_message(port->config.ctx, conn->worker, &conn->peer, message);
     }
+    frame_memory_trim(port->memory);
+}
+
+static void conn_take_fragment(struct worker_conn *conn, size_t length)
+{
+    struct fragments *fragments = &conn->fragments;
+    const int r = fragments_add(fragments, conn->port->in, length);
+    if (r == -ENOMEM) {
+        const char *how = "the daemon has no memory for a long message of a worker";
+        worker_conn_tell(conn, 0, SEQSYNC_ERR_NO_MEMORY, how, "");
+        worker_conn_lose(conn, SEQSYNC_ERR_NO_MEMORY, how);
+    } else if (r < 0) {
+        conn_violation(conn, "a fragment is malformed or out of order");
+    } else if (fragments->received < fragments->length) {
+        return;
+    } else {
+        conn_take(conn, fragments->bytes, fragments->length);
+    }
+    fragments_clear(fragments);
 }
 
 void worker_conn_read(struct worker_conn *conn)
@@ -127,8 +146,12 @@ void worker_conn_read(struct worker_conn *conn)
             conn_violation(conn, "it is too large");
         } else if (length == -EBADMSG) {
             conn_violation(conn, "there are file descriptors beside it");
+        } else if (conn->state == CONN_LIVE && fragment_is(conn->port->in)) {
+            conn_take_fragment(conn, (size_t)length);
         } else {
-            conn_take(conn, (size_t)length);
+            /* A worker that is interrupted in a long message abandons it and sends Leave. */
+            fragments_clear(&conn->fragments);
+            conn_take(conn, conn->port->in, (size_t)length);
         }
     }
 }

@@ -1,6 +1,7 @@
 /*
  * The port for workers: an AF_UNIX SOCK_SEQPACKET socket, one protobuf message a datagram, file
- * descriptors beside it.
+ * descriptors beside it. After its Hello, a worker may send a longer message in fragments
+ * (proto/fragment.h), one message at a time and of at most WIRE_WORKER_MESSAGE_MAX bytes.
  *
  * The kernel says who a worker is (SO_PEERCRED) and when it is gone (end of file, pidfd). A worker
  * that breaks the contract is told so, if it listens, and loses its session; it is counted, and

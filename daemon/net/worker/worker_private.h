@@ -7,6 +7,7 @@
 
 #include "daemon/net/worker/worker_accept.h"
 #include "daemon/net/worker/worker_queue.h"
+#include "proto/fragment.h"
 
 #define WORKER_TEXT_MAX 256
 #define WORKER_SLOT_BITS 12
@@ -24,6 +25,7 @@ struct worker_conn {
     uv_timer_t timer;
     uv_timer_t retry; /* active while stalled */
     struct worker_queue queue;
+    struct fragments fragments; /* of a long message that is arriving */
     struct worker_conn *lost_next;
     struct worker_peer peer;
     enum worker_conn_state state;

@@ -1,5 +1,7 @@
 #include "test_lib_fixture.h"
 
+#include "proto/fragment.h"
+
 #include "daemon/plan/cost/heads.h"
 #include "daemon/plan/planner.h"
 #include "proto/batch.h"
@@ -97,11 +99,22 @@ bool fake_receive(struct fake_worker *worker)
         fake_problem(worker->fake, "rank %u says nothing", worker->rank);
         return false;
     }
-    const ssize_t length = recv(worker->fd, worker->in, sizeof(worker->in), 0);
+    struct fragments whole = {0};
+    ssize_t length;
+    do {
+        length = recv(worker->fd, worker->in, sizeof(worker->in), 0);
+    } while (length > 0 && fragment_is(worker->in) &&
+             fragments_add(&whole, worker->in, (size_t)length) == 0 &&
+             whole.received < whole.length);
     if (length <= 0) {
+        fragments_clear(&whole);
         return false;
     }
-    const char *why = frame_decode_worker(worker->memory, worker->in, (size_t)length, &message);
+    const char *why =
+        fragment_is(worker->in)
+            ? frame_decode_worker(worker->memory, whole.bytes, whole.received, &message)
+            : frame_decode_worker(worker->memory, worker->in, (size_t)length, &message);
+    fragments_clear(&whole);
     if (why != NULL) {
         fake_problem(worker->fake, "rank %u sent what makes no sense: %s", worker->rank, why);
         return false;

@@ -3,6 +3,8 @@
 
 #include "daemon/host/descriptor.h"
 #include "daemon/net/worker/worker_accept.h"
+#include "proto/bytes.h"
+#include "proto/fragment.h"
 
 #include <errno.h>
 #include <fcntl.h>
@@ -99,6 +101,75 @@ static void messages_before_and_after_hello_are_violations(void **state)
     client_send_hello(fd, WIRE_PROTOCOL);
     fixture_until_lost(f, 1);
     client_expect_failure(f, fd, SEQSYNC_ERR_PROTOCOL, "Hello twice");
+    close(fd);
+}
+
+/* Sends a fragment with any header, and zeros behind it unless there are @bytes. */
+static void send_fragment(int fd, size_t total, size_t offset, const uint8_t *bytes, size_t length)
+{
+    uint8_t datagram[128] = {0}, *at = datagram + 4;
+    bytes_put(&at, total, 4);
+    bytes_put(&at, offset, 4);
+    if (bytes != NULL) {
+        memcpy(at, bytes + offset, length);
+    }
+    assert_int_equal(send(fd, datagram, 12 + length, MSG_NOSIGNAL), 12 + length);
+}
+
+static void fragments_are_reassembled_per_worker(void **state)
+{
+    struct fixture *f = *state;
+    static const uint8_t create[] = {0x08, 0x01, 0x22, 0x02, 0x08, 0x40}; /* a buffer of 64 bytes */
+    uint32_t workers[2];
+    fixture_open(f);
+    const int fds[2] = {client_join(f, &workers[0]), client_join(f, &workers[1])};
+    send_fragment(fds[0], sizeof(create), 0, create, 2);
+    send_fragment(fds[1], WIRE_WORKER_MESSAGE_MAX, 0, NULL, 100);
+    fixture_turns(f, 2);
+    assert_int_equal(f->message_count, 2);
+    send_fragment(fds[0], sizeof(create), 2, create, 4);
+    fixture_until_messages(f, 3);
+    assert_int_equal(f->workers[2], workers[0]);
+    assert_int_equal(f->bodies[2], SEQSYNC__WORKER__WORKER_MESSAGE__BODY_BUFFER_CREATE);
+    client_send_leave(fds[1]); /* abandons its long message */
+    fixture_until_messages(f, 4);
+    assert_int_equal(f->bodies[3], SEQSYNC__WORKER__WORKER_MESSAGE__BODY_LEAVE);
+    assert_int_equal(violations(f), 0);
+    send_fragment(fds[0], 1000, 0, NULL, 100); /* is freed with the connection */
+    close(fds[0]);
+    close(fds[1]);
+    fixture_until_workers(f, 0);
+}
+
+static void bad_fragments_end_the_session(void **state)
+{
+    struct fixture *f = *state;
+    static const struct {
+        bool second; /* after 10 bytes of 20 */
+        size_t total, offset, length;
+    } cases[] = {{false, WIRE_WORKER_MESSAGE_MAX + 1, 0, 10},
+                 {false, 20, 10, 10},
+                 {false, 20, 0, 0},
+                 {false, 20, 0, 21},
+                 {true, 20, 0, 10},
+                 {true, 20, 11, 9},
+                 {true, 20, 10, 11},
+                 {true, 30, 10, 20},
+                 {true, 5, 10, 10}};
+    fixture_open(f);
+    for (uint32_t i = 0; i < sizeof(cases) / sizeof(cases[0]); i++) {
+        const int fd = client_join(f, NULL);
+        if (cases[i].second) {
+            send_fragment(fd, 20, 0, NULL, 10);
+        }
+        send_fragment(fd, cases[i].total, cases[i].offset, NULL, cases[i].length);
+        fixture_until_lost(f, i + 1);
+        client_expect_failure(f, fd, SEQSYNC_ERR_PROTOCOL, "a fragment is malformed");
+        close(fd);
+    }
+    const int fd = client_connect(f->path); /* no memory is held for it before its Hello */
+    send_fragment(fd, 20, 0, NULL, 10);
+    client_expect_failure(f, fd, SEQSYNC_ERR_PROTOCOL, "sent a bad message");
     close(fd);
 }
 
@@ -517,6 +588,8 @@ int main(int argc, char **argv)
         TEST(bad_first_frames_are_answered_and_closed),
         TEST(bad_frames_of_a_live_worker_end_its_session),
         TEST(messages_before_and_after_hello_are_violations),
+        TEST(fragments_are_reassembled_per_worker),
+        TEST(bad_fragments_end_the_session),
         TEST(descriptors_nobody_asked_for_are_closed),
         TEST(who_says_nothing_is_closed_in_time),
         TEST(a_user_cannot_take_all_places),

@@ -67,7 +67,8 @@ static void case_d16_a_depth_bomb_is_refused(void **state)
     for (size_t i = 0; i < sizeof(levels) / sizeof(levels[0]); i++) {
         uint8_t *bytes;
         const size_t length = nest(1, levels[i], &bytes);
-        const char *why = scan_message(&recursive, bytes, length, UINT32_MAX);
+        uint32_t fields;
+        const char *why = scan_message(&recursive, bytes, length, UINT32_MAX, &fields);
         if (levels[i] < SCAN_DEPTH_MAX) {
             assert_null(why);
         } else {
@@ -103,12 +104,19 @@ static void case_d15_fields_are_counted(void **state)
     struct fixture *f = *state;
     struct raw inner = {NULL, 0, 0};
 
-    for (int i = 0; i < 32000; i++) { /* empty exchange shapes: 2 bytes for 40 of memory each */
+    for (int i = 0; i < WIRE_WORKER_FIELDS_MAX;
+         i++) { /* empty exchange shapes: 2 bytes for 40 of memory each */
         raw_bytes(&inner, 1, NULL, 0);
     }
     raw_message(&f->raw, 3, &inner);
-    assert_true(f->raw.length <= WIRE_WORKER_FRAME_MAX);
     REFUSED(fixture_decode_raw(f, PLANE_WORKER), "too many fields");
+
+    /* One field fewer is unpacked, and then refused for what it says. */
+    for (int i = 0; i < WIRE_WORKER_FIELDS_MAX - 1; i++) {
+        raw_bytes(&inner, 1, NULL, 0);
+    }
+    raw_message(&f->raw, 3, &inner);
+    REFUSED(fixture_decode_raw(f, PLANE_WORKER), "register:");
 
     for (int i = 0; i < 60000; i++) { /* elements of a packed array */
         raw_byte(&inner, 1);
@@ -206,10 +214,10 @@ static void packed_arrays_are_whole(void **state)
 static void lengths_of_frames_are_limited(void **state)
 {
     struct fixture *f = *state;
-    static const size_t limits[PLANES_N] = {WIRE_WORKER_FRAME_MAX, WIRE_WORKER_FRAME_MAX,
+    static const size_t limits[PLANES_N] = {WIRE_WORKER_MESSAGE_MAX, WIRE_WORKER_FRAME_MAX,
                                             WIRE_PEER_FRAME_MAX, WIRE_ADMIN_REQUEST_MAX,
                                             WIRE_ADMIN_ANSWER_MAX};
-    uint8_t *bytes = calloc(1, WIRE_ADMIN_ANSWER_MAX + 1);
+    uint8_t *bytes = calloc(1, WIRE_WORKER_MESSAGE_MAX + 1);
 
     for (enum plane plane = PLANE_WORKER; plane < PLANES_N; plane++) {
         REFUSED(fixture_decode(f, plane, bytes, 0), "empty");

@@ -262,7 +262,7 @@ static void register_lists_shapes(void **state)
 static void amounts_are_limited(void **state)
 {
     struct fixture *f = *state;
-    static uint8_t bytes[WIRE_WORKER_FRAME_MAX];
+    static uint8_t bytes[BATCH_BYTES_MAX + 1];
     struct worker w;
 
     worker_init(&w);
