@@ -15,7 +15,7 @@ from seqsync._session import Session
 from seqsync.errors import UnsupportedError
 from seqsync.torch._group import Group
 from seqsync.torch._layout import Layout
-from seqsync.torch._mask import Mask
+from seqsync.torch._mask import Mask, describe
 from seqsync.torch._memory import borrow
 
 PLACEMENTS = {"auto": 0, "contiguous": 1, "zigzag": 2, "whole": 4, "measured": 5}
@@ -102,30 +102,9 @@ class Job:
 
     def begin(self, batch: Batch, group: Group) -> None:
         """Has the batch planned. Collective."""
-        count = len(batch.lengths)
-        areas: list[tuple[int, int, int, int]] = []
-        first_area: dict[Mask, int] = {}
-
-        def numbers(mask: Mask) -> tuple[int, int]:
-            if mask.areas and mask not in first_area:
-                first_area[mask] = len(areas)
-                areas.extend(mask.areas)
-            return first_area.get(mask, mask.first), mask.second
-
-        described = _c.Batch(ctypes.sizeof(_c.Batch), (_c.Sequence * count)(), count)
+        layer_masks = {space: mask for (mask, halo), space in self._spaces.items() if not halo}
+        described = describe(batch.lengths, batch.context_lengths, batch.masks, layer_masks)
         described.placement = PLACEMENTS[batch.placement]
-        described.context_role = _c.REPLICATED
-        for i, mask in enumerate(batch.masks):
-            described.sequences[i] = _c.Sequence(
-                batch.lengths[i], batch.context_lengths[i], *numbers(mask), 0, mask.kind
-            )
-        for (mask, halo), space in self._spaces.items():
-            if not halo:
-                shapes = [_c.MaskShape(*numbers(mask), mask.kind)] * count
-                described.masks[space] = (_c.MaskShape * count)(*shapes)
-        if areas:
-            described.rectangles = (_c.Rectangle * len(areas))(*(_c.Rectangle(*a) for a in areas))
-            described.rectangle_count = len(areas)
         self.session.call(
             "step_begin", self.session, ctypes.byref(described), ctypes.byref(self.step)
         )
