@@ -1,116 +1,165 @@
 #include "client/attention/api.h"
 
 #include <cblas.h>
-#include <limits.h>
 #include <math.h>
 #include <pthread.h>
+#include <stdarg.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
-#include "client/attention/block.h"
+#include "client/attention/pool.h"
 #include "client/attention/tile.h"
 #include "client/lib/sized.h"
 
-#define HEAD_DIM_MAX 1024
-
-/* Scores and their gradients, 204 KiB each, fit an L2 cache of 512 KiB. */
-#define BLOCK_Q 192
-#define BLOCK_K 256
-#define GROUP 8
-#define ALIGNMENT 64
+#define THREADS_MAX 1024
+#define BLAS_CALLERS_MAX 32 /* OpenBLAS has a fixed number of buffers */
+#define SOFTCAP_MIN 1e-10f
+#define SOFTCAP_MAX 1e10f
 
 static pthread_once_t kernels_text_once = PTHREAD_ONCE_INIT;
 static char kernels_text[64];
+static _Thread_local char error_text[512];
 
-/* Hands out the next @count floats of the scratch, or only measures while @memory is NULL. */
-static void *scratch_take(void *memory, size_t *used, size_t count)
-{
-    size_t at = *used;
-
-    *used += (count * sizeof(float) + ALIGNMENT - 1) / ALIGNMENT * ALIGNMENT;
-    return memory ? (char *)memory + at : NULL;
-}
-
-static size_t scratch_lay(struct seqsync_attention *attention, void *memory)
-{
-    size_t queries = (size_t)attention->block_q;
-    size_t group = queries * (size_t)attention->group;
-    size_t keys = (size_t)attention->block_k;
-    size_t stride = (size_t)attention->stride;
-    size_t width = (size_t)attention->head_dim;
-    size_t used = 0;
-
-    attention->memory = memory;
-    attention->scores = scratch_take(memory, &used, queries * stride);
-    attention->d_scores = scratch_take(memory, &used, queries * stride);
-    attention->q = scratch_take(memory, &used, group * width);
-    attention->out = scratch_take(memory, &used, group * width);
-    attention->d_o = scratch_take(memory, &used, queries * width);
-    attention->k = scratch_take(memory, &used, keys * width);
-    attention->v = scratch_take(memory, &used, keys * width);
-    attention->k_t = scratch_take(memory, &used, width * stride);
-    attention->v_t = scratch_take(memory, &used, width * stride);
-    attention->d_k = scratch_take(memory, &used, keys * width);
-    attention->d_v = scratch_take(memory, &used, keys * width);
-    attention->row_max = scratch_take(memory, &used, group);
-    attention->row_sum = scratch_take(memory, &used, group);
-    attention->first = scratch_take(memory, &used, queries);
-    attention->last = scratch_take(memory, &used, queries);
-    return used;
-}
-
-/* There is no session to keep an error message in, so SEQSYNC_LOG=debug prints it. */
-static bool shape_read(struct seqsync_attention_shape *to,
-                       const struct seqsync_attention_shape *from)
+int attention_fail(int status, const char *format, ...)
 {
     const char *log = getenv("SEQSYNC_LOG");
-    char why[256];
-    const bool ok = sized_read(SIZED_ATTENTION_SHAPE, to, from, why, sizeof(why));
+    char text[sizeof(error_text)]; /* an argument may be the previous text */
+    va_list arguments;
 
-    if (!ok && log != NULL && strcmp(log, "debug") == 0) {
-        fprintf(stderr, "seqsync: %s\n", why);
+    va_start(arguments, format);
+    (void)vsnprintf(text, sizeof(text), format, arguments);
+    va_end(arguments);
+    memcpy(error_text, text, strlen(text) + 1);
+    if (log != NULL && strcmp(log, "debug") == 0) {
+        fprintf(stderr, "seqsync: %s\n", text);
     }
-    return ok;
+    return status;
 }
 
-static bool shape_is_valid(const struct seqsync_attention_shape *shape)
+const char *seqsync_attention_error(void)
 {
-    return shape->heads >= 1 && shape->heads_kv >= 1 && shape->heads_kv <= shape->heads &&
-           shape->head_dim >= 1 && shape->head_dim <= HEAD_DIM_MAX && isfinite(shape->scale);
+    return error_text;
+}
+
+void attention_widen(const struct seqsync_attention *attention, float *to, const void *from,
+                     int64_t count)
+{
+    if (attention->dtype != SEQSYNC_F32) {
+        attention->kernels->widen(attention->dtype, to, from, count);
+    } else if (count > 0) {
+        memmove(to, from, (size_t)count * sizeof(*to));
+    }
+}
+
+void attention_narrow(const struct seqsync_attention *attention, void *to, const float *from,
+                      int64_t count)
+{
+    if (attention->dtype != SEQSYNC_F32) {
+        attention->kernels->narrow(attention->dtype, to, from, count);
+    } else if (count > 0) {
+        memmove(to, from, (size_t)count * sizeof(*from));
+    }
+}
+
+static int shape_check(const char *function, const struct seqsync_attention_shape *shape)
+{
+    int r = range_check(function, "heads", shape->heads, 1, INT32_MAX);
+
+    r = r < 0 ? r : range_check(function, "heads_kv", shape->heads_kv, 1, shape->heads);
+    r = r < 0 ? r : range_check(function, "head_dim", shape->head_dim, 1, HEAD_DIM_MAX);
+    r = r < 0 ? r : range_check(function, "value_dim", shape->value_dim, 0, HEAD_DIM_MAX);
+    r = r < 0 ? r : range_check(function, "threads", shape->threads, 0, THREADS_MAX);
+    if (r < 0) {
+        return r;
+    }
+    if (!isfinite(shape->scale)) {
+        return attention_fail(SEQSYNC_ERR_INVALID, "%s: scale is %g, but must be finite", function,
+                              (double)shape->scale);
+    }
+    if (shape->dtype != 0 && shape->dtype != SEQSYNC_F32 && shape->dtype != SEQSYNC_BF16 &&
+        shape->dtype != SEQSYNC_F16) {
+        return attention_fail(SEQSYNC_ERR_INVALID,
+                              "%s: dtype is %u, but must be 0 or %d (SEQSYNC_F32), %d "
+                              "(SEQSYNC_BF16) or %d (SEQSYNC_F16)",
+                              function, shape->dtype, SEQSYNC_F32, SEQSYNC_BF16, SEQSYNC_F16);
+    }
+    if (shape->softcap != 0 && !(shape->softcap >= SOFTCAP_MIN && shape->softcap <= SOFTCAP_MAX)) {
+        return attention_fail(SEQSYNC_ERR_INVALID, "%s: softcap is %g, but must be 0 or %g to %g",
+                              function, (double)shape->softcap, (double)SOFTCAP_MIN,
+                              (double)SOFTCAP_MAX);
+    }
+    for (int32_t head = 0; shape->alibi_slopes && head < shape->heads; head++) {
+        if (!isfinite(shape->alibi_slopes[head])) {
+            return attention_fail(SEQSYNC_ERR_INVALID,
+                                  "%s: alibi_slopes[%d] is %g, but must be finite", function, head,
+                                  (double)shape->alibi_slopes[head]);
+        }
+    }
+    return SEQSYNC_OK;
+}
+
+/* OMP_NUM_THREADS may be a list, whose first number is that of the outermost level. */
+static int32_t threads_given(void)
+{
+    const char *text = getenv("OMP_NUM_THREADS");
+    const long count = text ? strtol(text, NULL, 10) : 1;
+
+    return count < 1 ? 1 : count > THREADS_MAX ? THREADS_MAX : (int32_t)count;
+}
+
+static void attention_describe(struct seqsync_attention *attention,
+                               const struct seqsync_attention_shape *shape)
+{
+    struct scratch scratch;
+
+    attention->heads = shape->heads;
+    attention->heads_kv = shape->heads_kv;
+    attention->head_dim = shape->head_dim;
+    attention->value_dim = shape->value_dim ? shape->value_dim : shape->head_dim;
+    attention->dtype = shape->dtype ? shape->dtype : SEQSYNC_F32;
+    attention->threads = shape->threads ? shape->threads : threads_given();
+    attention->scale = shape->scale != 0 ? shape->scale : (float)(1 / sqrt(shape->head_dim));
+    attention->scale_log2 = (float)((double)attention->scale * M_LOG2E);
+    attention->softcap = shape->softcap;
+    attention->kernels = kernels_get();
+    if (attention->kernels == &kernels_portable && attention->threads > BLAS_CALLERS_MAX) {
+        attention->threads = BLAS_CALLERS_MAX;
+    }
+    attention->memory_bytes = scratch_init(&scratch, attention, /* memory= */ NULL);
 }
 
 int seqsync_attention_new(const struct seqsync_attention_shape *shape,
                           struct seqsync_attention **ret)
 {
-    struct seqsync_attention *attention;
     struct seqsync_attention_shape own;
-    void *memory;
+    char why[256];
 
-    if (!shape || !ret || !shape_read(&own, shape) || !shape_is_valid(&own)) {
-        return SEQSYNC_ERR_INVALID;
+    if (!shape || !ret) {
+        return attention_fail(SEQSYNC_ERR_INVALID, "%s: %s is NULL", __func__,
+                              shape ? "ret" : "shape");
     }
-    shape = &own;
-    attention = calloc(1, sizeof(*attention));
-    if (!attention) {
-        return SEQSYNC_ERR_NO_MEMORY;
+    if (!sized_read(SIZED_ATTENTION_SHAPE, &own, shape, why, sizeof(why))) {
+        return attention_fail(SEQSYNC_ERR_INVALID, "%s", why);
     }
-    attention->heads = shape->heads;
-    attention->heads_kv = shape->heads_kv;
-    attention->head_dim = shape->head_dim;
-    attention->scale = shape->scale != 0 ? shape->scale : (float)(1 / sqrt(shape->head_dim));
-    attention->scale_log2 = (float)((double)attention->scale * M_LOG2E);
-    attention->kernels = kernels_get();
-    attention->block_q = BLOCK_Q;
-    attention->block_k = BLOCK_K;
-    attention->stride = BLOCK_K + ALIGNMENT / sizeof(float);
-    attention->group = GROUP;
-    memory = aligned_alloc(ALIGNMENT, scratch_lay(attention, /* memory= */ NULL));
-    if (!memory) {
+    const int r = shape_check(__func__, &own);
+    if (r < 0) {
+        return r;
+    }
+    const size_t slope_bytes = own.alibi_slopes ? (size_t)own.heads * sizeof(float) : 0;
+    struct seqsync_attention *attention = calloc(1, sizeof(*attention) + slope_bytes);
+
+    if (attention) {
+        attention_describe(attention, &own);
+        attention->memory = aligned_alloc(POOL_ALIGNMENT, attention->memory_bytes);
+    }
+    if (!attention || !attention->memory) {
         free(attention);
-        return SEQSYNC_ERR_NO_MEMORY;
+        return attention_fail(SEQSYNC_ERR_NO_MEMORY, "%s: out of memory", __func__);
     }
-    (void)scratch_lay(attention, memory);
+    if (own.alibi_slopes) {
+        attention->alibi_slopes = memcpy(attention + 1, own.alibi_slopes, slope_bytes);
+    }
     *ret = attention;
     return SEQSYNC_OK;
 }
@@ -128,7 +177,7 @@ struct seqsync_attention *seqsync_attention_free(struct seqsync_attention *atten
 void seqsync_attention_forward_begin(struct seqsync_attention *attention, int64_t rows, float *o,
                                      int64_t q_stride, float *lse)
 {
-    size_t width = (size_t)attention->heads * (size_t)attention->head_dim;
+    size_t width = (size_t)attention->heads * (size_t)attention->value_dim;
 
     for (int64_t r = 0; r < rows; r++) {
         memset(o + r * q_stride, 0, width * sizeof(*o));
@@ -144,39 +193,15 @@ void seqsync_attention_backward_begin(struct seqsync_attention *attention, int64
 {
     for (int64_t r = 0; r < rows; r++) {
         for (int32_t head = 0; head < attention->heads; head++) {
-            int64_t at = r * q_stride + (int64_t)head * attention->head_dim;
+            int64_t at = r * q_stride + (int64_t)head * attention->value_dim;
             double sum = 0;
 
-            for (int32_t i = 0; i < attention->head_dim; i++) {
+            for (int32_t i = 0; i < attention->value_dim; i++) {
                 sum += (double)o[at + i] * (double)d_o[at + i];
             }
             delta[r * attention->heads + head] = (float)sum;
         }
     }
-}
-
-int strides_check(const struct seqsync_attention *attention, int64_t q_stride, int64_t kv_stride)
-{
-    /* BLAS takes strides as int. */
-    if (q_stride > INT_MAX || kv_stride > INT_MAX ||
-        q_stride < (int64_t)attention->heads * attention->head_dim ||
-        kv_stride < (int64_t)attention->heads_kv * attention->head_dim) {
-        return SEQSYNC_ERR_LAYOUT;
-    }
-    return SEQSYNC_OK;
-}
-
-int tile_check(const struct seqsync_attention *attention, const struct seqsync_tile *tile,
-               int64_t q_stride, int64_t kv_stride)
-{
-    if (!attention || !tile || tile->q_count < 1 || tile->k_count < 1 ||
-        tile->q_count > INT32_MAX || tile->k_count > INT32_MAX) {
-        return SEQSYNC_ERR_INVALID;
-    }
-    if (tile->q_first < 0 || tile->k_first < 0 || tile->q_row < 0) {
-        return SEQSYNC_ERR_INVALID;
-    }
-    return strides_check(attention, q_stride, kv_stride);
 }
 
 void seqsync_attention_init(void)

@@ -6,7 +6,7 @@
 
 #define KERNEL_NAME "avx2"
 #define KERNEL_TABLE kernels_avx2
-#define KERNEL_TARGET __attribute__((target("avx2,fma")))
+#define KERNEL_TARGET __attribute__((target("avx2,fma,f16c")))
 #define VEC_WIDTH 8
 
 typedef __m256 vec;
@@ -21,6 +21,10 @@ typedef __m256 vec;
 #define vec_max(a, b) _mm256_max_ps(a, b)
 #define vec_min(a, b) _mm256_min_ps(a, b)
 #define vec_exponent(t) _mm256_castsi256_ps(_mm256_slli_epi32(_mm256_castps_si256(t), 23))
+#define vec_div(a, b) _mm256_div_ps(a, b)
+#define vec_load_16(p) ((bits)_mm256_cvtepu16_epi32(_mm_loadu_si128(p)))
+#define vec_load_f16(p) _mm256_cvtph_ps(_mm_loadu_si128(p))
+#define vec_store_f16(p, x) _mm_storeu_si128(p, _mm256_cvtps_ph(x, _MM_FROUND_TO_NEAREST_INT))
 
 /* All ones in the first n lanes. */
 KERNEL_TARGET static inline __m256i vec_part(int64_t n)

@@ -26,6 +26,11 @@ typedef __m512 vec;
 #define vec_part_store(p, n, x) _mm512_mask_storeu_ps(p, vec_part(n), x)
 #define vec_reduce_max(x) _mm512_reduce_max_ps(x)
 #define vec_reduce_add(x) _mm512_reduce_add_ps(x)
+#define vec_div(a, b) _mm512_div_ps(a, b)
+#define vec_load_16(p) ((bits)_mm512_cvtepu16_epi32(_mm256_loadu_si256(p)))
+#define vec_load_f16(p) _mm512_cvtph_ps(_mm256_loadu_si256(p))
+#define vec_store_f16(p, x)                                                                        \
+    _mm256_storeu_si256(p, _mm512_maskz_cvtps_ph(0xffff, x, _MM_FROUND_TO_NEAREST_INT))
 
 #define TILE_VECTORS 4
 #include "client/attention/multiply_body.h"

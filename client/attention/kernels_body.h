@@ -9,6 +9,8 @@
 #include <math.h>
 #include <string.h>
 
+#include "client/attention/bits_body.h"
+
 #define EXP2_C1 0x1.62e42ap-1f
 #define EXP2_C2 0x1.ebf9bcp-3f
 #define EXP2_C3 0x1.c6b752p-5f
@@ -182,10 +184,12 @@ KERNEL_TARGET static void blend(float *out, float a, const float *add, float b, 
     }
 }
 
-const struct kernels KERNEL_TABLE = {
-    .name = KERNEL_NAME,
-    .multiply = multiply,
-    .softmax = softmax,
-    .softmax_gradient = softmax_gradient,
-    .blend = blend,
-};
+#include "client/attention/convert_body.h"
+#include "client/attention/options_body.h"
+
+#define KERNEL_FUNCTIONS                                                                           \
+    .multiply = multiply, .softmax = softmax, .softmax_gradient = softmax_gradient,                \
+    .adjust = adjust, .drop = drop, .options_gradient = options_gradient, .widen = widen,          \
+    .narrow = narrow, .blend = blend
+
+const struct kernels KERNEL_TABLE = {.name = KERNEL_NAME, KERNEL_FUNCTIONS};

@@ -46,6 +46,19 @@ static bool place_next(struct place *place)
     return true;
 }
 
+static int places_check(const char *function, const struct seqsync_attention *attention,
+                        int64_t q_stride, int64_t kv_stride)
+{
+    const int r = f32_check(function, attention, q_stride, kv_stride);
+
+    if (r == 0 && attention->alibi_slopes) {
+        return attention_fail(
+            SEQSYNC_ERR_INVALID,
+            "%s: shape.alibi_slopes must be NULL; temporal attention has no ALiBi", function);
+    }
+    return r;
+}
+
 int seqsync_attention_forward_places(struct seqsync_attention *attention,
                                      const struct seqsync_chunk *chunks, uint32_t chunk_count,
                                      const float *q, int64_t q_stride, const float *k,
@@ -53,10 +66,10 @@ int seqsync_attention_forward_places(struct seqsync_attention *attention,
 {
     struct place place = {.chunks = chunks, .chunk_count = chunk_count};
 
-    if (!attention || (chunk_count > 0 && (!chunks || !q || !k || !v || !o || !lse))) {
-        return SEQSYNC_ERR_INVALID;
+    int r = places_check(__func__, attention, q_stride, kv_stride);
+    if (r == 0 && chunk_count > 0) {
+        r = POINTERS_CHECK(__func__, "chunks q k v o lse", chunks, q, k, v, o, lse);
     }
-    int r = strides_check(attention, q_stride, kv_stride);
     while (r == 0 && place_next(&place)) {
         const int64_t at = place.row * q_stride, at_kv = place.row * kv_stride;
         const int64_t apart = place.apart * q_stride;
@@ -77,15 +90,18 @@ int seqsync_attention_backward_places(struct seqsync_attention *attention,
 {
     struct place place = {.chunks = chunks, .chunk_count = chunk_count};
 
-    if (!attention || (chunk_count > 0 &&
-                       (!chunks || !q || !o || !d_o || !k || !v || !lse || !dq || !dk || !dv))) {
-        return SEQSYNC_ERR_INVALID;
+    int r = places_check(__func__, attention, q_stride, kv_stride);
+    if (r == 0 && chunk_count > 0) {
+        r = POINTERS_CHECK(__func__, "chunks q o d_o k v lse dq dk dv", chunks, q, o, d_o, k, v,
+                           lse, dq, dk, dv);
     }
-    int r = strides_check(attention, q_stride, kv_stride);
+    if (r < 0) {
+        return r;
+    }
     /* No place has more rows than there are chunks. */
     float *delta = malloc(((size_t)chunk_count * (size_t)attention->heads + 1) * sizeof(*delta));
-    if (r == 0 && !delta) {
-        r = SEQSYNC_ERR_NO_MEMORY;
+    if (!delta) {
+        return attention_fail(SEQSYNC_ERR_NO_MEMORY, "%s: out of memory", __func__);
     }
     while (r == 0 && place_next(&place)) {
         const int64_t at = place.row * q_stride, at_kv = place.row * kv_stride;

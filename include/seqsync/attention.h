@@ -23,8 +23,34 @@
  * calls give the same bits on one machine. Accumulation is f32 or wider. What a mask hides is never
  * read into a result: NaN there stays there.
  *
+ * Options. With the global indices q and k of a pair and its query head h, the logit is
+ * x = scale * Q K^T, then softcap * tanh(x / softcap), then x - alibi_slopes[h] * |q - k|.
+ *
+ * Dropout follows the softmax, so lse does not depend on it. Kept weights are divided by
+ * 1 - dropout; dropout 1 gives zeros. The mask depends on seed, h, q and k alone. In unsigned
+ * arithmetic, with 64 bits in mix() (SplitMix64) and 32 bits in x:
+ *
+ *     mix(s, i): z = s + (i + 1) * 0x9e3779b97f4a7c15
+ *                z = (z ^ (z >> 30)) * 0xbf58476d1ce4e5b9
+ *                z = (z ^ (z >> 27)) * 0x94d049bb133111eb
+ *                return z ^ (z >> 31)
+ *     a, b = low and high 32 bits of mix(mix(seed, h), q)
+ *     x = a + k * 0x9e3779b9
+ *     x = (x ^ (x >> 16)) * 0x85ebca6b + b
+ *     x = (x ^ (x >> 13)) * 0xc2b2ae35
+ *     the pair is kept if (x >> 8) >= floor(dropout * 2^24), dropout being the f32 value
+ *
+ * bf16 and f16. Blocks are converted to f32 as they are read. Only the "avx512bf16" kernels (see
+ * seqsync_attention_kernels()) multiply in bf16: they round the softmax weights and their gradients
+ * to bf16 first, and treat subnormal numbers as 0.
+ *
  * Threads. Calls on different states may run on different threads; one state belongs to one thread
- * at a time. OpenBLAS must run with one thread per caller: seqsync_attention_init() asks for that.
+ * at a time. A tile is computed by up to shape.threads threads, the caller included, with the same
+ * bits for any count. The forward pass is divided by heads and blocks of up to 192 queries, the
+ * backward pass by heads and blocks of up to 256 keys; a small tile stays on the calling thread.
+ * The other threads belong to one pool for the process. They start when first needed, sleep
+ * between tiles, use the caller's floating-point mode, and are started again after fork().
+ * OpenBLAS must run with one thread per caller: seqsync_attention_init() asks for that.
  */
 #ifndef SEQSYNC_ATTENTION_H
 #define SEQSYNC_ATTENTION_H
@@ -44,15 +70,15 @@ struct seqsync_step; /* <seqsync/plan.h> */
 struct seqsync_attention;
 
 struct seqsync_attention_shape {
-    size_t size;       /* sizeof(struct seqsync_attention_shape) */
-    int32_t heads;     /* >= 1 */
-    int32_t heads_kv;  /* 1 .. heads */
-    int32_t head_dim;  /* 1 .. 1024 */
-    float scale;       /* of Q K^T; 0 means 1 / sqrt(head_dim) */
-    int32_t value_dim; /* of a head of V and O, 1 .. 1024; 0 means head_dim */
-    uint32_t dtype;    /* of Q, K, V, O and dO: SEQSYNC_F32 (or 0), _BF16 or _F16 */
-    int32_t threads;   /* 1 .. 1024; 0 means the number that the worker was given */
-    float softcap;     /* > 0: a scaled logit x becomes softcap * tanh(x / softcap); 0: none */
+    size_t size;               /* sizeof(struct seqsync_attention_shape) */
+    int32_t heads;             /* >= 1 */
+    int32_t heads_kv;          /* 1 .. heads */
+    int32_t head_dim;          /* 1 .. 1024 */
+    float scale;               /* of Q K^T; 0 means 1 / sqrt(head_dim) */
+    int32_t value_dim;         /* of a head of V and O, 1 .. 1024; 0 means head_dim */
+    uint32_t dtype;            /* of Q, K, V, O and dO: SEQSYNC_F32 (or 0), _BF16 or _F16 */
+    int32_t threads;           /* 1 .. 1024; 0 means OMP_NUM_THREADS, or 1 if that is not set */
+    float softcap;             /* 1e-10 .. 1e10, see Options above; 0: none */
     const float *alibi_slopes; /* [heads], copied: adds -slope * |q - k| after the cap; or NULL */
 };
 
@@ -92,7 +118,7 @@ const char *seqsync_attention_error(void);
 /*
  * The tensors of one tile, for every dtype and option. Rows are found as in
  * seqsync_attention_forward_tile() and seqsync_attention_backward_tile(). Everything that tiles add
- * to is f32.
+ * to is f32. Strides are in elements, and 0 means dense rows.
  */
 struct seqsync_attention_operands {
     size_t size; /* sizeof(struct seqsync_attention_operands) */
@@ -117,6 +143,11 @@ struct seqsync_attention_operands {
     int32_t single_head;
 };
 
+/*
+ * seqsync_attention_forward_tile() and seqsync_attention_backward_tile() for every dtype and
+ * option, with the same errors. SEQSYNC_ERR_INVALID also: dropout outside 0 .. 1, single_head
+ * outside 0 .. heads. Both passes need the same seed and dropout.
+ */
 int seqsync_attention_forward_operands(struct seqsync_attention *attention,
                                        const struct seqsync_tile *tile,
                                        const struct seqsync_attention_operands *operands);
@@ -173,8 +204,8 @@ int seqsync_attention_backward(struct seqsync_attention *attention, struct seqsy
                                uint32_t exchange, const float *q, const float *o, const float *d_o,
                                int64_t q_stride, const float *lse, float *dq, float *dk, float *dv);
 
-/* Clears o (rows x heads x head_dim, stride @q_stride) to 0 and lse to -INFINITY: the state before
- * any tile. */
+/* Clears o (f32, rows x heads x value_dim, stride @q_stride) to 0 and lse to -INFINITY: the state
+ * before any tile. */
 void seqsync_attention_forward_begin(struct seqsync_attention *attention, int64_t rows, float *o,
                                      int64_t q_stride, float *lse);
 
@@ -185,8 +216,12 @@ void seqsync_attention_forward_begin(struct seqsync_attention *attention, int64_
  * cleared to 0 counts as a key with logit 0, which every row then sees. Borrows everything during
  * the call.
  *
- * With nothing changed: SEQSYNC_ERR_INVALID: counts below 1 or above 2^31 - 1, a negative first
- * index or row, a NULL pointer; SEQSYNC_ERR_LAYOUT: a stride shorter than a row or above 2^31 - 1.
+ * Applies softcap, alibi_slopes and value_dim of the shape; a stride must fit the wider of its two
+ * tensors.
+ *
+ * With nothing changed: SEQSYNC_ERR_INVALID: a shape whose dtype is not f32, counts below 1 or
+ * above 2^31 - 1, a negative first index or row, a NULL pointer; SEQSYNC_ERR_LAYOUT: a stride
+ * shorter than a row or above 2^31 - 1.
  */
 int seqsync_attention_forward_tile(struct seqsync_attention *attention,
                                    const struct seqsync_tile *tile, const float *q,
@@ -195,7 +230,7 @@ int seqsync_attention_forward_tile(struct seqsync_attention *attention,
 
 /*
  * delta[row][head] = sum_d o * do, needed by every backward tile of those rows (FlashAttention-2,
- * algorithm 2, line 4).
+ * algorithm 2, line 4). o and d_o are f32, rows x heads x value_dim.
  */
 void seqsync_attention_backward_begin(struct seqsync_attention *attention, int64_t rows,
                                       const float *o, const float *d_o, int64_t q_stride,
@@ -218,7 +253,8 @@ int seqsync_attention_backward_tile(struct seqsync_attention *attention,
  * Temporal attention: each row of @chunks, which are those of seqsync_places_chunks() (places.h),
  * sees the rows of its place in all frames of its sequence. Writes o and lse, [rows][heads], whose
  * order is that of places, for the backward pass alone. Borrows everything during the call. Errors
- * as forward_tile; LAYOUT also: rows of a frame's own places have 2^31 elements or more together.
+ * as forward_tile; LAYOUT also: rows of a frame's own places have 2^31 elements or more together;
+ * INVALID also: a shape with alibi_slopes.
  */
 int seqsync_attention_forward_places(struct seqsync_attention *attention,
                                      const struct seqsync_chunk *chunks, uint32_t chunk_count,
