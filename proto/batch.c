@@ -4,6 +4,7 @@
 
 #define XXH_INLINE_ALL
 #include <stdbool.h>
+#include <stdlib.h>
 #include <string.h>
 #include <xxhash.h>
 
@@ -12,203 +13,54 @@
 #define BATCH_SEQUENCE_BYTES 25
 #define BATCH_SHAPE_BYTES 9
 #define BATCH_RECTANGLE_BYTES 16
+#define BATCH_BAND_BYTES 8u
+#define BATCH_HAS_BANDS (UINT32_C(1) << 31)
 
 _Static_assert(BATCH_BYTES_MAX >=
                    BATCH_HEAD_BYTES +
                        SEQSYNC_SEQUENCES_MAX *
                            (BATCH_SEQUENCE_BYTES + (SEQSYNC_SPACES_N - 2) * BATCH_SHAPE_BYTES) +
-                       SEQSYNC_RECTANGLES_MAX * BATCH_RECTANGLE_BYTES,
+                       SEQSYNC_RECTANGLES_MAX * (BATCH_RECTANGLE_BYTES + BATCH_BAND_BYTES),
                "the bound holds");
 _Static_assert(SEQSYNC_TOKENS_MAX <= UINT32_MAX, "numbers of tokens fit 4 bytes");
 
-/* What masks have between them. */
-struct batch_uses {
-    int64_t blocks;
-    int64_t rectangles;
-};
+const char batch_no_memory[] = "out of memory for the batch";
 
-static bool tokens_ok(int64_t tokens)
+/* Which optional lists there are: bit s for the masks of space s, and BATCH_HAS_BANDS. */
+static uint32_t lists_of(const struct seqsync_batch *batch)
 {
-    return tokens >= 0 && tokens <= SEQSYNC_TOKENS_MAX;
+    uint32_t lists = batch->bands != NULL && batch->rectangle_count > 0 ? BATCH_HAS_BANDS : 0;
+
+    for (uint32_t s = 0; s < SEQSYNC_SPACES_N; s++) {
+        lists |= (uint32_t)(batch->masks[s] != NULL) << s;
+    }
+    return lists;
 }
 
-/* The rectangles of one mask of a sequence of @tokens. Whether they overlap can be said only once
- * the whole list is in order. */
-static const char *rectangles_check(const struct seqsync_rectangle *rectangles, int64_t count,
-                                    int64_t tokens)
+static size_t mask_lists(uint32_t lists)
 {
-    for (int64_t i = 0; i < count; i++) {
-        const struct seqsync_rectangle *at = &rectangles[i];
-        const struct seqsync_rectangle *before = i > 0 ? &rectangles[i - 1] : NULL;
-        if (at->q_end > tokens || at->k_end > tokens) {
-            return "a rectangle lies outside its sequence";
-        }
-        if (before != NULL && (before->q_first > at->q_first ||
-                               (before->q_first == at->q_first && before->k_first > at->k_first))) {
-            return "rectangles do not ascend by q_first, equal ones by k_first";
-        }
-    }
-    for (int64_t i = 0; i < count; i++) {
-        const struct seqsync_rectangle *at = &rectangles[i];
-        for (int64_t j = i + 1; j < count && rectangles[j].q_first < at->q_end; j++) {
-            if (at->k_first < rectangles[j].k_end && rectangles[j].k_first < at->k_end) {
-                return "rectangles of one mask overlap";
-            }
-        }
-    }
-    return NULL;
+    return (size_t)__builtin_popcount(lists & ~BATCH_HAS_BANDS);
 }
 
-static const char *shape_check(const struct seqsync_batch *batch,
-                               const struct seqsync_mask_shape *shape, int64_t tokens,
-                               struct batch_uses *uses)
+static size_t length_of(const struct seqsync_batch *batch, uint32_t lists)
 {
-    if (shape->mask < SEQSYNC_MASK_FULL || shape->mask > SEQSYNC_MASK_LAST) {
-        return "a sequence's mask is none of enum seqsync_mask";
-    }
-    if (shape->reserved != 0) {
-        return "a reserved field of a sequence or its mask is not 0";
-    }
-    if (shape->mask == SEQSYNC_MASK_WINDOW) {
-        return tokens_ok(shape->window_left) && tokens_ok(shape->window_right)
-                   ? NULL
-                   : "a window must be 0 .. SEQSYNC_TOKENS_MAX on both sides";
-    }
-    if (shape->mask == SEQSYNC_MASK_BLOCKS || shape->mask == SEQSYNC_MASK_SPATIAL) {
-        if (!tokens_ok(shape->prefix_tokens) || !tokens_ok(shape->block_tokens) ||
-            shape->block_tokens == 0) {
-            return "a prefix must be 0 .. SEQSYNC_TOKENS_MAX, and a block 1 .. SEQSYNC_TOKENS_MAX";
-        }
-        /* Blocks of one token are cut by a band, and count for nothing. */
-        uses->blocks += shape->block_tokens > 1 ? tokens / shape->block_tokens + 1 : 0;
-        return shape->mask == SEQSYNC_MASK_BLOCKS || shape->prefix_tokens == 0
-                   ? NULL
-                   : "a prefix is given, but the mask is not SEQSYNC_MASK_BLOCKS";
-    }
-    if (shape->mask == SEQSYNC_MASK_RECTANGLES) {
-        if (!tokens_ok(shape->first_rectangle) || !tokens_ok(shape->rectangle_count) ||
-            shape->rectangle_count == 0 ||
-            shape->first_rectangle + shape->rectangle_count > batch->rectangle_count) {
-            return "a mask names rectangles that the batch does not have";
-        }
-        uses->rectangles += shape->rectangle_count;
-        if (uses->rectangles > SEQSYNC_RECTANGLES_USED_MAX) {
-            return "masks use more than SEQSYNC_RECTANGLES_USED_MAX rectangles in all";
-        }
-        return rectangles_check(&batch->rectangles[shape->first_rectangle], shape->rectangle_count,
-                                tokens);
-    }
-    return shape->window_left == 0 && shape->window_right == 0
-               ? NULL
-               : "a window is given, but the mask is not SEQSYNC_MASK_WINDOW";
+    return BATCH_HEAD_BYTES +
+           batch->sequence_count * (BATCH_SEQUENCE_BYTES + BATCH_SHAPE_BYTES * mask_lists(lists)) +
+           (size_t)batch->rectangle_count *
+               (BATCH_RECTANGLE_BYTES + ((lists & BATCH_HAS_BANDS) != 0 ? BATCH_BAND_BYTES : 0u));
 }
 
-static struct seqsync_mask_shape shape_of(const struct seqsync_sequence *sequence)
+size_t batch_bytes(const struct seqsync_batch *batch)
 {
-    return (struct seqsync_mask_shape){.window_left = sequence->window_left,
-                                       .window_right = sequence->window_right,
-                                       .mask = sequence->mask,
-                                       .reserved = sequence->reserved};
+    return length_of(batch, lists_of(batch));
 }
 
-static const char *sequence_check(const struct seqsync_batch *batch, uint32_t index,
-                                  struct batch_uses *uses)
+static int64_t band_clamp(int64_t side)
 {
-    const struct seqsync_sequence *sequence = &batch->sequences[index];
-    const struct seqsync_mask_shape own = shape_of(sequence);
-
-    if (!tokens_ok(sequence->tokens) || sequence->tokens == 0) {
-        return "a sequence's tokens must be 1 .. SEQSYNC_TOKENS_MAX";
-    }
-    if (!tokens_ok(sequence->context_tokens)) {
-        return "a sequence's context_tokens must be 0 .. SEQSYNC_TOKENS_MAX";
-    }
-    const char *why = shape_check(batch, &own, sequence->tokens, uses);
-    for (uint32_t s = 0; s < SEQSYNC_SPACES_N && why == NULL; s++) {
-        if (batch->masks[s] != NULL) {
-            why = shape_check(batch, &batch->masks[s][index], sequence->tokens, uses);
-        }
-    }
-    return why;
+    return side < -SEQSYNC_TOKENS_MAX  ? -SEQSYNC_TOKENS_MAX
+           : side > SEQSYNC_TOKENS_MAX ? SEQSYNC_TOKENS_MAX
+                                       : side;
 }
-
-/* The batch but for its sequences. */
-static const char *head_check(const struct seqsync_batch *batch)
-{
-    if (batch->size != sizeof(*batch)) {
-        return "batch size is not sizeof(struct seqsync_batch)";
-    }
-    if (batch->sequence_count < 1 || batch->sequence_count > SEQSYNC_SEQUENCES_MAX) {
-        return "sequence_count must be 1 .. SEQSYNC_SEQUENCES_MAX";
-    }
-    if (batch->placement > SEQSYNC_PLACE_LAST) {
-        return "placement is none of enum seqsync_placement";
-    }
-    if (batch->sequences == NULL) {
-        return "a batch without its sequences";
-    }
-    if (batch->masks[SEQSYNC_SPACE_TOKENS] != NULL || batch->masks[SEQSYNC_SPACE_CONTEXT] != NULL) {
-        return "masks[] is for SEQSYNC_SPACE_TOKENS_2 and _3: others have that of the sequence";
-    }
-    if (batch->rectangle_count > SEQSYNC_RECTANGLES_MAX ||
-        (batch->rectangle_count > 0 && batch->rectangles == NULL)) {
-        return "rectangle_count must be 0 .. SEQSYNC_RECTANGLES_MAX, with the rectangles there";
-    }
-    for (uint32_t i = 0; i < batch->rectangle_count; i++) {
-        const struct seqsync_rectangle *at = &batch->rectangles[i];
-        if (!tokens_ok(at->q_first) || !tokens_ok(at->q_end) || at->q_first >= at->q_end ||
-            !tokens_ok(at->k_first) || !tokens_ok(at->k_end) || at->k_first >= at->k_end) {
-            return "a rectangle is empty, or reaches beyond SEQSYNC_TOKENS_MAX";
-        }
-    }
-    return NULL;
-}
-
-const char *batch_check(const struct seqsync_batch *batch)
-{
-    int64_t tokens = 0, context = 0;
-    struct batch_uses uses = {0};
-    const char *why = head_check(batch);
-
-    if (why != NULL) {
-        return why;
-    }
-    for (uint32_t i = 0; i < batch->sequence_count; i++) {
-        why = sequence_check(batch, i, &uses);
-        if (why != NULL) {
-            return why;
-        }
-        tokens += batch->sequences[i].tokens;
-        context += batch->sequences[i].context_tokens;
-        if (tokens > SEQSYNC_TOKENS_MAX || context > SEQSYNC_TOKENS_MAX) {
-            return "a batch must not have more than SEQSYNC_TOKENS_MAX tokens";
-        }
-        if (uses.blocks > SEQSYNC_BLOCKS_MAX) {
-            return "a batch must not have more than SEQSYNC_BLOCKS_MAX blocks";
-        }
-    }
-    if (batch->context_role != SEQSYNC_SHARDED && batch->context_role != SEQSYNC_REPLICATED &&
-        !(batch->context_role == 0 && context == 0)) {
-        return "context_role must be SEQSYNC_SHARDED or SEQSYNC_REPLICATED";
-    }
-    return NULL;
-}
-
-const char *batch_check_exchanges(const struct seqsync_batch *batch,
-                                  const struct seqsync_exchange_shape *exchanges, uint32_t count)
-{
-    for (uint32_t i = 0; i < count; i++) {
-        const uint32_t space = exchanges[i].space;
-        if (space != SEQSYNC_SPACE_TOKENS && space != SEQSYNC_SPACE_CONTEXT &&
-            batch->masks[space] == NULL) {
-            return "an exchange is of SEQSYNC_SPACE_TOKENS_2 or _3, and the batch has no masks for "
-                   "that space";
-        }
-    }
-    return NULL;
-}
-
-/* ---- bytes ---- */
 
 static void shape_put(uint8_t **at, const struct seqsync_mask_shape *shape)
 {
@@ -228,23 +80,20 @@ static void shape_get(const uint8_t **at, struct seqsync_mask_shape *ret)
 size_t batch_encode(const struct seqsync_batch *batch, uint8_t *ret_bytes)
 {
     uint8_t *at = ret_bytes;
-    uint32_t spaces = 0;
+    const uint32_t lists = lists_of(batch);
 
-    for (uint32_t s = 0; s < SEQSYNC_SPACES_N; s++) {
-        spaces |= (uint32_t)(batch->masks[s] != NULL) << s;
-    }
     bytes_put(&at, BATCH_VERSION, 4);
     bytes_put(&at, batch->sequence_count, 4);
     bytes_put(&at, batch->placement, 4);
     /* A batch without context needs no role: one encoding for all who give none. */
     bytes_put(&at, batch->context_role != 0 ? batch->context_role : SEQSYNC_SHARDED, 4);
     bytes_put(&at, batch->rectangle_count, 4);
-    bytes_put(&at, spaces, 4);
+    bytes_put(&at, lists, 4);
     bytes_put(&at, batch->seed, 8);
     bytes_put(&at, batch->content_digest, 8);
     for (uint32_t i = 0; i < batch->sequence_count; i++) {
         const struct seqsync_sequence *sequence = &batch->sequences[i];
-        const struct seqsync_mask_shape own = shape_of(sequence);
+        const struct seqsync_mask_shape own = batch_shape_of(sequence);
         bytes_put(&at, (uint64_t)sequence->tokens, 4);
         bytes_put(&at, (uint64_t)sequence->context_tokens, 4);
         bytes_put(&at, sequence->sample_id, 8);
@@ -261,14 +110,36 @@ size_t batch_encode(const struct seqsync_batch *batch, uint8_t *ret_bytes)
         bytes_put(&at, (uint64_t)batch->rectangles[i].k_first, 4);
         bytes_put(&at, (uint64_t)batch->rectangles[i].k_end, 4);
     }
+    for (uint32_t i = 0; batch->bands != NULL && i < batch->rectangle_count; i++) {
+        bytes_put(&at, (uint64_t)band_clamp(batch->bands[i].low), 4);
+        bytes_put(&at, (uint64_t)band_clamp(batch->bands[i].high), 4);
+    }
     return (size_t)(at - ret_bytes);
 }
 
-/* What follows the head, whose counts have been checked against the length. */
-static void lists_get(const uint8_t *at, uint32_t spaces, struct batch_room *room,
-                      struct seqsync_batch *batch)
+void batch_room_clear(struct batch_room *room)
 {
-    for (uint32_t i = 0; i < batch->sequence_count; i++) {
+    free(room->sequences);
+    room->sequences = NULL;
+}
+
+/* What follows the head, whose counts have been checked against the length. */
+static const char *lists_get(const uint8_t *at, uint32_t lists, struct batch_room *room,
+                             struct seqsync_batch *batch)
+{
+    const size_t count = batch->sequence_count;
+    const size_t band_count = (lists & BATCH_HAS_BANDS) != 0 ? batch->rectangle_count : 0;
+
+    batch_room_clear(room);
+    room->sequences = malloc(count * sizeof(struct seqsync_sequence) +
+                             count * mask_lists(lists) * sizeof(struct seqsync_mask_shape) +
+                             batch->rectangle_count * sizeof(struct seqsync_rectangle) +
+                             band_count * sizeof(struct seqsync_band));
+    if (room->sequences == NULL) {
+        return batch_no_memory;
+    }
+    batch->sequences = room->sequences;
+    for (size_t i = 0; i < count; i++) {
         struct seqsync_sequence *sequence = &room->sequences[i];
         struct seqsync_mask_shape own;
         memset(sequence, 0, sizeof(*sequence));
@@ -280,26 +151,39 @@ static void lists_get(const uint8_t *at, uint32_t spaces, struct batch_room *roo
         sequence->window_right = own.window_right;
         sequence->mask = own.mask;
     }
+    struct seqsync_mask_shape *masks = (void *)(room->sequences + count);
     for (uint32_t s = 0; s < SEQSYNC_SPACES_N; s++) {
-        for (uint32_t i = 0; (spaces >> s & 1) != 0 && i < batch->sequence_count; i++) {
-            shape_get(&at, &room->masks[s][i]);
-            batch->masks[s] = room->masks[s];
+        batch->masks[s] = (lists >> s & 1) != 0 ? masks : NULL;
+        for (size_t i = 0; batch->masks[s] != NULL && i < count; i++) {
+            shape_get(&at, masks++);
         }
     }
+    struct seqsync_rectangle *rectangles = (void *)masks;
     for (uint32_t i = 0; i < batch->rectangle_count; i++) {
-        room->rectangles[i].q_first = (int64_t)bytes_get(&at, 4);
-        room->rectangles[i].q_end = (int64_t)bytes_get(&at, 4);
-        room->rectangles[i].k_first = (int64_t)bytes_get(&at, 4);
-        room->rectangles[i].k_end = (int64_t)bytes_get(&at, 4);
-        batch->rectangles = room->rectangles;
+        rectangles[i].q_first = (int64_t)bytes_get(&at, 4);
+        rectangles[i].q_end = (int64_t)bytes_get(&at, 4);
+        rectangles[i].k_first = (int64_t)bytes_get(&at, 4);
+        rectangles[i].k_end = (int64_t)bytes_get(&at, 4);
+        batch->rectangles = rectangles;
     }
+    struct seqsync_band *bands = (void *)(rectangles + batch->rectangle_count);
+    for (size_t i = 0; i < band_count; i++) {
+        bands[i].low = (int32_t)bytes_get(&at, 4);
+        bands[i].high = (int32_t)bytes_get(&at, 4);
+        batch->bands = bands;
+        if (bands[i].low != band_clamp(bands[i].low) ||
+            bands[i].high != band_clamp(bands[i].high)) {
+            return "an encoded band is not clamped";
+        }
+    }
+    return NULL;
 }
 
 const char *batch_decode(const uint8_t *bytes, size_t length, struct batch_room *room,
                          struct seqsync_batch *ret_batch)
 {
     const uint8_t *at = bytes;
-    struct seqsync_batch batch = {.size = sizeof(batch), .sequences = room->sequences};
+    struct seqsync_batch batch = {.size = sizeof(batch)};
 
     if (length < BATCH_HEAD_BYTES) {
         return "a batch is truncated";
@@ -311,23 +195,22 @@ const char *batch_decode(const uint8_t *bytes, size_t length, struct batch_room 
     batch.placement = (uint32_t)bytes_get(&at, 4);
     batch.context_role = (uint32_t)bytes_get(&at, 4);
     batch.rectangle_count = (uint32_t)bytes_get(&at, 4);
-    const uint32_t spaces = (uint32_t)bytes_get(&at, 4);
+    const uint32_t lists = (uint32_t)bytes_get(&at, 4);
     batch.seed = bytes_get(&at, 8);
     batch.content_digest = bytes_get(&at, 8);
-    if (spaces >> SEQSYNC_SPACES_N != 0) {
+    if ((lists & ~BATCH_HAS_BANDS) >> SEQSYNC_SPACES_N != 0) {
         return "a batch has masks of a space that there is not";
     }
-    if (batch.sequence_count > SEQSYNC_SEQUENCES_MAX ||
+    if (batch.sequence_count < 1 || batch.sequence_count > SEQSYNC_SEQUENCES_MAX ||
         batch.rectangle_count > SEQSYNC_RECTANGLES_MAX ||
-        length != BATCH_HEAD_BYTES +
-                      (size_t)batch.sequence_count *
-                          (BATCH_SEQUENCE_BYTES +
-                           BATCH_SHAPE_BYTES * (size_t)__builtin_popcount(spaces)) +
-                      (size_t)batch.rectangle_count * BATCH_RECTANGLE_BYTES) {
+        ((lists & BATCH_HAS_BANDS) != 0 && batch.rectangle_count == 0) ||
+        length != length_of(&batch, lists)) {
         return "a batch's length does not fit its sequence_count and rectangle_count";
     }
-    lists_get(at, spaces, room, &batch);
-    const char *why = batch_check(&batch);
+    const char *why = lists_get(at, lists, room, &batch);
+    if (why == NULL) {
+        why = batch_check(&batch, &room->why);
+    }
     if (why == NULL && batch.context_role == 0) {
         why = "an encoded batch without its context_role";
     }

@@ -8,31 +8,51 @@
 #include <seqsync/exchange.h>
 #include <seqsync/types.h>
 
-#define BATCH_BYTES_MAX (64 + SEQSYNC_SEQUENCES_MAX * (25 + 2 * 9) + SEQSYNC_RECTANGLES_MAX * 16)
+#define BATCH_BYTES_MAX (64 + SEQSYNC_SEQUENCES_MAX * (25 + 2 * 9) + SEQSYNC_RECTANGLES_MAX * 24)
 
-/* What a decoded batch points to. */
-struct batch_room {
-    struct seqsync_sequence sequences[SEQSYNC_SEQUENCES_MAX];
-    struct seqsync_mask_shape masks[SEQSYNC_SPACES_N][SEQSYNC_SEQUENCES_MAX];
-    struct seqsync_rectangle rectangles[SEQSYNC_RECTANGLES_MAX];
+/* An error message that names an argument, its value and the valid range. */
+struct batch_why {
+    char text[256];
 };
 
-/* NULL if the batch is within the limits of types.h, else a static sentence naming field and limit.
- */
-const char *batch_check(const struct seqsync_batch *batch);
+/* What a decoded batch points to. Starts as all zero; batch_room_clear() frees it. */
+struct batch_room {
+    struct seqsync_sequence *sequences; /* the other lists follow in the same allocation */
+    struct batch_why why;
+};
 
-/* NULL if @batch has masks for all that @exchanges see tokens through, else a static sentence. */
+void batch_room_clear(struct batch_room *room);
+
+static inline struct seqsync_mask_shape batch_shape_of(const struct seqsync_sequence *sequence)
+{
+    return (struct seqsync_mask_shape){.window_left = sequence->window_left,
+                                       .window_right = sequence->window_right,
+                                       .mask = sequence->mask,
+                                       .reserved = sequence->reserved};
+}
+
+/* NULL if the batch is within the limits of types.h, else the message, which is in @why. */
+const char *batch_check(const struct seqsync_batch *batch, struct batch_why *why);
+
+/* NULL if @batch has masks for all that @exchanges see tokens through, else as above. */
 const char *batch_check_exchanges(const struct seqsync_batch *batch,
-                                  const struct seqsync_exchange_shape *exchanges, uint32_t count);
+                                  const struct seqsync_exchange_shape *exchanges, uint32_t count,
+                                  struct batch_why *why);
 
-/* Encodes a checked batch into @ret_bytes[BATCH_BYTES_MAX]; the length. A context_role of 0 becomes
- * SEQSYNC_SHARDED, so that a decoded batch always has one. */
+/* Length of a checked batch's encoding, at most BATCH_BYTES_MAX. */
+size_t batch_bytes(const struct seqsync_batch *batch);
+
+/* Encodes a checked batch into @ret_bytes[batch_bytes()]; the length. A context_role of 0 becomes
+ * SEQSYNC_SHARDED, so that a decoded batch always has one. Bands are clamped to
+ * +-SEQSYNC_TOKENS_MAX, which changes no mask. */
 size_t batch_encode(const struct seqsync_batch *batch, uint8_t *ret_bytes);
 
+extern const char batch_no_memory[];
+
 /*
- * Decodes untrusted bytes: lists go to @room, which *ret_batch then points to. NULL, or a static
- * sentence saying what is wrong (truncated, trailing bytes, a limit). The result has passed
- * batch_check().
+ * Decodes untrusted bytes: lists replace those in @room, which *ret_batch then points to. NULL,
+ * batch_no_memory, or a sentence saying what is wrong (truncated, trailing bytes, a limit), which
+ * may be in @room. The result has passed batch_check().
  */
 const char *batch_decode(const uint8_t *bytes, size_t length, struct batch_room *room,
                          struct seqsync_batch *ret_batch);

@@ -103,19 +103,24 @@ static int gather(const struct gathering *gathering, void *ret)
     return r;
 }
 
-static const char *gathering_fault(const struct gathering *gathering, const void *ret)
+static int gathering_check(const struct gathering *gathering, const void *ret)
 {
-    const struct seqsync_session *session = gathering->step->session;
+    struct seqsync_session *session = gathering->step->session;
 
     if (gathering->width < 1 || gathering->width > INT32_MAX) {
-        return "rows without elements, or with too many";
+        return seqsync__fail(session, SEQSYNC_ERR_INVALID,
+                             "width is %lld, but must be from 1 to %d", (long long)gathering->width,
+                             INT32_MAX);
     }
     if (gathering->root < -1 || gathering->root >= session->world_size) {
-        return "rows are gathered for a rank that there is not";
+        return seqsync__fail(session, SEQSYNC_ERR_INVALID,
+                             "root is %d, but must be from 0 to %d, or -1 for all ranks",
+                             gathering->root, session->world_size - 1);
     }
     return ret == NULL && (gathering->root < 0 || gathering->root == session->rank)
-               ? "no memory for the rows of all ranks is given"
-               : NULL;
+               ? seqsync__fail(session, SEQSYNC_ERR_INVALID,
+                               "ret is NULL, but this rank receives the rows of all ranks")
+               : 0;
 }
 
 int seqsync_step_gather(struct seqsync_step *step, int32_t root, const void *rows, int64_t width,
@@ -123,11 +128,8 @@ int seqsync_step_gather(struct seqsync_step *step, int32_t root, const void *row
 {
     struct gathering gathering = {step, root, rows, width, dtype, NULL};
     int r = seqsync__step_check(step);
-    const char *fault = r == 0 ? gathering_fault(&gathering, ret) : NULL;
 
-    if (fault != NULL) {
-        r = seqsync__fail(step->session, SEQSYNC_ERR_INVALID, "%s", fault);
-    }
+    r = r != 0 ? r : gathering_check(&gathering, ret);
     r = r != 0 ? r : seqsync__holders_ask(step);
     if (r != 0) {
         return r;

@@ -57,8 +57,9 @@ struct seqsync_step {
     bool open;
     uint64_t number;
     struct seqsync__map part_map;
-    struct part part;
-    uint32_t local; /* our place among the local ranks */
+    struct part part;                   /* empty once the step has ended */
+    struct seqsync_sequence *sequences; /* of its batch; kept until the next step begins */
+    uint32_t local;                     /* our place among the local ranks */
     struct arena_rank rank_layouts[SEQSYNC_LOCAL_RANKS_MAX];
     struct arena_inbox inbox_layout;
     bool kv_published[SEQSYNC_EXCHANGES_MAX];
@@ -156,7 +157,6 @@ struct seqsync_session {
     bool short_off;                                         /* by the environment */
     uint64_t looked_ns;   /* when the short way last looked at the socket */
     uint64_t step_number; /* last one begun */
-    struct seqsync_sequence sequences[SEQSYNC_SEQUENCES_MAX]; /* of its batch */
     struct seqsync_step step;
     struct seqsync_buffer *buffers;
     struct seqsync_buffer *changing[2]; /* of these: what leaves and what arrives, for heads.c and

@@ -18,9 +18,12 @@ int seqsync__step_check(struct seqsync_step *step)
     return step->open ? 0 : seqsync__fail(step->session, SEQSYNC_ERR_INVALID, "the step has ended");
 }
 
-void seqsync__step_close(struct seqsync_step *step)
+/* The part is emptied, so that queries do not follow its pointers into unmapped memory. */
+static void step_end(struct seqsync_step *step)
 {
     step->open = false;
+    step->part = (struct part){.seed = step->part.seed, .plan_digest = step->part.plan_digest};
+    memset(step->by_heads, 0, sizeof(step->by_heads));
     seqsync__map_close(&step->part_map);
     seqsync__holders_free(&step->holders);
     while (step->shares != NULL) {
@@ -35,7 +38,16 @@ void seqsync__step_close(struct seqsync_step *step)
     }
 }
 
+void seqsync__step_close(struct seqsync_step *step)
+{
+    step_end(step);
+    free(step->sequences);
+    step->sequences = NULL;
+}
+
 /* ---- begin ---- */
+
+static const char no_batch[] = "batch is NULL, but must point to a struct seqsync_batch";
 
 /* Maps new arenas and inbox, if the daemon made some. */
 static const char *step_map_arenas(struct seqsync_session *session,
@@ -134,52 +146,36 @@ static const char *step_open(struct seqsync_step *step, const Seqsync__Worker__S
 }
 
 /*
- * Gives @batch the masks that the model has, those of exchanges with a window. @ret[sequence_count]
- * for each space, which the batch then points to. NULL, or what is wrong.
+ * Gives @batch the masks that the model has, those of exchanges with a window. The caller frees
+ * @ret[space], which the batch then points to. NULL, or what is wrong.
  */
 static const char *add_windows(const struct seqsync_session *session, struct seqsync_batch *batch,
-                               struct seqsync_mask_shape *ret)
+                               struct seqsync_mask_shape **ret, struct batch_why *why)
 {
     for (uint32_t e = 0; e < session->schema.exchange_count; e++) {
         const struct seqsync_exchange_shape *shape = &session->exchanges[e];
-        struct seqsync_mask_shape *masks = ret + (size_t)shape->space * batch->sequence_count;
-        if (shape->window_left + shape->window_right == 0 || batch->masks[shape->space] == masks) {
+        if (shape->window_left + shape->window_right == 0 || ret[shape->space] != NULL) {
             continue;
         }
         if (batch->masks[shape->space] != NULL) {
-            return "a batch has masks of a space whose exchanges have a window";
+            snprintf(why->text, sizeof(why->text),
+                     "batch.masks[%u] is set, but must be NULL: exchange %u of that space has a "
+                     "window (window_left %u, window_right %u)",
+                     shape->space, e, shape->window_left, shape->window_right);
+            return why->text;
+        }
+        struct seqsync_mask_shape *masks = malloc(batch->sequence_count * sizeof(*masks));
+        if (masks == NULL) {
+            return seqsync__out_of_memory;
         }
         for (uint32_t s = 0; s < batch->sequence_count; s++) {
             masks[s] = (struct seqsync_mask_shape){.window_left = shape->window_left,
                                                    .window_right = shape->window_right,
                                                    .mask = SEQSYNC_MASK_WINDOW};
         }
-        batch->masks[shape->space] = masks;
+        batch->masks[shape->space] = ret[shape->space] = masks;
     }
     return NULL;
-}
-
-/* The batch as it is sent: checked, with its masks. *ret_length bytes. */
-static const char *encode_batch(const struct seqsync_session *session,
-                                const struct seqsync_batch *batch, uint8_t *ret, size_t *ret_length)
-{
-    const char *why = batch_check(batch);
-
-    if (why != NULL) {
-        return why;
-    }
-    struct seqsync_batch whole = *batch;
-    struct seqsync_mask_shape *masks =
-        calloc((size_t)SEQSYNC_SPACES_N * batch->sequence_count, sizeof(*masks));
-    why = masks != NULL ? add_windows(session, &whole, masks) : seqsync__out_of_memory;
-    why = why != NULL ? why
-                      : batch_check_exchanges(&whole, session->schema.exchanges,
-                                              session->schema.exchange_count);
-    if (why == NULL) {
-        *ret_length = batch_encode(&whole, ret);
-    }
-    free(masks);
-    return why;
 }
 
 static int fail_batch(struct seqsync_session *session, const char *why)
@@ -190,6 +186,32 @@ static int fail_batch(struct seqsync_session *session, const char *why)
                          why);
 }
 
+/* The batch as it is sent: checked, with its masks. On success the caller frees ret->data. */
+static int encode_batch(struct seqsync_session *session, const struct seqsync_batch *batch,
+                        ProtobufCBinaryData *ret)
+{
+    struct seqsync_mask_shape *windows[SEQSYNC_SPACES_N] = {NULL};
+    struct seqsync_batch whole = *batch;
+    struct batch_why text;
+    const char *why = batch_check(batch, &text);
+
+    why = why != NULL ? why : add_windows(session, &whole, windows, &text);
+    why = why != NULL ? why
+                      : batch_check_exchanges(&whole, session->schema.exchanges,
+                                              session->schema.exchange_count, &text);
+    if (why == NULL) {
+        ret->data = malloc(batch_bytes(&whole));
+        why = ret->data != NULL ? NULL : seqsync__out_of_memory;
+    }
+    if (why == NULL) {
+        ret->len = batch_encode(&whole, ret->data);
+    }
+    for (uint32_t s = 0; s < SEQSYNC_SPACES_N; s++) {
+        free(windows[s]);
+    }
+    return why != NULL ? fail_batch(session, why) : 0;
+}
+
 int seqsync_step_begin(struct seqsync_session *session, const struct seqsync_batch *batch,
                        struct seqsync_step **ret)
 {
@@ -198,7 +220,6 @@ int seqsync_step_begin(struct seqsync_session *session, const struct seqsync_bat
     Seqsync__Worker__DaemonMessage *answer;
     struct seqsync__fds fds;
     struct seqsync_step *step;
-    uint8_t bytes[BATCH_BYTES_MAX];
     char what[32];
     int r = seqsync__check(session);
 
@@ -214,38 +235,49 @@ int seqsync_step_begin(struct seqsync_session *session, const struct seqsync_bat
                              "the last step is still open: commit it first");
     }
     if (batch == NULL || ret == NULL) {
-        return fail_batch(session, "no batch, or nowhere to put the step");
+        return fail_batch(
+            session,
+            batch == NULL ? no_batch : "ret is NULL, but must point to where the step is returned");
     }
     struct seqsync_batch own;
     if (!sized_read(SIZED_BATCH, &own, batch, session->text, sizeof(session->text))) {
         return SEQSYNC_ERR_INVALID;
     }
     batch = &own;
-    size_t length = 0;
-    const char *why = encode_batch(session, batch, bytes, &length);
-    if (why != NULL) {
-        return fail_batch(session, why);
+    r = encode_batch(session, batch, &begin.batch);
+    if (r != 0) {
+        return r;
     }
+    struct seqsync_sequence *sequences = malloc(batch->sequence_count * sizeof(*sequences));
+    if (sequences == NULL) {
+        free(begin.batch.data);
+        return fail_batch(session, seqsync__out_of_memory);
+    }
+    memcpy(sequences, batch->sequences, batch->sequence_count * sizeof(*sequences));
+    free(step->sequences); /* only now: they may be the batch's */
     memset(step, 0, sizeof(*step));
+    step->sequences = sequences;
     step->session = session;
     step->number = session->step_number + 1;
     step->local = session->local_rank;
     for (uint32_t slot = 0; slot < ARENA_RETURN_SLOTS; slot++) {
         step->slot_user[slot] = -1;
     }
-    memcpy(session->sequences, batch->sequences, batch->sequence_count * sizeof(*batch->sequences));
     begin.step = step->number;
-    begin.batch = (ProtobufCBinaryData){.len = length, .data = bytes};
     message.body_case = SEQSYNC__WORKER__WORKER_MESSAGE__BODY_BEGIN;
     message.begin = &begin;
     const uint64_t start_ns = seqsync__now_ns();
     r = seqsync__call(session, &message, SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_STEP_START, false,
                       &answer, &fds);
     session->counters.wait_ns += seqsync__now_ns() - start_ns;
+    free(begin.batch.data);
     if (r != 0) {
         return r;
     }
-    why = step_open(step, answer->step_start, &fds);
+    const char *why = step_open(step, answer->step_start, &fds);
+    if (why == NULL && step->part.sequence_count != batch->sequence_count) {
+        why = "the plan has another number of sequences than the batch";
+    }
     seqsync__fds_close(&fds);
     if (why != NULL) {
         seqsync__step_close(step);
@@ -263,8 +295,7 @@ int seqsync_step_announce(struct seqsync_session *session, const struct seqsync_
 {
     Seqsync__Worker__WorkerMessage message = SEQSYNC__WORKER__WORKER_MESSAGE__INIT;
     Seqsync__Worker__Announce announce = SEQSYNC__WORKER__ANNOUNCE__INIT;
-    uint8_t bytes[BATCH_BYTES_MAX];
-    const int r = seqsync__check(session);
+    int r = seqsync__check(session);
 
     if (r != 0) {
         return r;
@@ -273,21 +304,21 @@ int seqsync_step_announce(struct seqsync_session *session, const struct seqsync_
         return seqsync__fail_unregistered(session);
     }
     if (batch == NULL) {
-        return fail_batch(session, "no batch");
+        return fail_batch(session, no_batch);
     }
     struct seqsync_batch own;
     if (!sized_read(SIZED_BATCH, &own, batch, session->text, sizeof(session->text))) {
         return SEQSYNC_ERR_INVALID;
     }
-    size_t length = 0;
-    const char *why = encode_batch(session, &own, bytes, &length);
-    if (why != NULL) {
-        return fail_batch(session, why);
+    r = encode_batch(session, &own, &announce.batch);
+    if (r != 0) {
+        return r;
     }
-    announce.batch = (ProtobufCBinaryData){.len = length, .data = bytes};
     message.body_case = SEQSYNC__WORKER__WORKER_MESSAGE__BODY_ANNOUNCE;
     message.announce = &announce;
-    return seqsync__send(session, &message);
+    r = seqsync__send(session, &message);
+    free(announce.batch.data);
+    return r;
 }
 
 /* ---- commit ---- */
@@ -315,7 +346,9 @@ int seqsync_step_commit(struct seqsync_step *step, const struct seqsync_attestat
     }
     if (attestation != NULL && (attestation->tokens < 0 || attestation->area < -1)) {
         return seqsync__fail(session, SEQSYNC_ERR_INVALID,
-                             "attestation.tokens or area is not possible");
+                             "attestation.tokens is %lld and attestation.area is %lld, but they "
+                             "must be at least 0 and at least -1",
+                             (long long)attestation->tokens, (long long)attestation->area);
     }
     r = seqsync__short_settle(step);
     if (r != 0) {
@@ -357,94 +390,110 @@ int seqsync_step_commit(struct seqsync_step *step, const struct seqsync_attestat
     if (r == 0 && ret_skip != NULL) {
         *ret_skip = answer->committed->skip ? 1 : 0;
     }
-    seqsync__step_close(step);
+    step_end(step);
     return r;
 }
 
 /* ---- queries ---- */
 
+static const struct part_space *space_of(const struct seqsync_step *step, enum seqsync_space space)
+{
+    static const struct part_space empty;
+
+    return step != NULL && (uint32_t)space < SEQSYNC_SPACES_N ? &step->part.spaces[space] : &empty;
+}
+
+static void put_count(uint32_t *ret_count, uint32_t count)
+{
+    if (ret_count != NULL) {
+        *ret_count = count;
+    }
+}
+
 uint64_t seqsync_step_number(const struct seqsync_step *step)
 {
-    return step->number;
+    return step != NULL ? step->number : 0;
 }
 
 uint64_t seqsync_step_seed(const struct seqsync_step *step)
 {
-    return step->part.seed;
+    return step != NULL ? step->part.seed : 0;
 }
 
 const char *seqsync_step_strategy(const struct seqsync_step *step)
 {
-    return step->strategy;
+    return step != NULL ? step->strategy : "";
 }
 
 double seqsync_step_predicted_seconds(const struct seqsync_step *step)
 {
-    return step->predicted_seconds;
+    return step != NULL ? step->predicted_seconds : 0;
 }
 
 uint64_t seqsync_step_plan_digest(const struct seqsync_step *step)
 {
-    return step->part.plan_digest;
+    return step != NULL ? step->part.plan_digest : 0;
 }
 
 int64_t seqsync_step_rows(const struct seqsync_step *step, enum seqsync_space space)
 {
-    return step->part.spaces[space].rows;
+    return space_of(step, space)->rows;
 }
 
 int64_t seqsync_step_total(const struct seqsync_step *step, enum seqsync_space space)
 {
-    return step->part.spaces[space].total;
+    return space_of(step, space)->total;
 }
 
 int64_t seqsync_step_area(const struct seqsync_step *step, enum seqsync_space space)
 {
-    return step->part.spaces[space].area;
+    return space_of(step, space)->area;
 }
 
 const struct seqsync_sequence *seqsync_step_sequences(const struct seqsync_step *step,
                                                       uint32_t *ret_count)
 {
-    *ret_count = step->part.sequence_count;
-    return step->session->sequences;
+    const bool is_open = step != NULL && step->open;
+
+    put_count(ret_count, is_open ? step->part.sequence_count : 0);
+    return is_open ? step->sequences : NULL;
 }
 
 uint32_t seqsync_step_turns(const struct seqsync_step *step)
 {
-    return step->part.turns;
+    return step != NULL ? step->part.turns : 0;
 }
 
 int64_t seqsync_step_return_rows(const struct seqsync_step *step, enum seqsync_space space)
 {
-    return step->part.spaces[space].return_rows;
+    return space_of(step, space)->return_rows;
 }
 
 const struct seqsync_chunk *seqsync_step_chunks(const struct seqsync_step *step,
                                                 enum seqsync_space space, uint32_t *ret_count)
 {
-    *ret_count = step->part.spaces[space].chunk_count;
-    return step->part.spaces[space].chunks;
+    put_count(ret_count, space_of(step, space)->chunk_count);
+    return space_of(step, space)->chunks;
 }
 
 const struct seqsync_tile *seqsync_step_tiles(const struct seqsync_step *step,
                                               enum seqsync_space space, uint32_t *ret_count)
 {
-    *ret_count = step->part.spaces[space].tile_count;
-    return step->part.spaces[space].tiles;
+    put_count(ret_count, space_of(step, space)->tile_count);
+    return space_of(step, space)->tiles;
 }
 
 const struct seqsync_source *seqsync_step_sources(const struct seqsync_step *step,
                                                   enum seqsync_space space, uint32_t *ret_count)
 {
-    *ret_count = step->part.spaces[space].source_count;
-    return step->part.spaces[space].sources;
+    put_count(ret_count, space_of(step, space)->source_count);
+    return space_of(step, space)->sources;
 }
 
 void seqsync_step_indices(const struct seqsync_step *step, int64_t *global, int64_t *position,
                           uint32_t *sequence, int64_t *label)
 {
-    const struct part_space *space = &step->part.spaces[SEQSYNC_SPACE_TOKENS];
+    const struct part_space *space = space_of(step, SEQSYNC_SPACE_TOKENS);
 
     for (uint32_t c = 0; c < space->chunk_count; c++) {
         const struct seqsync_chunk *chunk = &space->chunks[c];

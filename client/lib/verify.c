@@ -9,6 +9,10 @@
 #include <stdlib.h>
 #include <string.h>
 
+/* Zigzag over all ranks would cut more sequences into too many tiles. Over groups of four ranks it
+ * still cuts every one of them. */
+#define ZIGZAG_SEQUENCES_MAX 2048
+
 /* What the first pass found, by bucket. */
 struct reference {
     void *means[SEQSYNC_BUCKETS_MAX]; /* NULL: no contribution */
@@ -153,7 +157,10 @@ int seqsync_verify(struct seqsync_session *session, const struct seqsync_batch *
     int r = seqsync__check(session);
 
     if (r == 0 && (batch == NULL || pass == NULL || ret == NULL)) {
-        r = seqsync__fail(session, SEQSYNC_ERR_INVALID, "no batch, no pass, or no verdict");
+        r = seqsync__fail(session, SEQSYNC_ERR_INVALID, "%s is NULL, but must be given",
+                          batch == NULL  ? "batch"
+                          : pass == NULL ? "pass"
+                                         : "ret");
     }
     if (r != 0) {
         return r;
@@ -164,7 +171,8 @@ int seqsync_verify(struct seqsync_session *session, const struct seqsync_batch *
     }
     placed.placement = SEQSYNC_PLACE_WHOLE;
     r = run_pass(session, &placed, pass, context, &reference, NULL);
-    placed.placement = SEQSYNC_PLACE_ZIGZAG;
+    placed.placement = placed.sequence_count <= ZIGZAG_SEQUENCES_MAX ? SEQSYNC_PLACE_ZIGZAG
+                                                                     : SEQSYNC_PLACE_GROUPS_OF_4;
     r = r != 0 ? r : run_pass(session, &placed, pass, context, &reference, ret);
     for (uint32_t b = 0; b < SEQSYNC_BUCKETS_MAX; b++) {
         free(reference.means[b]);

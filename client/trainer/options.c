@@ -372,7 +372,7 @@ static const char *video_fault(struct options *options)
         return "--attention spatial-temporal has masks of its own: leave --mask out";
     }
     if (sequences > SEQSYNC_SEQUENCES_MAX || tokens > SEQSYNC_TOKENS_MAX) {
-        return "a batch may have at most 2048 sequences and 2^28 tokens: use fewer frames or a "
+        return "a batch may have at most 65536 sequences and 2^28 tokens: use fewer frames or a "
                "smaller size";
     }
     return NULL;

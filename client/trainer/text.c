@@ -47,7 +47,8 @@ static int text_init(struct trainer *trainer)
         return trainer_fail_errno(trainer, -ENOMEM, "make room for the batch", "memory");
     }
     trainer->longest = (struct grid){.t = trainer->options->tokens, .h = 1, .w = 1};
-    return trainer_sequences_make(trainer, SEQSYNC_SEQUENCES_MAX);
+    return trainer_sequences_make(trainer, tokens < SEQSYNC_SEQUENCES_MAX ? (uint32_t)tokens
+                                                                          : SEQSYNC_SEQUENCES_MAX);
 }
 
 static void text_deinit(struct trainer *trainer)

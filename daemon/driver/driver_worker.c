@@ -445,7 +445,9 @@ static void recv_begin(struct driver *driver, struct driver_worker *worker,
     }
     const char *why = job_set_batch(job, message->batch.data, message->batch.len);
     if (why != NULL) {
-        driver_worker_violation(driver, worker, SEQSYNC_ERR_INVALID, why);
+        driver_worker_violation(
+            driver, worker, why == batch_no_memory ? SEQSYNC_ERR_NO_MEMORY : SEQSYNC_ERR_INVALID,
+            why);
         return;
     }
     driver_feed(driver, &(struct event){.kind = EVENT_WORKER_BEGIN,

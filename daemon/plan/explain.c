@@ -30,18 +30,19 @@ void explain_ranks(const struct plan *plan, uint32_t space, int64_t row_bytes,
 int64_t explain_tiles(const struct plan *plan)
 {
     const struct seqsync_batch batch = plan_batch(plan);
-    int64_t pieces[SEQSYNC_SEQUENCES_MAX] = {0}, tiles = 0;
+    int64_t tiles = 0;
 
     for (uint32_t r = 0; r < plan->rank_count; r++) {
         const struct plan_part *part = &plan->spaces[SEQSYNC_SPACE_TOKENS].parts[r];
         for (uint32_t c = 0; c < part->chunk_count; c++) {
-            pieces[part->chunks[c].sequence]++;
-        }
-    }
-    for (uint32_t space = 0; space < SEQSYNC_SPACES_N; space++) {
-        for (uint32_t s = 0; geometry_has(&batch, space) && s < plan->sequence_count; s++) {
-            const struct sight sight = geometry_sight(&batch, space, s);
-            tiles += geometry_tiles(&sight, pieces[s], pieces[s]);
+            /* The last chunk of a sequence tells how many it has. */
+            const struct seqsync_chunk *last = &part->chunks[c];
+            for (uint32_t space = 0; last->next_rank < 0 && space < SEQSYNC_SPACES_N; space++) {
+                if (geometry_has(&batch, space)) {
+                    const struct sight sight = geometry_sight(&batch, space, last->sequence);
+                    tiles += geometry_tiles(&sight, last->turn + 1, last->turn + 1);
+                }
+            }
         }
     }
     return tiles;
@@ -69,6 +70,7 @@ uint64_t explain_bytes(const struct plan *plan)
                      plan->loan_count * sizeof(*plan->loans) +
                      plan->node_count * sizeof(*plan->spared_rows) +
                      plan->rectangle_count * sizeof(*plan->rectangles) +
+                     (plan->bands ? plan->rectangle_count * sizeof(*plan->bands) : 0) +
                      plan->rank_count * sizeof(*plan->rank_nodes);
 
     for (uint32_t s = 0; s < SEQSYNC_SPACES_N; s++) {

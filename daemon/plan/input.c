@@ -1,16 +1,20 @@
 /* Which batches and rank tables are legal: of batches, those that proto/batch.h lets pass, and that
  * are not cut into too many tiles. */
 #include <float.h>
+#include <inttypes.h>
 #include <stdbool.h>
+#include <stdio.h>
 
 #include "daemon/plan/placement/placement.h"
 #include "daemon/plan/planner.h"
 
 /* The sentences below name limits by their numbers. */
 _Static_assert(SEQSYNC_TOKENS_MAX == 268435456, "tokens");
-_Static_assert(SEQSYNC_SEQUENCES_MAX == 2048, "sequences");
+_Static_assert(SEQSYNC_SEQUENCES_MAX == 65536, "sequences");
 _Static_assert(SEQSYNC_BLOCKS_MAX == 4194304, "blocks");
-_Static_assert(SEQSYNC_RECTANGLES_MAX == 1024 && SEQSYNC_RECTANGLES_USED_MAX == 4096, "rectangles");
+_Static_assert(SEQSYNC_RECTANGLES_MAX == 262144 && SEQSYNC_RECTANGLES_USED_MAX == 524288 &&
+                   SEQSYNC_RECTANGLES_PER_MASK_MAX == 1024,
+               "rectangles");
 _Static_assert(SEQSYNC_RANKS_MAX == 1024, "ranks");
 _Static_assert(SEQSYNC_NODES_MAX == 1024, "nodes");
 _Static_assert(SEQSYNC_LOCAL_RANKS_MAX == 64, "local ranks");
@@ -18,6 +22,10 @@ _Static_assert(PLAN_TILES_MAX == 16777216, "tiles");
 _Static_assert(PLAN_SPEED_MAX == 1048576, "speed");
 _Static_assert(PLAN_TOKEN_WORK_MAX == 16777216, "work");
 _Static_assert(PLAN_LAYERS_MAX == 4096 && PLAN_HEADS_MAX == 4096, "model");
+
+static const char too_many_tiles[] =
+    "the batch would be cut into more than 16777216 tiles: use contiguous or automatic "
+    "placement, fewer sequences or fewer ranks";
 
 /* What masks have between them. */
 struct uses {
@@ -86,9 +94,12 @@ static const char *check_shape(const struct seqsync_batch *batch,
             shape->first_rectangle + shape->rectangle_count > batch->rectangle_count) {
             return "first_rectangle and rectangle_count must name rectangles of the batch";
         }
+        if (shape->rectangle_count > SEQSYNC_RECTANGLES_PER_MASK_MAX) {
+            return "rectangle_count of a mask must be at most 1024";
+        }
         uses->rectangles += shape->rectangle_count;
         if (uses->rectangles > SEQSYNC_RECTANGLES_USED_MAX) {
-            return "masks of the batch must use at most 4096 rectangles in all";
+            return "masks of the batch must use at most 524288 rectangles in all";
         }
         return check_rectangles(&batch->rectangles[shape->first_rectangle], shape->rectangle_count,
                                 tokens);
@@ -132,7 +143,7 @@ static const char *check_lists(const struct seqsync_batch *batch)
     }
     if (!batch->sequences || batch->sequence_count < 1 ||
         batch->sequence_count > SEQSYNC_SEQUENCES_MAX) {
-        return "sequence_count of the batch must be 1 to 2048";
+        return "sequence_count of the batch must be 1 to 65536";
     }
     if (batch->placement > SEQSYNC_PLACE_LAST) {
         return "placement of the batch must be auto, contiguous, zigzag, searched, whole, "
@@ -143,13 +154,18 @@ static const char *check_lists(const struct seqsync_batch *batch)
     }
     if (batch->rectangle_count > SEQSYNC_RECTANGLES_MAX ||
         (batch->rectangle_count > 0 && !batch->rectangles)) {
-        return "rectangle_count of the batch must be 0 to 1024, and they must be there";
+        return "rectangle_count of the batch must be 0 to 262144, and they must be there";
     }
     for (uint32_t i = 0; i < batch->rectangle_count; i++) {
         const struct seqsync_rectangle *at = &batch->rectangles[i];
         if (at->q_first < 0 || at->q_first >= at->q_end || at->q_end > SEQSYNC_TOKENS_MAX ||
             at->k_first < 0 || at->k_first >= at->k_end || at->k_end > SEQSYNC_TOKENS_MAX) {
             return "rectangles of the batch must not be empty, and lie in 0 to 268435456";
+        }
+        const struct seqsync_band *band = batch->bands ? &batch->bands[i] : NULL;
+        if (band && (band->low > band->high || band->low >= at->k_end - at->q_first ||
+                     band->high <= at->k_first - at->q_end)) {
+            return "bands of the batch must leave a pair of their rectangle";
         }
     }
     return NULL;
@@ -337,8 +353,22 @@ const char *plan_input_check(const struct plan_input *input)
      * hence no sequence, nor its context, into more than P + 1; and a search falls back to that. */
     const bool is_zigzag = input->batch->placement == SEQSYNC_PLACE_ZIGZAG;
     if (is_zigzag && placement_tiles_at_most(input, SEQSYNC_PLACE_ZIGZAG) > PLAN_TILES_MAX) {
-        return "the batch would be cut into more than 16777216 tiles: use contiguous or automatic "
-               "placement, fewer sequences or fewer ranks";
+        return too_many_tiles;
     }
     return NULL;
+}
+
+const char *plan_input_explain(const struct plan_input *input, char *text, size_t size)
+{
+    const char *why = plan_input_check(input);
+
+    if (why != too_many_tiles) {
+        return why;
+    }
+    (void)snprintf(text, size,
+                   "batch.placement is zigzag (%u sequences, %u ranks, up to %" PRId64
+                   " tiles), so %s",
+                   input->batch->sequence_count, input->rank_count,
+                   placement_tiles_at_most(input, SEQSYNC_PLACE_ZIGZAG), why);
+    return text;
 }

@@ -32,6 +32,10 @@ static int copy_masks(struct plan *plan, const struct seqsync_batch *batch)
         copy_array(batch->rectangles, batch->rectangle_count, sizeof(*plan->rectangles));
     plan->rectangle_count = batch->rectangle_count;
     bool is_whole = plan->rectangles != NULL;
+    if (batch->bands) {
+        plan->bands = copy_array(batch->bands, batch->rectangle_count, sizeof(*plan->bands));
+        is_whole = is_whole && plan->bands;
+    }
     for (uint32_t space = 0; space < SEQSYNC_SPACES_N; space++) {
         if (batch->masks[space]) {
             plan->masks[space] =
@@ -337,6 +341,7 @@ struct plan *plan_free(struct plan *plan)
         free(plan->spared_rows);
         free(plan->sequences);
         free(plan->rectangles);
+        free(plan->bands);
         free(plan->rank_nodes);
         free(plan);
     }

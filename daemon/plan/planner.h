@@ -14,6 +14,9 @@ void plan_forbid_loans(struct plan_input *input);
  */
 const char *plan_input_check(const struct plan_input *input);
 
+/* Likewise, but a batch with too many tiles is described in @text[size], with its numbers. */
+const char *plan_input_explain(const struct plan_input *input, char *text, size_t size);
+
 /*
  * Makes the plan of a legal input; asserts legality. @batch_digest is batch_digest() of
  * proto/batch.h and is only carried along. The caller frees it. -ENOMEM. Any thread; no global

@@ -21,15 +21,16 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#define SEQSYNC_RANKS_MAX 1024       /* workers of a job */
-#define SEQSYNC_NODES_MAX 1024       /* daemons of a cluster */
-#define SEQSYNC_LOCAL_RANKS_MAX 64   /* workers of a job on one node */
-#define SEQSYNC_SEQUENCES_MAX 2048   /* sequences of a batch */
-#define SEQSYNC_TOKENS_MAX (1 << 28) /* tokens of a batch */
-#define SEQSYNC_BLOCKS_MAX (1 << 22) /* blocks of more than one token of a batch */
-#define SEQSYNC_RECTANGLES_MAX 1024  /* rectangles of a batch */
+#define SEQSYNC_RANKS_MAX 1024               /* workers of a job */
+#define SEQSYNC_NODES_MAX 1024               /* daemons of a cluster */
+#define SEQSYNC_LOCAL_RANKS_MAX 64           /* workers of a job on one node */
+#define SEQSYNC_SEQUENCES_MAX 65536          /* sequences of a batch */
+#define SEQSYNC_TOKENS_MAX (1 << 28)         /* tokens of a batch */
+#define SEQSYNC_BLOCKS_MAX (1 << 22)         /* blocks of more than one token of a batch */
+#define SEQSYNC_RECTANGLES_MAX (1 << 18)     /* rectangles of a batch */
+#define SEQSYNC_RECTANGLES_PER_MASK_MAX 1024 /* of one sequence's mask */
 #define SEQSYNC_RECTANGLES_USED_MAX                                                                \
-    4096 /* of all masks of a batch together: several may use the same ones */
+    (1 << 19) /* of all masks of a batch together: several may use the same ones */
 #define SEQSYNC_EXCHANGES_MAX 256 /* K/V exchanges of a job, about one per attention layer */
 #define SEQSYNC_BUCKETS_MAX 256   /* gradient buckets of a job */
 #define SEQSYNC_NAME_MAX 63       /* bytes of a job or node name: [A-Za-z0-9._-], not empty */
@@ -104,6 +105,20 @@ struct seqsync_rectangle {
     int64_t k_end;
 };
 
+/*
+ * Restricts a rectangle to the pairs with low <= k - q <= high, where q and k are positions in the
+ * sequence. At least one pair must remain. Causal is {SEQSYNC_BAND_NONE_LOW, 0}, and the whole
+ * rectangle is {SEQSYNC_BAND_NONE_LOW, SEQSYNC_BAND_NONE_HIGH}. Rectangles of a mask must not
+ * overlap, whatever their bands.
+ *
+ * A causal prompt of p tokens that is shared by answers up to token n is the causal rectangle
+ * {0, p, 0, p}, the whole rectangle {p, n, 0, p}, and a causal {a, b, a, b} for each answer [a, b).
+ */
+struct seqsync_band {
+    int64_t low;
+    int64_t high;
+};
+
 /* What a tensor's values on several ranks are to each other, hence how often its gradient counts.
  */
 enum seqsync_role {
@@ -118,7 +133,8 @@ enum seqsync_placement {
     SEQSYNC_PLACE_CONTIGUOUS =
         1, /* the batch is cut into P runs whose token counts differ by at most one */
     SEQSYNC_PLACE_ZIGZAG =
-        2, /* each sequence is cut into 2P chunks; rank p takes chunks p and 2P-1-p of each */
+        2, /* each sequence is cut into 2P chunks; rank p takes chunks p and 2P-1-p of each.
+              A batch that this would cut into more than 2^24 tiles is refused */
     SEQSYNC_PLACE_SEARCHED = 3, /* cut and placed so that the step is predicted to be the shortest,
                                    and as little is read from other ranks as that allows. Links and
                                    ranks are taken to be as exchange.h says */
@@ -179,9 +195,9 @@ struct seqsync_sequence {
         int64_t window_right; /* likewise: keys after the query */
         int64_t block_tokens; /* SEQSYNC_MASK_BLOCKS and _SPATIAL: of each block but the last, which
                                  is what is left: 1 .. SEQSYNC_TOKENS_MAX */
-        int64_t rectangle_count; /* SEQSYNC_MASK_RECTANGLES: how many from there on, >= 1. They lie
-                                    in the sequence, do not overlap, and ascend by q_first, equal
-                                    ones by k_first */
+        int64_t rectangle_count; /* SEQSYNC_MASK_RECTANGLES: how many from there on, 1 ..
+                                    SEQSYNC_RECTANGLES_PER_MASK_MAX. They lie in the sequence, do
+                                    not overlap, and ascend by q_first, equal ones by k_first */
     };
     uint64_t sample_id; /* caller's id of the sample; part of the batch digest */
     uint32_t mask;      /* enum seqsync_mask */
@@ -205,6 +221,7 @@ struct seqsync_batch {
      * there are no such layers. Of the other two spaces always NULL: their masks are the
      * sequences'. */
     const struct seqsync_mask_shape *masks[SEQSYNC_SPACES_N];
+    const struct seqsync_band *bands; /* [rectangle_count]; NULL: all rectangles are whole */
 };
 
 /* True if keys of @space are the batch's tokens. */

@@ -313,13 +313,13 @@ static void bench_loans(struct bench_report *report, uint32_t ranks, uint32_t pl
     bench_report_add(report, name, "ms", ms, PACKS, BENCH_AT_MOST, target);
 }
 
-/* A plan that is found again: the digest of an input with as many sequences and ranks as there can
- * be, and the look into a full cache. */
+/* A plan that is found again: the digest of an input of 2,048 sequences on 1,024 ranks,
+ * and the look into a full cache. */
 static void bench_cache(struct bench_report *report)
 {
     const struct seqsync_batch batch = {.size = sizeof(batch),
                                         .sequences = sequences,
-                                        .sequence_count = SEQSYNC_SEQUENCES_MAX,
+                                        .sequence_count = PLAN_DATA_SEQUENCES,
                                         .context_role = SEQSYNC_SHARDED};
     const struct plan_input input = {
         .batch = &batch, .rank_nodes = rank_nodes, .rank_count = 1024, .node_count = 64};
@@ -327,7 +327,7 @@ static void bench_cache(struct bench_report *report)
     double us[PACKS];
     struct plan *plan;
 
-    for (uint32_t s = 0; s < SEQSYNC_SEQUENCES_MAX; s++) {
+    for (uint32_t s = 0; s < PLAN_DATA_SEQUENCES; s++) {
         sequences[s] = (struct seqsync_sequence){.tokens = 100 + s, .mask = SEQSYNC_MASK_CAUSAL};
     }
     for (uint32_t r = 0; r < 1024; r++) {

@@ -115,7 +115,7 @@ uint32_t plan_data_pack(const struct plan_data *data, uint64_t seed, int64_t tok
     for (uint32_t b = 0; b < data->bin_count; b++) {
         weights += data->bins[b].weight;
     }
-    while (left > 0 && count < SEQSYNC_SEQUENCES_MAX) {
+    while (left > 0 && count < PLAN_DATA_SEQUENCES) {
         double at = (double)(next_random(&seed) >> 11) * 0x1p-53 * weights;
         uint32_t b = 0;
         while (b + 1 < data->bin_count && at >= data->bins[b].weight) {
@@ -139,7 +139,7 @@ uint32_t plan_data_videos(const struct plan_data *data, uint64_t seed, uint32_t 
 
     for (uint32_t r = 0; r < ranks; r++) {
         const struct video_bucket *bucket = &data->buckets[next_random(&seed) % data->bucket_count];
-        for (int64_t i = 0; i < bucket->samples && count < SEQSYNC_SEQUENCES_MAX; i++) {
+        for (int64_t i = 0; i < bucket->samples && count < PLAN_DATA_SEQUENCES; i++) {
             ret[count++] =
                 (struct seqsync_sequence){.tokens = bucket->tokens, .mask = SEQSYNC_MASK_FULL};
         }

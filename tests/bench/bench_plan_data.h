@@ -13,6 +13,7 @@
 #include "daemon/plan/model/plan.h"
 
 #define PLAN_DATA_ROWS_MAX 128
+#define PLAN_DATA_SEQUENCES 2048    /* of a batch that is drawn, at most */
 #define PLAN_DATA_PACKS 8           /* that a figure is the mean of */
 #define PLAN_DATA_RANK_TOKENS 8192l /* of documents */
 
@@ -51,11 +52,11 @@ static inline uint64_t plan_data_seed(uint32_t ranks, uint64_t pack)
 }
 
 /* Documents drawn until they are @tokens, none longer than a quarter, the last one cut to fit. At
- * most SEQSYNC_SEQUENCES_MAX, whose number is returned. */
+ * most PLAN_DATA_SEQUENCES, whose number is returned. */
 uint32_t plan_data_pack(const struct plan_data *data, uint64_t seed, int64_t tokens, uint32_t mask,
                         struct seqsync_sequence *ret);
 
-/* One bucket's batch for each of @ranks, until SEQSYNC_SEQUENCES_MAX are full. */
+/* One bucket's batch for each of @ranks, until PLAN_DATA_SEQUENCES are full. */
 uint32_t plan_data_videos(const struct plan_data *data, uint64_t seed, uint32_t ranks,
                           struct seqsync_sequence *ret);
 

@@ -14,7 +14,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     if (batch_decode(data, size, &room, &batch) != NULL) {
         return 0;
     }
-    fuzz_require(batch_check(&batch) == NULL);
+    fuzz_require(batch_check(&batch, &room.why) == NULL && batch_bytes(&batch) == size);
     fuzz_require(batch.sequences == room.sequences &&
                  batch.sequence_count <= SEQSYNC_SEQUENCES_MAX);
     for (uint32_t i = 0; i < batch.sequence_count; i++) {

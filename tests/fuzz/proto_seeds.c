@@ -29,11 +29,15 @@ void seed_write(const char *target, const char *name, const void *bytes, size_t 
     }
 }
 
+/* Fuzzers are slow on longer inputs. */
+#define SEED_SEQUENCES 2048
+#define SEED_RECTANGLES 1024
+
 static void seed_batches(void)
 {
-    static struct seqsync_sequence sequences[SEQSYNC_SEQUENCES_MAX];
-    static struct seqsync_mask_shape masks[SEQSYNC_SEQUENCES_MAX];
-    static struct seqsync_rectangle rectangles[SEQSYNC_RECTANGLES_MAX];
+    static struct seqsync_sequence sequences[SEED_SEQUENCES];
+    static struct seqsync_mask_shape masks[SEED_SEQUENCES];
+    static struct seqsync_rectangle rectangles[SEED_RECTANGLES];
     static uint8_t bytes[BATCH_BYTES_MAX];
     struct seqsync_batch batch = {.size = sizeof(batch),
                                   .sequences = sequences,
@@ -41,12 +45,12 @@ static void seed_batches(void)
                                   .context_role = SEQSYNC_REPLICATED,
                                   .seed = 7};
 
-    for (uint32_t i = 0; i < SEQSYNC_SEQUENCES_MAX; i++) {
+    for (uint32_t i = 0; i < SEED_SEQUENCES; i++) {
         sequences[i] =
             (struct seqsync_sequence){.tokens = 1 + i, .context_tokens = i % 3, .mask = 1 + i % 3};
     }
     sequences[2].window_left = SEQSYNC_TOKENS_MAX;
-    for (uint32_t i = 0; i < SEQSYNC_RECTANGLES_MAX; i++) {
+    for (uint32_t i = 0; i < SEED_RECTANGLES; i++) {
         /* All of one query, but for the first one's, which are of several. */
         rectangles[i] = (struct seqsync_rectangle){
             .q_first = i, .q_end = i + 1, .k_first = i / 2, .k_end = i + 1};
@@ -63,8 +67,15 @@ static void seed_batches(void)
     batch.rectangles = rectangles;
     batch.rectangle_count = 4;
     seed_write("fuzz_batch", "masks", bytes, batch_encode(&batch, bytes));
-    batch.sequence_count = SEQSYNC_SEQUENCES_MAX;
-    batch.rectangle_count = SEQSYNC_RECTANGLES_MAX;
+    static const struct seqsync_band bands[4] = {{SEQSYNC_BAND_NONE_LOW, 0},
+                                                 {-1, -1},
+                                                 {0, SEQSYNC_BAND_NONE_HIGH},
+                                                 {SEQSYNC_BAND_NONE_LOW, SEQSYNC_BAND_NONE_HIGH}};
+    batch.bands = bands;
+    seed_write("fuzz_batch", "bands", bytes, batch_encode(&batch, bytes));
+    batch.bands = NULL;
+    batch.sequence_count = SEED_SEQUENCES;
+    batch.rectangle_count = SEED_RECTANGLES;
     batch.masks[SEQSYNC_SPACE_TOKENS_3] = masks;
     seed_write("fuzz_batch", "most", bytes, batch_encode(&batch, bytes));
     bytes[4] = bytes[5] = bytes[6] = bytes[7] = 0xFF; /* sequence_count */

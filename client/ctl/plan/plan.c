@@ -4,6 +4,7 @@
 #include "client/ctl/plan/plan_work.h"
 #include "daemon/plan/cost/temporal.h"
 #include "daemon/plan/planner.h"
+#include "proto/batch.h"
 
 #include <seqsync/exchange.h>
 #include <stdlib.h>
@@ -65,7 +66,8 @@ static int describe(struct plan_work *work, const struct ctl *ctl, struct error 
         .sequence_count = work->batch.count,
         .context_role = ctl->plan.replicated ? SEQSYNC_REPLICATED : SEQSYNC_SHARDED,
         .rectangle_count = work->batch.rectangle_count,
-        .rectangles = work->batch.rectangles};
+        .rectangles = work->batch.rectangles,
+        .bands = work->batch.has_bands ? work->batch.bands : NULL};
     for (uint32_t s = SEQSYNC_SPACE_TOKENS_2; s < SEQSYNC_SPACES_N; s++) {
         work->described.masks[s] = work->known.layers[s] > 0 ? work->batch.masks[s] : NULL;
     }
@@ -85,7 +87,9 @@ static int describe(struct plan_work *work, const struct ctl *ctl, struct error 
                    error) != EX_OK) {
         return error->exit_status;
     }
-    const char *why = plan_input_check(&work->input);
+    struct batch_why text;
+    const char *why = batch_check(&work->described, &text);
+    why = why ? why : plan_input_explain(&work->input, text.text, sizeof(text.text));
     if (why) {
         return error_set(error, EX_DATAERR, "BATCH", "%s", why);
     }

@@ -10,7 +10,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#define LINE_MAX_BYTES 65536 /* as many rectangles as there can be */
+#define LINE_MAX_BYTES 131072 /* as many rectangles with bands as a mask can have */
 #define RANKS_PER_NODE 8
 #define MEBIBYTE (1 << 20)
 
@@ -113,17 +113,40 @@ static int64_t count_of(const json_t *object, const char *key, int64_t otherwise
     return count >= 0 && count <= SEQSYNC_TOKENS_MAX ? count : -1;
 }
 
-/* A list of [first query, end, first key, end]: whether they fit together is the planner's to say.
- */
+/* One side of a band: a whole number, or null for @none. */
+static bool parse_side(const json_t *side, int64_t none, int64_t *ret)
+{
+    *ret = json_is_integer(side) ? json_integer_value(side) : none;
+    return json_is_integer(side) || json_is_null(side);
+}
+
+/* What follows the four ends of a rectangle: nothing, "causal", or both sides of a band. */
+static bool parse_band(const json_t *item, struct seqsync_band *ret)
+{
+    const char *word = json_string_value(json_array_get(item, 4));
+
+    *ret = (struct seqsync_band){.low = SEQSYNC_BAND_NONE_LOW, .high = SEQSYNC_BAND_NONE_HIGH};
+    if (json_array_size(item) == 5) {
+        ret->high = 0;
+        return word && strcmp(word, "causal") == 0;
+    }
+    return json_array_size(item) == 4 ||
+           (json_array_size(item) == 6 &&
+            parse_side(json_array_get(item, 4), SEQSYNC_BAND_NONE_LOW, &ret->low) &&
+            parse_side(json_array_get(item, 5), SEQSYNC_BAND_NONE_HIGH, &ret->high));
+}
+
+/* A list of [first query, end, first key, end], each perhaps with a band. Whether they fit together
+ * is checked with the whole batch. */
 static const char *parse_rectangles(const json_t *list, struct plan_batch *batch,
                                     struct seqsync_mask_shape *ret)
 {
     *ret = (struct seqsync_mask_shape){.first_rectangle = batch->rectangle_count,
                                        .rectangle_count = (int64_t)json_array_size(list),
                                        .mask = SEQSYNC_MASK_RECTANGLES};
-    if (json_array_size(list) == 0 ||
+    if (json_array_size(list) == 0 || json_array_size(list) > SEQSYNC_RECTANGLES_PER_MASK_MAX ||
         json_array_size(list) > SEQSYNC_RECTANGLES_MAX - batch->rectangle_count) {
-        return "a mask has at least one rectangle, and a batch at most 1024";
+        return "a mask has 1 to 1024 rectangles, and a batch at most 262144";
     }
     for (size_t i = 0; i < json_array_size(list); i++) {
         const json_t *item = json_array_get(list, i);
@@ -132,10 +155,14 @@ static const char *parse_rectangles(const json_t *list, struct plan_batch *batch
             const json_t *end = json_array_get(item, n);
             ends[n] = json_is_integer(end) ? json_integer_value(end) : -1;
         }
-        if (json_array_size(item) != 4 || ends[0] < 0 || ends[0] >= ends[1] || ends[2] < 0 ||
-            ends[2] >= ends[3]) {
+        if (ends[0] < 0 || ends[0] >= ends[1] || ends[2] < 0 || ends[2] >= ends[3]) {
             return "a rectangle is [first query, end, first key, end], and not empty";
         }
+        if (!parse_band(item, &batch->bands[batch->rectangle_count])) {
+            return "a rectangle is [first query, end, first key, end], optionally followed by "
+                   "\"causal\", or by the lowest and the highest key - query (null: no limit)";
+        }
+        batch->has_bands |= json_array_size(item) > 4;
         batch->rectangles[batch->rectangle_count++] = (struct seqsync_rectangle){
             .q_first = ends[0], .q_end = ends[1], .k_first = ends[2], .k_end = ends[3]};
     }
@@ -257,6 +284,7 @@ int plan_batch_read(struct plan_batch *ret, const char *path, const char *mask, 
     const bool is_input = strcmp(path, "-") == 0;
 
     ret->count = ret->rectangle_count = 0;
+    ret->has_bands = false;
     if (mask && !parse_mask(mask, &any, &ignored)) {
         error_set(error, EX_USAGE, "USAGE", "--mask cannot be \"%s\"", mask);
         return error_cause(error, "expected one of " MASKS);

@@ -13,12 +13,14 @@ struct plan_batch {
     struct seqsync_sequence sequences[SEQSYNC_SEQUENCES_MAX];
     struct seqsync_mask_shape masks[SEQSYNC_SPACES_N][SEQSYNC_SEQUENCES_MAX];
     struct seqsync_rectangle rectangles[SEQSYNC_RECTANGLES_MAX];
+    struct seqsync_band bands[SEQSYNC_RECTANGLES_MAX];
     struct plan_frames {
         int64_t frame_tokens; /* 0: no video */
         int64_t text_tokens;  /* before the frames */
     } frames[SEQSYNC_SEQUENCES_MAX];
     uint32_t count;
     uint32_t rectangle_count;
+    bool has_bands; /* some rectangle was given one */
 };
 
 struct plan_known {

@@ -28,6 +28,7 @@ SHARDED, REPLICATED, PARTIAL = range(1, 4)
 SPACE_TOKENS, SPACE_CONTEXT, SPACE_TOKENS_2, SPACE_TOKENS_3 = range(4)
 NONFINITE_PASS = 2
 TOKENS_MAX = 1 << 28
+BAND_NONE_LOW, BAND_NONE_HIGH = -(1 << 63), (1 << 63) - 1
 EXCHANGES_MAX = 256
 BUCKETS_MAX = 256
 COLLECTIVES_MAX = 16
@@ -92,6 +93,10 @@ class Rectangle(ctypes.Structure):
     _fields_ = _fields(c_int64, "q_first q_end k_first k_end")
 
 
+class Band(ctypes.Structure):
+    _fields_ = _fields(c_int64, "low high")
+
+
 class Batch(ctypes.Structure):
     _fields_ = (
         _fields(c_size_t, "size")
@@ -100,6 +105,7 @@ class Batch(ctypes.Structure):
         + _fields(c_uint64, "seed content_digest")
         + _fields(ctypes.POINTER(Rectangle), "rectangles")
         + _fields(ctypes.POINTER(MaskShape) * 4, "masks")
+        + _fields(ctypes.POINTER(Band), "bands")
     )
 
 

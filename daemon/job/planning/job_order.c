@@ -70,12 +70,17 @@ static uint64_t order_key(const struct plan_order *order)
 void plan_order_init(struct plan_order *order, const struct job *job, const uint8_t *bytes,
                      size_t length)
 {
-    uint8_t geometry[BATCH_BYTES_MAX];
-    const char *why = batch_decode(bytes, length, &order->room, &order->batch);
+    uint8_t *geometry = malloc(length);
+    const char *why = geometry != NULL ? batch_decode(bytes, length, &order->room, &order->batch)
+                                       : batch_no_memory;
 
-    assert(why == NULL);
-    (void)why;
+    assert(why == NULL || why == batch_no_memory);
     order->job = job;
+    if (why != NULL) {
+        free(geometry);
+        order_fail(order, SEQSYNC_ERR_NO_MEMORY, why);
+        return;
+    }
     order->seed = order->batch.seed;
     order->batch.seed = 0;
     order->batch.content_digest = 0;
@@ -83,6 +88,7 @@ void plan_order_init(struct plan_order *order, const struct job *job, const uint
         order->room.sequences[i].sample_id = 0;
     }
     order->geometry_digest = batch_digest(geometry, batch_encode(&order->batch, geometry));
+    free(geometry);
     order->input = (struct plan_input){.batch = &order->batch,
                                        .rank_nodes = job->rank_nodes,
                                        .rank_count = job->world_size,
@@ -110,6 +116,7 @@ void plan_order_init(struct plan_order *order, const struct job *job, const uint
 void plan_order_deinit(struct plan_order *order)
 {
     plan_order_free_links(order);
+    batch_room_clear(&order->room);
     order->plan = plan_free(order->plan);
 }
 
@@ -201,7 +208,7 @@ void plan_order_run(struct plan_order *order)
         (void)plan_order_settle(order);
         return;
     }
-    const char *why = plan_input_check(&order->input);
+    const char *why = plan_input_explain(&order->input, order->text, sizeof(order->text));
     if (why != NULL) {
         order_fail(order, SEQSYNC_ERR_INVALID, why);
         return;

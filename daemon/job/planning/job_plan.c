@@ -499,17 +499,15 @@ void job_plan(struct job *job, uint64_t step)
 
 const char *job_announce(struct job *job, const uint8_t *bytes, size_t length)
 {
-    struct batch_room room;
-    struct seqsync_batch batch;
-    const char *why = batch_decode(bytes, length, &room, &batch);
     const uint64_t digest = batch_digest(bytes, length);
 
-    if (why == NULL) {
-        why = batch_check_exchanges(&batch, job->exchanges, job->schema.exchange_count);
-    }
     /* All ranks of the node may say it. */
-    if (why != NULL || job->ending || job->ahead != NULL || digest == job->announced) {
-        return why;
+    if (digest == job->announced) {
+        return NULL;
+    }
+    const char *why = job_check_batch(job, bytes, length);
+    if (why != NULL || job->ending || job->ahead != NULL) {
+        return why != batch_no_memory ? why : NULL; /* the step will plan for itself */
     }
     struct plan_job *work = plan_work_new(job, bytes, length);
     if (work == NULL) {

@@ -77,7 +77,8 @@ struct plan_order {
                                                        is on its way between nodes */
     struct order_moves moves[SEQSYNC_NODES_MAX];
     int32_t code;      /* enum seqsync_status */
-    const char *error; /* static; NULL = none */
+    const char *error; /* static, or @text; NULL = none */
+    char text[256];
 };
 
 /* @bytes: an encoded batch that was found legal. It must not move in memory afterwards. */

@@ -7,6 +7,7 @@
 #include <linux/futex.h>
 #include <seqsync/status.h>
 #include <stdatomic.h>
+#include <stdlib.h>
 #include <string.h>
 #include <sys/syscall.h>
 #include <unistd.h>
@@ -63,21 +64,42 @@ const char *job_set_schema(struct job *job, const struct arena_schema *schema)
     return NULL;
 }
 
-const char *job_set_batch(struct job *job, const uint8_t *bytes, size_t length)
+const char *job_check_batch(struct job *job, const uint8_t *bytes, size_t length)
 {
-    struct batch_room room;
+    struct batch_room room = {0};
     struct seqsync_batch batch;
     const char *why = batch_decode(bytes, length, &room, &batch);
 
+    if (why == NULL) {
+        why = batch_check_exchanges(&batch, job->exchanges, job->schema.exchange_count, &room.why);
+    }
+    batch_room_clear(&room);
+    if (why == room.why.text) {
+        job->batch_why = room.why;
+        return job->batch_why.text;
+    }
+    return why;
+}
+
+const char *job_set_batch(struct job *job, const uint8_t *bytes, size_t length)
+{
+    /* Every local rank sends the same batch. */
+    if (job->batch != NULL && length == job->batch_length &&
+        job->batch_exchanges == job->schema.exchange_count &&
+        memcmp(job->batch, bytes, length) == 0) {
+        return NULL;
+    }
+    const char *why = job_check_batch(job, bytes, length);
     if (why != NULL) {
         return why;
     }
-    why = batch_check_exchanges(&batch, job->exchanges, job->schema.exchange_count);
-    if (why != NULL) {
-        return why;
+    uint8_t *copy = realloc(job->batch, length);
+    if (copy == NULL) {
+        return batch_no_memory;
     }
-    memcpy(job->batch, bytes, length);
+    job->batch = memcpy(copy, bytes, length);
     job->batch_length = length;
+    job->batch_exchanges = job->schema.exchange_count;
     return NULL;
 }
 

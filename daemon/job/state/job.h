@@ -205,8 +205,10 @@ struct job {
     size_t bucket_partial_bytes;
     size_t slice_partial_bytes;
 
-    uint8_t batch[BATCH_BYTES_MAX]; /* of the open step, as a local rank described it */
+    uint8_t *batch; /* of the open step, as a local rank described it */
     size_t batch_length;
+    uint32_t batch_exchanges;   /* how many there were when it was checked */
+    struct batch_why batch_why; /* of the last batch that was refused */
     uint64_t step;
     uint64_t seed;
     struct plan *plan;
@@ -273,6 +275,9 @@ const char *job_set_schema(struct job *job, const struct arena_schema *schema);
 
 /* Keeps the batch that a local rank described: NULL, or why it is not legal. */
 const char *job_set_batch(struct job *job, const uint8_t *bytes, size_t length);
+
+/* NULL if the job can run the encoded batch, else batch_no_memory or what is wrong with it. */
+const char *job_check_batch(struct job *job, const uint8_t *bytes, size_t length);
 
 /* Gives all plans back that are kept for later steps: who needs the room now goes before them. */
 void job_drop_kept(struct job *job);

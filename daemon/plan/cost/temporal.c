@@ -38,18 +38,35 @@ double temporal_work(const struct plan *plan, const struct plan_input *input, ui
 
 double temporal_tokens(const struct plan *plan, uint32_t index, bool is_node)
 {
-    double held[SEQSYNC_SEQUENCES_MAX] = {0}, taken = 0;
+    /* The chunks of each rank ascend by sequence, so they are merged. */
+    struct {
+        const struct seqsync_chunk *at;
+        const struct seqsync_chunk *end;
+    } lists[SEQSYNC_LOCAL_RANKS_MAX];
+    uint32_t count = 0;
+    double taken = 0;
 
     for (uint32_t r = 0; r < plan->rank_count; r++) {
         const struct plan_part *part = &plan->spaces[SEQSYNC_SPACE_TOKENS].parts[r];
-        for (uint32_t c = 0; (is_node ? plan->rank_nodes[r] : r) == index && c < part->chunk_count;
-             c++) {
-            held[part->chunks[c].sequence] += (double)part->chunks[c].count;
+        if ((is_node ? plan->rank_nodes[r] : r) == index) {
+            lists[count].at = part->chunks;
+            lists[count++].end = part->chunks + part->chunk_count;
         }
     }
-    for (uint32_t s = 0; s < plan->sequence_count; s++) {
+    for (uint32_t s = 0; s < plan->sequence_count;) {
+        uint32_t next = plan->sequence_count;
+        double held = 0;
+        for (uint32_t i = 0; i < count; i++) {
+            for (; lists[i].at < lists[i].end && lists[i].at->sequence == s; lists[i].at++) {
+                held += (double)lists[i].at->count;
+            }
+            if (lists[i].at < lists[i].end && lists[i].at->sequence < next) {
+                next = lists[i].at->sequence;
+            }
+        }
         /* Of its places, it has as much already as of everything. */
-        taken += held[s] * (1 - held[s] / (double)plan->sequences[s].tokens);
+        taken += held * (1 - held / (double)plan->sequences[s].tokens);
+        s = next;
     }
     return taken;
 }

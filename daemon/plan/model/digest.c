@@ -6,6 +6,7 @@
 _Static_assert(sizeof(struct seqsync_sequence) == 48, "sequence has no padding");
 _Static_assert(sizeof(struct seqsync_mask_shape) == 24, "shape has no padding");
 _Static_assert(sizeof(struct seqsync_rectangle) == 32, "rectangle has no padding");
+_Static_assert(sizeof(struct seqsync_band) == 16, "band has no padding");
 _Static_assert(sizeof(struct seqsync_chunk) == 56, "chunk has no padding");
 _Static_assert(sizeof(struct seqsync_loan) == 40, "loan has no padding");
 _Static_assert(sizeof(struct plan_range) == 24, "range has no padding");
@@ -54,6 +55,9 @@ uint64_t plan_digest(const struct plan *plan)
     }
     hash_array(&hash, plan->loans, plan->loan_count, sizeof(*plan->loans));
     hash_array(&hash, plan->rectangles, plan->rectangle_count, sizeof(*plan->rectangles));
+    if (plan->bands) {
+        hash_array(&hash, plan->bands, plan->rectangle_count, sizeof(*plan->bands));
+    }
     hash_array(&hash, plan->sequences, plan->sequence_count, sizeof(*plan->sequences));
     hash_array(&hash, plan->rank_nodes, plan->rank_count, sizeof(*plan->rank_nodes));
     hash_u32(&hash, plan->placement);

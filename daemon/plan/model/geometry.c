@@ -33,6 +33,7 @@ struct sight geometry_sight(const struct seqsync_batch *batch, uint32_t space, u
     }
     if (sight.shape.mask == SEQSYNC_MASK_RECTANGLES) {
         sight.rectangles = &batch->rectangles[sight.shape.first_rectangle];
+        sight.bands = batch->bands ? &batch->bands[sight.shape.first_rectangle] : NULL;
         sight.rectangle_count = (uint32_t)sight.shape.rectangle_count;
     }
     return sight;
@@ -152,6 +153,26 @@ static int64_t spatial_pairs(const struct sight *sight, int64_t end)
     return whole * size * size + rest * min_i64(size, sight->tokens - whole * size);
 }
 
+bool geometry_rectangle(const struct sight *sight, uint32_t index, int64_t first, int64_t end,
+                        struct rect *ret_rect, struct reach *ret_reach)
+{
+    const struct seqsync_rectangle *at = &sight->rectangles[index];
+
+    if (at->q_first >= end || at->q_end <= first) {
+        return false;
+    }
+    *ret_rect = (struct rect){.q_first = max_i64(first, at->q_first),
+                              .q_end = min_i64(end, at->q_end),
+                              .k_first = at->k_first,
+                              .k_end = at->k_end};
+    *ret_reach = (struct reach){.before = SEQSYNC_TOKENS_MAX, .after = SEQSYNC_TOKENS_MAX};
+    if (sight->bands) {
+        ret_reach->before = -max_i64(sight->bands[index].low, -SEQSYNC_TOKENS_MAX);
+        ret_reach->after = min_i64(sight->bands[index].high, SEQSYNC_TOKENS_MAX);
+    }
+    return geometry_trim(ret_reach, ret_rect);
+}
+
 int64_t geometry_pairs(const struct sight *sight, int64_t first, int64_t end)
 {
     const struct rect rect = {.q_first = first, .q_end = end, .k_first = 0, .k_end = sight->keys};
@@ -170,10 +191,12 @@ int64_t geometry_pairs(const struct sight *sight, int64_t first, int64_t end)
         const struct reach reach = geometry_reach(sight);
         return geometry_area(&rect, -reach.before, reach.after);
     }
-    for (uint32_t i = 0; i < sight->rectangle_count; i++) {
-        const struct seqsync_rectangle *at = &sight->rectangles[i];
-        const int64_t queries = min_i64(end, at->q_end) - max_i64(first, at->q_first);
-        pairs += queries > 0 ? queries * (at->k_end - at->k_first) : 0;
+    for (uint32_t i = 0; i < sight->rectangle_count && sight->rectangles[i].q_first < end; i++) {
+        struct rect shown;
+        struct reach reach;
+        if (geometry_rectangle(sight, i, first, end, &shown, &reach)) {
+            pairs += geometry_area(&shown, -reach.before, reach.after);
+        }
     }
     return pairs;
 }
@@ -203,9 +226,11 @@ static struct span rectangles_keys(const struct sight *sight, int64_t first, int
     struct span span = {.first = sight->keys, .end = 0};
 
     for (uint32_t i = 0; i < sight->rectangle_count && sight->rectangles[i].q_first < end; i++) {
-        if (sight->rectangles[i].q_end > first) {
-            span.first = min_i64(span.first, sight->rectangles[i].k_first);
-            span.end = max_i64(span.end, sight->rectangles[i].k_end);
+        struct rect shown;
+        struct reach reach;
+        if (geometry_rectangle(sight, i, first, end, &shown, &reach)) {
+            span.first = min_i64(span.first, shown.k_first);
+            span.end = max_i64(span.end, shown.k_end);
         }
     }
     return span.first < span.end ? span : (struct span){0};

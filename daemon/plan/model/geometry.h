@@ -4,7 +4,7 @@
  * query q sees the keys q - before .. q + after of its own sequence that come before that one. Most
  * masks are one strip. With blocks, the prefix is a strip, and each block is, but for blocks of one
  * token, which are a strip together; where a block sees only itself, keys are cut off before it,
- * too. Rectangles given by the caller are what they are.
+ * too. Rectangles given by the caller each have a band of their own, which may miss the diagonal.
  */
 #ifndef SEQSYNC_PLAN_GEOMETRY_H
 #define SEQSYNC_PLAN_GEOMETRY_H
@@ -32,6 +32,7 @@ struct sight {
     int64_t keys;                               /* as many, or its context tokens */
     struct seqsync_mask_shape shape;            /* SEQSYNC_MASK_FULL to context */
     const struct seqsync_rectangle *rectangles; /* [rectangle_count], of SEQSYNC_MASK_RECTANGLES */
+    const struct seqsync_band *bands;           /* theirs, or NULL */
     uint32_t rectangle_count;
 };
 
@@ -76,6 +77,11 @@ int64_t geometry_tiles(const struct sight *sight, int64_t chunks, int64_t pieces
 
 /* Pairs that queries [first, end), positions in the sequence, see; 0 if there are none. */
 int64_t geometry_pairs(const struct sight *sight, int64_t first, int64_t end);
+
+/* What rectangle @index shows to queries [first, end): the smallest rect around those pairs, in
+ * positions, and its band. False, with both unspecified, if there are none. */
+bool geometry_rectangle(const struct sight *sight, uint32_t index, int64_t first, int64_t end,
+                        struct rect *ret_rect, struct reach *ret_reach);
 
 /* Pairs of @rect that are seen. Not for rectangles. */
 int64_t geometry_shown(const struct sight *sight, const struct rect *rect);

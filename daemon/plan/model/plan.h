@@ -177,6 +177,7 @@ struct plan {
     struct seqsync_sequence *sequences; /* copy of the batch */
     struct seqsync_mask_shape *masks[SEQSYNC_SPACES_N];
     struct seqsync_rectangle *rectangles;
+    struct seqsync_band *bands;         /* NULL if the batch has none */
     int64_t *offsets[SEQSYNC_SPACES_N]; /* [sequence_count + 1]: global index of each sequence's
                                            first token */
     uint32_t *rank_nodes;

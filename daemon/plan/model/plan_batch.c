@@ -9,7 +9,8 @@ struct seqsync_batch plan_batch(const struct plan *plan)
                                   .context_role = plan->context_role,
                                   .rectangle_count = plan->rectangle_count,
                                   .seed = plan->seed,
-                                  .rectangles = plan->rectangles};
+                                  .rectangles = plan->rectangles,
+                                  .bands = plan->bands};
 
     for (uint32_t space = 0; space < SEQSYNC_SPACES_N; space++) {
         batch.masks[space] = plan->masks[space];

@@ -4,6 +4,16 @@
  * most WEIGHT_MAX in each. */
 #define WEIGHT_MAX 16
 
+static int64_t min_i64(int64_t a, int64_t b)
+{
+    return a < b ? a : b;
+}
+
+static int64_t max_i64(int64_t a, int64_t b)
+{
+    return a > b ? a : b;
+}
+
 static int64_t common_divisor(int64_t a, int64_t b)
 {
     while (b != 0) {
@@ -80,30 +90,11 @@ static uint32_t add_edge(struct profile_step *steps, uint32_t count, int64_t fir
     for (uint32_t i = count; i > at; i--) {
         steps[i] = steps[i - 1];
     }
-    steps[at] = (struct profile_step){.first = first};
+    steps[at] = (struct profile_step){.first = first,
+                                      .keys = {.first = SEQSYNC_TOKENS_MAX},
+                                      .low = SEQSYNC_TOKENS_MAX,
+                                      .high = -SEQSYNC_TOKENS_MAX};
     return count + 1;
-}
-
-uint32_t profile_make_steps(struct profile_sight *at, struct profile_step *room)
-{
-    const struct sight *sight = &at->sight;
-    uint32_t count = add_edge(room, 0, 0);
-
-    for (uint32_t i = 0; i < sight->rectangle_count; i++) {
-        count = add_edge(room, count, sight->rectangles[i].q_first);
-        if (sight->rectangles[i].q_end < sight->tokens) {
-            count = add_edge(room, count, sight->rectangles[i].q_end);
-        }
-    }
-    for (uint32_t i = 0; i < count; i++) {
-        struct profile_step *step = &room[i];
-        step->width = geometry_pairs(sight, step->first, step->first + 1);
-        step->keys = geometry_keys(sight, step->first, step->first + 1);
-        step->pairs = i > 0 ? step[-1].pairs + (step->first - step[-1].first) * step[-1].width : 0;
-    }
-    at->steps = room;
-    at->step_count = count;
-    return count;
 }
 
 /* The step that holds query @q. */
@@ -122,12 +113,83 @@ static uint32_t find_step(const struct profile_sight *at, int64_t q)
     return low;
 }
 
+/* Pairs of all queries before @q, which is in @step or just behind it. */
+static int64_t step_pairs(const struct profile_step *step, int64_t q)
+{
+    const int64_t count = q - step->first;
+
+    return step->pairs + count * step->width + count * (count - 1) / 2 * step->slope;
+}
+
+/* The first query from which on the band, not the rectangle, gives the first key. */
+static int64_t low_bend(const struct rect *rect, const struct reach *reach)
+{
+    return rect->k_first + reach->before;
+}
+
+/* The first query from which on the rectangle, not the band, gives the last key. */
+static int64_t high_bend(const struct rect *rect, const struct reach *reach)
+{
+    return rect->k_end - 1 - reach->after;
+}
+
+/* Adds what a rectangle shows to the queries of @step, which all lie in it. */
+static void step_add(struct profile_step *step, const struct rect *rect, const struct reach *reach)
+{
+    const int64_t q = step->first;
+
+    step->width +=
+        min_i64(rect->k_end, q + reach->after + 1) - max_i64(rect->k_first, q - reach->before);
+    if (q >= low_bend(rect, reach)) {
+        step->slope--;
+        step->low = min_i64(step->low, -reach->before);
+    } else {
+        step->keys.first = min_i64(step->keys.first, rect->k_first);
+    }
+    if (q < high_bend(rect, reach)) {
+        step->slope++;
+        step->high = max_i64(step->high, reach->after);
+    } else {
+        step->keys.end = max_i64(step->keys.end, rect->k_end);
+    }
+}
+
+uint32_t profile_make_steps(struct profile_sight *at, struct profile_step *room)
+{
+    const struct sight *sight = &at->sight;
+    uint32_t count = add_edge(room, 0, 0);
+    struct rect rect;
+    struct reach reach;
+
+    for (uint32_t i = 0; i < sight->rectangle_count; i++) {
+        (void)geometry_rectangle(sight, i, 0, sight->tokens, &rect, &reach); /* none is empty */
+        const int64_t edges[] = {rect.q_first, low_bend(&rect, &reach), high_bend(&rect, &reach),
+                                 rect.q_end};
+        for (int e = 0; e < 4; e++) {
+            if (edges[e] >= rect.q_first && edges[e] <= rect.q_end && edges[e] < sight->tokens) {
+                count = add_edge(room, count, edges[e]);
+            }
+        }
+    }
+    at->steps = room;
+    at->step_count = count;
+    for (uint32_t i = 0; i < sight->rectangle_count; i++) {
+        (void)geometry_rectangle(sight, i, 0, sight->tokens, &rect, &reach);
+        for (uint32_t s = find_step(at, rect.q_first); s < count && room[s].first < rect.q_end;
+             s++) {
+            step_add(&room[s], &rect, &reach);
+        }
+    }
+    for (uint32_t s = 1; s < count; s++) {
+        room[s].pairs = step_pairs(&room[s - 1], room[s].first);
+    }
+    return count;
+}
+
 /* Pairs of all queries before @q. */
 static int64_t pairs_before(const struct profile_sight *at, int64_t q)
 {
-    const struct profile_step *step = &at->steps[find_step(at, q)];
-
-    return step->pairs + (q - step->first) * step->width;
+    return step_pairs(&at->steps[find_step(at, q)], q);
 }
 
 /* The most frequent masks, which are asked for most of the time, are but a product. */
@@ -161,10 +223,14 @@ struct span profile_keys(const struct profile_sight *at, int64_t first, int64_t 
     }
     struct span span = {0};
     for (uint32_t i = find_step(at, first); i < at->step_count && at->steps[i].first < end; i++) {
-        const struct span keys = at->steps[i].keys;
-        if (keys.first == keys.end) {
+        const struct profile_step *step = &at->steps[i];
+        if (step->width == 0) {
             continue;
         }
+        const int64_t q_end = i + 1 < at->step_count ? min_i64(end, step[1].first) : end;
+        const struct span keys = {
+            .first = min_i64(step->keys.first, max_i64(first, step->first) + step->low),
+            .end = max_i64(step->keys.end, q_end + step->high)};
         span.first = span.end == 0 || keys.first < span.first ? keys.first : span.first;
         span.end = keys.end > span.end ? keys.end : span.end;
     }

@@ -20,13 +20,17 @@ struct weights {
 
 struct weights weights_of(const struct plan_input *input);
 
-/* Queries up to the next step's first, or the sequence's end, see @width keys each, out of
- * [keys.first, keys.end). */
+/* Queries up to the next step's first, or the sequence's end. Query q sees
+ * width + (q - first) * slope keys, which lie from min(keys.first, q + low) to before
+ * max(keys.end, q + high + 1). */
 struct profile_step {
     int64_t first;
     int64_t width;
+    int64_t slope;
     int64_t pairs; /* of all queries before */
     struct span keys;
+    int64_t low;
+    int64_t high;
 };
 
 /* A sequence as the layers of one space see it. */
@@ -50,8 +54,13 @@ struct profile profile_of(const struct plan_input *input, const struct weights *
                           uint32_t sequence);
 
 /* Rectangles may be many: steps make it quick to find what they cost. @room is borrowed, and has
- * room for twice as many as there are rectangles, and one. Returns how many it made. */
+ * room for profile_steps_at_most(). Returns how many it made. */
 uint32_t profile_make_steps(struct profile_sight *at, struct profile_step *room);
+
+static inline uint32_t profile_steps_at_most(const struct sight *sight)
+{
+    return sight->rectangle_count > 0 ? (sight->bands ? 4 : 2) * sight->rectangle_count + 1 : 0;
+}
 
 /* Of queries [first, end), positions in the sequence; 0 if there are none. */
 int64_t profile_cost(const struct profile *profile, int64_t first, int64_t end);

@@ -72,9 +72,10 @@ static int add_seen(struct reader *reader, int64_t first, int64_t end)
         return spans_add(&reader->spans, keys.first, keys.end);
     }
     for (uint32_t i = 0; r == 0 && i < sight->rectangle_count; i++) {
-        const struct seqsync_rectangle *at = &sight->rectangles[i];
-        if (at->q_first < end && at->q_end > first) {
-            r = spans_add(&reader->spans, at->k_first, at->k_end);
+        struct rect shown;
+        struct reach reach;
+        if (geometry_rectangle(sight, i, first, end, &shown, &reach)) {
+            r = spans_add(&reader->spans, shown.k_first, shown.k_end);
         }
     }
     return err_trace(r);

@@ -184,23 +184,24 @@ static int find_rectangles(struct tiling *tiling, const struct placement *keys,
                            const struct query *query)
 {
     const struct seqsync_chunk *chunk = query->chunk;
-    const struct reach all = {.before = SEQSYNC_TOKENS_MAX, .after = SEQSYNC_TOKENS_MAX};
     const uint32_t first = tiling->tile_count;
     const uint32_t end = keys->sequence_first[chunk->sequence + 1];
 
     for (uint32_t i = 0; i < query->sight.rectangle_count; i++) {
-        const struct seqsync_rectangle *of = &query->sight.rectangles[i];
-        const int64_t q_first = of->q_first > chunk->position ? of->q_first : chunk->position;
-        const int64_t chunk_end = chunk->position + chunk->count;
-        const int64_t q_end = of->q_end < chunk_end ? of->q_end : chunk_end;
-        for (uint32_t at = q_first < q_end ? first_piece(keys, query, of->k_first) : end;
-             at < end && keys->pieces[at].first - query->k_offset < of->k_end; at++) {
+        struct rect of;
+        struct reach reach;
+        if (!geometry_rectangle(&query->sight, i, chunk->position, chunk->position + chunk->count,
+                                &of, &reach)) {
+            continue;
+        }
+        for (uint32_t at = first_piece(keys, query, of.k_first);
+             at < end && keys->pieces[at].first - query->k_offset < of.k_end; at++) {
             const struct piece *piece = &keys->pieces[at];
             const int64_t k_first = piece->first - query->k_offset, k_end = k_first + piece->count;
-            struct rect rect = {.q_first = q_first,
-                                .q_end = q_end,
-                                .k_first = of->k_first > k_first ? of->k_first : k_first,
-                                .k_end = of->k_end < k_end ? of->k_end : k_end};
+            struct rect rect = {.q_first = of.q_first,
+                                .q_end = of.q_end,
+                                .k_first = of.k_first > k_first ? of.k_first : k_first,
+                                .k_end = of.k_end < k_end ? of.k_end : k_end};
             struct sort_item *items =
                 vec_grow(tiling->items, &tiling->item_capacity,
                          (uint64_t)tiling->tile_count - first + 1, sizeof(*items));
@@ -210,7 +211,7 @@ static int find_rectangles(struct tiling *tiling, const struct placement *keys,
             tiling->items = items;
             items[tiling->tile_count - first] =
                 (struct sort_item){.key = at, .value = tiling->tile_count - first};
-            int r = add_tile(tiling, query, piece, &all, &rect);
+            int r = add_tile(tiling, query, piece, &reach, &rect);
             if (r < 0) {
                 return err_trace(r);
             }

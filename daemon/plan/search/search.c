@@ -78,8 +78,7 @@ static int make_steps(struct search *search)
 
     for (uint32_t s = 0; s < search->sequence_count; s++) {
         for (uint32_t i = 0; i < search->profiles[s].sight_count; i++) {
-            const uint32_t rectangles = search->profiles[s].sights[i].sight.rectangle_count;
-            count += rectangles > 0 ? 2 * (uint64_t)rectangles + 1 : 0;
+            count += profile_steps_at_most(&search->profiles[s].sights[i].sight);
         }
     }
     if (count == 0) {

@@ -53,6 +53,9 @@ static bool masks_equal(const struct plan *plan, const struct seqsync_batch *bat
         }
     }
     return plan->rectangle_count == batch->rectangle_count &&
+           (plan->bands != NULL) == (batch->bands != NULL) &&
+           (!batch->bands || memcmp(plan->bands, batch->bands,
+                                    batch->rectangle_count * sizeof(*batch->bands)) == 0) &&
            (batch->rectangle_count == 0 ||
             memcmp(plan->rectangles, batch->rectangles,
                    batch->rectangle_count * sizeof(*batch->rectangles)) == 0);

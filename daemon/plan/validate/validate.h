@@ -40,6 +40,7 @@ struct validate_mask {
     int64_t keys;
     struct seqsync_mask_shape shape;
     const struct seqsync_rectangle *rectangles; /* [shape.rectangle_count] */
+    const struct seqsync_band *bands;           /* likewise, or NULL */
 };
 
 /* Queries and keys as positions in their sequence. */
@@ -52,15 +53,18 @@ struct validate_rows {
 
 struct validate_mask validate_mask_of(const struct validation *v, uint32_t sequence);
 
-/* Smallest and largest k - q that the mask shows, out of [lowest, highest], to queries from
- * position @q on. */
-void validate_mask_band(const struct validate_mask *mask, int64_t q, int64_t lowest,
+/* Smallest and largest k - q that the mask shows, out of [lowest, highest], to the rows that
+ * validate_mask_shows() gave @order. */
+void validate_mask_band(const struct validate_mask *mask, int64_t order, int64_t lowest,
                         int64_t highest, int64_t *ret_low, int64_t *ret_high);
 
 /* True if all pairs, but for those outside the band, are shown, in one rectangle if there are some.
  * *ret_order: that rectangle, or the first query: what tiles of the same chunks ascend by. */
 bool validate_mask_shows(const struct validate_mask *mask, const struct validate_rows *rows,
                          int64_t *ret_order);
+
+/* Pairs of @rows on the diagonals low .. high, all of which cross it. */
+int64_t validate_band_pairs(const struct validate_rows *rows, int64_t low, int64_t high);
 
 /* Pairs that the mask shows to the first @count queries. */
 int64_t validate_mask_pairs(const struct validate_mask *mask, int64_t count);

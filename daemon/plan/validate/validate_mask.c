@@ -27,11 +27,12 @@ struct validate_mask validate_mask_of(const struct validation *v, uint32_t seque
     }
     if (mask.shape.mask == SEQSYNC_MASK_RECTANGLES) {
         mask.rectangles = batch->rectangles + mask.shape.first_rectangle;
+        mask.bands = batch->bands ? batch->bands + mask.shape.first_rectangle : NULL;
     }
     return mask;
 }
 
-void validate_mask_band(const struct validate_mask *mask, int64_t q, int64_t lowest,
+void validate_mask_band(const struct validate_mask *mask, int64_t order, int64_t lowest,
                         int64_t highest, int64_t *ret_low, int64_t *ret_high)
 {
     const struct seqsync_mask_shape *shape = &mask->shape;
@@ -43,7 +44,7 @@ void validate_mask_band(const struct validate_mask *mask, int64_t q, int64_t low
         *ret_high = highest < 0 ? highest : 0;
         break;
     case SEQSYNC_MASK_BLOCKS:
-        if (shape->block_tokens == 1 && q >= shape->prefix_tokens) {
+        if (shape->block_tokens == 1 && order >= shape->prefix_tokens) {
             *ret_high = highest < 0 ? highest : 0;
         }
         break;
@@ -54,6 +55,12 @@ void validate_mask_band(const struct validate_mask *mask, int64_t q, int64_t low
     case SEQSYNC_MASK_SPATIAL:
         if (shape->block_tokens == 1) {
             *ret_low = *ret_high = 0;
+        }
+        break;
+    case SEQSYNC_MASK_RECTANGLES:
+        if (mask->bands) {
+            *ret_low = mask->bands[order].low > lowest ? mask->bands[order].low : lowest;
+            *ret_high = mask->bands[order].high < highest ? mask->bands[order].high : highest;
         }
         break;
     default:
@@ -143,14 +150,43 @@ static int64_t blocks_pairs(const struct validate_mask *mask, int64_t count)
            (left > 0 ? left * seen_by(mask, count - 1) : 0);
 }
 
+/* Diagonal d has as many pairs as fit: rising, level, then falling. */
+int64_t validate_band_pairs(const struct validate_rows *rows, int64_t low, int64_t high)
+{
+    const int64_t shorter = rows->q_count < rows->k_count ? rows->q_count : rows->k_count;
+    const int64_t longer = rows->q_count < rows->k_count ? rows->k_count : rows->q_count;
+    const int64_t lowest = rows->k - (rows->q + rows->q_count - 1);
+    /* Diagonals numbered from 1; number n <= shorter has n pairs, number n > longer has
+     * shorter + longer - n. */
+    const int64_t ends[2] = {low - lowest, high - lowest + 1};
+    int64_t sums[2];
+
+    for (int i = 0; i < 2; i++) {
+        const int64_t rising = ends[i] < shorter ? ends[i] : shorter;
+        const int64_t level = ends[i] < longer ? ends[i] - rising : longer - rising;
+        const int64_t falling = ends[i] > longer ? ends[i] - longer : 0;
+        sums[i] = rising * (rising + 1) / 2 + level * shorter + falling * shorter -
+                  falling * (falling + 1) / 2;
+    }
+    return sums[1] - sums[0];
+}
+
 static int64_t rectangles_pairs(const struct validate_mask *mask, int64_t count)
 {
     int64_t pairs = 0;
 
-    for (int64_t i = 0; i < mask->shape.rectangle_count; i++) {
+    for (int64_t i = 0; i < mask->shape.rectangle_count && mask->rectangles[i].q_first < count;
+         i++) {
         const struct seqsync_rectangle *at = &mask->rectangles[i];
         const int64_t end = at->q_end < count ? at->q_end : count;
-        pairs += end > at->q_first ? (end - at->q_first) * (at->k_end - at->k_first) : 0;
+        const struct validate_rows rows = {.q = at->q_first,
+                                           .k = at->k_first,
+                                           .q_count = end - at->q_first,
+                                           .k_count = at->k_end - at->k_first};
+        int64_t low, high;
+        validate_mask_band(mask, i, at->k_first - (end - 1), at->k_end - 1 - at->q_first, &low,
+                           &high);
+        pairs += low <= high ? validate_band_pairs(&rows, low, high) : 0;
     }
     return pairs;
 }

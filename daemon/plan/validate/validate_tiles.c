@@ -27,28 +27,6 @@ int64_t validate_find_chunk(const struct plan_part *part, int64_t first, int64_t
     return at;
 }
 
-/* Pairs of a rectangle on the diagonals low .. high, all of which cross it: diagonal d has as many
- * pairs as fit, rising, level, then falling. */
-static int64_t count_pairs(const struct seqsync_tile *tile, int64_t low, int64_t high)
-{
-    const int64_t shorter = tile->q_count < tile->k_count ? tile->q_count : tile->k_count;
-    const int64_t longer = tile->q_count < tile->k_count ? tile->k_count : tile->q_count;
-    const int64_t lowest = tile->k_first - (tile->q_first + tile->q_count - 1);
-    /* Diagonals numbered from 1; number n <= shorter has n pairs, number n > longer has
-     * shorter + longer - n. */
-    const int64_t ends[2] = {low - lowest, high - lowest + 1};
-    int64_t sums[2];
-
-    for (int i = 0; i < 2; i++) {
-        const int64_t rising = ends[i] < shorter ? ends[i] : shorter;
-        const int64_t level = ends[i] < longer ? ends[i] - rising : longer - rising;
-        const int64_t falling = ends[i] > longer ? ends[i] - longer : 0;
-        sums[i] = rising * (rising + 1) / 2 + level * shorter + falling * shorter -
-                  falling * (falling + 1) / 2;
-    }
-    return sums[1] - sums[0];
-}
-
 /* Pairs that the mask shows to a rank's queries, and to those of others that it computes. */
 static int64_t rank_pairs(const struct validation *v, uint32_t rank)
 {
@@ -153,7 +131,7 @@ static const char *check_tile(const struct validation *v, uint32_t rank,
         return "a tile shows a pair that the mask hides";
     }
     place->end = place->first + (mask.shape.mask == SEQSYNC_MASK_RECTANGLES ? 1 : tile->q_count);
-    validate_mask_band(&mask, rows.q, lowest, highest, &low, &high);
+    validate_mask_band(&mask, place->first, lowest, highest, &low, &high);
     if (low > high) {
         return "a tile shows no pair";
     }
@@ -167,7 +145,9 @@ static const char *check_tile(const struct validation *v, uint32_t rank,
         (tile->band_high > highest ? highest : tile->band_high) != high) {
         return "a tile's band is not the mask's";
     }
-    *area += count_pairs(tile, low, high);
+    const struct validate_rows global = {
+        .q = tile->q_first, .k = tile->k_first, .q_count = tile->q_count, .k_count = tile->k_count};
+    *area += validate_band_pairs(&global, low, high);
     return NULL;
 }
 

@@ -456,7 +456,7 @@ static const struct job *keep_plan(struct driver_fixture *d)
                                         .sequence_count = 1,
                                         .context_role = SEQSYNC_SHARDED};
     const struct driver_worker *worker = d->driver->workers;
-    uint8_t bytes[BATCH_BYTES_MAX];
+    static uint8_t bytes[BATCH_BYTES_MAX];
 
     while (!worker->used || worker->job == NULL) {
         worker = worker < &d->driver->workers[DRIVER_WORKERS_MAX - 1] ? worker + 1 : NULL;

@@ -153,7 +153,7 @@ static void set_batch(struct job *job, int64_t tokens, uint32_t sequence_count)
                                         .sequences = sequences,
                                         .sequence_count = sequence_count,
                                         .context_role = SEQSYNC_SHARDED};
-    uint8_t bytes[BATCH_BYTES_MAX];
+    static uint8_t bytes[BATCH_BYTES_MAX];
 
     assert_true(sequence_count <= JOB_SEQUENCES_MAX);
     for (uint32_t i = 0; i < sequence_count; i++) {

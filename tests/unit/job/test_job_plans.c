@@ -104,7 +104,7 @@ static void a_kept_plan_gives_way_to_a_step(void **state)
 
 static void an_announced_batch_is_planned_before_its_step(void **state)
 {
-    uint8_t bytes[BATCH_BYTES_MAX];
+    static uint8_t bytes[BATCH_BYTES_MAX];
     struct job_fixture f;
 
     (void)state;
@@ -143,7 +143,7 @@ static void an_announced_batch_is_planned_before_its_step(void **state)
 static void set_documents(struct job *job, uint32_t placement)
 {
     struct seqsync_sequence sequences[60];
-    uint8_t bytes[BATCH_BYTES_MAX];
+    static uint8_t bytes[BATCH_BYTES_MAX];
     const struct seqsync_batch batch = {.size = sizeof(batch),
                                         .sequences = sequences,
                                         .sequence_count = 60,
@@ -208,7 +208,7 @@ static void set_frames(struct job *job, int64_t frames)
                                         .sequences = &sequence,
                                         .sequence_count = 1,
                                         .context_role = SEQSYNC_SHARDED};
-    uint8_t bytes[BATCH_BYTES_MAX];
+    static uint8_t bytes[BATCH_BYTES_MAX];
 
     assert_null(job_set_batch(job, bytes, batch_encode(&batch, bytes)));
 }
@@ -252,7 +252,7 @@ static void large_parts_are_made_and_given_back_on_a_lane(void **state)
 static void parameters_count_as_work(void **state)
 {
     struct seqsync_sequence sequences[201] = {{.tokens = 2000, .mask = SEQSYNC_MASK_FULL}};
-    uint8_t bytes[BATCH_BYTES_MAX];
+    static uint8_t bytes[BATCH_BYTES_MAX];
     const struct seqsync_batch batch = {.size = sizeof(batch),
                                         .sequences = sequences,
                                         .sequence_count = 201,
@@ -301,7 +301,7 @@ static void order_plan(struct plan_order *order, const struct job *job, uint32_t
                        int64_t tokens, uint32_t count)
 {
     static struct seqsync_sequence sequences[100];
-    uint8_t bytes[BATCH_BYTES_MAX];
+    static uint8_t bytes[BATCH_BYTES_MAX];
     const struct seqsync_batch batch = {.size = sizeof(batch),
                                         .sequences = sequences,
                                         .sequence_count = count,
@@ -478,7 +478,7 @@ static void set_two(struct job *job, uint32_t placement, uint32_t split)
                                         .sequence_count = 2,
                                         .placement = placement,
                                         .context_role = SEQSYNC_SHARDED};
-    uint8_t bytes[BATCH_BYTES_MAX];
+    static uint8_t bytes[BATCH_BYTES_MAX];
 
     for (uint32_t e = 0; e < 2; e++) {
         job->exchanges[e].heads = (uint32_t)job->exchanges[e].heads_kv;
@@ -525,7 +525,7 @@ static uint64_t plan_within(const struct seqsync_sequence *sequence, bool has_he
                                         .placement = SEQSYNC_PLACE_MEASURED,
                                         .context_role = SEQSYNC_SHARDED};
     const uint64_t budgets[3] = {budget, budget, budget};
-    uint8_t bytes[BATCH_BYTES_MAX];
+    static uint8_t bytes[BATCH_BYTES_MAX];
     struct job_fixture f;
 
     job_fixture_start(&f, UINT64_MAX, 2);
@@ -581,7 +581,7 @@ static struct plan *order_within(struct job *job, uint64_t budget, struct plan *
                                         .placement = SEQSYNC_PLACE_CONTIGUOUS,
                                         .context_role = SEQSYNC_SHARDED};
     const uint64_t budgets[3] = {budget, budget, budget};
-    uint8_t bytes[BATCH_BYTES_MAX];
+    static uint8_t bytes[BATCH_BYTES_MAX];
 
     job_set_budgets(job, budgets);
     plan_order_init(ret_order, job, bytes, batch_encode(&batch, bytes));
@@ -641,7 +641,7 @@ static bool fits_into(struct job *job, uint64_t budget, uint32_t placement)
                                         .placement = placement,
                                         .context_role = SEQSYNC_SHARDED};
     const uint64_t budgets[3] = {budget, budget, budget};
-    uint8_t bytes[BATCH_BYTES_MAX];
+    static uint8_t bytes[BATCH_BYTES_MAX];
 
     job_set_budgets(job, budgets);
     plan_order_init(&order, job, bytes, batch_encode(&batch, bytes));

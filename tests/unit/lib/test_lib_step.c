@@ -560,12 +560,18 @@ static void work_largest(struct fake_run *run)
 {
     static const struct seqsync_mask_shape causal = {.mask = SEQSYNC_MASK_CAUSAL};
     int64_t *rows = run->ctx;
-    struct batch_room *room = calloc(1, sizeof(*room));
+    struct {
+        struct seqsync_sequence sequences[SEQSYNC_SEQUENCES_MAX];
+        struct seqsync_mask_shape masks[SEQSYNC_SPACES_N][SEQSYNC_SEQUENCES_MAX];
+        struct seqsync_rectangle rectangles[SEQSYNC_RECTANGLES_MAX];
+        struct seqsync_band bands[SEQSYNC_RECTANGLES_MAX];
+    } *room = calloc(1, sizeof(*room));
     struct seqsync_batch batch = {.size = sizeof(batch),
                                   .sequences = room->sequences,
                                   .sequence_count = SEQSYNC_SEQUENCES_MAX,
                                   .rectangle_count = SEQSYNC_RECTANGLES_MAX,
-                                  .rectangles = room->rectangles};
+                                  .rectangles = room->rectangles,
+                                  .bands = room->bands};
     struct seqsync_step *step;
 
     for (uint32_t i = 0; i < SEQSYNC_RECTANGLES_MAX; i++) {
@@ -584,7 +590,7 @@ static void work_largest(struct fake_run *run)
     free(room);
 }
 
-/* In one message, with all lists that a batch can have. */
+/* In fragments, with all lists that a batch can have. */
 static void the_largest_batch_is_planned(void **state)
 {
     (void)state;

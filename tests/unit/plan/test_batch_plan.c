@@ -40,7 +40,7 @@ static void bend(struct fixture *fixture, uint64_t *state)
     struct seqsync_sequence *sequence =
         &fixture->sequences[fixture_random_u64(state) % batch->sequence_count];
 
-    switch (fixture_random_u64(state) % 14) {
+    switch (fixture_random_u64(state) % 15) {
     case 0:
         batch->context_role = (uint32_t)PICK(0, 1, 2, 3, 4, -1);
         return;
@@ -84,6 +84,11 @@ static void bend(struct fixture *fixture, uint64_t *state)
     case 12:
         bend_rectangle(&fixture->rectangles[fixture_random_u64(state) % 4], state);
         return;
+    case 13:
+        fixture->bands[fixture_random_u64(state) % 4] =
+            (struct seqsync_band){.low = (int64_t)PICK(INT64_MIN, -3, 0, 1, 4, INT64_MAX),
+                                  .high = (int64_t)PICK(INT64_MIN, -3, -1, 0, 4, INT64_MAX)};
+        return;
     default:
         sequence->reserved = (uint32_t)PICK(0, 1, -1);
     }
@@ -93,6 +98,7 @@ static void contract_and_planner_take_the_same_batches(void **state)
 {
     uint32_t taken = 0, refused = 0;
     uint64_t random = 1;
+    struct batch_why why;
 
     (void)state;
     for (uint32_t i = 0; i < ROUNDS; i++) {
@@ -107,7 +113,7 @@ static void contract_and_planner_take_the_same_batches(void **state)
             fixture->batch.sequence_count <= SEQSYNC_SEQUENCES_MAX) {
             bend(fixture, &random);
         }
-        const char *contract = batch_check(&fixture->batch);
+        const char *contract = batch_check(&fixture->batch, &why);
         const char *planner = plan_input_check(&fixture->input);
         if (planner != NULL && strstr(planner, "tiles") != NULL) {
             planner = NULL; /* depends on the ranks, which the contract does not know */
@@ -127,13 +133,14 @@ static void contract_and_planner_take_the_same_batches(void **state)
 static void a_batch_without_context_and_role_is_planned(void **state)
 {
     struct fixture *fixture = fixture_new(3, 2);
-    uint8_t bytes[BATCH_BYTES_MAX];
+    static uint8_t bytes[BATCH_BYTES_MAX];
     static struct batch_room room;
+    struct batch_why why;
 
     (void)state;
     fixture_add(fixture, 10);
     fixture->batch.context_role = 0;
-    assert_null(batch_check(&fixture->batch));
+    assert_null(batch_check(&fixture->batch, &why));
     const size_t length = batch_encode(&fixture->batch, bytes);
     assert_null(batch_decode(bytes, length, &room, &fixture->batch));
     fixture_plan(fixture);

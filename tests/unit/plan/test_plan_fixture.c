@@ -51,9 +51,11 @@ struct seqsync_sequence *fixture_add(struct fixture *fixture, int64_t tokens)
 int64_t fixture_add_rectangle(struct fixture *fixture, int64_t q_first, int64_t q_end,
                               int64_t k_first, int64_t k_end)
 {
-    assert_true(fixture->batch.rectangle_count < SEQSYNC_RECTANGLES_MAX);
+    assert_true(fixture->batch.rectangle_count < FIXTURE_RECTANGLES_MAX);
     fixture->rectangles[fixture->batch.rectangle_count] = (struct seqsync_rectangle){
         .q_first = q_first, .q_end = q_end, .k_first = k_first, .k_end = k_end};
+    fixture->bands[fixture->batch.rectangle_count] =
+        (struct seqsync_band){.low = SEQSYNC_BAND_NONE_LOW, .high = SEQSYNC_BAND_NONE_HIGH};
     return fixture->batch.rectangle_count++;
 }
 
@@ -103,6 +105,25 @@ static struct seqsync_mask_shape random_rectangles(struct fixture *fixture, int6
     }
     shape.rectangle_count = fixture->batch.rectangle_count - shape.first_rectangle;
     return shape;
+}
+
+void fixture_band(struct fixture *fixture, uint64_t seed)
+{
+    uint64_t state = seed ^ UINT64_C(0xba2d);
+
+    fixture->batch.bands = fixture->bands;
+    for (uint32_t i = 0; i < fixture->batch.rectangle_count; i++) {
+        const struct seqsync_rectangle *at = &fixture->rectangles[i];
+        const int64_t lowest = at->k_first - (at->q_end - 1);
+        const int64_t diagonals = at->k_end - at->q_first - lowest;
+        const int64_t seen = lowest + random_below(&state, diagonals);
+        if (random_below(&state, 2)) {
+            fixture->bands[i].low = seen - random_below(&state, 1 + diagonals / 3);
+        }
+        if (random_below(&state, 2)) {
+            fixture->bands[i].high = seen + random_below(&state, 1 + diagonals / 3);
+        }
+    }
 }
 
 /* How much there may be in a random batch. */
@@ -181,6 +202,9 @@ struct fixture *fixture_random(uint64_t seed)
     for (uint32_t s = 0; s < SEQSYNC_SPACES_N; s++) {
         fixture->input.layers[s] = (uint32_t)random_below(&state, 4);
     }
+    if (random_below(&state, 2)) {
+        fixture_band(fixture, seed);
+    }
     return fixture;
 }
 
@@ -248,7 +272,8 @@ static bool rectangles_show(const struct world *world, const struct seqsync_mask
         const struct seqsync_rectangle *at =
             &world->fixture->rectangles[shape->first_rectangle + i];
         if (q >= at->q_first && q < at->q_end && k >= at->k_first && k < at->k_end) {
-            return true;
+            const struct seqsync_band *band = &world->fixture->bands[shape->first_rectangle + i];
+            return !world->fixture->batch.bands || (k - q >= band->low && k - q <= band->high);
         }
     }
     return false;

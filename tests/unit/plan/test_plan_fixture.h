@@ -9,10 +9,15 @@
 
 #include "daemon/plan/model/plan.h"
 
+/* Below the limits of a batch, so that a fixture is cheap to make. */
+#define FIXTURE_SEQUENCES_MAX 2048
+#define FIXTURE_RECTANGLES_MAX 2048
+
 struct fixture {
-    struct seqsync_sequence sequences[SEQSYNC_SEQUENCES_MAX];
-    struct seqsync_mask_shape masks[SEQSYNC_SPACES_N][SEQSYNC_SEQUENCES_MAX];
-    struct seqsync_rectangle rectangles[SEQSYNC_RECTANGLES_MAX];
+    struct seqsync_sequence sequences[FIXTURE_SEQUENCES_MAX];
+    struct seqsync_mask_shape masks[SEQSYNC_SPACES_N][FIXTURE_SEQUENCES_MAX];
+    struct seqsync_rectangle rectangles[FIXTURE_RECTANGLES_MAX];
+    struct seqsync_band bands[FIXTURE_RECTANGLES_MAX]; /* used if batch.bands is set */
     uint32_t rank_nodes[SEQSYNC_RANKS_MAX];
     struct seqsync_batch batch;
     struct plan_input input;
@@ -30,6 +35,9 @@ struct seqsync_sequence *fixture_add(struct fixture *fixture, int64_t tokens);
 /* Adds a rectangle, queries by keys, to the batch and returns its index. */
 int64_t fixture_add_rectangle(struct fixture *fixture, int64_t q_first, int64_t q_end,
                               int64_t k_first, int64_t k_end);
+
+/* Gives some of the batch's rectangles bands that follow from @seed. */
+void fixture_band(struct fixture *fixture, uint64_t seed);
 
 /* Plans (again) and asserts that the validator accepts. */
 void fixture_plan(struct fixture *fixture);

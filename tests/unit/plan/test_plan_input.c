@@ -46,6 +46,8 @@ static const struct change changes[] = {
     AT(batch.rectangles, 0, "rectangle_count"),
     AT(rectangles[0].q_first, -1, "must not be empty"),
     AT(rectangles[0].k_end, 0, "must not be empty"),
+    AT(bands[1].low, 1, "bands"),
+    AT(bands[1].high, -4, "bands"),
     AT(rectangles[2].q_end, 6, "within the sequence"),
     AT(rectangles[1].k_end, 4, "must not overlap"),
     AT(rectangles[1].q_first, 0, "must ascend"),
@@ -88,6 +90,7 @@ static struct fixture *legal_fixture(void)
     masks[0] = (struct seqsync_mask_shape){.rectangle_count = 3, .mask = SEQSYNC_MASK_RECTANGLES};
     masks[1] = (struct seqsync_mask_shape){.mask = SEQSYNC_MASK_CAUSAL};
     fixture->batch.masks[SEQSYNC_SPACE_TOKENS_2] = masks;
+    fixture->batch.bands = fixture->bands;
     assert_null(plan_input_check(&fixture->input));
     return fixture;
 }
@@ -144,7 +147,7 @@ static struct fixture *many_causal_sequences(uint32_t ranks)
 {
     struct fixture *fixture = fixture_new(ranks, 2);
 
-    while (fixture->batch.sequence_count < SEQSYNC_SEQUENCES_MAX) {
+    while (fixture->batch.sequence_count < FIXTURE_SEQUENCES_MAX) {
         fixture_add(fixture, 4096)->mask = SEQSYNC_MASK_CAUSAL;
     }
     return fixture;
@@ -157,6 +160,10 @@ static void plans_of_too_many_tiles_are_refused(void **state)
     (void)state;
     fixture->batch.placement = SEQSYNC_PLACE_ZIGZAG;
     assert_refusal(fixture, "more than 16777216 tiles: use contiguous or automatic placement");
+    char text[256];
+    assert_non_null(
+        strstr(plan_input_explain(&fixture->input, text, sizeof(text)),
+               "batch.placement is zigzag (2048 sequences, 128 ranks, up to 67371008 tiles)"));
     fixture->batch.placement = SEQSYNC_PLACE_CONTIGUOUS;
     assert_null(plan_input_check(&fixture->input));
     fixture_free(fixture);
@@ -173,7 +180,7 @@ static void searched_plans_have_few_tiles(void **state)
     for (uint32_t r = 0; r < 128; r++) {
         tiles += fixture->plan->spaces[SEQSYNC_SPACE_TOKENS].parts[r].tile_count;
     }
-    assert_in_range(tiles, SEQSYNC_SEQUENCES_MAX, 4 * SEQSYNC_SEQUENCES_MAX);
+    assert_in_range(tiles, FIXTURE_SEQUENCES_MAX, 4 * FIXTURE_SEQUENCES_MAX);
     fixture_free(fixture);
 }
 
@@ -184,7 +191,7 @@ static void contiguous_plans_are_never_too_large(void **state)
 
     (void)state;
     fixture_add(fixture, SEQSYNC_TOKENS_MAX / 2)->context_tokens = SEQSYNC_TOKENS_MAX / 2;
-    while (fixture->batch.sequence_count < SEQSYNC_SEQUENCES_MAX) {
+    while (fixture->batch.sequence_count < FIXTURE_SEQUENCES_MAX) {
         fixture_add(fixture, 1 << 16)->context_tokens = 1 << 16;
     }
     assert_true(placement_tiles_at_most(&fixture->input, SEQSYNC_PLACE_CONTIGUOUS) <=

@@ -89,6 +89,10 @@ static const struct field rectangle_fields[] = {
     FIELD(seqsync_rectangle, k_first),
     FIELD(seqsync_rectangle, k_end),
 };
+static const struct field band_fields[] = {
+    FIELD(seqsync_band, low),
+    FIELD(seqsync_band, high),
+};
 static const struct field part_fields[] = {
     FIELD(plan_part, rows),
     FIELD(plan_part, return_rows),
@@ -313,6 +317,7 @@ static void damaged_plans_are_refused(void **state)
         mutate_count(&mutator, &plan->loan_count, "a loan missing");
         mutate_order(&mutator, plan->loans, plan->loan_count, sizeof(*plan->loans), "loan order");
         MUTATE(&mutator, plan->rectangles, plan->rectangle_count, rectangle_fields);
+        MUTATE(&mutator, plan->bands, plan->bands ? plan->rectangle_count : 0, band_fields);
         MUTATE(&mutator, plan->sequences, plan->sequence_count, sequence_fields);
         MUTATE(&mutator, plan->rank_nodes, plan->rank_count, u32_fields);
         mutate_count(&mutator, &plan->rank_count, "a rank missing");

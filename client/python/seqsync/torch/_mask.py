@@ -6,9 +6,12 @@ import ctypes
 from array import array
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Literal
 
 from seqsync import _c
+from seqsync.errors import Error
+
+Area = tuple[int, int, int, int] | tuple[int, int, int, int, Literal["causal"]]
 
 
 @dataclass(frozen=True)
@@ -19,6 +22,7 @@ class Mask:
     first: int = 0
     second: int = 0
     areas: tuple[tuple[int, int, int, int], ...] = ()
+    causal_areas: tuple[int, ...] = ()  # indices into `areas`
 
     @classmethod
     def full(cls) -> Mask:
@@ -49,10 +53,41 @@ class Mask:
         return cls(_c.MASK_SPATIAL, 0, size)
 
     @classmethod
-    def rectangles(cls, areas: Iterable[tuple[int, int, int, int]]) -> Mask:
-        """Disjoint areas (query start, query end, key start, key end). Ends are exclusive."""
-        ordered = tuple(sorted(areas, key=lambda area: (area[0], area[2])))
-        return cls(_c.MASK_RECTANGLES, 0, len(ordered), ordered)
+    def rectangles(cls, areas: Iterable[Area]) -> Mask:
+        """Disjoint areas (query start, query end, key start, key end). Ends are exclusive.
+
+        In an area with "causal" as a fifth item, a query sees only the keys at or before it.
+        """
+        listed = list(areas)
+        for i, area in enumerate(listed):
+            if len(area) < 4 or tuple(area[4:]) not in ((), ("causal",)):
+                raise Error(
+                    f"areas[{i}] is {area!r}, but must be (query start, query end, key start, "
+                    'key end), optionally followed by "causal"'
+                )
+        listed.sort(key=lambda area: (area[0], area[2]))
+        ends = tuple((area[0], area[1], area[2], area[3]) for area in listed)
+        causal = tuple(i for i, area in enumerate(listed) if len(area) > 4)
+        return cls(_c.MASK_RECTANGLES, 0, len(ends), ends, causal)
+
+    @classmethod
+    def shared_prompt(cls, prompt: int, answers: Iterable[int]) -> Mask:
+        """A causal prompt of `prompt` tokens, followed by answers of the given lengths.
+
+        Each answer sees the whole prompt, and itself causally.
+        """
+        if prompt < 1:
+            raise Error(f"prompt is {prompt}, but must be at least 1")
+        areas: list[Area] = [(0, prompt, 0, prompt, "causal")]
+        end = prompt
+        for i, length in enumerate(answers):
+            if length < 1:
+                raise Error(f"answers[{i}] is {length}, but must be at least 1")
+            areas.append((end, end + length, end, end + length, "causal"))
+            end += length
+        if end > prompt:
+            areas.append((prompt, end, 0, prompt))
+        return cls.rectangles(areas)
 
 
 def describe(
@@ -90,6 +125,12 @@ def describe(
     if rectangles:
         batch.rectangles = _structs(_c.Rectangle, rectangles)
         batch.rectangle_count = len(rectangles) // 4
+    if any(mask.causal_areas for mask in first_area):
+        bands = array("q", [_c.BAND_NONE_LOW, _c.BAND_NONE_HIGH]) * batch.rectangle_count
+        for mask, first in first_area.items():
+            for area_index in mask.causal_areas:
+                bands[2 * (first + area_index) + 1] = 0
+        batch.bands = _structs(_c.Band, bands)
     return batch
 
 
