@@ -191,6 +191,7 @@ const char *validate_daemon_message(const Seqsync__Worker__DaemonMessage *messag
                    : "reduced: too many values";
     case SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_FAILURE:
         return failure_check(message->failure);
+    case SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_FORMING:
     case SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_REGISTERED:
     case SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_BUFFER:
     case SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_COMMITTED:

@@ -66,8 +66,9 @@ int seqsync__connect(struct seqsync_session *session)
         if (number == EAGAIN || number == EINTR) {
             return seqsync__end(session, SEQSYNC_ERR_TIMEOUT,
                                 "rank %d waited %u ms for the daemon at %s to accept a connection; "
-                                "it is stopped or overloaded, see seqctl status",
-                                session->rank, session->timeout_ms, session->socket_path);
+                                "it is stopped or overloaded, see seqctl status, or raise %s",
+                                session->rank, session->timeout_ms, session->socket_path,
+                                session->timeout_setting);
         }
         if (number == EACCES || number == EPERM) {
             return seqsync__end(session, SEQSYNC_ERR_NOT_PERMITTED,
@@ -123,10 +124,10 @@ static int channel_wait(struct seqsync_session *session, short events, struct se
         }
         return seqsync__end(
             session, SEQSYNC_ERR_TIMEOUT,
-            "rank %d waited %u ms for its daemon at %s to %s; it names who is late only after its "
-            "own [timeouts] (seqsync.conf(5)), so wait longer than these; if seqctl status gets no "
-            "answer either, the daemon is stopped or overloaded",
-            session->rank, session->timeout_ms, session->socket_path, what);
+            "rank %d waited %u ms for its daemon at %s to %s; raise %s to wait longer; if seqctl "
+            "status gets no answer either, the daemon is stopped or overloaded",
+            session->rank, session->timeout_ms, session->socket_path, what,
+            session->timeout_setting);
     }
 }
 
@@ -344,6 +345,13 @@ int seqsync__call(struct seqsync_session *session, Seqsync__Worker__WorkerMessag
         return r;
     }
     r = channel_receive(session, &limit, call_words(message), ret, fds);
+    while (r == 0 && body == SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_WELCOME &&
+           (*ret)->body_case == SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_FORMING && fds->count == 0) {
+        const uint64_t before_ms = seqsync__limit_ms(session);
+        seqsync__follow_timeout(session, (*ret)->forming->join_timeout_ms, "SEQSYNC_JOIN_TIMEOUT");
+        limit.end_ns += (seqsync__limit_ms(session) - before_ms) * 1000000;
+        r = channel_receive(session, &limit, call_words(message), ret, fds);
+    }
     if (r != 0) {
         return r;
     }

@@ -195,15 +195,14 @@ static int side_stage(struct seqsync_session *session, struct side *side,
 
 /* ---- beginning ---- */
 
-static struct seqsync_collective *slot_take(struct seqsync_session *session,
-                                            enum seqsync__pool pool)
+static struct seqsync__slot *slot_take(struct seqsync_session *session, enum seqsync__pool pool)
 {
     static const uint32_t first[] = {0, SEQSYNC_COLLECTIVES_MAX,
                                      SEQSYNC_COLLECTIVES_MAX + SEQSYNC_TRANSFERS_MAX,
                                      WIRE_COLLECT_SLOTS};
 
     for (uint32_t i = first[pool]; i < first[pool + 1]; i++) {
-        struct seqsync_collective *slot = &session->collectives[i];
+        struct seqsync__slot *slot = &session->collectives[i];
         if (!slot->used) {
             slot->used = true;
             slot->session = session;
@@ -213,7 +212,7 @@ static struct seqsync_collective *slot_take(struct seqsync_session *session,
     return NULL;
 }
 
-static void slot_release(struct seqsync_collective *slot)
+static void slot_release(struct seqsync__slot *slot)
 {
     free(slot->to_views);
     free(slot->packed_views);
@@ -223,7 +222,7 @@ static void slot_release(struct seqsync_collective *slot)
     slot->used = false;
 }
 
-static int begin_from(const struct seqsync__collect *collect, struct seqsync_collective *slot,
+static int begin_from(const struct seqsync__collect *collect, struct seqsync__slot *slot,
                       struct side *side)
 {
     const size_t element_bytes = seqsync_dtype_bytes(collect->dtype);
@@ -252,7 +251,7 @@ static int begin_from(const struct seqsync__collect *collect, struct seqsync_col
     return r;
 }
 
-static int begin_to(const struct seqsync__collect *collect, struct seqsync_collective *slot,
+static int begin_to(const struct seqsync__collect *collect, struct seqsync__slot *slot,
                     struct side *side)
 {
     const size_t element_bytes = seqsync_dtype_bytes(collect->dtype);
@@ -392,7 +391,7 @@ static int begin_apart(const struct seqsync__collect *collect, const struct side
                    : 0;
 }
 
-static int begin_send(struct seqsync__collect *collect, struct seqsync_collective *slot,
+static int begin_send(struct seqsync__collect *collect, struct seqsync__slot *slot,
                       const struct side *from, const struct side *to)
 {
     Seqsync__Worker__WorkerMessage message = SEQSYNC__WORKER__WORKER_MESSAGE__INIT;
@@ -461,7 +460,7 @@ int seqsync__collect_begin(struct seqsync__collect *collect, struct seqsync_coll
     if (why != NULL || ret == NULL) {
         return seqsync__collect_refuse(collect, why != NULL ? why : "nobody to wait for it");
     }
-    struct seqsync_collective *slot = slot_take(collect->session, collect->pool);
+    struct seqsync__slot *slot = slot_take(collect->session, collect->pool);
     if (slot == NULL) {
         return seqsync__collect_refuse(collect,
                                        collect->pool == SEQSYNC__POOL_TRANSFERS
@@ -486,7 +485,7 @@ int seqsync__collect_begin(struct seqsync__collect *collect, struct seqsync_coll
         seqsync_buffer_free(slot->result);
         slot_release(slot);
     } else {
-        *ret = slot;
+        *ret = (struct seqsync_collective *)slot;
     }
     collect_deinit(collect);
     return r;
@@ -503,7 +502,7 @@ int seqsync__collect_run(struct seqsync__collect *collect)
 
 /* ---- ending ---- */
 
-static const void *slot_word(const struct seqsync_collective *slot)
+static const void *slot_word(const struct seqsync__slot *slot)
 {
     const struct seqsync_session *session = slot->session;
 
@@ -512,8 +511,9 @@ static const void *slot_word(const struct seqsync_collective *slot)
                 (size_t)(slot - session->collectives));
 }
 
-int seqsync_collective_test(const struct seqsync_collective *collective)
+int seqsync_collective_test(const struct seqsync_collective *handle)
 {
+    const struct seqsync__slot *collective = (const struct seqsync__slot *)handle;
     const struct seqsync_session *session = collective->session;
 
     return seqsync__word_is(slot_word(collective), collective->number) || session->failed != 0 ||
@@ -544,9 +544,10 @@ int seqsync_collective_check(struct seqsync_session *session)
     return r != 0 ? r : seqsync__poll_failure(session, 0);
 }
 
-int seqsync_collective_wait(struct seqsync_collective *collective,
-                            struct seqsync_buffer **ret_buffer)
+int seqsync_collective_wait(struct seqsync_collective *handle, struct seqsync_buffer **ret_buffer)
 {
+    struct seqsync__slot *collective = (struct seqsync__slot *)handle;
+
     if (collective == NULL || !collective->used) {
         return SEQSYNC_ERR_INVALID;
     }

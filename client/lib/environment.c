@@ -1,5 +1,7 @@
 #include "client/lib/environment.h"
 
+#include "proto/duration.h"
+
 #include <errno.h>
 #include <limits.h>
 #include <seqsync/types.h>
@@ -7,8 +9,6 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-
-#define TIMEOUT_MS 600000 /* beyond the daemon's own 5 min, which names the culprit */
 
 /*
  * In order of precedence: the first whose rank variable is set wins, and must then be complete.
@@ -167,19 +167,38 @@ void seqsync__environment_read(struct seqsync__environment *ret)
 {
     const char *timeout = getenv("SEQSYNC_TIMEOUT_MS");
     const char *collectives = getenv("SEQSYNC_COLLECTIVES");
-    long ms = TIMEOUT_MS;
+    long ms = SEQSYNC__TIMEOUT_MS;
 
-    *ret = (struct seqsync__environment){.world_size = 1, .timeout_ms = TIMEOUT_MS};
+    *ret = (struct seqsync__environment){.world_size = 1, .timeout_ms = SEQSYNC__TIMEOUT_MS};
+    ret->has_timeout = timeout != NULL;
     ret->socket_path = getenv("SEQSYNC_SOCKET");
     if (ret->socket_path == NULL || *ret->socket_path == '\0') {
         ret->socket_path = "/run/seqsync/seqsync.sock";
     }
     if (timeout != NULL && (!number_of(timeout, INT_MAX / 2, &ms) || ms == 0)) {
-        ret->timeout_problem = "SEQSYNC_TIMEOUT_MS is no number of milliseconds";
+        ret->timeout_problem =
+            "SEQSYNC_TIMEOUT_MS is no number of milliseconds from 1 to 1073741823";
     } else {
         ret->timeout_ms = (uint32_t)ms;
     }
     ret->daemon_collectives = collectives != NULL && strcmp(collectives, "daemon") == 0;
     job_read(ret);
     ret->ranks_problem = ranks_read(ret);
+}
+
+bool seqsync__environment_timeout(const char *name, uint32_t *ret_ms)
+{
+    const char *text = getenv(name);
+    uint64_t ns = 0;
+
+    *ret_ms = 0;
+    if (text == NULL || *text == '\0') {
+        return true;
+    }
+    if (!unit_read(text, duration_units, &ns) || ns / 1000000 < DURATION_TIMEOUT_MS_MIN ||
+        ns / 1000000 > DURATION_TIMEOUT_MS_MAX) {
+        return false;
+    }
+    *ret_ms = (uint32_t)(ns / 1000000);
+    return true;
 }

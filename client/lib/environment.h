@@ -7,10 +7,13 @@
 #include <stddef.h>
 #include <stdint.h>
 
+#define SEQSYNC__TIMEOUT_MS 600000U /* of waits, unless the user or a long job timeout sets it */
+
 struct seqsync__environment {
     int32_t rank;
     int32_t world_size;
     uint32_t timeout_ms;
+    bool has_timeout; /* SEQSYNC_TIMEOUT_MS is set */
     const char *socket_path;
     char job[128];
     bool launched;           /* a launcher's variables gave the rank */
@@ -23,5 +26,8 @@ struct seqsync__environment {
 
 /* Fills in everything, also where a variable cannot be used: options may take its place. */
 void seqsync__environment_read(struct seqsync__environment *ret);
+
+/* Reads the job timeout in variable @name, 0 if it is unset. False if it is invalid. */
+bool seqsync__environment_timeout(const char *name, uint32_t *ret_ms);
 
 #endif

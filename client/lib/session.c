@@ -2,6 +2,7 @@
 
 #include "client/lib/environment.h"
 #include "client/lib/sized.h"
+#include "proto/duration.h"
 #include "proto/validate.h"
 
 #include <seqsync/version.h>
@@ -111,11 +112,15 @@ static int session_configure_numbers(struct seqsync_session *session,
     session->rank = own_rank ? options->rank : environment->rank;
     session->world_size = options->world_size > 0 ? options->world_size : environment->world_size;
     session->timeout_ms = options->timeout_ms > 0 ? options->timeout_ms : environment->timeout_ms;
+    session->timeout_is_fixed = options->timeout_ms > 0 || environment->has_timeout;
+    session->timeout_setting = options->timeout_ms > 0    ? "the session's timeout_ms"
+                               : environment->has_timeout ? "SEQSYNC_TIMEOUT_MS"
+                                                          : "SEQSYNC_JOIN_TIMEOUT";
     session->nonfinite = options->nonfinite;
     session->short_off = environment->daemon_collectives;
     if (options->nonfinite > SEQSYNC_NONFINITE_PASS) {
         return seqsync__end(session, SEQSYNC_ERR_INVALID,
-                            "options.nonfinite is %u, none of enum seqsync_nonfinite",
+                            "options.nonfinite is %u, not in 0 to 2 (enum seqsync_nonfinite)",
                             options->nonfinite);
     }
     if (options->rank < -1 || options->world_size < 0 || session->rank >= session->world_size ||
@@ -163,13 +168,66 @@ static int session_configure(struct seqsync_session *session,
     return 0;
 }
 
-static int session_join(struct seqsync_session *session)
+void seqsync__follow_timeout(struct seqsync_session *session, uint32_t ms, const char *setting)
+{
+    /* The daemon may take twice the timeout to name a rank that waits for another. */
+    const uint32_t twice = 2 * (ms < DURATION_TIMEOUT_MS_MAX ? ms : DURATION_TIMEOUT_MS_MAX);
+
+    if (!session->timeout_is_fixed) {
+        session->timeout_ms = twice > SEQSYNC__TIMEOUT_MS ? twice : SEQSYNC__TIMEOUT_MS;
+        session->timeout_setting = setting;
+    }
+}
+
+/* The timeout that this rank asks for by @option or by @variable; 0 = the default. */
+static int timeout_choose(struct seqsync_session *session, const char *option, uint32_t option_ms,
+                          const char *variable, uint32_t wait_ms, uint32_t *ret_ms)
+{
+    *ret_ms = option_ms;
+    if (option_ms != 0) {
+        return option_ms >= DURATION_TIMEOUT_MS_MIN && option_ms <= DURATION_TIMEOUT_MS_MAX
+                   ? 0
+                   : seqsync__end(session, SEQSYNC_ERR_INVALID,
+                                  "options.%s is %u, not 0 or in %u to %u", option, option_ms,
+                                  DURATION_TIMEOUT_MS_MIN, DURATION_TIMEOUT_MS_MAX);
+    }
+    if (!seqsync__environment_timeout(variable, ret_ms)) {
+        return seqsync__end(session, SEQSYNC_ERR_CONFIG,
+                            "%s is '%.40s', not a duration from 100ms to 24h, such as 90s or 30min",
+                            variable, getenv(variable));
+    }
+    *ret_ms = *ret_ms < wait_ms ? 0 : *ret_ms;
+    return 0;
+}
+
+static int hello_timeouts(struct seqsync_session *session,
+                          const struct seqsync_session_options *options,
+                          Seqsync__Worker__Hello *hello)
+{
+    const uint32_t wait_ms = options->timeout_ms;
+
+    if (options->reserved != 0) {
+        return seqsync__end(session, SEQSYNC_ERR_INVALID, "options.reserved is %u, not 0",
+                            options->reserved);
+    }
+    hello->default_timeout_ms =
+        options->default_timeout_ms > wait_ms ? options->default_timeout_ms : wait_ms;
+    const int r = timeout_choose(session, "step_timeout_ms", options->step_timeout_ms,
+                                 "SEQSYNC_STEP_TIMEOUT", wait_ms, &hello->step_timeout_ms);
+    return r != 0 ? r
+                  : timeout_choose(session, "join_timeout_ms", options->join_timeout_ms,
+                                   "SEQSYNC_JOIN_TIMEOUT", wait_ms, &hello->join_timeout_ms);
+}
+
+static int session_join(struct seqsync_session *session,
+                        const struct seqsync_session_options *options)
 {
     Seqsync__Worker__WorkerMessage message = SEQSYNC__WORKER__WORKER_MESSAGE__INIT;
     Seqsync__Worker__Hello hello = SEQSYNC__WORKER__HELLO__INIT;
     Seqsync__Worker__DaemonMessage *answer;
-    int r = seqsync__connect(session);
+    int r = hello_timeouts(session, options, &hello);
 
+    r = r != 0 ? r : seqsync__connect(session);
     if (r != 0) {
         return r;
     }
@@ -190,6 +248,8 @@ static int session_join(struct seqsync_session *session)
     if (welcome->local_count > (uint32_t)session->world_size) {
         return seqsync__end_answer(session, "joining", "more ranks on this node than in the job");
     }
+    session->step_timeout_ms = welcome->step_timeout_ms;
+    seqsync__follow_timeout(session, welcome->step_timeout_ms, "SEQSYNC_STEP_TIMEOUT");
     session->generation = welcome->generation;
     session->node = welcome->node;
     session->node_count = welcome->node_count;
@@ -240,7 +300,7 @@ int seqsync_session_open_interruptible(const struct seqsync_session_options *opt
     }
     r = session->failed != 0 ? session->failed : session_configure(session, &own);
     if (r == 0) {
-        r = session_join(session);
+        r = session_join(session, &own);
     }
     /* Also a failed one is handed out: it has the words. */
     *ret = session;
@@ -362,6 +422,11 @@ int32_t seqsync_session_local_rank(const struct seqsync_session *session)
 uint64_t seqsync_session_generation(const struct seqsync_session *session)
 {
     return session->generation;
+}
+
+uint32_t seqsync_session_step_timeout_ms(const struct seqsync_session *session)
+{
+    return session->step_timeout_ms;
 }
 
 const char *seqsync_session_error(const struct seqsync_session *session)

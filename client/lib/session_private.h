@@ -100,7 +100,7 @@ struct seqsync_buffer {
 };
 
 /* A slot of collectives over groups; see collect.c. */
-struct seqsync_collective {
+struct seqsync__slot {
     struct seqsync_session *session;
     bool used;
     uint32_t number;                   /* that its word becomes */
@@ -125,6 +125,9 @@ struct seqsync_session {
     int32_t rank;
     int32_t world_size;
     uint32_t timeout_ms;
+    uint32_t step_timeout_ms;    /* of the job */
+    const char *timeout_setting; /* that raises timeout_ms, for messages */
+    bool timeout_is_fixed;       /* by the user; else it follows the job's timeouts */
     uint32_t nonfinite;
     uint64_t generation;
     uint32_t node, node_count, local_rank, local_count;
@@ -146,7 +149,7 @@ struct seqsync_session {
     struct seqsync__map arenas[SEQSYNC_LOCAL_RANKS_MAX];
     struct seqsync__map inbox;
     uint64_t reduce_sequence; /* of the last collective, whichever way it went */
-    struct seqsync_collective collectives[WIRE_COLLECT_SLOTS]; /* by enum seqsync__pool */
+    struct seqsync__slot collectives[WIRE_COLLECT_SLOTS]; /* by enum seqsync__pool */
     uint64_t collective_tag;
     uint32_t collective_number;
     struct seqsync__map short_map;
@@ -184,6 +187,9 @@ int seqsync__check(struct seqsync_session *session);
 
 /* 0 if there is a place for both results of a call, else INVALID. */
 int seqsync__results_check(struct seqsync_session *session, const void *first, const void *second);
+
+/* Sets the limit of the session's waits for a timeout of the job, which @setting raises. */
+void seqsync__follow_timeout(struct seqsync_session *session, uint32_t ms, const char *setting);
 
 uint64_t seqsync__now_ns(void);
 

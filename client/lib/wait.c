@@ -150,10 +150,11 @@ int seqsync__wait_word(struct seqsync_session *session, enum seqsync__wait kind,
             vsnprintf(what, sizeof(what), format, args);
             va_end(args);
             r = seqsync__end(session, SEQSYNC_ERR_TIMEOUT,
-                             "rank %d waited %llu ms for %s; seqctl shards %s shows who is behind",
+                             "rank %d waited %llu ms for %s; seqctl shards %s shows who is behind; "
+                             "raise %s to wait longer",
                              session->rank,
                              (unsigned long long)((seqsync__now_ns() - start) / 1000000), what,
-                             session->job);
+                             session->job, session->timeout_setting);
             break;
         }
     }

@@ -203,6 +203,17 @@ void lanes_submit(struct lanes *lanes, struct lane_job *job)
     submit(lanes, LANE_REST, job);
 }
 
+void lanes_submit_allocation(struct lanes *lanes, struct lane_job *job, uint64_t bytes)
+{
+    (void)bytes;
+    submit(lanes, LANE_REST, job);
+}
+
+void lanes_submit_turn(struct lanes *lanes, struct lane_job *job)
+{
+    submit(lanes, LANE_REST, job);
+}
+
 void lanes_submit_last(struct lanes *lanes, struct lane_job *job)
 {
     if (lanes->stopping) {

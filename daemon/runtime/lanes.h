@@ -46,6 +46,14 @@ int lanes_new(uv_loop_t *loop, uint32_t count, struct lanes **ret);
 void lanes_submit_sum(struct lanes *lanes, struct lane_job *job);
 void lanes_submit(struct lanes *lanes, struct lane_job *job);
 
+/* As lanes_submit(), for a job that allocates @bytes. From 1 MiB on, it starts after the jobs of
+ * earlier lanes_submit_last() calls, whose memory is no longer charged but may still be in use. */
+void lanes_submit_allocation(struct lanes *lanes, struct lane_job *job, uint64_t bytes);
+
+/* As lanes_submit(), but it starts after all earlier jobs except sums are done. A charge that does
+ * not fit is made after such a turn: work for a job that has ended holds its charge until then. */
+void lanes_submit_turn(struct lanes *lanes, struct lane_job *job);
+
 /*
  * The same for a sum that is over in less time than waking a lane and being woken by it takes, some
  * tens of microseconds: it runs here and now. Its completion is reported as any other's.

@@ -53,11 +53,25 @@ struct seqsync_session_options {
                          PMIX_NAMESPACE, else "default", which only one run at a time can have.
                          Borrowed */
     int32_t rank;     /* -1 = from the environment; so is 0 where world_size is 0 */
-    int32_t world_size;  /* 0 = from the environment */
-    uint32_t timeout_ms; /* longest wait of any call; SEQSYNC_TIMEOUT_MS, else 600000. The daemon
-                            names who is late after its own [timeouts], seqsync.conf(5): to hear
-                            that, wait longer */
-    uint32_t nonfinite;  /* enum seqsync_nonfinite */
+    int32_t world_size; /* 0 = from the environment */
+    /*
+     * Longest wait of any call; else SEQSYNC_TIMEOUT_MS; else twice the job's timeout, at least 10
+     * minutes. As an option it also acts as default_timeout_ms, so that the job waits as long.
+     */
+    uint32_t timeout_ms;
+    uint32_t nonfinite; /* enum seqsync_nonfinite */
+    /*
+     * The job's timeouts: for a step, a collective or a rank that is late for either; and for all
+     * ranks to join. Else SEQSYNC_STEP_TIMEOUT and SEQSYNC_JOIN_TIMEOUT ("90s", "30min", "2h"),
+     * unless the option timeout_ms is longer; else the daemon's [timeouts] step and join. From 100
+     * ms to the daemon's [timeouts] job-max, which is 24 h at most. If ranks differ, the longest
+     * holds for all.
+     */
+    uint32_t step_timeout_ms;
+    uint32_t join_timeout_ms;
+    /* Raises the daemon's defaults for these two. It never lowers them, and is cut to job-max. */
+    uint32_t default_timeout_ms;
+    uint32_t reserved; /* 0 */
 };
 
 /* Fills in "everything from the environment". The exported function cannot know the caller's size
@@ -100,7 +114,8 @@ void seqsync_session_defaults_read(struct seqsync_session_defaults *ret);
  * over and nobody waits for it.
  *
  * Collective. UNREACHABLE (no daemon, or none that conducts), VERSION, NOT_PERMITTED, CONFIG
- * (environment), TIMEOUT (names the missing ranks, unless timeout_ms is shorter than the daemon's),
+ * (environment; a timeout above job-max), TIMEOUT (names the missing ranks, unless timeout_ms is
+ * shorter than the join timeout),
  * DUPLICATE (the rank has joined already), INVALID (also: another world size or policy than
  * others), NO_CAPACITY, NO_MEMORY. On failure *ret is NULL, or, where a text could be kept, a
  * session that only seqsync_session_error() and _close() may be given.
@@ -147,6 +162,9 @@ int32_t seqsync_session_node_count(
 int32_t seqsync_session_local_rank(
     const struct seqsync_session *session); /* place among this node's ranks */
 uint64_t seqsync_session_generation(const struct seqsync_session *session);
+
+/* The step timeout that holds for the job: the longest that any rank asked for. */
+uint32_t seqsync_session_step_timeout_ms(const struct seqsync_session *session);
 
 /* What went wrong last in this session: "what, where, why; next". "" if nothing did. Valid until
  * the next call. */

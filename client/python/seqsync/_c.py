@@ -45,6 +45,7 @@ class SessionOptions(ctypes.Structure):
         + _fields(c_char_p, "socket_path job")
         + _fields(c_int32, "rank world_size")
         + _fields(c_uint32, "timeout_ms nonfinite")
+        + _fields(c_uint32, "step_timeout_ms join_timeout_ms default_timeout_ms reserved")
     )
 
 
@@ -162,6 +163,7 @@ _SIGNATURES = {
     "session_error": "s:p",
     "session_rank": "i:p",
     "session_world_size": "i:p",
+    "session_step_timeout_ms": "i:p",
     "session_counters": "v:pp",
     "session_register": "i:ppipi",
     "step_begin": "i:ppp",

@@ -196,7 +196,7 @@ struct event {
             int32_t pid;
             uint32_t step_timeout_ms; /* these three as in the message Hello */
             uint32_t join_timeout_ms;
-            bool timeouts_are_defaults;
+            uint32_t default_timeout_ms;
         } hello;
         struct {
             uint32_t worker;

@@ -189,6 +189,6 @@ int job_make_parts(struct job *job)
     }
     *work = (struct parts_job){.lane = {.run = parts_run, .done = parts_done}, .job = job};
     job_ref(job);
-    lanes_submit(job->host->lanes, &work->lane);
+    lanes_submit_allocation(job->host->lanes, &work->lane, job->part_bytes[0] * job->local_count);
     return 0;
 }

@@ -388,7 +388,7 @@ static void release_done(struct lane_job *lane)
     if (!job->ending && charge_and_take_plan(work)) {
         if (charge_memory(work)) {
             work->lane = (struct lane_job){.run = memory_run, .done = memory_done};
-            lanes_submit(job->host->lanes, &work->lane);
+            lanes_submit_allocation(job->host->lanes, &work->lane, work->charged);
             return;
         }
         plan_fail(work, SEQSYNC_ERR_NO_CAPACITY, job->error);
@@ -412,7 +412,13 @@ static void plan_proceed(struct plan_job *work)
     /* Also if there is none yet: others' memory may be going, whose room is free afterwards. */
     work->charged = job_step_memory_take(job, &work->memory);
     work->lane = (struct lane_job){.run = release_run, .done = release_done};
-    lanes_submit(job->host->lanes, &work->lane);
+    const uint64_t need = job_sizes_bytes(job, &work->sizes) + explain_bytes(work->order.plan) +
+                          lacking_heads(work) + job_parts_growth(job, work->order.plan);
+    if (need <= quota_room(job->host->quota, job->uid) + work->charged) {
+        lanes_submit(job->host->lanes, &work->lane);
+    } else {
+        lanes_submit_turn(job->host->lanes, &work->lane);
+    }
 }
 
 /* Nobody has begun the step yet. If its plan could not be made, the step itself will say so. */

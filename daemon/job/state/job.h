@@ -7,10 +7,9 @@
  * enough, else given back before more is charged); job_end() starts the end, and the memory goes
  * when the last sum, send and plan in flight is done.
  *
- * Memory is made and given back on the lanes' list of what may take long, one after the other. So
- * its charge goes as soon as nobody uses it: whoever is charged then is made his memory after it is
- * gone. And new memory is charged after a turn of that list: whatever ended before, but was still
- * being worked for there, has given back its charge by then.
+ * Memory is allocated and freed on the lanes. Its charge goes as soon as nobody uses it, and a
+ * large allocation waits for earlier frees. A charge that does not fit waits for a turn of the
+ * lanes first: a job that has ended, but still had work there, has released its charge by then.
  *
  * Private memory (not shared with workers): partial sums of buckets, and partial dK/dV to and from
  * other nodes.

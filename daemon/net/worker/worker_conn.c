@@ -263,7 +263,8 @@ static void conn_on_timer(uv_timer_t *handle)
         conn->port->counters.violations++;
         log_msg(LOG_LEVEL_NOTICE, "process %d (uid %u) says nothing, closing its connection",
                 (int)conn->peer.pid, (unsigned)conn->peer.uid);
-        worker_conn_tell(conn, 0, SEQSYNC_ERR_TIMEOUT, "no Hello came in time", "");
+        worker_conn_tell(conn, 0, SEQSYNC_ERR_TIMEOUT, "no Hello came in time",
+                         "raise [timeouts] handshake");
         worker_conn_words(conn);
         return;
     case CONN_LIVE: /* it hung up, or stopped listening, EXIT_MS ago and lives */

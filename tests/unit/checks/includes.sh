@@ -16,7 +16,7 @@ proto                   include/seqsync
 
 daemon/base
 daemon/math             include/seqsync/types.h
-daemon/host             include/seqsync/types.h proto/wire.h
+daemon/host             include/seqsync/types.h proto/wire.h proto/duration.h
 daemon/runtime          include/seqsync/status.h daemon/host
 
 daemon/plan/model       include/seqsync/types.h

@@ -411,7 +411,7 @@ static void a_job_that_never_forms_ends_at_the_deadline(void **state)
     options.timeout_ms = 500;
     assert_int_equal(seqsync_session_open(&options, &session), SEQSYNC_ERR_TIMEOUT);
     assert_contains(seqsync_session_error(session), "all ranks have joined");
-    assert_contains(seqsync_session_error(session), "[timeouts]");
+    assert_contains(seqsync_session_error(session), "raise the session's timeout_ms");
     assert_contains(seqsync_session_error(session), fake.path);
     assert_int_equal(seqsync_barrier(session), SEQSYNC_ERR_TIMEOUT);
     seqsync_session_close(session);
