@@ -6,7 +6,9 @@
  * of the plan of all nodes; beyond, of the slowest of some nodes that each make their own part of
  * it. Last come the rows of bench_speeds.h, which take workers and some minutes.
  *
- *     bench_plan [--json] [--data DIR] [--seed N] [--no-workers]
+ *     bench_plan [--json] [--data DIR] [--seed N] [--no-workers] [--sequences]
+ *
+ * --sequences: only the rows of batches with many sequences.
  */
 #include <stdio.h>
 #include <stdlib.h>
@@ -370,10 +372,88 @@ static void bench_times(struct bench_report *report)
     bench_time(report, "documents_1024", &huge, 1024, 1020, SEQSYNC_MASK_CAUSAL, 100);
 }
 
+/* Milliseconds that the first node takes to plan and validate @count documents, the least of two
+ * runs. Mixed lengths are from 1 to 4,096 tokens, about as many in each power of two. */
+static double time_documents(const struct setting *setting, uint32_t count, bool is_mixed)
+{
+    const uint32_t node = 0;
+    const struct seqsync_batch batch = {.size = sizeof(batch),
+                                        .sequences = sequences,
+                                        .sequence_count = count,
+                                        .placement = setting->placement};
+    struct plan_input input = {.batch = &batch,
+                               .rank_nodes = rank_nodes,
+                               .rank_count = setting->ranks,
+                               .node_count = setting->nodes,
+                               .node = &node};
+    uint64_t random = first_seed;
+    double least = 0;
+
+    plan_allow_loans(&input, setting->lending);
+    for (uint32_t r = 0; r < setting->ranks; r++) {
+        rank_nodes[r] = r * setting->nodes / setting->ranks;
+    }
+    for (uint32_t s = 0; s < count; s++) {
+        random = random * 6364136223846793005u + 1442695040888963407u;
+        const int64_t mixed = 1 + (int64_t)(random >> 52 >> (random >> 32) % 10);
+        sequences[s] =
+            (struct seqsync_sequence){.tokens = is_mixed ? mixed : 50, .mask = SEQSYNC_MASK_CAUSAL};
+    }
+    for (int run = 0; run < 2; run++) {
+        struct outcome outcome = {0};
+        plan_free(measure_plan(&input, &outcome));
+        const double ms = outcome.plan_ms + outcome.validate_ms;
+        least = run == 0 || ms < least ? ms : least;
+    }
+    return least;
+}
+
+/* Time per document may grow a little with their number, as sorting and caches have it. */
+static void bench_growth(struct bench_report *report, const struct setting *setting, bool is_mixed)
+{
+    double ms[3];
+    char name[96];
+    char what[64];
+
+    (void)snprintf(what, sizeof(what), "%s_%s_%u", is_mixed ? "mixed" : "short",
+                   strategy_places[setting->placement], setting->ranks);
+    for (uint32_t i = 0; i < 3; i++) {
+        const uint32_t count = SEQSYNC_SEQUENCES_MAX / 16 << 2 * i;
+        ms[i] = time_documents(setting, count, is_mixed);
+        (void)snprintf(name, sizeof(name), "plan_%s_documents_%u", what, count);
+        bench_report_add(report, name, "ms", &ms[i], 1, BENCH_NO_TARGET, 0);
+    }
+    double growth = ms[2] / ms[0] / 16;
+    (void)snprintf(name, sizeof(name), "plan_%s_growth", what);
+    bench_report_add(report, name, "of linear", &growth, 1, BENCH_AT_MOST, 3);
+}
+
+static void bench_many_sequences(struct bench_report *report)
+{
+    const struct plan_layers layers = {
+        .count = 1, .heads = 32, .heads_kv = 32, .head_dim = 128, .element_bytes = 4};
+
+    for (uint32_t ranks = 4; ranks <= 64; ranks *= 16) {
+        for (uint32_t placement = 0; placement <= SEQSYNC_PLACE_LAST; placement++) {
+            const struct setting setting = {.ranks = ranks,
+                                            .nodes = ranks == 4 ? 2 : 8,
+                                            .placement = placement,
+                                            .lending = &layers};
+            /* Two are the same as auto here, and zigzag over 64 ranks has too many tiles. */
+            if (placement != SEQSYNC_PLACE_SEARCHED && placement != SEQSYNC_PLACE_MEASURED &&
+                (placement != SEQSYNC_PLACE_ZIGZAG || ranks == 4)) {
+                bench_growth(report, &setting, /* is_mixed= */ false);
+                bench_growth(report, &setting, /* is_mixed= */ true);
+            }
+        }
+    }
+}
+
 struct options {
     const char *folder;
     bool is_json;
     bool has_workers;
+    bool only_sequences;
 };
 
 static struct options parse(int argc, char **argv)
@@ -389,25 +469,21 @@ static struct options parse(int argc, char **argv)
             first_seed = strtoull(argv[++i], NULL, 0);
         } else if (strcmp(argv[i], "--no-workers") == 0) {
             options.has_workers = false;
+        } else if (strcmp(argv[i], "--sequences") == 0) {
+            options.only_sequences = true;
         } else {
-            (void)fprintf(stderr,
-                          "usage: bench_plan [--json] [--data DIR] [--seed N] [--no-workers]\n");
+            (void)fprintf(stderr, "usage: bench_plan [--json] [--data DIR] [--seed N] "
+                                  "[--no-workers] [--sequences]\n");
             exit(2);
         }
     }
     return options;
 }
 
-int main(int argc, char **argv)
+static void bench_plans(struct bench_report *report)
 {
     static const double refined[] = {.13, .14, .14, .14};
-    const struct options options = parse(argc, argv);
 
-    if (!plan_data_read(&data, options.folder)) {
-        return EXIT_FAILURE;
-    }
-    struct bench_report *report = bench_report_new();
-    bench_report_machine(report, "tables", data.is_built_in ? "built in" : "read");
     for (uint32_t i = 0; i < 4; i++) {
         bench_packs(report, 8u << i, SEQSYNC_MASK_CAUSAL, false, .15);
     }
@@ -431,7 +507,22 @@ int main(int argc, char **argv)
     bench_loans(report, 1024, SEQSYNC_PLACE_CONTIGUOUS, "plan_lent_1024_contiguous", 100);
     bench_cache(report);
     bench_report_add(report, "wasted_tokens", "", &wasted_tokens, 1, BENCH_AT_MOST, 0);
-    if (options.has_workers) {
+}
+
+int main(int argc, char **argv)
+{
+    const struct options options = parse(argc, argv);
+
+    if (!plan_data_read(&data, options.folder)) {
+        return EXIT_FAILURE;
+    }
+    struct bench_report *report = bench_report_new();
+    bench_report_machine(report, "tables", data.is_built_in ? "built in" : "read");
+    if (!options.only_sequences) {
+        bench_plans(report);
+    }
+    bench_many_sequences(report);
+    if (options.has_workers && !options.only_sequences) {
         bench_speeds(report);
     }
     const bool is_met = bench_report_print(report, options.is_json);
