@@ -118,13 +118,15 @@ static const char *loans_check(const struct part *part)
     return NULL;
 }
 
-/* Whether the tile's queries are others' that this rank computes: of one loan. */
-static bool tile_is_guest(const struct part *part, const struct seqsync_tile *tile)
+/* Whether the tile's queries are others' that this rank computes: of one loan. The tiles of
+ * a source follow the order of loans, so the search starts at *@last, the loan of the tile before.
+ */
+static bool tile_is_guest(const struct part *part, const struct seqsync_tile *tile, uint32_t *last)
 {
     const int64_t row = tile->q_row - part->spaces[SEQSYNC_SPACE_TOKENS].rows;
 
-    for (uint32_t i = 0; i < part->loan_count; i++) {
-        const struct seqsync_loan *loan = &part->loans[i];
+    for (uint32_t i = 0; i < part->loan_count; i++, *last = (*last + 1) % part->loan_count) {
+        const struct seqsync_loan *loan = &part->loans[*last];
         if (loan->to == part->rank && row >= loan->guest_row &&
             range_fits(row - loan->guest_row, tile->q_count, loan->count)) {
             return tile->q_first - loan->first == row - loan->guest_row;
@@ -166,7 +168,7 @@ static bool tile_queries_fit(const struct part_space *tokens, const struct seqsy
 
 /* Whether all of the tile's queries are there. */
 static const char *queries_check(const struct part *part, const struct part_space *space,
-                                 const struct seqsync_tile *tile)
+                                 const struct seqsync_tile *tile, uint32_t *last_loan)
 {
     const struct part_space *tokens = &part->spaces[SEQSYNC_SPACE_TOKENS];
 
@@ -174,7 +176,7 @@ static const char *queries_check(const struct part *part, const struct part_spac
         return "a tile's queries lie outside the shard";
     }
     if (space == tokens && tile->q_row >= tokens->rows && part->loan_count > 0) {
-        return tile_is_guest(part, tile) ? NULL : "a tile's queries are in no loan";
+        return tile_is_guest(part, tile, last_loan) ? NULL : "a tile's queries are in no loan";
     }
     if (!range_fits(tile->q_row, tile->q_count, tokens->rows)) {
         return "a tile's queries lie outside the shard";
@@ -184,13 +186,15 @@ static const char *queries_check(const struct part *part, const struct part_spac
 
 static const char *tiles_check(const struct part *part, const struct part_space *space)
 {
+    uint32_t last_loan = 0;
+
     for (uint32_t i = 0; i < space->tile_count; i++) {
         const struct seqsync_tile *tile = &space->tiles[i];
         if (tile->source >= space->source_count) {
             return "a tile names a source that is not there";
         }
         const struct seqsync_source *source = &space->sources[tile->source];
-        const char *why = queries_check(part, space, tile);
+        const char *why = queries_check(part, space, tile, &last_loan);
         if (why != NULL) {
             return why;
         }

@@ -22,6 +22,8 @@ def masks(n):
     """Each mask with the matrix that it stands for."""
     q, k = torch.arange(n)[:, None], torch.arange(n)
     half = (n + 1) // 2
+    answers = [min(4, n - first) for first in range(half, n, 4)]
+    same_answer = (k - half) // 4 == (q - half) // 4
     return {
         "full": (Mask.full(), (q >= 0) & (k >= 0)),
         "causal": (Mask.causal(), k <= q),
@@ -29,6 +31,7 @@ def masks(n):
         "blocks": (Mask.blocks(4, 3), ((k - 3) // 4).clamp(-1) <= ((q - 3) // 4).clamp(-1)),
         "frames": (Mask.frames(6), k // 6 == q // 6),
         "rectangles": (Mask.rectangles([(0, half, 0, n)]), (q < half) & (k >= 0)),
+        "shared_prompt": (Mask.shared_prompt(half, answers), (k <= q) & ((k < half) | same_answer)),
     }
 
 

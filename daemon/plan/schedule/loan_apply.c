@@ -45,23 +45,38 @@ struct applier {
     uint32_t run_capacity;
 };
 
-void loan_mark(const struct plan *plan, uint32_t rank, int64_t first, uint32_t mark, uint32_t *ret)
+/* The first loan that does not come before one of these ranks and this query. */
+static uint32_t find_loan(const struct plan *plan, uint32_t from, uint32_t to, int64_t first)
 {
     uint32_t low = 0, high = plan->loan_count;
 
     while (low < high) {
         const uint32_t middle = low + (high - low) / 2;
         const struct seqsync_loan *loan = &plan->loans[middle];
-        if (loan->from < rank) {
+        if (loan->from != from ? loan->from < from
+            : loan->to != to   ? loan->to < to
+                               : loan->first < first) {
             low = middle + 1;
         } else {
             high = middle;
         }
     }
-    for (; low < plan->loan_count && plan->loans[low].from == rank; low++) {
-        if (plan->loans[low].first == first) {
-            ret[plan->rank_nodes[plan->loans[low].to]] = mark;
+    return low;
+}
+
+void loan_mark(const struct plan *plan, uint32_t rank, int64_t first, uint32_t mark, uint32_t *ret)
+{
+    /* At most two searches for each borrower. */
+    for (uint32_t to = 0;;) {
+        const uint32_t at = find_loan(plan, rank, to, first);
+        if (at == plan->loan_count || plan->loans[at].from != rank) {
+            return;
         }
+        const struct seqsync_loan *loan = &plan->loans[at];
+        if (loan->first == first) {
+            ret[plan->rank_nodes[loan->to]] = mark;
+        }
+        to = loan->first >= first ? loan->to + 1 : loan->to;
     }
 }
 

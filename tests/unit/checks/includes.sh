@@ -63,7 +63,7 @@ client/ctl/run          client/ctl/common proto
 client/ctl/bench        client/ctl/common client/ctl/run
 client/ctl/plan         client/ctl/common daemon/plan/planner.h daemon/plan/strategy.h
 client/ctl/plan         daemon/plan/travel.h daemon/plan/model/plan.h daemon/plan/cost
-client/ctl/plan         daemon/plan/placement/deal.h daemon/plan/validate/validator.h
+client/ctl/plan         daemon/plan/placement/deal.h daemon/plan/validate/validator.h proto/batch.h
 client/ctl              client/ctl/*
 client/bench            client client/ctl/common
 

@@ -521,6 +521,25 @@ static json_int_t area_of(const struct fixture *fixture)
     return area;
 }
 
+static void rectangles_may_have_bands(void **state)
+{
+    struct fixture *fixture = *state;
+    static const char *const bad[] = {"[0,4,0,4,0]", "[0,4,0,4,\"full\"]", "[0,4,0,4,0.5,1]",
+                                      "[0,4,0,4,0,1,2]", "[0,4,0,4,4,null]"};
+    char line[80];
+
+    (void)tmp_write(&fixture->tmp, fixture->batch, "batch.jsonl",
+                    "{\"tokens\":9,\"mask\":[[0,4,0,4,\"causal\"],[4,9,0,4],[4,9,4,9,-1,0]]}\n"
+                    "{\"tokens\":5,\"mask\":[[0,5,0,5,2,null]]}\n");
+    assert_int_equal(run(fixture), EX_OK);
+    assert_int_equal(area_of(fixture), 10 + 5 * 4 + 9 + 6);
+    for (size_t i = 0; i < sizeof(bad) / sizeof(bad[0]); i++) {
+        (void)snprintf(line, sizeof(line), "{\"tokens\":4,\"mask\":[%s]}\n", bad[i]);
+        (void)tmp_write(&fixture->tmp, fixture->batch, "batch.jsonl", line);
+        assert_int_equal(run(fixture), EX_DATAERR);
+    }
+}
+
 static void masks_may_be_rectangles_and_differ_by_layer(void **state)
 {
     struct fixture *fixture = *state;
@@ -1153,6 +1172,7 @@ int main(void)
                                         tear_down),
         cmocka_unit_test_setup_teardown(all_layers_count_between_nodes, set_up, tear_down),
         cmocka_unit_test_setup_teardown(temporal_layers_move_no_keys, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(rectangles_may_have_bands, set_up, tear_down),
         cmocka_unit_test_setup_teardown(masks_may_be_rectangles_and_differ_by_layer, set_up,
                                         tear_down),
         cmocka_unit_test_setup_teardown(a_slow_link_between_two_nodes_is_avoided, set_up,

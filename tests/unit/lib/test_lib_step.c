@@ -11,6 +11,7 @@
 #include <seqsync/collective.h>
 #include <seqsync/gradient.h>
 #include <seqsync/heads.h>
+#include <seqsync/loan.h>
 #include <seqsync/places.h>
 #include <setjmp.h>
 #include <stdarg.h>
@@ -554,6 +555,83 @@ static void want_of_memory_is_told_as_the_daemon_says_it(void **state)
     fake_stop(&fake);
 }
 
+/* ---- queries without an open step ---- */
+
+static bool space_is_empty(const struct seqsync_step *step, enum seqsync_space space)
+{
+    uint32_t counts[3] = {1, 1, 1};
+
+    return seqsync_step_chunks(step, space, &counts[0]) == NULL &&
+           seqsync_step_tiles(step, space, &counts[1]) == NULL &&
+           seqsync_step_sources(step, space, &counts[2]) == NULL &&
+           counts[0] + counts[1] + counts[2] == 0 && seqsync_step_rows(step, space) == 0 &&
+           seqsync_step_total(step, space) == 0 && seqsync_step_area(step, space) == 0 &&
+           seqsync_step_return_rows(step, space) == 0;
+}
+
+static bool step_is_empty(const struct seqsync_step *step)
+{
+    int64_t untouched = -7;
+    uint32_t count = 1;
+
+    seqsync_step_indices(step, &untouched, &untouched, &count, &untouched);
+    return untouched == -7 && count == 1 && seqsync_step_sequences(step, &count) == NULL &&
+           count == 0 && seqsync_step_turns(step) == 0 &&
+           space_is_empty(step, SEQSYNC_SPACE_TOKENS);
+}
+
+static void work_ended(struct fake_run *run)
+{
+    const int64_t length = 8;
+    struct seqsync_sequence sequence;
+    struct seqsync_batch batch;
+    struct seqsync_step *step;
+    uint32_t count = 1;
+
+    batch_of(&batch, &sequence, 1, &length, SEQSYNC_MASK_FULL, SEQSYNC_PLACE_CONTIGUOUS);
+    if (!run_must(run, seqsync_session_register(run->session, NULL, 0, NULL, 0) == 0, "register") ||
+        !run_must(run, seqsync_step_begin(run->session, &batch, &step) == 0, "begin")) {
+        return;
+    }
+    const uint64_t digest = seqsync_step_plan_digest(step);
+    run_must(run, !space_is_empty(step, SEQSYNC_SPACE_TOKENS), "an open step");
+    run_must(run,
+             space_is_empty(step, SEQSYNC_SPACES_N) &&
+                 space_is_empty(step, (enum seqsync_space)INT32_MAX),
+             "no such space");
+    run_must(run, seqsync_step_commit(step, NULL, NULL) == 0, "commit");
+    run_must(run, step_is_empty(step), "an ended step");
+    (void)seqsync_step_loans(step, &count);
+    run_must(run, count == 0 && seqsync_step_guests(step) == 0, "its loans");
+    run_must(run, seqsync_step_number(step) == 1 && seqsync_step_plan_digest(step) == digest,
+             "its number and digest");
+}
+
+static void script_ended(struct fake_worker *worker)
+{
+    fake_welcome(worker);
+    if (fake_register(worker) && fake_begin(worker, 1)) {
+        (void)fake_commit(worker, false);
+    }
+    while (fake_receive(worker)) {
+    }
+}
+
+static void queries_without_an_open_step_are_empty(void **state)
+{
+    (void)state;
+    struct fake fake;
+
+    assert_true(step_is_empty(NULL));
+    assert_true(
+        seqsync_step_number(NULL) + seqsync_step_seed(NULL) + seqsync_step_plan_digest(NULL) == 0);
+    assert_true(seqsync_step_predicted_seconds(NULL) == 0);
+    assert_string_equal(seqsync_step_strategy(NULL), "");
+    fake_start(&fake, 2, 2, script_ended);
+    fake_work(&fake, work_ended, (void *const[]){NULL, NULL});
+    fake_stop(&fake);
+}
+
 /* ---- the largest batch ---- */
 
 static void work_largest(struct fake_run *run)
@@ -613,6 +691,7 @@ int main(void)
         cmocka_unit_test(case_s50_labels_are_shifted_once_before_sharding),
         cmocka_unit_test(case_s43_a_rank_without_tokens_takes_part),
         cmocka_unit_test(want_of_memory_is_told_as_the_daemon_says_it),
+        cmocka_unit_test(queries_without_an_open_step_are_empty),
         cmocka_unit_test(the_largest_batch_is_planned),
     };
 

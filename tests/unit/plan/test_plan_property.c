@@ -10,7 +10,9 @@
 
 #include <cmocka.h>
 
+#include "daemon/plan/cache.h"
 #include "daemon/plan/cost/cost.h"
+#include "daemon/plan/model/profile.h"
 #include "daemon/plan/planner.h"
 #include "daemon/plan/validate/validator.h"
 #include "tests/support/sanitized.h"
@@ -369,10 +371,70 @@ static void no_simple_placement_is_faster_than_the_chosen_one(void **state)
     try_seeds(check_choice);
 }
 
+/* The search reads costs and keys of rectangles from steps; the plan computes them directly. */
+static const char *check_steps(struct fixture *fixture, uint64_t seed)
+{
+    static struct profile_step room[4 * FIXTURE_RECTANGLES_MAX + 1];
+
+    for (uint32_t s = 0; s < fixture->batch.sequence_count; s++) {
+        const struct sight sight = geometry_sight(&fixture->batch, SEQSYNC_SPACE_TOKENS, s);
+        struct profile profile = {.sights = {{.sight = sight, .weight = 1}}, .sight_count = 1};
+        if (sight.rectangle_count == 0) {
+            continue;
+        }
+        if (profile_make_steps(profile.sights, room) > profile_steps_at_most(&sight)) {
+            return "there are more steps than there is room for";
+        }
+        for (int i = 0; i < 20; i++) {
+            const int64_t first = (int64_t)(fixture_random_u64(&seed) % (uint64_t)sight.tokens);
+            const int64_t end =
+                first + 1 + (int64_t)(fixture_random_u64(&seed) % (uint64_t)(sight.tokens - first));
+            const struct span got = profile_keys(profile.sights, first, end);
+            const struct span want = geometry_keys(&sight, first, end);
+            if (profile_cost(&profile, first, end) != geometry_pairs(&sight, first, end) ||
+                got.first != want.first || got.end != want.end) {
+                return "steps give other costs or keys than their rectangles";
+            }
+        }
+    }
+    return NULL;
+}
+
+static void steps_agree_with_rectangles_and_bands(void **state)
+{
+    (void)state;
+    try_seeds(check_steps);
+}
+
+static void bands_tell_inputs_and_plans_apart(void **state)
+{
+    struct fixture *fixture = fixture_new(2, 1);
+    uint64_t inputs[3], plans[3];
+
+    (void)state;
+    *fixture_add(fixture, 8) = (struct seqsync_sequence){
+        .tokens = 8, .rectangle_count = 1, .mask = SEQSYNC_MASK_RECTANGLES};
+    fixture_add_rectangle(fixture, 0, 8, 0, 8);
+    for (int i = 0; i < 3; i++) {
+        /* The same mask each time, so that only the bands themselves differ. */
+        fixture->batch.bands = i > 0 ? fixture->bands : NULL;
+        fixture->bands[0].high = 8 + i;
+        fixture_plan(fixture);
+        inputs[i] = plan_input_digest(&fixture->input, 1);
+        plans[i] = fixture->plan->digest;
+        for (int j = 0; j < i; j++) {
+            assert_true(inputs[i] != inputs[j] && plans[i] != plans[j]);
+        }
+    }
+    fixture_free(fixture);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(plans_of_random_batches_are_exact),
+        cmocka_unit_test(steps_agree_with_rectangles_and_bands),
+        cmocka_unit_test(bands_tell_inputs_and_plans_apart),
         cmocka_unit_test(shares_of_random_batches_are_even),
         cmocka_unit_test(plans_for_random_machines_are_exact),
         cmocka_unit_test(no_simple_placement_is_faster_than_the_chosen_one),

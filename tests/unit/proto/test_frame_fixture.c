@@ -134,15 +134,16 @@ static const ProtobufCMessage *fixture_message(const struct fixture *f, enum pla
 
 void fixture_expect_ok(struct fixture *f, enum plane plane, const ProtobufCMessage *message)
 {
-    uint8_t *bytes = malloc(WIRE_ADMIN_ANSWER_MAX), *again = malloc(WIRE_ADMIN_ANSWER_MAX);
-    const size_t length = frame_encode(message, bytes, WIRE_ADMIN_ANSWER_MAX);
+    uint8_t *bytes = malloc(WIRE_WORKER_MESSAGE_MAX), *again = malloc(WIRE_WORKER_MESSAGE_MAX);
+    const size_t length = frame_encode(message, bytes, WIRE_WORKER_MESSAGE_MAX);
 
     assert_true(length > 0);
     const char *why = fixture_decode(f, plane, bytes, length);
     if (why != NULL) {
         fail_msg("refused: %s", why);
     }
-    assert_int_equal(frame_encode(fixture_message(f, plane), again, WIRE_ADMIN_ANSWER_MAX), length);
+    assert_int_equal(frame_encode(fixture_message(f, plane), again, WIRE_WORKER_MESSAGE_MAX),
+                     length);
     assert_memory_equal(again, bytes, length);
     free(bytes);
     free(again);
@@ -151,8 +152,8 @@ void fixture_expect_ok(struct fixture *f, enum plane plane, const ProtobufCMessa
 void fixture_expect_refused(struct fixture *f, enum plane plane, const ProtobufCMessage *message,
                             const char *sentence)
 {
-    uint8_t *bytes = malloc(2 * WIRE_ADMIN_ANSWER_MAX);
-    const size_t length = frame_encode(message, bytes, 2 * WIRE_ADMIN_ANSWER_MAX);
+    uint8_t *bytes = malloc(2 * WIRE_WORKER_MESSAGE_MAX);
+    const size_t length = frame_encode(message, bytes, 2 * WIRE_WORKER_MESSAGE_MAX);
     const ProtobufCMessage *before = fixture_message(f, plane);
 
     const char *why = fixture_decode(f, plane, bytes, length);
