@@ -3,10 +3,10 @@
 # layer of a step is in the library alone, since it uses libseqsync.
 add_library(seqsync_attention_objects OBJECT
     attention.c band.c block.c forward.c backward.c places.c pool.c tile.c
-    kernels.c kernels_portable.c kernels_avx2.c kernels_avx512.c)
+    kernels.c kernels_check.c kernels_portable.c kernels_avx2.c kernels_avx512.c kernels_avx512_bf16.c)
 # Instrumented, the vector kernels are too slow for tests of whole jobs. The unit tests
 # link an instrumented copy.
-seqsync_compares(kernels_avx2.c kernels_avx512.c)
+seqsync_compares(kernels_avx2.c kernels_avx512.c kernels_avx512_bf16.c)
 target_include_directories(seqsync_attention_objects
     PUBLIC ${CMAKE_SOURCE_DIR}/include ${CMAKE_SOURCE_DIR})
 target_link_libraries(seqsync_attention_objects

@@ -126,17 +126,23 @@ struct kernels {
 /*
  * The kernels of this process: the widest that run here, or the ones that the environment variable
  * SEQSYNC_KERNELS
- * ("portable", "avx2", "avx512") asks for, if they run here. Decided once; any thread.
+ * ("portable", "avx2", "avx512", "avx512bf16") asks for, if they run here. Decided once; any
+ * thread.
  */
 const struct kernels *kernels_get(void);
 
 /* The kernels called @name, or NULL if there are none such or this processor cannot run them. */
 const struct kernels *kernels_find(const char *name);
 
+/* Whether the bf16 products of @kernels give the results of its f32 product on a small example. */
+bool kernels_bf16_agree(const struct kernels *kernels);
+
 extern const struct kernels kernels_portable;
 #if defined(__x86_64__)
 extern const struct kernels kernels_avx2;
 extern const struct kernels kernels_avx512;
+extern const struct kernels kernels_avx512_bf16;
+extern const struct bf16_kernels bf16_avx512;
 #endif
 
 #endif

@@ -10,6 +10,10 @@
 #include <stdbool.h>
 #include <stdint.h>
 
+#ifndef vec_dot /* bf16_body.h has its own */
+#define vec_dot(a, b, sum) vec_fma(a, b, sum)
+#endif
+
 #define TILE_ROWS 6
 #define TILE_DEPTH (256 / TILE_VECTORS) /* rows of a panel of B, which stays in the L1 cache */
 
@@ -43,7 +47,7 @@ multiply_tile(const struct product *p, const vec *panel, int64_t row, const int 
 
 #pragma GCC unroll 4
             for (int v = 0; v < vectors; v++) {
-                sums[r][v] = vec_fma(factor, b[v], sums[r][v]);
+                sums[r][v] = vec_dot(factor, b[v], sums[r][v]);
             }
         }
     }

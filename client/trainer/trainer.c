@@ -10,6 +10,7 @@
 #include <seqsync/collective.h>
 #include <seqsync/parameter.h>
 
+#include "client/trainer/kernels/blas.h"
 #include "client/trainer/learn/start.h"
 #include "client/trainer/output/memory.h"
 
@@ -141,6 +142,7 @@ int trainer_init(struct trainer *trainer, const struct options *options)
 
     *trainer = (struct trainer){.options = options,
                                 .task = options->task == TASK_TEXT ? &task_text : &task_video};
+    blas_avoid_fallback();
     seqsync_attention_init();
     r = prepare(trainer);
     if (r) {

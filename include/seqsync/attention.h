@@ -277,7 +277,11 @@ void seqsync_attention_init(void);
  * Name of the kernels chosen at run time, and OpenBLAS's core, e.g. "avx2, OpenBLAS Zen". Static.
  * The kernels are the widest of "avx512", "avx2" and "portable" that the processor runs, or the one
  * of these that the environment variable SEQSYNC_KERNELS names, if it runs here. Decided at the
- * first use in the process.
+ * first use in the process. Only "portable" calls OpenBLAS.
+ *
+ * "avx512bf16" is "avx512" with bf16 tensors multiplied by AVX512-BF16 instructions. It is the
+ * default on AMD processors that have them; on others SEQSYNC_KERNELS must name it. If it fails a
+ * comparison with "avx512" at the first use, a line on stderr says so and "avx512" is used.
  */
 const char *seqsync_attention_kernels(void);
 

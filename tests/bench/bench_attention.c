@@ -2,6 +2,7 @@
  * Attention against the matrix product it is made of: each round times sgemm of 2048 x 2048 x 2048
  * and then every case once; a case's fraction is its rate by the rate of sgemm in the same round.
  * What is timed, and what is counted, says client/bench/compute.h.
+ * With OPENBLAS_CORETYPE=Prescott, sgemm runs on SSE3 and the GFLOP/s of attention must stay.
  */
 #include <cblas.h>
 #include <seqsync/attention.h>
@@ -10,6 +11,7 @@
 #include <string.h>
 
 #include "client/bench/compute.h"
+#include "client/trainer/kernels/blas.h"
 #include "tests/support/bench.h"
 
 #define ROUNDS_MAX 16
@@ -94,6 +96,8 @@ int main(int argc, char **argv)
     if (parse_argv(argc, argv, &setting) < 0) {
         return 2;
     }
+    setenv("OMP_NUM_THREADS", "1", 1);
+    blas_avoid_fallback(); /* a slow sgemm would inflate the fractions */
     seqsync_attention_init();
     report = bench_report_new();
     (void)snprintf(tokens, sizeof(tokens), "%lld", (long long)setting.tokens);

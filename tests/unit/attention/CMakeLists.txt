@@ -37,6 +37,18 @@ seqsync_test(test_attention_band LABEL unit
 seqsync_test(test_attention_kernels LABEL unit
     SOURCES test_attention_kernels.c
     LINK ${attention_objects})
+seqsync_test(test_attention_options LABEL unit
+    SOURCES test_attention_options.c test_attention_operands.c test_attention_emulation.c
+    LINK ${attention_objects})
+# Its vectors are wider than the registers that it is compiled for, and it passes none to another file.
+set_property(SOURCE test_attention_emulation.c APPEND PROPERTY COMPILE_OPTIONS -Wno-psabi)
+target_link_options(test_attention_options PRIVATE -Wl,--wrap=cblas_sgemm)
+seqsync_test(test_attention_pool LABEL unit tsan
+    SOURCES test_attention_pool.c test_attention_operands.c
+    LINK ${attention_objects})
+seqsync_test(test_attention_blas LABEL unit
+    SOURCES test_attention_blas.c ${PROJECT_SOURCE_DIR}/client/trainer/kernels/blas.c
+    LINK PkgConfig::OPENBLAS)
 
 # The whole again with each set of kernels; one that the processor lacks falls back to a narrower
 # one.
