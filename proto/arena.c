@@ -2,10 +2,6 @@
 
 #include "proto/wire.h"
 
-#define XXH_INLINE_ALL
-#include <string.h>
-#include <xxhash.h>
-
 /* A size that grows by checked steps; once it overflowed it stays so. */
 struct extent {
     size_t bytes;
@@ -39,141 +35,13 @@ static size_t extent_pages(const struct extent *extent)
     return bytes == 0 ? ARENA_PAGE : bytes;
 }
 
-/* @first: the first exchange of each space, or NULL. */
-static const char *window_check(const struct seqsync_exchange_shape *shape,
-                                const struct seqsync_exchange_shape **first)
-{
-    const struct seqsync_exchange_shape **window = &first[shape->space];
-
-    if (shape->window_left > SEQSYNC_TOKENS_MAX || shape->window_right > SEQSYNC_TOKENS_MAX) {
-        return "an exchange's window is larger than SEQSYNC_TOKENS_MAX";
-    }
-    if (shape->space < SEQSYNC_SPACE_TOKENS_2 && shape->window_left + shape->window_right > 0) {
-        return "an exchange has a window where the mask is the batch's";
-    }
-    *window = *window != NULL ? *window : shape;
-    return (*window)->window_left == shape->window_left &&
-                   (*window)->window_right == shape->window_right
-               ? NULL
-               : "exchanges of one space have different windows";
-}
-
-/* @windows: the first exchange of each space, or NULL. */
-static const char *exchange_check(const struct seqsync_exchange_shape *shape,
-                                  const struct seqsync_exchange_shape **windows)
-{
-    if (shape->space >= SEQSYNC_SPACES_N || shape->forward_only > 1) {
-        return "an exchange's space or forward_only is out of its limits";
-    }
-    if (shape->heads_kv < 1 || shape->head_dim < 1 || shape->heads_kv > 65536 ||
-        shape->head_dim > 65536 || (int64_t)shape->heads_kv * shape->head_dim > 1 << 24) {
-        return "an exchange's heads_kv x head_dim is out of its limits";
-    }
-    const char *why = window_check(shape, windows);
-    if (why != NULL) {
-        return why;
-    }
-    if (shape->heads > 65536 || shape->split > SEQSYNC_SPLIT_QUERIES ||
-        (shape->heads == 0
-             ? shape->split > SEQSYNC_SPLIT_KEYS
-             : shape->heads < (uint32_t)shape->heads_kv || shape->space != SEQSYNC_SPACE_TOKENS)) {
-        return "an exchange's heads or split are out of their limits";
-    }
-    return NULL;
-}
-
-static const char *bucket_check(const struct seqsync_bucket_shape *shape)
-{
-    const enum seqsync_dtype dtype = arena_bucket_dtype(shape);
-
-    if (shape->elements < 1 || shape->elements > UINT64_C(1) << 40) {
-        return "a bucket's elements are out of their limits";
-    }
-    if (shape->role != SEQSYNC_PARTIAL && shape->role != SEQSYNC_REPLICATED) {
-        return "a bucket's role must be partial or replicated: what is sharded needs no sum";
-    }
-    if (arena_bucket_element_bytes(shape) == 0) {
-        return "a bucket's type is none of enum seqsync_dtype";
-    }
-    if (dtype > SEQSYNC_I32) {
-        return "a bucket's type cannot be i8, u8 or i16, which are for collectives only";
-    }
-    if (shape->wire > SEQSYNC_WIRE_INT8) {
-        return "a bucket's wire format is none of enum seqsync_wire";
-    }
-    if (shape->wire != SEQSYNC_WIRE_EXACT && dtype != SEQSYNC_F32 && dtype != SEQSYNC_BF16 &&
-        dtype != SEQSYNC_F16) {
-        return "a wire format is for buckets of f32, bf16 and f16: this bucket is of another type";
-    }
-    return NULL;
-}
-
-const char *arena_schema_check(const struct arena_schema *schema, int32_t *ret_index)
-{
-    const struct seqsync_exchange_shape *windows[SEQSYNC_SPACES_N] = {NULL};
-    const char *why = NULL;
-    int32_t unused;
-
-    ret_index = ret_index != NULL ? ret_index : &unused;
-    *ret_index = -1;
-    if (schema->exchange_count > SEQSYNC_EXCHANGES_MAX) {
-        return "more exchanges than SEQSYNC_EXCHANGES_MAX";
-    }
-    if (schema->bucket_count > SEQSYNC_BUCKETS_MAX) {
-        return "more buckets than SEQSYNC_BUCKETS_MAX";
-    }
-    if (schema->world_size < 1 || schema->world_size > SEQSYNC_RANKS_MAX ||
-        schema->local_count < 1 || schema->local_count > SEQSYNC_LOCAL_RANKS_MAX ||
-        schema->local_count > schema->world_size) {
-        return "the number of ranks is out of its limits";
-    }
-    for (uint32_t i = 0; i < schema->exchange_count && why == NULL; i++) {
-        *ret_index = (int32_t)i;
-        why = exchange_check(&schema->exchanges[i], windows);
-    }
-    for (uint32_t i = 0; i < schema->bucket_count && why == NULL; i++) {
-        *ret_index = (int32_t)i;
-        why = bucket_check(&schema->buckets[i]);
-    }
-    return why;
-}
-
-uint64_t arena_schema_digest(const struct arena_schema *schema)
-{
-    const uint64_t counts[2] = {schema->exchange_count, schema->bucket_count};
-    XXH3_state_t state;
-    uint64_t digest;
-
-    XXH3_INITSTATE(&state);
-    (void)XXH3_64bits_reset(&state);
-    (void)XXH3_64bits_update(&state, counts, sizeof(counts));
-    for (uint32_t i = 0; i < schema->exchange_count; i++) {
-        const struct seqsync_exchange_shape *shape = &schema->exchanges[i];
-        const int64_t fields[8] = {shape->space,        shape->heads_kv,    shape->head_dim,
-                                   shape->forward_only, shape->heads,       shape->split,
-                                   shape->window_left,  shape->window_right};
-        (void)XXH3_64bits_update(&state, fields, sizeof(fields));
-    }
-    for (uint32_t i = 0; i < schema->bucket_count; i++) {
-        const struct seqsync_bucket_shape *shape = &schema->buckets[i];
-        const uint64_t fields[4] = {shape->elements, shape->role, arena_bucket_dtype(shape),
-                                    shape->wire};
-        (void)XXH3_64bits_update(&state, fields, sizeof(fields));
-    }
-    digest = XXH3_64bits_digest(&state);
-    return digest != 0 ? digest : 1;
-}
-
 bool arena_page_layout(const struct arena_schema *schema, struct arena_page *ret)
 {
     struct extent extent = {0, true};
     struct arena_page page;
-    const size_t exchanges = schema->exchange_count, buckets = schema->bucket_count;
+    const size_t buckets = schema->bucket_count;
 
     page.state = extent_take(&extent, 1, sizeof(uint32_t));
-    page.kv_ready = extent_take(&extent, exchanges * schema->world_size, sizeof(uint32_t));
-    page.return_ready = extent_take(&extent, exchanges * schema->local_count, sizeof(uint32_t));
-    page.return_free = extent_take(&extent, exchanges, sizeof(uint32_t));
     page.bucket_ready = extent_take(&extent, buckets, sizeof(uint32_t));
     page.bucket_skip = extent_take(&extent, buckets, sizeof(uint32_t));
     page.bucket_count = extent_take(&extent, buckets, sizeof(int64_t));
@@ -206,15 +74,17 @@ bool arena_bucket_offset(const struct arena_schema *schema, uint32_t bucket, siz
     return extent.ok;
 }
 
-/* f32 elements of @rows rows of an exchange; more than can be had if @rows is no count. */
-static size_t rows_elements(const struct seqsync_exchange_shape *shape, int64_t rows)
+/* Bytes of @rows rows; more than can be had if @rows is no count. */
+static size_t rows_bytes(int64_t rows, size_t row_bytes)
 {
-    size_t elements;
+    size_t bytes;
 
-    if (rows < 0 || __builtin_mul_overflow((size_t)rows, arena_row_elements(shape), &elements)) {
-        return SIZE_MAX;
-    }
-    return elements;
+    return rows < 0 || __builtin_mul_overflow((size_t)rows, row_bytes, &bytes) ? SIZE_MAX : bytes;
+}
+
+static size_t max_size(size_t a, size_t b)
+{
+    return a > b ? a : b;
 }
 
 static bool goes_by_keys(const struct arena_schema *schema, uint32_t exchange)
@@ -249,15 +119,16 @@ static struct arena_moorings take_berths(struct extent *extent, const struct are
     size_t most = 0;
 
     for (uint32_t e = 0; e < schema->exchange_count; e++) {
-        const struct seqsync_exchange_shape *shape = &schema->exchanges[e];
-        if (has_berths(schema, e) && !(returns && shape->forward_only != 0)) {
-            const size_t elements = rows_elements(shape, schema->berths.rows);
-            most = elements > most ? elements : most;
+        const bool forward_only = schema->exchanges[e].forward_only != 0;
+        if (has_berths(schema, e) && !(returns && forward_only)) {
+            const struct arena_row row = arena_row(schema, e);
+            const size_t widest = forward_only ? max_size(row.k, row.v) : max_size(row.dk, row.dv);
+            most = max_size(most, rows_bytes(schema->berths.rows, widest));
         }
     }
     if (most > 0) {
         for (uint32_t i = 0; i < 2 * schema->berths.count && extent->ok; i++) {
-            const size_t at = extent_take(extent, most, sizeof(float));
+            const size_t at = extent_take(extent, most, 1);
             moorings.first = i == 0 ? at : moorings.first;
             moorings.plane_bytes = i == 1 ? at - moorings.first : moorings.plane_bytes;
         }
@@ -265,41 +136,58 @@ static struct arena_moorings take_berths(struct extent *extent, const struct are
     return moorings;
 }
 
-/* Elements of the largest exchange that uses @slot for dK or dV of @rows[space]; or, if it has
+/* Planes for dK and dV of @rows[space] in the largest exchange that uses @slot; or, if it has
  * berths, of @near_rows. */
-static size_t slot_elements(const struct arena_schema *schema, const int64_t rows[SEQSYNC_SPACES_N],
-                            int64_t near_rows, uint32_t slot)
+static void take_slot(struct extent *extent, const struct arena_schema *schema,
+                      const int64_t rows[SEQSYNC_SPACES_N], int64_t near_rows, uint32_t slot,
+                      size_t *ret_dk, size_t *ret_dv)
 {
-    size_t most = 0;
+    size_t dk = 0, dv = 0;
 
-    for (uint32_t e = slot; e < schema->exchange_count; e += ARENA_RETURN_SLOTS) {
+    for (uint32_t e = 0; e < schema->exchange_count; e++) {
         const struct seqsync_exchange_shape *shape = &schema->exchanges[e];
-        const int64_t all = rows[shape->space];
-        const bool is_near = has_berths(schema, e) && near_rows < all;
-        const size_t elements = rows_elements(shape, is_near ? near_rows : all);
-        const bool returns = shape->forward_only == 0 && goes_by_keys(schema, e);
-        most = returns && elements > most ? elements : most;
+        if (arena_return_slot(schema, e) == slot && shape->forward_only == 0 &&
+            goes_by_keys(schema, e)) {
+            const int64_t all = rows[shape->space];
+            const int64_t count = has_berths(schema, e) && near_rows < all ? near_rows : all;
+            const struct arena_row row = arena_row(schema, e);
+            dk = max_size(dk, rows_bytes(count, row.dk));
+            dv = max_size(dv, rows_bytes(count, row.dv));
+        }
     }
-    return most;
+    *ret_dk = extent_take(extent, dk, 1);
+    *ret_dv = extent_take(extent, dv, 1);
+}
+
+/* K and V planes of @rows rows of exchange @e. */
+static void take_planes(struct extent *extent, const struct arena_schema *schema, uint32_t e,
+                        int64_t rows, size_t *planes)
+{
+    const struct arena_row row = arena_row(schema, e);
+    const int64_t count = arena_format(schema, e).is_alias ? 0 : rows;
+    const size_t k = extent_take(extent, rows_bytes(count, row.k), 1);
+    const size_t v = extent_take(extent, rows_bytes(count, row.v), 1);
+
+    if (planes != NULL) {
+        planes[e] = k;
+        planes[schema->exchange_count + e] = v;
+    }
 }
 
 bool arena_rank_layout(const struct arena_schema *schema, const struct arena_rows *rows,
-                       struct arena_rank *ret)
+                       size_t *planes, struct arena_rank *ret)
 {
     struct extent extent = {0, true};
-    struct arena_rank rank = {0};
+    struct arena_rank rank = {.k = planes,
+                              .v = planes != NULL ? planes + schema->exchange_count : NULL};
 
     rank.kv_ready = extent_take(&extent, schema->exchange_count, sizeof(uint32_t));
     for (uint32_t e = 0; e < schema->exchange_count; e++) {
-        const struct seqsync_exchange_shape *shape = &schema->exchanges[e];
-        const size_t elements = rows_elements(shape, rows->rows[shape->space]);
-        rank.k[e] = extent_take(&extent, elements, sizeof(float));
-        rank.v[e] = extent_take(&extent, elements, sizeof(float));
+        take_planes(&extent, schema, e, rows->rows[schema->exchanges[e].space], planes);
     }
     for (uint32_t slot = 0; slot < ARENA_RETURN_SLOTS; slot++) {
-        const size_t elements = slot_elements(schema, rows->return_rows, rows->near_rows, slot);
-        rank.return_k[slot] = extent_take(&extent, elements, sizeof(float));
-        rank.return_v[slot] = extent_take(&extent, elements, sizeof(float));
+        take_slot(&extent, schema, rows->return_rows, rows->near_rows, slot, &rank.return_k[slot],
+                  &rank.return_v[slot]);
     }
     rank.berths = take_berths(&extent, schema, /* returns= */ true);
     rank.bytes = extent_pages(&extent);
@@ -311,24 +199,26 @@ bool arena_rank_layout(const struct arena_schema *schema, const struct arena_row
 
 bool arena_inbox_layout(const struct arena_schema *schema,
                         const int64_t inbox_rows[SEQSYNC_SPACES_N],
-                        const int64_t (*local_rows)[SEQSYNC_SPACES_N], struct arena_inbox *ret)
+                        const int64_t (*local_rows)[SEQSYNC_SPACES_N], size_t *planes,
+                        struct arena_inbox *ret)
 {
+    const size_t exchanges = schema->exchange_count;
     struct extent extent = {0, true};
-    struct arena_inbox inbox = {0};
+    struct arena_inbox inbox = {.k = planes, .v = planes != NULL ? planes + exchanges : NULL};
 
+    inbox.kv_ready = extent_take(&extent, exchanges * schema->world_size, sizeof(uint32_t));
+    inbox.return_ready = extent_take(&extent, exchanges * schema->local_count, sizeof(uint32_t));
+    inbox.return_free = extent_take(&extent, exchanges, sizeof(uint32_t));
+    inbox.round_ready = extent_take(&extent, exchanges, sizeof(uint32_t));
     for (uint32_t e = 0; e < schema->exchange_count; e++) {
-        const struct seqsync_exchange_shape *shape = &schema->exchanges[e];
-        const size_t elements = goes_by_keys(schema, e) && !has_berths(schema, e)
-                                    ? rows_elements(shape, inbox_rows[shape->space])
-                                    : 0;
-        inbox.k[e] = extent_take(&extent, elements, sizeof(float));
-        inbox.v[e] = extent_take(&extent, elements, sizeof(float));
+        const bool has_rows = goes_by_keys(schema, e) && !has_berths(schema, e);
+        take_planes(&extent, schema, e, has_rows ? inbox_rows[schema->exchanges[e].space] : 0,
+                    planes);
     }
     for (uint32_t local = 0; local < schema->local_count; local++) {
         for (uint32_t slot = 0; slot < ARENA_RETURN_SLOTS; slot++) {
-            const size_t elements = slot_elements(schema, local_rows[local], INT64_MAX, slot);
-            inbox.sum_k[local][slot] = extent_take(&extent, elements, sizeof(float));
-            inbox.sum_v[local][slot] = extent_take(&extent, elements, sizeof(float));
+            take_slot(&extent, schema, local_rows[local], INT64_MAX, slot,
+                      &inbox.sum_k[local][slot], &inbox.sum_v[local][slot]);
         }
     }
     inbox.berths = take_berths(&extent, schema, /* returns= */ false);
@@ -372,7 +262,7 @@ bool arena_sums_layout(const struct arena_schema *schema, struct arena_sums *ret
     struct extent extent = {0, true};
 
     *ret = (struct arena_sums){.bytes = 0};
-    for (uint32_t i = 0; i < schema->bucket_count; i++) {
+    for (uint32_t i = 0; i < schema->bucket_count && i < ARENA_SUM_BUCKETS_MAX; i++) {
         const struct seqsync_bucket_shape *shape = &schema->buckets[i];
         if (is_small_bucket(schema, shape) &&
             extent.bytes + shape->elements * sizeof(float) <= ARENA_SUMS_BYTES_MAX) {

@@ -51,16 +51,16 @@ static const char *header_check(const struct bulk_header *header, size_t payload
     if (header->kind == BULK_VOID && (header->length != 0 || header->total != 0)) {
         return "a void bulk frame that holds something";
     }
-    const uint64_t ids =
-        header->kind == BULK_COLLECT ? UINT64_C(1) << 32
-        : header->kind == BULK_KV || header->kind == BULK_RETURN || header->kind == BULK_ASK
-            ? SEQSYNC_EXCHANGES_MAX
-            : SEQSYNC_BUCKETS_MAX;
+    const uint64_t ids = header->kind == BULK_COLLECT ? UINT64_C(1) << 32
+                         : header->kind == BULK_KV || header->kind == BULK_RETURN ||
+                                 header->kind == BULK_ASK || header->kind == BULK_FREE
+                             ? SEQSYNC_EXCHANGES_MAX
+                             : SEQSYNC_BUCKETS_MAX;
     const uint32_t parts = header->kind == BULK_PARTIAL || header->kind == BULK_RESULT
                                ? SEQSYNC_NODES_MAX
                                : SEQSYNC_RANKS_MAX;
 
-    if (header->kind < BULK_KV || header->kind > BULK_ASK) {
+    if (header->kind < BULK_KV || header->kind > BULK_FREE) {
         return "a bulk frame of no known kind";
     }
     if (header->id >= ids || header->part >= parts || header->node >= SEQSYNC_NODES_MAX ||

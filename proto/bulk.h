@@ -27,10 +27,12 @@ enum bulk_kind {
     BULK_RESULT = 4,  /* id = bucket, part = sender; what is finished of what that covers or owns */
     BULK_VOID = 5,    /* nothing: in place of a frame whose transfer was cancelled */
     BULK_COLLECT =
-        6,        /* id = the receiver's own number of a collective; part = enum of
-                     collect_wire.c, piece = place in a window, step = 1 + number of the piece */
-    BULK_ASK = 7, /* id = exchange, part = holder rank: nothing but a wish for its BULK_KV, count =
-                     1 if dK/dV will come back for it */
+        6,         /* id = the receiver's own number of a collective; part = enum of
+                      collect_wire.c, piece = place in a window, step = 1 + number of the piece */
+    BULK_ASK = 7,  /* id = exchange, part = holder rank: nothing but a wish for its BULK_KV, count =
+                      2 x round, + 1 if dK/dV will come back for it */
+    BULK_FREE = 8, /* id = transient exchange, piece = round % 2, no payload: the sender has
+                      finished the round; count = what it did in it */
 };
 
 enum bulk_flag {

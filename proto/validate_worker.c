@@ -62,13 +62,11 @@ static const char *register_check(const Seqsync__Worker__Register *message)
 static const char *ready_check(const Seqsync__Worker__Ready *ready)
 {
     if (ready->kind < SEQSYNC__WORKER__READY_KIND__READY_KV ||
-        ready->kind > SEQSYNC__WORKER__READY_KIND__READY_RELEASE) {
+        ready->kind > SEQSYNC__WORKER__READY_KIND__READY_FREE) {
         return "ready: no such kind";
     }
-    const bool exchange = ready->kind == SEQSYNC__WORKER__READY_KIND__READY_KV ||
-                          ready->kind == SEQSYNC__WORKER__READY_KIND__READY_RETURN ||
-                          ready->kind == SEQSYNC__WORKER__READY_KIND__READY_PASS ||
-                          ready->kind == SEQSYNC__WORKER__READY_KIND__READY_RELEASE;
+    const bool exchange = ready->kind != SEQSYNC__WORKER__READY_KIND__READY_GRADIENT &&
+                          ready->kind != SEQSYNC__WORKER__READY_KIND__READY_SHARES;
     if (ready->id >= (exchange ? SEQSYNC_EXCHANGES_MAX : SEQSYNC_BUCKETS_MAX)) {
         return "ready: the id is out of its limits";
     }
@@ -134,6 +132,8 @@ const char *validate_worker_message(const Seqsync__Worker__WorkerMessage *messag
         return message->residual->bucket < SEQSYNC_BUCKETS_MAX
                    ? NULL
                    : "residual: the bucket is out of its limits";
+    case SEQSYNC__WORKER__WORKER_MESSAGE__BODY_ADD_LAYERS: /* arena_layer_check() does the rest */
+        return message->add_layers->shape != NULL ? NULL : "add layers: no shape";
     case SEQSYNC__WORKER__WORKER_MESSAGE__BODY_LEAVE:
         return leave_check(message->leave);
     case SEQSYNC__WORKER__WORKER_MESSAGE__BODY_BUFFER_FREE:

@@ -3,7 +3,7 @@
 
 bool seqsync__bucket_is_short(const struct seqsync_session *session, uint32_t bucket)
 {
-    return session->sums_layout.bytes > 0 && session->sums_layout.buckets[bucket].result != 0;
+    return arena_sums_has(&session->sums_layout, bucket);
 }
 
 static struct seqsync__short_bucket bucket_open(const struct seqsync_session *session,

@@ -33,6 +33,12 @@ static int halo_init(struct halo *halo, struct seqsync_step *step, uint32_t exch
                              "exchange %u has no halo: it was registered without a window",
                              exchange);
     }
+    const struct arena_row row = arena_row(&step->session->schema, exchange);
+    if (row.k != row.dk || row.v != row.k) {
+        return seqsync__fail(step->session, SEQSYNC_ERR_LAYOUT,
+                             "layer %u is no halo: its dtype must be f32 and its value_dim %d",
+                             exchange, shape.head_dim);
+    }
     *halo = (struct halo){.step = step,
                           .exchange = exchange,
                           .left = shape.window_left,
@@ -135,6 +141,25 @@ static void add(float *to, const float *from, size_t count)
     }
 }
 
+/* Gradients go back in a round that has also moved rows. The backward pass reads none of them, so a
+ * transient halo that was released publishes whatever its buffer holds. */
+static int halo_return_buffer(const struct halo *halo, float **ret_first, float **ret_second)
+{
+    struct seqsync_step *step = halo->step;
+    const uint32_t exchange = halo->exchange;
+    const bool transient = step->session->formats[exchange].transient;
+    const float *first, *second;
+    int r = transient && !seqsync_layer_is_published(step, exchange)
+                ? seqsync_kv_publish(step, exchange)
+                : 0;
+
+    r = r != 0 ? r : seqsync_return_buffer(step, exchange, ret_first, ret_second);
+    for (uint32_t t = 0; transient && r == 0 && t < halo->tile_count; t++) {
+        r = seqsync_kv_wait(step, exchange, halo->tiles[t].source, &first, &second);
+    }
+    return r;
+}
+
 /* A row may be in the halos of several chunks: in the order of the tiles. */
 int seqsync_halo_return(struct seqsync_step *step, uint32_t exchange, const float *padded,
                         float *rows)
@@ -143,7 +168,7 @@ int seqsync_halo_return(struct seqsync_step *step, uint32_t exchange, const floa
     float *first, *second;
     int r = halo_init(&halo, step, exchange, rows != NULL ? padded : NULL);
 
-    r = r != 0 ? r : seqsync_return_buffer(step, exchange, &first, &second);
+    r = r != 0 ? r : halo_return_buffer(&halo, &first, &second);
     if (r != 0) {
         return r;
     }

@@ -1,47 +1,65 @@
-/* What the job exchanges and aggregates, said once. */
+/* What the job exchanges and aggregates: the registration, and layers that are added later. */
 #include "client/lib/session_private.h"
+
+#include "client/lib/sized.h"
 
 #include <stdlib.h>
 #include <string.h>
+
+/* Too large for the stack. Only the pages that are used get memory. */
+struct registration {
+    Seqsync__Worker__ExchangeShape exchanges[SEQSYNC_EXCHANGES_MAX];
+    Seqsync__Worker__ExchangeShape *exchange_list[SEQSYNC_EXCHANGES_MAX];
+    Seqsync__Worker__BucketShape buckets[SEQSYNC_BUCKETS_MAX];
+    Seqsync__Worker__BucketShape *bucket_list[SEQSYNC_BUCKETS_MAX];
+};
+
+static void shape_encode(Seqsync__Worker__ExchangeShape *to,
+                         const struct seqsync_exchange_shape *shape)
+{
+    seqsync__worker__exchange_shape__init(to);
+    to->space = shape->space;
+    to->heads_kv = (uint32_t)shape->heads_kv;
+    to->head_dim = (uint32_t)shape->head_dim;
+    to->forward_only = shape->forward_only;
+    to->heads = shape->heads;
+    to->split = shape->split;
+    to->window_left = shape->window_left;
+    to->window_right = shape->window_right;
+}
 
 static int register_send(struct seqsync_session *session, Seqsync__Worker__DaemonMessage **ret,
                          struct seqsync__fds *ret_fds)
 {
     Seqsync__Worker__WorkerMessage message = SEQSYNC__WORKER__WORKER_MESSAGE__INIT;
     Seqsync__Worker__Register body = SEQSYNC__WORKER__REGISTER__INIT;
-    Seqsync__Worker__ExchangeShape exchanges[SEQSYNC_EXCHANGES_MAX],
-        *exchange_list[SEQSYNC_EXCHANGES_MAX];
-    Seqsync__Worker__BucketShape buckets[SEQSYNC_BUCKETS_MAX], *bucket_list[SEQSYNC_BUCKETS_MAX];
+    struct registration *lists = malloc(sizeof(*lists));
 
+    if (lists == NULL) {
+        return seqsync__fail(session, SEQSYNC_ERR_NO_MEMORY, "out of memory");
+    }
     for (uint32_t i = 0; i < session->schema.exchange_count; i++) {
-        const struct seqsync_exchange_shape *shape = &session->exchanges[i];
-        seqsync__worker__exchange_shape__init(&exchanges[i]);
-        exchanges[i].space = shape->space;
-        exchanges[i].heads_kv = (uint32_t)shape->heads_kv;
-        exchanges[i].head_dim = (uint32_t)shape->head_dim;
-        exchanges[i].forward_only = shape->forward_only;
-        exchanges[i].heads = shape->heads;
-        exchanges[i].split = shape->split;
-        exchanges[i].window_left = shape->window_left;
-        exchanges[i].window_right = shape->window_right;
-        exchange_list[i] = &exchanges[i];
+        lists->exchange_list[i] = &lists->exchanges[i];
+        shape_encode(&lists->exchanges[i], &session->exchanges[i]);
     }
     for (uint32_t i = 0; i < session->schema.bucket_count; i++) {
-        seqsync__worker__bucket_shape__init(&buckets[i]);
-        buckets[i].elements = session->buckets[i].elements;
-        buckets[i].role = session->buckets[i].role;
-        buckets[i].dtype = session->buckets[i].dtype;
-        buckets[i].wire = session->buckets[i].wire;
-        bucket_list[i] = &buckets[i];
+        Seqsync__Worker__BucketShape *bucket = lists->bucket_list[i] = &lists->buckets[i];
+        seqsync__worker__bucket_shape__init(bucket);
+        bucket->elements = session->buckets[i].elements;
+        bucket->role = session->buckets[i].role;
+        bucket->dtype = session->buckets[i].dtype;
+        bucket->wire = session->buckets[i].wire;
     }
     body.n_exchanges = session->schema.exchange_count;
-    body.exchanges = exchange_list;
+    body.exchanges = lists->exchange_list;
     body.n_buckets = session->schema.bucket_count;
-    body.buckets = bucket_list;
+    body.buckets = lists->bucket_list;
     message.body_case = SEQSYNC__WORKER__WORKER_MESSAGE__BODY_REGISTER;
     message.register_ = &body;
-    return seqsync__call(session, &message, SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_REGISTERED, false,
-                         ret, ret_fds);
+    const int r = seqsync__call(session, &message, SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_REGISTERED,
+                                false, ret, ret_fds);
+    free(lists);
+    return r;
 }
 
 /* The short way of small collectives, if the daemon opens one: the job's ranks are all here then.
@@ -173,7 +191,9 @@ int seqsync_session_register(struct seqsync_session *session,
         return r;
     }
     if (session->registered) {
-        return seqsync__fail(session, SEQSYNC_ERR_INVALID, "the session has registered already");
+        return seqsync__fail(
+            session, SEQSYNC_ERR_INVALID,
+            "the session has registered already; seqsync_session_add_layers() adds layers");
     }
     if ((exchanges == NULL && exchange_count > 0) || (buckets == NULL && bucket_count > 0)) {
         return seqsync__fail(session, SEQSYNC_ERR_INVALID,
@@ -185,13 +205,9 @@ int seqsync_session_register(struct seqsync_session *session,
                                         .bucket_count = bucket_count,
                                         .world_size = (uint32_t)session->world_size,
                                         .local_count = session->local_count};
-    int32_t index;
-    const char *why = arena_schema_check(&schema, &index);
-    if (why != NULL && index >= 0) {
-        return seqsync__fail(session, SEQSYNC_ERR_INVALID, "%s: number %d", why, (int)index);
-    }
-    if (why != NULL) {
-        return seqsync__fail(session, SEQSYNC_ERR_INVALID, "%s", why);
+    char invalid[ARENA_WHY_MAX];
+    if (!arena_schema_check(&schema, invalid)) {
+        return seqsync__fail(session, SEQSYNC_ERR_INVALID, "%s", invalid);
     }
     if (exchange_count > 0) {
         memcpy(session->exchanges, exchanges, exchange_count * sizeof(*exchanges));
@@ -201,12 +217,13 @@ int seqsync_session_register(struct seqsync_session *session,
     }
     session->schema = schema;
     session->schema.exchanges = session->exchanges;
+    session->schema.formats = session->formats;
     session->schema.buckets = session->buckets;
     r = register_send(session, &answer, &fds);
     if (r != 0) {
         return r;
     }
-    why = register_map(session, answer->registered, &fds);
+    const char *why = register_map(session, answer->registered, &fds);
     seqsync__fds_close(&fds);
     if (why != NULL) {
         return seqsync__end_answer(session, "registering", why);
@@ -214,4 +231,77 @@ int seqsync_session_register(struct seqsync_session *session,
     register_fetch(session);
     session->registered = true;
     return 0;
+}
+
+/* Whether all ranks would have @schema. Collective. */
+static int layers_agree(struct seqsync_session *session, const struct arena_schema *schema)
+{
+    const int64_t digest = (int64_t)(arena_schema_digest(schema) >> 12);
+    /* The largest and the smallest digest, each with a rank that has it. */
+    int64_t ends[2] = {digest * SEQSYNC_RANKS_MAX + session->rank,
+                       -(digest * SEQSYNC_RANKS_MAX + session->rank)};
+    const int r = seqsync_all_reduce(session, ends, 2, SEQSYNC_I64, SEQSYNC_MAX);
+
+    if (r != 0 || ends[0] / SEQSYNC_RANKS_MAX == -ends[1] / SEQSYNC_RANKS_MAX) {
+        return r;
+    }
+    return seqsync__fail(session, SEQSYNC_ERR_SCHEMA_MISMATCH,
+                         "ranks %d and %d add different layers; pass seqsync_session_add_layers() "
+                         "the same layer and count on every rank",
+                         (int)(-ends[1] % SEQSYNC_RANKS_MAX), (int)(ends[0] % SEQSYNC_RANKS_MAX));
+}
+
+static int layers_send(struct seqsync_session *session, const struct seqsync_layer *layer,
+                       uint32_t count)
+{
+    Seqsync__Worker__WorkerMessage message = SEQSYNC__WORKER__WORKER_MESSAGE__INIT;
+    Seqsync__Worker__AddLayers body = SEQSYNC__WORKER__ADD_LAYERS__INIT;
+    Seqsync__Worker__ExchangeShape shape;
+
+    shape_encode(&shape, &layer->shape);
+    body.shape = &shape;
+    body.dtype = layer->dtype;
+    body.value_dim = (uint32_t)layer->value_dim;
+    body.transient = layer->transient != 0;
+    body.first = session->schema.exchange_count;
+    body.count = count;
+    message.body_case = SEQSYNC__WORKER__WORKER_MESSAGE__BODY_ADD_LAYERS;
+    message.add_layers = &body;
+    return seqsync__send(session, &message);
+}
+
+int seqsync_session_add_layers(struct seqsync_session *session, const struct seqsync_layer *layer,
+                               uint32_t count, uint32_t *ret_first)
+{
+    struct seqsync_layer own;
+    int r = seqsync__check(session);
+
+    if (r != 0) {
+        return r;
+    }
+    if (!session->registered) {
+        return seqsync__fail_unregistered(session);
+    }
+    if (session->step.open || layer == NULL) {
+        return seqsync__fail(session, SEQSYNC_ERR_INVALID, "%s",
+                             layer == NULL ? "layer is NULL"
+                                           : "a step is open: add layers after its commit");
+    }
+    if (!sized_read(SIZED_LAYER, &own, layer, session->text, sizeof(session->text)) ||
+        !arena_layer_check(&session->schema, &own, count, session->text)) {
+        return SEQSYNC_ERR_INVALID;
+    }
+    const uint32_t first = session->schema.exchange_count;
+    struct arena_schema schema = session->schema;
+    schema.exchange_count += count;
+    arena_layers_append(session->exchanges, session->formats, first, &own, count);
+    r = layers_agree(session, &schema);
+    r = r != 0 ? r : layers_send(session, &own, count);
+    if (r == 0) {
+        session->schema.exchange_count += count;
+    }
+    if (r == 0 && ret_first != NULL) {
+        *ret_first = first;
+    }
+    return r;
 }

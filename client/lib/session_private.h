@@ -51,6 +51,20 @@ struct seqsync__places {
     bool moves; /* some sequence is held by several ranks */
 };
 
+/* This rank's progress in an exchange: in the step, or in the round if it is transient. */
+struct seqsync__exchange {
+    uint32_t passes; /* in berths: through its sources */
+    bool turned;     /* likewise: one of these was the backward pass */
+    bool kv_published;
+    bool return_published;
+    /* Of a transient exchange: */
+    bool is_held;
+    bool is_draining;     /* released; the next round may not have begun yet */
+    uint32_t layer;       /* that holds it, or held it last */
+    uint32_t round;       /* from 0 */
+    uint64_t released_at; /* among the step's releases, from 1 */
+};
+
 /* What seqsync_step_* work on. One at a time, embedded in the session. */
 struct seqsync_step {
     struct seqsync_session *session;
@@ -62,12 +76,11 @@ struct seqsync_step {
     uint32_t local;                     /* our place among the local ranks */
     struct arena_rank rank_layouts[SEQSYNC_LOCAL_RANKS_MAX];
     struct arena_inbox inbox_layout;
-    bool kv_published[SEQSYNC_EXCHANGES_MAX];
-    bool return_published[SEQSYNC_EXCHANGES_MAX];
+    size_t *planes;                      /* memory of both */
+    struct seqsync__exchange *exchanges; /* [exchange_count] while the step is open */
+    uint64_t releases;
     bool by_heads[SEQSYNC_EXCHANGES_MAX];
-    bool in_berths[SEQSYNC_EXCHANGES_MAX];  /* remote ranks' rows come a few ranks at a time */
-    uint32_t passes[SEQSYNC_EXCHANGES_MAX]; /* likewise: through its sources, by this rank */
-    bool turned[SEQSYNC_EXCHANGES_MAX];     /* likewise: one of these was the backward pass */
+    bool in_berths[SEQSYNC_EXCHANGES_MAX]; /* remote ranks' rows come a few ranks at a time */
     bool contributed[SEQSYNC_BUCKETS_MAX];
     bool told[SEQSYNC_BUCKETS_MAX];        /* the daemon: of a small bucket that it has to sum */
     int32_t slot_user[ARENA_RETURN_SLOTS]; /* exchange that last used the return slot in this step,
@@ -143,6 +156,7 @@ struct seqsync_session {
     bool registered;
     struct arena_schema schema;
     struct seqsync_exchange_shape exchanges[SEQSYNC_EXCHANGES_MAX];
+    struct arena_format formats[SEQSYNC_EXCHANGES_MAX];
     struct seqsync_bucket_shape buckets[SEQSYNC_BUCKETS_MAX];
     struct arena_page page_layout;
     struct seqsync__map page, gradient, result;
@@ -285,6 +299,35 @@ void seqsync__raise_word(void *word, uint32_t value);
 /* --- step.c --- */
 int seqsync__step_check(struct seqsync_step *step);
 void seqsync__step_close(struct seqsync_step *step);
+
+/* --- exchange.c --- */
+
+/* 0 if the step is open and has this layer. */
+int seqsync__layer_check(struct seqsync_step *step, uint32_t layer);
+
+int seqsync__exchange_publish(struct seqsync_step *step, uint32_t exchange);
+
+/* Tells the daemon of something that concerns an exchange. */
+int seqsync__exchange_ready(const struct seqsync_step *step, Seqsync__Worker__ReadyKind kind,
+                            uint32_t exchange, int64_t count, uint32_t root);
+
+/* --- layer.c --- */
+
+/* The exchange whose memory a layer uses: itself unless it is transient. -1 if it holds none. */
+int32_t seqsync__layer_exchange(const struct seqsync_step *step, uint32_t layer);
+
+/* The same, but a transient layer that holds none waits for one. Else an error, which is negative.
+ */
+int32_t seqsync__layer_take(struct seqsync_step *step, uint32_t layer);
+
+/* Waits until all readers are done with a transient exchange that this rank has released. */
+int seqsync__exchange_drain(struct seqsync_step *step, uint32_t exchange);
+
+/* Publishes the K/V of a transient exchange again, in its next round. */
+int seqsync__exchange_repeat(struct seqsync_step *step, uint32_t exchange);
+
+/* Releases all transient layers that are published. */
+int seqsync__layers_release(struct seqsync_step *step);
 
 /* --- holders.c --- */
 

@@ -32,6 +32,10 @@ static void step_end(struct seqsync_step *step)
         seqsync__share_free(share);
     }
     seqsync__places_free(&step->places);
+    free(step->planes);
+    free(step->exchanges);
+    step->planes = NULL;
+    step->exchanges = NULL;
     for (uint32_t s = 0; s < SEQSYNC_SPACES_N; s++) {
         free(step->source_seen[s]);
         step->source_seen[s] = NULL;
@@ -80,8 +84,14 @@ static const char *step_layout(struct seqsync_step *step)
 {
     struct seqsync_session *session = step->session;
     const struct part *part = &step->part;
+    const size_t planes = 2 * (size_t)session->schema.exchange_count;
     int64_t inbox_rows[SEQSYNC_SPACES_N];
 
+    step->planes = malloc(((session->local_count + 1) * planes + 1) * sizeof(*step->planes));
+    step->exchanges = calloc(session->schema.exchange_count + 1, sizeof(*step->exchanges));
+    if (step->planes == NULL || step->exchanges == NULL) {
+        return seqsync__out_of_memory;
+    }
     for (uint32_t e = 0; e < session->schema.exchange_count; e++) {
         step->by_heads[e] = (part->by_heads[e / 64] >> e % 64 & 1) != 0;
         step->in_berths[e] = (part->in_berths[e / 64] >> e % 64 & 1) != 0;
@@ -106,7 +116,8 @@ static const char *step_layout(struct seqsync_step *step)
             rows.rows[s] = part->local_rows[i][s];
             rows.return_rows[s] = part->local_return_rows[i][s];
         }
-        if (!arena_rank_layout(&session->schema, &rows, &step->rank_layouts[i]) ||
+        if (!arena_rank_layout(&session->schema, &rows, step->planes + i * planes,
+                               &step->rank_layouts[i]) ||
             session->arenas[i].bytes < step->rank_layouts[i].bytes) {
             return "an arena is smaller than the plan needs";
         }
@@ -114,7 +125,8 @@ static const char *step_layout(struct seqsync_step *step)
     for (uint32_t s = 0; s < SEQSYNC_SPACES_N; s++) {
         inbox_rows[s] = part->spaces[s].inbox_rows;
     }
-    if (!arena_inbox_layout(&session->schema, inbox_rows, part->local_rows, &step->inbox_layout) ||
+    if (!arena_inbox_layout(&session->schema, inbox_rows, part->local_rows,
+                            step->planes + part->local_count * planes, &step->inbox_layout) ||
         session->inbox.bytes < step->inbox_layout.bytes) {
         return "the inbox is smaller than the plan needs";
     }
@@ -350,7 +362,8 @@ int seqsync_step_commit(struct seqsync_step *step, const struct seqsync_attestat
                              "must be at least 0 and at least -1",
                              (long long)attestation->tokens, (long long)attestation->area);
     }
-    r = seqsync__short_settle(step);
+    r = seqsync__layers_release(step);
+    r = r != 0 ? r : seqsync__short_settle(step);
     if (r != 0) {
         return r;
     }

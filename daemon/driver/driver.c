@@ -116,6 +116,16 @@ static void perform_send(struct driver *driver, const struct action *action)
     }
 }
 
+static void perform_renew(struct driver *driver, const struct action *action)
+{
+    struct job *job = driver_job(driver, action->renew.job);
+
+    if (job != NULL && job_renew(job, action->renew.step, action->renew.id) < 0) {
+        driver_break_job(driver, job->id, SEQSYNC_ERR_NO_MEMORY, (int32_t)driver->node,
+                         "out of memory for a transfer", "free memory on this node");
+    }
+}
+
 static void perform_sum(struct driver *driver, const struct action *action)
 {
     struct job *job = driver_job(driver, action->sum.job);
@@ -269,6 +279,9 @@ static void perform(struct driver *driver, const struct action *action)
         return;
     case ACTION_COLLECT_LATE:
         perform_collect_late(driver, action);
+        return;
+    case ACTION_RENEW:
+        perform_renew(driver, action);
         return;
     case ACTION_RAISE:
         job = driver_job(driver, action->raise.job);

@@ -377,12 +377,14 @@ static void shard_bytes(const struct job *job, struct explain_rank *const rows[S
             continue; /* it reads nobody's keys */
         }
         const struct explain_rank *of = &rows[job->exchanges[e].space][rank];
-        const uint64_t row_bytes = 2 * (uint64_t)job_row_bytes(job, e);
+        const uint64_t row_bytes = job_kv_row_bytes(job, e);
         const uint64_t bytes = (uint64_t)of->bytes_in * row_bytes;
         const uint64_t remote = (uint64_t)of->bytes_in_remote * row_bytes;
         to->need_bytes += bytes + (job_times(job, e) - 1) * remote;
         to->need_remote_bytes += job_times(job, e) * remote;
-        to->return_bytes += job->exchanges[e].forward_only ? 0 : bytes;
+        to->return_bytes += job->exchanges[e].forward_only
+                                ? 0
+                                : (uint64_t)of->bytes_in * job_return_row_bytes(job, e);
     }
 }
 

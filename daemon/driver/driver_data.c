@@ -127,7 +127,7 @@ static void bulk_on_arrival(void *ctx, const struct bulk_arrival *arrival)
     _Static_assert((int)BULK_KV == (int)TRANSFER_KV && (int)BULK_RETURN == (int)TRANSFER_RETURN &&
                        (int)BULK_PARTIAL == (int)TRANSFER_PARTIAL &&
                        (int)BULK_RESULT == (int)TRANSFER_RESULT &&
-                       (int)BULK_ASK == (int)TRANSFER_ASK,
+                       (int)BULK_ASK == (int)TRANSFER_ASK && (int)BULK_FREE == (int)TRANSFER_FREE,
                    "frames and transfers count alike");
     if (job == NULL) {
         bulk_message_free(arrival->message);

@@ -164,6 +164,12 @@ struct buffer *driver_buffer_find(const struct driver_worker *worker, uint32_t i
 void driver_collect(struct driver *driver, struct driver_worker *worker,
                     const Seqsync__Worker__Collect *message);
 
+/* --- driver_schema.c --- */
+void driver_register(struct driver *driver, struct driver_worker *worker,
+                     const Seqsync__Worker__Register *message);
+void driver_add_layers(struct driver *driver, struct driver_worker *worker,
+                       const Seqsync__Worker__AddLayers *message);
+
 /* --- driver_residual.c --- */
 void driver_residual(struct driver *driver, struct driver_worker *worker,
                      const Seqsync__Worker__Residual *message);

@@ -60,7 +60,7 @@ void driver_take_shares(struct driver *driver, struct driver_worker *worker,
     struct job *job = worker->job;
 
     if (job == NULL || !job->admitted || message->id >= job->schema.bucket_count ||
-        job->sums_layout.buckets[message->id].result == 0) {
+        !arena_sums_has(&job->sums_layout, message->id)) {
         driver_worker_violation(driver, worker, SEQSYNC_ERR_PROTOCOL,
                                 "it tells of shares of a bucket that has none");
         return;

@@ -3,7 +3,6 @@
 #include "daemon/base/err.h"
 #include "daemon/driver/driver_private.h"
 #include "daemon/host/log.h"
-#include "daemon/host/numa.h"
 #include "daemon/job/planning/planning.h"
 
 #include <assert.h>
@@ -359,79 +358,6 @@ static void recv_hello(struct driver *driver, struct driver_worker *worker,
                                                   .pid = worker->pid}});
 }
 
-static void recv_register(struct driver *driver, struct driver_worker *worker,
-                          const Seqsync__Worker__Register *message)
-{
-    struct seqsync_exchange_shape exchanges[SEQSYNC_EXCHANGES_MAX];
-    struct seqsync_bucket_shape buckets[SEQSYNC_BUCKETS_MAX];
-    uint8_t spaces[SEQSYNC_EXCHANGES_MAX], forward_only[SEQSYNC_EXCHANGES_MAX],
-        roles[SEQSYNC_BUCKETS_MAX];
-    uint64_t row_bytes[SEQSYNC_EXCHANGES_MAX];
-    uint32_t pieces[SEQSYNC_BUCKETS_MAX];
-    struct job *job = worker->job;
-
-    if (job == NULL) {
-        driver_worker_violation(driver, worker, SEQSYNC_ERR_PROTOCOL,
-                                "it registers before it has joined a job");
-        return;
-    }
-    for (size_t i = 0; i < message->n_exchanges; i++) {
-        const Seqsync__Worker__ExchangeShape *from = message->exchanges[i];
-        exchanges[i] = (struct seqsync_exchange_shape){.space = from->space,
-                                                       .heads_kv = (int32_t)from->heads_kv,
-                                                       .head_dim = (int32_t)from->head_dim,
-                                                       .forward_only = from->forward_only,
-                                                       .heads = from->heads,
-                                                       .split = from->split,
-                                                       .window_left = from->window_left,
-                                                       .window_right = from->window_right};
-        spaces[i] = (uint8_t)from->space;
-        forward_only[i] = (uint8_t)from->forward_only;
-    }
-    for (size_t i = 0; i < message->n_buckets; i++) {
-        buckets[i] = (struct seqsync_bucket_shape){.elements = message->buckets[i]->elements,
-                                                   .role = message->buckets[i]->role,
-                                                   .dtype = (uint16_t)message->buckets[i]->dtype,
-                                                   .wire = (uint16_t)message->buckets[i]->wire};
-        roles[i] = (uint8_t)message->buckets[i]->role;
-    }
-    const struct arena_schema schema = {.exchanges = exchanges,
-                                        .buckets = buckets,
-                                        .exchange_count = (uint32_t)message->n_exchanges,
-                                        .bucket_count = (uint32_t)message->n_buckets,
-                                        .world_size = job->world_size,
-                                        .local_count = job->local_count};
-    const char *why = arena_schema_check(&schema, NULL); /* the library has named it */
-    if (why == NULL) {
-        why = job_set_schema(job, &schema);
-    }
-    job->numa_nodes[job_local_index(job, worker->rank)] = numa_node_of_process(worker->pid);
-    if (why != NULL) {
-        driver_worker_violation(driver, worker, SEQSYNC_ERR_INVALID, why);
-        return;
-    }
-    for (uint32_t i = 0; i < schema.bucket_count; i++) {
-        pieces[i] = job_piece_count(job, i);
-    }
-    for (uint32_t i = 0; i < schema.exchange_count; i++) {
-        row_bytes[i] = arena_row_elements(&exchanges[i]) * sizeof(float);
-    }
-    /* local_count differs between nodes and is no part of what ranks must agree on. */
-    struct arena_schema common = schema;
-    common.local_count = 1;
-    driver_feed(driver, &(struct event){.kind = EVENT_WORKER_REGISTER,
-                                        .now_ns = driver_now(driver),
-                                        .reg = {.worker = worker->handle,
-                                                .digest = arena_schema_digest(&common),
-                                                .exchange_count = schema.exchange_count,
-                                                .bucket_count = schema.bucket_count,
-                                                .exchange_spaces = spaces,
-                                                .exchange_forward_only = forward_only,
-                                                .exchange_row_bytes = row_bytes,
-                                                .bucket_roles = roles,
-                                                .bucket_pieces = pieces}});
-}
-
 static void recv_begin(struct driver *driver, struct driver_worker *worker,
                        const Seqsync__Worker__Begin *message)
 {
@@ -476,8 +402,7 @@ static void recv_announce(struct driver *driver, struct driver_worker *worker,
 static void recv_ready(struct driver *driver, const struct driver_worker *worker,
                        const Seqsync__Worker__Ready *message)
 {
-    _Static_assert((int)SEQSYNC__WORKER__READY_KIND__READY_RELEASE == (int)READY_RELEASE,
-                   "same numbers");
+    _Static_assert((int)SEQSYNC__WORKER__READY_KIND__READY_FREE == (int)READY_FREE, "same numbers");
     driver_feed(driver, &(struct event){.kind = EVENT_WORKER_READY,
                                         .now_ns = driver_now(driver),
                                         .ready = {.worker = worker->handle,
@@ -560,7 +485,10 @@ static void worker_on_message(void *ctx, uint32_t handle, const struct worker_pe
         recv_hello(driver, worker, message->hello);
         return;
     case SEQSYNC__WORKER__WORKER_MESSAGE__BODY_REGISTER:
-        recv_register(driver, worker, message->register_);
+        driver_register(driver, worker, message->register_);
+        return;
+    case SEQSYNC__WORKER__WORKER_MESSAGE__BODY_ADD_LAYERS:
+        driver_add_layers(driver, worker, message->add_layers);
         return;
     case SEQSYNC__WORKER__WORKER_MESSAGE__BODY_BUFFER_CREATE:
         driver_buffer_create(driver, worker, message->buffer_create);

@@ -59,6 +59,7 @@ static void leave_done(struct lane_job *lane)
     free(job->shape_memory);
     free(job->cuts);
     free(job->batch);
+    free(job->planes);
     plan_free(job->plan);
     plan_cache_deinit(&job->kept_plans); /* its charge goes with the rest */
     job_speeds_deinit(job);

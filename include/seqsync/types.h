@@ -31,9 +31,9 @@
 #define SEQSYNC_RECTANGLES_PER_MASK_MAX 1024 /* of one sequence's mask */
 #define SEQSYNC_RECTANGLES_USED_MAX                                                                \
     (1 << 19) /* of all masks of a batch together: several may use the same ones */
-#define SEQSYNC_EXCHANGES_MAX 256 /* K/V exchanges of a job, about one per attention layer */
-#define SEQSYNC_BUCKETS_MAX 256   /* gradient buckets of a job */
-#define SEQSYNC_NAME_MAX 63       /* bytes of a job or node name: [A-Za-z0-9._-], not empty */
+#define SEQSYNC_EXCHANGES_MAX 4096 /* attention layers and halos of a job */
+#define SEQSYNC_BUCKETS_MAX 16384  /* gradient buckets of a job */
+#define SEQSYNC_NAME_MAX 63        /* bytes of a job or node name: [A-Za-z0-9._-], not empty */
 
 enum seqsync_dtype {
     SEQSYNC_F32 = 1,

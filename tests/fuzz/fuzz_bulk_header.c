@@ -29,7 +29,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     fuzz_require(header.length == payload_length && header.length <= WIRE_BULK_CHUNK_BYTES);
     fuzz_require(header.offset + header.length >= header.offset);
     fuzz_require(header.offset + header.length <= header.total);
-    fuzz_require(header.kind >= BULK_KV && header.kind <= BULK_ASK && header.count >= 0);
+    fuzz_require(header.kind >= BULK_KV && header.kind <= BULK_FREE && header.count >= 0);
     bulk_header_encode(&header, again);
     fuzz_require(memcmp(again, data, size) == 0);
     fuzz_require(bulk_header_decode(data, size, (size_t)payload_length + 1, &header) != NULL);

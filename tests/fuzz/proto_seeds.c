@@ -88,7 +88,7 @@ static void seed_bulk_headers(void)
     uint8_t bytes[BULK_HEADER_BYTES];
     char name[] = "kind-0";
 
-    for (uint8_t kind = 0; kind <= BULK_ASK + 1; kind++) {
+    for (uint8_t kind = 0; kind <= BULK_FREE + 1; kind++) {
         header.kind = kind;
         name[5] = (char)('0' + kind);
         bulk_header_encode(&header, bytes);

@@ -537,6 +537,8 @@ static struct sim_slice read_source(const struct sim_job *job, const struct even
     const uint32_t id = event->received.id, part = event->received.part;
 
     switch (event->received.kind) {
+    case TRANSFER_FREE: /* scripts have no transient layers */
+        abort();
     case TRANSFER_KV:
         return (struct sim_slice){.sum = job->kv[id][part]};
     case TRANSFER_RETURN:
@@ -748,6 +750,7 @@ void sim_io_arrived(struct sim_node *node, struct sim_item *item)
         tell_sent(&node->sim->nodes[item->from], job, event);
         break;
     case TRANSFER_ASK:
+    case TRANSFER_FREE:
         break;
     case TRANSFER_PARTIAL:
         job->received[id][event->received.piece][item->from] = item->slice;
@@ -783,6 +786,8 @@ static void perform_raise(struct sim_job *job, const struct action *action)
     case WORD_RETURN_FREE:
         job->return_free[id] = action->raise.stamp;
         return;
+    case WORD_ROUND_READY: /* scripts have no transient layers */
+        abort();
     case WORD_BUCKET_READY:
         job->bucket_ready[id] = action->raise.stamp;
         job->bucket_count[id] = action->raise.count;

@@ -12,7 +12,8 @@ int main(void)
     const struct seqsync_bucket_shape weights = {.elements = WIDTH, .role = SEQSYNC_PARTIAL};
     const struct seqsync_sequence video = {.tokens = TOKENS, .mask = SEQSYNC_MASK_CAUSAL};
     const struct seqsync_batch batch = {sizeof(batch), &video, 1, .context_role = SEQSYNC_SHARDED};
-    const struct seqsync_attention_shape shape = {sizeof(shape), HEADS, HEADS, DIM, 0};
+    const struct seqsync_attention_shape shape = {
+        .size = sizeof(shape), .heads = HEADS, .heads_kv = HEADS, .head_dim = DIM};
     struct seqsync_attention *attention;
     struct seqsync_step *step;
     float *k, *v;

@@ -248,7 +248,8 @@ int main(int argc, char **argv)
     static const char *const splits[] = {"auto", "keys", "heads", "queries"}; /* seqsync_split */
     struct seqsync_exchange_shape layer = {.heads_kv = HEADS, .head_dim = DIM, .heads = HEADS};
     const struct seqsync_bucket_shape weights = {.elements = WIDTH, .role = SEQSYNC_PARTIAL};
-    const struct seqsync_attention_shape shape = {sizeof(shape), HEADS, HEADS, DIM, 0};
+    const struct seqsync_attention_shape shape = {
+        .size = sizeof(shape), .heads = HEADS, .heads_kv = HEADS, .head_dim = DIM};
 
     while (argc > 1 && strcmp(argv[1], splits[layer.split]) != 0) {
         if (++layer.split > SEQSYNC_SPLIT_QUERIES) {

@@ -131,6 +131,8 @@ static uint32_t event_worker(const struct event *event)
     switch (event->kind) {
     case EVENT_WORKER_REGISTER:
         return event->reg.worker;
+    case EVENT_WORKER_LAYERS:
+        return event->layers.worker;
     case EVENT_WORKER_BEGIN:
         return event->begin.worker;
     case EVENT_WORKER_READY:
@@ -152,6 +154,9 @@ static void on_joined_worker(struct engine *engine, struct engine_job *job, uint
     switch (event->kind) {
     case EVENT_WORKER_REGISTER:
         engine_job_register(engine, job, local, event);
+        return;
+    case EVENT_WORKER_LAYERS:
+        engine_job_add_layers(engine, job, local, event);
         return;
     case EVENT_WORKER_BEGIN:
         step_begin(engine, job, local, event->begin.step, event->begin.digest);
@@ -613,6 +618,7 @@ void engine_step(struct engine *engine, const struct event *event, struct action
         on_hello(engine, event);
         break;
     case EVENT_WORKER_REGISTER:
+    case EVENT_WORKER_LAYERS:
     case EVENT_WORKER_BEGIN:
     case EVENT_WORKER_READY:
     case EVENT_WORKER_REDUCE:

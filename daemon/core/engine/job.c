@@ -174,22 +174,19 @@ void engine_job_entry(const struct engine_job *job, struct entry *ret)
 void engine_job_free_tables(struct engine_job *job)
 {
     job->conduct = conduct_free(job->conduct);
+    for (uint32_t i = 0; job->exchanges != NULL && i < job->exchange_count; i++) {
+        exchange_deinit(&job->exchanges[i]);
+    }
     free(job->exchanges);
     free(job->buckets);
     free(job->pieces);
-    free(job->return_sums);
-    free(job->received);
     free(job->berths.items);
-    free(job->asks);
     collectives_deinit(&job->collectives_open);
     job->exchanges = NULL;
     job->buckets = NULL;
     job->pieces = NULL;
-    job->return_sums = NULL;
-    job->received = NULL;
     job->berths.items = NULL;
     job->berths.count = 0;
-    job->asks = NULL;
     for (uint32_t space = 0; space < SEQSYNC_SPACES_N; space++) {
         free(job->return_needs[space]);
         job->return_needs[space] = NULL;
@@ -252,12 +249,22 @@ void engine_job_formed(struct engine *engine, struct engine_job *job, const stru
 
 /* ---- the schema ---- */
 
+/* Appends an exchange, for which job->exchanges has room. -ENOMEM. */
+static int job_add_exchange(struct engine_job *job, const struct exchange *like)
+{
+    struct exchange *exchange = &job->exchanges[job->exchange_count++];
+
+    assert(like->space < SEQSYNC_SPACES_N);
+    *exchange = *like;
+    return like->is_alias
+               ? 0
+               : exchange_init(exchange, job->world_size, job->local_count * (job->node_count - 1));
+}
+
 /* Makes all that the steps need. -ENOMEM. */
 static int job_make_tables(struct engine_job *job, const struct event *event)
 {
     const uint32_t exchanges = event->reg.exchange_count, buckets = event->reg.bucket_count;
-    const uint32_t words = (job->world_size + 63) / 64;
-    const uint32_t sends = job->local_count * (job->node_count - 1);
     const size_t world = job->world_size;
     size_t pieces = 0;
 
@@ -267,13 +274,9 @@ static int job_make_tables(struct engine_job *job, const struct event *event)
     job->exchanges = calloc(exchanges + 1, sizeof(struct exchange));
     job->buckets = calloc(buckets + 1, sizeof(struct bucket));
     job->pieces = calloc(pieces + 1, sizeof(struct piece));
-    job->return_sums = calloc(exchanges * world + 1, sizeof(struct return_sum));
-    job->received = calloc((size_t)exchanges * words + 1, sizeof(uint64_t));
     job->berths.items = calloc(world, sizeof(struct berth));
-    job->asks = calloc((size_t)exchanges * sends + 1, sizeof(uint8_t));
     if (job->exchanges == NULL || job->buckets == NULL || job->pieces == NULL ||
-        job->return_sums == NULL || job->received == NULL || job->berths.items == NULL ||
-        job->asks == NULL) {
+        job->berths.items == NULL) {
         return err_origin(-ENOMEM);
     }
     const int r = collectives_init(&job->collectives_open, job->local_count);
@@ -288,23 +291,19 @@ static int job_make_tables(struct engine_job *job, const struct event *event)
         job->step.plans[space].returns.needs = job->return_needs[space];
     }
     for (uint32_t i = 0; i < exchanges; i++) {
-        assert(event->reg.exchange_spaces[i] < SEQSYNC_SPACES_N);
-        job->exchanges[i] =
-            (struct exchange){.space = event->reg.exchange_spaces[i],
-                              .forward_only = event->reg.exchange_forward_only[i] != 0,
-                              .row_bytes = event->reg.exchange_row_bytes[i],
-                              .received = job->received + (size_t)i * words,
-                              .words = words,
-                              .asks = job->asks + (size_t)i * sends,
-                              .ask_count = sends,
-                              .returns = {.sums = job->return_sums + i * world}};
+        const struct exchange like = {.space = event->reg.exchange_spaces[i],
+                                      .forward_only = event->reg.exchange_forward_only[i] != 0,
+                                      .kv_row_bytes = 2 * event->reg.exchange_row_bytes[i],
+                                      .return_row_bytes = 2 * event->reg.exchange_row_bytes[i]};
+        if (job_add_exchange(job, &like) < 0) {
+            return err_origin(-ENOMEM);
+        }
     }
     for (uint32_t i = 0, first = 0; i < buckets; i++) {
         bucket_init(&job->buckets[i], job->pieces + first, event->reg.bucket_pieces[i],
                     event->reg.bucket_roles[i] == SEQSYNC_REPLICATED);
         first += event->reg.bucket_pieces[i];
     }
-    job->exchange_count = exchanges;
     job->bucket_count = buckets;
     return 0;
 }
@@ -388,6 +387,39 @@ void engine_job_register(struct engine *engine, struct engine_job *job, uint32_t
     }
     job->phase = PHASE_ADMITTING;
     outbox_action(&engine->out, ACTION_ADMIT)->job.job = job->id;
+}
+
+void engine_job_add_layers(struct engine *engine, struct engine_job *job, uint32_t local,
+                           const struct event *event)
+{
+    const uint32_t first = event->layers.first, end = first + event->layers.count;
+    struct job_end why;
+
+    if (job->phase != PHASE_STEPPING || job->step.state > STEP_BEGINNING ||
+        (job->step.begun >> local & 1) != 0) {
+        fail_rank(&why, &job->roster, job->locals[local].rank, SEQSYNC_ERR_INVALID,
+                  "adds layers before it has registered, or within a step");
+        engine_job_fail(engine, job, &why);
+        return;
+    }
+    if (end <= job->exchange_count) {
+        return; /* another rank has added them */
+    }
+    struct exchange *exchanges = realloc(job->exchanges, end * sizeof(*exchanges));
+    int r = exchanges != NULL ? 0 : -ENOMEM;
+    job->exchanges = exchanges != NULL ? exchanges : job->exchanges;
+    while (r == 0 && job->exchange_count < end) {
+        r = job_add_exchange(
+            job, &(struct exchange){.space = event->layers.space,
+                                    .forward_only = event->layers.forward_only,
+                                    .transient = event->layers.transient,
+                                    .is_alias = job->exchange_count - first >= event->layers.slots,
+                                    .kv_row_bytes = event->layers.kv_row_bytes,
+                                    .return_row_bytes = event->layers.return_row_bytes});
+    }
+    if (r < 0) {
+        job_fail_here(engine, job, SEQSYNC_ERR_NO_MEMORY, "add layers", "out of memory");
+    }
 }
 
 void engine_job_admitted(struct engine *engine, struct engine_job *job, const struct event *event)

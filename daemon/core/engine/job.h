@@ -90,12 +90,9 @@ struct engine_job {
     struct exchange *exchanges;
     struct bucket *buckets;
     struct piece *pieces;                               /* of all buckets, one after the other */
-    struct return_sum *return_sums;                     /* of all exchanges */
-    uint64_t *received;                                 /* likewise: sets of holders */
     struct return_need *return_needs[SEQSYNC_SPACES_N]; /* [world_size] */
     struct berths berths;
-    uint8_t *asks;       /* of all exchanges */
-    uint32_t asked_back; /* ASK_BACKWARD among them */
+    uint32_t asked_back; /* ASK_BACKWARD among the asks of all exchanges */
     int32_t returning;   /* exchange in berths whose dK/dV may come from other nodes, -1 = none */
 
     /* work */
@@ -135,6 +132,8 @@ void engine_job_formed(struct engine *engine, struct engine_job *job, const stru
 
 void engine_job_register(struct engine *engine, struct engine_job *job, uint32_t local,
                          const struct event *event);
+void engine_job_add_layers(struct engine *engine, struct engine_job *job, uint32_t local,
+                           const struct event *event);
 void engine_job_admitted(struct engine *engine, struct engine_job *job, const struct event *event);
 
 /* Another node is up: its ranks' registrations may go to the conductor, if that was all they waited

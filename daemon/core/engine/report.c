@@ -34,6 +34,9 @@ void activity_text(const struct activity *activity, char *ret, size_t size)
     case ACTIVITY_RETURN:
         snprintf(ret, size, "return %u of step %llu", activity->id, sequence);
         return;
+    case ACTIVITY_FREE:
+        snprintf(ret, size, "release of layer %u of step %llu", activity->id, sequence);
+        return;
     case ACTIVITY_GRADIENT:
         snprintf(ret, size, "gradient %u of step %llu", activity->id, sequence);
         return;

@@ -12,6 +12,7 @@ enum activity_kind {
     ACTIVITY_KV,
     ACTIVITY_PASS, /* through the sources of an exchange in berths */
     ACTIVITY_RETURN,
+    ACTIVITY_FREE, /* it has released a transient layer */
     ACTIVITY_GRADIENT,
     ACTIVITY_COLLECTIVE,
     ACTIVITY_GROUP_COLLECTIVE, /* sequence: of the group collectives of this node */

@@ -104,10 +104,15 @@ static void step_read_space(struct engine_job *job, uint32_t space)
     plan->receive_count = shape->spaces[space].receive_count;
     plan->visits = shape->spaces[space].receives;
     rank_set_clear(&plan->receives);
+    rank_set_clear(&plan->neighbours);
+    for (uint32_t i = 0; i < plan->send_count; i++) {
+        rank_set_add(&plan->neighbours, plan->sends[i].node);
+    }
     for (uint32_t i = 0; i < plan->receive_count; i++) {
         const uint32_t holder = shape->spaces[space].receives[i].holder;
         assert(holder < job->world_size && !rank_set_has(&plan->receives, holder));
         rank_set_add(&plan->receives, holder);
+        rank_set_add(&plan->neighbours, job->rank_nodes[holder]);
     }
     plan->returns.returns = shape->spaces[space].returns;
     plan->returns.count = shape->spaces[space].return_count;

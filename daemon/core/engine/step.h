@@ -29,6 +29,27 @@ struct step_load {
     uint64_t bytes; /* that came from other nodes */
 };
 
+/* Bytes that the plan has a rank move. */
+struct step_moved {
+    uint64_t remote_bytes; /* K/V from the inbox */
+    uint64_t local_bytes;  /* K/V in place */
+    uint64_t return_bytes; /* dK/dV */
+};
+
+/* Bytes from other nodes: those that came, and those that were planned. */
+struct step_arrived {
+    uint64_t kv, kv_planned;
+    uint64_t returns, returns_planned;
+};
+
+/* What is kept of the finished rounds of transient exchanges. */
+struct step_rounds {
+    uint32_t contributions; /* of each local rank */
+    uint64_t digest;        /* of their signatures */
+    struct step_arrived arrived;
+    struct step_moved moved[SEQSYNC_LOCAL_RANKS_MAX];
+};
+
 struct step {
     enum step_state state;
     uint64_t last;       /* committed */
@@ -40,6 +61,8 @@ struct step {
     uint64_t begun;      /* local ranks, by local index */
     uint64_t committed;  /* likewise: have asked to */
     uint32_t unfinished; /* exchanges and buckets in use that lack something */
+    uint32_t turns;      /* forward and backward passes that local ranks have begun */
+    struct step_rounds rounds;
     bool skip;
     bool stuck; /* this node has said whom it waits for in vain: the job is about to end */
     struct step_load exchanges;

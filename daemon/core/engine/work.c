@@ -68,6 +68,7 @@ static void fail_missing_share(struct engine *engine, struct engine_job *job, ui
 
 const char work_kv[] = "the keys and values of exchange";
 const char work_return[] = "the dK/dV of exchange";
+const char work_release[] = "the release of layer";
 const char work_bucket[] = "a contribution to bucket";
 
 bool work_begin_use(struct engine *engine, struct engine_job *job, uint64_t contributed,
@@ -106,7 +107,11 @@ bool work_check_commit(struct engine *engine, struct engine_job *job, uint32_t l
     for (uint32_t i = 0; i < job->exchange_count; i++) {
         const struct exchange *exchange = &job->exchanges[i];
         if (exchange->kv != USE_NONE && (exchange->published & bit) == 0) {
-            fail_missing_share(engine, job, bit, work_kv, i);
+            fail_missing_share(engine, job, bit, work_kv, exchange_name(exchange, i));
+            return false;
+        }
+        if (exchange->transient && (exchange->published & ~exchange->released & bit) != 0) {
+            fail_missing_share(engine, job, bit, work_release, exchange->layer);
             return false;
         }
         if (exchange->returning != USE_NONE && (exchange->returned & bit) == 0) {
@@ -128,7 +133,7 @@ uint64_t work_used(const struct engine_job *job)
 {
     /* FNV-1a: one use more or less always changes it. */
     const uint64_t prime = UINT64_C(0x100000001B3);
-    uint64_t digest = UINT64_C(0xCBF29CE484222325);
+    uint64_t digest = UINT64_C(0xCBF29CE484222325) ^ job->step.rounds.digest;
 
     for (uint32_t i = 0; i < job->exchange_count; i++) {
         const struct exchange *exchange = &job->exchanges[i];
@@ -148,7 +153,10 @@ void work_reset(struct engine_job *job)
         if (job->exchanges[i].kv != USE_NONE || job->exchanges[i].returning != USE_NONE) {
             exchange_reset(&job->exchanges[i]);
         }
+        job->exchanges[i].round = 0;
     }
+    job->step.turns = 0;
+    job->step.rounds = (struct step_rounds){.digest = 0};
     for (uint32_t i = 0; i < job->bucket_count; i++) {
         bucket_reset(&job->buckets[i]);
     }
@@ -161,10 +169,18 @@ static const char *ready_check_id(const struct engine_job *job, const struct eve
 {
     switch (event->ready.kind) {
     case READY_KV:
+        if (event->ready.id < job->exchange_count && job->exchanges[event->ready.id].transient &&
+            (uint64_t)event->ready.count >= job->exchange_count) {
+            return "a layer that is not registered";
+        }
+        __attribute__((fallthrough));
     case READY_RETURN:
     case READY_PASS:
     case READY_RELEASE:
-        return event->ready.id < job->exchange_count ? NULL : "an exchange that is not registered";
+    case READY_FREE:
+        return event->ready.id < job->exchange_count && !job->exchanges[event->ready.id].is_alias
+                   ? NULL
+                   : "an exchange that is not registered";
     case READY_GRADIENT:
         return event->ready.id < job->bucket_count ? NULL : "a bucket that is not registered";
     }
@@ -200,7 +216,8 @@ static const enum activity_kind activities[] = {[READY_KV] = ACTIVITY_KV,
                                                 [READY_RETURN] = ACTIVITY_RETURN,
                                                 [READY_GRADIENT] = ACTIVITY_GRADIENT,
                                                 [READY_PASS] = ACTIVITY_PASS,
-                                                [READY_RELEASE] = ACTIVITY_PASS};
+                                                [READY_RELEASE] = ACTIVITY_PASS,
+                                                [READY_FREE] = ACTIVITY_FREE};
 
 void work_ready(struct engine *engine, struct engine_job *job, uint32_t local,
                 const struct event *event)
@@ -220,26 +237,34 @@ void work_ready(struct engine *engine, struct engine_job *job, uint32_t local,
     if (!ready_is_timely(engine, job, local, event)) {
         return;
     }
-    rank->last = (struct activity){.kind = activities[event->ready.kind],
-                                   .id = event->ready.id,
-                                   .sequence = event->ready.sequence};
+    const uint32_t id = event->ready.id;
+    rank->last = (struct activity){
+        .kind = activities[event->ready.kind], .id = id, .sequence = event->ready.sequence};
+    if (event->ready.kind != READY_GRADIENT && job->exchanges[id].transient) {
+        rank->last.id =
+            event->ready.kind == READY_KV ? (uint32_t)event->ready.count : job->exchanges[id].layer;
+    }
     switch (event->ready.kind) {
     case READY_KV:
-        work_ready_kv(engine, job, local, event->ready.id);
-        return;
+        work_ready_kv(engine, job, local, id, (uint32_t)event->ready.count);
+        break;
     case READY_RETURN:
-        work_ready_return(engine, job, local, event->ready.id);
-        return;
+        work_ready_return(engine, job, local, id);
+        break;
     case READY_GRADIENT:
-        work_ready_gradient(engine, job, local, event->ready.id, event->ready.count);
+        work_ready_gradient(engine, job, local, id, event->ready.count);
         return;
     case READY_PASS:
-        work_ready_pass(engine, job, local, event->ready.id, event->ready.count != 0);
-        return;
+        work_ready_pass(engine, job, local, id, event->ready.count != 0);
+        break;
     case READY_RELEASE:
-        work_ready_release(engine, job, local, event->ready.id, event->ready.root);
-        return;
+        work_ready_release(engine, job, local, id, event->ready.root);
+        break;
+    case READY_FREE:
+        work_ready_free(engine, job, local, id);
+        break;
     }
+    work_round_settle(engine, job, id);
 }
 
 /* ---- transfers of peers ---- */
@@ -270,11 +295,13 @@ static void load_add(struct engine *engine, struct engine_job *job, bool of_exch
 void work_received(struct engine *engine, struct engine_job *job, const struct event *event)
 {
     const enum transfer_kind kind = event->received.kind;
-    const bool of_exchange = kind == TRANSFER_KV || kind == TRANSFER_RETURN || kind == TRANSFER_ASK;
+    const bool of_exchange = kind == TRANSFER_KV || kind == TRANSFER_RETURN ||
+                             kind == TRANSFER_ASK || kind == TRANSFER_FREE;
 
     if (job->phase < PHASE_REGISTERING || event->received.node >= engine->config.node_count ||
         !rank_set_has(&job->peers, event->received.node) ||
-        event->received.id >= (of_exchange ? job->exchange_count : job->bucket_count)) {
+        event->received.id >= (of_exchange ? job->exchange_count : job->bucket_count) ||
+        (of_exchange && job->exchanges[event->received.id].is_alias)) {
         engine_drop(engine, "a transfer that belongs to nothing");
         return;
     }
@@ -285,12 +312,17 @@ void work_received(struct engine *engine, struct engine_job *job, const struct e
     load_add(engine, job, of_exchange, event->received.begun_ns, event->received.bytes);
     if (kind == TRANSFER_ASK) {
         work_received_ask(engine, job, event);
+    } else if (kind == TRANSFER_FREE) {
+        work_received_free(engine, job, event);
     } else if (kind == TRANSFER_KV) {
         work_received_kv(engine, job, event);
     } else if (kind == TRANSFER_RETURN) {
         work_received_return(engine, job, event);
     } else {
         work_received_bucket(engine, job, event);
+    }
+    if (of_exchange) {
+        work_round_settle(engine, job, event->received.id);
     }
 }
 
@@ -311,6 +343,7 @@ void work_summed(struct engine *engine, struct engine_job *job, const struct eve
     load_add(engine, job, kind == SUM_RETURN, event->summed.begun_ns, 0);
     if (kind == SUM_RETURN) {
         work_summed_return(engine, job, event);
+        work_round_settle(engine, job, event->summed.id);
     } else {
         work_summed_bucket(engine, job, event);
     }

@@ -5,40 +5,60 @@
  */
 #include "daemon/core/engine/work_private.h"
 
-/* K and V (or dK and dV) of some rows. The layout of the arenas has ruled out an overflow. */
-static uint64_t plane_bytes(const struct exchange *exchange, int64_t rows)
-{
-    return 2 * (uint64_t)rows * exchange->row_bytes;
-}
-
-struct moved {
-    uint64_t remote_bytes; /* K/V from the inbox */
-    uint64_t local_bytes;  /* K/V in place */
-    uint64_t return_bytes; /* dK/dV */
-};
-
 /* How often rows of other nodes come in a step: once, or for each pass that there is. */
 static uint64_t times(const struct exchange *exchange)
 {
     return exchange->in_berths && exchange->passes > 0 ? exchange->passes : 1;
 }
 
-/* What the plan has rank @local move in the exchanges that it used. */
-static struct moved planned_of_rank(const struct engine_job *job, uint32_t local)
+/* Adds what the plan has rank @local move in an exchange, as far as it has used it. The layout of
+ * the arenas has ruled out an overflow. */
+static void add_moved(struct step_moved *to, const struct engine_job *job,
+                      const struct exchange *exchange, uint32_t local)
 {
-    const uint64_t bit = UINT64_C(1) << local;
-    struct moved planned = {.remote_bytes = 0};
+    const struct step_reads *reads = &job->step.shape->spaces[exchange->space].reads[local];
+    const uint64_t remote = (uint64_t)reads->remote_rows, near = (uint64_t)reads->local_rows;
+
+    if ((exchange->published >> local & 1) != 0) {
+        to->remote_bytes += times(exchange) * remote * exchange->kv_row_bytes;
+        to->local_bytes += near * exchange->kv_row_bytes;
+    }
+    if ((exchange->returned >> local & 1) != 0) {
+        to->return_bytes += (remote + near) * exchange->return_row_bytes;
+    }
+}
+
+static void add_arrived(struct step_arrived *to, const struct engine_job *job,
+                        const struct exchange *exchange)
+{
+    const struct step_shape *shape = job->step.shape;
+
+    if (exchange->kv != USE_NONE) {
+        to->kv += exchange->kv_bytes;
+        to->kv_planned += times(exchange) * exchange->kv_row_bytes *
+                          (uint64_t)shape->spaces[exchange->space].receive_rows;
+    }
+    if (exchange->returning != USE_NONE) {
+        to->returns += exchange->return_bytes;
+        to->returns_planned += exchange->return_row_bytes *
+                               (uint64_t)shape->spaces[exchange->space].return_receive_rows;
+    }
+}
+
+void work_attest_round(struct engine_job *job, const struct exchange *exchange)
+{
+    add_arrived(&job->step.rounds.arrived, job, exchange);
+    for (uint32_t i = 0; i < job->local_count; i++) {
+        add_moved(&job->step.rounds.moved[i], job, exchange, i);
+    }
+}
+
+static struct step_moved planned_of_rank(const struct engine_job *job, uint32_t local)
+{
+    struct step_moved planned = job->step.rounds.moved[local];
 
     for (uint32_t i = 0; i < job->exchange_count; i++) {
-        const struct exchange *exchange = &job->exchanges[i];
-        const struct step_reads *reads = &job->step.shape->spaces[exchange->space].reads[local];
-        if ((exchange->published & bit) != 0) {
-            planned.remote_bytes += times(exchange) * plane_bytes(exchange, reads->remote_rows);
-            planned.local_bytes += plane_bytes(exchange, reads->local_rows);
-        }
-        if ((exchange->returned & bit) != 0) {
-            planned.return_bytes += plane_bytes(exchange, reads->remote_rows + reads->local_rows);
-        }
+        add_moved(&planned, job, &job->exchanges[i], local);
     }
     return planned;
 }
@@ -46,7 +66,7 @@ static struct moved planned_of_rank(const struct engine_job *job, uint32_t local
 bool work_attest(struct engine *engine, struct engine_job *job, uint32_t local,
                  const struct event *event)
 {
-    const struct moved planned = planned_of_rank(job, local);
+    const struct step_moved planned = planned_of_rank(job, local);
     const struct {
         const char *did;
         uint64_t moved;
@@ -73,32 +93,21 @@ bool work_attest(struct engine *engine, struct engine_job *job, uint32_t local,
 bool work_attest_node(struct engine *engine, struct engine_job *job)
 {
     const uint32_t node = engine->config.node;
-    uint64_t kv = 0, kv_planned = 0, returns = 0, returns_planned = 0;
+    struct step_arrived got = job->step.rounds.arrived;
     struct job_end end;
 
     for (uint32_t i = 0; i < job->exchange_count; i++) {
-        const struct exchange *exchange = &job->exchanges[i];
-        if (exchange->kv != USE_NONE) {
-            kv += exchange->kv_bytes;
-            kv_planned +=
-                times(exchange) *
-                plane_bytes(exchange, job->step.shape->spaces[exchange->space].receive_rows);
-        }
-        if (exchange->returning != USE_NONE) {
-            returns += exchange->return_bytes;
-            returns_planned +=
-                plane_bytes(exchange, job->step.shape->spaces[exchange->space].return_receive_rows);
-        }
+        add_arrived(&got, job, &job->exchanges[i]);
     }
-    if (kv == kv_planned && returns == returns_planned) {
+    if (got.kv == got.kv_planned && got.returns == got.returns_planned) {
         return true;
     }
-    if (kv != kv_planned) {
-        fail_node_moved(&end, &job->roster, node, step_number(&job->step), "keys and values", kv,
-                        kv_planned);
+    if (got.kv != got.kv_planned) {
+        fail_node_moved(&end, &job->roster, node, step_number(&job->step), "keys and values",
+                        got.kv, got.kv_planned);
     } else {
-        fail_node_moved(&end, &job->roster, node, step_number(&job->step), "dK/dV", returns,
-                        returns_planned);
+        fail_node_moved(&end, &job->roster, node, step_number(&job->step), "dK/dV", got.returns,
+                        got.returns_planned);
     }
     engine_job_fail(engine, job, &end);
     return false;

@@ -35,7 +35,8 @@ static void ask(struct engine *engine, struct engine_job *job)
     while ((berth = berths_ask(&job->berths, plan)) != NULL) {
         struct action *action = work_emit_send(engine, job, TRANSFER_ASK, berth->pass.exchange,
                                                berth->holder, job->rank_nodes[berth->holder]);
-        action->send.count = berth->pass.backward ? 1 : 0;
+        action->send.count = 2 * (int64_t)job->exchanges[berth->pass.exchange].round +
+                             (berth->pass.backward ? 1 : 0);
     }
 }
 
@@ -84,7 +85,10 @@ void work_ready_pass(struct engine *engine, struct engine_job *job, uint32_t loc
                    id);
         return;
     }
-    exchange->turned |= backward ? bit : 0;
+    if (backward) {
+        exchange->turned |= bit;
+        work_take_turn(job, &exchange->return_turn);
+    }
     if (r == BERTHS_NEW) {
         const bool first = backward && exchange->returning == USE_NONE;
         exchange->passes++;
@@ -179,9 +183,17 @@ void work_received_ask(struct engine *engine, struct engine_job *job, const stru
     struct exchange *exchange = &job->exchanges[id];
     const struct exchange_plan *plan = &job->step.plans[exchange->space];
     const uint32_t send = exchange_find_send(plan, event->received.part, event->received.node);
-    const bool backward = event->received.count != 0;
+    const bool backward = event->received.count % 2 != 0;
+    const int64_t round = event->received.count / 2;
 
+    /* A round that is over here: its K/V stay until that node has finished it too. */
+    if (exchange->in_berths && send < plan->send_count && exchange->awaits_frees &&
+        round + 1 == exchange->round && !backward) {
+        work_emit_send(engine, job, TRANSFER_KV, id, event->received.part, event->received.node);
+        return;
+    }
     if (!exchange->in_berths || send == plan->send_count || exchange->asks[send] != ASK_NONE ||
+        round != exchange->round ||
         (backward && (exchange->forward_only || exchange->returning == USE_DONE))) {
         work_fail_transfer(engine, job, event, "a wish for keys that it does not need");
         return;

@@ -13,7 +13,16 @@ static void settle_kv(struct engine *engine, struct engine_job *job, struct exch
     }
 }
 
-void work_ready_kv(struct engine *engine, struct engine_job *job, uint32_t local, uint32_t id)
+bool work_begin_kv(struct engine *engine, struct engine_job *job, uint32_t id)
+{
+    const struct exchange *exchange = &job->exchanges[id];
+
+    job->step.unfinished += exchange->transient; /* until the round is over on all neighbours */
+    return work_begin_use(engine, job, exchange->published, work_kv, exchange_name(exchange, id));
+}
+
+void work_ready_kv(struct engine *engine, struct engine_job *job, uint32_t local, uint32_t id,
+                   uint32_t layer)
 {
     struct exchange *exchange = &job->exchanges[id];
     const struct exchange_plan *plan = &job->step.plans[exchange->space];
@@ -21,6 +30,9 @@ void work_ready_kv(struct engine *engine, struct engine_job *job, uint32_t local
     const bool first = exchange->kv == USE_NONE;
     struct job_end end;
 
+    if (exchange->transient && !work_round_admits(engine, job, local, id, layer)) {
+        return;
+    }
     if (exchange_publish(exchange, local) != 0) {
         fail_rank(&end, &job->roster, rank, SEQSYNC_ERR_DUPLICATE,
                   "publishes the keys and values of exchange %u twice in step %llu", id,
@@ -28,9 +40,10 @@ void work_ready_kv(struct engine *engine, struct engine_job *job, uint32_t local
         engine_job_fail(engine, job, &end);
         return;
     }
-    if (first && !work_begin_use(engine, job, exchange->published, work_kv, id)) {
+    if (first && !work_begin_kv(engine, job, id)) {
         return;
     }
+    work_take_turn(job, &exchange->kv_turn);
     if (exchange->in_berths) {
         work_answer_published(engine, job, id, rank);
     }
@@ -57,7 +70,7 @@ void work_received_kv(struct engine *engine, struct engine_job *job, const struc
         work_fail_transfer(engine, job, event, "keys and values that are not awaited");
         return;
     }
-    if (first && !work_begin_use(engine, job, exchange->published, work_kv, id)) {
+    if (first && !work_begin_kv(engine, job, id)) {
         return;
     }
     work_emit_raise(engine, job, WORD_KV_READY, id, holder);
@@ -111,6 +124,7 @@ void work_ready_return(struct engine *engine, struct engine_job *job, uint32_t l
     if (first && !work_begin_use(engine, job, exchange->returned, work_return, id)) {
         return;
     }
+    work_take_turn(job, &exchange->return_turn);
     if (exchange->in_berths && (exchange->turned >> local & 1) == 0 &&
         job->step.shape->spaces[exchange->space].reads[local].remote_rows > 0) {
         fail_rank(
@@ -143,7 +157,8 @@ void work_summed_return(struct engine *engine, struct engine_job *job, const str
     if (event->summed.nonfinite && job->nonfinite == POLICY_FAIL) {
         const int32_t rank = event->summed.rank;
         const uint32_t node = rank >= 0 ? job->rank_nodes[rank] : engine->config.node;
-        snprintf(what, sizeof(what), "dK/dV of exchange %u for rank %u", event->summed.id, holder);
+        snprintf(what, sizeof(what), "dK/dV of exchange %u for rank %u",
+                 exchange_name(exchange, event->summed.id), holder);
         fail_nonfinite(&end, &job->roster, rank, (int32_t)node, step_number(&job->step), what);
         engine_job_fail(engine, job, &end);
         return;

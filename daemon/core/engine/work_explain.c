@@ -31,6 +31,7 @@ static void progress_measure(struct progress *progress, const struct engine_job 
     for (uint32_t i = 0; i < job->exchange_count; i++) {
         progress_look(progress, job, job->exchanges[i].published);
         progress_look(progress, job, job->exchanges[i].returned);
+        progress_look(progress, job, job->exchanges[i].released);
     }
     for (uint32_t i = 0; i < job->bucket_count; i++) {
         progress_look(progress, job, bucket_contributed(&job->buckets[i]));
@@ -87,36 +88,40 @@ static bool awaits_own_return(const struct engine_job *job, const struct exchang
     return i >= 0 && !rank_set_includes(&exchange->returns.sums[i].received, &plan->needs[i].nodes);
 }
 
-/* The first thing in the list that others have contributed to and rank @local has not. */
-static const char *first_missing(const struct engine_job *job, uint32_t local, uint32_t *ret_id)
+/* Something that other local ranks have contributed to and one has not. */
+struct lack {
+    const char *what; /* NULL: nothing */
+    uint32_t id;
+    uint32_t turn; /* when in the step it was due */
+};
+
+static void lack_look(struct lack *lack, uint32_t local, uint64_t contributed, struct lack found)
 {
-    for (*ret_id = 0; *ret_id < job->exchange_count; (*ret_id)++) {
-        const struct exchange *exchange = &job->exchanges[*ret_id];
-        if (exchange->published != 0 && (exchange->published >> local & 1) == 0) {
-            return work_kv;
-        }
+    if (contributed != 0 && (contributed >> local & 1) == 0 && found.turn < lack->turn) {
+        *lack = found;
     }
-    /* Backward goes from the last exchange to the first. */
-    for (*ret_id = job->exchange_count; (*ret_id)-- > 0;) {
-        const struct exchange *exchange = &job->exchanges[*ret_id];
-        if (exchange->returned != 0 && (exchange->returned >> local & 1) == 0) {
-            return work_return;
-        }
-    }
-    for (*ret_id = 0; *ret_id < job->bucket_count; (*ret_id)++) {
-        const uint64_t contributed = bucket_contributed(&job->buckets[*ret_id]);
-        if (contributed != 0 && (contributed >> local & 1) == 0) {
-            return work_bucket;
-        }
-    }
-    return NULL;
 }
 
-/* When in a step something is due: forward goes from the first exchange to the last, backward the
- * other way, and then come the buckets. */
-static uint32_t turn_of(const struct engine_job *job, const char *what, uint32_t id)
+/* The first such thing of rank @local. Releases and buckets come after all passes. */
+static struct lack first_missing(const struct engine_job *job, uint32_t local)
 {
-    return what == work_kv ? id : 2 * job->exchange_count - (what == work_return ? 1 + id : 0);
+    struct lack lack = {.turn = UINT32_MAX};
+
+    for (uint32_t i = 0; i < job->exchange_count; i++) {
+        const struct exchange *exchange = &job->exchanges[i];
+        const uint32_t name = exchange_name(exchange, i);
+        lack_look(&lack, local, exchange->published,
+                  (struct lack){work_kv, name, exchange->kv_turn});
+        lack_look(&lack, local, exchange->returned,
+                  (struct lack){work_return, name, exchange->return_turn});
+        lack_look(&lack, local, exchange->released,
+                  (struct lack){work_release, name, UINT32_MAX - 2});
+    }
+    for (uint32_t i = 0; i < job->bucket_count; i++) {
+        lack_look(&lack, local, bucket_contributed(&job->buckets[i]),
+                  (struct lack){work_bucket, i, UINT32_MAX - 1});
+    }
+    return lack;
 }
 
 /* Whether keys that come a few ranks at a time are asked for a second time, in the backward pass.
@@ -130,31 +135,27 @@ static bool asks_again(const struct exchange *exchange)
  * not. */
 static uint32_t turn_of_wait(const struct engine_job *job, uint32_t local)
 {
+    uint32_t turn = UINT32_MAX;
+
     for (uint32_t i = 0; i < job->exchange_count; i++) {
         const struct exchange *exchange = &job->exchanges[i];
         if ((exchange->published >> local & 1) != 0 && !asks_again(exchange) &&
             awaits_kv(job, exchange)) {
-            return turn_of(job, work_kv, i);
+            turn = exchange->kv_turn < turn ? exchange->kv_turn : turn;
         }
-    }
-    for (uint32_t i = job->exchange_count; i-- > 0;) {
-        const struct exchange *exchange = &job->exchanges[i];
         if (((exchange->returned >> local & 1) != 0 && awaits_own_return(job, exchange, local)) ||
             (asks_again(exchange) && (exchange->turned >> local & 1) != 0 &&
              awaits_kv(job, exchange))) {
-            return turn_of(job, work_return, i);
+            turn = exchange->return_turn < turn ? exchange->return_turn : turn;
         }
     }
-    return UINT32_MAX;
+    return turn;
 }
 
 bool work_is_held_up(const struct engine_job *job, uint32_t local)
 {
-    uint32_t id;
-    const char *what = first_missing(job, local, &id);
-
     return collective_is_waited(job, job->locals[local].rank) ||
-           turn_of_wait(job, local) < (what != NULL ? turn_of(job, what, id) : UINT32_MAX);
+           turn_of_wait(job, local) < first_missing(job, local).turn;
 }
 
 uint32_t work_behind(const struct engine_job *job, struct rank_set *ret)
@@ -187,11 +188,10 @@ void work_explain_behind(const struct engine_job *job, const struct rank_set *ra
     const bool one = rank_set_count(ranks) == 1;
     char last[64];
     const char *comma = "";
-    uint32_t id;
 
     for (uint32_t i = 0; i < job->local_count; i++) {
         const struct local_rank *local = &job->locals[i];
-        const char *what = first_missing(job, i, &id);
+        const struct lack lack = first_missing(job, i);
         const struct berth *held = berths_held(&job->berths, i);
         if (!rank_set_has(ranks, local->rank)) {
             continue;
@@ -202,8 +202,8 @@ void work_explain_behind(const struct engine_job *job, const struct rank_set *ra
             text_add(text, "rank %u ", local->rank);
         }
         text_add(text, "%s", last);
-        if (what != NULL) {
-            text_add(text, ", lacks %s %u", what, id);
+        if (lack.what != NULL) {
+            text_add(text, ", lacks %s %u", lack.what, lack.id);
         } else if (held != NULL) {
             text_add(text, ", has not released the keys of rank %u", held->holder);
         }
@@ -276,7 +276,8 @@ static bool awaits_rows(const struct engine_job *job)
     struct rank_set nodes;
 
     for (uint32_t i = 0; i < job->exchange_count; i++) {
-        if (awaits_kv(job, &job->exchanges[i]) || awaits_returns(job, &job->exchanges[i], &nodes)) {
+        if (awaits_kv(job, &job->exchanges[i]) || awaits_returns(job, &job->exchanges[i], &nodes) ||
+            job->exchanges[i].awaits_frees) {
             return true;
         }
     }
@@ -306,6 +307,7 @@ uint32_t work_progress(const struct engine_job *job, bool names_one)
     for (uint32_t i = 0; i < job->local_count; i++) {
         done = progress.done[i] < done ? progress.done[i] : done;
     }
+    done += job->step.rounds.contributions;
     return 1 + 2 * (done * PIECE_HOPS_N + hop) + (names_one ? 0 : 1);
 }
 
@@ -351,7 +353,7 @@ void work_explain(const struct engine *engine, const struct engine_job *job, cha
             } else {
                 exchange_missing(exchange, &job->step.plans[exchange->space], &missing);
             }
-            text_add(&text, "the keys and values of exchange %u from ", i);
+            text_add(&text, "the keys and values of exchange %u from ", exchange_name(exchange, i));
             text_ranks_at(&text, &missing, &job->roster);
             *ret_rank = rank_set_count(&missing) == 1 ? (int32_t)rank_set_next(&missing, 0) : -1;
             *ret_node = *ret_rank >= 0 ? (int32_t)job->rank_nodes[*ret_rank] : -1;
@@ -360,7 +362,17 @@ void work_explain(const struct engine *engine, const struct engine_job *job, cha
     }
     for (uint32_t i = job->exchange_count; i-- > 0;) { /* in the order of the backward pass */
         if (awaits_returns(job, &job->exchanges[i], &nodes)) {
-            text_add(&text, "the dK/dV of exchange %u from ", i);
+            text_add(&text, "the dK/dV of exchange %u from ", exchange_name(&job->exchanges[i], i));
+            explain_nodes(engine, &nodes, &text, ret_node);
+            return;
+        }
+    }
+    for (uint32_t i = 0; i < job->exchange_count; i++) {
+        const struct exchange *exchange = &job->exchanges[i];
+        if (exchange->awaits_frees) {
+            rank_set_minus(&nodes, &job->step.plans[exchange->space].neighbours,
+                           &exchange->freed[(exchange->round + 1) % 2]);
+            text_add(&text, "%s %u by ", work_release, exchange->layer);
             explain_nodes(engine, &nodes, &text, ret_node);
             return;
         }

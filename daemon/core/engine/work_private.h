@@ -23,6 +23,7 @@ struct action *work_emit_raise(struct engine *engine, const struct engine_job *j
 /* What a rank can fail to contribute, as the words before its id. */
 extern const char work_kv[];
 extern const char work_return[];
+extern const char work_release[];
 extern const char work_bucket[];
 
 /*
@@ -32,6 +33,12 @@ extern const char work_bucket[];
 bool work_begin_use(struct engine *engine, struct engine_job *job, uint64_t contributed,
                     const char *what, uint32_t id);
 
+/* Notes when a local rank first contributes to a pass. */
+static inline void work_take_turn(struct engine_job *job, uint32_t *turn)
+{
+    *turn = *turn != 0 ? *turn : ++job->step.turns;
+}
+
 /* It is complete on this node; the step may be prepared by that. */
 void work_end_use(struct engine *engine, struct engine_job *job);
 
@@ -40,11 +47,26 @@ void work_fail_transfer(struct engine *engine, struct engine_job *job, const str
                         const char *what);
 
 /* work_exchange.c */
-void work_ready_kv(struct engine *engine, struct engine_job *job, uint32_t local, uint32_t id);
+void work_ready_kv(struct engine *engine, struct engine_job *job, uint32_t local, uint32_t id,
+                   uint32_t layer);
+/* The K/V of an exchange are used for the first time in the round. As work_begin_use(). */
+bool work_begin_kv(struct engine *engine, struct engine_job *job, uint32_t id);
 void work_ready_return(struct engine *engine, struct engine_job *job, uint32_t local, uint32_t id);
 void work_received_kv(struct engine *engine, struct engine_job *job, const struct event *event);
 void work_received_return(struct engine *engine, struct engine_job *job, const struct event *event);
 void work_summed_return(struct engine *engine, struct engine_job *job, const struct event *event);
+
+/* work_round.c */
+void work_ready_free(struct engine *engine, struct engine_job *job, uint32_t local, uint32_t id);
+void work_received_free(struct engine *engine, struct engine_job *job, const struct event *event);
+/* Whether rank @local may publish @layer in a transient exchange now; fails the job if not. */
+bool work_round_admits(struct engine *engine, struct engine_job *job, uint32_t local, uint32_t id,
+                       uint32_t layer);
+/* Ends the round of a transient exchange if nothing is missing; does nothing for others. */
+void work_round_settle(struct engine *engine, struct engine_job *job, uint32_t id);
+
+/* work_attest.c: keeps the byte counts of a round that ends. */
+void work_attest_round(struct engine_job *job, const struct exchange *exchange);
 
 /* work_berth.c */
 void work_ready_pass(struct engine *engine, struct engine_job *job, uint32_t local, uint32_t id,

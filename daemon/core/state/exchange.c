@@ -1,6 +1,28 @@
 #include "daemon/core/state/exchange.h"
 
 #include <assert.h>
+#include <errno.h>
+#include <stdlib.h>
+
+int exchange_init(struct exchange *exchange, uint32_t world_size, uint32_t sends)
+{
+    exchange->words = (world_size + 63) / 64;
+    exchange->ask_count = sends;
+    exchange->signatures[0] = exchange->signatures[1] = -1;
+    exchange->received = calloc(exchange->words, sizeof(*exchange->received));
+    exchange->asks = calloc((size_t)sends + 1, sizeof(*exchange->asks));
+    exchange->returns.sums = calloc(world_size, sizeof(*exchange->returns.sums));
+    return exchange->received != NULL && exchange->asks != NULL && exchange->returns.sums != NULL
+               ? 0
+               : -ENOMEM;
+}
+
+void exchange_deinit(struct exchange *exchange)
+{
+    free(exchange->received);
+    free(exchange->asks);
+    free(exchange->returns.sums);
+}
 
 void exchange_reset(struct exchange *exchange)
 {
@@ -8,6 +30,9 @@ void exchange_reset(struct exchange *exchange)
     exchange->returning = USE_NONE;
     exchange->published = 0;
     exchange->returned = 0;
+    exchange->released = 0;
+    exchange->kv_turn = 0;
+    exchange->return_turn = 0;
     exchange->received_count = 0;
     exchange->kv_bytes = 0;
     exchange->return_bytes = 0;

@@ -2,6 +2,8 @@
  * One K/V exchange on one node in one step: which local ranks have published, which remote holders'
  * rows are here, how far dK/dV are. K/V and dK/dV are used and finished apart: an evaluation has
  * only the former, and what nobody uses in a step is no part of it.
+ *
+ * A transient exchange goes through this several times in a step: see work_round.c.
  */
 #ifndef SEQSYNC_CORE_EXCHANGE_H
 #define SEQSYNC_CORE_EXCHANGE_H
@@ -27,6 +29,7 @@ struct exchange_plan {
     uint32_t receive_count;
     const struct step_receive *visits; /* [receive_count], in the order of use */
     struct rank_set receives;          /* remote holders whose rows come here */
+    struct rank_set neighbours; /* nodes that read rows of this one, or whose rows it reads */
     struct return_plan returns;
 };
 
@@ -40,12 +43,15 @@ enum ask {
 struct exchange {
     uint8_t space;
     bool forward_only;
-    bool in_berths;     /* rows of other nodes come a few holders at a time, see berths.h */
-    uint32_t passes;    /* likewise: that local ranks have begun */
-    uint64_t turned;    /* likewise: local ranks that have begun the backward pass */
-    uint8_t *asks;      /* likewise: enum ask of each send; [ask_count] */
-    uint32_t ask_count; /* the most that there can be */
-    uint64_t row_bytes; /* of one row of K, or of V */
+    bool in_berths;            /* rows of other nodes come a few holders at a time, see berths.h */
+    uint32_t passes;           /* likewise: that local ranks have begun */
+    uint64_t turned;           /* likewise: local ranks that have begun the backward pass */
+    uint8_t *asks;             /* likewise: enum ask of each send; [ask_count] */
+    uint32_t ask_count;        /* the most that there can be */
+    uint64_t kv_row_bytes;     /* of one row of K and V together */
+    uint64_t return_row_bytes; /* of dK and dV */
+    uint32_t kv_turn;     /* place of the first local publication among the step's; 0 = none yet */
+    uint32_t return_turn; /* likewise, of the backward pass */
     enum use kv;
     enum use returning;
     uint64_t published; /* local ranks by local index */
@@ -56,9 +62,35 @@ struct exchange {
     uint64_t kv_bytes;     /* that have come from other nodes */
     uint64_t return_bytes; /* likewise, of dK/dV partials */
     struct returns returns;
+
+    bool transient;
+    bool is_alias;     /* a transient layer without memory: never used */
+    uint32_t round;    /* from 0 in each step */
+    uint32_t layer;    /* that uses the round, once published */
+    uint64_t released; /* local ranks */
+    /* By round % 2, for the round before and this one: */
+    struct rank_set freed[2]; /* neighbours that have finished it */
+    int64_t signatures[2];    /* what the first node to finish it did; -1 = none has */
+    bool awaits_frees;        /* of the round before */
 };
 
-/* Forgets the step. */
+/* Allocates the tables of an exchange that can have @sends sends. -ENOMEM; deinit in any case. */
+int exchange_init(struct exchange *exchange, uint32_t world_size, uint32_t sends);
+void exchange_deinit(struct exchange *exchange);
+
+/* What all nodes must have done alike in a round. */
+static inline int64_t exchange_signature(const struct exchange *exchange)
+{
+    return 2 * (int64_t)exchange->layer + (exchange->returning != USE_NONE ? 1 : 0);
+}
+
+/* The number by which users know what exchange @id holds. */
+static inline uint32_t exchange_name(const struct exchange *exchange, uint32_t id)
+{
+    return exchange->transient && exchange->published != 0 ? exchange->layer : id;
+}
+
+/* Forgets the round, and with it the step of an exchange that is not transient. */
 void exchange_reset(struct exchange *exchange);
 
 /* dK/dV are in use from now on. */

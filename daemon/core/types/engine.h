@@ -6,8 +6,8 @@
  *
  * It knows no clock, socket, protobuf or tensor. It sees only *committed* control entries, so that
  * one node, three nodes and a simulation differ outside it. Everything it needs for a job is
- * allocated when the job is admitted; a step allocates nothing. It is deterministic: the same
- * events give the same actions.
+ * allocated when the job is admitted or gets more layers; a step allocates nothing. It is
+ * deterministic: the same events give the same actions.
  *
  * Roles. Node 0 of the member list conducts: joins and gathers go to it, it proposes entries and
  * says what is agreed. A node takes part in a job if it has ranks of it.
@@ -29,6 +29,8 @@
  *   RECEIVED kv      -> RAISE kv_ready
  *                    Where rows of other nodes come a few holders at a time (berths.h), a rank says
  *                       PASS and RELEASE, this node SENDs an ASK, and only then the holder's KV
+ *                    FREE, of a transient exchange: RENEW and SEND of FREE, see work_round.c
+ *   WORKER_LAYERS    between steps: more exchanges
  *   WORKER_COMMIT    held until this node has every result of the step, then GATHER_COMMIT;
  *                       agreed -> COMMITTED to the workers, STEP_END
  *   WORKER_COLLECT   a collective over a group: when all its members have come, COLLECT; io moves
@@ -83,8 +85,10 @@ enum transfer_kind {
                              receiver covers, or a team's of the one that it owns */
     TRANSFER_RESULT = 4,  /* id = bucket, part = sender: of the slices that it covers, to its team;
                              of the one that it owns, to others */
-    TRANSFER_ASK = 7, /* id = exchange, part = holder rank, count = 1: for a backward pass. Before
-                         it is sent, io expects the rows in the holder's berth */
+    TRANSFER_ASK = 7, /* id = exchange, part = holder rank, count = 2 x round, + 1 for a backward
+                         pass. Before it is sent, io expects the rows in the holder's berth */
+    TRANSFER_FREE =
+        8, /* id = transient exchange, piece = round % 2, count = exchange_signature() */
 };
 
 enum sum_kind {
@@ -143,11 +147,12 @@ struct step_shape {
 };
 
 enum ready_kind {
-    READY_KV = 1,
+    READY_KV = 1, /* of a transient exchange: count = layer */
     READY_RETURN = 2,
     READY_GRADIENT = 3,
     READY_PASS = 5,    /* count = 1: backward */
     READY_RELEASE = 6, /* root = holder */
+    READY_FREE = 7,
 };
 
 enum event_kind {
@@ -173,6 +178,7 @@ enum event_kind {
     EVENT_SENT,       /* TRANSFER_RETURN from a berth: its receiver has it */
     EVENT_COLLECTED,  /* answer to ACTION_COLLECT */
     EVENT_JOB_BROKEN, /* io cannot serve the job any more, e.g. a damaged transfer */
+    EVENT_WORKER_LAYERS,
 };
 
 /* What ranks found when they compared a batch with the same one without a sequence that is cut. */
@@ -210,6 +216,17 @@ struct event {
             const uint32_t *bucket_pieces;        /* [bucket_count] 1 .. BUCKET_PIECES_MAX, the same
                                                      on all nodes */
         } reg;
+        struct {
+            uint32_t worker;
+            uint32_t first; /* index of the first; io has checked that it leaves no gap */
+            uint32_t count;
+            uint32_t slots; /* the first so many have memory */
+            uint8_t space;
+            bool forward_only;
+            bool transient;
+            uint64_t kv_row_bytes;     /* of K and V together */
+            uint64_t return_row_bytes; /* of dK and dV together */
+        } layers;
         struct {
             uint32_t worker;
             uint64_t step;
@@ -370,6 +387,7 @@ enum word_kind {
     WORD_KV_READY,         /* id = exchange, index = holder rank */
     WORD_RETURN_READY,     /* id = exchange, index = holder rank, one of this node */
     WORD_RETURN_FREE,      /* id = exchange */
+    WORD_ROUND_READY,      /* id = transient exchange, value = round */
     WORD_BUCKET_READY,     /* id = bucket, count, skip */
     WORD_COLLECTIVE_READY, /* id = slot, index = rank */
 };
@@ -395,6 +413,8 @@ enum action_kind {
     ACTION_COLLECT_LATE, /* it takes too long: io says which node it waits for, JOB_BROKEN; or
                             nothing yet if that one may wait, too */
     ACTION_RAISE,
+    ACTION_RENEW, /* a round of a transient exchange is over here: clear its words and expect the
+                     transfers of the next */
     ACTION_END,   /* the job is over here: cancel sums and transfers, free its memory when they are
                      done */
     ACTION_TRACE, /* one line for the log */
@@ -440,6 +460,11 @@ struct action {
             const void *step_bytes; /* [world_size] uint64_t, of each rank's node; may be unaligned
                                      */
         } budgets;
+        struct {
+            uint64_t job;
+            uint64_t step;
+            uint32_t id;
+        } renew;
         struct send_order send;
         struct sum_order sum;
         struct {

@@ -86,14 +86,13 @@ static void count_heads(struct plan_order *order, double *ways)
     const struct job *job = order->job;
     struct heads_memory memory[SEQSYNC_RANKS_MAX];
 
-    for (uint32_t e = 0; e < job->schema.exchange_count; e++) {
+    for (uint32_t e = 0; e < order->schema.exchange_count; e++) {
         double sent[SEQSYNC_NODES_MAX] = {0};
         if (!order->by_heads[e] ||
-            (e > 0 && order->by_heads[e - 1] &&
-             job_shapes_are_alike(&job->exchanges[e], &job->exchanges[e - 1]))) {
+            (e > 0 && order->by_heads[e - 1] && job_layers_are_alike(job, e, e - 1))) {
             continue;
         }
-        const struct plan_model model = plan_order_layer(order, &job->exchanges[e]);
+        const struct plan_model model = plan_order_layer(order, e);
         heads_memory(order->plan, &model, memory);
         for (uint32_t rank = 0; rank < job->world_size; rank++) {
             double *bytes = &order->buffers[rank].heads;
@@ -112,11 +111,11 @@ static double query_elements(const struct plan_order *order)
 {
     double elements = 0;
 
-    for (uint32_t e = 0; e < order->job->schema.exchange_count; e++) {
+    for (uint32_t e = 0; e < order->schema.exchange_count; e++) {
         const struct seqsync_exchange_shape *shape = &order->job->exchanges[e];
         if (shape->space == SEQSYNC_SPACE_TOKENS && !order->by_heads[e]) {
-            elements = fmax(elements,
-                            (shape->forward_only ? 1. : 2.) * shape->heads * (shape->head_dim + 1));
+            elements = fmax(elements, (shape->forward_only ? 1. : 2.) * shape->heads *
+                                          (job_head_dim(order->job, e) + 1));
         }
     }
     return elements;
@@ -193,10 +192,11 @@ static double partial_bytes(const struct plan_order *order, uint32_t node)
     const struct job *job = order->job;
     double bytes = 0, shared = 0;
 
-    for (uint32_t e = 0; e < job->schema.exchange_count; e++) {
+    for (uint32_t e = 0; e < order->schema.exchange_count; e++) {
         const uint32_t s = job->exchanges[e].space;
-        const double row_bytes = 2 * (double)job_row_bytes(job, e);
-        if (job->exchanges[e].forward_only != 0 || order->by_heads[e]) {
+        const struct arena_row row = arena_row(&order->schema, e);
+        const double row_bytes = (double)(row.dk + row.dv);
+        if (job->exchanges[e].forward_only != 0 || order->by_heads[e] || job->formats[e].is_alias) {
             continue;
         }
         const double come = row_bytes * (double)order->moves[node].returned[s];
@@ -229,7 +229,7 @@ static double node_needs(const struct plan_order *order, uint32_t node, uint32_t
     int64_t local_rows[SEQSYNC_LOCAL_RANKS_MAX][SEQSYNC_SPACES_N];
     int64_t return_rows[SEQSYNC_LOCAL_RANKS_MAX][SEQSYNC_SPACES_N];
     int64_t inbox_rows[SEQSYNC_SPACES_N];
-    struct arena_schema schema = job->schema;
+    struct arena_schema schema = order->schema;
     struct arena_inbox inbox;
     double bytes = partial_bytes(order, node) + order->lacking_bytes[node];
 
@@ -251,7 +251,7 @@ static double node_needs(const struct plan_order *order, uint32_t node, uint32_t
         struct arena_rank arena;
         memcpy(rows.rows, local_rows[i], sizeof(rows.rows));
         memcpy(rows.return_rows, return_rows[i], sizeof(rows.return_rows));
-        if (!arena_rank_layout(&schema, &rows, &arena)) {
+        if (!arena_rank_layout(&schema, &rows, NULL, &arena)) {
             return (double)UINT64_MAX;
         }
         bytes += (double)arena.bytes;
@@ -259,8 +259,9 @@ static double node_needs(const struct plan_order *order, uint32_t node, uint32_t
     for (uint32_t s = 0; s < SEQSYNC_SPACES_N; s++) {
         inbox_rows[s] = plan->spaces[s].inbox_rows[node];
     }
-    return arena_inbox_layout(&schema, inbox_rows, all_rows, &inbox) ? bytes + (double)inbox.bytes
-                                                                     : (double)UINT64_MAX;
+    return arena_inbox_layout(&schema, inbox_rows, all_rows, NULL, &inbox)
+               ? bytes + (double)inbox.bytes
+               : (double)UINT64_MAX;
 }
 
 /* Puts the first @count exchanges in berths that can be: who computes them must know of it, and
@@ -270,11 +271,13 @@ static uint32_t moor(struct plan_order *order, uint32_t count)
     const struct job *job = order->job;
     uint32_t found = 0;
 
-    for (uint32_t e = 0; e < job->schema.exchange_count; e++) {
+    for (uint32_t e = 0; e < order->schema.exchange_count; e++) {
         const bool can = job->exchanges[e].space == SEQSYNC_SPACE_TOKENS &&
                          job->exchanges[e].heads > 0 && !order->by_heads[e];
-        order->in_berths[e] = can && found < count;
-        found += can;
+        const struct arena_format *format = &job->formats[e];
+        const bool follows = format->transient && format->pool < e; /* a pool goes one way */
+        order->in_berths[e] = follows ? order->in_berths[format->pool] : can && found < count;
+        found += can && !follows;
     }
     return found;
 }

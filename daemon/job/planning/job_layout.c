@@ -23,8 +23,10 @@ static void number_partials(const struct job *job, const struct plan *plan, uint
 }
 
 /* Of exchanges in berths, partials come to one place after the other, and go from the berths. */
-static bool layout_partials(const struct job *job, const struct plan *plan, struct job_layouts *ret)
+static bool layout_partials(const struct plan_order *order, struct job_layouts *ret)
 {
+    const struct job *job = order->job;
+    const struct plan *plan = order->plan;
     int64_t incoming[SEQSYNC_SPACES_N];
     size_t shared = 0;
 
@@ -39,16 +41,17 @@ static bool layout_partials(const struct job *job, const struct plan *plan, stru
         incoming[s] = ret->partial_rows[s];
         number_partials(job, plan, s, /* incoming= */ false, ret);
     }
-    for (uint32_t e = 0; e < job->schema.exchange_count; e++) {
+    for (uint32_t e = 0; e < order->schema.exchange_count; e++) {
         size_t bytes;
         const struct seqsync_exchange_shape *shape = &job->exchanges[e];
         const int64_t rows =
             ret->in_berths[e] ? incoming[shape->space] : ret->partial_rows[shape->space];
         ret->partial_offsets[e] = ret->in_berths[e] ? 0 : ret->partial_bytes;
-        if (shape->forward_only != 0 || ret->by_heads[e]) {
+        if (shape->forward_only != 0 || ret->by_heads[e] || job->formats[e].is_alias) {
             continue;
         }
-        if (!num_mul_size(&bytes, 2 * (size_t)rows, job_row_bytes(job, e)) ||
+        const struct arena_row row = arena_row(&order->schema, e);
+        if (!num_mul_size(&bytes, (size_t)rows, row.dk + row.dv) ||
             !num_round_up(&bytes, bytes, ARENA_ALIGN)) {
             return false;
         }
@@ -58,7 +61,7 @@ static bool layout_partials(const struct job *job, const struct plan *plan, stru
             return false;
         }
     }
-    for (uint32_t e = 0; e < job->schema.exchange_count; e++) {
+    for (uint32_t e = 0; e < order->schema.exchange_count; e++) {
         ret->partial_offsets[e] += ret->in_berths[e] ? ret->partial_bytes : 0;
     }
     return num_add_size(&ret->partial_bytes, ret->partial_bytes, shared);
@@ -68,11 +71,13 @@ bool job_layout(const struct plan_order *order, struct job_layouts *ret)
 {
     const struct job *job = order->job;
     const struct plan *plan = order->plan;
-    struct arena_schema schema = job->schema;
+    struct arena_schema schema = order->schema;
+    const size_t planes = 2 * (size_t)schema.exchange_count;
     int64_t inbox_rows[SEQSYNC_SPACES_N];
 
     ret->cuts = malloc(((size_t)job->world_size + 1) * sizeof(*ret->cuts));
-    if (ret->cuts == NULL) {
+    ret->planes = malloc(((job->local_count + 1) * planes + 1) * sizeof(*ret->planes));
+    if (ret->cuts == NULL || ret->planes == NULL) {
         return false;
     }
     heads_cut(plan, ret->cuts);
@@ -98,7 +103,7 @@ bool job_layout(const struct plan_order *order, struct job_layouts *ret)
             rows.rows[s] = part->rows;
             rows.return_rows[s] = ret->return_rows[i][s] = part->return_rows;
         }
-        if (!arena_rank_layout(&schema, &rows, &ret->ranks[i])) {
+        if (!arena_rank_layout(&schema, &rows, ret->planes + i * planes, &ret->ranks[i])) {
             return false;
         }
     }
@@ -106,6 +111,6 @@ bool job_layout(const struct plan_order *order, struct job_layouts *ret)
         inbox_rows[s] = plan->spaces[s].inbox_rows[job->host->node];
     }
     return arena_inbox_layout(&schema, inbox_rows, (const int64_t(*)[SEQSYNC_SPACES_N])ret->rows,
-                              &ret->inbox) &&
-           layout_partials(job, plan, ret);
+                              ret->planes + job->local_count * planes, &ret->inbox) &&
+           layout_partials(order, ret);
 }

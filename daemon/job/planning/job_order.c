@@ -34,7 +34,7 @@ static void allow_loans(const struct job *job, struct plan_input *input)
         const struct plan_layers layer = {.count = 1,
                                           .heads = shape->heads,
                                           .heads_kv = (uint32_t)shape->heads_kv,
-                                          .head_dim = (uint32_t)shape->head_dim,
+                                          .head_dim = job_head_dim(job, e),
                                           .element_bytes = sizeof(float),
                                           .is_forward_only = shape->forward_only != 0};
         if (shape->space != SEQSYNC_SPACE_TOKENS || shape->split == SEQSYNC_SPLIT_HEADS) {
@@ -63,6 +63,7 @@ static uint64_t order_key(const struct plan_order *order)
     hash_init(&hash);
     hash_u64(&hash, job_machine_digest(&order->machine,
                                        plan_input_digest(&order->input, order->geometry_digest)));
+    hash_u32(&hash, order->schema.exchange_count);
     hash_bytes(&hash, order->kept, order->job->world_size * sizeof(order->kept[0]));
     return hash_end(&hash);
 }
@@ -76,6 +77,7 @@ void plan_order_init(struct plan_order *order, const struct job *job, const uint
 
     assert(why == NULL || why == batch_no_memory);
     order->job = job;
+    order->schema = job->schema;
     if (why != NULL) {
         free(geometry);
         order_fail(order, SEQSYNC_ERR_NO_MEMORY, why);
@@ -214,7 +216,7 @@ void plan_order_run(struct plan_order *order)
         return;
     }
     int r = order_search(order);
-    if (r == 0 && !order->fits && order->input.query_bytes > 0 && !job_must_lend(order->job)) {
+    if (r == 0 && !order->fits && order->input.query_bytes > 0 && !plan_order_must_lend(order)) {
         r = order_search_without_loans(order);
     }
     if (r < 0) {

@@ -102,6 +102,9 @@ static void take_layouts(struct job *job, struct job_layouts *layouts)
 {
     memcpy(job->rank_layouts, layouts->ranks, sizeof(job->rank_layouts));
     job->inbox_layout = layouts->inbox;
+    free(job->planes);
+    job->planes = layouts->planes;
+    layouts->planes = NULL;
     memcpy(job->local_rows, layouts->rows, sizeof(job->local_rows));
     memcpy(job->local_return_rows, layouts->return_rows, sizeof(job->local_return_rows));
     memcpy(job->partial_offsets, layouts->partial_offsets, sizeof(job->partial_offsets));
@@ -129,9 +132,9 @@ static uint64_t planned_kv_bytes(const struct job *job)
         if (job->by_heads[e]) {
             continue;
         }
-        bytes += 2 * job_times(job, e) *
+        bytes += job_times(job, e) *
                  (uint64_t)job->plan->spaces[job->exchanges[e].space].inbox_rows[job->host->node] *
-                 job_row_bytes(job, e);
+                 job_kv_row_bytes(job, e);
     }
     return bytes;
 }
@@ -176,15 +179,17 @@ static void plan_queries(struct job *job)
     }
     for (uint32_t e = 0; e < job->schema.exchange_count; e++) {
         const struct seqsync_exchange_shape *shape = &job->exchanges[e];
-        const uint64_t heads = shape->heads, width = heads * (uint64_t)shape->head_dim;
         if (shape->space != SEQSYNC_SPACE_TOKENS || job->by_heads[e]) {
             continue;
         }
+        const struct seqsync_layer layer = arena_layer(&job->schema, e);
+        const uint64_t q = (uint64_t)shape->head_dim, o = (uint64_t)layer.value_dim;
+        const uint64_t element = seqsync_dtype_bytes(layer.dtype), f32 = sizeof(float);
         /* Q, and O with the log-sum-exp; Q and dO with that and delta, and dQ. */
-        uint64_t elements = guests * width + lent * (width + heads);
-        elements += shape->forward_only ? 0 : guests * 2 * (width + heads) + lent * width;
-        job->query_planned_bytes += elements * sizeof(float);
-        job->kv_spared_bytes += 2 * (uint64_t)plan->spared_rows[node] * job_row_bytes(job, e);
+        uint64_t bytes = guests * q * element + lent * (o + 1) * f32;
+        bytes += shape->forward_only ? 0 : guests * ((q + o) * element + 2 * f32) + lent * q * f32;
+        job->query_planned_bytes += bytes * shape->heads;
+        job->kv_spared_bytes += (uint64_t)plan->spared_rows[node] * job_kv_row_bytes(job, e);
     }
 }
 
@@ -195,6 +200,7 @@ static uint64_t choice_digest(const struct job *job)
 
     hash_init(&hash);
     hash_u64(&hash, job->plan->digest);
+    hash_u64(&hash, job->layers_digest);
     hash_bytes(&hash, job->by_heads, sizeof(job->by_heads));
     hash_bytes(&hash, job->in_berths, sizeof(job->in_berths));
     return hash_end(&hash);
@@ -479,8 +485,19 @@ static struct plan_job *plan_work_new(struct job *job, const uint8_t *batch, siz
     return work;
 }
 
+/* Layers that were added count from the same step on all nodes. */
+static void take_added_layers(struct job *job)
+{
+    if (job->schema.exchange_count < job->added_count) {
+        job->schema.exchange_count = job->added_count;
+        job->layers_digest = arena_schema_digest(&job->schema);
+        job_speeds_follow_schema(job);
+    }
+}
+
 void job_plan(struct job *job, uint64_t step)
 {
+    take_added_layers(job);
     struct plan_job *work = plan_work_new(job, job->batch, job->batch_length);
 
     assert(!job->ending && job->admitted);

@@ -42,6 +42,12 @@ int job_speeds_init(struct job *job)
     return 0;
 }
 
+void job_speeds_follow_schema(struct job *job)
+{
+    job->speeds.token_work = registered_token_work(job);
+    job->speeds.plan_token_work = job->token_work = (int64_t)job->speeds.token_work;
+}
+
 void job_speeds_deinit(struct job *job)
 {
     speeds_deinit(&job->speeds);

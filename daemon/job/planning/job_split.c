@@ -18,12 +18,20 @@
 #define LATENCY 1e-4       /* seconds, of a message from daemon to daemon */
 #define RANK_RATE 50e9     /* operations a second */
 
-/* Operations of a pair, in both passes. */
-static double pair_operations(const struct seqsync_exchange_shape *shape)
+uint32_t job_head_dim(const struct job *job, uint32_t exchange)
 {
+    const int32_t k = job->exchanges[exchange].head_dim, v = job->formats[exchange].value_dim;
+
+    return (uint32_t)(k > v ? k : v);
+}
+
+/* Operations of a pair, in both passes. */
+static double pair_operations(const struct job *job, uint32_t exchange)
+{
+    const struct seqsync_exchange_shape *shape = &job->exchanges[exchange];
     const double heads = shape->heads > 0 ? shape->heads : (double)shape->heads_kv;
 
-    return 3.5 * 4 * heads * shape->head_dim;
+    return 3.5 * 4 * heads * job_head_dim(job, exchange);
 }
 
 struct job_machine job_machine(const struct job *job, uint32_t placement)
@@ -56,7 +64,7 @@ void job_machine_observe(struct job *job)
     double operations = 0;
 
     for (uint32_t e = 0; e < job->schema.exchange_count; e++) {
-        operations += pair_operations(&job->exchanges[e]);
+        operations += pair_operations(job, e);
     }
     if (job->speeds.unit_ns > 0) {
         job->seen.rank_rate = fastest(job->seen.rank_rate, 1e9 * operations / job->speeds.unit_ns);
@@ -73,11 +81,12 @@ uint64_t job_machine_digest(const struct job_machine *machine, uint64_t key)
     return hash_end(&hash);
 }
 
-bool job_shapes_are_alike(const struct seqsync_exchange_shape *a,
-                          const struct seqsync_exchange_shape *b)
+bool job_layers_are_alike(const struct job *job, uint32_t a, uint32_t b)
 {
-    return a->heads == b->heads && a->heads_kv == b->heads_kv && a->head_dim == b->head_dim &&
-           a->split == b->split;
+    const struct seqsync_exchange_shape *x = &job->exchanges[a], *y = &job->exchanges[b];
+
+    return x->heads == y->heads && x->heads_kv == y->heads_kv && x->split == y->split &&
+           job_head_dim(job, a) == job_head_dim(job, b);
 }
 
 /* The machines, and no layers. */
@@ -96,23 +105,25 @@ struct plan_model plan_order_model(const struct plan_order *order)
     struct plan_model model = machine_model(order);
     const struct seqsync_exchange_shape *first = NULL;
     bool are_alike = true;
+    uint32_t head_dim = 0;
     double elements = 0, operations = 0;
 
-    for (uint32_t e = 0; e < job->schema.exchange_count; e++) {
+    for (uint32_t e = 0; e < order->schema.exchange_count; e++) {
         const struct seqsync_exchange_shape *shape = &job->exchanges[e];
         if (shape->space != SEQSYNC_SPACE_CONTEXT && !order->by_heads[e]) {
             model.layers++;
             first = first != NULL ? first : shape;
-            are_alike &= job_shapes_are_alike(first, shape);
-            elements += (double)arena_row_elements(shape);
-            operations += pair_operations(shape);
+            are_alike &= job_layers_are_alike(job, (uint32_t)(first - job->exchanges), e);
+            head_dim = job_head_dim(job, e);
+            elements += (double)shape->heads_kv * head_dim;
+            operations += pair_operations(job, e);
         }
     }
     if (model.layers > 0 && are_alike && first->heads > 0 && first->heads <= PLAN_HEADS_MAX &&
-        first->head_dim <= PLAN_HEADS_MAX) {
+        head_dim <= PLAN_HEADS_MAX) {
         model.heads = first->heads;
         model.heads_kv = (uint32_t)first->heads_kv;
-        model.head_dim = (uint32_t)first->head_dim;
+        model.head_dim = head_dim;
     } else if (model.layers > 0) {
         /* Of keys and values, all that is known of some of them, only the product counts. */
         elements /= model.layers;
@@ -127,44 +138,44 @@ struct plan_model plan_order_model(const struct plan_order *order)
     return model;
 }
 
-struct plan_model plan_order_layer(const struct plan_order *order,
-                                   const struct seqsync_exchange_shape *shape)
+struct plan_model plan_order_layer(const struct plan_order *order, uint32_t exchange)
 {
+    const struct seqsync_exchange_shape *shape = &order->job->exchanges[exchange];
     struct plan_model model = machine_model(order);
 
     model.layers = 1;
     model.heads = shape->heads > 0 ? shape->heads : (uint32_t)shape->heads_kv;
     model.heads_kv = (uint32_t)shape->heads_kv;
-    model.head_dim = (uint32_t)shape->head_dim;
-    model.pair_seconds = pair_operations(shape) / order->machine.rank_rate;
+    model.head_dim = job_head_dim(order->job, exchange);
+    model.pair_seconds = pair_operations(order->job, exchange) / order->machine.rank_rate;
     return model;
 }
 
 /* There may be as many shapes as layers, and a large job takes long for each. */
-static struct heads_price price_layer(const struct plan_order *order,
-                                      const struct seqsync_exchange_shape *shape)
+static struct heads_price price_layer(const struct plan_order *order, uint32_t exchange)
 {
-    const struct plan_model model = plan_order_layer(order, shape);
+    const struct plan_model model = plan_order_layer(order, exchange);
 
     lanes_progress();
     return heads_price(order->plan, &order->input, &model);
 }
 
 /* The first exchange that takes as long as the @e-th: layers of two shapes may take turns. */
-static uint32_t first_alike(const struct seqsync_exchange_shape *exchanges, uint32_t e)
+static uint32_t first_alike(const struct job *job, uint32_t e)
 {
     uint32_t first = 0;
 
-    while (exchanges[first].space != exchanges[e].space ||
-           !job_shapes_are_alike(&exchanges[first], &exchanges[e])) {
+    while (job->exchanges[first].space != job->exchanges[e].space ||
+           !job_layers_are_alike(job, first, e)) {
         first++;
     }
     return first;
 }
 
-static bool goes_by_heads(const struct plan_order *order,
-                          const struct seqsync_exchange_shape *shape, enum order_split split)
+static bool goes_by_heads(const struct plan_order *order, uint32_t e, enum order_split split)
 {
+    const struct seqsync_exchange_shape *shape = &order->job->exchanges[e];
+
     if (shape->heads == 0 || shape->split == SEQSYNC_SPLIT_KEYS ||
         shape->split == SEQSYNC_SPLIT_QUERIES) {
         return false;
@@ -175,45 +186,47 @@ static bool goes_by_heads(const struct plan_order *order,
     if (split != ORDER_SPLIT_BY_PRICE) {
         return split == ORDER_SPLIT_BY_HEADS;
     }
-    const struct heads_price price = price_layer(order, shape);
+    const struct heads_price price = price_layer(order, e);
     return heads_pay(&price);
 }
 
 void plan_order_split(struct plan_order *order, enum order_split split)
 {
-    const struct seqsync_exchange_shape *exchanges = order->job->exchanges;
-
     memset(order->by_heads, 0, sizeof(order->by_heads));
-    for (uint32_t e = 0; heads_can(order->plan) && e < order->job->schema.exchange_count; e++) {
-        const uint32_t first = first_alike(exchanges, e);
-        order->by_heads[e] =
-            first < e ? order->by_heads[first] : goes_by_heads(order, &exchanges[e], split);
+    for (uint32_t e = 0; heads_can(order->plan) && e < order->schema.exchange_count; e++) {
+        const uint32_t first = first_alike(order->job, e);
+        order->by_heads[e] = first < e ? order->by_heads[first] : goes_by_heads(order, e, split);
     }
 }
 
 double plan_order_seconds(const struct plan_order *order)
 {
-    struct heads_price prices[SEQSYNC_EXCHANGES_MAX];
     double seconds = 0;
 
-    for (uint32_t e = 0; e < order->job->schema.exchange_count; e++) {
-        const struct seqsync_exchange_shape *shape = &order->job->exchanges[e];
-        if (shape->space != SEQSYNC_SPACE_TOKENS) {
+    /* Shape by shape, so that each is priced once. */
+    for (uint32_t first = 0; first < order->schema.exchange_count; first++) {
+        const struct job *job = order->job;
+        if (job->exchanges[first].space != SEQSYNC_SPACE_TOKENS ||
+            first_alike(job, first) < first) {
             continue;
         }
-        const uint32_t first = first_alike(order->job->exchanges, e);
-        prices[e] = first < e ? prices[first] : price_layer(order, shape);
-        seconds += order->by_heads[e]    ? prices[e].heads_seconds
-                   : order->in_berths[e] ? prices[e].apart_seconds
-                                         : prices[e].keys_seconds;
+        const struct heads_price price = price_layer(order, first);
+        for (uint32_t e = first; e < order->schema.exchange_count; e++) {
+            if (job->exchanges[e].space == SEQSYNC_SPACE_TOKENS &&
+                job_layers_are_alike(job, first, e)) {
+                seconds += order->by_heads[e]    ? price.heads_seconds
+                           : order->in_berths[e] ? price.apart_seconds
+                                                 : price.keys_seconds;
+            }
+        }
     }
     return seconds;
 }
 
-bool job_must_lend(const struct job *job)
+bool plan_order_must_lend(const struct plan_order *order)
 {
-    for (uint32_t e = 0; e < job->schema.exchange_count; e++) {
-        if (job->exchanges[e].split == SEQSYNC_SPLIT_QUERIES) {
+    for (uint32_t e = 0; e < order->schema.exchange_count; e++) {
+        if (order->schema.exchanges[e].split == SEQSYNC_SPLIT_QUERIES) {
             return true;
         }
     }
@@ -235,7 +248,7 @@ static int try_lending(struct plan_order *order)
 int plan_order_make(struct plan_order *order)
 {
     struct plan_input input = order->input;
-    const bool is_open = input.query_bytes > 0 && !job_must_lend(order->job);
+    const bool is_open = input.query_bytes > 0 && !plan_order_must_lend(order);
 
     lanes_progress();
     input.query_bytes = is_open ? 0 : input.query_bytes;

@@ -57,6 +57,7 @@ struct plan_order {
     struct plan_model model;                 /* the job's layers on its machines, once planned */
     struct plan_input input;                 /* points to the above, and to the job */
     const struct job *job;
+    struct arena_schema schema; /* the job's when the order was made */
     uint64_t geometry_digest;
     struct job_machine machine;
     struct links links; /* a copy, where they are uneven; else without items */
@@ -140,16 +141,17 @@ uint64_t job_machine_digest(const struct job_machine *machine, uint64_t key);
 /* The order's exchanges that go by keys as a model of as many equal layers, maybe none. */
 struct plan_model plan_order_model(const struct plan_order *order);
 
-/* One layer of this shape. */
-struct plan_model plan_order_layer(const struct plan_order *order,
-                                   const struct seqsync_exchange_shape *shape);
+/* One layer like this exchange. */
+struct plan_model plan_order_layer(const struct plan_order *order, uint32_t exchange);
 
-/* Whether attention takes as long for both. */
-bool job_shapes_are_alike(const struct seqsync_exchange_shape *a,
-                          const struct seqsync_exchange_shape *b);
+/* The larger of the head dimensions of an exchange's K and V, which estimates take for both. */
+uint32_t job_head_dim(const struct job *job, uint32_t exchange);
+
+/* Whether attention takes as long for both exchanges. */
+bool job_layers_are_alike(const struct job *job, uint32_t a, uint32_t b);
 
 /* Whether queries travel wherever that saves bytes, whatever it takes. */
-bool job_must_lend(const struct job *job);
+bool plan_order_must_lend(const struct plan_order *order);
 
 /* How exchanges go that may go by keys or by heads. */
 enum order_split {
@@ -202,6 +204,9 @@ int job_make_parts(struct job *job);
 /* Of a job whose schema is known; the caller calls job_speeds_deinit() in any case. -ENOMEM. */
 int job_speeds_init(struct job *job);
 void job_speeds_deinit(struct job *job);
+
+/* Estimates the work of a token anew, after layers were added. */
+void job_speeds_follow_schema(struct job *job);
 
 /* How long the step will take that job->plan is for. */
 void job_predict(struct job *job);

@@ -7,6 +7,7 @@
 #include <linux/futex.h>
 #include <seqsync/status.h>
 #include <stdatomic.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/syscall.h>
@@ -47,21 +48,42 @@ int32_t job_member_of(const struct job *job, uint32_t node)
     return low < job->member_count && job->members[low] == node ? (int32_t)low : -1;
 }
 
-const char *job_set_schema(struct job *job, const struct arena_schema *schema)
+void job_set_schema(struct job *job, const struct arena_schema *schema)
 {
     if (job->schema.exchanges != NULL) {
-        return NULL;
-    }
-    const char *why = arena_schema_check(schema, NULL);
-    if (why != NULL) {
-        return why;
+        return;
     }
     memcpy(job->exchanges, schema->exchanges, schema->exchange_count * sizeof(job->exchanges[0]));
     memcpy(job->buckets, schema->buckets, schema->bucket_count * sizeof(job->buckets[0]));
     job->schema = *schema;
     job->schema.exchanges = job->exchanges;
+    job->schema.formats = job->formats;
     job->schema.buckets = job->buckets;
-    return NULL;
+    job->added_count = schema->exchange_count;
+}
+
+int job_add_layers(struct job *job, uint32_t first, const struct seqsync_layer *layer,
+                   uint32_t count, char why[ARENA_WHY_MAX])
+{
+    struct arena_schema before = job->schema;
+    bool same = first <= job->added_count;
+
+    before.exchange_count = same ? first : job->added_count;
+    if (!arena_layer_check(&before, layer, count, why)) {
+        return SEQSYNC_ERR_INVALID;
+    }
+    if (first == job->added_count) {
+        arena_layers_append(job->exchanges, job->formats, first, layer, count);
+        job->added_count += count;
+    }
+    for (uint32_t e = first; same && e < first + count; e++) {
+        const struct seqsync_layer other = arena_layer(&job->schema, e);
+        same = e < job->added_count && arena_layers_equal(layer, &other);
+    }
+    if (!same) {
+        snprintf(why, ARENA_WHY_MAX, "it adds other layers than the ranks of its node");
+    }
+    return same ? 0 : SEQSYNC_ERR_SCHEMA_MISMATCH;
 }
 
 const char *job_check_batch(struct job *job, const uint8_t *bytes, size_t length)
@@ -71,7 +93,7 @@ const char *job_check_batch(struct job *job, const uint8_t *bytes, size_t length
     const char *why = batch_decode(bytes, length, &room, &batch);
 
     if (why == NULL) {
-        why = batch_check_exchanges(&batch, job->exchanges, job->schema.exchange_count, &room.why);
+        why = batch_check_exchanges(&batch, job->exchanges, job->added_count, &room.why);
     }
     batch_room_clear(&room);
     if (why == room.why.text) {
@@ -85,7 +107,7 @@ const char *job_set_batch(struct job *job, const uint8_t *bytes, size_t length)
 {
     /* Every local rank sends the same batch. */
     if (job->batch != NULL && length == job->batch_length &&
-        job->batch_exchanges == job->schema.exchange_count &&
+        job->batch_exchanges == job->added_count &&
         memcmp(job->batch, bytes, length) == 0) {
         return NULL;
     }
@@ -99,7 +121,7 @@ const char *job_set_batch(struct job *job, const uint8_t *bytes, size_t length)
     }
     job->batch = memcpy(copy, bytes, length);
     job->batch_length = length;
-    job->batch_exchanges = job->schema.exchange_count;
+    job->batch_exchanges = job->added_count;
     return NULL;
 }
 
@@ -131,6 +153,8 @@ void job_raise(struct job *job, enum word_kind word, uint32_t id, uint32_t index
 {
     const struct arena_page *layout = &job->page_layout;
     uint8_t *page = job->page.data;
+    const struct arena_inbox *words = &job->inbox_layout;
+    uint8_t *inbox = job->step_memory.inbox.data;
     const uint32_t mark = (uint32_t)stamp;
 
     if (word == WORD_BUCKET_READY) {
@@ -145,19 +169,23 @@ void job_raise(struct job *job, enum word_kind word, uint32_t id, uint32_t index
         word_raise(page + layout->state, (uint32_t)value);
         break;
     case WORD_KV_READY:
-        word_raise(page + layout->kv_ready + 4 * ((size_t)id * job->world_size + index),
+        word_raise(inbox + words->kv_ready + 4 * ((size_t)id * job->world_size + index),
                    value > 0 ? arena_pass_word(stamp, (uint32_t)value) : mark);
         break;
     case WORD_RETURN_READY: {
         const int32_t local = job_local_index(job, index);
         assert(local >= 0);
-        word_raise(page + layout->return_ready +
+        word_raise(inbox + words->return_ready +
                        4 * ((size_t)id * job->local_count + (size_t)local),
                    mark);
         break;
     }
     case WORD_RETURN_FREE:
-        word_raise(page + layout->return_free + 4 * (size_t)id, mark);
+        word_raise(inbox + words->return_free + 4 * (size_t)id, mark);
+        break;
+    case WORD_ROUND_READY:
+        word_raise(inbox + words->round_ready + 4 * (size_t)id,
+                   arena_pass_word(stamp, (uint32_t)value));
         break;
     case WORD_BUCKET_READY: {
         const uint32_t flag = skip ? 1 : 0;
@@ -177,11 +205,32 @@ void job_raise(struct job *job, enum word_kind word, uint32_t id, uint32_t index
     }
 }
 
+/* Nobody waits for them: all local ranks have released the exchange. */
+void job_clear_words(struct job *job, uint32_t exchange)
+{
+    const struct arena_inbox *words = &job->inbox_layout;
+    uint8_t *inbox = job->step_memory.inbox.data;
+    const size_t ranks = 4 * (size_t)job->world_size, locals = 4 * (size_t)job->local_count;
+
+    memset(inbox + words->kv_ready + exchange * ranks, 0, ranks);
+    memset(inbox + words->return_ready + exchange * locals, 0, locals);
+    memset(inbox + words->return_free + 4 * (size_t)exchange, 0, 4);
+}
+
 /* ---- where things are ---- */
 
-size_t job_row_bytes(const struct job *job, uint32_t exchange)
+size_t job_kv_row_bytes(const struct job *job, uint32_t exchange)
 {
-    return arena_row_elements(&job->exchanges[exchange]) * sizeof(float);
+    const struct arena_row row = arena_row(&job->schema, exchange);
+
+    return row.k + row.v;
+}
+
+size_t job_return_row_bytes(const struct job *job, uint32_t exchange)
+{
+    const struct arena_row row = arena_row(&job->schema, exchange);
+
+    return row.dk + row.dv;
 }
 
 const struct plan_move *job_move(const struct job *job, uint32_t space, uint32_t holder,
@@ -208,7 +257,10 @@ const struct plan_move *job_move(const struct job *job, uint32_t space, uint32_t
 
 uint32_t job_times(const struct job *job, uint32_t exchange)
 {
-    return job->in_berths[exchange] && job->exchanges[exchange].forward_only == 0 ? 2 : 1;
+    return (job->in_berths[exchange] || job->formats[exchange].transient) &&
+                   job->exchanges[exchange].forward_only == 0
+               ? 2
+               : 1;
 }
 
 uint32_t job_berth(const struct job *job, uint32_t holder)
@@ -234,14 +286,14 @@ void job_partial_planes(const struct job *job, uint32_t exchange, const struct p
         *ret_dv = (float *)(void *)(job->step_memory.inbox.data + arena_berth(berths, berth, 1));
         return;
     }
-    const size_t row_bytes = job_row_bytes(job, exchange);
+    const struct arena_row row = arena_row(&job->schema, exchange);
     const int64_t first = job->move_rows[space][move - job->plan->spaces[space].moves];
 
     assert(first >= 0);
-    uint8_t *dk =
-        job->step_memory.partials + job->partial_offsets[exchange] + 2 * (size_t)first * row_bytes;
+    uint8_t *dk = job->step_memory.partials + job->partial_offsets[exchange] +
+                  (size_t)first * (row.dk + row.dv);
     *ret_dk = (float *)(void *)dk;
-    *ret_dv = (float *)(void *)(dk + (size_t)move->rows * row_bytes);
+    *ret_dv = (float *)(void *)(dk + (size_t)move->rows * row.dk);
 }
 
 enum seqsync_dtype job_dtype(const struct job *job, uint32_t bucket)

@@ -119,6 +119,7 @@ struct job_step_memory {
     struct segment inbox;
     uint8_t *partials; /* dK/dV partials to and from other nodes; private */
     size_t partial_bytes;
+    uint32_t exchange_count; /* that the words at the start of the segments are laid out for */
 };
 
 /* What partials of a bucket were summed over. */
@@ -161,7 +162,10 @@ struct job {
     bool admitted;
     bool planned; /* the memory below fits the plan and its layouts */
 
-    struct arena_schema schema; /* points to the two arrays below */
+    struct arena_schema schema; /* points to the three arrays below */
+    uint32_t added_count;   /* exchanges in the arrays; the schema takes them on at the next plan */
+    uint64_t layers_digest; /* of the schema, once layers were added */
+    struct arena_format formats[SEQSYNC_EXCHANGES_MAX];
     struct seqsync_exchange_shape exchanges[SEQSYNC_EXCHANGES_MAX];
     struct seqsync_bucket_shape buckets[SEQSYNC_BUCKETS_MAX];
     uint64_t charged_bytes;
@@ -236,6 +240,7 @@ struct job {
     size_t part_bytes[SEQSYNC_LOCAL_RANKS_MAX];    /* then their lengths */
     struct arena_rank rank_layouts[SEQSYNC_LOCAL_RANKS_MAX];
     struct arena_inbox inbox_layout;
+    size_t *planes; /* memory of both */
     int64_t local_rows[SEQSYNC_LOCAL_RANKS_MAX][SEQSYNC_SPACES_N];
     int64_t local_return_rows[SEQSYNC_LOCAL_RANKS_MAX][SEQSYNC_SPACES_N];
     bool by_heads[SEQSYNC_EXCHANGES_MAX];  /* under this plan: no keys are read */
@@ -268,9 +273,17 @@ struct job {
 /* -1 if the rank is not of this node. */
 int32_t job_local_index(const struct job *job, uint32_t rank);
 
-/* Takes the schema that a local rank registered: NULL, or why it is not legal. Later calls compare
- * nothing: digests do. */
-const char *job_set_schema(struct job *job, const struct arena_schema *schema);
+/* Takes the checked schema that a local rank registered. Later calls compare nothing: digests do.
+ */
+void job_set_schema(struct job *job, const struct arena_schema *schema);
+
+/* A local rank that has @first exchanges adds @count like @layer. 0, or an enum seqsync_status and
+ * @why. */
+int job_add_layers(struct job *job, uint32_t first, const struct seqsync_layer *layer,
+                   uint32_t count, char why[ARENA_WHY_MAX]);
+
+/* Clears the words of a transient exchange, for its next round. */
+void job_clear_words(struct job *job, uint32_t exchange);
 
 /* Keeps the batch that a local rank described: NULL, or why it is not legal. */
 const char *job_set_batch(struct job *job, const uint8_t *bytes, size_t length);
@@ -289,10 +302,11 @@ void job_raise(struct job *job, enum word_kind word, uint32_t id, uint32_t index
                int64_t count, int32_t value, bool skip);
 
 /* How often the plan has rows of other nodes come in a step: again for the backward pass, if they
- * come to berths. */
+ * come to berths or the layer is transient. */
 uint32_t job_times(const struct job *job, uint32_t exchange);
 
-/* Bytes of one row of K, or of V. */
-size_t job_row_bytes(const struct job *job, uint32_t exchange);
+/* Bytes of one row of K and V together; and of dK and dV. */
+size_t job_kv_row_bytes(const struct job *job, uint32_t exchange);
+size_t job_return_row_bytes(const struct job *job, uint32_t exchange);
 
 #endif

@@ -28,6 +28,8 @@ void job_layouts_free(struct job_layouts *layouts)
     }
     free(layouts->cuts);
     layouts->cuts = NULL;
+    free(layouts->planes);
+    layouts->planes = NULL;
 }
 
 struct job_sizes job_layouts_sizes(const struct job *job, const struct job_layouts *layouts)
@@ -77,7 +79,8 @@ bool job_memory_is_enough(const struct job *job, const struct job_layouts *layou
             return false;
         }
     }
-    return memory->inbox.data != NULL && memory->inbox.bytes >= layouts->inbox.bytes &&
+    return memory->exchange_count == job->schema.exchange_count && memory->inbox.data != NULL &&
+           memory->inbox.bytes >= layouts->inbox.bytes &&
            memory->partial_bytes >= layouts->partial_bytes;
 }
 
@@ -125,6 +128,7 @@ int job_step_memory_make(const struct job *job, const struct job_sizes *sizes,
     const int near = job_numa_node(job);
     int r = segment_init_near(&ret->inbox, "seqsync-inbox", sizes->inbox, near);
 
+    ret->exchange_count = job->schema.exchange_count;
     for (uint32_t i = 0; i < job->local_count && r == 0; i++) {
         r = segment_init_near(&ret->arenas[i], "seqsync-arena", sizes->arenas[i],
                               job->numa_nodes[i]);

@@ -81,6 +81,7 @@ size_t job_received_bytes(const struct job *job);
 struct job_layouts {
     struct arena_rank ranks[SEQSYNC_LOCAL_RANKS_MAX];
     struct arena_inbox inbox;
+    size_t *planes; /* memory of both */
     int64_t rows[SEQSYNC_LOCAL_RANKS_MAX][SEQSYNC_SPACES_N];
     int64_t return_rows[SEQSYNC_LOCAL_RANKS_MAX][SEQSYNC_SPACES_N];
     int64_t *move_rows[SEQSYNC_SPACES_N];

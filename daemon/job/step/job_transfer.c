@@ -31,6 +31,8 @@ static uint8_t bulk_kind_of(enum transfer_kind kind)
         return BULK_RESULT;
     case TRANSFER_ASK:
         return BULK_ASK;
+    case TRANSFER_FREE:
+        return BULK_FREE;
     }
     assert(false); /* a transfer of no kind */
     return 0;
@@ -55,34 +57,44 @@ static int expect(struct job *job, uint64_t step, const struct bulk_key *key,
 static int expect_kv(struct job *job, uint64_t step, uint32_t exchange,
                      const struct plan_move *move)
 {
-    const size_t row_bytes = job_row_bytes(job, exchange);
-    const size_t bytes = (size_t)move->rows * row_bytes;
-    const size_t at = (size_t)move->inbox_row * row_bytes;
+    const struct arena_row row = arena_row(&job->schema, exchange);
+    const size_t rows = (size_t)move->rows, first = (size_t)move->inbox_row;
     const struct arena_moorings *berths = &job->inbox_layout.berths;
-    size_t k = job->inbox_layout.k[exchange] + at, v = job->inbox_layout.v[exchange] + at;
+    size_t k = job->inbox_layout.k[exchange] + first * row.k;
+    size_t v = job->inbox_layout.v[exchange] + first * row.v;
 
     if (job->in_berths[exchange]) {
         const uint32_t berth = job_berth(job, move->holder);
         k = arena_berth(berths, berth, 0);
         v = arena_berth(berths, berth, 1);
     }
-    const struct bulk_piece pieces[2] = {{job->step_memory.inbox.data + k, bytes},
-                                         {job->step_memory.inbox.data + v, bytes}};
+    const struct bulk_piece pieces[2] = {{job->step_memory.inbox.data + k, rows * row.k},
+                                         {job->step_memory.inbox.data + v, rows * row.v}};
 
     const struct bulk_key key =
         key_of(job, BULK_KV, exchange, move->holder, job->rank_nodes[move->holder]);
     return expect(job, step, &key, pieces, 2);
 }
 
+static uint32_t pieces_return(const struct job *job, uint32_t exchange,
+                              const struct plan_move *move, struct bulk_piece *pieces)
+{
+    const struct arena_row row = arena_row(&job->schema, exchange);
+    float *dk, *dv;
+
+    job_partial_planes(job, exchange, move, &dk, &dv);
+    pieces[0] = (struct bulk_piece){dk, (size_t)move->rows * row.dk};
+    pieces[1] = (struct bulk_piece){dv, (size_t)move->rows * row.dv};
+    return 2;
+}
+
 /* The partial dK/dV of another node for a local holder. */
 static int expect_return(struct job *job, uint64_t step, uint32_t exchange,
                          const struct plan_move *move)
 {
-    const size_t bytes = (size_t)move->rows * job_row_bytes(job, exchange);
-    float *dk, *dv;
+    struct bulk_piece pieces[2];
 
-    job_partial_planes(job, exchange, move, &dk, &dv);
-    const struct bulk_piece pieces[2] = {{dk, bytes}, {dv, bytes}};
+    (void)pieces_return(job, exchange, move, pieces);
     const struct bulk_key key = key_of(job, BULK_RETURN, exchange, move->holder, move->node);
     return expect(job, step, &key, pieces, 2);
 }
@@ -96,25 +108,49 @@ static int expect_ask(struct job *job, uint64_t step, uint32_t exchange, uint32_
     return expect(job, step, &key, NULL, 0);
 }
 
-static int expect_exchange(struct job *job, uint64_t step, uint32_t exchange)
+/* That another node has finished a round of this parity. */
+static int expect_free(struct job *job, uint64_t step, uint32_t exchange, uint32_t parity,
+                       uint32_t node)
+{
+    struct bulk_key key = key_of(job, BULK_FREE, exchange, 0, node);
+
+    key.piece = (uint16_t)parity;
+    return expect(job, step, &key, NULL, 0);
+}
+
+/* @again: for another round. Asks and frees are expected anew whenever one arrives. */
+static int expect_exchange(struct job *job, uint64_t step, uint32_t exchange, bool again)
 {
     const struct plan_space *space = &job->plan->spaces[job->exchanges[exchange].space];
+    const bool is_used = !job->by_heads[exchange] && !job->formats[exchange].is_alias;
     int r = 0;
 
-    for (uint32_t m = 0; m < space->move_count && r == 0 && !job->by_heads[exchange]; m++) {
+    for (uint32_t m = 0; m < space->move_count && r == 0 && is_used; m++) {
         const struct plan_move *move = &space->moves[m];
         const bool is_ours = job->rank_nodes[move->holder] == job->host->node;
-        if (move->node == job->host->node && !job->in_berths[exchange]) {
+        const bool comes = move->node == job->host->node;
+        if (comes && !job->in_berths[exchange]) {
             r = expect_kv(job, step, exchange, move);
         }
         if (is_ours && job->exchanges[exchange].forward_only == 0) {
             r = expect_return(job, step, exchange, move);
         }
-        if (r == 0 && is_ours && job->in_berths[exchange]) {
+        if (r == 0 && is_ours && job->in_berths[exchange] && !again) {
             r = expect_ask(job, step, exchange, move->holder, move->node);
+        }
+        if (r == 0 && (is_ours || comes) && job->formats[exchange].transient && !again) {
+            const uint32_t node = is_ours ? move->node : job->rank_nodes[move->holder];
+            r = expect_free(job, step, exchange, 0, node);
+            r = r < 0 ? r : expect_free(job, step, exchange, 1, node);
         }
     }
     return err_trace(r);
+}
+
+int job_renew(struct job *job, uint64_t step, uint32_t exchange)
+{
+    job_clear_words(job, exchange);
+    return job->member_count > 1 ? expect_exchange(job, step, exchange, /* again= */ true) : 0;
 }
 
 /* Elements of a result, as they travel. */
@@ -246,7 +282,7 @@ int job_expect_step(struct job *job, uint64_t step)
         return 0;
     }
     for (uint32_t e = 0; e < job->schema.exchange_count && r == 0; e++) {
-        r = expect_exchange(job, step, e);
+        r = expect_exchange(job, step, e, /* again= */ false);
     }
     for (uint32_t b = 0; b < job->schema.bucket_count && r == 0; b++) {
         r = expect_bucket(job, step, b);
@@ -271,6 +307,10 @@ int job_arrived(struct job *job, const struct bulk_arrival *arrival)
         return err_trace(
             expect_ask(job, arrival->step, arrival->key.id, arrival->part, arrival->node));
     }
+    if (arrival->key.kind == BULK_FREE) {
+        return err_trace(
+            expect_free(job, arrival->step, arrival->key.id, arrival->key.piece, arrival->node));
+    }
     return 0;
 }
 
@@ -280,7 +320,7 @@ static uint32_t pieces_kv(const struct job *job, uint32_t exchange, uint32_t hol
                           const struct plan_move *move, struct bulk_piece *pieces)
 {
     const struct plan_space *space = &job->plan->spaces[job->exchanges[exchange].space];
-    const size_t row_bytes = job_row_bytes(job, exchange);
+    const struct arena_row row = arena_row(&job->schema, exchange);
     const int32_t local = job_local_index(job, holder);
     uint32_t n = 0;
 
@@ -288,6 +328,7 @@ static uint32_t pieces_kv(const struct job *job, uint32_t exchange, uint32_t hol
     const struct arena_rank *layout = &job->rank_layouts[local];
     const size_t planes[2] = {layout->k[exchange], layout->v[exchange]};
     for (int plane = 0; plane < 2; plane++) {
+        const size_t row_bytes = plane == 0 ? row.k : row.v;
         for (uint32_t i = 0; i < move->range_count; i++) {
             const struct plan_range *range = &space->ranges[move->first_range + i];
             pieces[n++] = (struct bulk_piece){job->step_memory.arenas[local].data + planes[plane] +
@@ -296,18 +337,6 @@ static uint32_t pieces_kv(const struct job *job, uint32_t exchange, uint32_t hol
         }
     }
     return n;
-}
-
-static uint32_t pieces_return(const struct job *job, uint32_t exchange,
-                              const struct plan_move *move, struct bulk_piece *pieces)
-{
-    const size_t bytes = (size_t)move->rows * job_row_bytes(job, exchange);
-    float *dk, *dv;
-
-    job_partial_planes(job, exchange, move, &dk, &dv);
-    pieces[0] = (struct bulk_piece){dk, bytes};
-    pieces[1] = (struct bulk_piece){dv, bytes};
-    return 2;
 }
 
 /* This node's partial for a mate, or its team's for the owner of a slice, as it travels. */
@@ -355,6 +384,7 @@ static uint32_t send_pieces(const struct job *job, const struct send_order *orde
     case TRANSFER_RESULT:
         return pieces_bucket(job, order, pieces);
     case TRANSFER_ASK:
+    case TRANSFER_FREE:
         return 0;
     }
     return 0;
@@ -370,6 +400,7 @@ static uint32_t send_priority(const struct send_order *order)
     case TRANSFER_KV:
     case TRANSFER_RETURN:
     case TRANSFER_ASK:
+    case TRANSFER_FREE:
         return 0;
     case TRANSFER_PARTIAL:
         return 1 + 2 * order->id;

@@ -44,6 +44,9 @@ void job_cancel_transfers(struct job *job);
 
 int job_expect_step(struct job *job, uint64_t step);
 
+/* Prepares the next round of a transient exchange. -ENOMEM. */
+int job_renew(struct job *job, uint64_t step, uint32_t exchange);
+
 /* Takes the partials that a sum will read where libzmq has put them. */
 struct bulk_message *job_take_messages(struct job *job, const struct sum_order *order);
 void job_free_messages(struct bulk_message *messages);

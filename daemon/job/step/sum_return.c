@@ -17,8 +17,8 @@ static int64_t return_row(const struct plan_part *part, uint32_t holder)
 
 /* Source planes of one term: the return buffer of a local rank, or the partial that another node
  * sent. */
-static void term_planes(const struct sum_job *sum, const struct plan_term *term,
-                        size_t row_elements, const float **ret_dk, const float **ret_dv)
+static void term_planes(const struct sum_job *sum, const struct plan_term *term, size_t k_row,
+                        size_t v_row, const float **ret_dk, const float **ret_dv)
 {
     const struct job *job = sum->job;
     const uint32_t space = job->exchanges[sum->order.id].space;
@@ -28,12 +28,12 @@ static void term_planes(const struct sum_job *sum, const struct plan_term *term,
         float *dk, *dv;
         assert(move != NULL);
         job_partial_planes(job, sum->order.id, move, &dk, &dv);
-        *ret_dk = dk + (size_t)(term->row - move->inbox_row) * row_elements;
-        *ret_dv = dv + (size_t)(term->row - move->inbox_row) * row_elements;
+        *ret_dk = dk + (size_t)(term->row - move->inbox_row) * k_row;
+        *ret_dv = dv + (size_t)(term->row - move->inbox_row) * v_row;
         return;
     }
     const int32_t local = job_local_index(job, term->from);
-    const uint32_t slot = sum->order.id % ARENA_RETURN_SLOTS;
+    const uint32_t slot = arena_return_slot(&job->schema, sum->order.id);
     assert(local >= 0);
     const uint8_t *arena = job->step_memory.arenas[local].data;
     if (job->in_berths[sum->order.id] && job_local_index(job, sum->order.part) < 0) {
@@ -42,16 +42,16 @@ static void term_planes(const struct sum_job *sum, const struct plan_term *term,
         const size_t row =
             (size_t)(term->row -
                      return_row(&job->plan->spaces[space].parts[term->from], sum->order.part));
-        *ret_dk = (const float *)(const void *)(arena + arena_berth(berths, berth, 0)) +
-                  row * row_elements;
-        *ret_dv = (const float *)(const void *)(arena + arena_berth(berths, berth, 1)) +
-                  row * row_elements;
+        *ret_dk =
+            (const float *)(const void *)(arena + arena_berth(berths, berth, 0)) + row * k_row;
+        *ret_dv =
+            (const float *)(const void *)(arena + arena_berth(berths, berth, 1)) + row * v_row;
         return;
     }
     *ret_dk = (const float *)(const void *)(arena + job->rank_layouts[local].return_k[slot]) +
-              (size_t)term->row * row_elements;
+              (size_t)term->row * k_row;
     *ret_dv = (const float *)(const void *)(arena + job->rank_layouts[local].return_v[slot]) +
-              (size_t)term->row * row_elements;
+              (size_t)term->row * v_row;
 }
 
 /* First elements of the planes that the holder's sums of this node go to, and the row that lies
@@ -62,7 +62,7 @@ static void sum_planes(const struct sum_job *sum, float **ret_dk, float **ret_dv
     const int32_t local = job_local_index(job, sum->order.part);
 
     if (local >= 0) {
-        const uint32_t slot = sum->order.id % ARENA_RETURN_SLOTS;
+        const uint32_t slot = arena_return_slot(&job->schema, sum->order.id);
         *ret_dk =
             (float *)(void *)(job->step_memory.inbox.data + job->inbox_layout.sum_k[local][slot]);
         *ret_dv =
@@ -117,7 +117,8 @@ void sum_returns(struct sum_job *sum)
 {
     const struct job *job = sum->job;
     const struct plan_space *space = &job->plan->spaces[job->exchanges[sum->order.id].space];
-    const size_t row_elements = arena_row_elements(&job->exchanges[sum->order.id]);
+    const struct arena_row row = arena_row(&job->schema, sum->order.id);
+    const size_t k_row = row.dk / sizeof(float), v_row = row.dv / sizeof(float);
     float *to_dk, *to_dv;
     int64_t to_row;
     uint32_t count;
@@ -128,22 +129,22 @@ void sum_returns(struct sum_job *sum)
         /* Nobody reads this rank's rows (they are replicated, say): the others' share is zero. */
         const int32_t local = job_local_index(job, sum->order.part);
         const int64_t rows = job->local_rows[local][job->exchanges[sum->order.id].space];
-        memset(to_dk, 0, (size_t)rows * row_elements * sizeof(float));
-        memset(to_dv, 0, (size_t)rows * row_elements * sizeof(float));
+        memset(to_dk, 0, (size_t)rows * row.dk);
+        memset(to_dv, 0, (size_t)rows * row.dv);
     }
     for (uint32_t i = 0; i < count; i++) {
         const struct plan_term *terms = &space->terms[sums[i].first_term];
         const float *dk[SEQSYNC_LOCAL_RANKS_MAX + SEQSYNC_NODES_MAX];
         const float *dv[SEQSYNC_LOCAL_RANKS_MAX + SEQSYNC_NODES_MAX];
-        const size_t n = (size_t)sums[i].count * row_elements;
-        const size_t at = (size_t)(sums[i].row - to_row) * row_elements;
+        const size_t n = (size_t)sums[i].count;
+        const size_t at = (size_t)(sums[i].row - to_row);
         assert(sums[i].term_count <= SEQSYNC_LOCAL_RANKS_MAX + SEQSYNC_NODES_MAX);
         for (uint32_t t = 0; t < sums[i].term_count; t++) {
-            term_planes(sum, &terms[t], row_elements, &dk[t], &dv[t]);
+            term_planes(sum, &terms[t], k_row, v_row, &dk[t], &dv[t]);
         }
-        add_terms(sum, terms, sums[i].term_count, dk, to_dk + at, n);
-        add_terms(sum, terms, sums[i].term_count, dv, to_dv + at, n);
-        sum->read_bytes += 2 * sums[i].term_count * n * sizeof(float);
+        add_terms(sum, terms, sums[i].term_count, dk, to_dk + at * k_row, n * k_row);
+        add_terms(sum, terms, sums[i].term_count, dv, to_dv + at * v_row, n * v_row);
+        sum->read_bytes += sums[i].term_count * n * (row.dk + row.dv);
         lanes_progress();
     }
 }

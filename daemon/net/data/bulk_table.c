@@ -163,7 +163,7 @@ static void table_forget(struct bulk_table *table, uint64_t job, bool steps_only
         while (*slot != NULL) {
             struct bulk_entry *entry = *slot;
             const bool of_step = entry->key.kind == BULK_KV || entry->key.kind == BULK_RETURN ||
-                                 entry->key.kind == BULK_ASK;
+                                 entry->key.kind == BULK_ASK || entry->key.kind == BULK_FREE;
             if (entry->key.job != job || (steps_only && !of_step)) {
                 slot = &entry->next;
                 continue;

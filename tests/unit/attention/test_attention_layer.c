@@ -64,7 +64,7 @@ static void script_returns(struct fake_worker *worker)
             sum_k[i] = returned(i, 0);
             sum_v[i] = returned(i, 1);
         }
-        fake_raise(fake->page.data + fake->page_layout.return_ready, 1);
+        fake_raise(fake->inbox.data + fake->inbox_layout.return_ready, 1);
     }
 }
 

@@ -123,7 +123,7 @@ int job_fixture_new(struct job_fixture *fixture, uint32_t nodes)
                                         .world_size = entry.formed.world_size,
                                         .local_count = JOB_LOCAL_RANKS};
     fixture->job->uid = 1000;
-    assert_null(job_set_schema(fixture->job, &schema));
+    job_set_schema(fixture->job, &schema);
     return 0;
 }
 

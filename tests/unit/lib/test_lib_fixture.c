@@ -364,7 +364,7 @@ static void inbox_make(struct fake *fake)
         }
     }
     if (!arena_inbox_layout(&fake->schema, inbox_rows, (const int64_t(*)[SEQSYNC_SPACES_N])rows,
-                            &fake->inbox_layout)) {
+                            fake->planes[FAKE_RANKS_MAX], &fake->inbox_layout)) {
         fake_problem(fake, "no layout of the inbox");
         return;
     }
@@ -392,7 +392,7 @@ bool fake_take_begin(struct fake_worker *worker)
     }
     fake_meet(fake);
     rows_of(fake, worker->rank, &rows);
-    if (!arena_rank_layout(&fake->schema, &rows, layout)) {
+    if (!arena_rank_layout(&fake->schema, &rows, fake->planes[worker->rank], layout)) {
         fake_problem(fake, "no layout of an arena");
         return false;
     }

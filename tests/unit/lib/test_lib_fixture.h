@@ -68,6 +68,7 @@ struct fake {
     struct arena_page page_layout;
     struct arena_rank rank_layouts[FAKE_RANKS_MAX]; /* of the step */
     struct arena_inbox inbox_layout;
+    size_t planes[FAKE_RANKS_MAX + 1][2 * SEQSYNC_EXCHANGES_MAX]; /* memory of both */
     struct fake_segment page, result, inbox;
     struct plan *plan;
     char problem[256]; /* first one, "" = none */

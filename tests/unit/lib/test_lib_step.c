@@ -84,7 +84,7 @@ static void deliver_far_keys(struct fake *fake, uint32_t exchange, uint64_t step
                 }
             }
         }
-        fake_raise(fake->page.data + fake->page_layout.kv_ready +
+        fake_raise(fake->inbox.data + fake->inbox_layout.kv_ready +
                        4 * ((size_t)exchange * fake->ranks + move->holder),
                    (uint32_t)step);
     }
@@ -123,7 +123,6 @@ static void add_returns_of(struct fake *fake, uint32_t rank, uint32_t exchange)
 static void sum_returns(struct fake *fake, uint32_t exchange, uint64_t step)
 {
     const uint32_t slot = exchange % ARENA_RETURN_SLOTS;
-    uint8_t *page = fake->page.data;
 
     for (uint32_t local = 0; local < fake->locals; local++) {
         const size_t bytes =
@@ -135,11 +134,12 @@ static void sum_returns(struct fake *fake, uint32_t exchange, uint64_t step)
         add_returns_of(fake, rank, exchange);
     }
     for (uint32_t local = 0; local < fake->locals; local++) {
-        fake_raise(page + fake->page_layout.return_ready +
+        fake_raise(fake->inbox.data + fake->inbox_layout.return_ready +
                        4 * ((size_t)exchange * fake->locals + local),
                    (uint32_t)step);
     }
-    fake_raise(page + fake->page_layout.return_free + 4 * (size_t)exchange, (uint32_t)step);
+    fake_raise(fake->inbox.data + fake->inbox_layout.return_free + 4 * (size_t)exchange,
+               (uint32_t)step);
 }
 
 static void sum_gradient(struct fake *fake, uint64_t step, int64_t count)

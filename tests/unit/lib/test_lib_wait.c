@@ -455,10 +455,9 @@ static void a_wait_ends_with_the_job(void **state)
 #define LATE_MS 50
 
 /* Raises a word when the worker has slept for so long; false if it does not. */
-static bool raise_late(struct fake_worker *worker, size_t offset)
+static bool raise_late(struct fake_worker *worker, uint8_t *word)
 {
     struct pollfd other = {.fd = worker->fd, .events = POLLIN};
-    uint8_t *word = worker->fake->page.data + offset;
 
     /* Who is woken too early was waiting, and goes on with it. */
     while (syscall(SYS_futex, word, FUTEX_WAKE, 1, NULL, NULL, 0) == 0) {
@@ -484,11 +483,12 @@ static void take_commit(struct fake_worker *worker)
 
 static void script_late_keys(struct fake_worker *worker)
 {
-    const struct arena_page *layout = &worker->fake->page_layout;
+    const struct arena_inbox *layout = &worker->fake->inbox_layout;
 
     fake_welcome(worker);
     if (fake_register(worker) && fake_begin(worker, 1) &&
-        raise_late(worker, layout->kv_ready + 4 * (2 * (size_t)worker->fake->ranks + 1))) {
+        raise_late(worker, worker->fake->inbox.data + layout->kv_ready +
+                               4 * (2 * (size_t)worker->fake->ranks + 1))) {
         take_commit(worker);
     }
 }
@@ -498,7 +498,7 @@ static void script_late_gradient(struct fake_worker *worker)
     fake_welcome(worker);
     if (fake_register(worker) && fake_begin(worker, 1) &&
         fake_expect_ready(worker, SEQSYNC__WORKER__READY_KIND__READY_GRADIENT, 1) &&
-        raise_late(worker, worker->fake->page_layout.bucket_ready + 4)) {
+        raise_late(worker, worker->fake->page.data + worker->fake->page_layout.bucket_ready + 4)) {
         take_commit(worker);
     }
 }
@@ -506,13 +506,13 @@ static void script_late_gradient(struct fake_worker *worker)
 /* The sums of exchange 0 are there, and exchange 2 may use its buffer. */
 static void script_returns(struct fake_worker *worker)
 {
-    const struct arena_page *layout = &worker->fake->page_layout;
+    const struct arena_inbox *layout = &worker->fake->inbox_layout;
 
     fake_welcome(worker);
     if (fake_register(worker) && fake_begin(worker, 1) &&
         fake_expect_ready(worker, SEQSYNC__WORKER__READY_KIND__READY_RETURN, 0)) {
-        fake_raise(worker->fake->page.data + layout->return_ready, 1);
-        fake_raise(worker->fake->page.data + layout->return_free, 1);
+        fake_raise(worker->fake->inbox.data + layout->return_ready, 1);
+        fake_raise(worker->fake->inbox.data + layout->return_free, 1);
         read_to_the_end(worker);
     }
 }

@@ -10,6 +10,8 @@
 
 static struct seqsync_exchange_shape exchanges[SEQSYNC_EXCHANGES_MAX];
 static struct seqsync_bucket_shape buckets[SEQSYNC_BUCKETS_MAX];
+static size_t rank_planes[2 * SEQSYNC_EXCHANGES_MAX], inbox_planes[2 * SEQSYNC_EXCHANGES_MAX];
+static char why[ARENA_WHY_MAX];
 
 /* Places that a layout took, to be checked against each other. */
 struct places {
@@ -65,7 +67,6 @@ static struct arena_schema schema_of(uint32_t exchange_count, uint32_t bucket_co
 static void a_page_has_room_for_every_word(void **state)
 {
     (void)state;
-    int32_t index;
     static const uint32_t sizes[][4] = {
         {0, 0, 1, 1},
         {1, 1, 1, 1},
@@ -74,17 +75,14 @@ static void a_page_has_room_for_every_word(void **state)
     };
 
     for (size_t i = 0; i < sizeof(sizes) / sizeof(sizes[0]); i++) {
-        const size_t e = sizes[i][0], b = sizes[i][1], w = sizes[i][2], l = sizes[i][3];
+        const size_t b = sizes[i][1], l = sizes[i][3];
         const struct arena_schema schema =
             schema_of(sizes[i][0], sizes[i][1], sizes[i][2], sizes[i][3]);
         struct places places = {.count = 0};
         struct arena_page page;
-        assert_null(arena_schema_check(&schema, &index));
+        assert_true(arena_schema_check(&schema, why));
         assert_true(arena_page_layout(&schema, &page));
         place(&places, page.state, 4);
-        place(&places, page.kv_ready, 4 * e * w);
-        place(&places, page.return_ready, 4 * e * l);
-        place(&places, page.return_free, 4 * e);
         place(&places, page.bucket_ready, 4 * b);
         place(&places, page.bucket_skip, 4 * b);
         place(&places, page.bucket_count, 8 * b);
@@ -155,7 +153,7 @@ static void a_rank_has_room_for_keys_and_returns(void **state)
                                         .return_rows = {cases[i][2], cases[i][3]}};
         struct places places = {.count = 0};
         struct arena_rank rank;
-        assert_true(arena_rank_layout(&schema, &rows, &rank));
+        assert_true(arena_rank_layout(&schema, &rows, rank_planes, &rank));
         place(&places, rank.kv_ready, 4 * schema.exchange_count);
         for (uint32_t e = 0; e < schema.exchange_count; e++) {
             place(&places, rank.k[e], plane_bytes(e, rows.rows[exchanges[e].space]));
@@ -183,7 +181,11 @@ static void an_inbox_has_room_for_every_local_rank(void **state)
     struct places places = {.count = 0};
     struct arena_inbox inbox;
 
-    assert_true(arena_inbox_layout(&schema, inbox_rows, local_rows, &inbox));
+    assert_true(arena_inbox_layout(&schema, inbox_rows, local_rows, inbox_planes, &inbox));
+    place(&places, inbox.kv_ready, 4 * 7 * 9);
+    place(&places, inbox.return_ready, 4 * 7 * 3);
+    place(&places, inbox.return_free, 4 * 7);
+    place(&places, inbox.round_ready, 4 * 7);
     for (uint32_t e = 0; e < schema.exchange_count; e++) {
         place(&places, inbox.k[e], plane_bytes(e, inbox_rows[exchanges[e].space]));
         place(&places, inbox.v[e], plane_bytes(e, inbox_rows[exchanges[e].space]));
@@ -216,12 +218,12 @@ static void layers_by_heads_have_no_inbox_and_no_returns(void **state)
 
     memset(by_heads, true, sizeof(by_heads));
     schema.by_heads = by_heads;
-    assert_true(arena_inbox_layout(&schema, inbox_rows, local_rows, &inbox));
+    assert_true(arena_inbox_layout(&schema, inbox_rows, local_rows, inbox_planes, &inbox));
     assert_int_equal(inbox.bytes, ARENA_PAGE);
-    assert_true(arena_rank_layout(&schema, &rows, &rank));
+    assert_true(arena_rank_layout(&schema, &rows, rank_planes, &rank));
     memset(rows.return_rows, 0, sizeof(rows.return_rows));
     schema.by_heads = NULL;
-    assert_true(arena_rank_layout(&schema, &rows, &bare));
+    assert_true(arena_rank_layout(&schema, &rows, rank_planes, &bare));
     assert_int_equal(rank.bytes, bare.bytes);
 }
 
@@ -241,8 +243,8 @@ static void exchanges_in_berths_share_them(void **state)
     rows.near_rows = arena_near_rows(local_rows, 2, 0);
     assert_int_equal(rows.near_rows, 80);
     schema.berths = (struct arena_berths){.exchanges = in_berths, .count = 3, .rows = 300};
-    assert_true(arena_inbox_layout(&schema, inbox_rows, local_rows, &inbox));
-    assert_true(arena_rank_layout(&schema, &rows, &rank));
+    assert_true(arena_inbox_layout(&schema, inbox_rows, local_rows, inbox_planes, &inbox));
+    assert_true(arena_rank_layout(&schema, &rows, rank_planes, &rank));
     for (uint32_t e = 0; e < schema.exchange_count; e++) {
         const int64_t read = in_berths[e] ? 0 : inbox_rows[exchanges[e].space];
         place(&places, inbox.k[e], plane_bytes(e, read));
@@ -275,14 +277,16 @@ static void overflow_is_refused(void **state)
     for (size_t i = 0; i < sizeof(bad) / sizeof(bad[0]); i++) {
         rows.rows[1] = bad[i];
         rows.return_rows[1] = 1;
-        assert_false(arena_rank_layout(&schema, &rows, &rank));
+        assert_false(arena_rank_layout(&schema, &rows, rank_planes, &rank));
         rows.rows[1] = 1;
         rows.return_rows[1] = bad[i];
-        assert_false(arena_rank_layout(&schema, &rows, &rank));
+        assert_false(arena_rank_layout(&schema, &rows, rank_planes, &rank));
         assert_false(arena_inbox_layout(&schema, (int64_t[SEQSYNC_SPACES_N]){1, bad[i]},
-                                        (const int64_t[1][SEQSYNC_SPACES_N]){{1, 1}}, &inbox));
+                                        (const int64_t[1][SEQSYNC_SPACES_N]){{1, 1}}, inbox_planes,
+                                        &inbox));
         assert_false(arena_inbox_layout(&schema, (int64_t[SEQSYNC_SPACES_N]){1, 1},
-                                        (const int64_t[1][SEQSYNC_SPACES_N]){{1, bad[i]}}, &inbox));
+                                        (const int64_t[1][SEQSYNC_SPACES_N]){{1, bad[i]}},
+                                        inbox_planes, &inbox));
     }
     buckets[3].elements = UINT64_MAX / 4;
     assert_true(arena_bucket_offset(&schema, 3, &bytes));
@@ -296,7 +300,6 @@ static void overflow_is_refused(void **state)
 static void the_largest_schema_has_a_layout(void **state)
 {
     (void)state;
-    int32_t index;
     struct arena_schema schema = schema_of(SEQSYNC_EXCHANGES_MAX, 0, 1, 1);
     struct arena_rows rows = {.near_rows = 0};
     struct arena_rank rank;
@@ -306,18 +309,68 @@ static void the_largest_schema_has_a_layout(void **state)
     }
 
     for (uint32_t e = 0; e < schema.exchange_count; e++) {
-        exchanges[e].heads_kv = exchanges[e].head_dim = 1024;
+        exchanges[e].heads_kv = exchanges[e].head_dim = 256;
     }
-    assert_null(arena_schema_check(&schema, &index));
-    assert_true(arena_rank_layout(&schema, &rows, &rank));
-    assert_true(rank.bytes / 2 / SEQSYNC_EXCHANGES_MAX / (1 << 20) >=
+    assert_true(arena_schema_check(&schema, why));
+    assert_true(arena_rank_layout(&schema, &rows, rank_planes, &rank));
+    assert_true(rank.bytes / 2 / SEQSYNC_EXCHANGES_MAX / (1 << 16) >=
                 (size_t)SEQSYNC_TOKENS_MAX * sizeof(float));
+}
+
+/* Shared memory of one node for @count layers of Open-Sora 2.0: 76,544 tokens on 4 ranks. */
+static size_t open_sora_bytes(uint32_t count, uint32_t dtype, uint32_t transient)
+{
+    static struct arena_format formats[SEQSYNC_EXCHANGES_MAX];
+    enum { RANKS = 4, ROWS = 76544 / RANKS };
+    const struct seqsync_layer layer = {
+        .shape = {.heads_kv = 24, .head_dim = 128}, .dtype = dtype, .transient = transient};
+    const struct arena_schema schema = {.exchanges = exchanges,
+                                        .formats = formats,
+                                        .exchange_count = count,
+                                        .world_size = RANKS,
+                                        .local_count = RANKS};
+    const struct arena_rows rows = {.rows = {ROWS}, .return_rows = {(RANKS - 1) * ROWS}};
+    const int64_t local_rows[RANKS][SEQSYNC_SPACES_N] = {{ROWS}, {ROWS}, {ROWS}, {ROWS}};
+    struct arena_rank rank;
+    struct arena_inbox inbox;
+
+    arena_layers_append(exchanges, formats, 0, &layer, 1);
+    arena_layers_append(exchanges, formats, 1, &layer, count - 1);
+    assert_true(arena_rank_layout(&schema, &rows, NULL, &rank));
+    assert_true(
+        arena_inbox_layout(&schema, (int64_t[SEQSYNC_SPACES_N]){0}, local_rows, NULL, &inbox));
+    return RANKS * rank.bytes + inbox.bytes;
+}
+
+static void transient_layers_share_their_memory(void **state)
+{
+    (void)state;
+    const size_t kv = (size_t)76544 * 24 * 128 * 2; /* elements of one layer */
+
+    assert_int_equal(open_sora_bytes(57, SEQSYNC_F32, 0) >> 20, (57 * 4 + 2 * 16) * kv >> 20);
+    assert_int_equal(open_sora_bytes(57, SEQSYNC_BF16, 1) >> 20, (2 * 2 + 16) * kv >> 20);
+    assert_int_equal(open_sora_bytes(2, SEQSYNC_BF16, 1) >> 20, (2 * 2 + 16) * kv >> 20);
+}
+
+static void seventy_billion_parameters_fit_buckets_of_25_mib(void **state)
+{
+    (void)state;
+    const uint64_t elements = (25 << 20) / sizeof(float), parameters = UINT64_C(70000000000);
+    const uint32_t count = (uint32_t)((parameters + elements - 1) / elements);
+    const struct arena_schema schema = schema_of(0, count, 8, 8);
+    size_t bytes;
+
+    for (uint32_t b = 0; b < count; b++) {
+        buckets[b] = (struct seqsync_bucket_shape){.elements = elements, .role = SEQSYNC_PARTIAL};
+    }
+    assert_true(arena_schema_check(&schema, why));
+    assert_true(arena_bucket_offset(&schema, count, &bytes));
+    assert_int_equal(bytes, (size_t)count * (25 << 20));
 }
 
 static void buckets_take_the_bytes_of_their_type(void **state)
 {
     (void)state;
-    int32_t index;
     static const struct {
         uint16_t dtype;
         size_t bytes; /* of 33 elements, in whole lines */
@@ -331,7 +384,7 @@ static void buckets_take_the_bytes_of_their_type(void **state)
     for (size_t i = 0; i < sizeof(types) / sizeof(types[0]); i++) {
         buckets[0] = buckets[1] = (struct seqsync_bucket_shape){
             .elements = 33, .role = SEQSYNC_PARTIAL, .dtype = types[i].dtype};
-        assert_null(arena_schema_check(&schema, &index));
+        assert_true(arena_schema_check(&schema, why));
         assert_true(arena_bucket_offset(&schema, 1, &offset));
         assert_int_equal(offset, types[i].bytes);
     }
@@ -342,7 +395,6 @@ static void buckets_take_the_bytes_of_their_type(void **state)
 static void each_limit_has_a_sentence(void **state)
 {
     (void)state;
-    int32_t index;
     struct arena_schema schema = schema_of(2, 2, 4, 2);
     const struct seqsync_exchange_shape exchange = exchanges[1];
     const struct seqsync_bucket_shape bucket = buckets[1];
@@ -376,28 +428,31 @@ static void each_limit_has_a_sentence(void **state)
 
     exchanges[0] = (struct seqsync_exchange_shape){
         .space = SEQSYNC_SPACE_TOKENS_2, .heads_kv = 1, .head_dim = 1, .window_left = 3};
-    assert_null(arena_schema_check(&schema, &index));
+    assert_true(arena_schema_check(&schema, why));
     for (size_t i = 0; i < sizeof(bad_exchanges) / sizeof(bad_exchanges[0]); i++) {
         exchanges[1] = bad_exchanges[i];
-        assert_non_null(strstr(arena_schema_check(&schema, &index), "exchange"));
-        assert_int_equal(index, 1);
+        assert_false(arena_schema_check(&schema, why));
+        assert_non_null(strstr(why, "exchanges[1]."));
     }
+    exchanges[1] = bad_exchanges[1];
+    assert_false(arena_schema_check(&schema, why));
+    assert_string_equal(why, "exchanges[1].heads_kv is 0; it must be 1 to 65536");
     exchanges[1] = exchange;
     for (size_t i = 0; i < sizeof(bad_buckets) / sizeof(bad_buckets[0]); i++) {
         buckets[1] = bad_buckets[i];
-        assert_non_null(strstr(arena_schema_check(&schema, &index), "bucket"));
-        assert_int_equal(index, 1);
+        assert_false(arena_schema_check(&schema, why));
+        assert_non_null(strstr(why, "buckets[1]."));
     }
     buckets[1] = (struct seqsync_bucket_shape){1, SEQSYNC_PARTIAL, SEQSYNC_F16, SEQSYNC_WIRE_INT8};
-    assert_null(arena_schema_check(&schema, &index));
+    assert_true(arena_schema_check(&schema, why));
     buckets[1] = bucket;
     const uint32_t bad_ranks[][2] = {
         {0, 1}, {1, 0}, {4, 5}, {SEQSYNC_RANKS_MAX + 1, 1}, {100, SEQSYNC_LOCAL_RANKS_MAX + 1}};
     for (size_t i = 0; i < sizeof(bad_ranks) / sizeof(bad_ranks[0]); i++) {
         schema.world_size = bad_ranks[i][0];
         schema.local_count = bad_ranks[i][1];
-        assert_non_null(strstr(arena_schema_check(&schema, &index), "ranks"));
-        assert_int_equal(index, -1);
+        assert_false(arena_schema_check(&schema, why));
+        assert_non_null(strstr(why, "ranks"));
     }
 }
 
@@ -444,6 +499,8 @@ int main(int argc, char **argv)
         cmocka_unit_test(exchanges_in_berths_share_them),
         cmocka_unit_test(overflow_is_refused),
         cmocka_unit_test(the_largest_schema_has_a_layout),
+        cmocka_unit_test(transient_layers_share_their_memory),
+        cmocka_unit_test(seventy_billion_parameters_fit_buckets_of_25_mib),
         cmocka_unit_test(buckets_take_the_bytes_of_their_type),
         cmocka_unit_test(each_limit_has_a_sentence),
         cmocka_unit_test(the_digest_is_of_the_shapes),

@@ -116,7 +116,8 @@ static void each_limit_is_kept(void **state)
         {BULK_COLLECT, 0, 1024, false},
         {BULK_ASK, SEQSYNC_EXCHANGES_MAX - 1, 1023, true},
         {BULK_ASK, SEQSYNC_EXCHANGES_MAX, 0, false},
-        {BULK_ASK + 1, 0, 0, false},
+        {BULK_FREE, SEQSYNC_EXCHANGES_MAX - 1, 0, true},
+        {BULK_FREE + 1, 0, 0, false},
         {255, 0, 0, false},
     };
 
