@@ -10,401 +10,309 @@
  * Where other nodes' keys come a few ranks at a time, both layers are computed over each source in
  * turn. That changes when tiles are computed, but in no row the order in which they add up.
  */
-#include "client/attention/guests.h"
-#include "client/attention/heads.h"
-#include "client/attention/tile.h"
+#include "client/attention/layer.h"
 
-#include <seqsync/exchange.h>
+#include <seqsync/layer.h>
 #include <stdlib.h>
-#include <string.h>
 
-struct layer {
-    struct seqsync_attention *attention;
-    struct seqsync_step *step;
-    uint32_t exchange;
-    int64_t rows;    /* of queries */
-    int64_t q_row;   /* that tiles call the first of them */
-    int64_t kv_rows; /* of own keys and values */
-    int64_t kv_width;
+#include "client/attention/guests.h"
+
+/* Queries that are computed here: this rank's own, or those of other ranks. */
+struct queries {
+    int64_t first_row; /* as tiles count them */
+    int64_t rows;
+    struct seqsync_attention_operands operands; /* without K, V, dK and dV */
+};
+
+/* dK and dV, in which tiles count rows from @first_row. Empty in the forward pass. */
+struct gradients {
+    float *dk;
+    float *dv;
+    int64_t first_row;
+};
+
+struct pass {
+    const struct layer *layer;
     const struct seqsync_tile *tiles;
     uint32_t tile_count;
-    const float *q;
-    int64_t q_stride;
-    bool is_forward_only;
+    struct guests guests;
+    struct queries own;
+    struct queries others;
+    struct gradients own_keys; /* by the key's row */
+    struct gradients returns;  /* by the return row */
 };
 
-/* What is written, and for the backward pass from what. */
-struct layer_rows {
-    float *o; /* forward */
-    float *lse;
-    const float *d_o; /* backward */
-    const float *lse_of_all;
-    const float *delta;
-    float *dq;
-    float *dk; /* tiles of own keys add here at the key's row, those of others at the return row */
-    float *dv;
+/* The K and V planes of a source. */
+struct keys {
+    const void *k;
+    const void *v;
 };
 
-/* One tile, whose first key and value are at @k and @v. */
-typedef int layer_compute(const struct layer *layer, const struct layer_rows *rows,
-                          const struct seqsync_tile *tile, const float *k, const float *v);
-
-static int layer_init(struct layer *layer, struct seqsync_attention *attention,
-                      struct seqsync_step *step, uint32_t exchange, const float *q,
-                      int64_t q_stride)
+/* The caller calls guests_deinit() in any case. */
+static int pass_init(struct pass *pass, const struct layer *layer)
 {
-    struct seqsync_exchange_shape shape;
-    enum seqsync_space space;
-    int r;
+    const struct seqsync_attention_call *call = &layer->call;
+    const struct guests *guests = &pass->guests;
 
-    if (!attention) {
-        return SEQSYNC_ERR_INVALID;
-    }
-    r = seqsync_step_exchange(step, exchange, &shape);
-    if (r < 0) {
-        return r;
-    }
-    space = (enum seqsync_space)shape.space;
-    *layer = (struct layer){.attention = attention,
-                            .step = step,
-                            .exchange = exchange,
-                            .rows = seqsync_step_rows(step, SEQSYNC_SPACE_TOKENS),
-                            .kv_rows = seqsync_step_rows(step, space),
-                            .kv_width = (int64_t)shape.heads_kv * shape.head_dim,
-                            .q = q,
-                            .q_stride = q_stride,
-                            .is_forward_only = shape.forward_only != 0};
-    layer->tiles = seqsync_step_tiles(step, space, &layer->tile_count);
-    if (shape.heads_kv != attention->heads_kv || shape.head_dim != attention->head_dim) {
-        return SEQSYNC_ERR_LAYOUT;
-    }
-    if (layer->rows > 0 && !q) {
-        return SEQSYNC_ERR_INVALID;
-    }
-    return strides_check(attention, q_stride, layer->kv_width);
+    *pass = (struct pass){.layer = layer, .own_keys = {call->dk, call->dv, 0}};
+    pass->tiles = seqsync_step_tiles(layer->step, layer->space, &pass->tile_count);
+    const int r = guests_init(&pass->guests, layer);
+    pass->own = (struct queries){.rows = layer->rows,
+                                 .operands = {.size = sizeof(pass->own.operands),
+                                              .q = call->q,
+                                              .d_o = call->d_o,
+                                              .lse = call->lse,
+                                              .delta = layer->delta,
+                                              .dq = call->dq,
+                                              .q_stride = call->q_stride,
+                                              .k_stride = layer->k_width,
+                                              .v_stride = layer->v_width,
+                                              .o_stride = call->o_stride,
+                                              .seed = call->seed,
+                                              .dropout = call->dropout}};
+    pass->others = (struct queries){layer->rows, guests->rows, pass->own.operands};
+    guests_operands(guests, &pass->others.operands);
+    return r;
 }
 
-/* The tiles of others' queries. */
-static struct layer guests_layer(const struct layer *layer, const struct guests *guests)
+static bool has_tile(const struct queries *queries, const struct seqsync_tile *tile)
 {
-    struct layer ret = *layer;
+    return tile->q_row >= queries->first_row && tile->q_row < queries->first_row + queries->rows;
+}
 
-    ret.rows = guests->rows;
-    ret.q_row = layer->rows;
-    ret.q = guests->q;
-    ret.q_stride = (int64_t)layer->attention->heads * layer->attention->head_dim;
-    return ret;
+static int wait_keys(const struct layer *layer, uint32_t source, struct keys *ret)
+{
+    return layer_session_status(
+        layer, seqsync_layer_wait(layer->step, layer->index, source, &ret->k, &ret->v));
+}
+
+static int compute(const struct layer *layer, const struct queries *queries,
+                   struct seqsync_tile tile, const struct keys *keys, const struct gradients *to)
+{
+    struct seqsync_attention_operands operands = queries->operands;
+
+    tile.q_row -= queries->first_row;
+    operands.k = (const char *)keys->k + tile.k_row * layer->k_width * layer->element_bytes;
+    operands.v = (const char *)keys->v + tile.k_row * layer->v_width * layer->element_bytes;
+    if (!layer->is_backward) {
+        return seqsync_attention_forward_operands(layer->attention, &tile, &operands);
+    }
+    const int64_t row = tile.return_row < 0 ? tile.k_row : tile.return_row - to->first_row;
+    operands.dk = to->dk + row * layer->k_width;
+    operands.dv = to->dv + row * layer->v_width;
+    return seqsync_attention_backward_operands(layer->attention, &tile, &operands);
 }
 
 /* Computes the tiles of own keys, or those of others' keys as they arrive. */
-static int layer_tiles(const struct layer *layer, const struct layer_rows *rows, bool own,
-                       layer_compute *compute)
+static int compute_tiles(const struct pass *pass, const struct queries *queries, bool own_keys)
 {
-    for (uint32_t i = 0; i < layer->tile_count; i++) {
-        struct seqsync_tile tile = layer->tiles[i];
-        int64_t from = tile.k_row * layer->kv_width;
-        const float *k;
-        const float *v;
-        int r;
+    const struct gradients *to = own_keys ? &pass->own_keys : &pass->returns;
+    struct keys keys = {NULL, NULL};
+    uint32_t source = UINT32_MAX; /* of @keys */
+    int r = SEQSYNC_OK;
 
-        tile.q_row -= layer->q_row;
-        if ((tile.return_row < 0) != own || tile.q_row < 0 || tile.q_row >= layer->rows) {
+    for (uint32_t i = 0; r == 0 && i < pass->tile_count; i++) {
+        const struct seqsync_tile *tile = &pass->tiles[i];
+        if ((tile->return_row < 0) != own_keys || !has_tile(queries, tile)) {
             continue;
         }
-        r = seqsync_kv_wait(layer->step, layer->exchange, tile.source, &k, &v);
-        if (r < 0) {
-            return r;
+        if (tile->source != source) {
+            source = tile->source;
+            r = wait_keys(pass->layer, source, &keys);
         }
-        r = compute(layer, rows, &tile, k + from, v + from);
-        if (r < 0) {
-            return r;
-        }
-    }
-    return SEQSYNC_OK;
-}
-
-/* What is computed together: own queries, and those of others. */
-struct layer_pair {
-    const struct layer *layers[2];
-    const struct layer_rows *rows[2];
-};
-
-/* The tiles of one source: *first is the first, and becomes that of the next. */
-static int source_tiles(const struct layer_pair *pair, uint32_t source, int64_t return_row,
-                        const struct layer_rows *returns, uint32_t *first, layer_compute *compute)
-{
-    const struct layer *layer = pair->layers[0];
-    const uint32_t begin = *first;
-    const float *k;
-    const float *v;
-    int r = seqsync_kv_wait(layer->step, layer->exchange, source, &k, &v);
-
-    for (int i = 0; i < 2; i++) {
-        const struct layer *of = pair->layers[i];
-        struct layer_rows rows = *pair->rows[i];
-        rows.dk = returns->dk;
-        rows.dv = returns->dv;
-        for (*first = begin; *first < of->tile_count && of->tiles[*first].source == source;
-             (*first)++) {
-            struct seqsync_tile tile = of->tiles[*first];
-            const int64_t from = tile.k_row * of->kv_width;
-            tile.q_row -= of->q_row;
-            tile.return_row -= return_row;
-            if (r == 0 && tile.q_row >= 0 && tile.q_row < of->rows) {
-                r = compute(of, &rows, &tile, k + from, v + from);
-            }
-        }
+        r = r < 0 ? r : compute(pass->layer, queries, *tile, &keys, to);
     }
     return r;
 }
 
-/* Computes the tiles of others' keys where those of other nodes come a few ranks at a time, in a
- * pass that has begun. @returns: where dK and dV for ranks of this node go; in the forward pass
- * both are NULL. */
-static int layer_in_turn(const struct layer_pair *pair, const struct layer_rows *returns,
-                         layer_compute *compute)
+/* ---- K/V streaming ---- */
+
+static bool is_streamed(const struct layer *layer)
 {
-    const struct layer *layer = pair->layers[0];
-    const bool backward = returns->dk != NULL;
-    uint32_t count, tile = 0;
+    return seqsync_step_berths(layer->step, layer->index) > 0;
+}
+
+static int begin_streaming(const struct layer *layer)
+{
+    return layer_session_status(layer,
+                                seqsync_kv_pass(layer->step, layer->index, layer->is_backward));
+}
+
+/* Computes the tiles @begin .. @end - 1, which are those of source @index, another rank. */
+static int stream_source(const struct pass *pass, const struct seqsync_source *source,
+                         uint32_t index, uint32_t begin, uint32_t end)
+{
+    const struct layer *layer = pass->layer;
+    const struct queries *queries[] = {&pass->own, &pass->others};
+    struct gradients to = pass->returns;
+    struct keys keys;
+    int r = SEQSYNC_OK;
+
+    if (layer->is_backward && !source->local) {
+        to.first_row = source->return_row;
+        r = layer_session_status(
+            layer, seqsync_return_berth(layer->step, layer->index, index, &to.dk, &to.dv));
+    }
+    r = r < 0 ? r : wait_keys(layer, index, &keys);
+    for (int k = 0; k < 2; k++) {
+        for (uint32_t i = begin; r == 0 && i < end; i++) {
+            if (has_tile(queries[k], &pass->tiles[i])) {
+                r = compute(layer, queries[k], pass->tiles[i], &keys, &to);
+            }
+        }
+    }
+    if (r == 0 && !source->local) {
+        r = layer_session_status(layer, seqsync_kv_release(layer->step, layer->index, index));
+    }
+    return r;
+}
+
+/* Computes the tiles of others' keys source by source, after begin_streaming(). */
+static int stream_sources(const struct pass *pass)
+{
+    uint32_t count;
     const struct seqsync_source *sources =
-        seqsync_step_sources(layer->step, SEQSYNC_SPACE_TOKENS, &count);
+        seqsync_step_sources(pass->layer->step, pass->layer->space, &count);
+    uint32_t end = 0;
     int r = SEQSYNC_OK;
 
     for (uint32_t i = 0; r == 0 && i < count; i++) {
-        struct layer_rows rows = *returns;
-        int64_t first = 0;
-        if (sources[i].return_row < 0) { /* itself */
-            while (tile < layer->tile_count && layer->tiles[tile].source == i) {
-                tile++;
-            }
-            continue;
+        const uint32_t begin = end;
+        while (end < pass->tile_count && pass->tiles[end].source == i) {
+            end++;
         }
-        if (backward && !sources[i].local) {
-            first = sources[i].return_row;
-            r = seqsync_return_berth(layer->step, layer->exchange, i, &rows.dk, &rows.dv);
-        }
-        r = r < 0 ? r : source_tiles(pair, i, first, &rows, &tile, compute);
-        if (r == 0 && !sources[i].local) {
-            r = seqsync_kv_release(layer->step, layer->exchange, i);
+        if (sources[i].return_row >= 0) { /* not this rank */
+            r = stream_source(pass, &sources[i], i, begin, end);
         }
     }
     return r;
 }
 
-static int forward_tile(const struct layer *layer, const struct layer_rows *rows,
-                        const struct seqsync_tile *tile, const float *k, const float *v)
+/* ---- forward ---- */
+
+static int forward(struct pass *pass)
 {
-    return seqsync_attention_forward_tile(layer->attention, tile, layer->q, layer->q_stride, k, v,
-                                          layer->kv_width, rows->o, rows->lse);
+    const bool streamed = is_streamed(pass->layer);
+    int r = guests_send_queries(&pass->guests);
+
+    if (r == 0 && streamed) { /* the first rows of others are on their way meanwhile */
+        r = begin_streaming(pass->layer);
+    }
+    r = r < 0 ? r : compute_tiles(pass, &pass->own, /* own_keys= */ true);
+    r = r < 0 ? r : guests_receive_queries(&pass->guests);
+    r = r < 0 ? r : compute_tiles(pass, &pass->others, /* own_keys= */ true);
+    if (streamed) {
+        r = r < 0 ? r : stream_sources(pass);
+        return r < 0 ? r : guests_return_outputs(&pass->guests);
+    }
+    r = r < 0 ? r : compute_tiles(pass, &pass->others, /* own_keys= */ false);
+    r = r < 0 ? r : guests_return_outputs(&pass->guests);
+    return r < 0 ? r : compute_tiles(pass, &pass->own, /* own_keys= */ false);
 }
 
-/* What others asked for, over all keys of this node. */
-static int forward_guests(const struct layer *layer, struct guests *guests)
+int layer_forward(const struct layer *layer)
 {
-    const struct layer_rows rows = {.o = guests->o, .lse = guests->lse};
-    int r = guests_receive_queries(guests);
-    const struct layer of = guests_layer(layer, guests);
+    const struct seqsync_attention_call *call = &layer->call;
+    struct layer_outputs outputs = {.o = call->o,
+                                    .stride = call->o_stride,
+                                    .lse = call->lse,
+                                    .rows = layer->rows,
+                                    .heads = layer->attention->heads};
+    void *unrounded = NULL;
+    struct pass pass;
+    int r = pass_init(&pass, layer);
 
-    if (r == 0 && of.rows > 0) {
-        seqsync_attention_forward_begin(of.attention, of.rows, rows.o, of.q_stride, rows.lse);
-        r = layer_tiles(&of, &rows, /* own= */ true, forward_tile);
-        r = r < 0 ? r : layer_tiles(&of, &rows, /* own= */ false, forward_tile);
+    if (r == 0 && layer->attention->dtype != SEQSYNC_F32) {
+        r = layer_allocate(layer, layer->rows * layer->o_width * (int64_t)sizeof(float),
+                           &unrounded);
+        outputs.o = unrounded;
+        outputs.stride = layer->o_width;
     }
-    return r < 0 ? r : guests_return_outputs(guests);
-}
-
-/* Own keys, and then those of others in turn, for own queries and for others'. */
-static int forward_in_turn(const struct layer *layer, const struct layer_rows *rows,
-                           struct guests *guests)
-{
-    const struct layer_rows guest_rows = {.o = guests->o, .lse = guests->lse}, none = {.dk = NULL};
-    int r = seqsync_kv_pass(layer->step, layer->exchange, /* backward= */ 0);
-
-    /* The first rows of others are on their way meanwhile. */
-    r = r < 0 ? r : layer_tiles(layer, rows, /* own= */ true, forward_tile);
-    r = r < 0 ? r : guests_receive_queries(guests);
-    const struct layer of = guests_layer(layer, guests);
-    const struct layer_pair pair = {{layer, &of}, {rows, &guest_rows}};
-    if (r == 0 && of.rows > 0) {
-        seqsync_attention_forward_begin(of.attention, of.rows, guests->o, of.q_stride, guests->lse);
-        r = layer_tiles(&of, &guest_rows, /* own= */ true, forward_tile);
+    if (r == 0) {
+        pass.own.operands.o = outputs.o;
+        pass.own.operands.o_stride = outputs.stride;
+        layer_outputs_begin(layer, &outputs);
+        r = forward(&pass);
     }
-    r = r < 0 ? r : layer_in_turn(&pair, &none, forward_tile);
-    return r < 0 ? r : guests_return_outputs(guests);
-}
-
-static int forward(const struct layer *layer, const struct layer_rows *rows)
-{
-    struct guests guests;
-    int r = guests_init(&guests, layer->attention, layer->step, layer->exchange);
-
-    r = r < 0 ? r : guests_send_queries(&guests, layer->q, layer->q_stride);
-    if (r == 0 && seqsync_step_berths(layer->step, layer->exchange) > 0) {
-        r = forward_in_turn(layer, rows, &guests);
-    } else {
-        r = r < 0 ? r : layer_tiles(layer, rows, /* own= */ true, forward_tile);
-        r = r < 0 ? r : forward_guests(layer, &guests);
-        r = r < 0 ? r : layer_tiles(layer, rows, /* own= */ false, forward_tile);
+    r = r < 0 ? r : guests_merge_outputs(&pass.guests, &outputs);
+    if (r == 0) {
+        layer_outputs_end(layer, &outputs, call->o, call->o_stride);
     }
-    r = r < 0 ? r : guests_merge_outputs(&guests, rows->o, layer->q_stride, rows->lse);
-    guests_deinit(&guests);
+    free(unrounded);
+    guests_deinit(&pass.guests);
     return r;
 }
 
-int seqsync_attention_forward(struct seqsync_attention *attention, struct seqsync_step *step,
-                              uint32_t exchange, const float *q, int64_t q_stride, float *o,
-                              float *lse)
-{
-    const struct layer_rows rows = {.o = o, .lse = lse};
-    struct layer layer;
-    int r = layer_init(&layer, attention, step, exchange, q, q_stride);
-
-    if (r < 0) {
-        return r;
-    }
-    if (layer.rows > 0 && (!o || !lse)) {
-        return SEQSYNC_ERR_INVALID;
-    }
-    if (seqsync_step_by_heads(step, exchange)) {
-        return heads_forward(attention, step, exchange, q, q_stride, o, lse);
-    }
-    seqsync_attention_forward_begin(attention, layer.rows, o, q_stride, lse);
-    return forward(&layer, &rows);
-}
-
-static int backward_tile(const struct layer *layer, const struct layer_rows *rows,
-                         const struct seqsync_tile *tile, const float *k, const float *v)
-{
-    int64_t to = (tile->return_row < 0 ? tile->k_row : tile->return_row) * layer->kv_width;
-
-    return seqsync_attention_backward_tile(
-        layer->attention, tile, layer->q, layer->q_stride, k, v, layer->kv_width, rows->d_o,
-        rows->lse_of_all, rows->delta, rows->dq, rows->dk + to, rows->dv + to, layer->kv_width);
-}
+/* ---- backward ---- */
 
 /* What others wait for: their dK and dV over the queries that this rank computes. */
-static int backward_others(const struct layer *layer, const struct layer_rows *own,
-                           struct guests *guests, const struct layer_rows *guest_rows)
+static int backward_others(struct pass *pass)
 {
-    struct layer_rows rows = *own, others = *guest_rows;
-    int r = seqsync_return_buffer(layer->step, layer->exchange, &rows.dk, &rows.dv);
+    const struct layer *layer = pass->layer;
+    int r;
 
-    others.dk = rows.dk;
-    others.dv = rows.dv;
-    if (r == 0 && seqsync_step_berths(layer->step, layer->exchange) > 0) {
-        r = seqsync_kv_pass(layer->step, layer->exchange, /* backward= */ 1);
-        r = r < 0 ? r : guests_receive_gradients(guests);
-        const struct layer of = guests_layer(layer, guests);
-        const struct layer_pair pair = {{layer, &of}, {&rows, &others}};
-        const struct layer_rows returns = {.dk = rows.dk, .dv = rows.dv};
-        r = r < 0 ? r : layer_in_turn(&pair, &returns, backward_tile);
-        return r < 0 ? r : seqsync_return_publish(layer->step, layer->exchange);
+    if (is_streamed(layer)) {
+        r = begin_streaming(layer);
+        r = r < 0 ? r : guests_receive_gradients(&pass->guests);
+        r = r < 0 ? r : stream_sources(pass);
+    } else {
+        r = compute_tiles(pass, &pass->own, /* own_keys= */ false);
+        r = r < 0 ? r : guests_receive_gradients(&pass->guests);
+        r = r < 0 ? r : compute_tiles(pass, &pass->others, /* own_keys= */ false);
     }
-    r = r < 0 ? r : layer_tiles(layer, &rows, /* own= */ false, backward_tile);
-    r = r < 0 ? r : guests_receive_gradients(guests);
-    if (r == 0) {
-        const struct layer of = guests_layer(layer, guests);
-        r = layer_tiles(&of, &others, /* own= */ false, backward_tile);
+    return r < 0 ? r
+                 : layer_session_status(layer, seqsync_return_publish(layer->step, layer->index));
+}
+
+static int add_returns(const struct layer *layer)
+{
+    const float *sum_k;
+    const float *sum_v;
+    const int r = seqsync_return_wait(layer->step, layer->index, &sum_k, &sum_v);
+
+    if (r < 0) {
+        return layer_session_status(layer, r);
     }
-    return r < 0 ? r : seqsync_return_publish(layer->step, layer->exchange);
+    for (int64_t i = 0; i < layer->kv_rows * layer->k_width; i++) {
+        layer->call.dk[i] += sum_k[i];
+    }
+    for (int64_t i = 0; i < layer->kv_rows * layer->v_width; i++) {
+        layer->call.dv[i] += sum_v[i];
+    }
+    return SEQSYNC_OK;
 }
 
 /* Own dK and dV, over the queries of all. */
-static int backward_own(const struct layer *layer, const struct layer_rows *rows,
-                        struct guests *guests, const struct layer_rows *guest_rows)
+static int backward_own(struct pass *pass)
 {
-    const struct layer of = guests_layer(layer, guests);
-    int64_t count = layer->kv_rows * layer->kv_width;
-    const float *sum_k;
-    const float *sum_v;
-    int r = layer_tiles(&of, guest_rows, /* own= */ true, backward_tile);
+    int r = compute_tiles(pass, &pass->others, /* own_keys= */ true);
 
-    r = r < 0 ? r : guests_return_gradients(guests);
-    r = r < 0 ? r : layer_tiles(layer, rows, /* own= */ true, backward_tile);
-    r = r < 0 ? r : guests_add_gradients(guests, rows->dq, layer->q_stride);
-    r = r < 0 ? r : seqsync_return_wait(layer->step, layer->exchange, &sum_k, &sum_v);
-    if (r < 0) {
-        return r;
-    }
-    for (int64_t i = 0; i < count; i++) {
-        rows->dk[i] += sum_k[i];
-        rows->dv[i] += sum_v[i];
-    }
-    return SEQSYNC_OK;
+    r = r < 0 ? r : guests_return_gradients(&pass->guests);
+    r = r < 0 ? r : compute_tiles(pass, &pass->own, /* own_keys= */ true);
+    r = r < 0 ? r : guests_add_gradients(&pass->guests);
+    return r < 0 ? r : add_returns(pass->layer);
 }
 
-static int backward(const struct layer *layer, const struct layer_rows *rows)
+int layer_backward(const struct layer *layer)
 {
-    struct guests guests;
-    int r = guests_init(&guests, layer->attention, layer->step, layer->exchange);
-    const struct layer_rows guest_rows = {.d_o = guests.o,
-                                          .lse_of_all = guests.lse,
-                                          .delta = guests.delta,
-                                          .dq = guests.dq,
-                                          .dk = rows->dk,
-                                          .dv = rows->dv};
+    const struct seqsync_attention_call *call = &layer->call;
+    struct pass pass;
+    int r = pass_init(&pass, layer);
 
+    r = r < 0 ? r : guests_send_gradients(&pass.guests);
+    /* Before any K/V pointer is taken: a repeated backward pass may move K and V. */
     r = r < 0 ? r
-              : guests_send_gradients(&guests, layer->q, rows->d_o, layer->q_stride,
-                                      rows->lse_of_all, rows->delta);
-    r = r < 0 ? r : backward_others(layer, rows, &guests, &guest_rows);
-    r = r < 0 ? r : backward_own(layer, rows, &guests, &guest_rows);
-    guests_deinit(&guests);
+              : layer_session_status(layer,
+                                     seqsync_return_buffer(layer->step, layer->index,
+                                                           &pass.returns.dk, &pass.returns.dv));
+    if (r == 0) {
+        const int64_t cleared = call->accumulate ? 0 : layer->kv_rows;
+        layer_clear_rows(call->dq, layer->rows, call->q_stride, layer->q_width);
+        layer_clear_rows(call->dk, cleared, layer->k_width, layer->k_width);
+        layer_clear_rows(call->dv, cleared, layer->v_width, layer->v_width);
+        r = backward_others(&pass);
+    }
+    r = r < 0 ? r : backward_own(&pass);
+    guests_deinit(&pass.guests);
     return r;
-}
-
-static int delta_grow(struct seqsync_attention *attention, int64_t rows)
-{
-    size_t count = (size_t)rows * (size_t)attention->heads;
-
-    if (count > attention->delta_count) {
-        float *delta = malloc(count * sizeof(*delta));
-
-        if (!delta) {
-            return SEQSYNC_ERR_NO_MEMORY;
-        }
-        free(attention->delta);
-        attention->delta = delta;
-        attention->delta_count = count;
-    }
-    return SEQSYNC_OK;
-}
-
-static void clear_rows(float *rows, int64_t count, int64_t stride, int64_t width)
-{
-    for (int64_t r = 0; r < count; r++) {
-        memset(rows + r * stride, 0, (size_t)width * sizeof(*rows));
-    }
-}
-
-int seqsync_attention_backward(struct seqsync_attention *attention, struct seqsync_step *step,
-                               uint32_t exchange, const float *q, const float *o, const float *d_o,
-                               int64_t q_stride, const float *lse, float *dq, float *dk, float *dv)
-{
-    struct layer_rows rows = {.d_o = d_o, .lse_of_all = lse, .dq = dq, .dk = dk, .dv = dv};
-    struct layer layer;
-    int r = layer_init(&layer, attention, step, exchange, q, q_stride);
-
-    if (r < 0) {
-        return r;
-    }
-    if ((layer.rows > 0 && (!o || !d_o || !lse || !dq)) || (layer.kv_rows > 0 && (!dk || !dv))) {
-        return SEQSYNC_ERR_INVALID;
-    }
-    r = delta_grow(attention, layer.rows);
-    if (r < 0) {
-        return r;
-    }
-    seqsync_attention_backward_begin(attention, layer.rows, o, d_o, q_stride, attention->delta);
-    if (seqsync_step_by_heads(step, exchange)) {
-        return layer.is_forward_only ? SEQSYNC_ERR_INVALID
-                                     : heads_backward(attention, step, exchange, q, d_o, q_stride,
-                                                      lse, attention->delta, dq, dk, dv);
-    }
-    clear_rows(dq, layer.rows, q_stride, (int64_t)attention->heads * attention->head_dim);
-    clear_rows(dk, layer.kv_rows, layer.kv_width, layer.kv_width);
-    clear_rows(dv, layer.kv_rows, layer.kv_width, layer.kv_width);
-    rows.delta = attention->delta;
-    return backward(&layer, &rows);
 }

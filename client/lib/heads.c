@@ -14,6 +14,11 @@
 #include <stdlib.h>
 #include <string.h>
 
+/* Tensors are sent as whole words of this size, so that f32 after bf16 stays aligned. */
+#define WORD ((int64_t)sizeof(float))
+#define HEADS_MAX 65536
+#define HEAD_DIM_MAX 65536
+
 /* Whose runs they are. */
 enum place {
     PLACE_ROWS, /* own tokens in all heads */
@@ -26,12 +31,12 @@ enum place {
 struct way {
     enum place from_place;
     enum place to_place;
-    float *from;
-    float *to;
-    int64_t from_stride; /* of a token, in elements */
+    char *from;
+    char *to;
+    int64_t from_stride; /* of a token, in bytes */
     int64_t to_stride;
-    int64_t dim;
-    bool sum; /* what comes is added, in the order of ranks */
+    int64_t dim; /* bytes of a token in one head */
+    bool sum;    /* what comes is f32 and is added, in the order of ranks */
 };
 
 struct side {
@@ -84,32 +89,40 @@ static int64_t at(const struct seqsync_head_run *run, int64_t first, int32_t hea
     return (run->row + first - run->first) * stride + (run->head < 0 ? head * dim : 0);
 }
 
-static void pack(const struct way *way, const float *from, int64_t count, float *packed)
+static void pack(const struct way *way, const char *from, int64_t count, char *packed)
 {
     for (int64_t t = 0; t < count; t++) {
-        memcpy(packed + t * way->dim, from + t * way->from_stride,
-               (size_t)way->dim * sizeof(*packed));
+        memcpy(packed + t * way->dim, from + t * way->from_stride, (size_t)way->dim);
     }
 }
 
-static void unpack(const struct way *way, float *to, int64_t count, const float *packed)
+static void add(float *to, const float *from, int64_t count)
 {
-    for (int64_t t = 0; t < count; t++, to += way->to_stride, packed += way->dim) {
-        for (int64_t i = 0; way->sum && i < way->dim; i++) {
-            to[i] += packed[i];
-        }
-        if (!way->sum) {
-            memcpy(to, packed, (size_t)way->dim * sizeof(*packed));
+    for (int64_t i = 0; i < count; i++) {
+        to[i] += from[i];
+    }
+}
+
+static void unpack(const struct way *way, char *to, int64_t count, const char *packed)
+{
+    for (int64_t t = 0; t < count; t++) {
+        void *row = to + t * way->to_stride;
+        const void *from = packed + t * way->dim;
+        if (way->sum) {
+            add(row, from, way->dim / WORD);
+        } else {
+            memcpy(row, from, (size_t)way->dim);
         }
     }
 }
 
-/* All that goes one way between two ranks: how many elements. @packed holds them, unless they are
- * only counted. */
+/* All that goes one way between two ranks: how many words. @packed holds them, unless they are
+ * only counted. At most one side has runs of all heads, whose number grows with the sequences; the
+ * other has a few runs for each head of one rank. The time is thus linear in the sequences. */
 static int64_t travel_way(const struct way *way, struct side from, struct side to, enum act act,
-                          float *packed)
+                          char *packed)
 {
-    int64_t elements = 0;
+    int64_t bytes = 0;
 
     for (uint32_t i = 0; i < from.count; i++) {
         const struct seqsync_head_run *a = &from.runs[i];
@@ -124,15 +137,15 @@ static int64_t travel_way(const struct way *way, struct side from, struct side t
             }
             if (act == ACT_PACK) {
                 pack(way, way->from + at(a, first, head, way->from_stride, way->dim), count,
-                     packed + elements);
+                     packed + bytes);
             } else if (act == ACT_UNPACK) {
                 unpack(way, way->to + at(b, first, head, way->to_stride, way->dim), count,
-                       packed + elements);
+                       packed + bytes);
             }
-            elements += count * way->dim;
+            bytes += count * way->dim;
         }
     }
-    return elements;
+    return (bytes + WORD - 1) / WORD;
 }
 
 static int64_t travel_pair(const struct travel *travel, int32_t from, int32_t to, enum act act,
@@ -144,7 +157,7 @@ static int64_t travel_pair(const struct travel *travel, int32_t from, int32_t to
         const struct way *way = &travel->ways[i];
         elements += travel_way(way, side_of(travel, way->from_place, from),
                                side_of(travel, way->to_place, to), act,
-                               packed != NULL ? packed + elements : NULL);
+                               packed != NULL ? (char *)(packed + elements) : NULL);
     }
     return elements;
 }
@@ -242,11 +255,17 @@ static int share_get(struct seqsync_step *step, const struct seqsync_heads *head
         return r;
     }
     struct seqsync_session *session = step->session;
-    if (heads == NULL || heads->heads < 1 || heads->heads > 65536 || heads->heads_kv < 1 ||
-        heads->heads_kv > heads->heads) {
+    if (heads == NULL) {
+        return seqsync__fail(session, SEQSYNC_ERR_INVALID, "heads is NULL");
+    }
+    if (heads->heads < 1 || heads->heads > HEADS_MAX) {
+        return seqsync__fail(session, SEQSYNC_ERR_INVALID, "heads.heads is %d, but must be 1 to %d",
+                             heads->heads, HEADS_MAX);
+    }
+    if (heads->heads_kv < 1 || heads->heads_kv > heads->heads) {
         return seqsync__fail(session, SEQSYNC_ERR_INVALID,
-                             "there cannot be %d heads, of %d for keys",
-                             heads != NULL ? heads->heads : 0, heads != NULL ? heads->heads_kv : 0);
+                             "heads.heads_kv is %d, but must be 1 to %d", heads->heads_kv,
+                             heads->heads);
     }
     struct seqsync__share *share = step->shares;
     while (share != NULL &&
@@ -295,7 +314,7 @@ struct change {
     struct way *ways;  /* [count] */
     struct way *hands; /* [hand_count]; of K/V heads, if this node's ranks hand them on */
     uint32_t hand_count;
-    float *carried;
+    char *carried;
 };
 
 static void change_deinit(struct change *change)
@@ -305,29 +324,63 @@ static void change_deinit(struct change *change)
     free(change->carried);
 }
 
-static const char *rows_check(const struct change *change, const struct seqsync_heads *heads,
-                              const struct seqsync_head_rows *tensor)
+static int field_check(struct seqsync_session *session, uint32_t index, const char *name,
+                       int64_t value, int64_t least, int64_t most)
 {
-    const int32_t rank = change->travel.step->session->rank;
-    const struct seqsync__share *share = change->travel.share;
-    const int64_t count = tensor->kv != 0 ? heads->heads_kv : heads->heads;
+    if (value >= least && value <= most) {
+        return 0;
+    }
+    return seqsync__fail(session, SEQSYNC_ERR_INVALID,
+                         "tensors[%u].%s is %lld, but must be %lld to %lld", index, name,
+                         (long long)value, (long long)least, (long long)most);
+}
 
-    if (tensor->head_dim < 1 || tensor->head_dim > 65536 || tensor->kv > 1) {
-        return "a tensor's head_dim or kv is out of its limits";
+static int tensor_check(const struct travel *travel, const struct seqsync_head_tensor *tensor,
+                        uint32_t index, bool scatters)
+{
+    struct seqsync_session *session = travel->step->session;
+    const struct seqsync__share *share = travel->share;
+    const int64_t heads = tensor->kv != 0 ? share->heads.heads_kv : share->heads.heads;
+    const int64_t rows = travel->step->part.spaces[SEQSYNC_SPACE_TOKENS].rows;
+    const int64_t run_rows =
+        rows_of(tensor->kv != 0 ? &share->keys : &share->queries, session->rank);
+    const bool is_summed = scatters && tensor->kv != 0;
+    const bool is_half = tensor->dtype == SEQSYNC_BF16 || tensor->dtype == SEQSYNC_F16;
+    int r = field_check(session, index, "head_dim", tensor->head_dim, 1, HEAD_DIM_MAX);
+
+    r = r != 0 ? r : field_check(session, index, "kv", tensor->kv, 0, 1);
+    r = r != 0 ? r : field_check(session, index, "accumulate", tensor->accumulate, 0, is_summed);
+    r = r != 0 ? r
+               : field_check(session, index, "stride", tensor->stride, heads * tensor->head_dim,
+                             INT64_MAX / WORD / (rows + 1));
+    if (r == 0 && tensor->dtype != SEQSYNC_F32 && (is_summed || !is_half)) {
+        r = seqsync__fail(session, SEQSYNC_ERR_INVALID,
+                          "tensors[%u].dtype is %u, but must be 1 (f32)%s", index, tensor->dtype,
+                          is_summed ? " for K/V heads, which are summed" : ", 4 (bf16) or 5 (f16)");
     }
-    if (tensor->stride < count * tensor->head_dim) {
-        return "rows that overlap each other";
+    if (r == 0 && tensor->rows == NULL && rows > 0) {
+        r = seqsync__fail(session, SEQSYNC_ERR_INVALID,
+                          "tensors[%u].rows is NULL, but this rank has %lld rows", index,
+                          (long long)rows);
     }
-    return (tensor->rows == NULL &&
-            change->travel.step->part.spaces[SEQSYNC_SPACE_TOKENS].rows > 0) ||
-                   (tensor->runs == NULL &&
-                    rows_of(tensor->kv != 0 ? &share->keys : &share->queries, rank) > 0)
-               ? "no rows are given"
-               : NULL;
+    if (r == 0 && tensor->runs == NULL && run_rows > 0) {
+        r = seqsync__fail(session, SEQSYNC_ERR_INVALID,
+                          "tensors[%u].runs is NULL, but this rank's runs have %lld rows", index,
+                          (long long)run_rows);
+    }
+    return r;
+}
+
+/* Rounded up to whole words. */
+static int64_t carried_bytes(const struct seqsync_head_tensor *tensor, int64_t rows)
+{
+    const int64_t bytes = rows * tensor->head_dim * (int64_t)seqsync_dtype_bytes(tensor->dtype);
+
+    return tensor->kv != 0 ? (bytes + WORD - 1) / WORD * WORD : 0;
 }
 
 /* Keys come to what is carried, and go on from there. */
-static void change_hand(struct change *change, struct way *way, float *carried)
+static void change_hand(struct change *change, struct way *way, char *carried)
 {
     struct way *hand = &change->hands[change->hand_count++];
 
@@ -340,8 +393,8 @@ static void change_hand(struct change *change, struct way *way, float *carried)
 }
 
 static int change_init(struct change *change, struct seqsync_step *step,
-                       const struct seqsync_heads *heads, const struct seqsync_head_rows *tensors,
-                       uint32_t count)
+                       const struct seqsync_heads *heads, const struct seqsync_head_tensor *tensors,
+                       uint32_t count, bool scatters)
 {
     struct seqsync__share *share = NULL;
     int r = share_get(step, heads, &share);
@@ -353,46 +406,51 @@ static int change_init(struct change *change, struct seqsync_step *step,
     struct seqsync_session *session = step->session;
     const bool hands_on = share->hands_on[step->holders.nodes[session->rank]];
     const int64_t carried = hands_on ? rows_of(&share->carried, session->rank) : 0;
-    int64_t elements = 0;
+    int64_t bytes = 0;
     change->travel.share = share;
+    if (tensors == NULL && count > 0) {
+        return seqsync__fail(session, SEQSYNC_ERR_INVALID, "tensors is NULL, but count is %u",
+                             count);
+    }
     for (uint32_t i = 0; i < count; i++) {
-        const char *why = rows_check(change, heads, &tensors[i]);
-        if (why != NULL) {
-            return seqsync__fail(session, SEQSYNC_ERR_INVALID, "%s", why);
+        r = tensor_check(&change->travel, &tensors[i], i, scatters);
+        if (r != 0) {
+            return r;
         }
-        elements += tensors[i].kv != 0 ? carried * tensors[i].head_dim : 0;
+        bytes += carried_bytes(&tensors[i], carried);
     }
     change->ways = calloc((size_t)count + 1, sizeof(*change->ways));
     change->hands = calloc((size_t)count + 1, sizeof(*change->hands));
-    change->carried = calloc((size_t)elements + 1, sizeof(float));
+    change->carried = calloc((size_t)bytes + 1, 1);
     if (change->ways == NULL || change->hands == NULL || change->carried == NULL) {
         return seqsync__fail(session, SEQSYNC_ERR_NO_MEMORY, "out of memory");
     }
     change->travel.ways = change->ways;
     change->travel.way_count = count;
-    float *free_carried = change->carried;
+    char *free_carried = change->carried;
     for (uint32_t i = 0; i < count; i++) {
-        const struct seqsync_head_rows *tensor = &tensors[i];
+        const struct seqsync_head_tensor *tensor = &tensors[i];
+        const int64_t element = (int64_t)seqsync_dtype_bytes(tensor->dtype);
         change->ways[i] = (struct way){.from_place = PLACE_ROWS,
                                        .to_place = tensor->kv != 0 ? PLACE_CARRIED : PLACE_QUERIES,
                                        .from = tensor->rows,
                                        .to = tensor->runs,
-                                       .from_stride = tensor->stride,
-                                       .to_stride = tensor->head_dim,
-                                       .dim = tensor->head_dim};
+                                       .from_stride = tensor->stride * element,
+                                       .to_stride = tensor->head_dim * element,
+                                       .dim = tensor->head_dim * element};
         if (tensor->kv != 0 && hands_on) {
             change_hand(change, &change->ways[i], free_carried);
-            free_carried += carried * tensor->head_dim;
+            free_carried += carried_bytes(tensor, carried);
         }
     }
     return 0;
 }
 
-int seqsync_heads_gather(struct seqsync_step *step, const struct seqsync_heads *heads,
-                         const struct seqsync_head_rows *tensors, uint32_t count)
+int seqsync_heads_gather_tensors(struct seqsync_step *step, const struct seqsync_heads *heads,
+                                 const struct seqsync_head_tensor *tensors, uint32_t count)
 {
     struct change change;
-    int r = change_init(&change, step, heads, tensors, count);
+    int r = change_init(&change, step, heads, tensors, count, /* scatters= */ false);
 
     r = r != 0 ? r : travel_run(&change.travel);
     if (r == 0 && change.hand_count > 0) {
@@ -402,7 +460,7 @@ int seqsync_heads_gather(struct seqsync_step *step, const struct seqsync_heads *
     return r;
 }
 
-/* Of keys there are several shares, which are added to 0. */
+/* Of keys there are several shares, which are added. Clears @width bytes of @rows rows first. */
 static void turn_back(struct way *way, int64_t rows, int64_t width)
 {
     *way = (struct way){.from_place = way->to_place,
@@ -414,18 +472,19 @@ static void turn_back(struct way *way, int64_t rows, int64_t width)
                         .dim = way->dim,
                         .sum = way->to_place != PLACE_QUERIES};
     for (int64_t row = 0; way->sum && row < rows; row++) {
-        memset(way->to + row * way->to_stride, 0, (size_t)width * sizeof(float));
+        memset(way->to + row * way->to_stride, 0, (size_t)width);
     }
 }
 
-int seqsync_heads_scatter(struct seqsync_step *step, const struct seqsync_heads *heads,
-                          const struct seqsync_head_rows *tensors, uint32_t count)
+int seqsync_heads_scatter_tensors(struct seqsync_step *step, const struct seqsync_heads *heads,
+                                  const struct seqsync_head_tensor *tensors, uint32_t count)
 {
     struct change change;
-    int r = change_init(&change, step, heads, tensors, count);
+    int r = change_init(&change, step, heads, tensors, count, /* scatters= */ true);
 
     for (uint32_t i = 0; r == 0 && i < count; i++) {
-        turn_back(&change.ways[i], step->part.spaces[SEQSYNC_SPACE_TOKENS].rows,
+        turn_back(&change.ways[i],
+                  tensors[i].accumulate != 0 ? 0 : step->part.spaces[SEQSYNC_SPACE_TOKENS].rows,
                   (int64_t)heads->heads_kv * change.ways[i].dim);
     }
     for (uint32_t i = 0; r == 0 && i < change.hand_count; i++) {
@@ -437,4 +496,46 @@ int seqsync_heads_scatter(struct seqsync_step *step, const struct seqsync_heads 
     r = r != 0 ? r : travel_run(&change.travel);
     change_deinit(&change);
     return r;
+}
+
+/* seqsync_heads_gather() or seqsync_heads_scatter(). */
+static int move_f32(struct seqsync_step *step, const struct seqsync_heads *heads,
+                    const struct seqsync_head_rows *rows, uint32_t count, bool scatters)
+{
+    int r = seqsync__step_check(step);
+
+    if (r != 0) {
+        return r;
+    }
+    struct seqsync_head_tensor *tensors = NULL;
+    if (rows != NULL) {
+        tensors = calloc((size_t)count + 1, sizeof(*tensors));
+        if (tensors == NULL) {
+            return seqsync__fail(step->session, SEQSYNC_ERR_NO_MEMORY, "out of memory");
+        }
+    }
+    for (uint32_t i = 0; rows != NULL && i < count; i++) {
+        tensors[i] = (struct seqsync_head_tensor){.rows = rows[i].rows,
+                                                  .runs = rows[i].runs,
+                                                  .stride = rows[i].stride,
+                                                  .head_dim = rows[i].head_dim,
+                                                  .kv = rows[i].kv,
+                                                  .dtype = SEQSYNC_F32};
+    }
+    r = scatters ? seqsync_heads_scatter_tensors(step, heads, tensors, count)
+                 : seqsync_heads_gather_tensors(step, heads, tensors, count);
+    free(tensors);
+    return r;
+}
+
+int seqsync_heads_gather(struct seqsync_step *step, const struct seqsync_heads *heads,
+                         const struct seqsync_head_rows *tensors, uint32_t count)
+{
+    return move_f32(step, heads, tensors, count, /* scatters= */ false);
+}
+
+int seqsync_heads_scatter(struct seqsync_step *step, const struct seqsync_heads *heads,
+                          const struct seqsync_head_rows *tensors, uint32_t count)
+{
+    return move_f32(step, heads, tensors, count, /* scatters= */ true);
 }

@@ -103,7 +103,9 @@ static int loan_begin(struct seqsync_step *step, const float *from, float *to, i
     }
     if (width < 1 || width > INT32_MAX) {
         return seqsync__fail(step->session, SEQSYNC_ERR_INVALID,
-                             "rows of queries cannot have %lld elements", (long long)width);
+                             "%s: width is %lld, but must be 1 to %d",
+                             is_return ? "seqsync_loan_return_begin" : "seqsync_loan_begin",
+                             (long long)width, INT32_MAX);
     }
     r = members_init(&members, step, width);
     if (r == 0) {

@@ -70,6 +70,23 @@ int seqsync_heads_gather(struct seqsync_step *step, const struct seqsync_heads *
 int seqsync_heads_scatter(struct seqsync_step *step, const struct seqsync_heads *heads,
                           const struct seqsync_head_rows *tensors, uint32_t count);
 
+/* Like struct seqsync_head_rows, with an element type. Elements are sent as they are. */
+struct seqsync_head_tensor {
+    void *rows;
+    void *runs;
+    int64_t stride;
+    int32_t head_dim;
+    uint32_t kv;
+    uint32_t dtype;      /* SEQSYNC_F32, _BF16 or _F16. Scattering K/V heads sums them: f32 only */
+    uint32_t accumulate; /* 1: scattering K/V heads adds to @rows; 0: it overwrites them */
+};
+
+/* seqsync_heads_gather() and _scatter() for such tensors, whose types may differ. */
+int seqsync_heads_gather_tensors(struct seqsync_step *step, const struct seqsync_heads *heads,
+                                 const struct seqsync_head_tensor *tensors, uint32_t count);
+int seqsync_heads_scatter_tensors(struct seqsync_step *step, const struct seqsync_heads *heads,
+                                  const struct seqsync_head_tensor *tensors, uint32_t count);
+
 #ifdef __cplusplus
 }
 #endif

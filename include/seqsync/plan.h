@@ -92,6 +92,9 @@ struct seqsync_samples {
 void seqsync_samples_add(struct seqsync_samples *samples, const struct seqsync_sequence *sequences,
                          uint32_t count);
 
+/* The session that @step belongs to, also after the commit. */
+struct seqsync_session *seqsync_step_session(const struct seqsync_step *step);
+
 uint64_t seqsync_step_number(const struct seqsync_step *step);
 uint64_t seqsync_step_seed(const struct seqsync_step *step);
 uint64_t seqsync_step_plan_digest(const struct seqsync_step *step); /* equal on all ranks */

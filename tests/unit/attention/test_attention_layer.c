@@ -6,6 +6,7 @@
 #include "tests/unit/attention/test_attention_fixture.h"
 #include "tests/unit/lib/test_lib_fixture.h"
 
+#include <math.h>
 #include <seqsync/exchange.h>
 #include <setjmp.h>
 #include <stdarg.h>
@@ -237,6 +238,64 @@ static void what_does_not_fit_the_exchange_is_refused(void **state)
     end(&f);
 }
 
+static void assert_refused(struct layer_fixture *f, struct seqsync_attention_call call, int status,
+                           const char *text)
+{
+    assert_int_equal(seqsync_attention_backward_call(f->attention, f->step, 0, &call), status);
+    if (strstr(seqsync_attention_error(), text) == NULL) {
+        fail_msg("\"%s\" lacks \"%s\"", seqsync_attention_error(), text);
+    }
+}
+
+static void refusals_name_the_argument_and_its_range(void **state)
+{
+    (void)state;
+    struct layer_fixture f;
+
+    begin(&f, 1, SEQSYNC_MASK_CAUSAL, FAKE_TIMEOUT_MS);
+    const struct seqsync_attention_call right = {.size = sizeof(right),
+                                                 .q = f.problem.q,
+                                                 .o = f.got.o,
+                                                 .lse = f.got.lse,
+                                                 .d_o = f.problem.d_o,
+                                                 .dq = f.got.dq,
+                                                 .dk = f.got.dk,
+                                                 .dv = f.got.dv};
+    struct seqsync_attention_call call = right;
+    assert_refused(&f, call, SEQSYNC_ERR_INVALID, "layer 0 is not published");
+    publish(&f);
+    call.size = 8;
+    assert_refused(&f, call, SEQSYNC_ERR_INVALID, "seqsync_attention_call.size is 8");
+    call = right;
+    call.dv = NULL;
+    assert_refused(&f, call, SEQSYNC_ERR_INVALID, "dv is NULL, but this rank has 70 rows");
+    call = right;
+    call.o_stride = 19;
+    assert_refused(&f, call, SEQSYNC_ERR_LAYOUT, "o_stride is 19, but must be 20 to 2147483647");
+    call = right;
+    call.dropout = NAN;
+    assert_refused(&f, call, SEQSYNC_ERR_INVALID, "dropout is nan, but must be 0 to 1");
+    call = right;
+    call.accumulate = 2;
+    assert_refused(&f, call, SEQSYNC_ERR_INVALID, "accumulate is 2, but must be 0 or 1");
+    call = right;
+    call.d_sinks = f.got.lse;
+    assert_refused(&f, call, SEQSYNC_ERR_INVALID, "d_sinks is given, but sinks is NULL");
+    assert_int_equal(
+        seqsync_attention_forward(f.attention, f.step, 0, f.problem.q, 0, f.got.o, f.got.lse),
+        SEQSYNC_ERR_LAYOUT);
+    struct seqsync_attention_shape others[] = {shape, shape};
+    others[0].dtype = SEQSYNC_BF16;
+    others[1].value_dim = DIM + 1;
+    for (int i = 0; i < 2; i++) {
+        seqsync_attention_free(f.attention);
+        assert_int_equal(seqsync_attention_new(&others[i], &f.attention), 0);
+        assert_refused(&f, right, SEQSYNC_ERR_LAYOUT, "but layer 0 has 2, 5, 5 and f32");
+    }
+    assert_rows_equal(f.got.dq, f.got.dq, problem_q_stride(&f.problem), 0); /* untouched */
+    end(&f);
+}
+
 /* Rank 1 is far away and says nothing. */
 static void who_is_waited_for_in_vain_is_named(void **state)
 {
@@ -248,6 +307,7 @@ static void who_is_waited_for_in_vain_is_named(void **state)
     publish(&f);
     assert_int_equal(forward(&f, 0), SEQSYNC_ERR_TIMEOUT);
     assert_non_null(strstr(seqsync_session_error(f.session), "keys of rank 1"));
+    assert_string_equal(seqsync_attention_error(), seqsync_session_error(f.session));
     end(&f);
 }
 
@@ -257,6 +317,7 @@ int main(void)
         cmocka_unit_test(a_layer_has_the_bits_of_its_tiles_and_the_share_of_others),
         cmocka_unit_test(a_registered_shape_is_told),
         cmocka_unit_test(what_does_not_fit_the_exchange_is_refused),
+        cmocka_unit_test(refusals_name_the_argument_and_its_range),
         cmocka_unit_test(who_is_waited_for_in_vain_is_named),
     };
 
