@@ -38,6 +38,27 @@ int seqsync_step_begin(struct seqsync_session *session, const struct seqsync_bat
 int seqsync_step_announce(struct seqsync_session *session, const struct seqsync_batch *batch);
 
 /*
+ * Joins the samples that each rank's own data loader gave it into the one batch that
+ * seqsync_step_begin() needs. *ret has the sequences, masks and rectangles of all ranks in rank
+ * order; free it with seqsync_batch_free(). A rank without samples gives a sequence_count of 0.
+ * Seed and placement are copied from @own, so all ranks must give the same ones. The ranks'
+ * content digests are combined.
+ *
+ * @ret_tokens, [world size] or NULL, receives the number of tokens that each rank gave. With these
+ * counts, seqsync_all_gather() of the ranks' token ids gives them by global index, and
+ * seqsync_step_indices() says which of them this rank computes.
+ *
+ * Collective, inside or outside a step, with the errors of an all-gather (collective.h). INVALID
+ * on all ranks, and the job goes on: a rank's batch is invalid, only some ranks give a masks[], or
+ * the sequences or rectangles together exceed their limit.
+ */
+int seqsync_batch_gather(struct seqsync_session *session, const struct seqsync_batch *own,
+                         struct seqsync_batch **ret, int64_t *ret_tokens);
+
+/* Frees a batch of seqsync_batch_gather(). Accepts NULL; returns NULL. */
+struct seqsync_batch *seqsync_batch_free(struct seqsync_batch *batch);
+
+/*
  * What this rank did, for the record and for attestation. tokens must be the plan's. What it moved
  * is counted by the library: in each exchange that it publishes in a step, a rank waits for every
  * source that it has rows of (seqsync_kv_wait), and, if it returns dK/dV there, returns them for
