@@ -143,10 +143,13 @@ void block_pack_transposed(const struct scratch *scratch, float *to, float *tran
 
 int64_t block_size(int64_t count, int32_t most)
 {
+    if (count <= most) {
+        return count;
+    }
     int64_t pieces = (count + most - 1) / most;
     int64_t size = (count + pieces - 1) / pieces;
 
-    return pieces == 1 ? count : (size + 15) / 16 * 16;
+    return (size + 15) / 16 * 16;
 }
 
 /* Written over the bits, which the compiler may vectorise, as it may not reorder float additions.
@@ -238,7 +241,7 @@ static void add_seen(const struct scratch *scratch, const struct block *block, f
     }
 }
 
-static void multiply_weights(const struct scratch *scratch, const struct product *product)
+static inline void multiply_weights(const struct scratch *scratch, const struct product *product)
 {
     if (scratch->bf16) {
         scratch->bf16->multiply_weights(product, scratch->pairs);

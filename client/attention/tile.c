@@ -137,8 +137,8 @@ int tile_pass_init(const char *function, const struct seqsync_attention *attenti
         .size_k = block_size(tile->k_count, BLOCK_K),
         .keep_scale = operands->dropout < 1 ? (float)(1 / (1 - (double)operands->dropout)) : 0,
     };
-    ret->blocks_q = (tile->q_count + ret->size_q - 1) / ret->size_q;
-    ret->blocks_k = (tile->k_count + ret->size_k - 1) / ret->size_k;
+    ret->blocks_q = (tile->q_count - 1) / ret->size_q + 1;
+    ret->blocks_k = (tile->k_count - 1) / ret->size_k + 1;
     return SEQSYNC_OK;
 }
 
@@ -188,6 +188,10 @@ struct score_options tile_pass_options(const struct tile_pass *pass, int32_t hea
 {
     const struct seqsync_attention *attention = pass->attention;
     const struct seqsync_attention_operands *of = &pass->operands;
+
+    if (attention->softcap == 0 && !attention->alibi_slopes && of->dropout == 0) {
+        return (struct score_options){0};
+    }
     const int32_t query_head = of->single_head ? of->single_head - 1 : head;
     const float slope = attention->alibi_slopes ? attention->alibi_slopes[query_head] : 0;
 

@@ -7,7 +7,7 @@
 
 static void *zeros(int64_t count, size_t size)
 {
-    void *memory = calloc((size_t)count + 1, size);
+    void *memory = calloc((size_t)count * size + 1, 1);
 
     if (!memory) {
         abort();
