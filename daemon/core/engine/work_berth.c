@@ -18,7 +18,9 @@ void work_plan_berths(struct engine_job *job)
     const struct step_shape *shape = job->step.shape;
 
     for (uint32_t i = 0; i < job->exchange_count; i++) {
-        job->exchanges[i].in_berths = shape->in_berths != NULL && shape->in_berths[i];
+        /* An alias has no transfers and no memory for them. */
+        job->exchanges[i].in_berths =
+            shape->in_berths != NULL && shape->in_berths[i] && !job->exchanges[i].is_alias;
     }
     berths_reset(&job->berths, shape->berths);
     job->returning = -1;
