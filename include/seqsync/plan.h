@@ -20,9 +20,9 @@ struct seqsync_step;
  * is borrowed during the call; the step belongs to the session and lives until its commit or the
  * session's end. Steps count from 1.
  *
- * The step must be committed within [timeouts] step of the daemons, 5 minutes if nothing else is
- * set, **also where all that time is spent computing**: else the job ends with TIMEOUT. The
- * session's timeout_ms does not change that; seqsync.conf(5) and seqctl run --step-timeout do.
+ * The step must be committed within the job's step timeout, 5 minutes by default, **also if all
+ * that time is spent computing**; otherwise the job ends with TIMEOUT. To change it, see struct
+ * seqsync_session_options.
  */
 int seqsync_step_begin(struct seqsync_session *session, const struct seqsync_batch *batch,
                        struct seqsync_step **ret);
