@@ -225,7 +225,8 @@ static void daemon_on_signal(void *ctx, int signum)
         log_msg(LOG_LEVEL_NOTICE,
                 "state: %u jobs, %u workers, %u of %u peers up, %u lane jobs pending", health.jobs,
                 health.workers, health.peers_up, health.peers,
-                health.lanes[LANE_SUMS].pending + health.lanes[LANE_REST].pending);
+                health.lanes[LANE_SUMS].pending + health.lanes[LANE_REST].pending +
+                    health.lanes[LANE_FREES].pending);
     }
 }
 

@@ -150,7 +150,7 @@ static int buffer_charge(const struct driver_worker *worker, const struct buffer
     return quota_charge(buffer->quota, buffer->uid, bytes);
 }
 
-/* What was being given back is free. */
+/* The quota has room, or no more is to be released. */
 static void room_done(struct lane_job *lane)
 {
     struct buffer_job *work = (struct buffer_job *)(void *)lane;
@@ -167,7 +167,7 @@ static void room_done(struct lane_job *lane)
     }
     buffer->charged = work->bytes;
     work->lane = (struct lane_job){.run = buffer_run, .done = buffer_done};
-    lanes_submit(work->driver->lanes, &work->lane);
+    lanes_submit_allocation(work->driver->lanes, &work->lane, work->bytes);
 }
 
 void driver_buffer_create(struct driver *driver, struct driver_worker *worker,
@@ -204,7 +204,11 @@ void driver_buffer_create(struct driver *driver, struct driver_worker *worker,
                                 .buffer = buffer,
                                 .handle = worker->handle,
                                 .bytes = (size_t)bytes};
-    lanes_submit(driver->lanes, &work->lane);
+    if (bytes <= quota_room(&driver->quota, worker->uid)) {
+        room_done(&work->lane);
+    } else {
+        lanes_submit_turn(driver->lanes, &work->lane);
+    }
 }
 
 void driver_buffer_free(struct driver *driver, struct driver_worker *worker,

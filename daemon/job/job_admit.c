@@ -229,7 +229,7 @@ static bool admit_sizes(struct job *job, struct admit_job *ret)
     return true;
 }
 
-/* What others were giving back is free. */
+/* The quota has room, or no more is to be released. */
 static void room_done(struct lane_job *lane)
 {
     struct admit_job *admit = (struct admit_job *)(void *)lane;
@@ -237,7 +237,7 @@ static void room_done(struct lane_job *lane)
 
     if (!job->ending && job_charge(job, admit->charged, "the registered buckets need") == 0) {
         admit->lane = (struct lane_job){.run = admit_run, .done = admit_done};
-        lanes_submit(job->host->lanes, &admit->lane);
+        lanes_submit_allocation(job->host->lanes, &admit->lane, admit->charged);
         return;
     }
     if (!job->ending) {
@@ -270,7 +270,11 @@ void job_admit(struct job *job)
             admit->gradients[i] = (struct segment)SEGMENT_NULL;
         }
         job_ref(job);
-        lanes_submit(job->host->lanes, &admit->lane);
+        if (admit->charged <= quota_room(job->host->quota, job->uid)) {
+            room_done(&admit->lane);
+        } else {
+            lanes_submit_turn(job->host->lanes, &admit->lane);
+        }
         return;
     }
     free(admit);

@@ -8,18 +8,20 @@
 #include <stdatomic.h>
 #include <stdlib.h>
 
+#define LARGE_BYTES (UINT64_C(1) << 20)
+
 /* A queue of jobs. */
 struct queue {
     struct lane_job *head;
     struct lane_job **tail;
 };
 
-/* One of the two lists, and what its threads tell of themselves. */
+/* One of the lists, and what its threads tell of themselves. */
 struct list {
     pthread_cond_t work;
     struct queue queued;  /* under lock */
     atomic_ullong inside; /* signs of progress within jobs */
-    uint32_t pending;
+    uint32_t pending;     /* with those that are held back */
     uint64_t completed;
 };
 
@@ -37,6 +39,10 @@ struct lanes {
     struct list lists[LANE_LISTS_N];
     struct queue finished; /* under lock */
     bool stopping;         /* under lock; only the loop's thread writes it */
+    struct lane_job *held; /* of the rest, newest first; loop thread */
+    uint32_t held_count;
+    uint64_t last_number;
+    uint32_t rest_threads;
     uint32_t thread_count;
     struct lane threads[];
 };
@@ -92,8 +98,9 @@ static void *lane_main(void *arg)
     const struct lane *lane = arg;
     struct lanes *lanes = lane->lanes;
     struct list *list = &lanes->lists[lane->list];
+    static const char *const names[LANE_LISTS_N] = {"sums", "plans", "frees"};
 
-    (void)pthread_setname_np(pthread_self(), lane->list == LANE_SUMS ? "sums" : "plans");
+    (void)pthread_setname_np(pthread_self(), names[lane->list]);
     if (lane->list == LANE_SUMS) {
         lane_settle((uint32_t)(lane - lanes->threads));
     }
@@ -117,6 +124,57 @@ static void *lane_main(void *arg)
     return NULL;
 }
 
+static int lane_start(struct lanes *lanes, enum lane_list list)
+{
+    struct lane *lane = &lanes->threads[lanes->thread_count];
+
+    lane->lanes = lanes;
+    lane->list = list;
+    const int r = pthread_create(&lane->thread, NULL, lane_main, lane);
+    if (r == 0) {
+        lanes->thread_count++;
+        lanes->rest_threads += list == LANE_REST;
+    }
+    return -r;
+}
+
+/* Hands a job that waits for no other to the threads of its list. */
+static void lanes_enqueue(struct lanes *lanes, struct lane_job *job)
+{
+    struct list *list = &lanes->lists[job->list];
+
+    if (lanes->stopping) { /* it was held back until the threads had ended */
+        job->run(job);
+        lanes_finish(lanes, job);
+        return;
+    }
+    if (job->list == LANE_REST && list->pending - lanes->held_count > lanes->rest_threads &&
+        lanes->rest_threads < LANES_REST_MAX) {
+        (void)lane_start(lanes, LANE_REST); /* if that fails, it waits for a busy thread */
+    }
+    pthread_mutex_lock(&lanes->lock);
+    queue_push(&list->queued, job);
+    pthread_mutex_unlock(&lanes->lock);
+    pthread_cond_signal(&list->work);
+}
+
+/* Starts the jobs for which @done was the last one to wait for. */
+static void lanes_release(struct lanes *lanes, const struct lane_job *done)
+{
+    struct lane_job **at = &lanes->held;
+
+    while (*at != NULL && (*at)->number > done->number) {
+        struct lane_job *job = *at;
+        if ((job->awaited_lists >> done->list & 1) != 0 && --job->awaited == 0) {
+            *at = job->next;
+            lanes->held_count--;
+            lanes_enqueue(lanes, job);
+        } else {
+            at = &job->next;
+        }
+    }
+}
+
 /* Completions are moved to a list of their own first: done() may submit more. */
 static void lanes_report(struct lanes *lanes)
 {
@@ -137,6 +195,9 @@ static void lanes_report(struct lanes *lanes)
         assert(list->pending > 0);
         list->pending--;
         list->completed++;
+        if (job->list != LANE_SUMS) {
+            lanes_release(lanes, job);
+        }
         job->done(job);
     }
 }
@@ -148,7 +209,8 @@ static void lanes_on_wake(uv_async_t *async)
 
 int lanes_new(uv_loop_t *loop, uint32_t count, struct lanes **ret)
 {
-    struct lanes *lanes = calloc(1, sizeof(*lanes) + (count + 1) * sizeof(lanes->threads[0]));
+    struct lanes *lanes =
+        calloc(1, sizeof(*lanes) + (count + 1 + LANES_REST_MAX) * sizeof(lanes->threads[0]));
     int r;
 
     if (lanes == NULL) {
@@ -166,52 +228,57 @@ int lanes_new(uv_loop_t *loop, uint32_t count, struct lanes **ret)
         return err_origin(r);
     }
     lanes->wake.data = lanes;
-    for (; lanes->thread_count < count + 1; lanes->thread_count++) {
-        struct lane *lane = &lanes->threads[lanes->thread_count];
-        lane->lanes = lanes;
-        lane->list = lanes->thread_count < count ? LANE_SUMS : LANE_REST;
-        r = pthread_create(&lane->thread, NULL, lane_main, lane);
-        if (r != 0) {
+    for (uint32_t i = 0; i < count + 2; i++) {
+        r = lane_start(lanes, i < count ? LANE_SUMS : i == count ? LANE_REST : LANE_FREES);
+        if (r < 0) {
             lanes_close(lanes);
-            return err_origin(-r);
+            return err_origin(r);
         }
     }
     *ret = lanes;
     return 0;
 }
 
-static void submit(struct lanes *lanes, enum lane_list where, struct lane_job *job)
+/* The job starts when the jobs that are now pending in @awaited_lists are done. */
+static void submit(struct lanes *lanes, enum lane_list where, struct lane_job *job,
+                   uint32_t awaited_lists)
 {
-    struct list *list = &lanes->lists[where];
-
-    job->list = where;
-    list->pending++;
-    pthread_mutex_lock(&lanes->lock);
     assert(!lanes->stopping);
-    queue_push(&list->queued, job);
-    pthread_mutex_unlock(&lanes->lock);
-    pthread_cond_signal(&list->work);
+    job->list = where;
+    job->number = ++lanes->last_number;
+    job->awaited_lists = awaited_lists;
+    job->awaited = 0;
+    for (uint32_t i = 0; i < LANE_LISTS_N; i++) {
+        job->awaited += (awaited_lists >> i & 1) * lanes->lists[i].pending;
+    }
+    lanes->lists[where].pending++;
+    if (job->awaited == 0) {
+        lanes_enqueue(lanes, job);
+        return;
+    }
+    job->next = lanes->held;
+    lanes->held = job;
+    lanes->held_count++;
 }
 
 void lanes_submit_sum(struct lanes *lanes, struct lane_job *job)
 {
-    submit(lanes, LANE_SUMS, job);
+    submit(lanes, LANE_SUMS, job, 0);
 }
 
 void lanes_submit(struct lanes *lanes, struct lane_job *job)
 {
-    submit(lanes, LANE_REST, job);
+    submit(lanes, LANE_REST, job, 0);
 }
 
 void lanes_submit_allocation(struct lanes *lanes, struct lane_job *job, uint64_t bytes)
 {
-    (void)bytes;
-    submit(lanes, LANE_REST, job);
+    submit(lanes, LANE_REST, job, bytes >= LARGE_BYTES ? 1U << LANE_FREES : 0);
 }
 
 void lanes_submit_turn(struct lanes *lanes, struct lane_job *job)
 {
-    submit(lanes, LANE_REST, job);
+    submit(lanes, LANE_REST, job, 1U << LANE_REST | 1U << LANE_FREES);
 }
 
 void lanes_submit_last(struct lanes *lanes, struct lane_job *job)
@@ -220,7 +287,7 @@ void lanes_submit_last(struct lanes *lanes, struct lane_job *job)
         job->run(job);
         job->done(job);
     } else {
-        submit(lanes, LANE_REST, job);
+        submit(lanes, LANE_FREES, job, 0);
     }
 }
 
@@ -246,16 +313,17 @@ void lanes_progress(void)
 
 uint32_t lanes_pending(const struct lanes *lanes)
 {
-    return lanes->lists[LANE_SUMS].pending + lanes->lists[LANE_REST].pending;
+    return lanes->lists[LANE_SUMS].pending + lanes->lists[LANE_REST].pending +
+           lanes->lists[LANE_FREES].pending;
 }
 
 struct lane_health lanes_health(const struct lanes *lanes, enum lane_list which)
 {
     const struct list *list = &lanes->lists[which];
 
-    return (struct lane_health){.pending = list->pending,
-                                .steps = list->completed +
-                                         atomic_load_explicit(&list->inside, memory_order_relaxed)};
+    return (struct lane_health){
+        .pending = list->pending - (which == LANE_REST ? lanes->held_count : 0),
+        .steps = list->completed + atomic_load_explicit(&list->inside, memory_order_relaxed)};
 }
 
 static void lanes_on_closed(uv_handle_t *handle)
@@ -283,7 +351,8 @@ void lanes_close(struct lanes *lanes)
     for (uint32_t i = 0; i < lanes->thread_count; i++) {
         pthread_join(lanes->threads[i].thread, NULL);
     }
-    lanes_report(lanes);
-    assert(lanes_pending(lanes) == 0);
+    while (lanes_pending(lanes) > 0) {
+        lanes_report(lanes);
+    }
     uv_close((uv_handle_t *)&lanes->wake, lanes_on_closed);
 }

@@ -1,11 +1,11 @@
 /*
  * Lanes: the daemon's own threads for work that must not run in the loop. Sums are what a step
  * waits for, and take milliseconds; making plans and memory, and giving memory back, may take
- * seconds. So there are two lists: sums, with @count threads; and the rest, with one thread, which
- * a sum never waits for.
+ * seconds. So there are three lists: sums, with @count threads; frees, with one thread; and the
+ * rest, where each job gets a thread of its own, up to LANES_REST_MAX at a time.
  *
- * A job is run once, in the order of submission to its list as far as starting goes; its completion
- * is reported in the loop's thread.
+ * A job is run once; its completion is reported in the loop's thread. Jobs of a list start in the
+ * order of submission, except those that wait for others (see below), and may end in any order.
  *
  * Bound: jobs are embedded in what they work for. In flight are at most one admission, plan or end
  * of a job, one plan that is made ahead, one new buffer and one residual of a worker, the buffers
@@ -20,6 +20,8 @@
 #include <stdint.h>
 #include <uv.h>
 
+#define LANES_REST_MAX 128
+
 struct lanes;
 
 struct lane_job {
@@ -28,18 +30,21 @@ struct lane_job {
                      *job); /* in the loop's thread, never inside a submission; may free the job */
     struct lane_job *next;  /* lanes' own */
     uint32_t list;          /* likewise: enum lane_list */
+    uint32_t awaited_lists; /* likewise: as bits, while it is held back */
+    uint32_t awaited;       /* likewise: earlier jobs of these lists that are not done */
+    uint64_t number;        /* likewise: in the order of submission */
 };
 
-enum lane_list { LANE_SUMS, LANE_REST, LANE_LISTS_N };
+enum lane_list { LANE_SUMS, LANE_REST, LANE_FREES, LANE_LISTS_N };
 
 /* Of one list, for a watchdog. */
 struct lane_health {
-    uint32_t pending; /* jobs submitted and not yet done */
+    uint32_t pending; /* jobs that are not yet done, and wait for no other job */
     uint64_t steps;   /* jobs completed and signs of progress within jobs, ever */
 };
 
-/* Starts @count threads for sums, and one more. -ENOMEM, -EAGAIN. The loop must be running when
- * jobs complete. */
+/* Starts @count threads for sums, and one for each other list. -ENOMEM, -EAGAIN. The loop must be
+ * running when jobs complete. */
 int lanes_new(uv_loop_t *loop, uint32_t count, struct lanes **ret);
 
 /* Loop thread. The job belongs to the lanes until done() is called. */
@@ -66,7 +71,7 @@ void lanes_run_sum(struct lanes *lanes, struct lane_job *job);
  */
 void lanes_submit_last(struct lanes *lanes, struct lane_job *job);
 
-/* A run() that does nothing: when such a job of the rest is done, so are those before it. */
+/* A run() that does nothing, for lanes_submit_turn(). */
 void lanes_turn(struct lane_job *job);
 
 /* Inside run(): says that a long job gets on. In any other thread it does nothing. */

@@ -9,13 +9,15 @@
 
 #include <fcntl.h>
 #include <seqsync/status.h>
+#include <stdatomic.h>
 #include <stdio.h>
 #include <string.h>
 #include <sys/mman.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
-#define SEGMENT_PIECE ((size_t)64 << 20)
+/* Mapped or unmapped at once. Meanwhile no other thread of the daemon can map memory. */
+#define SEGMENT_PIECE ((size_t)2 << 20)
 #define PAGE ((size_t)4096)
 /* Smaller ones, as a step's plan, do not fill a machine; to ask for room reads a dozen files. */
 #define ASKS_FROM ((size_t)1 << 20)
@@ -25,6 +27,9 @@
  * them for one another when they look for them in the first cache: sums took twice as long.
  */
 #define GAP (3 * PAGE)
+
+/* Of segments that lanes are allocating: the machine's free memory does not show them yet. */
+static _Atomic uint64_t reserved_bytes;
 
 static int segment_fail(struct segment *segment, int r)
 {
@@ -46,12 +51,15 @@ void segment_close_fds(struct segment *segment)
 
 bool segment_memory_has_room(uint64_t bytes)
 {
-    return bytes < memory_room_bytes(&memory_tree_of_machine);
+    const uint64_t reserved = atomic_load(&reserved_bytes);
+    const uint64_t room = memory_room_bytes(&memory_tree_of_machine);
+
+    return reserved < room && bytes < room - reserved;
 }
 
 /* fallocate sets the size as well, and fails here where writing would fail later. Of much memory it
  * takes seconds: a piece at a time, so that the watchdog sees that it gets on. */
-static int segment_allocate(const struct segment *segment)
+static int segment_allocate(const struct segment *segment, size_t *reserved)
 {
     for (size_t at = 0; at < segment->bytes; at += SEGMENT_PIECE) {
         const size_t left = segment->bytes - at;
@@ -61,9 +69,26 @@ static int segment_allocate(const struct segment *segment)
         }
         /* Linux before 5.14 does not know it: there the first step maps the pages. */
         (void)madvise(segment->data + at, piece, MADV_POPULATE_WRITE);
+        atomic_fetch_sub(&reserved_bytes, piece);
+        *reserved -= piece;
         lanes_progress();
     }
     return 0;
+}
+
+/* Adds @bytes to the reserved ones, if the machine has room for all of these. */
+static bool segment_reserve(size_t bytes)
+{
+    const uint64_t room =
+        bytes < ASKS_FROM ? UINT64_MAX : memory_room_bytes(&memory_tree_of_machine);
+    uint64_t reserved = atomic_load(&reserved_bytes);
+
+    while (reserved < room && bytes < room - reserved) {
+        if (atomic_compare_exchange_weak(&reserved_bytes, &reserved, reserved + bytes)) {
+            return true;
+        }
+    }
+    return false;
 }
 
 int segment_init(struct segment *segment, const char *label, size_t bytes)
@@ -71,18 +96,13 @@ int segment_init(struct segment *segment, const char *label, size_t bytes)
     return err_trace(segment_init_near(segment, label, bytes, NUMA_SPREAD));
 }
 
-int segment_init_near(struct segment *segment, const char *label, size_t bytes, int numa_node)
+/* Makes a segment of *reserved bytes, and counts them down as it gets its pages. */
+static int segment_make(struct segment *segment, const char *label, size_t *reserved, int numa_node)
 {
     struct segment made = SEGMENT_NULL;
     char path[64];
 
-    if (bytes == 0 || !num_round_up(&made.bytes, bytes, PAGE) ||
-        made.bytes > (size_t)INT64_MAX - GAP) {
-        return err_origin(-EINVAL);
-    }
-    if (made.bytes >= ASKS_FROM && !segment_memory_has_room(made.bytes)) {
-        return err_origin(-ENOMEM);
-    }
+    made.bytes = *reserved;
     int fd = descriptor_for_worker(memfd_create(label, MFD_CLOEXEC | MFD_ALLOW_SEALING));
     if (fd < 0) {
         return err_origin(fd);
@@ -95,7 +115,7 @@ int segment_init_near(struct segment *segment, const char *label, size_t bytes, 
     }
     made.data = data;
     numa_place(numa_tree_of_machine, data, made.bytes, numa_node);
-    const int r = segment_allocate(&made);
+    const int r = segment_allocate(&made, reserved);
     if (r < 0) {
         return segment_fail(&made, r);
     }
@@ -114,6 +134,21 @@ int segment_init_near(struct segment *segment, const char *label, size_t bytes, 
     }
     *segment = made;
     return 0;
+}
+
+int segment_init_near(struct segment *segment, const char *label, size_t bytes, int numa_node)
+{
+    size_t reserved;
+
+    if (bytes == 0 || !num_round_up(&reserved, bytes, PAGE) || reserved > (size_t)INT64_MAX - GAP) {
+        return err_origin(-EINVAL);
+    }
+    if (!segment_reserve(reserved)) {
+        return err_origin(-ENOMEM);
+    }
+    const int r = segment_make(segment, label, &reserved, numa_node);
+    atomic_fetch_sub(&reserved_bytes, reserved);
+    return err_trace(r);
 }
 
 int32_t segment_refusal(int r, const char **ret_why)

@@ -221,6 +221,44 @@ static void lanes_tell_of_progress_within_a_job(void **state)
     sem_destroy(&job.may_end);
 }
 
+static void run_until_dones(struct fixture *fixture, uint32_t dones)
+{
+    while (fixture->dones < dones) {
+        uv_run(&fixture->loop, UV_RUN_ONCE);
+    }
+    assert_int_equal(atomic_load(&fixture->runs), dones);
+}
+
+/* A plan and a free are under way. Only a large allocation waits for the free, and only a turn for
+ * both. */
+static void jobs_wait_only_for_those_that_they_depend_on(void **state)
+{
+    struct fixture *fixture = *state;
+    struct long_job jobs[2];
+
+    for (int i = 0; i < 2; i++) {
+        jobs[i] = (struct long_job){{.run = long_run, .done = lanes_turn}, .fixture = fixture};
+        sem_init(&jobs[i].got_on, 0, 0);
+        sem_init(&jobs[i].may_end, 0, 0);
+        (i == 0 ? lanes_submit : lanes_submit_last)(fixture->lanes, &jobs[i].lane);
+        sem_wait(&jobs[i].got_on);
+    }
+    lanes_submit_turn(fixture->lanes, &fixture->jobs[0].lane);
+    lanes_submit_allocation(fixture->lanes, &fixture->jobs[1].lane, 1 << 20);
+    lanes_submit_allocation(fixture->lanes, &fixture->jobs[2].lane, 4096);
+    lanes_submit(fixture->lanes, &fixture->jobs[3].lane);
+    run_until_dones(fixture, 2);
+    assert_int_equal(lanes_health(fixture->lanes, LANE_REST).pending, 1);
+    sem_post(&jobs[1].may_end);
+    run_until_dones(fixture, 3);
+    assert_int_equal(lanes_pending(fixture->lanes), 2);
+    sem_post(&jobs[0].may_end);
+    lanes_close(fixture->lanes); /* runs the turn, which is still held back */
+    assert_int_equal(fixture->dones, 4);
+    uv_run(&fixture->loop, UV_RUN_NOWAIT);
+    assert_int_equal(lanes_new(&fixture->loop, 1, &fixture->lanes), 0);
+}
+
 struct segment_job {
     struct lane_job lane;
     struct fixture *fixture;
@@ -280,6 +318,8 @@ int main(void)
                                         teardown),
         cmocka_unit_test_setup_teardown(a_last_job_runs_though_the_lanes_close, setup, teardown),
         cmocka_unit_test_setup_teardown(lanes_run_sums_while_a_long_job_runs, setup, teardown),
+        cmocka_unit_test_setup_teardown(jobs_wait_only_for_those_that_they_depend_on, setup,
+                                        teardown),
         cmocka_unit_test_setup_teardown(lanes_tell_of_progress_within_a_job, setup, teardown),
         cmocka_unit_test_setup_teardown(a_large_segment_comes_and_goes_with_signs_of_progress,
                                         setup, teardown),

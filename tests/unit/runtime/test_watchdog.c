@@ -38,7 +38,7 @@ static void a_stuck_lane_stops_the_signs_until_it_gets_on(void **state)
     for (int list = 0; list < LANE_LISTS_N; list++) {
         struct lane_health lanes[LANE_LISTS_N] = {{0}};
         struct watchdog watchdog = {.interval_ns = 1000};
-        struct lane_health *stuck = &lanes[list], *busy = &lanes[1 - list];
+        struct lane_health *stuck = &lanes[list], *busy = &lanes[(list + 1) % LANE_LISTS_N];
 
         *stuck = (struct lane_health){.pending = 1, .steps = 7};
         *busy = (struct lane_health){.pending = 3, .steps = 20};
