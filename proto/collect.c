@@ -187,6 +187,13 @@ const char *collect_check_views(const Seqsync__Worker__Collect *message,
     return NULL;
 }
 
+uint64_t collect_all_reduce_count(const Seqsync__Worker__Collect *message)
+{
+    return message->kind == SEQSYNC__WORKER__COLLECT_KIND__COLLECT_ALL_REDUCE
+               ? view_elements(&message->from_views, 0)
+               : 0;
+}
+
 uint64_t collect_digest(const Seqsync__Worker__Collect *message, uint32_t rank)
 {
     const uint64_t head[] = {(uint64_t)message->kind, message->dtype, message->op, message->root};

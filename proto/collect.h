@@ -54,6 +54,9 @@ const char *collect_check_rank(const Seqsync__Worker__Collect *message, uint32_t
 const char *collect_check_views(const Seqsync__Worker__Collect *message,
                                 const ProtobufCBinaryData *views, uint64_t bytes);
 
+/* Of a checked ALL_REDUCE; 0 of any other. */
+uint64_t collect_all_reduce_count(const Seqsync__Worker__Collect *message);
+
 /* Of a checked message. */
 uint64_t collect_digest(const Seqsync__Worker__Collect *message, uint32_t rank);
 

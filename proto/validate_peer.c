@@ -1,3 +1,4 @@
+#include "proto/duration.h"
 #include "proto/frame.h"
 #include "proto/validate.h"
 
@@ -29,6 +30,10 @@ static const char *join_check(const Seqsync__Peer__Join *join)
 {
     if (!frame_name_ok(join->job)) {
         return "join: the job's name is none";
+    }
+    if (join->step_timeout_ms > DURATION_TIMEOUT_MS_MAX ||
+        join->join_timeout_ms > DURATION_TIMEOUT_MS_MAX) {
+        return "join: a timeout is out of its limits";
     }
     return join->world_size >= 1 && join->world_size <= SEQSYNC_RANKS_MAX &&
                    join->rank < join->world_size && join->nonfinite <= SEQSYNC_NONFINITE_PASS
@@ -117,6 +122,9 @@ static const char *entry_check(const Seqsync__Peer__Entry *entry)
             entry->job_formed->direct_nodes > WIRE_DIRECT_NODES_MAX ||
             entry->job_formed->bulk_stripes > WIRE_BULK_STRIPES_MAX) {
             return "job formed: name, ranks, policy, direct nodes or stripes is out of its limits";
+        }
+        if (entry->job_formed->step_timeout_ms > DURATION_TIMEOUT_MS_MAX) {
+            return "job formed: the step timeout is out of its limits";
         }
         for (size_t i = 0; i < entry->job_formed->n_rank_nodes; i++) {
             if (entry->job_formed->rank_nodes[i] >= SEQSYNC_NODES_MAX) {

@@ -41,12 +41,12 @@ int seqsync_buffer_create(struct seqsync_session *session, size_t bytes,
     if (r != 0) {
         return r;
     }
-    if (bytes == 0 || ret == NULL) {
-        return seqsync__fail(session, SEQSYNC_ERR_INVALID, "a buffer of 0 bytes, or for nobody");
+    if (bytes == 0 || bytes > INT64_MAX) {
+        return seqsync__fail(session, SEQSYNC_ERR_INVALID, "%s: bytes is %zu, not in 1 to %lld",
+                             __func__, bytes, (long long)INT64_MAX);
     }
-    if (bytes > INT64_MAX) {
-        return seqsync__fail(session, SEQSYNC_ERR_INVALID, "%zu bytes are more than memory holds",
-                             bytes);
+    if (ret == NULL) {
+        return seqsync__fail(session, SEQSYNC_ERR_INVALID, "%s: ret is NULL", __func__);
     }
     struct seqsync_buffer *buffer = calloc(1, sizeof(*buffer));
     if (buffer == NULL) {

@@ -5,10 +5,13 @@
  */
 #include "client/lib/collect.h"
 
+#include "client/lib/handle.h"
 #include "proto/view.h"
 
 #include <linux/futex.h>
+#include <stdarg.h>
 #include <stdatomic.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/syscall.h>
@@ -20,29 +23,42 @@
 
 /* ---- describing ---- */
 
-static const char *group_set(const struct seqsync_session *session,
-                             const struct seqsync_group *group, struct seqsync__collect *ret)
+static int group_set(struct seqsync__collect *collect, const struct seqsync_group *group)
 {
+    const struct seqsync_session *session = collect->session;
     const int32_t count = group != NULL ? group->count : session->world_size;
+    int32_t least = 0;
     bool own = false;
 
-    if (group != NULL && (count < 1 || count > session->world_size || group->ranks == NULL)) {
-        return "a group of no ranks, or of more than there are";
+    if (count < 1 || count > session->world_size) {
+        return seqsync__collect_refuse(collect, "group.count is %d, not in 1 to %d", count,
+                                       session->world_size);
+    }
+    if (group != NULL && group->ranks == NULL) {
+        return seqsync__collect_refuse(collect, "group.ranks is NULL");
     }
     for (int32_t i = 0; i < count; i++) {
         const int32_t rank = group != NULL ? group->ranks[i] : i;
-        if (rank < 0 || rank >= session->world_size ||
-            (i > 0 && group != NULL && rank <= group->ranks[i - 1])) {
-            return "the ranks of a group are not ascending, or beyond the last one";
+        if (rank < 0 || rank >= session->world_size) {
+            return seqsync__collect_refuse(collect, "group.ranks[%d] is %d, not in 0 to %d", i,
+                                           rank, session->world_size - 1);
+        }
+        if (rank < least) {
+            return seqsync__collect_refuse(
+                collect, "group.ranks[%d] is %d after %d; the ranks must be ascending", i, rank,
+                least - 1);
         }
         if (rank == session->rank) {
             own = true;
-            ret->place = (uint32_t)i;
+            collect->place = (uint32_t)i;
         }
-        ret->group[rank / 8] |= (uint8_t)(1u << rank % 8);
+        collect->group[rank / 8] |= (uint8_t)(1u << rank % 8);
+        least = rank + 1;
     }
-    ret->member_count = (uint32_t)count;
-    return own ? NULL : "this rank is not in the group";
+    collect->member_count = (uint32_t)count;
+    return own ? 0
+               : seqsync__collect_refuse(collect, "this rank, %d, is not in the group",
+                                         session->rank);
 }
 
 static void collect_deinit(struct seqsync__collect *collect)
@@ -53,28 +69,35 @@ static void collect_deinit(struct seqsync__collect *collect)
     collect->to_views = NULL;
 }
 
-int seqsync__collect_refuse(struct seqsync__collect *collect, const char *why)
+int seqsync__collect_refuse(struct seqsync__collect *collect, const char *format, ...)
 {
+    char why[512];
+    va_list args;
+
+    va_start(args, format);
+    vsnprintf(why, sizeof(why), format, args);
+    va_end(args);
     collect_deinit(collect);
-    return seqsync__fail(collect->session, SEQSYNC_ERR_INVALID, "%s", why);
+    return seqsync__fail(collect->session, SEQSYNC_ERR_INVALID, "%s: %s", collect->call, why);
 }
 
-int seqsync__collect_init(struct seqsync__collect *collect, struct seqsync_session *session,
-                          const struct seqsync_group *group)
+int seqsync__collect_init(struct seqsync__collect *collect, const char *call,
+                          struct seqsync_session *session, const struct seqsync_group *group)
 {
     const int r = seqsync__check(session);
 
     if (r != 0) {
         return r;
     }
-    *collect = (struct seqsync__collect){
-        .session = session, .tag = session->collective_tag, .what = "all members of a collective"};
+    *collect = (struct seqsync__collect){.session = session,
+                                         .call = call,
+                                         .tag = session->collective_tag,
+                                         .what = "all members of a collective"};
     if (!session->registered) {
         return seqsync__fail_unregistered(session);
     }
-    const char *why = group_set(session, group, collect);
-    if (why != NULL) {
-        return seqsync__collect_refuse(collect, why);
+    if (group_set(collect, group) != 0) {
+        return SEQSYNC_ERR_INVALID;
     }
     collect->from_views = calloc(collect->member_count, sizeof(*collect->from_views));
     collect->to_views = calloc(collect->member_count, sizeof(*collect->to_views));
@@ -88,6 +111,7 @@ int seqsync__collect_init(struct seqsync__collect *collect, struct seqsync_sessi
 /* ---- one side of it: what is read, or what is written ---- */
 
 struct side {
+    const char *name;           /* "from" or "to" */
     struct seqsync_view *views; /* [count]; offsets become those in the buffer */
     uint32_t count;
     uint64_t elements; /* of all views */
@@ -96,42 +120,57 @@ struct side {
     const struct seqsync_buffer *buffer; /* that it lies in; NULL = not in a shared one */
 };
 
-static const char *side_measure(struct side *side, bool written)
+static int view_refuse(struct seqsync__collect *collect, const struct side *side, uint32_t i,
+                       const char *why)
+{
+    const struct seqsync_view view = side->views[i];
+
+    return seqsync__collect_refuse(collect,
+                                   "%s_views[%u] has offset %lld, counts {%lld, %lld, %lld} and "
+                                   "strides {%lld, %lld, %lld}; %s",
+                                   side->name, i, (long long)view.offset, (long long)view.count[0],
+                                   (long long)view.count[1], (long long)view.count[2],
+                                   (long long)view.stride[0], (long long)view.stride[1],
+                                   (long long)view.stride[2], why);
+}
+
+static int side_measure(struct seqsync__collect *collect, struct side *side, bool written)
 {
     side->first = UINT64_MAX;
     for (uint32_t i = 0; i < side->count; i++) {
         const struct seqsync_view *view = &side->views[i];
         uint64_t count, end;
-        if (!view_measure(view, &count, &end)) {
-            return "a view or a count is negative, or larger than memory can be";
+        if (!view_measure(view, &count, &end) || end > (uint64_t)INT64_MAX / 8) {
+            return view_refuse(collect, side, i,
+                               "none may be negative, and the view must end below element 2^60");
         }
         if (written && !view_is_distinct(view)) {
-            return "a view that is written to names an element twice";
+            return view_refuse(collect, side, i,
+                               "a view that is written to must not name an element twice");
         }
         if (count > 0) {
             side->first =
                 (uint64_t)view->offset < side->first ? (uint64_t)view->offset : side->first;
             side->end = end > side->end ? end : side->end;
         }
-        if (__builtin_add_overflow(side->elements, count, &side->elements)) {
-            return "views of more elements than memory can hold";
+        side->elements += count;
+        if (side->elements > COLLECT_ELEMENTS_MAX) {
+            return seqsync__collect_refuse(collect, "%s has %llu elements or more, not 0 to %llu",
+                                           side->name, (unsigned long long)side->elements,
+                                           (unsigned long long)COLLECT_ELEMENTS_MAX);
         }
     }
-    if (side->end > (uint64_t)INT64_MAX / 8) {
-        return "views of more elements than memory can hold";
-    }
-    return side->elements > COLLECT_ELEMENTS_MAX
-               ? "views of more elements than a collective can have"
-               : NULL;
+    return 0;
 }
 
 /*
  * Whether @memory is in a shared buffer of the session, as whole elements: offsets become those in
  * there. Or an error: it begins in one and does not end there.
  */
-static int side_find(struct seqsync_session *session, struct side *side, const void *memory,
+static int side_find(const struct seqsync__collect *collect, struct side *side, const void *memory,
                      size_t element_bytes, bool *ret_found)
 {
+    struct seqsync_session *session = collect->session;
     const uintptr_t at = (uintptr_t)memory;
     const struct seqsync_buffer *buffer = session->buffers;
 
@@ -145,8 +184,11 @@ static int side_find(struct seqsync_session *session, struct side *side, const v
     }
     const uintptr_t first = at - (uintptr_t)buffer->map.data;
     if (side->end > (buffer->bytes - first) / element_bytes) {
-        return seqsync__fail(session, SEQSYNC_ERR_INVALID,
-                             "a view reaches beyond the end of its shared buffer");
+        return seqsync__fail(
+            session, SEQSYNC_ERR_INVALID,
+            "%s: %s spans %llu elements, but only %zu lie before the end of its shared buffer",
+            collect->call, side->name, (unsigned long long)side->end,
+            (buffer->bytes - first) / element_bytes);
     }
     if (first % element_bytes != 0) {
         return 0; /* it can be copied, but not be named */
@@ -233,7 +275,7 @@ static int begin_from(const struct seqsync__collect *collect, struct seqsync__sl
     if (side->elements == 0) {
         return 0;
     }
-    r = side_find(collect->session, side, collect->from, element_bytes, &found);
+    r = side_find(collect, side, collect->from, element_bytes, &found);
     if (r != 0 || found) {
         return r;
     }
@@ -266,7 +308,7 @@ static int begin_to(const struct seqsync__collect *collect, struct seqsync__slot
         side->buffer = slot->result;
         return r;
     }
-    r = side_find(collect->session, side, collect->to, element_bytes, &found);
+    r = side_find(collect, side, collect->to, element_bytes, &found);
     if (r != 0 || found) {
         return r;
     }
@@ -350,9 +392,10 @@ static int begin_distinct(const struct seqsync__collect *collect, const struct s
     if (r != 0) {
         return seqsync__fail(collect->session, r, "out of memory");
     }
-    return overlap ? seqsync__fail(collect->session, SEQSYNC_ERR_INVALID,
-                                   "the views of two members that are written to have an element "
-                                   "in common: is an offset missing?")
+    return overlap ? seqsync__fail(
+                         collect->session, SEQSYNC_ERR_INVALID,
+                         "%s: two of to_views have an element in common: is an offset missing?",
+                         collect->call)
                    : 0;
 }
 
@@ -387,7 +430,11 @@ static int begin_apart(const struct seqsync__collect *collect, const struct side
     const bool overlap = side_mark(from, first, marks, /* look= */ true);
     free(marks);
     return overlap ? seqsync__fail(collect->session, SEQSYNC_ERR_INVALID,
-                                   "what is read and what is written overlap")
+                                   "%s: from and to overlap: they span elements %llu to %llu and "
+                                   "%llu to %llu of one shared buffer",
+                                   collect->call, (unsigned long long)from->first,
+                                   (unsigned long long)from->end - 1, (unsigned long long)to->first,
+                                   (unsigned long long)to->end - 1)
                    : 0;
 }
 
@@ -398,7 +445,6 @@ static int begin_send(struct seqsync__collect *collect, struct seqsync__slot *sl
     Seqsync__Worker__Collect body = SEQSYNC__WORKER__COLLECT__INIT;
     struct seqsync_session *session = collect->session;
 
-    slot->number = ++session->collective_number;
     body.slot = (uint32_t)(slot - session->collectives);
     body.number = slot->number;
     body.kind = collect->kind;
@@ -406,6 +452,7 @@ static int begin_send(struct seqsync__collect *collect, struct seqsync__slot *sl
     body.op = collect->op;
     body.root = collect->root;
     body.tag = collect->tag;
+    body.blocking = collect->blocking;
     body.group =
         (ProtobufCBinaryData){.len = ((size_t)session->world_size + 7) / 8, .data = collect->group};
     body.from = from->buffer != NULL ? from->buffer->id : 0;
@@ -419,56 +466,92 @@ static int begin_send(struct seqsync__collect *collect, struct seqsync__slot *sl
     return seqsync__send(session, &message);
 }
 
-static const char *begin_check(const struct seqsync__collect *collect, struct side *from,
-                               struct side *to)
+int seqsync__type_check(struct seqsync_session *session, const char *call, uint32_t dtype,
+                        bool reduces, uint32_t op)
+{
+    if (seqsync_dtype_bytes(dtype) == 0) {
+        return seqsync__fail(session, SEQSYNC_ERR_INVALID,
+                             "%s: dtype is %d, not in %d to %d (enum seqsync_dtype)", call,
+                             (int)dtype, SEQSYNC_F32, SEQSYNC_I16);
+    }
+    if (reduces && (op < SEQSYNC_SUM || op > SEQSYNC_BXOR)) {
+        return seqsync__fail(session, SEQSYNC_ERR_INVALID,
+                             "%s: op is %d, not in %d to %d (enum seqsync_op)", call, (int)op,
+                             SEQSYNC_SUM, SEQSYNC_BXOR);
+    }
+    const char *why = reduces ? collect_check_op(dtype, op) : NULL;
+    return why == NULL
+               ? 0
+               : seqsync__fail(session, SEQSYNC_ERR_INVALID, "%s: op is %u and dtype is %u, but %s",
+                               call, op, dtype, why);
+}
+
+static int begin_check(struct seqsync__collect *collect, struct side *from, struct side *to)
 {
     const bool barrier = collect->kind == SEQSYNC__WORKER__COLLECT_KIND__COLLECT_BARRIER;
-    const char *why = side_measure(from, false);
+    const bool broadcast = collect->kind == SEQSYNC__WORKER__COLLECT_KIND__COLLECT_BROADCAST;
+    int r = side_measure(collect, from, false);
 
-    why = why != NULL ? why : side_measure(to, true);
-    if (why != NULL) {
-        return why;
+    r = r != 0 ? r : side_measure(collect, to, true);
+    if (r == 0 && !barrier) {
+        r = seqsync__type_check(collect->session, collect->call, collect->dtype,
+                                collect_reduces(collect->kind), collect->op);
     }
-    if (!barrier && seqsync_dtype_bytes(collect->dtype) == 0) {
-        return "no such type";
+    if (r != 0) {
+        return r;
     }
-    why = collect_reduces(collect->kind) ? collect_check_op(collect->dtype, collect->op) : NULL;
-    if (why != NULL) {
-        return why;
-    }
-    if ((from->elements > 0 && collect->from == NULL) ||
-        (to->elements > 0 && collect->to == NULL && collect->must_have_to)) {
-        return "elements are counted, but their memory is not given";
+    const struct side *absent = from->elements > 0 && collect->from == NULL ? from
+                                : to->elements > 0 && collect->to == NULL && collect->must_have_to
+                                    ? to
+                                    : NULL;
+    if (absent != NULL) {
+        return seqsync__collect_refuse(
+            collect, "%s is NULL, but the number of its elements is %llu",
+            broadcast ? "data" : absent->name, (unsigned long long)absent->elements);
     }
     if (from->count > 0 && to->count > 0) {
         uint64_t given = 0, taken = 0, end;
         (void)view_measure(&from->views[from->count > 1 ? collect->place : 0], &given, &end);
         (void)view_measure(&to->views[to->count > 1 ? collect->place : 0], &taken, &end);
         if (given != taken) {
-            return "this rank gives itself another number of elements than it takes";
+            return seqsync__collect_refuse(collect,
+                                           "from_views[%u] has %llu elements and to_views[%u] has "
+                                           "%llu, but this rank must take what it gives itself",
+                                           collect->place, (unsigned long long)given,
+                                           collect->place, (unsigned long long)taken);
         }
     }
-    return NULL;
+    return 0;
 }
 
 int seqsync__collect_begin(struct seqsync__collect *collect, struct seqsync_collective **ret)
 {
-    struct side from = {.views = collect->from_views, .count = collect->from_count};
-    struct side to = {.views = collect->to_views, .count = collect->to_count};
-    const char *why = begin_check(collect, &from, &to);
+    struct side from = {.name = "from", .views = collect->from_views, .count = collect->from_count};
+    struct side to = {.name = "to", .views = collect->to_views, .count = collect->to_count};
+    int r = begin_check(collect, &from, &to);
 
-    if (why != NULL || ret == NULL) {
-        return seqsync__collect_refuse(collect, why != NULL ? why : "nobody to wait for it");
+    if (r != 0) {
+        collect_deinit(collect);
+        return r;
+    }
+    if (ret == NULL) {
+        return seqsync__collect_refuse(collect, "ret is NULL");
     }
     struct seqsync__slot *slot = slot_take(collect->session, collect->pool);
     if (slot == NULL) {
-        return seqsync__collect_refuse(collect,
-                                       collect->pool == SEQSYNC__POOL_TRANSFERS
-                                           ? "SEQSYNC_TRANSFERS_MAX are under way: wait for one"
-                                           : "SEQSYNC_COLLECTIVES_MAX are under way: wait for one");
+        const bool transfer = collect->pool == SEQSYNC__POOL_TRANSFERS;
+        return seqsync__collect_refuse(collect, "%d (%s) are under way: wait for one",
+                                       transfer ? SEQSYNC_TRANSFERS_MAX : SEQSYNC_COLLECTIVES_MAX,
+                                       transfer ? "SEQSYNC_TRANSFERS_MAX"
+                                                : "SEQSYNC_COLLECTIVES_MAX");
     }
     slot->what = collect->what;
-    int r = begin_distinct(collect, &to);
+    slot->number = ++collect->session->collective_number;
+    struct seqsync_collective *handle = NULL;
+    r = seqsync__handle_make(slot, slot->number, &handle);
+    if (r == 0) {
+        r = begin_distinct(collect, &to);
+    }
     if (r == 0) {
         r = begin_from(collect, slot, &from);
     }
@@ -485,7 +568,7 @@ int seqsync__collect_begin(struct seqsync__collect *collect, struct seqsync_coll
         seqsync_buffer_free(slot->result);
         slot_release(slot);
     } else {
-        *ret = (struct seqsync_collective *)slot;
+        *ret = handle;
     }
     collect_deinit(collect);
     return r;
@@ -496,6 +579,7 @@ int seqsync__collect_run(struct seqsync__collect *collect)
     struct seqsync_collective *collective;
 
     collect->must_have_to = true;
+    collect->blocking = true;
     const int r = seqsync__collect_begin(collect, &collective);
     return r != 0 ? r : seqsync_collective_wait(collective, NULL);
 }
@@ -511,13 +595,13 @@ static const void *slot_word(const struct seqsync__slot *slot)
                 (size_t)(slot - session->collectives));
 }
 
-int seqsync_collective_test(const struct seqsync_collective *handle)
+int seqsync_collective_test(const struct seqsync_collective *collective)
 {
-    const struct seqsync__slot *collective = (const struct seqsync__slot *)handle;
-    const struct seqsync_session *session = collective->session;
+    struct seqsync_session *session;
+    const struct seqsync__slot *slot = seqsync__handle_find(collective, &session);
 
-    return seqsync__word_is(slot_word(collective), collective->number) || session->failed != 0 ||
-                   seqsync__job_state(session) != 0
+    return slot == NULL || seqsync__word_is(slot_word(slot), slot->number) ||
+                   session->failed != 0 || seqsync__job_state(session) != 0
                ? 1
                : 0;
 }
@@ -544,42 +628,47 @@ int seqsync_collective_check(struct seqsync_session *session)
     return r != 0 ? r : seqsync__poll_failure(session, 0);
 }
 
-int seqsync_collective_wait(struct seqsync_collective *handle, struct seqsync_buffer **ret_buffer)
+int seqsync_collective_wait(struct seqsync_collective *collective,
+                            struct seqsync_buffer **ret_buffer)
 {
-    struct seqsync__slot *collective = (struct seqsync__slot *)handle;
+    struct seqsync_session *session;
+    struct seqsync__slot *slot = seqsync__handle_find(collective, &session);
 
-    if (collective == NULL || !collective->used) {
-        return SEQSYNC_ERR_INVALID;
+    if (slot == NULL) {
+        return session == NULL || session->failed != 0
+                   ? SEQSYNC_ERR_INVALID
+                   : seqsync__fail(
+                         session, SEQSYNC_ERR_INVALID,
+                         "seqsync_collective_wait: collective has been waited for already");
     }
-    struct seqsync_session *session = collective->session;
     int r = seqsync__check(session);
 
     if (r == 0) {
-        r = seqsync__wait_word(session, SEQSYNC__WAIT_OTHER, slot_word(collective),
-                               collective->number, "%s", collective->what);
+        r = seqsync__wait_word(session, SEQSYNC__WAIT_OTHER, slot_word(slot), slot->number, "%s",
+                               slot->what);
     }
-    const struct seqsync_buffer *packed = collective->staging[collective->to_in_place ? 0 : 1];
-    for (uint32_t i = 0; r == 0 && collective->to_views != NULL && i < collective->to_count; i++) {
-        view_copy(collective->to, &collective->to_views[i], packed->map.data,
-                  &collective->packed_views[i], collective->element_bytes, 0,
-                  (uint64_t)collective->packed_views[i].count[2]);
+    const struct seqsync_buffer *packed = slot->staging[slot->to_in_place ? 0 : 1];
+    for (uint32_t i = 0; r == 0 && slot->to_views != NULL && i < slot->to_count; i++) {
+        view_copy(slot->to, &slot->to_views[i], packed->map.data, &slot->packed_views[i],
+                  slot->element_bytes, 0, (uint64_t)slot->packed_views[i].count[2]);
     }
     if (ret_buffer != NULL) {
-        *ret_buffer = r == 0 ? collective->result : NULL;
+        *ret_buffer = r == 0 ? slot->result : NULL;
     }
     if (r != 0 || ret_buffer == NULL) {
-        seqsync_buffer_free(collective->result);
+        seqsync_buffer_free(slot->result);
     }
-    if (collective - session->collectives >= STAGING_SLOTS) {
-        collective->staging[0] = seqsync_buffer_free(collective->staging[0]);
-        collective->staging[1] = seqsync_buffer_free(collective->staging[1]);
+    if (slot - session->collectives >= STAGING_SLOTS) {
+        slot->staging[0] = seqsync_buffer_free(slot->staging[0]);
+        slot->staging[1] = seqsync_buffer_free(slot->staging[1]);
     }
-    slot_release(collective);
+    slot_release(slot);
     return r;
 }
 
 void seqsync__collect_close(struct seqsync_session *session)
 {
+    seqsync__handles_close(session);
     for (uint32_t i = 0; i < WIRE_COLLECT_SLOTS; i++) {
         slot_release(&session->collectives[i]);
     }

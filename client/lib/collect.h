@@ -23,6 +23,8 @@ enum seqsync__pool {
 /* Made by seqsync__collect_init(), given to seqsync__collect_begin() once, which frees it. */
 struct seqsync__collect {
     struct seqsync_session *session;
+    const char *call; /* the public function, for errors */
+    bool blocking;    /* the caller waits at once */
     Seqsync__Worker__CollectKind kind;
     uint32_t dtype;
     uint32_t op;
@@ -43,11 +45,19 @@ struct seqsync__collect {
 };
 
 /* 0 and an empty one; or an error, and nothing to free. */
-int seqsync__collect_init(struct seqsync__collect *collect, struct seqsync_session *session,
-                          const struct seqsync_group *group);
+int seqsync__collect_init(struct seqsync__collect *collect, const char *call,
+                          struct seqsync_session *session, const struct seqsync_group *group);
 
-/* Frees what was not begun; answers @status, with the static text @why, for the call. */
-int seqsync__collect_refuse(struct seqsync__collect *collect, const char *why);
+/* Frees what was not begun, and fails the call with INVALID. */
+int seqsync__collect_refuse(struct seqsync__collect *collect, const char *format, ...)
+    __attribute__((format(printf, 2, 3)));
+
+/* INVALID unless @dtype is a type and, if the call @reduces, @op an operation for it. */
+int seqsync__type_check(struct seqsync_session *session, const char *call, uint32_t dtype,
+                        bool reduces, uint32_t op);
+
+/* INVALID unless @bucket is registered. */
+int seqsync__bucket_check(struct seqsync_session *session, const char *call, uint32_t bucket);
 
 int seqsync__collect_begin(struct seqsync__collect *collect, struct seqsync_collective **ret);
 

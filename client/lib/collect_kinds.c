@@ -3,18 +3,34 @@
 
 #include <string.h>
 
-/* Ranges of @counts[n], one after another. False if they are negative or too many. */
-static bool ranges_of(struct seqsync_view *views, const int64_t *counts, uint32_t n)
+static int count_check(struct seqsync__collect *collect, int64_t count)
+{
+    return (uint64_t)count <= COLLECT_ELEMENTS_MAX
+               ? 0
+               : seqsync__collect_refuse(collect, "count is %lld, not in 0 to %llu",
+                                         (long long)count,
+                                         (unsigned long long)COLLECT_ELEMENTS_MAX);
+}
+
+/* Ranges of the members' @counts, one after another. */
+static int ranges_of(struct seqsync__collect *collect, struct seqsync_view *views,
+                     const int64_t *counts)
 {
     int64_t at = 0;
 
-    for (uint32_t i = 0; i < n; i++) {
-        views[i] = seqsync_view_range(at, counts[i]);
-        if (counts[i] < 0 || __builtin_add_overflow(at, counts[i], &at)) {
-            return false;
-        }
+    if (counts == NULL) {
+        return seqsync__collect_refuse(collect, "counts is NULL");
     }
-    return true;
+    for (uint32_t i = 0; i < collect->member_count; i++) {
+        if ((uint64_t)counts[i] > COLLECT_ELEMENTS_MAX) {
+            return seqsync__collect_refuse(collect, "counts[%u] is %lld, not in 0 to %llu", i,
+                                           (long long)counts[i],
+                                           (unsigned long long)COLLECT_ELEMENTS_MAX);
+        }
+        views[i] = seqsync_view_range(at, counts[i]);
+        at += counts[i];
+    }
+    return 0;
 }
 
 static int64_t view_count(const struct seqsync_view *view)
@@ -29,10 +45,7 @@ static int64_t view_count(const struct seqsync_view *view)
     return count;
 }
 
-static const char no_counts[] = "the counts of all members must be given, and none be negative";
-static const char no_views[] = "the views of all members must be given";
-
-/* ---- each fills in an initialised call: NULL, or what is wrong ---- */
+/* ---- each fills in an initialised call, or refuses it ---- */
 
 static void set_type(struct seqsync__collect *collect, Seqsync__Worker__CollectKind kind,
                      enum seqsync_dtype dtype, uint32_t op)
@@ -42,8 +55,8 @@ static void set_type(struct seqsync__collect *collect, Seqsync__Worker__CollectK
     collect->op = op;
 }
 
-static const char *all_reduce(struct seqsync__collect *collect, const void *from, void *to,
-                              int64_t count, enum seqsync_dtype dtype, enum seqsync_op op)
+static int all_reduce(struct seqsync__collect *collect, const void *from, void *to, int64_t count,
+                      enum seqsync_dtype dtype, enum seqsync_op op)
 {
     set_type(collect, SEQSYNC__WORKER__COLLECT_KIND__COLLECT_ALL_REDUCE, dtype, (uint32_t)op);
     collect->from = from;
@@ -52,54 +65,56 @@ static const char *all_reduce(struct seqsync__collect *collect, const void *from
     collect->to_views[0] = seqsync_view_range(0, count);
     collect->from_count = 1;
     collect->to_count = 1;
-    return NULL;
+    return count_check(collect, count);
 }
 
-static const char *reduce_scatter(struct seqsync__collect *collect, const void *from, void *to,
-                                  const int64_t *counts, enum seqsync_dtype dtype,
-                                  enum seqsync_op op)
+static int reduce_scatter(struct seqsync__collect *collect, const void *from, void *to,
+                          const int64_t *counts, enum seqsync_dtype dtype, enum seqsync_op op)
 {
     set_type(collect, SEQSYNC__WORKER__COLLECT_KIND__COLLECT_REDUCE_SCATTER, dtype, (uint32_t)op);
     collect->from = from;
     collect->to = to;
-    if (counts == NULL || !ranges_of(collect->from_views, counts, collect->member_count)) {
-        return no_counts;
+    if (ranges_of(collect, collect->from_views, counts) != 0) {
+        return SEQSYNC_ERR_INVALID;
     }
     collect->to_views[0] = seqsync_view_range(0, counts[collect->place]);
     collect->from_count = collect->member_count;
     collect->to_count = 1;
-    return NULL;
+    return 0;
 }
 
-static const char *all_gather(struct seqsync__collect *collect, const void *from, void *to,
-                              const int64_t *counts, const struct seqsync_view *to_views,
-                              enum seqsync_dtype dtype)
+static int all_gather(struct seqsync__collect *collect, const void *from, void *to,
+                      const int64_t *counts, const struct seqsync_view *to_views,
+                      enum seqsync_dtype dtype)
 {
     set_type(collect, SEQSYNC__WORKER__COLLECT_KIND__COLLECT_ALL_GATHER, dtype, 0);
     collect->from = from;
     collect->to = to;
-    if (counts == NULL || !ranges_of(collect->to_views, counts, collect->member_count)) {
-        return no_counts;
+    if (ranges_of(collect, collect->to_views, counts) != 0) {
+        return SEQSYNC_ERR_INVALID;
     }
     for (uint32_t i = 0; to_views != NULL && i < collect->member_count; i++) {
         collect->to_views[i] = to_views[i];
         if (view_count(&to_views[i]) != counts[i]) {
-            return "a view of an all-gather has another number of elements than its count";
+            return seqsync__collect_refuse(
+                collect, "to_views[%u] has %lld elements, but counts[%u] is %lld", i,
+                (long long)view_count(&to_views[i]), i, (long long)counts[i]);
         }
     }
     collect->from_views[0] = seqsync_view_range(0, counts[collect->place]);
     collect->from_count = 1;
     collect->to_count = collect->member_count;
-    return NULL;
+    return 0;
 }
 
-static const char *all_to_all(struct seqsync__collect *collect, const void *from,
-                              const struct seqsync_view *from_views, void *to,
-                              const struct seqsync_view *to_views, enum seqsync_dtype dtype)
+static int all_to_all(struct seqsync__collect *collect, const void *from,
+                      const struct seqsync_view *from_views, void *to,
+                      const struct seqsync_view *to_views, enum seqsync_dtype dtype)
 {
     set_type(collect, SEQSYNC__WORKER__COLLECT_KIND__COLLECT_ALL_TO_ALL, dtype, 0);
     if (from_views == NULL || to_views == NULL) {
-        return no_views;
+        return seqsync__collect_refuse(collect, "%s is NULL",
+                                       from_views == NULL ? "from_views" : "to_views");
     }
     collect->from = from;
     collect->to = to;
@@ -107,18 +122,21 @@ static const char *all_to_all(struct seqsync__collect *collect, const void *from
     collect->to_count = collect->member_count;
     memcpy(collect->from_views, from_views, collect->member_count * sizeof(*from_views));
     memcpy(collect->to_views, to_views, collect->member_count * sizeof(*to_views));
-    return NULL;
+    return 0;
 }
 
-static const char *broadcast(struct seqsync__collect *collect, int32_t root, void *data,
-                             int64_t count, enum seqsync_dtype dtype)
+static int broadcast(struct seqsync__collect *collect, int32_t root, void *data, int64_t count,
+                     enum seqsync_dtype dtype)
 {
     const bool is_root = root == collect->session->rank;
 
     set_type(collect, SEQSYNC__WORKER__COLLECT_KIND__COLLECT_BROADCAST, dtype, 0);
-    if (root < 0 || root >= collect->session->world_size ||
-        (collect->group[root / 8] >> root % 8 & 1) == 0) {
-        return "the root of a broadcast is not in the group";
+    if (root < 0 || root >= collect->session->world_size) {
+        return seqsync__collect_refuse(collect, "root is %d, not in 0 to %d", root,
+                                       collect->session->world_size - 1);
+    }
+    if ((collect->group[root / 8] >> root % 8 & 1) == 0) {
+        return seqsync__collect_refuse(collect, "root is %d, which is not in the group", root);
     }
     collect->root = (uint32_t)root;
     collect->must_have_to = true;
@@ -128,15 +146,14 @@ static const char *broadcast(struct seqsync__collect *collect, int32_t root, voi
     collect->to_count = is_root ? 0 : 1;
     collect->from_views[0] = seqsync_view_range(0, count);
     collect->to_views[0] = seqsync_view_range(0, count);
-    return NULL;
+    return count_check(collect, count);
 }
 
 /* ---- begin ---- */
 
-static int begin(struct seqsync__collect *collect, const char *why, struct seqsync_collective **ret)
+static int begin(struct seqsync__collect *collect, int refused, struct seqsync_collective **ret)
 {
-    return why != NULL ? seqsync__collect_refuse(collect, why)
-                       : seqsync__collect_begin(collect, ret);
+    return refused != 0 ? refused : seqsync__collect_begin(collect, ret);
 }
 
 int seqsync_all_reduce_begin(struct seqsync_session *session, const struct seqsync_group *group,
@@ -144,7 +161,7 @@ int seqsync_all_reduce_begin(struct seqsync_session *session, const struct seqsy
                              enum seqsync_op op, struct seqsync_collective **ret)
 {
     struct seqsync__collect collect;
-    const int r = seqsync__collect_init(&collect, session, group);
+    const int r = seqsync__collect_init(&collect, __func__, session, group);
 
     return r != 0 ? r : begin(&collect, all_reduce(&collect, from, to, count, dtype, op), ret);
 }
@@ -155,7 +172,7 @@ int seqsync_reduce_scatter_begin(struct seqsync_session *session, const struct s
                                  struct seqsync_collective **ret)
 {
     struct seqsync__collect collect;
-    const int r = seqsync__collect_init(&collect, session, group);
+    const int r = seqsync__collect_init(&collect, __func__, session, group);
 
     return r != 0 ? r : begin(&collect, reduce_scatter(&collect, from, to, counts, dtype, op), ret);
 }
@@ -166,7 +183,7 @@ int seqsync_all_gather_begin(struct seqsync_session *session, const struct seqsy
                              struct seqsync_collective **ret)
 {
     struct seqsync__collect collect;
-    const int r = seqsync__collect_init(&collect, session, group);
+    const int r = seqsync__collect_init(&collect, __func__, session, group);
 
     return r != 0 ? r
                   : begin(&collect, all_gather(&collect, from, to, counts, to_views, dtype), ret);
@@ -178,7 +195,7 @@ int seqsync_all_to_all_begin(struct seqsync_session *session, const struct seqsy
                              struct seqsync_collective **ret)
 {
     struct seqsync__collect collect;
-    const int r = seqsync__collect_init(&collect, session, group);
+    const int r = seqsync__collect_init(&collect, __func__, session, group);
 
     return r != 0
                ? r
@@ -190,7 +207,7 @@ int seqsync_broadcast_begin(struct seqsync_session *session, const struct seqsyn
                             struct seqsync_collective **ret)
 {
     struct seqsync__collect collect;
-    const int r = seqsync__collect_init(&collect, session, group);
+    const int r = seqsync__collect_init(&collect, __func__, session, group);
 
     return r != 0 ? r : begin(&collect, broadcast(&collect, root, data, count, dtype), ret);
 }
@@ -199,13 +216,13 @@ int seqsync_barrier_begin(struct seqsync_session *session, const struct seqsync_
                           struct seqsync_collective **ret)
 {
     struct seqsync__collect collect;
-    const int r = seqsync__collect_init(&collect, session, group);
+    const int r = seqsync__collect_init(&collect, __func__, session, group);
 
     if (r != 0) {
         return r;
     }
     collect.kind = SEQSYNC__WORKER__COLLECT_KIND__COLLECT_BARRIER;
-    return begin(&collect, NULL, ret);
+    return begin(&collect, 0, ret);
 }
 
 /* ---- tags, send and receive ---- */
@@ -249,7 +266,7 @@ static int transfer_begin(struct seqsync_session *session, bool sends, int32_t p
     }
     const int32_t pair[] = {own < peer ? own : peer, own < peer ? peer : own};
     const int32_t sender = sends ? own : peer;
-    r = seqsync__collect_init(&collect, session, &(struct seqsync_group){pair, 2});
+    r = seqsync__collect_init(&collect, call, session, &(struct seqsync_group){pair, 2});
     if (r != 0) {
         return r;
     }
@@ -274,9 +291,9 @@ int seqsync_receive_begin(struct seqsync_session *session, int32_t peer, uint64_
 
 /* ---- begin and wait ---- */
 
-static int run(struct seqsync__collect *collect, const char *why)
+static int run(struct seqsync__collect *collect, int refused)
 {
-    return why != NULL ? seqsync__collect_refuse(collect, why) : seqsync__collect_run(collect);
+    return refused != 0 ? refused : seqsync__collect_run(collect);
 }
 
 int seqsync_all_reduce_among(struct seqsync_session *session, const struct seqsync_group *group,
@@ -284,7 +301,7 @@ int seqsync_all_reduce_among(struct seqsync_session *session, const struct seqsy
                              enum seqsync_op op)
 {
     struct seqsync__collect collect;
-    const int r = seqsync__collect_init(&collect, session, group);
+    const int r = seqsync__collect_init(&collect, __func__, session, group);
 
     return r != 0 ? r : run(&collect, all_reduce(&collect, from, to, count, dtype, op));
 }
@@ -294,7 +311,7 @@ int seqsync_reduce_scatter(struct seqsync_session *session, const struct seqsync
                            enum seqsync_dtype dtype, enum seqsync_op op)
 {
     struct seqsync__collect collect;
-    const int r = seqsync__collect_init(&collect, session, group);
+    const int r = seqsync__collect_init(&collect, __func__, session, group);
 
     return r != 0 ? r : run(&collect, reduce_scatter(&collect, from, to, counts, dtype, op));
 }
@@ -304,7 +321,7 @@ int seqsync_all_gather(struct seqsync_session *session, const struct seqsync_gro
                        const struct seqsync_view *to_views, enum seqsync_dtype dtype)
 {
     struct seqsync__collect collect;
-    const int r = seqsync__collect_init(&collect, session, group);
+    const int r = seqsync__collect_init(&collect, __func__, session, group);
 
     return r != 0 ? r : run(&collect, all_gather(&collect, from, to, counts, to_views, dtype));
 }
@@ -314,7 +331,7 @@ int seqsync_all_to_all(struct seqsync_session *session, const struct seqsync_gro
                        const struct seqsync_view *to_views, enum seqsync_dtype dtype)
 {
     struct seqsync__collect collect;
-    const int r = seqsync__collect_init(&collect, session, group);
+    const int r = seqsync__collect_init(&collect, __func__, session, group);
 
     return r != 0 ? r : run(&collect, all_to_all(&collect, from, from_views, to, to_views, dtype));
 }
@@ -323,7 +340,7 @@ int seqsync_broadcast(struct seqsync_session *session, const struct seqsync_grou
                       int32_t root, void *data, int64_t count, enum seqsync_dtype dtype)
 {
     struct seqsync__collect collect;
-    const int r = seqsync__collect_init(&collect, session, group);
+    const int r = seqsync__collect_init(&collect, __func__, session, group);
 
     return r != 0 ? r : run(&collect, broadcast(&collect, root, data, count, dtype));
 }
@@ -332,7 +349,7 @@ int seqsync__broadcast_parameters(struct seqsync_session *session, int32_t root,
                                   size_t bytes, const char *what)
 {
     struct seqsync__collect collect;
-    const int r = seqsync__collect_init(&collect, session, NULL);
+    const int r = seqsync__collect_init(&collect, "the parameter broadcast", session, NULL);
 
     if (r != 0) {
         return r;
@@ -345,8 +362,12 @@ int seqsync__broadcast_parameters(struct seqsync_session *session, int32_t root,
 
 int seqsync_barrier_among(struct seqsync_session *session, const struct seqsync_group *group)
 {
-    struct seqsync_collective *collective;
-    const int r = seqsync_barrier_begin(session, group, &collective);
+    struct seqsync__collect collect;
+    const int r = seqsync__collect_init(&collect, __func__, session, group);
 
-    return r != 0 ? r : seqsync_collective_wait(collective, NULL);
+    if (r != 0) {
+        return r;
+    }
+    collect.kind = SEQSYNC__WORKER__COLLECT_KIND__COLLECT_BARRIER;
+    return run(&collect, 0);
 }

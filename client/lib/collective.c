@@ -108,22 +108,22 @@ int seqsync_all_reduce(struct seqsync_session *session, void *values, size_t cou
         return r;
     }
     const bool small_type = dtype >= SEQSYNC_F32 && dtype <= SEQSYNC_I64;
-    if (seqsync_dtype_bytes((uint32_t)dtype) == 0 || op < SEQSYNC_SUM || op > SEQSYNC_BXOR) {
-        return seqsync__fail(session, SEQSYNC_ERR_INVALID, "no such type or operation");
+    if (seqsync__type_check(session, __func__, (uint32_t)dtype, true, (uint32_t)op) != 0) {
+        return SEQSYNC_ERR_INVALID;
     }
-    if (count > INT64_MAX) {
-        return seqsync__fail(session, SEQSYNC_ERR_INVALID, "%zu values are more than memory holds",
-                             count);
+    if (count > COLLECT_ELEMENTS_MAX) {
+        return seqsync__fail(session, SEQSYNC_ERR_INVALID, "%s: count is %zu, not in 0 to %llu",
+                             __func__, count, (unsigned long long)COLLECT_ELEMENTS_MAX);
+    }
+    if (values == NULL && count > 0) {
+        return seqsync__fail(session, SEQSYNC_ERR_INVALID, "%s: values is NULL, but count is %zu",
+                             __func__, count);
     }
     if (!small_type || op > SEQSYNC_MAX || count > seqsync__small_bytes_max(session) / size) {
         return seqsync_all_reduce_among(session, NULL, values, values, (int64_t)count, dtype, op);
     }
     if (count == 0) {
         return seqsync_barrier(session);
-    }
-    if (values == NULL) {
-        return seqsync__fail(session, SEQSYNC_ERR_INVALID, "%zu values are counted, but not given",
-                             count);
     }
     return reduce_call(session, values, count * size, dtype, op);
 }

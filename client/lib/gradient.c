@@ -1,4 +1,4 @@
-#include "client/lib/session_private.h"
+#include "client/lib/collect.h"
 
 #include <string.h>
 
@@ -28,15 +28,26 @@ float *seqsync_gradient_buffer(struct seqsync_session *session, uint32_t bucket)
                                                                                           : NULL;
 }
 
-static int bucket_check(struct seqsync_step *step, uint32_t bucket)
+int seqsync__bucket_check(struct seqsync_session *session, const char *call, uint32_t bucket)
+{
+    const uint32_t count = session->schema.bucket_count;
+
+    if (count == 0) {
+        return seqsync__fail(session, SEQSYNC_ERR_INVALID,
+                             "%s: bucket is %u, but no bucket is registered", call, bucket);
+    }
+    return bucket < count
+               ? 0
+               : seqsync__fail(session, SEQSYNC_ERR_INVALID,
+                               "%s: bucket is %u, not one of the registered buckets, 0 to %u", call,
+                               bucket, count - 1);
+}
+
+static int bucket_check(struct seqsync_step *step, const char *call, uint32_t bucket)
 {
     const int r = seqsync__step_check(step);
 
-    if (r == 0 && bucket >= step->session->schema.bucket_count) {
-        return seqsync__fail(step->session, SEQSYNC_ERR_INVALID, "bucket %u was not registered",
-                             bucket);
-    }
-    return r;
+    return r != 0 ? r : seqsync__bucket_check(step->session, call, bucket);
 }
 
 int seqsync__send_ready(const struct seqsync_step *step, Seqsync__Worker__ReadyKind kind,
@@ -56,15 +67,16 @@ int seqsync__send_ready(const struct seqsync_step *step, Seqsync__Worker__ReadyK
 
 int seqsync_gradient_contribute(struct seqsync_step *step, uint32_t bucket, int64_t count)
 {
-    const int r = bucket_check(step, bucket);
+    const int r = bucket_check(step, __func__, bucket);
 
     if (r != 0) {
         return r;
     }
     struct seqsync_session *session = step->session;
     if (count < 0) {
-        return seqsync__fail(session, SEQSYNC_ERR_INVALID, "a negative count for bucket %u",
-                             bucket);
+        return seqsync__fail(session, SEQSYNC_ERR_INVALID,
+                             "%s: count is %lld for bucket %u; it must be 0 or more", __func__,
+                             (long long)count, bucket);
     }
     if (step->contributed[bucket]) {
         return seqsync__fail(session, SEQSYNC_ERR_DUPLICATE,
@@ -83,7 +95,7 @@ int seqsync_gradient_contribute(struct seqsync_step *step, uint32_t bucket, int6
 int seqsync_bucket_wait(struct seqsync_step *step, uint32_t bucket, const void **ret_result,
                         int64_t *ret_count)
 {
-    int r = bucket_check(step, bucket);
+    int r = bucket_check(step, __func__, bucket);
     int64_t count;
 
     r = r != 0 ? r : seqsync__results_check(step->session, ret_result, ret_result);
@@ -124,7 +136,7 @@ int seqsync_gradient_wait(struct seqsync_step *step, uint32_t bucket, const floa
                           int64_t *ret_count)
 {
     const void *result;
-    int r = bucket_check(step, bucket);
+    int r = bucket_check(step, __func__, bucket);
 
     r = r != 0 ? r : seqsync__results_check(step->session, ret_mean, ret_mean);
     if (r == 0 && arena_bucket_dtype(&step->session->buckets[bucket]) != SEQSYNC_F32) {

@@ -41,11 +41,16 @@ static int parameter_check(struct seqsync_session *session, int32_t root,
         return seqsync__fail(session, SEQSYNC_ERR_INVALID, "parameters travel between steps");
     }
     if (root < 0 || root >= session->world_size) {
-        return seqsync__fail(session, SEQSYNC_ERR_INVALID, "there is no rank %d", root);
+        return seqsync__fail(session, SEQSYNC_ERR_INVALID,
+                             "seqsync_parameter_pull: root is %d, not in 0 to %d", root,
+                             session->world_size - 1);
     }
     for (uint32_t b = 0; b < session->schema.bucket_count; b++) {
         if (values == NULL || values[b] == NULL) {
-            return seqsync__fail(session, SEQSYNC_ERR_INVALID, "no values for bucket %u", b);
+            return seqsync__fail(
+                session, SEQSYNC_ERR_INVALID,
+                "values%s is NULL for bucket %u; each of the %u buckets needs its parameters",
+                values == NULL ? "" : "[bucket]", b, session->schema.bucket_count);
         }
     }
     return 0;

@@ -1,4 +1,4 @@
-#include "client/lib/session_private.h"
+#include "client/lib/collect.h"
 
 #include <seqsync/collective.h>
 #include <string.h>
@@ -24,17 +24,25 @@ static int read_share(struct seqsync_session *session, uint32_t bucket,
 
 int seqsync_residual_take(struct seqsync_session *session, uint32_t bucket, float *ret)
 {
-    struct seqsync_collective *sum;
     struct seqsync_buffer *buffer;
     int r = seqsync__check(session);
 
     if (r != 0) {
         return r;
     }
-    if (!session->registered || session->step.open || bucket >= session->schema.bucket_count ||
-        ret == NULL) {
+    if (!session->registered) {
+        return seqsync__fail_unregistered(session);
+    }
+    if (session->step.open) {
         return seqsync__fail(session, SEQSYNC_ERR_INVALID,
-                             "a residual is taken between steps, of a registered bucket");
+                             "%s: step %llu is open; call it between steps", __func__,
+                             (unsigned long long)session->step.number);
+    }
+    if (ret == NULL) {
+        return seqsync__fail(session, SEQSYNC_ERR_INVALID, "%s: ret is NULL", __func__);
+    }
+    if (seqsync__bucket_check(session, __func__, bucket) != 0) {
+        return SEQSYNC_ERR_INVALID;
     }
     const size_t elements = session->buckets[bucket].elements;
     if (session->buckets[bucket].wire != SEQSYNC_WIRE_INT8) {
@@ -48,11 +56,8 @@ int seqsync_residual_take(struct seqsync_session *session, uint32_t bucket, floa
     float *values = seqsync_buffer_data(buffer);
     r = read_share(session, bucket, buffer);
     if (r == 0) {
-        r = seqsync_all_reduce_begin(session, NULL, values, values, (int64_t)elements, SEQSYNC_F32,
-                                     SEQSYNC_SUM, &sum);
-    }
-    if (r == 0) {
-        r = seqsync_collective_wait(sum, NULL);
+        r = seqsync_all_reduce_among(session, NULL, values, values, (int64_t)elements, SEQSYNC_F32,
+                                     SEQSYNC_SUM);
     }
     if (r == 0) {
         memcpy(ret, values, elements * sizeof(*ret));

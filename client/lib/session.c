@@ -123,12 +123,17 @@ static int session_configure_numbers(struct seqsync_session *session,
                             "options.nonfinite is %u, not in 0 to 2 (enum seqsync_nonfinite)",
                             options->nonfinite);
     }
-    if (options->rank < -1 || options->world_size < 0 || session->rank >= session->world_size ||
-        session->world_size > SEQSYNC_RANKS_MAX) {
+    if (options->world_size < 0 || options->world_size > SEQSYNC_RANKS_MAX) {
+        return seqsync__end(session, SEQSYNC_ERR_INVALID,
+                            "options.world_size is %d, not in 0 to %d", options->world_size,
+                            SEQSYNC_RANKS_MAX);
+    }
+    if (options->rank < -1 || session->rank >= session->world_size) {
         return seqsync__end(
-            session, SEQSYNC_ERR_INVALID, "rank %d of %d is not possible (at most %d ranks)",
-            options->rank < -1 ? options->rank : session->rank,
-            options->world_size < 0 ? options->world_size : session->world_size, SEQSYNC_RANKS_MAX);
+            session, SEQSYNC_ERR_INVALID, "%s is %d, not in 0 to %d for a world size of %d",
+            own_rank || options->rank < -1 ? "options.rank" : "the environment's rank",
+            options->rank < -1 ? options->rank : session->rank, session->world_size - 1,
+            session->world_size);
     }
     return 0;
 }

@@ -30,6 +30,8 @@ static void join_out(const struct message_join *join, struct convert_out *ret)
     to->world_size = join->world_size;
     to->nonfinite = join->nonfinite;
     to->uid = join->uid;
+    to->step_timeout_ms = join->step_timeout_ms;
+    to->join_timeout_ms = join->join_timeout_ms;
     to->leave = join->leave;
     ret->message.body_case = SEQSYNC__PEER__PEER_MESSAGE__BODY_JOIN;
     ret->message.join = to;
@@ -91,6 +93,8 @@ static void collect_out(const struct message_collect *collect, struct convert_ou
     to->digest = collect->digest;
     to->balance = collect->balance;
     to->tag = collect->tag;
+    to->count = collect->count;
+    to->blocking = collect->blocking;
     memset(ret->group, 0, sizeof(ret->group));
     for (uint32_t rank = rank_set_next(&collect->group, 0); rank != RANK_SET_END;
          rank = rank_set_next(&collect->group, rank + 1)) {
@@ -168,6 +172,7 @@ static void formed_out(const struct entry *entry, struct convert_out *ret)
     to->name = text_out(entry->formed.name);
     to->nonfinite = entry->formed.nonfinite;
     to->uid = entry->formed.uid;
+    to->step_timeout_ms = entry->formed.step_timeout_ms;
     to->direct_nodes = entry->formed.direct_nodes;
     to->bulk_stripes = entry->formed.bulk_stripes;
     for (uint32_t rank = 0; rank < entry->formed.world_size; rank++) {
@@ -217,6 +222,8 @@ static void join_in(const Seqsync__Peer__Join *from, struct message_join *ret)
     ret->world_size = from->world_size;
     ret->nonfinite = from->nonfinite;
     ret->uid = from->uid;
+    ret->step_timeout_ms = from->step_timeout_ms;
+    ret->join_timeout_ms = from->join_timeout_ms;
     ret->leave = from->leave;
 }
 
@@ -227,6 +234,8 @@ static void collect_in(const Seqsync__Peer__Collect *from, struct message_collec
     ret->digest = from->digest;
     ret->balance = from->balance;
     ret->tag = from->tag;
+    ret->count = from->count;
+    ret->blocking = from->blocking;
     for (uint32_t rank = 0; rank < 8 * from->group.len; rank++) {
         if ((from->group.data[rank / 8] >> rank % 8 & 1) != 0) {
             rank_set_add(&ret->group, rank);
@@ -305,6 +314,7 @@ static bool formed_in(const Seqsync__Peer__JobFormed *from, uint32_t node_count,
     ret->generation = from->generation;
     ret->formed.nonfinite = from->nonfinite;
     ret->formed.uid = from->uid;
+    ret->formed.step_timeout_ms = from->step_timeout_ms;
     ret->formed.direct_nodes = from->direct_nodes;
     ret->formed.bulk_stripes = from->bulk_stripes;
     ret->formed.world_size = (uint32_t)from->n_rank_nodes;

@@ -9,9 +9,9 @@
 #include "daemon/job/planning/planning.h"
 #include "daemon/job/step/step.h"
 
+#include <assert.h>
 #include <seqsync/status.h>
 #include <stdio.h>
-#include <stdlib.h>
 #include <string.h>
 
 uint64_t driver_now(const struct driver *driver)
@@ -93,6 +93,21 @@ static void driver_take_job(struct driver *driver, const struct entry *entry)
 static void perform_propose(struct driver *driver, const struct entry *entry)
 {
     control_log_propose(&driver->log, entry);
+}
+
+static void perform_forming(struct driver *driver, const struct action *action)
+{
+    Seqsync__Worker__DaemonMessage message = SEQSYNC__WORKER__DAEMON_MESSAGE__INIT;
+    Seqsync__Worker__Forming forming = SEQSYNC__WORKER__FORMING__INIT;
+    struct driver_worker *worker = driver_worker_find(driver, action->forming.worker);
+
+    if (worker != NULL) {
+        forming.join_timeout_ms = action->forming.join_timeout_ms;
+        message.body_case = SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_FORMING;
+        message.forming = &forming;
+        /* It answers no request. If it is lost, the worker only gives up sooner. */
+        (void)worker_port_send(driver->worker_port, worker->handle, &message, NULL, 0);
+    }
 }
 
 static void perform_message(struct driver *driver, const struct action *action)
@@ -182,9 +197,9 @@ static void perform_collect_late(struct driver *driver, const struct action *act
     snprintf(text, sizeof(text), "%s still waits for %s in a collective %s began %g s ago",
              driver->names[driver->node], node == driver->node ? "its lanes" : driver->names[node],
              action->collect.of_step ? "of a step that" : "that all members",
-             (double)driver->config->step_ns / 1e9);
+             (double)action->collect.timeout_ns / 1e9);
     driver_break_job(driver, job->id, SEQSYNC_ERR_TIMEOUT, (int32_t)node, text,
-                     "check the link between the two nodes, or raise [timeouts] step");
+                     "check the link between the two nodes, or " FAIL_RAISE_STEP);
 }
 
 static bool job_ended_well(const struct driver *driver, uint64_t id)
@@ -232,6 +247,9 @@ static void perform(struct driver *driver, const struct action *action)
     switch (action->kind) {
     case ACTION_REPLY:
         driver_worker_reply(driver, action);
+        return;
+    case ACTION_FORMING:
+        perform_forming(driver, action);
         return;
     case ACTION_CLOSE:
         driver_worker_drop(driver, action->close.worker);
@@ -311,19 +329,48 @@ static const char *event_text(const struct event *event)
     }
 }
 
+static struct driver_pending *pending_at(struct driver *driver, uint32_t i)
+{
+    return &driver->pending[(driver->pending_first + i) % DRIVER_PENDING_MAX];
+}
+
+/* Whether the event is an answer of a job. All of these begin with the job's number. */
+static bool event_is_of_job(const struct event *event)
+{
+    return event->kind >= EVENT_ADMITTED;
+}
+
+static bool failure_is_pending(struct driver *driver, uint64_t job)
+{
+    for (uint32_t i = 0; i < driver->pending_count; i++) {
+        const struct event *event = &pending_at(driver, i)->event;
+        if (event->kind == EVENT_JOB_BROKEN && event->broken.job == job) {
+            return true;
+        }
+    }
+    return false;
+}
+
 /* Copies an event with what it borrows. Only kinds that arise while actions are performed come
  * here. */
 static void driver_queue(struct driver *driver, const struct event *event)
 {
-    struct driver_pending *pending = malloc(sizeof(*pending));
+    const bool crowds = driver->pending_count >= DRIVER_PENDING_MANY && event_is_of_job(event);
 
-    if (pending == NULL) {
-        log_msg(LOG_LEVEL_ERROR,
-                "out of memory in the event queue; stopping rather than losing an event");
-        abort();
+    if (crowds && failure_is_pending(driver, event->broken.job)) {
+        return;
     }
-    pending->next = NULL;
+    assert(driver->pending_count < DRIVER_PENDING_MAX);
+    struct driver_pending *pending = pending_at(driver, driver->pending_count++);
     pending->event = *event;
+    if (crowds && event->kind != EVENT_JOB_BROKEN) {
+        pending->event.kind = EVENT_JOB_BROKEN;
+        pending->event.broken.end = (struct job_end){.code = SEQSYNC_ERR_NO_CAPACITY,
+                                                     .rank = -1,
+                                                     .node = (int32_t)driver->node,
+                                                     .text = "the daemon's event queue is full",
+                                                     .hint = "start the job again"};
+    }
     const char *text = event_text(event);
     if (text != NULL) {
         snprintf(pending->text, sizeof(pending->text), "%s", text);
@@ -337,8 +384,6 @@ static void driver_queue(struct driver *driver, const struct event *event)
         pending->entry = *event->entry;
         pending->event.entry = &pending->entry;
     }
-    *driver->pending_tail = pending;
-    driver->pending_tail = &pending->next;
 }
 
 static void driver_step(struct driver *driver, const struct event *event)
@@ -362,15 +407,12 @@ void driver_feed(struct driver *driver, const struct event *event)
     }
     driver->performing = true;
     driver_step(driver, event);
-    while (driver->pending != NULL) {
-        struct driver_pending *pending = driver->pending;
-        driver->pending = pending->next;
-        if (driver->pending == NULL) {
-            driver->pending_tail = &driver->pending;
-        }
-        driver_step(driver, &pending->event);
-        free(pending);
+    while (driver->pending_count > 0) {
+        driver_step(driver, &pending_at(driver, 0)->event);
+        driver->pending_first = (driver->pending_first + 1) % DRIVER_PENDING_MAX;
+        driver->pending_count--;
     }
+    driver->pending_first = 0; /* most of the ring's pages are never touched */
     driver->performing = false;
     driver_arm_timer(driver);
 }

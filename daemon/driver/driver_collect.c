@@ -120,5 +120,7 @@ void driver_collect(struct driver *driver, struct driver_worker *worker,
                                             .digest = collect_digest(message, worker->rank),
                                             .balance = collect_balance(message, worker->rank),
                                             .tag = message->tag,
+                                            .count = collect_all_reduce_count(message),
+                                            .blocking = message->blocking,
                                             .group = &group}});
 }

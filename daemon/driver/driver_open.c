@@ -23,6 +23,7 @@ static int driver_open_engine(struct driver *driver)
                                          .node_names = driver->names,
                                          .join_timeout_ns = config->join_ns,
                                          .step_timeout_ns = config->step_ns,
+                                         .job_timeout_max_ns = config->job_max_ns,
                                          .peer_silence_ns = config->peer_silence_ns,
                                          .ping_interval_ns = config->ping_ns,
                                          .direct_nodes = (uint32_t)config->direct_nodes,
@@ -201,7 +202,6 @@ int driver_new(uv_loop_t *loop, void *zmq, const struct config *config, int list
     }
     driver->loop = loop;
     driver->config = config;
-    driver->pending_tail = &driver->pending;
     driver->started_ns = uv_hrtime();
     driver->incarnation = random_incarnation();
     driver->node = config->node;
@@ -251,11 +251,6 @@ void driver_free(struct driver *driver)
     lanes_close(driver->lanes);
     bulk_free(driver->bulk);
     driver_worker_close(driver);
-    while (driver->pending != NULL) {
-        struct driver_pending *pending = driver->pending;
-        driver->pending = pending->next;
-        free(pending);
-    }
     engine_free(driver->engine);
     driver_admin_close(driver);
     quota_deinit(&driver->quota); /* whatever a worker was lent has been given back */

@@ -51,9 +51,17 @@ struct driver_worker {
     bool residual_pending; /* one is being read */
 };
 
+/*
+ * Events that arise while actions are performed wait in a ring, so that none is lost for lack of
+ * memory. Beyond DRIVER_PENDING_MANY, an event of a job is replaced by one failure of that job. The
+ * rest has room for these, for the loss of every worker and peer, and for every job's two entries.
+ */
+#define DRIVER_PENDING_MANY 1024
+#define DRIVER_PENDING_MAX                                                                         \
+    (DRIVER_PENDING_MANY + DRIVER_WORKERS_MAX + SEQSYNC_NODES_MAX + 4 * DRIVER_JOBS_MAX)
+
 /* An event that waits for its turn, with what it points to. */
 struct driver_pending {
-    struct driver_pending *next;
     struct event event;
     struct entry entry;          /* EVENT_COMMITTED */
     char text[MESSAGE_TEXT_MAX]; /* texts */
@@ -90,8 +98,9 @@ struct driver {
     struct job *jobs[DRIVER_JOBS_MAX];
     struct driver_worker workers[DRIVER_WORKERS_MAX]; /* by WORKER_PORT_SLOT(handle) */
     uint32_t worker_count;
-    struct driver_pending *pending; /* oldest first */
-    struct driver_pending **pending_tail;
+    struct driver_pending pending[DRIVER_PENDING_MAX];
+    uint32_t pending_first;
+    uint32_t pending_count;
     bool performing;
     bool closing;
     uint64_t drain_until_ns; /* closing: what is waited for has until then */

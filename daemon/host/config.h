@@ -78,6 +78,7 @@ struct config {
     /* [timeouts] */
     uint64_t join_ns;
     uint64_t step_ns;
+    uint64_t job_max_ns;
     uint64_t peer_silence_ns;
     uint64_t ping_ns;
     uint64_t handshake_ns;

@@ -38,6 +38,8 @@ const struct config_key config_keys[] = {
      CONFIG_WORKERS_MAX},
     {"timeouts", "join", CONFIG_KIND_DURATION, false, AT(join_ns), 100 * MS, 24 * 3600 * SECOND},
     {"timeouts", "step", CONFIG_KIND_DURATION, false, AT(step_ns), 100 * MS, 24 * 3600 * SECOND},
+    {"timeouts", "job-max", CONFIG_KIND_DURATION, false, AT(job_max_ns), 100 * MS,
+     24 * 3600 * SECOND},
     {"timeouts", "peer-silence", CONFIG_KIND_DURATION, false, AT(peer_silence_ns), 100 * MS,
      3600 * SECOND},
     {"timeouts", "ping", CONFIG_KIND_DURATION, false, AT(ping_ns), 10 * MS, 3600 * SECOND},

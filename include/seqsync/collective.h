@@ -9,7 +9,7 @@
  * group is the k-th that every other member begins over the same group; collectives over different
  * groups may come in different orders on different ranks. Members that differ in what they call, in
  * type, operation, root or counts, end the job with INVALID and a text that names them; who does
- * not come is named at the daemon's deadline ([timeouts] step), a member that dies at once.
+ * not come is named at the job's step timeout (session.h), a member that dies at once.
  *
  * Reductions take the ranks in ascending order: equal bits on all ranks and on every repetition.
  * f32 is accumulated in f64, bf16 and f16 in f32, and rounded once; f64 is plain; integers are
@@ -38,7 +38,7 @@
  * Between nodes data go in pieces, through memory of the daemons that is charged to the user like
  * buffers: for each collective under way at most 12 MiB on each of two nodes, 68 MiB on each of
  * many. For want of it the job ends with NO_CAPACITY. Once all members have begun, the data must
- * have come within [timeouts] step.
+ * have come within the step timeout.
  *
  * Errors are those of every collective call (session.h), and INVALID; a wrong argument that shows
  * by itself changes nothing. NO_CAPACITY and NO_MEMORY, for want of a buffer to copy through, are
@@ -94,13 +94,14 @@ struct seqsync_collective;
  * Returns when the result is there and the source may be written again; @collective is gone then,
  * also on failure. @ret_buffer: NULL, unless begin was given no destination: then the result, from
  * its first element on, which the caller frees; NULL there if it has no elements. INVALID: it has
- * been waited for already.
+ * been waited for already, or its session is closed; that affects no other collective.
  */
 int seqsync_collective_wait(struct seqsync_collective *collective,
                             struct seqsync_buffer **ret_buffer);
 
-/* 1 if the wait would not block, also because the job has ended, 0 if it might. Looks at memory
- * only, in which nothing tells that the daemon was killed: so wait at some time, whatever it says.
+/* 1 if the wait would not block, also because the job has ended or @collective has been waited for;
+ * 0 if it might. Looks at memory only, in which nothing tells that the daemon was killed: so wait
+ * at some time, whatever it says.
  */
 int seqsync_collective_test(const struct seqsync_collective *collective);
 
@@ -126,8 +127,7 @@ int seqsync_collective_tag(struct seqsync_session *session, uint64_t tag);
 
 /*
  * All-reduce over all ranks, in place, and the quick way for few bytes. INVALID: ranks differ in
- * count, type or operation (the text names them). If what they call goes different ways, see below,
- * they wait for each other until the deadline: TIMEOUT.
+ * count, type or operation; the text names them and their counts, whichever way their calls go.
  *
  * If all ranks of the job are on one node, up to SEQSYNC_ALL_REDUCE_BYTES_MAX bytes of f32, f64 and
  * i64 are reduced in shared memory, without the daemon, in microseconds. The daemon is asked if

@@ -12,3 +12,5 @@ target_compile_definitions(test_seqsyncd PRIVATE SOURCE_FOLDER="${CMAKE_SOURCE_D
 foreach(name test_seqctl test_seqctl_run test_seqsyncd)
     add_dependencies(${name} scenario_worker seqsyncd seqctl)
 endforeach()
+seqsync_program(pause_worker SOURCES ${here}/pause_worker.c LINK seqsync)
+add_dependencies(test_seqctl_run pause_worker)

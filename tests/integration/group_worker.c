@@ -795,28 +795,29 @@ static void misuse(void)
     int64_t counts[RANKS_MAX] = {-1};
     float *x = (float *)(void *)from_memory;
 
-    refused(seqsync_barrier_among(session, &(struct seqsync_group){twice, 2}), "not ascending");
-    refused(seqsync_barrier_among(session, &(struct seqsync_group){beyond, 2}), "beyond the last");
-    refused(seqsync_barrier_among(session, &(struct seqsync_group){falling, 2}), "not ascending");
+    refused(seqsync_barrier_among(session, &(struct seqsync_group){twice, 2}), "must be ascending");
+    refused(seqsync_barrier_among(session, &(struct seqsync_group){beyond, 2}), "ranks[1] is 99");
+    refused(seqsync_barrier_among(session, &(struct seqsync_group){falling, 2}),
+            "must be ascending");
     refused(seqsync_barrier_among(session, &(struct seqsync_group){others, 1}), "not in the group");
-    refused(seqsync_barrier_among(session, &none), "no ranks");
+    refused(seqsync_barrier_among(session, &none), "group.count is 0");
     refused(seqsync_all_reduce_among(session, NULL, x, x, -1, SEQSYNC_F32, SEQSYNC_SUM),
-            "negative");
+            "count is -1");
     refused(seqsync_all_reduce_among(session, NULL, x, x, INT64_MAX, SEQSYNC_F32, SEQSYNC_SUM),
-            "memory");
+            "not in 0 to 68719476736");
     refused(seqsync_all_reduce_among(session, NULL, NULL, x, 1, SEQSYNC_F32, SEQSYNC_SUM),
-            "not given");
+            "is NULL");
     refused(seqsync_all_reduce_among(session, NULL, x, NULL, 1, SEQSYNC_F32, SEQSYNC_SUM),
-            "not given");
+            "is NULL");
     refused(seqsync_all_reduce_among(session, NULL, x, x, 1, (enum seqsync_dtype)99, SEQSYNC_SUM),
-            "no such type");
+            "dtype is 99");
     refused(seqsync_all_reduce_among(session, NULL, x, x, 1, SEQSYNC_F32, (enum seqsync_op)99),
-            "no such operation");
+            "op is 99");
     refused(seqsync_all_reduce_among(session, NULL, x, x + 1, 2, SEQSYNC_F32, SEQSYNC_SUM),
             "overlap");
     refused(seqsync_all_reduce_among(session, NULL, x, x, 2 * AREA / sizeof(*x) + 1, SEQSYNC_F32,
                                      SEQSYNC_SUM),
-            "beyond the end");
+            "end of its shared buffer");
     refused(seqsync_broadcast(session, NULL, ranks, x, 1, SEQSYNC_F32), "root");
     refused(seqsync_all_gather(session, NULL, x, to_memory, counts, NULL, SEQSYNC_F32), "counts");
     for (int32_t r = 0; r < ranks; r++) {
@@ -830,7 +831,7 @@ static void misuse(void)
     }
     if (ranks > 1) {
         refused(seqsync_all_to_all(session, NULL, x, views, to_memory, same, SEQSYNC_F32),
-                "of two members");
+                "two of to_views");
     }
     for (int32_t r = 0; r < ranks; r++) { /* in each other, and yet apart */
         same[r] = (struct seqsync_view){(1 << r) - 1, {1, 1, 4}, {0, 0, 2 << r}};
@@ -838,7 +839,7 @@ static void misuse(void)
     check(seqsync_all_to_all(session, NULL, x, views, to_memory, same, SEQSYNC_F32));
     views[rank] = (struct seqsync_view){0, {1, 1 << 20, 1 << 20}, {0, 0, 0}};
     refused(seqsync_all_to_all(session, NULL, x, views, to_memory, views, SEQSYNC_F32),
-            "more elements");
+            "elements or more");
     views[rank] = bad;
     refused(seqsync_all_to_all(session, NULL, x, views, to_memory, views, SEQSYNC_F32), "negative");
     /* What was refused did not count: all go on. */

@@ -182,6 +182,63 @@ static void options_win_over_the_environment(void **state)
     free(log);
 }
 
+/* Runs pause_worker under daemons whose timeouts are 100 ms; @variables: two, or fewer and NULL. */
+static void expect_pause(struct run_place *f, const char *const arguments[3],
+                         const char *const variables[2], const char *text)
+{
+    char seqctl[TMP_PATH_MAX];
+    char worker[TMP_PATH_MAX];
+    const char *const words[] = {cluster_program("seqctl", seqctl),
+                                 "run",
+                                 "--nodes=2",
+                                 "--workers=4",
+                                 "--step-timeout=100ms",
+                                 "--join-timeout=100ms",
+                                 "--grace=500ms",
+                                 "--set=timeouts.job-max=1h",
+                                 "--",
+                                 cluster_program("pause_worker", worker),
+                                 arguments[0],
+                                 arguments[1],
+                                 arguments[2],
+                                 NULL};
+
+    f->proc = proc_free(f->proc);
+    f->proc = proc_start(&(struct proc_options){
+        .argv = words,
+        .environment =
+            (const char *const[]){f->runtime, f->marker, variables[0], variables[1], NULL},
+    });
+    const int status = run_place_end(f);
+    if ((status == 0) != (strstr(text, "done") != NULL) || !strstr(proc_out(f->proc), text)) {
+        fail_msg("status %d, \"%s\" expected in\n%s\n%s", status, text, proc_out(f->proc),
+                 proc_err(f->proc));
+    }
+}
+
+static void a_program_that_asks_for_long_waits_may_pause_anywhere(void **state)
+{
+    static const char *const places[] = {"start", "barrier", "step", "end"};
+    for (size_t i = 0; i < sizeof(places) / sizeof(places[0]); i++) {
+        expect_pause(*state, (const char *const[]){places[i], "500", "7200000"},
+                     (const char *const[]){NULL, NULL}, "rank 3 done, step timeout 3600000\n");
+    }
+}
+
+static void variables_set_the_timeouts_and_errors_name_them(void **state)
+{
+    const char *const join = "SEQSYNC_JOIN_TIMEOUT=10min";
+    expect_pause(*state, (const char *const[]){"barrier", "500", "0"},
+                 (const char *const[]){join, "SEQSYNC_STEP_TIMEOUT=90 s"},
+                 "rank 3 done, step timeout 90000\n");
+    expect_pause(*state, (const char *const[]){"start", "60000", "0"},
+                 (const char *const[]){NULL, NULL}, "raise SEQSYNC_JOIN_TIMEOUT");
+    expect_pause(*state, (const char *const[]){"step", "60000", "0"},
+                 (const char *const[]){join, NULL}, "raise SEQSYNC_STEP_TIMEOUT");
+    expect_pause(*state, (const char *const[]){"end", "0", "0"},
+                 (const char *const[]){"SEQSYNC_STEP_TIMEOUT=2h", NULL}, "allows at most 3600 s");
+}
+
 int main(int argc, char **argv)
 {
 #define TEST(name) cmocka_unit_test_setup_teardown(name, run_place_setup, run_place_teardown)
@@ -194,6 +251,8 @@ int main(int argc, char **argv)
         TEST(setting_that_the_daemon_refuses_is_told_with_its_words),
         TEST(folder_with_a_blank_is_passed_over),
         TEST(options_win_over_the_environment),
+        TEST(a_program_that_asks_for_long_waits_may_pause_anywhere),
+        TEST(variables_set_the_timeouts_and_errors_name_them),
     };
     if (argc > 1) {
         cmocka_set_test_filter(argv[1]);

@@ -1,7 +1,8 @@
 /*
  * A worker for sends and receives, tags, and the reductions that PyTorch needs. Three ranks.
  *
- * usage: transfer_worker transfers | tags | operations | overflow | counts
+ * usage: transfer_worker transfers | tags | operations | overflow | counts | stale | orders |
+ *                        arguments | reduce COUNT LAST_COUNT
  *
  * Prints "rank R done". An error is printed as "rank R failed CODE: TEXT", exit status 3; a wrong
  * value is 4.
@@ -41,7 +42,8 @@ static void transfers(void)
 
     EXPECT(refused(seqsync_send_begin(session, rank, 0, sent, 1, SEQSYNC_I32, &extra), "peer"));
     EXPECT(refused(seqsync_receive_begin(session, RANKS, 0, got, 1, SEQSYNC_I32, &extra), "peer"));
-    EXPECT(refused(seqsync_receive_begin(session, next, 0, NULL, 1, SEQSYNC_I32, &extra), "given"));
+    EXPECT(refused(seqsync_receive_begin(session, next, 0, NULL, 1, SEQSYNC_I32, &extra),
+                   "data is NULL"));
     EXPECT(refused(seqsync_send_begin(session, next, UINT64_MAX, sent, 1, SEQSYNC_I32, &extra),
                    "tag"));
     for (int i = 0; i < HALF; i++) {
@@ -205,21 +207,115 @@ static void counts(void)
     }
 }
 
+/* The second collective gets the slot of the first, whose handle must not reach it. */
+static void stale(void)
+{
+    struct seqsync_collective *old, *newer;
+    int32_t first = 1, second = 2;
+
+    check(
+        seqsync_all_reduce_begin(session, NULL, &first, &first, 1, SEQSYNC_I32, SEQSYNC_SUM, &old));
+    check(seqsync_collective_wait(old, NULL));
+    if (rank != 0) {
+        check(seqsync_barrier(session)); /* rank 0's stays pending until then */
+    }
+    check(seqsync_all_reduce_begin(session, NULL, &second, &second, 1, SEQSYNC_I32, SEQSYNC_SUM,
+                                   &newer));
+    EXPECT(seqsync_collective_test(old) == 1 && seqsync_collective_test(NULL) == 1);
+    EXPECT(refused(seqsync_collective_wait(old, NULL), "has been waited for already"));
+    if (rank == 0) {
+        EXPECT(seqsync_collective_test(newer) == 0);
+        check(seqsync_barrier(session));
+    }
+    check(seqsync_collective_wait(newer, NULL));
+    EXPECT(first == RANKS && second == 2 * RANKS);
+
+    /* The next session's first collective has the same slot and number as this one's. */
+    const struct seqsync_session_options options = {.size = sizeof(options), .job = "stale-next"};
+    check(seqsync_barrier(session));
+    seqsync_session_close(session);
+    check(seqsync_session_open(&options, &session));
+    check(seqsync_session_register(session, NULL, 0, NULL, 0));
+    check(seqsync_barrier_begin(session, NULL, &newer));
+    EXPECT(seqsync_collective_wait(old, NULL) == SEQSYNC_ERR_INVALID);
+    check(seqsync_collective_wait(newer, NULL));
+}
+
+/* Legal orders in which a collective over a group and a small one are open at the same time. */
+static void orders(void)
+{
+    static float values[5000];
+    static const int32_t pair[] = {0, 1};
+    struct seqsync_collective *begun;
+
+    for (int i = 0; i < 20; i++) {
+        if (rank == i % RANKS) {
+            check(seqsync_all_reduce_begin(session, NULL, values, values, 5000, SEQSYNC_F32,
+                                           SEQSYNC_SUM, &begun));
+        }
+        check(seqsync_barrier(session));
+        check(rank == i % RANKS
+                  ? seqsync_collective_wait(begun, NULL)
+                  : seqsync_all_reduce(session, values, 5000, SEQSYNC_F32, SEQSYNC_SUM));
+        if (rank < 2) {
+            check(seqsync_barrier_among(session, &(struct seqsync_group){pair, 2}));
+        }
+        check(seqsync_barrier(session));
+    }
+}
+
+static void arguments(void)
+{
+    const struct seqsync_view views[RANKS] = {[1] = {.offset = -4}};
+    const int64_t counts[RANKS] = {1, 1, -2};
+    struct seqsync_buffer *buffer;
+    float values[RANKS];
+
+    EXPECT(refused(seqsync_all_reduce(session, values, 1, 12, SEQSYNC_SUM),
+                   "seqsync_all_reduce: dtype is 12, not in 1 to 9"));
+    EXPECT(
+        refused(seqsync_all_reduce(session, values, 1, SEQSYNC_F32, 0), "op is 0, not in 1 to 9"));
+    EXPECT(refused(seqsync_all_reduce(session, NULL, 7, SEQSYNC_F32, SEQSYNC_SUM),
+                   "values is NULL, but count is 7"));
+    EXPECT(refused(seqsync_broadcast(session, NULL, 3, values, 1, SEQSYNC_F32),
+                   "seqsync_broadcast: root is 3, not in 0 to 2"));
+    EXPECT(refused(seqsync_broadcast(session, NULL, 0, values, -1, SEQSYNC_F32),
+                   "count is -1, not in 0 to 68719476736"));
+    EXPECT(refused(seqsync_barrier_among(session, &(struct seqsync_group){(int32_t[]){0, 5}, 2}),
+                   "group.ranks[1] is 5, not in 0 to 2"));
+    EXPECT(refused(seqsync_barrier_among(session, &(struct seqsync_group){NULL, 4}),
+                   "group.count is 4, not in 1 to 3"));
+    EXPECT(refused(seqsync_all_gather(session, NULL, values, values, counts, NULL, SEQSYNC_F32),
+                   "counts[2] is -2, not in 0 to"));
+    EXPECT(refused(seqsync_all_to_all(session, NULL, values, views, values, views, SEQSYNC_F32),
+                   "from_views[1] has offset -4"));
+    EXPECT(refused(seqsync_buffer_create(session, 0, &buffer),
+                   "seqsync_buffer_create: bytes is 0, not in 1 to"));
+}
+
+static void reduce(const char *count)
+{
+    static float values[8192];
+
+    check(seqsync_all_reduce(session, values, strtoul(count, NULL, 10), SEQSYNC_F32, SEQSYNC_SUM));
+}
+
 int main(int argc, char **argv)
 {
     static const struct {
         const char *name;
         void (*run)(void);
-    } cases[] = {{"transfers", transfers},
-                 {"tags", tags},
-                 {"operations", operations},
-                 {"overflow", overflow},
-                 {"counts", counts}};
+    } cases[] = {{"transfers", transfers}, {"tags", tags},          {"operations", operations},
+                 {"overflow", overflow},   {"counts", counts},      {"stale", stale},
+                 {"orders", orders},       {"arguments", arguments}};
     const int r = seqsync_session_open(NULL, &session);
 
     rank = seqsync_session_rank(session);
     check(r);
     check(seqsync_session_register(session, NULL, 0, NULL, 0));
+    if (argc == 4) {
+        reduce(argv[rank == RANKS - 1 ? 3 : 2]);
+    }
     for (size_t i = 0; i < sizeof(cases) / sizeof(*cases); i++) {
         if (argc == 2 && strcmp(argv[1], cases[i].name) == 0) {
             cases[i].run();

@@ -5,7 +5,7 @@ import signal
 import sys
 
 import pytest
-from launch_support import Place, finish, line, wait_until_blocked
+from launch_support import SEQCTL, Place, finish, line, wait_until_blocked
 
 import seqsync
 from seqsync import _session
@@ -261,3 +261,24 @@ def test_a_timeout_names_the_wait(place):
         Session("c")
     """
     assert "TIMEOUT TIMEOUT: rank 0 waited 2000 ms" in finish(place.seqctl(script, 1, 2))[0]
+
+
+@pytest.mark.parametrize(
+    ("flags", "variables", "seconds"),
+    [
+        ("", {}, 1800),
+        ("--set timeouts.job-max=10min", {}, 600),
+        ("--set timeouts.step=1h", {}, 3600),
+        ("--step-timeout 90s", {}, 90),
+        ("--step-timeout 90s", {"SEQSYNC_STEP_TIMEOUT": "2h"}, 7200),
+        (None, {}, 1800),
+        (None, {"SEQSYNC_TIMEOUTS_STEP": "90s"}, 90),
+        (None, {"SEQSYNC_STEP_TIMEOUT": "2h"}, 7200),
+    ],
+)
+def test_the_step_timeout(place, flags, variables, seconds):
+    """Without `flags`, the daemon is a private one."""
+    script = place.script("say(Session('a').step_timeout, Session('b', timeout=9000).step_timeout)")
+    run = [] if flags is None else [SEQCTL, "run", "-q", "-n", 1, "-w", 1, *flags.split(), "--"]
+    out = finish(place.start(*run, sys.executable, script, **variables))[0]
+    assert list(map(float, out.split())) == [seconds, 600 if seconds == 600 else 9000]

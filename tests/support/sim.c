@@ -324,6 +324,10 @@ static void perform(struct sim_node *node, const struct action *action)
     case ACTION_REPLY:
         sim_worker_reply(node, action);
         return;
+    case ACTION_FORMING:
+        sim_worker_find(sim, action->forming.worker)->outcome.join_timeout_ms =
+            action->forming.join_timeout_ms;
+        return;
     case ACTION_CLOSE:
         sim_worker_close(sim, action->close.worker);
         return;
@@ -512,6 +516,7 @@ static void node_open(struct sim *sim, uint32_t index)
                                          .node_names = node_names(),
                                          .join_timeout_ns = SIM_JOIN_MS * SIM_MS,
                                          .step_timeout_ns = SIM_STEP_MS * SIM_MS,
+                                         .job_timeout_max_ns = SIM_JOB_MAX_MS * SIM_MS,
                                          .peer_silence_ns = rarely * SIM_SILENCE_MS * SIM_MS,
                                          .ping_interval_ns = rarely * SIM_PING_MS * SIM_MS,
                                          .direct_nodes = sim->direct_nodes};

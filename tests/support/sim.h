@@ -31,6 +31,7 @@
 #define SIM_MS UINT64_C(1000000)
 #define SIM_JOIN_MS 10000
 #define SIM_STEP_MS 8000
+#define SIM_JOB_MAX_MS 1200000
 #define SIM_SILENCE_MS 2000
 #define SIM_PING_MS 500
 
@@ -77,7 +78,10 @@ struct sim_script {
     const char *job;
     uint32_t world_size;
     uint32_t nonfinite;
-    uint32_t uid; /* of its workers */
+    uint32_t uid;             /* of its workers */
+    uint32_t step_timeout_ms; /* these three as in the message Hello */
+    uint32_t join_timeout_ms;
+    uint32_t default_timeout_ms;
     uint32_t steps;
     uint32_t exchange_count;
     uint32_t bucket_count;
@@ -114,8 +118,10 @@ struct sim_outcome {
     int32_t node;
     char text[MESSAGE_TEXT_MAX];
     char hint[MESSAGE_TEXT_MAX];
-    uint32_t steps;   /* whose commit it saw */
-    uint32_t skipped; /* of these */
+    uint32_t steps;           /* whose commit it saw */
+    uint32_t skipped;         /* of these */
+    uint32_t step_timeout_ms; /* as its daemon told it; 0 = not told */
+    uint32_t join_timeout_ms;
     uint64_t ended_ns;
 };
 

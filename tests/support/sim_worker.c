@@ -110,6 +110,7 @@ void sim_worker_reply(struct sim_node *node, const struct action *action)
     worker->skip = action->reply.skip;
     if (action->reply.kind == REPLY_WELCOME) {
         worker->job = action->reply.job;
+        worker->outcome.step_timeout_ms = action->reply.step_timeout_ms;
     } else if (action->reply.kind == REPLY_REDUCED) {
         worker->value_count = action->reply.bytes / (uint32_t)sizeof(int64_t);
         if (action->reply.bytes > 0) {
@@ -251,6 +252,9 @@ static bool turn_hello(struct turn *turn)
                                         .world_size = turn->script->world_size,
                                         .nonfinite = turn->script->nonfinite,
                                         .uid = turn->script->uid,
+                                        .step_timeout_ms = turn->script->step_timeout_ms,
+                                        .join_timeout_ms = turn->script->join_timeout_ms,
+                                        .default_timeout_ms = turn->script->default_timeout_ms,
                                         .pid = (int32_t)turn->worker->handle}});
     return true;
 }

@@ -204,6 +204,8 @@ static void variables_fill(struct variables *variables, const struct guard *guar
 struct defaults {
     char threads[32];
     char port[32];
+    char timeouts[2][48]; /* of the flags; they keep a worker's own default from replacing them */
+    size_t timeout_count;
 };
 
 /* A TCP port that is free now, or else the default port of torch.distributed. */
@@ -220,6 +222,14 @@ static unsigned port_choose(void)
     return found ? ntohs(address.sin_port) : 29500;
 }
 
+static void defaults_add_timeout(struct defaults *defaults, const char *name, uint64_t ns)
+{
+    if (ns != 0) {
+        snprintf(defaults->timeouts[defaults->timeout_count++], sizeof(defaults->timeouts[0]),
+                 "%s=%llums", name, (unsigned long long)(ns / 1000000));
+    }
+}
+
 static void defaults_fill(struct defaults *defaults, const struct guard *guard)
 {
     cpu_set_t cpus;
@@ -227,6 +237,9 @@ static void defaults_fill(struct defaults *defaults, const struct guard *guard)
     snprintf(defaults->threads, sizeof(defaults->threads), "OMP_NUM_THREADS=%u",
              count > guard->worker_count ? count / guard->worker_count : 1);
     snprintf(defaults->port, sizeof(defaults->port), "MASTER_PORT=%u", port_choose());
+    defaults->timeout_count = 0;
+    defaults_add_timeout(defaults, "SEQSYNC_JOIN_TIMEOUT", guard->run->join_timeout_ns);
+    defaults_add_timeout(defaults, "SEQSYNC_STEP_TIMEOUT", guard->run->step_timeout_ns);
 }
 
 static int guard_start_worker(struct guard *guard, uint32_t rank, const struct defaults *defaults,
@@ -252,7 +265,9 @@ static int guard_start_worker(struct guard *guard, uint32_t rank, const struct d
         .out = out[1],
         .err = err[1],
         .fallback = {"OPENBLAS_NUM_THREADS=1", "PYTHONUNBUFFERED=1", defaults->threads,
-                     "MASTER_ADDR=127.0.0.1", defaults->port},
+                     "MASTER_ADDR=127.0.0.1", defaults->port,
+                     defaults->timeout_count > 0 ? defaults->timeouts[0] : NULL,
+                     defaults->timeout_count > 1 ? defaults->timeouts[1] : NULL},
         .mask = guard->request->mask,
         .files = guard->request->files,
     };

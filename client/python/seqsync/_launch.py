@@ -11,6 +11,7 @@ import datetime
 import ipaddress
 import json
 import os
+import re
 import shutil
 import socket
 import subprocess
@@ -25,7 +26,7 @@ from seqsync._library import NATIVE
 from seqsync.errors import Error
 
 TIMEOUT = 30 * 60
-GRACE = 60  # A rank waits this much longer than its daemon, which can name the late rank.
+_UNITS = {"ns": 1e-9, "us": 1e-6, "ms": 1e-3, "s": 1, "min": 60, "h": 3600}
 _SUPERVISOR_SECONDS = 120
 _EXIT_SECONDS = 10
 
@@ -60,7 +61,7 @@ def private_daemon(rank: int, world_size: int, store: Any, timeout: float | None
         if world_size > _daemon[0]:
             before = len(_connections)
             try:
-                directory = _Rendezvous(rank, world_size, store, timeout or TIMEOUT).run()
+                directory = _Rendezvous(rank, world_size, store, timeout).run()
             except BaseException as error:
                 release(keep=before)
                 if isinstance(error, Error) or not isinstance(error, OSError | RuntimeError):
@@ -129,12 +130,19 @@ def _is_public(address: str) -> bool:
     return bool(address) and not ipaddress.ip_address(address).is_loopback
 
 
+def _join_timeout() -> float:
+    """SEQSYNC_JOIN_TIMEOUT in seconds. The library reports an invalid value."""
+    match = re.fullmatch(r"0*([1-9]\d{0,17}) *(\w+)", os.environ.get("SEQSYNC_JOIN_TIMEOUT", ""))
+    return int(match[1]) * _UNITS[match[2]] if match and match[2] in _UNITS else TIMEOUT
+
+
 class _Rendezvous:
     """One start of the private daemons, as one rank takes part in it."""
 
-    def __init__(self, rank: int, world_size: int, store: Any, timeout: float) -> None:
-        self.rank, self.world_size, self.timeout = rank, world_size, timeout
-        self.deadline = time.monotonic() + timeout
+    def __init__(self, rank: int, world_size: int, store: Any, timeout: float | None) -> None:
+        self.rank, self.world_size, self.timeout = rank, world_size, timeout or _join_timeout()
+        self.setting = "the timeout argument" if timeout else "SEQSYNC_JOIN_TIMEOUT"
+        self.deadline = time.monotonic() + self.timeout
         self.store = store if store is not None or world_size == 1 else self._default_store()
         self.prefix = ""
 
@@ -144,7 +152,7 @@ class _Rendezvous:
         while not (result := ready()):
             if time.monotonic() > self.deadline:
                 text = f"TIMEOUT: rank {self.rank} waited {self.timeout:g} s for {what()}"
-                raise Error(text, "TIMEOUT")
+                raise Error(f"{text}; raise {self.setting} to wait longer", "TIMEOUT")
             time.sleep(pause := min(pause * 1.5, 0.1))
         return result
 
@@ -261,7 +269,7 @@ class _Rendezvous:
             "program": str(NATIVE / "bin" / "seqsyncd"),
             "node": leaders.index(leader),
             "address": self._address(ranks) if len(leaders) > 1 else None,
-            "timeout": int(min(max(self.timeout - GRACE, TIMEOUT), 86400)),
+            "timeout": TIMEOUT,
             "launcher": os.getppid() if "TORCHELASTIC_RUN_ID" in os.environ else None,
         }
         nodes = results = self._gather("node", supervisor and _ask(supervisor, request), leaders)

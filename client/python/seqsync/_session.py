@@ -62,7 +62,9 @@ class Session:
 
     `rank` and `world_size` default to those that an earlier session was given, then to the
     launcher's variables, then to torch.distributed. `store` is a `torch.distributed.Store` through
-    which private daemons find each other. `timeout` limits every wait, in seconds.
+    which private daemons find each other. `timeout` limits every wait, in seconds, and makes the
+    daemon wait as long. Without it, SEQSYNC_STEP_TIMEOUT and SEQSYNC_JOIN_TIMEOUT hold, which
+    default to 30 minutes. The attribute `step_timeout` is the job's, in seconds.
 
     Signal handlers run during waits. If one raises, as Ctrl-C does, the job is aborted and the
     waiting call raises that exception.
@@ -93,12 +95,12 @@ class Session:
         next(self._waiting)
         self._callback = ctypes.CFUNCTYPE(ctypes.c_int)(functools.partial(next, self._waiting, 1))
 
-        path = defaults.socket_path
+        path, default_ms = defaults.socket_path, _launch.TIMEOUT * 1000
         if not os.environ.get("SEQSYNC_SOCKET") and not _launch.is_listening(path):
             if timeout is None and "SEQSYNC_TIMEOUT_MS" in os.environ:
                 timeout = defaults.timeout_ms / 1000
             path = _launch.private_daemon(self.rank, self.world_size, store, timeout)
-            timeout = timeout or _launch.TIMEOUT + _launch.GRACE
+            default_ms = 0  # It is that daemon's own default.
         options = _c.SessionOptions(
             ctypes.sizeof(_c.SessionOptions),
             path,
@@ -107,6 +109,7 @@ class Session:
             self.world_size,
             0 if timeout is None else max(1, int(min(timeout * 1000, _TIMEOUT_MAX_MS))),
             _c.NONFINITE_PASS,
+            default_timeout_ms=default_ms if timeout is None else 0,
         )
         _install_hooks(os.getpid())
         _open.append(self)
@@ -115,6 +118,7 @@ class Session:
             self.call(
                 "session_open_interruptible", ctypes.byref(options), self._callback, None, handle
             )
+            self.step_timeout: float = self.query("session_step_timeout_ms", self) / 1000
             self.call(
                 "session_register",
                 self,

@@ -117,7 +117,7 @@ static struct collective *collective_join(struct engine *engine, struct engine_j
 static bool collective_agrees(struct engine *engine, struct engine_job *job,
                               const struct collective *item)
 {
-    uint64_t digests[SEQSYNC_RANKS_MAX];
+    uint64_t digests[SEQSYNC_RANKS_MAX], counts[SEQSYNC_RANKS_MAX];
     struct rank_set odd, others;
     struct gather gather;
     struct job_end end;
@@ -126,6 +126,7 @@ static bool collective_agrees(struct engine *engine, struct engine_job *job,
     for (uint32_t i = 0; i < job->local_count; i++) {
         if (rank_set_has(&item->group, job->locals[i].rank)) {
             (void)gather_add(&gather, 1, job->locals[i].rank, item->digests[i], false);
+            counts[job->locals[i].rank] = item->counts[i];
         }
     }
     if (!gather_differs(&gather, false, &odd, &others)) {
@@ -135,6 +136,7 @@ static bool collective_agrees(struct engine *engine, struct engine_job *job,
         return false;
     }
     fail_collective_differs(&end, &job->roster, &odd, &others, &item->group);
+    fail_add_counts(&end, &item->group, counts);
     engine_job_fail(engine, job, &end);
     return false;
 }
@@ -172,6 +174,8 @@ static void collective_tell(struct engine *engine, struct engine_job *job,
                                             .digest = item->digests[local],
                                             .balance = balance,
                                             .tag = item->tag,
+                                            .count = item->counts[local],
+                                            .blocking = (item->blocked >> local & 1) != 0,
                                             .group = item->group};
 
     if (engine_conducts(engine)) {
@@ -183,6 +187,27 @@ static void collective_tell(struct engine *engine, struct engine_job *job,
     message->generation = job->generation;
     message->collect = collect;
     outbox_send(&engine->out, ENGINE_CONDUCTOR, message);
+}
+
+bool collective_is_crossed(struct engine *engine, struct engine_job *job)
+{
+    struct job_end end;
+
+    for (uint32_t i = 0; i < job->collectives_open.count; i++) {
+        const struct collective *item = &job->collectives_open.items[i];
+        for (uint32_t k = 0; item->blocked != 0 && k < job->local_count; k++) {
+            const struct local_rank *other = &job->locals[k];
+            if (other->waiting == GATHER_REDUCE && rank_set_has(&item->group, other->rank) &&
+                !rank_set_has(&item->arrived, other->rank)) {
+                const int blocked = __builtin_ctzll(item->blocked);
+                fail_collective_crossed(&end, &job->roster, job->locals[blocked].rank,
+                                        item->counts[blocked], other->rank, other->reduce_count);
+                engine_job_fail(engine, job, &end);
+                return true;
+            }
+        }
+    }
+    return false;
 }
 
 void collective_begin(struct engine *engine, struct engine_job *job, uint32_t local,
@@ -201,6 +226,11 @@ void collective_begin(struct engine *engine, struct engine_job *job, uint32_t lo
     item->slots[local] = event->collect.slot;
     item->numbers[local] = event->collect.number;
     item->digests[local] = event->collect.digest;
+    item->counts[local] = event->collect.count;
+    item->blocked |= (uint64_t)event->collect.blocking << local;
+    if (event->collect.blocking && job->collecting && collective_is_crossed(engine, job)) {
+        return;
+    }
     if (item->arrived_count == item->member_count) {
         collective_start(engine, job, item);
     }
@@ -375,10 +405,9 @@ static bool item_is_of_step(const struct engine_job *job, const struct collectiv
 
 /* When io is asked what one waits for that moves: again half a grace later, if it left that to
  * others. One that has only just begun at the end of a long step waits for nobody yet. */
-static uint64_t moving_deadline_ns(const struct engine *engine, const struct engine_job *job,
-                                   const struct collective *item)
+static uint64_t moving_deadline_ns(const struct engine_job *job, const struct collective *item)
 {
-    const uint64_t timeout = engine->config.step_timeout_ns, grace = engine_grace_ns(engine);
+    const uint64_t timeout = job->step_timeout_ns, grace = engine_grace_ns(job);
     const uint64_t later_ns = item->asked > 0 ? grace / 2 : 0;
     uint64_t deadline_ns = engine_after(item->since_ns, timeout);
 
@@ -399,13 +428,13 @@ static uint64_t moving_deadline_ns(const struct engine *engine, const struct eng
 static uint64_t item_deadline_ns(const struct engine *engine, const struct engine_job *job,
                                  const struct collective *item)
 {
-    const uint64_t timeout = engine->config.step_timeout_ns;
-    const uint64_t longest = 2 * (timeout + engine_grace_ns(engine));
+    const uint64_t timeout = job->step_timeout_ns;
+    const uint64_t longest = 2 * (timeout + engine_grace_ns(job));
     const uint64_t deadline_ns = engine_after(item->since_ns, timeout);
     struct rank_set missing;
 
     if (item->state == COLLECTIVE_RUNNING) {
-        return moving_deadline_ns(engine, job, item);
+        return moving_deadline_ns(job, item);
     }
     if (item->state == COLLECTIVE_AGREEING) {
         return engine_after(item->since_ns, longest); /* the conductor speaks before */
@@ -450,17 +479,17 @@ static struct collective *collective_untold(const struct engine_job *job)
     return NULL;
 }
 
-static uint64_t untold_deadline_ns(const struct engine *engine, const struct engine_job *job)
+static uint64_t untold_deadline_ns(const struct engine_job *job)
 {
     const struct collective *item = collective_untold(job);
 
-    return item == NULL ? UINT64_MAX : engine_after(item->begun_ns, engine_grace_ns(engine));
+    return item == NULL ? UINT64_MAX : engine_after(item->begun_ns, engine_grace_ns(job));
 }
 
 /* Of one a tick: there may be a thousand of them, and the next tick comes at once. */
 static void untold_tick(struct engine *engine, struct engine_job *job)
 {
-    if (engine->now_ns >= untold_deadline_ns(engine, job)) {
+    if (engine->now_ns >= untold_deadline_ns(job)) {
         struct collective *item = collective_untold(job);
         item->told = true;
         for (uint32_t i = 0; i < job->local_count; i++) {
@@ -476,7 +505,7 @@ uint64_t collective_deadline_ns(const struct engine *engine, const struct engine
     const struct collective *item = collective_next(engine, job);
     const uint64_t deadline_ns = item == NULL ? UINT64_MAX : item_deadline_ns(engine, job, item);
 
-    return engine_earlier(deadline_ns, untold_deadline_ns(engine, job));
+    return engine_earlier(deadline_ns, untold_deadline_ns(job));
 }
 
 uint64_t collective_explain(const struct engine *engine, const struct engine_job *job,
@@ -516,19 +545,20 @@ void collective_tick(struct engine *engine, struct engine_job *job)
         struct action *action = outbox_action(&engine->out, ACTION_COLLECT_LATE);
         action->collect.job = job->id;
         action->collect.id = item->id;
+        action->collect.timeout_ns = job->step_timeout_ns;
         action->collect.again = item->asked > 0;
         action->collect.of_step = item_is_of_step(job, item);
         item->asked++;
         return;
     }
     if (item->state == COLLECTIVE_AGREEING) {
-        fail_no_answer(&end, engine->config.node_names, engine->now_ns - item->since_ns);
+        fail_no_answer(&end, engine->config.node_names, engine->now_ns - item->since_ns,
+                       FAIL_RAISE_STEP);
         engine_job_fail(engine, job, &end);
         return;
     }
     (void)item_missing(job, item, &missing);
     engine_job_last(job, &missing, last, sizeof(last));
-    fail_collective_missing(&end, &job->roster, &missing, &item->group,
-                            engine->config.step_timeout_ns, last);
+    fail_collective_missing(&end, &job->roster, &missing, &item->group, job->step_timeout_ns, last);
     engine_job_fail(engine, job, &end);
 }

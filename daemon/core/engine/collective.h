@@ -48,8 +48,10 @@ struct collective {
     struct collect_place places[SEQSYNC_LOCAL_RANKS_MAX]; /* of the members, when all have come */
     uint32_t numbers[SEQSYNC_LOCAL_RANKS_MAX];            /* by local rank: its word's value */
     uint64_t digests[SEQSYNC_LOCAL_RANKS_MAX];            /* likewise */
-    uint32_t slots[SEQSYNC_LOCAL_RANKS_MAX];              /* likewise */
-    uint32_t ids[SEQSYNC_NODES_MAX];                      /* what other nodes call it */
+    uint64_t counts[SEQSYNC_LOCAL_RANKS_MAX];             /* likewise: of an all-reduce, else 0 */
+    uint64_t blocked; /* local ranks, as bits, that do nothing else meanwhile */
+    uint32_t slots[SEQSYNC_LOCAL_RANKS_MAX]; /* likewise */
+    uint32_t ids[SEQSYNC_NODES_MAX];         /* what other nodes call it */
 };
 
 struct collectives {
@@ -66,6 +68,11 @@ void collectives_deinit(struct collectives *collectives);
 /* A local rank begins one; EVENT_WORKER_COLLECT. */
 void collective_begin(struct engine *engine, struct engine_job *job, uint32_t local,
                       const struct event *event);
+
+/* Fails the job and returns true if a local rank is blocked in one that another local member
+ * cannot begin, because that waits in a small all-reduce or barrier of all ranks. Ranks whose
+ * counts lie on both sides of the small all-reduce's limit end up so. */
+bool collective_is_crossed(struct engine *engine, struct engine_job *job);
 
 /* The conductor says that all members have come. */
 void collective_go(struct engine *engine, struct engine_job *job,

@@ -86,7 +86,7 @@ void conduct_suspect(struct engine *engine, struct engine_job *job, const struct
     const bool is_first = conduct->suspicion.progress == 0;
 
     if (is_first) {
-        conduct->suspicion_ns = engine_after(engine->now_ns, engine_grace_ns(engine) / 4);
+        conduct->suspicion_ns = engine_after(engine->now_ns, engine_grace_ns(job) / 4);
     }
     if (is_first || end->progress < conduct->suspicion.progress) {
         conduct->suspicion = *end;
@@ -158,6 +158,7 @@ static bool keep_payload(struct engine_job *job, const struct message_gather *me
             conduct->op = message->op;
             conduct->bytes = message->payload_bytes;
         }
+        conduct->counts[message->member] = allreduce_count(message->dtype, message->payload_bytes);
         if (message->payload_bytes > 0) {
             memcpy(conduct->values + (size_t)message->member * ALLREDUCE_BYTES_MAX,
                    message->payload, message->payload_bytes);
@@ -208,7 +209,10 @@ static void take_in(struct engine *engine, struct engine_job *job, uint32_t node
         }
     } else if (gather->deadline_ns == UINT64_MAX) {
         gather->deadline_ns =
-            engine_after(engine->now_ns, engine->config.step_timeout_ns + engine_grace_ns(engine));
+            engine_after(engine->now_ns, job->step_timeout_ns + engine_grace_ns(job));
+    }
+    if (message->kind == GATHER_REDUCE && meetings_are_crossed(engine, job)) {
+        return;
     }
     if (!left_is_missed(engine, job) && gather_is_complete(gather)) {
         conduct_agree(engine, job, gather);
@@ -266,6 +270,9 @@ static bool members_differ(struct engine *engine, struct engine_job *job,
     } else {
         fail_differ(&end, &job->roster, gather->kind, gather->sequence, &odd, &others);
     }
+    if (gather->kind == GATHER_REDUCE) {
+        fail_add_counts(&end, &gather->members, job->conduct->counts);
+    }
     engine_job_fail(engine, job, &end);
     return true;
 }
@@ -297,10 +304,12 @@ static bool agreed_payload(struct engine *engine, struct engine_job *job,
 }
 
 /* What must come next is waited for from now on. */
-static void conduct_await(struct engine *engine, struct conduct *conduct, enum gather_kind agreed)
+static void conduct_await(const struct engine *engine, struct engine_job *job,
+                          enum gather_kind agreed)
 {
+    struct conduct *conduct = job->conduct;
     const uint64_t deadline =
-        engine_after(engine->now_ns, engine->config.step_timeout_ns + engine_grace_ns(engine));
+        engine_after(engine->now_ns, job->step_timeout_ns + engine_grace_ns(job));
 
     if (agreed == GATHER_BATCH) {
         conduct->gathers[GATHER_PLAN].deadline_ns = deadline;
@@ -358,7 +367,7 @@ static void conduct_agree(struct engine *engine, struct engine_job *job, struct 
         return;
     }
     gather_next(gather);
-    conduct_await(engine, job->conduct, gather->kind);
+    conduct_await(engine, job, gather->kind);
     tell_agreed(engine, job, &agreed);
     engine_job_agreed(engine, job, &agreed);
 }
@@ -431,7 +440,7 @@ void conduct_tick(struct engine *engine, struct engine_job *job)
             engine_job_last(job, &missing, last, sizeof(last));
         }
         fail_missing(&end, &job->roster, gather->kind, gather->sequence, &missing,
-                     engine->config.step_timeout_ns, last);
+                     job->step_timeout_ns, last);
         engine_job_fail(engine, job, &end);
     }
     if (!conduct->ending) {

@@ -22,12 +22,13 @@ struct conduct {
     uint32_t dtype;           /* of the open collective, as its first rank said */
     uint32_t op;
     uint32_t bytes;
-    uint64_t *digests;           /* of all gathers */
-    uint8_t *values;             /* [world_size][ALLREDUCE_BYTES_MAX] */
-    uint8_t *result;             /* [ALLREDUCE_BYTES_MAX] */
-    struct rank_report *reports; /* [world_size] */
-    uint64_t *used;              /* [world_size], of the reports */
-    uint64_t *step_bytes;        /* [world_size]: what each rank's node has for steps */
+    uint64_t counts[SEQSYNC_RANKS_MAX]; /* of its values, as each rank said */
+    uint64_t *digests;                  /* of all gathers */
+    uint8_t *values;                    /* [world_size][ALLREDUCE_BYTES_MAX] */
+    uint8_t *result;                    /* [ALLREDUCE_BYTES_MAX] */
+    struct rank_report *reports;        /* [world_size] */
+    uint64_t *used;                     /* [world_size], of the reports */
+    uint64_t *step_bytes;               /* [world_size]: what each rank's node has for steps */
 };
 
 /* -ENOMEM. */

@@ -380,6 +380,8 @@ static void on_message(struct engine *engine, uint32_t node, const struct messag
         on_job_message(engine, node, message);
     } else if (message->kind == MESSAGE_JOIN && engine_conducts(engine)) {
         forming_join(engine, node, message->job, &message->join);
+    } else if (message->kind == MESSAGE_JOIN && node == ENGINE_CONDUCTOR) {
+        join_extend(engine, &message->join);
     } else if (message->kind == MESSAGE_FAIL && node == ENGINE_CONDUCTOR) {
         join_refuse_ticket(engine, message->job, &message->fail);
     } else {

@@ -9,6 +9,7 @@
 #include "daemon/core/types/outbox.h"
 
 #define ENGINE_CONDUCTOR 0u
+#define ENGINE_MS UINT64_C(1000000) /* in ns */
 
 struct engine {
     struct engine_config config;
@@ -41,9 +42,9 @@ static inline uint64_t engine_time_ns(const struct engine *engine, uint64_t ns)
  * at the deadline itself, one that misses something of another node half a grace later, the
  * conductor after a whole one.
  */
-static inline uint64_t engine_grace_ns(const struct engine *engine)
+static inline uint64_t engine_grace_ns(const struct engine_job *job)
 {
-    const uint64_t share = engine->config.step_timeout_ns / 8;
+    const uint64_t share = job->step_timeout_ns / 8;
 
     return share < UINT64_C(1000000000) ? share : UINT64_C(1000000000);
 }

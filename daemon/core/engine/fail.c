@@ -3,6 +3,7 @@
 #include <seqsync/status.h>
 #include <stdarg.h>
 #include <stdio.h>
+#include <string.h>
 
 /* Head of every ending: code and culprit; the texts are begun. */
 static void fail_begin(struct job_end *ret, int32_t code, int32_t rank, int32_t node,
@@ -105,7 +106,8 @@ void fail_peer_lost(struct job_end *ret, const struct roster *roster, uint32_t n
     }
     fail_begin(
         ret, SEQSYNC_ERR_PEER_LOST, only(&ranks), (int32_t)node, &text,
-        "see that node's daemon and the network between the nodes, then start the job again");
+        "see that node's daemon and the network between the nodes, then start the job again; "
+        "[timeouts] peer-silence is the longest that a node may be silent");
     text_add(&text, "node %s, which has ", roster->node_names[node]);
     text_ranks(&text, &ranks);
     text_add(&text, ", was lost: %s", how);
@@ -116,7 +118,8 @@ void fail_conductor_lost(struct job_end *ret, const char *const *node_names, con
     struct text text;
 
     fail_begin(ret, SEQSYNC_ERR_PEER_LOST, -1, 0, &text,
-               "see that node's daemon and the network to it, then start the job again");
+               "see that node's daemon and the network to it, then start the job again; "
+               "[timeouts] peer-silence is the longest that a node may be silent");
     text_add(&text, "node %s, which conducts, was lost: %s", node_names[0], how);
 }
 
@@ -165,11 +168,11 @@ void fail_missing(struct job_end *ret, const struct roster *roster, enum gather_
     const bool one = only(members) >= 0;
     struct text text;
 
-    fail_begin(ret, SEQSYNC_ERR_TIMEOUT, nodes ? -1 : only(members),
-               nodes ? only(members) : only_node(members, roster), &text,
-               nodes ? "see that node's daemon: is it overloaded or stopped?"
-                     : "see whether it hangs, does fewer steps than the others, or needs a longer "
-                       "timeout ([timeouts] step)");
+    fail_begin(
+        ret, SEQSYNC_ERR_TIMEOUT, nodes ? -1 : only(members),
+        nodes ? only(members) : only_node(members, roster), &text,
+        nodes ? "see whether that node's daemon is overloaded or stopped, or " FAIL_RAISE_STEP
+              : "see whether it hangs or does fewer steps than the others, or " FAIL_RAISE_STEP);
     if (nodes) {
         text_add(&text, one ? "node " : "nodes ");
         text_nodes(&text, members, roster->node_names);
@@ -189,17 +192,19 @@ void fail_step_stuck(struct job_end *ret, const char *node_name, uint64_t step, 
 
     fail_begin(ret, SEQSYNC_ERR_TIMEOUT, rank, node, &text,
                "see whether that rank skipped a call that the others made, and the network between "
-               "the nodes");
+               "the nodes, or " FAIL_RAISE_STEP);
     text_add(&text, "step %llu is not complete within %g s: %s waits for %s",
              (unsigned long long)step, seconds(timeout_ns), node_name, what);
 }
 
-void fail_no_answer(struct job_end *ret, const char *const *node_names, uint64_t timeout_ns)
+void fail_no_answer(struct job_end *ret, const char *const *node_names, uint64_t timeout_ns,
+                    const char *raise)
 {
     struct text text;
 
-    fail_begin(ret, SEQSYNC_ERR_TIMEOUT, -1, 0, &text,
-               "see that node's daemon: is it overloaded or stopped?");
+    fail_begin(ret, SEQSYNC_ERR_TIMEOUT, -1, 0, &text, "");
+    snprintf(ret->hint, sizeof(ret->hint),
+             "see whether that node's daemon is overloaded or stopped, or %s", raise);
     text_add(&text, "node %s, which conducts, has not answered within %g s", node_names[0],
              seconds(timeout_ns));
 }
@@ -420,7 +425,7 @@ void fail_collective_missing(struct job_end *ret, const struct roster *roster,
 
     fail_begin(ret, SEQSYNC_ERR_TIMEOUT, only(missing), only_node(missing, roster), &text,
                "see whether it hangs, calls fewer collectives than the others, or names another "
-               "group; or whether ranks give seqsync_all_reduce() different counts or types");
+               "group, or " FAIL_RAISE_STEP);
     text_ranks_at(&text, missing, roster);
     text_add(&text, only(missing) >= 0 ? " has" : " have");
     text_add(&text, " not begun a collective of ");
@@ -447,6 +452,48 @@ void fail_collective_differs(struct job_end *ret, const struct roster *roster,
     }
     text_add(&text, " in the group of ");
     text_ranks(&text, group);
+}
+
+static void add_call(struct text *text, const struct roster *roster, uint32_t rank, uint64_t count,
+                     const char *otherwise)
+{
+    text_add(text, "rank %u on %s waits in ", rank, roster->node_names[roster->rank_nodes[rank]]);
+    if (count > 0) {
+        text_add(text, "an all-reduce of %llu elements", (unsigned long long)count);
+    } else {
+        text_add(text, "%s", otherwise);
+    }
+}
+
+void fail_collective_crossed(struct job_end *ret, const struct roster *roster, uint32_t blocked,
+                             uint64_t blocked_count, uint32_t reducing, uint64_t reducing_count)
+{
+    struct text text;
+
+    fail_begin(ret, SEQSYNC_ERR_INVALID, -1, -1, &text, differences[GATHER_REDUCE].hint);
+    text_add(&text, "ranks called different collectives: ");
+    add_call(&text, roster, blocked, blocked_count, "a collective over a group");
+    text_add(&text, ", but ");
+    add_call(&text, roster, reducing, reducing_count, "seqsync_barrier()");
+    if (blocked_count > 0 && blocked_count == reducing_count) {
+        text_add(&text, " with another type, operation or function");
+    }
+}
+
+void fail_add_counts(struct job_end *end, const struct rank_set *ranks, const uint64_t *counts)
+{
+    struct text text = {.at = end->text, .size = sizeof(end->text), .used = strlen(end->text)};
+    uint32_t first = RANK_SET_END;
+
+    for (uint32_t rank = rank_set_next(ranks, 0); rank != RANK_SET_END;
+         rank = rank_set_next(ranks, rank + 1)) {
+        first = first == RANK_SET_END && counts[rank] > 0 ? rank : first;
+        if (counts[rank] > 0 && counts[rank] != counts[first]) {
+            text_add(&text, ": rank %u reduces %llu elements, rank %u reduces %llu", first,
+                     (unsigned long long)counts[first], rank, (unsigned long long)counts[rank]);
+            return;
+        }
+    }
 }
 
 void fail_collective_counts(struct job_end *ret, const struct roster *roster, uint32_t from,
@@ -482,6 +529,8 @@ void fail_daemon(struct job_end *ret, const char *const *node_names, uint32_t no
     fail_begin(ret, code < 0 ? code : SEQSYNC_ERR_INTERNAL, -1, (int32_t)node, &text,
                code == SEQSYNC_ERR_NO_CAPACITY
                    ? "raise the daemon's limit on that node, or make the job smaller"
+               : code == SEQSYNC_ERR_TIMEOUT
+                   ? "see the daemon's log on that node, or " FAIL_RAISE_STEP
                    : "see the daemon's log on that node");
     text_add(&text, "node %s could not %s: %s", node_names[node], doing, why);
 }
@@ -546,7 +595,8 @@ void fail_join_timeout(struct job_end *ret, const char *job, uint32_t world_size
     const uint32_t count = rank_set_count(missing);
 
     fail_begin(ret, SEQSYNC_ERR_TIMEOUT, only(missing), -1, &text,
-               "see whether those workers were started, with this job name and world size");
+               "see whether those workers were started, with this job name and world size, "
+               "or " FAIL_RAISE_JOIN);
     if (count == 0) {
         text_add(&text,
                  "job %s cannot begin within %g s: an earlier one of that name has not ended", job,
@@ -556,6 +606,19 @@ void fail_join_timeout(struct job_end *ret, const char *job, uint32_t world_size
     text_ranks(&text, missing);
     text_add(&text, " of job %s (%u in all) %s not joined within %g s", job, world_size,
              count == 1 ? "has" : "have", seconds(timeout_ns));
+}
+
+void fail_join_too_long(struct job_end *ret, uint32_t rank, int32_t node, bool step,
+                        uint64_t asked_ns, uint64_t max_ns)
+{
+    struct text text;
+
+    fail_begin(ret, SEQSYNC_ERR_CONFIG, (int32_t)rank, node, &text,
+               "ask for less, or have the operator raise [timeouts] job-max");
+    text_add(&text, "rank %u asks for a %s of %g s, but the daemon allows at most %g s", rank,
+             step ? "step timeout (SEQSYNC_STEP_TIMEOUT, step_timeout_ms)"
+                  : "join timeout (SEQSYNC_JOIN_TIMEOUT, join_timeout_ms)",
+             seconds(asked_ns), seconds(max_ns));
 }
 
 void fail_join_order(struct job_end *ret, const char *what)

@@ -31,7 +31,9 @@ void fail_missing(struct job_end *ret, const struct roster *roster, enum gather_
 /* @what: e.g. "the keys and values of exchange 3 from rank 5 on node-b". */
 void fail_step_stuck(struct job_end *ret, const char *node_name, uint64_t step, const char *what,
                      int32_t rank, int32_t node, uint64_t timeout_ns);
-void fail_no_answer(struct job_end *ret, const char *const *node_names, uint64_t timeout_ns);
+/* @raise: FAIL_RAISE_STEP or FAIL_RAISE_JOIN. */
+void fail_no_answer(struct job_end *ret, const char *const *node_names, uint64_t timeout_ns,
+                    const char *raise);
 
 /* --- ranks that differ --- */
 void fail_differ(struct job_end *ret, const struct roster *roster, enum gather_kind kind,
@@ -65,6 +67,13 @@ void fail_collective_missing(struct job_end *ret, const struct roster *roster,
 void fail_collective_differs(struct job_end *ret, const struct roster *roster,
                              const struct rank_set *odd, const struct rank_set *others,
                              const struct rank_set *group);
+/* Rank @blocked waits in a collective over a group, and its member @reducing waits in a small
+ * all-reduce or barrier instead. Counts are those of all-reduces, else 0. */
+void fail_collective_crossed(struct job_end *ret, const struct roster *roster, uint32_t blocked,
+                             uint64_t blocked_count, uint32_t reducing, uint64_t reducing_count);
+/* Adds two different counts to a text about different all-reduces, if @ranks have such. @counts is
+ * indexed by rank; 0 = no all-reduce. */
+void fail_add_counts(struct job_end *end, const struct rank_set *ranks, const uint64_t *counts);
 /* @from gives @given elements to @to, which takes @taken. */
 void fail_collective_counts(struct job_end *ret, const struct roster *roster, uint32_t from,
                             uint32_t to, uint64_t given, uint64_t taken);
@@ -94,6 +103,9 @@ void fail_join_memory(struct job_end *ret, const char *job, uint32_t rank, int32
                       const char *node_name);
 void fail_join_timeout(struct job_end *ret, const char *job, uint32_t world_size,
                        const struct rank_set *missing, uint64_t timeout_ns);
+/* A worker asks for a step timeout, or a join timeout, above the node's limit. */
+void fail_join_too_long(struct job_end *ret, uint32_t rank, int32_t node, bool step,
+                        uint64_t asked_ns, uint64_t max_ns);
 void fail_join_order(struct job_end *ret, const char *what);
 void fail_left(struct job_end *ret, const char *job);
 

@@ -88,7 +88,8 @@ static int forming_open(struct engine *engine, const struct message_join *join,
         forming->world_size = join->world_size;
         forming->nonfinite = join->nonfinite;
         forming->uid = join->uid;
-        forming->deadline_ns = engine_after(engine->now_ns, engine->config.join_timeout_ns);
+        forming->since_ns = engine->now_ns;
+        forming->join_timeout_ms = join->join_timeout_ms;
         snprintf(forming->name, sizeof(forming->name), "%s", join->job);
         for (uint32_t rank = 0; rank < join->world_size; rank++) {
             forming->rank_nodes[rank] = FORMING_ABSENT;
@@ -187,6 +188,7 @@ static void forming_propose(struct engine *engine, struct forming *forming)
     entry->generation = ++engine->formings.last_generation;
     entry->formed.nonfinite = forming->nonfinite;
     entry->formed.uid = forming->uid;
+    entry->formed.step_timeout_ms = forming->step_timeout_ms;
     entry->formed.world_size = forming->world_size;
     entry->formed.direct_nodes = engine->config.direct_nodes;
     entry->formed.bulk_stripes = engine->config.bulk_stripes;
@@ -206,6 +208,35 @@ static void forming_leave(struct engine *engine, struct forming *forming, uint32
     forming->rank_nodes[rank] = FORMING_ABSENT;
     if (--forming->joined == 0) {
         forming_free(forming);
+    }
+}
+
+/* The longest timeouts hold. A node gives up on the conductor after its workers' join timeout, so
+ * it is told of a longer one. */
+static void forming_take_timeouts(struct engine *engine, struct forming *forming, uint32_t node,
+                                  const struct message_join *join)
+{
+    const bool raises = join->join_timeout_ms > forming->join_timeout_ms;
+
+    if (join->step_timeout_ms > forming->step_timeout_ms) {
+        forming->step_timeout_ms = join->step_timeout_ms;
+    }
+    if (join->join_timeout_ms == forming->join_timeout_ms) {
+        return;
+    }
+    forming->join_timeout_ms = raises ? join->join_timeout_ms : forming->join_timeout_ms;
+    struct message *message = outbox_message(&engine->out, MESSAGE_JOIN);
+    message->join = *join;
+    message->join.join_timeout_ms = forming->join_timeout_ms;
+    for (uint32_t to = 0; to < engine->config.node_count; to++) {
+        if (to != node && !(raises && joined_on(forming, to) > 0)) {
+            continue;
+        }
+        if (to == engine->config.node) {
+            join_extend(engine, &message->join);
+        } else {
+            outbox_send(&engine->out, to, message);
+        }
     }
 }
 
@@ -245,6 +276,7 @@ void forming_join(struct engine *engine, uint32_t node, uint64_t ticket,
     forming->rank_nodes[join->rank] = (uint16_t)node;
     forming->tickets[join->rank] = ticket;
     forming->joined++;
+    forming_take_timeouts(engine, forming, node, join);
     forming_propose(engine, forming);
 }
 
@@ -307,6 +339,17 @@ void forming_retry(struct engine *engine, const char *job)
 
 /* ---- deadlines ---- */
 
+static uint64_t timeout_ns(const struct engine *engine, const struct forming *forming)
+{
+    return forming->join_timeout_ms != 0 ? forming->join_timeout_ms * ENGINE_MS
+                                         : engine->config.join_timeout_ns;
+}
+
+static uint64_t deadline_ns(const struct engine *engine, const struct forming *forming)
+{
+    return engine_after(forming->since_ns, timeout_ns(engine, forming));
+}
+
 uint64_t forming_deadline_ns(const struct engine *engine)
 {
     uint64_t deadline = UINT64_MAX;
@@ -314,7 +357,7 @@ uint64_t forming_deadline_ns(const struct engine *engine)
     for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
         const struct forming *forming = &engine->formings.items[i];
         if (forming->used && !forming->proposed) {
-            deadline = engine_earlier(deadline, forming->deadline_ns);
+            deadline = engine_earlier(deadline, deadline_ns(engine, forming));
         }
     }
     return deadline;
@@ -327,7 +370,7 @@ void forming_tick(struct engine *engine)
 
     for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
         struct forming *forming = &engine->formings.items[i];
-        if (!forming->used || forming->proposed || engine->now_ns < forming->deadline_ns) {
+        if (!forming->used || forming->proposed || engine->now_ns < deadline_ns(engine, forming)) {
             continue;
         }
         rank_set_clear(&missing);
@@ -337,7 +380,7 @@ void forming_tick(struct engine *engine)
             }
         }
         fail_join_timeout(&end, forming->name, forming->world_size, &missing,
-                          engine->config.join_timeout_ns);
+                          timeout_ns(engine, forming));
         for (uint32_t rank = 0; rank < forming->world_size; rank++) {
             if (forming->rank_nodes[rank] != FORMING_ABSENT) {
                 refuse(engine, forming->rank_nodes[rank], forming->tickets[rank], &end);

@@ -19,7 +19,9 @@ struct forming {
     uint32_t nonfinite;
     uint32_t uid; /* of the first worker, and so of all */
     uint32_t joined;
-    uint64_t deadline_ns;
+    uint64_t since_ns;
+    uint32_t step_timeout_ms;               /* the longest that a rank asked for */
+    uint32_t join_timeout_ms;               /* likewise */
     uint16_t rank_nodes[SEQSYNC_RANKS_MAX]; /* FORMING_ABSENT, or whence it joined */
     uint64_t tickets[SEQSYNC_RANKS_MAX];    /* of the joining node */
     struct rank_view *views;                /* for seqctl: [world_size] */

@@ -142,6 +142,9 @@ int engine_job_new(const struct engine *engine, const struct entry *entry, struc
     job->world_size = entry->formed.world_size;
     job->direct_nodes = entry->formed.direct_nodes;
     job->bulk_stripes = entry->formed.bulk_stripes;
+    job->step_timeout_ns = entry->formed.step_timeout_ms != 0
+                               ? entry->formed.step_timeout_ms * ENGINE_MS
+                               : engine->config.step_timeout_ns;
     job->state = JOB_RUNNING;
     job->links_deadline_ns = UINT64_MAX;
     job_set_members(job, engine, entry);
@@ -164,6 +167,7 @@ void engine_job_entry(const struct engine_job *job, struct entry *ret)
     snprintf(ret->formed.name, sizeof(ret->formed.name), "%s", job->name);
     ret->formed.nonfinite = job->nonfinite;
     ret->formed.uid = job->uid;
+    ret->formed.step_timeout_ms = (uint32_t)(job->step_timeout_ns / ENGINE_MS);
     ret->formed.world_size = job->world_size;
     ret->formed.direct_nodes = job->direct_nodes;
     ret->formed.bulk_stripes = job->bulk_stripes;
@@ -235,6 +239,7 @@ void engine_job_formed(struct engine *engine, struct engine_job *job, const stru
         action->reply.worker = local->worker;
         action->reply.kind = REPLY_WELCOME;
         action->reply.job = job->id;
+        action->reply.step_timeout_ms = (uint32_t)(job->step_timeout_ns / ENGINE_MS);
     }
     if (missing != RANK_SET_END) {
         fail_worker_lost(&end, &job->roster, missing, SEQSYNC_ERR_WORKER_LOST,
@@ -551,7 +556,8 @@ void engine_job_fail(struct engine *engine, struct engine_job *job, const struct
     }
     job->failing = true;
     job->end = *end;
-    job->fail_deadline_ns = engine_after(engine->now_ns, engine->config.step_timeout_ns);
+    job->fail_deadline_ns = engine_after(
+        engine->now_ns, engine_earlier(job->step_timeout_ns, engine->config.step_timeout_ns));
     outbox_trace(&engine->out, TRACE_WARNING, "job %s: %s; ending it", job->name, job->end.text);
     if (engine_conducts(engine)) {
         conduct_end(engine, job, &job->end);

@@ -42,6 +42,7 @@ struct local_rank {
     int32_t pid;
     enum gather_kind waiting; /* for whose agreement, 0 = for none */
     uint64_t digest;          /* of its schema, then of the parameters that it commits with */
+    uint32_t reduce_count;    /* of its small all-reduce, while it waits for one */
     struct activity last;
     struct rank_report report; /* of the commit that is being agreed on */
 };
@@ -56,6 +57,7 @@ struct engine_job {
     uint32_t world_size;
     uint16_t rank_nodes[SEQSYNC_RANKS_MAX];
     struct roster roster;
+    uint64_t step_timeout_ns; /* the longest that a rank asked for */
     uint32_t direct_nodes;    /* of the entry */
     uint32_t bulk_stripes;    /* likewise */
     uint32_t node_count;      /* that have ranks */

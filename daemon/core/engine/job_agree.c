@@ -94,6 +94,10 @@ void engine_job_reduce(struct engine *engine, struct engine_job *job, uint32_t l
         return;
     }
     rank->last = (struct activity){.kind = ACTIVITY_COLLECTIVE, .sequence = event->reduce.sequence};
+    rank->reduce_count = allreduce_count(event->reduce.dtype, event->reduce.bytes);
+    if (collective_is_crossed(engine, job)) {
+        return;
+    }
     if (!job->collecting) {
         job->collecting = true;
         job->collecting_ns = engine->now_ns;

@@ -100,7 +100,7 @@ static void job_waits(const struct engine_job *job, struct job_wait ret[2])
 static uint64_t wait_deadline_ns(const struct engine *engine, const struct engine_job *job,
                                  const struct job_wait *wait)
 {
-    const uint64_t timeout = engine->config.step_timeout_ns;
+    const uint64_t timeout = job->step_timeout_ns;
     const uint64_t soonest_ns = engine_after(wait->since_ns, timeout);
     struct rank_set laggards;
 
@@ -112,7 +112,7 @@ static uint64_t wait_deadline_ns(const struct engine *engine, const struct engin
     }
     return engine_after(wait->since_ns, engine_job_laggards(job, wait->kind, &laggards) > 0
                                             ? timeout
-                                            : 2 * (timeout + engine_grace_ns(engine)));
+                                            : 2 * (timeout + engine_grace_ns(job)));
 }
 
 static void wait_tick(struct engine *engine, struct engine_job *job, const struct job_wait *wait)
@@ -127,9 +127,10 @@ static void wait_tick(struct engine *engine, struct engine_job *job, const struc
     if (engine_job_laggards(job, wait->kind, &laggards) > 0) {
         engine_job_last(job, &laggards, last, sizeof(last));
         fail_missing(&end, &job->roster, wait->kind, wait->sequence, &laggards,
-                     engine->config.step_timeout_ns, last);
+                     job->step_timeout_ns, last);
     } else {
-        fail_no_answer(&end, engine->config.node_names, engine->now_ns - wait->since_ns);
+        fail_no_answer(&end, engine->config.node_names, engine->now_ns - wait->since_ns,
+                       FAIL_RAISE_STEP);
     }
     engine_job_fail(engine, job, &end);
 }

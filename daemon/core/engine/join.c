@@ -7,6 +7,9 @@
 #include <stdio.h>
 #include <stdlib.h>
 
+/* The library waits long enough for join timeouts up to this without being told. */
+#define JOIN_UNTOLD_MS 300000U
+
 /* ---- places ---- */
 
 static struct join *join_find(struct engine *engine, const char *name)
@@ -92,6 +95,8 @@ static void join_announce(struct engine *engine, const struct join *join,
                                 .world_size = worker->world_size,
                                 .nonfinite = worker->nonfinite,
                                 .uid = join->uid,
+                                .step_timeout_ms = worker->step_timeout_ms,
+                                .join_timeout_ms = worker->join_timeout_ms,
                                 .leave = leave};
 
     snprintf(body.job, sizeof(body.job), "%s", join->name);
@@ -116,6 +121,69 @@ static void join_dismiss(struct engine *engine, struct join *join, struct join_w
     outbox_trace(&engine->out, TRACE_NOTICE, "rank %u is turned away: %s", worker->rank, end->text);
     outbox_fail_worker(&engine->out, worker->worker, end);
     join_remove(join, worker);
+}
+
+/* ---- timeouts ---- */
+
+static uint64_t timeout_max_ns(const struct engine *engine, uint64_t default_ns)
+{
+    const uint64_t max_ns = engine->config.job_timeout_max_ns;
+
+    return max_ns > default_ns ? max_ns : default_ns;
+}
+
+/* The timeout of a worker that asks for @asked_ms, or 0 for the default. */
+static uint32_t timeout_ms(const struct engine *engine, const struct event *event,
+                           uint32_t asked_ms, uint64_t default_ns)
+{
+    const uint64_t raised_ns = engine_earlier(event->hello.default_timeout_ms * ENGINE_MS,
+                                              timeout_max_ns(engine, default_ns));
+    const uint64_t ns = raised_ns > default_ns ? raised_ns : default_ns;
+
+    return asked_ms != 0 ? asked_ms : (uint32_t)((ns + ENGINE_MS - 1) / ENGINE_MS);
+}
+
+static bool timeout_is_allowed(const struct engine *engine, const struct event *event, bool step,
+                               struct job_end *ret)
+{
+    const struct engine_config *config = &engine->config;
+    const uint64_t asked_ns =
+        (step ? event->hello.step_timeout_ms : event->hello.join_timeout_ms) * ENGINE_MS;
+    const uint64_t max_ns =
+        timeout_max_ns(engine, step ? config->step_timeout_ns : config->join_timeout_ns);
+
+    if (asked_ns > max_ns) {
+        fail_join_too_long(ret, event->hello.rank, (int32_t)config->node, step, asked_ns, max_ns);
+    }
+    return asked_ns <= max_ns;
+}
+
+static void join_wait_for(struct engine *engine, struct join_worker *worker, uint32_t ms)
+{
+    if (ms <= worker->join_timeout_ms) {
+        return;
+    }
+    worker->join_timeout_ms = ms;
+    if (ms > JOIN_UNTOLD_MS) {
+        struct action *action = outbox_action(&engine->out, ACTION_FORMING);
+        action->forming.worker = worker->worker;
+        action->forming.join_timeout_ms = ms;
+    }
+}
+
+void join_extend(struct engine *engine, const struct message_join *longer)
+{
+    struct join *join = join_find(engine, longer->job);
+
+    if (join == NULL || join->uid != longer->uid) {
+        engine_drop(engine, "a join timeout of a job that nobody waits for");
+        return;
+    }
+    for (uint32_t k = 0; k < SEQSYNC_LOCAL_RANKS_MAX; k++) {
+        if (join->workers[k].used) {
+            join_wait_for(engine, &join->workers[k], longer->join_timeout_ms);
+        }
+    }
 }
 
 /* ---- hello ---- */
@@ -170,7 +238,8 @@ static bool hello_is_acceptable(struct engine *engine, const struct event *event
         fail_conductor_unreachable(ret, config->node_names, conductor->reason);
         return false;
     }
-    return true;
+    return timeout_is_allowed(engine, event, /* step= */ true, ret) &&
+           timeout_is_allowed(engine, event, /* step= */ false, ret);
 }
 
 void join_hello(struct engine *engine, const struct event *event)
@@ -201,15 +270,20 @@ void join_hello(struct engine *engine, const struct event *event)
         snprintf(join->name, sizeof(join->name), "%s", event->hello.job);
         join->uid = event->hello.uid;
     }
-    *worker = (struct join_worker){
-        .used = true,
-        .worker = event->hello.worker,
-        .rank = event->hello.rank,
-        .world_size = event->hello.world_size,
-        .nonfinite = event->hello.nonfinite,
-        .pid = event->hello.pid,
-        .ticket = ++engine->joins.last_ticket,
-        .deadline_ns = engine_after(engine->now_ns, engine->config.join_timeout_ns)};
+    *worker = (struct join_worker){.used = true,
+                                   .worker = event->hello.worker,
+                                   .rank = event->hello.rank,
+                                   .world_size = event->hello.world_size,
+                                   .nonfinite = event->hello.nonfinite,
+                                   .pid = event->hello.pid,
+                                   .ticket = ++engine->joins.last_ticket,
+                                   .since_ns = engine->now_ns,
+                                   .step_timeout_ms =
+                                       timeout_ms(engine, event, event->hello.step_timeout_ms,
+                                                  engine->config.step_timeout_ns)};
+    join_wait_for(
+        engine, worker,
+        timeout_ms(engine, event, event->hello.join_timeout_ms, engine->config.join_timeout_ns));
     if (liveness_is_up(&engine->liveness, ENGINE_CONDUCTOR)) {
         join_announce(engine, join, worker, /* leave= */ false);
     }
@@ -318,10 +392,11 @@ void join_conductor_lost(struct engine *engine, const char *how)
 /* ---- deadlines ---- */
 
 /* The conductor names who is missing when its own time is up: its word is waited for a little. */
-static uint64_t worker_deadline_ns(const struct engine *engine, const struct join_worker *worker)
+static uint64_t worker_deadline_ns(const struct join_worker *worker)
 {
-    return worker->sent ? engine_after(worker->deadline_ns, engine->config.join_timeout_ns / 4)
-                        : worker->deadline_ns;
+    const uint64_t timeout_ns = worker->join_timeout_ms * ENGINE_MS;
+
+    return engine_after(worker->since_ns, timeout_ns + (worker->sent ? timeout_ns / 4 : 0));
 }
 
 uint64_t join_deadline_ns(const struct engine *engine)
@@ -332,7 +407,7 @@ uint64_t join_deadline_ns(const struct engine *engine)
         const struct join *join = &engine->joins.items[i];
         for (uint32_t k = 0; join->count > 0 && k < SEQSYNC_LOCAL_RANKS_MAX; k++) {
             if (join->workers[k].used) {
-                deadline = engine_earlier(deadline, worker_deadline_ns(engine, &join->workers[k]));
+                deadline = engine_earlier(deadline, worker_deadline_ns(&join->workers[k]));
             }
         }
     }
@@ -348,11 +423,12 @@ void join_tick(struct engine *engine)
         struct join *join = &engine->joins.items[i];
         for (uint32_t k = 0; join->count > 0 && k < SEQSYNC_LOCAL_RANKS_MAX; k++) {
             struct join_worker *worker = &join->workers[k];
-            if (!worker->used || engine->now_ns < worker_deadline_ns(engine, worker)) {
+            if (!worker->used || engine->now_ns < worker_deadline_ns(worker)) {
                 continue;
             }
             if (worker->sent) {
-                fail_no_answer(&end, engine->config.node_names, engine->config.join_timeout_ns);
+                fail_no_answer(&end, engine->config.node_names, worker->join_timeout_ms * ENGINE_MS,
+                               FAIL_RAISE_JOIN);
                 join_announce(engine, join, worker, /* leave= */ true);
             } else {
                 fail_conductor_unreachable(&end, engine->config.node_names, reason);

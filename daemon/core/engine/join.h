@@ -19,7 +19,9 @@ struct join_worker {
     uint32_t nonfinite;
     int32_t pid;
     uint64_t ticket;
-    uint64_t deadline_ns;
+    uint64_t since_ns;
+    uint32_t step_timeout_ms;
+    uint32_t join_timeout_ms; /* its own, until the conductor tells of a longer one */
 };
 
 /* All that wait for one job name: one user's, who came first. */
@@ -55,6 +57,9 @@ void join_refuse_ticket(struct engine *engine, uint64_t ticket, const struct job
  * there is none. */
 bool join_take(struct engine *engine, const struct entry *formed, uint32_t rank,
                struct join_worker *ret);
+
+/* The job of @longer has a longer join timeout than some of its workers here know. */
+void join_extend(struct engine *engine, const struct message_join *longer);
 
 /* The conductor is here, or gone. */
 void join_conductor_up(struct engine *engine);

@@ -84,8 +84,8 @@ static struct meeting *meeting_join(const struct engine *engine, const struct en
         .tag = tag,
         .group = *group,
         .missing_count = rank_set_count(group),
-        .deadline_ns =
-            engine_after(engine->now_ns, engine->config.step_timeout_ns + engine_grace_ns(engine))};
+        .blocked = RANK_SET_END,
+        .deadline_ns = engine_after(engine->now_ns, job->step_timeout_ns + engine_grace_ns(job))};
     return item;
 }
 
@@ -93,7 +93,7 @@ static struct meeting *meeting_join(const struct engine *engine, const struct en
 static bool meeting_agrees(struct engine *engine, struct engine_job *job,
                            const struct meeting *meeting)
 {
-    uint64_t digests[SEQSYNC_RANKS_MAX];
+    uint64_t digests[SEQSYNC_RANKS_MAX], counts[SEQSYNC_RANKS_MAX];
     struct rank_set odd, others;
     struct gather gather;
     struct job_end end;
@@ -103,11 +103,13 @@ static bool meeting_agrees(struct engine *engine, struct engine_job *job,
          rank = rank_set_next(&meeting->group, rank + 1)) {
         const struct meeting_word *word = find_word(&job->conduct->meetings, rank, meeting->number);
         (void)gather_add(&gather, 1, rank, word->digest, false);
+        counts[rank] = word->count;
     }
     if (!gather_differs(&gather, /* ignore_zero= */ false, &odd, &others)) {
         return true;
     }
     fail_collective_differs(&end, &job->roster, &odd, &others, &meeting->group);
+    fail_add_counts(&end, &meeting->group, counts);
     engine_job_fail(engine, job, &end);
     return false;
 }
@@ -181,8 +183,9 @@ void meeting_begin(struct engine *engine, struct engine_job *job, uint32_t node,
         engine_job_fail(engine, job, &end);
         return;
     }
-    *find_word(&conduct->meetings, collect->rank, 0) =
-        (struct meeting_word){.number = meeting->number, .digest = collect->digest};
+    *find_word(&conduct->meetings, collect->rank, 0) = (struct meeting_word){
+        .number = meeting->number, .digest = collect->digest, .count = collect->count};
+    meeting->blocked = collect->blocking ? collect->rank : meeting->blocked;
     rank_set_add(&meeting->arrived, collect->rank);
     meeting->ids[node] = collect->id;
     meeting->balance += collect->balance;
@@ -195,7 +198,34 @@ void meeting_begin(struct engine *engine, struct engine_job *job, uint32_t node,
     }
     if (meeting->missing_count == 0) {
         meeting_end(engine, job, meeting);
+    } else if (collect->blocking) {
+        (void)meetings_are_crossed(engine, job);
     }
+}
+
+bool meetings_are_crossed(struct engine *engine, struct engine_job *job)
+{
+    const struct conduct *conduct = job->conduct;
+    const struct gather *reduce = &conduct->gathers[GATHER_REDUCE];
+    struct rank_set missing, elsewhere;
+    struct job_end end;
+
+    for (uint32_t i = 0; reduce->arrived_count > 0 && i < conduct->meetings.count; i++) {
+        const struct meeting *item = &conduct->meetings.items[i];
+        rank_set_minus(&missing, &item->group, &item->arrived);
+        rank_set_minus(&elsewhere, &missing, &reduce->arrived);
+        rank_set_minus(&missing, &missing, &elsewhere);
+        const uint32_t reducing = rank_set_next(&missing, 0);
+        if (item->blocked != RANK_SET_END && reducing != RANK_SET_END) {
+            fail_collective_crossed(
+                &end, &job->roster, item->blocked,
+                find_word(&conduct->meetings, item->blocked, item->number)->count, reducing,
+                conduct->counts[reducing]);
+            engine_job_fail(engine, job, &end);
+            return true;
+        }
+    }
+    return false;
 }
 
 bool meeting_misses(struct engine *engine, struct engine_job *job, uint32_t rank)
@@ -296,7 +326,6 @@ void meetings_tick(struct engine *engine, struct engine_job *job)
     }
     const struct meeting *late = find_late(meetings, &missing);
     engine_job_last(job, &missing, last, sizeof(last));
-    fail_collective_missing(&end, &job->roster, &missing, &late->group,
-                            engine->config.step_timeout_ns, last);
+    fail_collective_missing(&end, &job->roster, &missing, &late->group, job->step_timeout_ns, last);
     engine_job_fail(engine, job, &end);
 }

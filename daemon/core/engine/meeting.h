@@ -21,6 +21,7 @@ struct meeting {
     struct rank_set group;
     struct rank_set arrived;
     uint32_t missing_count;
+    uint32_t blocked; /* a rank that does nothing else meanwhile, or RANK_SET_END */
     uint64_t balance;
     uint64_t deadline_ns;
     uint32_t ids[SEQSYNC_NODES_MAX];
@@ -30,6 +31,7 @@ struct meeting {
 struct meeting_word {
     uint64_t number; /* of the meeting, 0 = free */
     uint64_t digest;
+    uint64_t count; /* of an all-reduce, else 0 */
 };
 
 struct meetings {
@@ -46,6 +48,9 @@ void meetings_deinit(struct meetings *meetings);
 /* @node says that a rank has begun one; it may be this node itself. */
 void meeting_begin(struct engine *engine, struct engine_job *job, uint32_t node,
                    const struct message_collect *collect);
+
+/* As collective_is_crossed(), for ranks of any nodes. */
+bool meetings_are_crossed(struct engine *engine, struct engine_job *job);
 
 /* A rank has left: whether somebody waits for it, which fails the job. */
 bool meeting_misses(struct engine *engine, struct engine_job *job, uint32_t rank);

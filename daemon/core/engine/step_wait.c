@@ -37,9 +37,9 @@ static uint32_t step_laggards(const struct engine_job *job, struct rank_set *ret
  * Who waits only for its own workers speaks at the deadline; who has something to wait for from
  * another node as well, and so may be a victim, later.
  */
-static uint64_t step_patience_ns(const struct engine *engine, const struct engine_job *job)
+static uint64_t step_patience_ns(const struct engine_job *job)
 {
-    const uint64_t timeout = engine->config.step_timeout_ns, grace = engine_grace_ns(engine);
+    const uint64_t timeout = job->step_timeout_ns, grace = engine_grace_ns(job);
     struct rank_set laggards;
 
     switch (job->step.state) {
@@ -64,7 +64,7 @@ static uint64_t step_patience_ns(const struct engine *engine, const struct engin
 
 uint64_t step_deadline_ns(const struct engine *engine, const struct engine_job *job)
 {
-    const uint64_t soonest_ns = engine_after(job->step.entered_ns, engine->config.step_timeout_ns);
+    const uint64_t soonest_ns = engine_after(job->step.entered_ns, job->step_timeout_ns);
 
     if (job->step.state == STEP_IDLE || job->step.stuck) {
         return UINT64_MAX;
@@ -72,7 +72,7 @@ uint64_t step_deadline_ns(const struct engine *engine, const struct engine_job *
     if (engine->now_ns < soonest_ns) {
         return soonest_ns; /* asked after every event: who is late is worked out only then */
     }
-    return engine_after(job->step.entered_ns, step_patience_ns(engine, job));
+    return engine_after(job->step.entered_ns, step_patience_ns(job));
 }
 
 /*
@@ -145,7 +145,7 @@ static void step_fail_open(struct engine *engine, struct engine_job *job)
     if (work_awaits_peers(job)) {
         work_explain(engine, job, words, sizeof(words), &rank, &node);
         fail_step_stuck(&end, engine->config.node_names[engine->config.node],
-                        step_number(&job->step), words, rank, node, engine->config.step_timeout_ns);
+                        step_number(&job->step), words, rank, node, job->step_timeout_ns);
         end.progress = work_progress(job, /* names_one= */ node >= 0);
         job->step.stuck = true;
     } else {
@@ -168,12 +168,13 @@ void step_tick(struct engine *engine, struct engine_job *job)
     }
     if (step_blames(job, &blamed, last, sizeof(last)) > 0) {
         fail_missing(&end, &job->roster, step->state == STEP_OPEN ? GATHER_COMMIT : GATHER_BATCH,
-                     step_number(step), &blamed, engine->config.step_timeout_ns, last);
+                     step_number(step), &blamed, job->step_timeout_ns, last);
     } else if (step->state == STEP_OPEN) {
         step_fail_open(engine, job);
         return;
     } else {
-        fail_no_answer(&end, engine->config.node_names, engine->now_ns - step->entered_ns);
+        fail_no_answer(&end, engine->config.node_names, engine->now_ns - step->entered_ns,
+                       FAIL_RAISE_STEP);
     }
     engine_job_fail(engine, job, &end);
 }

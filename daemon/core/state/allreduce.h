@@ -24,4 +24,10 @@ uint64_t allreduce_digest(uint32_t dtype, uint32_t op, uint32_t bytes);
 int allreduce_compute(const uint8_t *values, uint32_t rank_count, uint32_t dtype, uint32_t op,
                       uint32_t bytes, uint8_t *ret);
 
+/* The number of values in @bytes. */
+static inline uint32_t allreduce_count(uint32_t dtype, uint32_t bytes)
+{
+    return bytes / (dtype == SEQSYNC_F32 ? 4 : 8);
+}
+
 #endif

@@ -70,6 +70,7 @@ struct engine_config {
     const char *const *node_names; /* [node_count], borrowed for the engine's life */
     uint64_t join_timeout_ns;      /* from the first join of a job to its forming */
     uint64_t step_timeout_ns;      /* of a gather, and from STEP_START to the agreed commit */
+    uint64_t job_timeout_max_ns;   /* these two are defaults, which a job may raise to this */
     uint64_t peer_silence_ns;      /* a peer not heard for so long is lost */
     uint64_t ping_interval_ns;
     uint32_t direct_nodes; /* the conductor's holds: jobs and groups on more nodes exchange in
@@ -170,7 +171,8 @@ enum event_kind {
     EVENT_PEER_HEARD,  /* any valid message */
     EVENT_PEER_LOST,   /* shut down, gone, a new incarnation, or a violation */
     EVENT_MESSAGE,
-    EVENT_COMMITTED,  /* an entry of the control log */
+    EVENT_COMMITTED, /* an entry of the control log */
+    /* From here on: events of a job, whose data begin with its number. */
     EVENT_ADMITTED,   /* answer to ACTION_ADMIT */
     EVENT_PLANNED,    /* answer to ACTION_PLAN */
     EVENT_RECEIVED,   /* a whole transfer is in its place */
@@ -256,6 +258,8 @@ struct event {
             uint64_t balance;             /* see struct message_collect */
             uint64_t tag;                 /* it meets only those with the same group and tag */
             const struct rank_set *group; /* with the rank itself */
+            uint64_t count;               /* of an all-reduce's elements, else 0 */
+            bool blocking;                /* the rank does nothing else meanwhile */
         } collect;
         struct {
             uint32_t worker;
@@ -394,6 +398,7 @@ enum word_kind {
 
 enum action_kind {
     ACTION_REPLY = 1,
+    ACTION_FORMING, /* tells a worker that waits for its job of a long join timeout */
     ACTION_CLOSE,   /* the worker's connection, after what was sent to it */
     ACTION_MESSAGE, /* to a peer; never to oneself */
     ACTION_PING,
@@ -438,6 +443,10 @@ struct action {
             uint32_t worker;
         } close;
         struct {
+            uint32_t worker;
+            uint32_t join_timeout_ms;
+        } forming;
+        struct {
             uint32_t node;
             const struct message *message;
         } message;
@@ -473,9 +482,10 @@ struct action {
             const struct collect_place *places; /* [count] of this node's members, ascending */
             uint32_t count;
             const struct rank_set *group;
-            bool again;   /* COLLECT_LATE: it is asked for the second time */
-            bool of_step; /* likewise: it is the step that takes too long */
-        } collect;        /* COLLECT, COLLECT_LATE: job and id */
+            uint64_t timeout_ns; /* COLLECT_LATE */
+            bool again;          /* COLLECT_LATE: it is asked for the second time */
+            bool of_step;        /* likewise: it is the step that takes too long */
+        } collect;               /* COLLECT, COLLECT_LATE: job and id */
         struct {
             uint64_t job;
             uint64_t id;

@@ -13,6 +13,10 @@
 
 #define MESSAGE_TEXT_MAX 512 /* bytes of a text or hint, with its NUL */
 
+/* How the hint of each timeout ends. */
+#define FAIL_RAISE_STEP "raise SEQSYNC_STEP_TIMEOUT (default: [timeouts] step, limit: job-max)"
+#define FAIL_RAISE_JOIN "raise SEQSYNC_JOIN_TIMEOUT (default: [timeouts] join, limit: job-max)"
+
 /* Why a job ended. Copied by value: an end is rare. */
 struct job_end {
     int32_t code; /* enum seqsync_status as a number; 0 = every rank left in good order */
@@ -79,13 +83,16 @@ enum message_kind {
     MESSAGE_REPORTS = 7,    /* from the conductor, by way of a node of each team */
 };
 
+/* From the conductor, it tells a node that the job's ranks have asked for a longer join timeout. */
 struct message_join {
     char job[SEQSYNC_NAME_MAX + 1];
     uint32_t rank;
     uint32_t world_size;
     uint32_t nonfinite;
-    uint32_t uid; /* the worker's */
-    bool leave;   /* the worker went away before the job was formed */
+    uint32_t uid;             /* the worker's */
+    uint32_t step_timeout_ms; /* that the worker asks for, or its node's default */
+    uint32_t join_timeout_ms;
+    bool leave; /* the worker went away before the job was formed */
 };
 
 struct message_gather {
@@ -117,6 +124,8 @@ struct message_collect {
     uint64_t digest;
     uint64_t balance; /* 0 in the sum over all members if each takes what the others give it */
     uint64_t tag;
+    uint64_t count; /* of an all-reduce's elements, else 0 */
+    bool blocking;  /* the rank does nothing else meanwhile */
     struct rank_set group;
 };
 
@@ -176,8 +185,9 @@ struct entry {
             uint32_t nonfinite;
             uint32_t uid; /* of all its workers */
             uint32_t world_size;
-            uint32_t direct_nodes; /* of teams_init(); 0 = TEAMS_DIRECT_DEFAULT */
-            uint32_t bulk_stripes; /* that plans take links to have; 0 = one */
+            uint32_t step_timeout_ms; /* 0 = each node's default */
+            uint32_t direct_nodes;    /* of teams_init(); 0 = TEAMS_DIRECT_DEFAULT */
+            uint32_t bulk_stripes;    /* that plans take links to have; 0 = one */
             uint16_t rank_nodes[SEQSYNC_RANKS_MAX];
         } formed;
         struct job_end ended;

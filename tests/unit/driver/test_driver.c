@@ -34,6 +34,23 @@ int __wrap_madvise(void *data, size_t bytes, int advice)
     return __real_madvise(data, bytes, advice);
 }
 
+static atomic_int allocations_left; /* the one that takes it from 1 to 0 fails */
+
+void *__real_malloc(size_t size);
+void *__wrap_malloc(size_t size);
+void *__real_calloc(size_t count, size_t size);
+void *__wrap_calloc(size_t count, size_t size);
+
+void *__wrap_malloc(size_t size)
+{
+    return atomic_fetch_sub(&allocations_left, 1) == 1 ? NULL : __real_malloc(size);
+}
+
+void *__wrap_calloc(size_t count, size_t size)
+{
+    return atomic_fetch_sub(&allocations_left, 1) == 1 ? NULL : __real_calloc(count, size);
+}
+
 /* Each call looks at every rank of every job. */
 static uint32_t looks;
 uint32_t __real_engine_jobs(const struct engine *engine, struct job_view *ret_jobs, uint32_t max);
@@ -1064,6 +1081,75 @@ static void a_name_of_several_addresses_is_one_for_all_sockets(void **state)
     assert_int_equal(count, 1);
 }
 
+/* Whether the next message has @body. Anything else must be a failure, or the end. */
+static bool is_answered(struct driver_fixture *d, int fd,
+                        Seqsync__Worker__DaemonMessage__BodyCase body)
+{
+    int fds[WIRE_FDS_MAX];
+    uint32_t fd_count = 0;
+    const Seqsync__Worker__DaemonMessage *answer = client_receive(d->base, fd, fds, &fd_count);
+    for (uint32_t i = 0; i < fd_count; i++) {
+        close(fds[i]);
+    }
+    assert_true(answer == NULL || answer->body_case == body ||
+                answer->body_case == SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_FAILURE);
+    return answer != NULL && answer->body_case == body;
+}
+
+/* A job's whole life, as far as it gets. */
+static bool live(struct driver_fixture *d)
+{
+    Seqsync__Worker__WorkerMessage message = SEQSYNC__WORKER__WORKER_MESSAGE__INIT;
+    Seqsync__Worker__Register body = SEQSYNC__WORKER__REGISTER__INIT;
+    const int fd = client_connect(d->base->path);
+    message.body_case = SEQSYNC__WORKER__WORKER_MESSAGE__BODY_REGISTER;
+    message.register_ = &body;
+    client_send_hello(fd, WIRE_PROTOCOL);
+    bool ok = is_answered(d, fd, SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_WELCOME);
+    if (ok) {
+        client_send(fd, &message);
+        ok = is_answered(d, fd, SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_REGISTERED);
+    }
+    if (ok) {
+        ask_buffer(fd, 4096);
+        ok = is_answered(d, fd, SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_BUFFER);
+    }
+    close(fd);
+    while (d->driver->worker_count > 0) {
+        uv_run(&d->base->loop, UV_RUN_ONCE);
+    }
+    wait_for_nothing_charged(d);
+    return ok;
+}
+
+static void no_failed_allocation_ends_the_daemon(void **state)
+{
+    int n = 0;
+    do {
+        atomic_store(&allocations_left, ++n);
+        (void)live(*state);
+    } while (atomic_exchange(&allocations_left, 0) <= 0);
+    assert_true(n > 20);
+    assert_true(live(*state));
+}
+
+static void a_flood_of_events_fails_only_their_job(void **state)
+{
+    struct driver_fixture *d = *state;
+    const int fd = join(d);
+    const struct event sent = {.kind = EVENT_SENT, .sent = {.job = d->driver->jobs[0]->id + 1}};
+    d->driver->performing = true;
+    for (int i = 0; i < 2 * DRIVER_PENDING_MAX; i++) {
+        driver_feed(d->driver, &sent);
+    }
+    assert_int_equal(d->driver->pending_count, DRIVER_PENDING_MANY + 1);
+    assert_int_equal(d->driver->pending[DRIVER_PENDING_MANY].event.kind, EVENT_JOB_BROKEN);
+    d->driver->performing = false;
+    register_bucket(d, fd, NULL);
+    assert_int_equal(d->driver->pending_count, 0);
+    close(fd);
+}
+
 int main(int argc, char **argv)
 {
 #define TEST(name) cmocka_unit_test_setup_teardown(name, setup, teardown)
@@ -1088,6 +1174,8 @@ int main(int argc, char **argv)
         TEST(a_worker_whose_job_is_not_formed_hears_of_the_shutdown),
         TEST(a_job_that_is_formed_in_the_shutdown_ends_at_once),
         cmocka_unit_test_setup_teardown(a_peer_hears_of_the_shutdown, setup_two_nodes, teardown),
+        cmocka_unit_test_setup_teardown(no_failed_allocation_ends_the_daemon, setup, teardown),
+        cmocka_unit_test_setup_teardown(a_flood_of_events_fails_only_their_job, setup, teardown),
         cmocka_unit_test_setup_teardown(a_question_about_nodes_looks_once_at_the_jobs,
                                         setup_two_nodes, teardown),
         cmocka_unit_test_setup_teardown(what_a_silent_peer_did_not_take_is_given_back_at_once,

@@ -131,19 +131,20 @@ static void what_is_counted_but_not_given_is_refused(void **state)
             "not given");
     refused(session, seqsync_session_register(session, NULL, 0, NULL, 1), SEQSYNC_ERR_INVALID,
             "not given");
-    refused(session, seqsync_buffer_create(session, 1, NULL), SEQSYNC_ERR_INVALID, "nobody");
-    refused(session, seqsync_buffer_create(session, 0, &buffer), SEQSYNC_ERR_INVALID, "0 bytes");
+    refused(session, seqsync_buffer_create(session, 1, NULL), SEQSYNC_ERR_INVALID, "ret is NULL");
+    refused(session, seqsync_buffer_create(session, 0, &buffer), SEQSYNC_ERR_INVALID, "bytes is 0");
     what_needs_a_registration_names_it(session);
     assert_int_equal(seqsync_session_register(session, exchanges, 3, &bucket, 1), 0);
-    refused(session, seqsync_parameter_pull(session, -1, values), SEQSYNC_ERR_INVALID, "rank -1");
+    refused(session, seqsync_parameter_pull(session, -1, values), SEQSYNC_ERR_INVALID,
+            "root is -1");
     refused(session, seqsync_parameter_pull(session, 1, values), SEQSYNC_ERR_INVALID, "bucket 0");
     refused(session, seqsync_parameter_pull(session, 0, values), SEQSYNC_ERR_INVALID,
             "from itself");
     refused(session, seqsync_parameter_publish(session, NULL), SEQSYNC_ERR_INVALID, "bucket 0");
     refused(session, seqsync_all_reduce(session, NULL, 1, SEQSYNC_F64, SEQSYNC_SUM),
-            SEQSYNC_ERR_INVALID, "not given");
+            SEQSYNC_ERR_INVALID, "values is NULL");
     refused(session, seqsync_all_reduce(session, &value, 1, SEQSYNC_F64, (enum seqsync_op)99),
-            SEQSYNC_ERR_INVALID, "operation");
+            SEQSYNC_ERR_INVALID, "op is 99");
     refused(session, seqsync_step_begin(session, NULL, &step), SEQSYNC_ERR_INVALID, "batch");
     seqsync_session_close(session);
     fake_stop(&fake);
@@ -161,7 +162,7 @@ static void ranks_that_cannot_be_are_refused(void **state)
         options.rank = pairs[i][0];
         options.world_size = pairs[i][1];
         const int r = seqsync_session_open(&options, &session);
-        refused(session, r, SEQSYNC_ERR_INVALID, "is not possible");
+        refused(session, r, SEQSYNC_ERR_INVALID, ", not in 0 to ");
         seqsync_session_close(session);
     }
 }

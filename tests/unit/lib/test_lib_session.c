@@ -1,4 +1,5 @@
 /* Joining: from where a worker knows who it is, and what it is told when it cannot join. */
+#include "client/lib/session_private.h"
 #include "test_lib_fixture.h"
 
 #include <fcntl.h>
@@ -27,6 +28,8 @@ static const char *const variables[] = {
     "SEQSYNC_RANK",
     "SEQSYNC_WORLD_SIZE",
     "SEQSYNC_TIMEOUT_MS",
+    "SEQSYNC_STEP_TIMEOUT",
+    "SEQSYNC_JOIN_TIMEOUT",
     "SEQSYNC_LOG",
     "RANK",
     "WORLD_SIZE",
@@ -292,6 +295,9 @@ static void an_unusable_environment_is_named(void **state)
         {"PMIX_RANK=4 SLURM_NTASKS=4", "PMIX_RANK"},
         {"SEQSYNC_TIMEOUT_MS=soon", "SEQSYNC_TIMEOUT_MS"},
         {"SEQSYNC_TIMEOUT_MS=0", "SEQSYNC_TIMEOUT_MS"},
+        {"SEQSYNC_STEP_TIMEOUT=300", "SEQSYNC_STEP_TIMEOUT is '300', not a duration from 100ms"},
+        {"SEQSYNC_STEP_TIMEOUT=99ms", "SEQSYNC_STEP_TIMEOUT is '99ms'"},
+        {"SEQSYNC_JOIN_TIMEOUT=25h", "SEQSYNC_JOIN_TIMEOUT is '25h'"},
         {"SEQSYNC_JOB=../x", "../x"},
     };
 
@@ -397,6 +403,53 @@ static void connecting_ends_at_the_deadline(void **state)
 static void script_be_silent(struct fake_worker *worker)
 {
     (void)fake_receive(worker); /* until the other end is closed */
+}
+
+/* Tells of a join timeout of 1 h. Rank 0 is welcomed with a step timeout of 2 h, rank 1 refused. */
+static void script_long_timeouts(struct fake_worker *worker)
+{
+    daemon_message message = SEQSYNC__WORKER__DAEMON_MESSAGE__INIT;
+    Seqsync__Worker__Forming forming = SEQSYNC__WORKER__FORMING__INIT;
+    Seqsync__Worker__Welcome welcome = SEQSYNC__WORKER__WELCOME__INIT;
+
+    forming.join_timeout_ms = 3600000;
+    message.body_case = SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_FORMING;
+    message.forming = &forming;
+    fake_send(worker, &message, NULL, 0);
+    if (worker->rank == 1) {
+        fake_send_failure(worker, 0, SEQSYNC_ERR_SHUTDOWN, "going");
+    } else {
+        welcome.node_count = 1;
+        welcome.local_count = 1;
+        welcome.node_name = (char *)(uintptr_t) "node-a";
+        welcome.step_timeout_ms = 7200000;
+        message.body_case = SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_WELCOME;
+        message.welcome = &welcome;
+        fake_send(worker, &message, NULL, 0);
+    }
+    (void)fake_receive(worker);
+}
+
+static void waits_follow_the_timeouts_of_the_job_unless_they_are_set(void **state)
+{
+    static const struct {
+        uint32_t rank, option_ms, expected_ms;
+    } cases[] = {{0, 0, 14400000}, {1, 0, 7200000}, {0, FAKE_TIMEOUT_MS, FAKE_TIMEOUT_MS}};
+
+    (void)state;
+    for (size_t i = 0; i < sizeof(cases) / sizeof(cases[0]); i++) {
+        struct fake fake;
+        struct seqsync_session_options options;
+        struct seqsync_session *session;
+        fake_start(&fake, 2, 2, script_long_timeouts);
+        fake_options(&fake, cases[i].rank, &options);
+        options.timeout_ms = cases[i].option_ms;
+        assert_int_equal(seqsync_session_open(&options, &session),
+                         cases[i].rank == 0 ? 0 : SEQSYNC_ERR_SHUTDOWN);
+        assert_int_equal(session->timeout_ms, cases[i].expected_ms);
+        seqsync_session_close(session);
+        fake_stop(&fake);
+    }
 }
 
 static void a_job_that_never_forms_ends_at_the_deadline(void **state)
@@ -552,7 +605,7 @@ static void calls_out_of_order_are_refused_and_change_nothing(void **state)
     assert_null(seqsync_session_close(NULL));
     assert_int_equal(seqsync_buffer_create(session, 0, &buffer), SEQSYNC_ERR_INVALID);
     assert_int_equal(seqsync_buffer_create(session, SIZE_MAX, &buffer), SEQSYNC_ERR_INVALID);
-    assert_contains(seqsync_session_error(session), "more than memory holds");
+    assert_contains(seqsync_session_error(session), "not in 1 to 9223372036854775807");
     assert_int_equal(seqsync_all_reduce(session, values, 2049, SEQSYNC_F64, SEQSYNC_SUM),
                      SEQSYNC_ERR_INVALID);
     assert_int_equal(seqsync_all_reduce(session, values, SIZE_MAX, SEQSYNC_F32, SEQSYNC_SUM),
@@ -1078,6 +1131,8 @@ int main(void)
         cmocka_unit_test_setup(a_missing_daemon_is_named_with_what_to_do, environment_clear),
         cmocka_unit_test_setup(connecting_ends_at_the_deadline, environment_clear),
         cmocka_unit_test_setup(a_job_that_never_forms_ends_at_the_deadline, environment_clear),
+        cmocka_unit_test_setup(waits_follow_the_timeouts_of_the_job_unless_they_are_set,
+                               environment_clear),
         cmocka_unit_test_setup(a_session_knows_its_place_and_says_good_bye, environment_clear),
         cmocka_unit_test_setup(an_interrupted_session_leaves_with_any_cause, environment_clear),
         cmocka_unit_test_setup(a_session_that_gave_up_says_why_it_leaves, environment_clear),

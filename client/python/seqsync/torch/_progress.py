@@ -32,6 +32,7 @@ _SLOTS = {
 _SLOTS_PER_CHANNEL = 4
 _PENDING_MAX = 65536
 _SLEEP_MS = 50
+_RAISE = "raise the timeout of the process group or, if it has none, SEQSYNC_STEP_TIMEOUT"
 
 
 @dataclasses.dataclass(eq=False)
@@ -81,12 +82,13 @@ class Work(dist.Work):
         try:
             done = self._done.wait(min(own, limit))
             if not done and own >= limit:
-                raise Error(f"TIMEOUT: no result after {self.seconds:g} s", "TIMEOUT")
+                raise Error(f"TIMEOUT: no result after {self.seconds:g} s; {_RAISE}", "TIMEOUT")
         except BaseException as cause:
             self._progress.fail(cause)
             raise
         if not done:
-            raise Error(f"TIMEOUT: the operation did not finish within {timeout}", "TIMEOUT")
+            text = f"the operation did not finish within {timeout}; raise the timeout of wait()"
+            raise Error(f"TIMEOUT: {text}", "TIMEOUT")
         if self._error:
             raise type(self._error)(str(self._error), self._error.code)
         return True
@@ -121,7 +123,7 @@ class Work(dist.Work):
 class Progress(Session):
     """A session whose operations start when a slot is free and finish on a background thread."""
 
-    def __init__(self, name: str, rank: int, size: int, store: Any, timeout: float) -> None:
+    def __init__(self, name: str, rank: int, size: int, store: Any, timeout: float | None) -> None:
         self._pid = os.getpid()
         self._failure: Error | None = None
         self._sleeping = threading.Lock()
@@ -218,7 +220,7 @@ class Progress(Session):
             elif time.monotonic() > work.deadline:
                 raise Error(
                     f"TIMEOUT: rank {self.rank} waited {work.seconds:g} s for {operation.name}; "
-                    "check that all ranks call it, or raise the timeout of the process group",
+                    f"check that all ranks call it, or {_RAISE}",
                     "TIMEOUT",
                 )
         self._start()

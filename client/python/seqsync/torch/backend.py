@@ -158,6 +158,12 @@ def _tag(group: str, tag: int = 0) -> int:
     return int.from_bytes(digest, "little") >> 2
 
 
+def _chosen_timeout(options: Any) -> float | None:
+    """The group's timeout in seconds. None for PyTorch's default, which leaves it to the job."""
+    timeout: timedelta = options.timeout
+    return None if timeout == dist.default_pg_timeout else timeout.total_seconds()
+
+
 class ProcessGroup(dist.ProcessGroup):
     """A process group over libseqsync. All groups of a process share one session."""
 
@@ -168,7 +174,9 @@ class ProcessGroup(dist.ProcessGroup):
         self._name: str = options.group_id
         self._desc: str = getattr(options, "group_desc", "undefined")
         self._store = options.store
-        self._timeout: float = options.timeout.total_seconds()
+        # By default the daemon's timeout comes first, because its error names the late rank.
+        default = max(2 * progress.step_timeout, options.timeout.total_seconds())
+        self._timeout: float = _chosen_timeout(options) or default
         self._ranks = list(options.global_ranks_in_group or range(options.group_size))
         # C lists the members by ascending global rank.
         self._order = sorted(range(len(self._ranks)), key=self._ranks.__getitem__)
@@ -486,7 +494,7 @@ def _create(options: Any, _backend_options: Any) -> ProcessGroup:
         options.group_rank,
         options.group_size,
         options.store,
-        options.timeout.total_seconds(),
+        _chosen_timeout(options),
     )
     return ProcessGroup(options, _world, owner=True)
 
