@@ -403,6 +403,24 @@ def beside_gloo(rank, size, directory):
     dist.destroy_process_group()
 
 
+def timeouts(rank, size, directory):
+    """The job gets the group's timeout; without one, the variable's; without that, 30 minutes."""
+    cases = [(None, "", 1800), (None, "2h", 7200), (timedelta(minutes=8), "", 480)]
+    for number, (timeout, variable, seconds) in enumerate(cases):
+        os.environ["SEQSYNC_STEP_TIMEOUT"] = variable
+        store = f"file://{directory}/store{number}"
+        dist.init_process_group("seqsync", store, timeout, rank=rank, world_size=size)
+        dist.barrier()
+        assert dist.group.WORLD._progress.step_timeout == seconds
+        assert dist.group.WORLD._timeout == (seconds if timeout else 2 * seconds)
+        dist.destroy_process_group()
+
+
+def test_timeouts_reach_the_daemon(server):
+    codes, output = server.run("timeouts", [0, 1])
+    assert codes == [0, 0], output
+
+
 def test_group_beside_another_backend(server):
     codes, output = server.run("beside_gloo", [0, 0])
     assert codes == [0, 0], output
