@@ -10,6 +10,7 @@
 #include <dirent.h>
 #include <netdb.h>
 #include <netinet/in.h>
+#include <semaphore.h>
 #include <seqsync/status.h>
 #include <stdatomic.h>
 #include <stdio.h>
@@ -1133,6 +1134,29 @@ static void no_failed_allocation_ends_the_daemon(void **state)
     assert_true(live(*state));
 }
 
+static sem_t long_work_may_end;
+
+static void long_work(struct lane_job *lane)
+{
+    (void)lane;
+    sem_wait(&long_work_may_end);
+}
+
+static void a_job_gets_its_memory_while_other_work_is_under_way(void **state)
+{
+    struct driver_fixture *d = *state;
+    static struct lane_job work = {.run = long_work, .done = lanes_turn};
+    uint32_t id;
+    sem_init(&long_work_may_end, 0, 0);
+    lanes_submit_allocation(d->driver->lanes, &work, ARENA_LIMIT);
+    const int fd = join(d);
+    register_bucket(d, fd, NULL);
+    close(make_buffer(d, fd, 4096, &id));
+    close(make_buffer(d, fd, 2 << 20, &id));
+    sem_post(&long_work_may_end);
+    close(fd);
+}
+
 static void a_flood_of_events_fails_only_their_job(void **state)
 {
     struct driver_fixture *d = *state;
@@ -1174,6 +1198,8 @@ int main(int argc, char **argv)
         TEST(a_worker_whose_job_is_not_formed_hears_of_the_shutdown),
         TEST(a_job_that_is_formed_in_the_shutdown_ends_at_once),
         cmocka_unit_test_setup_teardown(a_peer_hears_of_the_shutdown, setup_two_nodes, teardown),
+        cmocka_unit_test_setup_teardown(a_job_gets_its_memory_while_other_work_is_under_way, setup,
+                                        teardown),
         cmocka_unit_test_setup_teardown(no_failed_allocation_ends_the_daemon, setup, teardown),
         cmocka_unit_test_setup_teardown(a_flood_of_events_fails_only_their_job, setup, teardown),
         cmocka_unit_test_setup_teardown(a_question_about_nodes_looks_once_at_the_jobs,
