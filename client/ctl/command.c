@@ -344,6 +344,7 @@ const struct command_entry command_table[] = {
          "\n"
          "A mask is full, causal, window:L[,R], prefix:N, blocks:N[,P], frames or spatial. In the\n"
          "batch it may also be a list of rectangles [first query, query end, first key, key end].\n"
+         "A rectangle may end in \"causal\", or in the lowest and highest key - query (or null).\n"
          "A LIST is repeated if there are more ranks than values.\n"
          "\n"
          "Keys of the model file (all optional; see seqctl(1) for the defaults):\n"

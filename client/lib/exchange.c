@@ -97,7 +97,7 @@ int seqsync_step_exchange(struct seqsync_step *step, uint32_t exchange,
 
 int seqsync_step_by_heads(const struct seqsync_step *step, uint32_t exchange)
 {
-    return exchange < SEQSYNC_EXCHANGES_MAX && step->by_heads[exchange];
+    return step != NULL && exchange < SEQSYNC_EXCHANGES_MAX && step->by_heads[exchange];
 }
 
 /* ---- keys and values ---- */
@@ -344,8 +344,9 @@ int seqsync_kv_wait(struct seqsync_step *step, uint32_t exchange, uint32_t sourc
 
 uint32_t seqsync_step_berths(const struct seqsync_step *step, uint32_t exchange)
 {
-    return exchange < SEQSYNC_EXCHANGES_MAX && step->in_berths[exchange] ? step->part.berth_count
-                                                                         : 0;
+    return step != NULL && exchange < SEQSYNC_EXCHANGES_MAX && step->in_berths[exchange]
+               ? step->part.berth_count
+               : 0;
 }
 
 /* Of an exchange in berths; @source NULL: of no source in particular. */

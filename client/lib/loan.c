@@ -6,6 +6,10 @@
 
 const struct seqsync_loan *seqsync_step_loans(const struct seqsync_step *step, uint32_t *ret_count)
 {
+    if (step == NULL || !step->open) {
+        *ret_count = 0;
+        return NULL;
+    }
     const struct part *part = &step->part;
     uint32_t first = 0, end;
 
@@ -23,7 +27,7 @@ int64_t seqsync_step_guests(const struct seqsync_step *step)
 {
     int64_t rows = 0;
 
-    for (uint32_t i = 0; i < step->part.loan_count; i++) {
+    for (uint32_t i = 0; step != NULL && i < step->part.loan_count; i++) {
         rows += step->part.loans[i].to == step->part.rank ? step->part.loans[i].count : 0;
     }
     return rows;

@@ -127,7 +127,8 @@ const char *seqsync_step_strategy(const struct seqsync_step *step);
  * them by the last steps; 0: no step has told yet. */
 double seqsync_step_predicted_seconds(const struct seqsync_step *step);
 
-/* This rank's part. Arrays belong to the step, which must be open: these calls cannot fail. */
+/* This rank's part. Arrays belong to the step and are valid until it ends. If @step has ended or is
+ * NULL, or @space is out of range, the result is 0, or NULL with a count of 0. */
 int64_t seqsync_step_rows(const struct seqsync_step *step,
                           enum seqsync_space space); /* tokens held; may be 0 */
 int64_t seqsync_step_total(const struct seqsync_step *step,

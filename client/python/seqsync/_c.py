@@ -29,8 +29,7 @@ SPACE_TOKENS, SPACE_CONTEXT, SPACE_TOKENS_2, SPACE_TOKENS_3 = range(4)
 NONFINITE_PASS = 2
 TOKENS_MAX = 1 << 28
 BAND_NONE_LOW, BAND_NONE_HIGH = -(1 << 63), (1 << 63) - 1
-EXCHANGES_MAX = 256
-BUCKETS_MAX = 256
+BUCKETS_MAX = 16384
 COLLECTIVES_MAX = 16
 TRANSFERS_MAX = 112
 
@@ -69,6 +68,14 @@ class SessionCounters(ctypes.Structure):
 class ExchangeShape(ctypes.Structure):
     _fields_ = _fields(
         c_uint32, "space heads_kv head_dim forward_only window_left window_right heads split"
+    )
+
+
+class Layer(ctypes.Structure):
+    _fields_ = (
+        _fields(c_size_t, "size")
+        + _fields(ExchangeShape, "shape")
+        + _fields(c_uint32, "dtype value_dim transient reserved")
     )
 
 
@@ -139,6 +146,21 @@ class AttentionShape(ctypes.Structure):
         _fields(c_size_t, "size")
         + _fields(c_int32, "heads heads_kv head_dim")
         + _fields(c_float, "scale")
+        + _fields(c_int32, "value_dim dtype threads")
+        + _fields(c_float, "softcap")
+        + _fields(c_void_p, "alibi_slopes")
+    )
+
+
+class AttentionCall(ctypes.Structure):
+    _fields_ = (
+        _fields(c_size_t, "size")
+        + _fields(c_void_p, "q o lse")
+        + _fields(c_int64, "q_stride o_stride")
+        + _fields(c_void_p, "d_o dq dk dv d_sinks sinks")
+        + _fields(c_uint64, "seed")
+        + _fields(c_float, "dropout")
+        + _fields(c_uint32, "accumulate")
     )
 
 
@@ -166,23 +188,20 @@ _SIGNATURES = {
     "session_step_timeout_ms": "i:p",
     "session_counters": "v:pp",
     "session_register": "i:ppipi",
+    "session_add_layers": "i:ppip",
     "step_begin": "i:ppp",
     "step_commit": "i:ppp",
     "step_rows": "l:pi",
     "step_chunks": "p:pip",
     "step_tiles": "p:pip",
     "step_return_rows": "l:pi",
-    "kv_buffer": "i:pipp",
+    "layer_buffer": "i:pipp",
     "kv_publish": "i:pi",
-    "kv_wait": "i:piipp",
+    "layer_wait": "i:piipp",
+    "layer_release": "i:pi",
     "return_buffer": "i:pipp",
     "return_publish": "i:pi",
     "return_wait": "i:pipp",
-    "halo_rows": "i:pip",
-    "halo_publish": "i:pip",
-    "halo_wait": "i:pip",
-    "halo_return": "i:pipp",
-    "halo_return_wait": "i:pip",
     "places_chunks": "i:pppp",
     "places_gather": "i:plpp",
     "places_scatter": "i:plpp",
@@ -211,8 +230,9 @@ _SIGNATURES = {
     "collective_check": "i:p",
     "attention_new": "i:pp",
     "attention_free": "p:p",
-    "attention_forward": "i:ppiplpp",
-    "attention_backward": "i:ppippplpppp",
+    "attention_error": "s:",
+    "attention_forward_call": "i:ppip",
+    "attention_backward_call": "i:ppip",
 }
 
 

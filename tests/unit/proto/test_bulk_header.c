@@ -105,11 +105,11 @@ static void each_limit_is_kept(void **state)
     } cases[] = {
         {0, 0, 0, false},
         {BULK_KV, 255, 1023, true},
-        {BULK_KV, 256, 0, false},
+        {BULK_KV, SEQSYNC_EXCHANGES_MAX, 0, false},
         {BULK_RETURN, 0, 1024, false},
         {BULK_PARTIAL, 0, 1023, true},
         {BULK_PARTIAL, 0, 1024, false},
-        {BULK_RESULT, 256, 0, false},
+        {BULK_RESULT, SEQSYNC_BUCKETS_MAX, 0, false},
         {BULK_RESULT, 0, 1024, false},
         {BULK_VOID, 0, 0, false}, /* it holds something */
         {BULK_COLLECT, UINT32_MAX, 1023, true},

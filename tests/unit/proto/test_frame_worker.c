@@ -321,12 +321,12 @@ static void ready_says_what(void **state)
         w.ready.id = 255;
         w.ready.root = SEQSYNC_RANKS_MAX - 1;
         w.ready.count = INT64_MAX;
-        if (kind < 1 || kind > 6) {
+        if (kind < 1 || kind > 7) {
             WORKER_REFUSED(READY, "kind");
             continue;
         }
         WORKER_OK(READY);
-        w.ready.id = 256;
+        w.ready.id = kind == 3 || kind == 4 ? SEQSYNC_BUCKETS_MAX : SEQSYNC_EXCHANGES_MAX;
         WORKER_REFUSED(READY, "id");
         w.ready.id = 0;
         w.ready.count = -1;

@@ -33,6 +33,7 @@ class Call:
         self.exit = contextlib.ExitStack()
         self.in_forward = True
         self.grad_enabled = torch.is_grad_enabled()
+        self.first_node = torch.autograd._get_sequence_nr()
         self.seed = zlib.crc32(bytes(torch.get_rng_state().tolist()))
 
 
@@ -57,8 +58,10 @@ class Adapter(abc.ABC):
     @property
     def call(self) -> Any:
         """The split call that the running code belongs to, or None if it runs unsplit."""
-        call = self._call
-        return call if call and (call.in_forward or call.step and call.step._in_backward) else None
+        if self._call and self._call.in_forward:
+            return self._call
+        step = self.context._recomputing()
+        return step and step._call
 
     @contextlib.contextmanager
     def unsplit(self) -> Iterator[None]:
@@ -77,6 +80,7 @@ class Adapter(abc.ABC):
         """Begins the step of `call`, which ends with its forward or its backward pass."""
         with torch.set_grad_enabled(call.grad_enabled):
             step = self.context.step(*arguments, placement="zigzag" if call.checking else placement)
+        step._call, step._first_node = call, call.first_node
         call.step = call.exit.enter_context(step)
         return step
 
@@ -107,9 +111,15 @@ class Adapter(abc.ABC):
     def calling(self, call: Call) -> Iterator[None]:
         self._call = call
         call.seed += self.context._steps << 32
+        self.context._drew = False
         try:
             with call.exit:
                 yield
+            if self.context._drew and torch._C._current_graph_task_id() >= 0:
+                raise UnsupportedError(
+                    "a checkpoint around the whole model cannot repeat its dropout; checkpoint "
+                    "its layers, for example with gradient_checkpointing_enable()"
+                )
         except BaseException as error:
             self.context._group.session.abort(error)
             raise

@@ -1,64 +1,102 @@
-"""Autograd functions over the C library's attention and halo exchange."""
+"""Attention across the ranks as an autograd function.
+
+Autograd keeps K and V, as it does for PyTorch's own attention. Each pass publishes them to shared
+memory, where they stay only until the next call. `no_grad` and activation checkpointing therefore
+free them without a word from the caller.
+"""
 
 from __future__ import annotations
 
-import contextlib
 import ctypes
-from collections.abc import Callable, Iterator
-from typing import Any
+import math
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
 from torch.autograd.function import once_differentiable
 
 from seqsync import _c
-from seqsync._session import Session
 from seqsync.errors import Error
 from seqsync.torch import _staged
-from seqsync.torch._job import Exchange, Layer
+from seqsync.torch._job import Layer, Published
 from seqsync.torch._memory import on_host
+from seqsync.torch._options import Options
+
+if TYPE_CHECKING:
+    from seqsync.torch._step import Step
 
 
-@contextlib.contextmanager
-def _kernel(layer: Layer, scale: float) -> Iterator[ctypes.c_void_p]:
+def _run(name: str, kv: Published, heads: int, options: Options, **tensors: Tensor | None) -> None:
+    """One pass in the C library. `tensors` are fields of struct seqsync_attention_call."""
+    layer, slopes, session = kv.layer, options.alibi_slopes, kv.job.session
     shape = _c.AttentionShape(
-        ctypes.sizeof(_c.AttentionShape), layer.heads, layer.kv_heads, layer.dim, scale
+        *(ctypes.sizeof(_c.AttentionShape), heads, layer.shape.heads_kv, layer.shape.head_dim),
+        *(options.scale, layer.value_dim, layer.dtype, torch.get_num_threads(), options.softcap),
+        None if slopes is None else slopes.data_ptr(),
     )
-    handle = ctypes.c_void_p()
-    if _c.function("attention_new")(ctypes.byref(shape), ctypes.byref(handle)) < 0:
-        raise Error(
-            f"cannot set up attention with head dimension {layer.dim} and scale {scale}; "
-            "the head dimension must be 1 to 1024 and the scale finite"
-        )
+    addresses = {field: x.data_ptr() for field, x in tensors.items() if x is not None}
+    call = _c.AttentionCall(
+        ctypes.sizeof(_c.AttentionCall), seed=options.seed, dropout=options.dropout, **addresses
+    )
+    kernel = ctypes.c_void_p()
+    if _c.function("attention_new")(ctypes.byref(shape), ctypes.byref(kernel)) < 0:
+        raise Error(f"cannot set up attention: {_c.function('attention_error')().decode()}")
     try:
-        yield handle
+        session.call(name, kernel, kv.job.step, kv.index, ctypes.byref(call))
     finally:
-        _c.function("attention_free")(handle)
+        _c.function("attention_free")(kernel)
 
 
-def _where(exchange: Exchange) -> tuple[Session, ctypes.c_void_p, int, _c.ExchangeShape]:
-    return exchange.job.session, exchange.job.step, exchange.index, exchange.shape
+def _forward(
+    kv: Published, layer: Layer, options: Options, q: Tensor, sinks: Tensor | None
+) -> tuple[Tensor, Tensor]:
+    if layer.staged:
+        out, lse = _staged.forward(kv.job.session, kv.job.step, kv.index, kv.layer, q, options)
+        if sinks is not None:
+            whole = torch.logaddexp(lse, sinks.to(lse))
+            out, lse = out * (lse - whole).exp().nan_to_num(0).unsqueeze(2), whole
+        return out.to(q.dtype), lse
+    q, sinks = on_host(q), None if sinks is None else on_host(sinks, torch.float32)
+    out = q.new_empty(*q.shape[:2], layer.value_dim)
+    lse = q.new_empty(q.shape[:2], dtype=torch.float32)
+    _run("attention_forward_call", kv, layer.heads, options, q=q, o=out, lse=lse, sinks=sinks)
+    return out, lse
 
 
-def publish(exchange: Exchange, k: Tensor, v: Tensor) -> None:
-    with exchange.job.session.lock:
-        for buffer, values in zip(exchange.buffers(len(k)), (k, v), strict=True):
-            buffer.copy_(values.detach())
-        exchange.call("kv_publish")
-
-
-def holds(exchange: Exchange, k: Tensor, v: Tensor) -> bool:
-    """Whether this rank published exactly these bits."""
-    with exchange.job.session.lock:
-        return all(
-            torch.equal(b[rows].view(torch.int32), on_host(x[rows], b.dtype).view(torch.int32))
-            for rows in (slice(1), slice(None))
-            for b, x in zip(exchange.buffers(len(k)), (k, v), strict=True)
-        )
+def _backward(
+    kv: Published,
+    layer: Layer,
+    options: Options,
+    rows: list[Tensor],
+    keys: int,
+    sinks: Tensor | None,
+) -> tuple[Tensor, Tensor, Tensor, Tensor | None]:
+    """The gradients of q, k, v and `sinks` in float32. `rows` are q, out, lse and out's gradient."""
+    if layer.staged:
+        q, out, lse, grad = rows
+        where = kv.job.session, kv.job.step, kv.index, kv.layer
+        dq, dk, dv = _staged.backward(*where, q, out, lse, grad, options)
+        if sinks is None:
+            return dq, dk, dv, None
+        weights = (sinks.to(lse) - lse.masked_fill(lse == -math.inf, math.inf)).exp()
+        return dq, dk, dv, -(weights * (out.float() * grad.float()).sum(2)).sum(0)
+    q, out, lse, grad = map(on_host, rows)
+    dq = lse.new_empty(q.shape)
+    dk, dv = (lse.new_empty(keys, layer.kv_heads, dim) for dim in (layer.dim, layer.value_dim))
+    sinks = None if sinks is None else on_host(sinks, torch.float32)
+    d_sinks = None if sinks is None else torch.empty_like(sinks)
+    inputs = {"q": q, "o": out, "lse": lse, "d_o": grad, "sinks": sinks}
+    outputs = {"dq": dq, "dk": dk, "dv": dv, "d_sinks": d_sinks}
+    _run("attention_backward_call", kv, layer.heads, options, **inputs, **outputs)
+    return dq, dk, dv, d_sinks
 
 
 class Attention(torch.autograd.Function):
-    """Attention over K and V that are already published. `claim` precedes the backward pass."""
+    """Takes and returns shards of `step`.
+
+    Each pass runs under whichever plan the step's batch has then. Its layout rarely differs from
+    that of the step, and the rows are moved if it does.
+    """
 
     @staticmethod
     def forward(
@@ -66,71 +104,36 @@ class Attention(torch.autograd.Function):
         q: Tensor,
         k: Tensor,
         v: Tensor,
-        exchange: Exchange,
-        scale: float,
-        claim: Callable[[Exchange], None],
+        sinks: Tensor | None,
+        step: Step,
+        layer: Layer,
+        options: Options,
     ) -> Tensor:
-        layer, job = exchange.layer, exchange.job
-        if layer.staged:
-            out, lse = _staged.forward(*_where(exchange), q, scale)
-        else:
-            host = on_host(q, torch.float32)
-            out, lse = torch.empty_like(host), host.new_empty(q.shape[:2])
-            with _kernel(layer, scale) as kernel:
-                job.session.call(
-                    "attention_forward",
-                    *(kernel, job.step, exchange.index),
-                    *(host.data_ptr(), layer.heads * layer.dim, out.data_ptr(), lse.data_ptr()),
-                )
-        ctx.save_for_backward(q, out, lse)
-        ctx.call = exchange, scale, claim, k.shape
+        job, own, call = step._resume(layer), step._layout, step._used[layer] - 1
+        keys = [x if layer.cross else own.move(x, job.layout) for x in (k, v)]
+        kv = job.publish(layer, call, *keys)
+        results = _forward(kv, layer, options, own.move(q, job.layout), sinks)
+        out, lse = (job.layout.move(x, own) for x in results)
+        # As a saved tensor, the number is replaced by that of a checkpoint's recomputation.
+        ctx.save_for_backward(q, k, v, sinks, out, lse, torch.tensor(kv.number, device="cpu"))
+        ctx.call = step, layer, options, call
         return out
 
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
-        exchange, scale, claim, kv_shape = ctx.call
-        q, out, lse = ctx.saved_tensors
-        claim(exchange)
-        layer, job = exchange.layer, exchange.job
-        if layer.staged:
-            dq, dk, dv = _staged.backward(*_where(exchange), q, out, lse, grad, scale)
-        else:
-            q, out, grad, lse = (on_host(x, torch.float32) for x in (q, out, grad, lse))
-            dq, dk, dv = torch.empty_like(q), q.new_empty(kv_shape), q.new_empty(kv_shape)
-            with _kernel(layer, scale) as kernel:
-                job.session.call(
-                    "attention_backward",
-                    *(kernel, job.step, exchange.index),
-                    *(x.data_ptr() for x in (q, out, grad)),
-                    layer.heads * layer.dim,
-                    *(x.data_ptr() for x in (lse, dq, dk, dv)),
-                )
-        return dq, dk, dv, None, None, None
-
-
-class Halo(torch.autograd.Function):
-    """Each token range of this rank, with its neighbouring rows before and after it."""
-
-    @staticmethod
-    def forward(
-        ctx: Any, x: Tensor, exchange: Exchange, claim: Callable[[Exchange], None]
-    ) -> Tensor:
-        host, rows = on_host(x, torch.float32), ctypes.c_int64()
-        exchange.call("halo_rows", ctypes.byref(rows))
-        padded = host.new_empty(rows.value, x.shape[1])
-        exchange.call("halo_publish", host.data_ptr())
-        exchange.call("halo_wait", padded.data_ptr())
-        ctx.call = exchange, claim, x.shape
-        return padded.to(x)
-
-    @staticmethod
-    @once_differentiable
-    def backward(ctx: Any, grad: Tensor) -> tuple[Tensor, None, None]:
-        exchange, claim, shape = ctx.call
-        claim(exchange)
-        padded = on_host(grad, torch.float32)
-        rows = padded.new_empty(shape)
-        exchange.call("halo_return", padded.data_ptr(), rows.data_ptr())
-        exchange.call("halo_return_wait", rows.data_ptr())
-        return rows.to(grad), None, None
+        step, layer, options, call = ctx.call
+        step._check_backward()
+        q, k, v, sinks, out, lse, number = ctx.saved_tensors
+        job, own = step._resume(layer), step._layout
+        kv = job.published
+        if kv is None or kv.number != int(number):
+            keys = [x if layer.cross else own.move(x, job.layout) for x in (k, v)]
+            kv = job.publish(layer, call, *keys)
+        rows = [own.move(x, job.layout) for x in (q, out, lse, grad)]
+        held = len(k if layer.cross else rows[0])
+        dq, dk, dv, d_sinks = _backward(kv, layer, options, rows, held, sinks)
+        job.release()
+        dk, dv = (x if layer.cross else job.layout.move(x, own) for x in (dk, dv))
+        d_sinks = None if d_sinks is None else d_sinks.to(sinks)
+        return job.layout.move(dq, own), dk, dv, d_sinks, None, None, None

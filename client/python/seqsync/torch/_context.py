@@ -6,6 +6,7 @@ import contextlib
 import functools
 import gc
 import itertools
+import math
 import operator
 import random
 import sys
@@ -19,13 +20,16 @@ import torch
 from torch import Tensor, nn
 
 from seqsync import _c
-from seqsync.errors import Error, UnsupportedError
+from seqsync.errors import Error
 from seqsync.torch import _batch
-from seqsync.torch._gradients import Gradients, own_parameters
+from seqsync.torch._gradients import Gradients, after_backward, own_parameters
 from seqsync.torch._group import Group
-from seqsync.torch._job import PLACEMENTS, SPLITS, Batch, Job, Layer, spaces
+from seqsync.torch._job import PLACEMENTS, SPLITS, Batch, Job, Layer
 from seqsync.torch._mask import Mask
 from seqsync.torch._step import Step
+
+_CALLS_COUNTED = 256  # of one shape: their number only weighs the layers in the planner
+_ZIGZAG_SEQUENCES = 2048  # beyond this, zigzag can make more tiles than a plan may have
 
 _numbers = itertools.count()
 _ranks: list[int] = []
@@ -75,7 +79,11 @@ class Context:
         self._layers: Counter[Layer] = Counter()
         self._sessions = itertools.count()
         self._steps = 0
-        self._step: Step | None = None
+        self._step: Step | None = None  # the latest
+        self._backward: list[Step] = []  # that the running backward pass has entered
+        self._backward_task = -1
+        self._recomputed: Step | None = None
+        self._drew = False  # whether a local random stream has been used
         self._stale_buckets = False
 
     @functools.cached_property
@@ -87,7 +95,7 @@ class Context:
 
     @functools.cached_property
     def _job(self) -> Job:
-        return self._open([])
+        return self._open()
 
     @functools.cached_property
     def _group(self) -> Group:
@@ -117,7 +125,8 @@ class Context:
         `mask` is one mask for all sequences or one for each; the default is full attention.
         `context_lengths` are the numbers of cross-attention tokens. The tensors in `batch` are
         compared across the ranks. The step ends with the block, or, if the block has produced a
-        loss, with the backward pass of that loss. Collective.
+        loss, with the backward pass of that loss. Several steps may precede one backward pass.
+        Collective.
         """
         sizes = _sizes("lengths", [lengths] if isinstance(lengths, int) else lengths, 1)
         mask = mask or Mask.full()
@@ -137,9 +146,16 @@ class Context:
         # causal sequences, which makes ranks wait at every layer and use unequal memory.
         cuts_causal = len(sizes) < self._group.size and set(masks) == {Mask.causal()}
         if placement == "auto" and (cuts_causal or not self._layers):
-            placement = "zigzag"
+            placement = "zigzag" if len(sizes) <= _ZIGZAG_SEQUENCES else "contiguous"
         described = Batch(sizes, masks, _sizes("context_lengths", contexts, 0), placement)
-        return self._begin(described)
+        if self._stale_buckets:
+            self._group.barrier()
+            self._reopen()
+        self._step = Step(self, described)
+        self._steps += 1
+        self._gradients.sharded = False
+        self._gradients.queued &= torch._C._current_graph_task_id() >= 0
+        return self._step
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -168,27 +184,22 @@ class Context:
             for accelerator in devices:
                 state = torch.Generator(accelerator).manual_seed(seed).get_state()
                 torch.get_device_module(accelerator).set_rng_state(state, accelerator)
+            before = _rng_states(devices)
             yield
+            self._drew |= not all(map(torch.equal, before, _rng_states(devices)))
 
     def close(self) -> None:
         """Releases the shared memory of this context. A later step opens a new session."""
-        if self._step:
-            self._step._commit()
+        self._commit()
         self._group.session.close()
 
     def _prepare(self) -> None:
         """Ends the previous step, and follows what has changed in the module since."""
-        step, self._step = self._step, None
-        if step and step._in_block and step._open:
-            self._step = step
+        if self._step and self._step._in_block and not self._job.session.closed:
             raise Error("the previous step is still open; steps of one context cannot be nested")
-        try:
-            if step:
-                step._commit()
-        except BaseException as error:
-            assert step
-            step._abort(error)
-            raise
+        if torch._C._current_graph_task_id() < 0:
+            self._backward = []  # after a backward pass that raised
+        self._commit()
         if self._job.session.closed:
             self._reopen()
         parameters = own_parameters(self.module, self._group.size)
@@ -196,44 +207,93 @@ class Context:
         if torch.is_grad_enabled():
             self._stale_buckets |= self._gradients.track(parameters)
 
-    def _begin(self, batch: Batch) -> Step:
-        if self._stale_buckets or Counter(self._job.layers) != self._layers:
-            self._group.barrier()
-            self._reopen()
+    def _note(self, layer: Layer, calls: int) -> None:
+        self._layers[layer] = max(self._layers[layer], min(calls, _CALLS_COUNTED))
+
+    def _plan(self, batch: Batch, layer: Layer | None = None) -> Job:
+        """Opens a step of the C library for `batch`, in place of the one that is open.
+
+        One `Step` may take several: when it meets a new layer, and when other batches run between
+        its forward and its backward pass. Collective.
+        """
+        self._commit()
         try:
+            if layer:
+                self._note(layer, 1)
+            for each, count in self._layers.items():
+                self._job.add(each, count)
             self._job.begin(batch, self._group)
         except BaseException as error:
-            self._job.session.abort(error)
+            if layer:
+                del self._layers[layer]
+            self._abort(error)
             raise
-        self._steps += 1
         self._gradients.attach(self._job)
-        self._gradients.sharded = False
-        self._step = Step(self, self._job, batch)
-        return self._step
+        return self._job
 
-    def _open(self, layers: list[Layer], buckets: Sequence[_c.BucketShape] = ()) -> Job:
-        job = Job(f"{self._name}.{next(self._sessions)}", layers, buckets)
+    def _commit(self) -> None:
+        """Ends the step of the C library, if one is open."""
+        job, step = self._job, self._step
+        if job.batch is None or job.session.closed:
+            return
+        try:
+            if self._backward:
+                self._gradients.withdraw()
+            self._gradients.attach(None)
+            job.commit(step._loss if step and step._batch is job.batch else math.nan)
+        except BaseException as error:
+            self._abort(error)
+            raise
+
+    def _abort(self, cause: BaseException) -> None:
+        self._backward = []
+        self._gradients.attach(None)
+        self._job.session.abort(cause)
+
+    def _enter_backward(self, step: Step) -> None:
+        if step in self._backward:
+            return
+        if not self._backward:
+            if self._job.batch is None:  # for the gradient buckets
+                self._plan(step._batch)
+            self._backward_task = torch._C._current_graph_task_id()
+            self._gradients.queued, self._gradients.sharded = True, False
+            after_backward(self._leave_backward)
+        self._backward.append(step)
+
+    def _leave_backward(self) -> None:
+        for step in self._backward:
+            step._awaits_backward = False
+        self._backward, self._recomputed = [], None
+        try:
+            self._gradients.finish()
+        except BaseException as error:
+            self._abort(error)
+            raise
+        if not (self._step and self._step._in_block):
+            self._commit()
+
+    def _recomputing(self) -> Step | None:
+        """In a backward pass, the step whose part of the graph is running."""
+        if len(self._backward) < 2:
+            return next(iter(self._backward), None)
+        node = torch._C._current_autograd_node()
+        if node is not None and torch._C._current_graph_task_id() == self._backward_task:
+            earlier = [step for step in self._backward if step._first_node <= node._sequence_nr()]
+            self._recomputed = max(earlier, key=lambda step: step._first_node, default=None)
+        return self._recomputed  # which also holds in the nested pass of a reentrant checkpoint
+
+    def _open(self, buckets: Sequence[_c.BucketShape] = ()) -> Job:
+        job = Job(f"{self._name}.{next(self._sessions)}", buckets)
         weakref.finalize(job, job.session.close).atexit = False
         return job
 
     def _reopen(self) -> None:
         self._job.session.close()
-        self._job = self._open(list(self._layers.elements()), self._gradients.shapes())
+        self._job = self._open(self._gradients.shapes())
         self._group.session = self._job.session
         self._stale_buckets = False
         self._gradients.attach(None)
-
-    def _extend(self, used: Counter[Layer], layer: Layer) -> Job:
-        """A session with more exchanges for `layer`. Their number doubles with each session."""
-        layers = self._layers | used
-        spaces(list(layers))
-        if layers.total() > _c.EXCHANGES_MAX:
-            raise UnsupportedError(
-                f"a step may make at most {_c.EXCHANGES_MAX} attention calls and halo exchanges; "
-                "use one step for each pass through the model"
-            )
-        self._group.barrier()  # a rank that has failed is noticed here, and not by a timeout
-        return self._open([layer] * min(used[layer] + 3, _c.EXCHANGES_MAX))
 
     def _equalize(self, *groups: Iterable[Tensor]) -> None:
         """Gives every rank the values of rank 0."""
@@ -262,6 +322,11 @@ class Context:
         random.setstate(python_state)
         if numpy and numpy_state:
             numpy.random.set_state(numpy_state)
+
+
+def _rng_states(accelerators: Sequence[torch.device]) -> list[Tensor]:
+    others = [torch.get_device_module(device).get_rng_state(device) for device in accelerators]
+    return [torch.get_rng_state(), *others]
 
 
 def _check_choice(name: str, value: str, choices: Iterable[str]) -> None:

@@ -128,9 +128,21 @@ class Gradients:
 
     def attach(self, job: Job | None) -> None:
         """Uses the buckets of the step that `job` has just begun, or none."""
-        self._job, self._sent, self._late, self.queued = job, [], set(), False
+        self._job, self._sent, self._late = job, [], set()
         buckets = enumerate(self._buckets if job else ())
         self._waiting = {i: {id(p) for p in bucket.parameters} for i, bucket in buckets}
+
+    def withdraw(self) -> None:
+        """Lets the step end within a backward pass. Collective.
+
+        A bucket that one rank has sent needs all ranks. Its mean is not used: `finish` averages
+        `.grad` again.
+        """
+        if self.enabled and self._buckets:
+            sent = torch.tensor([i not in self._waiting for i in range(len(self._buckets))])
+            for index in self.group.reduce(sent.cpu().int(), _c.MAX).nonzero()[:, 0].tolist():
+                if index in self._waiting:
+                    self._send(index)
 
     def _interceptor(self, parameter: nn.Parameter) -> Callable[[Tensor], Tensor | None]:
         """A hook that averages what `torch.autograd.grad` returns, since it bypasses `.grad`."""

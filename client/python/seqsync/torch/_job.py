@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import ctypes
+import itertools
 from collections.abc import Sequence
-from dataclasses import dataclass, field
-from typing import Any
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor
@@ -13,7 +13,7 @@ from torch import Tensor
 from seqsync import _c
 from seqsync._session import Session
 from seqsync.errors import UnsupportedError
-from seqsync.torch._group import Group
+from seqsync.torch._group import SUMMABLE, Group
 from seqsync.torch._layout import Layout
 from seqsync.torch._mask import Mask, describe
 from seqsync.torch._memory import borrow
@@ -24,14 +24,15 @@ SPLITS = {"auto": 0, "keys": 1, "heads": 2, "queries": 3}
 
 @dataclass(frozen=True)
 class Layer:
-    """The shape of one attention call or halo exchange."""
+    """The shape of one attention call."""
 
     heads: int
     kv_heads: int
     dim: int
+    value_dim: int
+    dtype: torch.dtype
     mask: Mask | None = None  # None: the masks of the batch
     cross: bool = False
-    halo: bool = False
     staged: bool = False  # computed by PyTorch's kernels from K/V in host memory
     split: str = "auto"
 
@@ -44,71 +45,66 @@ class Batch:
     placement: str
 
 
-def spaces(layers: Sequence[Layer]) -> dict[tuple[Mask, bool], int]:
-    """Gives each mask or halo that is not the batch's own one of the two spare C spaces."""
-    distinct = dict.fromkeys((layer.mask, layer.halo) for layer in layers if layer.mask)
-    if len(distinct) > 2:
-        raise UnsupportedError(
-            "a model may use at most 2 different halos or layer masks besides the mask of its "
-            "batch; give its convolutions or sliding windows the same width"
-        )
-    return {key: _c.SPACE_TOKENS_2 + i for i, key in enumerate(distinct)}
-
-
-@dataclass
-class Exchange:
-    """A registered layer of a job."""
+@dataclass(frozen=True)
+class Published:
+    """K and V that are in shared memory."""
 
     job: Job
     index: int
-    layer: Layer
-    shape: _c.ExchangeShape = field(repr=False)
+    layer: _c.Layer
+    number: int
 
-    def call(self, name: str, *arguments: Any) -> None:
-        self.job.session.call(name, self.job.step, self.index, *arguments)
 
-    def buffers(self, rows: int) -> list[Tensor]:
-        """This rank's K and V in shared memory."""
-        k, v = ctypes.c_void_p(), ctypes.c_void_p()
-        self.call("kv_buffer", ctypes.byref(k), ctypes.byref(v))
-        shape = (rows, self.layer.kv_heads, self.layer.dim)
-        return [borrow(plane.value, shape, torch.float32) for plane in (k, v)]
+_publications = itertools.count()
 
 
 class Job:
+    """All layers are transient: K and V stay in shared memory until the next ones are published."""
+
     layout: Layout  # of the open step
 
-    def __init__(
-        self, name: str, layers: Sequence[Layer] = (), buckets: Sequence[_c.BucketShape] = ()
-    ) -> None:
-        self.layers = list(layers)
+    def __init__(self, name: str, buckets: Sequence[_c.BucketShape] = ()) -> None:
         self.step = ctypes.c_void_p()
-        self._spaces = spaces(layers)
-        self._shapes = [self._shape(layer) for layer in layers]
-        self._unused: list[int] = []
-        self.session = Session(name, self._shapes, buckets)
+        self.batch: Batch | None = None  # of the open step
+        self.layers: dict[Layer, list[int]] = {}
+        self.published: Published | None = None
+        self._spaces: dict[Mask, int] = {}
+        self.session = Session(name, (), buckets)
 
-    def _shape(self, layer: Layer) -> _c.ExchangeShape:
+    def _describe(self, layer: Layer) -> _c.Layer:
         shape = _c.ExchangeShape(heads_kv=layer.kv_heads, head_dim=layer.dim)
         if layer.cross:
             shape.space = _c.SPACE_CONTEXT
         elif layer.mask:
-            shape.space = self._spaces[layer.mask, layer.halo]
-            if layer.halo:
-                shape.window_left, shape.window_right = layer.mask.first, layer.mask.second
+            if layer.mask not in self._spaces and len(self._spaces) == 2:
+                raise UnsupportedError(
+                    "a model may use at most 2 different layer masks besides the mask of its "
+                    "batch; give its sliding windows the same width"
+                )
+            shape.space = self._spaces.setdefault(layer.mask, _c.SPACE_TOKENS_2 + len(self._spaces))
         elif not layer.staged:
             shape.heads, shape.split = layer.heads, SPLITS[layer.split]
-        return shape
+        return _c.Layer(ctypes.sizeof(_c.Layer), shape, SUMMABLE[layer.dtype], layer.value_dim, 1)
+
+    def add(self, layer: Layer, count: int) -> None:
+        """Registers `layer` until there are `count` of it. Collective, between steps."""
+        missing, first = count - len(self.layers.get(layer, ())), ctypes.c_uint32()
+        if missing > 0:
+            described = ctypes.byref(self._describe(layer))
+            self.session.call(
+                "session_add_layers", self.session, described, missing, ctypes.byref(first)
+            )
+            self.layers.setdefault(layer, []).extend(range(first.value, first.value + missing))
 
     def begin(self, batch: Batch, group: Group) -> None:
         """Has the batch planned. Collective."""
-        layer_masks = {space: mask for (mask, halo), space in self._spaces.items() if not halo}
+        layer_masks = {space: mask for mask, space in self._spaces.items()}
         described = describe(batch.lengths, batch.context_lengths, batch.masks, layer_masks)
         described.placement = PLACEMENTS[batch.placement]
         self.session.call(
             "step_begin", self.session, ctypes.byref(described), ctypes.byref(self.step)
         )
-        self._unused = list(range(len(self.layers)))
+        self.batch = batch
         self.layout = Layout.of_ranks(group, _indices(self.chunks()), sum(batch.lengths))
 
     def chunks(self) -> list[tuple[int, int]]:
@@ -123,17 +119,28 @@ class Job:
         self.session.call("places_chunks", self.step, *map(ctypes.byref, (address, count, rows)))
         return _indices(_read_chunks(address.value, count.value))
 
-    def take(self, layer: Layer) -> Exchange | None:
-        """An exchange for `layer` that this step has not used yet."""
-        for index in self._unused:
-            if self.layers[index] == layer:
-                self._unused.remove(index)
-                return Exchange(self, index, layer, self._shapes[index])
-        return None
+    def publish(self, layer: Layer, call: int, k: Tensor, v: Tensor) -> Published:
+        """Replaces the published K and V. `call` counts the step's calls of `layer`."""
+        index = self.layers[layer][call % len(self.layers[layer])]
+        planes = ctypes.c_void_p(), ctypes.c_void_p()
+        with self.session.lock:
+            self.release()
+            self.session.call("layer_buffer", self.step, index, *map(ctypes.byref, planes))
+            for plane, x in zip(planes, (k, v), strict=True):
+                borrow(plane.value, tuple(x.shape), layer.dtype).copy_(x.detach())
+            self.session.call("kv_publish", self.step, index)
+        self.published = Published(self, index, self._describe(layer), next(_publications))
+        return self.published
+
+    def release(self) -> None:
+        published, self.published = self.published, None
+        if published:
+            self.session.call("layer_release", self.step, published.index)
 
     def commit(self, loss: float) -> None:
         report = _c.Attestation(ctypes.sizeof(_c.Attestation), len(self.layout.mine), -1, loss=loss)
         step, self.step = self.step, ctypes.c_void_p()
+        self.batch = self.published = None
         self.session.call("step_commit", step, ctypes.byref(report), None)
 
 

@@ -27,6 +27,9 @@ class Layout:
         counts = group.lengths(mine)
         return cls(group, group.gather(mine, counts).split(counts), total)
 
+    def equals(self, other: Layout) -> bool:
+        return all(map(torch.equal, self.held, other.held))
+
     def shard(self, x: Tensor) -> Tensor:
         if x.dim() == 0 or len(x) != self.total:
             raise Error(
@@ -52,10 +55,10 @@ class Layout:
     def move(self, x: Tensor, target: Layout) -> Tensor:
         """The rows that this rank holds in `target`. Only rows that change rank are sent."""
         self.check(x)
-        if target is self or all(map(torch.equal, self.held, target.held)):
+        if target is self or self.equals(target):
             return x
         rank = self.group.rank
-        owner = torch.full((self.total,), -1, device="cpu")
+        owner = torch.full((self.total + 1,), -1, device="cpu")
         for holder, rows in enumerate(self.held):
             owner[rows] = holder
         row = torch.empty_like(owner)
@@ -72,6 +75,30 @@ class Layout:
         )
         values = torch.cat([x.index_select(0, keep.to(x.device)), arrived])
         return _place(values, torch.cat([kept, *receive]).to(x.device), target.mine.shape)
+
+    def with_halos(self, starts: Tensor, left: int, right: int) -> tuple[Layout, Tensor]:
+        """A layout with `left` rows before and `right` rows after each range of tokens, and the
+        rows of a convolution over it that belong to this rank's tokens.
+
+        `starts` are the first rows of the sequences, and the end. Rows beyond the ends of a
+        sequence have the index `total`, which no rank holds.
+        """
+        held, own = [], self.mine
+        for rank, rows in enumerate(self.held):
+            sequence = torch.searchsorted(starts, rows, right=True) - 1
+            begins = (rows.diff(prepend=rows[:1] - 2) != 1) | (rows == starts[sequence])
+            first = begins.nonzero()[:, 0]
+            sizes = first.diff(append=first.new_tensor([len(rows)])) + left + right
+            each = torch.repeat_interleave(sizes)
+            offsets = torch.arange(len(each), device="cpu") - (sizes.cumsum(0) - sizes)[each]
+            padded, sequence = rows[first][each] - left + offsets, sequence[first][each]
+            inside = (padded >= starts[sequence]) & (padded < starts[sequence + 1])
+            held.append(padded.masked_fill(~inside, self.total))
+            if rank == self.group.rank:
+                own = torch.arange(len(rows), device="cpu") + (left + right) * (
+                    begins.cumsum(0) - 1
+                )
+        return Layout(self.group, held, self.total), own
 
 
 def _place(rows: Tensor, index: Tensor, shape: tuple[int, ...]) -> Tensor:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import math
 import os
 from collections import Counter
 from collections.abc import Callable
 from types import TracebackType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
@@ -17,35 +18,37 @@ from torch.nn import functional as F
 from seqsync import _c
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch import _attention
-from seqsync.torch._gradients import after_backward, from_shard
-from seqsync.torch._job import Batch, Exchange, Job, Layer
+from seqsync.torch._gradients import from_shard
+from seqsync.torch._job import Batch, Job, Layer
 from seqsync.torch._layout import Layout
 from seqsync.torch._mask import Mask
+from seqsync.torch._memory import on_host
+from seqsync.torch._options import Options
 
 if TYPE_CHECKING:
     from seqsync.torch._context import Context
 
 
 class Step:
-    """One forward and backward pass over a batch. `Context.step` creates it.
+    """The forward pass over a batch, and its backward passes. `Context.step` creates it.
 
     The sequences of the batch lie end to end. A *whole* tensor has one row for each token of the
     batch, and a *shard* has one row for each token of this rank, which may be none. All ranks make
     the same calls in the same order. Every method is differentiable.
     """
 
-    def __init__(self, context: Context, job: Job, batch: Batch) -> None:
+    def __init__(self, context: Context, batch: Batch) -> None:
         self._context = context
         self._group = context._group
         self._batch = batch
-        self._jobs = [job]
-        self._layout = job.layout
-        self._used: Counter[Layer] = Counter()
-        self._published: list[Exchange] = []  # which a recomputation may use again
-        self._differentiated: set[tuple[Job, int]] = set()
+        self._layout = context._plan(batch).layout
+        self._used: Counter[Layer] = Counter()  # calls of the forward pass
+        self._halos: dict[tuple[int, int], tuple[Layout, Tensor]] = {}
         self._loss = math.nan
-        self._open = self._in_block = True
-        self._awaits_backward = self._in_backward = False
+        self._in_block = True
+        self._awaits_backward = self._aborted = False
+        self._call: Any = None  # of an adapter
+        self._first_node = torch.autograd._get_sequence_nr()  # of its autograd graph
 
     @property
     def indices(self) -> Tensor:
@@ -99,29 +102,53 @@ class Step:
         *,
         mask: Mask | None = None,
         scale: float | None = None,
+        dropout: float = 0.0,
+        softcap: float | None = None,
+        alibi_slopes: Tensor | None = None,
+        sinks: Tensor | None = None,
     ) -> Tensor:
         """Self-attention across the ranks on shards of shape [tokens, heads, head_dim].
 
-        `k` and `v` may have fewer heads than `q`. `mask` replaces the masks of the batch for this
-        layer and stays the same from step to step. `scale` defaults to 1 / sqrt(head_dim).
+        `k` and `v` may have fewer heads than `q`, and `v` another head_dim.
+
+        Args:
+            mask: Replaces the masks of the batch for this layer, and stays the same from step to
+                step.
+            scale: Of the logits. The default is 1 / sqrt(head_dim).
+            dropout: The probability that a weight is dropped. The mask follows from rank 0's random
+                state and the tokens' global indices, so it is the same on any number of ranks.
+            softcap: A scaled logit x becomes softcap * tanh(x / softcap).
+            alibi_slopes: [heads]. Adds -slope * |query position - key position| to the logits.
+            sinks: [heads]. One more logit in each softmax, without a value. It gets a gradient.
         """
         self._layout.check(k, "k")
         own = mask if any(mask != other for other in self._batch.masks) else None
-        return self._attend(q, k, v, scale, own, cross=False)
+        options = self._options(q, k, v, scale, dropout, softcap, alibi_slopes)
+        return self._attend(q, k, v, sinks, options, own, cross=False)
 
     def cross_attention(
-        self, q: Tensor, k: Tensor, v: Tensor, *, scale: float | None = None
+        self,
+        q: Tensor,
+        k: Tensor,
+        v: Tensor,
+        *,
+        scale: float | None = None,
+        dropout: float = 0.0,
+        softcap: float | None = None,
+        sinks: Tensor | None = None,
     ) -> Tensor:
         """Attention of the shard `q` over the context tokens of each query's sequence.
 
-        `k` and `v` are whole on every rank: [sum(context_lengths), heads, head_dim].
+        `k` and `v` are whole on every rank: [sum(context_lengths), heads, head_dim]. The options
+        are those of `attention`.
         """
         if len(k) != sum(self._batch.context_lengths):
             raise Error(
                 f"k has {len(k)} rows, but the context_lengths of the step add up to "
                 f"{sum(self._batch.context_lengths)}"
             )
-        return self._attend(q, k, v, scale, None, cross=True)
+        options = self._options(q, k, v, scale, dropout, softcap, None)
+        return self._attend(q, k, v, sinks, options, None, cross=True)
 
     def convolve(
         self, function: Callable[[Tensor], Tensor], x: Tensor, left: int, right: int
@@ -133,17 +160,16 @@ class Step:
         padding: it maps [left + n + right, channels] to n rows.
         """
         self._layout.check(x, "x")
-        _check_dtype(x)
         if x.dim() != 2 or min(left, right) < 0 or left + right == 0:
             raise Error(
                 "convolve takes x of shape [tokens, channels] and a halo of at least one row, "
                 f"not shape {tuple(x.shape)}, left={left} and right={right}"
             )
-        channels, halo = x.shape[1], left + right
-        exchange = self._take(Layer(1, 1, (channels + 1) // 2, Mask.window(left, right), halo=True))
-        job = exchange.job
-        rows = F.pad(self._layout.move(x, job.layout), (0, channels % 2))
-        padded = _attention.Halo.apply(rows, exchange, self._claim)[:, :channels]
+        self._check_open()
+        if (left, right) not in self._halos:
+            self._halos[left, right] = self._layout.with_halos(self._starts, left, right)
+        (layout, own), halo = self._halos[left, right], left + right
+        padded = self._layout.move(x, layout)
         if len(padded) == 0:  # a convolution refuses an input shorter than its kernel
             padded = F.pad(padded, (0, 0, 0, halo + 1))
         result = function(padded)
@@ -152,9 +178,7 @@ class Step:
                 f"the convolution must map {len(padded)} rows to {len(padded) - halo}, but gave "
                 f"shape {tuple(result.shape)}; it needs no padding, stride 1 and {halo + 1} taps"
             )
-        counts = torch.tensor([count for _, count in job.chunks()], dtype=torch.int64)
-        own = torch.arange(len(rows)) + halo * torch.repeat_interleave(counts)
-        return job.layout.move(result.index_select(0, own.to(result.device)), self._layout)
+        return result.index_select(0, own.to(result.device))
 
     def to_temporal(self, x: Tensor) -> Tensor:
         """Switches a shard to the temporal layout: all frames at some spatial positions.
@@ -195,74 +219,79 @@ class Step:
     @functools.cached_property
     def _temporal(self) -> Layout:
         self._check_open()
-        return Layout.of_ranks(self._group, self._jobs[0].temporal_indices(), self._layout.total)
+        return Layout.of_ranks(self._group, self._resume().temporal_indices(), self._layout.total)
+
+    def _options(
+        self,
+        q: Tensor,
+        k: Tensor,
+        v: Tensor,
+        scale: float | None,
+        dropout: float,
+        softcap: float | None,
+        slopes: Tensor | None,
+    ) -> Options:
+        _check_heads(q, k, v)
+        self._check_open()
+        if not 0 <= dropout <= 1:
+            raise Error(f"dropout is {dropout}; it must be 0 to 1")
+        if softcap is not None and not 0 < softcap < math.inf:
+            raise Error(f"softcap is {softcap}; it must be finite and greater than 0, or None")
+        if slopes is not None:
+            _check_per_head("alibi_slopes", slopes, q)
+            if slopes.requires_grad and torch.is_grad_enabled():
+                raise UnsupportedError("alibi_slopes get no gradient; detach them")
+            slopes = on_host(slopes, torch.float32).clone()
+        # A checkpoint restores the random state, so its recomputation draws the same seed.
+        seed = int(torch.randint(1 << 62, (), device="cpu")) if dropout else 0
+        seed = self._group.numbers(seed)[0][0] if dropout else 0
+        scale = q.shape[2] ** -0.5 if scale is None else scale
+        return Options(scale, dropout, seed, softcap or 0, slopes)
 
     def _attend(
-        self, q: Tensor, k: Tensor, v: Tensor, scale: float | None, mask: Mask | None, cross: bool
+        self,
+        q: Tensor,
+        k: Tensor,
+        v: Tensor,
+        sinks: Tensor | None,
+        options: Options,
+        mask: Mask | None,
+        cross: bool,
     ) -> Tensor:
-        _check_heads(q, k, v)
         self._layout.check(q, "q")
-        device = q.device.type
-        dtype = torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else q.dtype
+        if sinks is not None:
+            _check_per_head("sinks", sinks, q)
+        device, result = q.device.type, q.dtype
+        dtype = functools.reduce(torch.promote_types, (q.dtype, k.dtype, v.dtype))
+        if torch.is_autocast_enabled(device):
+            dtype = result = torch.get_autocast_dtype(device)
+        if options.scale == 0:  # which C takes for the default
+            q, options = q * 0, dataclasses.replace(options, scale=1)
         staged = device != "cpu" or os.environ.get("SEQSYNC_STAGING") == "1"
-        if staged:
-            q = q.to(dtype)
-        if scale == 0:  # which C takes for the default
-            q, scale = q * 0, 1
-        split = self._context.split
-        layer = Layer(q.shape[1], k.shape[1], q.shape[2], mask, cross, staged=staged, split=split)
-        again = self._recomputed(layer, k, v) if self._in_backward else None
-        exchange = again or self._take(layer)
-        layout = exchange.job.layout
-        q = self._layout.move(q, layout)
-        if not cross:
-            k, v = self._layout.move(k, layout), self._layout.move(v, layout)
-        if not again:
-            _attention.publish(exchange, k, v)
-            self._published.append(exchange)
-        scale = q.shape[2] ** -0.5 if scale is None else scale
-        out = _attention.Attention.apply(q, k, v, exchange, scale, self._claim)
-        return layout.move(out.to(dtype), self._layout)
+        shape = q.shape[1], k.shape[1], q.shape[2], v.shape[2]
+        layer = Layer(*shape, dtype, mask, cross, staged, self._context.split)
+        if not self._in_backward:
+            self._used[layer] += 1
+            self._context._note(layer, self._used[layer])
+        out: Tensor = _attention.Attention.apply(
+            q.to(dtype), k.to(dtype), v.to(dtype), sinks, self, layer, options
+        )
+        return out.to(result)
 
-    def _recomputed(self, layer: Layer, k: Tensor, v: Tensor) -> Exchange | None:
-        """The exchange that already has these K and V on all ranks, under checkpointing."""
-        candidates = [
-            exchange
-            for exchange in reversed(self._published)
-            if exchange.layer == layer
-            and all(map(torch.equal, exchange.job.layout.held, self._layout.held))
-        ]
-        equal = torch.tensor([_attention.holds(e, k, v) for e in candidates], dtype=torch.int64)
-        for exchange, everywhere in zip(candidates, self._group.reduce(equal, _c.MIN), strict=True):
-            if everywhere:
-                self._published.remove(exchange)
-                return exchange
-        return None
+    def _resume(self, layer: Layer | None = None) -> Job:
+        """The job, with this step's batch planned and `layer` registered. Collective."""
+        job = self._context._job
+        if job.batch != self._batch or (layer and layer not in job.layers):
+            job = self._context._plan(self._batch, layer)
+        return job
 
-    def _take(self, layer: Layer) -> Exchange:
-        """An unused exchange. A session registers its layers once, so a layer that is new in this
-        step gets a session of its own, and the context registers it for the next step."""
-        self._check_open()
-        self._used[layer] += 1
-        for job in self._jobs:
-            if exchange := job.take(layer):
-                return exchange
-        self._jobs.append(self._context._extend(self._used, layer))
-        self._jobs[-1].begin(self._batch, self._group)
-        exchange = self._jobs[-1].take(layer)
-        assert exchange
-        return exchange
+    @property
+    def _in_backward(self) -> bool:
+        return self in self._context._backward
 
-    def _claim(self, exchange: Exchange) -> None:
-        """Checks that the backward pass of `exchange` may run."""
-        key = exchange.job, exchange.index
-        if not self._open or key in self._differentiated:
-            raise _ended()
+    def _check_backward(self) -> None:
         if not self._in_backward:
             raise from_shard()
-        self._differentiated.add(key)
-        if exchange in self._published:
-            self._published.remove(exchange)
 
     def _watch(self, x: Tensor) -> Tensor:
         """Notes that a backward pass enters this step through `x`."""
@@ -272,42 +301,13 @@ class Step:
         return x
 
     def _enter_backward(self, _: Tensor) -> None:
-        if not self._open:
-            raise _ended()
-        if not self._in_backward:
-            self._in_backward = self._context._gradients.queued = True
-            self._context._gradients.sharded = False
-            after_backward(self._leave_backward)
-
-    def _leave_backward(self) -> None:
-        self._in_backward = self._awaits_backward = False
-        try:
-            self._context._gradients.finish()
-            if not self._in_block:
-                self._commit()
-        except BaseException as error:
-            self._abort(error)
-            raise
+        if self._aborted or self._context._job.session.closed:
+            raise Error("backward() reached a step that has failed, or whose context was closed")
+        self._context._enter_backward(self)
 
     def _check_open(self) -> None:
-        if not self._open:
+        if self._aborted or not (self._in_block or self._awaits_backward or self._in_backward):
             raise Error("the step has ended; begin another with Context.step")
-
-    def _commit(self) -> None:
-        if self._open:
-            self._open = False
-            self._context._gradients.attach(None)
-            self._context._layers |= self._used
-            for job in self._jobs:
-                job.commit(self._loss)
-            for job in self._jobs[1:]:
-                job.session.close()
-
-    def _abort(self, cause: BaseException) -> None:
-        self._open = False
-        self._context._gradients.attach(None)
-        for job in self._jobs:
-            job.session.abort(cause)
 
     def __enter__(self) -> Step:
         return self
@@ -317,23 +317,21 @@ class Step:
     ) -> None:
         self._in_block = False
         if error is not None:
-            self._abort(error)
+            self._aborted = True
+            self._context._abort(error)
         elif not self._awaits_backward:
-            self._commit()
+            self._context._commit()
 
 
-def _ended() -> UnsupportedError:
-    return UnsupportedError(
-        "backward() reached a forward pass whose step has ended: each forward pass allows one "
-        "backward pass, before the model is called again; for a loss over two batches, "
-        "concatenate them into one call, and make no_grad calls before it"
-    )
+def _check_per_head(name: str, x: Tensor, q: Tensor) -> None:
+    if x.shape != q.shape[1:2]:
+        raise Error(f"{name} has shape {tuple(x.shape)}; it must be ({q.shape[1]},), one per head")
 
 
 def _check_dtype(x: Tensor) -> None:
     if x.dtype not in (torch.float32, torch.bfloat16, torch.float16):
         raise UnsupportedError(
-            f"attention and halos compute in float32 and cannot serve {x.dtype}; "
+            f"attention accumulates in float32 and cannot serve {x.dtype}; "
             "use float32, bfloat16 or float16"
         )
 
@@ -347,7 +345,5 @@ def _check_heads(q: Tensor, k: Tensor, v: Tensor) -> None:
             "k and v need the same tokens and heads, q a multiple of those heads and the "
             f"head_dim of k, but their shapes are {shapes}"
         )
-    if v.shape != k.shape:
-        raise UnsupportedError(f"v must have the head_dim of q and k ({shapes}); pad it with zeros")
     for x in (q, k, v):
         _check_dtype(x)

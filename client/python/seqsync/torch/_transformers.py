@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import inspect
 import warnings
+import weakref
 from typing import Any
 
 import torch
@@ -34,7 +35,6 @@ from seqsync.torch._wrap import Wrapping, patched, uncompiled, wrap
 IGNORE = -100
 CACHES = ("cache", "past_key_values")
 FLASH_ARGUMENTS = ("cu_seq_lens_q", "cu_seq_lens_k", "max_length_q", "max_length_k")
-REFUSED = {"softcap": "soft-caps logits", "s_aux": "has sinks", "position_bias": "adds a bias"}
 
 
 class _Active:
@@ -66,7 +66,8 @@ class _Call(Call):
         super().__init__(own_samples, checking)
         self.inputs = inputs
         self.masks: list[Described] = []
-        self.shards: list[Tensor] = []  # other outputs of layers, which later layers may take
+        # Other outputs of layers, which later layers may take. Their graph refers to this call.
+        self.shards: list[weakref.ref[Tensor]] = []
         self.sharded = self.head_sharded = self.every_layer = self.eager = self.has_loss = False
 
     def shard(self, x: Tensor) -> Tensor:
@@ -323,7 +324,7 @@ class Transformers(Adapter):
         with self.context.local_rng(hidden.device, seed=call.seed + index):
             result = yield (hidden, *rest), kwargs
         hidden, *others = result if isinstance(result, tuple) else (result,)
-        call.shards += [x for x in others if isinstance(x, Tensor)]
+        call.shards += [weakref.ref(x) for x in others if isinstance(x, Tensor)]
         if index == len(self.layers) - 1 or call.every_layer:
             hidden, call.sharded = self._gather(call, hidden), False
         return (hidden, *others) if isinstance(result, tuple) else hidden
@@ -416,11 +417,7 @@ class Transformers(Adapter):
 
     def attend(self, module: Any, qkv: list[Tensor], mask: Any, options: Inputs) -> Tensor:
         call: _Call = self.call
-        if options.get("dropout"):
-            problem = f"uses attention dropout {options['dropout']}"
-            remedy = "load the model with attention_dropout=0 (attn_pdrop=0 in GPT-2)"
-            raise self.unsupported(module, problem, remedy)
-        problems = [text for name, text in REFUSED.items() if options.get(name) is not None]
+        problems = ["adds a bias"] if options.get("position_bias") is not None else []
         if isinstance(mask, Tensor):
             problems.append("takes a mask tensor or an attention bias")
         if any(x.shape[0] != 1 or x.shape[2] != len(call.rows) for x in qkv):
@@ -440,7 +437,16 @@ class Transformers(Adapter):
         planned = len(call.step._layout.mine)
         q, k, v = (x[0, :, :planned].transpose(0, 1) for x in qkv)
         try:
-            out = call.step.attention(q, k, v, mask=kind, scale=options.get("scaling"))
+            out = call.step.attention(
+                q,
+                k,
+                v,
+                mask=kind,
+                scale=options.get("scaling"),
+                dropout=options.get("dropout") or 0,
+                softcap=options.get("softcap"),
+                sinks=options.get("s_aux"),
+            )
         except UnsupportedError as error:
             raise self.unsupported(module, "cannot be split", str(error)) from None
         if planned < len(call.rows):
@@ -504,7 +510,7 @@ def _shard_argument(call: _Call, value: Any) -> Any:
     """Takes this rank's tokens of positions, rotary tables and other per-token arguments."""
     if type(value) is tuple:
         return tuple(_shard_argument(call, item) for item in value)
-    if not isinstance(value, Tensor) or any(value is shard for shard in call.shards):
+    if not isinstance(value, Tensor) or any(value is shard() for shard in call.shards):
         return value
     batch, tokens = call.shape
     if value.shape[:2] in ((1, tokens), (batch, tokens)):
