@@ -14,6 +14,7 @@ from seqsync import _c
 from seqsync._session import Session
 from seqsync.torch import _staged, check
 from seqsync.torch._memory import borrow
+from seqsync.torch._options import Options
 
 NO_LIMIT = 1 << 63
 
@@ -63,11 +64,12 @@ def sharded_context():
     q, grad = torch.randn(2, 57, check.HEADS, check.HEAD_DIM)
     k, v = torch.randn(2, 49, check.KV_HEADS, check.HEAD_DIM)
     planes = ctypes.c_void_p(), ctypes.c_void_p()
-    session.call("kv_buffer", step, 0, *map(ctypes.byref, planes))
+    session.call("layer_buffer", step, 0, *map(ctypes.byref, planes))
     for plane, x in zip(planes, (k[keys], v[keys]), strict=True):
         borrow(plane.value, x.shape, x.dtype).copy_(x)
     session.call("kv_publish", step, 0)
-    layer, scale = (session, step, 0, shape, q[rows]), check.HEAD_DIM**-0.5
+    described = _c.Layer(0, shape, _c.F32, check.HEAD_DIM)
+    layer, scale = (session, step, 0, described, q[rows]), Options(check.HEAD_DIM**-0.5)
     out, lse = _staged.forward(*layer, scale)
     results = out, *_staged.backward(*layer, out, lse, grad[rows], scale)
     session.call("step_commit", step, None, None)

@@ -178,14 +178,15 @@ class Session:
     def call(self, name: str, *arguments: Any) -> None:
         """As `query`, for a function that returns a status. Raises `Error` if it fails."""
         with self.lock:
-            self._check(self.query(name, *arguments))
+            self._check(self.query(name, *arguments), name.startswith("attention_"))
 
-    def _check(self, status: int) -> None:
+    def _check(self, status: int, of_attention: bool = False) -> None:
         if status >= 0:
             return
         if self._ended:
             raise type(self._ended)(str(self._ended), self._ended.code)
         raw = _c.function("session_error")(self._handle) or _c.function("strerror")(status)
+        raw = _c.function("attention_error")() if of_attention else raw
         text, code = raw.decode(errors="replace"), _c.function("status_name")(status).decode()
         if remote := re.match(rf"rank \d+ on \S+ gave up: ({_REMOTE}.*)", text):
             if remote[2] == "UnsupportedError":

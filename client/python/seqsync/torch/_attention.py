@@ -71,7 +71,7 @@ def _backward(
     keys: int,
     sinks: Tensor | None,
 ) -> tuple[Tensor, Tensor, Tensor, Tensor | None]:
-    """The gradients of q, k, v and `sinks` in float32. `rows` are q, out, lse and out's gradient."""
+    """The gradients of q, k, v and `sinks` in float32. `rows`: q, out, lse, out's gradient."""
     if layer.staged:
         q, out, lse, grad = rows
         where = kv.job.session, kv.job.step, kv.index, kv.layer
