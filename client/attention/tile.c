@@ -68,11 +68,6 @@ int f32_check(const char *function, const struct seqsync_attention *attention, i
     return r < 0 ? r : stride_check(function, "kv_stride", kv_stride, attention->heads_kv, width);
 }
 
-int strides_check(const struct seqsync_attention *attention, int64_t q_stride, int64_t kv_stride)
-{
-    return f32_check("attention", attention, q_stride, kv_stride);
-}
-
 static int stride_read(const char *function, const char *name, int64_t *stride, int32_t heads,
                        int32_t width)
 {

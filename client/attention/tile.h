@@ -36,9 +36,6 @@ int stride_check(const char *function, const char *name, int64_t stride, int32_t
 int f32_check(const char *function, const struct seqsync_attention *attention, int64_t q_stride,
               int64_t kv_stride);
 
-/* The same, for a caller that has no function name. */
-int strides_check(const struct seqsync_attention *attention, int64_t q_stride, int64_t kv_stride);
-
 /* The K/V head that query head @head reads. */
 static inline int32_t tile_head_kv(const struct seqsync_attention *attention, int32_t head)
 {
