@@ -349,6 +349,7 @@ const struct command_entry command_table[] = {
          "\n"
          "Keys of the model file (all optional; see seqctl(1) for the defaults):\n"
          "  layers, heads, heads_kv, head_dim, element_bytes\n"
+         "  transient              true if K/V are released after each pass, as in PyTorch\n"
          "  token_work             non-attention work per token, in query-key pairs\n"
          "  flops or pair_seconds  speed of the fastest rank\n"
          "  bandwidth, latency     of the network, in bytes per second and seconds\n"

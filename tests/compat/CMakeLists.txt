@@ -35,7 +35,8 @@ function(grown_library original)
         LIBRARY_OUTPUT_DIRECTORY ${grown} EXPORT_COMPILE_COMMANDS OFF)
 endfunction()
 
-grown_library(seqsync ${PROJECT_SOURCE_DIR}/proto/batch.c)
+grown_library(seqsync ${PROJECT_SOURCE_DIR}/proto/batch.c ${PROJECT_SOURCE_DIR}/proto/batch_check.c
+    ${PROJECT_SOURCE_DIR}/proto/schema.c)
 get_target_property(sources seqsync_attention_objects SOURCES)
 list(TRANSFORM sources PREPEND ${PROJECT_SOURCE_DIR}/client/attention/ REGEX "^[^/]")
 grown_library(seqsync_attention ${sources})

@@ -38,7 +38,7 @@ CHANGES = [
     ("attention.h", "float scale;", "int32_t scale; uint64_t added;", "scale"),
     ("heads.h", "int64_t stride;", "int64_t renamed;", "renamed"),
     ("session.h", "without the daemon */", "*/ uint64_t added;", "seqsync_session_counters"),
-    ("session.h", "uint32_t timeout_ms;\n", "uint32_t timeout_ms, added;\n", "session_defaults"),
+    ("session.h", "uint32_t timeout_ms;\n};", "uint32_t timeout_ms, added; };", "session_defaults"),
     ("verify.h", "uint32_t bucket;", "uint32_t bucket, in_padding;", "in_padding"),
     ("types.h", "SEQSYNC_PARTIAL = 3", "SEQSYNC_PARTIAL = 99", "SEQSYNC_PARTIAL"),
     ("plan.h", "int seqsync_step_gather(", "long seqsync_step_gather(", "seqsync_step_gather"),

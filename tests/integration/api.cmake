@@ -1,7 +1,7 @@
 set(here ${CMAKE_CURRENT_LIST_DIR}/api)
 seqsync_program(api_worker
     SOURCES ${here}/api_worker.c ${here}/api_loaders.c ${here}/api_memory.c ${here}/api_options.c
-    ${here}/api_reference.c ${here}/api_reuse.c
+    ${here}/api_reference.c ${here}/api_reuse.c ${here}/api_rounds.c
     LINK seqsync seqsync_attention m)
 seqsync_test(test_api LABEL integration TIMEOUT 300 SANITIZED_CASES *_three_ranks*
     SOURCES ${here}/test_api.c ${here}/api_jobs.c

@@ -387,9 +387,10 @@ static const char *parse_links(struct plan_known *ret, const json_t *list, uint3
 /* Those of the model, and of what it has lists of. */
 static const char *check_model_keys(json_t *root, struct plan_unknown *unknown)
 {
-    static const char *const keys[] = {
-        "layers",       "heads",     "heads_kv", "head_dim", "element_bytes", "token_work", "flops",
-        "pair_seconds", "bandwidth", "latency",  "switches", "masks",         "links",      NULL};
+    static const char *const keys[] = {"layers",        "heads",      "heads_kv", "head_dim",
+                                       "element_bytes", "token_work", "flops",    "pair_seconds",
+                                       "bandwidth",     "latency",    "switches", "masks",
+                                       "links",         "transient",  NULL};
     static const char *const mask_keys[] = {"layers", "mask", NULL};
     static const char *const link_keys[] = {"nodes", "bandwidth", "latency", NULL};
     const json_t *masks = json_object_get(root, "masks"), *links = json_object_get(root, "links");
@@ -433,8 +434,13 @@ static int read_model(struct plan_known *ret, const char *path, uint32_t nodes,
     ret->model.bandwidth = number_of(root, "bandwidth", 0);
     ret->model.latency = number_of(root, "latency", 0);
     ret->token_work = count_of(root, "token_work", 0);
+    const json_t *transient = json_object_get(root, "transient");
+    ret->model.transient = json_is_true(transient);
     ret->has_model = true;
     const char *why = check_model_keys(root, &unknown);
+    if (!why && transient && !json_is_boolean(transient)) {
+        why = "\"transient\" must be true or false";
+    }
     if (!why && !(number_of(root, "flops", 1) > 0)) {
         why = "its flops are not positive";
     }

@@ -128,7 +128,7 @@ int64_t bound_memory(const struct plan_input *input)
     const struct plan_model *model = input->model ? input->model : &cost_model_default;
     const struct weights weights = weights_of(input);
     const double layers = model->layers - temporal_layers(input);
-    const double with_gradients = layers < 2 ? layers : 2;                   /* at a time */
+    const double gradients = cost_returning_layers(model, layers) * cost_gradient_bytes(model);
     const uint32_t readers = input->query_bytes > 0 ? input->node_count : 1; /* of one query */
     double held = 0, most = 0, widest = 0;
 
@@ -142,9 +142,10 @@ int64_t bound_memory(const struct plan_input *input)
             widest = max_double(widest, (double)widest_query(&sight) / readers);
         }
         rows /= is_whole ? 1 : input->rank_count;
-        held += layers * ((double)weights.spaces[space] / (double)weights.layers) * rows;
+        held += cost_held_layers(
+                    model, layers * ((double)weights.spaces[space] / (double)weights.layers)) *
+                rows;
         most = max_double(most, rows);
     }
-    const double row_bytes = 2.0 * model->heads_kv * model->head_dim * model->element_bytes;
-    return (int64_t)(max_double(held + with_gradients * most, with_gradients * widest) * row_bytes);
+    return (int64_t)max_double(held * cost_kv_bytes(model) + gradients * most, gradients * widest);
 }

@@ -162,36 +162,37 @@ static void count_rows(const struct plan *plan, const struct plan_model *model,
     }
 }
 
-/* Gradients of keys that other nodes return, which are there until the end. @bytes: of a row in all
- * layers. */
-static void hold_returned(const struct plan *plan, const struct weights *weights, double bytes,
-                          struct cost_rank *ranks)
+/* Gradients of keys that other nodes return, which are there until the end. */
+static void hold_returned(const struct plan *plan, const struct plan_model *model,
+                          const struct weights *weights, double layers, struct cost_rank *ranks)
 {
     for (uint32_t s = 0; s < SEQSYNC_SPACES_N; s++) {
         const struct plan_space *space = &plan->spaces[s];
         for (uint32_t m = 0; m < space->move_count; m++) {
             ranks[space->moves[m].holder].memory_bytes +=
-                (int64_t)(share_of(weights, s) * bytes * (double)space->moves[m].rows);
+                (int64_t)(cost_held_layers(model, layers * share_of(weights, s)) *
+                          cost_gradient_bytes(model) * (double)space->moves[m].rows);
         }
     }
 }
 
 /* But for the above. @node_ranks: on the node of @rank. */
 static int64_t memory_of(const struct plan *plan, uint32_t rank, uint32_t node_ranks, double layers,
-                         const struct weights *weights, int64_t row_bytes)
+                         const struct weights *weights, const struct plan_model *model)
 {
-    const double planes = cost_inbox_planes(node_ranks);
-    double rows = 0, most = 0;
+    double bytes = 0, most = 0;
 
     for (uint32_t s = 0; s < SEQSYNC_SPACES_N; s++) {
         const struct plan_space *space = &plan->spaces[s];
         const struct plan_part *part = &space->parts[rank];
         const double inbox_rows = (double)space->inbox_rows[plan->rank_nodes[rank]];
-        rows +=
-            layers * share_of(weights, s) * ((double)part->rows + planes * inbox_rows / node_ranks);
+        bytes += cost_held_layers(model, layers * share_of(weights, s)) *
+                 ((double)part->rows * cost_kv_bytes(model) +
+                  cost_inbox_bytes(model, node_ranks) * inbox_rows / node_ranks);
         most = max_double(most, (double)(part->rows + part->return_rows));
     }
-    return (int64_t)((rows + (layers < 2 ? layers : 2) * most) * (double)row_bytes);
+    return (int64_t)(bytes +
+                     cost_returning_layers(model, layers) * most * cost_gradient_bytes(model));
 }
 
 void cost_sum_up(const struct plan *plan, const struct plan_input *input,
@@ -239,7 +240,7 @@ int cost_plan(const struct plan *plan, const struct plan_input *input, struct co
         time_links(plan, model, &weights, (double)row_bytes, receive, send);
         memset(ret_ranks, 0, plan->rank_count * sizeof(*ret_ranks));
         count_rows(plan, model, &weights, row_bytes, ret_ranks);
-        hold_returned(plan, &weights, layers * (double)row_bytes, ret_ranks);
+        hold_returned(plan, model, &weights, layers, ret_ranks);
         memset(node_ranks, 0, plan->node_count * sizeof(*node_ranks));
         for (uint32_t i = 0; i < plan->rank_count; i++) {
             node_ranks[plan->rank_nodes[i]]++;
@@ -248,12 +249,13 @@ int cost_plan(const struct plan *plan, const struct plan_input *input, struct co
             struct cost_rank *rank = &ret_ranks[i];
             const uint32_t node = plan->rank_nodes[i];
             rank->tokens = plan->spaces[SEQSYNC_SPACE_TOKENS].parts[i].rows;
-            rank->memory_bytes += memory_of(plan, i, node_ranks[node], layers, &weights, row_bytes);
+            rank->memory_bytes += memory_of(plan, i, node_ranks[node], layers, &weights, model);
             const double work = cost_of_rank(plan, input, i) * layers +
                                 (temporal > 0 ? temporal * temporal_work(plan, input, i) : 0);
             rank->compute_seconds = work * model->pair_seconds * cost_slowness(input, i);
             /* What comes in forward goes out backward, and the other way around. */
-            rank->traffic_seconds = 2 * layers * max_double(receive[node], send[node]);
+            rank->traffic_seconds =
+                cost_passes(model) * layers * max_double(receive[node], send[node]);
             rank->seconds = max_double(rank->compute_seconds, rank->traffic_seconds) +
                             (temporal > 0 ? temporal_seconds(plan, input, node) : 0);
         }
@@ -292,7 +294,7 @@ int cost_apart(const struct plan *plan, const struct plan_input *input, struct c
                struct cost *ret)
 {
     const struct plan_model *model = input->model ? input->model : &cost_model_default;
-    const double row_bytes = 2.0 * model->heads_kv * model->head_dim * model->element_bytes;
+    const double gradient_bytes = cost_gradient_bytes(model);
     const struct weights weights = weights_of(input);
     const double layers = model->layers - temporal_layers(input);
     struct node_rows *nodes = vec_new(plan->node_count, sizeof(*nodes));
@@ -303,7 +305,8 @@ int cost_apart(const struct plan *plan, const struct plan_input *input, struct c
     count_node_rows(plan, nodes);
     for (uint32_t r = 0; r < plan->rank_count; r++) {
         const struct node_rows *node = &nodes[plan->rank_nodes[r]];
-        double rows = node->most + (node->most + node->come) / node->ranks, most = 0;
+        double bytes = (node->most + (node->most + node->come) / node->ranks) * gradient_bytes;
+        double most = 0;
         for (uint32_t s = 0; s < SEQSYNC_SPACES_N; s++) {
             const struct plan_space *space = &plan->spaces[s];
             const double own = (double)space->parts[r].rows;
@@ -312,14 +315,17 @@ int cost_apart(const struct plan *plan, const struct plan_input *input, struct c
             const double read = s == SEQSYNC_SPACE_TOKENS
                                     ? 0
                                     : (double)space->inbox_rows[plan->rank_nodes[r]] / node->ranks;
-            rows += layers * share_of(&weights, s) * (own + read);
+            bytes += cost_held_layers(model, layers * share_of(&weights, s)) * (own + read) *
+                     cost_kv_bytes(model);
             most = max_double(most, own + (near < back ? near : back));
         }
-        rows += (layers < 2 ? layers : 2) * most;
-        if (rows * row_bytes < (double)ranks[r].memory_bytes) {
-            ranks[r].memory_bytes = (int64_t)(rows * row_bytes);
+        bytes += cost_returning_layers(model, layers) * most * gradient_bytes;
+        if (bytes < (double)ranks[r].memory_bytes) {
+            ranks[r].memory_bytes = (int64_t)bytes;
         }
-        ranks[r].traffic_seconds *= 1 + share_of(&weights, SEQSYNC_SPACE_TOKENS) * (COST_APART - 1);
+        /* Transient K/V come again for the backward pass in any case. */
+        const double again = model->transient ? 0 : (COST_APART - 1) * 2 / cost_passes(model);
+        ranks[r].traffic_seconds *= 1 + share_of(&weights, SEQSYNC_SPACE_TOKENS) * again;
         ranks[r].seconds = max_double(ranks[r].seconds, ranks[r].traffic_seconds);
     }
     cost_sum_up(plan, input, ranks, ret);

@@ -47,11 +47,42 @@ static inline bool cost_is_less(double seconds, double than)
     return seconds < COST_CLEARLY * than;
 }
 
-/* How often a node has the rows that it reads of others: as keys, and as the sum of its ranks'
- * gradients, unless there is one rank, whose own will do. */
-static inline double cost_inbox_planes(uint32_t node_ranks)
+/* Bytes of a row of K and V; and of dK and dV, which are at least f32. */
+static inline double cost_kv_bytes(const struct plan_model *model)
 {
-    return node_ranks > 1 ? 2 : 1;
+    return 2.0 * model->heads_kv * model->head_dim * model->element_bytes;
+}
+
+static inline double cost_gradient_bytes(const struct plan_model *model)
+{
+    return 2.0 * model->heads_kv * model->head_dim *
+           (model->element_bytes > 4 ? model->element_bytes : 4);
+}
+
+/* How many of @layers equal layers have K/V in memory at once, and how many have return buffers. */
+static inline double cost_held_layers(const struct plan_model *model, double layers)
+{
+    return model->transient && layers > 2 ? 2 : layers;
+}
+
+static inline double cost_returning_layers(const struct plan_model *model, double layers)
+{
+    const double slots = model->transient ? 1 : 2;
+
+    return layers < slots ? layers : slots;
+}
+
+/* Bytes that a node has for a row that it reads of others: the keys, and the sum of its ranks'
+ * gradients, unless there is one rank, whose own will do. */
+static inline double cost_inbox_bytes(const struct plan_model *model, uint32_t node_ranks)
+{
+    return cost_kv_bytes(model) + (node_ranks > 1 ? cost_gradient_bytes(model) : 0);
+}
+
+/* A layer's traffic in both passes, relative to its K/V. Transient K/V are sent in each pass. */
+static inline double cost_passes(const struct plan_model *model)
+{
+    return (model->transient ? 2 : 1) + cost_gradient_bytes(model) / cost_kv_bytes(model);
 }
 
 /* How many times as long as the fastest a rank takes. */

@@ -202,7 +202,7 @@ static void keys_traffic(const struct plan *plan, const struct plan_model *model
     }
     cost_loans(plan, model, /* share= */ 1, receive, send);
     for (uint32_t node = 0; node < plan->node_count; node++) {
-        ret[node] = 2 * max_double(receive[node], send[node]);
+        ret[node] = cost_passes(model) * max_double(receive[node], send[node]);
     }
 }
 
@@ -314,7 +314,7 @@ struct heads_price heads_price(const struct plan *plan, const struct plan_input 
 
 /* Of what cost_plan() counts: keys of other nodes, and gradients for other ranks. */
 static int64_t memory_of_keys(const struct plan *plan, uint32_t rank, double layers,
-                              double row_bytes)
+                              const struct plan_model *model)
 {
     const struct plan_space *space = &plan->spaces[SEQSYNC_SPACE_TOKENS];
     const uint32_t node = plan->rank_nodes[rank];
@@ -323,9 +323,10 @@ static int64_t memory_of_keys(const struct plan *plan, uint32_t rank, double lay
     for (uint32_t r = 0; r < plan->rank_count; r++) {
         ranks += plan->rank_nodes[r] == node;
     }
-    return (int64_t)(row_bytes *
-                     (layers * cost_inbox_planes(ranks) * (double)space->inbox_rows[node] / ranks +
-                      (layers < 2 ? layers : 2) * (double)space->parts[rank].return_rows));
+    return (int64_t)(cost_held_layers(model, layers) * cost_inbox_bytes(model, ranks) *
+                         (double)space->inbox_rows[node] / ranks +
+                     cost_returning_layers(model, layers) * cost_gradient_bytes(model) *
+                         (double)space->parts[rank].return_rows);
 }
 
 /* Takes what is there because of keys that travel out of @ranks. @layers: that go by heads, of
@@ -341,7 +342,9 @@ static void take_keys(const struct plan *plan, const struct plan_model *model, d
     for (uint32_t m = 0; m < space->move_count; m++) {
         const struct plan_move *move = &space->moves[m];
         ranks[move->holder].bytes_out -= (int64_t)(share * (double)move->rows * row_bytes);
-        ranks[move->holder].memory_bytes -= (int64_t)(layers * (double)move->rows * row_bytes);
+        ranks[move->holder].memory_bytes -=
+            (int64_t)(cost_held_layers(model, layers) * (double)move->rows *
+                      cost_gradient_bytes(model));
     }
     for (uint32_t r = 0; r < plan->rank_count; r++) {
         const struct plan_part *part = &space->parts[r];
@@ -350,7 +353,7 @@ static void take_keys(const struct plan *plan, const struct plan_model *model, d
             ranks[r].bytes_in -= (int64_t)(share * rows * row_bytes);
         }
         ranks[r].rows_in -= (int64_t)(share * (double)part->return_rows);
-        ranks[r].memory_bytes -= memory_of_keys(plan, r, layers, row_bytes);
+        ranks[r].memory_bytes -= memory_of_keys(plan, r, layers, model);
         ranks[r].traffic_seconds =
             max_double(0, ranks[r].traffic_seconds - layers * busy[plan->rank_nodes[r]]);
     }

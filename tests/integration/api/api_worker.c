@@ -137,8 +137,9 @@ int main(int argc, char **argv)
     static const struct {
         const char *name;
         void (*run)(const int64_t *args);
-    } modes[] = {{"options", run_options}, {"reuse", run_reuse},     {"many", run_many},
-                 {"memory", run_memory},   {"loaders", run_loaders}, {"documents", run_documents}};
+    } modes[] = {{"options", run_options}, {"reuse", run_reuse},      {"many", run_many},
+                 {"memory", run_memory},   {"loaders", run_loaders},  {"documents", run_documents},
+                 {"rounds", run_rounds},   {"disorder", run_disorder}};
     int64_t args[ARGS_MAX] = {0};
 
     for (int i = 2; i < argc && i < 2 + ARGS_MAX; i++) {

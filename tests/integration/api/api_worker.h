@@ -50,5 +50,7 @@ void run_many(const int64_t *args);
 void run_documents(const int64_t *args);
 void run_memory(const int64_t *args);
 void run_loaders(const int64_t *args);
+void run_rounds(const int64_t *args);
+void run_disorder(const int64_t *args);
 
 #endif

@@ -1,5 +1,6 @@
 /* Layers with every dtype and option, transient layers, and batches from several data loaders, in
  * real jobs. The checks are in the modes of api_worker. */
+#include "tests/integration/api/api_disorder.h"
 #include "tests/integration/api/api_jobs.h"
 
 #include <setjmp.h>
@@ -8,6 +9,7 @@
 
 #include <cmocka.h>
 #include <seqsync/exchange.h>
+#include <stdlib.h>
 #include <string.h>
 
 #define NODES 3
@@ -165,6 +167,50 @@ static void samples_of_all_loaders_become_one_batch(void **state)
     run(&roomy, (struct api_job){"loaders", 4, 2, {0}}, "");
 }
 
+static void transient_layers_follow_a_random_schedule_on_three_ranks_and_more(void **state)
+{
+    (void)state;
+    run(&roomy, (struct api_job){"rounds", 3, 1, {0}}, "");
+    run(&roomy, (struct api_job){"rounds", 5, NODES, {0}}, "");
+}
+
+/* The last of three ranks errs; rank 0 must print both texts. */
+static void disorder(enum disorder fault, uint32_t nodes, const char *first, const char *second)
+{
+    api_job_start(&roomy, &(struct api_job){"disorder", 3, nodes, {fault}});
+    const bool failed = proc_wait_line(roomy.workers[0], "failed: ", NULL, API_JOB_MS);
+    const char *out = proc_out(roomy.workers[0]);
+    const bool ok = failed && strstr(out, first) != NULL && strstr(out, second) != NULL;
+    if (!ok) {
+        print_error("fault %d on %u nodes must print \"%s\" and \"%s\": %s\n", fault, nodes, first,
+                    second, out);
+    }
+    cluster_clear_workers(&roomy);
+    assert_true(ok);
+    assert_true(proc_wait_until(cluster_memory_is_gone, &roomy, API_JOB_MS));
+}
+
+static void ranks_that_disagree_on_layers_fail_the_job(void **state)
+{
+    (void)state;
+    for (uint32_t nodes = 1; nodes <= NODES; nodes += NODES - 1) {
+        disorder(DISORDER_OTHER_LAYER, nodes, "layer 0", "layer 2");
+        disorder(DISORDER_NO_BACKWARD, nodes, "backward pass", "layer 2");
+        disorder(DISORDER_COMMITS, nodes, "rank 2", "committed step 1 without");
+    }
+}
+
+static void a_timeout_names_the_rank_that_keeps_a_layer_waiting(void **state)
+{
+    (void)state;
+    assert_int_equal(setenv("SEQSYNC_STEP_TIMEOUT", "2s", 1), 0);
+    for (uint32_t nodes = 1; nodes <= NODES; nodes += NODES - 1) {
+        disorder(DISORDER_STALLS, nodes, "TIMEOUT", "rank 2");
+        disorder(DISORDER_HOLDS, nodes, "TIMEOUT", "rank 2");
+    }
+    assert_int_equal(unsetenv("SEQSYNC_STEP_TIMEOUT"), 0);
+}
+
 int main(int argc, char **argv)
 {
     const struct CMUnitTest tests[] = {
@@ -179,6 +225,9 @@ int main(int argc, char **argv)
         cmocka_unit_test(ulysses_takes_65536_sequences),
         cmocka_unit_test(shared_memory_does_not_grow_with_transient_layers),
         cmocka_unit_test(bf16_halves_the_bytes_between_nodes),
+        cmocka_unit_test(transient_layers_follow_a_random_schedule_on_three_ranks_and_more),
+        cmocka_unit_test(ranks_that_disagree_on_layers_fail_the_job),
+        cmocka_unit_test(a_timeout_names_the_rank_that_keeps_a_layer_waiting),
         cmocka_unit_test(samples_of_all_loaders_become_one_batch),
     };
 

@@ -723,6 +723,32 @@ static double seconds_and_memory(struct fixture *fixture, double *ret_memory)
     return seconds;
 }
 
+/* Open-Sora 2.0 on one node. In units of a layer's K and V in bf16, the daemon needs 2 for K/V and
+ * 8 for dK/dV if layers are transient, and 2 x 57 and 16 if they are kept in f32. */
+static void transient_layers_take_the_memory_of_two(void **state)
+{
+    static const char *const options[] = {"\"element_bytes\": 2, \"transient\": true",
+                                          "\"transient\": false"};
+    const double unit = 76544.0 * 24 * 128 * 2 * 2, units[] = {2 + 8, 2 * 57 + 16};
+    struct fixture *fixture = *state;
+    char model[TMP_PATH_MAX], text[128];
+    double memory;
+
+    tmp_write(&fixture->tmp, fixture->batch, "batch.jsonl",
+              "{\"tokens\": 76544, \"mask\": \"full\"}\n");
+    fixture->ctl.plan.nodes = 1;
+    fixture->ctl.plan.split = "keys";
+    for (int i = 0; i < 2; i++) {
+        snprintf(text, sizeof(text), "{\"layers\": 57, \"heads\": 24, \"head_dim\": 128, %s}",
+                 options[i]);
+        fixture->ctl.plan.model = tmp_write(&fixture->tmp, model, "model.json", text);
+        (void)seconds_and_memory(fixture, &memory);
+        assert_true(fabs(4 * memory / unit / units[i] - 1) < 0.01);
+    }
+    fixture->ctl.plan.model = tmp_write(&fixture->tmp, model, "model.json", "{\"transient\": 1}");
+    assert_int_equal(run(fixture), EX_DATAERR);
+}
+
 /* There is time enough to send keys from node to node, and no need. */
 static void of_steps_as_short_the_one_is_taken_that_sends_nothing(void **state)
 {
@@ -1182,6 +1208,7 @@ int main(void)
         cmocka_unit_test_setup_teardown(more_memory_never_refuses, set_up, tear_down),
         cmocka_unit_test_setup_teardown(of_steps_as_short_the_one_is_taken_that_sends_nothing,
                                         set_up, tear_down),
+        cmocka_unit_test_setup_teardown(transient_layers_take_the_memory_of_two, set_up, tear_down),
         cmocka_unit_test_setup_teardown(layers_by_heads_have_tokens_on_all_ranks, set_up,
                                         tear_down),
         cmocka_unit_test_setup_teardown(a_rank_without_memory_holds_nothing, set_up, tear_down),
