@@ -62,11 +62,14 @@ int seqsync__check(struct seqsync_session *session)
     return session->failed;
 }
 
-int seqsync__results_check(struct seqsync_session *session, const void *first, const void *second)
+int seqsync__results_named(struct seqsync_session *session, const void *first,
+                           const char *first_name, const void *second, const char *second_name)
 {
     return first != NULL && second != NULL
                ? 0
-               : seqsync__fail(session, SEQSYNC_ERR_INVALID, "there is nowhere to put a result");
+               : seqsync__fail(session, SEQSYNC_ERR_INVALID,
+                               "%s is NULL: there is nowhere to put a result",
+                               first == NULL ? first_name : second_name);
 }
 
 #undef seqsync_session_options_init

@@ -138,17 +138,17 @@ struct seqsync_session {
     int32_t rank;
     int32_t world_size;
     uint32_t timeout_ms;
-    uint32_t step_timeout_ms;    /* of the job */
-    const char *timeout_setting; /* that raises timeout_ms, for messages */
-    bool timeout_is_fixed;       /* by the user; else it follows the job's timeouts */
+    uint32_t step_timeout_ms; /* of the job */
     uint32_t nonfinite;
+    const char *timeout_setting; /* that raises timeout_ms, for messages */
     uint64_t generation;
     uint32_t node, node_count, local_rank, local_count;
     int failed; /* first error of the job, sticky; 0 = none */
     char text[SEQSYNC__TEXT_MAX];
     int (*interrupted)(void *context); /* or NULL */
     void *interrupted_context;
-    bool was_interrupted; /* that is why it failed */
+    bool was_interrupted;  /* that is why it failed */
+    bool timeout_is_fixed; /* by the user; else it follows the job's timeouts */
     uint64_t request;
     struct frame_memory *memory;
     uint8_t *scratch; /* [WIRE_WORKER_FRAME_MAX] */
@@ -200,7 +200,10 @@ int seqsync__end_answer(struct seqsync_session *session, const char *what, const
 int seqsync__check(struct seqsync_session *session);
 
 /* 0 if there is a place for both results of a call, else INVALID. */
-int seqsync__results_check(struct seqsync_session *session, const void *first, const void *second);
+#define seqsync__results_check(session, first, second)                                             \
+    seqsync__results_named(session, first, #first, second, #second)
+int seqsync__results_named(struct seqsync_session *session, const void *first,
+                           const char *first_name, const void *second, const char *second_name);
 
 /* Sets the limit of the session's waits for a timeout of the job, which @setting raises. */
 void seqsync__follow_timeout(struct seqsync_session *session, uint32_t ms, const char *setting);
