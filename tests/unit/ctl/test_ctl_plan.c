@@ -1149,7 +1149,7 @@ static void help_and_manual_have_every_key_of_a_model(void **state)
         }
         keys++;
     }
-    assert_int_equal(keys, 13);
+    assert_int_equal(keys, 14);
     free(manual);
 }
 

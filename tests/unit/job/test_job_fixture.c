@@ -146,7 +146,7 @@ bool job_fixture_admit(struct job_fixture *fixture)
     return run_until_answered(fixture, &fixture->admitted, count);
 }
 
-static void set_batch(struct job *job, int64_t tokens, uint32_t sequence_count)
+static const char *set_batch(struct job *job, int64_t tokens, uint32_t sequence_count)
 {
     struct seqsync_sequence sequences[JOB_SEQUENCES_MAX];
     const struct seqsync_batch batch = {.size = sizeof(batch),
@@ -160,7 +160,7 @@ static void set_batch(struct job *job, int64_t tokens, uint32_t sequence_count)
         sequences[i] = (struct seqsync_sequence){.tokens = tokens / sequence_count,
                                                  .mask = SEQSYNC_MASK_CAUSAL};
     }
-    assert_null(job_set_batch(job, bytes, batch_encode(&batch, bytes)));
+    return job_set_batch(job, bytes, batch_encode(&batch, bytes));
 }
 
 /* As ranks are sent them when the step begins. */
@@ -188,14 +188,20 @@ bool job_fixture_plan_many(struct job_fixture *fixture, uint64_t step, int64_t t
 {
     const uint32_t count = fixture->planned.count;
 
-    set_batch(fixture->job, tokens, sequence_count);
+    const char *why = set_batch(fixture->job, tokens, sequence_count);
+    if (why != NULL) {
+        assert_ptr_equal(why, batch_no_memory);
+        fixture->planned.code = SEQSYNC_ERR_NO_MEMORY;
+        snprintf(fixture->planned.error, sizeof(fixture->planned.error), "%s", why);
+        return false;
+    }
     job_plan(fixture->job, step);
     return run_until_answered(fixture, &fixture->planned, count) && make_parts(fixture);
 }
 
 void job_fixture_plan_start(struct job_fixture *fixture, uint64_t step, int64_t tokens)
 {
-    set_batch(fixture->job, tokens, 1);
+    assert_null(set_batch(fixture->job, tokens, 1));
     job_plan(fixture->job, step);
     while (lanes_pending(fixture->lanes) > 0) {
         uv_run(&fixture->loop, UV_RUN_ONCE);

@@ -227,9 +227,9 @@ static void no_placement_takes_less_memory(void **state)
                                             .heads = 1,
                                             .heads_kv = 1,
                                             .head_dim = 1,
-                                            .element_bytes = 1,
+                                            .element_bytes = 4,
                                             .pair_seconds = 1};
-    const int64_t row_bytes = 2;
+    const int64_t row_bytes = 8;
 
     (void)state;
     for (size_t m = 0; m < sizeof(masks) / sizeof(masks[0]); m++) {

@@ -61,8 +61,8 @@ static void cluster_draw(struct cluster *ret, uint64_t seed)
     ret->model = (struct plan_model){.layers = 12,
                                      .heads = 16,
                                      .heads_kv = 16,
-                                     .head_dim = 64,
-                                     .element_bytes = 2,
+                                     .head_dim = 32,
+                                     .element_bytes = 4,
                                      .pair_seconds = 1.4e-10,
                                      .bandwidth = random_between(&seed, 1e8, 3e11)};
     fixture->input.model = &ret->model;
