@@ -16,8 +16,8 @@
  * lie in one place for all layers, chosen for the work of all of them: each space counts by how
  * many exchanges it has.
  *
- * Published K/V stay readable by all until the step is committed. The buffers belong to the
- * session.
+ * Published K/V stay readable by all until the step is committed, or until a transient layer
+ * (layer.h) is released. The buffers belong to the session.
  *
  * What a node's ranks read of other nodes is fetched as soon as it is published, and kept. Where
  * the node has no memory for all of it, layers that name their @heads have the rows of as many
@@ -26,7 +26,7 @@
  * themselves.
  *
  * Shapes: f32, rows x heads_kv x head_dim, contiguous (row stride heads_kv * head_dim); K and V are
- * two such planes.
+ * two such planes. layer.h adds other types of K and V, and another dimension of V and dV.
  */
 #ifndef SEQSYNC_EXCHANGE_H
 #define SEQSYNC_EXCHANGE_H
@@ -98,9 +98,9 @@ struct seqsync_bucket_shape {
 
 /*
  * Says once, before the first step, what this job exchanges and aggregates; exchanges and buckets
- * are then known by their index. Collective: returns when all ranks have registered. Either count
- * may be 0. Borrows during the call. SCHEMA_MISMATCH names the ranks that differ; NO_CAPACITY (a
- * quota), NO_MEMORY.
+ * are then known by their index. seqsync_session_add_layers() adds exchanges later. Collective:
+ * returns when all ranks have registered. Either count may be 0. Borrows during the call.
+ * SCHEMA_MISMATCH names the ranks that differ; NO_CAPACITY (a quota), NO_MEMORY.
  */
 int seqsync_session_register(struct seqsync_session *session,
                              const struct seqsync_exchange_shape *exchanges,
@@ -116,13 +116,13 @@ int seqsync_step_exchange(struct seqsync_step *step, uint32_t exchange,
  * attestation's area is the plan's all the same. */
 int seqsync_step_by_heads(const struct seqsync_step *step, uint32_t exchange);
 
-/* Where to write K and V of this rank's rows. *ret_k and *ret_v stay valid until the step ends.
- * INVALID. */
+/* Where to write K and V of this rank's rows. *ret_k and *ret_v stay valid until the step ends or
+ * the layer is released. INVALID; LAYOUT: the layer is not f32. */
 int seqsync_kv_buffer(struct seqsync_step *step, uint32_t exchange, float **ret_k, float **ret_v);
 
-/* The rows are complete: everyone may read them. Once per exchange and step: DUPLICATE. Writing
- * afterwards is an error. Waits for nobody, but for room in the socket to the daemon: TIMEOUT,
- * DAEMON_LOST. */
+/* The rows are complete: everyone may read them. Once per exchange and step, or once until a
+ * transient layer's release: DUPLICATE. Writing afterwards is an error. Waits for nobody, but for
+ * room in the socket to the daemon: TIMEOUT, DAEMON_LOST. */
 int seqsync_kv_publish(struct seqsync_step *step, uint32_t exchange);
 
 /*
@@ -140,19 +140,23 @@ int seqsync_kv_wait(struct seqsync_step *step, uint32_t exchange, uint32_t sourc
  * summed; INVALID if that is not even published, or this exchange is forward only; DUPLICATE if its
  * own is published already; else as every call that waits. Fill it by seqsync_tile.return_row.
  * Valid until return_publish.
+ *
+ * All transient layers use the buffer of the even exchanges. For them a second backward pass is no
+ * DUPLICATE: this call sends the published K/V again, and kv_wait waits for them again.
  */
 int seqsync_return_buffer(struct seqsync_step *step, uint32_t exchange, float **ret_dk,
                           float **ret_dv);
 
-/* The return buffer is complete (call it also when return_rows is 0). Once per exchange and step:
- * DUPLICATE. Waits as kv_publish does: TIMEOUT, DAEMON_LOST. */
+/* The return buffer is complete (call it also when return_rows is 0). Once per exchange and step,
+ * or per backward pass of a transient layer: DUPLICATE. Waits as kv_publish does: TIMEOUT,
+ * DAEMON_LOST. */
 int seqsync_return_publish(struct seqsync_step *step, uint32_t exchange);
 
 /*
  * Waits for the sum over all other ranks of dK/dV for this rank's own rows (all rows; zero where
  * nobody read them), in a fixed order. Read-only; valid until this rank's return_publish of another
- * exchange whose index is as even or odd as this one's, or the step's end. INVALID before the own
- * return_publish; else as every call that waits.
+ * exchange that uses the same return buffer, the layer's release, or the step's end. INVALID before
+ * the own return_publish; else as every call that waits.
  */
 int seqsync_return_wait(struct seqsync_step *step, uint32_t exchange, const float **ret_dk,
                         const float **ret_dv);

@@ -18,6 +18,9 @@
  *   backward  halo_return the gradient of rows and halos: what belongs to others leaves;
  *             halo_return_wait completes the gradient of the own rows
  *
+ * A halo may be a transient f32 layer (layer.h). Release it after halo_wait and after
+ * halo_return_wait; halo_return needs no second halo_publish.
+ *
  * Padded rows. The i-th chunk has window_left + count + window_right of them, chunk after chunk, so
  * that it begins at row chunk.row + i * (window_left + window_right), and its first own token is
  * window_left behind that. Rows before the first token of a sequence and after its last are zero,

@@ -10,11 +10,12 @@
  *   backward  layer_buffer, write K and V, kv_publish, attention backward, layer_release
  *
  * Any number of forward and backward passes may use one publication, for layers that share K/V.
- * All ranks publish and release transient layers in the same order.
+ * Each backward pass after the first sends K/V again. All ranks publish and release transient
+ * layers in the same order and make the same backward passes; otherwise the job fails with INVALID.
  *
- * Transient layers that are equal in every field share SEQSYNC_LAYER_SLOTS buffers, so that many of
- * them can be held at once. Release a layer early: its buffer is free again once the ranks that
- * read it have released it too. The commit releases what is still held.
+ * Transient layers that are equal in every field share SEQSYNC_LAYER_SLOTS buffers, which limits
+ * how many of them can be held at once. Release a layer early: its buffer is free again once the
+ * ranks that read it have released it too. The commit releases what is still held.
  */
 #ifndef SEQSYNC_LAYER_H
 #define SEQSYNC_LAYER_H

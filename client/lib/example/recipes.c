@@ -11,6 +11,7 @@
 #include <seqsync/attention.h>
 #include <seqsync/collective.h>
 #include <seqsync/gradient.h>
+#include <seqsync/layer.h>
 #include <stdbool.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -34,6 +35,18 @@ static void must(int status)
                       seqsync_session_error(session));
         exit(1);
     }
+}
+
+static void register_model(uint32_t split)
+{
+    const struct seqsync_bucket_shape weights = {.elements = WIDTH, .role = SEQSYNC_PARTIAL};
+    const struct seqsync_layer layer = {
+        .size = sizeof(layer),
+        .shape = {.heads_kv = HEADS, .head_dim = DIM, .heads = HEADS, .split = split},
+        .transient = 1};
+
+    must(seqsync_session_register(session, NULL, 0, &weights, 1));
+    must(seqsync_session_add_layers(session, &layer, 1, NULL)); /* layer 0 */
 }
 
 static struct seqsync_step *begin(const struct seqsync_sequence *sequences, uint32_t count)
@@ -172,10 +185,14 @@ static void recompute(const struct seqsync_sequence *samples, float *gradient)
 
     publish(step);
     forward(step);
+    must(seqsync_layer_release(step, 0)); /* the next layers reuse its buffer */
     discard_activations();
-    load(step);    /* Q again; K and V are still published */
+
+    load(step);    /* Q again */
+    publish(step); /* K and V again */
     forward(step); /* o and lse again */
     backward(step);
+    must(seqsync_layer_release(step, 0));
     reduce(step, count, gradient);
     must(seqsync_step_commit(step, NULL, NULL));
 }
@@ -246,13 +263,12 @@ static bool check_recipes(void)
 int main(int argc, char **argv)
 {
     static const char *const splits[] = {"auto", "keys", "heads", "queries"}; /* seqsync_split */
-    struct seqsync_exchange_shape layer = {.heads_kv = HEADS, .head_dim = DIM, .heads = HEADS};
-    const struct seqsync_bucket_shape weights = {.elements = WIDTH, .role = SEQSYNC_PARTIAL};
     const struct seqsync_attention_shape shape = {
         .size = sizeof(shape), .heads = HEADS, .heads_kv = HEADS, .head_dim = DIM};
+    uint32_t split = SEQSYNC_SPLIT_AUTO;
 
-    while (argc > 1 && strcmp(argv[1], splits[layer.split]) != 0) {
-        if (++layer.split > SEQSYNC_SPLIT_QUERIES) {
+    while (argc > 1 && strcmp(argv[1], splits[split]) != 0) {
+        if (++split > SEQSYNC_SPLIT_QUERIES) {
             (void)fputs("usage: recipes [auto|keys|heads|queries]\n", stderr);
             return 64;
         }
@@ -263,7 +279,7 @@ int main(int argc, char **argv)
     }
     seqsync_attention_init();
     must(seqsync_session_open(NULL, &session));
-    must(seqsync_session_register(session, &layer, 1, &weights, 1));
+    register_model(split);
     must(seqsync_attention_new(&shape, &attention));
     const bool ok = check_recipes();
     seqsync_attention_free(attention);
