@@ -219,14 +219,22 @@ def misuse():
         if rank == 1:
             raise ValueError("bad sample")
         step.gather(step.shard(x))
-    losses = []
-    for _ in range(2):
-        with context.step(9) as step:
-            y = block(step.shard(x), step.attention)
-            losses.append(step.sum(y))
-    with pytest.raises(seqsync.UnsupportedError, match="step has ended"):
-        losses[0].backward()
-    losses[1].backward()
+    for options, message in (
+        ({"dropout": 1.5}, "dropout is 1.5; it must be 0 to 1"),
+        ({"softcap": 0}, "softcap is 0; it must be"),
+        ({"softcap": 1e20}, "softcap is 1e\\+20"),
+        ({"sinks": torch.zeros(3)}, r"sinks has shape \(3,\); it must be \(4,\)"),
+        ({"alibi_slopes": torch.ones(4, requires_grad=True)}, "get no gradient"),
+    ):
+        with context.step(9) as step, pytest.raises(seqsync.Error, match=message):
+            step.attention(*block.heads(step.shard(x)), **options)
+    with context.step(9) as step:
+        y = block(step.shard(x), step.attention)
+        loss = step.sum(y)
+    (grad,) = torch.autograd.grad(loss, block.qkv.weight, create_graph=True)
+    with pytest.raises(seqsync.UnsupportedError, match="no second derivative"):
+        torch.autograd.grad(grad.square().sum(), block.qkv.weight)
+    loss.backward()
     with pytest.raises(seqsync.Error, match="step has ended"):
         step.attention(*block.heads(y))
     context.close()

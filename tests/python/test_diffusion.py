@@ -1,6 +1,7 @@
 """`parallelize` on diffusion transformers, against one process."""
 
 import importlib
+import math
 import os
 import sys
 import types
@@ -9,7 +10,8 @@ from unittest import mock
 import diffusers
 import pytest
 import torch
-from parity import assert_close, assert_same_gradients, pair
+from diffusers.models.attention_dispatch import dispatch_attention_fn
+from parity import assert_close, assert_same_gradients, error, gradient, pair
 from torch import nn
 from torch.nn import functional as F
 
@@ -152,6 +154,11 @@ def training(build):
         for actual, expected in zip(*results, strict=True):
             assert_close(actual, expected)
         worst = max(worst, assert_same_gradients(model, reference))
+    batches = batch, inputs(1, 1, 1), inputs(1, 3, 4)  # the second is too short to split
+    for m in (model, reference):
+        m.zero_grad()
+        math.prod(predict(m, batch).square().mean() for batch in batches).backward()
+    assert_same_gradients(model, reference)
     assert model._seqsync.context._layers.total() >= 2  # attention went through the daemons
     with torch.no_grad():
         for _ in range(2):
@@ -183,6 +190,49 @@ def masked_and_checkpointed():
 
 def test_recomputation_is_split_where_all_attention_has_a_mask(ranks):
     ranks(masked_and_checkpointed)
+
+
+class Dropping:
+    """A processor of Flux's attention with dropout, which none of diffusers' own has."""
+
+    _parallel_config = None
+
+    def __call__(
+        self, attn, hidden_states, encoder_hidden_states, attention_mask, image_rotary_emb
+    ):
+        streams = [x for x in (encoder_hidden_states, hidden_states) if x is not None]
+        x = torch.cat(streams, 1)
+        out = dispatch_attention_fn(
+            *(f(x).unflatten(2, (attn.heads, -1)) for f in (attn.to_q, attn.to_k, attn.to_v)),
+            dropout_p=0.3 if attn.training else 0,
+            parallel_config=self._parallel_config,
+        ).flatten(2)
+        return out if len(streams) == 1 else out.split([x.shape[1] for x in streams], 1)[::-1]
+
+
+def attention_dropout():
+    results = []
+    for checkpointed in (False, True):
+        torch.manual_seed(0)
+        model, inputs = flux()
+        for block in (*model.transformer_blocks, *model.single_transformer_blocks):
+            block.attn.processor = Dropping()
+        seqsync.torch.parallelize(model)
+        if checkpointed:
+            model.enable_gradient_checkpointing()
+        batch, steps = inputs(2, 3, 7), []
+        for _ in range(2):
+            model.zero_grad()
+            predict(model, batch).square().mean().backward()
+            steps.append(gradient(model))
+        assert error(*steps) > 1e-4
+        results.append(torch.cat(steps))
+    assert_close(*results)
+    return results[0].tolist()
+
+
+def test_attention_dropout_is_the_same_on_any_ranks(ranks):
+    assert_close(*(torch.tensor(ranks(attention_dropout, workers=n)[0]) for n in (1, 3)))
 
 
 def per_rank_batches():

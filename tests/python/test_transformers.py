@@ -6,7 +6,7 @@ import pickle
 import pytest
 import torch
 import transformers
-from parity import assert_close, assert_same_gradients, gradient, pair
+from parity import assert_close, assert_same_gradients, error, gradient, pair
 from torch import nn
 from transformers import AutoConfig, AutoModel, AutoModelForCausalLM
 
@@ -35,11 +35,21 @@ DECODERS = {
     "mixtral": {"num_local_experts": 4},
     "gpt_neox": {},
 }
+# Large weights give logits that are large enough for the options to matter.
+LARGE = {"initializer_range": 0.15}
+LATENT = {"q_lora_rank": 16, "kv_lora_rank": 16, "qk_nope_head_dim": 4, "qk_rope_head_dim": 8}
+WITH_OPTIONS = {
+    "gemma2": {"attn_logit_softcapping": 0.5, "query_pre_attn_scalar": 8, **WINDOW, **LARGE},
+    "gpt_oss": {"num_local_experts": 4, "num_experts_per_tok": 2, **WINDOW, **LARGE},
+    "deepseek_v3": {"v_head_dim": 6, "num_key_value_heads": 4, **LATENT, **LARGE},
+    "bloom": {"hidden_size": 24, "num_attention_heads": 6, **LARGE},
+    "mpt": {"hidden_size": 24, "num_attention_heads": 6, "attn_config": {"clip_qkv": 1.0}, **LARGE},
+}
 
 
 def tiny(kind="llama", auto=AutoModelForCausalLM, **options):
     torch.manual_seed(0)
-    config = AutoConfig.for_model(kind, **{**TINY, **DECODERS.get(kind, {}), **options})
+    config = AutoConfig.for_model(kind, **TINY | (DECODERS | WITH_OPTIONS).get(kind, {}) | options)
     return auto.from_config(config).train()
 
 
@@ -95,6 +105,79 @@ def test_llama(ranks, nodes, workers):
 
 def test_other_decoders(ranks):
     ranks(decoders, [kind for kind in DECODERS if kind != "llama"], nodes=2, workers=3)
+
+
+def attention_options():
+    for kind in WITH_OPTIONS:
+        model, reference = pair(tiny(kind))
+        padded = text(3, 70, left=(0, 9, 68), right=(30, 0, 0))
+        if kind not in ("gpt_oss", "deepseek_v3"):  # which have sinks or sdpa
+            padded["labels"][1, 9] = padded["labels"][2, 68] = -100
+        for batch in (text(1, 2), text(2, 64)):
+            compare(model, reference, batch)
+        if kind == "bloom":
+            model = pickle.loads(pickle.dumps(model))
+        model.gradient_checkpointing_enable()
+        compare(model, reference, padded)
+    with pytest.raises(seqsync.UnsupportedError, match="MPT counts padding"):
+        model(padded["input_ids"], attention_mask=(torch.arange(70) != 5).expand(3, -1))
+    with torch.no_grad(), seqsync.torch.unsplit(model):
+        assert model(**batch).loss == reference(**batch).loss
+    compare(*pair(tiny("bloom", pretraining_tp=2, slow_but_exact=True)), batch)
+    # transformers does not offer sdpa for these models. If it is forced, the model's choice holds.
+    models = {kind: tiny(kind) for kind in ("gpt_oss", "gemma2")}
+    for model in models.values():
+        model.config._attn_implementation_internal = "sdpa"
+    compare(*pair(models["gpt_oss"]), batch)
+    model, reference = pair(models["gemma2"], check=False)
+    try:
+        reference(**batch)
+    except ValueError:
+        with pytest.raises((ValueError, seqsync.Error), match="does not support `softcap`"):
+            model(**batch)
+    else:
+        compare(model, reference, batch)
+
+
+def test_softcap_sinks_value_dimension_and_alibi(ranks):
+    ranks(attention_options, nodes=2, workers=3)
+
+
+def attention_dropout():
+    """The gradients of two steps. They are the same with checkpoints and with per-rank batches."""
+    rank, size, results = seqsync.torch.rank(), seqsync.torch.world_size(), []
+    for kind, options, variants in (
+        ("gpt2", {"attn_pdrop": 0.3}, [(True, True), (False, False)]),
+        ("bloom", {"attention_dropout": 0.3}, []),
+    ):
+        for reentrant, per_rank in ((None, False), *variants):
+            model = tiny(kind, **options)
+            batch, steps = text(3, 20), []
+            seqsync.torch.parallelize(model, per_rank_batches=per_rank)
+            if reentrant is not None:
+                model.gradient_checkpointing_enable({"use_reentrant": reentrant})
+            if per_rank:
+                batch = {name: x.chunk(size)[rank] for name, x in batch.items()}
+                torch.rand(rank)  # the ranks have their own random streams
+            for _ in range(2):
+                model.zero_grad()
+                model(**batch).loss.backward()
+                steps.append(gradient(model))
+            if reentrant is None:
+                assert error(*steps) > 1e-3
+                results.append(torch.cat(steps))
+            assert_close(torch.cat(steps), results[-1])
+    model = seqsync.torch.parallelize(tiny("gpt2", attn_pdrop=0.1, resid_pdrop=0.1, embd_pdrop=0.1))
+    model(**text(2, 20)).loss.backward()
+    model.zero_grad()
+    compare(model.eval(), tiny("gpt2"), text(2, 20))
+    return [x.tolist() for x in results]
+
+
+def test_attention_dropout_is_the_same_on_any_ranks(ranks):
+    one, three = ranks(attention_dropout, workers=1), ranks(attention_dropout, nodes=2, workers=3)
+    for expected, actual in zip(one[0], three[0], strict=True):
+        assert_close(torch.tensor(actual), torch.tensor(expected))
 
 
 def encoders():
@@ -387,6 +470,10 @@ def compiled():
     count = len(graphs)
     assert_close(fast(**batch).logits, reference(**batch).logits)
     assert len(graphs) == count
+    other = text(1, 25)
+    for m in (fast, reference):
+        (m(**batch).loss - m(**other).loss).sigmoid().backward()
+    assert_same_gradients(model, reference)
 
 
 def test_torch_compile(ranks):
@@ -403,10 +490,13 @@ def fsdp():
     for module in (*model.model.layers, model):
         fully_shard(module)
     optimizers = [torch.optim.SGD(m.parameters(), 0.1, 0.9) for m in (model, reference)]
-    for _ in range(2):
-        batch = text(2, 50, right=(0, 7))
+    for reentrant in (None, True, False):
+        batch, other = text(2, 50, right=(0, 7)), text(1, 21)
+        if reentrant is not None:
+            model.gradient_checkpointing_enable({"use_reentrant": reentrant})
         for m in (model, reference):
             m(**batch).loss.backward()
+            (m(**batch).loss - m(**other).loss).sigmoid().backward()
         assert model.lm_head.weight.to_local().numel() < reference.lm_head.weight.numel()
         whole = torch.cat([p.grad.full_tensor().flatten() for p in model.parameters()])
         assert_close(whole, gradient(reference))
@@ -442,9 +532,7 @@ def refusals():
         refused(model.to(dtype), r"model.layers.1.mlp.conv \(Conv1d\) is off by .*Context")
         assert not model.model.layers[1].mlp.conv.weight.any()
     refused(tiny("lfm2", layer_types=["conv", "full_attention"]), r"model.layers.0.conv")
-    refused(tiny("gpt2", attn_pdrop=0.1), r"transformer.h.0.attn .* dropout 0.1; .*attn_pdrop=0")
-    refused(tiny("gemma2"), "self_attn .* soft-caps", check=False)
-    refused(tiny("bloom"), "AttentionInterface")
+    refused(tiny("openai-gpt"), "AttentionInterface")
     refused(nn.Linear(2, 2), "not a transformers model")
     bias = {**text(1, 40), "attention_mask": torch.randn(1, 1, 40, 40)}
     refused(tiny(), "self_attn .* attention bias", bias)
@@ -467,9 +555,6 @@ def refusals():
         model(batch["input_ids"].roll(seqsync.torch.rank()))
     with pytest.raises(seqsync.UnsupportedError, match="use_cache=True"):
         model(batch["input_ids"][:, -1:], past_key_values=model(**batch).past_key_values)
-    with pytest.raises(seqsync.UnsupportedError, match="step has ended"):
-        (model(**batch).loss + model(**batch).loss).backward()
-    model.zero_grad()
     compare(model, reference, batch)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import abc
 import contextlib
 import inspect
+import weakref
 import zlib
 from collections.abc import Iterator
 from typing import Any
@@ -29,12 +30,16 @@ class Call:
     def __init__(self, own_samples: slice | None, checking: bool) -> None:
         self.own_samples = own_samples  # with per-rank batches, this rank's part of the batch
         self.checking = checking
-        self.step: Step | None = None
+        self._step: weakref.ref[Step] | None = None  # the step owns the call
         self.exit = contextlib.ExitStack()
         self.in_forward = True
         self.grad_enabled = torch.is_grad_enabled()
-        self.first_node = torch.autograd._get_sequence_nr()
+        self.first_node = torch._C._autograd._get_sequence_nr()
         self.seed = zlib.crc32(bytes(torch.get_rng_state().tolist()))
+
+    @property
+    def step(self) -> Step | None:
+        return self._step() if self._step else None
 
 
 class Adapter(abc.ABC):
@@ -60,7 +65,8 @@ class Adapter(abc.ABC):
         """The split call that the running code belongs to, or None if it runs unsplit."""
         if self._call and self._call.in_forward:
             return self._call
-        step = self.context._recomputing()
+        backward = self.context._backward
+        step = backward.recomputing() if backward else None
         return step and step._call
 
     @contextlib.contextmanager
@@ -80,9 +86,8 @@ class Adapter(abc.ABC):
         """Begins the step of `call`, which ends with its forward or its backward pass."""
         with torch.set_grad_enabled(call.grad_enabled):
             step = self.context.step(*arguments, placement="zigzag" if call.checking else placement)
-        step._call, step._first_node = call, call.first_node
-        call.step = call.exit.enter_context(step)
-        return step
+        step._call, call._step = call, weakref.ref(step)
+        return call.exit.enter_context(step)
 
     def runs_unsplit(self, inputs: Inputs) -> bool:
         return False
@@ -115,11 +120,9 @@ class Adapter(abc.ABC):
         try:
             with call.exit:
                 yield
-            if self.context._drew and torch._C._current_graph_task_id() >= 0:
-                raise UnsupportedError(
-                    "a checkpoint around the whole model cannot repeat its dropout; checkpoint "
-                    "its layers, for example with gradient_checkpointing_enable()"
-                )
+            self.context._check_repeatable()
+            if call.step:
+                call.step._nodes = range(call.first_node, torch._C._autograd._get_sequence_nr())
         except BaseException as error:
             self.context._group.session.abort(error)
             raise

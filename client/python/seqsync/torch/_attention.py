@@ -13,10 +13,9 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
-from torch.autograd.function import once_differentiable
 
 from seqsync import _c
-from seqsync.errors import Error
+from seqsync.errors import Error, UnsupportedError
 from seqsync.torch import _staged
 from seqsync.torch._job import Layer, Published
 from seqsync.torch._memory import on_host
@@ -120,11 +119,19 @@ class Attention(torch.autograd.Function):
         return out
 
     @staticmethod
-    @once_differentiable
-    def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
-        step, layer, options, call = ctx.call
-        step._check_backward()
-        q, k, v, sinks, out, lse, number = ctx.saved_tensors
+    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
+        ctx.call[0]._check_backward()
+        return *_Gradients.apply(ctx.call, *grads, *ctx.saved_tensors), None, None, None
+
+
+class _Gradients(torch.autograd.Function):
+    """The backward pass of `Attention`. With once_differentiable in its place, `autograd.grad`
+    would take the second derivative for zero."""
+
+    @staticmethod
+    def forward(ctx: Any, of_call: Any, grad: Tensor, *saved: Tensor) -> tuple[Tensor | None, ...]:
+        step, layer, options, call = of_call
+        q, k, v, sinks, out, lse, number = saved
         job, own = step._resume(layer), step._layout
         kv = job.published
         if kv is None or kv.number != int(number):
@@ -136,4 +143,8 @@ class Attention(torch.autograd.Function):
         job.release()
         dk, dv = (x if layer.cross else job.layout.move(x, own) for x in (dk, dv))
         d_sinks = None if d_sinks is None else d_sinks.to(sinks)
-        return job.layout.move(dq, own), dk, dv, d_sinks, None, None, None
+        return job.layout.move(dq, own), dk, dv, d_sinks
+
+    @staticmethod
+    def backward(ctx: Any, *grads: Tensor) -> None:
+        raise UnsupportedError("attention has no second derivative; do not use create_graph=True")

@@ -10,17 +10,18 @@ import math
 import operator
 import random
 import sys
+import traceback
 import weakref
 import zlib
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from seqsync import _c
-from seqsync.errors import Error
+from seqsync.errors import Error, UnsupportedError
 from seqsync.torch import _batch
 from seqsync.torch._gradients import Gradients, after_backward, own_parameters
 from seqsync.torch._group import Group
@@ -43,6 +44,33 @@ def rank() -> int:
 def world_size() -> int:
     """The number of ranks. If no model has been parallelized yet, all ranks must call it."""
     return (_ranks or Context(nn.Module(), same_rng=False)._ranks())[1]
+
+
+class _Backward:
+    """A backward pass that has entered steps. Only autograd refers to it, as the callback at the
+    end of the pass, so it also goes away if the pass raises."""
+
+    def __init__(self, leave: Callable[[], None]) -> None:
+        self.leave = leave
+        self.steps: dict[Step, int] = {}  # with the graph task that entered each; tasks can nest
+        self.recomputed: Step | None = None
+
+    def __call__(self) -> None:
+        self.leave()
+
+    def recomputing(self) -> Step | None:
+        """The step whose model call made the running autograd node, if that call was split."""
+        node, task = torch._C._current_autograd_node(), torch._C._current_graph_task_id()
+        steps = [step for step, entered in self.steps.items() if entered == task]
+        if node is not None and steps:
+            steps = [step for step in steps if node._sequence_nr() in step._nodes]
+            if len(steps) > 1:  # each thread numbers its own nodes
+                raise UnsupportedError(
+                    "cannot checkpoint forward passes of several threads for one backward pass; "
+                    "make them on one thread"
+                )
+            self.recomputed = next(iter(steps), None)
+        return self.recomputed  # which also holds in the nested pass of a reentrant checkpoint
 
 
 class Context:
@@ -80,9 +108,7 @@ class Context:
         self._sessions = itertools.count()
         self._steps = 0
         self._step: Step | None = None  # the latest
-        self._backward: list[Step] = []  # that the running backward pass has entered
-        self._backward_task = -1
-        self._recomputed: Step | None = None
+        self._running: weakref.ref[_Backward] | None = None
         self._drew = False  # whether a local random stream has been used
         self._stale_buckets = False
 
@@ -106,6 +132,10 @@ class Context:
     @functools.cached_property
     def _gradients(self) -> Gradients:
         return Gradients(self._group)
+
+    @property
+    def _backward(self) -> _Backward | None:
+        return self._running() if self._running else None
 
     def _ranks(self) -> list[int]:
         self.close()
@@ -148,13 +178,9 @@ class Context:
         if placement == "auto" and (cuts_causal or not self._layers):
             placement = "zigzag" if len(sizes) <= _ZIGZAG_SEQUENCES else "contiguous"
         described = Batch(sizes, masks, _sizes("context_lengths", contexts, 0), placement)
-        if self._stale_buckets:
-            self._group.barrier()
-            self._reopen()
         self._step = Step(self, described)
         self._steps += 1
-        self._gradients.sharded = False
-        self._gradients.queued &= torch._C._current_graph_task_id() >= 0
+        self._gradients.sharded = self._drew = False
         return self._step
 
     @contextlib.contextmanager
@@ -197,15 +223,26 @@ class Context:
         """Ends the previous step, and follows what has changed in the module since."""
         if self._step and self._step._in_block and not self._job.session.closed:
             raise Error("the previous step is still open; steps of one context cannot be nested")
-        if torch._C._current_graph_task_id() < 0:
-            self._backward = []  # after a backward pass that raised
+        in_backward = torch._C._current_graph_task_id() >= 0
+        frames = traceback.walk_stack(None) if in_backward else ()
+        if any(frame.f_code.co_name == "recompute_fn" for frame, _ in frames):
+            # Its tensors would go to the graph of the first step, whose plan may differ.
+            raise _around("needs use_reentrant=True")
         self._commit()
+        self._gradients.queued &= in_backward  # a backward pass that raised leaves it set
         if self._job.session.closed:
             self._reopen()
         parameters = own_parameters(self.module, self._group.size)
         self._equalize(p for p in parameters if not hasattr(p, "_seqsync_equal"))
         if torch.is_grad_enabled():
             self._stale_buckets |= self._gradients.track(parameters)
+
+    def _check_repeatable(self) -> None:
+        """At the end of a forward pass, which may be the recomputation of an earlier one."""
+        if self._drew and torch._C._current_graph_task_id() >= 0:
+            error = _around("cannot repeat its dropout")
+            self._abort(error)  # a rank without tokens has drawn nothing
+            raise error
 
     def _note(self, layer: Layer, calls: int) -> None:
         self._layers[layer] = max(self._layers[layer], min(calls, _CALLS_COUNTED))
@@ -218,6 +255,9 @@ class Context:
         """
         self._commit()
         try:
+            if self._stale_buckets:
+                self._group.barrier()
+                self._reopen()
             if layer:
                 self._note(layer, 1)
             for each, count in self._layers.items():
@@ -225,7 +265,7 @@ class Context:
             self._job.begin(batch, self._group)
         except BaseException as error:
             if layer:
-                del self._layers[layer]
+                self._layers.pop(layer, None)
             self._abort(error)
             raise
         self._gradients.attach(self._job)
@@ -237,7 +277,7 @@ class Context:
         if job.batch is None or job.session.closed:
             return
         try:
-            if self._backward:
+            if self._gradients.queued:
                 self._gradients.withdraw()
             self._gradients.attach(None)
             job.commit(step._loss if step and step._batch is job.batch else math.nan)
@@ -246,25 +286,25 @@ class Context:
             raise
 
     def _abort(self, cause: BaseException) -> None:
-        self._backward = []
+        self._running = None
         self._gradients.attach(None)
         self._job.session.abort(cause)
 
     def _enter_backward(self, step: Step) -> None:
-        if step in self._backward:
-            return
-        if not self._backward:
+        backward = self._backward
+        if backward is None:
             if self._job.batch is None:  # for the gradient buckets
                 self._plan(step._batch)
-            self._backward_task = torch._C._current_graph_task_id()
-            self._gradients.queued, self._gradients.sharded = True, False
-            after_backward(self._leave_backward)
-        self._backward.append(step)
+            backward = _Backward(self._leave_backward)
+            self._running = weakref.ref(backward)
+            after_backward(backward)
+        backward.steps.setdefault(step, torch._C._current_graph_task_id())
+        self._gradients.queued, self._gradients.sharded = True, False
 
     def _leave_backward(self) -> None:
-        for step in self._backward:
+        for step in self._backward.steps if self._backward else ():
             step._awaits_backward = False
-        self._backward, self._recomputed = [], None
+        self._running = None
         try:
             self._gradients.finish()
         except BaseException as error:
@@ -272,16 +312,6 @@ class Context:
             raise
         if not (self._step and self._step._in_block):
             self._commit()
-
-    def _recomputing(self) -> Step | None:
-        """In a backward pass, the step whose part of the graph is running."""
-        if len(self._backward) < 2:
-            return next(iter(self._backward), None)
-        node = torch._C._current_autograd_node()
-        if node is not None and torch._C._current_graph_task_id() == self._backward_task:
-            earlier = [step for step in self._backward if step._first_node <= node._sequence_nr()]
-            self._recomputed = max(earlier, key=lambda step: step._first_node, default=None)
-        return self._recomputed  # which also holds in the nested pass of a reentrant checkpoint
 
     def _open(self, buckets: Sequence[_c.BucketShape] = ()) -> Job:
         job = Job(f"{self._name}.{next(self._sessions)}", buckets)
@@ -322,6 +352,13 @@ class Context:
         random.setstate(python_state)
         if numpy and numpy_state:
             numpy.random.set_state(numpy_state)
+
+
+def _around(problem: str) -> UnsupportedError:
+    return UnsupportedError(
+        f"a checkpoint around the whole model or step {problem}; checkpoint its layers, for "
+        "example with gradient_checkpointing_enable()"
+    )
 
 
 def _rng_states(accelerators: Sequence[torch.device]) -> list[Tensor]:

@@ -190,8 +190,8 @@ class Diffusion(Adapter):
         if not is_open_sora(self.model) and options.pop("parallel_config", None) is None:
             return original(q, k, v, **options)  # its keys are whole on every rank
         mask = options.get("attn_mask")
-        if options.get("dropout_p") or options.get("is_causal"):
-            raise self.unsupported(module, "uses causal attention or dropout", "switch it off")
+        if options.get("is_causal"):
+            raise self.unsupported(module, "uses causal attention", "switch it off")
         if mask is not None and (
             mask.shape[-1] != k.shape[1] or mask.dim() > 2 < mask.shape[-2] + 1
         ):
@@ -202,22 +202,36 @@ class Diffusion(Adapter):
             if call.step is None:
                 self.begin(call, [tokens] * len(q), placement="zigzag")
             if call.step._batch.lengths == [tokens] * len(q):
-                return self._self_attention(call, [q, k, v], queries, options.get("scale"))
+                return self._self_attention(call, [q, k, v], queries, options)
         if mask is not None:
             options["attn_mask"] = self._gather(mask, -1)
         return original(q, self._gather(k, 1), self._gather(v, 1), **options)
 
-    def _self_attention(self, call: Any, qkv: list[Tensor], counts: Any, scale: Any) -> Tensor:
+    def _self_attention(self, call: Any, qkv: list[Tensor], counts: Any, options: Inputs) -> Tensor:
         step, samples, tokens = call.step, len(qkv[0]), sum(counts)
-        # Number each sample's tokens in the order of the ranks that the plan gives them to.
-        order = torch.cat(list(step._layout.held))
-        order = order[torch.argsort(order // tokens, stable=True)].view(samples, tokens)
-        held = [part.flatten() for part in order.split(list(counts), dim=1)]
+        dropout = options.get("dropout_p") or 0
+        parts = self._model_order(tokens, call.longest) if dropout else []
+        if tuple(map(len, parts)) == counts:  # the mask then does not depend on the ranks
+            first = torch.arange(samples, device="cpu")[:, None] * tokens
+            held = [(first + part).flatten() for part in parts]
+        else:  # number each sample's tokens in the order of the ranks that the plan gives them to
+            order = torch.cat(list(step._layout.held))
+            order = order[torch.argsort(order // tokens, stable=True)].view(samples, tokens)
+            held = [part.flatten() for part in order.split(list(counts), dim=1)]
         layout = Layout(self.context._group, held, samples * tokens)
         q, k, v = (layout.move(x.flatten(0, 1), step._layout) for x in qkv)
-        out = step._layout.move(step.attention(q, k, v, scale=scale), layout)
-        result: Tensor = out.view(qkv[0].shape)
+        out = step.attention(q, k, v, scale=options.get("scale"), dropout=dropout)
+        result: Tensor = step._layout.move(out, layout).unflatten(0, qkv[0].shape[:2])
         return result
+
+    def _model_order(self, tokens: int, longest: int) -> list[Tensor]:
+        """Each rank's positions in a sequence of text, if any, and then the longest tensor."""
+        size = self.context._group.size
+        streams = torch.arange(tokens, device="cpu").tensor_split([max(0, tokens - longest)])
+        return [
+            torch.cat([x[len(x) * rank // size : len(x) * (rank + 1) // size] for x in streams])
+            for rank in range(size)
+        ]
 
     # The check
 

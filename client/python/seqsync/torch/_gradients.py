@@ -19,6 +19,7 @@ from seqsync.torch._job import Job
 from seqsync.torch._memory import borrow
 
 BUCKET_BYTES = 25 << 20  # larger where the model would need more buckets than the library has
+_NO_BUCKET = -1
 
 
 def after_backward(callback: Callable[[], None]) -> None:
@@ -86,7 +87,7 @@ class Gradients:
         self._signature: list[tuple[int, torch.dtype, int]] = []
         self._buckets: list[_Bucket] = []
         self._bucket_of: dict[int, int] = {}
-        self._hooks: list[RemovableHandle] = []
+        self._hooks: dict[int, list[RemovableHandle]] = {}
         self._local: set[int] = set()  # gradients that have an unaveraged part
         self._late: set[int] = set()  # those of them that their bucket does not carry
         self._waiting: dict[int, set[int]] = {}  # unsent buckets and what they wait for
@@ -95,20 +96,27 @@ class Gradients:
         self.sharded = False  # the last step has shards, and no backward pass has entered it
 
     def track(self, parameters: list[nn.Parameter]) -> bool:
-        """Follows the trainable ones of `parameters`. True if the buckets have changed."""
+        """Follows the trainable ones of `parameters`. True if the buckets have changed.
+
+        One that is frozen now keeps its hooks, without a bucket: it may be trainable again by the
+        backward pass of an earlier step.
+        """
         trainable = [p for p in parameters if p.requires_grad and p.numel() > 0]
+        for p in trainable:
+            if p.dtype not in SUMMABLE:
+                raise UnsupportedError(f"cannot average gradients of {p.dtype}; use a real type")
         signature = [(id(p), p.dtype, p.numel()) for p in trainable]
         if signature == self._signature:
             return False
-        for hook in self._hooks:
-            hook.remove()
-        self._hooks, self._buckets, self._bucket_of = [], [], {}
+        frozen = [p for p in parameters if not p.requires_grad and id(p) in self._hooks]
+        self._buckets, self._bucket_of = [], {id(p): _NO_BUCKET for p in frozen}
+        for key in self._hooks.keys() - self._bucket_of.keys():
+            for hook in self._hooks.pop(key):
+                hook.remove()
         total = sum(p.nbytes for p in trainable)
         size = max(BUCKET_BYTES, total // (_c.BUCKETS_MAX - len(SUMMABLE)))
         filling: dict[torch.dtype, int] = {}
         for p in trainable:
-            if p.dtype not in SUMMABLE:
-                raise UnsupportedError(f"cannot average gradients of {p.dtype}; use a real type")
             if p.dtype not in filling:
                 filling[p.dtype] = len(self._buckets)
                 self._buckets.append(_Bucket(p.dtype))
@@ -118,9 +126,13 @@ class Gradients:
             bucket.elements += p.numel()
             if bucket.elements * p.itemsize >= size:
                 del filling[p.dtype]
-            self._hooks.append(p.register_hook(self._interceptor(p)))
-            self._hooks.append(p.register_post_accumulate_grad_hook(self._accumulated))
-        self._parameters, self._signature = trainable, signature
+            self._hooks[id(p)] = [
+                p.register_hook(self._interceptor(p)),
+                p.register_post_accumulate_grad_hook(self._accumulated),
+            ]
+            if p.grad is not None and torch._C._current_graph_task_id() >= 0:
+                self._local.add(id(p))  # it may have arrived before the hooks
+        self._parameters, self._signature = trainable + frozen, signature
         return True
 
     def shapes(self) -> list[_c.BucketShape]:

@@ -109,9 +109,9 @@ class Group:
         return result.to(x.device)
 
     def mean(self, x: Tensor) -> Tensor:
-        """The mean over the ranks, without autograd."""
+        """The mean over the ranks."""
         wide = x.to(torch.promote_types(x.dtype, torch.float32))
-        return (self.reduce(wide) / self.size).to(x.dtype)
+        return (self.sum(wide) / self.size).to(x.dtype)
 
     def broadcast(self, x: Tensor) -> None:
         """Overwrites `x` with the values of rank 0."""

@@ -48,7 +48,7 @@ class Step:
         self._in_block = True
         self._awaits_backward = self._aborted = False
         self._call: Any = None  # of an adapter
-        self._first_node = torch.autograd._get_sequence_nr()  # of its autograd graph
+        self._nodes = range(0)  # the sequence numbers of that call's autograd nodes
 
     @property
     def indices(self) -> Tensor:
@@ -119,7 +119,8 @@ class Step:
                 state and the tokens' global indices, so it is the same on any number of ranks.
             softcap: A scaled logit x becomes softcap * tanh(x / softcap).
             alibi_slopes: [heads]. Adds -slope * |query position - key position| to the logits.
-            sinks: [heads]. One more logit in each softmax, without a value. It gets a gradient.
+            sinks: [heads]. One more logit in each softmax, without a value. Like any whole
+                input, it needs `replicate` for its gradient unless it comes from parameters.
         """
         self._layout.check(k, "k")
         own = mask if any(mask != other for other in self._batch.masks) else None
@@ -235,8 +236,8 @@ class Step:
         self._check_open()
         if not 0 <= dropout <= 1:
             raise Error(f"dropout is {dropout}; it must be 0 to 1")
-        if softcap is not None and not 0 < softcap < math.inf:
-            raise Error(f"softcap is {softcap}; it must be finite and greater than 0, or None")
+        if softcap is not None and not 1e-10 <= softcap <= 1e10:
+            raise Error(f"softcap is {softcap}; it must be 1e-10 to 1e10, or None")
         if slopes is not None:
             _check_per_head("alibi_slopes", slopes, q)
             if slopes.requires_grad and torch.is_grad_enabled():
@@ -265,8 +266,9 @@ class Step:
         dtype = functools.reduce(torch.promote_types, (q.dtype, k.dtype, v.dtype))
         if torch.is_autocast_enabled(device):
             dtype = result = torch.get_autocast_dtype(device)
-        if options.scale == 0:  # which C takes for the default
-            q, options = q * 0, dataclasses.replace(options, scale=1)
+        if options.scale <= 0:  # C takes 0 for the default, and PyTorch's kernels give NaN below it
+            q = -q if options.scale else q * 0
+            options = dataclasses.replace(options, scale=-options.scale or 1)
         staged = device != "cpu" or os.environ.get("SEQSYNC_STAGING") == "1"
         shape = q.shape[1], k.shape[1], q.shape[2], v.shape[2]
         layer = Layer(*shape, dtype, mask, cross, staged, self._context.split)
@@ -287,7 +289,8 @@ class Step:
 
     @property
     def _in_backward(self) -> bool:
-        return self in self._context._backward
+        backward = self._context._backward
+        return backward is not None and self in backward.steps
 
     def _check_backward(self) -> None:
         if not self._in_backward:
@@ -319,8 +322,10 @@ class Step:
         if error is not None:
             self._aborted = True
             self._context._abort(error)
-        elif not self._awaits_backward:
+            return
+        if not self._awaits_backward:
             self._context._commit()
+        self._context._check_repeatable()
 
 
 def _check_per_head(name: str, x: Tensor, q: Tensor) -> None:

@@ -8,6 +8,7 @@ head of a causal language model, with its loss, run on the shard again.
 from __future__ import annotations
 
 import contextlib
+import functools
 import inspect
 import warnings
 import weakref
@@ -23,7 +24,7 @@ from transformers.loss.loss_utils import ForCausalLMLoss
 from transformers.utils import ModelOutput
 
 from seqsync.errors import Error, UnsupportedError
-from seqsync.torch import _batch
+from seqsync.torch import _alibi, _batch
 from seqsync.torch._adapter import Adapter, Call, Inputs
 from seqsync.torch._context import Context
 from seqsync.torch._layout import Layout
@@ -68,7 +69,8 @@ class _Call(Call):
         self.masks: list[Described] = []
         # Other outputs of layers, which later layers may take. Their graph refers to this call.
         self.shards: list[weakref.ref[Tensor]] = []
-        self.sharded = self.head_sharded = self.every_layer = self.eager = self.has_loss = False
+        self.sharded = self.head_sharded = self.every_layer = self.has_loss = False
+        self.implementation = ""  # of attention in one process
 
     def shard(self, x: Tensor) -> Tensor:
         """[batch or 1, tokens, ...] -> [1, rows, ...]"""
@@ -125,6 +127,8 @@ class Transformers(Adapter):
         for layer in self.layers:
             wrap(layer, self._layer)
         for module in self.attention:
+            if _alibi.forward_of(module):
+                module.forward = functools.partial(_alibi_forward, module, module.forward)
             wrap(module, self._switch)
         for module in {*self.parent.children(), *self.owner.children()}:
             if type(module).__name__.endswith(("LayerNorm", "RMSNorm")):
@@ -229,7 +233,7 @@ class Transformers(Adapter):
             or len(self.layers) == 1
             or drops_layers
         )
-        call.eager = self.owner.config._attn_implementation == "eager"
+        call.implementation = self.owner.config._attn_implementation
         with self.calling(call):
             if drops_layers:  # all ranks must skip the same ones
                 call.exit.enter_context(torch.random.fork_rng(devices=()))
@@ -372,13 +376,7 @@ class Transformers(Adapter):
         causal = mask == Mask.causal() or mask.first > 0 == mask.second
         if labels is None or labels.shape != valid.shape or not causal:
             return torch.zeros(0, dtype=torch.int64, device="cpu")
-        rows = ((labels.cpu() != IGNORE) & (valid.cumsum(1) == 0)).flatten().nonzero()[:, 0]
-        if call.eager and len(rows):  # there such a row sees all keys
-            raise UnsupportedError(
-                "left padding predicts a label, which eager attention computes from masked keys; "
-                f"set the label of each sample's first token to {IGNORE}, or use sdpa"
-            )
-        return rows
+        return ((labels.cpu() != IGNORE) & (valid.cumsum(1) == 0)).flatten().nonzero()[:, 0]
 
     def _norm(self, norm: nn.Module, args: Any, kwargs: Any) -> Wrapping:
         call: _Call | None = self.call
@@ -426,14 +424,25 @@ class Transformers(Adapter):
             if call.layout.total >= module.floor_scale:  # too far for the check to reach
                 problems.append("scales queries by positions that it counts itself")
         if problems:
-            remedy = (
-                "seqsync computes plain self-attention with a 2-D attention_mask; run it unsplit"
-            )
+            remedy = "seqsync computes self-attention with a 2-D attention_mask; run it unsplit"
             raise self.unsupported(module, " and ".join(problems), remedy)
         causal = options.get("is_causal")
         causal = getattr(module, "is_causal", True) if causal is None else causal
         kind = mask.mask if mask else Mask.causal() if causal else Mask.full()
         assert call.step
+        softcap, sinks = options.get("softcap"), options.get("s_aux")
+        if call.implementation == "sdpa":  # which has neither
+            if softcap is not None:  # some versions of transformers raise, others ignore it
+                q, k, v = (x[:, :, :1] for x in qkv)
+                sdpa_attention_forward(module, q, k, v, None, softcap=softcap)
+            softcap = sinks = None
+        # There, a row of padding spreads its weight over the masked keys unless a sink takes it.
+        if call.implementation == "eager" and sinks is None:
+            if call.layout.counts != call.step._layout.counts:
+                raise UnsupportedError(
+                    "left padding predicts a label, which eager attention computes from masked "
+                    f"keys; set the label of each sample's first token to {IGNORE}, or use sdpa"
+                )
         planned = len(call.step._layout.mine)
         q, k, v = (x[0, :, :planned].transpose(0, 1) for x in qkv)
         try:
@@ -444,8 +453,9 @@ class Transformers(Adapter):
                 mask=kind,
                 scale=options.get("scaling"),
                 dropout=options.get("dropout") or 0,
-                softcap=options.get("softcap"),
-                sinks=options.get("s_aux"),
+                softcap=softcap,
+                alibi_slopes=options.get("alibi_slopes"),
+                sinks=sinks,
             )
         except UnsupportedError as error:
             raise self.unsupported(module, "cannot be split", str(error)) from None
@@ -497,7 +507,7 @@ def _names_used(module: nn.Module) -> tuple[str, ...]:
 
 
 def _attends(module: nn.Module) -> bool:
-    return "ALL_ATTENTION_FUNCTIONS" in _names_used(module)
+    return "ALL_ATTENTION_FUNCTIONS" in _names_used(module) or bool(_alibi.forward_of(module))
 
 
 def _shifted(labels: Tensor | None, shifted: Tensor | None, ignore: int = IGNORE) -> Any:
@@ -528,6 +538,12 @@ def _attention(
     if adapter and module in adapter.attention:
         return adapter.attend(module, [q, k, v], attention_mask, options), None
     return sdpa_attention_forward(module, q, k, v, attention_mask, **options)
+
+
+def _alibi_forward(module: nn.Module, original: Any, /, *args: Any, **kwargs: Any) -> Any:
+    if _active.adapter and module in _active.adapter.attention:
+        return _alibi.forward_of(module)(_attention, module, *args, **kwargs)
+    return original(*args, **kwargs)
 
 
 @uncompiled

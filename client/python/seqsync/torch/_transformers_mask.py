@@ -23,6 +23,10 @@ class Described:
     valid: Tensor  # [batch, tokens]: not padding
     lengths: list[int]  # of the documents, row after row
 
+    def to(self, *_: object) -> Described:
+        """MPT converts its mask to bool."""
+        return self
+
 
 def describe(predicate: Predicate, valid: Tensor, window: int | None) -> Described | None:
     """The mask that `predicate` stands for, or None if it is not one that seqsync computes.

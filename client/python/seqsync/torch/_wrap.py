@@ -42,8 +42,10 @@ def run(wrapper: Wrapper, module: nn.Module, inner: Any, /, *args: Any, **kwargs
     try:
         result = inner(*args, **kwargs)
     except BaseException as error:
-        return _resume(wrapping.throw, error)
-    return _resume(wrapping.send, result)
+        # As a plain argument, the error would form a cycle with its traceback. That would keep the
+        # activations of every checkpoint, which ends its recomputation with an exception.
+        return _resume(wrapping.throw, [error])
+    return _resume(wrapping.send, [result])
 
 
 @uncompiled
@@ -53,9 +55,9 @@ def _before(wrapper: Wrapper, module: nn.Module, args: Any, kwargs: Any) -> Any:
 
 
 @uncompiled
-def _resume(resume: Callable[[Any], Any], value: Any) -> Any:
+def _resume(resume: Callable[[Any], Any], value: list[Any]) -> Any:
     try:
-        resume(value)
+        resume(value.pop())
     except StopIteration as stop:
         return stop.value
     raise AssertionError("a wrapper yields once")

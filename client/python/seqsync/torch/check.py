@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import functools
+import math
 import os
 import sys
 from collections.abc import Callable
@@ -18,8 +19,11 @@ import torch
 from torch import Tensor
 
 from seqsync.torch import Context, Mask, rank, world_size
+from seqsync.torch._options import Options
 
 HEADS, KV_HEADS, HEAD_DIM = 4, 2, 20
+DROPOUT, SOFTCAP = 0.25, 2.0
+SLOPES, SINKS = torch.linspace(0, 0.1, HEADS), torch.linspace(-1, 3, HEADS)
 
 
 class Case(NamedTuple):
@@ -28,6 +32,7 @@ class Case(NamedTuple):
     sees: Callable[[Tensor, Tensor], Tensor]  # of query and key positions
     lengths: tuple[int, ...] = (600, 1, 90)
     context_lengths: tuple[int, ...] | None = None
+    options: bool = False  # dropout, soft-capping, ALiBi and sinks, on one sequence
 
 
 CASES = [
@@ -45,13 +50,27 @@ CASES = [
     Case("cross", Mask.full(), lambda q, k: k >= 0, context_lengths=(33, 5, 0)),
     Case("one token", Mask.full(), lambda q, k: k >= 0, (1,), (3,)),
     Case("two tokens", Mask.causal(), lambda q, k: k <= q, (2,)),
+    Case("options", Mask.causal(), lambda q, k: k <= q, (150,), options=True),
 ]
+
+
+def _with_options(case: Case, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
+    """Dense attention, since PyTorch's own lacks the options."""
+    options = Options(HEAD_DIM**-0.5, DROPOUT, int(torch.randint(1 << 62, ())), SOFTCAP, SLOPES)
+    index = torch.arange(len(q), device=q.device)
+    logits = options.logits(torch.einsum("qhd,khd->hqk", q, k), index, index)[0]
+    logits = logits.masked_fill(~case.sees(index[:, None], index), -math.inf)
+    weights = torch.cat([logits, SINKS.to(q)[:, None, None].expand(-1, len(q), 1)], 2).softmax(2)
+    kept = weights[..., :-1] * options.keep(HEADS, index, index)
+    return torch.einsum("hqk,khd->qhd", kept.to(v), v)
 
 
 def _whole(case: Case, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
     """PyTorch's attention in this process, sequence by sequence."""
     keys, results = case.context_lengths or case.lengths, []
     k, v = (x.repeat_interleave(HEADS // KV_HEADS, 1) for x in (k, v))
+    if case.options:
+        return _with_options(case, q, k, v)
     for parts in zip(q.split(case.lengths), k.split(keys), v.split(keys), strict=True):
         rows, columns = torch.meshgrid(*(torch.arange(len(x)) for x in parts[:2]), indexing="ij")
         seen = case.sees(rows, columns).to(q.device)
@@ -68,13 +87,19 @@ def _split(context: Context, case: Case, q: Tensor, k: Tensor, v: Tensor) -> Ten
             return step.gather(
                 step.cross_attention(step.shard(q), step.replicate(k), step.replicate(v))
             )
-        return step.gather(step.attention(step.shard(q), step.shard(k), step.shard(v)))
+        attention: Callable[..., Tensor] = step.attention
+        if case.options:
+            attention = functools.partial(
+                attention, dropout=DROPOUT, softcap=SOFTCAP, alibi_slopes=SLOPES, sinks=SINKS
+            )
+        return step.gather(attention(step.shard(q), step.shard(k), step.shard(v)))
 
 
 def _run(attention: Callable[..., Tensor], inputs: list[Tensor]) -> list[Tensor]:
     """The output and the gradients, from q, k, v and the output's gradient."""
     leaves = [x.detach().requires_grad_() for x in inputs[:3]]
-    out = attention(*leaves)
+    with torch.random.fork_rng(devices=()):  # every run draws the same dropout mask
+        out = attention(*leaves)
     gradients = torch.autograd.grad((out * inputs[3]).sum(), leaves)
     return [x.detach().cpu().double() for x in (out, *gradients)]
 
