@@ -136,7 +136,8 @@ double compute_case(struct compute *compute, const struct compute_case *what)
     const struct seqsync_attention_shape shape = {.size = sizeof(shape),
                                                   .heads = compute->heads,
                                                   .heads_kv = compute->heads,
-                                                  .head_dim = what->head_dim};
+                                                  .head_dim = what->head_dim,
+                                                  .threads = 1};
     const double tokens = (double)compute->tokens;
     struct seqsync_attention *attention;
     if (seqsync_attention_new(&shape, &attention)) {

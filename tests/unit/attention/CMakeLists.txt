@@ -46,9 +46,6 @@ target_link_options(test_attention_options PRIVATE -Wl,--wrap=cblas_sgemm)
 seqsync_test(test_attention_pool LABEL unit tsan
     SOURCES test_attention_pool.c test_attention_operands.c
     LINK ${attention_objects})
-seqsync_test(test_attention_blas LABEL unit
-    SOURCES test_attention_blas.c ${PROJECT_SOURCE_DIR}/client/trainer/kernels/blas.c
-    LINK PkgConfig::OPENBLAS)
 
 # The whole again with each set of kernels; one that the processor lacks falls back to a narrower
 # one.

@@ -7,3 +7,6 @@ foreach(test checkpoint flow gradient input kernels optimizer output ranks)
         SOURCES test_trainer_${test}.c
         LINK test_trainer_fixture)
 endforeach()
+seqsync_test(test_trainer_blas LABEL unit
+    SOURCES test_trainer_blas.c ${PROJECT_SOURCE_DIR}/client/trainer/kernels/blas.c
+    LINK PkgConfig::OPENBLAS)
