@@ -15,7 +15,7 @@ from parity import assert_close, assert_same_gradients, gradient, pair
 from test_context import WIDTH, Block, dense_attention
 from test_transformers import compare, text, tiny
 from torch import nn
-from torch.utils.checkpoint import checkpoint
+from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
 
 import seqsync.torch
 from seqsync import _c
@@ -258,6 +258,10 @@ def parallelized():
         for script in (preference, distillation, with_an_unsplit_call, whole_model):
             same(model, reference, script)
     assert_same_gradients(*teachers.values())
+    saved = [torch.ops.aten.mm.default, torch.ops.aten.cat.default]
+    selective = functools.partial(create_selective_checkpoint_contexts, saved)
+    model.gradient_checkpointing_enable({"use_reentrant": False, "context_fn": selective})
+    same(model, reference, preference)
     with pytest.raises(seqsync.UnsupportedError, match="whole model or step needs use_reentrant"):
         checkpoint(model, **b, use_reentrant=False).loss.backward()
     for m in (model, reference):

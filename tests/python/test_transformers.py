@@ -470,7 +470,7 @@ def compiled():
     count = len(graphs)
     assert_close(fast(**batch).logits, reference(**batch).logits)
     assert len(graphs) == count
-    other = text(1, 25)
+    other = text(2, 40)
     for m in (fast, reference):
         (m(**batch).loss - m(**other).loss).sigmoid().backward()
     assert_same_gradients(model, reference)

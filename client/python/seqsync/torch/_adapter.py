@@ -19,7 +19,7 @@ from seqsync.torch import _batch
 from seqsync.torch._context import Context
 from seqsync.torch._step import Step
 from seqsync.torch._verify import verify
-from seqsync.torch._wrap import Wrapping, run, wrap
+from seqsync.torch._wrap import Wrapping, run, unrecorded, wrap
 
 Inputs = dict[str, Any]
 
@@ -82,6 +82,7 @@ class Adapter(abc.ABC):
         name = next(names, "") or "the model"
         return UnsupportedError(f"{name} ({type(module).__name__}) {problem}; {remedy}")
 
+    @unrecorded
     def begin(self, call: Call, *arguments: Any, placement: str | None = None) -> Step:
         """Begins the step of `call`, which ends with its forward or its backward pass."""
         with torch.set_grad_enabled(call.grad_enabled):

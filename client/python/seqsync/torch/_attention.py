@@ -20,6 +20,7 @@ from seqsync.torch import _staged
 from seqsync.torch._job import Layer, Published
 from seqsync.torch._memory import on_host
 from seqsync.torch._options import Options
+from seqsync.torch._wrap import unrecorded
 
 if TYPE_CHECKING:
     from seqsync.torch._step import Step
@@ -98,6 +99,7 @@ class Attention(torch.autograd.Function):
     """
 
     @staticmethod
+    @unrecorded
     def forward(
         ctx: Any,
         q: Tensor,

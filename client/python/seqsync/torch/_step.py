@@ -24,6 +24,7 @@ from seqsync.torch._layout import Layout
 from seqsync.torch._mask import Mask
 from seqsync.torch._memory import on_host
 from seqsync.torch._options import Options
+from seqsync.torch._wrap import unrecorded
 
 if TYPE_CHECKING:
     from seqsync.torch._context import Context
@@ -66,6 +67,7 @@ class Step:
         return self._layout.mine - self._starts[self.sequence_ids]
 
     @functools.cached_property
+    @unrecorded
     def _starts(self) -> Tensor:
         return torch.tensor([0, *self._batch.lengths], device="cpu").cumsum(0)
 
@@ -167,9 +169,7 @@ class Step:
                 f"not shape {tuple(x.shape)}, left={left} and right={right}"
             )
         self._check_open()
-        if (left, right) not in self._halos:
-            self._halos[left, right] = self._layout.with_halos(self._starts, left, right)
-        (layout, own), halo = self._halos[left, right], left + right
+        (layout, own), halo = self._with_halos(left, right), left + right
         padded = self._layout.move(x, layout)
         if len(padded) == 0:  # a convolution refuses an input shorter than its kernel
             padded = F.pad(padded, (0, 0, 0, halo + 1))
@@ -210,6 +210,12 @@ class Step:
                 results.append(out.permute(2, 0, 1, 3).flatten(0, 1))
         return torch.cat(results)
 
+    @unrecorded
+    def _with_halos(self, left: int, right: int) -> tuple[Layout, Tensor]:
+        if (left, right) not in self._halos:
+            self._halos[left, right] = self._layout.with_halos(self._starts, left, right)
+        return self._halos[left, right]
+
     def _frames(self, sequence: int) -> int:
         length, mask = self._batch.lengths[sequence], self._batch.masks[sequence]
         size = mask.second if mask.kind == _c.MASK_SPATIAL else length
@@ -218,6 +224,7 @@ class Step:
         return length // size
 
     @functools.cached_property
+    @unrecorded
     def _temporal(self) -> Layout:
         self._check_open()
         return Layout.of_ranks(self._group, self._resume().temporal_indices(), self._layout.total)

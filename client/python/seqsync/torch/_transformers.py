@@ -31,7 +31,7 @@ from seqsync.torch._layout import Layout
 from seqsync.torch._lazy import Lazy
 from seqsync.torch._mask import Mask
 from seqsync.torch._transformers_mask import Described, describe
-from seqsync.torch._wrap import Wrapping, patched, uncompiled, wrap
+from seqsync.torch._wrap import Wrapping, patched, uncompiled, unrecorded, wrap
 
 IGNORE = -100
 CACHES = ("cache", "past_key_values")
@@ -337,6 +337,7 @@ class Transformers(Adapter):
         assert call.step
         return call.step._watch(call.gather(shard))
 
+    @unrecorded
     def _plan(self, call: _Call, layer: nn.Module, hidden: Tensor) -> None:
         if hidden.dim() != 3:
             problem = f"takes shape {tuple(hidden.shape)}, not [batch, tokens, width]"

@@ -9,6 +9,7 @@ from typing import Any, TypeVar, cast
 
 import torch
 from torch import nn
+from torch.utils._python_dispatch import _disable_current_modes
 
 F = TypeVar("F", bound=Callable[..., Any])
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
@@ -23,6 +24,15 @@ Wrapper = Callable[[nn.Module, tuple[Any, ...], dict[str, Any]], Wrapping]
 def uncompiled(function: F, recursive: bool = True) -> F:
     """Keeps torch.compile out of `function`, and with `recursive` out of what it calls."""
     return cast(F, torch.compiler.disable(function, recursive=recursive))
+
+
+def unrecorded(function: F) -> F:
+    """Hides the operations of `function` from dispatch modes.
+
+    Selective checkpointing expects a recomputation to repeat the operations of the forward pass.
+    Planning does not: it runs wherever a plan is needed.
+    """
+    return uncompiled(_disable_current_modes()(function))
 
 
 def wrap(module: nn.Module, wrapper: Wrapper, method: str = "forward") -> None:
