@@ -40,11 +40,6 @@ struct task {
     pthread_cond_t woken;
 };
 
-static int64_t min_i64(int64_t a, int64_t b)
-{
-    return a < b ? a : b;
-}
-
 /* ---- the order of additions ---- */
 
 #define KEY_GRADIENTS (-1) /* in place of a block of queries: dK and dV */

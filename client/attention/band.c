@@ -4,16 +4,6 @@
  * few stay exact. */
 #define BAND_FAR (INT64_C(1) << 33)
 
-static int64_t min_i64(int64_t a, int64_t b)
-{
-    return a < b ? a : b;
-}
-
-static int64_t max_i64(int64_t a, int64_t b)
-{
-    return a > b ? a : b;
-}
-
 static int64_t limit_add(int64_t offset, int64_t edge)
 {
     int64_t sum;

@@ -11,6 +11,16 @@
 
 #include <seqsync/types.h>
 
+static inline int64_t min_i64(int64_t a, int64_t b)
+{
+    return a < b ? a : b;
+}
+
+static inline int64_t max_i64(int64_t a, int64_t b)
+{
+    return a > b ? a : b;
+}
+
 struct band {
     int64_t low;
     int64_t high;

@@ -30,11 +30,6 @@ struct group {
     int64_t end;
 };
 
-static int64_t min_i64(int64_t a, int64_t b)
-{
-    return a < b ? a : b;
-}
-
 /*
  * The weights of the two sides are exp(a - lse) and exp(b - lse) with lse = max + log1p(exp(min -
  * max)), written so that they add up to 1 and no exponent is positive.

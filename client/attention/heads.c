@@ -155,16 +155,6 @@ static int head_tile(const struct head *head, const struct seqsync_tile *tile)
     return seqsync_attention_backward_operands(layer->attention, tile, &operands);
 }
 
-static int64_t min_i64(int64_t a, int64_t b)
-{
-    return a < b ? a : b;
-}
-
-static int64_t max_i64(int64_t a, int64_t b)
-{
-    return a > b ? a : b;
-}
-
 /* Queries [q, q_end) of the sequence that begins at @first, over its first @k_end keys: of both,
  * those that are here. */
 static int head_part(const struct head *head, int64_t first, int64_t q, int64_t q_end,

@@ -20,8 +20,8 @@
 #include <sys/types.h>
 
 #define SEQSYNC__TEXT_MAX 1400
-/* Beyond the session's timeout, so that the daemon, who knows the culprit, speaks first; a tenth of
- * it, at most this. */
+/* Beyond the session's timeout, so that the daemon, who knows the culprit, speaks first; a quarter
+ * of it, at most this. */
 #define SEQSYNC__GRACE_MS_MAX 5000u
 
 /* What a wait is for, as the daemon is told. */

@@ -34,10 +34,10 @@ struct seqsync__limit seqsync__limit(uint64_t ms)
 
 uint64_t seqsync__limit_ms(const struct seqsync_session *session)
 {
-    const uint32_t tenth = session->timeout_ms / 10;
+    const uint32_t quarter = session->timeout_ms / 4;
 
     return (uint64_t)session->timeout_ms +
-           (tenth < SEQSYNC__GRACE_MS_MAX ? tenth : SEQSYNC__GRACE_MS_MAX);
+           (quarter < SEQSYNC__GRACE_MS_MAX ? quarter : SEQSYNC__GRACE_MS_MAX);
 }
 
 uint64_t seqsync__limit_left_ns(struct seqsync__limit *limit)

@@ -64,8 +64,8 @@ extern "C" {
 
 struct seqsync_step; /* <seqsync/plan.h> */
 /*
- * Scratch blocks and the shape; size independent of S, but for 4 bytes a row and head in
- * seqsync_attention_backward(). No call leaves anything in it that a later call reads.
+ * Scratch blocks and the shape; its size does not depend on the number of tokens. No call leaves
+ * anything in it that a later call reads.
  */
 struct seqsync_attention;
 
@@ -171,7 +171,7 @@ struct seqsync_attention *seqsync_attention_free(struct seqsync_attention *atten
  *
  * SEQSYNC_ERR_INVALID: the exchange is not registered, a NULL pointer. SEQSYNC_ERR_LAYOUT: it was
  * registered with another heads_kv x head_dim than @attention has, a stride that a tile could not
- * have. Else as seqsync_kv_wait(), which alone leaves words in seqsync_session_error(). On failure
+ * have. Else as seqsync_kv_wait(). On failure
  * o and lse are undefined. The step's session is used: same thread.
  *
  * If the layer goes by heads (seqsync_step_by_heads()), this call and the next are collective: all

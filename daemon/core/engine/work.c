@@ -164,6 +164,15 @@ void work_reset(struct engine_job *job)
 
 /* ---- words of workers ---- */
 
+/* Whether the plan has memory for the transfers and sums of an exchange. */
+static bool moves_rows(const struct engine_job *job, uint32_t id)
+{
+    const struct step_shape *shape = job->step.shape;
+
+    return !job->exchanges[id].is_alias &&
+           (shape == NULL || shape->by_heads == NULL || !shape->by_heads[id]);
+}
+
 /* NULL, or what is wrong with the id. */
 static const char *ready_check_id(const struct engine_job *job, const struct event *event)
 {
@@ -178,9 +187,11 @@ static const char *ready_check_id(const struct engine_job *job, const struct eve
     case READY_PASS:
     case READY_RELEASE:
     case READY_FREE:
-        return event->ready.id < job->exchange_count && !job->exchanges[event->ready.id].is_alias
-                   ? NULL
-                   : "an exchange that is not registered";
+        if (event->ready.id >= job->exchange_count) {
+            return "an exchange that is not registered";
+        }
+        return moves_rows(job, event->ready.id) ? NULL
+                                                : "an exchange that moves no rows in this step";
     case READY_GRADIENT:
         return event->ready.id < job->bucket_count ? NULL : "a bucket that is not registered";
     }
@@ -301,7 +312,7 @@ void work_received(struct engine *engine, struct engine_job *job, const struct e
     if (job->phase < PHASE_REGISTERING || event->received.node >= engine->config.node_count ||
         !rank_set_has(&job->peers, event->received.node) ||
         event->received.id >= (of_exchange ? job->exchange_count : job->bucket_count) ||
-        (of_exchange && job->exchanges[event->received.id].is_alias)) {
+        (of_exchange && !moves_rows(job, event->received.id))) {
         engine_drop(engine, "a transfer that belongs to nothing");
         return;
     }

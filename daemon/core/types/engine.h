@@ -141,6 +141,7 @@ struct step_shape {
                                     attestations */
     const int64_t *local_area;   /* likewise: planned area of self-attention */
     int64_t total_tokens;
+    const bool *by_heads;  /* [exchange_count]: that move no K/V under this plan; NULL: none */
     const bool *in_berths; /* [exchange_count]: of which this node has only some remote ranks' rows
                               at a time, those of @berths; NULL: none. The same on all nodes */
     uint32_t berths;       /* 1 .. receive_count; if that is 0, nobody takes any */

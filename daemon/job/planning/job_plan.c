@@ -228,6 +228,7 @@ static int take_plan(struct plan_job *work)
     job->is_by_speed = work->order.input.rank_speeds != NULL;
     work->order.plan = NULL;
     take_layouts(job, &work->layouts);
+    job->shape.by_heads = job->by_heads;
     job->shape.in_berths = job->in_berths;
     job->shape.berths = job->berths.count;
     job->shape.plan_digest = choice_digest(job);
@@ -528,7 +529,7 @@ const char *job_announce(struct job *job, const uint8_t *bytes, size_t length)
     if (digest == job->announced) {
         return NULL;
     }
-    const char *why = job_check_batch(job, bytes, length);
+    const char *why = job_check_batch(job, bytes, length, job->schema.exchange_count);
     if (why != NULL || job->ending || job->ahead != NULL) {
         return why != batch_no_memory ? why : NULL; /* the step will plan for itself */
     }

@@ -86,14 +86,15 @@ int job_add_layers(struct job *job, uint32_t first, const struct seqsync_layer *
     return same ? 0 : SEQSYNC_ERR_SCHEMA_MISMATCH;
 }
 
-const char *job_check_batch(struct job *job, const uint8_t *bytes, size_t length)
+const char *job_check_batch(struct job *job, const uint8_t *bytes, size_t length,
+                            uint32_t exchange_count)
 {
     struct batch_room room = {0};
     struct seqsync_batch batch;
     const char *why = batch_decode(bytes, length, &room, &batch);
 
     if (why == NULL) {
-        why = batch_check_exchanges(&batch, job->exchanges, job->added_count, &room.why);
+        why = batch_check_exchanges(&batch, job->exchanges, exchange_count, &room.why);
     }
     batch_room_clear(&room);
     if (why == room.why.text) {
@@ -107,11 +108,10 @@ const char *job_set_batch(struct job *job, const uint8_t *bytes, size_t length)
 {
     /* Every local rank sends the same batch. */
     if (job->batch != NULL && length == job->batch_length &&
-        job->batch_exchanges == job->added_count &&
-        memcmp(job->batch, bytes, length) == 0) {
+        job->batch_exchanges == job->added_count && memcmp(job->batch, bytes, length) == 0) {
         return NULL;
     }
-    const char *why = job_check_batch(job, bytes, length);
+    const char *why = job_check_batch(job, bytes, length, job->added_count);
     if (why != NULL) {
         return why;
     }

@@ -288,8 +288,10 @@ void job_clear_words(struct job *job, uint32_t exchange);
 /* Keeps the batch that a local rank described: NULL, or why it is not legal. */
 const char *job_set_batch(struct job *job, const uint8_t *bytes, size_t length);
 
-/* NULL if the job can run the encoded batch, else batch_no_memory or what is wrong with it. */
-const char *job_check_batch(struct job *job, const uint8_t *bytes, size_t length);
+/* NULL if the job's first @exchange_count exchanges can run the encoded batch, else batch_no_memory
+ * or what is wrong with it. */
+const char *job_check_batch(struct job *job, const uint8_t *bytes, size_t length,
+                            uint32_t exchange_count);
 
 /* Gives all plans back that are kept for later steps: who needs the room now goes before them. */
 void job_drop_kept(struct job *job);

@@ -110,7 +110,7 @@ def step_rows(rounds):
     for name, peer, bf16, target in (
         ("f32 step, speedup over DeepSpeed Ulysses", "ulysses", False, 1.25),
         ("f32 step, speedup over one process with 2 threads", "one", False, 1.1),
-        ("bf16 step, speedup over DeepSpeed Ulysses", "ulysses", True, 1.0),
+        ("bf16 step, speedup over DeepSpeed Ulysses", "ulysses", True, 1.2),
     ):
         pairs = zip(seconds[peer, bf16], seconds["seqsync", bf16], strict=True)
         yield row(name, [theirs / ours for theirs, ours in pairs], target, target.__le__)

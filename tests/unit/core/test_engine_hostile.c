@@ -36,6 +36,7 @@ struct hostile {
     uint32_t entry_count;
     uint32_t formed;
     uint32_t committed;
+    bool by_heads; /* all plans are so: there is no memory for sums of dK/dV */
     uint64_t payload[2048];
     struct {
         uint32_t stage; /* 0 = has not joined; then as far as the last reply */
@@ -85,6 +86,8 @@ static const struct step_reads none[] = {{.remote_rows = 0}, {.remote_rows = 0}}
 static const bool in_berths[] = {true, false};
 static const struct step_shape shape = SHAPE(.berths = 0);
 static const struct step_shape with_berths = SHAPE(.in_berths = in_berths, .berths = 1);
+static const bool by_heads[] = {true, true};
+static const struct step_shape with_heads = SHAPE(.by_heads = by_heads);
 /* For a job with all ranks here. */
 static const struct step_shape narrow = {.spaces = {{.reads = none}, {.reads = none}},
                                          .local_tokens = tokens,
@@ -136,6 +139,7 @@ static void take_action(struct hostile *h, const struct action *action)
                                 .planned = {.job = action->job.job, .step = action->job.step}};
         break;
     case ACTION_SUM:
+        assert_false(h->by_heads && action->sum.kind == SUM_RETURN);
         answer = (struct event){.kind = EVENT_SUMMED,
                                 .summed = {.job = action->sum.job,
                                            .step = action->sum.step,
@@ -220,6 +224,7 @@ static void feed_answer(struct hostile *h)
     h->pending[i] = h->pending[--h->pending_count];
     if (event.kind == EVENT_PLANNED) {
         const struct step_shape *wide = draw(h, 4) == 0 ? &with_berths : &shape;
+        wide = h->by_heads ? &with_heads : wide;
         event.planned.shape = job_is_wide(h, event.planned.job) ? wide : &narrow;
         event.planned.error = NULL;
     }
@@ -528,6 +533,7 @@ static void run(struct hostile *h, uint64_t seed)
 
     memset(h, 0, sizeof(*h));
     h->random = seed;
+    h->by_heads = seed > 60;
     assert_int_equal(engine_new(&config, 0, &h->engine), 0);
     feed(h, (struct event){.kind = EVENT_PEER_UP, .peer = {.node = 1, .text = ""}});
     for (uint32_t i = 0; i < EVENTS; i++) {
@@ -550,7 +556,7 @@ static void no_event_harms_the_engine(void **state)
 
     (void)state;
     assert_non_null(h);
-    for (uint64_t seed = 1; seed <= 60; seed++) {
+    for (uint64_t seed = 1; seed <= 68; seed++) {
         run(h, seed);
         formed += h->formed;
         committed += h->committed;
