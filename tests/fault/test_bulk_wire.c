@@ -8,7 +8,7 @@
 #include "daemon/net/data/bulk.h"
 #include "proto/wire.h"
 #include "tests/support/relay.h"
-#include "tests/support/sanitized.h"
+#include "tests/support/thorough.h"
 #include "tests/support/tmp.h"
 
 #include <setjmp.h>
@@ -27,8 +27,8 @@
 #define NODES 3
 #define STRIPES 8
 #define UNDER_WAY 4 /* transfers from each node to each other one */
-#define CUTS (SANITIZED ? 1000 : 10000)
-#define STALL_NS (UINT64_C(1000000000) * (SANITIZED ? 10 : 60))
+#define CUTS (thorough() ? 10000 : 1000)
+#define STALL_NS (UINT64_C(1000000000) * (thorough() ? 60 : 10))
 #define OTHERS_LEAST 100 /* transfers by each way, while another is stalled */
 #define BYTES_MAX (2 * WIRE_BULK_CHUNK_BYTES + 4321)
 #define PLACES 65521
@@ -441,7 +441,7 @@ static bool was_cut_enough(struct fixture *fixture)
     return true;
 }
 
-static void ten_thousand_reconnects_lose_and_repeat_nothing(void **state)
+static void many_reconnects_lose_and_repeat_nothing(void **state)
 {
     struct fixture *fixture = *state;
 
@@ -601,8 +601,7 @@ int main(int argc, char **argv)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test_setup_teardown(every_stripe_carries_frames, setup, teardown),
-        cmocka_unit_test_setup_teardown(ten_thousand_reconnects_lose_and_repeat_nothing, setup,
-                                        teardown),
+        cmocka_unit_test_setup_teardown(many_reconnects_lose_and_repeat_nothing, setup, teardown),
         cmocka_unit_test_setup_teardown(flipped_bits_are_found_and_asked_for_again, setup,
                                         teardown),
         cmocka_unit_test_setup_teardown(connections_whose_handshake_was_damaged_are_made_again,

@@ -1,6 +1,6 @@
 /* Five thousand workers are killed, wherever they are; the daemons have as much as before. */
 #include "tests/support/cluster.h"
-#include "tests/support/sanitized.h"
+#include "tests/support/thorough.h"
 
 #include <setjmp.h>
 #include <stdarg.h>
@@ -13,13 +13,13 @@
 #include <string.h>
 #include <unistd.h>
 
-#define KILLS (SANITIZED ? "100" : "2500") /* of each pair of ranks */
+#define KILLS (SANITIZED ? "100" : thorough() ? "2500" : "500") /* of each pair of ranks */
 #define WARM_UP "250" /* caches, and the list of jobs that have ended, have their size then */
 #define NODES 2
 #define RANKS 4
 #define JOBS_MS 500000
 #define SETTLED_MS 10000
-#define GROWTH_KIB 2048 /* less than half a KiB of each */
+#define GROWTH_KIB 2048 /* in a thorough run, less than half a KiB of each */
 
 static struct cluster cluster;
 
@@ -80,7 +80,7 @@ static bool has_no_more_descriptors(void *of)
     return descriptors(most->node) <= most->count;
 }
 
-static void case_d45_five_thousand_killed_workers_leave_nothing(void **state)
+static void case_d45_many_killed_workers_leave_nothing(void **state)
 {
     long before_kib[NODES];
     uint32_t before[NODES];
@@ -109,7 +109,7 @@ static void case_d45_five_thousand_killed_workers_leave_nothing(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(case_d45_five_thousand_killed_workers_leave_nothing),
+        cmocka_unit_test(case_d45_many_killed_workers_leave_nothing),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

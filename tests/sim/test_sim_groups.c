@@ -7,7 +7,7 @@
 #include "daemon/job/collective/collective.h"
 #include "daemon/job/step/step.h"
 #include "proto/collect.h"
-#include "tests/support/sanitized.h"
+#include "tests/support/thorough.h"
 
 #include <setjmp.h>
 #include <stdarg.h>
@@ -650,7 +650,7 @@ static const struct {
 static void a_thousand_nodes_send_each_a_few_messages(void **state)
 {
     static const uint32_t counts[] = {16, 17, 64, 251, 1024};
-    const size_t sizes = sizeof(counts) / sizeof(counts[0]) - (SANITIZED ? 2 : 0);
+    const size_t sizes = sizeof(counts) / sizeof(counts[0]) - (SANITIZED ? 2 : thorough() ? 0 : 1);
 
     (void)state;
     print_message("                nodes  messages from a node  to it  bytes from it\n");

@@ -7,6 +7,7 @@
  *     test_sim_swarm FIRST [COUNT]    others; a failure prints its seed
  */
 #include "tests/support/sim.h"
+#include "tests/support/thorough.h"
 
 #include <setjmp.h>
 #include <signal.h>
@@ -23,7 +24,7 @@
 #if defined(__SANITIZE_ADDRESS__) || defined(__SANITIZE_THREAD__)
 #define SEED_COUNT 200 /* each takes ten times as long */
 #else
-#define SEED_COUNT 3000
+#define SEED_COUNT (thorough() ? 3000U : 1000U)
 #endif
 
 static uint64_t seed_first = 1;

@@ -3,8 +3,8 @@
  * grows with the root of their number, or not at all. Sums, counts and losses are as ever.
  */
 #include "daemon/core/engine/engine_api.h"
-#include "tests/support/sanitized.h"
 #include "tests/support/sim.h"
+#include "tests/support/thorough.h"
 
 #include <malloc.h>
 #include <math.h>
@@ -75,7 +75,7 @@ static struct load measure(const struct sim *sim, uint32_t nodes)
 static void a_thousand_nodes_cost_each_no_more_than_a_few(void **state)
 {
     static const uint32_t counts[] = {16, 17, 64, 251, 1024};
-    const size_t sizes = sizeof(counts) / sizeof(counts[0]) - SANITIZED;
+    const size_t sizes = sizeof(counts) / sizeof(counts[0]) - (thorough() ? 0 : 1);
 
     (void)state;
     print_message(
@@ -134,7 +134,7 @@ static struct control control_of(uint32_t nodes, uint32_t steps)
 static void a_thousand_nodes_agree_at_a_cost_that_is_not_their_square(void **state)
 {
     static const uint32_t counts[] = {16, 64, 256, 1024};
-    const size_t sizes = sizeof(counts) / sizeof(counts[0]) - SANITIZED;
+    const size_t sizes = sizeof(counts) / sizeof(counts[0]) - (thorough() ? 0 : 1);
 
     (void)state;
     print_message("nodes  messages to the conductor  from it  KiB from it  from others (a step)\n");

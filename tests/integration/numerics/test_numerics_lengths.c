@@ -4,6 +4,7 @@
  * reference that grows with the sequence.
  */
 #include "tests/integration/numerics/numerics_jobs.h"
+#include "tests/support/thorough.h"
 
 #include <setjmp.h>
 #include <stdarg.h>
@@ -35,24 +36,24 @@ static void run(const char *last, const char *window, uint32_t ranks)
     numerics_expect_success(&cluster, ranks);
 }
 
-static void case_d52_every_length_to_4096_keeps_the_gradient_of_a_window(void **state)
+static void case_d52_every_length_keeps_the_gradient_of_a_window(void **state)
 {
     (void)state;
-    run("4096", "40", 3);
+    run(thorough() ? "4096" : "1100", "40", 3);
 }
 
 /* Until here the keys of a query grow with the sequence. */
-static void case_d52_every_length_to_700_keeps_the_causal_gradient(void **state)
+static void case_d52_every_length_keeps_the_causal_gradient(void **state)
 {
     (void)state;
-    run("700", "0", 5);
+    run(thorough() ? "700" : "300", "0", 5);
 }
 
 int main(int argc, char **argv)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(case_d52_every_length_to_4096_keeps_the_gradient_of_a_window),
-        cmocka_unit_test(case_d52_every_length_to_700_keeps_the_causal_gradient),
+        cmocka_unit_test(case_d52_every_length_keeps_the_gradient_of_a_window),
+        cmocka_unit_test(case_d52_every_length_keeps_the_causal_gradient),
     };
 
     if (argc > 1) {

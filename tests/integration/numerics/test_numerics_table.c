@@ -7,6 +7,7 @@
  * and with a repetition.
  */
 #include "tests/integration/numerics/numerics_jobs.h"
+#include "tests/support/thorough.h"
 
 #include <setjmp.h>
 #include <stdarg.h>
@@ -206,7 +207,10 @@ static void long_lengths_keep_the_numbers_on_every_rank_count(void **state)
 {
     (void)state;
     for (uint32_t i = 0; i < RANK_COUNTS; i++) {
-        run_first(LONG, i);
+        /* A thorough run takes every rank count on every number of nodes. */
+        if (thorough() || i % 3 == cluster.nodes % 3) {
+            run_first(LONG, i);
+        }
     }
 }
 
