@@ -12,7 +12,9 @@ int seqsync__layer_check(struct seqsync_step *step, uint32_t layer)
     const uint32_t count = step->session->schema.exchange_count;
     if (layer >= count) {
         return seqsync__fail(step->session, SEQSYNC_ERR_INVALID,
-                             "exchange %u was not registered; it must be below %u", layer, count);
+                             "exchange %u was not registered; it must be below %u; "
+                             "seqsync_session_add_layers() adds more between steps",
+                             layer, count);
     }
     return 0;
 }

@@ -174,8 +174,8 @@ static void register_fetch(const struct seqsync_session *session)
 int seqsync__fail_unregistered(struct seqsync_session *session)
 {
     return seqsync__fail(session, SEQSYNC_ERR_INVALID,
-                         "call seqsync_session_register() before, on every rank; who exchanges "
-                         "nothing gives it NULL, 0, NULL, 0");
+                         "call seqsync_session_register() before, on every rank; without exchanges "
+                         "or buckets, pass NULL, 0, NULL, 0");
 }
 
 int seqsync_session_register(struct seqsync_session *session,

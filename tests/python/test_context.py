@@ -203,6 +203,8 @@ def misuse():
         context.step(9, batch={"x": x + rank})
     with pytest.raises(seqsync.Error, match="BATCH_MISMATCH"):
         context.step(9 + rank)
+    with pytest.raises(seqsync.Error, match="have 8 tokens, but sequence 0 has 9"):
+        context.step(9, Mask.shared_prompt(3, [2, 3]))
     with pytest.raises(seqsync.Error, match=r"lengths is \[9, 0\]"):
         context.step([9, 0])
     with pytest.raises(seqsync.Error, match="batch's 8 tokens"), context.step(8) as step:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ctypes
 from array import array
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from seqsync import _c
@@ -23,6 +23,7 @@ class Mask:
     second: int = 0
     areas: tuple[tuple[int, int, int, int], ...] = ()
     causal_areas: tuple[int, ...] = ()  # indices into `areas`
+    tokens: int = 0  # the only length of a sequence that it fits, or 0
 
     @classmethod
     def full(cls) -> Mask:
@@ -87,7 +88,7 @@ class Mask:
             end += length
         if end > prompt:
             areas.append((prompt, end, 0, prompt))
-        return cls.rectangles(areas)
+        return replace(cls.rectangles(areas), tokens=end)
 
 
 def describe(
@@ -97,6 +98,13 @@ def describe(
     layer_masks: Mapping[int, Mask],
 ) -> _c.Batch:
     """Builds the C batch. `layer_masks` has one mask for all sequences in each spare space."""
+    for i, (length, own) in enumerate(zip(lengths, masks, strict=True)):
+        for mask in (own, *layer_masks.values()):
+            if mask.tokens not in (0, length):
+                raise Error(
+                    f"the mask's prompt and answers have {mask.tokens} tokens, but sequence {i} "
+                    f"has {length}"
+                )
     rectangles = array("q")
     first_area: dict[Mask, int] = {}
 
