@@ -7,6 +7,7 @@
  */
 #include "daemon/host/log.h"
 #include "tests/support/relay.h"
+#include "tests/support/thorough.h"
 #include "tests/unit/net/test_peer_port_fixture.h"
 
 #include <signal.h>
@@ -14,7 +15,7 @@
 #include <sys/wait.h>
 
 #define PROCESSES 4
-#define CUTS 2500 /* in each */
+#define CUTS (thorough() ? 2500U : 250U) /* in each */
 #define CUT_AFTER_MAX                                                                              \
     4000          /* bytes: a few messages behind the greetings, or in the midst of them           \
                    */
@@ -178,7 +179,7 @@ static struct peer_port_counters counters_of_all(void)
     return sum;
 }
 
-static void ten_thousand_reconnects_lose_nothing(void **state)
+static void many_reconnects_lose_nothing(void **state)
 {
     _Atomic uint64_t *cut_after_max = &relay_faults(wire.relay)->cut_after_max;
 
@@ -213,7 +214,7 @@ static void flipped_bits_lose_nothing(void **state)
 static int run(uint64_t number)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test_setup_teardown(ten_thousand_reconnects_lose_nothing, setup, teardown),
+        cmocka_unit_test_setup_teardown(many_reconnects_lose_nothing, setup, teardown),
         cmocka_unit_test_setup_teardown(flipped_bits_lose_nothing, setup, teardown),
     };
 

@@ -246,7 +246,7 @@ static void orders(void)
 {
     static float values[5000];
     static const int32_t pair[] = {0, 1};
-    struct seqsync_collective *begun;
+    struct seqsync_collective *begun = NULL;
 
     for (int i = 0; i < 20; i++) {
         if (rank == i % RANKS) {

@@ -1,5 +1,6 @@
 /* Workers that break a rule: the job ends on all ranks with one error that names them. */
 #include "daemon/core/engine/engine_api.h"
+#include "tests/support/sanitized.h"
 #include "tests/support/sim_private.h"
 
 #include <seqsync/status.h>
@@ -214,7 +215,7 @@ static void ranks_that_wait_for_another_node_are_not_blamed(void **state)
     uint32_t seen = 0;
 
     (void)state;
-    for (uint32_t seed = 0; seed < 300; seed++) {
+    for (uint32_t seed = 0; seed < (SANITIZED ? 60U : 300U); seed++) {
         struct sim_script script = sound;
         struct sim *sim = sim_new(7000 + seed, 2);
         script.steps = 100;

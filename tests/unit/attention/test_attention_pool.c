@@ -155,7 +155,8 @@ static void the_child_of_a_fork_has_threads_too(void **state)
 
     (void)state;
 #if defined(__SANITIZE_THREAD__) || defined(__SANITIZE_ADDRESS__)
-    print_message("the sanitizers do not support new threads after a multi-threaded fork\n");
+    print_message(
+        "skipped: the sanitizers do not support new threads after a multi-threaded fork\n");
     skip();
 #endif
     assert_true(census_is_right(FE_TONEAREST));
