@@ -28,7 +28,7 @@
 #endif
 
 static uint64_t seed_first = 1;
-static uint64_t seed_count = SEED_COUNT;
+static uint64_t seed_count;
 static char seed_text[64];
 
 static void on_abort(int signal_number)
@@ -269,6 +269,7 @@ int main(int argc, char **argv)
         cmocka_unit_test(case_d29_every_job_ends_whole_or_with_a_name),
     };
 
+    seed_count = SEED_COUNT;
     if (argc > 1) {
         seed_first = strtoull(argv[1], NULL, 10);
         seed_count = argc > 2 ? strtoull(argv[2], NULL, 10) : 1;
