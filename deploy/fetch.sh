@@ -1,4 +1,4 @@
-# Shell functions that fetch-clip and fetch-text source. They extract files from Debian packages into
+# Shell functions that the fetch-* scripts source. They extract files from Debian packages into
 # .cache/ without installing the packages. Messages go to standard error, prefixed with $0's name.
 
 top=$(cd "$(dirname "$0")/.." && pwd)
