@@ -29,8 +29,8 @@ ROWS, COLUMNS = SIZE[0] // PATCH[1], SIZE[1] // PATCH[2]
 WIDTH, HEADS, LAYERS, WAVES = 128, 2, 4, 128
 CLIP = Path(__file__).resolve().parents[3] / ".cache" / "cockatoo.mp4"
 CLIP_SCENES = [  # caption, start in seconds, frames
-    ("a cockatoo leans towards the camera", 0.4, 16),
-    ("a cockatoo turns its head and raises its crest", 10.8, 12),
+    ("a cockatoo leans towards the camera", 0.4, 14),
+    ("a cockatoo turns its head and raises its crest", 10.9, 10),
 ]
 
 
@@ -130,7 +130,7 @@ def train(context: Context, model: Model, scenes: list[Scene], steps: int) -> li
     """All ranks have the same random state, so they draw the same noise and keep their part."""
     optimizer = torch.optim.AdamW(model.parameters(), 4e-3, betas=(0.9, 0.95), fused=True)
     schedule = torch.optim.lr_scheduler.LambdaLR(
-        optimizer, lambda i: min((i + 1) / 20, 1, 2.5 * (1 - i / steps))
+        optimizer, lambda i: min((i + 1) / 20, 1, 1.5 * (1 - i / steps))
     )
     losses, bar = [], tqdm(range(steps), "training", unit="step", disable=seqsync.torch.rank() > 0)
     for _ in bar:
@@ -189,7 +189,7 @@ def main() -> None:
     add = parser.add_argument
     add("--data", type=Path, help="CSV with the columns path and text (default: two scenes)")
     add("--frames", type=int, default=16, help=f"of each video at most, at {FPS} a second (16)")
-    add("--steps", type=int, default=600, help="training steps, of two videos each (600)")
+    add("--steps", type=int, default=700, help="training steps, of two videos each (700)")
     add("--out", type=Path, default=Path("out"), help="folder for the results (out)")
     args = parser.parse_args()
     if args.steps < 1 or args.frames < 1:
@@ -217,7 +217,7 @@ def main() -> None:
         media.write_contact_sheet(path.with_suffix(".png"), scene.frames, video)
         quality, still = psnr(video, scene), psnr(scene.frames.mean(0), scene)
         results.append({"caption": scene.caption, "psnr_db": quality, "psnr_still_db": still})
-        print(f"{path}: {quality:.1f} dB (a still of the mean frame: {still:.1f}): {scene.caption}")
+        print(f"{path}: {quality:.1f} dB; a still of the scene's mean frame has {still:.1f} dB")
     worst = min(map(psnr, videos, scenes))
     summary = {"psnr_generated_db": worst, "seconds": seconds, "videos": results, "losses": losses}
     text = json.dumps(summary, indent=2, ensure_ascii=False)
