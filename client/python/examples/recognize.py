@@ -14,8 +14,10 @@ DIGITS = "zero one two three four five six seven eight nine".split()
 
 def word_accuracy(sounds: Iterable[Tensor], sentences: Sequence[list[str]]) -> float:
     """One minus the word error rate. Each sound lasts less than 30 s."""
-    from transformers import AutoProcessor, WhisperForConditionalGeneration
+    from transformers import AutoProcessor, WhisperForConditionalGeneration, logging
 
+    logging.set_verbosity_error()
+    logging.disable_progress_bar()
     processor = AutoProcessor.from_pretrained(MODEL)
     model = WhisperForConditionalGeneration.from_pretrained(MODEL)
     errors = 0
@@ -25,7 +27,7 @@ def word_accuracy(sounds: Iterable[Tensor], sentences: Sequence[list[str]]) -> f
             media.write_sound(path, sound)
             samples = media.read_sound(path, RATE).numpy()
             inputs = processor(samples, sampling_rate=RATE, return_tensors="pt")
-            ids = model.generate(**inputs, language="en", max_new_tokens=6 * len(words))
+            ids = model.generate(**inputs, language="en", max_length=8 * len(words))
             heard = processor.batch_decode(ids, skip_special_tokens=True)[0]
             print(f"said:  {' '.join(words)}\nheard: {heard.strip()}")
             errors += edit_distance(words, spell(heard))
