@@ -4,6 +4,7 @@ import codecs
 import csv
 import functools
 import io
+import os
 import subprocess
 from pathlib import Path
 
@@ -12,6 +13,8 @@ from torch import Tensor
 
 RATE, FFT, HOP, BANDS = 8000, 400, 100, 48  # samples a second, a window and a frame; mel bands
 SILENCE = -2.0  # of a normalized log-mel frame
+# Where deploy/fetch-clip and deploy/fetch-speech put their files.
+CACHE = Path(os.environ.get("SEQSYNC_CACHE", Path(__file__).parent / "../../../.cache")).resolve()
 
 
 class InputError(Exception):

@@ -6,7 +6,8 @@ seqctl run -n 2 -w 4 -- python speech.py             four workers on two daemons
 python speech.py --load out/speech.pt --say "nine"   without training again
 
 The model turns noise into mel frames by flow matching, and Griffin-Lim turns these into sound. It
-is only large enough to reproduce the words that it was trained on, in any order.
+is only large enough to reproduce the words that it was trained on, in any order. The default words
+were recorded by Allison Smith for Asterisk (CC-BY-SA-3.0).
 """
 
 import argparse
@@ -30,7 +31,7 @@ FRAMES = 2  # mel frames of a token
 TOKEN_VALUES = FRAMES * media.BANDS
 TOKENS_A_SECOND = media.RATE // (FRAMES * media.HOP)
 WIDTH, HEADS, LAYERS, TAPS = 128, 2, 3, 31
-WORDS = Path(__file__).resolve().parents[3] / ".cache" / "speech" / "words.csv"
+WORDS = media.CACHE / "speech" / "words.csv"
 
 
 def split_words(text: str) -> list[str]:
@@ -105,6 +106,7 @@ class Model(nn.Module):
     def forward(self, step: Step, noisy: Tensor, t: Tensor, text: Tensor) -> Tensor:
         """The arguments are shards: they have a row for each token of this rank."""
         x = self.word(text[:, 0]) + self.place(text[:, 1])
+        # The noisier the input, the less it counts: pure noise says nothing about the result.
         x = x + self.frames((1 - t) * noisy) + self.time(t)
         for block in self.blocks:
             x = block(step, x)
@@ -123,7 +125,7 @@ def train(context: Context, model: Model, voice: Voice, steps: int) -> list[floa
         texts, mels = zip(voice.utterance(40), voice.utterance(45), strict=True)
         text, mel = torch.cat(texts), torch.cat(mels)
         levels = 1 - torch.rand(len(texts), 1) ** 3  # mostly near 1, which is pure noise
-        with context.step([len(each) for each in texts]) as step:
+        with context.step([len(each) for each in texts], batch=text) as step:
             clean, noise = step.shard(mel), step.shard(torch.randn_like(mel))
             t = levels[step.sequence_ids]
             predicted = model(step, torch.lerp(clean, noise, t), t, step.shard(text))
@@ -206,7 +208,10 @@ def main() -> None:
     if args.score:
         recorded = [mel.view(-1, media.BANDS) for _, mel in utterances]
         for key, mels in ("word_accuracy", spoken), ("word_accuracy_recorded", recorded):
-            summary[key] = word_accuracy(map(media.griffin_lim, mels[1:]), sentences[1:])
+            try:
+                summary[key] = word_accuracy(map(media.griffin_lim, mels[1:]), sentences[1:])
+            except (ImportError, OSError) as error:
+                parser.exit(1, f"cannot run whisper-tiny: {error}\nTry again with --load.\n")
             print(f"{key}: {summary[key]:.3f}")
     if losses or args.score:
         text = json.dumps({**summary, "losses": losses}, indent=2)

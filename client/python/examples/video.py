@@ -27,7 +27,7 @@ PATCH = 2, 4, 4  # frames, rows and columns of a token
 PATCH_VALUES = 3 * PATCH[0] * PATCH[1] * PATCH[2]
 ROWS, COLUMNS = SIZE[0] // PATCH[1], SIZE[1] // PATCH[2]
 WIDTH, HEADS, LAYERS, WAVES = 128, 2, 4, 128
-CLIP = Path(__file__).resolve().parents[3] / ".cache" / "cockatoo.mp4"
+CLIP = media.CACHE / "cockatoo.mp4"  # from imageio, BSD-2-Clause
 CLIP_SCENES = [  # caption, start in seconds, frames
     ("a cockatoo leans towards the camera", 0.4, 14),
     ("a cockatoo turns its head and raises its crest", 10.9, 10),
@@ -52,7 +52,7 @@ def to_frames(tokens: Tensor) -> Tensor:
 
 def heads(x: Tensor, parts: int) -> tuple[Tensor, ...]:
     """[tokens, parts * WIDTH] -> `parts` tensors of [tokens, HEADS, head_dim]"""
-    return x.unflatten(1, (parts, HEADS, -1)).unbind(1)
+    return torch.unflatten(x, 1, (parts, HEADS, -1)).unbind(1)
 
 
 class Block(nn.Module):
@@ -70,7 +70,7 @@ class Block(nn.Module):
 
     def forward(self, step: Step, x: Tensor, text: Tensor) -> Tensor:
         y = self.norms[0](x)
-        if self.temporal:  # each rank trades its frames for some places in all frames, and back
+        if self.temporal:  # each rank trades its frames for a part of every frame, and back
             y = step.temporal_attention(*heads(self.qkv(step.to_temporal(y)), 3))
             y = step.to_spatial(y)
         else:
@@ -103,11 +103,12 @@ class Model(nn.Module):
         """`noisy` and its noise level `t` are shards, with a row for each token of this rank."""
         text = torch.cat([self.embed(scene.words) for scene in scenes])  # whole on every rank
         index = step.positions
-        place = torch.stack(
+        where = torch.stack(
             [index // (ROWS * COLUMNS), index // COLUMNS % ROWS, index % COLUMNS], 1
         )
-        angles = place.float() @ self.waves
+        angles = where.float() @ self.waves
         x = self.position(torch.cat([angles.sin(), angles.cos()], 1))
+        # The noisier the input, the less it counts: pure noise says nothing about the result.
         x = x + self.patch((1 - t) * noisy) + self.time(t)
         for block in self.blocks:
             x = block(step, x, text)
@@ -123,7 +124,8 @@ class Model(nn.Module):
 def begin(context: Context, scenes: list[Scene]) -> Step:
     """Plans a batch of videos of different lengths. `step.attention` stays within a frame."""
     lengths, captions = [len(s.tokens) for s in scenes], [len(s.words) for s in scenes]
-    return context.step(lengths, Mask.frames(ROWS * COLUMNS), context_lengths=captions)
+    data = [s.tokens for s in scenes]  # compared across the ranks
+    return context.step(lengths, Mask.frames(ROWS * COLUMNS), context_lengths=captions, batch=data)
 
 
 def train(context: Context, model: Model, scenes: list[Scene], steps: int) -> list[float]:
@@ -206,6 +208,9 @@ def main() -> None:
     started = time.monotonic()
     losses = train(context, model, scenes, args.steps)
     videos = [generate(context, model, scene) for scene in scenes]
+    # A control: the same lengths with the previous scene's caption must give other videos.
+    swapped = [Scene(scenes[i - 1].caption, scene.frames) for i, scene in enumerate(scenes)]
+    controls = [psnr(generate(context, model, scene), scene) for scene in swapped]
     seconds = time.monotonic() - started
     if seqsync.torch.rank() > 0:
         return
@@ -217,6 +222,7 @@ def main() -> None:
         media.write_contact_sheet(path.with_suffix(".png"), scene.frames, video)
         quality, still = psnr(video, scene), psnr(scene.frames.mean(0), scene)
         results.append({"caption": scene.caption, "psnr_db": quality, "psnr_still_db": still})
+        results[-1]["psnr_other_caption_db"] = controls[number - 1]
         print(f"{path}: {quality:.1f} dB; a still of the scene's mean frame has {still:.1f} dB")
     worst = min(map(psnr, videos, scenes))
     summary = {"psnr_generated_db": worst, "seconds": seconds, "videos": results, "losses": losses}
