@@ -15,6 +15,7 @@ RATE, FFT, HOP, BANDS = 8000, 400, 100, 48  # samples a second, a window and a f
 SILENCE = -2.0  # of a normalized log-mel frame
 # Where deploy/fetch-clip and deploy/fetch-speech put their files.
 CACHE = Path(os.environ.get("SEQSYNC_CACHE", Path(__file__).parent / "../../../.cache")).resolve()
+OTHER_DATA = "set SEQSYNC_CACHE to the .cache folder of the clone, or pass --data"
 
 
 class InputError(Exception):

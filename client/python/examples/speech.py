@@ -12,6 +12,7 @@ were recorded by Allison Smith for Asterisk (CC-BY-SA-3.0).
 
 import argparse
 import json
+import pickle
 import random
 import re
 import time
@@ -105,7 +106,7 @@ class Model(nn.Module):
 
     def forward(self, step: Step, noisy: Tensor, t: Tensor, text: Tensor) -> Tensor:
         """The arguments are shards: they have a row for each token of this rank."""
-        x = self.word(text[:, 0]) + self.place(text[:, 1])
+        x = self.word(text[:, 0]) + self.place(text[:, 1])  # the word, and the place within it
         # The noisier the input, the less it counts: pure noise says nothing about the result.
         x = x + self.frames((1 - t) * noisy) + self.time(t)
         for block in self.blocks:
@@ -160,13 +161,13 @@ def main() -> None:
     add("--data", type=Path, default=WORDS, help="CSV with the columns path and text, a word each")
     add("--steps", type=int, default=400, help="training steps, of two utterances each (400)")
     add("--load", type=Path, help="speak with the speech.pt of an earlier run; do not train")
-    add("--score", action="store_true", help="let whisper-tiny transcribe 120 random words")
+    add("--score", action="store_true", help="download whisper-tiny to transcribe 120 words")
     add("--out", type=Path, default=Path("out"), help="folder for the results (out)")
     args = parser.parse_args()
     if args.steps < 1:
         parser.error("--steps must be at least 1")
     if args.data == WORDS and not WORDS.is_file():
-        parser.error(f"there is no {WORDS}; run deploy/fetch-speech, or pass --data")
+        parser.error(f"there is no {WORDS}; run deploy/fetch-speech, {media.OTHER_DATA}")
     try:
         voice = Voice(args.data)
         args.out.mkdir(parents=True, exist_ok=True)
@@ -187,9 +188,11 @@ def main() -> None:
             if saved["words"] != voice.words:
                 raise ValueError("it was trained on other words; pass the same --data")
             model.load_state_dict(saved["model"])
+        except pickle.UnpicklingError:
+            parser.error(f"cannot load {args.load}: it is not a model that speech.py wrote")
         except Exception as error:
             parser.error(f"cannot load {args.load}: {error}")
-    context = Context(model)
+    context = Context(model)  # joins the job; backward() then sums the gradients over the ranks
     started = time.monotonic()
     losses = [] if args.load else train(context, model, voice, args.steps)
     if args.score:
@@ -208,6 +211,7 @@ def main() -> None:
     if args.score:
         recorded = [mel.view(-1, media.BANDS) for _, mel in utterances]
         for key, mels in ("word_accuracy", spoken), ("word_accuracy_recorded", recorded):
+            print("generated speech" if mels is spoken else "recordings through the same vocoder")
             try:
                 summary[key] = word_accuracy(map(media.griffin_lim, mels[1:]), sentences[1:])
             except (ImportError, OSError) as error:

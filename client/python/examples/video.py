@@ -71,6 +71,7 @@ class Block(nn.Module):
     def forward(self, step: Step, x: Tensor, text: Tensor) -> Tensor:
         y = self.norms[0](x)
         if self.temporal:  # each rank trades its frames for a part of every frame, and back
+            # The tensors keep the shape [tokens, ...]; only the tokens that a rank holds change.
             y = step.temporal_attention(*heads(self.qkv(step.to_temporal(y)), 3))
             y = step.to_spatial(y)
         else:
@@ -93,6 +94,7 @@ class Model(nn.Module):
         self.vocabulary = {word: index for index, word in enumerate(words)}
         self.word = nn.Embedding(len(words), WIDTH)
         self.word_position = nn.Embedding(max(len(scene.words) for scene in scenes), WIDTH)
+        # Fourier features of a token's position: random frequencies for frame, row and column.
         self.register_buffer("waves", torch.randn(3, WAVES) * torch.tensor([[0.5], [0.4], [0.4]]))
         self.position, self.patch = nn.Linear(2 * WAVES, WIDTH), nn.Linear(PATCH_VALUES, WIDTH)
         self.time = nn.Sequential(nn.Linear(1, WIDTH), nn.SiLU(), nn.Linear(WIDTH, WIDTH))
@@ -124,7 +126,7 @@ class Model(nn.Module):
 def begin(context: Context, scenes: list[Scene]) -> Step:
     """Plans a batch of videos of different lengths. `step.attention` stays within a frame."""
     lengths, captions = [len(s.tokens) for s in scenes], [len(s.words) for s in scenes]
-    data = [s.tokens for s in scenes]  # compared across the ranks
+    data = [s.tokens for s in scenes]  # it is an error if the ranks have different batches
     return context.step(lengths, Mask.frames(ROWS * COLUMNS), context_lengths=captions, batch=data)
 
 
@@ -175,7 +177,7 @@ def load_scenes(table: Path | None, longest: int) -> list[Scene]:
     elif CLIP.is_file():
         entries = [(CLIP, text, start, min(n, longest)) for text, start, n in CLIP_SCENES]
     else:
-        raise media.InputError(f"there is no {CLIP}; run deploy/fetch-clip, or pass --data")
+        raise media.InputError(f"there is no {CLIP}; run deploy/fetch-clip, {media.OTHER_DATA}")
     scenes = []
     for path, caption, start, count in entries:
         frames = media.read_video(path, SIZE, FPS, start, count)
@@ -190,7 +192,7 @@ def main() -> None:
     )
     add = parser.add_argument
     add("--data", type=Path, help="CSV with the columns path and text (default: two scenes)")
-    add("--frames", type=int, default=16, help=f"of each video at most, at {FPS} a second (16)")
+    add("--frames", type=int, default=16, help=f"most frames to use of a video, at {FPS} fps (16)")
     add("--steps", type=int, default=700, help="training steps, of two videos each (700)")
     add("--out", type=Path, default=Path("out"), help="folder for the results (out)")
     args = parser.parse_args()
@@ -204,7 +206,7 @@ def main() -> None:
 
     torch.manual_seed(0)
     model = Model(scenes)
-    context = Context(model)
+    context = Context(model)  # joins the job; backward() then sums the gradients over the ranks
     started = time.monotonic()
     losses = train(context, model, scenes, args.steps)
     videos = [generate(context, model, scene) for scene in scenes]
@@ -223,7 +225,7 @@ def main() -> None:
         quality, still = psnr(video, scene), psnr(scene.frames.mean(0), scene)
         results.append({"caption": scene.caption, "psnr_db": quality, "psnr_still_db": still})
         results[-1]["psnr_other_caption_db"] = controls[number - 1]
-        print(f"{path}: {quality:.1f} dB; a still of the scene's mean frame has {still:.1f} dB")
+        print(f"{path}: PSNR {quality:.1f} dB (baseline, the scene's mean frame: {still:.1f} dB)")
     worst = min(map(psnr, videos, scenes))
     summary = {"psnr_generated_db": worst, "seconds": seconds, "videos": results, "losses": losses}
     text = json.dumps(summary, indent=2, ensure_ascii=False)
