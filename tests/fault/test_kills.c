@@ -1,4 +1,4 @@
-/* Five thousand workers are killed, wherever they are; the daemons have as much as before. */
+/* Many workers are killed, wherever they are; the daemons have as much as before. */
 #include "tests/support/cluster.h"
 #include "tests/support/thorough.h"
 
@@ -8,6 +8,7 @@
 
 #include <cmocka.h>
 #include <dirent.h>
+#include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -19,7 +20,7 @@
 #define RANKS 4
 #define JOBS_MS 500000
 #define SETTLED_MS 10000
-#define GROWTH_KIB 2048 /* in a thorough run, less than half a KiB of each */
+#define GROWTH_KIB 1024 /* about 1 KiB of each, and a fifth of that in a thorough run */
 
 static struct cluster cluster;
 
@@ -40,17 +41,22 @@ static void run(const char *kills)
     assert_true(proc_wait_until(cluster_memory_is_gone, &cluster, 10000));
 }
 
-static long resident_kib(uint32_t node)
+/* Resident memory would not do: the daemon keeps up to 64 MiB of freed memory for reuse. */
+static long heap_kib(uint32_t node)
 {
-    char path[64];
-    long total = 0, resident = 0;
+    static const char report[] = "heap in use: ";
+    static size_t read_to[NODES];
+    struct proc *daemon = cluster.daemons[node];
+    const size_t from = read_to[node];
 
-    snprintf(path, sizeof(path), "/proc/%d/statm", (int)proc_pid(cluster.daemons[node]));
-    FILE *file = fopen(path, "re");
-    assert_non_null(file);
-    assert_int_equal(fscanf(file, "%ld %ld", &total, &resident), 2);
-    fclose(file);
-    return resident * (sysconf(_SC_PAGESIZE) / 1024);
+    if (SANITIZED) { /* another allocator, which reports leaks when the daemon exits */
+        return 0;
+    }
+    proc_signal(daemon, SIGRTMIN);
+    assert_true(proc_wait_line(daemon, report, &read_to[node], SETTLED_MS));
+    const long kib = strtol(strstr(proc_err(daemon) + from, report) + strlen(report), NULL, 10);
+    assert_true(kib > 0);
+    return kib;
 }
 
 static uint32_t descriptors(uint32_t node)
@@ -86,22 +92,26 @@ static void case_d45_many_killed_workers_leave_nothing(void **state)
     uint32_t before[NODES];
 
     (void)state;
+    if (!SANITIZED) {
+        setenv("LD_PRELOAD", HEAP_REPORT, 1);
+    }
     cluster_start(&cluster, &(struct cluster_options){.nodes = NODES, .step_timeout = "60s"});
+    unsetenv("LD_PRELOAD");
     run(WARM_UP);
     for (uint32_t node = 0; node < NODES; node++) {
-        before_kib[node] = resident_kib(node);
+        before_kib[node] = heap_kib(node);
         before[node] = descriptors(node);
     }
     run(KILLS);
     for (uint32_t node = 0; node < NODES; node++) {
-        const long growth_kib = resident_kib(node) - before_kib[node];
+        const long growth_kib = heap_kib(node) - before_kib[node];
         print_message("node %u: %ld KiB more\n", node, growth_kib);
         /* The last ones are closed when the daemon hears of it. */
         if (!proc_wait_until(has_no_more_descriptors, &(struct most){node, before[node]},
                              SETTLED_MS)) {
             assert_int_equal(descriptors(node), before[node]);
         }
-        assert_true(SANITIZED || growth_kib < GROWTH_KIB);
+        assert_true(growth_kib < GROWTH_KIB);
     }
     assert_int_equal(cluster_stop(&cluster), 0);
 }
