@@ -16,11 +16,14 @@ static const char *hello_check(const Seqsync__Worker__Hello *hello)
     if (!validate_text(hello->version, VALIDATE_VERSION_MAX)) {
         return "hello: the version is no text";
     }
-    if (hello->protocol != WIRE_PROTOCOL) {
+    if (hello->protocol != WIRE_WORKER_PROTOCOL) {
         return NULL; /* what else it says cannot be judged; the port answers it by name */
     }
     if (!frame_name_ok(hello->job)) {
         return "hello: the job's name is not 1 .. 63 of [A-Za-z0-9._-]";
+    }
+    if (!validate_text(hello->slurm_job_name, SEQSYNC_NAME_MAX + 1)) {
+        return "hello: the Slurm job name is too long or not printable UTF-8";
     }
     if (hello->world_size < 1 || hello->world_size > SEQSYNC_RANKS_MAX ||
         hello->rank >= hello->world_size) {

@@ -1,10 +1,16 @@
-/* Numbers that both ends of every plane agree on. A change of meaning raises WIRE_PROTOCOL. */
+/* Numbers that both ends of every connection agree on. */
 #ifndef SEQSYNC_PROTO_WIRE_H
 #define SEQSYNC_PROTO_WIRE_H
 
 #include <seqsync/types.h>
 
-#define WIRE_PROTOCOL 20
+/* Between daemons, and between seqctl and a daemon. Every change to their messages raises it. */
+#define WIRE_PROTOCOL 21
+/*
+ * Between libseqsync and its daemon: messages, batches, plans and shared memory. Raising it locks
+ * out every installed library; see "Changing the worker protocol" in docs/architecture.md.
+ */
+#define WIRE_WORKER_PROTOCOL 20
 
 /* A SEQPACKET datagram, which a socket's usual buffer takes. */
 #define WIRE_WORKER_FRAME_MAX (128 * 1024)

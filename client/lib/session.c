@@ -227,24 +227,53 @@ static int hello_timeouts(struct seqsync_session *session,
                                    "SEQSYNC_JOIN_TIMEOUT", wait_ms, &hello->join_timeout_ms);
 }
 
+/* Copies @from as far as it fits, with a blank for each byte that no message may contain. */
+static void text_clean(char *to, size_t size, const char *from)
+{
+    size_t used = 0;
+
+    while (*from != '\0') {
+        char character[5] = {*from};
+        size_t length = 1;
+        for (; length < 4 && (*from & 0x80) != 0 && (from[length] & 0xC0) == 0x80; length++) {
+            character[length] = from[length];
+        }
+        if (!validate_text(character, sizeof(character))) {
+            character[0] = ' ';
+            length = 1;
+        }
+        if (used + length >= size) {
+            break;
+        }
+        memcpy(to + used, character, length);
+        used += length;
+        from += length;
+    }
+    to[used] = '\0';
+}
+
 static int session_join(struct seqsync_session *session,
                         const struct seqsync_session_options *options)
 {
     Seqsync__Worker__WorkerMessage message = SEQSYNC__WORKER__WORKER_MESSAGE__INIT;
     Seqsync__Worker__Hello hello = SEQSYNC__WORKER__HELLO__INIT;
     Seqsync__Worker__DaemonMessage *answer;
+    const char *slurm_name = getenv("SLURM_JOB_NAME");
+    char clean_name[SEQSYNC_NAME_MAX + 1];
     int r = hello_timeouts(session, options, &hello);
 
     r = r != 0 ? r : seqsync__connect(session);
     if (r != 0) {
         return r;
     }
-    hello.protocol = WIRE_PROTOCOL;
+    hello.protocol = WIRE_WORKER_PROTOCOL;
     hello.version = (char *)(uintptr_t)seqsync_version();
     hello.job = session->job;
     hello.rank = (uint32_t)session->rank;
     hello.world_size = (uint32_t)session->world_size;
     hello.nonfinite = session->nonfinite;
+    text_clean(clean_name, sizeof(clean_name), slurm_name != NULL ? slurm_name : "");
+    hello.slurm_job_name = clean_name;
     message.body_case = SEQSYNC__WORKER__WORKER_MESSAGE__BODY_HELLO;
     message.hello = &hello;
     r = seqsync__call(session, &message, SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_WELCOME, false,
@@ -331,28 +360,6 @@ static void session_say_leave(struct seqsync_session *session)
     seqsync__send_last(session, &message);
 }
 
-/* Copies @from as far as it fits, with a blank for each byte that no message may contain. */
-static void text_clean(char to[WIRE_TEXT_MAX], const char *from)
-{
-    size_t used = 0;
-
-    while (*from != '\0' && used + 4 < WIRE_TEXT_MAX) {
-        char character[5] = {*from};
-        size_t length = 1;
-        for (; length < 4 && (*from & 0x80) != 0 && (from[length] & 0xC0) == 0x80; length++) {
-            character[length] = from[length];
-        }
-        if (!validate_text(character, sizeof(character))) {
-            character[0] = ' ';
-            length = 1;
-        }
-        memcpy(to + used, character, length);
-        used += length;
-        from += length;
-    }
-    to[used] = '\0';
-}
-
 void seqsync_session_leave(struct seqsync_session *session, const char *cause)
 {
     if (session == NULL || session->fd < 0) {
@@ -360,7 +367,7 @@ void seqsync_session_leave(struct seqsync_session *session, const char *cause)
     }
     if (cause != NULL && (session->failed == 0 || session->was_interrupted)) {
         char text[WIRE_TEXT_MAX];
-        text_clean(text, cause);
+        text_clean(text, sizeof(text), cause);
         session->failed = seqsync__fail(session, SEQSYNC_ERR_JOB_FAILED, "%s", text);
     }
     if (session->pid == getpid()) {

@@ -54,7 +54,7 @@ static void put_varint(struct bytes *to, uint64_t value)
 
 /* A legal value of a number: 1, but a rank or node is below its count, a code negative, the one
  * question that names a job is the fourth, and a Hello of another protocol is not looked into. */
-static uint64_t small_number(const char *name)
+static uint64_t small_number(const ProtobufCFieldDescriptor *field)
 {
     static const struct {
         const char *name;
@@ -62,8 +62,12 @@ static uint64_t small_number(const char *name)
     } others[] = {{"rank", 0},          {"node", 0},     {"local_rank", 0},          {"space", 0},
                   {"code", UINT64_MAX}, {"question", 4}, {"protocol", WIRE_PROTOCOL}};
 
+    if (field == protobuf_c_message_descriptor_get_field_by_name(
+                     &seqsync__worker__hello__descriptor, "protocol")) {
+        return WIRE_WORKER_PROTOCOL;
+    }
     for (size_t i = 0; i < sizeof(others) / sizeof(others[0]); i++) {
-        if (strcmp(name, others[i].name) == 0) {
+        if (strcmp(field->name, others[i].name) == 0) {
             return others[i].value;
         }
     }
@@ -94,7 +98,7 @@ static void put_field(struct bytes *to, const ProtobufCFieldDescriptor *field)
         return;
     default:
         put_varint(to, (uint64_t)field->id << 3);
-        put_varint(to, small_number(field->name));
+        put_varint(to, small_number(field));
         return;
     }
     put_varint(to, (uint64_t)field->id << 3 | 2);

@@ -72,9 +72,9 @@ static void conn_greet(struct worker_conn *conn, const Seqsync__Worker__WorkerMe
         conn_violation(conn, "the first message is not Hello");
         return;
     }
-    if (message->hello->protocol != WIRE_PROTOCOL) {
+    if (message->hello->protocol != WIRE_WORKER_PROTOCOL) {
         snprintf(text, sizeof(text), "the worker speaks protocol %u, the daemon %u",
-                 (unsigned)message->hello->protocol, (unsigned)WIRE_PROTOCOL);
+                 (unsigned)message->hello->protocol, (unsigned)WIRE_WORKER_PROTOCOL);
         conn_refuse(conn, message->request, SEQSYNC_ERR_VERSION, text,
                     "libseqsync and seqsyncd must be of one release");
         return;

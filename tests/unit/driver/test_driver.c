@@ -229,7 +229,7 @@ static int join(struct driver_fixture *d)
 {
     const int fd = client_connect(d->base->path);
     assert_true(fd >= 0);
-    client_send_hello(fd, WIRE_PROTOCOL);
+    client_send_hello(fd, WIRE_WORKER_PROTOCOL);
     const Seqsync__Worker__DaemonMessage *answer = client_receive(d->base, fd, NULL, NULL);
     assert_non_null(answer);
     assert_int_equal(answer->body_case, SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_WELCOME);
@@ -773,7 +773,7 @@ static void hello(struct driver_fixture *d, uint32_t handle, uid_t uid, uint32_t
     Seqsync__Worker__Hello body = SEQSYNC__WORKER__HELLO__INIT;
     Seqsync__Worker__WorkerMessage message = SEQSYNC__WORKER__WORKER_MESSAGE__INIT;
     char version[] = "0.1.0", job[] = "job";
-    body.protocol = WIRE_PROTOCOL;
+    body.protocol = WIRE_WORKER_PROTOCOL;
     body.version = version;
     body.job = job;
     body.rank = rank;
@@ -851,7 +851,7 @@ static void send_hello_of_two(int fd)
     Seqsync__Worker__Hello body = SEQSYNC__WORKER__HELLO__INIT;
     Seqsync__Worker__WorkerMessage message = SEQSYNC__WORKER__WORKER_MESSAGE__INIT;
     char version[] = "0.1.0", job[] = "job";
-    body.protocol = WIRE_PROTOCOL;
+    body.protocol = WIRE_WORKER_PROTOCOL;
     body.version = version;
     body.job = job;
     body.world_size = 2;
@@ -1105,7 +1105,7 @@ static bool live(struct driver_fixture *d)
     const int fd = client_connect(d->base->path);
     message.body_case = SEQSYNC__WORKER__WORKER_MESSAGE__BODY_REGISTER;
     message.register_ = &body;
-    client_send_hello(fd, WIRE_PROTOCOL);
+    client_send_hello(fd, WIRE_WORKER_PROTOCOL);
     bool ok = is_answered(d, fd, SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_WELCOME);
     if (ok) {
         client_send(fd, &message);

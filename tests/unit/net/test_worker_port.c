@@ -43,7 +43,7 @@ static void case_s30_another_protocol_is_answered_and_closed(void **state)
     struct fixture *f = *state;
     fixture_open(f);
     int fd = client_connect(f->path);
-    client_send_hello(fd, WIRE_PROTOCOL + 1);
+    client_send_hello(fd, WIRE_WORKER_PROTOCOL + 1);
     Seqsync__Worker__DaemonMessage *message = client_receive(f, fd, NULL, NULL);
     assert_non_null(message);
     assert_int_equal(message->request, 42);
@@ -61,7 +61,7 @@ static pid_t spawn_worker(const struct fixture *f, void (*then)(int fd))
     pid_t child = fork();
     if (child == 0) {
         int fd = client_connect(f->path);
-        client_send_hello(fd, WIRE_PROTOCOL);
+        client_send_hello(fd, WIRE_WORKER_PROTOCOL);
         if (then != NULL) {
             then(fd);
         }
@@ -114,7 +114,7 @@ static void a_dead_process_is_lost_though_its_child_holds_the_socket(void **stat
     if (child == 0) {
         setpgid(0, 0);
         int fd = client_connect(f->path);
-        client_send_hello(fd, WIRE_PROTOCOL);
+        client_send_hello(fd, WIRE_WORKER_PROTOCOL);
         hand_over_then_die(fd);
     }
     fixture_until_lost(f, 1);
@@ -364,7 +364,7 @@ static void a_callback_may_close_the_port(void **state)
     fixture_open(f);
     f->hook = close_port;
     int fd = client_connect(f->path);
-    client_send_hello(fd, WIRE_PROTOCOL);
+    client_send_hello(fd, WIRE_WORKER_PROTOCOL);
     client_send_leave(fd);
     fixture_until_messages(f, 1);
     fixture_turns(f, 3);
@@ -458,7 +458,7 @@ static int32_t code_for_user(struct fixture *f, const gid_t *groups, size_t grou
             _exit(1);
         }
         int fd = client_connect(f->path);
-        client_send_hello(fd, WIRE_PROTOCOL);
+        client_send_hello(fd, WIRE_WORKER_PROTOCOL);
         (void)!read(codes[0], byte, 1); /* until the test is done with us */
         _exit(0);
     }

@@ -245,7 +245,7 @@ int client_join(struct fixture *f, uint32_t *ret_worker)
     uint32_t before = f->message_count;
     int fd = client_connect(f->path);
     assert_true(fd >= 0);
-    client_send_hello(fd, WIRE_PROTOCOL);
+    client_send_hello(fd, WIRE_WORKER_PROTOCOL);
     fixture_until_messages(f, before + 1);
     assert_int_equal(f->bodies[before], SEQSYNC__WORKER__WORKER_MESSAGE__BODY_HELLO);
     if (ret_worker != NULL) {

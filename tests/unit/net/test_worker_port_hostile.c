@@ -98,7 +98,7 @@ static void messages_before_and_after_hello_are_violations(void **state)
     client_expect_failure(f, fd, SEQSYNC_ERR_PROTOCOL, "not Hello");
     close(fd);
     fd = client_join(f, NULL);
-    client_send_hello(fd, WIRE_PROTOCOL);
+    client_send_hello(fd, WIRE_WORKER_PROTOCOL);
     fixture_until_lost(f, 1);
     client_expect_failure(f, fd, SEQSYNC_ERR_PROTOCOL, "Hello twice");
     close(fd);
@@ -518,7 +518,7 @@ static struct shortage live_through_a_shortage(struct fixture *f)
         return shortage;
     }
     for (uint32_t i = 0; i < SHORTAGE_CLIENTS; i++) {
-        client_send_hello(client_connect(f->path), WIRE_PROTOCOL);
+        client_send_hello(client_connect(f->path), WIRE_WORKER_PROTOCOL);
     }
     getrlimit(RLIMIT_NOFILE, &limit);
     struct rlimit none = {.rlim_cur = 0, .rlim_max = limit.rlim_max};

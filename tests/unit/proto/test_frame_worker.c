@@ -40,7 +40,7 @@ static void worker_init(struct worker *w)
     seqsync__worker__worker_message__init(&w->message);
     w->message.request = 7;
     seqsync__worker__hello__init(&w->hello);
-    w->hello.protocol = WIRE_PROTOCOL;
+    w->hello.protocol = WIRE_WORKER_PROTOCOL;
     w->hello.version = version;
     w->hello.job = job_name;
     w->hello.world_size = SEQSYNC_RANKS_MAX;
@@ -192,7 +192,7 @@ static void hello_names_a_rank_of_a_job(void **state)
     w.hello.nonfinite = SEQSYNC_NONFINITE_PASS + 1;
     WORKER_REFUSED(HELLO, "policy");
     /* Of another protocol nothing is judged but its texts: who speaks it is told so by name. */
-    w.hello.protocol = WIRE_PROTOCOL + 1;
+    w.hello.protocol = WIRE_WORKER_PROTOCOL + 1;
     w.hello.job = "";
     WORKER_OK(HELLO);
     w.hello.version = "\xFF";
