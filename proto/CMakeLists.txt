@@ -10,6 +10,9 @@ foreach(plane worker peer admin)
     list(APPEND generated ${CMAKE_CURRENT_BINARY_DIR}/${plane}.pb-c.c)
 endforeach()
 file(GLOB sources CONFIGURE_DEPENDS *.c)
+# A library of its own, for programs that read users' files and do not speak the protocol.
+list(REMOVE_ITEM sources ${CMAKE_CURRENT_SOURCE_DIR}/text_file.c)
+seqsync_static(seqsync_text_file SOURCES text_file.c)
 # Generated code is not held to our warnings.
 set_source_files_properties(${generated} PROPERTIES COMPILE_OPTIONS "-w")
 seqsync_static(seqsync_proto SOURCES ${sources} ${generated} LINK PkgConfig::PROTOBUF_C PkgConfig::XXHASH)
