@@ -58,7 +58,7 @@ static void print_help(FILE *out)
         "usage: seqsyncd [OPTION]...\n"
         "Node daemon for sequence-parallel training: plans shards, moves K/V, reduces gradients.\n"
         "\n"
-        "  -c, --config FILE         read FILE instead of " CONFIG_FILE_DEFAULT "\n"
+        "  -c, --config FILE         read FILE instead of %s\n"
         "  -s, --set SECTION.KEY=V   set a key, overriding the files and the environment\n"
         "      --check-config        validate the configuration; exit with 0 if valid, else 78\n"
         "      --dump-config         print the effective value and the source of every key\n"
@@ -67,7 +67,8 @@ static void print_help(FILE *out)
         "      --version             print the version\n"
         "  -h, --help                print this help\n"
         "\n"
-        "See seqsyncd(8) and seqsync.conf(5).\n");
+        "See seqsyncd(8) and seqsync.conf(5).\n",
+        config_file_default);
 }
 
 enum { OPTION_CHECK = 256, OPTION_DUMP, OPTION_GENKEY, OPTION_EXIT_FD, OPTION_VERSION };
@@ -162,11 +163,11 @@ static int check_config(void)
                 why);
         return EX_CONFIG;
     }
-    if (arg_config == NULL && access(CONFIG_FILE_DEFAULT, F_OK) != 0 && config.member_count == 1) {
+    if (arg_config == NULL && access(config_file_default, F_OK) != 0 && config.member_count == 1) {
         printf("no configuration file; this node alone\n");
     } else {
         printf("%s: fine; %s, %u member%s, %s keys\n",
-               arg_config != NULL ? arg_config : CONFIG_FILE_DEFAULT, config.node_name,
+               arg_config != NULL ? arg_config : config_file_default, config.node_name,
                config.member_count, config.member_count == 1 ? "" : "s",
                config.secret_key_file[0] != '\0' ? "with" : "without");
     }

@@ -20,6 +20,8 @@
 #define BULK_STRIPES_DEFAULT 1
 #define LANES_DEFAULT_MAX 8
 
+const char config_file_default[] = CONFIG_DIRECTORY "/seqsync.conf";
+
 /* ---- built-in values ---- */
 
 static const char *host_get(const struct config_host *host, const char *name)
@@ -263,7 +265,7 @@ static void load_flag(struct config *config, const char *flag, struct config_pro
 int config_load(const struct config_request *request, struct config *ret,
                 struct config_problems *problems)
 {
-    const char *file = request->file != NULL ? request->file : CONFIG_FILE_DEFAULT;
+    const char *file = request->file != NULL ? request->file : config_file_default;
     memset(problems, 0, sizeof(*problems));
     config_init(ret, request->host);
     load_file(ret, file, CONFIG_FILE, /* may_be_missing= */ request->file == NULL, problems);

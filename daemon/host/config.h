@@ -22,8 +22,10 @@
 #define CONFIG_USERS_MAX 64
 #define CONFIG_KEYS_MAX 64
 #define CONFIG_WORKERS_MAX 4096 /* bound of [limits] workers */
-#define CONFIG_FILE_DEFAULT "/etc/seqsync/seqsync.conf"
 #define CONFIG_FILE_BYTES_MAX (1024 * 1024)
+
+/* SYSCONFDIR/seqsync/seqsync.conf, the file that the systemd unit reads. */
+extern const char config_file_default[];
 
 struct config_member {
     char name[SEQSYNC_NAME_MAX + 1];
@@ -85,6 +87,8 @@ struct config {
     uint64_t curve_check_ns;
     /* [lanes] */
     uint64_t lane_count;
+    /* [metrics] */
+    char metrics_listen[CONFIG_TEXT_MAX]; /* HOST:PORT or [IPV6]:PORT; "" = off */
     /* [log] */
     int log_level; /* enum log_level */
 
@@ -116,7 +120,7 @@ struct config_host {
 void config_host_of_machine(struct config_host *ret);
 
 struct config_request {
-    const char *file; /* NULL = CONFIG_FILE_DEFAULT, which may be missing; a named file may not */
+    const char *file; /* NULL = config_file_default, which may be missing; a named file may not */
     const char *const *flags; /* "section.key=value" */
     uint32_t flag_count;
     const struct config_host *host;

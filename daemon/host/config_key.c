@@ -47,6 +47,7 @@ const struct config_key config_keys[] = {
     {"timeouts", "curve-check", CONFIG_KIND_DURATION, false, AT(curve_check_ns), 1 * SECOND,
      24 * 3600 * SECOND},
     {"lanes", "count", CONFIG_KIND_COUNT, false, AT(lane_count), 1, 64},
+    {"metrics", "listen", CONFIG_KIND_ADDRESS, true, AT(metrics_listen), 0, 0},
     {"log", "level", CONFIG_KIND_LEVEL, false, AT(log_level), 0, 0},
 };
 const size_t config_key_count = sizeof(config_keys) / sizeof(config_keys[0]);
@@ -271,6 +272,10 @@ bool config_key_set(struct config *config, const struct config_key *key, const c
         return config_value_endpoint(value, unused)
                    ? set_text(field, CONFIG_TEXT_MAX, value, ret_say)
                    : say(ret_say, "must be ipc:///PATH or tcp://HOST:PORT");
+    case CONFIG_KIND_ADDRESS:
+        return config_value_is_address(value)
+                   ? set_text(field, CONFIG_TEXT_MAX, value, ret_say)
+                   : say(ret_say, "must be HOST:PORT, like 127.0.0.1:9740 or [::]:9740");
     case CONFIG_KIND_SIZE:
         return config_value_size(value, &number) || config_value_percent(value, &percent)
                    ? set_text(field, sizeof(config->arena_limit_text), value, ret_say)
@@ -349,6 +354,7 @@ void config_key_format(const struct config *config, const struct config_key *key
     case CONFIG_KIND_NAME:
     case CONFIG_KIND_PATH:
     case CONFIG_KIND_ENDPOINT:
+    case CONFIG_KIND_ADDRESS:
     case CONFIG_KIND_SIZE:
     case CONFIG_KIND_GROUP:
         snprintf(ret_value, CONFIG_VALUE_MAX, "%s", (const char *)field);

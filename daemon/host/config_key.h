@@ -16,6 +16,7 @@ enum config_kind {
     CONFIG_KIND_NAME,     /* char[SEQSYNC_NAME_MAX + 1] */
     CONFIG_KIND_PATH,     /* char[CONFIG_TEXT_MAX], absolute */
     CONFIG_KIND_ENDPOINT, /* char[CONFIG_TEXT_MAX] */
+    CONFIG_KIND_ADDRESS,  /* char[CONFIG_TEXT_MAX], HOST:PORT */
     CONFIG_KIND_SIZE,     /* char[32]: a size or a percentage, resolved by config_finish() */
     CONFIG_KIND_DURATION, /* uint64_t nanoseconds */
     CONFIG_KIND_COUNT,    /* uint64_t */

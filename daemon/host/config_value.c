@@ -87,6 +87,17 @@ bool config_value_is_key(const char *text)
     return strlen(text) == 40 && strspn(text, letters) == 40;
 }
 
+bool config_value_is_address(const char *text)
+{
+    const bool bracketed = text[0] == '[';
+    const size_t host = bracketed ? strcspn(text, "] \t") : strcspn(text, ":/ \t");
+    const char *colon = text + host + (bracketed && text[host] == ']');
+    uint64_t port = 0;
+
+    return host > (bracketed ? 1U : 0U) && *colon == ':' && config_value_count(colon + 1, &port) &&
+           port >= 1 && port <= UINT16_MAX;
+}
+
 bool config_value_endpoint(const char *text, char *ret_bulk)
 {
     if (strncmp(text, "ipc://", 6) == 0) {

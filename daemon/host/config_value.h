@@ -19,6 +19,9 @@ bool config_value_is_name(const char *text);
 
 bool config_value_is_key(const char *text); /* 40 characters of Z85 */
 
+/* Whether @text is HOST:PORT, where HOST is a name, an IPv4 address or [an IPv6 address]. */
+bool config_value_is_address(const char *text);
+
 /*
  * Whether it is tcp://HOST:PORT or ipc:///PATH, such that a bulk endpoint can be derived, which is
  * written to

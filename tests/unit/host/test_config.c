@@ -130,6 +130,7 @@ static void every_key_is_read(void **state)
                          "[limits]\nworkers = 10\nworkers-per-user = 5\n"
                          "[timeouts]\njoin = 2min\nstep = 90 s\npeer-silence = 1s\nping = 100ms\n"
                          "handshake = 1s\ncurve-check = 1h\n"
+                         "[metrics]\nlisten = [::1]:9740\n"
                          "[lanes]\ncount = 3\n[log]\nlevel = debug\n");
     assert_string_equal(f->problems.text, "");
     assert_int_equal(r, 0);
@@ -157,6 +158,7 @@ static void every_key_is_read(void **state)
     assert_int_equal(c->ping_ns, 100000000);
     assert_int_equal(c->curve_check_ns, 3600000000000);
     assert_int_equal(c->lane_count, 3);
+    assert_string_equal(c->metrics_listen, "[::1]:9740");
     assert_int_equal(c->log_level, LOG_LEVEL_DEBUG);
 }
 
@@ -190,6 +192,9 @@ static const struct wrong wrongs[] = {
     {"[limits]\nworkers = 1e3\n", ":2: [limits] workers = 1e3: it must be a whole number"},
     {"[limits]\nworkers = 99999999999999999999\n", ": it must be a whole number"},
     {"[security]\nallow-plaintext = true\n", ": it must be yes or no"},
+    {"[metrics]\nlisten = 9740\n", ": it must be HOST:PORT"},
+    {"[metrics]\nlisten = ::1:9740\n", ": it must be HOST:PORT"},
+    {"[metrics]\nlisten = h:65536\n", ": it must be HOST:PORT"},
     {"[log]\nlevel = loud\n", ": it must be error, warning, notice, info or debug"},
     {"[peers]\nmember = a\n", ": it must be NAME ENDPOINT [PUBLICKEY]"},
     {"[peers]\nmember = a tcp://h:1 k x\n", ": it must be NAME ENDPOINT [PUBLICKEY]"},
