@@ -13,8 +13,9 @@ const char *validate_admin_request(const Seqsync__Admin__Request *message)
     if (message->protocol != WIRE_PROTOCOL) {
         return NULL; /* what it asks cannot be judged; the port answers it by name */
     }
-    if (message->question < SEQSYNC__ADMIN__QUESTION__QUESTION_STATUS ||
-        message->question > SEQSYNC__ADMIN__QUESTION__QUESTION_VERSION) {
+    if (message->question == SEQSYNC__ADMIN__QUESTION__QUESTION_NONE ||
+        protobuf_c_enum_descriptor_get_value(&seqsync__admin__question__descriptor,
+                                             (int)message->question) == NULL) {
         return "no such question";
     }
     if (message->question != SEQSYNC__ADMIN__QUESTION__QUESTION_SHARDS) {
@@ -35,7 +36,8 @@ static bool texts_ok(const char *const *texts, size_t count)
 
 static bool job_ok(const Seqsync__Admin__Job *job)
 {
-    const char *const texts[] = {job->name, job->state, job->reason, job->waits_for};
+    const char *const texts[] = {job->name, job->state, job->reason, job->waits_for,
+                                 job->slurm_job_name};
 
     return texts_ok(texts, sizeof(texts) / sizeof(texts[0])) && job->n_losses <= LOSSES_MAX &&
            job->world_size <= SEQSYNC_RANKS_MAX && job->node_count <= SEQSYNC_NODES_MAX;
@@ -55,8 +57,8 @@ static bool nodes_ok(const Seqsync__Admin__Answer *message)
 {
     for (size_t i = 0; i < message->n_nodes; i++) {
         const Seqsync__Admin__Node *node = message->nodes[i];
-        const char *const texts[] = {node->name,    node->state,  node->role,
-                                     node->version, node->reason, node->endpoint};
+        const char *const texts[] = {node->name,   node->state,    node->role,        node->version,
+                                     node->reason, node->endpoint, node->data_problem};
         if (!texts_ok(texts, sizeof(texts) / sizeof(texts[0]))) {
             return false;
         }

@@ -2,6 +2,7 @@
 
 #include "client/ctl/bench/bench.h"
 #include "client/ctl/common/show.h"
+#include "client/ctl/doctor/doctor.h"
 #include "client/ctl/plan/plan.h"
 #include "client/ctl/query/query.h"
 #include "client/ctl/run/guard.h"
@@ -239,6 +240,20 @@ const struct command_entry command_table[] = {
      .words_max = 1,
      .complete = COMPLETE_JOB,
      .run = shards_run},
+    {.name = "doctor",
+     .arguments = "[CONFIG]",
+     .summary = "Check this node's set-up and suggest a remedy for each finding",
+     .detail =
+         "Checks the configuration, keys, versions, BLAS kernels, ports to every peer, memory\n"
+         "limits and the daemon's PID namespace. CONFIG is the configuration file to check\n"
+         "(default: that of the running daemon, or else seqsyncd's default file).\n"
+         "Exit status: 0 all checks passed, 1 warnings or checks that could not run, 2 critical.\n",
+     .words_max = 1,
+     .complete = COMPLETE_FILE,
+     .run = doctor_run},
+    {.name = "metrics",
+     .summary = "Print one daemon's metrics in Prometheus' text format",
+     .run = metrics_run},
     {.name = "bench",
      .arguments = "net|reduce|exchange|attention",
      .summary = "Benchmark the network, all-reduce, K/V exchange or attention",

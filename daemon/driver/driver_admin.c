@@ -676,6 +676,9 @@ static void admin_on_request(void *ctx, const Seqsync__Admin__Request *request,
     case SEQSYNC__ADMIN__QUESTION__QUESTION_SHARDS:
         answer_shards(driver, request->job, answer);
         return;
+    case SEQSYNC__ADMIN__QUESTION__QUESTION_HOST:
+        answer->host = driver_host(driver);
+        return;
     default:
         return; /* the version is in every answer */
     }

@@ -38,6 +38,8 @@ static void driver_on_drained(uv_timer_t *timer)
     admin_port_close(driver->admin_port);
     peer_port_close(driver->peer_port);
     bulk_close(driver->bulk);
+    metrics_port_close(driver->metrics_port);
+    driver->metrics_port = NULL;
     driver->worker_port = NULL;
     driver->admin_port = NULL;
     driver->peer_port = NULL;

@@ -12,6 +12,7 @@
 #include "daemon/net/admin/admin_port.h"
 #include "daemon/net/control/peer_port.h"
 #include "daemon/net/data/bulk.h"
+#include "daemon/net/metrics/metrics_port.h"
 #include "daemon/net/worker/worker_port.h"
 #include "daemon/net/zmq/curve.h"
 #include "daemon/runtime/lanes.h"
@@ -80,6 +81,7 @@ struct driver {
     struct peer_port *peer_port;
     struct admin_port *admin_port;
     struct job_host host;
+    struct metrics_port *metrics_port; /* NULL = off */
     uv_timer_t timer;
     bool timer_open;
     uint64_t started_ns;
@@ -186,6 +188,13 @@ void driver_residual(struct driver *driver, struct driver_worker *worker,
 /* --- driver_shares.c --- */
 void driver_take_shares(struct driver *driver, struct driver_worker *worker,
                         const Seqsync__Worker__Ready *message);
+
+/* --- driver_metrics.c --- */
+int driver_open_metrics(struct driver *driver, char *ret_text, size_t size);
+
+/* --- driver_host.c --- */
+/* Valid until the next call. */
+Seqsync__Admin__Host *driver_host(const struct driver *driver);
 
 /* --- driver_peer.c --- */
 extern const struct peer_port_ops driver_peer_ops;

@@ -8,8 +8,12 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/stat.h>
+#define SD_JOURNAL_SUPPRESS_LOCATION
+#include <systemd/sd-journal.h>
 #include <time.h>
 #include <unistd.h>
+
+#define JOURNAL_SOCKET "/run/systemd/journal/socket"
 
 static atomic_int log_level_now = LOG_LEVEL_INFO;
 static atomic_int log_fd = STDERR_FILENO;
@@ -134,6 +138,30 @@ void log_msg(int level, const char *format, ...)
      * compiler only. */
     if (write(fd, line, used) < 0) {
         errno = saved;
+    }
+    errno = saved;
+}
+
+/* false if the entry was not sent. Without the socket, sd_journal_send() would report success. */
+static bool log_fields(int level, const char *job, int rank, const char *text)
+{
+    char line[LOG_LINE_MAX];
+
+    if (!log_is_journal(atomic_load(&log_fd)) || access(JOURNAL_SOCKET, W_OK) != 0) {
+        return false;
+    }
+    line[log_escape(line, 0, sizeof(line) - 1, text, /* tty= */ 0)] = '\0';
+    return sd_journal_send("MESSAGE=%s", line, "PRIORITY=%d", level, "SEQSYNC_JOB=%s", job,
+                           rank >= 0 ? "SEQSYNC_RANK=%d" : NULL, rank, NULL) >= 0;
+}
+
+void log_job(int level, const char *job, int rank, const char *text)
+{
+    const int saved = errno;
+
+    if (level <= atomic_load(&log_level_now) &&
+        (job == NULL || job[0] == '\0' || !log_fields(level, job, rank, text))) {
+        log_msg(level, "%s", text);
     }
     errno = saved;
 }

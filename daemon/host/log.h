@@ -27,6 +27,12 @@ void log_set_fd(int fd);
 /* The text has no newline at its end; control characters in it are replaced. errno is kept. */
 void log_msg(int level, const char *format, ...) __attribute__((format(printf, 2, 3)));
 
+/*
+ * A line about @job (NULL or "" = none) and, unless it is negative, @rank. In the journal they
+ * become the fields SEQSYNC_JOB and SEQSYNC_RANK; elsewhere the line is as from log_msg().
+ */
+void log_job(int level, const char *job, int rank, const char *text);
+
 /* "error" .. "debug", or NULL / -1 for unknown ones. */
 const char *log_level_name(enum log_level level);
 int log_level_parse(const char *name);

@@ -37,6 +37,7 @@ daemon/net/zmq          include/seqsync daemon/runtime daemon/host
 daemon/net/control      include/seqsync daemon/runtime daemon/host daemon/net/zmq proto daemon/math
 daemon/net/data         include/seqsync daemon/runtime daemon/host daemon/net/zmq proto daemon/math
 daemon/net/admin        include/seqsync daemon/runtime daemon/host daemon/net/zmq proto
+daemon/net/metrics      daemon/runtime daemon/host
 daemon/net/worker       include/seqsync daemon/runtime daemon/host daemon/net/zmq/endpoint.h proto
 
 daemon/job/state        include/seqsync proto daemon/runtime daemon/host daemon/math daemon/net/data
@@ -60,6 +61,7 @@ client/attention        client/lib/sized.h
 client/ctl/common       client proto
 client/ctl/query        client/ctl/common proto
 client/ctl/run          client/ctl/common proto
+client/ctl/doctor       client/ctl/common client/ctl/run proto
 client/ctl/bench        client/ctl/common client/ctl/run
 client/ctl/plan         client/ctl/common daemon/plan/planner.h daemon/plan/strategy.h
 client/ctl/plan         daemon/plan/travel.h daemon/plan/model/plan.h daemon/plan/cost

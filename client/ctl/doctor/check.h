@@ -1,0 +1,34 @@
+/* The checks of `seqctl doctor`. Each adds at least one finding. */
+#ifndef SEQSYNC_CTL_DOCTOR_CHECK_H
+#define SEQSYNC_CTL_DOCTOR_CHECK_H
+
+#include "client/ctl/common/ask.h"
+
+#include <jansson.h>
+
+enum result { RESULT_OK, RESULT_UNCHECKED, RESULT_WARN, RESULT_CRITICAL };
+
+struct doctor {
+    const struct ctl *ctl;
+    json_t *findings;
+    enum result worst;
+    bool out_of_memory;
+    /* The daemon's answers; all NULL if it did not give all of them. */
+    const Seqsync__Admin__Status *status;
+    const Seqsync__Admin__Answer *nodes;
+    const Seqsync__Admin__Host *host;
+};
+
+/* @remedy is NULL for RESULT_OK only. */
+void doctor_add(struct doctor *doctor, const char *check, enum result result, const char *remedy,
+                const char *format, ...) __attribute__((format(printf, 5, 6)));
+
+/* check_install.c: these work without a daemon. */
+void check_config_and_keys(struct doctor *doctor);
+void check_versions(struct doctor *doctor);
+void check_blas(struct doctor *doctor);
+
+/* check_daemon.c: ports, memory, PID namespace and the other problems of `seqctl status`. */
+void check_daemon(struct doctor *doctor);
+
+#endif
