@@ -183,10 +183,11 @@ static int show_as_table(const struct bench_answer *answer, const struct ctl *ct
     struct table *table = table_new(columns, sizeof(columns) / sizeof(columns[0]));
     bool talks = (ctl->format == CTL_TABLE || ctl->format == CTL_WIDE) && !ctl->no_headers;
     if (talks) {
-        fprintf(ctl->out, " %-9s on %s", kind, where);
+        fprintf(ctl->out, " %-9s on %s", kind, text_clean(text, sizeof(text), where));
         json_object_foreach(answer->facts, key, value)
         {
-            fprintf(ctl->out, ", %s %s", key, json_string_value(value));
+            fprintf(ctl->out, ", %s %s", key,
+                    text_clean(text, sizeof(text), json_string_value(value)));
         }
         fprintf(ctl->out, "\n %-9s %s, cores %ld\n", "machine", text_clean(text, sizeof(text), cpu),
                 sysconf(_SC_NPROCESSORS_ONLN));

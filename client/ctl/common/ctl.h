@@ -73,6 +73,7 @@ struct ctl_plan {
     const char *mask;
     const char *speeds; /* lists */
     const char *memory;
+    const char *compression;
     const char *place;
     const char *split;
     uint32_t ranks;

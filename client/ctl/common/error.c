@@ -58,14 +58,14 @@ char *error_json(const struct error *error)
                   error->node[0] ? text_json(error->node) : json_null(), "rank",
                   error->rank >= 0 ? json_integer(error->rank) : json_null(), "cause", cause,
                   "hint", error->hint[0] ? text_json(error->hint) : json_null());
-    char *text = json_dumps(root, JSON_INDENT(2));
+    char *text = text_json_dump(root);
     json_decref(root);
     return text;
 }
 
 static void error_print_text(const struct ctl *ctl, const struct error *error)
 {
-    char text[sizeof(error->message)];
+    char text[4 * sizeof(error->message)];
     const char *red = ctl->colour ? "\033[31m" : "";
     const char *plain = ctl->colour ? "\033[0m" : "";
     fprintf(ctl->err, "%serror:%s %s (%s)\n", red, plain,
@@ -86,6 +86,19 @@ void error_print(const struct ctl *ctl, const struct error *error)
         free(text);
     } else {
         error_print_text(ctl, error);
+    }
+}
+
+void error_note(const struct ctl *ctl, const char *label, const char *format, ...)
+{
+    char text[1024];
+    char shown[4 * sizeof(text)];
+    va_list list;
+    va_start(list, format);
+    vsnprintf(text, sizeof(text), format, list);
+    va_end(list);
+    if (!ctl->quiet) {
+        fprintf(ctl->err, "%s: %s\n", label, text_clean(shown, sizeof(shown), text));
     }
 }
 

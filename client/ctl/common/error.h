@@ -43,6 +43,10 @@ char *error_json(const struct error *error);
 /* JSON to stdout, else three lines to stderr. */
 void error_print(const struct ctl *ctl, const struct error *error);
 
+/* Prints one line to stderr, unless --quiet. @label is "note" or "warning". */
+void error_note(const struct ctl *ctl, const char *label, const char *format, ...)
+    __attribute__((format(printf, 3, 4)));
+
 /* Three lines to stderr whatever was asked for: stdout cannot be written. Not about a lost reader,
  * since that is how a pipeline ends. */
 void error_print_output(const struct ctl *ctl, const struct error *error);

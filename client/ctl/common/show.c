@@ -1,5 +1,9 @@
 #include "client/ctl/common/show.h"
 
+#include "client/ctl/common/text.h"
+
+#include <stdlib.h>
+
 int show_check_format(const struct ctl *ctl, const char *verb, struct error *error)
 {
     if (ctl->format != CTL_CSV && ctl->format != CTL_NAME) {
@@ -12,13 +16,14 @@ int show_check_format(const struct ctl *ctl, const char *verb, struct error *err
 
 int show_json(const struct ctl *ctl, json_t *root, struct error *error)
 {
-    if (!root) {
+    char *text = root ? text_json_dump(root) : NULL;
+    json_decref(root);
+    if (!text) {
         return error_set(error, EX_OSERR, "NO_MEMORY", "not enough memory for the answer");
     }
     if (!ctl->quiet) {
-        json_dumpf(root, ctl->out, JSON_INDENT(2));
-        fputc('\n', ctl->out);
+        fprintf(ctl->out, "%s\n", text);
     }
-    json_decref(root);
+    free(text);
     return EX_OK;
 }

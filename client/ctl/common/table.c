@@ -64,7 +64,7 @@ __attribute__((format(printf, 2, 0))) static bool add_text(char **text, const ch
         return false;
     }
     size_t used = *text ? strlen(*text) : 0;
-    size_t size = strlen(more) + 1;
+    size_t size = 4 * strlen(more) + 1;
     char *grown = realloc(*text, used + size);
     if (grown) {
         text_clean(grown + used, size, more);
@@ -172,11 +172,13 @@ static void csv_cell(FILE *out, const struct table_cell *cell)
     if (strcmp(text, "-") == 0) {
         return;
     }
-    if (!strpbrk(text, ",\"\n")) {
+    /* A spreadsheet would run it as a formula. Lists of numbers, inf and nan are harmless. */
+    bool is_formula = text[strspn(text, "0123456789.e+- infa")] && strchr("=+-@", text[0]);
+    if (!is_formula && !strpbrk(text, ",\"\n")) {
         fputs(text, out);
         return;
     }
-    fputc('"', out);
+    fputs(is_formula ? "\"'" : "\"", out);
     for (; *text; text++) {
         if (*text == '"') {
             fputc('"', out);
@@ -313,6 +315,7 @@ static int table_print_columns(const struct table *table, const struct ctl *ctl)
         scols_table_enable_noheadings(target, ctl->no_headers);
         scols_table_enable_colors(target, ctl->colour);
         scols_table_enable_ascii(target, ctl->ascii);
+        scols_table_enable_noencoding(target, !ctl->ascii); /* cells are escaped already */
         r = table_fill(table, ctl, target);
         if (r == 0) {
             scols_table_set_stream(target, ctl->out);

@@ -41,7 +41,7 @@ struct table *table_free(struct table *table); /* accepts NULL; returns NULL */
 /* Begins a row. Accepts NULL, as all up to table_print(). */
 void table_row(struct table *table);
 
-/* The next cell of the row; control characters are replaced. */
+/* The next cell of the row; control characters are escaped. */
 void table_cell(struct table *table, const char *format, ...) __attribute__((format(printf, 2, 3)));
 
 /* Add to the cell that was added last, and to what is in its place in CSV. */

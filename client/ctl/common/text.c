@@ -1,5 +1,7 @@
 #include "client/ctl/common/text.h"
 
+#include "proto/text_file.h"
+
 #include <ctype.h>
 #include <math.h>
 #include <stdio.h>
@@ -63,6 +65,15 @@ char *text_duration(char *out, size_t size, uint64_t ns)
         snprintf(out, size, "%llu d %u h", (unsigned long long)(seconds / 86400),
                  (unsigned)(seconds / 3600 % 24));
     }
+    return out;
+}
+
+char *text_seconds(char *out, size_t size, double seconds)
+{
+    if (seconds * NS_PER_S < 0x1p63) {
+        return text_duration(out, size, (uint64_t)(seconds * NS_PER_S));
+    }
+    snprintf(out, size, "%.3g d", seconds / 86400);
     return out;
 }
 
@@ -148,13 +159,34 @@ const char *text_heat_glyph(uint32_t level, bool ascii)
 
 char *text_clean(char *out, size_t size, const char *text)
 {
-    size_t used = 0;
-    for (; text[used] && used + 1 < size; used++) {
-        unsigned char c = (unsigned char)text[used];
-        out[used] = c < 0x20 || c == 0x7f ? '?' : text[used];
+    return text_escape(out, size, text);
+}
+
+/* Jansson escapes every control character but DEL. */
+static int write_json(const char *bytes, size_t size, void *out)
+{
+    for (size_t i = 0; i < size; i++) {
+        if ((bytes[i] == 0x7f ? fputs("\\u007f", out) : fputc(bytes[i], out)) == EOF) {
+            return -1;
+        }
     }
-    out[used] = '\0';
-    return out;
+    return 0;
+}
+
+char *text_json_dump(const json_t *root)
+{
+    char *text = NULL;
+    size_t size;
+    FILE *out = open_memstream(&text, &size);
+    if (!out) {
+        return NULL;
+    }
+    int r = json_dump_callback(root, write_json, out, JSON_INDENT(2) | JSON_ENSURE_ASCII);
+    if (fclose(out) != 0 || r != 0) {
+        free(text);
+        return NULL;
+    }
+    return text;
 }
 
 json_t *text_json(const char *text)

@@ -24,6 +24,9 @@ char *text_count(char *out, size_t size, double count);
 /* "0.2 ms", "1.32 s", "4 min 10 s", "3 h 20 min", "5 d 4 h". */
 char *text_duration(char *out, size_t size, uint64_t ns);
 
+/* The same for predictions, which may exceed 64 bits of nanoseconds. */
+char *text_seconds(char *out, size_t size, double seconds);
+
 /* @count values as a line of small bars between their least and largest; "" for none. NaN is blank.
  */
 char *text_sparkline(char *out, size_t size, const double *values, size_t count, bool ascii);
@@ -43,8 +46,12 @@ int64_t text_heat_bound(uint32_t level, int64_t low, int64_t high);
 /* One character, static. */
 const char *text_heat_glyph(uint32_t level, bool ascii);
 
-/* Copies @text with control characters replaced by '?', so that no peer can write to a terminal. */
+/* Copies @text with control characters escaped, as text_escape() does. Needed for all text from
+ * users or peers that is not printed as an error, a table or JSON. */
 char *text_clean(char *out, size_t size, const char *text);
+
+/* @root as indented JSON in printable ASCII, which the caller frees; NULL if out of memory. */
+char *text_json_dump(const json_t *root);
 
 /* A JSON string; what is not UTF-8 is replaced. A JSON number; NaN and infinities become null. */
 json_t *text_json(const char *text);

@@ -123,7 +123,9 @@ static void clean_text_cannot_write_to_a_terminal(void **state)
 {
     (void)state;
     char text[32];
-    assert_string_equal(text_clean(text, sizeof(text), "a\x1b[31mb\nc\x7f"), "a?[31mb?c?");
+    assert_string_equal(text_clean(text, sizeof(text), "a\x1b[31mb\nc\x7f"),
+                        "a\\x1b[31mb\\nc\\x7f");
+    assert_string_equal(text_clean(text, sizeof(text), "\xc2\x9b \x9b"), "\\u009b \\x9b");
     assert_string_equal(text_clean(text, 4, "abcdef"), "abc");
     assert_string_equal(text_clean(text, sizeof(text), "grün"), "grün");
 }
