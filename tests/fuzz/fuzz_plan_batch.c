@@ -1,16 +1,17 @@
 /*
  * Any bytes as the batch of `seqctl plan`: refused with a reason, or sequences that are in their
- * limits.
+ * limits. The same bytes are then read as the model file.
  */
 #include "fuzz.h"
 
-#include "client/ctl/plan/plan_batch.h"
+#include "client/ctl/plan/plan_known.h"
 
 #include <string.h>
 #include <sys/mman.h>
 #include <unistd.h>
 
 static struct plan_batch batch;
+static struct plan_known known;
 
 static void check_sequence(const struct seqsync_sequence *sequence)
 {
@@ -41,8 +42,12 @@ int LLVMFuzzerTestOneInput(const uint8_t *bytes, size_t length)
     fuzz_require(fd >= 0);
     fuzz_require(length == 0 || write(fd, bytes, length) == (ssize_t)length);
     snprintf(path, sizeof(path), "/proc/self/fd/%d", fd);
-    const int status = plan_batch_read(&batch, path, NULL, &error);
-    close(fd);
+    const struct ctl ctl = {.quiet = true,
+                            .plan = {.batch = path,
+                                     .model = path,
+                                     .compression = length % 2 ? "3.4,16,16" : NULL,
+                                     .ranks = 32}};
+    const int status = plan_batch_read(&batch, &ctl, &error);
     fuzz_require(batch.count <= SEQSYNC_SEQUENCES_MAX);
     if (status == EX_OK) {
         fuzz_require(batch.count >= 1);
@@ -52,5 +57,9 @@ int LLVMFuzzerTestOneInput(const uint8_t *bytes, size_t length)
     } else {
         fuzz_require(status == EX_DATAERR && error.exit_status == EX_DATAERR);
     }
+    const int model_status = plan_known_read(&known, &ctl, &batch, &error);
+    fuzz_require(model_status == EX_OK || model_status == EX_DATAERR);
+    plan_known_deinit(&known);
+    close(fd);
     return 0;
 }

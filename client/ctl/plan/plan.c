@@ -1,5 +1,6 @@
 #include "client/ctl/plan/plan.h"
 
+#include "client/ctl/common/text.h"
 #include "client/ctl/plan/plan_image.h"
 #include "client/ctl/plan/plan_work.h"
 #include "daemon/plan/cost/temporal.h"
@@ -11,6 +12,7 @@
 #include <string.h>
 
 #define REFINED_MOVES 400000
+#define STEP_TIMEOUT_SECONDS 300 /* the default of [timeouts] step */
 
 /* Puts the place of @text in @names, which has gaps, into @ret; of no text, the first. */
 static int parse_word(const char *option, const char *text, const char *const *names,
@@ -111,6 +113,20 @@ static int check_nodes(const struct ctl *ctl, struct error *error)
                              SEQSYNC_LOCAL_RANKS_MAX);
 }
 
+static void warn_of_timeout(const struct plan_work *work, const struct ctl *ctl)
+{
+    char step[32];
+
+    if (work->made.cost.step_seconds > STEP_TIMEOUT_SECONDS) {
+        error_note(ctl, "warning",
+                   "the predicted step of %s exceeds the daemon's default step timeout of %d min; "
+                   "%sraise SEQSYNC_STEP_TIMEOUT for such a job",
+                   text_seconds(step, sizeof(step), work->made.cost.step_seconds),
+                   STEP_TIMEOUT_SECONDS / 60,
+                   ctl->plan.model ? "" : "describe your hardware with --model, or ");
+    }
+}
+
 int plan_run(struct ctl *ctl, struct error *error)
 {
     if (!ctl->plan.batch || ctl->plan.ranks == 0) {
@@ -124,7 +140,7 @@ int plan_run(struct ctl *ctl, struct error *error)
     if (!work) {
         return error_set(error, EX_OSERR, "NO_MEMORY", "out of memory");
     }
-    int status = plan_batch_read(&work->batch, ctl->plan.batch, ctl->plan.mask, error);
+    int status = plan_batch_read(&work->batch, ctl, error);
     if (status == EX_OK) {
         status = plan_known_read(&work->known, ctl, &work->batch, error);
     }
@@ -136,6 +152,9 @@ int plan_run(struct ctl *ctl, struct error *error)
     }
     if (status != EX_OK && strcmp(error->code, "MEMORY") == 0) {
         status = plan_known_doubt(ctl, error);
+    }
+    if (status == EX_OK) {
+        warn_of_timeout(work, ctl);
     }
     if (status == EX_OK && ctl->plan.image) {
         status = plan_image_write(work->made.plan, ctl->plan.image, error);

@@ -232,6 +232,14 @@ static int answer_json(const struct plan_work *work, const struct ctl *ctl, stru
     return show_json(ctl, root, error);
 }
 
+static void seconds_cell(struct table *table, double seconds)
+{
+    char text[32];
+
+    table_cell(table, "%s", text_seconds(text, sizeof(text), seconds));
+    table_plain(table, "%.9g", seconds);
+}
+
 static int print_ranks(const struct plan_work *work, const struct ctl *ctl, struct error *error)
 {
     static const struct table_column columns[] = {
@@ -259,7 +267,7 @@ static int print_ranks(const struct plan_work *work, const struct ctl *ctl, stru
         table_bytes(table, (uint64_t)rank->bytes_in);
         table_bytes(table, (uint64_t)rank->bytes_out);
         table_bytes(table, (uint64_t)rank->memory_bytes);
-        table_duration(table, (uint64_t)(1e9 * rank->seconds));
+        seconds_cell(table, rank->seconds);
     }
     const int status = table_print(table, ctl, error);
     table_free(table);
@@ -291,7 +299,7 @@ static int print_strategies(const struct plan_work *work, const struct ctl *ctl,
         }
         table_row(table);
         table_cell(table, "%s%s", strategy->name, i == plan_chosen(work) ? " (chosen)" : "");
-        table_duration(table, (uint64_t)(1e9 * strategy->step_seconds));
+        seconds_cell(table, strategy->step_seconds);
         table_cell(table, "%.3f", strategy->imbalance);
         table_bytes(table, (uint64_t)strategy->bytes_per_rank);
         table_bytes(table, (uint64_t)strategy->bytes_per_node);
@@ -317,14 +325,14 @@ static int answer_text(const struct plan_work *work, const struct ctl *ctl, stru
     if (status != EX_OK || ctl->format == CTL_CSV || ctl->format == CTL_NAME) {
         return status;
     }
-    fprintf(
-        ctl->out,
-        "\nwork %.3f and tokens %.3f of the mean at most; K/V rows read %.3f of what a ring "
-        "moves\npredicted step %s, no less than %s; planned in %.1f ms\n",
-        work->made.cost.imbalance, work->made.cost.token_imbalance, work->made.cost.remote_kv_ratio,
-        text_duration(step, sizeof(step), (uint64_t)(1e9 * work->made.cost.step_seconds)),
-        text_duration(bound, sizeof(bound), (uint64_t)(1e9 * work->made.cost.lower_bound_seconds)),
-        work->made.microseconds * 1e-3);
+    fprintf(ctl->out,
+            "\nwork %.3f and tokens %.3f of the mean at most; K/V rows read %.3f of what a ring "
+            "moves\npredicted step %s, no less than %s; planned in %.1f ms\n",
+            work->made.cost.imbalance, work->made.cost.token_imbalance,
+            work->made.cost.remote_kv_ratio,
+            text_seconds(step, sizeof(step), work->made.cost.step_seconds),
+            text_seconds(bound, sizeof(bound), work->made.cost.lower_bound_seconds),
+            work->made.microseconds * 1e-3);
     print_traffic(work, ctl);
     status = print_strategies(work, ctl, error);
     const char *note = explain_choice(work);

@@ -1,7 +1,4 @@
-/*
- * What `plan` reads: a batch, one JSON object a line, and a model. Whatever is not understood is
- * refused with its line.
- */
+/* Reads the batch file of `plan`. Anything ambiguous is refused with its line. */
 #ifndef SEQSYNC_CTL_PLAN_BATCH_H
 #define SEQSYNC_CTL_PLAN_BATCH_H
 
@@ -23,37 +20,8 @@ struct plan_batch {
     bool has_bands; /* some rectangle was given one */
 };
 
-struct plan_known {
-    struct plan_model model;
-    double *bandwidths; /* those of the model, NULL if links are alike */
-    double *latencies;
-    int64_t token_work;
-    uint32_t layers[SEQSYNC_SPACES_N];  /* with each mask; all 0: all with the sequences' own */
-    uint32_t speeds[SEQSYNC_RANKS_MAX]; /* of ranks; those given are used in turn */
-    int64_t memory_bytes[SEQSYNC_RANKS_MAX];
-    bool has_model;
-    bool has_speeds;
-    bool has_memory;
-};
-
-/* Reads @path, "-" for standard input. @mask, or NULL for full, is that of lines without one.
- * EX_OK, or fills @error. */
-int plan_batch_read(struct plan_batch *ret, const char *path, const char *mask,
-                    struct error *error);
-
-/* What ctl->plan asks for, or one for every 8 ranks. */
-uint32_t plan_node_count(const struct ctl *ctl);
-
-/* Reads what ctl->plan names of model, speeds and memory, for ctl->plan.ranks ranks. The model's
- * other masks become those of @batch. EX_OK, or fills @error. The caller calls plan_known_deinit()
- * in any case. */
-int plan_known_read(struct plan_known *ret, const struct ctl *ctl, struct plan_batch *batch,
-                    struct error *error);
-
-/* After memory was found to be too small: a size without a unit is in bytes, as everywhere, but if
- * it is below a mebibyte, that was hardly meant, and @error says so. Returns its status. */
-int plan_known_doubt(const struct ctl *ctl, struct error *error);
-
-void plan_known_deinit(struct plan_known *known);
+/* Reads ctl->plan.batch, with ctl->plan.mask and ctl->plan.compression. Prints notes and warnings.
+ * Returns EX_OK, or fills @error. */
+int plan_batch_read(struct plan_batch *ret, const struct ctl *ctl, struct error *error);
 
 #endif

@@ -7,7 +7,7 @@
 #define SEQSYNC_CTL_PLAN_MEMORY_H
 
 #include "client/ctl/common/error.h"
-#include "client/ctl/plan/plan_batch.h"
+#include "client/ctl/plan/plan_known.h"
 #include "daemon/plan/cost/cost.h"
 
 /* Plans with other limits, one after the other, that take less and less memory. */

@@ -36,6 +36,11 @@ const struct option_entry plan_options[] = {
      .argument = "M",
      .help = "mask for sequences that do not specify one (default: full)",
      .offset = AT(plan.mask)},
+    {.name = "compression",
+     .kind = OPTION_TEXT,
+     .argument = "T,H,W",
+     .help = "video sizes are pixels: VAE compression x patch size, such as 4,16,16",
+     .offset = AT(plan.compression)},
     {.name = "speeds",
      .kind = OPTION_TEXT,
      .argument = "LIST",
@@ -49,7 +54,7 @@ const struct option_entry plan_options[] = {
     {.name = "model",
      .kind = OPTION_TEXT,
      .argument = "FILE",
-     .help = "model and hardware description, as a JSON object",
+     .help = "model and hardware as JSON, or a Hugging Face config.json",
      .offset = AT(plan.model),
      .complete = COMPLETE_FILE},
     {.name = "place",
@@ -85,21 +90,23 @@ const struct option_entry plan_options[] = {
 };
 
 const char plan_detail[] =
-         "The batch has one sequence per line, with the optional keys \"mask\" and \"context\":\n"
-         "  {\"tokens\":N}\n"
-         "  {\"frames\":T, \"height\":H, \"width\":W, \"text\":L}\n"
-         "\n"
-         "A mask is full, causal, window:L[,R], prefix:N, blocks:N[,P], frames or spatial. In the\n"
-         "batch it may also be a list of rectangles [first query, query end, first key, key end].\n"
-         "A rectangle may end in \"causal\", or in the lowest and highest key - query (or null).\n"
-         "A LIST is repeated if there are more ranks than values.\n"
-         "\n"
-         "Keys of the model file (all optional; see seqctl(1) for the defaults):\n"
-         "  layers, heads, heads_kv, head_dim, element_bytes\n"
-         "  transient              true if K/V are released after each pass, as in PyTorch\n"
-         "  token_work             non-attention work per token, in query-key pairs\n"
-         "  flops or pair_seconds  speed of the fastest rank\n"
-         "  bandwidth, latency     of the network, in bytes per second and seconds\n"
-         "  switches               changes between spatial and temporal layers per forward pass\n"
-         "  masks                  layers with another mask: [{\"layers\":N, \"mask\":M}]\n"
-         "  links                  per link: [{\"nodes\":[A,B], \"bandwidth\":X, \"latency\":Y}]\n";
+    "The batch has one sequence per line, with the optional keys \"mask\" and \"context\":\n"
+    "  {\"tokens\":N}\n"
+    "  {\"frames\":T, \"height\":H, \"width\":W, \"text\":L}\n"
+    "It may also be a JSON array, or CSV with these keys as its header. Sizes count tokens.\n"
+    "With --compression they count frames and pixels, as in Open-Sora's CSV files.\n"
+    "\n"
+    "A mask is full, causal, window:L[,R], prefix:N, blocks:N[,P], frames or spatial. In the\n"
+    "batch it may also be a list of rectangles [first query, query end, first key, key end].\n"
+    "A rectangle may end in \"causal\", or in the lowest and highest key - query (or null).\n"
+    "A LIST is repeated if there are more ranks than values.\n"
+    "\n"
+    "Keys of the model file (all optional; see seqctl(1) for the defaults):\n"
+    "  layers, heads, heads_kv, head_dim, element_bytes\n"
+    "  transient              true if K/V are released after each pass, as in PyTorch\n"
+    "  token_work             non-attention work per token, in query-key pairs\n"
+    "  flops or pair_seconds  speed of the fastest rank\n"
+    "  bandwidth, latency     of the network, in bytes per second and seconds\n"
+    "  switches               changes between spatial and temporal layers per forward pass\n"
+    "  masks                  layers with another mask: [{\"layers\":N, \"mask\":M}]\n"
+    "  links                  per link: [{\"nodes\":[A,B], \"bandwidth\":X, \"latency\":Y}]\n";

@@ -4,7 +4,7 @@
 
 #include "client/ctl/common/ctl.h"
 #include "client/ctl/common/error.h"
-#include "client/ctl/plan/plan_batch.h"
+#include "client/ctl/plan/plan_known.h"
 #include "daemon/plan/cost/cost.h"
 #include "daemon/plan/strategy.h"
 

@@ -2,7 +2,7 @@
 #include "client/ctl/plan/plan.h"
 
 #include "client/ctl/command.h"
-#include "client/ctl/plan/plan_batch.h"
+#include "client/ctl/plan/plan_model.h"
 #include "tests/bench/bench_plan_data.h"
 #include "tests/support/tmp.h"
 
@@ -33,6 +33,7 @@ static int set_up(void **state)
 
     assert_non_null(fixture);
     tmp_make(&fixture->tmp);
+    fixture->ctl.err = stderr;
     fixture->ctl.json = true;
     fixture->ctl.plan.batch =
         tmp_write(&fixture->tmp, fixture->batch, "batch.jsonl",
@@ -952,10 +953,10 @@ static void the_map_shows_every_rank(void **state)
 static void what_is_no_batch_is_refused_by_line(void **state)
 {
     static const char *const lines[] = {
-        "[]",
+        "[7]",
         "{\"tokens\":0}",
         "{\"tokens\":-1}",
-        "{\"tokens\":1e3}",
+        "{\"tokens\":1.5}",
         "{\"tokens\":5,\"mask\":\"diagonal\"}",
         "{\"tokens\":5,\"mask\":\"window:-1\"}",
         "{\"tokens\":5,\"mask\":7}",
@@ -1023,62 +1024,6 @@ static void text_beside_spatial_frames_is_sent_to_the_context(void **state)
     assert_int_equal(run(fixture), EX_OK);
 }
 
-/* Mistyped, it would count as left out. */
-static void an_unknown_key_is_refused_with_those_near_it(void **state)
-{
-    static const struct {
-        const char *text;
-        const char *key;
-        const char *expected; /* all of what is named */
-    } lines[] = {{"{\"tokens\":30,\"Mask\":\"causal\"}", "\"Mask\"", "expected \"mask\""},
-                 {"{\"token\":30}", "\"token\"", "expected \"tokens\""},
-                 {"{\"tokens\":30,\"colour\":1}", "\"colour\"",
-                  "expected \"tokens\", \"frames\", \"height\", \"width\", \"text\", \"mask\", "
-                  "\"context\""}},
-      models[] = {
-          {"{\"Layers\":8}", "\"Layers\"", "expected \"layers\""},
-          {"{\"head\":8}", "\"head\"", "expected \"heads\""},
-          {"{\"bandwith\":1e9}", "\"bandwith\"", "expected \"bandwidth\""},
-          {"{\"masks\":[{\"layer\":1,\"mask\":\"full\"}]}", "\"layer\"", "expected \"layers\""},
-          {"{\"bandwidth\":1e9,\"links\":[{\"nodes\":[0,1],\"rate\":1}]}", "\"rate\"",
-           "expected \"nodes\", \"bandwidth\", \"latency\""}};
-    struct fixture *fixture = *state;
-    char text[256], model[TMP_PATH_MAX];
-
-    for (size_t i = 0; i < sizeof(models) / sizeof(models[0]); i++) {
-        fixture->ctl.plan.model = tmp_write(&fixture->tmp, model, "model.json", models[i].text);
-        assert_int_equal(run(fixture), EX_DATAERR);
-        assert_non_null(strstr(fixture->error.cause, models[i].key));
-        assert_string_equal(strstr(fixture->error.cause, "expected"), models[i].expected);
-    }
-    fixture->ctl.plan.model = NULL;
-    for (size_t i = 0; i < sizeof(lines) / sizeof(lines[0]); i++) {
-        (void)snprintf(text, sizeof(text), "{\"tokens\":1}\n%s\n", lines[i].text);
-        (void)tmp_write(&fixture->tmp, fixture->batch, "batch.jsonl", text);
-        assert_int_equal(run(fixture), EX_DATAERR);
-        assert_non_null(strstr(fixture->error.message, "line 2 of"));
-        assert_non_null(strstr(fixture->error.cause, lines[i].key));
-        assert_string_equal(strstr(fixture->error.cause, "expected"), lines[i].expected);
-    }
-}
-
-static void a_line_that_is_no_sequence_is_told_what_would_be(void **state)
-{
-    static const struct {
-        const char *text;
-        const char *says;
-    } lines[] = {{"# length,documents", "such as {\"tokens\": 70000}"},
-                 {"[100, 200]", "such as {\"tokens\": 70000}"},
-                 {"{\"frames\": 33, \"height\": 32}", "without their \"height\" and \"width\""}};
-    struct fixture *fixture = *state;
-
-    for (size_t i = 0; i < sizeof(lines) / sizeof(lines[0]); i++) {
-        (void)tmp_write(&fixture->tmp, fixture->batch, "batch.jsonl", lines[i].text);
-        assert_int_equal(run(fixture), EX_DATAERR);
-        assert_non_null(strstr(fixture->error.cause, lines[i].says));
-    }
-}
-
 /* What is known with a model of this text; NULL: without one. */
 static void know(struct fixture *fixture, const char *text, struct plan_known *ret)
 {
@@ -1121,35 +1066,23 @@ static void the_manual_has_the_defaults_of_a_model(void **state)
     free(manual);
 }
 
-/* A refusal names all keys that a model may have; the help and the manual have each of them. */
 static void help_and_manual_have_every_key_of_a_model(void **state)
 {
-    struct fixture *fixture = *state;
-    const struct command_entry *entry = command_table;
     char *manual = tmp_read(SOURCE_FOLDER "/deploy/man/seqctl.1");
-    char model[TMP_PATH_MAX], key[32], item[64];
-    int keys = 0, length = 0;
+    char key[32], item[64];
 
+    (void)state;
     assert_non_null(manual);
-    while (strcmp(entry->name, "plan") != 0) {
-        entry++;
-    }
-    fixture->ctl.plan.model = tmp_write(&fixture->tmp, model, "model.json", "{\"colour\":1}");
-    assert_int_equal(run(fixture), EX_DATAERR);
-    const char *at = strstr(fixture->error.cause, "expected");
-    assert_non_null(at);
-    for (at = strchr(at, '"'); at; at = strchr(at + length, '"')) {
-        assert_int_equal(sscanf(at, "\"%31[^\"]\"%n", key, &length), 1);
-        if (!strstr(entry->detail, key)) {
+    for (int i = 0; i < PLAN_MODEL_KEYS; i++) {
+        assert_int_equal(sscanf(plan_model_keys[i].names, "%31s", key), 1);
+        if (!strstr(command_find("plan")->detail, key)) {
             fail_msg("seqctl plan --help says nothing of a model's \"%s\"", key);
         }
         (void)snprintf(item, sizeof(item), "\n.It Cm %s Ta ", key);
         if (!strstr(manual, item)) {
             fail_msg("seqctl(1) has no default of a model's \"%s\"", key);
         }
-        keys++;
     }
-    assert_int_equal(keys, 14);
     free(manual);
 }
 
@@ -1226,10 +1159,6 @@ int main(void)
                                         tear_down),
         cmocka_unit_test_setup_teardown(refusals_speak_of_what_was_typed, set_up, tear_down),
         cmocka_unit_test_setup_teardown(text_beside_spatial_frames_is_sent_to_the_context, set_up,
-                                        tear_down),
-        cmocka_unit_test_setup_teardown(a_line_that_is_no_sequence_is_told_what_would_be, set_up,
-                                        tear_down),
-        cmocka_unit_test_setup_teardown(an_unknown_key_is_refused_with_those_near_it, set_up,
                                         tear_down),
     };
 
