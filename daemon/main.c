@@ -9,6 +9,7 @@
 #include "daemon/net/zmq/endpoint.h"
 #include "daemon/runtime/loop.h"
 #include "daemon/runtime/watchdog.h"
+#include "daemon/setup.h"
 
 #include <errno.h>
 #include <fcntl.h>
@@ -26,15 +27,13 @@
 #include <zmq.h>
 
 #define STATUS_INTERVAL_MS 1000
-#define ZMQ_SOCKETS 65535  /* 1024 nodes with 16 stripes and 2 control sockets each take 36000 */
+#define ZMQ_SOCKETS 65535 /* 1024 nodes with 16 stripes and 2 control sockets each take 36000 */
+#define WHY_MAX 1280
 #define TERM_DEADLINE_S 10 /* for libzmq to let go of its last bytes */
 
-static const char *arg_config;
-static const char *arg_flags[CONFIG_KEYS_MAX];
-static uint32_t arg_flag_count;
-static const char *arg_genkey;
-static bool arg_check_config;
-static bool arg_dump_config;
+static struct setup_options arg_setup;
+static int arg_command;      /* the OPTION_ that replaces running the daemon, or 0 */
+static const char *arg_path; /* its argument */
 static int arg_exit_with_fd = -1;
 
 struct daemon {
@@ -56,13 +55,19 @@ static void print_help(FILE *out)
     fprintf(
         out,
         "usage: seqsyncd [OPTION]...\n"
+        "       seqsyncd --init-cluster DIR NAME[=HOST[:PORT]]...\n"
         "Node daemon for sequence-parallel training: plans shards, moves K/V, reduces gradients.\n"
         "\n"
         "  -c, --config FILE         read FILE instead of %s\n"
         "  -s, --set SECTION.KEY=V   set a key, overriding the files and the environment\n"
         "      --check-config        validate the configuration; exit with 0 if valid, else 78\n"
         "      --dump-config         print the effective value and the source of every key\n"
+        "      --init-cluster DIR    write DIR/NAME.node, with key and member list, for each node\n"
+        "      --install-node FILE   install a node file (- for standard input) on this node\n"
+        "      --force               let --install-node replace a different key\n"
+        "      --user NAME           install and check for user NAME instead of seqsync\n"
         "      --genkey FILE         write a new CURVE secret key to FILE; print the public key\n"
+        "      --pubkey FILE         print the public key of a key file or node file\n"
         "      --exit-with-fd FD     shut down when FD reaches end of file\n"
         "      --version             print the version\n"
         "  -h, --help                print this help\n"
@@ -71,7 +76,57 @@ static void print_help(FILE *out)
         config_file_default);
 }
 
-enum { OPTION_CHECK = 256, OPTION_DUMP, OPTION_GENKEY, OPTION_EXIT_FD, OPTION_VERSION };
+enum {
+    OPTION_CHECK = 256,
+    OPTION_DUMP,
+    OPTION_GENKEY,
+    OPTION_PUBKEY,
+    OPTION_INIT_CLUSTER,
+    OPTION_INSTALL_NODE,
+    OPTION_FORCE,
+    OPTION_USER,
+    OPTION_EXIT_FD,
+    OPTION_VERSION
+};
+
+static int usage_error(const char *what, const char *detail)
+{
+    setup_print(stderr, "error: %s%s", what, detail);
+    setup_print(stderr, "  try: seqsyncd --help");
+    return EX_USAGE;
+}
+
+/* Checks the combination of options and @operands. -1: go on; else the exit status. */
+static int check_argv(char **operands)
+{
+    uid_t uid = 0;
+    gid_t gid = 0;
+
+    if (arg_command == OPTION_INIT_CLUSTER &&
+        (*operands == NULL || strchr(arg_path, '=') != NULL)) {
+        return usage_error("--init-cluster needs a directory, then nodes such as ", "a=10.0.0.1");
+    }
+    if (arg_command != OPTION_INIT_CLUSTER && *operands != NULL) {
+        return usage_error("unexpected argument ", *operands);
+    }
+    if (arg_command != OPTION_INSTALL_NODE && arg_setup.force) {
+        return usage_error("--force needs ", "--install-node");
+    }
+    if (arg_command == OPTION_INSTALL_NODE && arg_setup.flag_count > 0) {
+        return usage_error("--install-node does not store --set; pass it to ", "--init-cluster");
+    }
+    if (arg_setup.user == NULL) {
+        return -1;
+    }
+    if (arg_command != OPTION_INSTALL_NODE && arg_command != OPTION_CHECK) {
+        return usage_error("--user needs ", "--install-node or --check-config");
+    }
+    if (!setup_find_user(&arg_setup, &uid, &gid)) {
+        return usage_error("there is no user ", arg_setup.user);
+    }
+    return geteuid() != 0 && geteuid() != uid ? usage_error("only root can act as ", arg_setup.user)
+                                              : -1;
+}
 
 /* -1: go on; else the exit status. */
 static int parse_argv(int argc, char **argv)
@@ -82,38 +137,50 @@ static int parse_argv(int argc, char **argv)
         {"check-config", no_argument, NULL, OPTION_CHECK},
         {"dump-config", no_argument, NULL, OPTION_DUMP},
         {"genkey", required_argument, NULL, OPTION_GENKEY},
+        {"pubkey", required_argument, NULL, OPTION_PUBKEY},
+        {"init-cluster", required_argument, NULL, OPTION_INIT_CLUSTER},
+        {"install-node", required_argument, NULL, OPTION_INSTALL_NODE},
+        {"force", no_argument, NULL, OPTION_FORCE},
+        {"user", required_argument, NULL, OPTION_USER},
         {"exit-with-fd", required_argument, NULL, OPTION_EXIT_FD},
         {"version", no_argument, NULL, OPTION_VERSION},
         {"help", no_argument, NULL, 'h'},
         {NULL, 0, NULL, 0}};
     for (;;) {
         char *end;
-        switch (getopt_long(argc, argv, "c:s:h", options, NULL)) {
+        const int option = getopt_long(argc, argv, "c:s:h", options, NULL);
+        switch (option) {
         case -1:
-            if (optind < argc) {
-                fprintf(stderr, "error: unexpected argument '%s'\n  try: seqsyncd --help\n",
-                        argv[optind]);
-                return EX_USAGE;
-            }
-            return -1;
+            return check_argv(argv + optind);
         case 'c':
-            arg_config = optarg;
+            arg_setup.config = optarg;
             break;
         case 's':
-            if (arg_flag_count == CONFIG_KEYS_MAX) {
+            if (arg_setup.flag_count == CONFIG_KEYS_MAX) {
                 fprintf(stderr, "error: too many --set\n");
                 return EX_USAGE;
             }
-            arg_flags[arg_flag_count++] = optarg;
+            arg_setup.flags[arg_setup.flag_count++] = optarg;
             break;
         case OPTION_CHECK:
-            arg_check_config = true;
+            arg_command = arg_command != 0 ? arg_command : option; /* any other command wins */
             break;
         case OPTION_DUMP:
-            arg_dump_config = true;
-            break;
         case OPTION_GENKEY:
-            arg_genkey = optarg;
+        case OPTION_PUBKEY:
+        case OPTION_INIT_CLUSTER:
+        case OPTION_INSTALL_NODE:
+            if (arg_command != 0 && arg_command != OPTION_CHECK && arg_command != option) {
+                return usage_error("give only one command", "");
+            }
+            arg_command = option;
+            arg_path = optarg;
+            break;
+        case OPTION_FORCE:
+            arg_setup.force = true;
+            break;
+        case OPTION_USER:
+            arg_setup.user = optarg;
             break;
         case OPTION_EXIT_FD:
             arg_exit_with_fd = (int)strtol(optarg, &end, 10);
@@ -135,56 +202,50 @@ static int parse_argv(int argc, char **argv)
     }
 }
 
-static int load_config(void)
-{
-    static struct config_problems problems;
-    struct config_host host;
-
-    config_host_of_machine(&host);
-    const struct config_request request = {
-        .file = arg_config, .flags = arg_flags, .flag_count = arg_flag_count, .host = &host};
-    if (config_load(&request, &config, &problems) < 0) {
-        fprintf(stderr, "error: the configuration has %u problem%s\n%s  try: seqsync.conf(5)\n",
-                problems.count, problems.count == 1 ? "" : "s", problems.text);
-        /* Who knows the users and groups of a network may be late at boot. */
-        return problems.absent == problems.count && !arg_check_config ? EX_TEMPFAIL : EX_CONFIG;
-    }
-    return -1;
-}
-
-static int check_config(void)
-{
-    char why[512];
-
-    if (driver_check(&config, why, sizeof(why)) < 0) {
-        fprintf(stderr,
-                "error: the daemon could not start with this configuration\n  %s\n"
-                "  try: seqsync.conf(5)\n",
-                why);
-        return EX_CONFIG;
-    }
-    if (arg_config == NULL && access(config_file_default, F_OK) != 0 && config.member_count == 1) {
-        printf("no configuration file; this node alone\n");
-    } else {
-        printf("%s: fine; %s, %u member%s, %s keys\n",
-               arg_config != NULL ? arg_config : config_file_default, config.node_name,
-               config.member_count, config.member_count == 1 ? "" : "s",
-               config.secret_key_file[0] != '\0' ? "with" : "without");
-    }
-    return EX_OK;
-}
-
 static int generate_key(void)
 {
     char public_key[CURVE_KEY_BYTES];
-    const int r = curve_generate(arg_genkey, public_key);
+    const int r = curve_generate(arg_path, public_key);
 
     if (r < 0) {
-        fprintf(stderr, "error: cannot write the key to %s: %s\n", arg_genkey, strerror(-r));
+        fprintf(stderr, "error: cannot write the key to %s: %s\n", arg_path, strerror(-r));
         return EX_CANTCREAT;
     }
     printf("%s\n", public_key);
     return EX_OK;
+}
+
+static int print_public_key(void)
+{
+    char secret[CURVE_KEY_BYTES];
+    char public_key[CURVE_KEY_BYTES];
+    char why[WHY_MAX] = "this libzmq has no CURVE";
+
+    if (curve_read_secret(arg_path, /* private_only= */ false, secret, why, sizeof(why)) < 0 ||
+        zmq_curve_public(public_key, secret) != 0) {
+        setup_print(stderr, "error: %s", why);
+        return EX_NOINPUT;
+    }
+    printf("%s\n", public_key);
+    return EX_OK;
+}
+
+static int run_command(char **operands)
+{
+    switch (arg_command) {
+    case OPTION_GENKEY:
+        return generate_key();
+    case OPTION_PUBKEY:
+        return print_public_key();
+    case OPTION_INIT_CLUSTER:
+        return setup_init_cluster(&arg_setup, arg_path, operands, &config);
+    case OPTION_INSTALL_NODE:
+        return setup_install_node(&arg_setup, arg_path, &config);
+    case OPTION_DUMP:
+        return setup_dump_config(&arg_setup, &config);
+    default:
+        return setup_check_config(&arg_setup, &config);
+    }
 }
 
 /* ---- run ---- */
@@ -258,7 +319,9 @@ static void daemon_on_status(uv_timer_t *timer)
 
 static int start_fail_try(const char *what, const char *why, const char *hint, int status)
 {
-    fprintf(stderr, "error: seqsyncd cannot start: %s\n  %s\n  try: %s\n", what, why, hint);
+    setup_print(stderr, "error: seqsyncd cannot start: %s", what);
+    setup_print(stderr, "  %s", why);
+    setup_print(stderr, "  try: %s", hint);
     fflush(stderr);
     /* Threads and half-open sockets are in unknown states; the kernel cleans up better than we
      * could. */
@@ -343,7 +406,7 @@ static void keep_freed_memory(void)
 
 static void daemon_open(struct daemon *daemon)
 {
-    char why[512];
+    char why[WHY_MAX];
     int listen_fd = -1;
     int r = uv_loop_init(&daemon->loop);
 
@@ -451,19 +514,12 @@ int main(int argc, char **argv)
     if (status >= 0) {
         return status;
     }
-    if (arg_genkey != NULL) {
-        return generate_key();
+    if (arg_command != 0) {
+        return run_command(argv + optind);
     }
-    status = load_config();
-    if (status >= 0) {
+    status = setup_load_config(&arg_setup, &config);
+    if (status != EX_OK) {
         return status;
-    }
-    if (arg_dump_config) {
-        config_dump(&config, stdout);
-        return EX_OK;
-    }
-    if (arg_check_config) {
-        return check_config();
     }
     umask(0077);
     raise_descriptor_limit();

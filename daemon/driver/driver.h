@@ -10,6 +10,7 @@
 #define SEQSYNC_IO_DRIVER_H
 
 #include "daemon/host/config.h"
+#include "daemon/net/zmq/endpoint.h"
 #include "daemon/runtime/lanes.h"
 
 #include <stdbool.h>
@@ -26,12 +27,18 @@ struct driver_health {
     uint32_t peers;
 };
 
+/* Checks the secret key against the member list. Negative errno with the reason in @ret_text. */
+int driver_check_keys(const struct config *config, char *ret_text, size_t size);
+
+enum { DRIVER_FOREIGN_ADDRESS = 1 };
+
 /*
- * Whether driver_new() can do with @config, as far as that can be told without opening anything:
- * keys, and the endpoints of this node. Looks names up, which may block. Negative errno with the
- * reason in @ret_text[size].
+ * Checks this node's endpoints, and returns the control addresses to listen on; a node without
+ * peers has none. Looks names up, which may block. Returns 0, DRIVER_FOREIGN_ADDRESS if this
+ * machine has none of the addresses, or a negative errno; the reason is in @ret_text[size].
  */
-int driver_check(const struct config *config, char *ret_text, size_t size);
+int driver_check_endpoints(const struct config *config, struct endpoint_list *ret_listen,
+                           char *ret_text, size_t size);
 
 /*
  * Checks the same, then opens lanes, bulk, ports; after success workers and peers are served as the

@@ -1,13 +1,15 @@
 /* What can be told of a configuration before any socket is opened. */
 #include "daemon/base/err.h"
 #include "daemon/driver/driver.h"
+#include "daemon/host/config_value.h"
 #include "daemon/net/zmq/curve.h"
 #include "daemon/net/zmq/endpoint.h"
 
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 
-static int check_keys(const struct config *config, char *ret_text, size_t size)
+int driver_check_keys(const struct config *config, char *ret_text, size_t size)
 {
     const char *names[SEQSYNC_NODES_MAX];
     const char *keys[SEQSYNC_NODES_MAX];
@@ -47,11 +49,13 @@ static int check_reach(const struct config *config, const char *address, char *r
         }
         const int r = endpoint_resolve(other->endpoint, elsewhere, &local, &why);
         if (r < 0 || !local) {
-            snprintf(ret_text, size,
-                     "endpoint %.100s of this node, %s, is %.100s, which only this machine can "
-                     "reach, and %s %s: write the node's address into [peers], or mend /etc/hosts",
-                     own->endpoint, own->name, address, other->name,
-                     r < 0 ? "cannot be looked up" : "is elsewhere");
+            snprintf(
+                ret_text, size,
+                "endpoint %.100s of this node, %s, is %.100s, which only this machine can "
+                "reach, and %s %s; try: write the node's address into [peers], correct /etc/hosts, "
+                "or set [peers] listen",
+                own->endpoint, own->name, address, other->name,
+                r < 0 ? "cannot be looked up" : "is elsewhere");
             /* What names stand for may change. */
             return err_origin(r < 0 || endpoint_has_name(own->endpoint) ? -EADDRNOTAVAIL : -EINVAL);
         }
@@ -59,30 +63,76 @@ static int check_reach(const struct config *config, const char *address, char *r
     return 0;
 }
 
-static int check_peers(const struct config *config, char *ret_text, size_t size)
+/* Keeps the addresses that this machine has, or only the loopback ones among them. */
+static void keep_addresses(struct endpoint_list *list, bool local_only)
 {
-    const struct config_member *own = &config->members[config->node];
-    const char *const endpoints[] = {own->endpoint, own->bulk_endpoint};
-    const bool have_keys = config->secret_key_file[0] != '\0';
-    char address[ENDPOINT_MAX];
-    const char *why = "";
-    bool local = false;
-    int r = 0;
+    unsigned kept = 0;
 
-    if (config->member_count == 1) {
-        return 0; /* alone: it opens no sockets for peers */
-    }
-    for (size_t i = 0; i < sizeof(endpoints) / sizeof(endpoints[0]); i++) {
-        r = endpoint_check_bind(endpoints[i], have_keys, config->allow_plaintext, address, &why);
-        if (r < 0) {
-            snprintf(ret_text, size, "endpoint %.100s of this node, %s, %s", endpoints[i],
-                     own->name, why);
-            return err_trace(r);
+    for (unsigned i = 0; i < list->count; i++) {
+        const struct endpoint_address address = list->addresses[i];
+        if ((address.local || !local_only) && endpoint_is_ours(address.text)) {
+            list->addresses[kept++] = address;
         }
     }
-    r = endpoint_resolve(own->endpoint, address, &local, &why);
-    if (r == 0 && local && strncmp(address, "tcp://", 6) == 0) {
-        r = check_reach(config, address, ret_text, size);
+    list->count = kept;
+}
+
+static bool is_loopback_only(const struct endpoint_list *list)
+{
+    for (unsigned i = 0; i < list->count; i++) {
+        if (!list->addresses[i].local) {
+            return false;
+        }
+    }
+    return strncmp(list->addresses[0].text, "tcp://", 6) == 0;
+}
+
+/* The endpoint that [peers] listen = @listen stands for. */
+static void listen_endpoint(const char *listen, const char *own, char ret[CONFIG_TEXT_MAX])
+{
+    (void)config_value_listen(listen, (uint32_t)strtoul(strrchr(own, ':') + 1, NULL, 10), ret);
+}
+
+static int check_peers(const struct config *config, struct endpoint_list *list, char *ret_text,
+                       size_t size)
+{
+    const struct config_member *own = &config->members[config->node];
+    const bool have_keys = config->secret_key_file[0] != '\0';
+    const bool have_listen = config->listen[0] != '\0';
+    char endpoint[CONFIG_TEXT_MAX];
+    char first[ENDPOINT_MAX];
+    const char *why = "";
+
+    memcpy(endpoint, own->endpoint, sizeof(endpoint));
+    if (have_listen) {
+        listen_endpoint(config->listen, own->endpoint, endpoint);
+    }
+    int r = endpoint_resolve_all(endpoint, list, &why);
+    r = r < 0 ? r
+              : endpoint_check_bind(list->addresses[0].text, have_keys, config->allow_plaintext,
+                                    first, &why);
+    if (r < 0) {
+        snprintf(ret_text, size, "endpoint %.100s of this node, %s, %s", endpoint, own->name, why);
+        return err_trace(r);
+    }
+    keep_addresses(list, !have_keys && !config->allow_plaintext);
+    if (list->count == 0) {
+        snprintf(
+            ret_text, size,
+            "this machine does not have the address %.100s of %s; try: check [node] name and the "
+            "member list; behind NAT or in a container, set [peers] listen = *",
+            first, own->name);
+        return DRIVER_FOREIGN_ADDRESS;
+    }
+    if (have_listen || !is_loopback_only(list)) {
+        return 0;
+    }
+    r = check_reach(config, list->addresses[0].text, ret_text, size);
+    /* Other machines resolve our host name to an address that we cannot learn from them. */
+    if (r < 0 && have_keys && endpoint_has_name(endpoint) &&
+        strncasecmp(endpoint, "tcp://localhost", strlen("tcp://localhost")) != 0) {
+        listen_endpoint("*", own->endpoint, endpoint);
+        r = endpoint_resolve_all(endpoint, list, &why);
     }
     return err_trace(r);
 }
@@ -95,7 +145,9 @@ static int check_admin(const struct config *config, char *ret_text, size_t size)
     int r = endpoint_resolve(config->admin_endpoint, address, &local, &why);
 
     if (r == 0 && !local) {
-        why = "can be reached from other machines, which the admin socket must not";
+        why = "can be reached from other machines, which the admin socket must not; try: use an "
+              "ipc:// "
+              "path or 127.0.0.1";
         r = -EPERM;
     }
     if (r < 0) {
@@ -104,15 +156,14 @@ static int check_admin(const struct config *config, char *ret_text, size_t size)
     return err_trace(r);
 }
 
-int driver_check(const struct config *config, char *ret_text, size_t size)
+int driver_check_endpoints(const struct config *config, struct endpoint_list *ret_listen,
+                           char *ret_text, size_t size)
 {
-    int r = check_keys(config, ret_text, size);
+    int r = check_admin(config, ret_text, size);
 
-    if (r == 0) {
-        r = check_peers(config, ret_text, size);
+    ret_listen->count = 0;
+    if (r == 0 && config->member_count > 1) {
+        r = check_peers(config, ret_listen, ret_text, size);
     }
-    if (r == 0) {
-        r = check_admin(config, ret_text, size);
-    }
-    return err_trace(r);
+    return r < 0 ? err_trace(r) : r;
 }

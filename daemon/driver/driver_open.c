@@ -49,26 +49,23 @@ static int driver_open_engine(struct driver *driver)
 
 /*
  * A name may stand for several addresses, in another order whenever it is looked up. Others look
- * for bulk data at the address where they reach the control socket, so all sockets listen on one.
+ * for bulk data at the address where they reach the control socket, so all sockets use one lookup.
  */
 static int driver_find_self(struct driver *driver, char *ret_text, size_t size)
 {
-    const char *known = driver->endpoints[driver->node], *why = "is too long";
-    bool local = false;
+    int r = driver_check_endpoints(driver->config, &driver->listen, ret_text, size);
 
+    if (r != 0) {
+        return err_trace(r == DRIVER_FOREIGN_ADDRESS ? -EADDRNOTAVAIL : r);
+    }
     if (driver->node_count == 1) {
         return 0; /* alone: it has none */
     }
-    int r = endpoint_resolve(known, driver->endpoint, &local, &why);
-    if (r == 0 && !config_value_endpoint(driver->endpoint, driver->bulk_endpoint)) {
-        r = err_origin(-EINVAL);
+    for (unsigned i = 0; i < driver->listen.count; i++) {
+        log_msg(LOG_LEVEL_INFO, "listening for peers on %s", driver->listen.addresses[i].text);
     }
-    if (r < 0) {
-        snprintf(ret_text, size, "endpoint %.100s of this node, %s, %s", known,
-                 driver->names[driver->node], why);
-        return err_trace(r);
-    }
-    driver->endpoints[driver->node] = driver->endpoint;
+    (void)config_value_endpoint(driver->listen.addresses[0].text, driver->bulk_endpoint);
+    driver->endpoints[driver->node] = driver->listen.addresses[0].text;
     driver->bulk_endpoints[driver->node] = driver->bulk_endpoint;
     return 0;
 }
@@ -77,7 +74,7 @@ static int driver_open_curve(struct driver *driver, void *zmq, char *ret_text, s
 {
     const struct config *config = driver->config;
     if (driver->node_count == 1) {
-        return 0; /* alone: as driver_check() has it */
+        return 0; /* alone: as driver_check_keys() has it */
     }
     for (uint32_t i = 0; i < driver->node_count; i++) {
         driver->public_keys[i] = config->members[i].public_key;
@@ -102,6 +99,7 @@ static int driver_open_bulk(struct driver *driver, void *zmq, char *ret_text, si
                                      .incarnation = driver->incarnation,
                                      .names = driver->names,
                                      .endpoints = driver->bulk_endpoints,
+                                     .listen = &driver->listen,
                                      .stripes = (uint32_t)driver->config->bulk_stripes,
                                      .ops = driver_bulk_ops,
                                      .ctx = driver};
@@ -114,21 +112,22 @@ static int driver_open_bulk(struct driver *driver, void *zmq, char *ret_text, si
 static int driver_open_peers(struct driver *driver, void *zmq, char *ret_text, size_t size)
 {
     const struct config *config = driver->config;
-    const struct peer_port_config peers = {.loop = driver->loop,
-                                           .zmq = zmq,
-                                           .curve = driver->curve,
-                                           .allow_plaintext = config->allow_plaintext,
-                                           .node = driver->node,
-                                           .node_count = driver->node_count,
-                                           .names = driver->names,
-                                           .endpoints = driver->endpoints,
-                                           .bulk_endpoint = driver->bulk_endpoints[driver->node],
-                                           .incarnation = driver->incarnation,
-                                           .cluster_digest = driver->cluster_digest,
-                                           .handshake_ms =
-                                               (uint32_t)(config->handshake_ns / LOOP_NS_PER_MS),
-                                           .ops = driver_peer_ops,
-                                           .ctx = driver};
+    const struct peer_port_config peers = {
+        .loop = driver->loop,
+        .zmq = zmq,
+        .curve = driver->curve,
+        .allow_plaintext = config->allow_plaintext,
+        .node = driver->node,
+        .node_count = driver->node_count,
+        .names = driver->names,
+        .endpoints = driver->endpoints,
+        .bulk_endpoint = config->members[driver->node].bulk_endpoint,
+        .listen = &driver->listen,
+        .incarnation = driver->incarnation,
+        .cluster_digest = driver->cluster_digest,
+        .handshake_ms = (uint32_t)(config->handshake_ns / LOOP_NS_PER_MS),
+        .ops = driver_peer_ops,
+        .ctx = driver};
     return err_trace(peer_port_open(&peers, &driver->peer_port, ret_text, size));
 }
 
@@ -190,7 +189,7 @@ int driver_new(uv_loop_t *loop, void *zmq, const struct config *config, int list
                struct driver **ret, char *ret_text, size_t text_size)
 {
     struct driver *driver;
-    int r = driver_check(config, ret_text, text_size);
+    int r = driver_check_keys(config, ret_text, text_size);
 
     if (r < 0) {
         return err_trace(r);

@@ -91,9 +91,9 @@ struct driver {
     uint32_t node;
     uint32_t node_count;
     const char *names[SEQSYNC_NODES_MAX];
-    const char *endpoints[SEQSYNC_NODES_MAX]; /* of this node: the two below */
+    const char *endpoints[SEQSYNC_NODES_MAX]; /* of this node: the first of listen */
     const char *bulk_endpoints[SEQSYNC_NODES_MAX];
-    char endpoint[CONFIG_TEXT_MAX]; /* with a number for the name */
+    struct endpoint_list listen;
     char bulk_endpoint[CONFIG_TEXT_MAX];
     uint64_t cluster_digest; /* of the members as they are configured */
     const char *public_keys[SEQSYNC_NODES_MAX];

@@ -1,6 +1,7 @@
 #include "daemon/host/config.h"
 
 #include "daemon/base/err.h"
+#include "daemon/host/config_file.h"
 #include "daemon/host/config_key.h"
 #include "daemon/host/config_parse.h"
 #include "daemon/host/config_value.h"
@@ -9,11 +10,9 @@
 
 #include <ctype.h>
 #include <dirent.h>
-#include <fcntl.h>
 #include <sched.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/stat.h>
 #include <unistd.h>
 
 #define SECOND 1000000000ull
@@ -103,58 +102,19 @@ void config_init(struct config *config, const struct config_host *host)
 
 /* ---- files ---- */
 
-/* The whole of a file, the caller's to free; NULL and errno. */
-static char *read_file(const char *path, size_t *ret_length)
-{
-    struct stat status;
-    int fd = open(path, O_RDONLY | O_CLOEXEC);
-    if (fd < 0) {
-        return NULL;
-    }
-    char *bytes = NULL;
-    size_t used = 0;
-    if (fstat(fd, &status) == 0 && S_ISREG(status.st_mode) &&
-        status.st_size <= CONFIG_FILE_BYTES_MAX) {
-        bytes = malloc(CONFIG_FILE_BYTES_MAX);
-        errno = ENOMEM;
-    } else {
-        errno = EFBIG;
-    }
-    while (bytes != NULL && used < CONFIG_FILE_BYTES_MAX) {
-        ssize_t n = read(fd, bytes + used, CONFIG_FILE_BYTES_MAX - used);
-        if (n < 0) {
-            int e = errno;
-            free(bytes);
-            close(fd);
-            errno = e;
-            return NULL;
-        }
-        if (n == 0) {
-            break;
-        }
-        used += (size_t)n;
-    }
-    int e = errno;
-    close(fd);
-    errno = e;
-    *ret_length = used;
-    return bytes;
-}
-
 static void load_file(struct config *config, const char *path, enum config_source source,
                       bool may_be_missing, struct config_problems *problems)
 {
-    size_t length = 0;
-    char *bytes = read_file(path, &length);
-    if (bytes == NULL) {
-        if (!(may_be_missing && errno == ENOENT)) {
-            config_complain(problems, "%s: cannot be read: %s", path,
-                            errno == EFBIG ? "it is no file of at most 1 MiB" : strerror(errno));
-        }
-        return;
+    struct config_file file;
+    int r = config_file_read(&file, path, /* secret= */ false);
+
+    r = r < 0 ? r : config_file_decode(&file);
+    if (r == 0) {
+        config_parse(config, file.text.bytes, file.text.size, path, source, problems);
+    } else if (!(may_be_missing && r == -ENOENT)) {
+        config_complain(problems, "%s: cannot be read: %s", path, file.why);
     }
-    config_parse(config, bytes, length, path, source, problems);
-    free(bytes);
+    free(file.text.bytes);
 }
 
 static int is_drop_in(const struct dirent *entry)
@@ -177,7 +137,9 @@ static void load_drop_ins(struct config *config, const char *file, struct config
     snprintf(dir, sizeof(dir), "%.250s.d", file);
     int count = scandir(dir, &entries, is_drop_in, compare_entries);
     if (count < 0 && errno != ENOENT) {
-        config_complain(problems, "%s: cannot be read: %s", dir, strerror(errno));
+        char why[CONFIG_FILE_WHY_MAX];
+        config_file_explain(dir, errno, /* secret= */ false, why);
+        config_complain(problems, "%s: cannot be read: %s", dir, why);
     }
     for (int i = 0; i < count; i++) {
         char path[2 * CONFIG_TEXT_MAX + 2];
@@ -192,7 +154,7 @@ static void load_drop_ins(struct config *config, const char *file, struct config
 
 /* Lists stand in one value, divided by ";". What stands between two of them, or behind the last,
  * may be nothing; a value without any entry is the empty list. */
-static void set_entries(struct config *config, int key, const char *value,
+void config_set_entries(struct config *config, int key, const char *value,
                         const struct config_origin *origin, struct config_problems *problems)
 {
     char entry[CONFIG_VALUE_MAX];
@@ -224,19 +186,15 @@ static void load_environment(struct config *config, const struct config_host *ho
 {
     for (size_t i = 0; i < config_key_count; i++) {
         struct config_origin origin = {.source = CONFIG_ENVIRONMENT};
-        snprintf(origin.file, sizeof(origin.file), "SEQSYNC_%s_%s", config_keys[i].section,
-                 config_keys[i].name);
-        for (char *c = origin.file; *c != '\0'; c++) {
-            *c = *c == '-' ? '_' : (char)toupper((unsigned char)*c);
-        }
+        config_key_variable(&config_keys[i], origin.file);
         const char *value = host_get(host, origin.file);
         if (value != NULL) {
-            set_entries(config, (int)i, value, &origin, problems);
+            config_set_entries(config, (int)i, value, &origin, problems);
         }
     }
 }
 
-static void load_flag(struct config *config, const char *flag, struct config_problems *problems)
+void config_load_flag(struct config *config, const char *flag, struct config_problems *problems)
 {
     char section[64];
     char name[64];
@@ -259,7 +217,7 @@ static void load_flag(struct config *config, const char *flag, struct config_pro
     }
     struct config_origin origin = {.source = CONFIG_FLAG};
     snprintf(origin.file, sizeof(origin.file), "--set %s.%s", section, name);
-    set_entries(config, key, equals + 1, &origin, problems);
+    config_set_entries(config, key, equals + 1, &origin, problems);
 }
 
 int config_load(const struct config_request *request, struct config *ret,
@@ -270,9 +228,13 @@ int config_load(const struct config_request *request, struct config *ret,
     config_init(ret, request->host);
     load_file(ret, file, CONFIG_FILE, /* may_be_missing= */ request->file == NULL, problems);
     load_drop_ins(ret, file, problems);
+    if (request->environment_file != NULL) {
+        config_load_environment_file(ret, CONFIG_ENVIRONMENT_FILE, request->environment_file,
+                                     problems);
+    }
     load_environment(ret, request->host, problems);
     for (uint32_t i = 0; i < request->flag_count; i++) {
-        load_flag(ret, request->flags[i], problems);
+        config_load_flag(ret, request->flags[i], problems);
     }
     /* Cross-checks over values of which some are wrong would only blur what is wrong. */
     if (problems->count == 0) {
@@ -336,7 +298,7 @@ void config_dump(const struct config *config, FILE *out)
         bool alone = key->kind == CONFIG_KIND_MEMBER && config->members[0].endpoint[0] == '\0';
         for (uint32_t j = 0; j < count && !alone; j++) {
             config_key_format(config, key, j, value);
-            fprintf(out, "%s =%s%s\n", key->name, value[0] != '\0' ? " " : "", value);
+            config_write(key, value, out);
         }
         if (count == 0 || alone) {
             fprintf(out, "%s =\n", key->name);

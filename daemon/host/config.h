@@ -7,11 +7,12 @@
  * stronger source replaces the list of a weaker one. Unknown sections and keys, malformed values,
  * and values out of range are problems, each with file and line.
  *
- * Values: sizes "8GiB" (B, KiB, MiB, GiB, TiB) or, where it says so, "80%"; durations "500ms" (ns,
- * us, ms, s, min, h); booleans yes, no. "#" or ";" begins a comment at the start of a line.
+ * seqsync.conf(5) describes comments, quotes and the spelling of values.
  */
 #ifndef SEQSYNC_HOST_CONFIG_H
 #define SEQSYNC_HOST_CONFIG_H
+
+#include "proto/text_file.h"
 
 #include <seqsync/types.h>
 #include <stdbool.h>
@@ -26,6 +27,8 @@
 
 /* SYSCONFDIR/seqsync/seqsync.conf, the file that the systemd unit reads. */
 extern const char config_file_default[];
+
+#define CONFIG_ENVIRONMENT_FILE "/etc/default/seqsync" /* the unit's EnvironmentFile */
 
 struct config_member {
     char name[SEQSYNC_NAME_MAX + 1];
@@ -58,7 +61,8 @@ struct config {
     /* [peers]; without any there is one member: this node, without endpoints */
     struct config_member members[SEQSYNC_NODES_MAX];
     uint32_t member_count;
-    uint32_t node; /* this node's index in members */
+    uint32_t node;                /* this node's index in members */
+    char listen[CONFIG_TEXT_MAX]; /* HOST or HOST:PORT; "" = the endpoint of this member */
     uint64_t bulk_stripes;
     uint64_t io_threads;   /* of libzmq */
     uint64_t direct_nodes; /* a job on more sums its buckets in teams */
@@ -124,6 +128,7 @@ struct config_request {
     const char *const *flags; /* "section.key=value" */
     uint32_t flag_count;
     const struct config_host *host;
+    const struct text_file *environment_file; /* bytes of CONFIG_ENVIRONMENT_FILE, or NULL */
 };
 
 /*
@@ -146,6 +151,9 @@ void config_init(struct config *config, const struct config_host *host);
  */
 void config_parse(struct config *config, const char *bytes, size_t length, const char *file,
                   enum config_source source, struct config_problems *problems);
+
+/* Cross-checks the member list, which is the part of config_finish() that holds on any machine. */
+void config_finish_peers(struct config *config, struct config_problems *problems);
 
 /* Derives and cross-checks after all sources are in. */
 void config_finish(struct config *config, const struct config_host *host,

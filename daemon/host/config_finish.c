@@ -8,6 +8,7 @@
 #include <pwd.h>
 #include <stdlib.h>
 #include <string.h>
+#include <unistd.h>
 
 #define LOOKUP_BYTES (64 * 1024)
 #define LOOKUP_BYTES_MAX (64 * 1024 * 1024) /* a group's entry names all its members */
@@ -83,7 +84,22 @@ static void complain_absent(struct config_problems *problems, const char *key, c
                             const char *name)
 {
     problems->absent++;
-    config_complain(problems, "[security] %s: there is no %s %s", key, kind, name);
+    config_complain(problems, "[security] %s: there is no %s %s: create it, or correct the name",
+                    key, kind, name);
+}
+
+/* Whether there is a group. "-NAME" counts only if it exists and we may give it our sockets. */
+static bool finish_group(const char *key, const char *name, gid_t *ret,
+                         struct config_problems *problems)
+{
+    if (name[0] == '-') {
+        return lookup_group(name + 1, ret) &&
+               (geteuid() == 0 || getegid() == *ret || group_member(*ret));
+    }
+    if (name[0] != '\0' && !lookup_group(name, ret)) {
+        complain_absent(problems, key, "group", name);
+    }
+    return name[0] != '\0';
 }
 
 static void finish_users(struct config *config, struct config_problems *problems)
@@ -93,15 +109,10 @@ static void finish_users(struct config *config, struct config_problems *problems
             complain_absent(problems, "worker-user", "user", config->worker_user_names[i]);
         }
     }
-    config->has_worker_group = config->worker_group_name[0] != '\0';
-    if (config->has_worker_group &&
-        !lookup_group(config->worker_group_name, &config->worker_group)) {
-        complain_absent(problems, "worker-group", "group", config->worker_group_name);
-    }
-    config->has_admin_group = config->admin_group_name[0] != '\0';
-    if (config->has_admin_group && !lookup_group(config->admin_group_name, &config->admin_group)) {
-        complain_absent(problems, "admin-group", "group", config->admin_group_name);
-    }
+    config->has_worker_group =
+        finish_group("worker-group", config->worker_group_name, &config->worker_group, problems);
+    config->has_admin_group =
+        finish_group("admin-group", config->admin_group_name, &config->admin_group, problems);
 }
 
 /* Over TCP, whoever is on this machine may ask: a group would only seem to keep others out. */
@@ -122,11 +133,9 @@ static void check_admin_group(const struct config *config, struct config_problem
 static uint64_t resolve_size(const char *text, uint64_t whole)
 {
     uint64_t bytes = 0;
-    uint32_t percent;
-    if (config_value_percent(text, &percent)) {
-        return whole / 100 * percent + whole % 100 * percent / 100;
+    if (!config_value_percent(text, whole, &bytes)) {
+        (void)config_value_size(text, &bytes);
     }
-    (void)config_value_size(text, &bytes);
     return bytes;
 }
 
@@ -137,11 +146,13 @@ static void finish_arena(struct config *config, const struct config_host *host,
     config->arena_user_limit_bytes =
         resolve_size(config->arena_user_limit_text, config->arena_limit_bytes);
     if (config->arena_limit_bytes > host->memory_bytes) {
-        config_complain(problems, "[arena] limit = %s: this machine has %llu MiB of memory",
+        config_complain(problems,
+                        "[arena] limit = %s: this machine has %llu MiB of memory: lower the limit",
                         config->arena_limit_text, (unsigned long long)(host->memory_bytes >> 20));
     }
     if (config->arena_user_limit_bytes > config->arena_limit_bytes) {
-        config_complain(problems, "[arena] per-user-limit = %s: it is larger than limit = %s",
+        config_complain(problems,
+                        "[arena] per-user-limit = %s: it is larger than limit = %s: lower it",
                         config->arena_user_limit_text, config->arena_limit_text);
     }
 }
@@ -177,13 +188,18 @@ static void check_member(const struct config *config, uint32_t i, struct config_
     for (uint32_t j = 0; j < config->member_count; j++) {
         const struct config_member *b = &config->members[j];
         if (j < i && strcmp(a->name, b->name) == 0) {
-            config_complain(problems, "[peers] member: %s is there twice", a->name);
+            config_complain(problems, "[peers] member: %s is there twice: remove or rename one",
+                            a->name);
         } else if (j < i && strcmp(a->endpoint, b->endpoint) == 0) {
-            config_complain(problems, "[peers] member: %s and %s have the same endpoint %s",
-                            b->name, a->name, a->endpoint);
+            config_complain(
+                problems,
+                "[peers] member: %s and %s have the same endpoint %s: change a host or a port",
+                b->name, a->name, a->endpoint);
         } else if (j < i && a->public_key[0] != '\0' && strcmp(a->public_key, b->public_key) == 0) {
-            config_complain(problems, "[peers] member: %s and %s have the same public key %s",
-                            b->name, a->name, a->public_key);
+            config_complain(
+                problems,
+                "[peers] member: %s and %s have the same public key %s: give each node its own",
+                b->name, a->name, a->public_key);
         }
         for (uint32_t s = 0; s < config->bulk_stripes; s++) {
             check_stripe(config, a, b, s, problems);
@@ -191,7 +207,24 @@ static void check_member(const struct config *config, uint32_t i, struct config_
     }
 }
 
-static void finish_peers(struct config *config, struct config_problems *problems)
+static void check_listen(const struct config *config, struct config_problems *problems)
+{
+    const char *own = config->members[config->node].endpoint;
+    char endpoint[CONFIG_TEXT_MAX];
+    char last[CONFIG_TEXT_MAX];
+
+    if (strncmp(own, "tcp://", 6) != 0) {
+        config_complain(problems, "[peers] listen: it needs a tcp:// member, not %s: remove it",
+                        own);
+    } else if (!config_value_listen(config->listen, 1, endpoint) ||
+               !config_value_stripe(endpoint, (uint32_t)config->bulk_stripes, last, sizeof(last))) {
+        config_complain(problems,
+                        "[peers] listen = %s: %u data ports must follow it: choose a lower port",
+                        config->listen, (unsigned)config->bulk_stripes);
+    }
+}
+
+void config_finish_peers(struct config *config, struct config_problems *problems)
 {
     bool have_keys = config->secret_key_file[0] != '\0';
     bool found = false;
@@ -211,13 +244,14 @@ static void finish_peers(struct config *config, struct config_problems *problems
         }
         if (have_keys && member->public_key[0] == '\0') {
             config_complain(problems,
-                            "[peers] member: %s has no public key, and secret-key-file is set",
+                            "[peers] member: %s has no public key, and secret-key-file is set: "
+                            "append what seqsyncd --pubkey FILE prints on that node",
                             member->name);
         }
         if (!have_keys && member->public_key[0] != '\0') {
             config_complain(problems,
                             "[peers] member: %s has a public key, but [security] secret-key-file "
-                            "is not set",
+                            "is not set: set it to this node's key file",
                             member->name);
         }
     }
@@ -226,6 +260,8 @@ static void finish_peers(struct config *config, struct config_problems *problems
                         "[peers] member: this node, %s, is not among the members: add it, or set "
                         "[node] name",
                         config->node_name);
+    } else if (config->listen[0] != '\0') {
+        check_listen(config, problems);
     }
 }
 
@@ -236,7 +272,7 @@ void config_finish(struct config *config, const struct config_host *host,
     finish_users(config, problems);
     check_admin_group(config, problems);
     finish_arena(config, host, problems);
-    finish_peers(config, problems);
+    config_finish_peers(config, problems);
     if (config->ping_ns * 4 > config->peer_silence_ns) {
         config_complain(problems,
                         "[timeouts] peer-silence: it must be at least four times ping, or one "

@@ -5,6 +5,7 @@
 #include "proto/wire.h"
 
 #include <assert.h>
+#include <ctype.h>
 #include <inttypes.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -23,6 +24,7 @@ const struct config_key config_keys[] = {
     {"node", "worker-socket", CONFIG_KIND_PATH, true, AT(worker_socket), 0, 0},
     {"node", "admin-endpoint", CONFIG_KIND_ENDPOINT, true, AT(admin_endpoint), 0, 0},
     {"peers", "member", CONFIG_KIND_MEMBER, true, 0, 0, 0},
+    {"peers", "listen", CONFIG_KIND_LISTEN, true, AT(listen), 0, 0},
     {"arena", "limit", CONFIG_KIND_SIZE, false, AT(arena_limit_text), 0, 0},
     {"arena", "per-user-limit", CONFIG_KIND_SIZE, false, AT(arena_user_limit_text), 0, 0},
     {"security", "secret-key-file", CONFIG_KIND_PATH, true, AT(secret_key_file), 0, 0},
@@ -59,11 +61,31 @@ bool config_key_is_list(const struct config_key *key)
     return key->kind == CONFIG_KIND_MEMBER || key->kind == CONFIG_KIND_USER;
 }
 
+void config_key_variable(const struct config_key *key, char ret[CONFIG_TEXT_MAX])
+{
+    snprintf(ret, CONFIG_TEXT_MAX, "SEQSYNC_%s_%s", key->section, key->name);
+    for (char *c = ret; *c != '\0'; c++) {
+        *c = *c == '-' ? '_' : (char)toupper((unsigned char)*c);
+    }
+}
+
+int config_key_of_variable(const char *name, size_t length)
+{
+    for (size_t i = 0; i < config_key_count; i++) {
+        char variable[CONFIG_TEXT_MAX];
+        config_key_variable(&config_keys[i], variable);
+        if (strlen(variable) == length && strncmp(variable, name, length) == 0) {
+            return (int)i;
+        }
+    }
+    return -1;
+}
+
 int config_key_find(const char *section, const char *name)
 {
     for (size_t i = 0; i < config_key_count; i++) {
-        if (strcmp(config_keys[i].section, section) == 0 &&
-            strcmp(config_keys[i].name, name) == 0) {
+        if (strcasecmp(config_keys[i].section, section) == 0 &&
+            strcasecmp(config_keys[i].name, name) == 0) {
             return (int)i;
         }
     }
@@ -73,7 +95,7 @@ int config_key_find(const char *section, const char *name)
 bool config_key_section_exists(const char *section)
 {
     for (size_t i = 0; i < config_key_count; i++) {
-        if (strcmp(config_keys[i].section, section) == 0) {
+        if (strcasecmp(config_keys[i].section, section) == 0) {
             return true;
         }
     }
@@ -92,7 +114,7 @@ static uint32_t distance(const char *a, const char *b)
         uint32_t diagonal = row[0];
         row[0] = (uint32_t)i + 1;
         for (size_t j = 0; j < length; j++) {
-            uint32_t best = diagonal + (a[i] != b[j]);
+            uint32_t best = diagonal + (tolower((unsigned char)a[i]) != b[j]);
             diagonal = row[j + 1];
             best = best < row[j] + 1 ? best : row[j] + 1;
             best = best < diagonal + 1 ? best : diagonal + 1;
@@ -110,7 +132,7 @@ const char *config_key_guess(const char *section, const char *wrong)
     }
     uint32_t best = (uint32_t)strlen(wrong) / 3 + 2;
     for (size_t i = 0; i < config_key_count; i++) {
-        if (section != NULL && strcmp(config_keys[i].section, section) != 0) {
+        if (section != NULL && strcasecmp(config_keys[i].section, section) != 0) {
             continue;
         }
         const char *name = section == NULL ? config_keys[i].section : config_keys[i].name;
@@ -131,13 +153,27 @@ static bool say(char ret_say[CONFIG_SAY_MAX], const char *text)
     return false;
 }
 
-/* Splits off the next word of @text, which is written to; "" at the end. */
+/* Copies @value to @ret with its first @count characters in lower case. */
+static const char *lower(const char *value, size_t count, char ret[CONFIG_VALUE_MAX])
+{
+    snprintf(ret, CONFIG_VALUE_MAX, "%s", value);
+    for (size_t i = 0; i < count && ret[i] != '\0'; i++) {
+        ret[i] = (char)tolower((unsigned char)ret[i]);
+    }
+    return ret;
+}
+
+/* Splits off the next word of @text, which is written to, and unquotes it; "" at the end. */
 static char *next_word(char **text)
 {
     char *word = *text + strspn(*text, " \t");
     char *end = word + strcspn(word, " \t");
     *text = *end == '\0' ? end : end + 1;
     *end = '\0';
+    if (end - word > 2 && (*word == '"' || *word == '\'') && end[-1] == *word) {
+        end[-1] = '\0';
+        word++;
+    }
     return word;
 }
 
@@ -156,11 +192,12 @@ static bool is_everywhere(const char *endpoint)
 static bool set_member(struct config *config, const char *value, char ret_say[CONFIG_SAY_MAX])
 {
     char words[CONFIG_VALUE_MAX];
+    char lowered[CONFIG_VALUE_MAX];
     struct config_member member = {.name = ""};
     snprintf(words, sizeof(words), "%s", value);
     char *rest = words;
     const char *name = next_word(&rest);
-    const char *endpoint = next_word(&rest);
+    const char *endpoint = lower(next_word(&rest), strlen("tcp"), lowered);
     const char *key = next_word(&rest);
     if (*endpoint == '\0' || *next_word(&rest) != '\0') {
         return say(ret_say, "must be NAME ENDPOINT [PUBLICKEY]");
@@ -179,7 +216,7 @@ static bool set_member(struct config *config, const char *value, char ret_say[CO
     }
     if (*key != '\0' && !config_value_is_key(key)) {
         return say(ret_say, "has a bad public key: it must be the 40 characters that seqsyncd "
-                            "--genkey printed");
+                            "--pubkey prints");
     }
     if (config->member_count == SEQSYNC_NODES_MAX) {
         return say(ret_say, "is one more than the 1024 members that a cluster can have");
@@ -234,7 +271,8 @@ static bool set_range(const struct config_key *key, uint64_t value, uint64_t *fi
 
 static bool set_level(int *field, const char *value, char ret_say[CONFIG_SAY_MAX])
 {
-    int level = log_level_parse(value);
+    char lowered[CONFIG_VALUE_MAX];
+    int level = log_level_parse(lower(value, SIZE_MAX, lowered));
     if (level < 0) {
         return say(ret_say, "must be error, warning, notice, info or debug");
     }
@@ -247,8 +285,8 @@ bool config_key_set(struct config *config, const struct config_key *key, const c
 {
     char *field = (char *)config + key->offset;
     char unused[CONFIG_TEXT_MAX];
+    char lowered[CONFIG_VALUE_MAX];
     uint64_t number;
-    uint32_t percent;
     if (*value == '\0') {
         if (!key->optional) {
             return say(ret_say, "has no value");
@@ -269,6 +307,7 @@ bool config_key_set(struct config *config, const struct config_key *key, const c
         return value[0] == '/' ? set_text(field, CONFIG_TEXT_MAX, value, ret_say)
                                : say(ret_say, "must be an absolute path");
     case CONFIG_KIND_ENDPOINT:
+        value = lower(value, strlen("tcp"), lowered);
         return config_value_endpoint(value, unused)
                    ? set_text(field, CONFIG_TEXT_MAX, value, ret_say)
                    : say(ret_say, "must be ipc:///PATH or tcp://HOST:PORT");
@@ -276,16 +315,21 @@ bool config_key_set(struct config *config, const struct config_key *key, const c
         return config_value_is_address(value)
                    ? set_text(field, CONFIG_TEXT_MAX, value, ret_say)
                    : say(ret_say, "must be HOST:PORT, like 127.0.0.1:9740 or [::]:9740");
+    case CONFIG_KIND_LISTEN:
+        return config_value_listen(value, 1, unused)
+                   ? set_text(field, CONFIG_TEXT_MAX, value, ret_say)
+                   : say(ret_say, "must be HOST or HOST:PORT, like *, 172.17.0.2:7400 or [::1]");
     case CONFIG_KIND_SIZE:
-        return config_value_size(value, &number) || config_value_percent(value, &percent)
+        return config_value_size(value, &number) || config_value_percent(value, 0, &number)
                    ? set_text(field, sizeof(config->arena_limit_text), value, ret_say)
-                   : say(ret_say, "must be a size with its unit, like 8GiB, or a share, like 80%");
+                   : say(ret_say, "must be a size with its unit, like 8GiB or 1.5G (powers of "
+                                  "1024; GB is ambiguous), or a share, like 80%");
     case CONFIG_KIND_DURATION:
         return config_value_duration(value, &number)
                    ? set_range(key, number, (uint64_t *)(void *)field, ret_say)
-                   : say(ret_say, "must be a time with its unit, like 500ms or 60s");
+                   : say(ret_say, "must be a time with its unit, like 500ms, 60s or 1.5h");
     case CONFIG_KIND_COUNT:
-        return config_value_count(value, &number)
+        return config_value_whole(value, &number)
                    ? set_range(key, number, (uint64_t *)(void *)field, ret_say)
                    : say(ret_say, "must be a whole number");
     case CONFIG_KIND_BOOL:
@@ -355,6 +399,7 @@ void config_key_format(const struct config *config, const struct config_key *key
     case CONFIG_KIND_PATH:
     case CONFIG_KIND_ENDPOINT:
     case CONFIG_KIND_ADDRESS:
+    case CONFIG_KIND_LISTEN:
     case CONFIG_KIND_SIZE:
     case CONFIG_KIND_GROUP:
         snprintf(ret_value, CONFIG_VALUE_MAX, "%s", (const char *)field);

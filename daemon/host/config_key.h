@@ -17,6 +17,7 @@ enum config_kind {
     CONFIG_KIND_PATH,     /* char[CONFIG_TEXT_MAX], absolute */
     CONFIG_KIND_ENDPOINT, /* char[CONFIG_TEXT_MAX] */
     CONFIG_KIND_ADDRESS,  /* char[CONFIG_TEXT_MAX], HOST:PORT */
+    CONFIG_KIND_LISTEN,   /* char[CONFIG_TEXT_MAX], HOST or HOST:PORT */
     CONFIG_KIND_SIZE,     /* char[32]: a size or a percentage, resolved by config_finish() */
     CONFIG_KIND_DURATION, /* uint64_t nanoseconds */
     CONFIG_KIND_COUNT,    /* uint64_t */
@@ -42,7 +43,13 @@ extern const size_t config_key_count;
 
 bool config_key_is_list(const struct config_key *key);
 
-/* Its place in the table, -1 = unknown. */
+/* Writes the name of the key's environment variable, SEQSYNC_SECTION_KEY. */
+void config_key_variable(const struct config_key *key, char ret[CONFIG_TEXT_MAX]);
+
+/* The key whose variable is the first @length bytes of @name; -1 = none. */
+int config_key_of_variable(const char *name, size_t length);
+
+/* Its place in the table, -1 = unknown. Letter case is ignored. */
 int config_key_find(const char *section, const char *name);
 bool config_key_section_exists(const char *section);
 

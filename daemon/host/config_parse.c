@@ -1,7 +1,9 @@
 /* One INI file: bytes in, values and problems out. */
 #include "daemon/host/config_parse.h"
 #include "daemon/host/config_key.h"
+#include "daemon/host/config_value.h"
 
+#include <ctype.h>
 #include <stdarg.h>
 #include <stdio.h>
 #include <string.h>
@@ -21,11 +23,13 @@ struct parse {
 
 void config_complain(struct config_problems *problems, const char *format, ...)
 {
-    char text[1024];
+    char raw[1280];
+    char text[2048];
     va_list args;
     va_start(args, format);
-    vsnprintf(text, sizeof(text), format, args);
+    vsnprintf(raw, sizeof(raw), format, args);
     va_end(args);
+    text_escape(text, sizeof(text), raw);
     problems->count++;
     size_t used = strlen(problems->text);
     size_t length = strlen(text);
@@ -86,18 +90,52 @@ static void parse_place(const struct parse *parse, char *ret, size_t size)
     snprintf(ret, size, "%s:%u", parse->file, (unsigned)parse->line);
 }
 
+/* The length of the blank at @text: a space, a tab, a carriage return or a no-break space. */
+static size_t blank_at(const char *text)
+{
+    if (*text == ' ' || *text == '\t' || *text == '\r') {
+        return 1;
+    }
+    return strncmp(text, "\xc2\xa0", 2) == 0 ? 2 : 0;
+}
+
+static char *skip_blanks(char *text)
+{
+    while (blank_at(text) > 0) {
+        text += blank_at(text);
+    }
+    return text;
+}
+
+/* Cuts blanks off both ends, in place. */
+static char *trim(char *text)
+{
+    text = skip_blanks(text);
+    char *end = text;
+    for (char *at = text; *at != '\0'; at = skip_blanks(end)) {
+        end = at + 1;
+    }
+    *end = '\0';
+    return text;
+}
+
+static bool is_comment_or_end(char *text)
+{
+    return strchr("#;", *skip_blanks(text)) != NULL;
+}
+
 static void parse_section(struct parse *parse, char *text)
 {
     char place[CONFIG_TEXT_MAX + 16];
     parse_place(parse, place, sizeof(place));
-    size_t length = strlen(text);
+    char *end = strchr(text, ']');
     parse->skip = true;
-    if (length < 3 || text[length - 1] != ']') {
+    if (end == NULL || end == text + 1 || !is_comment_or_end(end + 1)) {
         config_complain(parse->problems, "%s: a section is written [name]", place);
         return;
     }
-    text[length - 1] = '\0';
-    const char *name = text + 1;
+    *end = '\0';
+    const char *name = trim(text + 1);
     if (strlen(name) >= sizeof(parse->section) || !config_key_section_exists(name)) {
         config_complain_unknown(parse->problems, place, NULL, name);
         return;
@@ -106,16 +144,70 @@ static void parse_section(struct parse *parse, char *text)
     parse->skip = false;
 }
 
-/* Cuts blanks off both ends, in place. */
-static char *trim(char *text)
+/* Whether @word, which starts with # or ; and follows @words_before words, belongs to the value. */
+static bool continues_value(const struct config_key *key, const char *word, uint32_t words_before)
 {
-    text += strspn(text, " \t");
-    size_t length = strlen(text);
-    while (length > 0 && strchr(" \t\r", text[length - 1]) != NULL) {
-        length--;
+    char copy[LINE_MAX_BYTES];
+    snprintf(copy, sizeof(copy), "%.*s", (int)strcspn(word, " \t\r"), word);
+    if (key->kind == CONFIG_KIND_MEMBER) {
+        return words_before == 2 && config_value_is_key(copy);
     }
-    text[length] = '\0';
+    /* "/data/run #2" and "/data/run #b/keys" are paths; "#old" and "#/old/path" are comments. */
+    return (key->kind == CONFIG_KIND_PATH || key->kind == CONFIG_KIND_ENDPOINT) &&
+           words_before > 0 &&
+           (isdigit((unsigned char)copy[1]) || (copy[1] != '/' && strchr(copy, '/') != NULL));
+}
+
+/* Returns the start of the comment in the text after "=", or its end. */
+static char *find_comment(const struct config_key *key, char *text)
+{
+    const bool is_free_text = key->kind == CONFIG_KIND_PATH || key->kind == CONFIG_KIND_ENDPOINT ||
+                              key->kind == CONFIG_KIND_GROUP || config_key_is_list(key);
+    uint32_t words = 0;
+    if (!is_free_text) {
+        return text + strcspn(text, "#;");
+    }
+    for (text = skip_blanks(text); *text != '\0'; text = skip_blanks(text), words++) {
+        if (is_comment_or_end(text) && !continues_value(key, text, words)) {
+            break;
+        }
+        while (*text != '\0' && blank_at(text) == 0) {
+            text++;
+        }
+    }
     return text;
+}
+
+/*
+ * Removes quotes and comment from the text after "=", in place. NULL if the comment may be another
+ * entry of a list, since ";" separates entries in the environment.
+ */
+static char *find_value(const struct config_key *key, char *text)
+{
+    text = trim(text);
+    char *quote = *text == '"' || *text == '\'' ? strchr(text + 1, *text) : NULL;
+    if (quote != NULL && is_comment_or_end(quote + 1)) {
+        *quote = '\0';
+        return text + 1;
+    }
+    char *comment = find_comment(key, text);
+    if (*comment == ';' && key->kind == CONFIG_KIND_MEMBER && strstr(comment, "://") != NULL) {
+        return NULL;
+    }
+    *comment = '\0';
+    return trim(text);
+}
+
+void config_write(const struct config_key *key, const char *value, FILE *out)
+{
+    char copy[CONFIG_VALUE_MAX];
+    snprintf(copy, sizeof(copy), "%s", value);
+    const char *read = find_value(key, copy);
+    const char *quote = strchr(value, '"') != NULL ? "'" : "\"";
+    if (read != NULL && strcmp(read, value) == 0) {
+        quote = "";
+    }
+    fprintf(out, "%s =%s%s%s%s\n", key->name, *value != '\0' ? " " : "", quote, value, quote);
 }
 
 static void parse_assignment(struct parse *parse, char *text)
@@ -136,10 +228,17 @@ static void parse_assignment(struct parse *parse, char *text)
     }
     *equals = '\0';
     const char *name = trim(text);
-    const char *value = trim(equals + 1);
     int key = config_key_find(parse->section, name);
     if (key < 0) {
         config_complain_unknown(parse->problems, place, parse->section, name);
+        return;
+    }
+    const char *value = find_value(&config_keys[key], equals + 1);
+    if (value == NULL) {
+        config_complain(parse->problems,
+                        "%s: the text after ; may be a member or a comment: write one member per "
+                        "line, and start the comment with #",
+                        place);
         return;
     }
     struct config_origin origin = {.source = parse->source, .line = parse->line};

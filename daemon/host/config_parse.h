@@ -2,9 +2,9 @@
 #ifndef SEQSYNC_HOST_CONFIG_PARSE_H
 #define SEQSYNC_HOST_CONFIG_PARSE_H
 
-#include "daemon/host/config.h"
+#include "daemon/host/config_key.h"
 
-/* Adds one line to the problems. */
+/* Adds one line to the problems, with control characters escaped. */
 void config_complain(struct config_problems *problems, const char *format, ...)
     __attribute__((format(printf, 2, 3)));
 
@@ -22,5 +22,19 @@ void config_complain_unknown(struct config_problems *problems, const char *place
  */
 void config_set(struct config *config, int key, const char *value,
                 const struct config_origin *origin, struct config_problems *problems);
+
+/* Like config_set(), but the value of a list holds all entries, separated by ";". */
+void config_set_entries(struct config *config, int key, const char *value,
+                        const struct config_origin *origin, struct config_problems *problems);
+
+/* Applies one "section.key=value" of --set. */
+void config_load_flag(struct config *config, const char *flag, struct config_problems *problems);
+
+/* Applies the SEQSYNC_SECTION_KEY variables of a systemd EnvironmentFile. */
+void config_load_environment_file(struct config *config, const char *path,
+                                  const struct text_file *file, struct config_problems *problems);
+
+/* Writes the line "key = value", with quotes if the parser needs them. */
+void config_write(const struct config_key *key, const char *value, FILE *out);
 
 #endif

@@ -2,6 +2,7 @@
 
 #include "proto/duration.h"
 
+#include <arpa/inet.h>
 #include <errno.h>
 #include <inttypes.h>
 #include <stdlib.h>
@@ -9,16 +10,33 @@
 
 #define PATH_SOCKET_MAX 107 /* bytes of a local socket's path */
 
+#define BARE_BYTES_MIN (16U << 20) /* a smaller number without a unit is hardly meant as bytes */
+#define PERCENT UINT64_C(10000)    /* millionths */
+
 static const struct unit sizes[] = {
-    {"B", 1},  {"KiB", 1ull << 10}, {"MiB", 1ull << 20}, {"GiB", 1ull << 30}, {"TiB", 1ull << 40},
-    {NULL, 0},
+    {"B bytes", 1},           {"KiB Ki K", 1ull << 10}, {"MiB Mi M", 1ull << 20},
+    {"GiB Gi G", 1ull << 30}, {"TiB Ti T", 1ull << 40}, {NULL, 0},
 };
+static const struct unit percents[] = {{"%", PERCENT}, {NULL, 0}};
 
 bool config_value_count(const char *text, uint64_t *ret)
 {
     uint64_t value;
     const char *rest;
     if (!digits_read(text, &value, &rest) || *rest != '\0') {
+        return false;
+    }
+    *ret = value;
+    return true;
+}
+
+bool config_value_whole(const char *text, uint64_t *ret)
+{
+    uint64_t value;
+    const char *rest;
+    /* Not "1.000", which is a thousand in many countries. */
+    if (!digits_read(text, &value, &rest) ||
+        (*rest != '\0' && strcmp(rest, ".0") != 0 && strcmp(rest, ".00") != 0)) {
         return false;
     }
     *ret = value;
@@ -32,43 +50,45 @@ bool config_value_duration(const char *text, uint64_t *ret_ns)
 
 bool config_value_size(const char *text, uint64_t *ret_bytes)
 {
+    uint64_t bytes;
+    if (config_value_count(text, &bytes) && bytes >= BARE_BYTES_MIN) {
+        *ret_bytes = bytes;
+        return true;
+    }
     return unit_read(text, sizes, ret_bytes);
 }
 
-bool config_value_percent(const char *text, uint32_t *ret)
+bool config_value_percent(const char *text, uint64_t whole, uint64_t *ret)
 {
-    uint64_t value;
-    const char *rest;
-    if (!digits_read(text, &value, &rest) || strcmp(rest, "%") != 0 || value < 1 || value > 100) {
+    const uint64_t all = 100 * PERCENT;
+    uint64_t share;
+    if (!unit_read(text, percents, &share) || share == 0 || share > all) {
         return false;
     }
-    *ret = (uint32_t)value;
+    *ret = whole / all * share + whole % all * share / all;
     return true;
 }
 
 bool config_value_bool(const char *text, bool *ret)
 {
-    if (strcmp(text, "yes") == 0) {
-        *ret = true;
-        return true;
+    const bool yes = unit_has_name("yes y true on 1", text, strlen(text));
+    if (!yes && !unit_has_name("no n false off 0", text, strlen(text))) {
+        return false;
     }
-    if (strcmp(text, "no") == 0) {
-        *ret = false;
-        return true;
-    }
-    return false;
+    *ret = yes;
+    return true;
 }
 
 void config_value_format_duration(uint64_t ns, char *ret, size_t size)
 {
     size_t unit = 0;
-    for (size_t i = 0; duration_units[i].name != NULL; i++) {
+    for (size_t i = 0; duration_units[i].factor < DURATION_DAY_NS; i++) {
         if (ns % duration_units[i].factor == 0 && ns >= duration_units[i].factor) {
             unit = i;
         }
     }
-    snprintf(ret, size, "%" PRIu64 "%s", ns / duration_units[unit].factor,
-             duration_units[unit].name);
+    snprintf(ret, size, "%" PRIu64 "%.*s", ns / duration_units[unit].factor,
+             (int)strcspn(duration_units[unit].name, " "), duration_units[unit].name);
 }
 
 bool config_value_is_name(const char *text)
@@ -96,6 +116,26 @@ bool config_value_is_address(const char *text)
 
     return host > (bracketed ? 1U : 0U) && *colon == ':' && config_value_count(colon + 1, &port) &&
            port >= 1 && port <= UINT16_MAX;
+}
+
+bool config_value_listen(const char *text, uint32_t port, char ret[CONFIG_TEXT_MAX])
+{
+    char unused[CONFIG_TEXT_MAX];
+    struct in6_addr ipv6;
+    int n;
+
+    text += strncasecmp(text, "tcp://", 6) == 0 ? 6 : 0;
+    if (config_value_is_address(text)) {
+        n = snprintf(ret, CONFIG_TEXT_MAX, "tcp://%s", text);
+    } else if (text[strspn(text, "0123456789")] == '\0') {
+        return false; /* a port without a host */
+    } else {
+        n = snprintf(ret, CONFIG_TEXT_MAX,
+                     inet_pton(AF_INET6, text, &ipv6) == 1 ? "tcp://[%s]:%u" : "tcp://%s:%u", text,
+                     (unsigned)port);
+    }
+    return n < CONFIG_TEXT_MAX && config_value_is_address(ret + 6) &&
+           config_value_endpoint(ret, unused);
 }
 
 bool config_value_endpoint(const char *text, char *ret_bulk)

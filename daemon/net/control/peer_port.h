@@ -28,6 +28,7 @@
 #ifndef SEQSYNC_IO_PEER_PORT_H
 #define SEQSYNC_IO_PEER_PORT_H
 
+#include "daemon/net/zmq/endpoint.h"
 #include "daemon/runtime/loop.h"
 #include "proto/frame.h"
 
@@ -60,11 +61,12 @@ struct peer_port_config {
     bool allow_plaintext; /* beyond this machine without keys */
     uint32_t node;
     uint32_t node_count;
-    const char *const *names;     /* [node_count], borrowed for life */
-    const char *const *endpoints; /* [node_count], control endpoints; borrowed for life */
-    const char *bulk_endpoint;    /* of this node; borrowed for life */
-    uint64_t incarnation;         /* random, not 0, drawn at start */
-    uint64_t cluster_digest;      /* see peer_port_digest() */
+    const char *const *names;           /* [node_count], borrowed for life */
+    const char *const *endpoints;       /* [node_count], control endpoints; borrowed for life */
+    const char *bulk_endpoint;          /* of this node; borrowed for life */
+    const struct endpoint_list *listen; /* all of this node's control addresses, or NULL */
+    uint64_t incarnation;               /* random, not 0, drawn at start */
+    uint64_t cluster_digest;            /* see peer_port_digest() */
     uint32_t handshake_ms;
     struct peer_port_ops ops;
     void *ctx;

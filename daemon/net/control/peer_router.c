@@ -148,7 +148,7 @@ static int router_bind(struct peer_port *port, void *socket, char *ret_text, siz
     if (port->lock.fd >= 0) {
         snprintf(port->path, sizeof(port->path), "%s", address + 6);
     }
-    return 0;
+    return err_trace(endpoint_bind_others(socket, config->listen, 0, ret_text, size));
 }
 
 int peer_router_open(struct peer_port *port, char *ret_text, size_t size)

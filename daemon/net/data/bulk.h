@@ -21,6 +21,7 @@
 #define SEQSYNC_IO_BULK_H
 
 #include "daemon/net/data/link_meter.h"
+#include "daemon/net/zmq/endpoint.h"
 #include "proto/bulk.h"
 
 #include <seqsync/types.h>
@@ -77,11 +78,12 @@ struct bulk_config {
     uint32_t node;
     uint32_t node_count;
     uint64_t incarnation;
-    const char *const *names;     /* [node_count], borrowed for life */
-    const char *const *endpoints; /* [node_count], bulk endpoints; stripe i: see
-                                     config_value_stripe(). Where one has a name, nobody is
-                                     connected to before bulk_peer_at() */
-    uint32_t stripes;             /* 1 .. WIRE_BULK_STRIPES_MAX; two nodes use what both have */
+    const char *const *names;           /* [node_count], borrowed for life */
+    const char *const *endpoints;       /* [node_count], bulk endpoints; stripe i: see
+                                           config_value_stripe(). Where one has a name, nobody is
+                                           connected to before bulk_peer_at() */
+    const struct endpoint_list *listen; /* all of this node's control addresses, or NULL */
+    uint32_t stripes; /* 1 .. WIRE_BULK_STRIPES_MAX; two nodes use what both have */
     struct bulk_ops ops;
     void *ctx;
 };

@@ -129,7 +129,8 @@ int stripe_listen(struct stripe *stripe, char *ret_text, size_t size)
         return err_origin(r);
     }
     memcpy(stripe->bound, address, sizeof(stripe->bound));
-    return err_trace(socket_watch(stripe, stripe->pull, STRIPE_WATCH_OTHER));
+    r = endpoint_bind_others(stripe->pull, config->listen, 1 + stripe->index, ret_text, size);
+    return err_trace(r < 0 ? r : socket_watch(stripe, stripe->pull, STRIPE_WATCH_OTHER));
 }
 
 static void close_socket(void **socket)

@@ -1,6 +1,8 @@
 #include "daemon/net/zmq/curve.h"
 
 #include "daemon/base/err.h"
+#include "daemon/host/config_file.h"
+#include "daemon/host/config_value.h"
 #include "daemon/host/log.h"
 #include "daemon/net/zmq/curve_private.h"
 
@@ -9,7 +11,6 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/random.h>
-#include <sys/stat.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -19,34 +20,60 @@
 static bool key_is_plausible(const char *key)
 {
     uint8_t bytes[32];
-    return strlen(key) == CURVE_KEY_BYTES - 1 && zmq_z85_decode(bytes, key) != NULL;
+    return config_value_is_key(key) && zmq_z85_decode(bytes, key) != NULL;
 }
 
-/* The first 40 bytes of a file that nobody but its owner may read. */
-static int secret_read(const char *file, char ret_secret[CURVE_KEY_BYTES], char *ret_text,
-                       size_t size)
+static bool key_take(const char *text, char ret[CURVE_KEY_BYTES])
 {
-    struct stat status;
-    int fd = open(file, O_RDONLY | O_CLOEXEC);
-    if (fd < 0 || fstat(fd, &status) != 0) {
-        int r = -errno;
-        snprintf(ret_text, size, "cannot read the secret key %s: %s", file, strerror(-r));
-        if (fd >= 0) {
-            close(fd);
+    snprintf(ret, CURVE_KEY_BYTES, "%.40s", text);
+    return key_is_plausible(ret);
+}
+
+const char *curve_find_secret(const char *text, char ret_secret[CURVE_KEY_BYTES])
+{
+    for (const char *line = text; *line != '\0'; line += strspn(line, "\n")) {
+        int label = 0;
+        const char *key = line + strspn(line, " \t");
+        if (*key == 's' && sscanf(key, "secret-key =%n", &label) == 0) {
+            key += label;
         }
-        return err_origin(r);
+        key += strspn(key, " \t\"'");
+        if (strcspn(key, " \t\"';\n") == CURVE_KEY_BYTES - 1 && key_take(key, ret_secret)) {
+            return line;
+        }
+        line += strcspn(line, "\n");
     }
-    if (!S_ISREG(status.st_mode) || (status.st_mode & 077) != 0) {
+    return NULL;
+}
+
+int curve_read_secret(const char *path, bool private_only, char ret_secret[CURVE_KEY_BYTES],
+                      char *ret_text, size_t size)
+{
+    struct config_file file;
+    int r = config_file_read(&file, path, /* secret= */ true);
+
+    /* A key in the first 40 bytes counts whatever follows it. */
+    bool found = r == 0 && key_take(file.text.bytes, ret_secret);
+    if (r == 0 && !found) {
+        r = config_file_decode(&file);
+        found = r == 0 && curve_find_secret(file.text.bytes, ret_secret) != NULL;
+    }
+    if (r < 0) {
+        snprintf(ret_text, size, "cannot read the secret key %s: %s%s", path, file.why,
+                 r == -ENOENT ? "; try: seqsyncd --install-node FILE, or --genkey FILE" : "");
+        return err_origin(r == -EILSEQ || r == -EFBIG ? -EINVAL : r);
+    }
+    explicit_bzero(file.text.bytes, file.text.size);
+    free(file.text.bytes);
+    if (private_only && (file.mode & 077) != 0) {
         snprintf(ret_text, size,
-                 "the secret key %s must be a file that only its owner may read (chmod 600)", file);
-        close(fd);
+                 "the secret key %s must be a file that only its owner may read; try: chmod 600 %s",
+                 path, path);
         return err_origin(-EPERM);
     }
-    ssize_t n = read(fd, ret_secret, CURVE_KEY_BYTES - 1);
-    close(fd);
-    ret_secret[n > 0 ? n : 0] = '\0';
-    if (!key_is_plausible(ret_secret)) {
-        snprintf(ret_text, size, "%s holds no key: make one with seqsyncd --genkey FILE", file);
+    if (!found) {
+        snprintf(ret_text, size, "%s holds no key; try: make one with seqsyncd --genkey FILE",
+                 path);
         return err_origin(-EINVAL);
     }
     return 0;
@@ -57,7 +84,9 @@ static int keys_check(struct curve *curve, char *ret_text, size_t size)
     const struct curve_config *config = &curve->config;
     for (uint32_t i = 0; i < config->node_count; i++) {
         if (config->public_keys[i] == NULL || !key_is_plausible(config->public_keys[i])) {
-            snprintf(ret_text, size, "member %s has no public key in [peers], or a malformed one",
+            snprintf(ret_text, size,
+                     "member %s has no public key in [peers], or a malformed one; try: "
+                     "write what seqsyncd --pubkey FILE prints on that node",
                      config->names[i]);
             return err_origin(-EINVAL);
         }
@@ -69,7 +98,8 @@ static int keys_check(struct curve *curve, char *ret_text, size_t size)
     if (strcmp(curve->public, config->public_keys[config->node]) != 0) {
         snprintf(ret_text, size,
                  "the secret key does not belong to this node: its public key is %s, and [peers] "
-                 "says %s for %s",
+                 "says %s for %s; try: install this node's own key, or correct [node] name or its "
+                 "member line",
                  curve->public, config->public_keys[config->node], config->names[config->node]);
         return err_origin(-EINVAL);
     }
@@ -89,7 +119,7 @@ int curve_check(const struct curve_config *config, char *ret_text, size_t size)
     if (config->secret_key_file == NULL || config->secret_key_file[0] == '\0') {
         return 0;
     }
-    int r = secret_read(config->secret_key_file, curve.secret, ret_text, size);
+    int r = curve_read_secret(config->secret_key_file, true, curve.secret, ret_text, size);
     if (r == 0) {
         r = keys_check(&curve, ret_text, size);
     }
@@ -119,7 +149,7 @@ int curve_open(const struct curve_config *config, struct curve **ret, char *ret_
     pthread_condattr_setclock(&attributes, CLOCK_MONOTONIC);
     pthread_cond_init(&curve->wake, &attributes);
     pthread_condattr_destroy(&attributes);
-    int r = secret_read(config->secret_key_file, curve->secret, ret_text, size);
+    int r = curve_read_secret(config->secret_key_file, true, curve->secret, ret_text, size);
     if (r == 0) {
         r = keys_check(curve, ret_text, size);
     }

@@ -78,6 +78,19 @@ int curve_watch_start(struct curve *curve, uv_loop_t *loop, uint32_t interval_ms
  * curve_close(). */
 void curve_watch_stop(struct curve *curve);
 
+/*
+ * Finds the first line of @text that holds a key, alone or as "secret-key = KEY", with or without
+ * quotes. Returns the start of that line, or NULL.
+ */
+const char *curve_find_secret(const char *text, char ret_secret[CURVE_KEY_BYTES]);
+
+/*
+ * Reads the secret key of a key file or node file. With @private_only, a file that others may read
+ * gives -EPERM. Negative errno, with the reason in @ret_text[size].
+ */
+int curve_read_secret(const char *path, bool private_only, char ret_secret[CURVE_KEY_BYTES],
+                      char *ret_text, size_t size);
+
 /* Makes a key pair: the secret into a new file of mode 0600, the public key into @ret_public.
  * -EEXIST and others. */
 int curve_generate(const char *secret_key_file, char ret_public[CURVE_KEY_BYTES]);

@@ -1,6 +1,7 @@
 #include "daemon/net/zmq/endpoint.h"
 
 #include "daemon/base/err.h"
+#include "daemon/host/config_value.h"
 
 #include <arpa/inet.h>
 #include <netdb.h>
@@ -9,6 +10,7 @@
 #include <string.h>
 #include <sys/socket.h>
 #include <unistd.h>
+#include <zmq.h>
 
 #define HOST_MAX 256
 
@@ -52,8 +54,28 @@ static bool address_is_loopback(const struct sockaddr *address)
     return IN6_IS_ADDR_LOOPBACK(&v6.sin6_addr);
 }
 
-static int endpoint_resolve_tcp(const char *endpoint, char ret_address[ENDPOINT_MAX],
-                                bool *ret_local, const char **ret_text)
+static void list_add(struct endpoint_list *list, const struct addrinfo *entry, const char *port)
+{
+    struct endpoint_address address = {.local = address_is_loopback(entry->ai_addr)};
+    char numeric[INET6_ADDRSTRLEN + 32];
+
+    if (list->count == ENDPOINT_LIST_MAX ||
+        getnameinfo(entry->ai_addr, entry->ai_addrlen, numeric, sizeof(numeric), NULL, 0,
+                    NI_NUMERICHOST) != 0) {
+        return;
+    }
+    snprintf(address.text, ENDPOINT_MAX,
+             entry->ai_family == AF_INET6 ? "tcp://[%s]:%s" : "tcp://%s:%s", numeric, port);
+    for (unsigned i = 0; i < list->count; i++) {
+        if (strcmp(list->addresses[i].text, address.text) == 0) {
+            return;
+        }
+    }
+    list->addresses[list->count++] = address;
+}
+
+static int endpoint_resolve_tcp(const char *endpoint, struct endpoint_list *ret,
+                                const char **ret_text)
 {
     char host[HOST_MAX];
     const char *port;
@@ -62,39 +84,31 @@ static int endpoint_resolve_tcp(const char *endpoint, char ret_address[ENDPOINT_
         return err_origin(-EINVAL);
     }
     if (strcmp(host, "*") == 0) {
-        *ret_text = "names no address: peers could not connect to \"*\"";
-        return err_origin(-EINVAL);
+        /* libzmq makes an IPv6 socket accept IPv4, too. */
+        snprintf(host, sizeof(host), "%s", endpoint_is_ours("tcp://[::]:1") ? "::" : "0.0.0.0");
     }
     const struct addrinfo hints = {.ai_family = AF_UNSPEC, .ai_socktype = SOCK_STREAM};
     struct addrinfo *found = NULL;
-    if (getaddrinfo(host, NULL, &hints, &found) != 0 || found == NULL) {
-        *ret_text = "names a host that cannot be looked up";
-        return err_origin(-EADDRNOTAVAIL);
+    if (getaddrinfo(host, NULL, &hints, &found) == 0) {
+        for (const struct addrinfo *entry = found; entry != NULL; entry = entry->ai_next) {
+            list_add(ret, entry, port);
+        }
+        freeaddrinfo(found);
     }
-    char numeric[HOST_MAX];
-    int r = getnameinfo(found->ai_addr, found->ai_addrlen, numeric, sizeof(numeric), NULL, 0,
-                        NI_NUMERICHOST);
-    bool v6 = found->ai_family == AF_INET6;
-    *ret_local = address_is_loopback(found->ai_addr);
-    freeaddrinfo(found);
-    if (r != 0) {
-        *ret_text = "names a host that cannot be looked up";
+    if (ret->count == 0) {
+        *ret_text =
+            "names a host that cannot be looked up; try: correct the name, or add it to DNS or "
+            "/etc/hosts";
         return err_origin(-EADDRNOTAVAIL);
-    }
-    int length =
-        snprintf(ret_address, ENDPOINT_MAX, v6 ? "tcp://[%s]:%s" : "tcp://%s:%s", numeric, port);
-    if (length < 0 || length >= ENDPOINT_MAX) {
-        *ret_text = "is too long";
-        return err_origin(-EINVAL);
     }
     return 0;
 }
 
-int endpoint_resolve(const char *endpoint, char ret_address[ENDPOINT_MAX], bool *ret_local,
-                     const char **ret_text)
+int endpoint_resolve_all(const char *endpoint, struct endpoint_list *ret, const char **ret_text)
 {
+    ret->count = 0;
     if (strncmp(endpoint, "tcp://", 6) == 0) {
-        return err_trace(endpoint_resolve_tcp(endpoint, ret_address, ret_local, ret_text));
+        return err_trace(endpoint_resolve_tcp(endpoint, ret, ret_text));
     }
     if (strncmp(endpoint, "ipc://", 6) != 0 || endpoint[6] == '\0') {
         *ret_text = "is neither tcp://HOST:PORT nor ipc:///PATH";
@@ -106,8 +120,61 @@ int endpoint_resolve(const char *endpoint, char ret_address[ENDPOINT_MAX], bool 
         *ret_text = "has a path of more than 107 bytes, the limit of local sockets";
         return err_origin(-EINVAL);
     }
-    memcpy(ret_address, endpoint, strlen(endpoint) + 1);
-    *ret_local = true;
+    memcpy(ret->addresses[0].text, endpoint, strlen(endpoint) + 1);
+    ret->addresses[0].local = true;
+    ret->count = 1;
+    return 0;
+}
+
+int endpoint_resolve(const char *endpoint, char ret_address[ENDPOINT_MAX], bool *ret_local,
+                     const char **ret_text)
+{
+    struct endpoint_list list;
+    if (strncmp(endpoint, "tcp://*:", 8) == 0) {
+        *ret_text = "names no address: peers could not connect to \"*\"";
+        return err_origin(-EINVAL);
+    }
+    const int r = endpoint_resolve_all(endpoint, &list, ret_text);
+    if (r == 0) {
+        snprintf(ret_address, ENDPOINT_MAX, "%s", list.addresses[0].text);
+        *ret_local = list.addresses[0].local;
+    }
+    return err_trace(r);
+}
+
+bool endpoint_is_ours(const char *endpoint)
+{
+    const struct addrinfo hints = {.ai_flags = AI_NUMERICHOST, .ai_socktype = SOCK_STREAM};
+    struct addrinfo *found = NULL;
+    char host[HOST_MAX];
+    const char *port;
+    if (strncmp(endpoint, "tcp://", 6) != 0 || !endpoint_split(endpoint, host, &port) ||
+        getaddrinfo(host, NULL, &hints, &found) != 0) {
+        return true;
+    }
+    /* Other errors are left for the real bind to report. */
+    const int fd = socket(found->ai_family, SOCK_STREAM | SOCK_CLOEXEC, 0);
+    const bool ours = (fd >= 0 && bind(fd, found->ai_addr, found->ai_addrlen) == 0) ||
+                      (errno != EADDRNOTAVAIL && errno != EAFNOSUPPORT && errno != EINVAL);
+    if (fd >= 0) {
+        close(fd);
+    }
+    freeaddrinfo(found);
+    return ours;
+}
+
+int endpoint_bind_others(void *socket, const struct endpoint_list *list, unsigned port_offset,
+                         char *ret_text, size_t size)
+{
+    for (unsigned i = 1; list != NULL && i < list->count; i++) {
+        char address[ENDPOINT_MAX] = "";
+        if (!config_value_stripe(list->addresses[i].text, port_offset, address, sizeof(address)) ||
+            zmq_bind(socket, address) != 0) {
+            const int r = address[0] != '\0' ? -zmq_errno() : -EINVAL;
+            snprintf(ret_text, size, "cannot listen on %s: %s", address, zmq_strerror(-r));
+            return err_origin(r);
+        }
+    }
     return 0;
 }
 
@@ -136,8 +203,9 @@ int endpoint_check_bind(const char *endpoint, bool have_keys, bool allow_plainte
         return err_trace(r);
     }
     if (!local && !have_keys && !allow_plaintext) {
-        *ret_text = "can be reached from other machines, and there are no keys: set [security] "
-                    "secret-key-file, or, in a network that you trust, allow-plaintext = yes";
+        *ret_text =
+            "can be reached from other machines, and there are no keys; try: set [security] "
+            "secret-key-file, or, in a network that you trust, allow-plaintext = yes";
         return err_origin(-EPERM);
     }
     return 0;

@@ -20,6 +20,30 @@
 int endpoint_resolve(const char *endpoint, char ret_address[ENDPOINT_MAX], bool *ret_local,
                      const char **ret_text);
 
+#define ENDPOINT_LIST_MAX 32
+
+/* Distinct numeric endpoints with one port, in the resolver's order. */
+struct endpoint_list {
+    unsigned count;
+    struct endpoint_address {
+        char text[ENDPOINT_MAX];
+        bool local; /* ipc or a loopback address */
+    } addresses[ENDPOINT_LIST_MAX];
+};
+
+/* Like endpoint_resolve(), but returns every address. The host "*" stands for all interfaces. */
+int endpoint_resolve_all(const char *endpoint, struct endpoint_list *ret, const char **ret_text);
+
+/* Whether this machine can bind the host of a numeric @endpoint. */
+bool endpoint_is_ours(const char *endpoint);
+
+/*
+ * Binds the ZeroMQ @socket to every address of @list but the first, with @port_offset added to the
+ * port. Does nothing for NULL. Negative errno, with the reason in @ret_text[size].
+ */
+int endpoint_bind_others(void *socket, const struct endpoint_list *list, unsigned port_offset,
+                         char *ret_text, size_t size);
+
 /* Whether its host is a name, which must be looked up. */
 bool endpoint_has_name(const char *endpoint);
 

@@ -191,7 +191,7 @@ static const struct wrong wrongs[] = {
     {"[limits]\nworkers = 0\n", ":2: [limits] workers = 0: it must be from 1 to 4096"},
     {"[limits]\nworkers = 1e3\n", ":2: [limits] workers = 1e3: it must be a whole number"},
     {"[limits]\nworkers = 99999999999999999999\n", ": it must be a whole number"},
-    {"[security]\nallow-plaintext = true\n", ": it must be yes or no"},
+    {"[security]\nallow-plaintext = maybe\n", ": it must be yes or no"},
     {"[metrics]\nlisten = 9740\n", ": it must be HOST:PORT"},
     {"[metrics]\nlisten = ::1:9740\n", ": it must be HOST:PORT"},
     {"[metrics]\nlisten = h:65536\n", ": it must be HOST:PORT"},
@@ -509,6 +509,8 @@ static void the_installed_file_shows_the_built_in_values(void **state)
         } else if (line[0] == '#' && line[1] >= 'a' && line[1] <= 'z') {
             keep = line + 1;
             assert_int_equal(sscanf(keep, "%63[a-z-]", name), 1);
+        } else if (strstr(line, "-group = -seqsync-") != NULL) {
+            assert_int_equal(sscanf(line, "%63[a-z-]", name), 1); /* the service's groups */
         } else if (sscanf(line, "# for example: %63[a-z-]", name) != 1) {
             continue;
         }
