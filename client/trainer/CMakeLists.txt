@@ -11,8 +11,10 @@ endif()
 set_source_files_properties(kernels/kernels_portable.c PROPERTIES COMPILE_OPTIONS "-Wno-psabi")
 
 seqsync_static(seqsync_trainer SOURCES ${sources}
-    LINK seqsync seqsync_attention PkgConfig::OPENBLAS PkgConfig::PNG PkgConfig::JANSSON m)
+    LINK seqsync seqsync_attention seqsync_text_file PkgConfig::OPENBLAS PkgConfig::PNG
+        PkgConfig::JANSSON PkgConfig::XXHASH m)
 
 seqsync_program(seqsync-trainer SOURCES main.c LINK seqsync_trainer)
 seqsync_finds_libraries(seqsync-trainer "${CMAKE_INSTALL_FULL_BINDIR}")
 install(TARGETS seqsync-trainer RUNTIME DESTINATION ${CMAKE_INSTALL_BINDIR})
+install(FILES ${PROJECT_SOURCE_DIR}/deploy/man/seqsync-trainer.1 DESTINATION ${CMAKE_INSTALL_MANDIR}/man1)

@@ -58,6 +58,7 @@ int trainer_fail_status(struct trainer *trainer, int status, const char *doing)
     }
     snprintf(trainer->failure.what, sizeof(trainer->failure.what), "cannot %.80s (%s)", doing,
              seqsync_status_name(status));
+    trainer->failure.status = status;
     words_split(&trainer->failure, words[0] ? words : seqsync_strerror(status), hint);
     return exit_status_of(status);
 }

@@ -13,8 +13,16 @@ static struct link_session *session_of(struct link *link)
     return (struct link_session *)link;
 }
 
+static bool is_abandoned(const struct link_session *session)
+{
+    return session->is_abandoned && session->is_abandoned(session->abandon_context);
+}
+
 static int session_kv_rows(struct link *link, uint32_t exchange, float **ret_k, float **ret_v)
 {
+    if (is_abandoned(session_of(link))) {
+        return SEQSYNC_ERR_JOB_FAILED;
+    }
     return seqsync_kv_buffer(session_of(link)->step, exchange, ret_k, ret_v);
 }
 
@@ -89,6 +97,9 @@ static int session_bucket_ready(struct link *link, uint32_t bucket, int64_t coun
 {
     struct link_session *session = session_of(link);
 
+    if (is_abandoned(session)) {
+        return SEQSYNC_ERR_JOB_FAILED;
+    }
     if (session->owes && seqsync_session_rank(session->session) == 0) {
         for (size_t i = 0; i < session->shapes[bucket].elements; i++) {
             session->gradients[bucket][i] += session->residual[bucket][i];

@@ -27,6 +27,8 @@ struct link_session {
     bool owes;        /* of it, to the gradients that come next. The same on all ranks; the first
                          one's are added to */
     bool pays;        /* in the open step */
+    int (*is_abandoned)(void *context); /* asked in each layer; nonzero fails the step. Or NULL */
+    void *abandon_context;
     bool has_context;
     bool has_places;
     uint64_t begun_ns;        /* when the open step had begun */

@@ -1,13 +1,25 @@
 /* seqsync-trainer: one rank of a video diffusion training, see trainer.h. */
+#include <signal.h>
 #include <stdio.h>
 #include <sysexits.h>
 
 #include <seqsync/version.h>
 
 #include "client/trainer/options.h"
+#include "client/trainer/stop.h"
 #include "client/trainer/trainer.h"
+#include "proto/text_file.h"
 
 static struct options arg_options;
+
+static void say_error(const char *what, const char *why, const char *hint)
+{
+    char lines[3][4 * sizeof(((struct failure *)0)->why)];
+
+    fprintf(stderr, "error: %s\n  %s\n  try: %s\n", text_escape(lines[0], sizeof(*lines), what),
+            text_escape(lines[1], sizeof(*lines), why),
+            text_escape(lines[2], sizeof(*lines), hint));
+}
 
 /* Sets *ret_done when there is nothing to run. */
 static int parse_argv(int argc, char **argv, bool *ret_done)
@@ -23,19 +35,13 @@ static int parse_argv(int argc, char **argv, bool *ret_done)
         printf("seqsync-trainer %s\n", seqsync_version());
         return EX_OK;
     case OPTIONS_USAGE:
-        fprintf(stderr, "error: cannot read the command line\n  %s\n  try: %s\n", reason,
-                "seqsync-trainer --help");
+        say_error("cannot read the command line", reason, "seqsync-trainer --help");
         return EX_USAGE;
     case OPTIONS_RUN:
         break;
     }
     *ret_done = false;
     return EX_OK;
-}
-
-static void say_failure(const struct failure *failure)
-{
-    fprintf(stderr, "error: %s\n  %s\n  try: %s\n", failure->what, failure->why, failure->hint);
 }
 
 int main(int argc, char **argv)
@@ -51,9 +57,14 @@ int main(int argc, char **argv)
     if (r == 0) {
         r = trainer_run(&trainer);
     }
-    if (r != 0) {
-        say_failure(&trainer.failure);
+    if (r != 0 && r < 128) {
+        say_error(trainer.failure.what, trainer.failure.why, trainer.failure.hint);
     }
     trainer_deinit(&trainer);
+    /* A shell ends its loop or script only if Ctrl-C has killed the command. */
+    if (r == 128 + SIGINT && stop_signal() == SIGINT) {
+        signal(SIGINT, SIG_DFL);
+        raise(SIGINT);
+    }
     return r;
 }

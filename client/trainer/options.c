@@ -45,6 +45,7 @@ enum key {
     KEY_SAVE,
     KEY_SAVE_EVERY,
     KEY_RESUME,
+    KEY_CHECKPOINT,
     KEY_REFERENCE_LOSSES,
     KEY_NO_EVALUATION,
     KEY_JSON,
@@ -87,6 +88,7 @@ static const struct option keys[] = {
     {"save", required_argument, NULL, KEY_SAVE},
     {"save-every", required_argument, NULL, KEY_SAVE_EVERY},
     {"resume", required_argument, NULL, KEY_RESUME},
+    {"checkpoint", required_argument, NULL, KEY_CHECKPOINT},
     {"reference-losses", required_argument, NULL, KEY_REFERENCE_LOSSES},
     {"no-evaluation", no_argument, NULL, KEY_NO_EVALUATION},
     {"json", no_argument, NULL, KEY_JSON},
@@ -198,11 +200,13 @@ static int name_find(const char *const *names, int count, const char *text)
     return -1;
 }
 
+const char *const options_wires[3] = {"exact", "bf16", "int8"};
+const char *const options_policies[3] = {"fail", "skip", "pass"};
+
 /* Options that are one of a few words. */
 static bool name_take(struct options *options, int key, const char *text)
 {
     static const char *const tasks[] = {"video", "text"};
-    static const char *const policies[] = {"fail", "skip", "pass"};
     static const char *const roles[] = {"sharded", "replicated"};
     static const char *const placements[] = {
         [SEQSYNC_PLACE_AUTO] = "auto",
@@ -214,7 +218,6 @@ static bool name_take(struct options *options, int key, const char *text)
         [SEQSYNC_PLACE_GROUPS_OF_4] = "groups-of-4",
     };
     static const char *const splits[] = {"auto", "keys", "heads", "queries"}; /* seqsync_split */
-    static const char *const wires[] = {"exact", "bf16", "int8"};             /* seqsync_wire */
     static const char *const attentions[] = {"full", "spatial-temporal"};
     int found;
 
@@ -222,7 +225,7 @@ static bool name_take(struct options *options, int key, const char *text)
         found = name_find(tasks, 2, text);
         options->task = found == 1 ? TASK_TEXT : TASK_VIDEO;
     } else if (key == KEY_NONFINITE) {
-        found = name_find(policies, 3, text);
+        found = name_find(options_policies, 3, text);
         options->nonfinite = (uint32_t)found;
     } else if (key == KEY_PLACEMENT) {
         found = name_find(placements, SEQSYNC_PLACE_LAST + 1, text);
@@ -231,7 +234,7 @@ static bool name_take(struct options *options, int key, const char *text)
         found = name_find(splits, 4, text);
         options->split = (uint32_t)found;
     } else if (key == KEY_WIRE) {
-        found = name_find(wires, 3, text);
+        found = name_find(options_wires, 3, text);
         options->wire = (uint32_t)found;
     } else if (key == KEY_ATTENTION) {
         found = name_find(attentions, 2, text);
@@ -328,6 +331,9 @@ static bool take(struct options *options, int key, const char *text)
     case KEY_RESUME:
         options->resume = text;
         return true;
+    case KEY_CHECKPOINT:
+        options->checkpoint = text;
+        return text[0] != '\0';
     case KEY_REFERENCE_LOSSES:
         options->reference_losses = text;
         return true;
@@ -387,6 +393,9 @@ static const char *text_fault(const struct options *options)
         options->plain.start_seconds > 0) {
         return "a text has no size, frames, sequences or start: use --tokens";
     }
+    if (options->tokens < 2) {
+        return "a batch of one byte has nothing to predict: use --tokens 2 or more";
+    }
     if (options->mask == SEQSYNC_MASK_FULL ||
         (options->mask == SEQSYNC_MASK_WINDOW && options->window_right > 0)) {
         return "a byte that sees those after it has nothing to predict: use causal or window:N,0";
@@ -404,8 +413,14 @@ static const char *fault(struct options *options)
     if (!options->out) {
         return "--out DIR is missing: where the summary and the pictures go";
     }
+    if (options->checkpoint) {
+        if (options->save || options->resume) {
+            return "--checkpoint replaces --save and --resume: leave those out";
+        }
+        options->save = options->resume = options->checkpoint;
+    }
     if (options->save_every && !options->save) {
-        return "--save-every needs --save FILE: where to";
+        return "--save-every needs --save FILE or --checkpoint FILE";
     }
     return model_shape_fault(&options->shape);
 }

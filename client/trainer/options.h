@@ -41,12 +41,13 @@ struct options {
     uint32_t nonfinite; /* enum seqsync_nonfinite */
     const char *out;    /* folder */
     const char *reference_losses;
-    const char *save;   /* file; NULL = nothing is saved */
-    int64_t save_every; /* steps; 0 = after the last one only */
-    const char *resume; /* file; NULL = begin anew */
-    bool evaluation;    /* before and after; also the pictures */
-    bool json;          /* the summary also to standard output */
-    bool quiet;         /* no progress */
+    const char *save;       /* file; NULL = nothing is saved */
+    int64_t save_every;     /* steps; 0 = after the last one only */
+    const char *resume;     /* file; NULL = begin anew */
+    const char *checkpoint; /* file; save and resume name it too, and it need not exist */
+    bool evaluation;        /* before and after; also the pictures */
+    bool json;              /* the summary also to standard output */
+    bool quiet;             /* no progress */
 };
 
 enum options_outcome {
@@ -55,6 +56,10 @@ enum options_outcome {
     OPTIONS_VERSION = 2,
     OPTIONS_USAGE = 3, /* the reason says what is wrong */
 };
+
+/* The values of --wire and --nonfinite, by enum seqsync_wire and enum seqsync_nonfinite. */
+extern const char *const options_wires[3];
+extern const char *const options_policies[3];
 
 /* Reads argv. Writes no output. */
 enum options_outcome options_parse(struct options *options, int argc, char **argv,

@@ -1,12 +1,15 @@
 /* A training that is saved, and one that goes on from there. */
 #include <errno.h>
 #include <math.h>
+#include <signal.h>
 #include <stdio.h>
 #include <string.h>
+#include <sys/stat.h>
 #include <sysexits.h>
 
 #include "client/trainer/output/checkpoint.h"
 #include "client/trainer/output/whole_file.h"
+#include "client/trainer/stop.h"
 #include "client/trainer/trainer.h"
 
 static struct checkpoint checkpoint_of(struct trainer *trainer)
@@ -33,9 +36,19 @@ int trainer_save_try(struct trainer *trainer)
     return trainer_saved(trainer);
 }
 
+static void checkpoint_save(struct trainer *trainer)
+{
+    struct checkpoint checkpoint = checkpoint_of(trainer);
+
+    checkpoint.metadata = trainer->settings;
+    trainer->save_error = checkpoint_write(&checkpoint, trainer->options->save);
+    if (trainer->save_error == 0) {
+        trainer->steps_saved = trainer->losses.count;
+    }
+}
+
 int trainer_save(struct trainer *trainer)
 {
-    struct checkpoint checkpoint;
     int r = link_session_take_residual(&trainer->link, trainer->model);
 
     if (r < 0) {
@@ -44,8 +57,7 @@ int trainer_save(struct trainer *trainer)
     if (trainer->rank != 0) {
         return 0;
     }
-    checkpoint = checkpoint_of(trainer);
-    trainer->save_error = checkpoint_write(&checkpoint, trainer->options->save);
+    checkpoint_save(trainer);
     if (trainer_saved(trainer) != 0) {
         progress_warn(&trainer->progress, "step %zu is not saved: %s", trainer->losses.count,
                       trainer->failure.why);
@@ -53,49 +65,117 @@ int trainer_save(struct trainer *trainer)
     return 0;
 }
 
-static int resume_fail(struct trainer *trainer, int r)
+/* On rank 0. A run that has trained nothing does not replace a file, which may hold more. */
+static void last_step_save(struct trainer *trainer, const char *cause)
+{
+    const char *path = trainer->options->save;
+    const size_t steps = trainer->losses.count;
+    struct stat status;
+
+    if (steps == trainer->losses_resumed && stat(path, &status) == 0) {
+        progress_warn(&trainer->progress, "stopped by %s before a new step; %s is unchanged", cause,
+                      path);
+        return;
+    }
+    if (steps == trainer->losses_resumed || steps != trainer->steps_saved) {
+        checkpoint_save(trainer);
+    }
+    if (trainer->save_error == 0) {
+        progress_warn(&trainer->progress, "stopped by %s after step %zu of %lld; saved to %s",
+                      cause, steps, (long long)trainer->progress.steps, path);
+    }
+}
+
+int trainer_stop(struct trainer *trainer, int code)
+{
+    const bool together = code > 128; /* all ranks are between the same two steps */
+    const int caught = trainer->stop ? trainer->stop : stop_signal();
+    int r;
+
+    if (!caught && trainer->failure.status != SEQSYNC_ERR_SHUTDOWN) {
+        return code;
+    }
+    /* If this fails, the parameters are still worth saving. */
+    if (together && link_session_take_residual(&trainer->link, trainer->model) < 0) {
+        trainer->link.owes = false;
+    }
+    if (trainer->rank == 0 && trainer->options->save) {
+        last_step_save(trainer, caught == SIGINT ? "SIGINT"
+                                : caught         ? "SIGTERM"
+                                                 : "the daemon's shutdown");
+    }
+    /* The others wait for the file, since launchers end a job when its first rank exits. */
+    r = trainer_saved(trainer);
+    if (together) {
+        r = trainer_follow(trainer, r, "save the training");
+    }
+    if (r && r != EX_TEMPFAIL && r != EX_UNAVAILABLE) {
+        return r;
+    }
+    /* The signal may also have ended a rank, a daemon or ffmpeg. Other failures are reported. */
+    return caught &&
+                   (together || code == EX_TEMPFAIL || code == EX_UNAVAILABLE || code == EX_NOINPUT)
+               ? 128 + caught
+               : code;
+}
+
+static int resume_fail(struct trainer *trainer, int r, const char *error)
 {
     const char *path = trainer->options->resume;
     struct failure *failure = &trainer->failure;
     int code = trainer_fail_errno(trainer, r, "resume the training", path);
 
-    switch (r) {
-    case -EBADMSG:
-        snprintf(failure->why, sizeof(failure->why), "%.300s is no checkpoint, or not whole", path);
-        snprintf(failure->hint, sizeof(failure->hint), "a file that --save has written");
-        return EX_DATAERR;
-    case -EINVAL:
-        snprintf(failure->why, sizeof(failure->why), "%.300s is of a model of another shape", path);
-        snprintf(failure->hint, sizeof(failure->hint), "the options with which it was saved");
-        return EX_DATAERR;
-    case -ERANGE:
-        snprintf(failure->why, sizeof(failure->why), "%.300s has more steps than are asked for",
-                 path);
-        snprintf(failure->hint, sizeof(failure->hint), "more --steps, or a later --stop-after");
-        return EX_DATAERR;
-    case -ENOMEM:
-        return code;
-    default:
-        return EX_NOINPUT;
+    if (r == -ENOENT) {
+        snprintf(failure->hint, sizeof(failure->hint), "%s",
+                 "check the path; --checkpoint FILE resumes only if the file exists");
     }
+    if (!error[0]) {
+        return r == -ENOMEM ? code : EX_NOINPUT;
+    }
+    snprintf(failure->why, sizeof(failure->why), "%.300s %s", path, error);
+    snprintf(failure->hint, sizeof(failure->hint), "%s",
+             r == -EINVAL    ? "the options with which it was saved"
+             : r == -ERANGE  ? "more --steps, or a later --stop-after"
+             : r == -ENOTSUP ? "the version of seqsync-trainer that wrote it"
+                             : "an intact file that --save has written");
+    return EX_DATAERR;
+}
+
+/* A link to a file that is missing, as on a disk that is not mounted, is no reason to start anew.
+ */
+static bool is_first_run(const struct options *options)
+{
+    struct stat status;
+
+    return options->checkpoint && lstat(options->checkpoint, &status) != 0 && errno == ENOENT;
 }
 
 static int checkpoint_load(struct trainer *trainer)
 {
+    const char *path = trainer->options->resume;
     struct checkpoint checkpoint = checkpoint_of(trainer);
-    int r = checkpoint_read(&checkpoint, (size_t)trainer->progress.steps, trainer->options->resume);
+    int r = checkpoint_read(&checkpoint, (size_t)trainer->progress.steps, path);
 
     trainer->link.residual = checkpoint.residual;
     trainer->link.owes = checkpoint.residual != NULL;
-    return r < 0 ? resume_fail(trainer, r) : 0;
+    if (r == 0) {
+        progress_say(
+            &trainer->progress, "resuming from %s after step %zu%s", path, trainer->losses.count,
+            checkpoint.metadata ? "" : "; its format records no data or options to compare");
+        trainer_settings_compare(trainer, checkpoint.metadata);
+    }
+    json_decref(checkpoint.metadata);
+    return r < 0 ? resume_fail(trainer, r, checkpoint.error) : 0;
 }
 
 int trainer_resume(struct trainer *trainer)
 {
     struct optimizer *optimizer = &trainer->optimizer;
-    int64_t counts[3] = {0}; /* of rank 0; the others add nothing */
-    int r = trainer->rank == 0 ? checkpoint_load(trainer) : 0;
+    const bool first_run = trainer->rank == 0 && is_first_run(trainer->options);
+    int64_t counts[4] = {[3] = first_run}; /* of rank 0; the others add nothing */
+    int r = trainer->rank == 0 && !first_run ? checkpoint_load(trainer) : 0;
 
+    r = trainer_follow(trainer, r, "resume the training");
     if (r) {
         return r;
     }
@@ -104,9 +184,14 @@ int trainer_resume(struct trainer *trainer)
         counts[1] = optimizer->steps_done;
         counts[2] = trainer->link.owes;
     }
-    r = trainer_sum_words(trainer, counts, 3);
+    r = trainer_sum_words(trainer, counts, 4);
     if (r) {
         return r;
+    }
+    if (counts[3]) {
+        progress_say(&trainer->progress, "%s does not exist yet; starting at step 1",
+                     trainer->options->resume);
+        return trainer_start(trainer);
     }
     trainer->losses.count = trainer->losses_resumed = (size_t)counts[0];
     optimizer->steps_done = counts[1];

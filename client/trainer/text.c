@@ -19,16 +19,14 @@ static int text_fail(struct trainer *trainer, int r)
     struct failure *failure = &trainer->failure;
     int code = trainer_fail_errno(trainer, r, "read the text", trainer->options->text);
 
-    if (r == -ENODATA) {
-        snprintf(failure->why, sizeof(failure->why), "%.300s has fewer than %d documents",
-                 trainer->options->text, CORPUS_HELD_OUT);
-        snprintf(failure->hint, sizeof(failure->hint), "empty lines between the documents");
-    } else if (r == -EINVAL) {
-        snprintf(failure->why, sizeof(failure->why),
-                 "%.300s is no regular file, which every rank could read", trainer->options->text);
-        snprintf(failure->hint, sizeof(failure->hint), "a file with the text in it");
+    if (r == -ENOMEM) {
+        return code;
     }
-    return r == -ENOMEM ? code : EX_NOINPUT;
+    snprintf(failure->why, sizeof(failure->why), "%.300s: %s", trainer->options->text,
+             trainer->text.corpus.error);
+    snprintf(failure->hint, sizeof(failure->hint), "%s",
+             "a UTF-8 file of plain text, or of JSON records with a \"text\" key");
+    return r == -ENODATA || r == -EBADMSG || r == -EILSEQ ? EX_DATAERR : EX_NOINPUT;
 }
 
 static int text_init(struct trainer *trainer)
@@ -210,6 +208,14 @@ static int text_evaluate(struct trainer *trainer, bool last)
         if (r) {
             return r;
         }
+    }
+    if (totals[SUM_CHARACTERS] == 0) {
+        trainer->failure =
+            (struct failure){.what = "cannot evaluate the model",
+                             .why = "nothing to predict: no held-out document that is evaluated "
+                                    "has 2 characters or more",
+                             .hint = "longer documents, more --tokens, or --no-evaluation"};
+        return EX_DATAERR;
     }
     loss = totals[SUM_NATS] / totals[SUM_BYTES];
     bits = totals[SUM_NATS] / log(2) / totals[SUM_CHARACTERS];

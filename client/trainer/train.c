@@ -69,7 +69,7 @@ static int compute(struct trainer *trainer, int64_t step, double *ret_loss)
     }
     sums[0] = loss.sum;
     sums[1] = (double)loss.count;
-    r = trainer_sum(trainer, sums, 2);
+    r = trainer_sum_and_agree(trainer, sums, 2);
     if (r) {
         return r;
     }
@@ -137,6 +137,9 @@ int trainer_train(struct trainer *trainer)
         shown.wait_ns = waited_ns(trainer) - step_waited;
         trainer->step_seconds[step] = (double)shown.step_ns * 1e-9;
         progress_step(&trainer->progress, &shown);
+        if (trainer->stop) {
+            return 128 + trainer->stop;
+        }
         r = is_to_save(trainer, step + 1) ? trainer_save(trainer) : 0;
         if (r) {
             return r;

@@ -1,6 +1,7 @@
 #include "client/trainer/trainer.h"
 
 #include <errno.h>
+#include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -13,11 +14,22 @@
 #include "client/trainer/kernels/blas.h"
 #include "client/trainer/learn/start.h"
 #include "client/trainer/output/memory.h"
+#include "client/trainer/stop.h"
+
+#define AGREE_VALUES_MAX 8
 
 static int64_t steps_to_train(const struct options *options)
 {
     return options->optimizer.steps < options->stop_after ? options->optimizer.steps
                                                           : options->stop_after;
+}
+
+/* Rank 0 has the last completed step in memory, and can save it without the others. */
+static int step_is_abandoned(void *context)
+{
+    const struct trainer *trainer = context;
+
+    return trainer->rank == 0 && !trainer->stop && stop_is_overdue();
 }
 
 static int join(struct trainer *trainer)
@@ -27,7 +39,9 @@ static int join(struct trainer *trainer)
 
     seqsync_session_options_init(&session_options);
     session_options.nonfinite = trainer->options->nonfinite;
-    r = seqsync_session_open(&session_options, &trainer->session);
+    r = seqsync_session_open_interruptible(&session_options,
+                                           trainer->options->save ? step_is_abandoned : NULL,
+                                           trainer, &trainer->session);
     if (r < 0) {
         return trainer_fail_status(trainer, r, "join the job");
     }
@@ -45,6 +59,12 @@ static int files_open(struct trainer *trainer)
 
     if (r == 0) {
         r = trainer_save_try(trainer);
+    }
+    if (r == 0 && (trainer->options->save || trainer->options->resume)) {
+        trainer->settings = trainer_settings(trainer);
+        if (!trainer->settings) {
+            return trainer_fail_errno(trainer, -ENOMEM, "record the options", "memory");
+        }
     }
     if (r || !reference) {
         return r;
@@ -149,9 +169,6 @@ int trainer_init(struct trainer *trainer, const struct options *options)
         return r;
     }
     r = join(trainer);
-    if (r == 0 && trainer->rank == 0) {
-        r = files_open(trainer);
-    }
     if (r) {
         return r;
     }
@@ -163,13 +180,21 @@ int trainer_init(struct trainer *trainer, const struct options *options)
     if (r < 0) {
         return trainer_fail_status(trainer, r, "register the model");
     }
-    if (options->resume) {
-        return trainer_resume(trainer);
+    r = trainer_follow(trainer, trainer->rank == 0 ? files_open(trainer) : 0, "open the files");
+    if (r) {
+        return r;
     }
+    trainer->link.is_abandoned = step_is_abandoned;
+    trainer->link.abandon_context = trainer;
+    return options->resume ? trainer_resume(trainer) : trainer_start(trainer);
+}
+
+int trainer_start(struct trainer *trainer)
+{
     /* All ranks start from rank 0's bits, though all could compute them: the digests are compared.
      */
     if (trainer->rank == 0) {
-        model_start(trainer->model, options->seed);
+        model_start(trainer->model, trainer->options->seed);
     }
     return trainer_share(trainer, trainer->model->values);
 }
@@ -188,6 +213,7 @@ void trainer_deinit(struct trainer *trainer)
     free(trainer->losses.values);
     free(trainer->step_seconds);
     free(trainer->reference.values);
+    json_decref(trainer->settings);
 }
 
 /* Values of 8 bytes each, in pieces of what one all-reduce takes. */
@@ -215,6 +241,39 @@ int trainer_sum(struct trainer *trainer, double *values, size_t count)
 int trainer_sum_words(struct trainer *trainer, int64_t *words, size_t count)
 {
     return sum_pieces(trainer, words, count, SEQSYNC_I64);
+}
+
+int trainer_follow(struct trainer *trainer, int code, const char *doing)
+{
+    struct failure *failure = &trainer->failure;
+    const struct failure own = *failure;
+    int64_t shared = code;
+    int r = trainer_sum_words(trainer, &shared, 1);
+
+    if (code) {
+        *failure = own;
+        return code;
+    }
+    if (r == 0 && shared) {
+        *failure = (struct failure){.why = "this failed on rank 0", .hint = "see rank 0's output"};
+        snprintf(failure->what, sizeof(failure->what), "cannot %s", doing);
+    }
+    return r ? r : (int)shared;
+}
+
+int trainer_sum_and_agree(struct trainer *trainer, double *values, size_t count)
+{
+    const int caught = stop_signal();
+    double all[2 + AGREE_VALUES_MAX] = {caught == SIGTERM, caught == SIGINT};
+    int r;
+
+    memcpy(all + 2, values, count * sizeof(*values));
+    r = trainer_sum(trainer, all, 2 + count);
+    if (r == 0) {
+        memcpy(values, all + 2, count * sizeof(*values));
+        trainer->stop = all[0] > 0 ? SIGTERM : all[1] > 0 ? SIGINT : 0;
+    }
+    return r;
 }
 
 static struct seqsync_batch batch_of(const struct trainer *trainer,
@@ -293,11 +352,14 @@ int trainer_step_forgo(struct trainer *trainer, double *sums, size_t count)
     if (r < 0) {
         return trainer_fail_status(trainer, r, "end an evaluation");
     }
-    r = trainer_sum(trainer, sums, count);
-    return r ? r : trainer_step_commit(trainer, sums[1] > 0 ? sums[0] / sums[1] : 0, &skip);
+    r = trainer_sum_and_agree(trainer, sums, count);
+    if (r == 0) {
+        r = trainer_step_commit(trainer, sums[1] > 0 ? sums[0] / sums[1] : 0, &skip);
+    }
+    return r == 0 && trainer->stop ? 128 + trainer->stop : r;
 }
 
-int trainer_run(struct trainer *trainer)
+static int train_and_evaluate(struct trainer *trainer)
 {
     const struct options *options = trainer->options;
     const int nodes = seqsync_session_node_count(trainer->session);
@@ -318,11 +380,19 @@ int trainer_run(struct trainer *trainer)
     if (r) {
         return r;
     }
-    if (options->evaluation) {
-        r = trainer->task->evaluate(trainer, /* last= */ true);
-        if (r) {
-            return r;
-        }
+    return options->evaluation ? trainer->task->evaluate(trainer, /* last= */ true) : 0;
+}
+
+int trainer_run(struct trainer *trainer)
+{
+    int r;
+
+    if (trainer->options->save) {
+        stop_catch();
+    }
+    r = train_and_evaluate(trainer);
+    if (r) {
+        return trainer_stop(trainer, r);
     }
     r = trainer_report(trainer);
     return trainer->save_error < 0 ? trainer_saved(trainer) : r;

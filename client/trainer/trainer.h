@@ -3,11 +3,12 @@
  * calls in the same order; what differs between them is the part that the plan gives each.
  *
  * A failure is kept in words in the trainer, and the functions answer with the exit code that the
- * process should end with: 0 or one of sysexits.h. One thread.
+ * process should end with: 0, one of sysexits.h, or 128 plus a signal. One thread.
  */
 #ifndef SEQSYNC_CLIENT_TRAINER_TRAINER_H
 #define SEQSYNC_CLIENT_TRAINER_TRAINER_H
 
+#include <jansson.h>
 #include <limits.h>
 
 #include <seqsync/session.h>
@@ -26,6 +27,7 @@ struct failure {
     char what[160]; /* "cannot ...", with a code in brackets where there is one */
     char why[600];
     char hint[300];
+    int status; /* of libseqsync, if that failed; else 0 */
 };
 
 /* A batch, as the task describes it. */
@@ -46,6 +48,7 @@ struct video {
     struct seqsync_chunk *chunks; /* copy: whose pixels are loaded */
     uint32_t chunk_count;
     bool loaded;
+    bool warned;            /* of repeated frames */
     struct gallery gallery; /* summed over the ranks by the last evaluation; else empty */
 };
 
@@ -83,6 +86,9 @@ struct trainer {
     struct rank_report report;
     uint64_t schedule_ns; /* from the first step's beginning to the last one's end */
     int save_error;       /* of the last save: negative errno, or 0 */
+    size_t steps_saved;   /* by the last save that succeeded, on rank 0 */
+    json_t *settings;     /* trainer_settings(), on rank 0 if it saves or resumes */
+    int stop;             /* the signal that all ranks have agreed to stop for, or 0 */
     struct failure failure;
 };
 
@@ -107,6 +113,26 @@ int trainer_sequences_make(struct trainer *trainer, uint32_t most);
 
 /* Gives all ranks the values[bucket] of rank 0, bit by bit. */
 int trainer_share(struct trainer *trainer, float *const *values);
+
+/* Starts from the initial parameters that the seed gives. */
+int trainer_start(struct trainer *trainer);
+
+/* The data and options that determine the losses, as an object of strings. NULL: out of memory. */
+json_t *trainer_settings(const struct trainer *trainer);
+
+/* Warns of each setting that differs from @saved, the metadata of a checkpoint. */
+void trainer_settings_compare(struct trainer *trainer, const json_t *saved);
+
+/* Sums values[count], at most 8, over all ranks. Sets @stop if any rank has caught a signal. */
+int trainer_sum_and_agree(struct trainer *trainer, double *values, size_t count);
+
+/* Gives all ranks the exit @code of rank 0; the others pass 0. Otherwise they would report a lost
+ * worker, whose exit code asks for a retry. */
+int trainer_follow(struct trainer *trainer, int code, const char *doing);
+
+/* After a run that ended early with @code: saves it if a signal or the daemon's shutdown was the
+ * cause. Returns the final exit code. */
+int trainer_stop(struct trainer *trainer, int code);
 
 /* Between steps: all ranks save, or begin from what was saved; rank 0 alone uses the file. */
 int trainer_save(struct trainer *trainer);

@@ -160,6 +160,10 @@ static int scenes_load(struct trainer *trainer)
         if (r < 0) {
             return clip_fail(trainer, r, reason);
         }
+        if (reason[0] && !trainer->video.warned) {
+            progress_warn(&trainer->progress, "warning: %s", reason);
+            trainer->video.warned = true;
+        }
         first += scene->sequences * grid_tokens(&clip.grid);
     }
     return 0;

@@ -8,6 +8,7 @@
 #include <string.h>
 
 #include "client/trainer/data/decoder.h"
+#include "client/trainer/data/digest.h"
 
 static int64_t slice_bytes(const struct grid *grid)
 {
@@ -63,14 +64,13 @@ static int64_t overlap(const struct seqsync_chunk *chunk, int64_t first, int64_t
     return to > from ? to - from : 0;
 }
 
-/* How many of the clip's patches the part holds. */
-static int64_t patches_held(const struct clip *clip, const struct part *part)
+/* How many of the patches [first, end) the part holds. */
+static int64_t patches_held(const struct part *part, int64_t first, int64_t end)
 {
-    int64_t end = clip->first + clip->sequences * grid_tokens(&clip->grid);
     int64_t held = 0;
 
     for (uint32_t c = 0; c < part->chunk_count; c++) {
-        held += overlap(&part->chunks[c], clip->first, end);
+        held += overlap(&part->chunks[c], first, end);
     }
     return held;
 }
@@ -134,8 +134,7 @@ static int reason_open(const struct clip *clip, int r, char *ret)
     return r;
 }
 
-static int reason_read(const struct clip *clip, const struct decoder *decoder, int r, int64_t slice,
-                       char *ret)
+static int reason_read(const struct clip *clip, const struct decoder *decoder, int r, char *ret)
 {
     int64_t frames = frames_of_slice(clip);
     char words[160];
@@ -143,14 +142,34 @@ static int reason_read(const struct clip *clip, const struct decoder *decoder, i
     decoder_words(decoder, words, sizeof(words));
     if (r == -ETIMEDOUT) {
         snprintf(ret, CLIP_REASON_BYTES, "ffmpeg gave no frame of %.120s in time", clip->path);
-    } else if (words[0]) {
-        snprintf(ret, CLIP_REASON_BYTES, "ffmpeg cannot decode the clip: %s", words);
+    } else if (words[0] && !(decoder->ended_well && decoder->bytes > 0)) {
+        snprintf(ret, CLIP_REASON_BYTES, "ffmpeg cannot decode the clip %.120s: %s", clip->path,
+                 words);
     } else {
         snprintf(ret, CLIP_REASON_BYTES,
                  "%.120s ends after %" PRId64 " of the %" PRId64 " frames asked for", clip->path,
-                 slice * frames, clip->sequences * clip->grid.t * frames);
+                 decoder->bytes / (slice_bytes(&clip->grid) / PATCH_FRAMES),
+                 clip->sequences * clip->grid.t * frames);
     }
     return r;
+}
+
+/* ffmpeg repeats frames to give a variable-frame-rate video a constant rate. */
+struct repeats {
+    uint64_t last; /* digest of the frame before */
+    int64_t count;
+};
+
+static void repeats_count(struct repeats *repeats, const struct clip *clip, const uint8_t *frames)
+{
+    const size_t bytes = (size_t)(slice_bytes(&clip->grid) / PATCH_FRAMES);
+
+    for (int64_t f = 0; f < frames_of_slice(clip); f++) {
+        const uint64_t digest = digest_add(DIGEST_OF_NOTHING, frames + (size_t)f * bytes, bytes);
+
+        repeats->count += digest == repeats->last;
+        repeats->last = digest;
+    }
 }
 
 int clip_load(const struct clip *clip, const struct part *part, uint8_t *pixels,
@@ -164,7 +183,10 @@ int clip_load(const struct clip *clip, const struct part *part, uint8_t *pixels,
                                       .width = grid->w * PATCH_SIDE,
                                       .height = grid->h * PATCH_SIDE,
                                       .frames = slices * frames_of_slice(clip)};
-    int64_t missing = patches_held(clip, part);
+    const int64_t end = clip->first + clip->sequences * grid_tokens(grid);
+    int64_t missing = patches_held(part, clip->first, end);
+    struct repeats repeats = {0};
+    const bool warns = clip->path && patches_held(part, end - 1, end) == 1;
     uint8_t *frames = NULL;
     int r = 0;
 
@@ -188,10 +210,19 @@ int clip_load(const struct clip *clip, const struct part *part, uint8_t *pixels,
     for (int64_t slice = 0; slice < slices && missing > 0; slice++) {
         r = slice_make(clip, &decoder, slice, frames);
         if (r < 0) {
-            reason_read(clip, &decoder, r, slice, ret_reason);
+            reason_read(clip, &decoder, r, ret_reason);
             break;
         }
         missing -= slice_keep(clip, part, slice, frames, pixels);
+        if (warns) {
+            repeats_count(&repeats, clip, frames);
+        }
+    }
+    if (r == 0 && repeats.count * 10 > options.frames) {
+        snprintf(ret_reason, CLIP_REASON_BYTES,
+                 "%.120s gives only %" PRId64 " of the %" PRId64 " frames asked for, and the rest "
+                 "are repeated: its frame rate is variable or its picture stands still",
+                 clip->path, options.frames - repeats.count, options.frames);
     }
     decoder_close(&decoder);
     free(frames);

@@ -26,6 +26,7 @@ struct clip {
 /*
  * Fills those of pixels[part->rows][PATCH_VALUES] whose tokens are the clip's, each patch frame by
  * frame, row by row, red green blue.
+ * On success @ret_reason is "" or, for the part with the last token, a warning of repeated frames.
  * Negative errno, with what happened and why in @ret_reason: -ENOENT no program ffmpeg, -ENODATA
  * the file cannot be decoded or ends early, -ETIMEDOUT nothing came from ffmpeg in time.
  */

@@ -23,31 +23,38 @@ static int spawn(struct decoder *decoder, const struct decoder_options *options,
     posix_spawn_file_actions_t actions;
     char start[32];
     char frames[32];
-    char scale[64];
+    char scale[192];
     char input[4096];
     /*
      * The start is sought by decoding from the beginning: jumping to it lands, in the files of some
-     * encoders, between pictures that refer to earlier ones, and gives garbage. And what cannot be
-     * decoded ends ffmpeg instead of being painted over.
+     * encoders, between pictures that refer to earlier ones, and gives garbage. A corrupt frame
+     * ends ffmpeg instead of being painted over.
      */
-    char *const argv[] = {"ffmpeg",    "-v",    "error",  "-xerror", "-err_detect", "explode",
-                          "-nostdin",  "-i",    input,    "-an",     "-ss",         start,
-                          "-frames:v", frames,  "-vf",    scale,     "-f",          "rawvideo",
-                          "-pix_fmt",  "rgb24", "pipe:1", NULL};
+    char *const argv[] = {"ffmpeg", "-v",       "error",    "-xerror",   "-nostdin", "-i",  input,
+                          "-an",    "-ss",      start,      "-frames:v", frames,     "-vf", scale,
+                          "-f",     "rawvideo", "-pix_fmt", "rgb24",     "pipe:1",   NULL};
+    /* ffmpeg takes % in an image's name for a pattern, so such a file is passed as its stdin. */
+    const bool literal = strchr(options->path, '%') && access(options->path, R_OK) == 0;
     int r;
 
-    if ((size_t)snprintf(input, sizeof(input), "file:%s", options->path) >= sizeof(input)) {
+    if ((size_t)snprintf(input, sizeof(input), "file:%s", literal ? "/dev/stdin" : options->path) >=
+        sizeof(input)) {
         return -ENAMETOOLONG;
     }
     snprintf(start, sizeof(start), "%.3f", options->start_seconds);
     snprintf(frames, sizeof(frames), "%" PRId64, options->frames);
-    snprintf(scale, sizeof(scale), "scale=%" PRId32 ":%" PRId32, options->width, options->height);
+    snprintf(scale, sizeof(scale),
+             "crop='clip(round(ih*%d/%d/sar),1,iw)':'clip(round(iw*sar*%d/%d),1,ih)':exact=1,"
+             "scale=%d:%d",
+             options->width, options->height, options->height, options->width, options->width,
+             options->height);
 
     r = posix_spawn_file_actions_init(&actions);
     if (r) {
         return -r;
     }
-    r = posix_spawn_file_actions_addopen(&actions, STDIN_FILENO, "/dev/null", O_RDONLY, 0);
+    r = posix_spawn_file_actions_addopen(&actions, STDIN_FILENO,
+                                         literal ? options->path : "/dev/null", O_RDONLY, 0);
     if (!r) {
         r = posix_spawn_file_actions_adddup2(&actions, write_fd, STDOUT_FILENO);
     }
@@ -91,6 +98,20 @@ int decoder_open(struct decoder *decoder, const struct decoder_options *options)
     return r;
 }
 
+/* Returns whether ffmpeg had exited with 0. */
+static bool reap(struct decoder *decoder)
+{
+    int status = -1;
+
+    if (decoder->pid > 0) {
+        kill(decoder->pid, SIGKILL);
+        while (waitpid(decoder->pid, &status, 0) < 0 && errno == EINTR) {
+        }
+    }
+    decoder->pid = -1;
+    return status == 0;
+}
+
 int decoder_read(struct decoder *decoder, uint8_t *bytes, size_t n)
 {
     while (n > 0) {
@@ -109,9 +130,11 @@ int decoder_read(struct decoder *decoder, uint8_t *bytes, size_t n)
             return -errno;
         }
         if (got == 0) {
+            decoder->ended_well = reap(decoder);
             return -ENODATA;
         }
         decoder->wait_ms = DECODER_TIMEOUT_MS;
+        decoder->bytes += got;
         bytes += got;
         n -= (size_t)got;
     }
@@ -134,10 +157,6 @@ void decoder_close(struct decoder *decoder)
     if (decoder->words_fd >= 0) {
         close(decoder->words_fd);
     }
-    if (decoder->pid > 0) {
-        kill(decoder->pid, SIGKILL);
-        while (waitpid(decoder->pid, NULL, 0) < 0 && errno == EINTR) {
-        }
-    }
+    reap(decoder);
     *decoder = (struct decoder)DECODER_NULL;
 }

@@ -1,19 +1,23 @@
 /*
- * A child process ffmpeg that writes the frames of a video file, scaled and as packed RGB bytes,
- * into a pipe. What it says about errors goes to an unnamed file, so that it can never block on it.
+ * A child process ffmpeg that writes the frames of a video file, cropped in the center, scaled and
+ * as packed RGB bytes, into a pipe. What it says about errors goes to an unnamed file, so that it
+ * can never block on it.
  */
 #ifndef SEQSYNC_CLIENT_TRAINER_DECODER_H
 #define SEQSYNC_CLIENT_TRAINER_DECODER_H
 
+#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 #include <sys/types.h>
 
 struct decoder {
-    pid_t pid;     /* -1: none */
-    int frames_fd; /* -1: none */
-    int words_fd;  /* -1: none */
-    int wait_ms;   /* the longest for the next bytes */
+    pid_t pid;       /* -1: none */
+    int frames_fd;   /* -1: none */
+    int words_fd;    /* -1: none */
+    int64_t bytes;   /* read so far */
+    bool ended_well; /* ffmpeg has reached the end of the video and exited with 0 */
+    int wait_ms;     /* the longest for the next bytes */
 };
 #define DECODER_NULL                                                                               \
     {                                                                                              \

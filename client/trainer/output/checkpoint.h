@@ -1,39 +1,61 @@
 /*
- * What a training needs to go on as if nothing had happened, in one file: parameters, the
- * optimizer's averages and count, the losses so far, which samples they are of, and what the wire
- * format of the gradients still owes. All else follows from the options and the number of the step.
- * The file does not depend on how many ranks there were, or will be.
- *
- *     header, losses in f64, and in f32, by bucket: parameters, m, v, residual; XXH3-64 of all this
- *
- * in the byte order of the machine.
+ * The state that a training needs to resume, as one safetensors file. It does not depend on the
+ * number of ranks. docs/trainer.md lists the tensors and the metadata.
  */
 #ifndef SEQSYNC_CLIENT_TRAINER_CHECKPOINT_H
 #define SEQSYNC_CLIENT_TRAINER_CHECKPOINT_H
+
+#include <jansson.h>
+#include <stdio.h>
 
 #include "client/trainer/learn/optimizer.h"
 #include "client/trainer/model/model.h"
 #include "client/trainer/output/summary.h"
 
-/* All borrowed but the residual. */
+#define CHECKPOINT_FORMAT 3
+
+/* All borrowed but the residual and the metadata. */
 struct checkpoint {
     struct model *model;
     struct optimizer *optimizer;
     struct losses *losses; /* one for each step that is done */
     struct seqsync_samples *samples;
     float **residual; /* [bucket], model_array_new(); NULL: nothing is owed */
+    json_t *metadata; /* an object of strings, stored beside the format's own keys; may be NULL */
+    char error[200];  /* why a file was refused, to follow its name; else "" */
 };
 
 /* Replaces @path once all is written. Negative errno; what was there stays then. */
 int checkpoint_write(const struct checkpoint *checkpoint, const char *path);
 
 /*
- * Fills in what @checkpoint points to; there is room for @steps_max losses. Makes the residual if
- * the file has one: it is the caller's, also after an error.
+ * Fills in what @checkpoint points to; there is room for @steps_max losses. Sets the residual and
+ * the metadata if the file has them: the caller frees both, also after an error.
  *
- * -EBADMSG: it is no checkpoint, or not whole; -EINVAL: of another model; -ERANGE: of more steps.
- * Else a negative errno. After an error the values are undefined.
+ * Sets @error and returns -EBADMSG for a damaged or foreign file, -ENOTSUP for another format,
+ * -EINVAL for another model, and -ERANGE for too many steps. Else a negative errno. After an error
+ * the values are undefined.
  */
 int checkpoint_read(struct checkpoint *checkpoint, size_t steps_max, const char *path);
+
+/* The rest is shared by the readers of the two formats. */
+
+#define CHECKPOINT_SHAPE_N 6
+#define CHECKPOINT_V2_START "seqsync-" /* as the length of a safetensors header, far too large */
+
+/* Reads the rest of a format 2 file, of which CHECKPOINT_V2_START has been read. */
+int checkpoint_v2_read(struct checkpoint *checkpoint, size_t steps_max, FILE *file);
+
+/* Checks a file's counts and model shape. Allocates the residual if the file has one. */
+int checkpoint_admit(struct checkpoint *checkpoint, const int32_t shape[CHECKPOINT_SHAPE_N],
+                     uint64_t steps, uint64_t updates, bool residual, size_t steps_max);
+
+/* Reads exactly @size bytes. */
+int checkpoint_bytes_read(struct checkpoint *checkpoint, FILE *file, void *ret, size_t size);
+
+/* Checks that the file ends here. */
+int checkpoint_end_check(struct checkpoint *checkpoint, FILE *file, bool checksum_matches);
+
+int checkpoint_refuse_format(struct checkpoint *checkpoint, uint64_t format);
 
 #endif

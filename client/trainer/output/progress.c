@@ -7,7 +7,10 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "proto/text_file.h"
+
 #define BAR_WIDTH 20
+#define LINE_BYTES 8192
 
 /* `seqctl run` stands between us and the terminal, and says whether there is one. */
 static bool on_terminal(void)
@@ -37,7 +40,9 @@ void progress_step(struct progress *progress, const struct progress_step *step)
         return;
     }
     if (!progress->terminal) {
-        if (step->done % progress->every == 0 || step->done == progress->steps || step->done == 1) {
+        if (step->done % progress->every == 0 || step->done == progress->steps ||
+            !progress->begun) {
+            progress->begun = true;
             fprintf(stderr,
                     "step %" PRId64 "/%" PRId64
                     "  loss %.4f  lr %.2e  %.0f tokens/s  waiting %.1f %%\n",
@@ -57,11 +62,12 @@ void progress_step(struct progress *progress, const struct progress_step *step)
 __attribute__((format(printf, 2, 0))) static void say(const struct progress *progress,
                                                       const char *format, va_list arguments)
 {
-    if (progress->shown && progress->terminal) {
-        fputs("\r\033[K", stderr);
-    }
-    vfprintf(stderr, format, arguments);
-    fputc('\n', stderr);
+    char line[LINE_BYTES];
+    char escaped[LINE_BYTES];
+
+    vsnprintf(line, sizeof(line), format, arguments);
+    fprintf(stderr, "%s%s\n", progress->shown && progress->terminal ? "\r\033[K" : "",
+            text_escape(escaped, sizeof(escaped), line));
 }
 
 void progress_say(struct progress *progress, const char *format, ...)

@@ -11,6 +11,7 @@
 struct progress {
     bool shown;
     bool terminal;
+    bool begun; /* a plain line has shown a step */
     int64_t steps;
     int64_t tokens; /* of a step */
     int64_t every;  /* steps between two plain lines */

@@ -8,6 +8,9 @@
 #include <string.h>
 
 #include "client/trainer/output/whole_file.h"
+#include "proto/text_file.h"
+
+#define LOSSES_BYTES_MAX ((size_t)256 << 20)
 
 double losses_difference(const struct losses *a, const struct losses *b)
 {
@@ -64,17 +67,16 @@ static int losses_take(json_t *array, struct losses *ret)
 
 int losses_read(const char *path, struct losses *ret)
 {
-    FILE *file = fopen(path, "rbe");
-    json_error_t error;
+    struct text_file file;
     json_t *root;
     json_t *array;
-    int r;
+    int r = text_file_load(&file, path, LOSSES_BYTES_MAX, LOSSES_BYTES_MAX);
 
-    if (!file) {
-        return -errno;
+    if (r < 0) {
+        return r == -EILSEQ ? -EBADMSG : r;
     }
-    root = json_loadf(file, JSON_REJECT_DUPLICATES, &error);
-    fclose(file);
+    root = json_loadb(file.bytes, file.size, JSON_REJECT_DUPLICATES, NULL);
+    free(file.bytes);
     if (!root) {
         return -EBADMSG;
     }

@@ -72,9 +72,9 @@ client/bench            client client/ctl/common
 client/trainer/kernels
 client/trainer/model    client/trainer/kernels
 client/trainer/learn    client/trainer/model client/trainer/kernels
-client/trainer/data     client/trainer/model
-client/trainer/output   client/trainer/model client/trainer/learn
-client/trainer          client client/trainer/*
+client/trainer/data     client/trainer/model proto/text_file.h
+client/trainer/output   client/trainer/model client/trainer/learn proto/text_file.h
+client/trainer          client client/trainer/* proto/text_file.h
 
 tests/unit/base
 tests/unit/math         daemon/math

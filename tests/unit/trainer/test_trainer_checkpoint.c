@@ -64,6 +64,7 @@ static void state_deinit(struct state *state)
     optimizer_deinit(&state->optimizer);
     model_array_free(state->checkpoint.residual);
     model_free(state->checkpoint.model);
+    json_decref(state->checkpoint.metadata);
     free(state->losses.values);
 }
 
@@ -83,6 +84,7 @@ static void state_fill(struct state *state)
         state->losses.values[i] = test_uniform(&random);
     }
     state->losses.count = STEPS;
+    state->checkpoint.metadata = json_pack("{ss}", "--seed", "5");
     state->samples = (struct seqsync_samples){3 * STEPS, UINT64_MAX - 5};
     state->optimizer.steps_done = STEPS - 2;
 }
@@ -126,6 +128,8 @@ static void what_was_saved_comes_back(void **state)
     struct fixture *f = *state;
 
     assert_int_equal(checkpoint_read(&f->to.checkpoint, STEPS, f->path), 0);
+    assert_string_equal(json_string_value(json_object_get(f->to.checkpoint.metadata, "--seed")),
+                        "5");
     assert_int_equal(f->to.losses.count, STEPS);
     assert_int_equal(f->to.optimizer.steps_done, STEPS - 2);
     assert_memory_equal(&f->to.samples, &f->from.samples, sizeof(f->to.samples));
@@ -179,16 +183,48 @@ static void what_is_damaged_is_refused(void **state)
     struct stat at;
 
     assert_int_equal(stat(f->path, &at), 0);
-    for (long byte = 0; byte < at.st_size; byte += byte < 200 ? 1 : at.st_size / 50) {
+    for (long byte = 0; byte < at.st_size; byte += byte < 600 ? 1 : at.st_size / 50) {
         flip(f->path, byte);
         assert_true(checkpoint_read(&f->to.checkpoint, STEPS, f->path) < 0);
         flip(f->path, byte);
     }
     assert_int_equal(checkpoint_read(&f->to.checkpoint, STEPS, f->path), 0);
+    assert_int_equal(truncate(f->path, at.st_size + 1), 0);
+    assert_int_equal(checkpoint_read(&f->to.checkpoint, STEPS, f->path), -EBADMSG);
     for (off_t size = at.st_size - 1; size > 0; size /= 2) {
         assert_int_equal(truncate(f->path, size), 0);
         assert_int_equal(checkpoint_read(&f->to.checkpoint, STEPS, f->path), -EBADMSG);
+        assert_string_equal(f->to.checkpoint.error, "is damaged: it is truncated");
     }
+}
+
+static void expect_refused(struct fixture *f, const void *bytes, size_t size, int r,
+                           const char *error)
+{
+    FILE *file = fopen(f->path, "wb");
+
+    assert_non_null(file);
+    assert_int_equal(fwrite(bytes, 1, size, file), size);
+    assert_int_equal(fclose(file), 0);
+    assert_int_equal(checkpoint_read(&f->to.checkpoint, STEPS, f->path), r);
+    assert_string_equal(f->to.checkpoint.error, error);
+}
+
+static void other_formats_are_named(void **state)
+{
+    static const char newer[] =
+        "\x30\0\0\0\0\0\0\0{\"__metadata__\":{\"seqsync_trainer_format\":\"12\"}}";
+    static const char older[128] = "seqsync-trainer state 1";
+    static const char foreign[] = "\2\0\0\0\0\0\0\0{}";
+    struct fixture *f = *state;
+
+    expect_refused(f, newer, sizeof(newer) - 1, -ENOTSUP,
+                   "has a newer checkpoint format, 12; this trainer reads 2 and 3");
+    expect_refused(f, older, sizeof(older), -ENOTSUP,
+                   "has an unsupported checkpoint format, 1; this trainer reads 2 and 3");
+    expect_refused(f, foreign, sizeof(foreign) - 1, -EBADMSG,
+                   "is not a checkpoint of seqsync-trainer");
+    assert_int_equal(checkpoint_read(&f->to.checkpoint, STEPS, "/dev/zero"), -EBADMSG);
 }
 
 static void what_does_not_fit_is_refused(void **state)
@@ -201,6 +237,7 @@ static void what_does_not_fit_is_refused(void **state)
     other.heads = 1;
     f->to.checkpoint.model = model_new(&other);
     assert_int_equal(checkpoint_read(&f->to.checkpoint, STEPS, f->path), -EINVAL);
+    assert_string_equal(f->to.checkpoint.error, "holds a model of another shape: --heads 2, not 1");
     model_free(f->to.checkpoint.model);
     f->to.checkpoint.model = own;
     unlink(f->path);
@@ -213,7 +250,7 @@ int main(int argc, char **argv)
     const struct CMUnitTest tests[] = {
         TEST(what_was_saved_comes_back),       TEST(who_owes_nothing_saves_no_residual),
         TEST(a_new_name_outlives_a_power_cut), TEST(what_is_damaged_is_refused),
-        TEST(what_does_not_fit_is_refused),
+        TEST(what_does_not_fit_is_refused),    TEST(other_formats_are_named),
     };
     if (argc > 1) {
         cmocka_set_test_filter(argv[1]);

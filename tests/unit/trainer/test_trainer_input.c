@@ -288,6 +288,85 @@ static void missing_ffmpeg_is_named(void **state)
     assert_non_null(strstr(reason, "missing"));
 }
 
+/* Replaces the clip with what ffmpeg makes of @arguments, which end with "$0". */
+static void remake(const struct file *file, const char *arguments)
+{
+    char script[512];
+
+    snprintf(script, sizeof(script), "ff() { ffmpeg -v error -nostdin -y \"$@\"; }; ff -f lavfi %s",
+             arguments);
+    run((const char *const[]){"sh", "-c", script, file->path, NULL});
+}
+
+/* The middle third is white. Stretching would bring the black ends into the frame. */
+static void clip_of_another_aspect_ratio_is_cropped(void **state)
+{
+    static const char *const clips[] = {
+        "-i color=white:32x32:d=0.4,pad=32:96:0:32 -c:v ffv1 \"$0\"",
+        "-i color=white:64x16:d=0.4,pad=192:16:64:0 -c:v ffv1 \"$0\"",
+        "-i color=white:16x16:d=0.4,pad=48:16:16:0,setsar=4 -c:v ffv1 \"$0\"",
+        /* Rotated as by a phone. ffmpeg 6 replaced the first way to say so with the second. */
+        "-i color=white:32x32:d=0.4,pad=96:32:32:0 -c:v png -f mov \"$0.a\" &&"
+        " { ff -display_rotation 90 -i \"$0.a\" -c copy -f mov \"$0\" 2>/dev/null ||"
+        " ff -i \"$0.a\" -c copy -metadata:s:v rotate=90 -f mov \"$0\"; } && rm \"$0.a\"",
+    };
+    const struct file *file = *state;
+    const struct clip clip = {.path = file->path, .grid = grid, .sequences = 1};
+    static uint8_t pixels[TOKENS * PATCH_VALUES];
+    char reason[CLIP_REASON_BYTES];
+    struct seqsync_chunk chunk;
+    struct part part = whole_part(&chunk, 1);
+
+    for (size_t c = 0; c < sizeof(clips) / sizeof(*clips); c++) {
+        remake(file, clips[c]);
+        assert_int_equal(clip_load(&clip, &part, pixels, reason), 0);
+        for (size_t i = 0; i < sizeof(pixels); i++) {
+            assert_in_range(pixels[i], 250, 255);
+        }
+    }
+}
+
+static void repeated_frames_draw_a_warning(void **state)
+{
+    const struct file *file = *state;
+    char reason[CLIP_REASON_BYTES];
+
+    remake(file, "-i testsrc2=128x72:r=25:d=3 -vf 'select=lt(n\\,2)+eq(n\\,60)' -c:v ffv1 \"$0\"");
+    assert_int_equal(load_reason(file->path, 2, reason), 0);
+    assert_non_null(strstr(reason, "only 2 of the 12 frames"));
+}
+
+/* Its first frames refer to frames that were cut off, of which the decoder complains. */
+static void stream_copied_cut_of_an_open_gop_is_accepted(void **state)
+{
+    const struct file *file = *state;
+    char reason[CLIP_REASON_BYTES];
+
+    remake(file,
+           "-i testsrc2=128x72:r=25:d=2.4 -c:v libx264 -x264-params"
+           " open-gop=1:keyint=20:min-keyint=20:bframes=3:b-adapt=0:scenecut=0 -f mp4 \"$0.a\""
+           " && ff -ss 1.3 -i \"$0.a\" -c copy -f mp4 \"$0\" && rm \"$0.a\"");
+    assert_int_equal(load_reason(file->path, 2, reason), 0);
+    assert_int_equal(load_reason(file->path, 20, reason), -ENODATA);
+    assert_non_null(strstr(reason, "ends after"));
+}
+
+static void percent_sign_in_an_image_name_is_no_pattern(void **state)
+{
+    struct file *file = *state;
+    const struct clip clip = {.path = file->path, .grid = {1, 1, 1}, .image = true, .sequences = 1};
+    const struct seqsync_chunk chunk = {.count = 1};
+    const struct part part = {.rows = 1, .chunks = &chunk, .chunk_count = 1, .sequences = 1};
+    uint8_t pixels[PATCH_VALUES] = {0};
+    char reason[CLIP_REASON_BYTES];
+
+    unlink(file->path);
+    snprintf(file->path, sizeof(file->path), "%s/sale 50%%d.jpg", file->folder);
+    remake(file, "-i color=white:16x16 -frames:v 1 -f mjpeg \"$0\"");
+    assert_int_equal(clip_load(&clip, &part, pixels, reason), 0);
+    assert_in_range(pixels[0], 250, 255);
+}
+
 struct line {
     const char *arguments[8];
     const char *reason; /* part of it; NULL: the line is legal */
@@ -324,6 +403,9 @@ static const struct line lines[] = {
     {{"--synthetic", "--out", "x", "--save", "y", "--save-every", "5"}, NULL},
     {{"--synthetic", "--out", "x", "--resume", "y", "--wire", "int8"}, NULL},
     {{"--synthetic", "--out", "x", "--save-every", "5"}, "needs --save FILE"},
+    {{"--synthetic", "--out", "x", "--checkpoint", "y", "--save-every", "5"}, NULL},
+    {{"--synthetic", "--out", "x", "--checkpoint", "y", "--resume", "z"}, "replaces --save"},
+    {{"--out", "x", "--text", "a.txt", "--task", "text", "--tokens=1"}, "nothing to predict"},
     {{"--synthetic", "--out", "x", "--wire", "int4"}, "--wire cannot be"},
     {{"--synthetic", "--out", "x", "--stepps", "9"}, "--stepps is not an option"},
     {{"--synthetic", "--out"}, "--out needs a value"},
@@ -437,34 +519,115 @@ static void every_sixteenth_document_is_held_out(void **state)
     corpus_deinit(&corpus);
 }
 
-static void lines_may_end_in_carriage_returns(void **state)
-{
-    struct file *file = *state;
-    FILE *out = fopen(file->path, "w");
-    struct corpus corpus;
+/* How a file of 32 documents is spelled. */
+struct spelling {
+    const char *head, *before, *line_end, *after, *between, *tail;
+    int utf16; /* 1: little endian, 2: big endian */
+};
 
-    for (int i = 1; i <= 16; i++) {
-        fprintf(out, "\r\ndocument %d\r\nwith \r in it\r\n", i);
+static int spelled_read(const struct file *file, const struct spelling *s, struct corpus *corpus)
+{
+    char text[4096];
+    FILE *out = fmemopen(text, sizeof(text), "w");
+
+    fputs(s->head, out);
+    for (int i = 1; i <= 32; i++) {
+        fprintf(out, "%sdocument %d%s of 32%s%s", s->before, i, s->line_end, s->after,
+                i < 32 ? s->between : s->tail);
     }
     fclose(out);
-    assert_int_equal(corpus_read(&corpus, file->path), 0);
-    assert_int_equal(corpus.training.count, 15);
-    assert_int_equal(corpus.held_out.count, 1);
-    expect_document(&corpus.training.items[0], "document 1\nwith \r in it");
-    expect_document(&corpus.held_out.items[0], "document 16\nwith \r in it");
+    out = fopen(file->path, "w");
+    fputs(s->utf16 == 1 ? "\xff\xfe" : s->utf16 == 2 ? "\xfe\xff" : "", out);
+    for (const char *at = text; *at; at++) {
+        const char unit[3] = {0, *at, 0};
+
+        fwrite(unit + (s->utf16 != 2), 1, s->utf16 ? 2 : 1, out);
+    }
+    fclose(out);
+    return corpus_read(corpus, file->path);
+}
+
+static void every_spelling_gives_the_same_documents(void **state)
+{
+    static const struct spelling spellings[] = {
+        {"", "", "\n", "", "\n\n", "\n", 0},
+        {"\xef\xbb\xbf", "", "\r\n", "", "\r\n\r\n", "", 0},
+        {"", "", "\r", "", "\r\r", "\r", 0},
+        {"", "", "\r\n", "", "\r\n\r\n", "\r\n", 1},
+        {"", "", "\n", "", "\n\n", "\n", 2},
+        {" \n", "", "\n", "", "\n \t\n", "\n ", 0},
+        {"", "{\"text\": \"", "\\n", "\"}", "\n", "\n", 0},
+        {"{\"text\": null}\r\n", "{\"id\": 1e3, \"Text\": \"", "\\n", "\"}", "\r\n\r\n", "", 1},
+        {"[\n", " {\n  \"text\": \"", "\\u000a", "\"\n }", ",\n", "\n]\n", 0},
+    };
+    uint64_t digest = 0;
+
+    for (size_t i = 0; i < sizeof(spellings) / sizeof(*spellings); i++) {
+        struct corpus corpus;
+
+        assert_int_equal(spelled_read(*state, &spellings[i], &corpus), 0);
+        assert_int_equal(corpus.training.count, 30);
+        expect_document(&corpus.training.items[0], "document 1\n of 32");
+        expect_document(&corpus.held_out.items[1], "document 32\n of 32");
+        digest = i ? digest : corpus_digest(&corpus);
+        assert_int_equal(corpus_digest(&corpus), digest);
+        corpus_deinit(&corpus);
+    }
+}
+
+static void documents_that_begin_with_a_brace_stay_plain_text(void **state)
+{
+    static const struct spelling code = {"", "{\"a\": \"", "", "\"}", "\n\n", "\n", 0};
+    struct corpus corpus;
+
+    assert_int_equal(spelled_read(*state, &code, &corpus), 0);
+    expect_document(&corpus.training.items[0], "{\"a\": \"document 1 of 32\"}");
     corpus_deinit(&corpus);
 }
 
-static void file_without_documents_is_refused(void **state)
+static int text_read(const struct file *file, const char *text, struct corpus *corpus)
 {
-    struct file *file = *state;
     FILE *out = fopen(file->path, "w");
+
+    fputs(text, out);
+    fclose(out);
+    return corpus_read(corpus, file->path);
+}
+
+static void end_of_one_long_document_is_held_out(void **state)
+{
     struct corpus corpus;
 
-    fputs("one\n\ntwo", out);
-    fclose(out);
-    assert_int_equal(corpus_read(&corpus, file->path), -ENODATA);
+    assert_int_equal(text_read(*state, "A single document of 32+ bytes: caf\xc3\xa9.\n", &corpus),
+                     0);
+    assert_int_equal(corpus.training.count, 1);
+    assert_int_equal(corpus.held_out.count, 1);
+    expect_document(&corpus.training.items[0], "A single document of 32+ bytes: caf");
+    expect_document(&corpus.held_out.items[0], "\xc3\xa9.");
+    corpus_deinit(&corpus);
+}
+
+static void unusable_text_is_refused_with_its_cause(void **state)
+{
+    static const char *const cases[][2] = {
+        {"", "nothing to predict"},
+        {"a\n\nb\n\nc\n", "nothing to predict"},
+        {"{\"content\": \"abc\"}\n", "line 1 has no string under the JSON key \"text\""},
+        {"{\"text\": \"abc\"}\n\n{\"text\": 5}\n", "line 3 has no string"},
+        {"[{\"text\": \"abc\"}, 5]", "record 2 has no string"},
+        {"{}\n{\"text\": \"abc\"}\n", "line 1 has no string"},
+        {"# export\n{\"text\": \"abc\"}\n", "line 1 is not valid JSON"},
+        {"{\"text\": \"a\\nb\"}\n{\"text\": \"ab", "line 2 is not valid JSON"},
+    };
+    const struct file *file = *state;
+    struct corpus corpus;
+
+    for (size_t i = 0; i < sizeof(cases) / sizeof(*cases); i++) {
+        assert_true(text_read(file, cases[i][0], &corpus) < 0);
+        assert_non_null(strstr(corpus.error, cases[i][1]));
+    }
     assert_int_equal(corpus_read(&corpus, "/nonexistent"), -ENOENT);
+    assert_int_equal(corpus_read(&corpus, "/dev/zero"), -EINVAL);
     assert_int_equal(corpus_read(&corpus, file->folder), -EINVAL);
 }
 
@@ -516,12 +679,18 @@ int main(int argc, char **argv)
         TEST(damaged_frame_is_refused),
         TEST(clip_that_ends_early_says_after_how_many_frames),
         TEST(missing_ffmpeg_is_named),
+        TEST(clip_of_another_aspect_ratio_is_cropped),
+        TEST(repeated_frames_draw_a_warning),
+        TEST(stream_copied_cut_of_an_open_gop_is_accepted),
+        TEST(percent_sign_in_an_image_name_is_no_pattern),
         cmocka_unit_test(command_lines_are_taken_or_refused_with_the_reason),
         cmocka_unit_test(values_arrive_where_they_belong),
         cmocka_unit_test(scene_says_size_length_start_and_caption),
         TEST(every_sixteenth_document_is_held_out),
-        TEST(lines_may_end_in_carriage_returns),
-        TEST(file_without_documents_is_refused),
+        TEST(every_spelling_gives_the_same_documents),
+        TEST(documents_that_begin_with_a_brace_stay_plain_text),
+        TEST(end_of_one_long_document_is_held_out),
+        TEST(unusable_text_is_refused_with_its_cause),
         TEST(digest_tells_files_apart),
     };
 
