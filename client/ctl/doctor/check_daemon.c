@@ -7,6 +7,7 @@
 
 #define INITIAL_PID_NAMESPACE 0xEFFFFFFCU /* the kernel's PROC_PID_INIT_INO */
 #define ARENA_SHARE_MAX 0.95              /* the daemon needs the rest for itself */
+#define DATA_PORTS_KNOWN_NS 7000000000U   /* uptime by which the daemon notices a blocked one */
 
 static void check_control_ports(struct doctor *doctor)
 {
@@ -53,9 +54,12 @@ static void check_data_ports(struct doctor *doctor)
     if (down > 0) {
         doctor_add(doctor, "data-ports", RESULT_UNCHECKED, "fix the control ports first",
                    "%zu of %zu peers are down", down, peers);
+    } else if (blocked == 0 && doctor->status->uptime_ns < DATA_PORTS_KNOWN_NS) {
+        doctor_add(doctor, "data-ports", RESULT_UNCHECKED, "run seqctl doctor again in 7 s",
+                   "the daemon has not run long enough to notice a blocked port");
     } else if (blocked == 0) {
-        doctor_add(doctor, "data-ports", RESULT_OK, NULL, "%zu of %zu peers can be reached", peers,
-                   peers);
+        doctor_add(doctor, "data-ports", RESULT_OK, NULL,
+                   "none is blocked; a new block takes up to 10 s to show");
     }
 }
 

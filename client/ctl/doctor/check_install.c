@@ -18,6 +18,8 @@
 #define POLL_US 2000
 #define ATTENTION_LIBRARY "libseqsync-attention.so.0"
 #define INSTALL_DAEMON "install seqsyncd, or set SEQSYNCD to its path"
+#define FIX_CONFIG "correct this as in seqsync.conf(5), then systemctl restart seqsyncd"
+#define WARNING "warning: "
 
 static char output[OUTPUT_MAX];
 
@@ -72,8 +74,8 @@ static int run_daemon(const struct doctor *doctor, const char *option, const cha
     return status;
 }
 
-/* Joins the lines of output[] into one, and splits off the hint, which it returns; or NULL. */
-static const char *join_output(void)
+/* Joins the lines of output[] into one, without the pointer to the manual. */
+static void join_output(void)
 {
     size_t used = 0;
 
@@ -91,11 +93,10 @@ static const char *join_output(void)
         }
     }
     output[used] = '\0';
-    char *hint = strstr(output, ": try: ");
+    char *hint = strstr(output, ": try: seqsync.conf(5)");
     if (hint) {
         *hint = '\0';
     }
-    return hint ? hint + strlen(": try: ") : NULL;
 }
 
 /* Whether the --dump-config in output[], with @members members, describes the running cluster. */
@@ -123,7 +124,7 @@ static void check_dump(struct doctor *doctor, const char *file)
     size_t members = 0;
 
     if (run_daemon(doctor, "--dump-config", file) != EX_OK) {
-        (void)join_output();
+        join_output();
         doctor_add(doctor, "keys", RESULT_UNCHECKED, "seqsyncd --dump-config", "%s", output);
         return;
     }
@@ -151,6 +152,27 @@ static void check_dump(struct doctor *doctor, const char *file)
     }
 }
 
+/* Moves the warnings of --check-config from output[] into findings. */
+static void take_warnings(struct doctor *doctor)
+{
+    for (char *line = output; *line != '\0';) {
+        const size_t length = strcspn(line, "\n");
+        char *next = line + length + (line[length] != '\0');
+        if (strncmp(line, WARNING, strlen(WARNING)) != 0) {
+            line = next;
+            continue;
+        }
+        line[length] = '\0';
+        char *hint = strstr(line, "; try: ");
+        if (hint) {
+            *hint = '\0';
+        }
+        doctor_add(doctor, "config", RESULT_WARN, hint ? hint + strlen("; try: ") : FIX_CONFIG,
+                   "%s", line + strlen(WARNING));
+        memmove(line, next, strlen(next) + 1);
+    }
+}
+
 void check_config_and_keys(struct doctor *doctor)
 {
     const char *file = doctor->ctl->word_count > 0 ? doctor->ctl->words[0] : NULL;
@@ -163,7 +185,8 @@ void check_config_and_keys(struct doctor *doctor)
     }
     const bool visible = file != daemons_file || access(file, F_OK) == 0 || errno != ENOENT;
     const int status = visible ? run_daemon(doctor, "--check-config", file) : -1;
-    const char *hint = join_output();
+    take_warnings(doctor);
+    join_output();
 
     if (!visible) {
         doctor_add(doctor, "config", RESULT_UNCHECKED,
@@ -179,8 +202,7 @@ void check_config_and_keys(struct doctor *doctor)
         doctor_add(doctor, "config", RESULT_UNCHECKED, "sudo seqctl doctor",
                    "this user cannot read all files: %s", output);
     } else {
-        doctor_add(doctor, "config", RESULT_CRITICAL, hint ? hint : "seqsyncd --check-config", "%s",
-                   output);
+        doctor_add(doctor, "config", RESULT_CRITICAL, FIX_CONFIG, "%s", output);
     }
     doctor_add(doctor, "keys", RESULT_UNCHECKED, "fix the config finding first",
                "needs a configuration that passes seqsyncd --check-config");
@@ -192,7 +214,7 @@ void check_versions(struct doctor *doctor)
     size_t compared = 0;
     bool same = true;
 
-    (void)join_output();
+    join_output();
     if (status != EX_OK) {
         doctor_add(doctor, "versions", RESULT_UNCHECKED, INSTALL_DAEMON, "%s", output);
         same = false;
