@@ -8,6 +8,7 @@
 #include "daemon/plan/cost/heads.h"
 #include "daemon/plan/cost/temporal.h"
 
+#include <math.h>
 #include <seqsync/exchange.h>
 #include <string.h>
 #include <sys/ioctl.h>
@@ -237,7 +238,7 @@ static void seconds_cell(struct table *table, double seconds)
     char text[32];
 
     table_cell(table, "%s", text_seconds(text, sizeof(text), seconds));
-    table_plain(table, "%.9g", seconds);
+    table_plain(table, "%.9g", floor(1e9 * seconds) / 1e9);
 }
 
 static int print_ranks(const struct plan_work *work, const struct ctl *ctl, struct error *error)

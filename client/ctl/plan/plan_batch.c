@@ -166,7 +166,7 @@ static bool add_sequence(struct batch_reader *in, json_t *object)
 static void read_sequences(struct batch_reader *in)
 {
     struct plan_reader *reader = &in->reader;
-    const bool is_json = plan_reader_is_json(reader);
+    const bool is_json = reader->is_json;
     struct plan_csv csv = {0};
 
     in->batch->count = in->batch->rectangle_count = 0;

@@ -138,8 +138,11 @@ bool plan_csv_begin(struct plan_csv *csv, struct plan_reader *reader, const stru
     }
     /* A title of one cell, such as "Tokens", looks like a header until the real one follows. */
     if (used_cells(csv->header) == 1) {
-        line = reader->cursor.at;
-        (void)try_header(csv, reader, line + strspn(line, ",;| \t\n"), keys, required);
+        line = reader->cursor.at + strspn(reader->cursor.at, ",;| \t\n");
+        while (line > reader->cursor.at && line[-1] != '\n') {
+            line--;
+        }
+        (void)try_header(csv, reader, line, keys, required);
     }
     for (size_t c = 0; c < json_array_size(csv->header); c++) {
         const int key = plan_key_find(keys, cell_at(csv->header, c));
@@ -191,10 +194,10 @@ json_t *plan_csv_next(const struct plan_csv *csv, struct plan_reader *reader)
 
     while (!object && !plan_is_refused(reader) && *reader->cursor.at) {
         const char *at = reader->cursor.at;
-        const bool has_hash = *at == '#';
+        const bool has_hash = at[0] == '#' && strchr(" \n", at[1]);
         json_t *row = read_row(&at, csv->separator);
         const size_t columns = json_array_size(csv->header);
-        /* "#12,7000" is data, unless it does not fit the header. */
+        /* "#DIV/0!" is data. So is "# 12,7000" if it fits the header. */
         const bool is_comment = has_hash && (columns == 1 || json_array_size(row) != columns);
 
         reader->cursor.record_line = reader->cursor.line;

@@ -26,6 +26,7 @@ enum {
     DTYPE,
     SINGLE_LAYERS,
     MULTI_QUERY,
+    FALCON_HEADS_KV,
     KEYS,
 };
 _Static_assert(HIDDEN_SIZE == PLAN_MODEL_KEYS, "the documented keys come first");
@@ -34,8 +35,7 @@ _Static_assert(HIDDEN_SIZE == PLAN_MODEL_KEYS, "the documented keys come first")
 const struct plan_key plan_model_keys[KEYS + 1] = {
     [LAYERS] = {"layers num_hidden_layers num_layers n_layer n_layers", NULL},
     [HEADS] = {"heads num_attention_heads num_heads n_head n_heads", NULL},
-    [HEADS_KV] = {"heads_kv num_key_value_heads num_kv_heads n_kv_heads multi_query_group_num",
-                  NULL},
+    [HEADS_KV] = {"heads_kv num_key_value_heads n_kv_heads multi_query_group_num", NULL},
     [HEAD_DIM] = {"head_dim attention_head_dim kv_channels", NULL},
     [ELEMENT_BYTES] = {"element_bytes", NULL},
     [MASKS] = {"masks", NULL},
@@ -51,6 +51,7 @@ const struct plan_key plan_model_keys[KEYS + 1] = {
     [DTYPE] = {"dtype torch_dtype", NULL},
     [SINGLE_LAYERS] = {"num_single_layers", NULL},
     [MULTI_QUERY] = {"multi_query", NULL},
+    [FALCON_HEADS_KV] = {"num_kv_heads", NULL}, /* may contradict num_key_value_heads */
 };
 
 /* Reads an object of the list "masks" or "links". */
@@ -170,7 +171,8 @@ static void read_shape(struct plan_model *model, struct plan_reader *reader, con
     model->layers = count_of(reader, fields[LAYERS], model->layers) +
                     (uint32_t)plan_count(reader, fields[SINGLE_LAYERS], 0, 0);
     model->heads = count_of(reader, fields[HEADS], model->heads);
-    model->heads_kv = count_of(reader, fields[HEADS_KV], model->heads);
+    model->heads_kv =
+        count_of(reader, fields[HEADS_KV], count_of(reader, fields[FALCON_HEADS_KV], model->heads));
     /* Falcon's new architecture ignores multi_query. */
     if (plan_flag(reader, fields[MULTI_QUERY], false) &&
         !json_is_true(json_object_get(object, "new_decoder_architecture"))) {
@@ -244,19 +246,27 @@ static void check_hugging_face(struct plan_reader *reader, const json_t *root,
     }
 }
 
-/* Whether a Hugging Face configuration has layers that do not attend to the whole sequence. */
-static bool has_other_layers(const json_t *root)
+/* The key by which a Hugging Face configuration has sliding-window or recurrent layers, or NULL. */
+static const char *key_of_other_layers(const json_t *root)
 {
+    static const char *const hybrids[] = {"attention_types", "attn_layer_period", "block_types",
+                                          "mamba_d_state", "state_size"};
     const json_t *types = json_object_get(root, "layer_types");
 
     for (size_t i = 0; i < json_array_size(types); i++) {
         const char *type = json_string_value(json_array_get(types, i));
         if (!type || !plan_name_is(type, "full_attention attention")) {
-            return true;
+            return "layer_types";
         }
     }
-    return !json_is_array(types) && has(root, "sliding_window") &&
-           !json_is_false(json_object_get(root, "use_sliding_window"));
+    for (size_t i = 0; i < sizeof(hybrids) / sizeof(hybrids[0]); i++) {
+        if (has(root, hybrids[i])) {
+            return hybrids[i];
+        }
+    }
+    const bool has_window = !json_is_array(types) && has(root, "sliding_window") &&
+                            !json_is_false(json_object_get(root, "use_sliding_window"));
+    return has_window ? "sliding_window" : NULL;
 }
 
 static void read_model(struct plan_known *ret, struct plan_reader *reader, json_t *root,
@@ -307,11 +317,12 @@ static void read_model(struct plan_known *ret, struct plan_reader *reader, json_
                "Hugging Face's other keys are ignored, and the batch or --mask sets the mask",
                reader->path, model->layers, model->heads, model->heads_kv, model->head_dim,
                model->element_bytes);
-    if (!fields[MASKS].name && has_other_layers(root)) {
+    const char *key = key_of_other_layers(root);
+    if (key && !fields[MASKS].name) {
         error_note(ctl, "warning",
-                   "%s: \"sliding_window\" and \"layer_types\" are not applied; describe such "
-                   "layers with \"masks\": [{\"layers\": N, \"mask\": \"window:LEFT\"}]",
-                   reader->path);
+                   "%s: \"%s\" is not applied, so every layer is planned as attention with the "
+                   "batch's mask; describe sliding-window layers with \"masks\"",
+                   reader->path, key);
     }
 }
 

@@ -10,6 +10,67 @@
 #define LINE_BYTES_MAX ((size_t)64 << 20) /* a JSON array may be one line */
 #define NOTE_BYTES 400
 
+static bool starts_with(const char *text, const char *start)
+{
+    return strncmp(text, start, strlen(start)) == 0;
+}
+
+/* Skips white space, commas and comments. */
+static const char *skip_gap(const char *at)
+{
+    for (at += strspn(at, " \t\n,"); *at == '#' || starts_with(at, "//");
+         at += strspn(at, " \t\n,")) {
+        at += strcspn(at, "\n");
+    }
+    return at;
+}
+
+/* Rewrites what people and Python's json.dump() add to JSON: comments, trailing commas, NaN and
+ * Infinity. Lines keep their numbers. Returns false if out of memory. */
+static bool make_strict(struct text_file *file)
+{
+    char *out = malloc(file->size + file->size / 3 + 1); /* "NaN" grows to "null" */
+    char *end = out;
+    char *comma = NULL; /* if only white space has followed it */
+
+    if (!out) {
+        return false;
+    }
+    for (const char *at = file->bytes; *at;) {
+        size_t length = 1;
+        const char *other = NULL;
+
+        if (*at == '#' || starts_with(at, "//")) {
+            at += strcspn(at, "\n");
+            continue;
+        }
+        if (*at == '"') {
+            while (!strchr("\"\n", at[length])) {
+                length += at[length] == '\\' && at[length + 1] ? 2 : 1;
+            }
+            length += at[length] == '"';
+        } else if (starts_with(at, "NaN")) {
+            length = 3;
+            other = "null";
+        } else if (starts_with(at + (*at == '-'), "Infinity")) {
+            length = 8U + (*at == '-');
+            other = *at == '-' ? "\"-inf\"" : "\"inf\"";
+        } else if (comma && (*at == '}' || *at == ']')) {
+            *comma = ' ';
+        }
+        if (!strchr(" \t\n", *at)) {
+            comma = *at == ',' ? end : NULL;
+        }
+        end = other ? stpcpy(end, other) : mempcpy(end, at, length);
+        at += length;
+    }
+    *end = '\0';
+    free(file->bytes);
+    file->bytes = out;
+    file->size = (size_t)(end - out);
+    return true;
+}
+
 int plan_reader_open(struct plan_reader *reader, const char *path, const char *code,
                      struct error *error)
 {
@@ -22,6 +83,11 @@ int plan_reader_open(struct plan_reader *reader, const char *path, const char *c
     if (r < 0) {
         return error_set(error, r == -EILSEQ || r == -EFBIG ? EX_DATAERR : EX_NOINPUT, code,
                          "cannot read %s: %s", path, file->error);
+    }
+    const char first = *skip_gap(file->bytes);
+    reader->is_json = first == '{' || first == '[';
+    if (reader->is_json && !make_strict(file)) {
+        return error_set(error, EX_OSERR, "NO_MEMORY", "out of memory for %s", path);
     }
     plan_reader_rewind(reader);
     return EX_OK;
@@ -55,23 +121,6 @@ bool plan_refuse(struct plan_reader *reader, const char *format, ...)
     }
     va_end(list);
     return false;
-}
-
-/* Skips white space, commas and comments between objects. */
-static const char *skip_gap(const char *at)
-{
-    for (at += strspn(at, " \t\n,"); *at == '#' || strncmp(at, "//", 2) == 0;
-         at += strspn(at, " \t\n,")) {
-        at += strcspn(at, "\n");
-    }
-    return at;
-}
-
-bool plan_reader_is_json(const struct plan_reader *reader)
-{
-    const char first = *skip_gap(reader->file.bytes);
-
-    return first == '{' || first == '[';
 }
 
 json_t *plan_reader_next_json(struct plan_reader *reader)

@@ -10,6 +10,7 @@
 struct plan_reader {
     const char *path;
     struct text_file file;
+    bool is_json;    /* it begins with an object or array, after any comments */
     json_t *ignored; /* an object whose keys are the unknown keys seen so far */
     char why[400];   /* the first reason to refuse the file; "" if there is none */
     struct plan_cursor {
@@ -38,9 +39,6 @@ static inline bool plan_is_refused(const struct plan_reader *reader)
 {
     return reader->why[0] != '\0';
 }
-
-/* Whether the file begins with an object or array, after any comments. */
-bool plan_reader_is_json(const struct plan_reader *reader);
 
 /* The next object, which the caller releases. NULL at the end, or if the file is refused. All
  * numbers are reals, so that a 64-bit hash under an ignored key is no error. */

@@ -94,6 +94,10 @@ static void every_form_of_a_batch_gives_the_same_sequences(void **state)
         {"{\"tokens\":7000,\"mask\":\"causal\",\"text\":\"Hi\"}\n{\"tokens\":100,\"task\":\"qa\","
          "\"weight\":2,\"content\":\"x\"}",
          "ignored \"text\", \"task\", \"weight\", \"content\"\n"},
+        {"{\"tokens\":7000, // "
+         "7\"\n\"mask\":\"causal\",}\n{\"tokens\":100,\"context\":NaN,\"//\\\"#\":-Infinity}",
+         "ignored \"//\"#\"\n"},
+        {"Tokens\n,tokens,mask\n1,7000,causal\n2,100,\n", "ignored \"\"\n"},
         {"tokens,mask\n7000,causal\n100,\n", ""},
         {"Tokens\n\nTOKENS;Mask;;\n7000,0;causal;;\n;;;\n100;NaN;;\n", ""},
         {"Batch 7, \"long\"\nmask\ttokens\ncausal\t7000\n\t100", ""},
@@ -138,6 +142,8 @@ static void an_ambiguous_batch_is_refused_with_line_and_cause(void **state)
         {"path,num_frames,height,width\na,51,480,854\n", "line 2 ", "--compression"},
         {"frames,height,width,text\n1,1,1,77\n1,1,1,7o\n", "line 3 ", "\"text\" is \"7o\""},
         {"id;tokens\n\"a\nb\";1\nc;7.000\n", "line 4 ", "thousands separator"},
+        {"tokens\n5\n#DIV/0!\n", "line 3 ", "\"#DIV/0!\""},
+        {"{\"tokens\":5,\"context\":Infinity}", "line 1 ", "\"context\" is \"inf\""},
         {"tokens\n7,000\n", "line 2 ", "has 2 cells, but the header has 1"},
         {"id,tokens,context\n7000,77\n", "line 2 ", "has 2 cells, but the header has 3"},
         {"id,tokens\n\"a,1\nb,2\n", "line 2 ", "unmatched quote"},
@@ -219,7 +225,10 @@ static void model_files_and_hugging_face_configurations_are_read(void **state)
          "32 32 8 128 2", "layers 32"},
         {"{\"num_hidden_layers\":32,\"num_attention_heads\":32,\"num_key_value_heads\":8,\"hidden_"
          "size\":4096,\"sliding_window\":4096}",
-         "32 32 8 128 4", "are not applied"},
+         "32 32 8 128 4", "\"sliding_window\" is not applied"},
+        {"{\"num_hidden_layers\":32,\"num_attention_heads\":32,\"num_key_value_heads\":8,\"hidden_"
+         "size\":4096,\"mamba_d_state\":16}",
+         "32 32 8 128 4", "\"mamba_d_state\" is not applied"},
         {"{\"model_type\":\"gpt_bigcode\",\"n_layer\":2,\"n_head\":4,\"n_embd\":128,\"multi_"
          "query\":true}",
          "2 4 1 32 4", "layers 2"},
