@@ -68,7 +68,8 @@ void bulk_header_encode(const struct bulk_header *header, uint8_t bytes[BULK_HEA
 const char *bulk_header_decode(const uint8_t *bytes, size_t length, size_t payload_length,
                                struct bulk_header *ret);
 
-/* What a node has received on one stripe from another. */
+/* What a node has received on one stripe from another. With sender = 0 it is a heartbeat, and
+ * cumulative is the number of stripes that the node has. */
 struct bulk_ack {
     uint64_t incarnation; /* of the node that acknowledges */
     uint64_t sender;      /* incarnation of the node whose frames these are */

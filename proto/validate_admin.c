@@ -18,7 +18,8 @@ const char *validate_admin_request(const Seqsync__Admin__Request *message)
                                              (int)message->question) == NULL) {
         return "no such question";
     }
-    if (message->question != SEQSYNC__ADMIN__QUESTION__QUESTION_SHARDS) {
+    if (message->question != SEQSYNC__ADMIN__QUESTION__QUESTION_SHARDS &&
+        message->question != SEQSYNC__ADMIN__QUESTION__QUESTION_CANCEL) {
         return message->job[0] == '\0' ? NULL : "a job is named where none is asked for";
     }
     return frame_name_ok(message->job) ? NULL : "a job's name is 1 .. 63 of [A-Za-z0-9._-]";

@@ -28,7 +28,7 @@ static const char *hello_check(const Seqsync__Peer__Hello *hello)
 
 static const char *join_check(const Seqsync__Peer__Join *join)
 {
-    if (!frame_name_ok(join->job)) {
+    if (!frame_name_ok(join->job) || !validate_text(join->slurm_name, SEQSYNC_NAME_MAX + 1)) {
         return "join: the job's name is none";
     }
     if (join->step_timeout_ms > DURATION_TIMEOUT_MS_MAX ||
@@ -116,7 +116,9 @@ static const char *entry_check(const Seqsync__Peer__Entry *entry)
     }
     switch (entry->body_case) {
     case SEQSYNC__PEER__ENTRY__BODY_JOB_FORMED:
-        if (!frame_name_ok(entry->job_formed->name) || entry->job_formed->n_rank_nodes < 1 ||
+        if (!frame_name_ok(entry->job_formed->name) ||
+            !validate_text(entry->job_formed->slurm_name, SEQSYNC_NAME_MAX + 1) ||
+            entry->job_formed->n_rank_nodes < 1 ||
             entry->job_formed->n_rank_nodes > SEQSYNC_RANKS_MAX ||
             entry->job_formed->nonfinite > SEQSYNC_NONFINITE_PASS ||
             entry->job_formed->direct_nodes > WIRE_DIRECT_NODES_MAX ||
@@ -138,6 +140,26 @@ static const char *entry_check(const Seqsync__Peer__Entry *entry)
     default:
         return "an entry without a body";
     }
+}
+
+static const char *notes_check(const Seqsync__Peer__Notes *notes)
+{
+    if (notes->cancel != NULL && !frame_name_ok(notes->cancel->job)) {
+        return "cancel: the job's name is invalid";
+    }
+    for (size_t i = 0; i < notes->n_jobs; i++) {
+        const Seqsync__Peer__JobNote *note = notes->jobs[i];
+        if (!validate_text(note->text, WIRE_TEXT_MAX) ||
+            !validate_text(note->name, SEQSYNC_NAME_MAX + 1) ||
+            !validate_text(note->slurm_name, SEQSYNC_NAME_MAX + 1) ||
+            note->world_size > SEQSYNC_RANKS_MAX || note->node_count > SEQSYNC_NODES_MAX ||
+            note->missing.len > SEQSYNC_RANKS_MAX / 8) {
+            return "notes: a text or size is out of its limits";
+        }
+    }
+    return notes->n_jobs <= WIRE_NOTES_MAX && notes->unreachable >> WIRE_BULK_STRIPES_MAX == 0
+               ? NULL
+               : "notes: too many jobs or stripes";
 }
 
 const char *validate_peer_message(const Seqsync__Peer__PeerMessage *message)
@@ -166,6 +188,8 @@ const char *validate_peer_message(const Seqsync__Peer__PeerMessage *message)
     case SEQSYNC__PEER__PEER_MESSAGE__BODY_FAIL:
         return end_check(message->fail->code, message->fail->rank, message->fail->node,
                          message->fail->text, message->fail->hint);
+    case SEQSYNC__PEER__PEER_MESSAGE__BODY_NOTES:
+        return notes_check(message->notes);
     case SEQSYNC__PEER__PEER_MESSAGE__BODY_BYE:
         return validate_text(message->bye->reason, WIRE_TEXT_MAX) ? NULL : "bye: no text";
     case SEQSYNC__PEER__PEER_MESSAGE__BODY_PING:

@@ -21,9 +21,12 @@
     (120 * 1024) /* peer control message; the longest has a thousand reports */
 #define WIRE_ADMIN_REQUEST_MAX (4 * 1024)
 #define WIRE_ADMIN_ANSWER_MAX (4 * 1024 * 1024)
+/* Appended to the admin socket's path: the socket where users see only their own jobs. */
+#define WIRE_ADMIN_USER_SUFFIX ".user"
 #define WIRE_FDS_MAX (SEQSYNC_LOCAL_RANKS_MAX + 4) /* beside one message */
 #define WIRE_TEXT_MAX 512                          /* bytes of an error text or hint */
 #define WIRE_STRATEGY_MAX 64                       /* bytes of the words for what a plan does */
+#define WIRE_NOTES_MAX 64                          /* jobs in one message of notes */
 #define WIRE_COLLECT_SLOTS 129                     /* collectives, sends and receives of a rank */
 
 #define WIRE_CURVE_SLACK_BYTES 64           /* CURVE makes a frame 33 bytes longer on the wire */

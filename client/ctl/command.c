@@ -61,7 +61,17 @@ const struct option_entry command_global_options[] = {
     {0},
 };
 
+#define WATCH_OPTION                                                                               \
+    {                                                                                              \
+        .name = "watch", .kind = OPTION_FLAG,                                                      \
+        .help = "repeat every second until interrupted; JSON is one line each time",               \
+        .offset = AT(watch)                                                                        \
+    }
+
+static const struct option_entry watch_options[] = {WATCH_OPTION, {0}};
+
 static const struct option_entry shards_options[] = {
+    WATCH_OPTION,
     {.name = "heat",
      .kind = OPTION_FLAG,
      .help = "add a heat map of attention work by query rank and K/V rank",
@@ -229,9 +239,24 @@ const struct command_entry command_table[] = {
      .detail = "The \"conductor\" is the coordinator node.\n"
                "A \"forming\" job is waiting for its ranks to join.\n"
                "Exit status: 0 healthy, 1 degraded, 2 critical.\n",
+     .options = watch_options,
      .run = status_run},
     {.name = "nodes", .summary = "List the nodes of the cluster", .run = nodes_run},
-    {.name = "jobs", .summary = "List the jobs on one daemon", .run = jobs_run},
+    {.name = "jobs",
+     .summary = "List the jobs of the cluster",
+     .detail = "Users outside the admin group see their own jobs.\n",
+     .options = watch_options,
+     .run = jobs_run},
+    {.name = "cancel",
+     .arguments = "JOB",
+     .summary = "End a job on all nodes",
+     .detail =
+         "Its workers get the error JOB_FAILED from their current or next call; no process is\n"
+         "killed. Users outside the admin group can cancel their own jobs.\n",
+     .words_min = 1,
+     .words_max = 1,
+     .complete = COMPLETE_JOB,
+     .run = cancel_run},
     {.name = "shards",
      .arguments = "JOB",
      .summary = "Show each rank's tokens, work, traffic and wait times",
@@ -274,8 +299,7 @@ const struct command_entry command_table[] = {
      .run = bench_run},
     {.name = "plan",
      .summary = "Plan a batch offline and predict its cost",
-     .detail =
-plan_detail,
+     .detail = plan_detail,
      .options = plan_options,
      .run = plan_run},
     {.name = "version",

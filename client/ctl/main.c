@@ -1,6 +1,7 @@
 /* seqctl: asks seqsync daemons, and runs jobs with daemons of its own. See seqctl(1). */
 #include "client/ctl/command.h"
 #include "client/ctl/common/error.h"
+#include "client/ctl/query/query.h"
 
 #include <errno.h>
 #include <langinfo.h>
@@ -36,7 +37,7 @@ static int ctl_run(struct ctl *ctl, int argc, char **argv, struct error *error)
         command_help(ctl->out, command);
         return EX_OK;
     }
-    return command->run(ctl, error);
+    return ctl->watch ? watch_run(ctl, command->run, error) : command->run(ctl, error);
 }
 
 /* An answer that did not arrive is none. */

@@ -26,6 +26,7 @@ static void join_out(const struct message_join *join, struct convert_out *ret)
 
     seqsync__peer__join__init(to);
     to->job = text_out(join->job);
+    to->slurm_name = text_out(join->slurm_name);
     to->rank = join->rank;
     to->world_size = join->world_size;
     to->nonfinite = join->nonfinite;
@@ -170,6 +171,8 @@ static void formed_out(const struct entry *entry, struct convert_out *ret)
     to->job = entry->job;
     to->generation = entry->generation;
     to->name = text_out(entry->formed.name);
+    to->slurm_name = text_out(entry->formed.slurm_name);
+    to->age_ns = entry->formed.age_ns;
     to->nonfinite = entry->formed.nonfinite;
     to->uid = entry->formed.uid;
     to->step_timeout_ms = entry->formed.step_timeout_ms;
@@ -218,6 +221,7 @@ void convert_entry_out(const struct entry *entry, struct convert_out *ret)
 static void join_in(const Seqsync__Peer__Join *from, struct message_join *ret)
 {
     snprintf(ret->job, sizeof(ret->job), "%s", from->job);
+    snprintf(ret->slurm_name, sizeof(ret->slurm_name), "%s", from->slurm_name);
     ret->rank = from->rank;
     ret->world_size = from->world_size;
     ret->nonfinite = from->nonfinite;
@@ -319,6 +323,8 @@ static bool formed_in(const Seqsync__Peer__JobFormed *from, uint32_t node_count,
     ret->formed.bulk_stripes = from->bulk_stripes;
     ret->formed.world_size = (uint32_t)from->n_rank_nodes;
     snprintf(ret->formed.name, sizeof(ret->formed.name), "%s", from->name);
+    snprintf(ret->formed.slurm_name, sizeof(ret->formed.slurm_name), "%s", from->slurm_name);
+    ret->formed.age_ns = from->age_ns;
     for (size_t rank = 0; rank < from->n_rank_nodes; rank++) {
         const uint32_t node = from->rank_nodes[rank];
         if (node >= node_count || ++on_node[node] > SEQSYNC_LOCAL_RANKS_MAX) {

@@ -92,7 +92,12 @@ static void driver_take_job(struct driver *driver, const struct entry *entry)
 
 static void perform_propose(struct driver *driver, const struct entry *entry)
 {
-    control_log_propose(&driver->log, entry);
+    struct entry proposed = *entry;
+
+    if (entry->kind == ENTRY_JOB_ENDED) {
+        notes_explain_end(driver, entry->job, &proposed.ended);
+    }
+    control_log_propose(&driver->log, &proposed);
 }
 
 static void perform_forming(struct driver *driver, const struct action *action)

@@ -36,12 +36,15 @@ static void driver_on_drained(uv_timer_t *timer)
     /* Buffers that a lane still makes find no worker to be sent to, and are given back. */
     driver_worker_close(driver);
     admin_port_close(driver->admin_port);
+    admin_port_close(driver->user_port);
+    notes_close(driver);
     peer_port_close(driver->peer_port);
     bulk_close(driver->bulk);
     metrics_port_close(driver->metrics_port);
     driver->metrics_port = NULL;
     driver->worker_port = NULL;
     driver->admin_port = NULL;
+    driver->user_port = NULL;
     driver->peer_port = NULL;
     /* Their sockets close in the next turn; the keys must outlive them. */
     uv_timer_start(timer, driver_on_ports_closed, 1, 0);

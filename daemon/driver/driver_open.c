@@ -101,6 +101,7 @@ static int driver_open_bulk(struct driver *driver, void *zmq, char *ret_text, si
                                      .endpoints = driver->bulk_endpoints,
                                      .listen = &driver->listen,
                                      .stripes = (uint32_t)driver->config->bulk_stripes,
+                                     .heartbeats = true,
                                      .ops = driver_bulk_ops,
                                      .ctx = driver};
     const int r = bulk_open(&bulk, &driver->bulk, ret_text, size);
@@ -164,6 +165,32 @@ static int driver_open_admin(struct driver *driver, void *zmq, char *ret_text, s
     return err_trace(admin_port_open(&admin, &driver->admin_port, ret_text, size));
 }
 
+/* Open to the users who may start workers. Without it they only lack seqctl, so the daemon starts
+ * even if the longer path does not fit a socket's address. */
+static void driver_open_users(struct driver *driver, void *zmq)
+{
+    const struct config *config = driver->config;
+    char endpoint[CONFIG_TEXT_MAX + sizeof(WIRE_ADMIN_USER_SUFFIX)];
+    char why[MESSAGE_TEXT_MAX];
+
+    if (strncmp(config->admin_endpoint, "ipc://", 6) != 0 ||
+        (!config->has_worker_group && config->worker_user_count == 0)) {
+        return;
+    }
+    snprintf(endpoint, sizeof(endpoint), "%s" WIRE_ADMIN_USER_SUFFIX, config->admin_endpoint);
+    const struct admin_port_config users = {.loop = driver->loop,
+                                            .zmq = zmq,
+                                            .endpoint = endpoint,
+                                            .for_all = config->worker_user_count > 0,
+                                            .has_group = config->worker_user_count == 0,
+                                            .group = config->worker_group,
+                                            .ops = driver_user_ops,
+                                            .ctx = driver};
+    if (admin_port_open(&users, &driver->user_port, why, sizeof(why)) < 0) {
+        log_msg(LOG_LEVEL_WARNING, "users outside the admin group cannot list their jobs: %s", why);
+    }
+}
+
 static uint64_t random_incarnation(void)
 {
     uint64_t number = 0;
@@ -215,6 +242,7 @@ int driver_new(uv_loop_t *loop, void *zmq, const struct config *config, int list
     uv_timer_init(loop, &driver->timer);
     driver->timer.data = driver;
     driver->timer_open = true;
+    notes_open(driver);
     *ret = driver;
     r = driver_open_engine(driver);
     r = r < 0 ? r : driver_find_self(driver, ret_text, text_size);
@@ -229,6 +257,7 @@ int driver_new(uv_loop_t *loop, void *zmq, const struct config *config, int list
                               driver_on_curve_open, driver);
     }
     if (r == 0) {
+        driver_open_users(driver, zmq);
         driver_arm_timer(driver);
     }
     return err_trace(r);

@@ -39,6 +39,7 @@ static void peer_on_lost(void *ctx, uint32_t node, const char *how)
     struct driver *driver = ctx;
 
     bulk_peer(driver->bulk, node, 0);
+    notes_forget(driver, node);
     driver_feed(driver, &(struct event){.kind = EVENT_PEER_LOST,
                                         .now_ns = driver_now(driver),
                                         .peer = {.node = node, .text = how}});
@@ -53,6 +54,10 @@ static void peer_on_message(void *ctx, uint32_t node, const Seqsync__Peer__PeerM
     if (from->body_case == SEQSYNC__PEER__PEER_MESSAGE__BODY_BYE) {
         log_msg(LOG_LEVEL_NOTICE, "node %s: %.200s", driver->names[node], from->bye->reason);
         return; /* on_lost follows */
+    }
+    if (from->body_case == SEQSYNC__PEER__PEER_MESSAGE__BODY_NOTES) {
+        notes_receive(driver, node, from->notes);
+        return;
     }
     if (convert_message_in(from, &message)) {
         driver_feed(driver, &(struct event){.kind = EVENT_MESSAGE,

@@ -7,6 +7,7 @@
 #include "daemon/cluster/control_log.h"
 #include "daemon/core/types/engine.h"
 #include "daemon/driver/driver.h"
+#include "daemon/driver/notes.h"
 #include "daemon/job/state/buffer.h"
 #include "daemon/job/state/job.h"
 #include "daemon/net/admin/admin_port.h"
@@ -80,6 +81,8 @@ struct driver {
     struct worker_port *worker_port;
     struct peer_port *peer_port;
     struct admin_port *admin_port;
+    struct admin_port *user_port; /* for users outside the admin group; may be NULL */
+    struct notes notes;
     struct job_host host;
     struct metrics_port *metrics_port; /* NULL = off */
     uv_timer_t timer;
@@ -202,6 +205,7 @@ extern const struct control_log_ops driver_log_ops;
 
 /* --- driver_admin.c --- */
 extern const struct admin_port_ops driver_admin_ops;
+extern const struct admin_port_ops driver_user_ops;
 void driver_admin_close(struct driver *driver);
 
 /* ---- driver_data.c ---- */

@@ -344,18 +344,21 @@ static void recv_hello(struct driver *driver, struct driver_worker *worker,
                        const Seqsync__Worker__Hello *hello)
 {
     worker->rank = hello->rank;
-    driver_feed(driver, &(struct event){.kind = EVENT_WORKER_HELLO,
-                                        .now_ns = driver_now(driver),
-                                        .hello = {.worker = worker->handle,
-                                                  .job = hello->job,
-                                                  .rank = hello->rank,
-                                                  .world_size = hello->world_size,
-                                                  .nonfinite = hello->nonfinite,
-                                                  .step_timeout_ms = hello->step_timeout_ms,
-                                                  .join_timeout_ms = hello->join_timeout_ms,
-                                                  .default_timeout_ms = hello->default_timeout_ms,
-                                                  .uid = worker->uid,
-                                                  .pid = worker->pid}});
+    driver_feed(driver,
+                &(struct event){.kind = EVENT_WORKER_HELLO,
+                                .now_ns = driver_now(driver),
+                                .hello = {.worker = worker->handle,
+                                          .job = hello->job,
+                                          .rank = hello->rank,
+                                          .world_size = hello->world_size,
+                                          .nonfinite = hello->nonfinite,
+                                          .step_timeout_ms = hello->step_timeout_ms,
+                                          .join_timeout_ms = hello->join_timeout_ms,
+                                          .default_timeout_ms = hello->default_timeout_ms,
+                                          .conductor_down = peer_port_reason(driver->peer_port, 0),
+                                          .slurm_name = hello->slurm_job_name,
+                                          .uid = worker->uid,
+                                          .pid = worker->pid}});
 }
 
 static void recv_begin(struct driver *driver, struct driver_worker *worker,

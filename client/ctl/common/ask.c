@@ -198,6 +198,16 @@ int ask_daemon(struct ask *ask, const struct ctl *ctl, Seqsync__Admin__Question 
     }
     uint64_t deadline_ns = now_ns() + ctl->timeout_ns;
     int status = ask_probe(ctl, endpoint, deadline_ns, error);
+    if (status == EX_NOPERM) {
+        /* There the daemon answers about the user's own jobs. */
+        struct error unused;
+        const size_t length = strlen(endpoint);
+        snprintf(endpoint + length, sizeof(endpoint) - length, WIRE_ADMIN_USER_SUFFIX);
+        if (ask_probe(ctl, endpoint, deadline_ns, &unused) == EX_OK) {
+            *error = (struct error){.exit_status = EX_OK};
+            status = EX_OK;
+        }
+    }
     if (status) {
         return status;
     }

@@ -96,6 +96,7 @@ struct ctl {
     bool help;
     bool version; /* asked for as an option */
     bool heat;
+    bool watch;
     bool colour;
     bool ascii;
     struct ctl_run run;

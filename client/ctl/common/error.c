@@ -46,7 +46,7 @@ int error_set_output(struct error *error, const char *name, int number)
     return error_cause(error, "%s", strerror(number));
 }
 
-char *error_json(const struct error *error)
+static char *error_dump(const struct error *error, bool one_line)
 {
     json_t *cause = json_array();
     if (error->cause[0]) {
@@ -58,9 +58,14 @@ char *error_json(const struct error *error)
                   error->node[0] ? text_json(error->node) : json_null(), "rank",
                   error->rank >= 0 ? json_integer(error->rank) : json_null(), "cause", cause,
                   "hint", error->hint[0] ? text_json(error->hint) : json_null());
-    char *text = text_json_dump(root);
+    char *text = text_json_dump(root, one_line);
     json_decref(root);
     return text;
+}
+
+char *error_json(const struct error *error)
+{
+    return error_dump(error, false);
 }
 
 static void error_print_text(const struct ctl *ctl, const struct error *error)
@@ -80,7 +85,7 @@ static void error_print_text(const struct ctl *ctl, const struct error *error)
 
 void error_print(const struct ctl *ctl, const struct error *error)
 {
-    char *text = ctl->json ? error_json(error) : NULL;
+    char *text = ctl->json ? error_dump(error, ctl->watch) : NULL;
     if (text) {
         fprintf(ctl->out, "%s\n", text);
         free(text);

@@ -1,11 +1,9 @@
 #include "client/ctl/common/holds.h"
 
-#define HOLDS_SHOWN 3 /* chunks, in a table that is not wide */
-
-void holds_cell(struct table *table, const struct ctl *ctl, const struct holds *holds)
+void holds_cell(struct table *table, const struct ctl *ctl, const struct holds *holds, size_t few)
 {
     const bool all = ctl->format == CTL_WIDE || ctl->format == CTL_CSV;
-    const size_t shown = all || holds->known < HOLDS_SHOWN ? holds->known : HOLDS_SHOWN;
+    const size_t shown = all || holds->known < few ? holds->known : few;
 
     table_cell(table, "%s", holds->count > 0 ? "" : "nothing");
     for (size_t i = 0; i < shown; i++) {

@@ -16,9 +16,9 @@ struct holds {
     uint32_t count; /* with those that are not known */
 };
 
-/* Adds the cell "0:0..143 0:432..575 +2 more": positions within each sequence. With -o wide and in
- * CSV, it has all that are known. */
-void holds_cell(struct table *table, const struct ctl *ctl, const struct holds *holds);
+/* Adds the cell "0:0..143 0:432..575 +2 more": positions within each sequence, of @few chunks. With
+ * -o wide and in CSV, it has all that are known. */
+void holds_cell(struct table *table, const struct ctl *ctl, const struct holds *holds, size_t few);
 
 json_t *holds_json(const struct holds *holds);
 

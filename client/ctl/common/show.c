@@ -16,7 +16,7 @@ int show_check_format(const struct ctl *ctl, const char *verb, struct error *err
 
 int show_json(const struct ctl *ctl, json_t *root, struct error *error)
 {
-    char *text = root ? text_json_dump(root) : NULL;
+    char *text = root ? text_json_dump(root, ctl->watch) : NULL;
     json_decref(root);
     if (!text) {
         return error_set(error, EX_OSERR, "NO_MEMORY", "not enough memory for the answer");

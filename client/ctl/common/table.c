@@ -22,7 +22,8 @@ struct table {
     size_t cell_count;
     size_t capacity;
     size_t row_count;
-    bool failed; /* out of memory */
+    size_t limit; /* 0 = none */
+    bool failed;  /* out of memory */
 };
 
 struct table *table_new(const struct table_column *columns, uint32_t count)
@@ -46,6 +47,13 @@ struct table *table_free(struct table *table)
         free(table);
     }
     return NULL;
+}
+
+void table_limit(struct table *table, size_t width)
+{
+    if (table) {
+        table->limit = width;
+    }
 }
 
 void table_row(struct table *table)
@@ -190,14 +198,18 @@ static void csv_cell(FILE *out, const struct table_cell *cell)
 
 static int table_print_csv(const struct table *table, const struct ctl *ctl)
 {
-    for (uint32_t c = 0; c < table->column_count && !ctl->no_headers; c++) {
+    uint32_t count = table->column_count;
+    while (table->columns[count - 1].flags & TABLE_NO_CSV) {
+        count--;
+    }
+    for (uint32_t c = 0; c < count && !ctl->no_headers; c++) {
         fprintf(ctl->out, "%s%s", c ? "," : "", table->columns[c].name);
     }
     if (!ctl->no_headers) {
         fputc('\n', ctl->out);
     }
     for (size_t row = 0; row < table->row_count; row++) {
-        for (uint32_t c = 0; c < table->column_count; c++) {
+        for (uint32_t c = 0; c < count; c++) {
             fputs(c ? "," : "", ctl->out);
             csv_cell(ctl->out, table_at(table, row, c));
         }
@@ -242,9 +254,12 @@ static uint32_t table_shown(const struct table *table, const struct ctl *ctl)
     bool wide = ctl->format == CTL_WIDE;
     uint32_t shown = 0;
     size_t room = wide ? 0 : table_room(ctl);
+    if (!wide && table->limit != 0 && (room == 0 || room > table->limit)) {
+        room = table->limit;
+    }
     size_t used = 0;
     for (uint32_t c = 0; c < table->column_count; c++) {
-        if (wide || !(table->columns[c].flags & TABLE_WIDE)) {
+        if (!(table->columns[c].flags & (TABLE_CSV_ONLY | (wide ? 0 : TABLE_WIDE)))) {
             shown |= 1u << c;
             used += table_column_width(table, c);
         }

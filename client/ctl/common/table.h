@@ -11,13 +11,13 @@
 #include "client/ctl/common/ctl.h"
 #include "client/ctl/common/error.h"
 
-#define TABLE_COLUMNS_MAX 24
-
 enum {
     TABLE_RIGHT = 1 << 0, /* numbers */
     TABLE_WIDE = 1 << 1,  /* with -o wide and in CSV only */
     TABLE_TRUNC = 1 << 2, /* may be cut when the terminal is narrow */
     TABLE_SPARE = 1 << 3, /* left out if the terminal is too narrow, the leftmost first */
+    TABLE_CSV_ONLY = 1 << 4,
+    TABLE_NO_CSV = 1 << 5, /* for the last columns */
 };
 
 enum table_mood {
@@ -34,9 +34,12 @@ struct table_column {
 
 struct table;
 
-/* @columns[count] are borrowed for life. NULL if out of memory. */
+/* @columns[count], at most 32, are borrowed for life. NULL if out of memory. */
 struct table *table_new(const struct table_column *columns, uint32_t count);
 struct table *table_free(struct table *table); /* accepts NULL; returns NULL */
+
+/* Leaves out spare columns until the default format fits @width, on a terminal or not. */
+void table_limit(struct table *table, size_t width);
 
 /* Begins a row. Accepts NULL, as all up to table_print(). */
 void table_row(struct table *table);

@@ -173,7 +173,7 @@ static int write_json(const char *bytes, size_t size, void *out)
     return 0;
 }
 
-char *text_json_dump(const json_t *root)
+char *text_json_dump(const json_t *root, bool one_line)
 {
     char *text = NULL;
     size_t size;
@@ -181,7 +181,8 @@ char *text_json_dump(const json_t *root)
     if (!out) {
         return NULL;
     }
-    int r = json_dump_callback(root, write_json, out, JSON_INDENT(2) | JSON_ENSURE_ASCII);
+    int r = json_dump_callback(root, write_json, out,
+                               (one_line ? JSON_COMPACT : JSON_INDENT(2)) | JSON_ENSURE_ASCII);
     if (fclose(out) != 0 || r != 0) {
         free(text);
         return NULL;

@@ -50,8 +50,8 @@ const char *text_heat_glyph(uint32_t level, bool ascii);
  * users or peers that is not printed as an error, a table or JSON. */
 char *text_clean(char *out, size_t size, const char *text);
 
-/* @root as indented JSON in printable ASCII, which the caller frees; NULL if out of memory. */
-char *text_json_dump(const json_t *root);
+/* @root as JSON in printable ASCII, which the caller frees; NULL if out of memory. */
+char *text_json_dump(const json_t *root, bool one_line);
 
 /* A JSON string; what is not UTF-8 is replaced. A JSON number; NaN and infinities become null. */
 json_t *text_json(const char *text);

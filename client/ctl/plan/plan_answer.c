@@ -263,7 +263,7 @@ static int print_ranks(const struct plan_work *work, const struct ctl *ctl, stru
         table_cell(table, "%u", r);
         table_cell(table, "%u", work->rank_nodes[r]);
         table_cell(table, "%lld", (long long)rank->tokens);
-        holds_cell(table, ctl, &holds);
+        holds_cell(table, ctl, &holds, 3);
         table_count(table, rank->area);
         table_bytes(table, (uint64_t)rank->bytes_in);
         table_bytes(table, (uint64_t)rank->bytes_out);

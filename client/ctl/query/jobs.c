@@ -8,6 +8,7 @@
 #include "client/ctl/query/query.h"
 
 #include <math.h>
+#include <pwd.h>
 #include <string.h>
 
 #define JOBS_SPARK_CELLS 12 /* last losses that are drawn */
@@ -17,13 +18,13 @@ static const struct table_column columns[] = {
     {"STATE", 0},
     {"STEP", TABLE_RIGHT},
     {"RANKS", TABLE_RIGHT},
-    {"NODES", TABLE_RIGHT},
-    {"TOKENS", TABLE_RIGHT},
+    {"NODES", TABLE_RIGHT | TABLE_SPARE},
+    {"TOKENS", TABLE_RIGHT | TABLE_SPARE},
     {"TOK/S", TABLE_RIGHT},
     {"STEP TIME", TABLE_RIGHT},
     {"LOSS", TABLE_RIGHT},
-    {"TREND", 0},
-    {"IMBAL", TABLE_RIGHT},
+    {"TREND", TABLE_SPARE},
+    {"IMBAL", TABLE_RIGHT | TABLE_SPARE},
     {"KV", TABLE_RIGHT | TABLE_WIDE},
     {"KV BUSY", TABLE_RIGHT | TABLE_WIDE},
     {"KV WAIT", TABLE_RIGHT | TABLE_WIDE},
@@ -36,8 +37,49 @@ static const struct table_column columns[] = {
     {"LOSS DIFF", TABLE_RIGHT | TABLE_WIDE},
     {"GRAD DIFF", TABLE_RIGHT | TABLE_WIDE},
     {"GEN", TABLE_RIGHT | TABLE_WIDE},
-    {"REASON", TABLE_TRUNC},
+    {"REASON", TABLE_CSV_ONLY}, /* scripts find it here, people at the end of the line */
+    {"USER", 0},
+    {"AGE", TABLE_RIGHT},
+    {"SLURM NAME", 0},
+    {"REASON", TABLE_TRUNC | TABLE_NO_CSV},
 };
+
+uint64_t job_ns(double seconds)
+{
+    return seconds > 0 && seconds < 1e9 ? (uint64_t)(seconds * 1e9) : 0;
+}
+
+/* The user's name, or else number. */
+static const char *user_name(char *out, size_t size, uint32_t uid)
+{
+    const struct passwd *user = getpwuid(uid);
+
+    if (user != NULL) {
+        snprintf(out, size, "%s", user->pw_name);
+    } else {
+        snprintf(out, size, "%u", uid);
+    }
+    return out;
+}
+
+const char *job_state(const Seqsync__Admin__Job *job)
+{
+    return job->stalled ? "stalled" : job->state;
+}
+
+static void reason_cell(struct table *table, const Seqsync__Admin__Job *job)
+{
+    char time[32];
+
+    if (job->stalled) {
+        table_cell(table, "stalled for %s: waits for %s",
+                   text_duration(time, sizeof(time), job_ns(job->waits_seconds)), job->waits_for);
+    } else if (strcmp(job->state, "forming") == 0 && job->waits_for[0] != '\0') {
+        table_cell(table, "waits for %s", job->waits_for);
+    } else {
+        table_cell(table, "%s", job->reason);
+    }
+}
 
 static json_t *verdict_json(const Seqsync__Admin__Verdict *verdict)
 {
@@ -53,9 +95,14 @@ json_t *job_json(const Seqsync__Admin__Job *job)
     for (size_t i = 0; i < job->n_losses; i++) {
         json_array_append_new(losses, text_json_number(job->losses[i]));
     }
+    json_t *missing = json_array();
+    for (size_t i = 0; i < job->n_missing_ranks; i++) {
+        json_array_append_new(missing, json_integer(job->missing_ranks[i]));
+    }
+    char user[64];
     return json_pack(
         "{s:I, s:o, s:I, s:o, s:I, s:I, s:I, s:I, s:o, s:o, s:o, s:o, s:o, s:o, s:o, "
-        "s:o, s:o, s:o, s:o, s:o}",
+        "s:o, s:o, s:o, s:o, s:o, s:b, s:o, s:I, s:o, s:o, s:o}",
         "id", (json_int_t)job->id, "name", text_json(job->name), "generation",
         (json_int_t)job->generation, "state", text_json(job->state), "step", (json_int_t)job->step,
         "world_size", (json_int_t)job->world_size, "node_count", (json_int_t)job->node_count,
@@ -65,13 +112,16 @@ json_t *job_json(const Seqsync__Admin__Job *job)
         text_json_number(job->tokens_per_second), "keys", hidden_json(job->keys), "gradients",
         hidden_json(job->gradients), "collectives", hidden_json(job->collectives), "verdict",
         verdict_json(job->verdict), "waits_for", text_json(job->waits_for), "waits_seconds",
-        text_json_number(job->waits_seconds), "reason", text_json(job->reason));
+        text_json_number(job->waits_seconds), "reason", text_json(job->reason), "stalled",
+        job->stalled, "missing_ranks", missing, "uid", (json_int_t)job->uid, "user",
+        text_json(user_name(user, sizeof(user), job->uid)), "age_seconds",
+        text_json_number(job->age_seconds), "slurm_job_name", text_json(job->slurm_job_name));
 }
 
 enum table_mood job_mood(const Seqsync__Admin__Job *job)
 {
     if (strcmp(job->state, "running") == 0) {
-        return TABLE_GOOD;
+        return job->stalled ? TABLE_BAD : TABLE_GOOD;
     }
     return strcmp(job->state, "failed") == 0 ? TABLE_BAD : TABLE_PLAIN;
 }
@@ -91,7 +141,8 @@ static void jobs_row(struct table *table, const struct ctl *ctl, const Seqsync__
     size_t first = job->n_losses > JOBS_SPARK_CELLS ? job->n_losses - JOBS_SPARK_CELLS : 0;
     table_row(table);
     table_cell(table, "%s", job->name);
-    table_cell(table, "%s", job->state);
+    table_cell(table, "%s", job_state(job));
+    table_plain(table, "%s", job->state);
     table_mood(table, job_mood(job));
     table_cell(table, "%llu", (unsigned long long)job->step);
     table_cell(table, "%u", job->world_size);
@@ -130,7 +181,15 @@ static void jobs_row(struct table *table, const struct ctl *ctl, const Seqsync__
         table_cell(table, "-");
     }
     table_cell(table, "%llu", (unsigned long long)job->generation);
-    table_cell(table, "%s", job->reason);
+    reason_cell(table, job);
+    table_cell(table, "%s", user_name(text, sizeof(text), job->uid));
+    table_duration(table, job_ns(job->age_seconds));
+    table_cell(table, "%s", job->slurm_job_name[0] != '\0' ? job->slurm_job_name : "-");
+    /* A spreadsheet would take these for the start of a formula. */
+    if (job->slurm_job_name[0] != '\0' && strchr("=+-@", job->slurm_job_name[0]) != NULL) {
+        table_plain(table, "'%s", job->slurm_job_name);
+    }
+    reason_cell(table, job);
 }
 
 int jobs_run(struct ctl *ctl, struct error *error)

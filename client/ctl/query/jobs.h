@@ -10,6 +10,12 @@
 /* NULL if out of memory. */
 json_t *job_json(const Seqsync__Admin__Job *job);
 
+/* For people: "stalled", or the state. */
+const char *job_state(const Seqsync__Admin__Job *job);
+
+/* Of an answer's seconds; 0 if they are out of range. */
+uint64_t job_ns(double seconds);
+
 enum table_mood job_mood(const Seqsync__Admin__Job *job);
 
 #endif

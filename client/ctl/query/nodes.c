@@ -29,14 +29,15 @@ static json_t *nodes_json(const Seqsync__Admin__Answer *answer)
     for (size_t i = 0; i < answer->n_nodes; i++) {
         const Seqsync__Admin__Node *node = answer->nodes[i];
         json_t *entry = json_pack(
-            "{s:o, s:o, s:o, s:b, s:I, s:I, s:I, s:I, s:I, s:o, s:I, s:o, s:o, s:o}", "name",
+            "{s:o, s:o, s:o, s:b, s:I, s:I, s:I, s:I, s:I, s:o, s:I, s:o, s:o, s:o, s:o}", "name",
             text_json(node->name), "state", text_json(node->state), "role", text_json(node->role),
             "self", node->self, "workers", (json_int_t)node->workers, "tokens",
             (json_int_t)node->tokens, "arena_bytes", (json_int_t)node->arena_bytes,
             "arena_limit_bytes", (json_int_t)node->arena_limit_bytes, "rtt_ns",
             (json_int_t)node->rtt_ns, "bytes_per_second", text_json_number(node->bytes_per_second),
             "silent_ns", (json_int_t)node->silent_ns, "version", text_json(node->version),
-            "endpoint", text_json(node->endpoint), "reason", text_json(node->reason));
+            "endpoint", text_json(node->endpoint), "reason", text_json(node->reason),
+            "data_problem", text_json(node->data_problem));
         json_array_append_new(nodes, entry);
     }
     return json_pack("{s:s, s:o}", "schema", "seqctl.nodes/1", "nodes", nodes);
@@ -71,7 +72,9 @@ static void nodes_row(struct table *table, const struct ctl *ctl, const Seqsync_
     table_row(table);
     table_cell(table, "%s", node->name);
     table_cell(table, "%s", node->state);
-    table_mood(table, up ? TABLE_GOOD : down ? TABLE_BAD : TABLE_DOUBTFUL);
+    table_mood(table, up && !node->data_problem[0] ? TABLE_GOOD
+                      : down                       ? TABLE_BAD
+                                                   : TABLE_DOUBTFUL);
     table_cell(table, "%s", node->role[0] ? node->role : "-");
     table_cell(table, "%u", node->workers);
     table_cell(table, "%llu", (unsigned long long)node->tokens);
@@ -98,7 +101,7 @@ static void nodes_row(struct table *table, const struct ctl *ctl, const Seqsync_
     }
     table_cell(table, "%s", node->version[0] ? node->version : "-");
     table_cell(table, "%s", node->endpoint[0] ? node->endpoint : "-");
-    table_cell(table, "%s", node->reason);
+    table_cell(table, "%s%s", node->reason, node->data_problem); /* at most one is set */
 }
 
 int nodes_run(struct ctl *ctl, struct error *error)

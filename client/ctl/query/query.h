@@ -1,4 +1,4 @@
-/* The read-only commands of seqctl. */
+/* The commands of seqctl that ask a daemon. */
 #ifndef SEQSYNC_CTL_QUERY_QUERY_H
 #define SEQSYNC_CTL_QUERY_QUERY_H
 
@@ -10,5 +10,10 @@ int nodes_run(struct ctl *ctl, struct error *error);
 int jobs_run(struct ctl *ctl, struct error *error);
 int shards_run(struct ctl *ctl, struct error *error);
 int version_run(struct ctl *ctl, struct error *error);
+int cancel_run(struct ctl *ctl, struct error *error);
+
+/* Calls @run once a second. Returns only after an error that cannot go away. */
+int watch_run(struct ctl *ctl, int (*run)(struct ctl *ctl, struct error *error),
+              struct error *error);
 
 #endif

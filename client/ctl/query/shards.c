@@ -9,38 +9,46 @@
 #include "client/ctl/query/jobs.h"
 #include "client/ctl/query/query.h"
 
+#include <stdarg.h>
 #include <string.h>
 #include <sys/ioctl.h>
 #include <unistd.h>
 
-#define SLOW 0.8 /* of the fastest rank's speed: worth a word */
+#define WIDTH 100 /* of the default format */
+#define SLOW 0.8  /* of the fastest rank's speed: worth a word */
 
 static const struct table_column columns[] = {
     {"RANK", TABLE_RIGHT},
     {"NODE", 0},
     {"PID", TABLE_RIGHT | TABLE_WIDE},
     {"TOKENS", TABLE_RIGHT},
-    {"HOLDS", TABLE_TRUNC},
-    {"TILES", TABLE_RIGHT | TABLE_SPARE},
-    {"AREA", TABLE_RIGHT | TABLE_SPARE},
-    {"NEED", TABLE_RIGHT},
-    {"REMOTE", TABLE_RIGHT},
-    {"RETURN", TABLE_RIGHT | TABLE_SPARE},
-    {"PREDICTED", TABLE_RIGHT},
+    {"HOLDS", TABLE_SPARE},
+    {"TILES", TABLE_RIGHT | TABLE_WIDE},
+    {"AREA", TABLE_RIGHT | TABLE_WIDE},
+    {"NEED", TABLE_RIGHT | TABLE_WIDE},
+    {"REMOTE", TABLE_RIGHT | TABLE_SPARE},
+    {"RETURN", TABLE_RIGHT | TABLE_WIDE},
+    {"PREDICTED", TABLE_RIGHT | TABLE_WIDE},
     {"COMPUTE", TABLE_RIGHT},
     {"WAIT", TABLE_RIGHT},
     {"SPEED", TABLE_RIGHT | TABLE_WIDE},
     {"KV", TABLE_RIGHT | TABLE_WIDE},
-    {"KV BUSY", TABLE_RIGHT | TABLE_SPARE},
-    {"KV WAIT", TABLE_RIGHT | TABLE_SPARE},
-    {"GRAD", TABLE_RIGHT | TABLE_SPARE},
-    {"GRAD BUSY", TABLE_RIGHT | TABLE_SPARE},
-    {"GRAD WAIT", TABLE_RIGHT | TABLE_SPARE},
-    {"COLL", TABLE_RIGHT | TABLE_SPARE},
-    {"COLL BUSY", TABLE_RIGHT | TABLE_SPARE},
-    {"COLL WAIT", TABLE_RIGHT | TABLE_SPARE},
+    {"KV BUSY", TABLE_RIGHT | TABLE_WIDE},
+    {"KV WAIT", TABLE_RIGHT | TABLE_WIDE},
+    {"GRAD", TABLE_RIGHT | TABLE_WIDE},
+    {"GRAD BUSY", TABLE_RIGHT | TABLE_WIDE},
+    {"GRAD WAIT", TABLE_RIGHT | TABLE_WIDE},
+    {"COLL", TABLE_RIGHT | TABLE_WIDE},
+    {"COLL BUSY", TABLE_RIGHT | TABLE_WIDE},
+    {"COLL WAIT", TABLE_RIGHT | TABLE_WIDE},
     {"PHASE", TABLE_TRUNC},
 };
+
+static const char legend[] =
+    "\n"
+    " HOLDS    sequence:first..last token     REMOTE  K/V bytes per step from other nodes\n"
+    " COMPUTE  time computing, last step      WAIT    time waiting for other ranks, last step\n"
+    " PHASE    last call (this node's ranks)  -o wide shows all columns; see seqctl(1)\n";
 
 static struct seqsync_chunk shard_chunk(const void *of, size_t index)
 {
@@ -138,7 +146,7 @@ static void shards_row(struct table *table, const struct ctl *ctl,
         table_cell(table, "-"); /* a worker of another node */
     }
     table_cell(table, "%lld", (long long)shard->tokens);
-    holds_cell(table, ctl, &holds);
+    holds_cell(table, ctl, &holds, 1);
     table_cell(table, "%u", shard->tile_count);
     table_count(table, shard->area);
     table_bytes(table, shard->need_bytes);
@@ -152,6 +160,27 @@ static void shards_row(struct table *table, const struct ctl *ctl,
     hidden_cells(table, shard->gradients);
     hidden_cells(table, shard->collectives);
     table_cell(table, "%s", shard->phase);
+}
+
+/* Prints a line of the summary, broken at spaces to fit WIDTH. */
+__attribute__((format(printf, 2, 3))) static void title_line(const struct ctl *ctl,
+                                                             const char *format, ...)
+{
+    char line[1024];
+    va_list list;
+    va_start(list, format);
+    vsnprintf(line, sizeof(line), format, list);
+    va_end(list);
+    int indent = 1;
+    for (const char *at = line; *at != '\0'; indent = 3) {
+        int length = (int)strlen(at);
+        if (length > WIDTH - indent) {
+            const char *space = memrchr(at, ' ', (size_t)(WIDTH - indent + 1));
+            length = space != NULL && space > at ? (int)(space - at) : WIDTH - indent;
+        }
+        fprintf(ctl->out, "%*s%.*s\n", indent, "", length, at);
+        at += (size_t)length + strspn(at + length, " ");
+    }
 }
 
 /* The slowest, and how fast the fastest is. */
@@ -170,9 +199,9 @@ static void links_title(const struct ctl *ctl, const Seqsync__Admin__Shards *sha
         }
     }
     if (slowest) {
-        fprintf(ctl->out, "\n links between nodes: %s/s (%s to %s) to %s/s",
-                text_bytes(slow, sizeof(slow), (uint64_t)slowest->bytes_per_second), slowest->from,
-                slowest->to, text_bytes(fast, sizeof(fast), (uint64_t)most));
+        title_line(ctl, "links between nodes: %s/s (%s to %s) to %s/s",
+                   text_bytes(slow, sizeof(slow), (uint64_t)slowest->bytes_per_second),
+                   slowest->from, slowest->to, text_bytes(fast, sizeof(fast), (uint64_t)most));
     }
 }
 
@@ -188,74 +217,75 @@ static void speeds_title(const struct ctl *ctl, const Seqsync__Admin__Shards *sh
         }
     }
     if (slowest) {
-        fprintf(ctl->out,
-                "\n rank %u is %.0f%% as fast as the fastest, and has work as if it were as fast: "
-                "batches with SEQSYNC_PLACE_MEASURED follow speeds",
-                slowest->rank, 100 * slowest->speed);
+        title_line(ctl,
+                   "rank %u is %.0f%% as fast as the fastest; SEQSYNC_PLACE_MEASURED would give it "
+                   "less work",
+                   slowest->rank, 100 * slowest->speed);
     }
 }
 
-static void shards_title(const struct ctl *ctl, const Seqsync__Admin__Shards *shards)
+static void plan_title(const struct ctl *ctl, const Seqsync__Admin__Shards *shards)
 {
     const Seqsync__Admin__Job *job = shards->job;
-    char moved[32];
-    char planned[32];
+    char a[32];
+    char b[32];
+    char c[32];
     int64_t tokens = 0;
 
     /* The job's are those of the last step that was committed. */
     for (size_t i = 0; i < shards->n_shards; i++) {
         tokens += shards->shards[i]->tokens;
     }
-    fprintf(ctl->out,
-            " job %s  %s  step %llu  generation %llu   %u ranks on %u nodes   %lld tokens in %u "
-            "sequence%s\n plan: %s   keys and values to this node: %s of %s planned",
-            job->name, job->state, (unsigned long long)job->step,
-            (unsigned long long)job->generation, job->world_size, job->node_count,
-            (long long)tokens, shards->sequence_count, shards->sequence_count == 1 ? "" : "s",
-            shards->strategy, text_bytes(moved, sizeof(moved), shards->kv_moved_bytes),
-            text_bytes(planned, sizeof(planned), shards->kv_planned_bytes));
+    title_line(ctl, "plan: %s   %lld tokens in %u sequence%s", shards->strategy, (long long)tokens,
+               shards->sequence_count, shards->sequence_count == 1 ? "" : "s");
+    title_line(ctl, "K/V to this node: %s of %s planned",
+               text_bytes(a, sizeof(a), shards->kv_moved_bytes),
+               text_bytes(b, sizeof(b), shards->kv_planned_bytes));
     if (shards->kv_layers_apart > 0) {
-        fprintf(ctl->out,
-                "\n memory here is for those of %u of %u ranks at a time, in %u layer%s: they come "
-                "again for the backward pass",
-                shards->kv_ranks_at_once, shards->kv_ranks, shards->kv_layers_apart,
-                shards->kv_layers_apart == 1 ? "" : "s");
+        title_line(ctl,
+                   "K/V of %u of %u remote ranks fit at a time, in %u layer%s; backward fetches "
+                   "them again",
+                   shards->kv_ranks_at_once, shards->kv_ranks, shards->kv_layers_apart,
+                   shards->kv_layers_apart == 1 ? "" : "s");
     }
     if (shards->query_planned_bytes > 0) {
-        char spared[32];
-        fprintf(ctl->out,
-                ", %s less as queries go to their keys\n these and their outputs to this node: %s "
-                "of %s planned",
-                text_bytes(spared, sizeof(spared), shards->kv_spared_bytes),
-                text_bytes(moved, sizeof(moved), shards->query_moved_bytes),
-                text_bytes(planned, sizeof(planned), shards->query_planned_bytes));
+        title_line(ctl, "queries and outputs to this node: %s of %s planned, which saves %s of K/V",
+                   text_bytes(a, sizeof(a), shards->query_moved_bytes),
+                   text_bytes(b, sizeof(b), shards->query_planned_bytes),
+                   text_bytes(c, sizeof(c), shards->kv_spared_bytes));
     }
-    if (job->imbalance > 0) {
-        fprintf(ctl->out, "   imbalance %.2f", job->imbalance);
-    }
-    if (shards->predicted_step_seconds > 0 && shards->predicted_step_seconds < 1e9 &&
-        job->step_seconds > 0 && job->step_seconds < 1e9) {
-        fprintf(ctl->out, "\n last step: %s, predicted %s   imbalance predicted %.2f",
-                text_duration(moved, sizeof(moved), (uint64_t)(job->step_seconds * 1e9)),
-                text_duration(planned, sizeof(planned),
-                              (uint64_t)(shards->predicted_step_seconds * 1e9)),
-                shards->predicted_imbalance);
+    if (job_ns(shards->predicted_step_seconds) > 0 && job_ns(job->step_seconds) > 0) {
+        title_line(ctl, "last step: %s, predicted %s   imbalance %.2f, predicted %.2f",
+                   text_duration(a, sizeof(a), job_ns(job->step_seconds)),
+                   text_duration(b, sizeof(b), job_ns(shards->predicted_step_seconds)),
+                   job->imbalance, shards->predicted_imbalance);
+    } else if (job->imbalance > 0) {
+        title_line(ctl, "imbalance %.2f", job->imbalance);
     }
     speeds_title(ctl, shards);
     links_title(ctl, shards);
+}
+
+static void shards_title(const struct ctl *ctl, const Seqsync__Admin__Shards *shards)
+{
+    const Seqsync__Admin__Job *job = shards->job;
+    char time[32];
+
+    title_line(ctl, "job %s  %s  step %llu  generation %llu   %u ranks on %u nodes", job->name,
+               job_state(job), (unsigned long long)job->step, (unsigned long long)job->generation,
+               job->world_size, job->node_count);
+    if (shards->n_shards > 0) {
+        plan_title(ctl, shards);
+    }
     if (job->verdict) {
-        fprintf(
-            ctl->out,
-            "\n compared with uncut sequences in step %llu: the loss differs by %.1e, gradients "
-            "by %.1e",
-            (unsigned long long)job->verdict->step, job->verdict->loss, job->verdict->gradient);
+        title_line(ctl, "parity check in step %llu: the loss differs by %.1e, gradients by %.1e",
+                   (unsigned long long)job->verdict->step, job->verdict->loss,
+                   job->verdict->gradient);
     }
     if (job->waits_for[0] != '\0') {
-        fprintf(ctl->out, "\n has waited %s for %s",
-                text_duration(moved, sizeof(moved), (uint64_t)(job->waits_seconds * 1e9)),
-                job->waits_for);
+        title_line(ctl, "has waited %s for %s",
+                   text_duration(time, sizeof(time), job_ns(job->waits_seconds)), job->waits_for);
     }
-    fputs("\n\n", ctl->out);
 }
 
 static uint32_t terminal_columns(const struct ctl *ctl)
@@ -265,22 +295,31 @@ static uint32_t terminal_columns(const struct ctl *ctl)
     if (fd >= 0 && isatty(fd) && ioctl(fd, TIOCGWINSZ, &size) == 0 && size.ws_col > 0) {
         return size.ws_col;
     }
-    return 120;
+    return WIDTH;
 }
 
 static int shards_text(const struct ctl *ctl, const Seqsync__Admin__Shards *shards,
                        struct error *error)
 {
     bool for_people = ctl->format == CTL_TABLE || ctl->format == CTL_WIDE;
-    if (for_people && shards->job && !ctl->no_headers) {
+    const bool titled = for_people && shards->job && !ctl->no_headers;
+    if (titled) {
         shards_title(ctl, shards);
+        if (shards->n_shards == 0) {
+            return EX_OK; /* it is forming, or has no plan on this node */
+        }
+        fputc('\n', ctl->out);
     }
     struct table *table = table_new(columns, sizeof(columns) / sizeof(columns[0]));
+    table_limit(table, WIDTH);
     for (size_t i = 0; i < shards->n_shards; i++) {
         shards_row(table, ctl, shards->shards[i]);
     }
     int status = table_print(table, ctl, error);
     table_free(table);
+    if (status == EX_OK && titled && ctl->format == CTL_TABLE) {
+        fputs(legend, ctl->out);
+    }
     if (status == EX_OK && ctl->heat && for_people) {
         fputc('\n', ctl->out);
         status = heat_print(ctl, shards, terminal_columns(ctl), error);

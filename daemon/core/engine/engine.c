@@ -196,6 +196,7 @@ static void on_worker(struct engine *engine, const struct event *event)
     } else if (job == NULL || !engine_job_is_live(job)) {
         engine_drop(engine, "the word of a worker whose job has ended");
     } else {
+        stall_progress(&job->stall, engine->now_ns);
         on_joined_worker(engine, job, local, event);
     }
 }
@@ -224,7 +225,8 @@ static void tell_running(struct engine *engine, uint32_t node)
         const struct engine_job *job = engine->jobs[i];
         if (job != NULL && engine_job_is_live(job) && !job->conduct->ending &&
             !rank_set_has(&job->nodes, node)) {
-            engine_job_entry(job, outbox_tell(&engine->out, node, ENTRY_JOB_FORMED));
+            engine_job_entry(job, engine->now_ns,
+                             outbox_tell(&engine->out, node, ENTRY_JOB_FORMED));
         }
     }
 }
@@ -483,6 +485,22 @@ static void on_committed(struct engine *engine, const struct entry *entry)
     engine_job_end(engine, job, &entry->ended);
 }
 
+static void on_cancel(struct engine *engine, const struct event *event)
+{
+    struct engine_job *job = engine_running(engine, event->cancel.job);
+    struct job_end end;
+
+    fail_cancelled(&end, event->cancel.job, engine->config.node_names[event->cancel.node]);
+    if (engine_conducts(engine)) {
+        forming_cancel(engine, event->cancel.job, event->cancel.uid, &end);
+        if (job != NULL && job->uid == event->cancel.uid) {
+            engine_job_fail(engine, job, &end);
+        }
+    } else if (!liveness_is_up(&engine->liveness, ENGINE_CONDUCTOR)) {
+        join_cancel(engine, event->cancel.job, event->cancel.uid, &end);
+    }
+}
+
 /* ---- io's answers ---- */
 
 static uint64_t event_job(const struct event *event)
@@ -513,6 +531,7 @@ static void on_answer(struct engine *engine, const struct event *event)
         engine_drop(engine, "an answer to a job that has ended");
         return;
     }
+    stall_progress(&job->stall, engine->now_ns);
     switch (event->kind) {
     case EVENT_ADMITTED:
         engine_job_admitted(engine, job, event);
@@ -639,6 +658,9 @@ void engine_step(struct engine *engine, const struct event *event, struct action
         break;
     case EVENT_MESSAGE:
         on_message(engine, event->message.node, event->message.message);
+        break;
+    case EVENT_CANCEL:
+        on_cancel(engine, event);
         break;
     case EVENT_COMMITTED:
         on_committed(engine, event->entry);

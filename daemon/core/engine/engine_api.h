@@ -26,6 +26,9 @@ uint32_t engine_jobs(const struct engine *engine, struct job_view *ret_jobs, uin
  * job does not run here. For how long, at the last event's time.
  */
 uint64_t engine_job_waits(const struct engine *engine, uint64_t id, char *ret, size_t size);
+
+/* False if job @id does not run here. */
+bool engine_job_stall(const struct engine *engine, uint64_t id, struct stall_view *ret);
 void engine_peer(const struct engine *engine, uint32_t node, struct peer_view *ret);
 
 #endif

@@ -51,23 +51,23 @@ uint32_t engine_jobs(const struct engine *engine, struct job_view *ret_jobs, uin
     for (uint32_t i = 0; i < ENGINE_JOBS_MAX && count < max; i++) {
         const struct engine_job *job = engine->jobs[i];
         if (job != NULL && job->state == JOB_RUNNING && job_is_heard_of(engine, job)) {
-            report_view_job(job, &ret_jobs[count++]);
+            report_view_job(job, engine->now_ns, &ret_jobs[count++]);
         }
     }
     for (uint32_t i = 0; i < ENGINE_JOBS_MAX && count < max; i++) {
         if (engine->formings.items[i].used) {
-            report_view_forming(&engine->formings.items[i], &ret_jobs[count++]);
+            report_view_forming(&engine->formings.items[i], engine->now_ns, &ret_jobs[count++]);
         }
     }
     for (uint32_t i = 0; i < ENGINE_JOBS_MAX && count < max; i++) {
         const struct join *join = &engine->joins.items[i];
         if (join->count > 0 && !join_is_known(engine, join->name)) {
-            report_view_join(join, engine->config.node, &ret_jobs[count++]);
+            report_view_join(join, engine->config.node, engine->now_ns, &ret_jobs[count++]);
         }
     }
     for (const struct engine_job *job = next_ended(engine, NULL); job != NULL && count < max;
          job = next_ended(engine, job)) {
-        report_view_job(job, &ret_jobs[count++]);
+        report_view_job(job, engine->now_ns, &ret_jobs[count++]);
     }
     return count;
 }
@@ -81,6 +81,18 @@ uint64_t engine_job_waits(const struct engine *engine, uint64_t id, char *ret, s
     }
     ret[0] = '\0';
     return 0;
+}
+
+bool engine_job_stall(const struct engine *engine, uint64_t id, struct stall_view *ret)
+{
+    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+        const struct engine_job *job = engine->jobs[i];
+        if (job != NULL && job->id == id && engine_job_is_live(job) && job->local_count > 0) {
+            stall_view(engine, job, ret);
+            return true;
+        }
+    }
+    return false;
 }
 
 void engine_peer(const struct engine *engine, uint32_t node, struct peer_view *ret)

@@ -629,6 +629,15 @@ void fail_join_order(struct job_end *ret, const char *what)
     text_add(&text, "%s", what);
 }
 
+void fail_cancelled(struct job_end *ret, const char *job, const char *node_name)
+{
+    struct text text;
+
+    fail_begin(ret, SEQSYNC_ERR_JOB_FAILED, -1, -1, &text,
+               "that node's log names the user who cancelled it");
+    text_add(&text, "job %s was cancelled with seqctl on %s", job, node_name);
+}
+
 void fail_left(struct job_end *ret, const char *job)
 {
     struct text text;

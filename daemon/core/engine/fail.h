@@ -107,6 +107,7 @@ void fail_join_timeout(struct job_end *ret, const char *job, uint32_t world_size
 void fail_join_too_long(struct job_end *ret, uint32_t rank, int32_t node, bool step,
                         uint64_t asked_ns, uint64_t max_ns);
 void fail_join_order(struct job_end *ret, const char *what);
+void fail_cancelled(struct job_end *ret, const char *job, const char *node_name);
 void fail_left(struct job_end *ret, const char *job);
 
 #endif

@@ -91,6 +91,7 @@ static int forming_open(struct engine *engine, const struct message_join *join,
         forming->since_ns = engine->now_ns;
         forming->join_timeout_ms = join->join_timeout_ms;
         snprintf(forming->name, sizeof(forming->name), "%s", join->job);
+        snprintf(forming->slurm_name, sizeof(forming->slurm_name), "%s", join->slurm_name);
         for (uint32_t rank = 0; rank < join->world_size; rank++) {
             forming->rank_nodes[rank] = FORMING_ABSENT;
         }
@@ -193,6 +194,8 @@ static void forming_propose(struct engine *engine, struct forming *forming)
     entry->formed.direct_nodes = engine->config.direct_nodes;
     entry->formed.bulk_stripes = engine->config.bulk_stripes;
     snprintf(entry->formed.name, sizeof(entry->formed.name), "%s", forming->name);
+    memcpy(entry->formed.slurm_name, forming->slurm_name, sizeof(forming->slurm_name));
+    entry->formed.age_ns = engine->now_ns - forming->since_ns;
     memcpy(entry->formed.rank_nodes, forming->rank_nodes,
            forming->world_size * sizeof(forming->rank_nodes[0]));
 }
@@ -337,6 +340,26 @@ void forming_retry(struct engine *engine, const char *job)
     }
 }
 
+static void forming_refuse_all(struct engine *engine, struct forming *forming,
+                               const struct job_end *end)
+{
+    for (uint32_t rank = 0; rank < forming->world_size; rank++) {
+        if (forming->rank_nodes[rank] != FORMING_ABSENT) {
+            refuse(engine, forming->rank_nodes[rank], forming->tickets[rank], end);
+        }
+    }
+    forming_free(forming);
+}
+
+void forming_cancel(struct engine *engine, const char *job, uint32_t uid, const struct job_end *end)
+{
+    struct forming *forming = forming_find(engine, job);
+
+    if (forming != NULL && !forming->proposed && forming->uid == uid) {
+        forming_refuse_all(engine, forming, end);
+    }
+}
+
 /* ---- deadlines ---- */
 
 static uint64_t timeout_ns(const struct engine *engine, const struct forming *forming)
@@ -381,12 +404,7 @@ void forming_tick(struct engine *engine)
         }
         fail_join_timeout(&end, forming->name, forming->world_size, &missing,
                           timeout_ns(engine, forming));
-        for (uint32_t rank = 0; rank < forming->world_size; rank++) {
-            if (forming->rank_nodes[rank] != FORMING_ABSENT) {
-                refuse(engine, forming->rank_nodes[rank], forming->tickets[rank], &end);
-            }
-        }
-        forming_free(forming);
+        forming_refuse_all(engine, forming, &end);
         return; /* one a tick: each may refuse as many as there can be ranks */
     }
 }

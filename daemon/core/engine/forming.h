@@ -13,6 +13,7 @@ struct engine;
 
 struct forming {
     char name[SEQSYNC_NAME_MAX + 1];
+    char slurm_name[SEQSYNC_NAME_MAX + 1]; /* of the first worker */
     bool used;
     bool proposed;
     uint32_t world_size;
@@ -45,6 +46,10 @@ void forming_formed(struct engine *engine, const char *job);
 
 /* An earlier job has ended: those of its name may be formed now. */
 void forming_retry(struct engine *engine, const char *job);
+
+/* Refuses all workers of @uid that wait for @job. */
+void forming_cancel(struct engine *engine, const char *job, uint32_t uid,
+                    const struct job_end *end);
 
 uint64_t forming_deadline_ns(const struct engine *engine);
 void forming_tick(struct engine *engine);

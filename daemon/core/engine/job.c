@@ -137,6 +137,9 @@ int engine_job_new(const struct engine *engine, const struct entry *entry, struc
     job->id = entry->job;
     job->generation = entry->generation;
     snprintf(job->name, sizeof(job->name), "%s", entry->formed.name);
+    snprintf(job->slurm_name, sizeof(job->slurm_name), "%s", entry->formed.slurm_name);
+    job->born_ns = engine->now_ns - entry->formed.age_ns;
+    job->stall.active_ns = engine->now_ns;
     job->nonfinite = entry->formed.nonfinite;
     job->uid = entry->formed.uid;
     job->world_size = entry->formed.world_size;
@@ -160,11 +163,13 @@ int engine_job_new(const struct engine *engine, const struct entry *entry, struc
     return 0;
 }
 
-void engine_job_entry(const struct engine_job *job, struct entry *ret)
+void engine_job_entry(const struct engine_job *job, uint64_t now_ns, struct entry *ret)
 {
     ret->job = job->id;
     ret->generation = job->generation;
     snprintf(ret->formed.name, sizeof(ret->formed.name), "%s", job->name);
+    snprintf(ret->formed.slurm_name, sizeof(ret->formed.slurm_name), "%s", job->slurm_name);
+    ret->formed.age_ns = now_ns - job->born_ns;
     ret->formed.nonfinite = job->nonfinite;
     ret->formed.uid = job->uid;
     ret->formed.step_timeout_ms = (uint32_t)(job->step_timeout_ns / ENGINE_MS);

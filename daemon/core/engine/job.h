@@ -14,6 +14,7 @@
 #include "daemon/core/engine/collective.h"
 #include "daemon/core/engine/conduct.h"
 #include "daemon/core/engine/report.h"
+#include "daemon/core/engine/stall.h"
 #include "daemon/core/engine/step.h"
 #include "daemon/core/state/berths.h"
 #include "daemon/core/state/bucket.h"
@@ -52,6 +53,8 @@ struct engine_job {
     uint64_t id;
     uint64_t generation;
     char name[SEQSYNC_NAME_MAX + 1];
+    char slurm_name[SEQSYNC_NAME_MAX + 1];
+    uint64_t born_ns;   /* when its first rank joined; wraps if that was before this node's boot */
     uint32_t nonfinite; /* enum seqsync_nonfinite */
     uint32_t uid;       /* of its workers */
     uint32_t world_size;
@@ -106,6 +109,7 @@ struct engine_job {
     struct conduct *conduct;             /* at the conductor while the job runs, else NULL */
 
     struct report report; /* for seqctl */
+    struct stall stall;
 };
 
 /* Of a committed entry. -ENOMEM. */
@@ -113,7 +117,7 @@ int engine_job_new(const struct engine *engine, const struct entry *entry, struc
 struct engine_job *engine_job_free(struct engine_job *job);
 
 /* The entry that it was made of. @ret is zeroed but for its kind. */
-void engine_job_entry(const struct engine_job *job, struct entry *ret);
+void engine_job_entry(const struct engine_job *job, uint64_t now_ns, struct entry *ret);
 
 /* Frees what only a living job needs. */
 void engine_job_free_tables(struct engine_job *job);

@@ -100,6 +100,7 @@ static void join_announce(struct engine *engine, const struct join *join,
                                 .leave = leave};
 
     snprintf(body.job, sizeof(body.job), "%s", join->name);
+    memcpy(body.slurm_name, join->slurm_name, sizeof(body.slurm_name));
     worker->sent = !leave;
     if (engine_conducts(engine)) {
         forming_join(engine, engine->config.node, worker->ticket, &body);
@@ -235,7 +236,9 @@ static bool hello_is_acceptable(struct engine *engine, const struct event *event
         return false;
     }
     if (!engine_conducts(engine) && !conductor->up && conductor->known) {
-        fail_conductor_unreachable(ret, config->node_names, conductor->reason);
+        const char *why = event->hello.conductor_down;
+        fail_conductor_unreachable(ret, config->node_names,
+                                   why != NULL && why[0] != '\0' ? why : conductor->reason);
         return false;
     }
     return timeout_is_allowed(engine, event, /* step= */ true, ret) &&
@@ -268,6 +271,8 @@ void join_hello(struct engine *engine, const struct event *event)
     }
     if (join->count++ == 0) {
         snprintf(join->name, sizeof(join->name), "%s", event->hello.job);
+        snprintf(join->slurm_name, sizeof(join->slurm_name), "%s",
+                 event->hello.slurm_name != NULL ? event->hello.slurm_name : "");
         join->uid = event->hello.uid;
     }
     *worker = (struct join_worker){.used = true,
@@ -338,6 +343,17 @@ void join_refuse_ticket(struct engine *engine, uint64_t ticket, const struct job
         }
     }
     engine_drop(engine, "a refusal of a worker that is gone");
+}
+
+void join_cancel(struct engine *engine, const char *job, uint32_t uid, const struct job_end *end)
+{
+    struct join *join = join_find(engine, job);
+
+    for (uint32_t k = 0; join != NULL && join->uid == uid && k < SEQSYNC_LOCAL_RANKS_MAX; k++) {
+        if (join->workers[k].used) {
+            join_refuse(engine, join->workers[k].worker, end);
+        }
+    }
 }
 
 bool join_take(struct engine *engine, const struct entry *formed, uint32_t rank,

@@ -27,6 +27,7 @@ struct join_worker {
 /* All that wait for one job name: one user's, who came first. */
 struct join {
     char name[SEQSYNC_NAME_MAX + 1];
+    char slurm_name[SEQSYNC_NAME_MAX + 1];
     uint32_t uid;
     uint32_t count; /* of workers; 0 = the entry is free */
     struct join_worker workers[SEQSYNC_LOCAL_RANKS_MAX];
@@ -52,6 +53,9 @@ void join_refuse(struct engine *engine, uint32_t worker, const struct job_end *e
 
 /* The conductor refuses the join with that ticket. */
 void join_refuse_ticket(struct engine *engine, uint64_t ticket, const struct job_end *end);
+
+/* Refuses all workers of @uid that wait for @job here. */
+void join_cancel(struct engine *engine, const char *job, uint32_t uid, const struct job_end *end);
 
 /* The job of entry @formed is formed: the worker that waits as @rank of it is handed over. False if
  * there is none. */

@@ -110,7 +110,7 @@ void report_commit(struct report *report, const void *payload, uint32_t world_si
     report->losses[report->loss_count++] = sum / weight;
 }
 
-void report_view_job(const struct engine_job *job, struct job_view *ret)
+void report_view_job(const struct engine_job *job, uint64_t now_ns, struct job_view *ret)
 {
     struct rank_view *views = job->report.views;
     const bool over = job->state == JOB_FAILED || job->state == JOB_ENDED;
@@ -130,6 +130,9 @@ void report_view_job(const struct engine_job *job, struct job_view *ret)
         .id = job->id,
         .generation = job->generation,
         .name = job->name,
+        .slurm_name = job->slurm_name,
+        .uid = job->uid,
+        .age_ns = (over ? job->ended_ns : now_ns) - job->born_ns,
         .state = job->state,
         .world_size = job->world_size,
         .rank_count = job->world_size,
@@ -144,7 +147,7 @@ void report_view_job(const struct engine_job *job, struct job_view *ret)
         .end = over ? &job->end : NULL};
 }
 
-void report_view_forming(const struct forming *forming, struct job_view *ret)
+void report_view_forming(const struct forming *forming, uint64_t now_ns, struct job_view *ret)
 {
     for (uint32_t rank = 0; rank < forming->world_size; rank++) {
         const bool joined = forming->rank_nodes[rank] != FORMING_ABSENT;
@@ -152,14 +155,18 @@ void report_view_forming(const struct forming *forming, struct job_view *ret)
             (struct rank_view){.node = joined ? forming->rank_nodes[rank] : 0, .joined = joined};
     }
     *ret = (struct job_view){.name = forming->name,
+                             .slurm_name = forming->slurm_name,
+                             .uid = forming->uid,
+                             .age_ns = now_ns - forming->since_ns,
                              .state = JOB_FORMING,
                              .world_size = forming->world_size,
                              .rank_count = forming->world_size,
                              .ranks = forming->views};
 }
 
-void report_view_join(const struct join *join, uint32_t node, struct job_view *ret)
+void report_view_join(const struct join *join, uint32_t node, uint64_t now_ns, struct job_view *ret)
 {
+    uint64_t since_ns = now_ns;
     uint32_t world_size = 0;
 
     for (uint32_t i = 0; i < SEQSYNC_LOCAL_RANKS_MAX; i++) {
@@ -171,11 +178,15 @@ void report_view_join(const struct join *join, uint32_t node, struct job_view *r
     for (uint32_t i = 0; i < SEQSYNC_LOCAL_RANKS_MAX; i++) {
         const struct join_worker *worker = &join->workers[i];
         if (worker->used) {
+            since_ns = engine_earlier(since_ns, worker->since_ns);
             join->views[worker->rank] = (struct rank_view){
                 .node = node, .pid = worker->pid, .joined = true, .phase = "joining"};
         }
     }
     *ret = (struct job_view){.name = join->name,
+                             .slurm_name = join->slurm_name,
+                             .uid = join->uid,
+                             .age_ns = now_ns - since_ns,
                              .state = JOB_FORMING,
                              .world_size = world_size,
                              .rank_count = world_size,

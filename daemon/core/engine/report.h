@@ -54,8 +54,9 @@ struct forming;
 struct join;
 
 /* Views for seqctl; they point into the object and its views. */
-void report_view_job(const struct engine_job *job, struct job_view *ret);
-void report_view_forming(const struct forming *forming, struct job_view *ret);
-void report_view_join(const struct join *join, uint32_t node, struct job_view *ret);
+void report_view_job(const struct engine_job *job, uint64_t now_ns, struct job_view *ret);
+void report_view_forming(const struct forming *forming, uint64_t now_ns, struct job_view *ret);
+void report_view_join(const struct join *join, uint32_t node, uint64_t now_ns,
+                      struct job_view *ret);
 
 #endif

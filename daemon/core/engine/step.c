@@ -328,6 +328,7 @@ void step_commit_agreed(struct engine *engine, struct engine_job *job,
     }
     job->report.step_ns = engine->now_ns - step->opened_ns;
     step->last++;
+    stall_commit(&job->stall, step->last, step->opened_ns, engine->now_ns);
     if (!takes_part) {
         return;
     }

@@ -173,6 +173,7 @@ enum event_kind {
     EVENT_PEER_LOST,   /* shut down, gone, a new incarnation, or a violation */
     EVENT_MESSAGE,
     EVENT_COMMITTED, /* an entry of the control log */
+    EVENT_CANCEL,    /* seqctl cancel: for the conductor, or a node that cannot reach it */
     /* From here on: events of a job, whose data begin with its number. */
     EVENT_ADMITTED,   /* answer to ACTION_ADMIT */
     EVENT_PLANNED,    /* answer to ACTION_PLAN */
@@ -206,7 +207,14 @@ struct event {
             uint32_t step_timeout_ms; /* these three as in the message Hello */
             uint32_t join_timeout_ms;
             uint32_t default_timeout_ms;
+            const char *slurm_name;     /* NULL or "" = none */
+            const char *conductor_down; /* why it is unreachable now, if io knows; or NULL or "" */
         } hello;
+        struct {
+            const char *job;
+            uint32_t uid;  /* of the job: one of another user is left alone */
+            uint32_t node; /* where it was asked for */
+        } cancel;
         struct {
             uint32_t worker;
             uint64_t digest; /* of the schema */
@@ -533,6 +541,9 @@ struct job_view {
     uint64_t id;
     uint64_t generation;
     const char *name;
+    const char *slurm_name;
+    uint32_t uid;
+    uint64_t age_ns; /* since its first rank joined; of an ended job, until its end */
     enum job_state state;
     uint32_t world_size;
     uint32_t rank_count; /* entries of ranks */
@@ -545,6 +556,14 @@ struct job_view {
     uint32_t loss_count;
     struct verdict verdict;    /* the last one; known to nodes with ranks */
     const struct job_end *end; /* FAILED, ENDED */
+};
+
+/* A running job that makes no progress on this node. */
+struct stall_view {
+    uint64_t still_ns; /* since its last call, transfer or sum */
+    bool overdue;      /* that is far longer than usual */
+    uint32_t progress; /* 0: the text names ranks of this node. Else as in struct job_end */
+    char text[MESSAGE_TEXT_MAX / 2]; /* whom or what it waits for */
 };
 
 struct peer_view {

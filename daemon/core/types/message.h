@@ -86,6 +86,7 @@ enum message_kind {
 /* From the conductor, it tells a node that the job's ranks have asked for a longer join timeout. */
 struct message_join {
     char job[SEQSYNC_NAME_MAX + 1];
+    char slurm_name[SEQSYNC_NAME_MAX + 1];
     uint32_t rank;
     uint32_t world_size;
     uint32_t nonfinite;
@@ -182,6 +183,8 @@ struct entry {
     union {
         struct {
             char name[SEQSYNC_NAME_MAX + 1];
+            char slurm_name[SEQSYNC_NAME_MAX + 1];
+            uint64_t age_ns; /* since its first rank joined */
             uint32_t nonfinite;
             uint32_t uid; /* of all its workers */
             uint32_t world_size;

@@ -25,6 +25,7 @@ struct admin_port {
     struct lock lock;
     bool closing;
     char endpoint[ENDPOINT_MAX];
+    const char *asker; /* libzmq's Peer-Address of the request in hand, or NULL */
     struct frame_memory *memory;
     struct admin_port_counters counters;
     uint8_t *out; /* [WIRE_ADMIN_ANSWER_MAX] */
@@ -115,7 +116,9 @@ static void port_on_message(struct zsock *zsock, zmq_msg_t *parts, uint32_t part
         return;
     }
     Seqsync__Admin__Answer answer = SEQSYNC__ADMIN__ANSWER__INIT;
+    port->asker = zmq_msg_gets(payload, "Peer-Address");
     port->config.ops.on_request(port->config.ctx, request, &answer);
+    port->asker = NULL;
     if (!port->closing) {
         port_answer(port, parts, part_count, &answer);
     }
@@ -182,7 +185,7 @@ static int port_bind_path(struct admin_port *port, void *socket, const char *add
             return err_trace(r);
         }
     }
-    if (r == 0 && chmod(path, 0660) != 0) {
+    if (r == 0 && chmod(path, port->config.for_all ? 0666 : 0660) != 0) {
         r = -errno;
     }
     if (r < 0) {
@@ -282,6 +285,22 @@ void admin_port_close(struct admin_port *port)
 const char *admin_port_endpoint(const struct admin_port *port)
 {
     return port->endpoint;
+}
+
+/* On a Unix socket, libzmq ends the address with ":UID:GID:PID" from SO_PEERCRED, and a property
+ * of that name that the client sends does not replace it. */
+bool admin_port_asker(const struct admin_port *port, uint32_t *ret_uid)
+{
+    const char *colon = port->asker != NULL ? strchr(port->asker, ':') : NULL;
+    unsigned uid, gid;
+    int pid;
+
+    if (strncmp(port->endpoint, "ipc://", 6) != 0 || colon == NULL ||
+        sscanf(colon, ":%u:%u:%d", &uid, &gid, &pid) != 3) {
+        return false;
+    }
+    *ret_uid = uid;
+    return true;
 }
 
 void admin_port_counters(const struct admin_port *port, struct admin_port_counters *ret)

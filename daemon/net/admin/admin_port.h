@@ -31,6 +31,7 @@ struct admin_port_config {
     void *zmq;
     const char *endpoint; /* ipc:///PATH, made with mode 0660, or tcp:// on loopback; borrowed for
                              the call */
+    bool for_all;         /* mode 0666 */
     bool has_group;
     gid_t group; /* of the ipc socket */
     struct admin_port_ops ops;
@@ -55,6 +56,10 @@ void admin_port_close(struct admin_port *port);
 
 /* What it is bound to, e.g. with the port that the system chose. */
 const char *admin_port_endpoint(const struct admin_port *port);
+
+/* Inside on_request(): the user who asks, as the kernel says. False over TCP, where it is unknown.
+ */
+bool admin_port_asker(const struct admin_port *port, uint32_t *ret_uid);
 
 void admin_port_counters(const struct admin_port *port, struct admin_port_counters *ret);
 

@@ -235,6 +235,7 @@ void bulk_cancel(struct bulk *bulk, struct bulk_send *send)
 void bulk_peer(struct bulk *bulk, uint32_t node, uint64_t incarnation)
 {
     atomic_store(&bulk->peers[node].incarnation, incarnation);
+    atomic_store(&bulk->peers[node].stripes, 0);
     bulk_queue_renew(&bulk->peers[node].queue);
     bulk_wake(bulk);
 }
@@ -244,6 +245,15 @@ void bulk_peer_at(struct bulk *bulk, uint32_t node, const char *endpoint)
     pthread_mutex_lock(&bulk->lock);
     snprintf(bulk->peers[node].endpoint, ENDPOINT_MAX, "%s", endpoint);
     pthread_mutex_unlock(&bulk->lock);
+}
+
+uint32_t bulk_take_unheard(struct bulk *bulk, uint32_t node)
+{
+    const uint32_t theirs = atomic_load(&bulk->peers[node].stripes);
+    const uint32_t shared =
+        theirs != 0 && theirs < bulk->config.stripes ? theirs : bulk->config.stripes;
+
+    return ((1u << shared) - 1) & ~atomic_exchange(&bulk->peers[node].heard, 0);
 }
 
 struct link_speed bulk_link_speed(struct bulk *bulk, uint32_t node, uint64_t round_ns)

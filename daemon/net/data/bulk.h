@@ -84,6 +84,7 @@ struct bulk_config {
                                            connected to before bulk_peer_at() */
     const struct endpoint_list *listen; /* all of this node's control addresses, or NULL */
     uint32_t stripes; /* 1 .. WIRE_BULK_STRIPES_MAX; two nodes use what both have */
+    bool heartbeats;  /* are sent to every peer that is up, for bulk_take_unheard() */
     struct bulk_ops ops;
     void *ctx;
 };
@@ -192,6 +193,10 @@ void bulk_submit(struct bulk *bulk, struct bulk_send *send);
 void bulk_cancel(struct bulk *bulk, struct bulk_send *send);
 
 void bulk_counters(struct bulk *bulk, struct bulk_counters *ret);
+
+/* The stripes that both nodes have, and on which nothing has come from @node since the last call,
+ * as bits. */
+uint32_t bulk_take_unheard(struct bulk *bulk, uint32_t node);
 
 /* How fast the link to @node is. @round_ns: the last round trip of a control message, 0 = none. */
 struct link_speed bulk_link_speed(struct bulk *bulk, uint32_t node, uint64_t round_ns);

@@ -18,6 +18,8 @@
 struct bulk_peer {
     struct bulk_queue queue;
     _Atomic uint64_t incarnation; /* 0 = not up */
+    atomic_uint heard;            /* stripes on which something came from it, as bits */
+    atomic_uint stripes;          /* that it has, as its heartbeats say; 0 = unknown */
     char endpoint[ENDPOINT_MAX];  /* under the bulk's lock; "" = its address is not known yet */
 };
 
@@ -30,6 +32,7 @@ struct stripe_peer {
     bool has_pipe;     /* push had a connection the last time */
     bool has_back;     /* likewise */
     bool changed;      /* so ask again whether they have */
+    uint64_t beat_ns;  /* when the last heartbeat was sent */
     uint64_t whole_ns; /* when both had the last time, or were made */
     uint64_t taken;    /* the window's base when the peer took something the last time, */
     uint64_t taken_ns; /* and when that was, or when there was nothing to take */

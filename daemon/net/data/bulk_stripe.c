@@ -44,6 +44,7 @@
 #define UNTAKEN_NS (TCP_UNTAKEN_MS * LOOP_NS_PER_MS)
 #define SLEEP_MS_MAX 1000
 #define SLEEP_MS_OVERDUE 20
+#define HEARTBEAT_NS (SLEEP_MS_MAX / 2 * LOOP_NS_PER_MS) /* at least, and so at most a sleep */
 
 void stripe_wake(struct stripe *stripe)
 {
@@ -290,6 +291,28 @@ static bool send_acknowledgement(struct stripe *stripe, struct stripe_peer *peer
     return true;
 }
 
+static void send_heartbeat(struct stripe *stripe, uint32_t node, uint64_t now_ns)
+{
+    const struct bulk_config *config = &stripe->bulk->config;
+    struct stripe_peer *peer = &stripe->peers[node];
+
+    if (!config->heartbeats || !peer->has_back || now_ns < peer->beat_ns + HEARTBEAT_NS ||
+        atomic_load(&stripe->bulk->peers[node].incarnation) == 0) {
+        return;
+    }
+    uint8_t bytes[BULK_ACK_BYTES];
+    struct bulk_ack beat = {.incarnation = config->incarnation,
+                            .cumulative = config->stripes,
+                            .stripe = (uint8_t)stripe->index,
+                            .node = (uint16_t)config->node,
+                            .part = 1};
+    peer->beat_ns = now_ns;
+    peer->changed = true;
+    beat.checksum = ack_checksum(&beat);
+    bulk_ack_encode(&beat, bytes);
+    (void)zmq_send(peer->back, bytes, sizeof(bytes), ZMQ_DONTWAIT);
+}
+
 /* ---- receiving ---- */
 
 /* The sender that the connection was authenticated as must be the one that the frame names. */
@@ -453,6 +476,10 @@ static void receive_acknowledgement(struct stripe *stripe, const struct bulk_ack
         atomic_fetch_add(&bulk->checksum_errors, 1);
         return;
     }
+    if (ack->sender == 0) {
+        atomic_store(&bulk->peers[ack->node].stripes, (uint32_t)ack->cumulative);
+        return;
+    }
     if (ack->incarnation != atomic_load(&bulk->peers[ack->node].incarnation)) {
         atomic_fetch_add(&bulk->unexpected_frames, 1);
         return;
@@ -514,9 +541,11 @@ static bool receive_one(struct stripe *stripe, uint64_t now_ns)
         bulk_header_decode(first, zmq_msg_size(&parts[0]), zmq_msg_size(&parts[1]), &header) ==
             NULL &&
         header.stripe == stripe->index && frame_is_from(bulk, &parts[1], header.node)) {
+        atomic_fetch_or(&bulk->peers[header.node].heard, 1u << stripe->index);
         receive_frame(stripe, &header, &parts[1], now_ns);
     } else if (r == 0 && n == 1 && bulk_ack_decode(first, zmq_msg_size(&parts[0]), &ack) == NULL &&
                ack.stripe == stripe->index && frame_is_from(bulk, &parts[0], ack.node)) {
+        atomic_fetch_or(&bulk->peers[ack.node].heard, 1u << stripe->index);
         receive_acknowledgement(stripe, &ack, now_ns);
     } else if (r == 0) {
         atomic_fetch_add(&bulk->rejected_frames, 1);
@@ -633,6 +662,7 @@ static bool stripe_serve(struct stripe *stripe, uint32_t node, uint64_t now_ns)
         peer_look(peer);
     }
     peer_renew(stripe, node, now_ns);
+    send_heartbeat(stripe, node, now_ns);
     const bool progress = send_acknowledgement(stripe, peer);
     if (!peer->has_pipe) {
         return progress;

@@ -1,0 +1,115 @@
+#include "daemon/core/engine/stall.h"
+
+#include "daemon/core/engine/engine_state.h"
+#include "daemon/core/engine/work.h"
+
+#define STALL_FACTOR 5 /* times the usual step */
+#define WINDOW_NS (30000 * ENGINE_MS)
+/* Until a job has a step or so many events, it may be loading its model or data. */
+#define STARTED_EVENTS 32
+#define STARTING_NS (60000 * ENGINE_MS)
+
+void stall_progress(struct stall *stall, uint64_t now_ns)
+{
+    const uint64_t gap_ns = now_ns - stall->active_ns;
+
+    if (now_ns - stall->window_ns >= WINDOW_NS) {
+        stall->window_ns = now_ns;
+        stall->gaps_ns[1] = stall->gaps_ns[0];
+        stall->gaps_ns[0] = 0;
+    }
+    if (++stall->events > STARTED_EVENTS / 2 && gap_ns > stall->gaps_ns[0]) {
+        stall->gaps_ns[0] = gap_ns;
+    }
+    stall->active_ns = now_ns;
+}
+
+void stall_commit(struct stall *stall, uint64_t step, uint64_t opened_ns, uint64_t now_ns)
+{
+    stall->steps_ns[(step - 1) % STALL_STEPS] =
+        now_ns - (step == 1 ? opened_ns : stall->committed_ns);
+    stall->committed_ns = now_ns;
+}
+
+/* The lower median: the first step is often the slowest. */
+static uint64_t usual_step_ns(const struct stall *stall, uint64_t steps)
+{
+    const uint64_t count = steps < STALL_STEPS ? steps : STALL_STEPS;
+    uint64_t median = 0;
+
+    for (uint64_t i = 0; i < count; i++) {
+        uint64_t shorter = 0;
+        for (uint64_t k = 0; k < count; k++) {
+            shorter += stall->steps_ns[k] < stall->steps_ns[i];
+        }
+        if (shorter <= (count - 1) / 2 && stall->steps_ns[i] > median) {
+            median = stall->steps_ns[i];
+        }
+    }
+    return median;
+}
+
+static uint64_t limit_ns(const struct engine_job *job)
+{
+    const struct stall *stall = &job->stall;
+
+    if (job->step.last > 0) {
+        return STALL_FACTOR * usual_step_ns(stall, job->step.last);
+    }
+    if (stall->events < STARTED_EVENTS) {
+        return STARTING_NS;
+    }
+    return STALL_FACTOR *
+           (stall->gaps_ns[0] > stall->gaps_ns[1] ? stall->gaps_ns[0] : stall->gaps_ns[1]);
+}
+
+/* Finds the local ranks that wait for nothing, or that other local ranks wait for. Returns whether
+ * any local rank waits. */
+static bool find_late(const struct engine_job *job, struct rank_set *ret)
+{
+    bool waits = false;
+
+    if (job->registering || job->collecting) {
+        (void)engine_job_laggards(job, job->registering ? GATHER_REGISTER : GATHER_REDUCE, ret);
+        return true;
+    }
+    if (job->step.state == STEP_OPEN && (work_behind(job, ret) > 0 || work_awaits_peers(job))) {
+        return true;
+    }
+    for (uint32_t i = 0; i < job->local_count; i++) {
+        const struct local_rank *local = &job->locals[i];
+        if (local->waiting != 0 || engine_job_is_held_up(job, i)) {
+            waits = true;
+        } else if (!local->left) {
+            rank_set_add(ret, local->rank);
+        }
+    }
+    return waits;
+}
+
+void stall_view(const struct engine *engine, const struct engine_job *job, struct stall_view *ret)
+{
+    char last[sizeof(ret->text) / 2];
+    struct rank_set late;
+    struct text text;
+
+    rank_set_clear(&late);
+    const bool waits = find_late(job, &late);
+    *ret = (struct stall_view){.still_ns = engine->now_ns - job->stall.active_ns};
+    /* Without steps, ranks that all compute or sleep cannot be told from ranks that hang. */
+    ret->overdue = ret->still_ns >= limit_ns(job) && (waits || job->step.last > 0);
+    if (rank_set_count(&late) > 0) {
+        engine_job_last(job, &late, last, sizeof(last));
+        text_init(&text, ret->text, sizeof(ret->text));
+        text_ranks_at(&text, &late, &job->roster);
+        text_add(&text, " (last: %s)", last);
+        return;
+    }
+    const bool open = job->step.state == STEP_OPEN && work_awaits_peers(job);
+    (void)engine_job_explain(engine, job, ret->text, sizeof(ret->text));
+    ret->progress = open ? work_progress(job, /* names_one= */ true) : UINT32_MAX;
+    if (ret->text[0] == '\0') {
+        text_init(&text, ret->text, sizeof(ret->text));
+        text_add(&text, "the data of a collective");
+    }
+}

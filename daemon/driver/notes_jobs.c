@@ -1,0 +1,216 @@
+/* Decides which jobs are stalled, and what they wait for. */
+#include "daemon/core/engine/engine_api.h"
+#include "daemon/core/types/text.h"
+#include "daemon/driver/driver_private.h"
+
+#include <seqsync/status.h>
+#include <stdio.h>
+#include <string.h>
+
+#define REPORTED_NS (2000 * LOOP_NS_PER_MS) /* without progress, before the coordinator hears */
+#define STALLED_NS (10000 * LOOP_NS_PER_MS) /* before any job counts as stalled */
+
+const struct job_note *notes_find(const struct job_notes *notes, uint64_t job)
+{
+    for (uint32_t i = 0; i < notes->count && job != 0; i++) {
+        if (notes->items[i].job == job) {
+            return &notes->items[i];
+        }
+    }
+    return NULL;
+}
+
+static void job_nodes(const struct job_view *view, struct rank_set *ret)
+{
+    rank_set_clear(ret);
+    for (uint32_t rank = 0; rank < view->rank_count; rank++) {
+        if (view->state != JOB_FORMING || view->ranks[rank].joined) {
+            rank_set_add(ret, view->ranks[rank].node);
+        }
+    }
+}
+
+/* ---- on each node ---- */
+
+/* By a signal or a debugger. */
+static bool process_is_stopped(int32_t pid)
+{
+    char path[32];
+    char stat[128] = "";
+
+    snprintf(path, sizeof(path), "/proc/%d/stat", pid);
+    FILE *file = pid > 0 ? fopen(path, "re") : NULL;
+    if (file == NULL) {
+        return false;
+    }
+    stat[fread(stat, 1, sizeof(stat) - 1, file)] = '\0';
+    (void)fclose(file);
+    const char *name_end = strrchr(stat, ')');
+    return name_end != NULL && name_end[1] == ' ' && (name_end[2] == 'T' || name_end[2] == 't');
+}
+
+static bool blame_stopped(const struct driver *driver, const struct job_view *view,
+                          struct job_note *note)
+{
+    struct rank_set stopped;
+    struct text text;
+
+    rank_set_clear(&stopped);
+    for (uint32_t rank = 0; rank < view->rank_count; rank++) {
+        if (view->ranks[rank].joined && process_is_stopped(view->ranks[rank].pid)) {
+            rank_set_add(&stopped, rank);
+        }
+    }
+    const uint32_t count = rank_set_count(&stopped);
+    if (count == 0) {
+        return false;
+    }
+    note->cause = NOTE_STOPPED;
+    text_init(&text, note->text, sizeof(note->text));
+    text_ranks(&text, &stopped);
+    text_add(&text, " on %s ", driver->names[driver->node]);
+    if (count == 1) {
+        text_add(&text, "(process %d is stopped)", view->ranks[rank_set_next(&stopped, 0)].pid);
+    } else {
+        text_add(&text, "(their processes are stopped)");
+    }
+    return true;
+}
+
+static bool blame_port(const struct driver *driver, const struct job_view *view,
+                       struct job_note *note)
+{
+    char problem[MESSAGE_TEXT_MAX / 2];
+    struct rank_set senders;
+    struct text text;
+
+    for (uint32_t rank = 0; rank < view->rank_count; rank++) {
+        const uint32_t node = view->ranks[rank].node;
+        if (!notes_port_problem(driver, node, /* inbound= */ true, problem, sizeof(problem))) {
+            continue;
+        }
+        rank_set_clear(&senders);
+        for (uint32_t other = rank; other < view->rank_count; other++) {
+            if (view->ranks[other].node == node) {
+                rank_set_add(&senders, other);
+            }
+        }
+        note->cause = NOTE_PORT;
+        text_init(&text, note->text, sizeof(note->text));
+        text_add(&text, "data from ");
+        text_ranks(&text, &senders);
+        text_add(&text, " (%s)", problem);
+        return true;
+    }
+    return false;
+}
+
+uint32_t notes_report(const struct driver *driver, struct job_note *ret)
+{
+    struct job_view views[ENGINE_JOBS_MAX];
+    const uint32_t view_count = engine_jobs(driver->engine, views, ENGINE_JOBS_MAX);
+    uint32_t count = 0;
+
+    for (uint32_t i = 0; i < view_count; i++) {
+        struct stall_view stall;
+        if (!engine_job_stall(driver->engine, views[i].id, &stall) ||
+            stall.still_ns < REPORTED_NS) {
+            continue;
+        }
+        struct job_note *note = &ret[count++];
+        *note = (struct job_note){.job = views[i].id, .ns = stall.still_ns, .overdue = true};
+        if (!blame_stopped(driver, &views[i], note) && !blame_port(driver, &views[i], note)) {
+            note->cause = stall.progress == 0 ? NOTE_RANKS : NOTE_PEERS + stall.progress / 2;
+            note->overdue = stall.overdue;
+            snprintf(note->text, sizeof(note->text), "%s", stall.text);
+        }
+    }
+    return count;
+}
+
+/* ---- at the coordinator ---- */
+
+/* Merges the reports about a running job. Returns whether all its nodes have sent one. */
+static bool merge_reports(const struct driver *driver, const struct job_view *view,
+                          struct job_note *ret)
+{
+    struct rank_set nodes;
+    struct text text = {.at = NULL};
+    bool all = true;
+
+    *ret = (struct job_note){
+        .job = view->id, .ns = UINT64_MAX, .step = view->step, .cause = UINT32_MAX};
+    snprintf(ret->name, sizeof(ret->name), "%s", view->name);
+    job_nodes(view, &nodes);
+    for (uint32_t node = rank_set_next(&nodes, 0); node != RANK_SET_END;
+         node = rank_set_next(&nodes, node + 1)) {
+        const struct job_note *report = notes_find(&driver->notes.peers[node].jobs, view->id);
+        if (report == NULL) {
+            all = false;
+            continue;
+        }
+        ret->ns = report->ns < ret->ns ? report->ns : ret->ns;
+        ret->overdue |= report->overdue;
+        if (text.at == NULL || report->cause < ret->cause) {
+            ret->cause = report->cause;
+            text_init(&text, ret->text, sizeof(ret->text));
+            text_add(&text, "%s", report->text);
+        } else if (report->cause == ret->cause && report->cause < NOTE_PEERS) {
+            text_add(&text, " and %s", report->text);
+        }
+    }
+    return all;
+}
+
+void notes_of_forming(const struct job_view *view, struct job_note *ret)
+{
+    struct rank_set nodes;
+
+    job_nodes(view, &nodes);
+    *ret = (struct job_note){.ns = view->age_ns,
+                             .uid = view->uid,
+                             .world_size = view->world_size,
+                             .node_count = rank_set_count(&nodes)};
+    snprintf(ret->name, sizeof(ret->name), "%s", view->name);
+    snprintf(ret->slurm_name, sizeof(ret->slurm_name), "%s", view->slurm_name);
+    for (uint32_t rank = 0; rank < view->rank_count; rank++) {
+        if (!view->ranks[rank].joined) {
+            rank_set_add(&ret->missing, rank);
+        }
+    }
+}
+
+uint32_t notes_judge(const struct driver *driver, struct job_note *ret)
+{
+    struct job_view views[ENGINE_JOBS_MAX];
+    const uint32_t view_count = engine_jobs(driver->engine, views, ENGINE_JOBS_MAX);
+    uint32_t count = 0;
+
+    for (uint32_t i = 0; i < view_count; i++) {
+        struct job_note *note = &ret[count];
+        if (views[i].state == JOB_FORMING) {
+            notes_of_forming(&views[i], note);
+            count++;
+        } else if (views[i].state == JOB_RUNNING && merge_reports(driver, &views[i], note)) {
+            count += note->overdue && note->ns >= STALLED_NS;
+        }
+    }
+    return count;
+}
+
+void notes_explain_end(const struct driver *driver, uint64_t job, struct job_end *end)
+{
+    for (uint32_t node = 0; node < driver->node_count && end->code == SEQSYNC_ERR_TIMEOUT; node++) {
+        const struct job_note *report = notes_find(&driver->notes.peers[node].jobs, job);
+        if (report != NULL && report->cause == NOTE_PORT) {
+            char symptom[MESSAGE_TEXT_MAX];
+            struct text text;
+            snprintf(symptom, sizeof(symptom), "%s", end->text);
+            text_init(&text, end->text, sizeof(end->text));
+            text_add(&text, "the job timed out waiting for %s: %s", report->text, symptom);
+            snprintf(end->hint, sizeof(end->hint),
+                     "open that port in the firewall; seqctl doctor checks all ports");
+            return;
+        }
+    }
+}
