@@ -15,12 +15,15 @@ struct kind {
     const char *mount; /* below the tree */
     const char *limit;
     const char *used;
-    const char *reclaimable; /* line of memory.stat: pages that go when others are needed */
+    const char *reclaimable[2]; /* lines of memory.stat: page cache, without shared memory */
 };
 
-static const struct kind unified = {"", "memory.max", "memory.current", "inactive_file"};
-static const struct kind legacy = {"/memory", "memory.limit_in_bytes", "memory.usage_in_bytes",
-                                   "total_inactive_file"};
+static const struct kind unified = {
+    "", "memory.max", "memory.current", {"inactive_file", "active_file"}};
+static const struct kind legacy = {"/memory",
+                                   "memory.limit_in_bytes",
+                                   "memory.usage_in_bytes",
+                                   {"total_inactive_file", "total_active_file"}};
 
 static uint64_t min_u64(uint64_t a, uint64_t b)
 {
@@ -59,7 +62,7 @@ static bool group_number(const struct memory_tree *tree, const struct kind *kind
 static void group_bounds(const struct memory_tree *tree, const struct kind *kind, const char *group,
                          uint64_t *limit, uint64_t *room)
 {
-    uint64_t max, used = 0, reclaimable = 0;
+    uint64_t max, used = 0;
 
     if (!group_number(tree, kind, group, kind->limit, "", &max)) {
         return;
@@ -68,8 +71,11 @@ static void group_bounds(const struct memory_tree *tree, const struct kind *kind
     if (!group_number(tree, kind, group, kind->used, "", &used)) {
         return;
     }
-    (void)group_number(tree, kind, group, "memory.stat", kind->reclaimable, &reclaimable);
-    used -= min_u64(used, reclaimable);
+    for (size_t i = 0; i < sizeof(kind->reclaimable) / sizeof(kind->reclaimable[0]); i++) {
+        uint64_t reclaimable = 0;
+        (void)group_number(tree, kind, group, "memory.stat", kind->reclaimable[i], &reclaimable);
+        used -= min_u64(used, reclaimable);
+    }
     *room = min_u64(*room, max - min_u64(max, used));
 }
 

@@ -86,6 +86,18 @@ static void a_unit_has_what_its_limit_says(void **state)
     assert_int_equal(memory_room_bytes(&f->tree), 2 * GIB); /* a GiB of files would go */
 }
 
+/* A data set that was read twice is on the active list. Shared memory is on neither list. */
+static void active_page_cache_is_room_but_shared_memory_is_not(void **state)
+{
+    struct fixture *f = *state;
+    put(f, "proc/self/cgroup", "0::/\n");
+    put(f, "cgroup/memory.max", "4294967296\n");
+    put(f, "cgroup/memory.current", "4294967296\n");
+    put(f, "cgroup/memory.stat",
+        "file 4294967296\nshmem 1073741824\ninactive_file 1073741824\nactive_file 2147483648\n");
+    assert_int_equal(memory_room_bytes(&f->tree), 3 * GIB);
+}
+
 static void the_least_on_the_way_up_counts(void **state)
 {
     struct fixture *f = *state;
@@ -116,7 +128,8 @@ static void groups_of_the_first_version_are_understood(void **state)
     put(f, "cgroup/memory/memory.limit_in_bytes", "9223372036854771712\n"); /* none */
     put(f, "cgroup/memory/docker/y/memory.limit_in_bytes", "3221225472\n");
     put(f, "cgroup/memory/docker/y/memory.usage_in_bytes", "1073741824\n");
-    put(f, "cgroup/memory/docker/y/memory.stat", "inactive_file 9\ntotal_inactive_file 1024\n");
+    put(f, "cgroup/memory/docker/y/memory.stat",
+        "inactive_file 9\nactive_file 7\ntotal_inactive_file 1000\ntotal_active_file 24\n");
     assert_int_equal(memory_limit_bytes(&f->tree), 3 * GIB);
     assert_int_equal(memory_room_bytes(&f->tree), 2 * GIB + 1024);
 }
@@ -149,6 +162,7 @@ int main(void)
         TEST(without_groups_it_is_the_machine_s),
         TEST(a_unit_has_what_its_limit_says),
         TEST(the_least_on_the_way_up_counts),
+        TEST(active_page_cache_is_room_but_shared_memory_is_not),
         TEST(a_container_s_root_has_a_limit),
         TEST(groups_of_the_first_version_are_understood),
         TEST(files_that_are_missing_or_odd_limit_nothing),
