@@ -27,8 +27,8 @@
 #include <seqsync/types.h>
 #include <stdbool.h>
 
-#define ARENA_ALIGN 64u /* of every plane and bucket */
-#define ARENA_PAGE 4096u
+#define ARENA_ALIGN 64u  /* of every plane and bucket */
+#define ARENA_PAGE 4096u /* unit of segment sizes in the protocol; not the kernel's page size */
 #define ARENA_RETURN_SLOTS 2u /* see arena_return_slot() */
 #define ARENA_WHY_MAX 192     /* bytes of an error text */
 

@@ -18,7 +18,8 @@
 
 /* Mapped or unmapped at once. Meanwhile no other thread of the daemon can map memory. */
 #define SEGMENT_PIECE ((size_t)2 << 20)
-#define PAGE ((size_t)4096)
+/* Sizes are rounded as the worker protocol does (ARENA_PAGE), whatever the kernel's page size. */
+#define SEGMENT_UNIT ((size_t)4096)
 /* Smaller ones, as a step's plan, do not fill a machine; to ask for room reads a dozen files. */
 #define ASKS_FROM ((size_t)1 << 20)
 /*
@@ -26,7 +27,7 @@
  * distances, and if that is a multiple of 256 MiB, AMD's processors take lines at the same place of
  * them for one another when they look for them in the first cache: sums took twice as long.
  */
-#define GAP (3 * PAGE)
+#define GAP (3 * (size_t)sysconf(_SC_PAGESIZE))
 
 /* Of segments that lanes are allocating: the machine's free memory does not show them yet. */
 static _Atomic uint64_t reserved_bytes;
@@ -140,7 +141,8 @@ int segment_init_near(struct segment *segment, const char *label, size_t bytes, 
 {
     size_t reserved;
 
-    if (bytes == 0 || !num_round_up(&reserved, bytes, PAGE) || reserved > (size_t)INT64_MAX - GAP) {
+    if (bytes == 0 || !num_round_up(&reserved, bytes, SEGMENT_UNIT) ||
+        reserved > (size_t)INT64_MAX - GAP) {
         return err_origin(-EINVAL);
     }
     if (!segment_reserve(reserved)) {

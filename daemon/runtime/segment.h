@@ -20,7 +20,7 @@
 
 struct segment {
     uint8_t *data; /* the daemon's mapping, read-write; NULL = no segment */
-    size_t bytes;  /* a multiple of the page size */
+    size_t bytes;  /* a multiple of ARENA_PAGE */
     int fd;        /* read-write, -1 = closed */
     int read_fd;   /* read-only description of the same file, likewise */
 };
@@ -34,8 +34,9 @@ struct segment {
 void segment_close_fds(struct segment *segment);
 
 /*
- * Makes @bytes (rounded up to pages) of zeroed, allocated memory. Pages are there and mapped when
- * it returns: a full machine is met here and not as SIGBUS in a step, and no step waits for a page.
+ * Makes @bytes (rounded up to ARENA_PAGE) of zeroed, allocated memory. Pages are there and mapped
+ * when it returns: a full machine is met here and not as SIGBUS in a step, and no step waits for a
+ * page.
  * @label shows in /proc/PID/maps. -ENOMEM, -EMFILE, -EINVAL. Any thread.
  *
  * For what all processors read, spread over the machine's nodes of memory; or on one of them, or

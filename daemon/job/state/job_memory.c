@@ -14,6 +14,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
+#include <unistd.h>
 
 #define PRIVATE_PIECE ((size_t)64 << 20) /* made or given back between two signs of progress */
 #define PLACED_BYTES ((size_t)4 << 20)   /* less may be of malloc()'s own pages, see main.c */
@@ -94,9 +95,10 @@ void job_step_memory_init(struct job_step_memory *memory)
 
 void *job_private_memory(size_t bytes, int numa_node)
 {
+    const size_t page = (size_t)sysconf(_SC_PAGESIZE);
     void *data = NULL;
 
-    if (posix_memalign(&data, ARENA_PAGE, bytes == 0 ? ARENA_PAGE : bytes) != 0) {
+    if (posix_memalign(&data, page, bytes == 0 ? page : bytes) != 0) {
         return NULL;
     }
     if (bytes >= PLACED_BYTES) {
@@ -111,7 +113,9 @@ void *job_private_memory(size_t bytes, int numa_node)
 
 void job_private_free(void *data, size_t bytes)
 {
-    const size_t whole = data != NULL ? bytes / ARENA_PAGE * ARENA_PAGE : 0;
+    /* madvise() rounds up to the kernel's pages, and would zero what follows in the heap. */
+    const size_t page = (size_t)sysconf(_SC_PAGESIZE);
+    const size_t whole = data != NULL ? bytes / page * page : 0;
 
     /* free() would unmap all at once: see segment_deinit(). */
     for (size_t at = 0; at < whole; at += PRIVATE_PIECE) {

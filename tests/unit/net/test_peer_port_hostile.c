@@ -779,7 +779,7 @@ static long resident_kib(void)
     assert_non_null(file);
     assert_int_equal(fscanf(file, "%ld %ld", &total, &resident), 2);
     fclose(file);
-    return resident * 4;
+    return resident * (sysconf(_SC_PAGESIZE) / 1024);
 }
 
 static bool has_hung_up(struct fixture *f, void *ctx)
