@@ -310,6 +310,26 @@ static void unnamed_runs_of_torchrun_have_the_name_of_slurm(void **state)
     f->proc = proc_free(f->proc);
 }
 
+static void more_workers_than_the_nodes_take_are_refused_at_once(void **state)
+{
+    static const char *const cases[][2] = {{"run -w 65 -- echo started", "--nodes 2 "},
+                                           {"run -n 2 -w 129 -- echo started", "--nodes 3 "},
+                                           {"bench exchange -n 1 -w 65", "--nodes 2 "}};
+    struct run_place *f = *state;
+
+    for (size_t i = 0; i < sizeof(cases) / sizeof(cases[0]); i++) {
+        start(f, cases[i][0]);
+        assert_int_equal(run_place_end(f), 64);
+        assert_string_equal(proc_out(f->proc), "");
+        assert_non_null(strstr(proc_err(f->proc), "the limit is 64 ranks of a job per node"));
+        assert_non_null(strstr(proc_err(f->proc), cases[i][1]));
+        f->proc = proc_free(f->proc);
+    }
+    start(f, "run -w 64 -- true");
+    assert_int_equal(run_place_end(f), 0);
+    f->proc = proc_free(f->proc);
+}
+
 static void job_on_the_same_daemons_goes_on(void **state)
 {
     static const char *const argv[] = {"scenario_worker", "200", NULL};
@@ -428,6 +448,7 @@ int main(int argc, char **argv)
         TEST(launched_ranks_measure_together),
         TEST(daemons_that_do_not_say_cost_their_figures_only),
         TEST(unnamed_runs_of_torchrun_have_the_name_of_slurm),
+        TEST(more_workers_than_the_nodes_take_are_refused_at_once),
         TEST(job_on_the_same_daemons_goes_on),
         TEST(errors_say_what_went_wrong),
         TEST(size_without_memory_ends_the_sizes),

@@ -11,8 +11,8 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/pidfd.h>
 #include <sys/prctl.h>
+#include <sys/syscall.h>
 #include <sys/wait.h>
 #include <time.h>
 #include <unistd.h>
@@ -133,7 +133,7 @@ static int launch(struct proc *proc, const struct proc_options *options, const i
         number = errno;
     } else if (read(report[0], &number, sizeof(number)) != (ssize_t)sizeof(number)) {
         number = 0;
-        proc->pid_fd = pidfd_open(proc->pid, 0);
+        proc->pid_fd = (int)syscall(SYS_pidfd_open, proc->pid, 0);
         if (!options->keep_group) {
             setpgid(proc->pid, proc->pid);
         }

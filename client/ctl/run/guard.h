@@ -29,7 +29,7 @@ struct guard_request {
     bool launched;           /* with @socket: a launcher has told our one worker its rank */
     bool is_bench;           /* nothing is said of daemons that are ready */
     int out_fd;              /* where the workers' standard output goes */
-    int front_fd;            /* pidfd of the front; its end is ours */
+    int front_fd;            /* pipe that hangs up when the front ends */
     const sigset_t *signals; /* blocked, and for us to take: SIGCHLD, and those that end us */
     const sigset_t *mask;    /* of the children */
     const struct rlimit *files; /* of the children */

@@ -8,11 +8,11 @@
 #include "proto/frame.h"
 
 #include <errno.h>
+#include <fcntl.h>
 #include <libgen.h>
 #include <limits.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/pidfd.h>
 #include <sys/prctl.h>
 #include <sys/stat.h>
 #include <sys/wait.h>
@@ -190,6 +190,7 @@ static int front_run(struct guard_request *request, struct error *error)
     sigset_t signals;
     sigset_t before;
     struct rlimit files;
+    int lifeline[2];
     signals_fill(&signals);
     raise_file_limit(&files);
     sigprocmask(SIG_BLOCK, &signals, &before);
@@ -197,32 +198,50 @@ static int front_run(struct guard_request *request, struct error *error)
     request->signals = &signals;
     request->mask = &before;
     request->files = &files;
-    request->front_fd = pidfd_open(getpid(), 0);
     fflush(NULL);
-    pid_t guard = request->front_fd >= 0 ? fork() : -1;
+    pid_t guard = pipe2(lifeline, O_CLOEXEC) == 0 ? fork() : -1;
     if (guard < 0) {
         error_set(error, EX_OSERR, "NO_PROCESS", "cannot start the job");
         return error_cause(error, "%s", strerror(errno));
     }
     if (guard == 0) {
+        close(lifeline[1]);
+        request->front_fd = lifeline[0];
         setsid(); /* Ctrl-C reaches the front only, which passes it on */
         int status = guard_run(request);
         rundir_remove(request->dir);
         fflush(NULL); /* _exit() does not */
         _exit(status);
     }
-    close(request->front_fd);
-    return front_wait(guard, &signals, error);
+    close(lifeline[0]);
+    int status = front_wait(guard, &signals, error);
+    close(lifeline[1]);
+    return status;
+}
+
+/* A job that no daemon would admit is refused before any process starts. */
+static int workers_check(const struct guard_request *request, struct error *error)
+{
+    const struct ctl_run *run = &request->ctl->run;
+    const uint32_t nodes = request->socket ? 1 : run->nodes;
+    const uint32_t needed = (run->workers + SEQSYNC_LOCAL_RANKS_MAX - 1) / SEQSYNC_LOCAL_RANKS_MAX;
+    if (nodes >= needed) {
+        return EX_OK;
+    }
+    error_set(error, EX_USAGE, "USAGE", "%u workers do not fit on %u node%s", run->workers, nodes,
+              nodes == 1 ? "" : "s");
+    error_cause(error, "the limit is %d ranks of a job per node", SEQSYNC_LOCAL_RANKS_MAX);
+    return error_hint(error, "use --nodes %u or more, or fewer --workers", needed);
 }
 
 int run_job(struct guard_request *request, struct error *error)
 {
     char daemon[PATH_MAX];
     struct rundir dir = {.path = ""};
-    int status = EX_OK;
+    int status = workers_check(request, error);
     request->dir = &dir;
     signal(SIGCHLD, SIG_DFL); /* ignored, as some parents leave it, nobody's end would be told */
-    if (!request->socket) {
+    if (!status && !request->socket) {
         request->daemon = daemon;
         status = program_find(daemon, &program_daemon, error);
         status = status ? status : keep_logs_make(request->ctl, error);
