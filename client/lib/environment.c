@@ -2,6 +2,7 @@
 
 #include "proto/duration.h"
 
+#define XXH_INLINE_ALL
 #include <errno.h>
 #include <limits.h>
 #include <seqsync/types.h>
@@ -9,6 +10,12 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <xxhash.h>
+
+#define SLURM_STEP_ID_MAX 0xfffffff0L /* higher IDs are batch scripts and the shell of salloc */
+
+static bool in_slurm_step(void);
+static bool has_world_size(void);
 
 /*
  * In order of precedence: the first whose rank variable is set wins, and must then be complete.
@@ -22,18 +29,21 @@ static const struct launcher {
     const char *other_size; /* NULL, or where to look if world_size is not set */
     bool is_complete;       /* it always tells the size */
     const char *problem;
+    bool (*applies)(void); /* NULL, or a further condition */
 } launchers[] = {
     {"SEQSYNC_*", "SEQSYNC_RANK", "SEQSYNC_WORLD_SIZE", NULL, true,
-     "SEQSYNC_RANK and SEQSYNC_WORLD_SIZE do not fit together"},
-    {"torchrun", "RANK", "WORLD_SIZE", NULL, true, "RANK and WORLD_SIZE do not fit together"},
+     "SEQSYNC_RANK and SEQSYNC_WORLD_SIZE do not fit together", NULL},
+    {"torchrun", "RANK", "WORLD_SIZE", NULL, true, "RANK and WORLD_SIZE do not fit together", NULL},
     {"Open MPI", "OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE", NULL, true,
-     "OMPI_COMM_WORLD_RANK and OMPI_COMM_WORLD_SIZE do not fit together"},
-    {"PMI", "PMI_RANK", "PMI_SIZE", NULL, true, "PMI_RANK and PMI_SIZE do not fit together"},
+     "OMPI_COMM_WORLD_RANK and OMPI_COMM_WORLD_SIZE do not fit together", NULL},
+    {"PMI", "PMI_RANK", "PMI_SIZE", NULL, true, "PMI_RANK and PMI_SIZE do not fit together", NULL},
     {"PMIx", "PMIX_RANK", "SEQSYNC_WORLD_SIZE", "SLURM_NTASKS", false,
-     "PMIX_RANK does not fit SEQSYNC_WORLD_SIZE or SLURM_NTASKS"},
-    /* Last: what mpirun starts in a batch script has that script's variables, too. */
+     "PMIX_RANK does not fit SEQSYNC_WORLD_SIZE or SLURM_NTASKS", NULL},
+    /* After MPI: what mpirun starts in a batch script has that script's variables, too. */
     {"Slurm", "SLURM_PROCID", "SLURM_NTASKS", NULL, true,
-     "SLURM_PROCID and SLURM_NTASKS do not fit together"},
+     "SLURM_PROCID and SLURM_NTASKS do not fit together", in_slurm_step},
+    {"Kubernetes", "JOB_COMPLETION_INDEX", "SEQSYNC_WORLD_SIZE", "WORLD_SIZE", true,
+     "JOB_COMPLETION_INDEX does not fit SEQSYNC_WORLD_SIZE or WORLD_SIZE", has_world_size},
 };
 
 /* A whole decimal number from 0 to @max. */
@@ -53,6 +63,20 @@ static bool number_of(const char *text, long max, long *ret)
     return true;
 }
 
+/* A batch script has SLURM_PROCID=0 and the job's SLURM_NTASKS, but only srun starts ranks. */
+static bool in_slurm_step(void)
+{
+    long step;
+
+    return number_of(getenv("SLURM_STEP_ID"), SLURM_STEP_ID_MAX, &step);
+}
+
+/* Kubernetes sets no size. Without one, the pods of an Indexed Job are independent processes. */
+static bool has_world_size(void)
+{
+    return getenv("SEQSYNC_WORLD_SIZE") != NULL || getenv("WORLD_SIZE") != NULL;
+}
+
 static const char *size_text(const struct launcher *launcher)
 {
     const char *text = getenv(launcher->world_size);
@@ -68,7 +92,7 @@ static const char *ranks_read(struct seqsync__environment *ret)
         const struct launcher *launcher = &launchers[i];
         const char *text = getenv(launcher->rank), *size = size_text(launcher);
         long rank, world_size;
-        if (text == NULL) {
+        if (text == NULL || (launcher->applies != NULL && !launcher->applies())) {
             continue;
         }
         if (size == NULL && !launcher->is_complete) {
@@ -112,7 +136,7 @@ static const char *torchrun_name(void)
 {
     const char *name = getenv("TORCHELASTIC_RUN_ID");
 
-    return name != NULL && strcmp(name, "none") != 0 ? name : NULL;
+    return name != NULL && *name != '\0' && strcmp(name, "none") != 0 ? name : NULL;
 }
 
 /* Whether a run of torchrun is on more nodes than this step of Slurm's: then it has several steps,
@@ -130,9 +154,8 @@ static bool torchrun_has_steps(void)
 static void job_from_slurm(struct seqsync__environment *ret, const char *slurm)
 {
     const char *port = getenv("TORCHELASTIC_RUN_ID") != NULL ? getenv("MASTER_PORT") : NULL;
-    const char *step = getenv("SLURM_STEP_ID");
+    const char *step = in_slurm_step() ? getenv("SLURM_STEP_ID") : "0";
 
-    step = step != NULL ? step : "0";
     if (port != NULL && !torchrun_has_steps()) {
         snprintf(ret->job, sizeof(ret->job), "%s.%s.%s", slurm, step, port);
     } else {
@@ -140,20 +163,34 @@ static void job_from_slurm(struct seqsync__environment *ret, const char *slurm)
     }
 }
 
+/* Scripts often have a fixed --rdzv-id, so Slurm's job ID goes in front. The end of a name that is
+ * then too long is replaced by a hash. */
+static void job_from_torchrun(struct seqsync__environment *ret, const char *run, const char *slurm)
+{
+    enum { HASH_LENGTH = 17 };
+
+    if (slurm == NULL || *slurm == '\0' || strcmp(slurm, run) == 0) {
+        snprintf(ret->job, sizeof(ret->job), "%s", run);
+    } else if (snprintf(ret->job, sizeof(ret->job), "%s.%s", slurm, run) > SEQSYNC_NAME_MAX) {
+        snprintf(ret->job + SEQSYNC_NAME_MAX - HASH_LENGTH, HASH_LENGTH + 1, ".%016llx",
+                 (unsigned long long)XXH64(run, strlen(run), 0));
+    }
+}
+
 static void job_read(struct seqsync__environment *ret)
 {
     const char *job = getenv("SEQSYNC_JOB");
+    const char *run = torchrun_name();
     const char *slurm = getenv("SLURM_JOB_ID");
     const char *name = getenv("PMIX_NAMESPACE");
     const bool is_named = name != NULL && *name != '\0';
     /* Its own step of Slurm's is not the same on all nodes. */
     const bool by_mpirun = is_named && getenv("OMPI_COMM_WORLD_RANK") != NULL;
 
-    if (job == NULL || *job == '\0') {
-        job = torchrun_name();
-    }
     if (job != NULL && *job != '\0') {
         snprintf(ret->job, sizeof(ret->job), "%s", job);
+    } else if (run != NULL) {
+        job_from_torchrun(ret, run, slurm);
     } else if (slurm != NULL && !by_mpirun) {
         job_from_slurm(ret, slurm);
     } else if (is_named) {

@@ -47,11 +47,8 @@ struct seqsync_session_options {
     size_t size; /* sizeof(struct seqsync_session_options) */
     const char
         *socket_path; /* SEQSYNC_SOCKET, else /run/seqsync/seqsync.sock. Borrowed during the call */
-    const char *job;  /* SEQSYNC_JOB, TORCHELASTIC_RUN_ID (but "none"), SLURM_JOB_ID.SLURM_STEP_ID
-                         (by torchrun with .MASTER_PORT, and without the step if it has several;
-                         not by Open MPI's mpirun),
-                         PMIX_NAMESPACE, else "default", which only one run at a time can have.
-                         Borrowed */
+    const char *job;  /* SEQSYNC_JOB, else from the launcher (see libseqsync(3)), else "default",
+                         which only one run at a time can have. Borrowed */
     int32_t rank;     /* -1 = from the environment; so is 0 where world_size is 0 */
     int32_t world_size; /* 0 = from the environment */
     /*
@@ -106,8 +103,9 @@ void seqsync_session_defaults_read(struct seqsync_session_defaults *ret);
  *
  * Rank and world size come from, in this order: the options; SEQSYNC_RANK and SEQSYNC_WORLD_SIZE;
  * RANK and WORLD_SIZE (torchrun); OMPI_COMM_WORLD_RANK and _SIZE; PMI_RANK and PMI_SIZE; PMIX_RANK
- * and SEQSYNC_WORLD_SIZE or SLURM_NTASKS, if there is one; SLURM_PROCID and SLURM_NTASKS; else a
- * single process.
+ * and SEQSYNC_WORLD_SIZE or SLURM_NTASKS, if there is one; SLURM_PROCID and SLURM_NTASKS, under
+ * srun; JOB_COMPLETION_INDEX (Kubernetes) and SEQSYNC_WORLD_SIZE or WORLD_SIZE, if there is one;
+ * else a single process.
  *
  * All workers of a job are one user's, by the number that the user has on each node: another's is
  * refused with NOT_PERMITTED, and alone. A job name belongs to who used it first, until that job is

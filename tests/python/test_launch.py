@@ -71,7 +71,8 @@ def test_two_plain_runs_have_a_daemon_each(place):
     assert not list(place.tmp.iterdir())
 
 
-def test_two_plain_runs_share_a_running_daemon(place):
+@pytest.mark.parametrize("batch", [{}, {"SLURM_JOB_ID": 5, "SLURM_PROCID": 0, "SLURM_NTASKS": 4}])
+def test_two_plain_runs_share_a_running_daemon(place, batch):
     notify = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     notify.bind(str(place.folder / "notify"))
     notify.settimeout(60)
@@ -83,7 +84,8 @@ def test_two_plain_runs_share_a_running_daemon(place):
     )
     with notify:
         notify.recv(100)
-    runs = [place.python(HOLD, SEQSYNC_SOCKET=place.folder / "seqsync.sock") for _ in range(2)]
+    path = place.folder / "seqsync.sock"
+    runs = [place.python(HOLD, SEQSYNC_SOCKET=path, **batch) for _ in range(2)]
     assert [line(run) for run in runs] == ["1", "1"]
     assert place.processes("seqsyncd") == [daemon.pid]
     for process in *runs, daemon:
@@ -210,7 +212,7 @@ def test_slurm_variables_and_master_addr_are_enough(place, hosts):
         dist.destroy_process_group()
     """)
     job = {"SLURM_JOB_ID": 5, "SLURM_NTASKS": 2, "MASTER_ADDR": "10.77.0.1", "MASTER_PORT": 29500}
-    job["GLOO_SOCKET_IFNAME"] = "wire"
+    job |= {"SLURM_STEP_ID": 0, "GLOO_SOCKET_IFNAME": "wire"}
     ranks = [place.start(*hosts[r], sys.executable, script, SLURM_PROCID=r, **job) for r in (0, 1)]
     assert [finish(process)[0] for process in ranks] == ["2\n", "2\n"]
 
@@ -223,8 +225,18 @@ def test_ranks_and_store_come_from_an_initialized_process_group(place):
         say(total(Session("a"), rank + 1))
         dist.destroy_process_group()
     """
-    ranks = place.ranks(script, [0, 0], GLOO_SOCKET_IFNAME="lo")
+    # Both run in one pod, whose index is not their rank.
+    ranks = place.ranks(script, [0, 0], GLOO_SOCKET_IFNAME="lo", JOB_COMPLETION_INDEX=0)
     assert [finish(process)[0] for process in ranks] == ["3\n", "3\n"]
+
+
+def test_pods_of_an_indexed_job_are_ranks(place):
+    script = """
+        os.environ["JOB_COMPLETION_INDEX"] = os.environ.pop("RANK")
+        session = Session("a", store=Files())
+        say(session.rank, total(session))
+    """
+    assert [finish(process)[0] for process in place.ranks(script, [0, 1])] == ["0 2\n", "1 2\n"]
 
 
 def test_torchrun_on_two_hosts_restarts_after_sigkill(place, hosts):

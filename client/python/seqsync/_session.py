@@ -37,14 +37,18 @@ def _ranks(rank: int | None, size: int | None, defaults: _c.SessionDefaults) -> 
         return _explicit
     if defaults.problem:
         raise Error(f"CONFIG: {defaults.problem.decode()}", "CONFIG")
-    if not defaults.launched and (dist := _launch.distributed()):
+    # A pod's index is no rank if the pod starts several processes itself.
+    by_pod = "JOB_COMPLETION_INDEX" in os.environ and not {"RANK", "SEQSYNC_RANK"} & {*os.environ}
+    if (by_pod or not defaults.launched) and (dist := _launch.distributed()):
         return dist.get_rank(), dist.get_world_size()
     return defaults.rank, defaults.world_size
 
 
-def _job(launcher: bytes, name: str, world_size: int) -> bytes:
+def _job(launcher: bytes, name: str, world_size: int, launched: bool = True) -> bytes:
     """`launcher`.`name`, made a valid job name without making different names equal."""
-    if launcher == b"default":  # Unnamed runs may share a system daemon.
+    alone = world_size == 1 and not os.environ.get("SEQSYNC_JOB") and not launched
+    # Unnamed runs may share a system daemon, as may the processes of one Slurm batch script.
+    if launcher == b"default" or alone:
         run = os.urandom(4).hex() if world_size == 1 else os.environ.get("MASTER_PORT", "0")
         launcher += b"-" + run.encode()
     job = launcher + b"." + name.encode()
@@ -104,7 +108,7 @@ class Session:
         options = _c.SessionOptions(
             ctypes.sizeof(_c.SessionOptions),
             path,
-            _job(defaults.job, name, self.world_size),
+            _job(defaults.job, name, self.world_size, bool(defaults.launched)),
             self.rank,
             self.world_size,
             0 if timeout is None else max(1, int(min(timeout * 1000, _TIMEOUT_MAX_MS))),
