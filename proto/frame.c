@@ -23,24 +23,37 @@ struct frame_plane {
     uint32_t fields_max;
     const char *too_long;
     size_t field_bytes; /* if not 0, the block grows to the length plus this much per field */
+    bool skip_unknown;  /* the other end may be of a newer release */
 };
 
 static const struct frame_plane plane_worker = {
     &seqsync__worker__worker_message__descriptor, WIRE_WORKER_MESSAGE_MAX, WIRE_WORKER_FIELDS_MAX,
-    "longer than a worker's message may be", FRAME_FIELD_BYTES};
+    "longer than a worker's message may be",      FRAME_FIELD_BYTES,       true};
 static const struct frame_plane plane_daemon = {&seqsync__worker__daemon_message__descriptor,
-                                                WIRE_WORKER_FRAME_MAX, 4096,
-                                                "longer than a daemon's message may be", 0};
+                                                WIRE_WORKER_FRAME_MAX,
+                                                4096,
+                                                "longer than a daemon's message may be",
+                                                0,
+                                                true};
 static const struct frame_plane plane_peer = {&seqsync__peer__peer_message__descriptor,
-                                              WIRE_PEER_FRAME_MAX, 4096,
-                                              "longer than a peer's message may be", 0};
+                                              WIRE_PEER_FRAME_MAX,
+                                              4096,
+                                              "longer than a peer's message may be",
+                                              0,
+                                              false};
 static const struct frame_plane plane_request = {&seqsync__admin__request__descriptor,
-                                                 WIRE_ADMIN_REQUEST_MAX, 16,
-                                                 "longer than a question may be", 0};
+                                                 WIRE_ADMIN_REQUEST_MAX,
+                                                 16,
+                                                 "longer than a question may be",
+                                                 0,
+                                                 false};
 /* An answer may list every range and cell of every rank; its length is the bound. */
 static const struct frame_plane plane_answer = {&seqsync__admin__answer__descriptor,
-                                                WIRE_ADMIN_ANSWER_MAX, WIRE_ADMIN_ANSWER_MAX / 2,
-                                                "longer than an answer may be", 0};
+                                                WIRE_ADMIN_ANSWER_MAX,
+                                                WIRE_ADMIN_ANSWER_MAX / 2,
+                                                "longer than an answer may be",
+                                                0,
+                                                false};
 
 struct frame_memory *frame_memory_new(void)
 {
@@ -125,7 +138,8 @@ static const char *frame_unpack(struct frame_memory *memory, const struct frame_
         return plane->too_long;
     }
     uint32_t fields = 0;
-    const char *why = scan_message(plane->descriptor, bytes, length, plane->fields_max, &fields);
+    const char *why = scan_message(plane->descriptor, bytes, length, plane->fields_max,
+                                   plane->skip_unknown, &fields);
     if (why != NULL) {
         return why;
     }

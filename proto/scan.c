@@ -19,6 +19,7 @@ struct scan {
     struct scan_level levels[SCAN_DEPTH_MAX];
     uint32_t depth;
     uint32_t fields_left;
+    bool skip_unknown;
     const uint8_t *at;
 };
 
@@ -166,6 +167,19 @@ static bool level_mark(struct scan_level *level, const ProtobufCFieldDescriptor 
     return fresh;
 }
 
+static const char *scan_unknown(struct scan *scan, enum wire_type type)
+{
+    static const ProtobufCFieldDescriptor opaque = {.type = PROTOBUF_C_TYPE_BYTES};
+
+    if (!scan->skip_unknown) {
+        return "a field that this version does not know";
+    }
+    if (type != WIRE_VARINT && type != WIRE_FIXED64 && type != WIRE_BYTES && type != WIRE_FIXED32) {
+        return "a field of the wrong type";
+    }
+    return scan_value(scan, &opaque, type);
+}
+
 static const char *scan_field(struct scan *scan)
 {
     struct scan_level *level = &scan->levels[scan->depth];
@@ -182,7 +196,7 @@ static const char *scan_field(struct scan *scan)
     const ProtobufCFieldDescriptor *field =
         protobuf_c_message_descriptor_get_field(level->descriptor, (unsigned)(key >> 3));
     if (field == NULL) {
-        return "a field that this version does not know";
+        return scan_unknown(scan, (enum wire_type)(key & 7));
     }
     if (!type_fits(field, (enum wire_type)(key & 7))) {
         return "a field of the wrong type";
@@ -194,9 +208,10 @@ static const char *scan_field(struct scan *scan)
 }
 
 const char *scan_message(const ProtobufCMessageDescriptor *descriptor, const uint8_t *bytes,
-                         size_t length, uint32_t fields_max, uint32_t *ret_fields)
+                         size_t length, uint32_t fields_max, bool skip_unknown,
+                         uint32_t *ret_fields)
 {
-    struct scan scan = {.fields_left = fields_max, .at = bytes};
+    struct scan scan = {.fields_left = fields_max, .skip_unknown = skip_unknown, .at = bytes};
 
     scan.levels[0] = (struct scan_level){descriptor, bytes + length, 0};
     for (;;) {

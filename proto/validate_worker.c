@@ -8,6 +8,8 @@
 #include <seqsync/session.h>
 
 _Static_assert(BATCH_BYTES_MAX + 1024 <= WIRE_WORKER_MESSAGE_MAX, "a batch fits a message");
+_Static_assert(SEQSYNC_STATUS_LAST == -26,
+               "installed libraries refuse a new status code: send it only under a feature bit");
 
 /* ---- worker -> daemon ---- */
 
@@ -155,6 +157,9 @@ static const char *welcome_check(const Seqsync__Worker__Welcome *welcome)
         welcome->local_count > SEQSYNC_LOCAL_RANKS_MAX ||
         welcome->local_rank >= welcome->local_count) {
         return "welcome: nodes or local ranks are out of their limits";
+    }
+    if (!validate_text(welcome->version, VALIDATE_VERSION_MAX)) {
+        return "welcome: the version is no text";
     }
     return frame_name_ok(welcome->node_name) ? NULL : "welcome: the node's name is none";
 }

@@ -12,6 +12,10 @@
  */
 #define WIRE_WORKER_PROTOCOL 20
 
+/* Bits of Hello.features and Welcome.features. A bit never changes its meaning. */
+#define WIRE_FEATURE_UNKNOWN_FIELDS UINT64_C(1) /* fields that the reader lacks are ignored */
+#define WIRE_WORKER_FEATURES WIRE_FEATURE_UNKNOWN_FIELDS /* all that this release supports */
+
 /* A SEQPACKET datagram, which a socket's usual buffer takes. */
 #define WIRE_WORKER_FRAME_MAX (128 * 1024)
 /* A worker's message, in fragments if need be (fragment.h). The longest is a batch. */

@@ -141,11 +141,17 @@ static int session_configure_numbers(struct seqsync_session *session,
     return 0;
 }
 
+static bool logs_debug(void)
+{
+    const char *log = getenv("SEQSYNC_LOG");
+
+    return log != NULL && strcmp(log, "debug") == 0;
+}
+
 static int session_configure(struct seqsync_session *session,
                              const struct seqsync_session_options *options)
 {
     struct seqsync__environment environment;
-    const char *log = getenv("SEQSYNC_LOG");
     const char *path, *job;
 
     seqsync__environment_read(&environment);
@@ -168,7 +174,7 @@ static int session_configure(struct seqsync_session *session,
             SEQSYNC_NAME_MAX);
     }
     snprintf(session->job, sizeof(session->job), "%.*s", SEQSYNC_NAME_MAX, job);
-    if (log != NULL && strcmp(log, "debug") == 0) {
+    if (logs_debug()) {
         fprintf(stderr, "seqsync: rank %d of %d (%s); job %s; daemon at %s\n", session->rank,
                 session->world_size, options->world_size > 0 ? "options" : environment.source,
                 session->job, session->socket_path);
@@ -252,17 +258,60 @@ static void text_clean(char *to, size_t size, const char *from)
     to[used] = '\0';
 }
 
+static int hello_send(struct seqsync_session *session, Seqsync__Worker__Hello *hello,
+                      Seqsync__Worker__DaemonMessage **ret)
+{
+    Seqsync__Worker__WorkerMessage message = SEQSYNC__WORKER__WORKER_MESSAGE__INIT;
+    const int r = seqsync__connect(session);
+
+    message.body_case = SEQSYNC__WORKER__WORKER_MESSAGE__BODY_HELLO;
+    message.hello = hello;
+    return r != 0 ? r
+                  : seqsync__call(session, &message, SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_WELCOME,
+                                  false, ret, NULL);
+}
+
+/* If the daemon refused a field of the Hello, disconnects and clears the error. */
+static bool hello_retry(struct seqsync_session *session)
+{
+    if (session->failed != SEQSYNC_ERR_PROTOCOL ||
+        strstr(session->text, "a field that this version does not know") == NULL) {
+        return false;
+    }
+    close(session->fd);
+    session->fd = -1;
+    session->failed = 0;
+    session->text[0] = '\0';
+    return true;
+}
+
+/* Daemons without WIRE_FEATURE_UNKNOWN_FIELDS refuse a new field before they compare versions. */
+static int hello_negotiate(struct seqsync_session *session, Seqsync__Worker__Hello hello,
+                           Seqsync__Worker__DaemonMessage **ret)
+{
+    int r = hello_send(session, &hello, ret);
+
+    if (hello_retry(session)) { /* Send only the original fields of protocol 20. */
+        hello.features = 0;
+        hello.slurm_job_name = NULL;
+        r = hello_send(session, &hello, ret);
+    }
+    if (hello_retry(session)) { /* An older protocol: without these, its daemon says VERSION. */
+        hello.step_timeout_ms = hello.join_timeout_ms = hello.default_timeout_ms = 0;
+        r = hello_send(session, &hello, ret);
+    }
+    return r;
+}
+
 static int session_join(struct seqsync_session *session,
                         const struct seqsync_session_options *options)
 {
-    Seqsync__Worker__WorkerMessage message = SEQSYNC__WORKER__WORKER_MESSAGE__INIT;
     Seqsync__Worker__Hello hello = SEQSYNC__WORKER__HELLO__INIT;
     Seqsync__Worker__DaemonMessage *answer;
     const char *slurm_name = getenv("SLURM_JOB_NAME");
     char clean_name[SEQSYNC_NAME_MAX + 1];
     int r = hello_timeouts(session, options, &hello);
 
-    r = r != 0 ? r : seqsync__connect(session);
     if (r != 0) {
         return r;
     }
@@ -274,16 +323,22 @@ static int session_join(struct seqsync_session *session,
     hello.nonfinite = session->nonfinite;
     text_clean(clean_name, sizeof(clean_name), slurm_name != NULL ? slurm_name : "");
     hello.slurm_job_name = clean_name;
-    message.body_case = SEQSYNC__WORKER__WORKER_MESSAGE__BODY_HELLO;
-    message.hello = &hello;
-    r = seqsync__call(session, &message, SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_WELCOME, false,
-                      &answer, NULL);
+    hello.features = WIRE_WORKER_FEATURES;
+    r = hello_negotiate(session, hello, &answer);
     if (r != 0) {
         return r;
     }
     const Seqsync__Worker__Welcome *welcome = answer->welcome;
     if (welcome->local_count > (uint32_t)session->world_size) {
         return seqsync__end_answer(session, "joining", "more ranks on this node than in the job");
+    }
+    if (logs_debug()) {
+        fprintf(stderr,
+                "seqsync: libseqsync %s, seqsyncd %s; worker protocol %d, features 0x%llx\n",
+                seqsync_version(),
+                (welcome->features & WIRE_FEATURE_UNKNOWN_FIELDS) != 0 ? welcome->version
+                                                                       : "(version not sent)",
+                WIRE_WORKER_PROTOCOL, (unsigned long long)welcome->features);
     }
     session->step_timeout_ms = welcome->step_timeout_ms;
     seqsync__follow_timeout(session, welcome->step_timeout_ms, "SEQSYNC_STEP_TIMEOUT");

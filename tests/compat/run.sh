@@ -4,6 +4,8 @@
 #   run.sh worker BUILD_DIR       a worker compiled against the release's headers, on two nodes
 #   run.sh checkpoint BUILD_DIR   the trainer resumes the release's checkpoint
 #   run.sh config BUILD_DIR       the daemon loads the release's configuration and key files
+#   run.sh library BUILD_DIR      the daemon serves the oldest supported libseqsync, built from git
+#   run.sh kernel BUILD_DIR       jobs run on a kernel with 64 KiB pages and without pidfd_open
 #   run.sh regenerate BUILD_DIR   rewrites the release's files in data/, from a build of it:
 #
 #     git worktree add ../first 55742d4
@@ -14,6 +16,7 @@
 set -euo pipefail
 
 release=55742d4
+oldest_library=1e7d4ab # Moves only if WIRE_WORKER_PROTOCOL is raised.
 here=$(cd "$(dirname "$0")" && pwd)
 data=$here/data/$release
 
@@ -22,18 +25,20 @@ fail() {
     exit 1
 }
 
-[ $# -eq 2 ] || fail "usage: run.sh worker|checkpoint|config|regenerate BUILD_DIR"
+[ $# -eq 2 ] || fail "usage: run.sh worker|checkpoint|config|library|kernel|regenerate BUILD_DIR"
 build=$(cd "$2" && pwd)
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 export SEQSYNCD=$build/daemon/seqsyncd LD_LIBRARY_PATH=$build/client/lib:$build/client/attention
 
-# extract PATH: copies a file or folder of the release to $work.
-extract() {
-    git -C "$here" cat-file -e "$release^{commit}" ||
-        fail "commit $release is not in this clone; run git fetch --unshallow, or clone in full"
-    git -C "$here/../.." archive "$release" "$1" | tar -xm -C "$work"
+# extract_from COMMIT PATH ...: copies files or folders of a commit to $work.
+extract_from() {
+    git -C "$here" cat-file -e "$1^{commit}" ||
+        fail "commit $1 is not in this clone; run git fetch --unshallow, or clone in full"
+    git -C "$here/../.." archive "$@" | tar -xm -C "$work"
 }
+
+extract() { extract_from "$release" "$1"; }
 
 on_two_nodes() { "$build/client/ctl/seqctl" run --nodes 2 --prefix never "$@"; }
 
@@ -90,6 +95,99 @@ test_config() {
     "$SEQSYNCD" --check-config --config "$work/all.conf" | grep 'node-a, 2 members, with keys'
 }
 
+# These are run in $work, on the sources of $oldest_library.
+compile_old() { gcc -std=gnu11 -D_GNU_SOURCE -fPIC -w -I. -Iinclude "$@"; }
+
+link_old() {
+    mkdir "$1"
+    gcc -shared -o "$1/libseqsync.so.0" ./*.o -Wl,--no-undefined,-soname,libseqsync.so.0 \
+        -Wl,--version-script=client/lib/libseqsync.map -lprotobuf-c -lxxhash -lm
+}
+
+# mixed OLD_RANKS SEQCTL_OPTION ... -- COMMAND ...: a job whose ranks that match the pattern OLD_RANKS
+# load the old library, and the others the current one. The workers check their own results.
+mixed() {
+    local ranks=$1 options=()
+    shift
+    while [ "$1" != -- ]; do
+        options+=("$1")
+        shift
+    done
+    shift
+    # shellcheck disable=SC2016 # The workers' shell expands these.
+    OLD=$work/old SEQSYNC_LOG=debug "$build/client/ctl/seqctl" run --quiet "${options[@]}" -- bash -c \
+        '[[ $RANK != $0 ]] || LD_LIBRARY_PATH=$OLD:$LD_LIBRARY_PATH; exec "$@"' "$ranks" "$@" >out 2>&1 ||
+        fail "$* with the old library on ranks $ranks: $(cat out)"
+}
+
+# expect COUNT PATTERN: so many lines of the last job match.
+expect() { [ "$(grep -c -- "$2" out)" -eq "$1" ] || fail "expected $1 lines with '$2' in: $(cat out)"; }
+
+test_library() {
+    local name current number remedy
+    # Only the current library prints this, and only if the daemon agreed to its features.
+    local negotiated='seqsyncd [0-9.]*; worker protocol [0-9]*, features 0x[1-9a-f]'
+    extract_from "$oldest_library" include proto client/lib tests/integration
+    cd "$work"
+    protoc-c --c_out=proto -Iproto worker.proto peer.proto admin.proto
+    compile_old -r -o proto.o proto/*.c
+    compile_old -c client/lib/*.c client/lib/intranode/*.c
+    link_old old
+    for name in split bucket group layer; do
+        compile_old -o "${name}_worker" "tests/integration/${name}_worker.c" old/libseqsync.so.0 \
+            -Wl,--as-needed,--allow-shlib-undefined -L"$build/client/attention" -lseqsync-attention -lm
+    done
+    compile_old -o worker "$here/worker.c" old/libseqsync.so.0 -Wl,--allow-shlib-undefined \
+        -L"$build/client/attention" -lseqsync-attention -lm
+
+    # Attention and gradients against their definitions, with old ranks only and with both kinds.
+    mixed '*' -n 2 -w 4 -- ./worker
+    expect 4 passed
+    expect 0 'worker protocol'
+    mixed '[03]' -n 2 -w 4 -- ./worker
+    expect 4 passed
+    expect 2 "$negotiated"
+
+    # The other layouts of plans and shared memory: Ulysses, passed queries, K/V staging slots,
+    # buckets, collectives and halos. On one node, ranks also write to each other's memory.
+    mixed '[03]' -n 2 -w 4 -- ./split_worker 2 1 200 2
+    expect 4 'heads 1'
+    mixed '[034]' -n 3 -w 6 -s arena.limit=4MiB -s arena.per-user-limit=4MiB -- ./split_worker 3 2 900 6
+    expect 6 'guests 1 slots 1'
+    mixed '[03]' -n 2 -w 4 -- ./bucket_worker types 2
+    mixed 1 -w 3 -- ./bucket_worker small 4
+    mixed '[03]' -n 2 -w 4 -- ./group_worker brief shared 0011
+    mixed '[03]' -n 2 -w 4 -- ./layer_worker halo 2
+
+    # The same library with a lower and a higher protocol number.
+    current=$(SEQSYNC_ADMIN=ipc://$work/none "$build/client/ctl/seqctl" version --json | jq .worker_protocol)
+    for number in $((current - 1)) $((current + 1)); do
+        sed -i -E "s/(hello.protocol =).*/\1 $number;/" client/lib/session.c
+        compile_old -c client/lib/session.c
+        link_old "$number"
+        ! on_two_nodes -w 2 -- env LD_LIBRARY_PATH="$work/$number" ./bucket_worker types 1 >out 2>&1 ||
+            fail "protocol $number was served"
+        remedy=$([ "$number" -lt "$current" ] && echo "the job's libseqsync" || echo seqsyncd)
+        grep "VERSION: .*protocol $number (.*the daemon $current (.*upgrade $remedy" out || fail "$(cat out)"
+    done
+}
+
+test_kernel() {
+    cd "$work"
+    gcc -O1 -I"$here/../../include" -o worker "$here/worker.c" -L"$build/client/lib" \
+        -L"$build/client/attention" -lseqsync-attention -lseqsync -lm
+    export LD_PRELOAD=$build/tests/compat/libother_kernel.so
+    on_two_nodes --workers 4 --keep-logs logs -- ./worker >out
+    expect 4 passed
+    cat logs/* >out
+    expect 2 'pidfd_open: .*Linux 5.3' # Once for each daemon.
+
+    # A killed worker still ends the job: rank 1 dies while the others wait for it.
+    ! on_two_nodes --workers 4 -- "$build/tests/integration/scenario_worker" 5 kill 1 2 >out 2>&1 ||
+        fail "the job outlived a worker"
+    expect 3 'failed WORKER_LOST'
+}
+
 regenerate() {
     extract include
     "$here/abi.py" describe "$work/include" "$build"/client/*/libseqsync*.so | gzip -9n >"$data.abi.gz"
@@ -101,7 +199,7 @@ regenerate() {
 }
 
 case $1 in
-worker | checkpoint | config) "test_$1" ;;
+worker | checkpoint | config | library | kernel) "test_$1" ;;
 regenerate) regenerate ;;
 *) fail "there is no test $1" ;;
 esac

@@ -25,7 +25,9 @@ void fuzz_frame(fuzz_decode_fn *decode, const uint8_t *data, size_t size, size_t
         fuzz_require(strlen(why) > 0 && first == untouched);
         return;
     }
-    fuzz_require(size <= frame_max && first->n_unknown_fields == 0);
+    fuzz_require(size <= frame_max);
+    fuzz_require(first->n_unknown_fields == 0 ||
+                 strcmp(first->descriptor->package_name, "seqsync.worker") == 0);
     const size_t length = protobuf_c_message_get_packed_size(first);
     if (length == 0 || length > frame_max) {
         return; /* negative numbers may have come in fewer bytes than they go in */

@@ -36,14 +36,16 @@ int version_run(struct ctl *ctl, struct error *error)
     }
     status = EX_OK;
     if (ctl->json) {
-        json_t *root = json_pack("{s:s, s:s, s:i, s:o, s:o}", "schema", "seqctl.version/1",
-                                 "seqctl", SEQSYNC_VERSION_STRING, "protocol", WIRE_PROTOCOL,
-                                 "daemon", daemon ? text_json(daemon) : json_null(), "reason",
-                                 daemon ? json_null() : text_json(reason));
+        json_t *root =
+            json_pack("{s:s, s:s, s:i, s:i, s:o, s:o}", "schema", "seqctl.version/1", "seqctl",
+                      SEQSYNC_VERSION_STRING, "protocol", WIRE_PROTOCOL, "worker_protocol",
+                      WIRE_WORKER_PROTOCOL, "daemon", daemon ? text_json(daemon) : json_null(),
+                      "reason", daemon ? json_null() : text_json(reason));
         status = show_json(ctl, root, error);
     } else if (!ctl->quiet) {
         char text[sizeof(reason)];
-        fprintf(ctl->out, "seqctl   %s (protocol %d)\n", SEQSYNC_VERSION_STRING, WIRE_PROTOCOL);
+        fprintf(ctl->out, "seqctl   %s (protocol %d, worker protocol %d)\n", SEQSYNC_VERSION_STRING,
+                WIRE_PROTOCOL, WIRE_WORKER_PROTOCOL);
         fprintf(ctl->out, "seqsyncd %s\n",
                 text_clean(text, sizeof(text), daemon ? daemon : reason));
     }

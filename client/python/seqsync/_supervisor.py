@@ -127,15 +127,19 @@ def supervise(ranks: list[socket.socket], stack: contextlib.ExitStack) -> None:
         os.unlink(f"{directory}/key")
         probe(nodes[settings["node"] - 1], starter)
     fatal: list[Any] = [lifeline]
+    polled = None  # Without pidfd_open(), torchrun is looked up at each status of the daemon.
     if settings["launcher"]:
         pidfd = ctypes.CDLL(None).syscall(SYS_PIDFD_OPEN, settings["launcher"], 0)
-        fatal += [pidfd] if pidfd >= 0 else []
+        if pidfd >= 0:
+            fatal.append(pidfd)
+        else:
+            polled = Path("/proc", str(settings["launcher"]))
     starter.sendall(b'{"ready": true}\n')
 
     alive = set(ranks)
     while alive or len(nodes) > 1:
         for source in select.select([listener, notify, *fatal, *alive], [], [])[0]:
-            if source in fatal:
+            if source in fatal or (polled and not polled.exists()):
                 cause = "torchrun has ended" if source is not lifeline else "the daemon has ended"
                 tail = log.read_text(errors="replace")[-2000:] if source is lifeline else ""
                 print(f"seqsync: {cause}\n{tail}", end="", file=sys.stderr)

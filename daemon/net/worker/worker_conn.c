@@ -284,10 +284,17 @@ static void conn_on_timer(uv_timer_t *handle)
 /* Without a descriptor for it, a death that a child outlives would not be noticed: that is an
  * error. Of a process that is gone, or not visible from here, the end of the connection must do:
  * -1. */
-static int conn_open_pidfd(pid_t pid, int *ret)
+static int conn_open_pidfd(struct worker_port *port, pid_t pid, int *ret)
 {
     int fd = pid > 0 ? descriptor_for_worker((int)syscall(SYS_pidfd_open, pid, 0)) : -ESRCH;
     *ret = fd < 0 ? -1 : fd;
+    if ((fd == -ENOSYS || fd == -EPERM) && !port->pidfd_warned) {
+        port->pidfd_warned = true;
+        log_msg(LOG_LEVEL_WARNING,
+                "pidfd_open: %s; a dead worker is noticed only after its child processes exit too; "
+                "use Linux 5.3 or later, and allow the call in the seccomp profile",
+                strerror(-fd));
+    }
     return fd == -EMFILE || fd == -ENFILE || fd == -ENOMEM ? err_origin(fd) : 0;
 }
 
@@ -298,7 +305,7 @@ int worker_conn_open(struct worker_port *port, int fd, const struct worker_peer 
     if (conn == NULL) {
         return err_origin(-ENOMEM);
     }
-    int r = conn_open_pidfd(peer->pid, &conn->pidfd);
+    int r = conn_open_pidfd(port, peer->pid, &conn->pidfd);
     if (r == 0) {
         r = uv_poll_init(port->config.loop, &conn->poll, fd);
     }

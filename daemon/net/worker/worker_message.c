@@ -6,6 +6,7 @@
 #include <assert.h>
 #include <errno.h>
 #include <seqsync/status.h>
+#include <seqsync/version.h>
 #include <stdio.h>
 #include <string.h>
 
@@ -45,7 +46,7 @@ static void conn_violation(struct worker_conn *conn, const char *what)
     snprintf(how, sizeof(how), "process %d (uid %u) sent a bad message: %s", (int)conn->peer.pid,
              (unsigned)conn->peer.uid, what);
     worker_conn_tell(conn, 0, SEQSYNC_ERR_PROTOCOL, how,
-                     "libseqsync and seqsyncd must be of one release");
+                     "report this with the output of seqctl version");
     if (conn->state == CONN_LIVE) {
         worker_conn_lose(conn, SEQSYNC_ERR_PROTOCOL, how);
         return;
@@ -72,13 +73,19 @@ static void conn_greet(struct worker_conn *conn, const Seqsync__Worker__WorkerMe
         conn_violation(conn, "the first message is not Hello");
         return;
     }
-    if (message->hello->protocol != WIRE_WORKER_PROTOCOL) {
-        snprintf(text, sizeof(text), "the worker speaks protocol %u, the daemon %u",
-                 (unsigned)message->hello->protocol, (unsigned)WIRE_WORKER_PROTOCOL);
+    const Seqsync__Worker__Hello *hello = message->hello;
+    if (hello->protocol != WIRE_WORKER_PROTOCOL) {
+        snprintf(text, sizeof(text),
+                 "the worker speaks protocol %u (libseqsync %s), the daemon %d (seqsyncd %s)",
+                 (unsigned)hello->protocol, hello->version, WIRE_WORKER_PROTOCOL,
+                 SEQSYNC_VERSION_STRING);
         conn_refuse(conn, message->request, SEQSYNC_ERR_VERSION, text,
-                    "libseqsync and seqsyncd must be of one release");
+                    hello->protocol < WIRE_WORKER_PROTOCOL
+                        ? "upgrade the job's libseqsync, Python package or container image"
+                        : "upgrade seqsyncd, or use the libseqsync of the daemon's release");
         return;
     }
+    conn->features = hello->features & WIRE_WORKER_FEATURES;
     conn->state = CONN_LIVE;
     uv_timer_stop(&conn->timer);
     port->config.ops.on_message(port->config.ctx, conn->worker, &conn->peer, message);

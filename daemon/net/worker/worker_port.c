@@ -6,6 +6,7 @@
 
 #include <assert.h>
 #include <seqsync/status.h>
+#include <seqsync/version.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -238,6 +239,22 @@ static void port_lose_deaf(struct worker_port *port, struct worker_conn *conn)
     worker_conn_lose(conn, SEQSYNC_ERR_WORKER_LOST, how);
 }
 
+/* Encodes into port->out. A Welcome gets the result of the negotiation. */
+static size_t port_encode(struct worker_port *port, const struct worker_conn *conn,
+                          Seqsync__Worker__DaemonMessage message)
+{
+    static char version[] = SEQSYNC_VERSION_STRING;
+    Seqsync__Worker__Welcome welcome;
+    if (message.body_case == SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_WELCOME &&
+        (conn->features & WIRE_FEATURE_UNKNOWN_FIELDS) != 0) {
+        welcome = *message.welcome;
+        welcome.features = conn->features;
+        welcome.version = version;
+        message.welcome = &welcome;
+    }
+    return frame_encode(&message.base, port->out, sizeof(port->out));
+}
+
 int worker_port_send(struct worker_port *port, uint32_t worker,
                      const Seqsync__Worker__DaemonMessage *message, const int *fds,
                      uint32_t fd_count)
@@ -246,7 +263,7 @@ int worker_port_send(struct worker_port *port, uint32_t worker,
     if (conn == NULL || conn->state != CONN_LIVE || conn->ended) {
         return WORKER_PORT_GONE;
     }
-    size_t length = frame_encode(&message->base, port->out, sizeof(port->out));
+    size_t length = port_encode(port, conn, *message);
     if (length == 0) {
         return err_origin(-EMSGSIZE);
     }

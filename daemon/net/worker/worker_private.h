@@ -29,7 +29,8 @@ struct worker_conn {
     struct worker_conn *lost_next;
     struct worker_peer peer;
     enum worker_conn_state state;
-    uint32_t worker; /* handle */
+    uint32_t worker;   /* handle */
+    uint64_t features; /* WIRE_FEATURE_* that both ends support */
     int fd;
     int pidfd;           /* -1 = none */
     uint64_t stalled_ns; /* since when the kernel takes nothing, 0 = it does */
@@ -48,6 +49,7 @@ struct worker_port {
     struct worker_accept accept;
     bool accept_closed;
     bool closing;
+    bool pidfd_warned;
     uint32_t conn_count; /* living or being closed */
     uint32_t generation;
     struct worker_conn **slots; /* [workers_max], NULL = free */

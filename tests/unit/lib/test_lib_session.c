@@ -47,6 +47,8 @@ static const char *const variables[] = {
     "MASTER_PORT",
     "GROUP_WORLD_SIZE",
     "SLURM_STEP_NUM_NODES",
+    "SLURM_JOB_NAME",
+    "JOB_COMPLETION_INDEX",
 };
 
 static int environment_clear(void **state)
@@ -90,7 +92,7 @@ static void assert_contains(const char *text, const char *part)
 
 struct hello_seen {
     uint32_t rank, world_size, nonfinite;
-    char job[SEQSYNC_NAME_MAX + 1], version[32];
+    char job[SEQSYNC_NAME_MAX + 1], version[32], slurm_job_name[SEQSYNC_NAME_MAX + 1];
 };
 
 /* Notes the Hello and refuses, so that any rank and world size will do. */
@@ -104,6 +106,7 @@ static void script_note_hello(struct fake_worker *worker)
     seen->nonfinite = hello->nonfinite;
     snprintf(seen->job, sizeof(seen->job), "%s", hello->job);
     snprintf(seen->version, sizeof(seen->version), "%s", hello->version);
+    snprintf(seen->slurm_job_name, sizeof(seen->slurm_job_name), "%s", hello->slurm_job_name);
     fake_send_failure(worker, worker->message->request, SEQSYNC_ERR_SHUTDOWN, "going down");
 }
 
@@ -156,6 +159,21 @@ static const struct {
     {"PMIX_RANK=2 OMPI_COMM_WORLD_RANK=2 OMPI_COMM_WORLD_SIZE=4", 2, 4, "default"},
     {"OMPI_COMM_WORLD_RANK=2 OMPI_COMM_WORLD_SIZE=4 PMI_RANK=0 PMI_SIZE=4", 2, 4, "default"},
     {"SEQSYNC_JOB= TORCHELASTIC_RUN_ID=run", 0, 1, "run"},
+    /* A batch script and the shell of salloc are no ranks. */
+    {"SLURM_PROCID=0 SLURM_NTASKS=4 SLURM_JOB_ID=12", 0, 1, "12.0"},
+    {"SLURM_PROCID=0 SLURM_JOB_ID=12", 0, 1, "12.0"},
+    {"SLURM_PROCID=0 SLURM_NTASKS=4 SLURM_JOB_ID=12 SLURM_STEP_ID=4294967290", 0, 1, "12.0"},
+    /* One --rdzv-id in several Slurm jobs. */
+    {"RANK=1 WORLD_SIZE=2 TORCHELASTIC_RUN_ID=run SLURM_JOB_ID=7 SLURM_STEP_ID=0", 1, 2, "7.run"},
+    {"RANK=1 WORLD_SIZE=2 TORCHELASTIC_RUN_ID=run SLURM_JOB_ID=7 SLURM_STEP_ID=1", 1, 2, "7.run"},
+    {"RANK=1 WORLD_SIZE=2 TORCHELASTIC_RUN_ID=run SLURM_JOB_ID=8", 1, 2, "8.run"},
+    {"RANK=1 WORLD_SIZE=2 TORCHELASTIC_RUN_ID=8 SLURM_JOB_ID=8", 1, 2, "8"},
+    {"SEQSYNC_JOB=both TORCHELASTIC_RUN_ID=run SLURM_JOB_ID=8", 0, 1, "both"},
+    /* An Indexed Job of Kubernetes: with a size, without one, and with torchrun in the pod. */
+    {"JOB_COMPLETION_INDEX=2 WORLD_SIZE=3", 2, 3, "default"},
+    {"JOB_COMPLETION_INDEX=2 SEQSYNC_WORLD_SIZE=4 WORLD_SIZE=3 SEQSYNC_JOB=k", 2, 4, "k"},
+    {"JOB_COMPLETION_INDEX=2", 0, 1, "default"},
+    {"JOB_COMPLETION_INDEX=1 RANK=3 WORLD_SIZE=4", 3, 4, "default"},
 };
 
 /* Also where the options are all zero, as an initialiser with only a size leaves them. */
@@ -182,6 +200,121 @@ static void launchers_are_asked_in_their_order(void **state)
         assert_int_equal(seen.world_size, launchers[i / 2].world_size);
         assert_string_equal(seen.job, launchers[i / 2].job);
         assert_string_equal(seen.version, "0.1.0");
+    }
+}
+
+#define X10 "xxxxxxxxxx"
+#define X60 X10 X10 X10 X10 X10 X10
+
+static struct hello_seen hello_of(const char *environment)
+{
+    struct fake fake;
+    struct seqsync_session *session;
+    struct hello_seen seen = {0};
+
+    fake_prepare(&fake, 1, 1, script_note_hello);
+    fake.ctx = &seen;
+    fake_listen(&fake);
+    environment_set(environment);
+    setenv("SEQSYNC_SOCKET", fake.path, 1);
+    assert_int_equal(seqsync_session_open(NULL, &session), SEQSYNC_ERR_SHUTDOWN);
+    seqsync_session_close(session);
+    fake_stop(&fake);
+    return seen;
+}
+
+static void long_rendezvous_ids_stay_valid_and_distinct_under_slurm(void **state)
+{
+    const struct hello_seen seen[] = {hello_of("SLURM_JOB_ID=7 TORCHELASTIC_RUN_ID=" X60 "a"),
+                                      hello_of("SLURM_JOB_ID=7 TORCHELASTIC_RUN_ID=" X60 "aa"),
+                                      hello_of("SLURM_JOB_ID=7 TORCHELASTIC_RUN_ID=" X60 "ab"),
+                                      hello_of("SLURM_JOB_ID=8 TORCHELASTIC_RUN_ID=" X60 "ab")};
+
+    (void)state;
+    assert_string_equal(seen[0].job, "7." X60 "a");
+    for (size_t i = 1; i < sizeof(seen) / sizeof(seen[0]); i++) {
+        assert_string_not_equal(seen[i].job, seen[i - 1].job);
+    }
+}
+
+static void any_slurm_job_name_is_cleaned_and_cut(void **state)
+{
+    static const char *const cases[][2] = {
+        {"A=b", ""},
+        {"SLURM_JOB_NAME=caf\xc3\xa9/1", "caf\xc3\xa9/1"},
+        {"SLURM_JOB_NAME=a\x1b[2J\n\xff\xc2\x9bz", "a [2J    z"},
+        {"SLURM_JOB_NAME=" X60 X60, X60 "xxx"},
+        {"SLURM_JOB_NAME=" X60 "\xe2\x82\xacz", X60 "\xe2\x82\xac"},
+        {"SLURM_JOB_NAME=" X60 "x\xe2\x82\xac", X60 "x"},
+    };
+
+    (void)state;
+    for (size_t i = 0; i < sizeof(cases) / sizeof(cases[0]); i++) {
+        const struct hello_seen seen = hello_of(cases[i][0]);
+        assert_string_equal(seen.slurm_job_name, cases[i][1]);
+    }
+}
+
+/* A daemon that refuses unknown fields, as those of protocols 17 to 20 did. */
+struct strict_daemon {
+    int listen_fd;
+    bool is_older;            /* its Hello has no timeouts either */
+    uint32_t step_timeout_ms; /* of the Hello that it accepted */
+};
+
+static void *strict_daemon_run(void *ctx)
+{
+    struct strict_daemon *daemon = ctx;
+    struct fake *fake = malloc(sizeof(*fake));
+    bool refuses = true;
+
+    fake_prepare(fake, 1, 1, NULL);
+    struct fake_worker *worker = &fake->workers[0];
+    worker->memory = frame_memory_new();
+    while (refuses && (worker->fd = accept(daemon->listen_fd, NULL, NULL)) >= 0 &&
+           fake_receive(worker)) {
+        const Seqsync__Worker__Hello *hello = worker->message->hello;
+        refuses = hello->features != 0 || hello->slurm_job_name[0] != '\0' ||
+                  (daemon->is_older && hello->step_timeout_ms != 0);
+        if (refuses) {
+            fake_send_failure(worker, 0, SEQSYNC_ERR_PROTOCOL,
+                              "sent a bad message: a field that this version does not know");
+        } else if (daemon->is_older) {
+            fake_send_failure(worker, worker->message->request, SEQSYNC_ERR_VERSION, "20, 17");
+        } else {
+            daemon->step_timeout_ms = hello->step_timeout_ms;
+            fake_welcome(worker);
+        }
+        close(worker->fd);
+    }
+    frame_memory_free(worker->memory);
+    free(fake);
+    return NULL;
+}
+
+static void a_daemon_that_refuses_new_fields_is_asked_without_them(void **state)
+{
+    (void)state;
+    for (int is_older = 0; is_older <= 1; is_older++) {
+        struct fake fake;
+        struct seqsync_session_options options;
+        struct seqsync_session *session;
+        pthread_t thread;
+        const uint32_t before = open_descriptors();
+
+        fake_start(&fake, 1, 0, NULL);
+        struct strict_daemon daemon = {.listen_fd = fake.listen_fd, .is_older = is_older};
+        assert_int_equal(pthread_create(&thread, NULL, strict_daemon_run, &daemon), 0);
+        environment_set("SLURM_JOB_NAME=name SEQSYNC_STEP_TIMEOUT=1h");
+        fake_options(&fake, 0, &options);
+        const int r = seqsync_session_open(&options, &session);
+        assert_int_equal(r, is_older ? SEQSYNC_ERR_VERSION : 0);
+        assert_null(strstr(seqsync_session_error(session), "bad message"));
+        pthread_join(thread, NULL);
+        assert_int_equal(daemon.step_timeout_ms, is_older ? 0 : 3600000);
+        seqsync_session_close(session);
+        fake_stop(&fake);
+        assert_int_equal(open_descriptors(), before);
     }
 }
 
@@ -220,7 +353,7 @@ static void the_debug_line_says_which_variable_won(void **state)
          "rank 1 of 2 (SEQSYNC_*); job mine; daemon at /nonexistent/s"},
         {"RANK=3 WORLD_SIZE=4 SLURM_PROCID=0 SLURM_NTASKS=1",
          "rank 3 of 4 (torchrun); job default; daemon at /nonexistent/s"},
-        {"SLURM_PROCID=1 SLURM_NTASKS=2 SLURM_JOB_ID=12",
+        {"SLURM_PROCID=1 SLURM_NTASKS=2 SLURM_JOB_ID=12 SLURM_STEP_ID=0",
          "rank 1 of 2 (Slurm); job 12.0; daemon at /nonexistent/s"},
         {"PMIX_RANK=1 SEQSYNC_WORLD_SIZE=3", "rank 1 of 3 (PMIx); job default"},
         {"PMIX_RANK=2 OMPI_COMM_WORLD_RANK=2 OMPI_COMM_WORLD_SIZE=4", "rank 2 of 4 (Open MPI);"},
@@ -287,7 +420,8 @@ static void an_unusable_environment_is_named(void **state)
         {"RANK=1x WORLD_SIZE=2", "RANK"},
         {"RANK= WORLD_SIZE=2", "RANK"},
         {"RANK=0 WORLD_SIZE=99999999999999999999", "WORLD_SIZE"},
-        {"SLURM_PROCID=0", "SLURM_NTASKS"},
+        {"SLURM_PROCID=0 SLURM_STEP_ID=0", "SLURM_NTASKS"},
+        {"JOB_COMPLETION_INDEX=2 WORLD_SIZE=2", "JOB_COMPLETION_INDEX"},
         {"OMPI_COMM_WORLD_RANK=0 OMPI_COMM_WORLD_SIZE=0", "OMPI_COMM_WORLD_SIZE"},
         {"PMI_RANK=0 PMI_SIZE=4096", "PMI_SIZE"},
         {"PMIX_RANK=0", "no variable says how many ranks"},
@@ -1124,6 +1258,11 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test_setup(launchers_are_asked_in_their_order, environment_clear),
+        cmocka_unit_test_setup(long_rendezvous_ids_stay_valid_and_distinct_under_slurm,
+                               environment_clear),
+        cmocka_unit_test_setup(any_slurm_job_name_is_cleaned_and_cut, environment_clear),
+        cmocka_unit_test_setup(a_daemon_that_refuses_new_fields_is_asked_without_them,
+                               environment_clear),
         cmocka_unit_test_setup(the_debug_line_says_which_variable_won, environment_clear),
         cmocka_unit_test_setup(options_win_over_the_environment, environment_clear),
         cmocka_unit_test_setup(an_unusable_environment_is_named, environment_clear),

@@ -68,7 +68,7 @@ static void case_d16_a_depth_bomb_is_refused(void **state)
         uint8_t *bytes;
         const size_t length = nest(1, levels[i], &bytes);
         uint32_t fields;
-        const char *why = scan_message(&recursive, bytes, length, UINT32_MAX, &fields);
+        const char *why = scan_message(&recursive, bytes, length, UINT32_MAX, true, &fields);
         if (levels[i] < SCAN_DEPTH_MAX) {
             assert_null(why);
         } else {
@@ -91,7 +91,9 @@ static void case_d16_depth_bombs_are_refused_on_every_plane(void **state)
         for (uint8_t field = 1; field < 16; field++) {
             uint8_t *bytes;
             const size_t length = nest(field, levels, &bytes);
-            assert_non_null(fixture_decode(f, plane, bytes, length));
+            /* The worker protocol skips an unknown field, however deep its contents are. */
+            assert_true(fixture_decode(f, plane, bytes, length) != NULL || plane == PLANE_WORKER ||
+                        plane == PLANE_DAEMON);
             memset(bytes, field << 3 | 3, length);
             assert_non_null(fixture_decode(f, plane, bytes, length));
             free(bytes);
@@ -178,7 +180,12 @@ static void keys_and_types_are_those_of_the_schema(void **state)
         {{0x00}, 1, "key"},                             /* field 0 */
         {{0x80}, 1, "key"},                             /* truncated */
         {{0xF8, 0xFF, 0xFF, 0xFF, 0x1F, 0}, 6, "key"},  /* field 2^30 - 1 */
-        {{0x78, 1}, 2, "does not know"},                /* field 15 */
+        {{0x78, 1}, 2, "without a body"},               /* field 15 */
+        {{0x7B}, 1, "wrong type"},                      /* the same as a group */
+        {{0x7E, 0}, 2, "wrong type"},                   /* of wire type 6 */
+        {{0x7A, 2, 0}, 3, "longer"},                    /* truncated bytes */
+        {{0x79, 0}, 2, "longer"},                       /* truncated 8 bytes */
+        {{0x78, 0x80}, 2, "truncated"},                 /* a truncated number */
         {{0x0A, 0}, 2, "wrong type"},                   /* request as bytes */
         {{0x10, 0}, 2, "wrong type"},                   /* hello as a number */
         {{0x0B}, 1, "wrong type"},                      /* groups */
@@ -194,6 +201,58 @@ static void keys_and_types_are_those_of_the_schema(void **state)
     for (size_t i = 0; i < sizeof(cases) / sizeof(cases[0]); i++) {
         REFUSED(fixture_decode(f, PLANE_WORKER, cases[i].bytes, cases[i].length),
                 cases[i].sentence);
+    }
+}
+
+/* Field 1000 in each wire type. Its bytes are neither a message nor a string. */
+static void add_unknown_fields(struct raw *raw)
+{
+    raw_number(raw, 1000, UINT64_MAX);
+    raw_bytes(raw, 1000, "\0\xff", 2);
+    for (int bytes = 4; bytes <= 8; bytes += 4) {
+        raw_varint(raw, 1000 << 3 | (bytes == 4 ? 5 : 1));
+        for (int i = 0; i < bytes; i++) {
+            raw_byte(raw, 0xFF);
+        }
+    }
+}
+
+static void only_the_worker_protocol_ignores_unknown_fields(void **state)
+{
+    struct fixture *f = *state;
+
+    for (enum plane plane = PLANE_WORKER; plane < PLANES_N; plane++) {
+        struct raw body = {NULL, 0, 0};
+        add_unknown_fields(&body);
+        raw_number(&body, 1, 77); /* the step of Commit and of Committed */
+        add_unknown_fields(&f->raw);
+        raw_message(&f->raw, plane == PLANE_WORKER ? 9 : 7, &body);
+        const char *why = fixture_decode_raw(f, plane);
+        if (plane > PLANE_DAEMON) {
+            REFUSED(why, "does not know");
+            continue;
+        }
+        assert_null(why);
+        assert_int_equal(
+            plane == PLANE_WORKER ? f->worker->commit->step : f->daemon->committed->step, 77);
+    }
+}
+
+static void unknown_fields_count_towards_the_limit(void **state)
+{
+    struct fixture *f = *state;
+
+    for (int extra = 0; extra <= 1; extra++) {
+        raw_bytes(&f->raw, 10, NULL, 0); /* Leave */
+        for (int i = 1; i < WIRE_WORKER_FIELDS_MAX + extra; i++) {
+            raw_number(&f->raw, 15, 1);
+        }
+        const char *why = fixture_decode_raw(f, PLANE_WORKER);
+        if (extra == 0) {
+            assert_null(why);
+        } else {
+            REFUSED(why, "too many fields");
+        }
     }
 }
 
@@ -319,6 +378,8 @@ int main(int argc, char **argv)
         TEST(packed_arrays_are_whole),
         TEST(lengths_of_frames_are_limited),
         TEST(case_d15_what_a_frame_costs_is_bounded),
+        TEST(only_the_worker_protocol_ignores_unknown_fields),
+        TEST(unknown_fields_count_towards_the_limit),
         TEST(noise_is_survived),
     };
     if (argc > 1) {

@@ -189,6 +189,13 @@ static void hello_names_a_rank_of_a_job(void **state)
     w.hello.world_size = SEQSYNC_RANKS_MAX + 1;
     WORKER_REFUSED(HELLO, "world size");
     w.hello.world_size = 1;
+    w.hello.slurm_job_name = longest + 1;
+    WORKER_OK(HELLO);
+    w.hello.slurm_job_name = longest;
+    WORKER_REFUSED(HELLO, "Slurm job name");
+    w.hello.slurm_job_name = "a\x1b[2J";
+    WORKER_REFUSED(HELLO, "Slurm job name");
+    w.hello.slurm_job_name = "";
     w.hello.nonfinite = SEQSYNC_NONFINITE_PASS + 1;
     WORKER_REFUSED(HELLO, "policy");
     /* Of another protocol nothing is judged but its texts: who speaks it is told so by name. */
