@@ -45,7 +45,7 @@ static int run_daemon(const struct doctor *doctor, const char *option, const cha
     char path[PATH_MAX];
     char *const argv[] = {path, (char *)option, file ? "--config" : NULL, (char *)file, NULL};
     struct error error = {0};
-    struct child child;
+    struct child child = {0};
     struct rlimit files;
     sigset_t mask;
 

@@ -68,14 +68,16 @@ static int ask_all(struct doctor *doctor, struct ask asks[QUESTIONS], struct err
     for (size_t i = 0; i < QUESTIONS && why.exit_status == EX_OK; i++) {
         (void)ask_daemon(&asks[i], doctor->ctl, questions[i], NULL, &why);
     }
-    if (why.exit_status == EX_OK && (!asks[0].answer->status || !asks[2].answer->host)) {
+    const bool complete =
+        why.exit_status == EX_OK && asks[0].answer->status && asks[2].answer->host;
+    if (why.exit_status == EX_OK && !complete) {
         error_set(&why, EX_PROTOCOL, "PROTOCOL", "the daemon's answer is incomplete");
     }
     if (why.exit_status == EX_USAGE) {
         *error = why;
         return EX_USAGE;
     }
-    if (why.exit_status != EX_OK) {
+    if (!complete) {
         doctor_add(doctor, "daemon",
                    why.exit_status == EX_NOPERM ? RESULT_UNCHECKED : RESULT_CRITICAL,
                    why.hint[0] ? why.hint : "journalctl -u seqsyncd", "%s%s%s", why.message,
