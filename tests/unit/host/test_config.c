@@ -195,6 +195,15 @@ static const struct wrong wrongs[] = {
     {"[metrics]\nlisten = 9740\n", ": it must be HOST:PORT"},
     {"[metrics]\nlisten = ::1:9740\n", ": it must be HOST:PORT"},
     {"[metrics]\nlisten = h:65536\n", ": it must be HOST:PORT"},
+    {"[limits]\nworkers = 1.000\n", ": it must be a whole number"},
+    {"[timeouts]\nstep = 1,5h\n", ": it must be a time with its unit"},
+    {"[timeouts]\nstep = 5M\n", ": it must be a time with its unit"},
+    {"[timeouts]\nstep = 1h 30\n", ": it must be a time with its unit"},
+    {"[timeouts]\nstep = 99999999999999999999s\n", ": it must be a time with its unit"},
+    {"[peers]\nlisten = 7400\n", ": it must be HOST or HOST:PORT"},
+    {"[peers]\nlisten = h:x\n", ": it must be HOST or HOST:PORT"},
+    {"[peers]\nmember = a tcp://h:1 ; b tcp://h:9\n", "write one member per line"},
+    {"[node]\nname = \033[2J\n", "name = \\x1b[2J: it must be"},
     {"[log]\nlevel = loud\n", ": it must be error, warning, notice, info or debug"},
     {"[peers]\nmember = a\n", ": it must be NAME ENDPOINT [PUBLICKEY]"},
     {"[peers]\nmember = a tcp://h:1 k x\n", ": it must be NAME ENDPOINT [PUBLICKEY]"},
@@ -239,6 +248,8 @@ static const struct wrong contradictions[] = {
      "the bulk endpoints of node-a and b overlap at tcp://h:3"},
     {"[peers]\nbulk-stripes = 3\nmember = node-a tcp://h:65533\n",
      "no port is left for stripe 3 of node-a, beyond tcp://h:65534"},
+    {"[peers]\nlisten = *\nmember = node-a ipc:///a\n", "it needs a tcp:// member"},
+    {"[peers]\nlisten = *:65534\nbulk-stripes = 2\nmember = node-a tcp://h:1\n", "a lower port"},
     {"[peers]\nbulk-stripes = 17\n", "bulk-stripes"},
     {"[security]\nsecret-key-file = /k\n[peers]\nmember = node-a tcp://h:1\n",
      "node-a has no public key"},
@@ -488,6 +499,95 @@ static void a_dump_names_origins_and_reads_back_the_same(void **state)
     assert_null(b);
 }
 
+#define KEY "#ne@$w-vo<fVvi]a<NY6T1ed:M$fCG*[IaLV{h#D"
+#define KEYS "[security]\nsecret-key-file = /k\n[peers]\n"
+
+static void files_are_read_as_people_write_them(void **state)
+{
+    static const char *const cases[][2] = {
+        {"\xef\xbb\xbf[log]\r\nlevel = debug\r\n", "level = debug"},
+        {"# mine\r[log]\rlevel = debug\r", "level = debug"},
+        {"[ LOG ] ; note\nLevel\xc2\xa0=\xc2\xa0'Debug' # note", "level = debug"},
+        {"[log]\nlevel=debug#note", "level = debug"},
+        {"[node]\nruntime-dir = /run/s  # sockets", "runtime-dir = /run/s"},
+        {"[node]\nruntime-dir = /run/s #/run/old", "runtime-dir = /run/s"},
+        {"[node]\nruntime-dir = /run/s\t;old", "runtime-dir = /run/s"},
+        {"[node]\nruntime-dir = /run/a#b;c's", "runtime-dir = /run/a#b;c's"},
+        {"[node]\nruntime-dir = /run #2/s # note", "runtime-dir = /run #2/s"},
+        {"[node]\nruntime-dir = '/run/a # b' # note", "runtime-dir = \"/run/a # b\""},
+        {"[security]\nsecret-key-file = # none", "secret-key-file ="},
+        {"[security]\nallow-plaintext = True", "allow-plaintext = yes"},
+        {"[limits]\nworkers = 12.0", "workers = 12"},
+        {"[timeouts]\nstep = 1.5h", "step = 90min"},
+        {"[timeouts]\nstep = 1h30m 0.1 SEC", "step = 5400100ms"},
+        {"[timeouts]\nstep = 1 day", "step = 24h"},
+        {"[peers]\nmember = node-a TCP://h:1 # first", "member = node-a tcp://h:1"},
+        {KEYS "member = node-a tcp://h:1 " KEY " # first", "member = node-a tcp://h:1 " KEY},
+        {KEYS "member = 'node-a' tcp://h:1 \"" KEY "\"", "member = node-a tcp://h:1 " KEY},
+        {KEYS "member = \"node-a tcp://h:1 " KEY "\"", "member = node-a tcp://h:1 " KEY},
+    };
+    struct fixture *f = *state;
+    char text[8192];
+    char line[128];
+    for (size_t i = 0; i < sizeof(cases) / sizeof(cases[0]); i++) {
+        if (load_text(f, cases[i][0]) != 0) {
+            fail_msg("%s", f->problems.text);
+        }
+        dump(&f->config, text, sizeof(text));
+        snprintf(line, sizeof(line), "\n%s\n", cases[i][1]);
+        if (strstr(text, line) == NULL) {
+            fail_msg("%s gave: %s", cases[i][0], text);
+        }
+    }
+    assert_int_equal(load_text(f, "[arena]\nlimit = 1.5G\nper-user-limit = 12.5 %"), 0);
+    assert_int_equal(f->config.arena_limit_bytes, 3 * GIB / 2);
+    assert_int_equal(f->config.arena_user_limit_bytes, 3 * GIB / 16);
+    assert_int_equal(load_text(f, "[arena]\nlimit = 64g\nper-user-limit = 1073741824"), 0);
+    assert_int_equal(f->config.arena_limit_bytes, 64 * GIB);
+    assert_int_equal(f->config.arena_user_limit_bytes, GIB);
+}
+
+static void an_optional_group_may_be_missing(void **state)
+{
+    struct fixture *f = *state;
+    char text[128];
+    snprintf(text, sizeof(text), "[security]\nworker-group = -no-such-group\nadmin-group = -%u",
+             (unsigned)getegid());
+    assert_int_equal(load_text(f, text), 0);
+    assert_false(f->config.has_worker_group);
+    assert_true(f->config.has_admin_group);
+    assert_int_equal(f->config.admin_group, getegid());
+}
+
+static int load_environment_file(struct fixture *f, char *text)
+{
+    const struct text_file file = {.bytes = text, .size = strlen(text)};
+    const struct config_request request = {
+        .file = f->file, .host = &f->host, .environment_file = &file};
+    write_file(f->file, "[lanes]\ncount = 1\n");
+    return config_load(&request, &f->config, &f->problems);
+}
+
+static void an_environment_file_is_read_as_systemd_does(void **state)
+{
+    struct fixture *f = *state;
+    assert_int_equal(load_environment_file(f,
+                                           "#SEQSYNC_LOG_LEVEL=x\nOTHER='\nSEQSYNC_LOG_LEVEL=x'\n"
+                                           " SEQSYNC_LANES_COUNT = 3 \r\n"
+                                           "SEQSYNC_NODE_STATE_DIR=\"/a \\\"b\\c\"\n"
+                                           "SEQSYNC_PEERS_MEMBER=old tcp://h:5\n"
+                                           "SEQSYNC_PEERS_MEMBER=node-a tcp://h:1; \\\n"
+                                           "b tcp://h:9"),
+                     0);
+    assert_int_equal(f->config.lane_count, 3);
+    assert_string_equal(f->config.state_dir, "/a \"b\\c");
+    assert_int_equal(f->config.member_count, 2);
+    assert_string_equal(f->config.members[1].name, "b");
+    assert_int_equal(load_environment_file(f, "export SEQSYNC_LANES_COUNT=3\n"), -EINVAL);
+    assert_non_null(strstr(f->problems.text, "systemd ignores the line"));
+    assert_int_equal(load_environment_file(f, "SEQSYNC_LANES_COUNT=3 # note\n"), -EINVAL);
+}
+
 /* The file that is installed: its commented lines are the built-in values, each key is mentioned.
  */
 static void the_installed_file_shows_the_built_in_values(void **state)
@@ -586,6 +686,10 @@ int main(int argc, char **argv)
         cmocka_unit_test_setup_teardown(a_dump_names_origins_and_reads_back_the_same, setup,
                                         teardown),
         cmocka_unit_test_setup_teardown(the_installed_file_shows_the_built_in_values, setup,
+                                        teardown),
+        cmocka_unit_test_setup_teardown(files_are_read_as_people_write_them, setup, teardown),
+        cmocka_unit_test_setup_teardown(an_optional_group_may_be_missing, setup, teardown),
+        cmocka_unit_test_setup_teardown(an_environment_file_is_read_as_systemd_does, setup,
                                         teardown),
         cmocka_unit_test(numbers_are_exact_at_their_limits),
     };
