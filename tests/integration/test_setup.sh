@@ -47,6 +47,8 @@ test_files() {
     expect 78 'not that of a' "${install[@]}" renamed.node --force
     expect 66 'line 1' "${install[@]}" /dev/zero
     expect 0 "$key" "$daemon" --pubkey etc/keys/node.key
+    echo '# mine' >etc/seqsync.conf.d/50-cluster.conf
+    expect 73 'is not from --install-node' "${install[@]}" c/a.node
     expect 0 'fine; b, 4 members' "${install[@]}" c/b.node --force
 
     expect 64 'needs a directory' "$daemon" --init-cluster a=10.0.0.1 b=10.0.0.2

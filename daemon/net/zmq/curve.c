@@ -32,10 +32,11 @@ static bool key_take(const char *text, char ret[CURVE_KEY_BYTES])
 const char *curve_find_secret(const char *text, char ret_secret[CURVE_KEY_BYTES])
 {
     for (const char *line = text; *line != '\0'; line += strspn(line, "\n")) {
-        int label = 0;
         const char *key = line + strspn(line, " \t");
-        if (*key == 's' && sscanf(key, "secret-key =%n", &label) == 0) {
-            key += label;
+        if (strncasecmp(key, "secret-key", strlen("secret-key")) == 0) {
+            key += strlen("secret-key");
+            key += strspn(key, " \t");
+            key += *key == '=';
         }
         key += strspn(key, " \t\"'");
         if (strcspn(key, " \t\"';\n") == CURVE_KEY_BYTES - 1 && key_take(key, ret_secret)) {
