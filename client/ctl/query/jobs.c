@@ -185,10 +185,6 @@ static void jobs_row(struct table *table, const struct ctl *ctl, const Seqsync__
     table_cell(table, "%s", user_name(text, sizeof(text), job->uid));
     table_duration(table, job_ns(job->age_seconds));
     table_cell(table, "%s", job->slurm_job_name[0] != '\0' ? job->slurm_job_name : "-");
-    /* A spreadsheet would take these for the start of a formula. */
-    if (job->slurm_job_name[0] != '\0' && strchr("=+-@", job->slurm_job_name[0]) != NULL) {
-        table_plain(table, "'%s", job->slurm_job_name);
-    }
     reason_cell(table, job);
 }
 
