@@ -9,11 +9,12 @@ install(FILES man/seqctl.1 DESTINATION ${CMAKE_INSTALL_MANDIR}/man1)
 install(FILES man/libseqsync.3 DESTINATION ${CMAKE_INSTALL_MANDIR}/man3)
 install(FILES man/seqsync.conf.5 DESTINATION ${CMAKE_INSTALL_MANDIR}/man5)
 install(FILES man/seqsyncd.8 DESTINATION ${CMAKE_INSTALL_MANDIR}/man8)
-# A configuration that is there is the administrator's. It goes below the prefix of the installation, except that /usr has
-# its own in /etc. file(INSTALL) puts DESTDIR before it by itself.
+# A configuration that is there is the administrator's. It goes where the daemon reads it (/etc/opt/NAME for the prefix
+# /opt/NAME), unless cmake --install names another prefix. file(INSTALL) puts DESTDIR before it by itself.
 install(CODE "
     set(folder \"\${CMAKE_INSTALL_PREFIX}/${CMAKE_INSTALL_SYSCONFDIR}/seqsync\")
-    if(\"\${CMAKE_INSTALL_PREFIX}\" STREQUAL \"/usr\")
+    if(\"\${CMAKE_INSTALL_PREFIX}\" STREQUAL \"/usr\" OR
+       \"\${CMAKE_INSTALL_PREFIX}\" STREQUAL \"${CMAKE_INSTALL_PREFIX}\")
         set(folder \"${CMAKE_INSTALL_FULL_SYSCONFDIR}/seqsync\")
     endif()
     if(NOT EXISTS \"\$ENV{DESTDIR}\${folder}/seqsync.conf\")

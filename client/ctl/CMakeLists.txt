@@ -1,6 +1,7 @@
 # seqctl. Everything but main is a library, so that its tests link it.
 file(GLOB_RECURSE sources CONFIGURE_DEPENDS *.c)
 list(REMOVE_ITEM sources ${CMAKE_CURRENT_SOURCE_DIR}/main.c)
+list(APPEND sources ${CMAKE_SOURCE_DIR}/client/lib/environment.c) # launchers, as the library sees them
 seqsync_static(seqsync_ctl SOURCES ${sources}
     LINK seqsync_proto seqsync_text_file seqsync_plan PkgConfig::ZMQ PkgConfig::JANSSON PkgConfig::SMARTCOLS
          PkgConfig::PNG m)

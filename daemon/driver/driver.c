@@ -315,7 +315,7 @@ static void perform(struct driver *driver, const struct action *action)
         }
         return;
     case ACTION_TRACE:
-        log_msg(action->trace.level, "%s", action->trace.text);
+        log_job(action->trace.level, action->trace.job, action->trace.rank, action->trace.text);
         return;
     }
 }

@@ -250,6 +250,7 @@ int driver_new(uv_loop_t *loop, void *zmq, const struct config *config, int list
     r = r < 0 ? r : driver_open_bulk(driver, zmq, ret_text, text_size);
     r = r < 0 ? r : driver_open_peers(driver, zmq, ret_text, text_size);
     r = r < 0 ? r : driver_open_admin(driver, zmq, ret_text, text_size);
+    r = r < 0 ? r : driver_open_metrics(driver, ret_text, text_size);
     r = r < 0 ? r : driver_open_workers(driver, listen_fd, ret_text, text_size);
     if (r == 0 && driver->curve != NULL) {
         r = curve_watch_start(driver->curve, loop,

@@ -5,4 +5,4 @@ seqsync_program(limit_worker SOURCES ${here}/limit_worker.c ${here}/channel.c LI
 seqsync_program(tcp_worker SOURCES ${here}/tcp_worker.c ${here}/channel.c LINK Threads::Threads m)
 # A source goes before what a library has of the same names.
 seqsync_program(unchecked_seqsyncd SOURCES ${CMAKE_SOURCE_DIR}/daemon/main.c ${here}/no_checksum.c
-    LINK seqsync_driver)
+    LINK seqsync_setup)

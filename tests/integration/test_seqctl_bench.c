@@ -304,9 +304,21 @@ static void unnamed_runs_of_torchrun_have_the_name_of_slurm(void **state)
     struct run_place *f = *state;
 
     start(f, "run -q -n 1 -w 1 --prefix never -- env -u SEQSYNC_JOB TORCHELASTIC_RUN_ID=none "
+             "MASTER_PORT=29500 "
              "SLURM_JOB_ID=7 SEQSYNC_LOG=debug seqctl bench exchange --to 4KiB --rounds 1 --json");
     assert_int_equal(run_place_end(f), 0);
-    assert_non_null(strstr(proc_err(f->proc), "job bench-exchange-7;"));
+    assert_non_null(strstr(proc_err(f->proc), "job bench-exchange-7.0.29500;"));
+    f->proc = proc_free(f->proc);
+}
+
+static void a_slurm_batch_script_starts_its_own_workers(void **state)
+{
+    struct run_place *f = *state;
+
+    start(f, "run -q -n 1 -w 1 --prefix never -- env -u RANK -u SLURM_STEP_ID SLURM_PROCID=0 "
+             "SLURM_NTASKS=4 SEQSYNC_LOG=debug seqctl bench exchange --to 4KiB --rounds 1");
+    assert_int_equal(run_place_end(f), 0);
+    assert_non_null(strstr(proc_err(f->proc), "rank 1 of 2"));
     f->proc = proc_free(f->proc);
 }
 
@@ -448,6 +460,7 @@ int main(int argc, char **argv)
         TEST(launched_ranks_measure_together),
         TEST(daemons_that_do_not_say_cost_their_figures_only),
         TEST(unnamed_runs_of_torchrun_have_the_name_of_slurm),
+        TEST(a_slurm_batch_script_starts_its_own_workers),
         TEST(more_workers_than_the_nodes_take_are_refused_at_once),
         TEST(job_on_the_same_daemons_goes_on),
         TEST(errors_say_what_went_wrong),

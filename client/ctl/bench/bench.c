@@ -3,6 +3,7 @@
 #include "client/ctl/bench/bench_answer.h"
 #include "client/ctl/common/ask.h"
 #include "client/ctl/run/run.h"
+#include "client/lib/environment.h"
 
 #include <limits.h>
 #include <seqsync/types.h>
@@ -78,14 +79,9 @@ static int options_take(struct ctl_bench *bench, const struct kind *kind, struct
 /* Whether a launcher has told this process a rank, as libseqsync looks for it. */
 static bool is_launched(void)
 {
-    static const char *const names[] = {
-        "SEQSYNC_RANK", "RANK", "SLURM_PROCID", "PMIX_RANK", "OMPI_COMM_WORLD_RANK", "PMI_RANK"};
-    for (size_t i = 0; i < sizeof(names) / sizeof(names[0]); i++) {
-        if (getenv(names[i])) {
-            return true;
-        }
-    }
-    return false;
+    struct seqsync__environment environment;
+    seqsync__environment_read(&environment);
+    return environment.launched || environment.ranks_problem;
 }
 
 static bool is_socket(const char *path)
@@ -116,16 +112,10 @@ static const char *socket_choose(const struct ctl_bench *bench)
  */
 static void job_name(char out[SEQSYNC_NAME_MAX + 1], const char *kind, bool launched)
 {
-    static const char *const names[] = {"SEQSYNC_JOB", "TORCHELASTIC_RUN_ID", "SLURM_JOB_ID",
-                                        "PMIX_NAMESPACE"};
-    const char *told = NULL;
-    for (size_t i = 0; launched && !told && i < sizeof(names) / sizeof(names[0]); i++) {
-        told = getenv(names[i]);
-        /* torchrun calls every run "none" that nobody has named. */
-        told = told && told[0] && strcmp(told, "none") != 0 ? told : NULL;
-    }
     if (launched) {
-        snprintf(out, SEQSYNC_NAME_MAX + 1, "bench-%s-%.30s", kind, told ? told : "default");
+        struct seqsync__environment environment;
+        seqsync__environment_read(&environment);
+        snprintf(out, SEQSYNC_NAME_MAX + 1, "bench-%s-%.45s", kind, environment.job);
     } else {
         snprintf(out, SEQSYNC_NAME_MAX + 1, "bench-%s-%d", kind, (int)getpid());
     }

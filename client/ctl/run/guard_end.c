@@ -1,4 +1,5 @@
 /* Noticing ends, and making them. */
+#include "client/ctl/common/text.h"
 #include "client/ctl/run/guard_private.h"
 
 #include <errno.h>
@@ -16,12 +17,13 @@
 void guard_say(struct guard *guard, const char *format, ...)
 {
     char text[1024];
+    char shown[4 * sizeof(text)];
     va_list list;
     va_start(list, format);
-    int length = vsnprintf(text, sizeof(text), format, list);
+    vsnprintf(text, sizeof(text), format, list);
     va_end(list);
-    size_t cut = length < (int)sizeof(text) ? (size_t)length : sizeof(text) - 1;
-    output_line(&guard->output, OUTPUT_ERR, "seqctl: ", text, cut);
+    text_clean(shown, sizeof(shown), text);
+    output_line(&guard->output, OUTPUT_ERR, "seqctl: ", shown, strlen(shown));
 }
 
 void guard_note(struct guard *guard, const struct error *error)

@@ -229,8 +229,9 @@ void engine_job_formed(struct engine *engine, struct engine_job *job, const stru
     struct job_end end;
     uint32_t missing = RANK_SET_END;
 
-    outbox_trace(&engine->out, TRACE_INFO, "job %s: generation %llu is formed with %u ranks",
-                 job->name, (unsigned long long)job->generation, job->world_size);
+    outbox_trace_job(&engine->out, TRACE_INFO, job->name, -1,
+                     "job %s: generation %llu is formed with %u ranks", job->name,
+                     (unsigned long long)job->generation, job->world_size);
     for (uint32_t i = 0; i < job->local_count; i++) {
         struct local_rank *local = &job->locals[i];
         if (!join_take(engine, entry, local->rank, &worker)) {
@@ -521,9 +522,10 @@ void engine_job_peer_lost(struct engine *engine, struct engine_job *job, uint32_
     }
     if (job->local_count == 0 && !engine_conducts(engine)) {
         if (node == ENGINE_CONDUCTOR) {
-            outbox_trace(&engine->out, TRACE_INFO,
-                         "job %s runs on other nodes: how is not known until the conductor is back",
-                         job->name);
+            outbox_trace_job(
+                &engine->out, TRACE_INFO, job->name, -1,
+                "job %s runs on other nodes: how is not known until the conductor is back",
+                job->name);
         }
         return;
     }
@@ -563,7 +565,8 @@ void engine_job_fail(struct engine *engine, struct engine_job *job, const struct
     job->end = *end;
     job->fail_deadline_ns = engine_after(
         engine->now_ns, engine_earlier(job->step_timeout_ns, engine->config.step_timeout_ns));
-    outbox_trace(&engine->out, TRACE_WARNING, "job %s: %s; ending it", job->name, job->end.text);
+    outbox_trace_job(&engine->out, TRACE_WARNING, job->name, job->end.rank, "job %s: %s; ending it",
+                     job->name, job->end.text);
     if (engine_conducts(engine)) {
         conduct_end(engine, job, &job->end);
         return;
@@ -617,10 +620,10 @@ void engine_job_end(struct engine *engine, struct engine_job *job, const struct 
         }
         outbox_action(&engine->out, ACTION_END)->job.job = job->id;
     }
-    outbox_trace(&engine->out, job->end.code == 0 ? TRACE_INFO : TRACE_WARNING,
-                 "job %s: generation %llu has ended after step %llu: %s", job->name,
-                 (unsigned long long)job->generation, (unsigned long long)job->step.last,
-                 job->end.text);
+    outbox_trace_job(&engine->out, job->end.code == 0 ? TRACE_INFO : TRACE_WARNING, job->name,
+                     job->end.rank, "job %s: generation %llu has ended after step %llu: %s",
+                     job->name, (unsigned long long)job->generation,
+                     (unsigned long long)job->step.last, job->end.text);
     if (engine_conducts(engine)) {
         forming_retry(engine, job->name);
     }

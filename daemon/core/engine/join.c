@@ -119,7 +119,8 @@ static void join_dismiss(struct engine *engine, struct join *join, struct join_w
     struct job_end *end = outbox_end(&engine->out);
 
     *end = *why;
-    outbox_trace(&engine->out, TRACE_NOTICE, "rank %u is turned away: %s", worker->rank, end->text);
+    outbox_trace_job(&engine->out, TRACE_NOTICE, join->name, (int32_t)worker->rank,
+                     "rank %u is turned away: %s", worker->rank, end->text);
     outbox_fail_worker(&engine->out, worker->worker, end);
     join_remove(join, worker);
 }
@@ -195,8 +196,8 @@ static void join_reject_hello(struct engine *engine, const struct event *event,
     struct job_end *end = outbox_end(&engine->out);
 
     *end = *why;
-    outbox_trace(&engine->out, TRACE_NOTICE, "rank %u is turned away: %s", event->hello.rank,
-                 end->text);
+    outbox_trace_job(&engine->out, TRACE_NOTICE, event->hello.job, (int32_t)event->hello.rank,
+                     "rank %u is turned away: %s", event->hello.rank, end->text);
     outbox_fail_worker(&engine->out, event->hello.worker, end);
 }
 

@@ -513,7 +513,9 @@ struct action {
             bool skip;
         } raise;
         struct {
-            int level; /* syslog: 3 error .. 7 debug */
+            int level;                      /* syslog: 3 error .. 7 debug */
+            int32_t rank;                   /* that the line is about; -1 = none */
+            char job[SEQSYNC_NAME_MAX + 1]; /* likewise; "" = none */
             char text[MESSAGE_TEXT_MAX];
         } trace;
     };

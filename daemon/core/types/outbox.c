@@ -119,12 +119,15 @@ void outbox_close(struct outbox *outbox, uint32_t worker)
     outbox_action(outbox, ACTION_CLOSE)->close.worker = worker;
 }
 
-void outbox_trace(struct outbox *outbox, int level, const char *format, ...)
+void outbox_trace_job(struct outbox *outbox, int level, const char *job, int32_t rank,
+                      const char *format, ...)
 {
     struct action *action = outbox_action(outbox, ACTION_TRACE);
     va_list args;
 
     action->trace.level = level;
+    action->trace.rank = rank;
+    snprintf(action->trace.job, sizeof(action->trace.job), "%s", job);
     va_start(args, format);
     vsnprintf(action->trace.text, sizeof(action->trace.text), format, args);
     va_end(args);

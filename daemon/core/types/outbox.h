@@ -77,8 +77,10 @@ struct job_end *outbox_end(struct outbox *outbox);
 void outbox_send(struct outbox *outbox, uint32_t node, const struct message *message);
 void outbox_fail_worker(struct outbox *outbox, uint32_t worker, const struct job_end *end);
 void outbox_close(struct outbox *outbox, uint32_t worker);
-void outbox_trace(struct outbox *outbox, int level, const char *format, ...)
-    __attribute__((format(printf, 3, 4)));
+/* A log line about @job and, unless it is -1, @rank: both become fields in the journal. */
+void outbox_trace_job(struct outbox *outbox, int level, const char *job, int32_t rank,
+                      const char *format, ...) __attribute__((format(printf, 5, 6)));
+#define outbox_trace(outbox, level, ...) outbox_trace_job(outbox, level, "", -1, __VA_ARGS__)
 
 enum trace_level {
     TRACE_ERROR = 3,

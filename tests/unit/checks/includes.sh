@@ -16,7 +16,7 @@ proto                   include/seqsync
 
 daemon/base
 daemon/math             include/seqsync/types.h
-daemon/host             include/seqsync/types.h proto/wire.h proto/duration.h
+daemon/host             include/seqsync/types.h proto/wire.h proto/duration.h proto/text_file.h
 daemon/runtime          include/seqsync/status.h daemon/host
 
 daemon/plan/model       include/seqsync/types.h
@@ -62,8 +62,8 @@ client/ctl/common       client proto
 client/ctl/query        client/ctl/common proto
 client/ctl/run          client/ctl/common proto
 client/ctl/doctor       client/ctl/common client/ctl/run proto
-client/ctl/bench        client/ctl/common client/ctl/run
-client/ctl/plan         client/ctl/common daemon/plan/planner.h daemon/plan/strategy.h
+client/ctl/bench        client/ctl/common client/ctl/run client/lib/environment.h
+client/ctl/plan         client/ctl/common proto/text_file.h daemon/plan/planner.h daemon/plan/strategy.h
 client/ctl/plan         daemon/plan/travel.h daemon/plan/model/plan.h daemon/plan/cost
 client/ctl/plan         daemon/plan/placement/deal.h daemon/plan/validate/validator.h proto/batch.h
 client/ctl              client/ctl/*
