@@ -128,6 +128,7 @@ static void send_notes(struct driver *driver, uint32_t node, struct job_note *jo
         to->ns = jobs[i].ns;
         to->step = jobs[i].step;
         to->cause = jobs[i].cause;
+        to->rank = jobs[i].rank;
         to->overdue = jobs[i].overdue;
         to->text = jobs[i].text;
         to->name = jobs[i].name;
@@ -188,6 +189,7 @@ void notes_receive(struct driver *driver, uint32_t node, const Seqsync__Peer__No
                                 .ns = from->ns,
                                 .step = from->step,
                                 .cause = from->cause,
+                                .rank = from->rank,
                                 .overdue = from->overdue,
                                 .uid = from->uid,
                                 .world_size = from->world_size,
@@ -224,7 +226,7 @@ static void log_changes(const struct driver *driver, const struct job_notes *now
         if (note->job != 0 && notes_find(before, note->job) == NULL) {
             (void)snprintf(line, sizeof(line), "job %s is stalled: it waits for %s", note->name,
                            note->text);
-            log_job(LOG_LEVEL_WARNING, note->name, -1, line);
+            log_job(LOG_LEVEL_WARNING, note->name, note->rank, line);
         }
     }
     for (uint32_t i = 0; i < before->count; i++) {

@@ -30,6 +30,7 @@ struct job_note {
     uint64_t ns;
     uint64_t step;
     uint32_t cause;
+    int32_t rank;
     bool overdue;
     char text[MESSAGE_TEXT_MAX];
     char name[SEQSYNC_NAME_MAX + 1];

@@ -66,6 +66,7 @@ static bool blame_stopped(const struct driver *driver, const struct job_view *vi
         return false;
     }
     note->cause = NOTE_STOPPED;
+    note->rank = count == 1 ? (int32_t)rank_set_next(&stopped, 0) : -1;
     text_init(&text, note->text, sizeof(note->text));
     text_ranks(&text, &stopped);
     text_add(&text, " on %s ", driver->names[driver->node]);
@@ -118,10 +119,12 @@ uint32_t notes_report(const struct driver *driver, struct job_note *ret)
             continue;
         }
         struct job_note *note = &ret[count++];
-        *note = (struct job_note){.job = views[i].id, .ns = stall.still_ns, .overdue = true};
+        *note = (struct job_note){
+            .job = views[i].id, .ns = stall.still_ns, .rank = -1, .overdue = true};
         if (!blame_stopped(driver, &views[i], note) && !blame_port(driver, &views[i], note)) {
             note->cause = stall.progress == 0 ? NOTE_RANKS : NOTE_PEERS + stall.progress / 2;
             note->overdue = stall.overdue;
+            note->rank = stall.rank;
             snprintf(note->text, sizeof(note->text), "%s", stall.text);
         }
     }
@@ -153,9 +156,11 @@ static bool merge_reports(const struct driver *driver, const struct job_view *vi
         ret->overdue |= report->overdue;
         if (text.at == NULL || report->cause < ret->cause) {
             ret->cause = report->cause;
+            ret->rank = report->rank;
             text_init(&text, ret->text, sizeof(ret->text));
             text_add(&text, "%s", report->text);
         } else if (report->cause == ret->cause && report->cause < NOTE_PEERS) {
+            ret->rank = -1;
             text_add(&text, " and %s", report->text);
         }
     }
@@ -207,7 +212,7 @@ void notes_explain_end(const struct driver *driver, uint64_t job, struct job_end
             struct text text;
             snprintf(symptom, sizeof(symptom), "%s", end->text);
             text_init(&text, end->text, sizeof(end->text));
-            text_add(&text, "the job timed out waiting for %s: %s", report->text, symptom);
+            text_add(&text, "%.300s; no %s", symptom, report->text);
             snprintf(end->hint, sizeof(end->hint),
                      "open that port in the firewall; seqctl doctor checks all ports");
             return;

@@ -119,7 +119,7 @@ static void compare(const uint32_t *nodes, const char *split)
                          shown(&narrow, node, "kv_planned_bytes"));
     }
     assert_in_range(shown(&narrow, 0, "kv_planned_bytes"), once + 1, 2 * once);
-    expect_shown(&narrow, "of 4 ranks at a time, in ");
+    expect_shown(&narrow, "of 4 remote ranks fit at a time, in ");
     char *got = end(&narrow);
     assert_string_equal(got, want);
     free(want);

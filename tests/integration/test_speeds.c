@@ -134,7 +134,7 @@ static void shards_show_both(uint32_t node)
     }
     free(out);
     assert_int_equal(cluster_ctl(&cluster, node, table, &out), 0);
-    assert_non_null(strstr(out, "PREDICTED"));
+    assert_non_null(strstr(out, "COMPUTE"));
     assert_non_null(strstr(out, ", predicted "));
     free(out);
 }

@@ -95,7 +95,9 @@ void stall_view(const struct engine *engine, const struct engine_job *job, struc
 
     rank_set_clear(&late);
     const bool waits = find_late(job, &late);
-    *ret = (struct stall_view){.still_ns = engine->now_ns - job->stall.active_ns};
+    *ret = (struct stall_view){.still_ns = engine->now_ns - job->stall.active_ns,
+                               .rank = rank_set_count(&late) == 1 ? (int32_t)rank_set_next(&late, 0)
+                                                                  : -1};
     /* Without steps, ranks that all compute or sleep cannot be told from ranks that hang. */
     ret->overdue = ret->still_ns >= limit_ns(job) && (waits || job->step.last > 0);
     if (rank_set_count(&late) > 0) {

@@ -564,6 +564,7 @@ struct job_view {
 struct stall_view {
     uint64_t still_ns; /* since its last call, transfer or sum */
     bool overdue;      /* that is far longer than usual */
+    int32_t rank;      /* that the text names; -1 = several, or none */
     uint32_t progress; /* 0: the text names ranks of this node. Else as in struct job_end */
     char text[MESSAGE_TEXT_MAX / 2]; /* whom or what it waits for */
 };

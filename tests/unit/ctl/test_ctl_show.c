@@ -173,7 +173,7 @@ static void csv_has_plain_numbers(void **state)
     f->ctl.no_headers = true;
     assert_int_equal(show_answered(f, ANSWER_WELL, "ok", jobs_run), 0);
     assert_string_equal(f->out, "cockatoo,running,18,2,2,1000,61234,1.32,0.25,1 0.5 0.25,1.38,"
-                                ",,,,,,,,,1.0e-07,3.0e-06,1,\n");
+                                ",,,,,,,,,1.0e-07,3.0e-06,1,,root,0,\n");
     f->ctl.words = job_word;
     f->ctl.word_count = 1;
     assert_int_equal(show_answered(f, ANSWER_WELL, "ok", shards_run), 0);
@@ -204,12 +204,11 @@ static void shards_say_who_holds_which_tokens_of_which_sequence(void **state)
     f->ctl.words = job_word;
     f->ctl.word_count = 1;
     assert_int_equal(show_answered(f, ANSWER_WELL, "ok", shards_run), 0);
-    assert_non_null(strstr(f->out, "0:0..99 0:200..299 0:400..499 +2 more"));
+    assert_non_null(strstr(f->out, "0:0..99 +4 more"));
     assert_non_null(strstr(f->out, "1:0..99"));
     assert_non_null(strstr(f->out, "94.4 ms"));
-    assert_non_null(strstr(f->out, "91.1 ms"));
     assert_non_null(strstr(f->out, ", predicted 133 ms"));
-    assert_non_null(strstr(f->out, "imbalance predicted 1.04"));
+    assert_non_null(strstr(f->out, "imbalance 1.38, predicted 1.04"));
     assert_non_null(strstr(f->out, " rank 0 is 50% as fast as the fastest"));
     assert_non_null(strstr(f->out, "kv 3 of step 19"));
     assert_non_null(strstr(f->out, "1.0 KiB of 2.0 KiB planned"));
