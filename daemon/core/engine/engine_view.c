@@ -87,7 +87,7 @@ bool engine_job_stall(const struct engine *engine, uint64_t id, struct stall_vie
 {
     for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
         const struct engine_job *job = engine->jobs[i];
-        if (job != NULL && job->id == id && engine_job_is_live(job) && job->local_count > 0) {
+        if (job != NULL && job->id == id && job->state == JOB_RUNNING && job->local_count > 0) {
             stall_view(engine, job, ret);
             return true;
         }

@@ -25,7 +25,8 @@ void stall_progress(struct stall *stall, uint64_t now_ns);
 /* Step @step, opened at @opened_ns, is committed. */
 void stall_commit(struct stall *stall, uint64_t step, uint64_t opened_ns, uint64_t now_ns);
 
-/* For a live job with ranks on this node. */
+/* For a running job with ranks on this node. One that is failing counts: its cause is still wanted.
+ */
 void stall_view(const struct engine *engine, const struct engine_job *job, struct stall_view *ret);
 
 #endif
