@@ -231,6 +231,7 @@ struct arena_short {
     size_t slot_bytes;               /* from one to the next */
     size_t bytes;
 };
+#define ARENA_TURN_SHIFT 16 /* a state word has the number of its collective from this bit on */
 bool arena_short_layout(uint32_t local_count, struct arena_short *ret);
 
 /*

@@ -32,20 +32,6 @@ double job_imbalance(const struct job_view *view, const double *predicted)
     return sum > 0 ? max / (sum / view->rank_count) : 0;
 }
 
-static uint32_t job_nodes(const struct job_view *view)
-{
-    bool seen[SEQSYNC_NODES_MAX] = {false};
-    uint32_t count = 0;
-
-    for (uint32_t rank = 0; rank < view->rank_count; rank++) {
-        if (view->ranks[rank].joined && !seen[view->ranks[rank].node]) {
-            seen[view->ranks[rank].node] = true;
-            count++;
-        }
-    }
-    return count;
-}
-
 Seqsync__Admin__Hidden *answer_hidden(struct driver *driver, uint64_t bytes, uint64_t busy_ns,
                                       uint64_t wait_ns)
 {
@@ -124,7 +110,9 @@ static Seqsync__Admin__Job *answer_job(struct driver *driver, const struct job_v
     job->state = answer_text(driver, "%s", job_state_text(view->state));
     job->step = view->step;
     job->world_size = view->world_size;
-    job->node_count = job_nodes(view);
+    struct rank_set nodes;
+    notes_job_nodes(view, &nodes);
+    job->node_count = rank_set_count(&nodes);
     job->tokens = (uint64_t)view->total_tokens;
     job->loss = view->loss_count > 0 ? view->losses[view->loss_count - 1] : NAN;
     job->losses = answer_take(driver, view->loss_count * sizeof(double));

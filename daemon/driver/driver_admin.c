@@ -115,6 +115,11 @@ static void status_peers(struct driver *driver, Seqsync__Admin__Status *status)
                                answer_text(driver, "PEER_DOWN %s is down: %s", driver->names[node],
                                            why[0] != '\0' ? why : peer.reason));
         }
+        if (notes_is_silent(driver, node)) {
+            status_add_problem(driver, status,
+                               answer_text(driver, "PEER_SILENT %s has not answered for %.0f s",
+                                           driver->names[node], (double)peer.silent_ns * 1e-9));
+        }
         for (int inbound = 0; inbound < 2; inbound++) {
             char problem[MESSAGE_TEXT_MAX / 2];
             if (notes_port_problem(driver, node, inbound != 0, problem, sizeof(problem))) {

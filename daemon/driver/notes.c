@@ -15,6 +15,7 @@ _Static_assert(ENGINE_JOBS_MAX <= WIRE_NOTES_MAX, "a note about each job fits on
 /* Peers send a heartbeat to each data port at least once a second. Silence is counted in ticks, so
  * that time in which this daemon was suspended does not count. */
 #define SILENT_TICKS 10
+#define SILENT_NS (2500 * LOOP_NS_PER_MS) /* beyond two pings; well below the ticks */
 
 /* ---- data ports ---- */
 
@@ -35,6 +36,14 @@ static bool peer_is_up(const struct driver *driver, uint32_t node)
 
     engine_peer(driver->engine, node, &peer);
     return peer.up;
+}
+
+bool notes_is_silent(const struct driver *driver, uint32_t node)
+{
+    struct peer_view peer;
+
+    engine_peer(driver->engine, node, &peer);
+    return peer.up && peer.silent_ns > 2 * driver->config->ping_ns + SILENT_NS;
 }
 
 bool notes_port_problem(const struct driver *driver, uint32_t node, bool inbound, char *ret,
@@ -72,7 +81,7 @@ static void watch_ports(struct driver *driver, uint32_t node)
     struct peer_notes *peer = &driver->notes.peers[node];
     const uint32_t before = silent_stripes(driver, node);
     const uint32_t unheard = bulk_take_unheard(driver->bulk, node);
-    const bool up = peer_is_up(driver, node);
+    const bool up = peer_is_up(driver, node) && !notes_is_silent(driver, node);
     char problem[MESSAGE_TEXT_MAX];
 
     for (uint32_t i = 0; i < WIRE_BULK_STRIPES_MAX; i++) {

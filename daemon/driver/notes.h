@@ -72,13 +72,19 @@ void notes_cancel(struct driver *driver, char *job, uint32_t uid);
 bool notes_port_problem(const struct driver *driver, uint32_t node, bool inbound, char *ret,
                         size_t size);
 
+/* Whether a peer that is still up has missed several pings. */
+bool notes_is_silent(const struct driver *driver, uint32_t node);
+
 /* --- notes_jobs.c --- */
 
 /* Fills @ret[ENGINE_JOBS_MAX] with this node's jobs that make no progress; returns how many. */
-uint32_t notes_report(const struct driver *driver, struct job_note *ret);
+uint32_t notes_report(struct driver *driver, struct job_note *ret);
 
 /* At the coordinator: likewise, with the jobs that are stalled or forming. */
 uint32_t notes_judge(const struct driver *driver, struct job_note *ret);
+
+/* The nodes that have ranks of a job. */
+void notes_job_nodes(const struct job_view *view, struct rank_set *ret);
 
 /* Describes a forming job as this node sees it. */
 void notes_of_forming(const struct job_view *view, struct job_note *ret);

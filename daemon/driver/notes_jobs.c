@@ -4,6 +4,7 @@
 #include "daemon/driver/driver_private.h"
 
 #include <seqsync/status.h>
+#include <stdatomic.h>
 #include <stdio.h>
 #include <string.h>
 
@@ -20,7 +21,7 @@ const struct job_note *notes_find(const struct job_notes *notes, uint64_t job)
     return NULL;
 }
 
-static void job_nodes(const struct job_view *view, struct rank_set *ret)
+void notes_job_nodes(const struct job_view *view, struct rank_set *ret)
 {
     rank_set_clear(ret);
     for (uint32_t rank = 0; rank < view->rank_count; rank++) {
@@ -106,8 +107,58 @@ static bool blame_port(const struct driver *driver, const struct job_view *view,
     return false;
 }
 
-uint32_t notes_report(const struct driver *driver, struct job_note *ret)
+/* Whether a worker of @idle makes progress in another job, as one with two models may. */
+static bool works_elsewhere(const struct driver *driver, const struct job_view *idle,
+                            uint64_t idle_ns, const struct job_view *views, uint32_t count)
 {
+    int32_t pid = 0;
+
+    for (uint32_t rank = 0; rank < idle->rank_count && pid == 0; rank++) {
+        pid = idle->ranks[rank].pid;
+    }
+    for (uint32_t i = 0; i < count && pid != 0; i++) {
+        struct stall_view other;
+        for (uint32_t rank = 0; rank < views[i].rank_count && &views[i] != idle; rank++) {
+            if (views[i].ranks[rank].pid == pid &&
+                engine_job_stall(driver->engine, views[i].id, &other) &&
+                (!other.idle || other.still_ns < idle_ns)) {
+                return true;
+            }
+        }
+    }
+    return false;
+}
+
+/* Small collectives within a node bypass the daemon; only their numbers show in shared memory. */
+static void watch_fast_path(struct driver *driver, struct job *job)
+{
+    struct arena_short layout;
+    uint64_t last = 0;
+
+    if (job->shortway.data == NULL || !arena_short_layout(job->local_count, &layout)) {
+        return;
+    }
+    for (uint32_t i = 0; i < ARENA_SHORT_TURNS; i++) {
+        const uint64_t state = atomic_load(
+            (_Atomic uint64_t *)(void *)((uint8_t *)job->shortway.data + layout.state[i]));
+        last = state >> ARENA_TURN_SHIFT > last ? state >> ARENA_TURN_SHIFT : last;
+    }
+    if (last > job->short_seen) {
+        const uint64_t count = last - job->short_seen;
+        job->short_seen = last;
+        driver_feed(driver, &(struct event){.kind = EVENT_ACTIVE,
+                                            .now_ns = driver_now(driver),
+                                            .active = {.job = job->id, .count = count}});
+    }
+}
+
+uint32_t notes_report(struct driver *driver, struct job_note *ret)
+{
+    for (uint32_t i = 0; i < DRIVER_JOBS_MAX; i++) {
+        if (driver->jobs[i] != NULL && driver->jobs[i]->admitted && !driver->jobs[i]->ending) {
+            watch_fast_path(driver, driver->jobs[i]);
+        }
+    }
     struct job_view views[ENGINE_JOBS_MAX];
     const uint32_t view_count = engine_jobs(driver->engine, views, ENGINE_JOBS_MAX);
     uint32_t count = 0;
@@ -123,7 +174,9 @@ uint32_t notes_report(const struct driver *driver, struct job_note *ret)
             .job = views[i].id, .ns = stall.still_ns, .rank = -1, .overdue = true};
         if (!blame_stopped(driver, &views[i], note) && !blame_port(driver, &views[i], note)) {
             note->cause = stall.progress == 0 ? NOTE_RANKS : NOTE_PEERS + stall.progress / 2;
-            note->overdue = stall.overdue;
+            note->overdue =
+                stall.overdue && !(stall.idle && works_elsewhere(driver, &views[i], stall.still_ns,
+                                                                 views, view_count));
             note->rank = stall.rank;
             snprintf(note->text, sizeof(note->text), "%s", stall.text);
         }
@@ -144,7 +197,7 @@ static bool merge_reports(const struct driver *driver, const struct job_view *vi
     *ret = (struct job_note){
         .job = view->id, .ns = UINT64_MAX, .step = view->step, .cause = UINT32_MAX};
     snprintf(ret->name, sizeof(ret->name), "%s", view->name);
-    job_nodes(view, &nodes);
+    notes_job_nodes(view, &nodes);
     for (uint32_t node = rank_set_next(&nodes, 0); node != RANK_SET_END;
          node = rank_set_next(&nodes, node + 1)) {
         const struct job_note *report = notes_find(&driver->notes.peers[node].jobs, view->id);
@@ -171,7 +224,7 @@ void notes_of_forming(const struct job_view *view, struct job_note *ret)
 {
     struct rank_set nodes;
 
-    job_nodes(view, &nodes);
+    notes_job_nodes(view, &nodes);
     *ret = (struct job_note){.ns = view->age_ns,
                              .uid = view->uid,
                              .world_size = view->world_size,

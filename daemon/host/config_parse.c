@@ -152,10 +152,15 @@ static bool continues_value(const struct config_key *key, const char *word, uint
     if (key->kind == CONFIG_KIND_MEMBER) {
         return words_before == 2 && config_value_is_key(copy);
     }
-    /* "/data/run #2" and "/data/run #b/keys" are paths; "#old" and "#/old/path" are comments. */
+    /* "/data/run #2" and "/data/run #b/keys" are paths; "#old", "#/old/path" and "#2024 moved" are
+     * comments. */
+    const char *next = word + strlen(copy) + strspn(word + strlen(copy), " \t\r");
+    const bool ends_path =
+        *next == '\0' || *next == '#' || *next == ';' || strchr(word, '/') != NULL;
     return (key->kind == CONFIG_KIND_PATH || key->kind == CONFIG_KIND_ENDPOINT) &&
            words_before > 0 &&
-           (isdigit((unsigned char)copy[1]) || (copy[1] != '/' && strchr(copy, '/') != NULL));
+           ((isdigit((unsigned char)copy[1]) && ends_path) ||
+            (copy[1] != '/' && strchr(copy, '/') != NULL));
 }
 
 /* Returns the start of the comment in the text after "=", or its end. */

@@ -117,6 +117,10 @@ static void stalled_jobs_name_their_rank_on_every_node(void **state)
     (void)state;
 
     cluster_start(&cluster, &(struct cluster_options){.nodes = NODES, .step_timeout = "120s"});
+    /* Its barriers bypass the daemon. */
+    struct job healthy = start_job("healthy", WORDS("pause_worker", "loop", "10", "0"),
+                                   (const uint32_t[RANKS]){2, 2, 2});
+    wait_for(0, WORDS("jobs"), "running");
     struct job jobs[] = {
         start_job("stopped", WORDS("scenario_worker", "10", "stop", "1", "8"), spread),
         start_job("idle", WORDS("scenario_worker", "10", "idle", "2", "8"), spread),
@@ -136,7 +140,8 @@ static void stalled_jobs_name_their_rank_on_every_node(void **state)
         expect(out, "JOB_STALLED job stopped has been stalled for ");
         assert_int_equal(ctl(node, WORDS("status")), 1);
         assert_int_equal(ctl(node, WORDS("jobs")), 0);
-        assert_null(strstr(out, "running"));
+        expect(out, "healthy running");
+        expect(out, "stopped stalled");
         expect(out, "waits for rank 1 on node-b");
         assert_int_equal(ctl(node, WORDS("jobs", "--json")), 0);
         expect(out, "\"stalled\": true");
@@ -146,6 +151,7 @@ static void stalled_jobs_name_their_rank_on_every_node(void **state)
         expect(out, " HOLDS    sequence:first..last token");
         assert_true(widest_line(out) <= 100);
     }
+    free_job(&healthy);
     for (size_t i = 1; i < 4; i++) {
         free_job(&jobs[i]);
     }
@@ -201,6 +207,28 @@ static void a_blocked_data_port_is_named(void **state)
     for (uint32_t node = 0; node < NODES; node++) {
         wait_for(node, WORDS("status"), "health  OK");
     }
+}
+
+/* For longer than a blocked data port takes to show. */
+static bool is_long_silent(void *ctx)
+{
+    static const char text[] = "PEER_SILENT node-b has not answered for ";
+    (void)ctx;
+
+    (void)ctl(0, WORDS("status"));
+    const char *found = strstr(out, text);
+    return found != NULL && strtol(found + strlen(text), NULL, 10) >= 7;
+}
+
+static void a_frozen_daemon_is_not_blamed_on_the_firewall(void **state)
+{
+    (void)state;
+    cluster_start(&cluster, &(struct cluster_options){.nodes = 2, .peer_silence = "60s"});
+    proc_signal(cluster.daemons[1], SIGSTOP);
+    assert_true(proc_wait_until(is_long_silent, NULL, SOON_MS));
+    assert_null(strstr(out, "DATA_PORT"));
+    proc_signal(cluster.daemons[1], SIGCONT);
+    wait_for(0, WORDS("status"), "health  OK");
 }
 
 static void cancel_ends_running_and_forming_jobs_from_any_node(void **state)
@@ -314,6 +342,7 @@ int main(int argc, char **argv)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test_teardown(stalled_jobs_name_their_rank_on_every_node, stop),
         cmocka_unit_test_teardown(a_blocked_data_port_is_named, stop),
+        cmocka_unit_test_teardown(a_frozen_daemon_is_not_blamed_on_the_firewall, stop),
         cmocka_unit_test_teardown(cancel_ends_running_and_forming_jobs_from_any_node, stop),
         cmocka_unit_test_teardown(cancel_and_jobs_serve_other_users_for_their_own_jobs, stop),
     };

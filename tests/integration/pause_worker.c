@@ -1,8 +1,9 @@
 /*
  * Rank 0 is busy for a while, as with a checkpoint or a validation, and the others wait.
  *
- * usage: pause_worker start|barrier|step|end MILLISECONDS TIMEOUT_MS
+ * usage: pause_worker start|barrier|step|end|loop MILLISECONDS TIMEOUT_MS
  *
+ * With loop, the ranks repeat the pause and the barrier until they are killed.
  * TIMEOUT_MS is the session option, or 0. Prints "rank R done, step timeout MS".
  */
 #include "tests/integration/worker.h"
@@ -46,6 +47,10 @@ int main(int argc, char **argv)
     run_step();
     pause_at("barrier", argv);
     check(seqsync_barrier(session));
+    while (strcmp(argv[1], "loop") == 0) {
+        pause_at("loop", argv);
+        check(seqsync_barrier(session));
+    }
     pause_at("step", argv);
     run_step();
     pause_at("end", argv);

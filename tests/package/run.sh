@@ -246,7 +246,17 @@ await_health() {
 }
 
 check_cluster_job() {
-    local i
+    local i trial
+    step "the documented job on three nodes"
+    trial=$(documented SEQSYNC_JOB=demo)
+    trial=seqsync-trainer${trial#*seqsync-trainer}
+    for i in 1 2; do
+        start_rank "${nodes[i]}" demo "$i" 3 "$trial"
+    done
+    as alice node-a "$(documented SEQSYNC_JOB=demo)"
+    for i in 1 2; do
+        await 60 prints root "${nodes[i]}" "systemctl is-active rank$i" '^inactive$'
+    done
     step "a job on three nodes has the losses of one worker"
     as alice node-a "$train --steps 5 --out alone"
     for i in 1 2; do

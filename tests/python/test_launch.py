@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from launch_support import SEQCTL, TORCHRUN, Place, finish, line
 
+from seqsync._launch import _join_timeout
 from seqsync._library import NATIVE
 
 
@@ -272,3 +273,9 @@ def test_nothing_is_left_after_sigkill_of_torchrun(place):
     assert len(place.processes("seqsyncd")) == 1
     agent.kill()
     assert "seqsync: torchrun has ended" in finish(agent, -signal.SIGKILL)[1]
+
+
+@pytest.mark.parametrize("text", ["90min", "1.5h", "1 Hour 30m", "5400 seconds"])
+def test_the_join_timeout_is_read_as_the_library_reads_it(monkeypatch, text):
+    monkeypatch.setenv("SEQSYNC_JOIN_TIMEOUT", text)
+    assert _join_timeout() == 5400

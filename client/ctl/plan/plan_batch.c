@@ -132,8 +132,15 @@ static bool add_sequence(struct batch_reader *in, json_t *object)
         return plan_refuse(reader, "it has neither \"tokens\" nor \"frames\", \"height\" and "
                                    "\"width\"; expected a sequence such as {\"tokens\": 70000}");
     }
-    if (!fields[MASK].name && json_is_true(json_object_get(object, "causal"))) {
-        return plan_refuse(reader, "\"causal\" is not known: write \"mask\": \"causal\"");
+    const char *name;
+    json_t *value;
+    json_object_foreach(object, name, value)
+    {
+        if (!fields[MASK].value && plan_name_is(name, "causal iscausal") &&
+            plan_flag(reader, (struct plan_field){name, json_is_null(value) ? NULL : value},
+                      false)) {
+            return plan_refuse(reader, "\"%.48s\" is not known: write \"mask\": \"causal\"", name);
+        }
     }
     for (int i = FRAMES; fields[TOKENS].value && i <= TEXT; i++) {
         if (fields[i].value) {

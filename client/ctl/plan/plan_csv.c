@@ -130,8 +130,11 @@ bool plan_csv_begin(struct plan_csv *csv, struct plan_reader *reader, const stru
 
     *csv = (struct plan_csv){0};
     for (int i = 0; !try_header(csv, reader, line, keys, required); i++) {
+        /* A line of one number is data without a header, not a title. */
+        const size_t digits = strspn(line, "0123456789. \t");
+        const bool is_data = line[digits] == '\n' && strcspn(line, "0123456789") < digits;
         line = strchr(line, '\n');
-        if (!line || i == TITLE_LINES_MAX) {
+        if (!line || is_data || i == TITLE_LINES_MAX) {
             return false;
         }
         line++;

@@ -1,5 +1,6 @@
 #include "client/lib/intranode/turn.h"
 #include "client/lib/intranode/spin.h"
+#include "proto/arena.h"
 
 #include <limits.h>
 #include <linux/futex.h>
@@ -13,7 +14,7 @@
  * The state of a turn: the number of what its ranks do above, and below who is in and how it went.
  * DONE and DAEMON are never both set and never taken back, so that all ranks go the same way.
  */
-#define STATE_SHIFT 16
+#define STATE_SHIFT ARENA_TURN_SHIFT
 #define STATE_COUNT UINT64_C(0x0fff)  /* ranks that are in */
 #define STATE_SLEEP UINT64_C(0x1000)  /* somebody sleeps, and must be woken */
 #define STATE_DONE UINT64_C(0x2000)   /* the result is there */

@@ -26,7 +26,15 @@ from seqsync._library import NATIVE
 from seqsync.errors import Error
 
 TIMEOUT = 30 * 60
-_UNITS = {"ns": 1e-9, "us": 1e-6, "ms": 1e-3, "s": 1, "min": 60, "h": 3600}
+_UNITS = {  # As in proto/duration.h.
+    "ns nsec": 1e-9,
+    "us usec \u00b5s \u03bcs": 1e-6,
+    "ms msec": 1e-3,
+    "s sec second seconds": 1,
+    "min m minute minutes": 60,
+    "h hr hour hours": 3600,
+    "d day days": 86400,
+}
 _SUPERVISOR_SECONDS = 120
 _EXIT_SECONDS = 10
 
@@ -132,8 +140,9 @@ def _is_public(address: str) -> bool:
 
 def _join_timeout() -> float:
     """SEQSYNC_JOIN_TIMEOUT in seconds. The library reports an invalid value."""
-    match = re.fullmatch(r"0*([1-9]\d{0,17}) *(\w+)", os.environ.get("SEQSYNC_JOIN_TIMEOUT", ""))
-    return int(match[1]) * _UNITS[match[2]] if match and match[2] in _UNITS else TIMEOUT
+    terms = re.findall(r"(\d*\.?\d+)\s*([^\d.\s]+)", os.environ.get("SEQSYNC_JOIN_TIMEOUT", ""))
+    units = {name: factor for names, factor in _UNITS.items() for name in names.split()}
+    return sum(float(number) * units.get(unit.lower(), 0) for number, unit in terms) or TIMEOUT
 
 
 class _Rendezvous:

@@ -196,7 +196,7 @@ static void on_worker(struct engine *engine, const struct event *event)
     } else if (job == NULL || !engine_job_is_live(job)) {
         engine_drop(engine, "the word of a worker whose job has ended");
     } else {
-        stall_progress(&job->stall, engine->now_ns);
+        stall_progress(&job->stall, 1, engine->now_ns);
         on_joined_worker(engine, job, local, event);
     }
 }
@@ -518,6 +518,8 @@ static uint64_t event_job(const struct event *event)
         return event->sent.job;
     case EVENT_COLLECTED:
         return event->collected.job;
+    case EVENT_ACTIVE:
+        return event->active.job;
     default:
         return event->broken.job;
     }
@@ -531,8 +533,11 @@ static void on_answer(struct engine *engine, const struct event *event)
         engine_drop(engine, "an answer to a job that has ended");
         return;
     }
-    stall_progress(&job->stall, engine->now_ns);
+    stall_progress(&job->stall, event->kind == EVENT_ACTIVE ? event->active.count : 1,
+                   engine->now_ns);
     switch (event->kind) {
+    case EVENT_ACTIVE:
+        return;
     case EVENT_ADMITTED:
         engine_job_admitted(engine, job, event);
         return;
@@ -672,6 +677,7 @@ void engine_step(struct engine *engine, const struct event *event, struct action
     case EVENT_SENT:
     case EVENT_COLLECTED:
     case EVENT_JOB_BROKEN:
+    case EVENT_ACTIVE:
         on_answer(engine, event);
         break;
     }

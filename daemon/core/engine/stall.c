@@ -4,23 +4,19 @@
 #include "daemon/core/engine/work.h"
 
 #define STALL_FACTOR 5 /* times the usual step */
-#define WINDOW_NS (30000 * ENGINE_MS)
+#define PAUSE_NS (2000 * ENGINE_MS)
 /* Until a job has a step or so many events, it may be loading its model or data. */
 #define STARTED_EVENTS 32
 #define STARTING_NS (60000 * ENGINE_MS)
 
-void stall_progress(struct stall *stall, uint64_t now_ns)
+void stall_progress(struct stall *stall, uint64_t events, uint64_t now_ns)
 {
-    const uint64_t gap_ns = now_ns - stall->active_ns;
-
-    if (now_ns - stall->window_ns >= WINDOW_NS) {
-        stall->window_ns = now_ns;
-        stall->gaps_ns[1] = stall->gaps_ns[0];
-        stall->gaps_ns[0] = 0;
+    if (now_ns - stall->active_ns >= PAUSE_NS) {
+        stall->pauses_ns[1] = stall->pauses_ns[0];
+        stall->pauses_ns[0] = now_ns - stall->active_ns;
+        stall->paused_ns = now_ns;
     }
-    if (++stall->events > STARTED_EVENTS / 2 && gap_ns > stall->gaps_ns[0]) {
-        stall->gaps_ns[0] = gap_ns;
-    }
+    stall->events += events;
     stall->active_ns = now_ns;
 }
 
@@ -29,6 +25,9 @@ void stall_commit(struct stall *stall, uint64_t step, uint64_t opened_ns, uint64
     stall->steps_ns[(step - 1) % STALL_STEPS] =
         now_ns - (step == 1 ? opened_ns : stall->committed_ns);
     stall->committed_ns = now_ns;
+    if (step == 2 || now_ns - opened_ns > stall->longest_step_ns) {
+        stall->longest_step_ns = now_ns - opened_ns;
+    }
 }
 
 /* The lower median: the first step is often the slowest. */
@@ -49,18 +48,21 @@ static uint64_t usual_step_ns(const struct stall *stall, uint64_t steps)
     return median;
 }
 
-static uint64_t limit_ns(const struct engine_job *job)
+static uint64_t limit_ns(const struct engine_job *job, bool waits)
 {
     const struct stall *stall = &job->stall;
 
     if (job->step.last > 0) {
-        return STALL_FACTOR * usual_step_ns(stall, job->step.last);
+        /* Short evaluation steps may have displaced the training steps from the median. */
+        const bool computes = !waits && job->step.state == STEP_OPEN;
+        const uint64_t limit = STALL_FACTOR * usual_step_ns(stall, job->step.last);
+        return computes && 2 * stall->longest_step_ns > limit ? 2 * stall->longest_step_ns : limit;
     }
     if (stall->events < STARTED_EVENTS) {
         return STARTING_NS;
     }
-    return STALL_FACTOR *
-           (stall->gaps_ns[0] > stall->gaps_ns[1] ? stall->gaps_ns[0] : stall->gaps_ns[1]);
+    const uint64_t limit = STALL_FACTOR * engine_earlier(stall->pauses_ns[0], stall->pauses_ns[1]);
+    return stall->active_ns - stall->paused_ns < limit ? limit : 0;
 }
 
 /* Finds the local ranks that wait for nothing, or that other local ranks wait for. Returns whether
@@ -98,8 +100,9 @@ void stall_view(const struct engine *engine, const struct engine_job *job, struc
     *ret = (struct stall_view){.still_ns = engine->now_ns - job->stall.active_ns,
                                .rank = rank_set_count(&late) == 1 ? (int32_t)rank_set_next(&late, 0)
                                                                   : -1};
+    ret->idle = !waits && job->step.state == STEP_IDLE;
     /* Without steps, ranks that all compute or sleep cannot be told from ranks that hang. */
-    ret->overdue = ret->still_ns >= limit_ns(job) && (waits || job->step.last > 0);
+    ret->overdue = ret->still_ns >= limit_ns(job, waits) && (waits || job->step.last > 0);
     if (rank_set_count(&late) > 0) {
         engine_job_last(job, &late, last, sizeof(last));
         text_init(&text, ret->text, sizeof(ret->text));

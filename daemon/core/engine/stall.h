@@ -14,13 +14,13 @@ struct stall {
     uint64_t events;
     uint64_t committed_ns;
     uint64_t steps_ns[STALL_STEPS]; /* from commit to commit, by step number */
-    /* A job that only calls collectives has no steps. Its usual time is the longest gap between
-     * two events in the current window and the one before. */
-    uint64_t window_ns;
-    uint64_t gaps_ns[2];
+    uint64_t longest_step_ns;       /* apart from the first */
+    /* A job that only calls collectives has no steps. Pauses that recur take their place. */
+    uint64_t pauses_ns[2]; /* the last two */
+    uint64_t paused_ns;    /* when the last one ended */
 };
 
-void stall_progress(struct stall *stall, uint64_t now_ns);
+void stall_progress(struct stall *stall, uint64_t events, uint64_t now_ns);
 
 /* Step @step, opened at @opened_ns, is committed. */
 void stall_commit(struct stall *stall, uint64_t step, uint64_t opened_ns, uint64_t now_ns);

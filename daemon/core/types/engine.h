@@ -182,6 +182,7 @@ enum event_kind {
     EVENT_SENT,       /* TRANSFER_RETURN from a berth: its receiver has it */
     EVENT_COLLECTED,  /* answer to ACTION_COLLECT */
     EVENT_JOB_BROKEN, /* io cannot serve the job any more, e.g. a damaged transfer */
+    EVENT_ACTIVE,     /* its ranks have done collectives among themselves */
     EVENT_WORKER_LAYERS,
 };
 
@@ -352,6 +353,10 @@ struct event {
             uint64_t job;
             struct job_end end;
         } broken;
+        struct {
+            uint64_t job;
+            uint64_t count;
+        } active;
     };
 };
 
@@ -564,6 +569,7 @@ struct job_view {
 struct stall_view {
     uint64_t still_ns; /* since its last call, transfer or sum */
     bool overdue;      /* that is far longer than usual */
+    bool idle;         /* between steps, and no rank waits */
     int32_t rank;      /* that the text names; -1 = several, or none */
     uint32_t progress; /* 0: the text names ranks of this node. Else as in struct job_end */
     char text[MESSAGE_TEXT_MAX / 2]; /* whom or what it waits for */

@@ -173,6 +173,7 @@ struct job {
     struct arena_page page_layout;
     struct segment page;
     struct segment result;
+    uint64_t short_seen;     /* number of the last collective that was seen in shortway */
     struct segment shortway; /* of small collectives, if all ranks are here; only made by us */
     struct segment sums;     /* of small buckets, likewise */
     struct arena_sums sums_layout;

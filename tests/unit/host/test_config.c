@@ -514,6 +514,7 @@ static void files_are_read_as_people_write_them(void **state)
         {"[node]\nruntime-dir = /run/s\t;old", "runtime-dir = /run/s"},
         {"[node]\nruntime-dir = /run/a#b;c's", "runtime-dir = /run/a#b;c's"},
         {"[node]\nruntime-dir = /run #2/s # note", "runtime-dir = /run #2/s"},
+        {"[node]\nruntime-dir = /run/s #2024 moved", "runtime-dir = /run/s"},
         {"[node]\nruntime-dir = '/run/a # b' # note", "runtime-dir = \"/run/a # b\""},
         {"[security]\nsecret-key-file = # none", "secret-key-file ="},
         {"[security]\nallow-plaintext = True", "allow-plaintext = yes"},
