@@ -148,7 +148,7 @@ static void an_ambiguous_batch_is_refused_with_line_and_cause(void **state)
         {"id,tokens,context\n7000,77\n", "line 2 ", "has 2 cells, but the header has 3"},
         {"id,tokens\n\"a,1\nb,2\n", "line 2 ", "unmatched quote"},
         {"tokens,Causal\n7000,true\n", "line 2 ", "write \"mask\": \"causal\""},
-        {"7000\n8000\ntokens\n9000\n", "", "header"},
+        {"7000\n8000\ntokens\n9000\n", "line 1 ", "header"},
         {"id,tokens\na,1\nTotal,1\n", "line 3 ", "sum of other rows"},
         {"Title\ntokens,Tokens\n1,2\n", "line 2 ", "twice"},
     };
