@@ -30,6 +30,7 @@ static inline int exit_status_of(int status)
     case SEQSYNC_ERR_PEER_LOST:
     case SEQSYNC_ERR_JOB_FAILED:
     case SEQSYNC_ERR_SHUTDOWN:
+    case SEQSYNC_ERR_REGROUP:
         return EX_TEMPFAIL;
     case SEQSYNC_ERR_VERSION:
     case SEQSYNC_ERR_PROTOCOL:

@@ -32,6 +32,7 @@ static const struct {
     {"SHUTDOWN", "the daemon is shutting down"},
     {"CONFIG", "environment or configuration is unusable"},
     {"INTERNAL", "a fault of seqsync itself"},
+    {"REGROUP", "the elastic job forms again to take in another worker"},
 };
 _Static_assert(sizeof(statuses) / sizeof(statuses[0]) == 1 - SEQSYNC_STATUS_LAST,
                "one row for each code");

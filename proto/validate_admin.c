@@ -37,8 +37,8 @@ static bool texts_ok(const char *const *texts, size_t count)
 
 static bool job_ok(const Seqsync__Admin__Job *job)
 {
-    const char *const texts[] = {job->name, job->state, job->reason, job->waits_for,
-                                 job->slurm_job_name};
+    const char *const texts[] = {job->name,      job->state,          job->reason,
+                                 job->waits_for, job->slurm_job_name, job->regroup_reason};
 
     return texts_ok(texts, sizeof(texts) / sizeof(texts[0])) && job->n_losses <= LOSSES_MAX &&
            job->world_size <= SEQSYNC_RANKS_MAX && job->node_count <= SEQSYNC_NODES_MAX;

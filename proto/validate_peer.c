@@ -36,7 +36,8 @@ static const char *join_check(const Seqsync__Peer__Join *join)
         return "join: a timeout is out of its limits";
     }
     return join->world_size >= 1 && join->world_size <= SEQSYNC_RANKS_MAX &&
-                   join->rank < join->world_size && join->nonfinite <= SEQSYNC_NONFINITE_PASS
+                   join->rank < join->world_size && join->min_ranks <= join->world_size &&
+                   join->nonfinite <= SEQSYNC_NONFINITE_PASS
                ? NULL
                : "join: rank, world size or policy is out of its limits";
 }
@@ -109,6 +110,19 @@ static const char *end_check(int32_t code, int32_t rank, int32_t node, const cha
                : "an end without a text";
 }
 
+static bool seats_ok(const Seqsync__Peer__JobFormed *formed)
+{
+    for (size_t i = 0; i < formed->n_seats; i++) {
+        if (formed->seats[i] >= formed->wanted_ranks ||
+            (i > 0 && formed->seats[i] <= formed->seats[i - 1])) {
+            return false;
+        }
+    }
+    return formed->n_seats == (formed->min_ranks != 0 ? formed->n_rank_nodes : 0) &&
+           formed->wanted_ranks <= SEQSYNC_RANKS_MAX &&
+           validate_text(formed->reason, WIRE_TEXT_MAX);
+}
+
 static const char *entry_check(const Seqsync__Peer__Entry *entry)
 {
     if (entry->index == 0) {
@@ -124,6 +138,9 @@ static const char *entry_check(const Seqsync__Peer__Entry *entry)
             entry->job_formed->direct_nodes > WIRE_DIRECT_NODES_MAX ||
             entry->job_formed->bulk_stripes > WIRE_BULK_STRIPES_MAX) {
             return "job formed: name, ranks, policy, direct nodes or stripes is out of its limits";
+        }
+        if (!seats_ok(entry->job_formed)) {
+            return "job formed: its seats do not fit its ranks";
         }
         if (entry->job_formed->step_timeout_ms > DURATION_TIMEOUT_MS_MAX) {
             return "job formed: the step timeout is out of its limits";
@@ -150,6 +167,7 @@ static const char *notes_check(const Seqsync__Peer__Notes *notes)
     for (size_t i = 0; i < notes->n_jobs; i++) {
         const Seqsync__Peer__JobNote *note = notes->jobs[i];
         if (!validate_text(note->text, WIRE_TEXT_MAX) ||
+            !validate_text(note->reason, WIRE_TEXT_MAX) ||
             !validate_text(note->name, SEQSYNC_NAME_MAX + 1) ||
             !validate_text(note->slurm_name, SEQSYNC_NAME_MAX + 1) ||
             note->world_size > SEQSYNC_RANKS_MAX || note->node_count > SEQSYNC_NODES_MAX ||

@@ -8,7 +8,8 @@
 #include <seqsync/session.h>
 
 _Static_assert(BATCH_BYTES_MAX + 1024 <= WIRE_WORKER_MESSAGE_MAX, "a batch fits a message");
-_Static_assert(SEQSYNC_STATUS_LAST == -26,
+/* REGROUP, -27, goes only to workers that ask for WIRE_FEATURE_ELASTIC. */
+_Static_assert(SEQSYNC_STATUS_LAST == -27,
                "installed libraries refuse a new status code: send it only under a feature bit");
 
 /* ---- worker -> daemon ---- */
@@ -28,7 +29,8 @@ static const char *hello_check(const Seqsync__Worker__Hello *hello)
         return "hello: the Slurm job name is too long or not printable UTF-8";
     }
     if (hello->world_size < 1 || hello->world_size > SEQSYNC_RANKS_MAX ||
-        hello->rank >= hello->world_size) {
+        hello->rank >= hello->world_size || hello->min_ranks > hello->world_size ||
+        hello->generation > (hello->min_ranks != 0 ? UINT32_MAX : 0)) {
         return "hello: rank and world size are out of their limits";
     }
     return hello->nonfinite <= SEQSYNC_NONFINITE_PASS
@@ -155,7 +157,8 @@ static const char *welcome_check(const Seqsync__Worker__Welcome *welcome)
     if (welcome->node_count < 1 || welcome->node_count > SEQSYNC_NODES_MAX ||
         welcome->node >= welcome->node_count || welcome->local_count < 1 ||
         welcome->local_count > SEQSYNC_LOCAL_RANKS_MAX ||
-        welcome->local_rank >= welcome->local_count) {
+        welcome->local_rank >= welcome->local_count || welcome->world_size > SEQSYNC_RANKS_MAX ||
+        (welcome->world_size != 0 && welcome->rank >= welcome->world_size)) {
         return "welcome: nodes or local ranks are out of their limits";
     }
     if (!validate_text(welcome->version, VALIDATE_VERSION_MAX)) {

@@ -199,6 +199,15 @@ int seqsync_session_register(struct seqsync_session *session,
         return seqsync__fail(session, SEQSYNC_ERR_INVALID,
                              "exchanges or buckets are counted, but not given");
     }
+    for (uint32_t i = 0; i < bucket_count && session->origin.options.min_ranks != 0; i++) {
+        if (buckets[i].wire == SEQSYNC_WIRE_INT8) {
+            return seqsync__fail(
+                session, SEQSYNC_ERR_INVALID,
+                "bucket %u has SEQSYNC_WIRE_INT8, which an elastic job cannot use: its "
+                "residual is lost with a generation",
+                i);
+        }
+    }
     const struct arena_schema schema = {.exchanges = exchanges,
                                         .buckets = buckets,
                                         .exchange_count = exchange_count,

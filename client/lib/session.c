@@ -138,6 +138,15 @@ static int session_configure_numbers(struct seqsync_session *session,
             options->rank < -1 ? options->rank : session->rank, session->world_size - 1,
             session->world_size);
     }
+    if (options->min_ranks > (uint32_t)session->world_size) {
+        return seqsync__end(session, SEQSYNC_ERR_INVALID,
+                            "options.min_ranks is %u, not in 0 to the world size, %d",
+                            options->min_ranks, session->world_size);
+    }
+    session->origin.options = *options;
+    session->origin.options.socket_path = session->origin.options.job = NULL;
+    session->origin.options.rank = session->rank;
+    session->origin.options.world_size = session->world_size;
     return 0;
 }
 
@@ -220,10 +229,6 @@ static int hello_timeouts(struct seqsync_session *session,
 {
     const uint32_t wait_ms = options->timeout_ms;
 
-    if (options->reserved != 0) {
-        return seqsync__end(session, SEQSYNC_ERR_INVALID, "options.reserved is %u, not 0",
-                            options->reserved);
-    }
     hello->default_timeout_ms =
         options->default_timeout_ms > wait_ms ? options->default_timeout_ms : wait_ms;
     const int r = timeout_choose(session, "step_timeout_ms", options->step_timeout_ms,
@@ -271,6 +276,16 @@ static int hello_send(struct seqsync_session *session, Seqsync__Worker__Hello *h
                                   false, ret, NULL);
 }
 
+void seqsync__disconnect(struct seqsync_session *session)
+{
+    if (session->fd >= 0) {
+        close(session->fd);
+    }
+    session->fd = -1;
+    session->failed = 0;
+    session->text[0] = '\0';
+}
+
 /* If the daemon refused a field of the Hello, disconnects and clears the error. */
 static bool hello_retry(struct seqsync_session *session)
 {
@@ -278,10 +293,7 @@ static bool hello_retry(struct seqsync_session *session)
         strstr(session->text, "a field that this version does not know") == NULL) {
         return false;
     }
-    close(session->fd);
-    session->fd = -1;
-    session->failed = 0;
-    session->text[0] = '\0';
+    seqsync__disconnect(session);
     return true;
 }
 
@@ -292,7 +304,7 @@ static int hello_negotiate(struct seqsync_session *session, Seqsync__Worker__Hel
     int r = hello_send(session, &hello, ret);
 
     if (hello_retry(session)) { /* Send only the original fields of protocol 20. */
-        hello.features = 0;
+        hello.features = hello.generation = hello.min_ranks = 0;
         hello.slurm_job_name = NULL;
         r = hello_send(session, &hello, ret);
     }
@@ -303,9 +315,9 @@ static int hello_negotiate(struct seqsync_session *session, Seqsync__Worker__Hel
     return r;
 }
 
-static int session_join(struct seqsync_session *session,
-                        const struct seqsync_session_options *options)
+int seqsync__join(struct seqsync_session *session)
 {
+    const struct seqsync_session_options *options = &session->origin.options;
     Seqsync__Worker__Hello hello = SEQSYNC__WORKER__HELLO__INIT;
     Seqsync__Worker__DaemonMessage *answer;
     const char *slurm_name = getenv("SLURM_JOB_NAME");
@@ -324,11 +336,26 @@ static int session_join(struct seqsync_session *session,
     text_clean(clean_name, sizeof(clean_name), slurm_name != NULL ? slurm_name : "");
     hello.slurm_job_name = clean_name;
     hello.features = WIRE_WORKER_FEATURES;
+    hello.min_ranks = options->min_ranks;
+    hello.generation = session->origin.generation;
     r = hello_negotiate(session, hello, &answer);
     if (r != 0) {
         return r;
     }
     const Seqsync__Worker__Welcome *welcome = answer->welcome;
+    if (options->min_ranks != 0) {
+        if ((welcome->features & WIRE_FEATURE_ELASTIC) == 0 || welcome->world_size == 0) {
+            return seqsync__end(
+                session, SEQSYNC_ERR_VERSION,
+                "libseqsync %s asks for an elastic job (min_ranks), which the daemon at %s "
+                "does not support; upgrade seqsyncd",
+                seqsync_version(), session->socket_path);
+        }
+        session->rank = (int32_t)welcome->rank;
+        session->world_size = (int32_t)welcome->world_size;
+        session->origin.generation = welcome->generation;
+        session->origin.barren++;
+    }
     if (welcome->local_count > (uint32_t)session->world_size) {
         return seqsync__end_answer(session, "joining", "more ranks on this node than in the job");
     }
@@ -351,6 +378,38 @@ static int session_join(struct seqsync_session *session,
     return 0;
 }
 
+static struct seqsync_session *session_new(int (*interrupted)(void *context), void *context)
+{
+    struct seqsync_session *session = calloc(1, sizeof(*session));
+
+    if (session == NULL) {
+        return NULL;
+    }
+    session->fd = -1;
+    session->pid = getpid();
+    session->interrupted = interrupted;
+    session->interrupted_context = context;
+    session->memory = frame_memory_new();
+    session->scratch = malloc(WIRE_WORKER_FRAME_MAX);
+    return session->memory != NULL && session->scratch != NULL ? session
+                                                               : seqsync_session_close(session);
+}
+
+struct seqsync_session *seqsync__session_like(const struct seqsync_session *old)
+{
+    struct seqsync_session *session = session_new(old->interrupted, old->interrupted_context);
+    struct seqsync_session_options options = old->origin.options;
+
+    if (session != NULL) {
+        options.socket_path = old->socket_path;
+        options.job = old->job;
+        session->origin = old->origin;
+        (void)session_configure(session, &options);
+        session->timeout_ms = old->timeout_ms;
+    }
+    return session;
+}
+
 int seqsync_session_open(const struct seqsync_session_options *options,
                          struct seqsync_session **ret)
 {
@@ -369,18 +428,8 @@ int seqsync_session_open_interruptible(const struct seqsync_session_options *opt
         return SEQSYNC_ERR_INVALID;
     }
     *ret = NULL;
-    session = calloc(1, sizeof(*session));
+    session = session_new(interrupted, context);
     if (session == NULL) {
-        return SEQSYNC_ERR_NO_MEMORY;
-    }
-    session->fd = -1;
-    session->pid = getpid();
-    session->interrupted = interrupted;
-    session->interrupted_context = context;
-    session->memory = frame_memory_new();
-    session->scratch = malloc(WIRE_WORKER_FRAME_MAX);
-    if (session->memory == NULL || session->scratch == NULL) {
-        seqsync_session_close(session);
         return SEQSYNC_ERR_NO_MEMORY;
     }
     if (options == NULL) {
@@ -392,7 +441,7 @@ int seqsync_session_open_interruptible(const struct seqsync_session_options *opt
     }
     r = session->failed != 0 ? session->failed : session_configure(session, &own);
     if (r == 0) {
-        r = session_join(session, &own);
+        r = own.min_ranks != 0 ? seqsync__elastic_join(session) : seqsync__join(session);
     }
     /* Also a failed one is handed out: it has the words. */
     *ret = session;

@@ -129,7 +129,17 @@ struct seqsync__slot {
     const char *what; /* is waited for, in the text of a timeout */
 };
 
+/* What a session hands on to the one that replaces it. */
+struct seqsync__origin {
+    struct seqsync_session_options
+        options;         /* with seat and declared world size; without pointers */
+    uint64_t generation; /* of an elastic job, that the worker was last in */
+    uint32_t barren;     /* generations since the last commit */
+    bool was_expected;   /* the coordinator has said that the job exists */
+};
+
 struct seqsync_session {
+    struct seqsync__origin origin;
     int fd; /* -1 = not connected, or over */
     pid_t pid;
     char socket_path[108];
@@ -182,6 +192,18 @@ struct seqsync_session {
 };
 
 /* --- session.c --- */
+
+/* One attempt to join, for a configured session. */
+int seqsync__join(struct seqsync_session *session);
+
+/* Closes the connection of a session that could not join, and clears its error. */
+void seqsync__disconnect(struct seqsync_session *session);
+
+/* A session that is configured like @old and has not joined. NULL without memory. */
+struct seqsync_session *seqsync__session_like(const struct seqsync_session *old);
+
+/* elastic.c: seqsync__join() until it succeeds or cannot. */
+int seqsync__elastic_join(struct seqsync_session *session);
 
 /* Keeps the text and answers @status. Errors of the job stay; others are of the call only. */
 int seqsync__fail(struct seqsync_session *session, int status, const char *format, ...)

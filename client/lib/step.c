@@ -400,6 +400,7 @@ int seqsync_step_commit(struct seqsync_step *step, const struct seqsync_attestat
     if (r == 0 && answer->committed->step != step->number) {
         r = seqsync__end(session, SEQSYNC_ERR_PROTOCOL, "the daemon committed another step");
     }
+    session->origin.barren = r == 0 ? 0 : session->origin.barren;
     if (r == 0 && ret_skip != NULL) {
         *ret_skip = answer->committed->skip ? 1 : 0;
     }

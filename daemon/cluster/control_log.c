@@ -2,8 +2,6 @@
 
 #include <assert.h>
 
-#define CONDUCTOR 0
-
 void control_log_init(struct control_log *log, uint32_t node, uint32_t node_count,
                       const struct control_log_ops *ops, void *ctx)
 {
@@ -15,7 +13,6 @@ void control_log_propose(struct control_log *log, const struct entry *proposal)
 {
     struct entry entry = *proposal;
 
-    assert(log->node == CONDUCTOR);
     entry.index = ++log->last_index;
     for (uint32_t node = 0; node < log->node_count; node++) {
         if (node != log->node) {
@@ -29,7 +26,7 @@ void control_log_tell(struct control_log *log, uint32_t node, const struct entry
 {
     struct entry entry = *committed;
 
-    assert(log->node == CONDUCTOR && node != log->node && log->last_index > 0);
+    assert(node != log->node && log->last_index > 0);
     entry.index = log->last_index;
     entry.again = true;
     log->ops.send(log->ctx, node, &entry);
@@ -37,7 +34,7 @@ void control_log_tell(struct control_log *log, uint32_t node, const struct entry
 
 int control_log_receive(struct control_log *log, uint32_t node, const struct entry *entry)
 {
-    if (node != CONDUCTOR || log->node == CONDUCTOR) {
+    if (node != log->conductor || log->node == log->conductor) {
         return CONTROL_LOG_NOT_FROM_CONDUCTOR;
     }
     if (entry->index == 0) {
@@ -61,4 +58,12 @@ int control_log_receive(struct control_log *log, uint32_t node, const struct ent
 void control_log_restart(struct control_log *log)
 {
     log->last_index = 0;
+}
+
+void control_log_follow(struct control_log *log, uint32_t conductor)
+{
+    if (conductor != log->conductor) {
+        log->conductor = conductor;
+        control_log_restart(log);
+    }
 }

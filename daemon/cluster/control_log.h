@@ -2,11 +2,10 @@
  * The control log: what all nodes must see in one order. The engine proposes entries and acts on
  * committed ones only.
  *
- * This log is local: the member list is static, and node 0, which conducts, proposes all entries
- * and orders them by itself. Nobody else proposes: there is no message for it. An entry is
- * committed when node 0 has given it its index; the other nodes learn of it over the peer control
- * plane, in order. If node 0 is lost, nothing can be committed any more, and the engines end their
- * jobs by themselves.
+ * The conductor proposes all entries and orders them by itself. An entry is committed when the
+ * conductor has given it its index; the other nodes learn of it over the peer control plane, in
+ * order. If the conductor is lost, nothing can be committed any more, and the engines end their
+ * jobs by themselves. Entries of former conductors are dropped.
  */
 #ifndef SEQSYNC_CLUSTER_CONTROL_LOG_H
 #define SEQSYNC_CLUSTER_CONTROL_LOG_H
@@ -26,6 +25,7 @@ struct control_log {
     void *ctx;
     uint32_t node;
     uint32_t node_count;
+    uint32_t conductor;  /* 0 until control_log_follow() */
     uint64_t last_index; /* given (conductor) or seen */
     uint64_t gaps;       /* entries that were committed while this node was cut off */
 };
@@ -33,11 +33,11 @@ struct control_log {
 void control_log_init(struct control_log *log, uint32_t node, uint32_t node_count,
                       const struct control_log_ops *ops, void *ctx);
 
-/* Proposes; borrows @entry during the call. Only at node 0, as is asserted. */
+/* Proposes; borrows @entry during the call. */
 void control_log_propose(struct control_log *log, const struct entry *entry);
 
 /* Tells @node, which may have missed it, what was committed before. Borrows @entry during the call.
- * Only at node 0, as is asserted. */
+ */
 void control_log_tell(struct control_log *log, uint32_t node, const struct entry *entry);
 
 enum control_log_outcome {
@@ -49,7 +49,10 @@ enum control_log_outcome {
 /* An entry arrived from @node. 0, or an outcome that changes nothing. */
 int control_log_receive(struct control_log *log, uint32_t node, const struct entry *entry);
 
-/* Node 0 came back as a new incarnation: its indices start anew. */
+/* @conductor conducts from now on. Call it after the engine has handled EVENT_CONDUCTOR. */
+void control_log_follow(struct control_log *log, uint32_t conductor);
+
+/* The conductor came back as a new incarnation: its indices start anew. */
 void control_log_restart(struct control_log *log);
 
 #endif

@@ -1,6 +1,5 @@
 /* The list of jobs, for seqctl. */
 #include "daemon/core/engine/engine_api.h"
-#include "daemon/core/types/text.h"
 #include "daemon/driver/answer.h"
 
 #include <math.h>
@@ -130,6 +129,12 @@ static Seqsync__Admin__Job *answer_job(struct driver *driver, const struct job_v
     job->waits_for = answer_text(driver, "%s", waits_for);
     job->reason = answer_text(driver, "%s", view->end != NULL ? view->end->text : "");
     job->uid = view->uid;
+    job->min_ranks = view->min_ranks;
+    job->wanted_ranks = view->wanted_ranks;
+    job->regroup_reason = answer_text(driver, "%s", view->regrouped != NULL ? view->regrouped : "");
+    for (uint32_t rank = 0; rank < view->rank_count; rank++) {
+        job->present_ranks += view->state != JOB_FORMING || view->ranks[rank].joined;
+    }
     job->age_seconds = (double)view->age_ns * 1e-9;
     job->slurm_job_name = answer_text(driver, "%s", view->slurm_name);
     const struct job_note *stall = notes_find(&driver->notes.verdicts, view->id);
@@ -149,12 +154,14 @@ static Seqsync__Admin__Job *answer_forming(struct driver *driver, const struct j
         answer_job(driver, &(struct job_view){.name = note->name,
                                               .slurm_name = note->slurm_name,
                                               .uid = note->uid,
+                                              .generation = note->generation,
+                                              .min_ranks = note->min_ranks,
+                                              .wanted_ranks = note->world_size,
+                                              .regrouped = note->reason,
                                               .age_ns = note->ns,
                                               .state = JOB_FORMING,
                                               .world_size = note->world_size});
     uint32_t *missing = answer_take(driver, SEQSYNC_RANKS_MAX * sizeof(*missing));
-    char ranks[MESSAGE_TEXT_MAX / 2];
-    struct text text;
 
     if (job == NULL || missing == NULL) {
         return NULL;
@@ -165,12 +172,9 @@ static Seqsync__Admin__Job *answer_forming(struct driver *driver, const struct j
          rank = rank_set_next(&note->missing, rank + 1)) {
         missing[job->n_missing_ranks++] = rank;
     }
-    text_init(&text, ranks, sizeof(ranks));
-    text_ranks(&text, &note->missing);
+    job->present_ranks = note->world_size - (uint32_t)job->n_missing_ranks;
     job->waits_seconds = job->age_seconds;
-    job->waits_for = job->n_missing_ranks > 0
-                         ? answer_text(driver, "%s to join", ranks)
-                         : answer_text(driver, "an earlier job of this name to end");
+    job->waits_for = answer_text(driver, "%s", note->text);
     return job;
 }
 
@@ -197,8 +201,8 @@ static Seqsync__Admin__Job *answer_joining(struct driver *driver, const struct j
     const struct job_notes *verdicts = &driver->notes.verdicts;
     struct job_note own;
 
-    if (driver->node == 0) {
-        notes_of_forming(view, &own);
+    if (driver_conducts(driver)) {
+        notes_of_forming(driver, view, &own);
         return answer_forming(driver, &own);
     }
     for (uint32_t i = 0; i < verdicts->count; i++) {
@@ -210,7 +214,8 @@ static Seqsync__Admin__Job *answer_joining(struct driver *driver, const struct j
     Seqsync__Admin__Job *job = answer_job(driver, view);
     if (job != NULL) {
         job->waits_seconds = job->age_seconds;
-        job->waits_for = answer_text(driver, "an answer of the coordinator %s", driver->names[0]);
+        job->waits_for = answer_text(driver, "an answer of the coordinator %s",
+                                     driver->names[driver->log.conductor]);
     }
     return job;
 }
@@ -234,14 +239,23 @@ void answer_jobs(struct driver *driver, uint32_t uid, Seqsync__Admin__Answer *an
                 uid);
     }
     /* Jobs that form on other nodes. A note may be older than the start of its job. */
-    for (uint32_t i = 0; i < verdicts->count && driver->node != 0; i++) {
+    for (uint32_t i = 0; i < verdicts->count && !driver_conducts(driver); i++) {
         const struct job_note *note = &verdicts->items[i];
         if (note->job == 0 && !is_live(views, count, note->name)) {
             add_job(answer, answer_forming(driver, note), uid);
         }
     }
+    const size_t live = answer->n_jobs;
     for (; next < count; next++) {
-        add_job(answer, answer_job(driver, &views[next]), uid);
+        /* A generation that is being replaced is no job that has failed. */
+        bool replaced = false;
+        for (size_t i = 0; i < live && views[next].min_ranks != 0; i++) {
+            replaced |= strcmp(answer->jobs[i]->name, views[next].name) == 0 &&
+                        seqsync_is_recoverable(views[next].end->code);
+        }
+        if (!replaced) {
+            add_job(answer, answer_job(driver, &views[next]), uid);
+        }
     }
 }
 

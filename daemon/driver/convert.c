@@ -34,6 +34,8 @@ static void join_out(const struct message_join *join, struct convert_out *ret)
     to->step_timeout_ms = join->step_timeout_ms;
     to->join_timeout_ms = join->join_timeout_ms;
     to->leave = join->leave;
+    to->min_ranks = join->min_ranks;
+    to->generation = join->generation;
     ret->message.body_case = SEQSYNC__PEER__PEER_MESSAGE__BODY_JOIN;
     ret->message.join = to;
 }
@@ -180,6 +182,14 @@ static void formed_out(const struct entry *entry, struct convert_out *ret)
     to->bulk_stripes = entry->formed.bulk_stripes;
     for (uint32_t rank = 0; rank < entry->formed.world_size; rank++) {
         ret->rank_nodes[rank] = entry->formed.rank_nodes[rank];
+        ret->seats[rank] = entry->formed.seats[rank];
+    }
+    if (entry->formed.min_ranks != 0) {
+        to->min_ranks = entry->formed.min_ranks;
+        to->wanted_ranks = entry->formed.wanted_ranks;
+        to->reason = text_out(entry->formed.reason);
+        to->n_seats = entry->formed.world_size;
+        to->seats = ret->seats;
     }
     to->n_rank_nodes = entry->formed.world_size;
     to->rank_nodes = ret->rank_nodes;
@@ -229,6 +239,8 @@ static void join_in(const Seqsync__Peer__Join *from, struct message_join *ret)
     ret->step_timeout_ms = from->step_timeout_ms;
     ret->join_timeout_ms = from->join_timeout_ms;
     ret->leave = from->leave;
+    ret->min_ranks = from->min_ranks;
+    ret->generation = from->generation;
 }
 
 static void collect_in(const Seqsync__Peer__Collect *from, struct message_collect *ret)
@@ -331,6 +343,12 @@ static bool formed_in(const Seqsync__Peer__JobFormed *from, uint32_t node_count,
             return false;
         }
         ret->formed.rank_nodes[rank] = (uint16_t)node;
+    }
+    ret->formed.min_ranks = from->min_ranks;
+    ret->formed.wanted_ranks = from->wanted_ranks;
+    text_in(ret->formed.reason, from->reason);
+    for (size_t rank = 0; rank < from->n_seats; rank++) {
+        ret->formed.seats[rank] = (uint16_t)from->seats[rank];
     }
     return from->n_rank_nodes > 0;
 }

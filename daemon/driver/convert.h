@@ -24,6 +24,7 @@ struct convert_out {
         Seqsync__Peer__JobEnded ended;
     } inner;
     uint32_t rank_nodes[SEQSYNC_RANKS_MAX];
+    uint32_t seats[SEQSYNC_RANKS_MAX];
     uint8_t group[SEQSYNC_RANKS_MAX / 8];
 };
 

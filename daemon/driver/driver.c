@@ -314,6 +314,8 @@ static void perform(struct driver *driver, const struct action *action)
                       action->raise.skip);
         }
         return;
+    case ACTION_STORE:
+        return; /* only with engine_config.has_store */
     case ACTION_TRACE:
         log_job(action->trace.level, action->trace.job, action->trace.rank, action->trace.text);
         return;

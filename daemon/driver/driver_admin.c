@@ -10,6 +10,9 @@
 #include <string.h>
 
 #define PROBLEMS_MAX (2 * SEQSYNC_NODES_MAX + ANSWER_JOBS_MAX)
+#define WAITING_SECONDS                                                                            \
+    10 /* of an elastic job between two generations, before that is a problem                      \
+        */
 #define DAMAGE_TOLD_NS (600000 * LOOP_NS_PER_MS) /* as a problem, since it was first seen */
 /* ---- nodes ---- */
 
@@ -50,7 +53,7 @@ static Seqsync__Admin__Node *answer_node(struct driver *driver, uint32_t node,
     seqsync__admin__node__init(to);
     to->name = answer_text(driver, "%s", driver->names[node]);
     to->state = answer_text(driver, "%s", peer.up ? "up" : "down");
-    to->role = answer_text(driver, "%s", node == 0 ? "conductor" : "-");
+    to->role = answer_text(driver, "%s", node == driver->log.conductor ? "conductor" : "-");
     to->self = self;
     to->endpoint = answer_text(driver, "%s", driver->config->members[node].endpoint);
     to->silent_ns = peer.silent_ns;
@@ -140,6 +143,13 @@ static void status_jobs(struct driver *driver, Seqsync__Admin__Status *status)
         const Seqsync__Admin__Job *job = all.jobs[i];
         status->jobs_running += strcmp(job->state, "running") == 0;
         status->jobs_forming += strcmp(job->state, "forming") == 0;
+        if (strcmp(job->state, "forming") == 0 && job->generation > 0 &&
+            job->waits_seconds >= WAITING_SECONDS) {
+            status_add_problem(driver, status,
+                               answer_text(driver,
+                                           "JOB_WAITING job %s has waited %.0f s for %.380s",
+                                           job->name, job->waits_seconds, job->waits_for));
+        }
         if (job->stalled) {
             status_add_problem(
                 driver, status,
@@ -170,8 +180,8 @@ static const char *health_of(const struct driver *driver, const Seqsync__Admin__
 {
     struct peer_view conductor = {.up = true};
 
-    if (driver->node != 0) {
-        engine_peer(driver->engine, 0, &conductor);
+    if (!driver_conducts(driver)) {
+        engine_peer(driver->engine, driver->log.conductor, &conductor);
     }
     if (!conductor.up) {
         return "critical"; /* no job can run */
@@ -204,7 +214,7 @@ static void answer_status(struct driver *driver, Seqsync__Admin__Answer *answer)
     status->bulk_sent_bytes = bulk.sent_bytes;
     status->bulk_received_bytes = bulk.received_bytes;
     status->reduced_bytes = driver->host.reduced_bytes;
-    status->conductor = answer_text(driver, "%s", driver->names[0]);
+    status->conductor = answer_text(driver, "%s", driver->names[driver->log.conductor]);
     status->rejected_frames = bulk.rejected_frames + peers.rejected + workers.violations;
     status->checksum_errors = bulk.checksum_errors + peers.damaged;
     status->loop_rescues = peers.rescues + bulk.rescues;

@@ -26,6 +26,8 @@ static int driver_open_engine(struct driver *driver)
                                          .job_timeout_max_ns = config->job_max_ns,
                                          .peer_silence_ns = config->peer_silence_ns,
                                          .ping_interval_ns = config->ping_ns,
+                                         .regroup_ns = config->regroup_ns,
+                                         .incarnation = driver->incarnation,
                                          .direct_nodes = (uint32_t)config->direct_nodes,
                                          .bulk_stripes = (uint32_t)config->bulk_stripes};
     int r = engine_new(&engine, driver_now(driver), &driver->engine);

@@ -13,7 +13,7 @@ static void peer_on_up(void *ctx, uint32_t node)
     struct driver *driver = ctx;
     char endpoint[CONFIG_TEXT_MAX];
 
-    if (node == 0) {
+    if (node == driver->log.conductor) {
         control_log_restart(&driver->log);
     }
     if (config_value_endpoint(peer_port_address(driver->peer_port, node), endpoint)) {
@@ -84,6 +84,19 @@ const struct peer_port_ops driver_peer_ops = {.on_up = peer_on_up,
                                               .on_message = peer_on_message};
 
 /* ---- control log ---- */
+
+void driver_follow(struct driver *driver, uint32_t node, uint64_t term)
+{
+    const bool changed = node != driver->log.conductor;
+
+    driver_feed(driver, &(struct event){.kind = EVENT_CONDUCTOR,
+                                        .now_ns = driver_now(driver),
+                                        .conductor = {.node = node, .term = term}});
+    control_log_follow(&driver->log, node);
+    if (changed) {
+        notes_follow(driver);
+    }
+}
 
 static void log_on_send(void *ctx, uint32_t node, const struct entry *entry)
 {

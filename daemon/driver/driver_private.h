@@ -37,8 +37,9 @@ _Static_assert(PEER_PORT_OUT_MAX >= DRIVER_WORKERS_MAX * (1 + WIRE_COLLECT_SLOTS
 
 struct driver_worker {
     bool used;
-    bool waiting;    /* a request is not answered yet */
-    bool failed;     /* its job has, and it may still need what its buffers hold */
+    bool waiting; /* a request is not answered yet */
+    bool failed;  /* its job has, and it may still need what its buffers hold */
+    bool elastic;
     uint32_t handle; /* the port's */
     uint32_t uid;
     int32_t pid;
@@ -202,6 +203,14 @@ Seqsync__Admin__Host *driver_host(const struct driver *driver);
 /* --- driver_peer.c --- */
 extern const struct peer_port_ops driver_peer_ops;
 extern const struct control_log_ops driver_log_ops;
+
+/* The store names @node as the coordinator of @term. Not while actions are performed. */
+void driver_follow(struct driver *driver, uint32_t node, uint64_t term);
+
+static inline bool driver_conducts(const struct driver *driver)
+{
+    return driver->node == driver->log.conductor;
+}
 
 /* --- driver_admin.c --- */
 extern const struct admin_port_ops driver_admin_ops;

@@ -175,15 +175,20 @@ void driver_worker_violation(struct driver *driver, struct driver_worker *worker
                                         .worker = {.worker = handle, .code = code, .text = what}});
 }
 
-static void reply_welcome(struct driver *driver, struct driver_worker *worker, uint64_t id,
-                          uint32_t step_timeout_ms)
+static void reply_welcome(struct driver *driver, struct driver_worker *worker,
+                          const struct action *action)
 {
     Seqsync__Worker__DaemonMessage message = SEQSYNC__WORKER__DAEMON_MESSAGE__INIT;
     Seqsync__Worker__Welcome welcome = SEQSYNC__WORKER__WELCOME__INIT;
-    struct job *job = driver_job(driver, id);
+    struct job *job = driver_job(driver, action->reply.job);
 
     if (job == NULL) {
         return; /* no memory for it: EVENT_JOB_BROKEN is on its way */
+    }
+    worker->rank = action->reply.rank;
+    if (worker->elastic) {
+        welcome.rank = worker->rank;
+        welcome.world_size = job->world_size;
     }
     const int32_t local = job_local_index(job, worker->rank);
     assert(local >= 0);
@@ -191,7 +196,7 @@ static void reply_welcome(struct driver *driver, struct driver_worker *worker, u
     worker->job = job;
     welcome.job = job->id;
     welcome.generation = job->generation;
-    welcome.step_timeout_ms = step_timeout_ms;
+    welcome.step_timeout_ms = action->reply.step_timeout_ms;
     welcome.node = driver->node;
     welcome.node_count = driver->node_count;
     welcome.local_rank = (uint32_t)local;
@@ -316,7 +321,7 @@ void driver_worker_reply(struct driver *driver, const struct action *action)
     }
     switch (action->reply.kind) {
     case REPLY_WELCOME:
-        reply_welcome(driver, worker, action->reply.job, action->reply.step_timeout_ms);
+        reply_welcome(driver, worker, action);
         return;
     case REPLY_REGISTERED:
         reply_registered(driver, worker);
@@ -344,21 +349,24 @@ static void recv_hello(struct driver *driver, struct driver_worker *worker,
                        const Seqsync__Worker__Hello *hello)
 {
     worker->rank = hello->rank;
-    driver_feed(driver,
-                &(struct event){.kind = EVENT_WORKER_HELLO,
-                                .now_ns = driver_now(driver),
-                                .hello = {.worker = worker->handle,
-                                          .job = hello->job,
-                                          .rank = hello->rank,
-                                          .world_size = hello->world_size,
-                                          .nonfinite = hello->nonfinite,
-                                          .step_timeout_ms = hello->step_timeout_ms,
-                                          .join_timeout_ms = hello->join_timeout_ms,
-                                          .default_timeout_ms = hello->default_timeout_ms,
-                                          .conductor_down = peer_port_reason(driver->peer_port, 0),
-                                          .slurm_name = hello->slurm_job_name,
-                                          .uid = worker->uid,
-                                          .pid = worker->pid}});
+    worker->elastic = hello->min_ranks != 0;
+    driver_feed(driver, &(struct event){.kind = EVENT_WORKER_HELLO,
+                                        .now_ns = driver_now(driver),
+                                        .hello = {.worker = worker->handle,
+                                                  .job = hello->job,
+                                                  .rank = hello->rank,
+                                                  .world_size = hello->world_size,
+                                                  .nonfinite = hello->nonfinite,
+                                                  .step_timeout_ms = hello->step_timeout_ms,
+                                                  .join_timeout_ms = hello->join_timeout_ms,
+                                                  .default_timeout_ms = hello->default_timeout_ms,
+                                                  .min_ranks = hello->min_ranks,
+                                                  .generation = hello->generation,
+                                                  .conductor_down = peer_port_reason(
+                                                      driver->peer_port, driver->log.conductor),
+                                                  .slurm_name = hello->slurm_job_name,
+                                                  .uid = worker->uid,
+                                                  .pid = worker->pid}});
 }
 
 static void recv_begin(struct driver *driver, struct driver_worker *worker,

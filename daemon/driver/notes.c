@@ -138,6 +138,9 @@ static void send_notes(struct driver *driver, uint32_t node, struct job_note *jo
         to->step = jobs[i].step;
         to->cause = jobs[i].cause;
         to->rank = jobs[i].rank;
+        to->min_ranks = jobs[i].min_ranks;
+        to->generation = jobs[i].generation;
+        to->reason = jobs[i].reason;
         to->overdue = jobs[i].overdue;
         to->text = jobs[i].text;
         to->name = jobs[i].name;
@@ -162,9 +165,21 @@ static void feed_cancel(struct driver *driver, const char *job, uint32_t uid, ui
                                         .cancel = {.job = job, .uid = uid, .node = node}});
 }
 
-void notes_cancel(struct driver *driver, char *job, uint32_t uid)
+/* If it is not sent, the coordinator is lost: that ends every job, and it tells of new ones when it
+ * is back. */
+static void tell_coordinator(struct driver *driver, Seqsync__Peer__Notes *notes)
 {
     Seqsync__Peer__PeerMessage message = SEQSYNC__PEER__PEER_MESSAGE__INIT;
+
+    message.body_case = SEQSYNC__PEER__PEER_MESSAGE__BODY_NOTES;
+    message.notes = notes;
+    if (!driver_conducts(driver)) {
+        (void)peer_port_send(driver->peer_port, driver->log.conductor, &message);
+    }
+}
+
+void notes_cancel(struct driver *driver, char *job, uint32_t uid)
+{
     Seqsync__Peer__Notes notes = SEQSYNC__PEER__NOTES__INIT;
     Seqsync__Peer__Cancel cancel = SEQSYNC__PEER__CANCEL__INIT;
 
@@ -172,21 +187,34 @@ void notes_cancel(struct driver *driver, char *job, uint32_t uid)
     cancel.job = job;
     cancel.uid = uid;
     notes.cancel = &cancel;
-    message.body_case = SEQSYNC__PEER__PEER_MESSAGE__BODY_NOTES;
-    message.notes = &notes;
-    if (driver->node != 0) {
-        /* If it is not sent, the coordinator is lost, and that ends every job. */
-        (void)peer_port_send(driver->peer_port, 0, &message);
+    tell_coordinator(driver, &notes);
+}
+
+void notes_follow(struct driver *driver)
+{
+    Seqsync__Peer__Notes notes = SEQSYNC__PEER__NOTES__INIT;
+
+    resize(&driver->notes.verdicts, 0);
+    for (uint32_t node = 0; node < driver->node_count; node++) {
+        resize(&driver->notes.peers[node].jobs, 0);
     }
+    notes.follows = true;
+    tell_coordinator(driver, &notes);
 }
 
 void notes_receive(struct driver *driver, uint32_t node, const Seqsync__Peer__Notes *message)
 {
     struct peer_notes *peer = &driver->notes.peers[node];
-    struct job_notes *notes = node == 0 ? &driver->notes.verdicts : &peer->jobs;
+    struct job_notes *notes = node == driver->log.conductor ? &driver->notes.verdicts : &peer->jobs;
 
     if (message->cancel != NULL) {
         feed_cancel(driver, message->cancel->job, message->cancel->uid, node);
+        return;
+    }
+    if (message->follows) {
+        driver_feed(driver, &(struct event){.kind = EVENT_FOLLOWER,
+                                            .now_ns = driver_now(driver),
+                                            .peer = {.node = node, .text = ""}});
         return;
     }
     peer->unreachable = message->unreachable;
@@ -199,11 +227,14 @@ void notes_receive(struct driver *driver, uint32_t node, const Seqsync__Peer__No
                                 .step = from->step,
                                 .cause = from->cause,
                                 .rank = from->rank,
+                                .min_ranks = from->min_ranks,
+                                .generation = from->generation,
                                 .overdue = from->overdue,
                                 .uid = from->uid,
                                 .world_size = from->world_size,
                                 .node_count = from->node_count};
         snprintf(to->text, sizeof(to->text), "%s", from->text);
+        snprintf(to->reason, sizeof(to->reason), "%s", from->reason);
         snprintf(to->name, sizeof(to->name), "%s", from->name);
         snprintf(to->slurm_name, sizeof(to->slurm_name), "%s", from->slurm_name);
         if (from->missing.len > 0) {
@@ -218,7 +249,7 @@ void notes_forget(struct driver *driver, uint32_t node)
 
     resize(&peer->jobs, 0);
     *peer = (struct peer_notes){.told = peer->told};
-    if (node == 0) {
+    if (node == driver->log.conductor) {
         resize(&driver->notes.verdicts, 0);
     }
 }
@@ -267,15 +298,16 @@ static void on_tick(uv_timer_t *timer)
         }
     }
     uint32_t count = notes_report(driver, jobs);
-    if (driver->node == 0) {
-        keep(&driver->notes.peers[0].jobs, jobs, count);
+    if (driver_conducts(driver)) {
+        keep(&driver->notes.peers[driver->node].jobs, jobs, count);
         count = notes_judge(driver, jobs);
         log_changes(driver, &(struct job_notes){.items = jobs, .count = count});
         keep(&driver->notes.verdicts, jobs, count);
     }
     for (uint32_t node = 0; node < driver->node_count; node++) {
         if (node != driver->node) {
-            send_notes(driver, node, jobs, node == 0 || driver->node == 0 ? count : 0);
+            send_notes(driver, node, jobs,
+                       node == driver->log.conductor || driver_conducts(driver) ? count : 0);
         }
     }
 }

@@ -39,6 +39,9 @@ struct job_note {
     uint32_t world_size;
     uint32_t node_count;
     struct rank_set missing;
+    uint32_t min_ranks;
+    uint64_t generation;
+    char reason[MESSAGE_TEXT_MAX];
 };
 
 struct job_notes {
@@ -64,6 +67,9 @@ void notes_close(struct driver *driver); /* at least one loop iteration before d
 void notes_receive(struct driver *driver, uint32_t node, const Seqsync__Peer__Notes *message);
 void notes_forget(struct driver *driver, uint32_t node);
 
+/* Another node coordinates from now on. */
+void notes_follow(struct driver *driver);
+
 /* Has the coordinator end the job of that name and user. */
 void notes_cancel(struct driver *driver, char *job, uint32_t uid);
 
@@ -86,8 +92,9 @@ uint32_t notes_judge(const struct driver *driver, struct job_note *ret);
 /* The nodes that have ranks of a job. */
 void notes_job_nodes(const struct job_view *view, struct rank_set *ret);
 
-/* Describes a forming job as this node sees it. */
-void notes_of_forming(const struct job_view *view, struct job_note *ret);
+/* Describes a forming job at the coordinator. */
+void notes_of_forming(const struct driver *driver, const struct job_view *view,
+                      struct job_note *ret);
 
 /* The note about running job @job; NULL if there is none. */
 const struct job_note *notes_find(const struct job_notes *notes, uint64_t job);

@@ -220,16 +220,22 @@ static bool merge_reports(const struct driver *driver, const struct job_view *vi
     return all;
 }
 
-void notes_of_forming(const struct job_view *view, struct job_note *ret)
+void notes_of_forming(const struct driver *driver, const struct job_view *view,
+                      struct job_note *ret)
 {
     struct rank_set nodes;
 
     notes_job_nodes(view, &nodes);
     *ret = (struct job_note){.ns = view->age_ns,
                              .uid = view->uid,
+                             .min_ranks = view->min_ranks,
+                             .generation = view->generation,
                              .world_size = view->world_size,
                              .node_count = rank_set_count(&nodes)};
     snprintf(ret->name, sizeof(ret->name), "%s", view->name);
+    snprintf(ret->reason, sizeof(ret->reason), "%s",
+             view->regrouped != NULL ? view->regrouped : "");
+    engine_forming_waits(driver->engine, view->name, ret->text, sizeof(ret->text));
     snprintf(ret->slurm_name, sizeof(ret->slurm_name), "%s", view->slurm_name);
     for (uint32_t rank = 0; rank < view->rank_count; rank++) {
         if (!view->ranks[rank].joined) {
@@ -247,7 +253,7 @@ uint32_t notes_judge(const struct driver *driver, struct job_note *ret)
     for (uint32_t i = 0; i < view_count; i++) {
         struct job_note *note = &ret[count];
         if (views[i].state == JOB_FORMING) {
-            notes_of_forming(&views[i], note);
+            notes_of_forming(driver, &views[i], note);
             count++;
         } else if (views[i].state == JOB_RUNNING && merge_reports(driver, &views[i], note)) {
             count += note->overdue && note->ns >= STALLED_NS;

@@ -87,6 +87,7 @@ void config_init(struct config *config, const struct config_host *host)
     config->step_ns = 300 * SECOND; /* a step of a long sequence takes minutes on a CPU */
     config->job_max_ns = 24 * 3600 * SECOND;
     config->peer_silence_ns = 3 * SECOND;
+    config->regroup_ns = 2 * SECOND;
     config->ping_ns = SECOND / 2;
     config->handshake_ns = 5 * SECOND;
     config->curve_check_ns = 60 * SECOND;

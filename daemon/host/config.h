@@ -86,6 +86,7 @@ struct config {
     uint64_t step_ns;
     uint64_t job_max_ns;
     uint64_t peer_silence_ns;
+    uint64_t regroup_ns;
     uint64_t ping_ns;
     uint64_t handshake_ns;
     uint64_t curve_check_ns;

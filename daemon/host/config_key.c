@@ -44,6 +44,7 @@ const struct config_key config_keys[] = {
      24 * 3600 * SECOND},
     {"timeouts", "peer-silence", CONFIG_KIND_DURATION, false, AT(peer_silence_ns), 100 * MS,
      3600 * SECOND},
+    {"timeouts", "regroup", CONFIG_KIND_DURATION, false, AT(regroup_ns), 10 * MS, 3600 * SECOND},
     {"timeouts", "ping", CONFIG_KIND_DURATION, false, AT(ping_ns), 10 * MS, 3600 * SECOND},
     {"timeouts", "handshake", CONFIG_KIND_DURATION, false, AT(handshake_ns), 10 * MS, 600 * SECOND},
     {"timeouts", "curve-check", CONFIG_KIND_DURATION, false, AT(curve_check_ns), 1 * SECOND,

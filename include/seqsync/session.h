@@ -68,7 +68,11 @@ struct seqsync_session_options {
     uint32_t join_timeout_ms;
     /* Raises the daemon's defaults for these two. It never lowers them, and is cut to job-max. */
     uint32_t default_timeout_ms;
-    uint32_t reserved; /* 0 */
+    /*
+     * Nonzero makes the job elastic: after a loss it can go on with so many ranks, from 1 to
+     * world_size; see seqsync_session_reopen(). The same on all ranks. Never from the environment.
+     */
+    uint32_t min_ranks;
 };
 
 /* Fills in "everything from the environment". The exported function cannot know the caller's size
@@ -132,6 +136,18 @@ int seqsync_session_open_interruptible(const struct seqsync_session_options *opt
                                        struct seqsync_session **ret);
 
 /*
+ * Closes *session of an elastic job, with all that it owns, and joins the job's next generation.
+ * Call it after an error for which seqsync_is_recoverable() holds. Rank and world size may change;
+ * register again, then call seqsync_replica_sync() (replica.h). See docs/recovery.md.
+ *
+ * Waits for the daemon, the coordinator and at least min_ranks workers, up to the session's
+ * timeout. *session is always valid afterwards, and has the text of an error. TIMEOUT; JOB_FAILED
+ * if the job has ended, or was formed ten times without a commit; INVALID without min_ranks; an
+ * error of the session that is not recoverable; else as seqsync_session_open().
+ */
+int seqsync_session_reopen(struct seqsync_session **session);
+
+/*
  * Leaves the job but keeps the session's memory mapped until seqsync_session_close(). Later calls
  * answer JOB_FAILED or the session's earlier error. Accepts NULL. Waits for nobody.
  *
@@ -152,6 +168,9 @@ void seqsync_session_leave(struct seqsync_session *session, const char *cause);
 struct seqsync_session *seqsync_session_close(struct seqsync_session *session);
 
 int32_t seqsync_session_rank(const struct seqsync_session *session);
+/* The rank that the launcher or the options gave. The ranks of an elastic job are its present
+ * seats, renumbered in order. */
+int32_t seqsync_session_seat(const struct seqsync_session *session);
 int32_t seqsync_session_world_size(const struct seqsync_session *session);
 int32_t seqsync_session_node(
     const struct seqsync_session *session); /* this node's index, 0 .. node_count - 1 */

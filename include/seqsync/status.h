@@ -47,8 +47,18 @@ enum seqsync_status {
     SEQSYNC_ERR_SHUTDOWN = -24,   /* the daemon is shutting down */
     SEQSYNC_ERR_CONFIG = -25,     /* environment or configuration is unusable */
     SEQSYNC_ERR_INTERNAL = -26,   /* a fault of seqsync itself; please report it with the text */
+    SEQSYNC_ERR_REGROUP = -27,    /* an elastic job forms again, to take in another worker */
 };
-#define SEQSYNC_STATUS_LAST SEQSYNC_ERR_INTERNAL
+#define SEQSYNC_STATUS_LAST SEQSYNC_ERR_REGROUP
+
+/* Whether an elastic job can go on after @status, with seqsync_session_reopen(). */
+static inline int seqsync_is_recoverable(int status)
+{
+    return status == SEQSYNC_ERR_WORKER_LOST || status == SEQSYNC_ERR_PEER_LOST ||
+           status == SEQSYNC_ERR_DAEMON_LOST || status == SEQSYNC_ERR_SHUTDOWN ||
+           status == SEQSYNC_ERR_TIMEOUT || status == SEQSYNC_ERR_CHECKSUM ||
+           status == SEQSYNC_ERR_REGROUP;
+}
 
 /* The code's meaning in a few words, never NULL, static. Any thread. */
 const char *seqsync_strerror(int status);

@@ -295,6 +295,20 @@ void cluster_run(struct cluster *cluster, const char *job, const char *const *ar
     cluster->worker_count = world_size;
 }
 
+void cluster_restart_worker(struct cluster *cluster, const char *job, const char *const *argv,
+                            uint32_t rank)
+{
+    const uint32_t node = cluster->worker_nodes[rank];
+    uint32_t local = 0;
+
+    for (uint32_t other = 0; other < rank; other++) {
+        local += cluster->worker_nodes[other] == node;
+    }
+    proc_free(cluster->workers[rank]);
+    cluster->workers[rank] =
+        worker_start(cluster, job, argv, rank, cluster->worker_count, node, local);
+}
+
 bool cluster_wait(struct cluster *cluster, uint32_t timeout_ms, int *ret_statuses)
 {
     const uint64_t end = proc_now_ms() + timeout_ms;

@@ -53,6 +53,10 @@ bool cluster_wait_peers(struct cluster *cluster, uint32_t node, uint32_t up, uin
 void cluster_run(struct cluster *cluster, const char *job, const char *const *argv,
                  uint32_t world_size, const uint32_t *rank_nodes);
 
+/* Ends the worker of @rank if it runs, and starts another in its place. */
+void cluster_restart_worker(struct cluster *cluster, const char *job, const char *const *argv,
+                            uint32_t rank);
+
 /* Waits for all workers; statuses[rank]. false: one has not ended in time. Frees none. */
 bool cluster_wait(struct cluster *cluster, uint32_t timeout_ms, int *ret_statuses);
 

@@ -11,7 +11,8 @@
 #include <pwd.h>
 #include <string.h>
 
-#define JOBS_SPARK_CELLS 12 /* last losses that are drawn */
+#define JOBS_GENERATION_COLUMN 22 /* shown when a job is elastic */
+#define JOBS_SPARK_CELLS 12       /* last losses that are drawn */
 
 static const struct table_column columns[] = {
     {"JOB", 0},
@@ -36,7 +37,7 @@ static const struct table_column columns[] = {
     {"COLL WAIT", TABLE_RIGHT | TABLE_WIDE},
     {"LOSS DIFF", TABLE_RIGHT | TABLE_WIDE},
     {"GRAD DIFF", TABLE_RIGHT | TABLE_WIDE},
-    {"GEN", TABLE_RIGHT | TABLE_WIDE},
+    [JOBS_GENERATION_COLUMN] = {"GEN", TABLE_RIGHT | TABLE_WIDE},
     {"REASON", TABLE_CSV_ONLY}, /* scripts find it here, people at the end of the line */
     {"USER", 0},
     {"AGE", TABLE_RIGHT},
@@ -75,7 +76,10 @@ static void reason_cell(struct table *table, const Seqsync__Admin__Job *job)
         table_cell(table, "stalled for %s: waits for %s",
                    text_duration(time, sizeof(time), job_ns(job->waits_seconds)), job->waits_for);
     } else if (strcmp(job->state, "forming") == 0 && job->waits_for[0] != '\0') {
-        table_cell(table, "waits for %s", job->waits_for);
+        table_cell(table, "waits for %s%s%s", job->waits_for, job->regroup_reason[0] ? "; " : "",
+                   job->regroup_reason);
+    } else if (strcmp(job->state, "running") == 0 && job->regroup_reason[0] != '\0') {
+        table_cell(table, "re-formed: %s", job->regroup_reason);
     } else {
         table_cell(table, "%s", job->reason);
     }
@@ -102,7 +106,7 @@ json_t *job_json(const Seqsync__Admin__Job *job)
     char user[64];
     return json_pack(
         "{s:I, s:o, s:I, s:o, s:I, s:I, s:I, s:I, s:o, s:o, s:o, s:o, s:o, s:o, s:o, "
-        "s:o, s:o, s:o, s:o, s:o, s:b, s:o, s:I, s:o, s:o, s:o}",
+        "s:o, s:o, s:o, s:o, s:o, s:b, s:o, s:I, s:o, s:o, s:o, s:I, s:I, s:I, s:o}",
         "id", (json_int_t)job->id, "name", text_json(job->name), "generation",
         (json_int_t)job->generation, "state", text_json(job->state), "step", (json_int_t)job->step,
         "world_size", (json_int_t)job->world_size, "node_count", (json_int_t)job->node_count,
@@ -115,7 +119,10 @@ json_t *job_json(const Seqsync__Admin__Job *job)
         text_json_number(job->waits_seconds), "reason", text_json(job->reason), "stalled",
         job->stalled, "missing_ranks", missing, "uid", (json_int_t)job->uid, "user",
         text_json(user_name(user, sizeof(user), job->uid)), "age_seconds",
-        text_json_number(job->age_seconds), "slurm_job_name", text_json(job->slurm_job_name));
+        text_json_number(job->age_seconds), "slurm_job_name", text_json(job->slurm_job_name),
+        "min_ranks", (json_int_t)job->min_ranks, "wanted_ranks", (json_int_t)job->wanted_ranks,
+        "present_ranks", (json_int_t)job->present_ranks, "regroup_reason",
+        text_json(job->regroup_reason));
 }
 
 enum table_mood job_mood(const Seqsync__Admin__Job *job)
@@ -145,7 +152,12 @@ static void jobs_row(struct table *table, const struct ctl *ctl, const Seqsync__
     table_plain(table, "%s", job->state);
     table_mood(table, job_mood(job));
     table_cell(table, "%llu", (unsigned long long)job->step);
-    table_cell(table, "%u", job->world_size);
+    if (job->min_ranks != 0) {
+        table_cell(table, "%u/%u", job->present_ranks, job->wanted_ranks);
+        table_plain(table, "%u", job->world_size);
+    } else {
+        table_cell(table, "%u", job->world_size);
+    }
     table_cell(table, "%u", job->node_count);
     table_cell(table, "%llu", (unsigned long long)job->tokens);
     if (job->tokens_per_second > 0 && job->tokens_per_second < 1e18) {
@@ -195,7 +207,14 @@ int jobs_run(struct ctl *ctl, struct error *error)
     if (status == EX_OK && ctl->json) {
         status = show_json(ctl, jobs_json(ask.answer), error);
     } else if (status == EX_OK && !ctl->quiet) {
-        struct table *table = table_new(columns, sizeof(columns) / sizeof(columns[0]));
+        struct table_column shown[sizeof(columns) / sizeof(columns[0])];
+        memcpy(shown, columns, sizeof(columns));
+        for (size_t i = 0; i < ask.answer->n_jobs; i++) {
+            if (ask.answer->jobs[i]->min_ranks != 0) {
+                shown[JOBS_GENERATION_COLUMN].flags &= ~TABLE_WIDE;
+            }
+        }
+        struct table *table = table_new(shown, sizeof(columns) / sizeof(columns[0]));
         for (size_t i = 0; i < ask.answer->n_jobs; i++) {
             jobs_row(table, ctl, ask.answer->jobs[i]);
         }

@@ -44,7 +44,7 @@ class SessionOptions(ctypes.Structure):
         + _fields(c_char_p, "socket_path job")
         + _fields(c_int32, "rank world_size")
         + _fields(c_uint32, "timeout_ms nonfinite")
-        + _fields(c_uint32, "step_timeout_ms join_timeout_ms default_timeout_ms reserved")
+        + _fields(c_uint32, "step_timeout_ms join_timeout_ms default_timeout_ms min_ranks")
     )
 
 

@@ -186,7 +186,7 @@ static void collective_tell(struct engine *engine, struct engine_job *job,
     message->job = job->id;
     message->generation = job->generation;
     message->collect = collect;
-    outbox_send(&engine->out, ENGINE_CONDUCTOR, message);
+    outbox_send(&engine->out, engine->conductor, message);
 }
 
 bool collective_is_crossed(struct engine *engine, struct engine_job *job)
@@ -552,8 +552,8 @@ void collective_tick(struct engine *engine, struct engine_job *job)
         return;
     }
     if (item->state == COLLECTIVE_AGREEING) {
-        fail_no_answer(&end, engine->config.node_names, engine->now_ns - item->since_ns,
-                       FAIL_RAISE_STEP);
+        fail_no_answer(&end, engine->config.node_names, engine->conductor,
+                       engine->now_ns - item->since_ns, FAIL_RAISE_STEP);
         engine_job_fail(engine, job, &end);
         return;
     }

@@ -3,6 +3,7 @@
 #include "daemon/base/err.h"
 #include "daemon/core/engine/engine_state.h"
 #include "daemon/core/engine/fail.h"
+#include "daemon/core/engine/regroup.h"
 #include "daemon/core/state/allreduce.h"
 
 #include <assert.h>
@@ -370,6 +371,9 @@ static void conduct_agree(struct engine *engine, struct engine_job *job, struct 
     conduct_await(engine, job, gather->kind);
     tell_agreed(engine, job, &agreed);
     engine_job_agreed(engine, job, &agreed);
+    if (agreed.kind == GATHER_COMMIT && job->min_ranks != 0) {
+        regroup_after_commit(engine, job);
+    }
 }
 
 /* ---- deadlines ---- */

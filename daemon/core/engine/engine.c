@@ -29,8 +29,10 @@ int engine_new(const struct engine_config *config, uint64_t now_ns, struct engin
     }
     engine->config = *config;
     engine->now_ns = now_ns;
-    /* A conductor that starts anew must not give a number that an earlier one gave. */
-    engine->formings.last_job = now_ns;
+    /* No conductor may give a number that another one gave. These fit a double, as JSON needs. */
+    engine->formings.last_job = config->incarnation != 0 ? config->incarnation >> 12 : now_ns;
+    engine->conductor = config->conductor;
+    engine->term = config->term;
     liveness_init(&engine->liveness, config->node, config->node_count, config->peer_silence_ns,
                   config->ping_interval_ns);
     const int r = outbox_init(&engine->out);
@@ -246,7 +248,7 @@ static void forget_jobs(struct engine *engine)
 static void on_peer_up(struct engine *engine, uint32_t node)
 {
     outbox_trace(&engine->out, TRACE_INFO, "node %s is up", engine->config.node_names[node]);
-    if (node == ENGINE_CONDUCTOR) {
+    if (node == engine->conductor) {
         join_conductor_up(engine);
     } else if (engine_conducts(engine)) {
         tell_running(engine, node);
@@ -267,7 +269,7 @@ static bool ends_a_job(const struct engine *engine, uint32_t node)
     for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
         const struct engine_job *job = engine->jobs[i];
         const bool running = job != NULL && job->state == JOB_RUNNING;
-        const bool part = running && (node == ENGINE_CONDUCTOR || rank_set_has(&job->nodes, node));
+        const bool part = running && (node == engine->conductor || rank_set_has(&job->nodes, node));
         ends = ends || (part && (job->local_count > 0 || engine_conducts(engine)) &&
                         !engine_job_awaits(engine, job, node));
     }
@@ -287,7 +289,7 @@ static void on_peer_lost(struct engine *engine, uint32_t node)
             engine_job_peer_lost(engine, engine->jobs[i], node, how);
         }
     }
-    if (node == ENGINE_CONDUCTOR) {
+    if (node == engine->conductor) {
         join_conductor_lost(engine, how);
     } else if (engine_conducts(engine)) {
         forming_peer_lost(engine, node);
@@ -300,7 +302,7 @@ static void on_peer_gone(struct engine *engine, uint32_t node, const char *how)
     if (liveness_lost(&engine->liveness, node, how)) {
         on_peer_lost(engine, node);
     }
-    if (node == ENGINE_CONDUCTOR) {
+    if (node == engine->conductor) {
         forget_jobs(engine);
     }
 }
@@ -325,6 +327,39 @@ static void on_peer(struct engine *engine, const struct event *event)
     default:
         on_peer_gone(engine, node, event->peer.text);
     }
+}
+
+/* Jobs and waiting workers end as if the former conductor were lost. */
+static void leave_conductor(struct engine *engine)
+{
+    struct job_end end;
+
+    fail_conductor_lost(&end, engine->config.node_names, engine->conductor, ENGINE_DEPOSED);
+    forming_depose(engine);
+    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+        struct engine_job *job = engine->jobs[i];
+        if (job != NULL && job->state == JOB_RUNNING && engine_conducts(engine)) {
+            engine_job_fail(engine, job, &end);
+            engine_job_end(engine, job, &job->end);
+        } else if (job != NULL) {
+            engine_job_peer_lost(engine, job, engine->conductor, ENGINE_DEPOSED);
+        }
+    }
+    join_conductor_lost(engine, ENGINE_DEPOSED);
+    forget_jobs(engine);
+}
+
+static void on_conductor(struct engine *engine, uint32_t node, uint64_t term)
+{
+    assert(engine->config.has_store && node < engine->config.node_count);
+    if (node != engine->conductor) {
+        outbox_trace(&engine->out, TRACE_NOTICE, "node %s is the coordinator now",
+                     engine->config.node_names[node]);
+        leave_conductor(engine);
+    }
+    engine->conductor = node;
+    engine->term = term;
+    records_invalidate(engine);
 }
 
 /* ---- messages and entries ---- */
@@ -357,13 +392,13 @@ static void on_job_message(struct engine *engine, uint32_t node, const struct me
 
     if (job == NULL || job->generation != message->generation) {
         engine_drop(engine, "a message about a job that has ended");
-    } else if (message->kind == MESSAGE_AGREED && node == ENGINE_CONDUCTOR) {
+    } else if (message->kind == MESSAGE_AGREED && node == engine->conductor) {
         engine_job_agreed(engine, job, &message->agreed);
     } else if (message->kind == MESSAGE_GATHER && engine_conducts(engine)) {
         conduct_gather(engine, job, node, &message->gather);
     } else if (message->kind == MESSAGE_COLLECT && engine_conducts(engine)) {
         meeting_begin(engine, job, node, &message->collect);
-    } else if (message->kind == MESSAGE_COLLECT_GO && node == ENGINE_CONDUCTOR &&
+    } else if (message->kind == MESSAGE_COLLECT_GO && node == engine->conductor &&
                engine_job_is_live(job)) {
         collective_go(engine, job, &message->collect_go);
     } else if (message->kind == MESSAGE_REPORTS && !engine_conducts(engine)) {
@@ -382,20 +417,35 @@ static void on_message(struct engine *engine, uint32_t node, const struct messag
         on_job_message(engine, node, message);
     } else if (message->kind == MESSAGE_JOIN && engine_conducts(engine)) {
         forming_join(engine, node, message->job, &message->join);
-    } else if (message->kind == MESSAGE_JOIN && node == ENGINE_CONDUCTOR) {
+    } else if (message->kind == MESSAGE_JOIN && message->job != 0 && !message->join.leave &&
+               engine->config.has_store) {
+        /* One of the two nodes has not heard of the new conductor yet. */
+        struct message *refusal = outbox_message(&engine->out, MESSAGE_FAIL);
+        refusal->job = message->job;
+        fail_conductor_lost(&refusal->fail, engine->config.node_names, engine->config.node,
+                            ENGINE_DEPOSED);
+        outbox_send(&engine->out, node, refusal);
+    } else if (message->kind == MESSAGE_JOIN && node == engine->conductor) {
         join_extend(engine, &message->join);
-    } else if (message->kind == MESSAGE_FAIL && node == ENGINE_CONDUCTOR) {
+    } else if (message->kind == MESSAGE_FAIL && node == engine->conductor) {
         join_refuse_ticket(engine, message->job, &message->fail);
     } else {
         engine_drop(engine, "a message that is not for this node");
     }
 }
 
-/* The place of a new job: a free one, else that of the job that ended first. */
-static struct engine_job **find_place(struct engine *engine)
+/* The place of a new job: that of its last generation, a free one, else that of the job that ended
+ * first. */
+static struct engine_job **find_place(struct engine *engine, const struct entry *entry)
 {
     struct engine_job **oldest = NULL;
 
+    for (uint32_t i = 0; i < ENGINE_JOBS_MAX && entry->formed.min_ranks != 0; i++) {
+        const struct engine_job *job = engine->jobs[i];
+        if (job != NULL && engine_job_regroups(job) && strcmp(job->name, entry->formed.name) == 0) {
+            return &engine->jobs[i];
+        }
+    }
     for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
         struct engine_job **place = &engine->jobs[i];
         if (*place == NULL) {
@@ -433,7 +483,7 @@ static void refuse_formed(struct engine *engine, const struct entry *entry)
             message->job = entry->job;
             message->generation = entry->generation;
             message->fail = *end;
-            outbox_send(&engine->out, ENGINE_CONDUCTOR, message);
+            outbox_send(&engine->out, engine->conductor, message);
         }
     }
     if (has_ranks) {
@@ -443,7 +493,7 @@ static void refuse_formed(struct engine *engine, const struct entry *entry)
 
 static void on_formed(struct engine *engine, const struct entry *entry)
 {
-    struct engine_job **place = find_place(engine);
+    struct engine_job **place = find_place(engine, entry);
     struct engine_job *job = NULL;
 
     if (engine_conducts(engine)) {
@@ -496,7 +546,7 @@ static void on_cancel(struct engine *engine, const struct event *event)
         if (job != NULL && job->uid == event->cancel.uid) {
             engine_job_fail(engine, job, &end);
         }
-    } else if (!liveness_is_up(&engine->liveness, ENGINE_CONDUCTOR)) {
+    } else if (!liveness_is_up(&engine->liveness, engine->conductor)) {
         join_cancel(engine, event->cancel.job, event->cancel.uid, &end);
     }
 }
@@ -582,9 +632,8 @@ static void on_tick(struct engine *engine)
         }
     }
     join_tick(engine);
-    if (engine_conducts(engine)) {
-        forming_tick(engine);
-    }
+    forming_tick(engine);
+    records_tick(engine);
 }
 
 uint64_t engine_deadline_ns(const struct engine *engine)
@@ -593,6 +642,7 @@ uint64_t engine_deadline_ns(const struct engine *engine)
         engine_earlier(liveness_deadline_ns(&engine->liveness),
                        engine_earlier(join_deadline_ns(engine), forming_deadline_ns(engine)));
 
+    deadline = engine_earlier(deadline, records_deadline_ns(engine));
     for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
         if (engine->jobs[i] != NULL) {
             deadline = engine_earlier(deadline, engine_job_deadline_ns(engine, engine->jobs[i]));
@@ -663,6 +713,17 @@ void engine_step(struct engine *engine, const struct event *event, struct action
         break;
     case EVENT_MESSAGE:
         on_message(engine, event->message.node, event->message.message);
+        break;
+    case EVENT_CONDUCTOR:
+        on_conductor(engine, event->conductor.node, event->conductor.term);
+        break;
+    case EVENT_FOLLOWER:
+        if (engine_conducts(engine)) {
+            tell_running(engine, event->peer.node);
+        }
+        break;
+    case EVENT_STORED:
+        records_stored(engine, event);
         break;
     case EVENT_CANCEL:
         on_cancel(engine, event);

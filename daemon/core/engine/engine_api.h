@@ -27,6 +27,11 @@ uint32_t engine_jobs(const struct engine *engine, struct job_view *ret_jobs, uin
  */
 uint64_t engine_job_waits(const struct engine *engine, uint64_t id, char *ret, size_t size);
 
+/* At the conductor: what the forming job @name waits for. */
+void engine_forming_waits(const struct engine *engine, const char *name, char *ret, size_t size);
+
+uint32_t engine_conductor(const struct engine *engine);
+
 /* False if job @id does not run here. */
 bool engine_job_stall(const struct engine *engine, uint64_t id, struct stall_view *ret);
 void engine_peer(const struct engine *engine, uint32_t node, struct peer_view *ret);

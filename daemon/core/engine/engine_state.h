@@ -5,27 +5,31 @@
 #include "daemon/core/engine/forming.h"
 #include "daemon/core/engine/job.h"
 #include "daemon/core/engine/join.h"
+#include "daemon/core/engine/record.h"
 #include "daemon/core/state/liveness.h"
 #include "daemon/core/types/outbox.h"
 
-#define ENGINE_CONDUCTOR 0u
+#define ENGINE_DEPOSED "another node coordinates now"
 #define ENGINE_MS UINT64_C(1000000) /* in ns */
 
 struct engine {
     struct engine_config config;
     uint64_t now_ns;   /* of the event in hand, see engine_time_ns() */
     uint64_t stood_ns; /* for how long this daemon has stood still */
+    uint32_t conductor;
+    uint64_t term;
     struct outbox out;
     struct liveness liveness;
     struct joins joins;
     struct formings formings; /* at the conductor */
     struct engine_job *jobs[ENGINE_JOBS_MAX];
-    uint64_t dropped; /* events and messages about what is no more */
+    uint64_t dropped;       /* events and messages about what is no more */
+    struct records records; /* at the conductor */
 };
 
 static inline bool engine_conducts(const struct engine *engine)
 {
-    return engine->config.node == ENGINE_CONDUCTOR;
+    return engine->config.node == engine->conductor;
 }
 
 /*

@@ -1,6 +1,7 @@
 /* What seqctl may ask the engine. */
 #include "daemon/core/engine/engine_api.h"
 #include "daemon/core/engine/engine_state.h"
+#include "daemon/core/engine/regroup.h"
 
 #include <assert.h>
 
@@ -41,7 +42,38 @@ static const struct engine_job *next_ended(const struct engine *engine,
 /* Whether this node hears how the job goes: from its own ranks, or from the conductor. */
 static bool job_is_heard_of(const struct engine *engine, const struct engine_job *job)
 {
-    return job->local_count > 0 || liveness_is_up(&engine->liveness, ENGINE_CONDUCTOR);
+    return job->local_count > 0 || liveness_is_up(&engine->liveness, engine->conductor);
+}
+
+static void view_forming(const struct engine *engine, const struct forming *forming,
+                         struct job_view *ret)
+{
+    const struct record *record = record_find(engine, forming->name, forming->uid);
+
+    report_view_forming(forming, engine->now_ns, ret);
+    if (record != NULL && forming->generation > 0 &&
+        engine_running(engine, forming->name) == NULL) {
+        ret->regrouped = record->reason;
+        ret->age_ns = engine->now_ns - record->broken_ns;
+    }
+}
+
+void engine_forming_waits(const struct engine *engine, const char *name, char *ret, size_t size)
+{
+    struct text text;
+
+    text_init(&text, ret, size);
+    for (uint32_t i = 0; i < ENGINE_JOBS_MAX && text.used == 0; i++) {
+        const struct forming *forming = &engine->formings.items[i];
+        if (forming->used && strcmp(forming->name, name) == 0) {
+            regroup_explain(engine, forming, &text);
+        }
+    }
+}
+
+uint32_t engine_conductor(const struct engine *engine)
+{
+    return engine->conductor;
 }
 
 uint32_t engine_jobs(const struct engine *engine, struct job_view *ret_jobs, uint32_t max)
@@ -56,7 +88,7 @@ uint32_t engine_jobs(const struct engine *engine, struct job_view *ret_jobs, uin
     }
     for (uint32_t i = 0; i < ENGINE_JOBS_MAX && count < max; i++) {
         if (engine->formings.items[i].used) {
-            report_view_forming(&engine->formings.items[i], engine->now_ns, &ret_jobs[count++]);
+            view_forming(engine, &engine->formings.items[i], &ret_jobs[count++]);
         }
     }
     for (uint32_t i = 0; i < ENGINE_JOBS_MAX && count < max; i++) {

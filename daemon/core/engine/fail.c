@@ -113,23 +113,25 @@ void fail_peer_lost(struct job_end *ret, const struct roster *roster, uint32_t n
     text_add(&text, ", was lost: %s", how);
 }
 
-void fail_conductor_lost(struct job_end *ret, const char *const *node_names, const char *how)
+void fail_conductor_lost(struct job_end *ret, const char *const *node_names, uint32_t node,
+                         const char *how)
 {
     struct text text;
 
-    fail_begin(ret, SEQSYNC_ERR_PEER_LOST, -1, 0, &text,
+    fail_begin(ret, SEQSYNC_ERR_PEER_LOST, -1, (int32_t)node, &text,
                "see that node's daemon and the network to it, then start the job again; "
                "[timeouts] peer-silence is the longest that a node may be silent");
-    text_add(&text, "node %s, which conducts, was lost: %s", node_names[0], how);
+    text_add(&text, "node %s, which conducts, was lost: %s", node_names[node], how);
 }
 
-void fail_conductor_unreachable(struct job_end *ret, const char *const *node_names, const char *why)
+void fail_conductor_unreachable(struct job_end *ret, const char *const *node_names, uint32_t node,
+                                const char *why)
 {
     struct text text;
 
-    fail_begin(ret, SEQSYNC_ERR_UNREACHABLE, -1, 0, &text,
+    fail_begin(ret, SEQSYNC_ERR_UNREACHABLE, -1, (int32_t)node, &text,
                "start the daemon of that node, or see the network to it, then try again");
-    text_add(&text, "node %s, which conducts, cannot be reached: %s", node_names[0], why);
+    text_add(&text, "node %s, which conducts, cannot be reached: %s", node_names[node], why);
 }
 
 /* ---- waits ---- */
@@ -197,15 +199,15 @@ void fail_step_stuck(struct job_end *ret, const char *node_name, uint64_t step, 
              (unsigned long long)step, seconds(timeout_ns), node_name, what);
 }
 
-void fail_no_answer(struct job_end *ret, const char *const *node_names, uint64_t timeout_ns,
-                    const char *raise)
+void fail_no_answer(struct job_end *ret, const char *const *node_names, uint32_t node,
+                    uint64_t timeout_ns, const char *raise)
 {
     struct text text;
 
-    fail_begin(ret, SEQSYNC_ERR_TIMEOUT, -1, 0, &text, "");
+    fail_begin(ret, SEQSYNC_ERR_TIMEOUT, -1, (int32_t)node, &text, "");
     snprintf(ret->hint, sizeof(ret->hint),
              "see whether that node's daemon is overloaded or stopped, or %s", raise);
-    text_add(&text, "node %s, which conducts, has not answered within %g s", node_names[0],
+    text_add(&text, "node %s, which conducts, has not answered within %g s", node_names[node],
              seconds(timeout_ns));
 }
 
@@ -627,6 +629,32 @@ void fail_join_order(struct job_end *ret, const char *what)
 
     fail_begin(ret, SEQSYNC_ERR_INVALID, -1, -1, &text, "fix the order of calls of that worker");
     text_add(&text, "%s", what);
+}
+
+void fail_regroup(struct job_end *ret, const struct rank_set *seats)
+{
+    struct text text;
+
+    fail_begin(ret, SEQSYNC_ERR_REGROUP, -1, -1, &text, "call seqsync_session_reopen()");
+    text_add(&text, "the launcher's ");
+    text_ranks(&text, seats);
+    text_add(&text, " joined");
+}
+
+void fail_regroup_pending(struct job_end *ret, const char *job, const char *waits_for)
+{
+    struct text text;
+
+    fail_begin(ret, SEQSYNC_ERR_REGROUP, -1, -1, &text, "see seqctl jobs");
+    text_add(&text, "job %s waits for %s", job, waits_for);
+}
+
+void fail_regroup_ended(struct job_end *ret, const char *job)
+{
+    struct text text;
+
+    fail_begin(ret, SEQSYNC_ERR_JOB_FAILED, -1, -1, &text, "seqctl jobs shows how");
+    text_add(&text, "job %s has ended while this worker was away", job);
 }
 
 void fail_cancelled(struct job_end *ret, const char *job, const char *node_name)

@@ -18,9 +18,10 @@ void fail_worker_gave_up(struct job_end *ret, const struct roster *roster, uint3
                          int32_t code, const char *why, const char *waits_for);
 void fail_peer_lost(struct job_end *ret, const struct roster *roster, uint32_t node,
                     const char *how);
-void fail_conductor_lost(struct job_end *ret, const char *const *node_names, const char *how);
+void fail_conductor_lost(struct job_end *ret, const char *const *node_names, uint32_t node,
+                         const char *how);
 /* The conductor was never here, or does not answer. */
-void fail_conductor_unreachable(struct job_end *ret, const char *const *node_names,
+void fail_conductor_unreachable(struct job_end *ret, const char *const *node_names, uint32_t node,
                                 const char *why);
 
 /* --- waits that took too long --- */
@@ -32,8 +33,8 @@ void fail_missing(struct job_end *ret, const struct roster *roster, enum gather_
 void fail_step_stuck(struct job_end *ret, const char *node_name, uint64_t step, const char *what,
                      int32_t rank, int32_t node, uint64_t timeout_ns);
 /* @raise: FAIL_RAISE_STEP or FAIL_RAISE_JOIN. */
-void fail_no_answer(struct job_end *ret, const char *const *node_names, uint64_t timeout_ns,
-                    const char *raise);
+void fail_no_answer(struct job_end *ret, const char *const *node_names, uint32_t node,
+                    uint64_t timeout_ns, const char *raise);
 
 /* --- ranks that differ --- */
 void fail_differ(struct job_end *ret, const struct roster *roster, enum gather_kind kind,
@@ -107,6 +108,12 @@ void fail_join_timeout(struct job_end *ret, const char *job, uint32_t world_size
 void fail_join_too_long(struct job_end *ret, uint32_t rank, int32_t node, bool step,
                         uint64_t asked_ns, uint64_t max_ns);
 void fail_join_order(struct job_end *ret, const char *what);
+/* --- elastic jobs --- */
+void fail_regroup(struct job_end *ret, const struct rank_set *seats);
+/* At the join timeout of a job that has started; the library asks again. */
+void fail_regroup_pending(struct job_end *ret, const char *job, const char *waits_for);
+void fail_regroup_ended(struct job_end *ret, const char *job);
+
 void fail_cancelled(struct job_end *ret, const char *job, const char *node_name);
 void fail_left(struct job_end *ret, const char *job);
 

@@ -3,15 +3,16 @@
 #include "daemon/base/err.h"
 #include "daemon/core/engine/engine_state.h"
 #include "daemon/core/engine/fail.h"
+#include "daemon/core/engine/regroup.h"
 
 #include <stdio.h>
 #include <stdlib.h>
 
-static struct forming *forming_find(struct engine *engine, const char *name)
+struct forming *forming_find(struct engine *engine, const char *name)
 {
     for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
         struct forming *forming = &engine->formings.items[i];
-        if (forming->used && strcmp(forming->name, name) == 0) {
+        if (forming->used && !forming->deposed && strcmp(forming->name, name) == 0) {
             return forming;
         }
     }
@@ -78,7 +79,9 @@ static int forming_open(struct engine *engine, const struct message_join *join,
         if (forming->used) {
             continue;
         }
-        forming->views = calloc(join->world_size, sizeof(struct rank_view));
+        /* An elastic job has the largest world size that a worker declares. */
+        const uint32_t room_for = join->min_ranks != 0 ? SEQSYNC_RANKS_MAX : join->world_size;
+        forming->views = calloc(room_for, sizeof(struct rank_view));
         if (forming->views == NULL) {
             return err_origin(-ENOMEM);
         }
@@ -88,11 +91,13 @@ static int forming_open(struct engine *engine, const struct message_join *join,
         forming->world_size = join->world_size;
         forming->nonfinite = join->nonfinite;
         forming->uid = join->uid;
+        forming->min_ranks = join->min_ranks;
+        forming->quorum_ns = forming->regroup_ns = UINT64_MAX;
         forming->since_ns = engine->now_ns;
         forming->join_timeout_ms = join->join_timeout_ms;
         snprintf(forming->name, sizeof(forming->name), "%s", join->job);
         snprintf(forming->slurm_name, sizeof(forming->slurm_name), "%s", join->slurm_name);
-        for (uint32_t rank = 0; rank < join->world_size; rank++) {
+        for (uint32_t rank = 0; rank < room_for; rank++) {
             forming->rank_nodes[rank] = FORMING_ABSENT;
         }
         *ret = forming;
@@ -103,26 +108,30 @@ static int forming_open(struct engine *engine, const struct message_join *join,
 
 /* Whether the rank's worker went away before its node @node heard that the job is formed: beside it
  * the node would let nobody join. One that does not fit is not taken for it: the job will end. */
-static bool has_gone(const struct engine_job *running, uint32_t node,
+static bool has_gone(const struct engine_job *running, uint32_t rank, uint32_t node,
                      const struct message_join *join)
 {
-    return running->rank_nodes[join->rank] == node &&
-           (running->world_size != join->world_size || running->nonfinite != join->nonfinite);
+    return running->rank_nodes[rank] == node &&
+           (running->min_ranks != join->min_ranks || running->nonfinite != join->nonfinite ||
+            (join->min_ranks == 0 && running->world_size != join->world_size));
 }
 
 /* The node of a living worker that is the rank of the job that @node wants to join, or -1. */
 static int32_t taken_by(const struct engine_job *running, const struct forming *forming,
                         uint32_t node, const struct message_join *join)
 {
-    const uint32_t rank = join->rank;
+    const uint32_t seat = join->rank;
+    const uint32_t rank = running != NULL ? engine_job_rank(running, seat) : UINT32_MAX;
 
-    if (forming != NULL && rank < forming->world_size &&
-        forming->rank_nodes[rank] != FORMING_ABSENT) {
-        return forming->rank_nodes[rank];
+    /* A node lets one worker wait for a seat, so its new join of an elastic job replaces the old.
+     */
+    if (forming != NULL && seat < forming->world_size &&
+        forming->rank_nodes[seat] != FORMING_ABSENT &&
+        (forming->min_ranks == 0 || forming->rank_nodes[seat] != node)) {
+        return forming->rank_nodes[seat];
     }
-    if (running != NULL && engine_job_is_live(running) && !running->conduct->ending &&
-        rank < running->world_size && !rank_set_has(&running->conduct->left, rank) &&
-        !has_gone(running, node, join)) {
+    if (rank != UINT32_MAX && engine_job_is_live(running) && !running->conduct->ending &&
+        !rank_set_has(&running->conduct->left, rank) && !has_gone(running, rank, node, join)) {
         return running->rank_nodes[rank];
     }
     return -1;
@@ -156,20 +165,30 @@ static bool join_fits(struct engine *engine, const struct forming *forming, uint
                             engine->config.node_names[taken]);
         return false;
     }
-    if (forming == NULL) {
+    /* A worker that does not fit a running elastic job must not displace its survivors. */
+    const bool to_running =
+        running != NULL && running->min_ranks != 0 && rank_set_count(&running->conduct->left) == 0;
+    if (forming == NULL && !to_running) {
         return true;
     }
-    if (join->world_size != forming->world_size) {
+    const uint32_t min_ranks = forming != NULL ? forming->min_ranks : running->min_ranks;
+    const uint32_t nonfinite = forming != NULL ? forming->nonfinite : running->nonfinite;
+    if (join->min_ranks != min_ranks) {
+        fail_join_differs(ret, join->job, join->rank, (int32_t)node, "min_ranks", join->min_ranks,
+                          min_ranks);
+        return false;
+    }
+    if (forming != NULL && min_ranks == 0 && join->world_size != forming->world_size) {
         fail_join_differs(ret, join->job, join->rank, (int32_t)node, "a world size of",
                           join->world_size, forming->world_size);
         return false;
     }
-    if (join->nonfinite != forming->nonfinite) {
+    if (join->nonfinite != nonfinite) {
         fail_join_differs(ret, join->job, join->rank, (int32_t)node,
-                          "a policy for non-finite sums of", join->nonfinite, forming->nonfinite);
+                          "a policy for non-finite sums of", join->nonfinite, nonfinite);
         return false;
     }
-    if (joined_on(forming, node) >= SEQSYNC_LOCAL_RANKS_MAX) {
+    if (forming != NULL && joined_on(forming, node) >= SEQSYNC_LOCAL_RANKS_MAX) {
         fail_join_capacity(ret, join->job, join->rank, (int32_t)node,
                            "its node has as many ranks of the job as a node may have");
         return false;
@@ -177,10 +196,43 @@ static bool join_fits(struct engine *engine, const struct forming *forming, uint
     return true;
 }
 
+/* Refuses the workers that wait, or only the survivors. Frees @forming if none is left. */
+static void forming_refuse(struct engine *engine, struct forming *forming, bool survivors,
+                           const struct job_end *end)
+{
+    for (uint32_t rank = 0; rank < forming->world_size; rank++) {
+        if (forming->rank_nodes[rank] != FORMING_ABSENT &&
+            (!survivors || rank_set_has(&forming->survivors, rank))) {
+            refuse(engine, forming->rank_nodes[rank], forming->tickets[rank], end);
+            forming->rank_nodes[rank] = FORMING_ABSENT;
+            forming->joined--;
+        }
+    }
+    forming->generation = 0;
+    if (forming->joined == 0) {
+        forming_free(forming);
+    }
+}
+
+static bool forming_is_complete(struct engine *engine, struct forming *forming)
+{
+    struct job_end end;
+
+    if (forming->min_ranks == 0) {
+        return forming->joined == forming->world_size;
+    }
+    const enum regroup_verdict verdict = regroup_decide(engine, forming);
+    if (verdict == REGROUP_ENDED) {
+        fail_regroup_ended(&end, forming->name);
+        forming_refuse(engine, forming, /* survivors= */ true, &end);
+    }
+    return verdict == REGROUP_FORM;
+}
+
 static void forming_propose(struct engine *engine, struct forming *forming)
 {
-    if (forming->proposed || forming->joined < forming->world_size ||
-        engine_running(engine, forming->name) != NULL) {
+    if (forming->proposed || engine_running(engine, forming->name) != NULL ||
+        !forming_is_complete(engine, forming)) {
         return;
     }
     forming->proposed = true;
@@ -190,14 +242,20 @@ static void forming_propose(struct engine *engine, struct forming *forming)
     entry->formed.nonfinite = forming->nonfinite;
     entry->formed.uid = forming->uid;
     entry->formed.step_timeout_ms = forming->step_timeout_ms;
-    entry->formed.world_size = forming->world_size;
     entry->formed.direct_nodes = engine->config.direct_nodes;
     entry->formed.bulk_stripes = engine->config.bulk_stripes;
     snprintf(entry->formed.name, sizeof(entry->formed.name), "%s", forming->name);
     memcpy(entry->formed.slurm_name, forming->slurm_name, sizeof(forming->slurm_name));
     entry->formed.age_ns = engine->now_ns - forming->since_ns;
-    memcpy(entry->formed.rank_nodes, forming->rank_nodes,
-           forming->world_size * sizeof(forming->rank_nodes[0]));
+    for (uint32_t seat = 0; seat < forming->world_size; seat++) {
+        if (forming->rank_nodes[seat] != FORMING_ABSENT) {
+            entry->formed.seats[entry->formed.world_size] = (uint16_t)seat;
+            entry->formed.rank_nodes[entry->formed.world_size++] = forming->rank_nodes[seat];
+        }
+    }
+    if (forming->min_ranks != 0) {
+        regroup_announce(engine, forming, entry);
+    }
 }
 
 static void forming_leave(struct engine *engine, struct forming *forming, uint32_t node,
@@ -276,9 +334,16 @@ void forming_join(struct engine *engine, uint32_t node, uint64_t ticket,
         refuse(engine, node, ticket, &end);
         return;
     }
+    forming->joined += forming->rank_nodes[join->rank] == FORMING_ABSENT;
     forming->rank_nodes[join->rank] = (uint16_t)node;
     forming->tickets[join->rank] = ticket;
-    forming->joined++;
+    if (join->world_size > forming->world_size) {
+        forming->world_size = join->world_size;
+    }
+    (join->generation > 0 ? rank_set_add : rank_set_remove)(&forming->survivors, join->rank);
+    if (join->generation > forming->generation) {
+        forming->generation = join->generation;
+    }
     forming_take_timeouts(engine, forming, node, join);
     forming_propose(engine, forming);
 }
@@ -319,6 +384,9 @@ void forming_peer_lost(struct engine *engine, uint32_t node)
         if (forming->used && !forming->proposed && joined_on(forming, node) > 0) {
             forming_drop_node(engine, forming, node);
         }
+        if (forming->used && forming->regroup_ns != UINT64_MAX) {
+            forming->regroup_ns = engine->now_ns; /* it may have waited for that node's workers */
+        }
     }
 }
 
@@ -340,23 +408,22 @@ void forming_retry(struct engine *engine, const char *job)
     }
 }
 
-static void forming_refuse_all(struct engine *engine, struct forming *forming,
-                               const struct job_end *end)
-{
-    for (uint32_t rank = 0; rank < forming->world_size; rank++) {
-        if (forming->rank_nodes[rank] != FORMING_ABSENT) {
-            refuse(engine, forming->rank_nodes[rank], forming->tickets[rank], end);
-        }
-    }
-    forming_free(forming);
-}
-
 void forming_cancel(struct engine *engine, const char *job, uint32_t uid, const struct job_end *end)
 {
     struct forming *forming = forming_find(engine, job);
 
     if (forming != NULL && !forming->proposed && forming->uid == uid) {
-        forming_refuse_all(engine, forming, end);
+        if (forming->min_ranks != 0) {
+            record_cancel(engine, job, uid);
+        }
+        forming_refuse(engine, forming, /* survivors= */ false, end);
+    }
+}
+
+void forming_depose(struct engine *engine)
+{
+    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+        engine->formings.items[i].deposed = engine->formings.items[i].used;
     }
 }
 
@@ -370,7 +437,8 @@ static uint64_t timeout_ns(const struct engine *engine, const struct forming *fo
 
 static uint64_t deadline_ns(const struct engine *engine, const struct forming *forming)
 {
-    return engine_after(forming->since_ns, timeout_ns(engine, forming));
+    return forming->deposed ? engine->now_ns
+                            : engine_after(forming->since_ns, timeout_ns(engine, forming));
 }
 
 uint64_t forming_deadline_ns(const struct engine *engine)
@@ -381,30 +449,55 @@ uint64_t forming_deadline_ns(const struct engine *engine)
         const struct forming *forming = &engine->formings.items[i];
         if (forming->used && !forming->proposed) {
             deadline = engine_earlier(deadline, deadline_ns(engine, forming));
+            deadline = engine_earlier(deadline, forming->regroup_ns);
         }
     }
     return deadline;
 }
 
-void forming_tick(struct engine *engine)
+static void forming_expire(struct engine *engine, struct forming *forming)
 {
+    char waits_for[MESSAGE_TEXT_MAX / 2];
     struct rank_set missing;
     struct job_end end;
+    struct text text;
 
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
-        struct forming *forming = &engine->formings.items[i];
-        if (!forming->used || forming->proposed || engine->now_ns < deadline_ns(engine, forming)) {
-            continue;
+    rank_set_clear(&missing);
+    for (uint32_t rank = 0; rank < forming->world_size; rank++) {
+        if (forming->rank_nodes[rank] == FORMING_ABSENT) {
+            rank_set_add(&missing, rank);
         }
-        rank_set_clear(&missing);
-        for (uint32_t rank = 0; rank < forming->world_size; rank++) {
-            if (forming->rank_nodes[rank] == FORMING_ABSENT) {
-                rank_set_add(&missing, rank);
-            }
-        }
+    }
+    if (forming->deposed) {
+        fail_conductor_lost(&end, engine->config.node_names, engine->config.node, ENGINE_DEPOSED);
+    } else if (regroup_is_pending(engine, forming) ||
+               (forming->min_ranks != 0 && rank_set_count(&missing) == 0)) {
+        text_init(&text, waits_for, sizeof(waits_for));
+        regroup_explain(engine, forming, &text);
+        fail_regroup_pending(&end, forming->name, waits_for);
+    } else {
         fail_join_timeout(&end, forming->name, forming->world_size, &missing,
                           timeout_ns(engine, forming));
-        forming_refuse_all(engine, forming, &end);
-        return; /* one a tick: each may refuse as many as there can be ranks */
+    }
+    forming_refuse(engine, forming, /* survivors= */ false, &end);
+}
+
+/* One a tick: each may refuse as many as there can be ranks. */
+void forming_tick(struct engine *engine)
+{
+    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+        struct forming *forming = &engine->formings.items[i];
+        if (!forming->used || forming->proposed) {
+            continue;
+        }
+        if (engine->now_ns >= deadline_ns(engine, forming)) {
+            forming_expire(engine, forming);
+            return;
+        }
+        if (engine->now_ns >= forming->regroup_ns) {
+            forming->regroup_ns = UINT64_MAX;
+            forming_propose(engine, forming);
+            return;
+        }
     }
 }

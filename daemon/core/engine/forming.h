@@ -9,7 +9,7 @@
 
 struct engine;
 
-#define FORMING_ABSENT UINT16_MAX
+#define FORMING_ABSENT RECORD_ABSENT
 
 struct forming {
     char name[SEQSYNC_NAME_MAX + 1];
@@ -25,7 +25,16 @@ struct forming {
     uint32_t join_timeout_ms;               /* likewise */
     uint16_t rank_nodes[SEQSYNC_RANKS_MAX]; /* FORMING_ABSENT, or whence it joined */
     uint64_t tickets[SEQSYNC_RANKS_MAX];    /* of the joining node */
-    struct rank_view *views;                /* for seqctl: [world_size] */
+    bool deposed; /* this node conducts no more: its workers are refused at the next tick */
+
+    /* Of an elastic job, whose ranks here are seats; see regroup.h. */
+    uint32_t min_ranks;
+    struct rank_set survivors;
+    uint64_t generation; /* the latest that one survives */
+    uint64_t quorum_ns;  /* since when it could be formed; UINT64_MAX = it cannot */
+    uint64_t regroup_ns; /* when it is formed without those who may still come */
+
+    struct rank_view *views; /* for seqctl: [world_size] */
 };
 
 struct formings {
@@ -33,6 +42,9 @@ struct formings {
     uint64_t last_job;
     uint64_t last_generation;
 };
+
+/* NULL if no such job is being formed. */
+struct forming *forming_find(struct engine *engine, const char *name);
 
 /* A worker of @node (possibly this one) is there, or went away. */
 void forming_join(struct engine *engine, uint32_t node, uint64_t ticket,
@@ -50,6 +62,9 @@ void forming_retry(struct engine *engine, const char *job);
 /* Refuses all workers of @uid that wait for @job. */
 void forming_cancel(struct engine *engine, const char *job, uint32_t uid,
                     const struct job_end *end);
+
+/* This node conducts no more. */
+void forming_depose(struct engine *engine);
 
 uint64_t forming_deadline_ns(const struct engine *engine);
 void forming_tick(struct engine *engine);

@@ -82,7 +82,7 @@ static void job_set_links(struct engine_job *job, uint32_t self)
 
 /* The way of the ranks' reports: from the conductor to the first node of each team, and from that
  * one to the others. The conductor is the first of its own team, if it has ranks. */
-static void job_set_reports(struct engine_job *job, uint32_t self)
+static void job_set_reports(struct engine_job *job, uint32_t self, uint32_t conductor)
 {
     uint16_t nodes[SEQSYNC_NODES_MAX];
     struct teams teams;
@@ -91,7 +91,7 @@ static void job_set_reports(struct engine_job *job, uint32_t self)
     job->in_teams = !teams_is_direct(&teams);
     for (uint32_t member = 0; member < teams.members && job->in_teams; member++) {
         const uint32_t first = teams_first(&teams, teams_team_of(&teams, member));
-        const uint32_t from = member == first ? ENGINE_CONDUCTOR : nodes[first];
+        const uint32_t from = member == first ? conductor : nodes[first];
         if (nodes[member] == self) {
             job->reports_from = from;
         } else if (from == self) {
@@ -107,6 +107,7 @@ static void job_set_members(struct engine_job *job, const struct engine *engine,
     for (uint32_t rank = 0; rank < job->world_size; rank++) {
         const uint16_t node = entry->formed.rank_nodes[rank];
         job->rank_nodes[rank] = node;
+        job->seats[rank] = (uint16_t)entry_seat(entry, rank);
         rank_set_add(&job->nodes, node);
         if (node == engine->config.node) {
             assert(job->local_count < SEQSYNC_LOCAL_RANKS_MAX);
@@ -123,7 +124,7 @@ static void job_set_members(struct engine_job *job, const struct engine *engine,
     if (job->local_count > 0) {
         job_set_links(job, engine->config.node);
     }
-    job_set_reports(job, engine->config.node);
+    job_set_reports(job, engine->config.node, engine->conductor);
 }
 
 int engine_job_new(const struct engine *engine, const struct entry *entry, struct engine_job **ret)
@@ -143,6 +144,9 @@ int engine_job_new(const struct engine *engine, const struct entry *entry, struc
     job->nonfinite = entry->formed.nonfinite;
     job->uid = entry->formed.uid;
     job->world_size = entry->formed.world_size;
+    job->min_ranks = entry->formed.min_ranks;
+    job->wanted_ranks = job->min_ranks != 0 ? entry->formed.wanted_ranks : job->world_size;
+    snprintf(job->regrouped, sizeof(job->regrouped), "%s", entry->formed.reason);
     job->direct_nodes = entry->formed.direct_nodes;
     job->bulk_stripes = entry->formed.bulk_stripes;
     job->step_timeout_ns = entry->formed.step_timeout_ms != 0
@@ -174,6 +178,10 @@ void engine_job_entry(const struct engine_job *job, uint64_t now_ns, struct entr
     ret->formed.uid = job->uid;
     ret->formed.step_timeout_ms = (uint32_t)(job->step_timeout_ns / ENGINE_MS);
     ret->formed.world_size = job->world_size;
+    ret->formed.min_ranks = job->min_ranks;
+    ret->formed.wanted_ranks = job->wanted_ranks;
+    memcpy(ret->formed.seats, job->seats, sizeof(job->seats));
+    memcpy(ret->formed.reason, job->regrouped, sizeof(job->regrouped));
     ret->formed.direct_nodes = job->direct_nodes;
     ret->formed.bulk_stripes = job->bulk_stripes;
     memcpy(ret->formed.rank_nodes, job->rank_nodes,
@@ -213,6 +221,16 @@ struct engine_job *engine_job_free(struct engine_job *job)
     return NULL;
 }
 
+uint32_t engine_job_rank(const struct engine_job *job, uint32_t seat)
+{
+    for (uint32_t rank = 0; rank < job->world_size; rank++) {
+        if (job->seats[rank] == seat) {
+            return rank;
+        }
+    }
+    return UINT32_MAX;
+}
+
 int32_t engine_job_local(const struct engine_job *job, uint32_t rank)
 {
     for (uint32_t i = 0; i < job->local_count; i++) {
@@ -244,6 +262,7 @@ void engine_job_formed(struct engine *engine, struct engine_job *job, const stru
         struct action *action = outbox_action(&engine->out, ACTION_REPLY);
         action->reply.worker = local->worker;
         action->reply.kind = REPLY_WELCOME;
+        action->reply.rank = local->rank;
         action->reply.job = job->id;
         action->reply.step_timeout_ms = (uint32_t)(job->step_timeout_ns / ENGINE_MS);
     }
@@ -508,7 +527,7 @@ void engine_job_worker_lost(struct engine *engine, struct engine_job *job, uint3
 
 bool engine_job_awaits(const struct engine *engine, const struct engine_job *job, uint32_t node)
 {
-    return node != ENGINE_CONDUCTOR && !engine_conducts(engine) && job->phase < PHASE_STEPPING &&
+    return node != engine->conductor && !engine_conducts(engine) && job->phase < PHASE_STEPPING &&
            !engine->liveness.peers[node].silent;
 }
 
@@ -521,7 +540,7 @@ void engine_job_peer_lost(struct engine *engine, struct engine_job *job, uint32_
         return;
     }
     if (job->local_count == 0 && !engine_conducts(engine)) {
-        if (node == ENGINE_CONDUCTOR) {
+        if (node == engine->conductor) {
             outbox_trace_job(
                 &engine->out, TRACE_INFO, job->name, -1,
                 "job %s runs on other nodes: how is not known until the conductor is back",
@@ -529,9 +548,9 @@ void engine_job_peer_lost(struct engine *engine, struct engine_job *job, uint32_
         }
         return;
     }
-    if (node == ENGINE_CONDUCTOR) {
+    if (node == engine->conductor) {
         /* Nothing can be committed any more. The conductor may still hear us: it is told. */
-        fail_conductor_lost(&end, engine->config.node_names, how);
+        fail_conductor_lost(&end, engine->config.node_names, engine->conductor, how);
         engine_job_fail(engine, job, &end);
         /* If another peer was lost just before, it is this node that is cut off. */
         const bool known = job->failing && job->end.code != SEQSYNC_ERR_PEER_LOST;
@@ -575,8 +594,8 @@ void engine_job_fail(struct engine *engine, struct engine_job *job, const struct
     message->job = job->id;
     message->generation = job->generation;
     message->fail = job->end;
-    outbox_send(&engine->out, ENGINE_CONDUCTOR, message);
-    if (!liveness_is_up(&engine->liveness, ENGINE_CONDUCTOR)) {
+    outbox_send(&engine->out, engine->conductor, message);
+    if (!liveness_is_up(&engine->liveness, engine->conductor)) {
         engine_job_end(engine, job, &job->end);
     }
 }
@@ -625,6 +644,9 @@ void engine_job_end(struct engine *engine, struct engine_job *job, const struct 
                      job->name, (unsigned long long)job->generation,
                      (unsigned long long)job->step.last, job->end.text);
     if (engine_conducts(engine)) {
+        if (job->min_ranks != 0) {
+            record_job_ended(engine, job);
+        }
         forming_retry(engine, job->name);
     }
 }

@@ -23,6 +23,8 @@
 #include "daemon/core/types/teams.h"
 #include "daemon/core/types/text.h"
 
+#include <seqsync/status.h>
+
 struct engine;
 
 enum job_phase {
@@ -59,6 +61,10 @@ struct engine_job {
     uint32_t uid;       /* of its workers */
     uint32_t world_size;
     uint16_t rank_nodes[SEQSYNC_RANKS_MAX];
+    uint32_t min_ranks; /* these three as in its entry */
+    uint32_t wanted_ranks;
+    char regrouped[MESSAGE_TEXT_MAX];
+    uint16_t seats[SEQSYNC_RANKS_MAX];
     struct roster roster;
     uint64_t step_timeout_ns; /* the longest that a rank asked for */
     uint32_t direct_nodes;    /* of the entry */
@@ -122,6 +128,9 @@ void engine_job_entry(const struct engine_job *job, uint64_t now_ns, struct entr
 /* Frees what only a living job needs. */
 void engine_job_free_tables(struct engine_job *job);
 
+/* The rank of @seat; UINT32_MAX if it has none. */
+uint32_t engine_job_rank(const struct engine_job *job, uint32_t seat);
+
 /* -1 if the rank is not of this node. */
 int32_t engine_job_local(const struct engine_job *job, uint32_t rank);
 
@@ -129,6 +138,12 @@ int32_t engine_job_local(const struct engine_job *job, uint32_t rank);
 static inline bool engine_job_is_live(const struct engine_job *job)
 {
     return job->state == JOB_RUNNING && !job->failing;
+}
+
+/* Whether it is a generation that has ended, of a job that may go on. */
+static inline bool engine_job_regroups(const struct engine_job *job)
+{
+    return job->state == JOB_FAILED && job->min_ranks != 0 && seqsync_is_recoverable(job->end.code);
 }
 
 /* --- what happens to it; each emits what follows from it --- */

@@ -44,7 +44,7 @@ void engine_job_gather(struct engine *engine, struct engine_job *job,
     message->job = job->id;
     message->generation = job->generation;
     message->gather = *gather;
-    outbox_send(&engine->out, ENGINE_CONDUCTOR, message);
+    outbox_send(&engine->out, engine->conductor, message);
 }
 
 /*

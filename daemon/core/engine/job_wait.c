@@ -129,8 +129,8 @@ static void wait_tick(struct engine *engine, struct engine_job *job, const struc
         fail_missing(&end, &job->roster, wait->kind, wait->sequence, &laggards,
                      job->step_timeout_ns, last);
     } else {
-        fail_no_answer(&end, engine->config.node_names, engine->now_ns - wait->since_ns,
-                       FAIL_RAISE_STEP);
+        fail_no_answer(&end, engine->config.node_names, engine->conductor,
+                       engine->now_ns - wait->since_ns, FAIL_RAISE_STEP);
     }
     engine_job_fail(engine, job, &end);
 }

@@ -94,6 +94,8 @@ static void join_announce(struct engine *engine, const struct join *join,
     struct message_join body = {.rank = worker->rank,
                                 .world_size = worker->world_size,
                                 .nonfinite = worker->nonfinite,
+                                .min_ranks = worker->min_ranks,
+                                .generation = worker->generation,
                                 .uid = join->uid,
                                 .step_timeout_ms = worker->step_timeout_ms,
                                 .join_timeout_ms = worker->join_timeout_ms,
@@ -109,7 +111,7 @@ static void join_announce(struct engine *engine, const struct join *join,
     struct message *message = outbox_message(&engine->out, MESSAGE_JOIN);
     message->job = worker->ticket;
     message->join = body;
-    outbox_send(&engine->out, ENGINE_CONDUCTOR, message);
+    outbox_send(&engine->out, engine->conductor, message);
 }
 
 /* Tells the worker why, and forgets it. */
@@ -205,7 +207,8 @@ static void join_reject_hello(struct engine *engine, const struct event *event,
 static bool rank_is_here(struct engine *engine, const char *job, uint32_t rank)
 {
     const struct engine_job *running = engine_running(engine, job);
-    const int32_t local = running != NULL ? engine_job_local(running, rank) : -1;
+    const int32_t local =
+        running != NULL ? engine_job_local(running, engine_job_rank(running, rank)) : -1;
     struct join *join = join_find(engine, job);
 
     return (join != NULL && join_find_rank(join, rank) != NULL) ||
@@ -218,7 +221,7 @@ static bool hello_is_acceptable(struct engine *engine, const struct event *event
                                 struct job_end *ret)
 {
     const struct engine_config *config = &engine->config;
-    const struct liveness_peer *conductor = &engine->liveness.peers[ENGINE_CONDUCTOR];
+    const struct liveness_peer *conductor = &engine->liveness.peers[engine->conductor];
 
     if (event->hello.world_size == 0 || event->hello.world_size > SEQSYNC_RANKS_MAX ||
         event->hello.rank >= event->hello.world_size) {
@@ -236,9 +239,11 @@ static bool hello_is_acceptable(struct engine *engine, const struct event *event
                             config->node_names[config->node]);
         return false;
     }
-    if (!engine_conducts(engine) && !conductor->up && conductor->known) {
+    /* A worker of an elastic job waits for the conductor. */
+    if (!engine_conducts(engine) && !conductor->up && conductor->known &&
+        event->hello.min_ranks == 0) {
         const char *why = event->hello.conductor_down;
-        fail_conductor_unreachable(ret, config->node_names,
+        fail_conductor_unreachable(ret, config->node_names, engine->conductor,
                                    why != NULL && why[0] != '\0' ? why : conductor->reason);
         return false;
     }
@@ -281,6 +286,8 @@ void join_hello(struct engine *engine, const struct event *event)
                                    .rank = event->hello.rank,
                                    .world_size = event->hello.world_size,
                                    .nonfinite = event->hello.nonfinite,
+                                   .min_ranks = event->hello.min_ranks,
+                                   .generation = event->hello.generation,
                                    .pid = event->hello.pid,
                                    .ticket = ++engine->joins.last_ticket,
                                    .since_ns = engine->now_ns,
@@ -290,7 +297,7 @@ void join_hello(struct engine *engine, const struct event *event)
     join_wait_for(
         engine, worker,
         timeout_ms(engine, event, event->hello.join_timeout_ms, engine->config.join_timeout_ns));
-    if (liveness_is_up(&engine->liveness, ENGINE_CONDUCTOR)) {
+    if (liveness_is_up(&engine->liveness, engine->conductor)) {
         join_announce(engine, join, worker, /* leave= */ false);
     }
 }
@@ -361,11 +368,13 @@ bool join_take(struct engine *engine, const struct entry *formed, uint32_t rank,
                struct join_worker *ret)
 {
     struct join *join = join_find(engine, formed->formed.name);
-    struct join_worker *worker = join != NULL ? join_find_rank(join, rank) : NULL;
+    struct join_worker *worker =
+        join != NULL ? join_find_rank(join, entry_seat(formed, rank)) : NULL;
 
     /* Who joined may have gone, and another user's worker, or one of the next run, wait instead. */
     if (worker == NULL || join->uid != formed->formed.uid ||
-        worker->world_size != formed->formed.world_size ||
+        worker->min_ranks != formed->formed.min_ranks ||
+        (worker->min_ranks == 0 && worker->world_size != formed->formed.world_size) ||
         worker->nonfinite != formed->formed.nonfinite) {
         return false;
     }
@@ -392,7 +401,7 @@ void join_conductor_lost(struct engine *engine, const char *how)
 {
     struct job_end end;
 
-    fail_conductor_lost(&end, engine->config.node_names, how);
+    fail_conductor_lost(&end, engine->config.node_names, engine->conductor, how);
     for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
         struct join *join = &engine->joins.items[i];
         for (uint32_t k = 0; join->count > 0 && k < SEQSYNC_LOCAL_RANKS_MAX; k++) {
@@ -433,7 +442,7 @@ uint64_t join_deadline_ns(const struct engine *engine)
 
 void join_tick(struct engine *engine)
 {
-    const char *reason = engine->liveness.peers[ENGINE_CONDUCTOR].reason;
+    const char *reason = engine->liveness.peers[engine->conductor].reason;
     struct job_end end;
 
     for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
@@ -444,11 +453,12 @@ void join_tick(struct engine *engine)
                 continue;
             }
             if (worker->sent) {
-                fail_no_answer(&end, engine->config.node_names, worker->join_timeout_ms * ENGINE_MS,
-                               FAIL_RAISE_JOIN);
+                fail_no_answer(&end, engine->config.node_names, engine->conductor,
+                               worker->join_timeout_ms * ENGINE_MS, FAIL_RAISE_JOIN);
                 join_announce(engine, join, worker, /* leave= */ true);
             } else {
-                fail_conductor_unreachable(&end, engine->config.node_names, reason);
+                fail_conductor_unreachable(&end, engine->config.node_names, engine->conductor,
+                                           reason);
             }
             join_dismiss(engine, join, worker, &end);
         }

@@ -17,6 +17,8 @@ struct join_worker {
     uint32_t rank;
     uint32_t world_size;
     uint32_t nonfinite;
+    uint32_t min_ranks;
+    uint64_t generation;
     int32_t pid;
     uint64_t ticket;
     uint64_t since_ns;

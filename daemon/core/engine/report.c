@@ -132,6 +132,9 @@ void report_view_job(const struct engine_job *job, uint64_t now_ns, struct job_v
         .name = job->name,
         .slurm_name = job->slurm_name,
         .uid = job->uid,
+        .min_ranks = job->min_ranks,
+        .wanted_ranks = job->wanted_ranks,
+        .regrouped = job->regrouped,
         .age_ns = (over ? job->ended_ns : now_ns) - job->born_ns,
         .state = job->state,
         .world_size = job->world_size,
@@ -157,6 +160,9 @@ void report_view_forming(const struct forming *forming, uint64_t now_ns, struct 
     *ret = (struct job_view){.name = forming->name,
                              .slurm_name = forming->slurm_name,
                              .uid = forming->uid,
+                             .generation = forming->generation,
+                             .min_ranks = forming->min_ranks,
+                             .wanted_ranks = forming->world_size,
                              .age_ns = now_ns - forming->since_ns,
                              .state = JOB_FORMING,
                              .world_size = forming->world_size,
@@ -167,6 +173,7 @@ void report_view_forming(const struct forming *forming, uint64_t now_ns, struct 
 void report_view_join(const struct join *join, uint32_t node, uint64_t now_ns, struct job_view *ret)
 {
     uint64_t since_ns = now_ns;
+    uint32_t min_ranks = 0;
     uint32_t world_size = 0;
 
     for (uint32_t i = 0; i < SEQSYNC_LOCAL_RANKS_MAX; i++) {
@@ -178,6 +185,7 @@ void report_view_join(const struct join *join, uint32_t node, uint64_t now_ns, s
     for (uint32_t i = 0; i < SEQSYNC_LOCAL_RANKS_MAX; i++) {
         const struct join_worker *worker = &join->workers[i];
         if (worker->used) {
+            min_ranks = worker->min_ranks;
             since_ns = engine_earlier(since_ns, worker->since_ns);
             join->views[worker->rank] = (struct rank_view){
                 .node = node, .pid = worker->pid, .joined = true, .phase = "joining"};
@@ -186,6 +194,8 @@ void report_view_join(const struct join *join, uint32_t node, uint64_t now_ns, s
     *ret = (struct job_view){.name = join->name,
                              .slurm_name = join->slurm_name,
                              .uid = join->uid,
+                             .min_ranks = min_ranks,
+                             .wanted_ranks = world_size,
                              .age_ns = now_ns - since_ns,
                              .state = JOB_FORMING,
                              .world_size = world_size,

@@ -173,8 +173,8 @@ void step_tick(struct engine *engine, struct engine_job *job)
         step_fail_open(engine, job);
         return;
     } else {
-        fail_no_answer(&end, engine->config.node_names, engine->now_ns - step->entered_ns,
-                       FAIL_RAISE_STEP);
+        fail_no_answer(&end, engine->config.node_names, engine->conductor,
+                       engine->now_ns - step->entered_ns, FAIL_RAISE_STEP);
     }
     engine_job_fail(engine, job, &end);
 }

@@ -9,7 +9,7 @@
  * allocated when the job is admitted or gets more layers; a step allocates nothing. It is
  * deterministic: the same events give the same actions.
  *
- * Roles. Node 0 of the member list conducts: joins and gathers go to it, it proposes entries and
+ * Roles. One node conducts, by default node 0: joins and gathers go to it, it proposes entries and
  * says what is agreed. A node takes part in a job if it has ranks of it.
  *
  * A job's life, on a node with ranks of it:
@@ -76,7 +76,29 @@ struct engine_config {
     uint32_t direct_nodes; /* the conductor's holds: jobs and groups on more nodes exchange in
                               teams (teams.h); 0 = TEAMS_DIRECT_DEFAULT */
     uint32_t bulk_stripes; /* likewise: all nodes must plan for the same links; 0 = one */
+    uint64_t regroup_ns;   /* an elastic job waits so long for ranks that may still come */
+    uint64_t incarnation;  /* of this daemon; job numbers derive from it */
+    bool has_store;        /* records are kept by ACTION_STORE, and EVENT_CONDUCTOR may come */
+    uint32_t conductor;    /* at the start */
+    uint64_t term;         /* likewise */
 };
+
+#define RECORD_ABSENT UINT16_MAX        /* a seat that the generation does not have */
+#define RECORD_REMOVED (UINT16_MAX - 1) /* its node is no member any more */
+
+/* The last generation of an elastic job that may have been announced. Its key is (uid, name). */
+struct job_record {
+    char name[SEQSYNC_NAME_MAX + 1];
+    uint32_t uid;
+    uint64_t revision;   /* the store's, of its last write; 0 = the store has none */
+    uint64_t generation; /* from 1 */
+    uint32_t seat_count;
+    uint16_t nodes[SEQSYNC_RANKS_MAX]; /* by seat */
+};
+
+/* A write or deletion happens only if the term is the current one and the record's revision is the
+ * store's. */
+enum store_op { STORE_READ = 1, STORE_WRITE, STORE_DELETE };
 
 /* A transfer or sum that io knows the memory of. */
 enum transfer_kind {
@@ -174,6 +196,9 @@ enum event_kind {
     EVENT_MESSAGE,
     EVENT_COMMITTED, /* an entry of the control log */
     EVENT_CANCEL,    /* seqctl cancel: for the conductor, or a node that cannot reach it */
+    EVENT_CONDUCTOR, /* the store names another coordinator, or another term */
+    EVENT_FOLLOWER,  /* peer: a node has just learnt that this one conducts */
+    EVENT_STORED,    /* answer to ACTION_STORE; each gets one */
     /* From here on: events of a job, whose data begin with its number. */
     EVENT_ADMITTED,   /* answer to ACTION_ADMIT */
     EVENT_PLANNED,    /* answer to ACTION_PLAN */
@@ -208,6 +233,8 @@ struct event {
             uint32_t step_timeout_ms; /* these three as in the message Hello */
             uint32_t join_timeout_ms;
             uint32_t default_timeout_ms;
+            uint32_t min_ranks;
+            uint64_t generation;
             const char *slurm_name;     /* NULL or "" = none */
             const char *conductor_down; /* why it is unreachable now, if io knows; or NULL or "" */
         } hello;
@@ -216,6 +243,16 @@ struct event {
             uint32_t uid;  /* of the job: one of another user is left alone */
             uint32_t node; /* where it was asked for */
         } cancel;
+        struct {
+            uint32_t node;
+            uint64_t term;
+        } conductor;
+        struct {
+            uint64_t request;
+            /* NULL: it failed, or its outcome is unknown. Else of a read the whole record, with
+             * revision 0 if there is none; of a write only the new revision counts. */
+            const struct job_record *record;
+        } stored;
         struct {
             uint32_t worker;
             uint64_t digest; /* of the schema */
@@ -436,6 +473,7 @@ enum action_kind {
                      transfers of the next */
     ACTION_END,   /* the job is over here: cancel sums and transfers, free its memory when they are
                      done */
+    ACTION_STORE, /* -> STORED */
     ACTION_TRACE, /* one line for the log */
 };
 
@@ -449,6 +487,7 @@ struct action {
             uint64_t step;            /* STEP_START, COMMITTED */
             bool skip;                /* COMMITTED */
             uint32_t step_timeout_ms; /* WELCOME */
+            uint32_t rank;            /* WELCOME */
             uint32_t bytes;           /* REDUCED */
             const void *values;
             const struct job_end *end; /* FAILURE */
@@ -488,6 +527,12 @@ struct action {
             uint64_t step;
             uint32_t id;
         } renew;
+        struct {
+            enum store_op op;
+            uint64_t request;
+            uint64_t term;
+            const struct job_record *record; /* its revision: the one to compare */
+        } store;
         struct send_order send;
         struct sum_order sum;
         struct {
@@ -550,7 +595,10 @@ struct job_view {
     const char *name;
     const char *slurm_name;
     uint32_t uid;
-    uint64_t age_ns; /* since its first rank joined; of an ended job, until its end */
+    uint32_t min_ranks;    /* 0 = not elastic */
+    uint32_t wanted_ranks; /* world_size, or more in an elastic job */
+    const char *regrouped; /* why its last generation ended; NULL or "" = none did */
+    uint64_t age_ns;       /* since its first rank joined; of an ended job, until its end */
     enum job_state state;
     uint32_t world_size;
     uint32_t rank_count; /* entries of ranks */

@@ -93,7 +93,9 @@ struct message_join {
     uint32_t uid;             /* the worker's */
     uint32_t step_timeout_ms; /* that the worker asks for, or its node's default */
     uint32_t join_timeout_ms;
-    bool leave; /* the worker went away before the job was formed */
+    uint32_t min_ranks;  /* not 0: the job is elastic, and rank is a seat */
+    uint64_t generation; /* that the worker survives; 0 = none */
+    bool leave;          /* the worker went away before the job was formed */
 };
 
 struct message_gather {
@@ -192,9 +194,19 @@ struct entry {
             uint32_t direct_nodes;    /* of teams_init(); 0 = TEAMS_DIRECT_DEFAULT */
             uint32_t bulk_stripes;    /* that plans take links to have; 0 = one */
             uint16_t rank_nodes[SEQSYNC_RANKS_MAX];
+            uint32_t min_ranks; /* not 0: it is elastic, and has the rest */
+            uint32_t wanted_ranks;
+            uint16_t seats[SEQSYNC_RANKS_MAX]; /* by rank, ascending */
+            char reason[MESSAGE_TEXT_MAX];     /* why the generation before ended */
         } formed;
         struct job_end ended;
     };
 };
+
+/* The rank that the launcher gave to @rank of a formed job. */
+static inline uint32_t entry_seat(const struct entry *entry, uint32_t rank)
+{
+    return entry->formed.min_ranks != 0 ? entry->formed.seats[rank] : rank;
+}
 
 #endif

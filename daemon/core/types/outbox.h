@@ -24,10 +24,10 @@ enum outbox_cost {
      (OUTBOX_END_OF_JOB + SEQSYNC_LOCAL_RANKS_MAX * (OUTBOX_END_OF_RANK + OUTBOX_END_OF_JOIN)))
 /* Of each job, the ranks that wait in one collective: the conductor is told of them. */
 #define OUTBOX_UNTOLD (ENGINE_JOBS_MAX * SEQSYNC_LOCAL_RANKS_MAX)
-/* A tick: all of that, a ping to each node, and the refusals of one job that could not be formed.
+/* A tick: all of that, a ping to each node, and the refusals of two jobs that could not be formed.
  */
 #define OUTBOX_TICK_ACTIONS                                                                        \
-    (OUTBOX_ENDS_ALL + OUTBOX_UNTOLD + SEQSYNC_NODES_MAX + SEQSYNC_RANKS_MAX)
+    (OUTBOX_ENDS_ALL + OUTBOX_UNTOLD + SEQSYNC_NODES_MAX + 2 * SEQSYNC_RANKS_MAX)
 /* The conductor is lost, or a node of every job: all of that, a line, and what was under way to it.
  */
 #define OUTBOX_LOSS_ACTIONS (OUTBOX_ENDS_ALL + 3)
@@ -40,10 +40,10 @@ enum outbox_cost {
 /* What one event causes comes from one of these: a step may end its own job, with all its ranks. */
 #define OUTBOX_ACTIONS_MAX (OUTBOX_TICK_ACTIONS + OUTBOX_STEP_ACTIONS)
 _Static_assert(OUTBOX_ACTIONS_MAX >= OUTBOX_LOSS_ACTIONS, "a loss fits");
-/* A farewell for each that waits, a failure for each job, a refusal for each rank of one, and those
+/* A farewell for each that waits, a failure for each job, a refusal for each rank of two, and those
  * who wait in a collective. */
 #define OUTBOX_MESSAGES_MAX                                                                        \
-    (ENGINE_JOBS_MAX * (SEQSYNC_LOCAL_RANKS_MAX + 2) + SEQSYNC_RANKS_MAX + OUTBOX_UNTOLD)
+    (ENGINE_JOBS_MAX * (SEQSYNC_LOCAL_RANKS_MAX + 2) + 2 * SEQSYNC_RANKS_MAX + OUTBOX_UNTOLD)
 _Static_assert(OUTBOX_MESSAGES_MAX >= SEQSYNC_LOCAL_RANKS_MAX + 2,
                "a gather for each local rank fits");
 /* The end of each job, and the next of that name; or each that runs, to a node that comes up. */
