@@ -12,6 +12,7 @@
 
 #include "client/ctl/common/ctl.h"
 #include "client/ctl/common/error.h"
+#include "client/ctl/common/option.h"
 #include "client/ctl/run/guard.h"
 
 #include <limits.h>
@@ -37,5 +38,8 @@ int program_find(char out[PATH_MAX], const struct program *program, struct error
 int run_job(struct guard_request *request, struct error *error);
 
 int run_run(struct ctl *ctl, struct error *error);
+
+extern const struct option_entry run_options[];
+extern const char run_detail[];
 
 #endif
