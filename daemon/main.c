@@ -62,6 +62,7 @@ static void print_help(FILE *out)
         "  -s, --set SECTION.KEY=V   set a key, overriding the files and the environment\n"
         "      --check-config        validate the configuration; exit with 0 if valid, else 78\n"
         "      --dump-config         print the effective value and the source of every key\n"
+        "      --list-digests        print a digest of every key, for seqctl doctor\n"
         "      --init-cluster DIR    write DIR/NAME.node, with key and member list, for each node\n"
         "      --install-node FILE   install a node file (- for standard input) on this node\n"
         "      --force               let --install-node replace a different key\n"
@@ -79,6 +80,7 @@ static void print_help(FILE *out)
 enum {
     OPTION_CHECK = 256,
     OPTION_DUMP,
+    OPTION_DIGEST,
     OPTION_GENKEY,
     OPTION_PUBKEY,
     OPTION_INIT_CLUSTER,
@@ -112,8 +114,11 @@ static int check_argv(char **operands)
     if (arg_command != OPTION_INSTALL_NODE && arg_setup.force) {
         return usage_error("--force needs ", "--install-node");
     }
-    if (arg_command == OPTION_INSTALL_NODE && arg_setup.flag_count > 0) {
-        return usage_error("--install-node does not store --set; pass it to ", "--init-cluster");
+    for (uint32_t i = 0; arg_command == OPTION_INSTALL_NODE && i < arg_setup.flag_count; i++) {
+        if (strncasecmp(arg_setup.flags[i], "peers.listen=", strlen("peers.listen=")) != 0) {
+            return usage_error("--install-node stores only --set peers.listen; pass other keys to ",
+                               "--init-cluster");
+        }
     }
     if (arg_setup.user == NULL) {
         return -1;
@@ -136,6 +141,7 @@ static int parse_argv(int argc, char **argv)
         {"set", required_argument, NULL, 's'},
         {"check-config", no_argument, NULL, OPTION_CHECK},
         {"dump-config", no_argument, NULL, OPTION_DUMP},
+        {"list-digests", no_argument, NULL, OPTION_DIGEST},
         {"genkey", required_argument, NULL, OPTION_GENKEY},
         {"pubkey", required_argument, NULL, OPTION_PUBKEY},
         {"init-cluster", required_argument, NULL, OPTION_INIT_CLUSTER},
@@ -166,6 +172,7 @@ static int parse_argv(int argc, char **argv)
             arg_command = arg_command != 0 ? arg_command : option; /* any other command wins */
             break;
         case OPTION_DUMP:
+        case OPTION_DIGEST:
         case OPTION_GENKEY:
         case OPTION_PUBKEY:
         case OPTION_INIT_CLUSTER:
@@ -242,7 +249,9 @@ static int run_command(char **operands)
     case OPTION_INSTALL_NODE:
         return setup_install_node(&arg_setup, arg_path, &config);
     case OPTION_DUMP:
-        return setup_dump_config(&arg_setup, &config);
+        return setup_dump_config(&arg_setup, &config, config_dump);
+    case OPTION_DIGEST:
+        return setup_dump_config(&arg_setup, &config, config_write_digests);
     default:
         return setup_check_config(&arg_setup, &config);
     }

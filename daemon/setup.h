@@ -27,8 +27,12 @@ bool setup_find_user(const struct setup_options *options, uid_t *ret_uid, gid_t 
 /* Loads the configuration to run the daemon with. */
 int setup_load_config(const struct setup_options *options, struct config *config);
 
+/* Loads as much of the service's configuration as is valid, without --set. */
+void setup_load_quietly(const struct setup_options *options, struct config *config);
+
 /* These four use @config as working memory. */
-int setup_dump_config(const struct setup_options *options, struct config *config);
+int setup_dump_config(const struct setup_options *options, struct config *config,
+                      void (*dump)(const struct config *, FILE *));
 int setup_check_config(const struct setup_options *options, struct config *config);
 
 /* Writes DIRECTORY/NAME.node for each NAME[=HOST[:PORT]] of the NULL-terminated @nodes. */

@@ -88,7 +88,13 @@ static int load(const struct setup_options *options, const struct text_file *env
                                            .flag_count = options->flag_count,
                                            .host = &host,
                                            .environment_file = environment_file};
-    return config_load(&request, config, problems) < 0 ? setup_print_problems(problems) : EX_OK;
+    const int r = config_load(&request, config, problems);
+    char *rest = NULL;
+    for (const char *line = strtok_r(problems->warnings, "\n", &rest); line != NULL;
+         line = strtok_r(NULL, "\n", &rest)) {
+        setup_print(stderr, "warning: %s", line);
+    }
+    return r < 0 ? setup_print_problems(problems) : EX_OK;
 }
 
 int setup_load_config(const struct setup_options *options, struct config *config)
@@ -136,7 +142,24 @@ static int load_as_service(const struct setup_options *options, struct config_fi
     return status;
 }
 
-int setup_dump_config(const struct setup_options *options, struct config *config)
+void setup_load_quietly(const struct setup_options *options, struct config *config)
+{
+    struct config_file environment;
+    struct config_problems problems;
+    struct config_host host;
+
+    config_host_of_machine(&host);
+    (void)read_environment_file(options, &environment);
+    const struct config_request request = {
+        .file = options->config,
+        .host = &host,
+        .environment_file = environment.text.bytes != NULL ? &environment.text : NULL};
+    (void)config_load(&request, config, &problems);
+    free(environment.text.bytes);
+}
+
+int setup_dump_config(const struct setup_options *options, struct config *config,
+                      void (*dump)(const struct config *, FILE *))
 {
     struct config_file environment;
     char *text = NULL;
@@ -151,7 +174,7 @@ int setup_dump_config(const struct setup_options *options, struct config *config
     }
     FILE *out = open_memstream(&text, &size);
     if (out != NULL) {
-        config_dump(config, out);
+        dump(config, out);
     }
     if (out == NULL || fclose(out) != 0) {
         setup_print(stderr, "error: out of memory");

@@ -31,13 +31,19 @@ Seqsync__Admin__Host *driver_host(const struct driver *driver)
 {
     static Seqsync__Admin__Host host;
     static char config_file[PATH_MAX];
+    static char digests[CONFIG_KEYS_MAX * 64];
     struct stat status;
 
     seqsync__admin__host__init(&host);
     find_config_file(driver->config, config_file);
     host.config_file =
         (ProtobufCBinaryData){.len = strlen(config_file), .data = (uint8_t *)config_file};
-    host.has_keys = driver->curve != NULL;
+    FILE *out = fmemopen(digests, sizeof(digests), "w");
+    if (out != NULL) {
+        config_write_digests(driver->config, out);
+        (void)fclose(out);
+    }
+    host.config_digests = (ProtobufCBinaryData){.len = strlen(digests), .data = (uint8_t *)digests};
     host.memory_limit_bytes = memory_limit_bytes(&memory_tree_of_machine);
     host.memory_available_bytes = memory_room_bytes(&memory_tree_of_machine);
     host.pid_namespace = stat("/proc/self/ns/pid", &status) == 0 ? status.st_ino : 0;

@@ -1,6 +1,7 @@
 #include "daemon/host/config.h"
 
 #include "daemon/base/err.h"
+#include "daemon/base/hash.h"
 #include "daemon/host/config_file.h"
 #include "daemon/host/config_key.h"
 #include "daemon/host/config_parse.h"
@@ -10,6 +11,7 @@
 
 #include <ctype.h>
 #include <dirent.h>
+#include <inttypes.h>
 #include <sched.h>
 #include <stdlib.h>
 #include <string.h>
@@ -182,9 +184,28 @@ void config_set_entries(struct config *config, int key, const char *value,
     }
 }
 
+void config_check_variable(const char *name, size_t length, const char *place,
+                           struct config_problems *problems)
+{
+    char section[16];
+    char separator = '\0';
+    const size_t used = strlen(problems->warnings);
+
+    if (sscanf(name, "SEQSYNC_%15[A-Za-z]%c", section, &separator) == 2 && separator == '_' &&
+        config_key_section_exists(section) && config_key_of_variable(name, length) < 0) {
+        snprintf(problems->warnings + used, sizeof(problems->warnings) - used,
+                 "%.*s in %s matches no key and is ignored; try: correct its name as in "
+                 "seqsync.conf(5)\n",
+                 (int)length, name, place);
+    }
+}
+
 static void load_environment(struct config *config, const struct config_host *host,
                              struct config_problems *problems)
 {
+    for (const char *const *at = host->environment; at != NULL && *at != NULL; at++) {
+        config_check_variable(*at, strcspn(*at, "="), "the environment", problems);
+    }
     for (size_t i = 0; i < config_key_count; i++) {
         struct config_origin origin = {.source = CONFIG_ENVIRONMENT};
         config_key_variable(&config_keys[i], origin.file);
@@ -280,6 +301,24 @@ static void dump_origin(const struct config_origin *origin, FILE *out)
     case CONFIG_FLAG:
         fprintf(out, "# %s\n", origin->file);
         break;
+    }
+}
+
+void config_write_digests(const struct config *config, FILE *out)
+{
+    for (size_t i = 0; i < config_key_count; i++) {
+        const struct config_key *key = &config_keys[i];
+        const enum config_source source = config->origins[i].source;
+        char value[CONFIG_VALUE_MAX];
+        uint64_t digest = 0;
+        for (uint32_t j = 0; source != CONFIG_BUILT_IN && j < config_key_entries(config, key);
+             j++) {
+            config_key_format(config, key, j, value);
+            digest = XXH3_64bits_withSeed(value, strlen(value), digest);
+        }
+        if (source != CONFIG_FLAG) {
+            fprintf(out, "[%s] %s %016" PRIx64 "\n", key->section, key->name, digest);
+        }
     }
 }
 

@@ -108,8 +108,9 @@ struct config {
 /* What is wrong, one line each, "FILE:LINE: what" and a hint. */
 struct config_problems {
     uint32_t count;
-    uint32_t absent; /* of these, users and groups that nobody knows, or not yet */
-    char text[8192]; /* lines beyond it are counted only */
+    uint32_t absent;     /* of these, users and groups that nobody knows, or not yet */
+    char text[8192];     /* lines beyond it are counted only */
+    char warnings[2048]; /* lines that do not prevent a start */
 };
 
 /* What the built-in values depend on; a test's choice. */
@@ -142,6 +143,12 @@ int config_load(const struct config_request *request, struct config *ret,
 
 /* Effective values, in the form of a config file, each with its origin as a comment. */
 void config_dump(const struct config *config, FILE *out);
+
+/*
+ * Writes a line "[section] key DIGEST" for each key that is not set by a flag. Built-in values all
+ * have one digest, since some depend on the process that reads the configuration.
+ */
+void config_write_digests(const struct config *config, FILE *out);
 
 /* --- pieces of config_load(), for tests --- */
 

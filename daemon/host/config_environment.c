@@ -77,6 +77,8 @@ static void read_variables(struct config *config, const char *path, char *at,
                             "%s: systemd ignores the line that sets %s; remove what precedes the "
                             "name, such as \"export\" or a byte-order mark",
                             path, ours);
+        } else if (ours != NULL && (ours == name || ours[-1] != '_')) {
+            config_check_variable(ours, strlen(ours), path, problems);
         }
     }
 }

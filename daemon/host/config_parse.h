@@ -27,6 +27,10 @@ void config_set(struct config *config, int key, const char *value,
 void config_set_entries(struct config *config, int key, const char *value,
                         const struct config_origin *origin, struct config_problems *problems);
 
+/* Warns if the first @length bytes of @name are SEQSYNC_SECTION_ and then no key. */
+void config_check_variable(const char *name, size_t length, const char *place,
+                           struct config_problems *problems);
+
 /* Applies one "section.key=value" of --set. */
 void config_load_flag(struct config *config, const char *flag, struct config_problems *problems);
 

@@ -51,6 +51,11 @@ test_files() {
     expect 73 'is not from --install-node' "${install[@]}" c/a.node
     expect 0 'fine; b, 4 members' "${install[@]}" c/b.node --force
 
+    expect 0 'SEQSYNC_TIMEOUTS_STPE in the environment matches no key' env SEQSYNC_TIMEOUTS_STPE=1h \
+        "$daemon" --config etc/seqsync.conf --check-config
+    expect 1 '' grep warning <<<"$(SEQSYNC_TIMEOUT_MS=1 SEQSYNC_LOG=debug SEQSYNC_LOG_LEVEL=info \
+        "$daemon" --config etc/seqsync.conf --check-config 2>&1)"
+
     expect 64 'needs a directory' "$daemon" --init-cluster a=10.0.0.1 b=10.0.0.2
     expect 78 'a is there twice' "$daemon" --init-cluster bad a=10.0.0.1 a=10.0.0.2
     expect 78 'bulk endpoint of a' "$daemon" --init-cluster bad a=h:7400 b=h:7401
@@ -77,6 +82,22 @@ test_files() {
     expect 0 '/a\x1b[2J' "$daemon" --config escape.conf --dump-config
     expect 78 '/k\x1b[2J' "$daemon" --config etc/seqsync.conf --check-config -s $'security.secret-key-file=/k\e[2J'
     expect 78 '"\x1b[2J"' "$daemon" --config escape.conf --check-config -s $'node.\e[2J=1'
+}
+
+# What seqctl and doctor tell users who lack a group.
+test_groups() {
+    local user=(setpriv --reuid 64999 --regid 64999) ctl=(/etc/seqctl --admin /etc/run/admin.sock)
+    cp "$(dirname "$daemon")/../client/ctl/seqctl" /etc/seqctl
+    : >empty.conf
+    coproc "$daemon" -c empty.conf -s node.runtime-dir=/etc/run -s security.worker-group=seqsync-users \
+        -s security.admin-group=other-users --exit-with-fd 0 2>&1
+    local pid=$! input=${COPROC[1]}
+    timeout 20 grep -q 'workers at' <&"${COPROC[0]}"
+    expect 77 'group seqsync-users for your own jobs or other-users' "${user[@]}" --clear-groups "${ctl[@]}" jobs
+    expect 77 'join group other-users and' "${user[@]}" --groups 64902 "${ctl[@]}" status
+    expect 0 '' "${user[@]}" --groups 64902 "${ctl[@]}" jobs
+    exec {input}>&-
+    wait "$pid" || true
 }
 
 test_service() {
@@ -127,11 +148,21 @@ test_service() {
     echo 'SEQSYNC_NODE_NAME="b"' >/etc/default/seqsync
     expect 78 'does not belong to this node' "${check[@]}"
     expect 0 'SEQSYNC_NODE_NAME in /etc/default/seqsync' "$daemon" --dump-config
+    echo 'SEQSYNC_TIMEOUTS_STPE=1h' >/etc/default/seqsync
+    expect 0 'SEQSYNC_TIMEOUTS_STPE in /etc/default/seqsync matches no key' "${check[@]}"
     rm /etc/default/seqsync
+    test_groups
 
     "$daemon" --init-cluster c a=192.0.2.1 b=192.0.2.2
-    expect 78 'does not have the address tcp://192.0.2.1:7400' "$daemon" --install-node c/a.node
-    expect 0 'fine' "${check[@]}" -s 'peers.listen=*'
+    rm "$dir/keys/node.key" "$dir/seqsync.conf.d/50-cluster.conf"
+    expect 78 "probably another node's file" "$daemon" --install-node c/b.node --force
+    expect 0 '' test -z "$(find "$dir/keys" "$dir/seqsync.conf.d" -type f)"
+    expect 64 'only --set peers.listen' "$daemon" --install-node c/a.node -s log.level=debug
+    expect 0 'fine; a' "$daemon" --install-node c/a.node -s 'peers.listen=*'
+    expect 78 'a at tcp://192.0.2.1:7400' "$daemon" --install-node c/a.node
+    expect 0 'fine; a' "${check[@]}"
+    printf '[peers]\nlisten = *\n' >"$dir/seqsync.conf.d/60-listen.conf"
+    expect 0 'fine; a' "$daemon" --install-node c/a.node
     if [[ $sysconfdir != /etc ]]; then
         install -D /dev/null /etc/seqsync/seqsync.conf
         expect 0 '/etc/seqsync/seqsync.conf is ignored' "${check[@]}" -s 'peers.listen=*'

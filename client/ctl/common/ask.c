@@ -3,15 +3,18 @@
 #include "client/exit_status.h"
 
 #include <errno.h>
+#include <grp.h>
 #include <seqsync/status.h>
 #include <string.h>
 #include <sys/socket.h>
+#include <sys/stat.h>
 #include <sys/un.h>
 #include <time.h>
 #include <unistd.h>
 #include <zmq.h>
 
 #define ENDPOINT_SIZE 256
+#define GROUP_SIZE 64
 
 const char *ask_endpoint(char *out, size_t size, const char *typed)
 {
@@ -39,7 +42,7 @@ static int ask_unreachable(struct error *error, const char *endpoint, const char
         error_set(error, EX_NOPERM, "NOT_PERMITTED", "not allowed to ask the daemon at %s",
                   endpoint);
         error_cause(error, "%s: %s", call, strerror(number));
-        return error_hint(error, "sudo seqctl ..., or join the group that owns the socket");
+        return error_hint(error, "sudo seqctl ...");
     }
     error_set(error, EX_UNAVAILABLE, "UNREACHABLE", "no daemon answers at %s", endpoint);
     error_cause(error, "%s: %s", call, strerror(number));
@@ -182,6 +185,33 @@ static int ask_exchange(struct ask *ask, const struct ctl *ctl, const char *endp
     return status;
 }
 
+/* The group whose members may connect to the socket at @path plus @suffix; false if none may. */
+static bool ask_group(const char *path, const char *suffix, char ret[GROUP_SIZE])
+{
+    char file[2 * ENDPOINT_SIZE];
+    struct stat status;
+    snprintf(file, sizeof(file), "%s%s", path, suffix);
+    const struct group *group =
+        stat(file, &status) == 0 && (status.st_mode & S_IWGRP) ? getgrgid(status.st_gid) : NULL;
+    snprintf(ret, GROUP_SIZE, "%s", group ? group->gr_name : "");
+    return group != NULL;
+}
+
+/* Names the groups that may ask at @path. @own: the users' socket answers the question, too. */
+static void ask_hint_groups(struct error *error, const char *path, bool own)
+{
+    char admins[GROUP_SIZE];
+    char users[GROUP_SIZE];
+    const bool has_admins = ask_group(path, "", admins);
+    if (own && ask_group(path, WIRE_ADMIN_USER_SUFFIX, users)) {
+        error_hint(error,
+                   "join group %s for your own jobs%s%s%s, and log in again; or sudo seqctl ...",
+                   users, has_admins ? " or " : "", admins, has_admins ? " for all" : "");
+    } else if (has_admins) {
+        error_hint(error, "sudo seqctl ..., or join group %s and log in again", admins);
+    }
+}
+
 int ask_daemon(struct ask *ask, const struct ctl *ctl, Seqsync__Admin__Question question,
                const char *job, struct error *error)
 {
@@ -198,7 +228,14 @@ int ask_daemon(struct ask *ask, const struct ctl *ctl, Seqsync__Admin__Question 
     }
     uint64_t deadline_ns = now_ns() + ctl->timeout_ns;
     int status = ask_probe(ctl, endpoint, deadline_ns, error);
+    const bool own = question == SEQSYNC__ADMIN__QUESTION__QUESTION_JOBS ||
+                     question == SEQSYNC__ADMIN__QUESTION__QUESTION_SHARDS ||
+                     question == SEQSYNC__ADMIN__QUESTION__QUESTION_CANCEL ||
+                     question == SEQSYNC__ADMIN__QUESTION__QUESTION_VERSION;
+    char denied[ENDPOINT_SIZE] = ""; /* the path of the admin socket */
     if (status == EX_NOPERM) {
+        snprintf(denied, sizeof(denied), "%s", endpoint + strlen("ipc://"));
+        ask_hint_groups(error, denied, own);
         /* There the daemon answers about the user's own jobs. */
         struct error unused;
         const size_t length = strlen(endpoint);
@@ -219,6 +256,9 @@ int ask_daemon(struct ask *ask, const struct ctl *ctl, Seqsync__Admin__Question 
         error_cause(error, "%s", strerror(errno));
     } else {
         status = ask_exchange(ask, ctl, endpoint, socket, &request, deadline_ns, error);
+    }
+    if (status == EX_NOPERM && denied[0] != '\0' && !own) {
+        ask_hint_groups(error, denied, own);
     }
     if (socket) {
         zmq_close(socket);

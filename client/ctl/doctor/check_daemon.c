@@ -21,10 +21,13 @@ static void check_control_ports(struct doctor *doctor)
         }
         down++;
         (void)snprintf(remedy, sizeof(remedy),
-                       "run seqctl doctor on %s; open %s in the firewall; give both nodes the same "
+                       "run seqctl doctor on %s, which may need a restart; open %s in the "
+                       "firewall; give both nodes the same "
                        "[peers] list and keys",
                        node->name, node->endpoint);
-        doctor_add(doctor, "control-ports", i == 0 ? RESULT_CRITICAL : RESULT_WARN, remedy,
+        doctor_add(doctor, "control-ports", i == 0 ? RESULT_CRITICAL : RESULT_WARN,
+                   doctor->needs_restart ? DOCTOR_RESTART ", to apply the changed configuration"
+                                         : remedy,
                    "%s%s at %s is down: %s", i == 0 ? "the coordinator " : "", node->name,
                    node->endpoint, node->reason);
     }
@@ -138,8 +141,7 @@ void check_daemon(struct doctor *doctor)
 
     if (!doctor->status) {
         for (size_t i = 0; i < sizeof(checks) / sizeof(checks[0]); i++) {
-            doctor_add(doctor, checks[i], RESULT_UNCHECKED, "fix the daemon finding first",
-                       "needs the running daemon");
+            doctor_add_unasked(doctor, checks[i]);
         }
         return;
     }

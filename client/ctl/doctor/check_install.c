@@ -3,7 +3,6 @@
 #include "client/ctl/run/child.h"
 #include "client/ctl/run/run.h"
 
-#include <ctype.h>
 #include <dlfcn.h>
 #include <errno.h>
 #include <libgen.h>
@@ -99,23 +98,35 @@ static void join_output(void)
     }
 }
 
-/* Whether the --dump-config in output[], with @members members, describes the running cluster. */
-static bool daemon_matches_dump(const struct doctor *doctor, size_t members, bool has_keys)
+/* Names the keys whose values differ from the running daemon's. False if they cannot be compared.
+ */
+static bool compare_with_daemon(struct doctor *doctor, const char *file)
 {
-    const Seqsync__Admin__Answer *nodes = doctor->nodes;
-    const char *at = output;
-    char line[2 * WIRE_TEXT_MAX + 16];
+    const ProtobufCBinaryData *running = &doctor->host->config_digests;
+    char keys[1024] = "";
 
-    if (members <= 1) {
-        return nodes->n_nodes == 1;
+    if (running->len == 0 || run_daemon(doctor, "--list-digests", file) != EX_OK) {
+        return false;
     }
-    for (size_t i = 0; i < nodes->n_nodes && at; i++) {
-        const int length = snprintf(line, sizeof(line), "\nmember = %s %s", nodes->nodes[i]->name,
-                                    nodes->nodes[i]->endpoint);
-        at = strstr(at, line);
-        at = at && isspace((unsigned char)at[length]) ? at + length : NULL;
+    for (const uint8_t *line = running->data, *end = NULL;
+         (end = memchr(line, '\n', running->len - (size_t)(line - running->data)));
+         line = end + 1) {
+        const uint8_t *digest = memrchr(line, ' ', (size_t)(end - line));
+        const size_t used = strlen(keys);
+        if (digest && !memmem(output, strlen(output), line, (size_t)(end - line))) {
+            (void)snprintf(keys + used, sizeof(keys) - used, "%s%.*s", used > 0 ? ", " : "",
+                           (int)(digest - line), line);
+        }
     }
-    return at && members == nodes->n_nodes && has_keys == doctor->host->has_keys;
+    doctor->needs_restart = keys[0] != '\0';
+    if (doctor->needs_restart) {
+        doctor_add(
+            doctor, "config", RESULT_WARN,
+            DOCTOR_RESTART
+            "; if this stays, compare with the file and the variables in systemctl cat seqsyncd",
+            "the running daemon needs a restart to apply %s", keys);
+    }
+    return true;
 }
 
 /* After --check-config has passed, which includes the key file and its public key. */
@@ -132,12 +143,6 @@ static void check_dump(struct doctor *doctor, const char *file)
         members++;
     }
     const bool has_keys = strstr(output, "\nsecret-key-file = ") != NULL;
-    if (doctor->status && !daemon_matches_dump(doctor, members, has_keys)) {
-        doctor_add(doctor, "config", RESULT_WARN,
-                   "systemctl restart seqsyncd; if this stays, compare with the file and the "
-                   "variables in systemctl cat seqsyncd",
-                   "the running daemon has other members or keys than this configuration");
-    }
     if (members <= 1) {
         doctor_add(doctor, "keys", RESULT_OK, NULL, "single node: none needed");
     } else if (has_keys) {
@@ -184,6 +189,8 @@ void check_config_and_keys(struct doctor *doctor)
         file = daemons_file;
     }
     const bool visible = file != daemons_file || access(file, F_OK) == 0 || errno != ENOENT;
+    const bool compared = !visible || !doctor->host || compare_with_daemon(doctor, file);
+    const char *remedy = "fix the config finding first";
     const int status = visible ? run_daemon(doctor, "--check-config", file) : -1;
     take_warnings(doctor);
     join_output();
@@ -195,17 +202,23 @@ void check_config_and_keys(struct doctor *doctor)
     } else if (status < 0) {
         doctor_add(doctor, "config", RESULT_UNCHECKED, INSTALL_DAEMON, "%s", output);
     } else if (status == EX_OK) {
-        doctor_add(doctor, "config", RESULT_OK, NULL, "%s", output);
+        if (!compared) {
+            doctor_add(doctor, "config", RESULT_UNCHECKED,
+                       "install seqctl and seqsyncd of one release, then " DOCTOR_RESTART,
+                       "%s; cannot compare it with the running daemon's", output);
+        } else if (!doctor->needs_restart) {
+            doctor_add(doctor, "config", RESULT_OK, NULL, "%s", output);
+        }
         check_dump(doctor, file);
         return;
     } else if (geteuid() != 0 && strstr(output, strerror(EACCES))) {
-        doctor_add(doctor, "config", RESULT_UNCHECKED, "sudo seqctl doctor",
+        remedy = DOCTOR_SUDO;
+        doctor_add(doctor, "config", RESULT_UNCHECKED, remedy,
                    "this user cannot read all files: %s", output);
     } else {
         doctor_add(doctor, "config", RESULT_CRITICAL, FIX_CONFIG, "%s", output);
     }
-    doctor_add(doctor, "keys", RESULT_UNCHECKED, "fix the config finding first",
-               "needs a configuration that passes seqsyncd --check-config");
+    doctor_add(doctor, "keys", RESULT_UNCHECKED, remedy, "needs a successful config check");
 }
 
 void check_versions(struct doctor *doctor)
@@ -237,7 +250,9 @@ void check_versions(struct doctor *doctor)
             same = false;
         }
     }
-    if (same) {
+    if (!doctor->nodes) {
+        doctor_add_unasked(doctor, "versions");
+    } else if (same) {
         doctor_add(doctor, "versions", RESULT_OK, NULL,
                    SEQSYNC_VERSION_STRING ": seqctl, the installed seqsyncd and %zu running "
                                           "daemon%s",

@@ -56,6 +56,13 @@ void doctor_add(struct doctor *doctor, const char *check, enum result result, co
     }
 }
 
+void doctor_add_unasked(struct doctor *doctor, const char *check)
+{
+    doctor_add(doctor, check, RESULT_UNCHECKED,
+               doctor->denied ? DOCTOR_SUDO : "fix the daemon finding first", "needs %s",
+               doctor->denied ? "permission to ask the daemon" : "the running daemon");
+}
+
 /* Fails only for a bad command line; any other failure is a finding. */
 static int ask_all(struct doctor *doctor, struct ask asks[QUESTIONS], struct error *error)
 {
@@ -78,8 +85,8 @@ static int ask_all(struct doctor *doctor, struct ask asks[QUESTIONS], struct err
         return EX_USAGE;
     }
     if (!complete) {
-        doctor_add(doctor, "daemon",
-                   why.exit_status == EX_NOPERM ? RESULT_UNCHECKED : RESULT_CRITICAL,
+        doctor->denied = why.exit_status == EX_NOPERM;
+        doctor_add(doctor, "daemon", doctor->denied ? RESULT_UNCHECKED : RESULT_CRITICAL,
                    why.hint[0] ? why.hint : "journalctl -u seqsyncd", "%s%s%s", why.message,
                    why.cause[0] ? ": " : "", why.cause);
         return EX_OK;

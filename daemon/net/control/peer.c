@@ -18,8 +18,9 @@
  * not answered counts as of another one when it is said again, for only what is new is answered.
  * Nobody says a message of a talk on a connection that was not answered; so what libzmq sends by
  * itself on a next one, before we know of it, has had no Hello there and is dropped, and is then
- * said again. A Hello of the incarnation before the present one can only be late, and is dropped
- * too.
+ * said again. A Hello of the incarnation before the present one is dropped too while the present
+ * one is up. Otherwise it is taken: the present one may be a second daemon with the peer's name and
+ * key.
  *
  * A message that came damaged, or not at all, breaks a connection, too: who notices is deaf there,
  * but for Hellos, and says so in one; then the other side connects again.
@@ -281,12 +282,13 @@ bool peer_is_of_another_list(struct peer *peer, const Seqsync__Peer__Hello *hell
     return true;
 }
 
-static bool in_is_late(const struct peer_in *in, zmq_msg_t *id,
-                       const Seqsync__Peer__PeerMessage *message)
+static bool peer_is_late(const struct peer *peer, zmq_msg_t *id,
+                         const Seqsync__Peer__PeerMessage *message)
 {
+    const struct peer_in *in = &peer->in;
     const uint64_t connection = message->hello->connection;
     if (message->incarnation != in->incarnation) {
-        return message->incarnation == in->incarnation_before;
+        return peer->up && message->incarnation == in->incarnation_before;
     }
     return connection < in->connection ||
            (connection == in->connection && (zmq_msg_size(id) != in->id_bytes ||
@@ -359,17 +361,25 @@ void peer_take_hello(struct peer *peer, zmq_msg_t *id, const Seqsync__Peer__Peer
         peer_explain(peer, refusal);
         return;
     }
-    if (in_is_late(&peer->in, id, message)) {
+    if (peer_is_late(peer, id, message)) {
         port->counters.stale++;
         return;
     }
     if (peer->up && message->incarnation != peer->in.incarnation) {
-        peer_break(peer, "it was restarted");
+        /* A restart usually ends our connection first. */
+        peer_break(peer, peer->answered ? "it was restarted, or a second daemon uses its node file"
+                                        : "it was restarted");
     } else if (peer->up && hello->since != peer->in.since) {
         peer_break(peer, "it gave this node up, and begins anew");
     }
     if (port->closing) {
         return;
+    }
+    if (message->incarnation == peer->in.incarnation_before) {
+        log_msg(
+            LOG_LEVEL_WARNING,
+            "node %s: its previous daemon still runs; check whether two machines use its node file",
+            port->config.names[peer->node]);
     }
     port->counters.received++;
     snprintf(peer->version, sizeof(peer->version), "%.63s", hello->version);

@@ -97,8 +97,8 @@ static const char *field(const json_t *object, const char *name)
     return json_string_value(json_object_get(object, name));
 }
 
-/* The report has such a finding, and a remedy unless it is "ok". */
-static void expect(const char *check, const char *result, const char *text)
+/* The report has such a finding, and a remedy unless it is "ok". Returns the remedy. */
+static const char *expect(const char *check, const char *result, const char *text)
 {
     const json_t *findings = json_object_get(report, "findings");
 
@@ -107,11 +107,12 @@ static void expect(const char *check, const char *result, const char *text)
         if (strcmp(field(finding, "check"), check) == 0 &&
             strcmp(field(finding, "result"), result) == 0 && strstr(field(finding, "text"), text)) {
             assert_int_equal(field(finding, "remedy") == NULL, strcmp(result, "ok") == 0);
-            return;
+            return field(finding, "remedy");
         }
     }
     json_dumpf(report, stderr, JSON_INDENT(1));
     fail_msg("no finding %s, %s, \"%s\"", check, result, text);
+    return "";
 }
 
 static void skip_unless(const char *const *argv, const char *why)
@@ -173,9 +174,20 @@ static void a_daemon_that_runs_another_configuration_is_found(void **state)
     char path[TMP_PATH_MAX];
 
     (void)state;
+    proc_signal(cluster.daemons[1], SIGTERM);
+    assert_true(cluster_wait_peers(&cluster, 0, 0, SOON_MS));
+    /* Changes the endpoint of node-b, and adds a key. */
+    assert_int_equal(
+        proc_run(LIST("sed", "-i", "-e", "s/node-b.peer/node-x.peer/", "-e",
+                      "$a[limits]\\nworkers = 777", tmp_file(&cluster.tmp, path, "node-a.conf")),
+                 SOON_MS, NULL),
+        0);
+    assert_int_equal(doctor(NULL, "node-a.admin", NULL), 1);
+    expect("config", "warn", "restart to apply [peers] member, [limits] workers");
+    assert_null(strstr(expect("control-ports", "warn", "node-b"), "firewall"));
     tmp_write(&cluster.tmp, path, "node-a.conf", "[node]\nname = node-a\n");
     assert_int_equal(doctor(NULL, "node-a.admin", NULL), 1);
-    expect("config", "warn", "other members");
+    expect("config", "warn", "[security] secret-key-file");
     assert_int_equal(unlink(path), 0);
     assert_int_equal(doctor(NULL, "node-a.admin", NULL), 1);
     expect("config", "unchecked", "does not exist");
@@ -262,8 +274,9 @@ static void missing_permission_is_neither_ok_nor_critical(void **state)
     assert_int_equal(chmod(tmp_file(&cluster.tmp, path, "node-a.conf"), 0), 0);
     assert_int_equal(doctor(LIST("unshare", "-U"), "node-a.admin", "node-a.conf"), 1);
     expect("config", "unchecked", "Permission denied");
-    expect("keys", "unchecked", "");
-    expect("memory", "unchecked", "");
+    assert_string_equal(expect("keys", "unchecked", ""), DOCTOR_SUDO);
+    assert_string_equal(expect("versions", "unchecked", "permission"), DOCTOR_SUDO);
+    assert_string_equal(expect("memory", "unchecked", "permission"), DOCTOR_SUDO);
 }
 
 /* What two daemons of one build on one machine do not show. */

@@ -239,6 +239,28 @@ static void a_message_that_cannot_be_sent_ends_the_connection(void **state)
     fixture_until_up(f, 0, 1);
 }
 
+/* Node 2 of the fixture claims to be node 1, and listens where nobody connects. */
+static void a_node_comes_back_while_a_second_daemon_uses_its_name(void **state)
+{
+    struct fixture *f = *state;
+    const char *const endpoints[] = {f->endpoints[0], f->endpoints[2]};
+    fixture_open(f, 0, 2);
+    const struct node *real = fixture_open(f, 1, 2);
+    fixture_until_up(f, 0, 1);
+    fixture_until_up(f, 1, 0);
+    struct node *second = fixture_configure(f, 2, 2);
+    second->config.node = 1;
+    second->config.endpoints = endpoints;
+    assert_int_equal(peer_port_open(&second->config, &second->port, f->text, sizeof(f->text)), 0);
+    fixture_until_count(f, &f->nodes[0].peers[1].up, 2);
+    fixture_until_count(f, &f->nodes[1].peers[0].up, 2);
+    assert_non_null(strstr(f->nodes[0].peers[1].how, "a second daemon"));
+    assert_int_equal(peer_port_incarnation(f->nodes[0].port, 1), real->config.incarnation);
+    fixture_close(f, 2);
+    assert_int_equal(node_send(&f->nodes[1], 0, 1), 0);
+    fixture_until_count(f, &f->nodes[0].peers[1].messages, 1);
+}
+
 /* zmq_connect() itself may fail, for lack of memory, say. Here it has no thread that it may use. */
 static void a_link_that_cannot_connect_tries_again(void **state)
 {
@@ -418,6 +440,7 @@ int main(int argc, char **argv)
         TEST(a_burst_waits_until_it_is_taken),
         TEST(a_ping_is_answered_and_timed),
         TEST(a_node_that_goes_is_lost_and_comes_back_as_another),
+        TEST(a_node_comes_back_while_a_second_daemon_uses_its_name),
         TEST(a_reset_begins_anew_on_both_sides),
         TEST(crossing_resets_end_well),
         TEST(a_goodbye_is_heard_before_the_loss),

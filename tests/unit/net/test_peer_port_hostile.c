@@ -265,7 +265,8 @@ static void a_new_incarnation_is_a_restart_and_the_old_one_is_not_believed_again
     fake_begin_anew(&fake);
     fake_hello(&fake);
     fixture_until_count(f, &f->nodes[0].peers[1].lost, 1);
-    assert_string_equal(f->nodes[0].peers[1].how, "it was restarted");
+    assert_string_equal(f->nodes[0].peers[1].how,
+                        "it was restarted, or a second daemon uses its node file");
     fake_is_met(&fake);
     fake_hello(&fake);
     fixture_until_count(f, &f->nodes[0].peers[1].up, 2);
