@@ -9,6 +9,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include <seqsync/gradient.h>
 #include <seqsync/session.h>
 
 enum key {
@@ -31,6 +32,7 @@ enum key {
     KEY_PLACEMENT,
     KEY_SPLIT,
     KEY_WIRE,
+    KEY_MIN_RANKS,
     KEY_ATTENTION,
     KEY_STEPS,
     KEY_STOP_AFTER,
@@ -74,6 +76,7 @@ static const struct option keys[] = {
     {"placement", required_argument, NULL, KEY_PLACEMENT},
     {"split", required_argument, NULL, KEY_SPLIT},
     {"wire", required_argument, NULL, KEY_WIRE},
+    {"min-ranks", required_argument, NULL, KEY_MIN_RANKS},
     {"attention", required_argument, NULL, KEY_ATTENTION},
     {"steps", required_argument, NULL, KEY_STEPS},
     {"stop-after", required_argument, NULL, KEY_STOP_AFTER},
@@ -118,6 +121,7 @@ static const struct whole wholes[] = {
     WHOLE(KEY_WIDTH, shape.width, 1, MODEL_WIDTH_MAX),
     WHOLE(KEY_LAYERS, shape.layers, 1, MODEL_LAYERS_MAX),
     WHOLE(KEY_HEADS, shape.heads, 1, MODEL_WIDTH_MAX),
+    WHOLE(KEY_MIN_RANKS, min_ranks, 1, SEQSYNC_RANKS_MAX),
     WHOLE(KEY_STEPS, optimizer.steps, 0, 1000000000),
     WHOLE(KEY_STOP_AFTER, stop_after, 0, 1000000000),
     WHOLE(KEY_WARMUP, optimizer.warmup, 0, 1000000000),
@@ -421,6 +425,9 @@ static const char *fault(struct options *options)
     }
     if (options->save_every && !options->save) {
         return "--save-every needs --save FILE or --checkpoint FILE";
+    }
+    if (options->min_ranks && options->wire == SEQSYNC_WIRE_INT8) {
+        return "--min-ranks needs --wire exact or bf16: the residual of int8 dies with a daemon";
     }
     return model_shape_fault(&options->shape);
 }

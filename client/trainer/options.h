@@ -39,6 +39,7 @@ struct options {
     uint32_t split;     /* enum seqsync_split */
     uint32_t wire;      /* enum seqsync_wire, of gradients */
     uint32_t nonfinite; /* enum seqsync_nonfinite */
+    int32_t min_ranks;  /* 0 = not elastic */
     const char *out;    /* folder */
     const char *reference_losses;
     const char *save;       /* file; NULL = nothing is saved */

@@ -50,6 +50,8 @@ static const char help[] =
     "                           keys: K/V passing (ring); heads: head parallelism (Ulysses);\n"
     "                           queries: K/V and query passing; auto: the daemon picks (auto)\n"
     "  --wire exact|bf16|int8   gradient compression between nodes (exact)\n"
+    "  --min-ranks N            make the job elastic: after the loss of a worker or a daemon,\n"
+    "                           go on as soon as at least N workers are present\n"
     "\n"
     "training:\n"
     "  --steps N                length of the learning-rate schedule (160; text: 400)\n"

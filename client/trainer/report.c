@@ -94,6 +94,9 @@ static int reports_gather(struct trainer *trainer, struct rank_report *reports)
     seqsync_session_counters(trainer->session, &counters);
     trainer->report.shared_bytes = (double)counters.shared_bytes;
     trainer->report.resident_bytes = (double)memory_read().resident_bytes;
+    if (!trainer->has_stepped) {
+        trainer->report.rows = (double)trainer->pass.rows;
+    }
     reports[trainer->rank] = trainer->report;
     return trainer_sum(trainer, (double *)reports,
                        (size_t)trainer->world_size * RANK_REPORT_VALUES);
@@ -119,8 +122,9 @@ static int results_write(struct trainer *trainer, const struct rank_report *repo
     double steps = (double)(trainer->losses.count - trainer->losses_resumed);
     char path[PATH_MAX];
     int pictures;
-    int r = out_path(trainer, "summary.json", path);
+    int r = trainer_files_open(trainer);
 
+    r = r ? r : out_path(trainer, "summary.json", path);
     if (r) {
         return r;
     }
@@ -141,7 +145,8 @@ static int results_write(struct trainer *trainer, const struct rank_report *repo
     s->exposed_wait_fraction = wait_fraction(reports, trainer->world_size);
     s->ranks = reports;
     s->images = images;
-    r = summary_write(s, path, trainer->options->json);
+    r = summary_write(s, path, trainer->options->json && !trainer->has_printed);
+    trainer->has_printed |= r == 0;
     return r < 0 ? trainer_fail_errno(trainer, r, "write the summary", path) : pictures;
 }
 

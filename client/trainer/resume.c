@@ -36,12 +36,12 @@ int trainer_save_try(struct trainer *trainer)
     return trainer_saved(trainer);
 }
 
-static void checkpoint_save(struct trainer *trainer)
+static void checkpoint_save(struct trainer *trainer, const char *path)
 {
     struct checkpoint checkpoint = checkpoint_of(trainer);
 
     checkpoint.metadata = trainer->settings;
-    trainer->save_error = checkpoint_write(&checkpoint, trainer->options->save);
+    trainer->save_error = checkpoint_write(&checkpoint, path);
     if (trainer->save_error == 0) {
         trainer->steps_saved = trainer->losses.count;
     }
@@ -57,7 +57,7 @@ int trainer_save(struct trainer *trainer)
     if (trainer->rank != 0) {
         return 0;
     }
-    checkpoint_save(trainer);
+    checkpoint_save(trainer, trainer->options->save);
     if (trainer_saved(trainer) != 0) {
         progress_warn(&trainer->progress, "step %zu is not saved: %s", trainer->losses.count,
                       trainer->failure.why);
@@ -65,8 +65,31 @@ int trainer_save(struct trainer *trainer)
     return 0;
 }
 
-/* On rank 0. A run that has trained nothing does not replace a file, which may hold more. */
-static void last_step_save(struct trainer *trainer, const char *cause)
+/* Several workers may do this at once, so each writes under a name of its own first. */
+static void checkpoint_save_alone(struct trainer *trainer)
+{
+    char own[PATH_MAX + 16];
+
+    (void)snprintf(own, sizeof(own), "%s.%d.new", trainer->options->save,
+                   seqsync_session_seat(trainer->session));
+    if (!trainer->settings) {
+        trainer->settings = trainer_settings(trainer);
+    }
+    checkpoint_save(trainer, own);
+    if (trainer->save_error == 0 && rename(own, trainer->options->save) != 0) {
+        trainer->save_error = -errno;
+        (void)remove(own);
+    }
+}
+
+static bool is_later(struct timespec a, struct timespec b)
+{
+    return a.tv_sec != b.tv_sec ? a.tv_sec > b.tv_sec : a.tv_nsec > b.tv_nsec;
+}
+
+/* On rank 0, or on any worker that is @alone. A run that has trained nothing does not replace a
+ * file, which may hold more. */
+static void last_step_save(struct trainer *trainer, const char *cause, bool alone)
 {
     const char *path = trainer->options->save;
     const size_t steps = trainer->losses.count;
@@ -77,8 +100,16 @@ static void last_step_save(struct trainer *trainer, const char *cause)
                       path);
         return;
     }
-    if (steps == trainer->losses_resumed || steps != trainer->steps_saved) {
-        checkpoint_save(trainer);
+    /* The job may have gone on without this worker. */
+    if (alone && stat(path, &status) == 0 && is_later(status.st_mtim, trainer->state_time)) {
+        progress_warn(&trainer->progress, "stopped by %s; %s was saved after step %zu and is kept",
+                      cause, path, steps);
+        return;
+    }
+    if (alone) {
+        checkpoint_save_alone(trainer);
+    } else if (steps == trainer->losses_resumed || steps != trainer->steps_saved) {
+        checkpoint_save(trainer, path);
     }
     if (trainer->save_error == 0) {
         progress_warn(&trainer->progress, "stopped by %s after step %zu of %lld; saved to %s",
@@ -90,19 +121,25 @@ int trainer_stop(struct trainer *trainer, int code)
 {
     const bool together = code > 128; /* all ranks are between the same two steps */
     const int caught = trainer->stop ? trainer->stop : stop_signal();
+    /* A worker of an elastic job cannot know whether rank 0 is still there. */
+    const bool alone = trainer->options->min_ranks && !together;
+    const bool gave_up = trainer->is_rejoining && trainer->failure.status == SEQSYNC_ERR_TIMEOUT;
     int r;
 
-    if (!caught && trainer->failure.status != SEQSYNC_ERR_SHUTDOWN) {
+    if (!caught && !gave_up && trainer->failure.status != SEQSYNC_ERR_SHUTDOWN) {
         return code;
     }
     /* If this fails, the parameters are still worth saving. */
     if (together && link_session_take_residual(&trainer->link, trainer->model) < 0) {
         trainer->link.owes = false;
     }
-    if (trainer->rank == 0 && trainer->options->save) {
-        last_step_save(trainer, caught == SIGINT ? "SIGINT"
-                                : caught         ? "SIGTERM"
-                                                 : "the daemon's shutdown");
+    if ((trainer->rank == 0 || alone) && trainer->options->save) {
+        last_step_save(trainer,
+                       caught == SIGINT ? "SIGINT"
+                       : caught         ? "SIGTERM"
+                       : gave_up        ? "a timeout"
+                                        : "the daemon's shutdown",
+                       alone);
     }
     /* The others wait for the file, since launchers end a job when its first rank exits. */
     r = trainer_saved(trainer);
@@ -158,6 +195,11 @@ static int checkpoint_load(struct trainer *trainer)
 
     trainer->link.residual = checkpoint.residual;
     trainer->link.owes = checkpoint.residual != NULL;
+    if (r == 0 && trainer->link.owes && trainer->options->min_ranks) {
+        (void)snprintf(checkpoint.error, sizeof(checkpoint.error),
+                       "holds a residual of --wire int8, which a job with --min-ranks cannot keep");
+        r = -EINVAL;
+    }
     if (r == 0) {
         progress_say(
             &trainer->progress, "resuming from %s after step %zu%s", path, trainer->losses.count,
@@ -172,7 +214,7 @@ int trainer_resume(struct trainer *trainer)
 {
     struct optimizer *optimizer = &trainer->optimizer;
     const bool first_run = trainer->rank == 0 && is_first_run(trainer->options);
-    int64_t counts[4] = {[3] = first_run}; /* of rank 0; the others add nothing */
+    int64_t counts[6] = {[3] = first_run}; /* of rank 0; the others add nothing */
     int r = trainer->rank == 0 && !first_run ? checkpoint_load(trainer) : 0;
 
     r = trainer_follow(trainer, r, "resume the training");
@@ -183,8 +225,10 @@ int trainer_resume(struct trainer *trainer)
         counts[0] = (int64_t)trainer->losses.count;
         counts[1] = optimizer->steps_done;
         counts[2] = trainer->link.owes;
+        counts[4] = (int64_t)trainer->summary.samples.count;
+        counts[5] = (int64_t)trainer->summary.samples.digest;
     }
-    r = trainer_sum_words(trainer, counts, 4);
+    r = trainer_sum_words(trainer, counts, 6);
     if (r) {
         return r;
     }
@@ -196,6 +240,8 @@ int trainer_resume(struct trainer *trainer)
     trainer->losses.count = trainer->losses_resumed = (size_t)counts[0];
     optimizer->steps_done = counts[1];
     trainer->link.owes = counts[2] != 0;
+    trainer->summary.samples.count = (uint64_t)counts[4];
+    trainer->summary.samples.digest = (uint64_t)counts[5];
     trainer->summary.skipped_steps = counts[0] - counts[1];
     for (size_t step = 0; step < trainer->losses_resumed; step++) {
         trainer->step_seconds[step] = NAN;

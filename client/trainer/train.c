@@ -106,6 +106,10 @@ static int train_step(struct trainer *trainer, int64_t step, struct progress_ste
                             trainer->sequences.count);
     }
     trainer->losses.values[trainer->losses.count++] = shown->loss;
+    trainer->summary.sequences = (int32_t)trainer->sequences.count;
+    trainer->report.rows = (double)trainer->pass.rows;
+    trainer->has_stepped = true;
+    clock_gettime(CLOCK_REALTIME, &trainer->state_time);
     return 0;
 }
 
@@ -117,13 +121,20 @@ static bool is_to_save(const struct trainer *trainer, int64_t steps_done)
                              (options->save_every && steps_done % options->save_every == 0));
 }
 
-int trainer_train(struct trainer *trainer)
+static int steps_train(struct trainer *trainer)
 {
-    uint64_t began = now_ns();
-    uint64_t waited = waited_ns(trainer);
-    uint64_t cpu = clock_ns(CLOCK_PROCESS_CPUTIME_ID);
-
     const int64_t first = (int64_t)trainer->losses.count;
+
+    /* What was resumed had all steps, or the former rank 0 was lost before it could save. */
+    if (is_to_save(trainer, first) &&
+        (first == trainer->progress.steps || (trainer->losses.count > trainer->losses_resumed &&
+                                              trainer->losses.count != trainer->steps_saved))) {
+        int r = trainer_save(trainer);
+
+        if (r) {
+            return r;
+        }
+    }
     for (int64_t step = first; step < trainer->progress.steps; step++) {
         struct progress_step shown = {.done = step + 1};
         uint64_t step_began = now_ns();
@@ -145,19 +156,24 @@ int trainer_train(struct trainer *trainer)
             return r;
         }
     }
-    if (first == trainer->progress.steps && trainer->options->save) {
-        int r = trainer_save(trainer); /* what was resumed had all steps */
-        if (r) {
-            return r;
-        }
-    }
     progress_end(&trainer->progress);
-    /* An evaluation puts sequences of its own in their place. */
-    trainer->summary.sequences = (int32_t)trainer->sequences.count;
-    trainer->report.rows = (double)trainer->pass.rows;
-    trainer->schedule_ns = now_ns() - began;
-    trainer->report.train_ns = (double)trainer->schedule_ns;
-    trainer->report.wait_ns = (double)(waited_ns(trainer) - waited);
-    trainer->report.cpu_ns = (double)(clock_ns(CLOCK_PROCESS_CPUTIME_ID) - cpu);
+    if (trainer->summary.sequences == 0) { /* no step was left to train */
+        trainer->summary.sequences = (int32_t)trainer->sequences.count;
+    }
     return 0;
+}
+
+int trainer_train(struct trainer *trainer)
+{
+    const uint64_t began = now_ns();
+    const uint64_t waited = waited_ns(trainer);
+    const uint64_t cpu = clock_ns(CLOCK_PROCESS_CPUTIME_ID);
+    const int r = steps_train(trainer);
+    const uint64_t elapsed = now_ns() - began;
+
+    trainer->schedule_ns += elapsed;
+    trainer->report.train_ns += (double)elapsed;
+    trainer->report.wait_ns += (double)(waited_ns(trainer) - waited);
+    trainer->report.cpu_ns += (double)(clock_ns(CLOCK_PROCESS_CPUTIME_ID) - cpu);
+    return r;
 }

@@ -29,6 +29,9 @@ static int step_is_abandoned(void *context)
 {
     const struct trainer *trainer = context;
 
+    if (trainer->is_rejoining) {
+        return stop_signal();
+    }
     return trainer->rank == 0 && !trainer->stop && stop_is_overdue();
 }
 
@@ -39,37 +42,33 @@ static int join(struct trainer *trainer)
 
     seqsync_session_options_init(&session_options);
     session_options.nonfinite = trainer->options->nonfinite;
+    session_options.min_ranks = (uint32_t)trainer->options->min_ranks;
     r = seqsync_session_open_interruptible(&session_options,
                                            trainer->options->save ? step_is_abandoned : NULL,
                                            trainer, &trainer->session);
-    if (r < 0) {
-        return trainer_fail_status(trainer, r, "join the job");
-    }
-    trainer->rank = seqsync_session_rank(trainer->session);
-    trainer->world_size = seqsync_session_world_size(trainer->session);
-    return 0;
+    return r < 0 ? trainer_fail_status(trainer, r, "join the job") : 0;
 }
 
-/* Files of rank 0: other nodes need not have them. What is written after the last step is tried
- * now, while there is nothing to lose. */
-static int files_open(struct trainer *trainer)
+int trainer_files_open(struct trainer *trainer)
 {
     const char *reference = trainer->options->reference_losses;
-    int r = trainer_out_make(trainer);
+    int r;
 
-    if (r == 0) {
-        r = trainer_save_try(trainer);
+    if (trainer->files_are_open) {
+        return 0;
     }
-    if (r == 0 && (trainer->options->save || trainer->options->resume)) {
+    if (!trainer->settings && (trainer->options->save || trainer->options->resume)) {
         trainer->settings = trainer_settings(trainer);
         if (!trainer->settings) {
             return trainer_fail_errno(trainer, -ENOMEM, "record the options", "memory");
         }
     }
-    if (r || !reference) {
+    r = trainer_out_make(trainer);
+    if (r) {
         return r;
     }
-    r = losses_read(reference, &trainer->reference);
+    r = reference ? losses_read(reference, &trainer->reference) : 0;
+    trainer->files_are_open = r == 0;
     return r < 0 ? trainer_fail_errno(trainer, r, "read the reference losses", reference) : 0;
 }
 
@@ -165,28 +164,61 @@ int trainer_init(struct trainer *trainer, const struct options *options)
     blas_avoid_fallback();
     seqsync_attention_init();
     r = prepare(trainer);
-    if (r) {
-        return r;
+    return r ? r : join(trainer);
+}
+
+/* Only rank 0 uses files: other nodes need not have them. What is written after the last step is
+ * tried now, while there is nothing to lose. */
+static int state_make(struct trainer *trainer)
+{
+    int r = 0;
+
+    if (trainer->rank == 0) {
+        r = trainer_files_open(trainer);
+        r = r ? r : trainer_save_try(trainer);
     }
-    r = join(trainer);
-    if (r) {
-        return r;
+    r = trainer_follow(trainer, r, "open the files");
+    if (r == 0) {
+        r = trainer->options->resume ? trainer_resume(trainer) : trainer_start(trainer);
     }
+    trainer->has_state = r == 0;
+    return r;
+}
+
+/* Makes a new session ready for its first step. */
+static int generation_begin(struct trainer *trainer)
+{
+    const struct options *options = trainer->options;
+    int r;
+
+    trainer->rank = seqsync_session_rank(trainer->session);
+    trainer->world_size = seqsync_session_world_size(trainer->session);
+    trainer->coming.count = 0;
+    trainer->save_error = 0;
+    trainer->is_trained = false;
     trainer->task->choose(trainer, options->seed, &trainer->sequences);
     progress_init(&trainer->progress, trainer->rank == 0 && !options->quiet,
                   steps_to_train(options), batch_tokens(&trainer->sequences));
+    link_session_deinit(&trainer->link);
     r = link_session_init(&trainer->link, trainer->session, trainer->model, options->split,
                           options->wire);
     if (r < 0) {
         return trainer_fail_status(trainer, r, "register the model");
     }
-    r = trainer_follow(trainer, trainer->rank == 0 ? files_open(trainer) : 0, "open the files");
-    if (r) {
-        return r;
-    }
     trainer->link.is_abandoned = step_is_abandoned;
     trainer->link.abandon_context = trainer;
-    return options->resume ? trainer_resume(trainer) : trainer_start(trainer);
+    r = options->min_ranks ? trainer_synchronize(trainer) : 0;
+    if (r == 0 && !trainer->has_state) {
+        r = state_make(trainer);
+    } else if (r == 0 && trainer->rank == 0 && trainer_files_open(trainer) != 0) {
+        /* The training is worth more now, and another worker may be rank 0 at its end. */
+        progress_warn(&trainer->progress, "warning: %s: %s", trainer->failure.what,
+                      trainer->failure.why);
+    }
+    if (r == 0) {
+        clock_gettime(CLOCK_REALTIME, &trainer->state_time);
+    }
+    return r;
 }
 
 int trainer_start(struct trainer *trainer)
@@ -370,11 +402,12 @@ static int train_and_evaluate(struct trainer *trainer)
                  (long long)trainer->progress.tokens, trainer->world_size,
                  trainer->world_size == 1 ? "" : "s", nodes, nodes == 1 ? "" : "s",
                  (double)trainer->model->elements_total * 1e-6);
-    if (options->evaluation) {
+    if (options->evaluation && !trainer->first_evaluations) {
         r = trainer->task->evaluate(trainer, /* last= */ false);
         if (r) {
             return r;
         }
+        trainer->first_evaluations = 1;
     }
     r = trainer_train(trainer);
     if (r) {
@@ -383,17 +416,60 @@ static int train_and_evaluate(struct trainer *trainer)
     return options->evaluation ? trainer->task->evaluate(trainer, /* last= */ true) : 0;
 }
 
-int trainer_run(struct trainer *trainer)
+/* @cause ended the generation before; its status is 0 if there was none. */
+static int generation_run(struct trainer *trainer, const struct failure *cause)
 {
-    int r;
+    const struct options *options = trainer->options;
+    int r = generation_begin(trainer);
 
-    if (trainer->options->save) {
+    if (r) {
+        return r;
+    }
+    if (options->save) {
         stop_catch();
+    }
+    if (options->min_ranks) {
+        progress_warn(&trainer->progress, "generation %llu: rank %d of %d, from step %zu%s%s",
+                      (unsigned long long)seqsync_session_generation(trainer->session),
+                      trainer->rank, trainer->world_size, trainer->losses.count,
+                      cause->status ? "; cause: " : "", cause->why);
     }
     r = train_and_evaluate(trainer);
     if (r) {
-        return trainer_stop(trainer, r);
+        return r;
     }
+    trainer->is_trained = true;
     r = trainer_report(trainer);
-    return trainer->save_error < 0 ? trainer_saved(trainer) : r;
+    if (trainer->save_error < 0 && !(options->min_ranks && trainer->failure.status)) {
+        r = trainer_saved(trainer);
+    }
+    /* No worker of an elastic job succeeds before rank 0 has written everything. */
+    return options->min_ranks && !trainer->failure.status
+               ? trainer_follow(trainer, r, "write the results")
+               : r;
+}
+
+int trainer_run(struct trainer *trainer)
+{
+    struct failure cause = {0};
+    int r;
+
+    while ((r = generation_run(trainer, &cause)) != 0 && trainer->options->min_ranks &&
+           seqsync_is_recoverable(trainer->failure.status) && !trainer->stop && !stop_signal()) {
+        cause = trainer->failure;
+        cause.why[strcspn(cause.why, ";")] = '\0'; /* the advice is for a job that has ended */
+        trainer->failure = (struct failure){0};
+        trainer->is_rejoining = true;
+        r = seqsync_session_reopen(&trainer->session);
+        if (r < 0) {
+            r = trainer_fail_status(trainer, r, "rejoin the job");
+            break;
+        }
+        trainer->is_rejoining = false;
+    }
+    /* After a loss, the last step may not have been saved. */
+    const bool is_saved =
+        trainer->is_trained && !(trainer->options->min_ranks && trainer->failure.status);
+
+    return r && trainer->has_state && !is_saved ? trainer_stop(trainer, r) : r;
 }

@@ -10,6 +10,7 @@
 
 #include <jansson.h>
 #include <limits.h>
+#include <time.h>
 
 #include <seqsync/session.h>
 
@@ -84,22 +85,37 @@ struct trainer {
     struct losses reference;
     struct summary summary;
     struct rank_report report;
-    uint64_t schedule_ns; /* from the first step's beginning to the last one's end */
+    uint64_t schedule_ns; /* of all steps and the saves between them; recovery is not counted */
     int save_error;       /* of the last save: negative errno, or 0 */
     size_t steps_saved;   /* by the last save that succeeded, on rank 0 */
     json_t *settings;     /* trainer_settings(), on rank 0 if it saves or resumes */
     int stop;             /* the signal that all ranks have agreed to stop for, or 0 */
+    bool files_are_open;  /* this worker has prepared the files of rank 0 */
+    bool has_state;       /* parameters, optimizer and counters are those of a completed step */
+    int64_t first_evaluations;  /* 1 after the evaluation before the training, else 0 */
+    struct timespec state_time; /* CLOCK_REALTIME of the last step or synchronization */
+    bool is_rejoining;          /* between two generations of an elastic job */
+    bool has_stepped;           /* this process has trained a step */
+    bool is_trained;            /* only the results are left to write */
+    bool has_printed;           /* the summary, for --json */
     struct failure failure;
 };
 
-/* Joins the job and makes everything ready for the first step. */
+/* Allocates the model, reads the data and joins the job. */
 int trainer_init(struct trainer *trainer, const struct options *options);
 
 /* Accepts a trainer that trainer_init failed on. */
 void trainer_deinit(struct trainer *trainer);
 
-/* Evaluates, trains, evaluates, and writes pictures and summary. */
+/* Evaluates, trains, evaluates, and writes pictures and summary. An elastic job does so over as
+ * many generations as it takes. */
 int trainer_run(struct trainer *trainer);
+
+/* Elastic jobs: gives all ranks the newest state. If no rank has one, @has_state stays false. */
+int trainer_synchronize(struct trainer *trainer);
+
+/* On rank 0: prepares the output folder and reads the reference losses, unless that is done. */
+int trainer_files_open(struct trainer *trainer);
 
 /* The parts of trainer_run; each answers like it. */
 int trainer_train(struct trainer *trainer);

@@ -252,8 +252,10 @@ static int compare(struct trainer *trainer, double sums[SUM_N])
     uint8_t *noised = malloc((size_t)n + 1);
     uint8_t *restored = malloc((size_t)n + 1);
     const uint8_t *const pixels[GALLERY_ROWS_N] = {trainer->video.pixels, noised, restored};
-    int r = gallery_init(&trainer->video.gallery, &trainer->sequences.grids[0]);
+    int r;
 
+    gallery_deinit(&trainer->video.gallery); /* of an evaluation that a loss cut short */
+    r = gallery_init(&trainer->video.gallery, &trainer->sequences.grids[0]);
     if (!noised || !restored || r < 0) {
         r = trainer_fail_errno(trainer, -ENOMEM, "make room for the pictures", "memory");
         goto out;

@@ -2,6 +2,7 @@
 
 #include <errno.h>
 #include <fcntl.h>
+#include <stdbool.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/stat.h>
@@ -81,12 +82,27 @@ static int sync_folder(const char *path)
     return r;
 }
 
+/* Whether another writer has begun the same file anew, as the new rank 0 of an elastic job may. */
+static bool is_taken_over(const struct whole_file *file)
+{
+    struct stat own;
+    struct stat named;
+
+    return fstat(fileno(file->stream), &own) == 0 && lstat(file->fresh, &named) == 0 &&
+           own.st_ino != named.st_ino;
+}
+
 int whole_file_close(struct whole_file *file, int r)
 {
     /* A full disk may show only here. What is moved is on the disk: else a machine that fails could
      * leave neither the old nor the new. */
     if (r == 0 && (fflush(file->stream) != 0 || fsync(fileno(file->stream)) != 0)) {
         r = -errno;
+    }
+    if (is_taken_over(file)) {
+        (void)fclose(file->stream);
+        free(file->fresh);
+        return -EBUSY;
     }
     if (fclose(file->stream) != 0 && r == 0) {
         r = -errno;
