@@ -335,7 +335,7 @@ static void leave_conductor(struct engine *engine)
     struct job_end end;
 
     fail_conductor_lost(&end, engine->config.node_names, engine->conductor, ENGINE_DEPOSED);
-    forming_depose(engine);
+    forming_depose(engine, /* only_elastic= */ false);
     for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
         struct engine_job *job = engine->jobs[i];
         if (job != NULL && job->state == JOB_RUNNING && engine_conducts(engine)) {
@@ -356,6 +356,9 @@ static void on_conductor(struct engine *engine, uint32_t node, uint64_t term)
         outbox_trace(&engine->out, TRACE_NOTICE, "node %s is the coordinator now",
                      engine->config.node_names[node]);
         leave_conductor(engine);
+    } else if (term != engine->term) {
+        /* Another node may have conducted in between, and formed a job of those who wait here. */
+        forming_depose(engine, /* only_elastic= */ true);
     }
     engine->conductor = node;
     engine->term = term;
@@ -542,6 +545,9 @@ static void on_cancel(struct engine *engine, const struct event *event)
 
     fail_cancelled(&end, event->cancel.job, engine->config.node_names[event->cancel.node]);
     if (engine_conducts(engine)) {
+        if (job == NULL && forming_find(engine, event->cancel.job) == NULL) {
+            record_cancel(engine, event->cancel.job, event->cancel.uid); /* between generations */
+        }
         forming_cancel(engine, event->cancel.job, event->cancel.uid, &end);
         if (job != NULL && job->uid == event->cancel.uid) {
             engine_job_fail(engine, job, &end);

@@ -5,6 +5,7 @@
 #include "daemon/core/engine/fail.h"
 #include "daemon/core/engine/regroup.h"
 
+#include <seqsync/status.h>
 #include <stdio.h>
 #include <stdlib.h>
 
@@ -149,11 +150,18 @@ static uint32_t joined_on(const struct forming *forming, uint32_t node)
 
 /* Whether the join fits those before it; fills @ret if not. */
 static bool join_fits(struct engine *engine, const struct forming *forming, uint32_t node,
-                      const struct message_join *join, struct job_end *ret)
+                      uint64_t ticket, const struct message_join *join, struct job_end *ret)
 {
     const struct engine_job *running = engine_running(engine, join->job);
     const int32_t taken = taken_by(running, forming, node, join);
 
+    /* Since an earlier term, the worker may have joined a generation of another conductor. */
+    if (join->min_ranks != 0 &&
+        (ticket ^ engine->term << JOIN_TERM_SHIFT) >> JOIN_TERM_SHIFT != 0) {
+        fail_conductor_lost(ret, engine->config.node_names, engine->config.node,
+                            "etcd has given this node and the coordinator different terms");
+        return false;
+    }
     /* A name belongs to who used it first, until that job has ended and nobody waits for it. */
     if ((forming != NULL && forming->uid != join->uid) ||
         (running != NULL && running->uid != join->uid)) {
@@ -258,12 +266,33 @@ static void forming_propose(struct engine *engine, struct forming *forming)
     }
 }
 
-static void forming_leave(struct engine *engine, struct forming *forming, uint32_t node,
-                          uint64_t ticket, uint32_t rank)
+/* A worker went away before its node heard of the generation. The node would put the seat's next
+ * worker in its place, which may have been part of a later generation by then. */
+static bool ends_generation(struct engine *engine, uint32_t node, const struct message_join *join)
 {
+    struct engine_job *job = engine_running(engine, join->job);
+    struct job_end end;
+
+    if (job == NULL || job->min_ranks == 0 || job->uid != join->uid ||
+        taken_by(job, NULL, node, join) != (int32_t)node) {
+        return false;
+    }
+    fail_worker_lost(&end, &job->roster, engine_job_rank(job, join->rank), SEQSYNC_ERR_WORKER_LOST,
+                     "it went away while the job was being formed");
+    engine_job_fail(engine, job, &end);
+    return true;
+}
+
+static void forming_leave(struct engine *engine, struct forming *forming, uint32_t node,
+                          uint64_t ticket, const struct message_join *join)
+{
+    const uint32_t rank = join->rank;
+
     if (forming == NULL || forming->proposed || rank >= forming->world_size ||
         forming->rank_nodes[rank] != node || forming->tickets[rank] != ticket) {
-        engine_drop(engine, "the farewell of a worker that does not wait");
+        if (!ends_generation(engine, node, join)) {
+            engine_drop(engine, "the farewell of a worker that does not wait");
+        }
         return;
     }
     forming->rank_nodes[rank] = FORMING_ABSENT;
@@ -308,7 +337,7 @@ void forming_join(struct engine *engine, uint32_t node, uint64_t ticket,
     struct job_end end;
 
     if (join->leave) {
-        forming_leave(engine, forming, node, ticket, join->rank);
+        forming_leave(engine, forming, node, ticket, join);
         return;
     }
     if (join->world_size == 0 || join->world_size > SEQSYNC_RANKS_MAX ||
@@ -316,7 +345,7 @@ void forming_join(struct engine *engine, uint32_t node, uint64_t ticket,
         engine_drop(engine, "a join with a rank that its world size does not have");
         return;
     }
-    if (!join_fits(engine, forming, node, join, &end)) {
+    if (!join_fits(engine, forming, node, ticket, join, &end)) {
         refuse(engine, node, ticket, &end);
         return;
     }
@@ -420,10 +449,11 @@ void forming_cancel(struct engine *engine, const char *job, uint32_t uid, const 
     }
 }
 
-void forming_depose(struct engine *engine)
+void forming_depose(struct engine *engine, bool only_elastic)
 {
     for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
-        engine->formings.items[i].deposed = engine->formings.items[i].used;
+        struct forming *forming = &engine->formings.items[i];
+        forming->deposed |= forming->used && (!only_elastic || forming->min_ranks != 0);
     }
 }
 

@@ -25,7 +25,7 @@ struct forming {
     uint32_t join_timeout_ms;               /* likewise */
     uint16_t rank_nodes[SEQSYNC_RANKS_MAX]; /* FORMING_ABSENT, or whence it joined */
     uint64_t tickets[SEQSYNC_RANKS_MAX];    /* of the joining node */
-    bool deposed; /* this node conducts no more: its workers are refused at the next tick */
+    bool deposed; /* of an earlier term: its workers are refused at the next tick */
 
     /* Of an elastic job, whose ranks here are seats; see regroup.h. */
     uint32_t min_ranks;
@@ -63,8 +63,8 @@ void forming_retry(struct engine *engine, const char *job);
 void forming_cancel(struct engine *engine, const char *job, uint32_t uid,
                     const struct job_end *end);
 
-/* This node conducts no more. */
-void forming_depose(struct engine *engine);
+/* This node's term is over: the workers that wait, or those of elastic jobs, are refused. */
+void forming_depose(struct engine *engine, bool only_elastic);
 
 uint64_t forming_deadline_ns(const struct engine *engine);
 void forming_tick(struct engine *engine);

@@ -281,19 +281,19 @@ void join_hello(struct engine *engine, const struct event *event)
                  event->hello.slurm_name != NULL ? event->hello.slurm_name : "");
         join->uid = event->hello.uid;
     }
-    *worker = (struct join_worker){.used = true,
-                                   .worker = event->hello.worker,
-                                   .rank = event->hello.rank,
-                                   .world_size = event->hello.world_size,
-                                   .nonfinite = event->hello.nonfinite,
-                                   .min_ranks = event->hello.min_ranks,
-                                   .generation = event->hello.generation,
-                                   .pid = event->hello.pid,
-                                   .ticket = ++engine->joins.last_ticket,
-                                   .since_ns = engine->now_ns,
-                                   .step_timeout_ms =
-                                       timeout_ms(engine, event, event->hello.step_timeout_ms,
-                                                  engine->config.step_timeout_ns)};
+    *worker = (struct join_worker){
+        .used = true,
+        .worker = event->hello.worker,
+        .rank = event->hello.rank,
+        .world_size = event->hello.world_size,
+        .nonfinite = event->hello.nonfinite,
+        .min_ranks = event->hello.min_ranks,
+        .generation = event->hello.generation,
+        .pid = event->hello.pid,
+        .ticket = engine->term << JOIN_TERM_SHIFT | ++engine->joins.last_ticket,
+        .since_ns = engine->now_ns,
+        .step_timeout_ms = timeout_ms(engine, event, event->hello.step_timeout_ms,
+                                      engine->config.step_timeout_ns)};
     join_wait_for(
         engine, worker,
         timeout_ms(engine, event, event->hello.join_timeout_ms, engine->config.join_timeout_ns));

@@ -10,6 +10,9 @@
 struct engine;
 struct engine_job;
 
+/* A ticket's upper bits are the lower bits of the term in which its node drew it. */
+#define JOIN_TERM_SHIFT 40
+
 struct join_worker {
     bool used;
     bool sent; /* the conductor knows */

@@ -6,7 +6,8 @@
  *    and a commit needs every rank, so the recorded generation can then commit nothing more.
  * 2. All seats are present; or at least min_ranks, with a survivor in one of the record's seats.
  *
- * The record is written before the generation is announced. No rule depends on a clock.
+ * Rule 1 needs joins that are newer than the record, so a join counts only in the term in which it
+ * was made. The record is written before the generation is announced. No rule depends on a clock.
  */
 #ifndef SEQSYNC_CORE_REGROUP_H
 #define SEQSYNC_CORE_REGROUP_H
