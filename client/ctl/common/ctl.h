@@ -41,7 +41,8 @@ enum ctl_prefix {
 struct ctl_run {
     uint32_t nodes;
     uint32_t workers;
-    const char *job; /* NULL = named after the command */
+    uint32_t restarts; /* of workers and daemons, in all */
+    const char *job;   /* NULL = named after the command */
     const char *keep_logs;
     const char *prefix_text;
     enum ctl_prefix prefix;

@@ -217,6 +217,23 @@ static uint64_t now_ms(void)
     return (uint64_t)now.tv_sec * 1000 + (uint64_t)now.tv_nsec / 1000000;
 }
 
+bool child_is_stopped(const struct child *child)
+{
+    return child_is_running(child) && process_of(child->pid).state == 'T';
+}
+
+bool child_end_group(const struct child *child)
+{
+    const struct timespec turn = {.tv_nsec = 1000000};
+    const uint64_t begin_ms = now_ms();
+    while (kill(-child->pid, SIGKILL) == 0 && now_ms() - begin_ms < LEFT_GRACE_MS) {
+        if (waitpid(-child->pid, NULL, WNOHANG) <= 0) {
+            nanosleep(&turn, NULL);
+        }
+    }
+    return kill(-child->pid, 0) != 0 && errno == ESRCH;
+}
+
 void child_kill_all(struct child_birth first, char left[CHILD_LEFT_MAX])
 {
     const struct timespec turn = {.tv_nsec = 100000000}; /* the end of a child cuts it short */

@@ -38,6 +38,13 @@ int child_start(struct child *child, const struct child_request *request);
 void child_signal(const struct child *child, int signum);
 void child_signal_group(const struct child *child, int signum);
 
+/* Whether a signal such as SIGSTOP holds it. */
+bool child_is_stopped(const struct child *child);
+
+/* Kills the rest of the group of a child that has ended, and collects it. False if some of it is
+ * still there after two seconds. For a child subreaper. */
+bool child_end_group(const struct child *child);
+
 bool child_is_running(const struct child *child);
 
 /* As a shell has it: the exit status, or 128 + signal. */

@@ -59,13 +59,14 @@ static bool guard_read_streams(struct guard *guard)
     return !output_is_full(&guard->output);
 }
 
-static void guard_close_streams(struct guard *guard)
+void guard_end_streams(struct guard *guard, struct guard_worker *worker)
 {
-    for (uint32_t rank = 0; rank < guard->worker_count; rank++) {
-        for (int i = 0; i < 2; i++) {
-            guard_close_stream(&guard->workers[rank], i);
-            lines_deinit(&guard->workers[rank].lines[i]);
+    for (int i = 0; i < 2; i++) {
+        if (worker->fds[i] >= 0) {
+            guard_read_stream(guard, worker, i); /* one buffer holds a full pipe */
         }
+        guard_close_stream(worker, i);
+        lines_deinit(&worker->lines[i]);
     }
 }
 
@@ -132,7 +133,7 @@ static void guard_go_on(struct guard *guard)
         }
     }
     guard->state = GUARD_RUNNING;
-    if (!guard->request->ctl->quiet && !guard->request->is_bench) {
+    if (!guard->request->ctl->quiet && !guard->request->is_bench && !guard->restarts.used) {
         guard_say(guard, "%u daemon%s ready; seqctl --admin %s/a.admin status", guard->daemon_count,
                   guard->daemon_count == 1 ? " is" : "s are", guard->request->dir->path);
     }
@@ -145,10 +146,12 @@ static void guard_go_on(struct guard *guard)
 /* How long poll() may wait, in ms; -1 = for ever. */
 static int guard_timeout(const struct guard *guard, uint64_t now_ns)
 {
-    if (guard->state == GUARD_RUNNING) {
+    uint64_t until_ns =
+        guard->state == GUARD_RUNNING ? guard->restarts.check_ns : guard->deadline_ns;
+    if (guard->state == GUARD_RUNNING && until_ns == 0) {
         return -1;
     }
-    uint64_t left = guard->deadline_ns > now_ns ? guard->deadline_ns - now_ns : 0;
+    uint64_t left = until_ns > now_ns ? until_ns - now_ns : 0;
     return (int)((left + 999999) / 1000000);
 }
 
@@ -254,10 +257,10 @@ static void guard_loop(struct guard *guard, struct guard_poll *polls)
         if (r > 0) {
             guard_dispatch(guard, polls);
         }
+        guard_advance(guard, guard_now_ns());
         if (guard->state == GUARD_STARTING) {
             guard_go_on(guard);
         }
-        guard_advance(guard, guard_now_ns());
         guard_check_output(guard);
     }
 }
@@ -306,7 +309,9 @@ static void guard_finish_output(struct guard *guard, bool once)
 {
     while (!guard_read_streams(guard) && !once && guard_flush_some(guard)) {
     }
-    guard_close_streams(guard);
+    for (uint32_t rank = 0; rank < guard->worker_count; rank++) {
+        guard_end_streams(guard, &guard->workers[rank]);
+    }
     if (guard->request->ctl->json) {
         guard_queue_json(guard);
     }
@@ -349,13 +354,13 @@ static bool guard_open(struct guard *guard, struct guard_poll *polls)
     return true;
 }
 
-static void guard_start(struct guard *guard)
+void guard_start(struct guard *guard)
 {
     struct error error = {.exit_status = EX_OK};
     guard->state = GUARD_STARTING;
     guard->deadline_ns = guard_now_ns() + START_TIMEOUT_NS;
     for (uint32_t i = 0; i < guard->daemon_count; i++) {
-        if (guard_start_daemon(guard, i, &error)) {
+        if (!child_is_running(&guard->daemons[i].child) && guard_start_daemon(guard, i, &error)) {
             guard_fail_to_start(guard, &error);
             return;
         }

@@ -8,6 +8,8 @@
  *     ENDING    something failed or a signal came: the others may end by themselves until the grace
  *               is over, then SIGTERM, then SIGKILL -> DRAINING
  *     DRAINING  daemons get SIGTERM, then SIGKILL  -> DONE
+ *
+ * guard_restart.c may keep a job RUNNING after a loss, or take it from ENDING back to STARTING.
  */
 #ifndef SEQSYNC_CTL_GUARD_H
 #define SEQSYNC_CTL_GUARD_H

@@ -118,6 +118,9 @@ static void guard_on_daemon_end(struct guard *guard, uint32_t node)
     snprintf(name, sizeof(name), "node-%s", rundir_node_letter(letter, node));
     snprintf(who, sizeof(who), "the daemon %s", name);
     guard_describe_end(&error, &daemon->child, "DAEMON_LOST", who, name);
+    if (guard_survive_daemon(guard, node, &error)) {
+        return;
+    }
     guard_say(guard, "%s%s", error.message,
               in_time || WIFSIGNALED(daemon->child.status) ? "" : " before the job did");
     guard_tell_log(guard, node, &error);
@@ -159,6 +162,9 @@ static void guard_on_worker_end(struct guard *guard, uint32_t rank)
     }
     guard_describe_end(&error, &worker->child, "WORKER_FAILED", who, node);
     error.rank = guard->request->launched ? -1 : (int)rank;
+    if (guard_survive_worker(guard, rank, &error)) {
+        return;
+    }
     /* Who fails because another did, or because it was told to end, is no news. */
     if (guard->exit_status == 0 && !guard->interrupted) {
         guard_say(guard, "%s", error.message);
@@ -200,6 +206,13 @@ static void guard_collect(struct guard *guard)
 void guard_reap(struct guard *guard)
 {
     guard_collect(guard);
+    for (uint32_t i = 0; i < guard->worker_count; i++) {
+        struct guard_worker *worker = &guard->workers[i];
+        if (worker->child.ended && !worker->reported && child_exit_status(&worker->child) == 0) {
+            worker->reported = true;
+            guard_on_success(guard);
+        }
+    }
     for (uint32_t i = 0; i < guard->daemon_count; i++) {
         if (guard->daemons[i].child.ended) {
             guard_on_daemon_end(guard, i);
@@ -302,11 +315,15 @@ void guard_advance(struct guard *guard, uint64_t now_ns)
     case GUARD_RUNNING:
         if (!guard_workers_are_running(guard)) {
             guard_drain(guard, now_ns);
+        } else {
+            guard_end_waiting(guard, now_ns);
         }
         return;
     case GUARD_ENDING:
         if (!guard_workers_are_running(guard)) {
-            guard_drain(guard, now_ns);
+            if (!guard_restart_all(guard)) {
+                guard_drain(guard, now_ns);
+            }
         } else if (late) {
             guard_force_workers(guard, now_ns);
         }

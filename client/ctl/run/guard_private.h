@@ -31,6 +31,20 @@ struct guard_worker {
     int fds[2]; /* its standard output and error; -1 = closed */
     struct lines lines[2];
     bool reported;
+    bool is_replacement; /* started alone, after a loss */
+};
+
+/* What guard_restart.c knows. All but @used is reset when all workers start again. */
+struct guard_restarts {
+    uint32_t used;
+    uint64_t loss_ns;   /* when a worker or daemon last died; 0 = none has */
+    uint64_t check_ns;  /* when to look again at the workers that are left; 0 = never */
+    uint32_t min_ranks; /* of the job; 0 = not elastic */
+    bool is_known;      /* a daemon has told @min_ranks */
+    bool is_cancelled;
+    bool is_counted;     /* every loss so far was counted as a restart */
+    bool is_excused;     /* the first failure is a loss, or may follow from one */
+    uint64_t success_ns; /* when a worker first exited with status 0; 0 = none has */
 };
 
 struct guard {
@@ -48,6 +62,8 @@ struct guard {
     bool output_lost;   /* what went wrong first is that an output cannot be written */
     bool unheard;       /* the user does not want to wait for the rest of the output */
     bool daemon_lost;   /* one ended before the workers did */
+    uint32_t port;      /* MASTER_PORT; 0 = not chosen yet */
+    struct guard_restarts restarts;
     struct output output;
     uint32_t daemon_count;
     uint32_t worker_count;
@@ -57,12 +73,34 @@ struct guard {
 
 uint64_t guard_now_ns(void);
 
+/* Passes on what a worker that has ended left in its pipes, and closes them. */
+void guard_end_streams(struct guard *guard, struct guard_worker *worker);
+
+/* Starts the daemons that do not run; the workers follow when all are ready. */
+void guard_start(struct guard *guard);
+
 /* guard_start.c: EX_OK, or fills @error. */
 int guard_start_daemon(struct guard *guard, uint32_t node, struct error *error);
+int guard_start_worker(struct guard *guard, uint32_t rank, struct error *error);
 int guard_start_workers(struct guard *guard, struct error *error);
 
 /* Reads what a daemon told its notify socket. */
 void guard_read_notify(struct guard_daemon *daemon);
+
+/* guard_restart.c */
+
+/* A worker or daemon has ended as @error says. True if the run goes on regardless. */
+bool guard_survive_worker(struct guard *guard, uint32_t rank, const struct error *error);
+bool guard_survive_daemon(struct guard *guard, uint32_t node, const struct error *error);
+
+/* A worker has exited with status 0. */
+void guard_on_success(struct guard *guard);
+
+/* While RUNNING: ends the workers that wait for a job that others have completed. */
+void guard_end_waiting(struct guard *guard, uint64_t now_ns);
+
+/* When ENDING has left no worker: starts all of them again, if the job failed by a loss. */
+bool guard_restart_all(struct guard *guard);
 
 /* guard_end.c */
 

@@ -88,14 +88,21 @@ int guard_start_daemon(struct guard *guard, uint32_t node, struct error *error)
     char state[RUNDIR_PATH_MAX];
     char notify[RUNDIR_PATH_MAX];
     char variable[VARIABLE_MAX];
-    int status = rundir_write_config(dir, guard->run, node, error);
+    const bool again = daemon->notify_fd >= 0;
+    int status = again ? EX_OK : rundir_write_config(dir, guard->run, node, error);
     if (status) {
         return status;
     }
     mkdir(rundir_file(dir, state, node, "d"), 0700);
     int log_fd = open(rundir_log(dir, guard->run, log, node),
-                      O_WRONLY | O_CREAT | O_TRUNC | O_APPEND | O_CLOEXEC, 0600);
-    daemon->notify_fd = notify_open(rundir_file(dir, notify, node, "notify"));
+                      O_WRONLY | O_CREAT | (again ? 0 : O_TRUNC) | O_APPEND | O_CLOEXEC, 0600);
+    const char *notify_path = rundir_file(dir, notify, node, "notify");
+    if (again) {
+        guard_read_notify(daemon); /* of its predecessor */
+    } else {
+        daemon->notify_fd = notify_open(notify_path);
+    }
+    daemon->ready = daemon->reported = false;
     if (log_fd < 0 || daemon->notify_fd < 0) {
         error_set(error, EX_CANTCREAT, "NO_FILE", "cannot make the daemons' files");
         error_cause(error, "%s: %s", log_fd < 0 ? log : notify, strerror(errno));
@@ -236,19 +243,30 @@ static void defaults_fill(struct defaults *defaults, const struct guard *guard)
     uint32_t count = sched_getaffinity(0, sizeof(cpus), &cpus) ? 1 : (uint32_t)CPU_COUNT(&cpus);
     snprintf(defaults->threads, sizeof(defaults->threads), "OMP_NUM_THREADS=%u",
              count > guard->worker_count ? count / guard->worker_count : 1);
-    snprintf(defaults->port, sizeof(defaults->port), "MASTER_PORT=%u", port_choose());
+    snprintf(defaults->port, sizeof(defaults->port), "MASTER_PORT=%u", guard->port);
     defaults->timeout_count = 0;
     defaults_add_timeout(defaults, "SEQSYNC_JOIN_TIMEOUT", guard->run->join_timeout_ns);
     defaults_add_timeout(defaults, "SEQSYNC_STEP_TIMEOUT", guard->run->step_timeout_ns);
 }
 
-static int guard_start_worker(struct guard *guard, uint32_t rank, const struct defaults *defaults,
-                              struct error *error)
+int guard_start_worker(struct guard *guard, uint32_t rank, struct error *error)
 {
     struct guard_worker *worker = &guard->workers[rank];
     struct variables variables;
+    struct defaults defaults;
+    char prefix[32] = "";
     int out[2];
     int err[2];
+    if (guard->run->prefix == CTL_PREFIX_ALWAYS ||
+        (guard->run->prefix == CTL_PREFIX_AUTO && guard->worker_count > 1)) {
+        snprintf(prefix, sizeof(prefix), "[rank %u] ", rank);
+    }
+    guard_end_streams(guard, worker); /* of its predecessor */
+    for (int i = 0; i < 2; i++) {
+        lines_init(&worker->lines[i], &guard->output, i == 0 ? OUTPUT_OUT : OUTPUT_ERR, prefix,
+                   /* may_progress= */ rank == 0);
+    }
+    worker->reported = worker->is_replacement = false;
     if (pipe2(out, O_CLOEXEC)) {
         return error_set(error, EX_OSERR, "NO_FILE", "no pipe for rank %u: %s", rank,
                          strerror(errno));
@@ -260,14 +278,15 @@ static int guard_start_worker(struct guard *guard, uint32_t rank, const struct d
                          strerror(errno));
     }
     variables_fill(&variables, guard, rank);
+    defaults_fill(&defaults, guard);
     struct child_request request = {
         .argv = guard->request->ctl->words,
         .out = out[1],
         .err = err[1],
-        .fallback = {"OPENBLAS_NUM_THREADS=1", "PYTHONUNBUFFERED=1", defaults->threads,
-                     "MASTER_ADDR=127.0.0.1", defaults->port,
-                     defaults->timeout_count > 0 ? defaults->timeouts[0] : NULL,
-                     defaults->timeout_count > 1 ? defaults->timeouts[1] : NULL},
+        .fallback = {"OPENBLAS_NUM_THREADS=1", "PYTHONUNBUFFERED=1", defaults.threads,
+                     "MASTER_ADDR=127.0.0.1", defaults.port,
+                     defaults.timeout_count > 0 ? defaults.timeouts[0] : NULL,
+                     defaults.timeout_count > 1 ? defaults.timeouts[1] : NULL},
         .mask = guard->request->mask,
         .files = guard->request->files,
     };
@@ -295,22 +314,10 @@ static int guard_start_worker(struct guard *guard, uint32_t rank, const struct d
 
 int guard_start_workers(struct guard *guard, struct error *error)
 {
-    bool with_prefix = guard->run->prefix == CTL_PREFIX_ALWAYS ||
-                       (guard->run->prefix == CTL_PREFIX_AUTO && guard->worker_count > 1);
-    struct defaults defaults;
-    defaults_fill(&defaults, guard);
+    guard->port = guard->port ? guard->port : port_choose();
     guard_place(guard);
     for (uint32_t rank = 0; rank < guard->worker_count; rank++) {
-        char prefix[32] = "";
-        if (with_prefix) {
-            snprintf(prefix, sizeof(prefix), "[rank %u] ", rank);
-        }
-        for (int i = 0; i < 2; i++) {
-            lines_init(&guard->workers[rank].lines[i], &guard->output,
-                       i == 0 ? OUTPUT_OUT : OUTPUT_ERR, prefix,
-                       /* may_progress= */ rank == 0);
-        }
-        int status = guard_start_worker(guard, rank, &defaults, error);
+        int status = guard_start_worker(guard, rank, error);
         if (status) {
             return status;
         }

@@ -30,6 +30,12 @@ const struct option_entry run_options[] = {
      .argument = "NAME",
      .help = "job name (default: base name of COMMAND)",
      .offset = AT(run.job)},
+    {.name = "restart",
+     .kind = OPTION_COUNT,
+     .argument = "N",
+     .help = "restart killed or crashed workers and daemons, N in all (default: 0)",
+     .offset = AT(run.restarts),
+     .most = 1000000},
     {.name = "prefix",
      .kind = OPTION_TEXT,
      .argument = "WHEN",
@@ -86,5 +92,8 @@ const char run_detail[] =
     "SEQSYNC_SOCKET, SEQSYNC_JOB and SEQSYNC_ADMIN. Unless already set, it also gets\n"
     "MASTER_ADDR, MASTER_PORT, OMP_NUM_THREADS, OPENBLAS_NUM_THREADS=1 and\n"
     "PYTHONUNBUFFERED=1.\n"
+    "\n"
+    "With --restart, an elastic job gets its dead worker or daemon back and goes on. Of any\n"
+    "other job, all workers start again. A worker that exits with an error is not restarted.\n"
     "\n"
     "The exit status is that of the first worker that failed, or 128 + its signal number.\n";
