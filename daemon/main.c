@@ -14,7 +14,9 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <getopt.h>
+#include <limits.h>
 #include <malloc.h>
+#include <poll.h>
 #include <seqsync/version.h>
 #include <signal.h>
 #include <stdio.h>
@@ -29,6 +31,9 @@
 #define STATUS_INTERVAL_MS 1000
 #define ZMQ_SOCKETS 65535 /* 1024 nodes with 16 stripes and 2 control sockets each take 36000 */
 #define WHY_MAX 1280
+#define WAIT_RETRY_MS 250 /* while etcd keeps the daemon from starting */
+#define WAIT_TELL_NS (60000 * LOOP_NS_PER_MS)
+#define WAIT_SAME_BYTES 20
 #define TERM_DEADLINE_S 10 /* for libzmq to let go of its last bytes */
 
 static struct setup_options arg_setup;
@@ -45,6 +50,8 @@ struct daemon {
     uv_poll_t exit_poll;
     bool polls_exit;
     bool stopping;
+    bool restarts; /* after the shutdown */
+    int listen_fd; /* a copy of the socket that systemd passed, or -1 */
     struct watchdog watchdog;
 };
 
@@ -268,6 +275,7 @@ static void daemon_on_closed(void *ctx)
 
 static void daemon_stop(struct daemon *daemon, const char *why)
 {
+    daemon->restarts = false;
     if (daemon->stopping) {
         return;
     }
@@ -275,6 +283,33 @@ static void daemon_stop(struct daemon *daemon, const char *why)
     log_msg(LOG_LEVEL_NOTICE, "%s: shutting down", why);
     (void)notify_stopping();
     driver_close(daemon->driver, daemon_on_closed, daemon);
+}
+
+static void daemon_on_restart(void *ctx)
+{
+    struct daemon *daemon = ctx;
+
+    daemon->stopping = true;
+    daemon->restarts = true;
+    log_msg(LOG_LEVEL_NOTICE, "the member list has changed: restarting");
+    (void)notify_reloading();
+    driver_close(daemon->driver, daemon_on_closed, daemon);
+}
+
+static void exit_at_once(int signum)
+{
+    (void)signum;
+    _exit(EX_OK);
+}
+
+/* For times in which the loop does not run, and no job does. */
+static void handle_signals_directly(void)
+{
+    (void)signal(SIGTERM, exit_at_once);
+    (void)signal(SIGINT, exit_at_once);
+    (void)signal(SIGHUP, SIG_IGN);
+    (void)signal(SIGUSR1, SIG_IGN);
+    (void)signal(SIGPIPE, SIG_IGN);
 }
 
 static void daemon_on_signal(void *ctx, int signum)
@@ -393,6 +428,39 @@ static void open_fail(int r, const char *why)
     start_fail_try(strerror(-r), why, hint, exit_status_of(r));
 }
 
+/* Waits until etcd answers and lists this node. */
+static void join_cluster(void)
+{
+    char why[WHY_MAX];
+    char told[WHY_MAX] = "";
+    uint64_t told_ns = 0;
+    int r;
+
+    handle_signals_directly();
+    while ((r = driver_join(&config, why, sizeof(why))) == -EAGAIN) {
+        struct pollfd parent = {.fd = arg_exit_with_fd, .events = POLLIN};
+        /* The end of the text may hold a time. */
+        if (strncmp(why, told, WAIT_SAME_BYTES) != 0 || loop_now_ns() - told_ns > WAIT_TELL_NS) {
+            log_msg(LOG_LEVEL_WARNING, "waiting to start: %s", why);
+            (void)notify_status("waiting to start: %s", why);
+            memcpy(told, why, sizeof(told));
+            told_ns = loop_now_ns();
+        }
+        (void)notify_watchdog();
+        if (poll(&parent, 1, WAIT_RETRY_MS) > 0) {
+            _exit(EX_OK);
+        }
+    }
+    if (r < 0) {
+        char *remedy = strstr(why, "; try: ");
+        if (remedy != NULL) {
+            *remedy = '\0';
+        }
+        start_fail_try("[cluster] etcd", why,
+                       remedy != NULL ? remedy + strlen("; try: ") : "seqsync.conf(5)", EX_CONFIG);
+    }
+}
+
 /* Sockets, pidfds and memfds grow with workers and peers: as many as the machine lets us have. The
  * daemon uses no select(), which is what the low soft limit is for. */
 static void raise_descriptor_limit(void)
@@ -434,6 +502,7 @@ static void daemon_open(struct daemon *daemon)
         start_fail("socket activation", "systemd passed something else than one SEQPACKET socket",
                    EX_CONFIG);
     }
+    daemon->listen_fd = listen_fd >= 0 ? fcntl(listen_fd, F_DUPFD_CLOEXEC, listen_fd + 1) : -1;
     /* The helpers' threads are born with all signals blocked: none interrupts their calls, and all
      * come to this thread. */
     sigset_t all, before;
@@ -445,6 +514,7 @@ static void daemon_open(struct daemon *daemon)
     if (r < 0) {
         open_fail(r, why);
     }
+    driver_on_restart(daemon->driver, daemon_on_restart, daemon);
     r = signals_open(&daemon->signals, &daemon->loop, daemon_on_signal, daemon);
     if (r < 0) {
         start_fail("no signals", uv_strerror(r), EX_OSERR);
@@ -500,6 +570,9 @@ static int daemon_finish(struct daemon *daemon)
     alarm(0);
     driver_free(daemon->driver);
     signals_close(&daemon->signals);
+    if (daemon->restarts) {
+        handle_signals_directly();
+    }
     uv_close((uv_handle_t *)&daemon->status_timer, NULL);
     if (daemon->polls_exit) {
         uv_close((uv_handle_t *)&daemon->exit_poll, NULL);
@@ -515,9 +588,21 @@ static int daemon_finish(struct daemon *daemon)
     return EX_OK;
 }
 
+/* Replaces the process, which keeps its ID, by a new daemon. */
+static int execute_again(const struct daemon *daemon, const char *program, char **argv)
+{
+    if (daemon->listen_fd >= 0) {
+        notify_pass_listen_fd(daemon->listen_fd);
+    }
+    execv(program, argv);
+    log_msg(LOG_LEVEL_ERROR, "cannot execute %s again: %s", program, strerror(errno));
+    return EX_OSERR;
+}
+
 int main(int argc, char **argv)
 {
     static struct daemon daemon;
+    static char program[PATH_MAX]; /* found now, since an upgrade may replace the file */
     int status = parse_argv(argc, argv);
 
     if (status >= 0) {
@@ -534,7 +619,11 @@ int main(int argc, char **argv)
     raise_descriptor_limit();
     keep_freed_memory();
     log_set_level((enum log_level)config.log_level);
+    if (realpath("/proc/self/exe", program) == NULL) {
+        snprintf(program, sizeof(program), "%s", argv[0]);
+    }
     open_runtime_dir();
+    join_cluster();
     daemon_open(&daemon);
     log_msg(LOG_LEVEL_NOTICE, "seqsyncd %s: %s, node %u of %u, workers at %s",
             SEQSYNC_VERSION_STRING, config.node_name, config.node + 1, config.member_count,
@@ -542,5 +631,10 @@ int main(int argc, char **argv)
     look_at_links();
     (void)notify_ready();
     uv_run(&daemon.loop, UV_RUN_DEFAULT);
-    return daemon_finish(&daemon);
+    if (daemon.restarts) {
+        handle_signals_directly();
+        uv_run(&daemon.loop, UV_RUN_NOWAIT); /* a SIGTERM that came just before */
+    }
+    status = daemon_finish(&daemon);
+    return daemon.restarts ? execute_again(&daemon, program, argv) : status;
 }

@@ -315,7 +315,8 @@ static void perform(struct driver *driver, const struct action *action)
         }
         return;
     case ACTION_STORE:
-        return; /* only with engine_config.has_store */
+        store_request(driver->store.client, action);
+        return;
     case ACTION_TRACE:
         log_job(action->trace.level, action->trace.job, action->trace.rank, action->trace.text);
         return;
@@ -421,6 +422,7 @@ void driver_feed(struct driver *driver, const struct event *event)
     }
     driver->pending_first = 0; /* most of the ring's pages are never touched */
     driver->performing = false;
+    driver_store_watch(driver);
     driver_arm_timer(driver);
 }
 

@@ -41,6 +41,12 @@ int driver_check_endpoints(const struct config *config, struct endpoint_list *re
                            char *ret_text, size_t size);
 
 /*
+ * With [cluster] etcd: takes the members and the coordinator of @config from etcd.
+ * Blocks. -EAGAIN if a later try may succeed; the reason is in @ret_text[size].
+ */
+int driver_join(struct config *config, char *ret_text, size_t size);
+
+/*
  * Checks the same, then opens lanes, bulk, ports; after success workers and peers are served as the
  * loop runs. @config and @zmq are borrowed for the driver's life; @listen_fd (a listening worker
  * socket, or -1) is taken. Negative errno with the reason in
@@ -48,6 +54,9 @@ int driver_check_endpoints(const struct config *config, struct endpoint_list *re
  */
 int driver_new(uv_loop_t *loop, void *zmq, const struct config *config, int listen_fd,
                struct driver **ret, char *ret_text, size_t text_size);
+
+/* Required with etcd. @on_restart comes when a new member list is due, and calls driver_close(). */
+void driver_on_restart(struct driver *driver, void (*on_restart)(void *ctx), void *ctx);
 
 /*
  * Orderly shutdown: jobs end with SHUTDOWN, workers and peers are told, all sockets close.

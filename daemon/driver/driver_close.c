@@ -38,6 +38,7 @@ static void driver_on_drained(uv_timer_t *timer)
     admin_port_close(driver->admin_port);
     admin_port_close(driver->user_port);
     notes_close(driver);
+    store_stop(driver->store.client);
     peer_port_close(driver->peer_port);
     bulk_close(driver->bulk);
     metrics_port_close(driver->metrics_port);

@@ -28,6 +28,8 @@ static int driver_open_engine(struct driver *driver)
                                          .ping_interval_ns = config->ping_ns,
                                          .regroup_ns = config->regroup_ns,
                                          .incarnation = driver->incarnation,
+                                         .has_store = config->etcd_url_count > 0,
+                                         .conductor = config->coordinator,
                                          .direct_nodes = (uint32_t)config->direct_nodes,
                                          .bulk_stripes = (uint32_t)config->bulk_stripes};
     int r = engine_new(&engine, driver_now(driver), &driver->engine);
@@ -36,6 +38,7 @@ static int driver_open_engine(struct driver *driver)
         return err_trace(r);
     }
     control_log_init(&driver->log, driver->node, driver->node_count, &driver_log_ops, driver);
+    control_log_follow(&driver->log, engine.conductor);
     quota_init(&driver->quota, config->arena_limit_bytes, config->arena_user_limit_bytes);
     r = lanes_new(driver->loop, (uint32_t)config->lane_count, &driver->lanes);
     if (r < 0) {
@@ -254,6 +257,8 @@ int driver_new(uv_loop_t *loop, void *zmq, const struct config *config, int list
     r = r < 0 ? r : driver_open_admin(driver, zmq, ret_text, text_size);
     r = r < 0 ? r : driver_open_metrics(driver, ret_text, text_size);
     r = r < 0 ? r : driver_open_workers(driver, listen_fd, ret_text, text_size);
+    /* Last: it revokes this node's earlier lease, and a second daemon has failed by now. */
+    r = r < 0 ? r : driver_open_store(driver, ret_text, text_size);
     if (r == 0 && driver->curve != NULL) {
         r = curve_watch_start(driver->curve, loop,
                               (uint32_t)(config->curve_check_ns / LOOP_NS_PER_MS),
@@ -280,6 +285,9 @@ void driver_free(struct driver *driver)
     }
     /* Sums, plans and sends in flight give their memory back here; on_gone frees the jobs. */
     lanes_close(driver->lanes);
+    store_free(driver->store.client);
+    driver->store.client = NULL;
+    free(driver->store.stored);
     bulk_free(driver->bulk);
     driver_worker_close(driver);
     engine_free(driver->engine);

@@ -5,6 +5,7 @@
 #define SEQSYNC_IO_DRIVER_PRIVATE_H
 
 #include "daemon/cluster/control_log.h"
+#include "daemon/cluster/etcd/store.h"
 #include "daemon/core/types/engine.h"
 #include "daemon/driver/driver.h"
 #include "daemon/driver/notes.h"
@@ -70,11 +71,28 @@ struct driver_pending {
     char text[MESSAGE_TEXT_MAX]; /* texts */
 };
 
+struct driver_store {
+    struct store *client; /* NULL without etcd */
+    struct store_view view;
+    uint32_t unheard; /* as the client was told */
+    bool connected;   /* a coordinator has been heard since the start */
+    /* The member list in etcd. */
+    struct config *stored; /* with the running members if it is invalid */
+    int64_t revision;      /* 0 = not read yet */
+    bool differs;          /* from the running list */
+    bool forced;
+    bool deferred;
+    char invalid[GATEWAY_WHY_MAX]; /* why; "" = it is valid */
+    void (*on_restart)(void *ctx);
+    void *restart_ctx;
+};
+
 struct driver {
     uv_loop_t *loop;
     const struct config *config;
     struct engine *engine;
     struct control_log log;
+    struct driver_store store;
     struct quota quota;
     struct lanes *lanes;
     struct bulk *bulk;
@@ -195,6 +213,16 @@ void driver_take_shares(struct driver *driver, struct driver_worker *worker,
 
 /* --- driver_metrics.c --- */
 int driver_open_metrics(struct driver *driver, char *ret_text, size_t size);
+
+/* --- driver_store.c --- */
+int driver_open_store(struct driver *driver, char *ret_text, size_t size);
+
+/* Tells the etcd client whether the coordinator is heard. */
+void driver_store_watch(struct driver *driver);
+
+/* Like members_parse(), and checks that this daemon could start with the list. May look names up.
+ */
+bool driver_check_members(struct config *config, const char *text, char *ret_why, size_t size);
 
 /* --- driver_host.c --- */
 /* Valid until the next call. */

@@ -83,6 +83,7 @@ void config_init(struct config *config, const struct config_host *host)
                 config->runtime_dir);
     snprintf(config->arena_limit_text, sizeof(config->arena_limit_text), "80%%");
     snprintf(config->arena_user_limit_text, sizeof(config->arena_user_limit_text), "100%%");
+    snprintf(config->etcd_prefix, sizeof(config->etcd_prefix), "/seqsync");
     config->workers_max = 1024;
     config->workers_per_user_max = 512;
     config->join_ns = 60 * SECOND;
@@ -316,7 +317,8 @@ void config_write_digests(const struct config *config, FILE *out)
             config_key_format(config, key, j, value);
             digest = XXH3_64bits_withSeed(value, strlen(value), digest);
         }
-        if (source != CONFIG_FLAG) {
+        if (source != CONFIG_FLAG &&
+            (key->kind != CONFIG_KIND_MEMBER || config->etcd_url_count == 0)) {
             fprintf(out, "[%s] %s %016" PRIx64 "\n", key->section, key->name, digest);
         }
     }

@@ -21,6 +21,7 @@
 
 #define CONFIG_TEXT_MAX 256 /* of a path, endpoint or other text, with NUL */
 #define CONFIG_USERS_MAX 64
+#define CONFIG_URLS_MAX 9
 #define CONFIG_KEYS_MAX 64
 #define CONFIG_WORKERS_MAX 4096 /* bound of [limits] workers */
 #define CONFIG_FILE_BYTES_MAX (1024 * 1024)
@@ -62,10 +63,18 @@ struct config {
     struct config_member members[SEQSYNC_NODES_MAX];
     uint32_t member_count;
     uint32_t node;                /* this node's index in members */
+    uint32_t coordinator;         /* at the start; 0 without etcd */
     char listen[CONFIG_TEXT_MAX]; /* HOST or HOST:PORT; "" = the endpoint of this member */
     uint64_t bulk_stripes;
     uint64_t io_threads;   /* of libzmq */
     uint64_t direct_nodes; /* a job on more sums its buckets in teams */
+    /* [cluster] */
+    char etcd_urls[CONFIG_URLS_MAX][CONFIG_TEXT_MAX]; /* http[s]://HOST:PORT; none = no etcd */
+    uint32_t etcd_url_count;
+    char etcd_prefix[CONFIG_TEXT_MAX];
+    char etcd_ca_file[CONFIG_TEXT_MAX]; /* "" = the system's authorities */
+    char etcd_cert_file[CONFIG_TEXT_MAX];
+    char etcd_key_file[CONFIG_TEXT_MAX];
     /* [arena] */
     uint64_t arena_limit_bytes;      /* percentages are of config_host.memory_bytes ... */
     uint64_t arena_user_limit_bytes; /* ... and of arena_limit_bytes */
@@ -145,8 +154,8 @@ int config_load(const struct config_request *request, struct config *ret,
 void config_dump(const struct config *config, FILE *out);
 
 /*
- * Writes a line "[section] key DIGEST" for each key that is not set by a flag. Built-in values all
- * have one digest, since some depend on the process that reads the configuration.
+ * Writes a line "[section] key DIGEST" for each key that is not set by a flag or by etcd. Built-in
+ * values all have one digest, since some depend on the process that reads the configuration.
  */
 void config_write_digests(const struct config *config, FILE *out);
 
@@ -162,6 +171,10 @@ void config_parse(struct config *config, const char *bytes, size_t length, const
 
 /* Cross-checks the member list, which is the part of config_finish() that holds on any machine. */
 void config_finish_peers(struct config *config, struct config_problems *problems);
+
+/* The same for a list that need not have this node; if it has, sets config->node and returns true.
+ */
+bool config_check_members(struct config *config, struct config_problems *problems);
 
 /* Derives and cross-checks after all sources are in. */
 void config_finish(struct config *config, const struct config_host *host,

@@ -3,6 +3,7 @@
 #include "daemon/host/config_parse.h"
 #include "daemon/host/config_value.h"
 
+#include <arpa/inet.h>
 #include <errno.h>
 #include <grp.h>
 #include <pwd.h>
@@ -224,17 +225,10 @@ static void check_listen(const struct config *config, struct config_problems *pr
     }
 }
 
-void config_finish_peers(struct config *config, struct config_problems *problems)
+bool config_check_members(struct config *config, struct config_problems *problems)
 {
     bool have_keys = config->secret_key_file[0] != '\0';
     bool found = false;
-    if (config->member_count == 0) {
-        memset(&config->members[0], 0, sizeof(config->members[0]));
-        memcpy(config->members[0].name, config->node_name, sizeof(config->node_name));
-        config->member_count = 1;
-        config->node = 0;
-        return;
-    }
     for (uint32_t i = 0; i < config->member_count; i++) {
         const struct config_member *member = &config->members[i];
         check_member(config, i, problems);
@@ -255,13 +249,56 @@ void config_finish_peers(struct config *config, struct config_problems *problems
                             member->name);
         }
     }
-    if (!found) {
+    if (found && config->listen[0] != '\0') {
+        check_listen(config, problems);
+    }
+    return found;
+}
+
+void config_finish_peers(struct config *config, struct config_problems *problems)
+{
+    if (config->member_count == 0) {
+        memset(&config->members[0], 0, sizeof(config->members[0]));
+        memcpy(config->members[0].name, config->node_name, sizeof(config->node_name));
+        config->member_count = 1;
+        config->node = 0;
+        return;
+    }
+    if (!config_check_members(config, problems)) {
         config_complain(problems,
                         "[peers] member: this node, %s, is not among the members: add it, or set "
                         "[node] name",
                         config->node_name);
-    } else if (config->listen[0] != '\0') {
-        check_listen(config, problems);
+    }
+}
+
+static bool is_loopback(const char *address)
+{
+    char host[CONFIG_TEXT_MAX];
+    struct in_addr number;
+
+    snprintf(host, sizeof(host), "%.*s", (int)(strrchr(address, ':') - address), address);
+    return strcmp(host, "localhost") == 0 || strcmp(host, "[::1]") == 0 ||
+           (inet_pton(AF_INET, host, &number) == 1 && ntohl(number.s_addr) >> 24 == 127);
+}
+
+/* Whoever can write to etcd can add a member with a key of their own. */
+static void check_etcd(const struct config *config, struct config_problems *problems)
+{
+    const bool have_certificate = config->etcd_cert_file[0] != '\0';
+
+    if (have_certificate != (config->etcd_key_file[0] != '\0')) {
+        config_complain(problems, "[cluster] cert-file and key-file: set both or neither");
+    }
+    for (uint32_t i = 0; i < config->etcd_url_count; i++) {
+        const char *url = config->etcd_urls[i];
+        if (!is_loopback(strstr(url, "//") + 2) &&
+            (strncmp(url, "https:", 6) != 0 || !have_certificate)) {
+            config_complain(problems,
+                            "[cluster] etcd = %s: beyond loopback it needs mutual TLS: use "
+                            "https://, and set cert-file and key-file",
+                            url);
+        }
     }
 }
 
@@ -273,6 +310,7 @@ void config_finish(struct config *config, const struct config_host *host,
     check_admin_group(config, problems);
     finish_arena(config, host, problems);
     config_finish_peers(config, problems);
+    check_etcd(config, problems);
     if (config->ping_ns * 4 > config->peer_silence_ns) {
         config_complain(problems,
                         "[timeouts] peer-silence: it must be at least four times ping, or one "

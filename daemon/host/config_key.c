@@ -51,6 +51,11 @@ const struct config_key config_keys[] = {
      24 * 3600 * SECOND},
     {"lanes", "count", CONFIG_KIND_COUNT, false, AT(lane_count), 1, 64},
     {"metrics", "listen", CONFIG_KIND_ADDRESS, true, AT(metrics_listen), 0, 0},
+    {"cluster", "etcd", CONFIG_KIND_URL, true, 0, 0, 0},
+    {"cluster", "prefix", CONFIG_KIND_PATH, false, AT(etcd_prefix), 0, 0},
+    {"cluster", "ca-file", CONFIG_KIND_PATH, true, AT(etcd_ca_file), 0, 0},
+    {"cluster", "cert-file", CONFIG_KIND_PATH, true, AT(etcd_cert_file), 0, 0},
+    {"cluster", "key-file", CONFIG_KIND_PATH, true, AT(etcd_key_file), 0, 0},
     {"log", "level", CONFIG_KIND_LEVEL, false, AT(log_level), 0, 0},
 };
 const size_t config_key_count = sizeof(config_keys) / sizeof(config_keys[0]);
@@ -59,7 +64,8 @@ _Static_assert(sizeof(config_keys) / sizeof(config_keys[0]) <= CONFIG_KEYS_MAX,
 
 bool config_key_is_list(const struct config_key *key)
 {
-    return key->kind == CONFIG_KIND_MEMBER || key->kind == CONFIG_KIND_USER;
+    return key->kind == CONFIG_KIND_MEMBER || key->kind == CONFIG_KIND_USER ||
+           key->kind == CONFIG_KIND_URL;
 }
 
 void config_key_variable(const struct config_key *key, char ret[CONFIG_TEXT_MAX])
@@ -241,6 +247,35 @@ static bool set_user(struct config *config, const char *value, char ret_say[CONF
     return true;
 }
 
+static bool set_urls(struct config *config, const char *value, char ret_say[CONFIG_SAY_MAX])
+{
+    static const char separators[] = " \t,;\"'";
+    char words[CONFIG_VALUE_MAX];
+    char *rest = NULL;
+    uint32_t count = config->etcd_url_count;
+    lower(value, SIZE_MAX, words);
+    for (char *url = strtok_r(words, separators, &rest); url != NULL;
+         url = strtok_r(NULL, separators, &rest)) {
+        const size_t scheme = strncmp(url, "https://", 8) == 0 ? 8 : 7;
+        if (url[strlen(url) - 1] == '/') {
+            url[strlen(url) - 1] = '\0';
+        }
+        if ((scheme == 7 && strncmp(url, "http://", 7) != 0) || strlen(url) >= CONFIG_TEXT_MAX ||
+            !config_value_is_address(url + scheme) || strpbrk(url + scheme, "*/@?#") != NULL) {
+            return say(ret_say, "must be URLs with a port, like https://10.0.0.1:2379");
+        }
+        if (count == CONFIG_URLS_MAX) {
+            return say(ret_say, "has more than the 9 URLs that can be named");
+        }
+        memcpy(config->etcd_urls[count++], url, strlen(url) + 1);
+    }
+    if (count == config->etcd_url_count) {
+        return say(ret_say, "has no URL");
+    }
+    config->etcd_url_count = count;
+    return true;
+}
+
 static bool set_text(char *field, size_t size, const char *value, char ret_say[CONFIG_SAY_MAX])
 {
     if (strlen(value) >= size) {
@@ -341,6 +376,8 @@ bool config_key_set(struct config *config, const struct config_key *key, const c
         return set_text(field, sizeof(config->worker_group_name), value, ret_say);
     case CONFIG_KIND_MEMBER:
         return set_member(config, value, ret_say);
+    case CONFIG_KIND_URL:
+        return set_urls(config, value, ret_say);
     case CONFIG_KIND_USER:
         return set_user(config, value, ret_say);
     }
@@ -353,6 +390,8 @@ void config_key_clear(struct config *config, const struct config_key *key)
         config->member_count = 0;
     } else if (key->kind == CONFIG_KIND_USER) {
         config->worker_user_count = 0;
+    } else if (key->kind == CONFIG_KIND_URL) {
+        config->etcd_url_count = 0;
     }
 }
 
@@ -362,6 +401,9 @@ uint32_t config_key_entries(const struct config *config, const struct config_key
 {
     if (key->kind == CONFIG_KIND_MEMBER) {
         return config->member_count;
+    }
+    if (key->kind == CONFIG_KIND_URL) {
+        return config->etcd_url_count;
     }
     return key->kind == CONFIG_KIND_USER ? config->worker_user_count : 1;
 }
@@ -393,6 +435,9 @@ void config_key_format(const struct config *config, const struct config_key *key
                  member->public_key[0] != '\0' ? " " : "", member->public_key);
         break;
     }
+    case CONFIG_KIND_URL:
+        snprintf(ret_value, CONFIG_VALUE_MAX, "%s", config->etcd_urls[index]);
+        break;
     case CONFIG_KIND_USER:
         snprintf(ret_value, CONFIG_VALUE_MAX, "%s", config->worker_user_names[index]);
         break;

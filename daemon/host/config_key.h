@@ -25,6 +25,7 @@ enum config_kind {
     CONFIG_KIND_LEVEL,    /* int, enum log_level */
     CONFIG_KIND_GROUP,    /* char[64], resolved by config_finish() */
     CONFIG_KIND_MEMBER,   /* list: members */
+    CONFIG_KIND_URL,      /* list: etcd_urls; a value may hold several */
     CONFIG_KIND_USER,     /* list: worker_user_names */
 };
 

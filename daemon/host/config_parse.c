@@ -196,7 +196,8 @@ static char *find_value(const struct config_key *key, char *text)
         return text + 1;
     }
     char *comment = find_comment(key, text);
-    if (*comment == ';' && key->kind == CONFIG_KIND_MEMBER && strstr(comment, "://") != NULL) {
+    if (*comment == ';' && (key->kind == CONFIG_KIND_MEMBER || key->kind == CONFIG_KIND_URL) &&
+        strstr(comment, "://") != NULL) {
         return NULL;
     }
     *comment = '\0';
@@ -240,10 +241,11 @@ static void parse_assignment(struct parse *parse, char *text)
     }
     const char *value = find_value(&config_keys[key], equals + 1);
     if (value == NULL) {
+        const char *entry = config_keys[key].kind == CONFIG_KIND_URL ? "URL" : "member";
         config_complain(parse->problems,
-                        "%s: the text after ; may be a member or a comment: write one member per "
+                        "%s: the text after ; may be a %s or a comment: write one %s per "
                         "line, and start the comment with #",
-                        place);
+                        place, entry, entry);
         return;
     }
     struct config_origin origin = {.source = parse->source, .line = parse->line};

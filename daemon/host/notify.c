@@ -4,9 +4,11 @@
 
 #include <stdarg.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <sys/socket.h>
 #include <systemd/sd-daemon.h>
 #include <time.h>
+#include <unistd.h>
 
 #define STATUS_MAX 512
 
@@ -95,4 +97,13 @@ int notify_take_listen_fd(int *ret_fd)
     }
     *ret_fd = SD_LISTEN_FDS_START;
     return 0;
+}
+
+void notify_pass_listen_fd(int fd)
+{
+    char pid[16];
+    snprintf(pid, sizeof(pid), "%d", (int)getpid());
+    if (dup2(fd, SD_LISTEN_FDS_START) >= 0 && setenv("LISTEN_PID", pid, 1) == 0) {
+        (void)setenv("LISTEN_FDS", "1", 1);
+    }
 }

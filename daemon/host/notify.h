@@ -25,4 +25,7 @@ uint64_t notify_watchdog_interval_ns(void);
  */
 int notify_take_listen_fd(int *ret_fd);
 
+/* Leaves the socket @fd to the program that this process executes next. */
+void notify_pass_listen_fd(int fd);
+
 #endif

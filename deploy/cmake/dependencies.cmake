@@ -27,6 +27,8 @@ seqsync_needs(SYSTEMD libsystemd libsystemd-dev)
 # Only its header: the daemon loads the library at run time, if [metrics] listen is set.
 seqsync_needs(MICROHTTPD libmicrohttpd>=0.9.71 libmicrohttpd-dev)
 include_directories(SYSTEM ${MICROHTTPD_INCLUDEDIR})
+# Likewise, if [cluster] etcd is set.
+seqsync_needs(CURL libcurl libcurl4-openssl-dev)
 seqsync_needs(JANSSON jansson libjansson-dev)
 seqsync_needs(SMARTCOLS smartcols libsmartcols-dev)
 seqsync_needs(PNG libpng libpng-dev)
