@@ -115,7 +115,7 @@ static Seqsync__Admin__Job *answer_job(struct driver *driver, const struct job_v
     job->tokens = (uint64_t)view->total_tokens;
     job->loss = view->loss_count > 0 ? view->losses[view->loss_count - 1] : NAN;
     job->losses = answer_take(driver, view->loss_count * sizeof(double));
-    if (job->losses != NULL) {
+    if (job->losses != NULL && view->loss_count > 0) {
         memcpy(job->losses, view->losses, view->loss_count * sizeof(double));
         job->n_losses = view->loss_count;
     }
