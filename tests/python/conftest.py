@@ -45,11 +45,11 @@ def _rank_main(environment, pipe, function, arguments):
 
 
 @contextlib.contextmanager
-def _daemons(nodes, workers, fifo):
+def _daemons(nodes, workers, fifo, *options):
     """The socket of each rank."""
     os.mkfifo(fifo)
     command = [_library.NATIVE / "bin" / "seqctl", "run", "-n", str(nodes), "-w", str(workers)]
-    command += ["--prefix", "never", "--", "sh", "-c", HOLD, fifo]
+    command += [*options, "--prefix", "never", "--", "sh", "-c", HOLD, fifo]
     with open(fifo, "r+b", buffering=0) as hold:
         run = subprocess.Popen(
             command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True

@@ -32,6 +32,10 @@ BAND_NONE_LOW, BAND_NONE_HIGH = -(1 << 63), (1 << 63) - 1
 BUCKETS_MAX = 16384
 COLLECTIVES_MAX = 16
 TRANSFERS_MAX = 112
+# The names of the statuses for which the inline function seqsync_is_recoverable() holds.
+RECOVERABLE = frozenset(
+    "WORKER_LOST PEER_LOST DAEMON_LOST SHUTDOWN TIMEOUT CHECKSUM REGROUP".split()
+)
 
 
 def _fields(kind: type[Any], names: str) -> list[tuple[str, type[Any]]]:
@@ -172,6 +176,10 @@ class View(ctypes.Structure):
     _fields_ = _fields(c_int64, "offset") + _fields(c_int64 * 3, "count stride")
 
 
+class Region(ctypes.Structure):
+    _fields_ = _fields(c_void_p, "data") + _fields(c_size_t, "bytes")
+
+
 _TYPES: dict[str, Any] = {"p": c_void_p, "s": c_char_p, "i": c_int32, "l": c_int64, "v": None}
 
 # "result:arguments", one letter each: pointer, string, int, 64-bit int, void.
@@ -180,6 +188,7 @@ _SIGNATURES = {
     "strerror": "s:i",
     "session_defaults_read": "v:p",
     "session_open_interruptible": "i:pppp",
+    "session_reopen": "i:p",
     "session_leave": "v:ps",
     "session_close": "p:p",
     "session_error": "s:p",
@@ -189,6 +198,7 @@ _SIGNATURES = {
     "session_counters": "v:pp",
     "session_register": "i:ppipi",
     "session_add_layers": "i:ppip",
+    "replica_sync": "i:pppi",
     "step_begin": "i:ppp",
     "step_commit": "i:ppp",
     "step_rows": "l:pi",

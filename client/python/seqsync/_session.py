@@ -25,6 +25,19 @@ _REMOTE = r"rank \d+: (\w+)"
 
 _open: list[Session] = []
 _explicit: tuple[int, int] | None = None
+_elastic: bool | None = None  # whether this process's jobs are elastic, once it has one
+
+
+def claim(elastic: bool) -> None:
+    """Refuses other jobs beside an elastic one: a worker that starts alone could not form them."""
+    global _elastic
+    if _elastic or (elastic and _elastic is not None):
+        raise UnsupportedError(
+            "a process with min_ranks can have no other seqsync job; put all models into one "
+            "module, call copies of it inside `with seqsync.torch.unsplit(copy)`, create no "
+            "process group, and call rank() and world_size() only once Elastic.steps() has begun"
+        )
+    _elastic = elastic
 
 
 def _ranks(rank: int | None, size: int | None, defaults: _c.SessionDefaults) -> tuple[int, int]:
@@ -72,6 +85,9 @@ class Session:
 
     Signal handlers run during waits. If one raises, as Ctrl-C does, the job is aborted and the
     waiting call raises that exception.
+
+    With `min_ranks`, the job is elastic, and the caller calls `register` in each generation. After
+    a recoverable error, `lost` is that error until `reopen`.
     """
 
     def __init__(
@@ -84,13 +100,22 @@ class Session:
         world_size: int | None = None,
         store: Any = None,
         timeout: float | None = None,
+        min_ranks: int = 0,
     ) -> None:
         global _explicit
+        if not min_ranks:
+            claim(elastic=False)
         if timeout is not None and not timeout > 0:
             raise Error(f"timeout is {timeout}; it must be greater than 0 seconds")
         defaults = _c.SessionDefaults()
         _c.function("session_defaults_read")(ctypes.byref(defaults))
         self.rank, self.world_size = _ranks(rank, world_size, defaults)
+        if min_ranks > self.world_size:
+            text = f"min_ranks is {min_ranks}; it must be 1 to the world size, {self.world_size}"
+            raise Error(text)
+        self.lost: Error | None = None
+        self.refusal: str | None = None  # why no call may be made at present
+        self._recovers = False
         self.lock = threading.RLock()
         self._handle = ctypes.c_void_p()
         self._ended: Error | None = None
@@ -101,6 +126,12 @@ class Session:
 
         path, default_ms = defaults.socket_path, _launch.TIMEOUT * 1000
         if not os.environ.get("SEQSYNC_SOCKET") and not _launch.is_listening(path):
+            if min_ranks and self.world_size > 1:
+                raise UnsupportedError(
+                    f"no daemon listens at {os.fsdecode(path)}, and a job with min_ranks cannot "
+                    "use private daemons, which all workers start together; launch it with "
+                    "`seqctl run --restart N`, or start the seqsyncd service"
+                )
             if timeout is None and "SEQSYNC_TIMEOUT_MS" in os.environ:
                 timeout = defaults.timeout_ms / 1000
             path = _launch.private_daemon(self.rank, self.world_size, store, timeout)
@@ -114,6 +145,7 @@ class Session:
             0 if timeout is None else max(1, int(min(timeout * 1000, _TIMEOUT_MAX_MS))),
             _c.NONFINITE_PASS,
             default_timeout_ms=default_ms if timeout is None else 0,
+            min_ranks=min_ranks,
         )
         _install_hooks(os.getpid())
         _open.append(self)
@@ -123,19 +155,40 @@ class Session:
                 "session_open_interruptible", ctypes.byref(options), self._callback, None, handle
             )
             self.step_timeout: float = self.query("session_step_timeout_ms", self) / 1000
-            self.call(
-                "session_register",
-                self,
-                (_c.ExchangeShape * len(exchanges))(*exchanges),
-                len(exchanges),
-                (_c.BucketShape * len(buckets))(*buckets),
-                len(buckets),
-            )
+            if min_ranks:
+                self._joined()
+            else:
+                self.register(exchanges, buckets)
         except BaseException as error:
             self.abort(error)
             raise
         if rank is not None and all((s.rank, s.world_size) != _explicit for s in _open):
             _explicit = self.rank, self.world_size
+
+    def register(
+        self, exchanges: Sequence[_c.ExchangeShape], buckets: Sequence[_c.BucketShape]
+    ) -> None:
+        self.call(
+            "session_register",
+            self,
+            (_c.ExchangeShape * len(exchanges))(*exchanges),
+            len(exchanges),
+            (_c.BucketShape * len(buckets))(*buckets),
+            len(buckets),
+        )
+
+    def reopen(self) -> None:
+        """Joins the next generation of an elastic job. An error of this call is final."""
+        with self.lock:
+            self._ended = self.lost = None
+            self._recovers = False
+            self.call("session_reopen", ctypes.byref(self._handle))
+            self._joined()
+
+    def _joined(self) -> None:
+        self.rank = self.query("session_rank", self)
+        self.world_size = self.query("session_world_size", self)
+        self._recovers = True
 
     def _watch(self) -> Generator[int, None, None]:
         """Yields 0 each time that the library asks whether to interrupt a wait, until it should.
@@ -165,11 +218,17 @@ class Session:
     def closed(self) -> bool:
         return self._ended is not None
 
+    def check_usable(self) -> None:
+        if self._ended:
+            raise type(self._ended)(str(self._ended), self._ended.code)
+        if self.refusal:
+            raise Error(self.refusal)
+
     def query(self, name: str, *arguments: Any) -> Any:
         """Calls `seqsync_<name>` on this session or on something that it owns."""
         with self.lock:
-            if self._ended:
-                raise type(self._ended)(str(self._ended), self._ended.code)
+            if self._ended or self.refusal:
+                self.check_usable()
             if self._in_handler:
                 raise Error("a signal handler cannot use a seqsync session during one of its waits")
             result = _c.function(name)(*arguments)
@@ -192,6 +251,8 @@ class Session:
         raw = _c.function("session_error")(self._handle) or _c.function("strerror")(status)
         raw = _c.function("attention_error")() if of_attention else raw
         text, code = raw.decode(errors="replace"), _c.function("status_name")(status).decode()
+        if self._recovers and code in _c.RECOVERABLE:
+            self._ended = self.lost = Error(f"{code}: {text}", code)
         if remote := re.match(rf"rank \d+ on \S+ gave up: ({_REMOTE}.*)", text):
             if remote[2] == "UnsupportedError":
                 raise UnsupportedError(remote[1])
@@ -202,7 +263,7 @@ class Session:
         """Leaves the job and interrupts a wait on another thread. Shared memory stays mapped."""
         text = None if cause is None else _describe(cause, self.rank)
         reason = "the seqsync session is closed" + (f" after {text}" if text else "")
-        self._ended = self._ended or Error(reason, "JOB_FAILED")
+        self._ended, self.lost = self._ended or Error(reason, "JOB_FAILED"), None
         if self.lock.acquire(timeout=lock_timeout):
             try:
                 _c.function("session_leave")(self._handle, text and text.encode(errors="replace"))
@@ -211,6 +272,8 @@ class Session:
 
     def abort(self, cause: BaseException) -> None:
         """Ends the job. The other ranks get an `Error` with the message of `cause`."""
+        if self.lost and isinstance(cause, Exception):  # `reopen` needs the C session
+            return
         self._leave(cause)
         self.close()
 
@@ -270,8 +333,8 @@ def _install_hooks(pid: int) -> None:
 
 def _after_fork() -> None:
     """Closes a child's copies of the connections. Tensors in shared memory stay readable."""
-    global _explicit
-    _explicit = None
+    global _explicit, _elastic
+    _explicit = _elastic = None
     while _open:
         session = _open.pop()
         session.lock = threading.RLock()

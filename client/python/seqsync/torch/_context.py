@@ -20,7 +20,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from seqsync import _c
+from seqsync import _c, _launch
+from seqsync._session import Session, claim
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch import _batch
 from seqsync.torch._gradients import Gradients, after_backward, own_parameters
@@ -31,6 +32,11 @@ from seqsync.torch._step import Step
 
 _CALLS_COUNTED = 256  # of one shape: their number only weighs the layers in the planner
 _ZIGZAG_SEQUENCES = 2048  # beyond this, zigzag can make more tiles than a plan may have
+
+OUTSIDE = (
+    "with min_ranks, split calls belong inside the function that is passed to Elastic.steps(), "
+    "which can repeat them; elsewhere, call the model inside `with seqsync.torch.unsplit(model)`"
+)
 
 _numbers = itertools.count()
 _ranks: list[int] = []
@@ -79,6 +85,9 @@ class Context:
     Creating it is collective: every rank gets the parameters and buffers of rank 0, and, with
     `same_rng`, its random state. `placement` ("auto", "contiguous", "zigzag", "whole", "measured")
     and `split` ("auto", "keys", "heads", "queries") override the choices of the planner.
+
+    With `min_ranks`, the job goes on after a loss while it has so many ranks. Creating the context
+    is then local, and `Elastic` runs its steps.
     """
 
     def __init__(
@@ -88,10 +97,20 @@ class Context:
         placement: str = "auto",
         split: str = "auto",
         same_rng: bool = True,
+        min_ranks: int = 0,
     ) -> None:
         _check_choice("placement", placement, PLACEMENTS)
         _check_choice("split", split, SPLITS)
         self.__setstate__({"module": module, "placement": placement, "split": split})
+        if isinstance(min_ranks, bool) or not isinstance(min_ranks, int) or min_ranks < 0:
+            raise Error(f"min_ranks is {min_ranks!r}; it must be an int from 0 to the world size")
+        if min_ranks:
+            if not same_rng:
+                raise UnsupportedError("min_ranks needs same_rng=True; use local_rng for dropout")
+            check_no_process_group()
+            claim(elastic=True)
+            self._min_ranks = min_ranks
+            return
         self._equalize(own_parameters(module, self._group.size), module.buffers())
         if same_rng:
             self._equalize_rng()
@@ -104,6 +123,7 @@ class Context:
         self.module: nn.Module = state["module"]
         self.placement: str = state["placement"]
         self.split: str = state["split"]
+        self._min_ranks = 0
         self._layers: Counter[Layer] = Counter()
         self._sessions = itertools.count()
         self._steps = 0
@@ -215,12 +235,19 @@ class Context:
             self._drew |= not all(map(torch.equal, before, _rng_states(devices)))
 
     def close(self) -> None:
-        """Releases the shared memory of this context. A later step opens a new session."""
+        """Releases the shared memory of this context. A later step opens a new session.
+
+        With `min_ranks`, it leaves the job for good.
+        """
+        if self._min_ranks and "_job" not in vars(self):
+            return
         self._commit()
         self._group.session.close()
 
     def _prepare(self) -> None:
         """Ends the previous step, and follows what has changed in the module since."""
+        if self._min_ranks:
+            self._job.session.check_usable()
         if self._step and self._step._in_block and not self._job.session.closed:
             raise Error("the previous step is still open; steps of one context cannot be nested")
         in_backward = torch._C._current_graph_task_id() >= 0
@@ -236,6 +263,11 @@ class Context:
         self._equalize(p for p in parameters if not hasattr(p, "_seqsync_equal"))
         if torch.is_grad_enabled():
             self._stale_buckets |= self._gradients.track(parameters)
+        if self._min_ranks and self._stale_buckets:
+            raise UnsupportedError(
+                "the trainable parameters of a job with min_ranks cannot change; set "
+                "requires_grad and the dtype before Elastic.steps(), or go on from a checkpoint"
+            )
 
     def _check_repeatable(self) -> None:
         """At the end of a forward pass, which may be the recomputation of an earlier one."""
@@ -314,7 +346,9 @@ class Context:
             self._commit()
 
     def _open(self, buckets: Sequence[_c.BucketShape] = ()) -> Job:
-        job = Job(f"{self._name}.{next(self._sessions)}", buckets)
+        if self._min_ranks:
+            raise Error(OUTSIDE)
+        job = Job(Session(f"{self._name}.{next(self._sessions)}", (), buckets))
         weakref.finalize(job, job.session.close).atexit = False
         return job
 
@@ -324,6 +358,19 @@ class Context:
         self._group.session = self._job.session
         self._stale_buckets = False
         self._gradients.attach(None)
+
+    def _join(self, session: Session) -> None:
+        """Starts afresh in the generation of an elastic job that `session` has joined."""
+        if self._step:
+            self._step._aborted = True
+        self._job, self._step, self._running = Job(session), None, None
+        self._group.rank, self._group.size = _ranks[:] = session.rank, session.world_size
+        self._gradients.reset()
+        parameters = own_parameters(self.module, session.world_size)
+        self._gradients.track(parameters)
+        for p in parameters:  # `Elastic` synchronizes them
+            p._seqsync_equal = True  # type: ignore[attr-defined]
+        session.register((), self._gradients.shapes())
 
     def _equalize(self, *groups: Iterable[Tensor]) -> None:
         """Gives every rank the values of rank 0."""
@@ -352,6 +399,15 @@ class Context:
         random.setstate(python_state)
         if numpy and numpy_state:
             numpy.random.set_state(numpy_state)
+
+
+def check_no_process_group() -> None:
+    if _launch.distributed():
+        raise UnsupportedError(
+            "min_ranks cannot be combined with torch.distributed, whose process groups do not "
+            "survive a loss; remove init_process_group, or, as FSDP jobs must, remove min_ranks "
+            "and recover from checkpoints"
+        )
 
 
 def _around(problem: str) -> UnsupportedError:

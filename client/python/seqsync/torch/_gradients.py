@@ -144,6 +144,12 @@ class Gradients:
         buckets = enumerate(self._buckets if job else ())
         self._waiting = {i: {id(p) for p in bucket.parameters} for i, bucket in buckets}
 
+    def reset(self) -> None:
+        """Forgets a backward pass that has failed."""
+        self.attach(None)
+        self._local = set()
+        self.queued = self.sharded = False
+
     def withdraw(self) -> None:
         """Lets the step end within a backward pass. Collective.
 

@@ -63,13 +63,13 @@ class Job:
 
     layout: Layout  # of the open step
 
-    def __init__(self, name: str, buckets: Sequence[_c.BucketShape] = ()) -> None:
+    def __init__(self, session: Session) -> None:
         self.step = ctypes.c_void_p()
         self.batch: Batch | None = None  # of the open step
         self.layers: dict[Layer, list[int]] = {}
         self.published: Published | None = None
         self._spaces: dict[Mask, int] = {}
-        self.session = Session(name, (), buckets)
+        self.session = session
 
     def _describe(self, layer: Layer) -> _c.Layer:
         shape = _c.ExchangeShape(heads_kv=layer.kv_heads, head_dim=layer.dim)

@@ -23,6 +23,7 @@ def parallelize(
     check: bool = True,
     placement: str = "auto",
     split: str = "auto",
+    min_ranks: int = 0,
 ) -> M:
     """Splits the sequences of every call of `model` over all ranks. Changes and returns `model`.
 
@@ -34,13 +35,18 @@ def parallelize(
         per_rank_batches: Each rank passes its own samples, which form one global batch. By
             default every rank passes the same whole batch and gets the random state of rank 0.
         check: At the first call, compare the split model with the whole one on a short sample.
-        placement, split: See `Context`.
+        placement, split, min_ranks: See `Context`.
 
     Raises:
         seqsync.UnsupportedError: Here or in a call, if a module cannot be computed exactly.
     """
     if any(hasattr(module, "_seqsync") for module in model.modules()):
         raise Error("the model is already parallelized; call parallelize once")
+    if min_ranks and per_rank_batches:
+        raise UnsupportedError(
+            "per_rank_batches cannot be combined with min_ranks, because a lost rank would take "
+            "its samples with it; pass the whole batch on every rank"
+        )
     found = _supported(model)
     if len(found) != 1:
         names = ", ".join(type(module).__name__ for module, _ in found)
@@ -50,7 +56,9 @@ def parallelize(
             else f"{type(model).__name__} is not a transformers model, a diffusers model with a "
             "_cp_plan or Open-Sora's MMDiT; write its attention with seqsync.torch.Context"
         )
-    context = Context(model, placement=placement, split=split, same_rng=not per_rank_batches)
+    context = Context(
+        model, placement=placement, split=split, same_rng=not per_rank_batches, min_ranks=min_ranks
+    )
     inner, family = found[0]
     adapter = family(inner, context, per_rank_batches, check)
     adapter.install()
