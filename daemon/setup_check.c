@@ -259,6 +259,11 @@ static void check_sources(struct check *check)
     if (check->config->member_count > 1) {
         check_visible(check, check->config->secret_key_file);
     }
+    if (check->config->etcd_url_count > 0) {
+        check_visible(check, check->config->etcd_ca_file);
+        check_visible(check, check->config->etcd_cert_file);
+        check_visible(check, check->config->etcd_key_file);
+    }
 }
 
 /* Only a warning, since a drop-in of the unit may add the group. */
@@ -279,6 +284,7 @@ static void check_daemon(struct check *check, bool as_user)
     char why[MESSAGE_MAX];
 
     int r = driver_check_keys(config, why, sizeof(why));
+    r = r < 0 ? r : driver_check_etcd(config, why, sizeof(why));
     if (r == -EACCES && check->service && !as_user) {
         setup_print(stderr, "error: cannot check the secret key: %s", strerror(EACCES));
         setup_print(stderr, "  try: " AS_ROOT);

@@ -35,6 +35,10 @@ uint64_t collect_wait_ns(const struct rank_report *report);
 /* max / mean of the ranks' compute times, or of @predicted if that is not NULL; 0 = unknown. */
 double job_imbalance(const struct job_view *view, const double *predicted);
 
+/* --- answer_members.c; @change may be NULL --- */
+void answer_members(struct driver *driver, const Seqsync__Admin__MemberChange *change,
+                    Seqsync__Admin__Answer *answer);
+
 /* --- answer_shards.c --- */
 void answer_shards(struct driver *driver, const char *name, uint32_t uid,
                    Seqsync__Admin__Answer *answer);

@@ -30,6 +30,9 @@ struct driver_health {
 /* Checks the secret key against the member list. Negative errno with the reason in @ret_text. */
 int driver_check_keys(const struct config *config, char *ret_text, size_t size);
 
+/* Likewise for libcurl and the files of [cluster]; does not contact etcd. */
+int driver_check_etcd(const struct config *config, char *ret_text, size_t size);
+
 enum { DRIVER_FOREIGN_ADDRESS = 1 };
 
 /*

@@ -1,5 +1,5 @@
 /* Answers for seqctl, made from what the engine and the jobs know at this moment. Only cancel
- * changes anything. */
+ * and a change of members change anything. */
 #include "daemon/core/engine/engine_api.h"
 #include "daemon/driver/answer.h"
 #include "daemon/host/log.h"
@@ -13,6 +13,7 @@
 #define WAITING_SECONDS                                                                            \
     10 /* of an elastic job between two generations, before that is a problem                      \
         */
+#define VACANT_NS (5000 * LOOP_NS_PER_MS)        /* longer than an election */
 #define DAMAGE_TOLD_NS (600000 * LOOP_NS_PER_MS) /* as a problem, since it was first seen */
 /* ---- nodes ---- */
 
@@ -176,6 +177,35 @@ static void status_damage(struct driver *driver, Seqsync__Admin__Status *status)
     }
 }
 
+static void status_store(struct driver *driver, Seqsync__Admin__Status *status)
+{
+    const struct driver_store *state = &driver->store;
+
+    if (state->view.outage[0] != '\0') {
+        status_add_problem(driver, status,
+                           answer_text(driver,
+                                       "ETCD_DOWN etcd does not answer; running jobs continue, but "
+                                       "elastic jobs cannot form: %s",
+                                       state->view.outage));
+    } else if (state->view.vacant && driver_now(driver) - state->held_ns > VACANT_NS) {
+        status_add_problem(driver, status,
+                           answer_text(driver,
+                                       "ETCD_NO_LEASE the coordinator %s has no lease, so elastic "
+                                       "jobs cannot form; check its connection to etcd",
+                                       driver->names[driver->log.conductor]));
+    }
+    if (state->invalid[0] != '\0') {
+        status_add_problem(driver, status,
+                           answer_text(driver,
+                                       "MEMBERS_INVALID the member list in etcd is ignored: %s",
+                                       state->invalid));
+    } else if (state->deferred) {
+        status_add_problem(driver, status,
+                           answer_text(driver, "MEMBERS_PENDING a new member list waits for jobs "
+                                               "that are not elastic"));
+    }
+}
+
 static const char *health_of(const struct driver *driver, const Seqsync__Admin__Status *status)
 {
     struct peer_view conductor = {.up = true};
@@ -206,6 +236,7 @@ static void answer_status(struct driver *driver, Seqsync__Admin__Answer *answer)
     status->node = answer_text(driver, "%s", driver->names[driver->node]);
     status->version = answer_text(driver, "%s", SEQSYNC_VERSION_STRING);
     status->uptime_ns = driver_now(driver) - driver->started_ns;
+    status_store(driver, status);
     status_peers(driver, status);
     status_jobs(driver, status);
     status->workers = workers.workers;
@@ -271,6 +302,9 @@ static void admin_on_request(void *ctx, const Seqsync__Admin__Request *request,
         return;
     case SEQSYNC__ADMIN__QUESTION__QUESTION_CANCEL:
         answer_cancel(driver, driver->admin_port, request->job, ANSWER_ANY_USER, answer);
+        return;
+    case SEQSYNC__ADMIN__QUESTION__QUESTION_MEMBERS:
+        answer_members(driver, request->change, answer);
         return;
     case SEQSYNC__ADMIN__QUESTION__QUESTION_HOST:
         answer->host = driver_host(driver);

@@ -74,6 +74,7 @@ struct driver_pending {
 struct driver_store {
     struct store *client; /* NULL without etcd */
     struct store_view view;
+    uint64_t held_ns; /* the coordinator's key may have been held until then */
     uint32_t unheard; /* as the client was told */
     bool connected;   /* a coordinator has been heard since the start */
     /* The member list in etcd. */

@@ -18,6 +18,16 @@ int driver_join(struct config *config, char *ret_text, size_t size)
     return r;
 }
 
+int driver_check_etcd(const struct config *config, char *ret_text, size_t size)
+{
+    struct gateway gateway = {0};
+    const int r = config->etcd_url_count > 0 ? gateway_open(&gateway, config) : 0;
+
+    (void)snprintf(ret_text, size, "%s", gateway.why);
+    gateway_close(&gateway);
+    return r;
+}
+
 bool driver_check_members(struct config *config, const char *text, char *ret_why, size_t size)
 {
     struct endpoint_list listen;
@@ -104,6 +114,7 @@ static void on_members(void *ctx, const char *text, int64_t revision)
     if (valid) {
         state->invalid[0] = '\0';
     } else {
+        gateway_clean(state->invalid);
         log_msg(LOG_LEVEL_WARNING, "ignoring the member list in etcd: %s", state->invalid);
         *stored = *running;
         state->differs = false;
@@ -123,7 +134,14 @@ static void on_view(void *ctx, const struct store_view *view)
     } else if (view->outage[0] == '\0' && state->view.outage[0] != '\0') {
         log_msg(LOG_LEVEL_NOTICE, "etcd answers again");
     }
+    if (!view->vacant || !state->view.vacant || state->view.outage[0] != '\0') {
+        state->held_ns = driver_now(driver);
+    }
     state->view = *view;
+    if (changed && view->coordinator == driver->node) {
+        log_msg(LOG_LEVEL_INFO, "this node holds the coordinator's lease, term %llu",
+                (unsigned long long)view->term);
+    }
     if (changed) {
         driver_follow(driver, view->coordinator, view->term);
     }

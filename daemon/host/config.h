@@ -22,6 +22,7 @@
 #define CONFIG_TEXT_MAX 256 /* of a path, endpoint or other text, with NUL */
 #define CONFIG_USERS_MAX 64
 #define CONFIG_URLS_MAX 9
+#define CONFIG_PORT_DEFAULT 7400
 #define CONFIG_KEYS_MAX 64
 #define CONFIG_WORKERS_MAX 4096 /* bound of [limits] workers */
 #define CONFIG_FILE_BYTES_MAX (1024 * 1024)
@@ -71,6 +72,7 @@ struct config {
     /* [cluster] */
     char etcd_urls[CONFIG_URLS_MAX][CONFIG_TEXT_MAX]; /* http[s]://HOST:PORT; none = no etcd */
     uint32_t etcd_url_count;
+    uint32_t etcd_url_first; /* the one that answered at the start */
     char etcd_prefix[CONFIG_TEXT_MAX];
     char etcd_ca_file[CONFIG_TEXT_MAX]; /* "" = the system's authorities */
     char etcd_cert_file[CONFIG_TEXT_MAX];

@@ -19,16 +19,17 @@ static void check_control_ports(struct doctor *doctor)
         if (strcmp(node->state, "up") == 0) {
             continue;
         }
+        const bool leads = strcmp(node->role, "conductor") == 0;
         down++;
         (void)snprintf(remedy, sizeof(remedy),
                        "run seqctl doctor on %s, which may need a restart; open %s in the "
                        "firewall; give both nodes the same "
                        "[peers] list and keys",
                        node->name, node->endpoint);
-        doctor_add(doctor, "control-ports", i == 0 ? RESULT_CRITICAL : RESULT_WARN,
+        doctor_add(doctor, "control-ports", leads ? RESULT_CRITICAL : RESULT_WARN,
                    doctor->needs_restart ? DOCTOR_RESTART ", to apply the changed configuration"
                                          : remedy,
-                   "%s%s at %s is down: %s", i == 0 ? "the coordinator " : "", node->name,
+                   "%s%s at %s is down: %s", leads ? "the coordinator " : "", node->name,
                    node->endpoint, node->reason);
     }
     if (down == 0) {
@@ -125,7 +126,11 @@ static void check_other_problems(struct doctor *doctor)
 {
     for (size_t i = 0; i < doctor->status->n_problems; i++) {
         const char *problem = doctor->status->problems[i];
-        if (!has_code(problem, "PEER_DOWN") && !has_code(problem, "DATA_PORT_UNREACHABLE")) {
+        if (has_code(problem, "ETCD_DOWN") || has_code(problem, "ETCD_NO_LEASE")) {
+            doctor_add(doctor, "etcd", RESULT_WARN,
+                       "run etcdctl endpoint health; check the URLs and certificates in [cluster]",
+                       "%s", problem);
+        } else if (!has_code(problem, "PEER_DOWN") && !has_code(problem, "DATA_PORT_UNREACHABLE")) {
             doctor_add(doctor, "status", RESULT_WARN,
                        has_code(problem, "JOB_STALLED")
                            ? "inspect the rank that the job waits for, or seqctl cancel JOB"

@@ -2,9 +2,11 @@
 
 #include <curl/curl.h>
 #include <dlfcn.h>
+#include <errno.h>
 #include <resolv.h>
 #include <stdlib.h>
 #include <string.h>
+#include <unistd.h>
 
 #define ANSWER_BYTES_MAX (2 * CONFIG_FILE_BYTES_MAX)
 
@@ -63,13 +65,26 @@ static CURL *new_handle(const struct config *config, bool with_certificate)
     return curl;
 }
 
-bool gateway_open(struct gateway *gateway, const struct config *config)
+int gateway_open(struct gateway *gateway, const struct config *config)
 {
+    const char *const files[] = {config->etcd_ca_file, config->etcd_cert_file,
+                                 config->etcd_key_file};
+
     *gateway = (struct gateway){.config = config,
+                                .url = config->etcd_url_first,
                                 .why = "[cluster] etcd needs " CURL_LIBRARY
                                        " with TLS; try: install libcurl (Debian: libcurl4)"};
+    for (size_t i = 0; i < sizeof(files) / sizeof(files[0]); i++) {
+        if (files[i][0] != '\0' && eaccess(files[i], R_OK) != 0) {
+            const int code = errno;
+            (void)snprintf(gateway->why, sizeof(gateway->why),
+                           "cannot read %s of [cluster]: %s; try: give the daemon's user that file",
+                           files[i], strerror(code));
+            return -code;
+        }
+    }
     gateway->curl = load() ? new_handle(config, /* with_certificate= */ true) : NULL;
-    return gateway->curl != NULL;
+    return gateway->curl != NULL ? 0 : -ENOSYS;
 }
 
 void gateway_close(struct gateway *gateway)
@@ -77,6 +92,13 @@ void gateway_close(struct gateway *gateway)
     if (gateway->curl != NULL) {
         easy.cleanup(gateway->curl);
         gateway->curl = NULL;
+    }
+}
+
+void gateway_clean(char *text)
+{
+    for (; *text != '\0'; text++) {
+        *text = (char)(*text >= ' ' && *text <= '~' ? *text : '?');
     }
 }
 
@@ -126,9 +148,7 @@ json_t *gateway_call(struct gateway *gateway, const char *path, json_t *request,
     json_decref(request);
     gateway->failures = answer != NULL ? 0 : gateway->failures + 1;
     if (answer == NULL) {
-        for (char *c = why; *c != '\0'; c++) {
-            *c = (char)(*c >= ' ' && *c <= '~' ? *c : '?');
-        }
+        gateway_clean(why);
         (void)snprintf(gateway->why, sizeof(gateway->why), "%.100s: %s", base, why);
         gateway->url = (gateway->url + 1) % gateway->config->etcd_url_count;
     }

@@ -26,12 +26,15 @@ struct gateway_entry {
     int64_t lease;
 };
 
-/* Loads libcurl and borrows @config. False with gateway->why. */
-bool gateway_open(struct gateway *gateway, const struct config *config);
+/* Loads libcurl and borrows @config. Negative errno with gateway->why. */
+int gateway_open(struct gateway *gateway, const struct config *config);
 void gateway_close(struct gateway *gateway);
 
 /* Posts @request, which it takes, to /v3/@path of one URL. NULL if the outcome is unknown. */
 json_t *gateway_call(struct gateway *gateway, const char *path, json_t *request, long timeout_ms);
+
+/* Makes a message that quotes etcd printable ASCII, in place. */
+void gateway_clean(char *text);
 
 /* Whether the URL in use answers a client without a certificate. */
 bool gateway_admits_anyone(const struct gateway *gateway);

@@ -43,6 +43,7 @@ struct store {
     int64_t members_seen; /* revision */
     uint64_t renew_ns;
     bool renew_failed;
+    bool refused; /* the last change of a record was */
     uint64_t poll_ns;
 
     uv_mutex_t mutex; /* for the rest */
@@ -108,7 +109,7 @@ int store_join(struct config *config, char ret_why[STORE_WHY_MAX])
     char why[GATEWAY_WHY_MAX];
     int r = -EAGAIN;
 
-    if (!gateway_open(&gateway, config)) {
+    if (gateway_open(&gateway, config) < 0) {
         (void)snprintf(ret_why, STORE_WHY_MAX, "%s", gateway.why);
         return -EINVAL;
     }
@@ -144,6 +145,7 @@ int store_join(struct config *config, char ret_why[STORE_WHY_MAX])
     }
     free(members.value);
     free(last.value);
+    config->etcd_url_first = gateway.url;
     gateway_close(&gateway);
     return r;
 }
@@ -214,7 +216,7 @@ static void follow(struct store *store, const struct gateway_entry *holder, uint
             compete(store);
         }
     } else if (node == self && (holder->lease != store->lease || store->lease == 0)) {
-        /* An earlier daemon of this node did not shut down in order. */
+        log_msg(LOG_LEVEL_NOTICE, "revoking the lease of an earlier daemon of this node");
         json_t *answer = call_lease(store, "lease/revoke", holder->lease);
         store->poll_ns = answer != NULL ? 0 : store->poll_ns;
         json_decref(answer);
@@ -313,6 +315,11 @@ static bool serve(struct store *store, struct request *request)
         GATEWAY_WRITE_MS);
     const int64_t revision = gateway_number(json_object_get(answer, "header"), "revision");
     const bool done = gateway_succeeded(answer) && revision > 0;
+    if (answer != NULL && !done && !store->refused) {
+        log_msg(LOG_LEVEL_NOTICE,
+                "etcd has refused a change of %s: the term or the record is outdated", key);
+    }
+    store->refused = answer != NULL && !done;
     record->revision = (uint64_t)revision;
     store->poll_ns = done ? store->poll_ns : 0; /* the term may be over */
     json_decref(answer);
@@ -437,7 +444,7 @@ struct store *store_open(uv_loop_t *loop, const struct config *config, const str
     store->members_seen = -1;
     store->unheard = MEMBERS_NONE;
     store->fast_until_ns = loop_now_ns() + FAST_FOR_NS;
-    if (!gateway_open(&store->gateway, config) || uv_mutex_init(&store->mutex) != 0 ||
+    if (gateway_open(&store->gateway, config) < 0 || uv_mutex_init(&store->mutex) != 0 ||
         uv_cond_init(&store->wake) != 0 || uv_async_init(loop, &store->async, on_async) != 0 ||
         uv_thread_create(&store->thread, run, store) != 0) {
         free(store); /* the process exits */
