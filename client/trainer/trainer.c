@@ -46,7 +46,15 @@ static int join(struct trainer *trainer)
     r = seqsync_session_open_interruptible(&session_options,
                                            trainer->options->save ? step_is_abandoned : NULL,
                                            trainer, &trainer->session);
-    return r < 0 ? trainer_fail_status(trainer, r, "join the job") : 0;
+    if (r == 0) {
+        return 0;
+    }
+    const int code = trainer_fail_status(trainer, r, "join the job");
+    if (r == SEQSYNC_ERR_INVALID && session_options.min_ranks) {
+        snprintf(trainer->failure.hint, sizeof(trainer->failure.hint), "%s",
+                 "the same --min-ranks on all workers, and no more than there are workers");
+    }
+    return code;
 }
 
 int trainer_files_open(struct trainer *trainer)
