@@ -215,11 +215,17 @@ static void ask_hint_groups(struct error *error, const char *path, bool own)
 int ask_daemon(struct ask *ask, const struct ctl *ctl, Seqsync__Admin__Question question,
                const char *job, struct error *error)
 {
-    char endpoint[ENDPOINT_SIZE];
     Seqsync__Admin__Request request = SEQSYNC__ADMIN__REQUEST__INIT;
-    request.protocol = WIRE_PROTOCOL;
     request.question = question;
     request.job = (char *)(job ? job : "");
+    return ask_request(ask, ctl, &request, error);
+}
+
+int ask_request(struct ask *ask, const struct ctl *ctl, Seqsync__Admin__Request *request,
+                struct error *error)
+{
+    char endpoint[ENDPOINT_SIZE];
+    request->protocol = WIRE_PROTOCOL;
     ask_endpoint(endpoint, sizeof(endpoint), ctl->admin);
     if (strncmp(endpoint, "ipc://", 6) != 0 && strncmp(endpoint, "tcp://", 6) != 0) {
         error_set(error, EX_USAGE, "USAGE", "no daemon can be at \"%s\"", ctl->admin);
@@ -228,10 +234,10 @@ int ask_daemon(struct ask *ask, const struct ctl *ctl, Seqsync__Admin__Question 
     }
     uint64_t deadline_ns = now_ns() + ctl->timeout_ns;
     int status = ask_probe(ctl, endpoint, deadline_ns, error);
-    const bool own = question == SEQSYNC__ADMIN__QUESTION__QUESTION_JOBS ||
-                     question == SEQSYNC__ADMIN__QUESTION__QUESTION_SHARDS ||
-                     question == SEQSYNC__ADMIN__QUESTION__QUESTION_CANCEL ||
-                     question == SEQSYNC__ADMIN__QUESTION__QUESTION_VERSION;
+    const bool own = request->question == SEQSYNC__ADMIN__QUESTION__QUESTION_JOBS ||
+                     request->question == SEQSYNC__ADMIN__QUESTION__QUESTION_SHARDS ||
+                     request->question == SEQSYNC__ADMIN__QUESTION__QUESTION_CANCEL ||
+                     request->question == SEQSYNC__ADMIN__QUESTION__QUESTION_VERSION;
     char denied[ENDPOINT_SIZE] = ""; /* the path of the admin socket */
     if (status == EX_NOPERM) {
         snprintf(denied, sizeof(denied), "%s", endpoint + strlen("ipc://"));
@@ -255,7 +261,7 @@ int ask_daemon(struct ask *ask, const struct ctl *ctl, Seqsync__Admin__Question 
         status = error_set(error, EX_OSERR, "NO_MEMORY", "cannot open a socket to ask with");
         error_cause(error, "%s", strerror(errno));
     } else {
-        status = ask_exchange(ask, ctl, endpoint, socket, &request, deadline_ns, error);
+        status = ask_exchange(ask, ctl, endpoint, socket, request, deadline_ns, error);
     }
     if (status == EX_NOPERM && denied[0] != '\0' && !own) {
         ask_hint_groups(error, denied, own);

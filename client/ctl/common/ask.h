@@ -25,6 +25,10 @@ struct ask {
 int ask_daemon(struct ask *ask, const struct ctl *ctl, Seqsync__Admin__Question question,
                const char *job, struct error *error);
 
+/* The same for a request with more than a job's name; fills in its protocol. */
+int ask_request(struct ask *ask, const struct ctl *ctl, Seqsync__Admin__Request *request,
+                struct error *error);
+
 /* Accepts ASK_NULL. */
 void ask_deinit(struct ask *ask);
 

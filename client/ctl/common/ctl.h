@@ -98,6 +98,8 @@ struct ctl {
     bool version; /* asked for as an option */
     bool heat;
     bool watch;
+    bool force;
+    const char *key; /* of seqctl cluster add; NULL = none */
     bool colour;
     bool ascii;
     struct ctl_run run;
