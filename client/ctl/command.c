@@ -79,6 +79,19 @@ static const struct option_entry shards_options[] = {
     {0},
 };
 
+static const struct option_entry cluster_options[] = {
+    {.name = "key",
+     .kind = OPTION_TEXT,
+     .argument = "KEY",
+     .help = "the new node's public key, from seqsyncd --pubkey",
+     .offset = AT(key)},
+    {.name = "force",
+     .kind = OPTION_FLAG,
+     .help = "end jobs that are not elastic instead of waiting for them",
+     .offset = AT(force)},
+    {0},
+};
+
 static const struct option_entry bench_options[] = {
     {.name = "nodes",
      .letter = 'n',
@@ -162,6 +175,20 @@ const struct command_entry command_table[] = {
      .options = watch_options,
      .run = status_run},
     {.name = "nodes", .summary = "List the nodes of the cluster", .run = nodes_run},
+    {.name = "cluster",
+     .arguments = "members | add NAME[=HOST[:PORT]] | remove NAME",
+     .summary = "List, add or remove the members of the cluster",
+     .detail = "add and remove need [cluster] etcd. Every daemon restarts with the new list, and "
+               "elastic\n"
+               "jobs continue. The command names the other jobs and waits until they have ended.\n"
+               "\n"
+               "  seqctl cluster add node-d=10.0.0.4 --key \"$(seqsyncd --pubkey node-d.node)\"\n",
+     .options = cluster_options,
+     .words_min = 1,
+     .words_max = 2,
+     .complete = COMPLETE_WORDS,
+     .words = "members add remove",
+     .run = members_run},
     {.name = "jobs",
      .summary = "List the jobs of the cluster",
      .detail = "Users outside the admin group see their own jobs.\n",

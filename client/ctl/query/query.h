@@ -11,6 +11,7 @@ int jobs_run(struct ctl *ctl, struct error *error);
 int shards_run(struct ctl *ctl, struct error *error);
 int version_run(struct ctl *ctl, struct error *error);
 int cancel_run(struct ctl *ctl, struct error *error);
+int members_run(struct ctl *ctl, struct error *error); /* `cluster` */
 
 /* Calls @run once a second. Returns only after an error that cannot go away. */
 int watch_run(struct ctl *ctl, int (*run)(struct ctl *ctl, struct error *error),
