@@ -143,7 +143,8 @@ static void check_dump(struct doctor *doctor, const char *file)
         members++;
     }
     const bool has_keys = strstr(output, "\nsecret-key-file = ") != NULL;
-    if (members <= 1) {
+    if (members <= 1 &&
+        (doctor->nodes == NULL || doctor->nodes->n_nodes <= 1)) { /* etcd may add some */
         doctor_add(doctor, "keys", RESULT_OK, NULL, "single node: none needed");
     } else if (has_keys) {
         doctor_add(doctor, "keys", RESULT_OK, NULL,

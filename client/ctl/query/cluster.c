@@ -143,7 +143,7 @@ int members_run(struct ctl *ctl, struct error *error)
     }
     int status =
         changes ? change_members(&ask, ctl, &change, error) : ask_members(&ask, ctl, NULL, error);
-    if (status == EX_OK) {
+    if (status == EX_OK && ask.answer != NULL) {
         status = show_members(ctl, ask.answer->members, error);
     }
     ask_deinit(&ask);
