@@ -3,6 +3,7 @@
 
 #include "daemon/core/engine/regroup.h"
 
+#include <assert.h>
 #include <stdarg.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -99,6 +100,7 @@ struct item *queue_take(struct queue *queue)
 {
     struct item *item = queue->head;
 
+    assert(item != NULL);
     queue->head = item->next;
     return item;
 }
@@ -415,6 +417,7 @@ struct outcome world_run(const struct scenario *scenario)
 {
     static struct world world;
 
+    assert(scenario->nodes > 0 && scenario->per_node > 0);
     world = (struct world){.scenario = scenario, .random = mix(scenario->seed), .now_ns = MS};
     unfenced = scenario->mutation == NO_FENCING;
     for (uint32_t i = 0; i < scenario->nodes; i++) {
