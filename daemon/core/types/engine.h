@@ -594,12 +594,12 @@ struct job_view {
     uint64_t generation;
     const char *name;
     const char *slurm_name;
+    enum job_state state;
     uint32_t uid;
     uint32_t min_ranks;    /* 0 = not elastic */
     uint32_t wanted_ranks; /* world_size, or more in an elastic job */
     const char *regrouped; /* why its last generation ended; NULL or "" = none did */
     uint64_t age_ns;       /* since its first rank joined; of an ended job, until its end */
-    enum job_state state;
     uint32_t world_size;
     uint32_t rank_count; /* entries of ranks */
     const struct rank_view *ranks;

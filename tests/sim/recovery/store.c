@@ -1,5 +1,4 @@
 /* A model of etcd with the coordinator's key and one record, and of each daemon's client. */
-#include "daemon/core/engine/engine_state.h"
 #include "tests/sim/recovery/world.h"
 
 #include <stdlib.h>
@@ -71,7 +70,12 @@ static void poll_key(struct node *node)
 
 static bool hears_coordinator(const struct node *node)
 {
-    return node->engine != NULL && liveness_is_up(&node->engine->liveness, node->log.conductor);
+    struct peer_view peer = {.up = node->engine != NULL};
+
+    if (peer.up && node->log.conductor != node->index) {
+        engine_peer(node->engine, node->log.conductor, &peer);
+    }
+    return peer.up;
 }
 
 /* The request reaches the store, now, later or never. */
@@ -144,9 +148,11 @@ uint64_t store_due_ns(const struct node *node)
     if (!node->alive || !node->world->scenario->has_store) {
         return NEVER;
     }
-    return client->phase != CLIENT_IDLE
-               ? client->due_ns
-               : engine_earlier(poll_due_ns(client), queue_due_ns(&client->requests));
+    if (client->phase != CLIENT_IDLE) {
+        return client->due_ns;
+    }
+    const uint64_t request_ns = queue_due_ns(&client->requests);
+    return request_ns < poll_due_ns(client) ? request_ns : poll_due_ns(client);
 }
 
 void store_serve(struct node *node)
