@@ -82,7 +82,7 @@ def _parse(header: bytearray) -> Any:
 
 
 def _sync(session: Session, version: int, tensors: Sequence[Tensor]) -> int:
-    regions = (_c.Region * len(tensors))(*((x.data_ptr(), x.nbytes) for x in tensors))
+    regions = (_c.Region * len(tensors))(*(_c.Region(x.data_ptr(), x.nbytes) for x in tensors))
     newest = ctypes.c_int64(version)
     session.call("replica_sync", session, ctypes.byref(newest), regions, len(tensors))
     return newest.value
