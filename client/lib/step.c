@@ -529,3 +529,8 @@ void seqsync_step_indices(const struct seqsync_step *step, int64_t *global, int6
         }
     }
 }
+
+struct seqsync_session *seqsync_step_session(const struct seqsync_step *step)
+{
+    return step != NULL ? step->session : NULL;
+}

@@ -31,8 +31,8 @@ static int start(void **state)
     int status = -1;
 
     (void)state;
-    struct proc *fetch =
-        proc_start_argv((const char *const[]){SOURCE_FOLDER "/deploy/fetch-prometheus", NULL});
+    struct proc *fetch = proc_start_argv(
+        (const char *const[]){SOURCE_FOLDER "/deploy/fetch-programs", "prometheus", NULL});
     if (!proc_wait_exit(fetch, 100000, &status) || status != 0) {
         fail_msg("%s", proc_err(fetch));
     }

@@ -32,6 +32,7 @@ daemon/core/types       include/seqsync/types.h include/seqsync/status.h
 daemon/core/state       include/seqsync/types.h include/seqsync/status.h daemon/core/types proto/allreduce.h
 daemon/core/engine      include/seqsync/types.h include/seqsync/status.h daemon/core/*
 daemon/cluster          daemon/core/types/message.h
+daemon/cluster/etcd     daemon/core/types/engine.h daemon/host daemon/runtime
 
 daemon/net/zmq          include/seqsync daemon/runtime daemon/host
 daemon/net/control      include/seqsync daemon/runtime daemon/host daemon/net/zmq proto daemon/math
