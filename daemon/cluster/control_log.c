@@ -13,7 +13,7 @@ void control_log_propose(struct control_log *log, const struct entry *proposal)
 {
     struct entry entry = *proposal;
 
-    entry.index = ++log->last_index;
+    entry.index = ++log->last_given;
     for (uint32_t node = 0; node < log->node_count; node++) {
         if (node != log->node) {
             log->ops.send(log->ctx, node, &entry);
@@ -26,8 +26,8 @@ void control_log_tell(struct control_log *log, uint32_t node, const struct entry
 {
     struct entry entry = *committed;
 
-    assert(node != log->node && log->last_index > 0);
-    entry.index = log->last_index;
+    assert(node != log->node && log->last_given > 0);
+    entry.index = log->last_given;
     entry.again = true;
     log->ops.send(log->ctx, node, &entry);
 }

@@ -26,7 +26,8 @@ struct control_log {
     uint32_t node;
     uint32_t node_count;
     uint32_t conductor;  /* 0 until control_log_follow() */
-    uint64_t last_index; /* given (conductor) or seen */
+    uint64_t last_given; /* never reset: a peer may miss that another node conducted meanwhile */
+    uint64_t last_index; /* seen */
     uint64_t gaps;       /* entries that were committed while this node was cut off */
 };
 

@@ -43,7 +43,8 @@ struct store {
     int64_t members_seen; /* revision */
     uint64_t renew_ns;
     bool renew_failed;
-    bool refused; /* the last change of a record was */
+    bool competed; /* and has seen no holder since: the others may take it for the last one */
+    bool refused;  /* the last change of a record was */
     uint64_t poll_ns;
 
     uv_mutex_t mutex; /* for the rest */
@@ -212,7 +213,8 @@ static void follow(struct store *store, const struct gateway_entry *holder, uint
 
     known->vacant = holder->value == NULL;
     if (known->vacant) {
-        if (known->coordinator == self || known->coordinator == unheard) {
+        if (known->coordinator == self || known->coordinator == unheard || store->competed) {
+            store->competed = true;
             compete(store);
         }
     } else if (node == self && (holder->lease != store->lease || store->lease == 0)) {
@@ -221,6 +223,7 @@ static void follow(struct store *store, const struct gateway_entry *holder, uint
         store->poll_ns = answer != NULL ? 0 : store->poll_ns;
         json_decref(answer);
     } else {
+        store->competed = false;
         store->lease = node == self ? store->lease : 0; /* an unused one expires */
         if (node != MEMBERS_NONE) {
             known->coordinator = node;

@@ -135,6 +135,21 @@ static void log_takes_entries_from_the_conductor_only(void **state)
     assert_int_equal(fixture.members[0].count + fixture.members[2].count, 0);
 }
 
+static void log_reaches_a_node_that_missed_another_conductor(void **state)
+{
+    static struct fixture fixture;
+    const struct entry first = entry_of(7), second = entry_of(8);
+    (void)state;
+
+    fixture_init(&fixture);
+    control_log_propose(&fixture.logs[0], &first);
+    control_log_follow(&fixture.logs[0], 2);
+    control_log_follow(&fixture.logs[0], 0);
+    control_log_propose(&fixture.logs[0], &second);
+    assert_int_equal(fixture.members[1].count, 2);
+    assert_int_equal(fixture.members[1].jobs[1], 8);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -142,6 +157,7 @@ int main(void)
         cmocka_unit_test(log_drops_what_it_has_seen_and_counts_gaps),
         cmocka_unit_test(log_tells_again_who_comes_late),
         cmocka_unit_test(log_takes_entries_from_the_conductor_only),
+        cmocka_unit_test(log_reaches_a_node_that_missed_another_conductor),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
