@@ -241,6 +241,52 @@ def test_the_checkpoint_applies_if_the_last_state_is_lost(workers, tmp_path):
         assert result[2] == digest
 
 
+def epochs(pipe, die_at, final):
+    """Dynamic RoPE, changes between loops and a last save: state that a step does not return."""
+    rope = {"rope_type": "dynamic", "factor": 4.0, "rope_theta": 10000.0}
+    model = tiny(max_position_embeddings=16, initializer_range=0.5, rope_parameters=rope)
+    model = seqsync.torch.parallelize(model, min_ranks=3)
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    group, losses = optimizer.param_groups[0], {}
+    elastic = Elastic(model, optimizer=optimizer)
+
+    def passes(step):
+        ids = torch.randint(16, (1, [24, 12, 24, 48, 96, 24, 12][step]))
+        loss = model(input_ids=ids, labels=ids).loss
+        if step == die_at:
+            die()
+        loss.backward()
+        return loss.item()
+
+    def finish(step):
+        if seqsync.torch.rank() == 0:
+            if step == die_at:
+                die()
+            final.write_text(repr(optimizer.param_groups[0]["lr"]))
+
+    for total in 2, 4, 7:
+        for step, loss in elastic.steps(total, passes):
+            losses[step] = loss
+            optimizer.step()
+        group["lr"] /= 2
+    list(elastic.steps(8, finish))
+    return losses, group["lr"], model.lm_head.weight.tolist()
+
+
+def test_a_replacement_catches_up_across_loops(workers, tmp_path):
+    final = tmp_path / "final"
+    expected, *_ = workers.run(epochs, None, tmp_path / "undisturbed")
+    for seat, die_at in enumerate((7, 4, None)):
+        workers.start(seat, epochs, die_at, final)
+    for seat in 1, 0:
+        workers.expect(seat, "killed")
+        workers.start(seat, epochs, None, final)
+    results = workers.results()
+    assert results[2] == expected
+    assert [result[1:] for result in results] == [expected[1:]] * 3
+    assert final.read_text() == repr(0.01 / 8)
+
+
 def count_calls(pipe, die_at):
     """Trains until all three seats are back. Returns the steps that were computed and finished."""
     _, context, loss = build("float32", 2)
@@ -391,5 +437,5 @@ def example(pipe, *arguments):
 def test_the_example_resumes_from_its_checkpoint(workers, tmp_path):
     assert len(EXAMPLE.read_text().splitlines()) <= 100
     arguments = "--steps", 2, "--checkpoint", tmp_path / "new" / "state.pt"
-    assert workers.run(example, *arguments) == [(2, 1)] * 3
-    assert workers.run(example, *arguments) == [(2, None)] * 3
+    assert workers.run(example, *arguments) == [(3, 1)] * 3
+    assert workers.run(example, *arguments) == [(3, None)] * 3

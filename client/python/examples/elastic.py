@@ -56,14 +56,23 @@ def forward_and_backward(step: int) -> float:
     return float(loss.detach())
 
 
+def save() -> None:
+    if args.checkpoint and seqsync.torch.rank() == 0:
+        args.checkpoint.parent.mkdir(parents=True, exist_ok=True)
+        partial = Path(f"{args.checkpoint}.{os.getpid()}")
+        torch.save(elastic.state_dict(), partial)
+        partial.replace(args.checkpoint)
+
+
 for step, loss in elastic.steps(args.steps, forward_and_backward):
     torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
     optimizer.step()
     scheduler.step()
     if seqsync.torch.rank() == 0:  # ask each time: rank and world size change
         print(f"step {step + 1}: {seqsync.torch.world_size()} ranks, loss {loss:.7f}", flush=True)
-        if args.checkpoint and (elastic.step % 50 == 0 or elastic.step == args.steps):
-            args.checkpoint.parent.mkdir(parents=True, exist_ok=True)
-            partial = Path(f"{args.checkpoint}.{os.getpid()}")
-            torch.save(elastic.state_dict(), partial)
-            partial.replace(args.checkpoint)
+    if elastic.step % 50 == 0:
+        save()
+
+# As one more step, the last save is repeated if rank 0 dies meanwhile.
+for _ in elastic.steps(args.steps + 1, lambda _: save()):
+    pass

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import functools
 import itertools
@@ -31,6 +32,8 @@ T = TypeVar("T")
 
 # The library's own limit restarts with every commit, and a training step may have several.
 _FAILURES_MAX = 10
+
+_NUMBERS = {bool, int, float}
 
 _log = logging.getLogger("seqsync")
 
@@ -73,6 +76,9 @@ class Elastic:
         # Twice the step number, plus 1 once all ranks are known to have reached it.
         self._version = 0
         self._live = self._computing = False
+        self._initial = self._attributes()
+        # A state from a later loop, which has the changes that the script makes on its way there.
+        self._ahead: Mapping[str, Any] | None = None
         known = {id(p) for module in self._modules for p in module.parameters()}
         for name, value in objects.items():
             if isinstance(value, Optimizer):
@@ -94,7 +100,7 @@ class Elastic:
 
         `function(step)` makes the step's forward and backward passes, on a batch that follows from
         `step` and the global random state. It starts without gradients. After a loss, its changes
-        to gradients, buffers, training modes and the random state are undone, and it runs again.
+        to gradients, buffers, scalar attributes and the random state are undone, and it runs again.
         The loop's body applies the update. It never repeats, and can make no split call.
         """
         if operator.index(total) < 0:
@@ -102,6 +108,9 @@ class Elastic:
         if self._computing or (self._session is None and "_job" in vars(self._context)):
             raise Error("the model is already in use by Elastic.steps(); use one Elastic, unnested")
         check_no_process_group()
+        if self._ahead:
+            self._load(copy.deepcopy(self._ahead))
+            self._ahead = self._ahead if self._version > 2 * total else None
         for done in itertools.count():
             if done == 1:  # objects create some of their state in the first update
                 self._check_state()
@@ -113,10 +122,12 @@ class Elastic:
     def state_dict(self) -> dict[str, Any]:
         """A checkpoint of all that this object keeps together. One rank can take it alone."""
         model, numpy = self._model.state_dict(), sys.modules.get("numpy")
+        buffers = self._model.named_buffers(remove_duplicate=False)
         state = {
             "step": self.step,
             "model": model,
-            "buffers": {k: x for k, x in self._model.named_buffers() if k not in model},
+            "buffers": {k: x for k, x in buffers if k not in model},
+            "attributes": self._changed_attributes(),
             "objects": {name: _state(value) for name, value in self._objects.items()},
             "random": self._random(),
             "calls": self._context._steps,
@@ -146,7 +157,7 @@ class Elastic:
                 try:
                     if not joined:
                         self._context._join(session)
-                        self._synchronize(session)
+                        self._synchronize(session, total)
                     if self.step < total:
                         step, result = self.step, self._attempt(session, function)
                         self._version = 2 * (step + 1)
@@ -177,7 +188,7 @@ class Elastic:
         """Runs `function` up to a commit, or leaves no trace of it."""
         context, adapter = self._context, self._adapter
         modules = [module for root in self._modules for module in root.modules()]
-        modes = [module.training for module in modules]
+        attributes = [_scalars(module) for module in modules]
         buffers = [
             (module, name, x, x if x is None else x.detach().clone())
             for module in modules
@@ -190,12 +201,14 @@ class Elastic:
         try:
             result = function(self.step)
             context._commit()
+            if context._steps == calls:  # without a commit, nothing tells that all ranks got here
+                context._group.barrier()
             session.check_usable()  # the function may have caught the error
             return result
         except BaseException:
             _clear_gradients(modules)
-            for module, training in zip(modules, modes, strict=True):
-                module.training = training
+            for module, scalars in zip(modules, attributes, strict=True):
+                vars(module).update(scalars)
             for module, name, x, saved in buffers:
                 module._buffers[name] = _restored(x, saved)
             self._set_random(streams)
@@ -204,8 +217,9 @@ class Elastic:
         finally:
             self._computing = False
 
-    def _synchronize(self, session: Session) -> None:
+    def _synchronize(self, session: Session, total: int) -> None:
         state, version = _replica.synchronize(session, self.state_dict(), self._version, self._live)
+        self._ahead = copy.deepcopy(state) if version > 2 * total else None
         self._load(state)
         self._version, self._live = version, True
 
@@ -220,7 +234,16 @@ class Elastic:
         for path, saved in state["buffers"].items():
             owner, _, name = path.rpartition(".")
             buffers = self._model.get_submodule(owner)._buffers
-            buffers[name] = _restored(buffers.get(name), saved)
+            own = buffers.get(name)
+            # Not in place: dynamic RoPE keeps its original frequencies under a second name.
+            buffers[name] = own if _equal(own, saved) else saved.to(_device(own, saved), copy=True)
+        initial = {key: self._initial.get(key) for key in self._changed_attributes()}
+        for path, value in (initial | state["attributes"]).items():
+            owner, _, name = path.rpartition(".")
+            module = self._model.get_submodule(owner)
+            if isinstance(value, Tensor):
+                value = value.to(_device(getattr(module, name, None), value), copy=True)
+            setattr(module, name, value)
         for name, value in self._objects.items():
             if isinstance(value, Optimizer):
                 _load_optimizer(value, state["objects"][name])
@@ -232,6 +255,18 @@ class Elastic:
             for fields, count in state["layers"]
         }
         self._set_history(state["calls"], Counter(layers), state["needs_check"])
+
+    def _attributes(self) -> dict[str, Any]:
+        return {
+            f"{path}.{name}": value
+            for path, module in self._model.named_modules()
+            for name, value in _scalars(module).items()
+            if name != "training"
+        }
+
+    def _changed_attributes(self) -> dict[str, Any]:
+        """State outside `state_dict()`, such as the longest length that dynamic RoPE has seen."""
+        return {k: x for k, x in self._attributes().items() if not _equal(self._initial.get(k), x)}
 
     def _set_history(self, calls: int, layers: Counter[Layer], needs_check: bool) -> None:
         """Dropout seeds, plans and the first call's check depend on the calls made so far."""
@@ -289,6 +324,25 @@ def _clear_gradients(modules: list[nn.Module]) -> None:
                 p.grad = None
 
 
+def _scalars(module: nn.Module) -> dict[str, Any]:
+    """Copies of the public attributes that are numbers, or tensors without dimensions."""
+    return {
+        name: x.detach().clone() if type(x) is Tensor else x
+        for name, x in vars(module).items()
+        if (type(x) in _NUMBERS or (type(x) is Tensor and not x.ndim)) and name[0] != "_"
+    }
+
+
+def _equal(a: Any, b: Any) -> bool:
+    if isinstance(a, Tensor) and isinstance(b, Tensor):
+        return a.dtype == b.dtype and torch.equal(a, b.to(a.device))
+    return type(a) is type(b) and a == b
+
+
+def _device(own: Any, saved: Tensor) -> torch.device:
+    return own.device if isinstance(own, Tensor) else saved.device
+
+
 def _restored(buffer: Tensor | None, saved: Tensor | None) -> Tensor | None:
     """`buffer` with the values of `saved`, or `saved` if they do not fit."""
     if buffer is None or saved is None:
@@ -302,10 +356,16 @@ def _restored(buffer: Tensor | None, saved: Tensor | None) -> Tensor | None:
 
 
 def _load_optimizer(optimizer: Optimizer, saved: dict[str, Any]) -> None:
-    """Keeps the saved dtypes, where `load_state_dict` alone rounds to those of the parameters."""
+    """Keeps the saved dtypes and the groups' identity, where `load_state_dict` alone does not."""
+    groups = optimizer.param_groups
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "Optimizer.load_state_dict currently casts")
         optimizer.load_state_dict(saved)
+    for group, loaded_group in zip(groups, list(optimizer.param_groups), strict=True):
+        values = dict(loaded_group)
+        group.clear()
+        group.update(values)
+    optimizer.param_groups = groups
     keys = [key for group in saved.get("param_groups", ()) for key in group["params"]]
     for key, p in zip(keys, _parameters(optimizer), strict=False):
         for name, x in saved["state"].get(key, {}).items():
