@@ -59,6 +59,10 @@ int main(int argc, char **argv)
     }
     if (r != 0 && r < 128) {
         say_error(trainer.failure.what, trainer.failure.why, trainer.failure.hint);
+        /* Without a cause, an elastic job would wait for a replacement that fails likewise. */
+        if (arg_options.min_ranks && !trainer.failure.status) {
+            seqsync_session_leave(trainer.session, trainer.failure.what);
+        }
     }
     trainer_deinit(&trainer);
     /* A shell ends its loop or script only if Ctrl-C has killed the command. */
