@@ -68,7 +68,7 @@ int seqsync_session_reopen(struct seqsync_session **session)
     const int failed = seqsync__check(old);
     char why[SEQSYNC__TEXT_MAX];
 
-    if (failed != 0 && !seqsync_is_recoverable(failed)) {
+    if (old == NULL || (failed != 0 && !seqsync_is_recoverable(failed))) {
         return failed;
     }
     if (old->origin.options.min_ranks == 0) {

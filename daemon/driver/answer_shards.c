@@ -26,7 +26,7 @@ static void shard_chunks(struct driver *driver, const struct plan_part *part, ui
     Seqsync__Admin__Range *ranges = answer_take(driver, count * sizeof(*ranges));
 
     to->chunk_count = part->chunk_count;
-    to->chunks = answer_take(driver, count * sizeof(*to->chunks));
+    to->chunks = answer_take(driver, count * sizeof(void *));
     for (uint32_t i = 0; i < count && ranges != NULL && to->chunks != NULL; i++) {
         seqsync__admin__range__init(&ranges[i]);
         ranges[i].sequence = part->chunks[i].sequence;
@@ -54,7 +54,7 @@ static void shard_cells(struct driver *driver, const struct plan_part *part,
         part->source_count < ANSWER_CELLS_MAX ? part->source_count : ANSWER_CELLS_MAX;
     Seqsync__Admin__Cell *cells = answer_take(driver, count * sizeof(*cells));
 
-    to->cells = answer_take(driver, count * sizeof(*to->cells));
+    to->cells = answer_take(driver, count * sizeof(void *));
     if (cells == NULL || to->cells == NULL) {
         return;
     }
@@ -146,7 +146,7 @@ static void shards_links(struct driver *driver, const struct links *links,
 {
     Seqsync__Admin__Link *to = answer_take(driver, links->count * sizeof(*to));
 
-    shards->links = answer_take(driver, links->count * sizeof(*shards->links));
+    shards->links = answer_take(driver, links->count * sizeof(void *));
     for (uint32_t i = 0; i < links->count && to != NULL && shards->links != NULL; i++) {
         const struct link *link = &links->items[i];
         seqsync__admin__link__init(&to[i]);
@@ -196,7 +196,7 @@ static void answer_plan(struct driver *driver, const struct job *job, const stru
     shards->strategy = answer_text(driver, "%s", job->strategy);
     shards->predicted_step_seconds = job->last_forecast.step_ns * 1e-9;
     shards->predicted_imbalance = job_imbalance(view, job->last_forecast.compute_ns);
-    shards->shards = answer_take(driver, view->rank_count * sizeof(*shards->shards));
+    shards->shards = answer_take(driver, view->rank_count * sizeof(void *));
     for (uint32_t rank = 0; rank < view->rank_count && shards->shards != NULL; rank++) {
         Seqsync__Admin__Shard *shard = answer_shard(driver, job, view, plan, rows, rank);
         if (shard != NULL) {

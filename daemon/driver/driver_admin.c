@@ -83,7 +83,7 @@ static void answer_nodes(struct driver *driver, Seqsync__Admin__Answer *answer)
     struct node_load loads[SEQSYNC_NODES_MAX] = {{.workers = 0}};
 
     node_loads(driver, loads);
-    answer->nodes = answer_take(driver, driver->node_count * sizeof(*answer->nodes));
+    answer->nodes = answer_take(driver, driver->node_count * sizeof(void *));
     for (uint32_t node = 0; node < driver->node_count && answer->nodes != NULL; node++) {
         Seqsync__Admin__Node *to = answer_node(driver, node, &loads[node]);
         if (to != NULL) {

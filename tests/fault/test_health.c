@@ -307,14 +307,12 @@ static void cancel_and_jobs_serve_other_users_for_their_own_jobs(void **state)
     cluster_start(&cluster, &(struct cluster_options){
                                 .nodes = 1, .extra = WORDS("security.worker-group=nogroup")});
     /* That user may be unable to enter the build tree. */
-    assert_int_equal(
-        proc_run(WORDS("sh", "-c",
-                       "cp \"$1\" \"$2\" \"${1%/ctl/*}\"/lib/libseqsync.so.0 \"$3\" && chmod -R "
-                       "go+rX \"$3\"/*seq* \"$3\"/pause* && chmod 755 \"$3\"",
-                       "sh", cluster_program("seqctl", seqctl),
-                       cluster_program("pause_worker", worker), cluster.tmp.path),
-                 SOON_MS, NULL),
-        0);
+    const char *copy = "cp \"$1\" \"$2\" \"${1%/ctl/*}\"/lib/libseqsync.so.0 \"$3\" && chmod -R "
+                       "go+rX \"$3\"/*seq* \"$3\"/pause* && chmod 755 \"$3\"";
+    assert_int_equal(proc_run(WORDS("sh", "-c", copy, "sh", cluster_program("seqctl", seqctl),
+                                    cluster_program("pause_worker", worker), cluster.tmp.path),
+                              SOON_MS, NULL),
+                     0);
     struct job other = start_job("theirs", WORDS("pause_worker", "step", "120000", "60000"), nodes);
     struct proc *own =
         start_as_nobody("env SEQSYNC_JOB=mine RANK=1 WORLD_SIZE=2 ./pause_worker start 0 0");
