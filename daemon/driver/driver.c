@@ -315,7 +315,7 @@ static void perform(struct driver *driver, const struct action *action)
         }
         return;
     case ACTION_STORE:
-        store_request(driver->store.client, action);
+        driver_store_request(driver, action);
         return;
     case ACTION_TRACE:
         log_job(action->trace.level, action->trace.job, action->trace.rank, action->trace.text);

@@ -218,6 +218,9 @@ int driver_open_metrics(struct driver *driver, char *ret_text, size_t size);
 /* --- driver_store.c --- */
 int driver_open_store(struct driver *driver, char *ret_text, size_t size);
 
+/* Performs ACTION_STORE. */
+void driver_store_request(struct driver *driver, const struct action *action);
+
 /* Tells the etcd client whether the coordinator is heard. */
 void driver_store_watch(struct driver *driver);
 

@@ -38,6 +38,32 @@ bool driver_check_members(struct config *config, const char *text, char *ret_why
              driver_check_endpoints(config, &listen, ret_why, size) == 0));
 }
 
+/* Whether a seat of @record is on a node of the member list in etcd. */
+static bool has_staying_seat(const struct driver *driver, const struct job_record *record)
+{
+    const struct config *running = driver->config;
+    bool found = false;
+
+    for (uint32_t seat = 0; seat < record->seat_count && !found; seat++) {
+        const uint32_t node = record->nodes[seat];
+        found = node < running->member_count &&
+                members_find(driver->store.stored, running->members[node].name) != MEMBERS_NONE;
+    }
+    return found;
+}
+
+void driver_store_request(struct driver *driver, const struct action *action)
+{
+    struct action request = *action;
+
+    /* Daemons restart one by one for a new list. A generation that formed meanwhile on removed
+     * nodes alone could never be continued. Without a term, the write fails and is tried again. */
+    if (action->store.op == STORE_WRITE && !has_staying_seat(driver, action->store.record)) {
+        request.store.term = 0;
+    }
+    store_request(driver->store.client, &request, driver->store.revision);
+}
+
 void driver_store_watch(struct driver *driver)
 {
     struct driver_store *state = &driver->store;

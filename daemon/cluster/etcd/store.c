@@ -23,6 +23,7 @@ struct request {
     enum store_op op;
     uint64_t number;
     uint64_t term;
+    int64_t members_revision;
     bool done;
     struct job_record record;
 };
@@ -311,8 +312,9 @@ static bool serve(struct store *store, struct request *request)
     }
     json_t *answer = gateway_call(
         gateway, "kv/txn",
-        json_pack("{s:[o,o], s:[o]}", "compare",
+        json_pack("{s:[o,o,o], s:[o]}", "compare",
                   gateway_equals(gateway, COORDINATOR, "CREATE", (int64_t)request->term),
+                  gateway_equals(gateway, MEMBERS, "MOD", request->members_revision),
                   gateway_equals(gateway, key, "MOD", (int64_t)record->revision), "success",
                   text != NULL ? gateway_put(gateway, key, text, 0) : gateway_delete(gateway, key)),
         GATEWAY_WRITE_MS);
@@ -320,7 +322,8 @@ static bool serve(struct store *store, struct request *request)
     const bool done = gateway_succeeded(answer) && revision > 0;
     if (answer != NULL && !done && !store->refused) {
         log_msg(LOG_LEVEL_NOTICE,
-                "etcd has refused a change of %s: the term or the record is outdated", key);
+                "etcd has refused a change of %s: the term, record or member list is outdated",
+                key);
     }
     store->refused = answer != NULL && !done;
     record->revision = (uint64_t)revision;
@@ -462,7 +465,7 @@ static void unlock_and_wake(struct store *store)
     uv_mutex_unlock(&store->mutex);
 }
 
-void store_request(struct store *store, const struct action *action)
+void store_request(struct store *store, const struct action *action, int64_t members_revision)
 {
     if (store->refused_first != 0 || store->asked - store->answered == REQUESTS_MAX) {
         store->refused_last = action->store.request;
@@ -476,6 +479,7 @@ void store_request(struct store *store, const struct action *action)
         (struct request){.op = action->store.op,
                          .number = action->store.request,
                          .term = action->store.term,
+                         .members_revision = members_revision,
                          .record = *action->store.record};
     unlock_and_wake(store);
 }

@@ -46,8 +46,9 @@ int store_join(struct config *config, char ret_why[STORE_WHY_MAX]);
 struct store *store_open(uv_loop_t *loop, const struct config *config, const struct store_ops *ops,
                          void *ctx);
 
-/* Performs ACTION_STORE; requests are numbered consecutively. Each gets one on_record. */
-void store_request(struct store *store, const struct action *action);
+/* Performs ACTION_STORE; requests are numbered consecutively. Each gets one on_record.
+ * A record is changed only if the member list still has @members_revision. */
+void store_request(struct store *store, const struct action *action, int64_t members_revision);
 
 /* Replaces the member list by @text, which it takes, if etcd still has @revision. */
 void store_write_members(struct store *store, char *text, int64_t revision);
