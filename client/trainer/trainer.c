@@ -468,6 +468,9 @@ int trainer_run(struct trainer *trainer)
         cause.why[strcspn(cause.why, ";")] = '\0'; /* the advice is for a job that has ended */
         trainer->failure = (struct failure){0};
         trainer->is_rejoining = true;
+        if (cause.status != SEQSYNC_ERR_REGROUP) {
+            progress_warn(&trainer->progress, "waiting for the job to re-form; see seqctl jobs");
+        }
         r = seqsync_session_reopen(&trainer->session);
         if (r < 0) {
             r = trainer_fail_status(trainer, r, "rejoin the job");

@@ -117,7 +117,7 @@ static bool go_on_without(struct guard *guard, const struct error *error)
         return true;
     }
     if (has_coordinator) {
-        guard_say(guard, "%s; the job needs %u workers and has %u", error->message,
+        guard_say(guard, "%s; the job needs %u workers and has %u (see --restart)", error->message,
                   guard->restarts.min_ranks, left);
     } else {
         guard_say(guard, "%s; the job cannot go on without its coordinator", error->message);

@@ -138,10 +138,19 @@ void record_job_ended(struct engine *engine, const struct engine_job *job)
         return;
     }
     record->broken_ns = engine->now_ns;
-    (void)snprintf(record->reason, sizeof(record->reason), "%s", job->end.text);
-    if (job->end.rank >= 0 && (uint32_t)job->end.rank < job->world_size &&
+    const int32_t rank = job->end.rank;
+    const bool has_rank = rank >= 0 && (uint32_t)rank < job->world_size;
+    /* The text has the generation's ranks, but an operator restarts the launcher's. */
+    if (has_rank && job->seats[rank] != rank) {
+        (void)snprintf(record->reason, sizeof(record->reason),
+                       "rank %d was started as rank %u: %.400s", rank, job->seats[rank],
+                       job->end.text);
+    } else {
+        (void)snprintf(record->reason, sizeof(record->reason), "%s", job->end.text);
+    }
+    if (has_rank &&
         (job->end.code == SEQSYNC_ERR_WORKER_LOST || job->end.code == SEQSYNC_ERR_TIMEOUT)) {
-        rank_set_add(&record->lost, job->seats[job->end.rank]);
+        rank_set_add(&record->lost, job->seats[rank]);
     }
 }
 

@@ -114,7 +114,7 @@ void regroup_announce(struct engine *engine, const struct forming *forming, stru
     entry->formed.min_ranks = forming->min_ranks;
     entry->formed.wanted_ranks = forming->world_size;
     (void)snprintf(entry->formed.reason, sizeof(entry->formed.reason), "%s",
-                   unexplained ? "the coordinator was lost" : record->reason);
+                   unexplained ? "the coordinator was lost or restarted" : record->reason);
 }
 
 static void find_seats(const struct forming *forming, bool present, struct rank_set *ret)
