@@ -161,6 +161,9 @@ static const char *entry_check(const Seqsync__Peer__Entry *entry)
 
 static const char *notes_check(const Seqsync__Peer__Notes *notes)
 {
+    if (notes->data_secret.len != 0 && notes->data_secret.len != WIRE_DATA_SECRET_BYTES) {
+        return "notes: a secret of another size";
+    }
     if (notes->cancel != NULL && !frame_name_ok(notes->cancel->job)) {
         return "cancel: the job's name is invalid";
     }

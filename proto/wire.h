@@ -35,7 +35,8 @@
 #define WIRE_NOTES_MAX 64                          /* jobs in one message of notes */
 #define WIRE_COLLECT_SLOTS 129                     /* collectives, sends and receives of a rank */
 
-#define WIRE_CURVE_SLACK_BYTES 64           /* CURVE makes a frame 33 bytes longer on the wire */
+#define WIRE_CURVE_SLACK_BYTES 64 /* CURVE makes a frame 33 bytes longer on the wire */
+#define WIRE_DATA_SECRET_BYTES 32 /* from which the keys of data connections are derived */
 #define WIRE_BULK_CHUNK_BYTES (1024 * 1024) /* payload of one bulk frame at most */
 #define WIRE_DIRECT_NODES_MAX 64            /* that exchange buckets each with each */
 #define WIRE_BULK_STRIPES_MAX 16            /* connections of a peer that share its bulk data */

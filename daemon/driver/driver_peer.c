@@ -4,9 +4,31 @@
 #include "daemon/driver/driver_private.h"
 #include "daemon/host/config_value.h"
 #include "daemon/host/log.h"
+#include "daemon/net/zmq/data_keys.h"
 
 #include <stdio.h>
 #include <string.h>
+
+/* The receiver draws the secret, so it can admit a connection as soon as the sender can make one.
+ */
+static void offer_secret(struct driver *driver, uint32_t node)
+{
+    Seqsync__Peer__PeerMessage message = SEQSYNC__PEER__PEER_MESSAGE__INIT;
+    Seqsync__Peer__Notes notes = SEQSYNC__PEER__NOTES__INIT;
+    struct data_secret secret;
+
+    if (data_keys_offer(curve_data_keys(driver->curve), node, &secret) < 0) {
+        log_msg(LOG_LEVEL_ERROR, "OpenSSL has no random bytes: no data can come from %s",
+                driver->names[node]);
+        return;
+    }
+    notes.data_secret = (ProtobufCBinaryData){.len = sizeof(secret.bytes), .data = secret.bytes};
+    notes.has_aes = secret.aes;
+    message.body_case = SEQSYNC__PEER__PEER_MESSAGE__BODY_NOTES;
+    message.notes = &notes;
+    (void)peer_port_send(driver->peer_port, node, &message); /* else the peer is lost */
+    explicit_bzero(&secret, sizeof(secret));
+}
 
 static void peer_on_up(void *ctx, uint32_t node)
 {
@@ -18,6 +40,9 @@ static void peer_on_up(void *ctx, uint32_t node)
     }
     if (config_value_endpoint(peer_port_address(driver->peer_port, node), endpoint)) {
         bulk_peer_at(driver->bulk, node, endpoint);
+    }
+    if (curve_enabled(driver->curve)) {
+        offer_secret(driver, node);
     }
     bulk_peer(driver->bulk, node, peer_port_incarnation(driver->peer_port, node));
     driver_feed(driver, &(struct event){.kind = EVENT_PEER_UP,
@@ -38,6 +63,9 @@ static void peer_on_lost(void *ctx, uint32_t node, const char *how)
 {
     struct driver *driver = ctx;
 
+    if (curve_enabled(driver->curve)) {
+        data_keys_forget(curve_data_keys(driver->curve), node);
+    }
     bulk_peer(driver->bulk, node, 0);
     notes_forget(driver, node);
     driver_feed(driver, &(struct event){.kind = EVENT_PEER_LOST,
@@ -56,7 +84,12 @@ static void peer_on_message(void *ctx, uint32_t node, const Seqsync__Peer__PeerM
         return; /* on_lost follows */
     }
     if (from->body_case == SEQSYNC__PEER__PEER_MESSAGE__BODY_NOTES) {
-        notes_receive(driver, node, from->notes);
+        if (from->notes->data_secret.len > 0) {
+            bulk_peer_secret(driver->bulk, node, from->notes->data_secret.data,
+                             from->notes->has_aes);
+        } else {
+            notes_receive(driver, node, from->notes);
+        }
         return;
     }
     if (convert_message_in(from, &message)) {

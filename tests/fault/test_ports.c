@@ -320,7 +320,10 @@ static uint16_t stranger_handshake(void *context, uint32_t door, const char *ser
     zmq_setsockopt(socket, ZMQ_LINGER, &linger, sizeof(linger));
     zmq_setsockopt(monitor, ZMQ_LINGER, &linger, sizeof(linger));
     zmq_setsockopt(monitor, ZMQ_RCVTIMEO, &patience_ms, sizeof(patience_ms));
-    if (server_key != NULL) {
+    if (server_key != NULL && doors[door].type == ZMQ_PUSH) { /* node 1, with a wrong password */
+        zmq_setsockopt(socket, ZMQ_PLAIN_USERNAME, "\1\0\0\0\xfe\xff\xff\xff\0\0\0\0", 12);
+        zmq_setsockopt(socket, ZMQ_PLAIN_PASSWORD, server_key, 32);
+    } else if (server_key != NULL) {
         assert_int_equal(zmq_curve_keypair(public, secret), 0);
         zmq_setsockopt(socket, ZMQ_CURVE_SERVERKEY, server_key, 40);
         zmq_setsockopt(socket, ZMQ_CURVE_PUBLICKEY, public, 40);

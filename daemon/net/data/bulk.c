@@ -8,6 +8,7 @@
 
 #include "daemon/base/err.h"
 #include "daemon/net/data/bulk_private.h"
+#include "daemon/net/zmq/curve.h"
 
 #include <assert.h>
 #include <seqsync/status.h>
@@ -98,6 +99,7 @@ int bulk_open(const struct bulk_config *config, struct bulk **ret, char *ret_tex
         return err_origin(-ENOMEM);
     }
     bulk->config = *config;
+    bulk->keys = curve_data_keys(config->curve);
     bulk->reports_tail = &bulk->reports;
     pthread_mutex_init(&bulk->lock, NULL);
     pthread_mutex_init(&bulk->meter_lock, NULL);
@@ -238,6 +240,14 @@ void bulk_peer(struct bulk *bulk, uint32_t node, uint64_t incarnation)
     atomic_store(&bulk->peers[node].stripes, 0);
     bulk_queue_renew(&bulk->peers[node].queue);
     bulk_wake(bulk);
+}
+
+void bulk_peer_secret(struct bulk *bulk, uint32_t node, const uint8_t *secret, bool aes)
+{
+    if (bulk->keys != NULL) {
+        data_keys_take(bulk->keys, node, secret, aes);
+        bulk_wake(bulk);
+    }
 }
 
 void bulk_peer_at(struct bulk *bulk, uint32_t node, const char *endpoint)

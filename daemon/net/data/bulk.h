@@ -13,6 +13,8 @@
  * comes twice is dropped; a frame whose checksum does not fit is asked for again, and if that keeps
  * failing the job is broken: the wire is bad, or a worker wrote to what it had published.
  *
+ * With keys, frames are encrypted (record.h), and their tags take the place of checksums.
+ *
  * Bounds: BULK_CREDITS frames a peer and stripe are under way; the rest of a send is a descriptor
  * here, not bytes. Some 32 payloads wait to be read where they are, then others are copied. A
  * receiver never waits for anything but the lock of the table.
@@ -110,6 +112,9 @@ int bulk_open(const struct bulk_config *config, struct bulk **ret, char *ret_tex
  * the jobs that it was for, and their sends are done soon. Loop thread.
  */
 void bulk_peer(struct bulk *bulk, uint32_t node, uint64_t incarnation);
+
+/* With keys: a peer's secret of WIRE_DATA_SECRET_BYTES has come; nothing is sent to it before. */
+void bulk_peer_secret(struct bulk *bulk, uint32_t node, const uint8_t *secret, bool aes);
 
 /* Where a peer's bulk endpoint is, with a number for the name: from the next bulk_peer() on. Loop
  * thread. */

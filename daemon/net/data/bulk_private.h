@@ -1,9 +1,10 @@
-/* Between bulk.c (what the loop sees), bulk_stripe.c (a stripe's thread), bulk_socket.c and
- * bulk_meter.c. */
+/* Between bulk.c (what the loop sees), bulk_stripe.c (a stripe's thread), bulk_send.c,
+ * bulk_receive.c, bulk_socket.c and bulk_meter.c. */
 #ifndef SEQSYNC_IO_BULK_PRIVATE_H
 #define SEQSYNC_IO_BULK_PRIVATE_H
 
 #include "daemon/host/lock.h"
+#include "daemon/host/tcp.h"
 #include "daemon/net/data/bulk_queue.h"
 #include "daemon/net/data/bulk_table.h"
 #include "daemon/net/data/bulk_window.h"
@@ -39,6 +40,11 @@ struct stripe_peer {
     uint64_t twice_ns; /* when it sent something that it had sent before, */
     uint64_t deaf_ns;  /* and since when it does so again and again */
     char endpoint[ENDPOINT_MAX];
+    /* With keys. */
+    uint32_t secret_version; /* of the outbound secret that the sockets were made with */
+    uint32_t renewals;       /* since both had a connection */
+    struct record_state sealing[DATA_ROLES_N];
+    struct record_state opening[DATA_ROLES_N];
     struct bulk_window window;
     struct bulk_inbound inbound;
 };
@@ -60,6 +66,7 @@ struct stripe {
     int poll; /* epoll */
     bool running;
     uint32_t cancels;      /* seen */
+    uint64_t connections;  /* made so far */
     uint64_t burst_ns;     /* when nothing was under way the last time */
     uint32_t burst_frames; /* new ones since then */
     pthread_t thread;
@@ -71,6 +78,7 @@ struct stripe {
 
 struct bulk {
     struct bulk_config config;
+    struct data_keys *keys; /* NULL = data goes in the clear, with checksums */
     struct bulk_table table;
     uv_async_t reported;
     pthread_mutex_t lock;
@@ -110,17 +118,35 @@ void stripe_free(struct stripe *stripe);
 /* Connecting takes no longer, nor does what follows until frames can go; or it begins again. */
 #define BULK_CONNECT_MS 5000
 
+#define BULK_UNTAKEN_NS (TCP_UNTAKEN_MS * LOOP_NS_PER_MS)
+#define BULK_BURST_NS BULK_STUCK_NS /* see burst_allows() */
+#define BULK_BURST_URGENT_NS (10 * LOOP_NS_PER_MS)
+#define BULK_SLEEP_MS_MAX 1000
+
 /* Whom an event of the thread's epoll is about: a node, or this. */
 #define STRIPE_WATCH_OTHER UINT32_MAX
 
 /* The sockets. Negative errno, of stripe_listen() with the reason in @ret_text; what that has made
  * is undone by stripe_unlisten(). stripe_connect() leaves both of a peer's sockets or none; none
- * while its address is not known, which is no error. */
+ * while its address or secret is not known, which is no error. */
 int stripe_listen(struct stripe *stripe, char *ret_text, size_t size);
 void stripe_unlisten(struct stripe *stripe);
 int stripe_connect(struct stripe *stripe, uint32_t node);
 int stripe_renew(struct stripe *stripe, uint32_t node, void **socket); /* if it can be made */
 void stripe_disconnect(struct stripe_peer *peer);
+
+/* --- bulk_receive.c: takes what has come; whether there was anything --- */
+bool stripe_receive(struct stripe *stripe, uint64_t now_ns);
+
+/* --- bulk_send.c: each returns whether it has sent something --- */
+bool stripe_send_new(struct stripe *stripe, uint64_t now_ns);
+bool stripe_send_again(struct stripe *stripe, struct stripe_peer *peer, uint64_t now_ns);
+bool stripe_send_acknowledgement(struct stripe *stripe, struct stripe_peer *peer);
+void stripe_send_heartbeat(struct stripe *stripe, uint32_t node, uint64_t now_ns);
+
+/* A frame's checksum covers its header and @payload, the checksum of its payload. */
+uint64_t bulk_frame_checksum(const struct bulk_header *header, uint64_t payload);
+uint32_t bulk_ack_checksum(const struct bulk_ack *ack);
 
 /* Something was submitted, cancelled, or a peer changed. Any thread. */
 void stripe_wake(struct stripe *stripe);

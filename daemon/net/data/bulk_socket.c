@@ -23,7 +23,7 @@
  * KiB 4 hosts on two processors are 8 % faster at 10 Gbit/s, but 8 hosts 3 % slower at 1 Gbit/s. */
 #define SEND_BUFFER_BYTES (256 * 1024)
 
-static int socket_options(void *zmq, void *socket)
+static int socket_options(const struct bulk *bulk, void *socket)
 {
     const struct {
         int name, value;
@@ -45,14 +45,13 @@ static int socket_options(void *zmq, void *socket)
         {ZMQ_TCP_KEEPALIVE_CNT, 3},
         {ZMQ_TCP_MAXRT, TCP_UNTAKEN_MS},
     };
-    /* libzmq counts what CURVE adds to a frame, too; the header decoder checks the real limit. */
-    const int64_t max = WIRE_BULK_CHUNK_BYTES + WIRE_CURVE_SLACK_BYTES;
+    const int64_t max = bulk->keys != NULL ? RECORD_PART_BYTES : WIRE_BULK_CHUNK_BYTES;
     int r = zmq_setsockopt(socket, ZMQ_MAXMSGSIZE, &max, sizeof(max));
 
     for (size_t i = 0; i < sizeof(options) / sizeof(options[0]) && r == 0; i++) {
         r = zmq_setsockopt(socket, options[i].name, &options[i].value, sizeof(int));
     }
-    return r == 0 ? err_trace(io_threads_bulk(zmq, socket)) : err_origin(-zmq_errno());
+    return r == 0 ? err_trace(io_threads_bulk(bulk->config.zmq, socket)) : err_origin(-zmq_errno());
 }
 
 /* What it has to tell comes as an event about @who. */
@@ -115,10 +114,10 @@ int stripe_listen(struct stripe *stripe, char *ret_text, size_t size)
         return err_trace(r);
     }
     stripe->pull = zmq_socket(config->zmq, ZMQ_PULL);
-    if (stripe->pull == NULL || socket_options(config->zmq, stripe->pull) < 0) {
+    if (stripe->pull == NULL || socket_options(stripe->bulk, stripe->pull) < 0) {
         return err_origin(-zmq_errno());
     }
-    r = curve_apply_server(config->curve, stripe->pull);
+    r = stripe->bulk->keys != NULL ? data_keys_apply_server(stripe->pull) : 0;
     if (r < 0) {
         return err_trace(r);
     }
@@ -151,7 +150,25 @@ void stripe_unlisten(struct stripe *stripe)
     lock_release(&stripe->lock);
 }
 
-static int socket_connect(struct stripe *stripe, uint32_t node, void **ret)
+/* A socket serves one connection: libzmq's own reconnect repeats the password, and is refused. */
+static int socket_secure(struct stripe *stripe, uint32_t node, enum data_role role, void *socket)
+{
+    struct data_secret secret;
+
+    data_keys_get(stripe->bulk->keys, node, DATA_OUTBOUND, &secret);
+    const struct data_connection connection = {.number = 2 * ++stripe->connections |
+                                                         (secret.aes ? 0 : DATA_CHACHA),
+                                               .stripe = (uint8_t)stripe->index,
+                                               .role = (uint8_t)role};
+    const int r = data_keys_apply_client(socket, &secret, stripe->bulk->config.node, &connection);
+    if (r == 0) {
+        record_connect(&stripe->peers[node].sealing[role], &secret, &connection);
+    }
+    explicit_bzero(&secret, sizeof(secret));
+    return err_trace(r);
+}
+
+static int socket_connect(struct stripe *stripe, uint32_t node, enum data_role role, void **ret)
 {
     const struct bulk_config *config = &stripe->bulk->config;
 
@@ -159,8 +176,8 @@ static int socket_connect(struct stripe *stripe, uint32_t node, void **ret)
     if (*ret == NULL) {
         return err_origin(-zmq_errno());
     }
-    int r = socket_options(config->zmq, *ret);
-    r = r < 0 ? r : curve_apply_client(config->curve, *ret, node);
+    int r = socket_options(stripe->bulk, *ret);
+    r = r < 0 || stripe->bulk->keys == NULL ? r : socket_secure(stripe, node, role, *ret);
     if (r < 0) {
         return err_trace(r);
     }
@@ -175,11 +192,17 @@ int stripe_connect(struct stripe *stripe, uint32_t node)
     struct stripe_peer *peer = &stripe->peers[node];
 
     int r = stripe_endpoint(stripe, node, peer->endpoint);
+    if (stripe->bulk->keys != NULL) {
+        peer->secret_version = data_keys_version(stripe->bulk->keys, node, DATA_OUTBOUND);
+        if (peer->secret_version == 0) {
+            peer->endpoint[0] = '\0';
+        }
+    }
     if (r < 0 || peer->endpoint[0] == '\0') {
         return err_trace(r);
     }
-    r = socket_connect(stripe, node, &peer->push);
-    r = r < 0 ? r : socket_connect(stripe, node, &peer->back);
+    r = socket_connect(stripe, node, DATA_FRAMES, &peer->push);
+    r = r < 0 ? r : socket_connect(stripe, node, DATA_ACKS, &peer->back);
     if (r < 0) {
         stripe_disconnect(peer);
     }
@@ -192,7 +215,8 @@ int stripe_renew(struct stripe *stripe, uint32_t node, void **socket)
     struct stripe_peer *peer = &stripe->peers[node];
     void *renewed = NULL;
 
-    const int r = socket_connect(stripe, node, &renewed);
+    const int r =
+        socket_connect(stripe, node, socket == &peer->push ? DATA_FRAMES : DATA_ACKS, &renewed);
     if (r < 0) {
         close_socket(&renewed);
         return err_trace(r);
@@ -209,4 +233,7 @@ void stripe_disconnect(struct stripe_peer *peer)
 {
     close_socket(&peer->push);
     close_socket(&peer->back);
+    peer->has_pipe = peer->has_back = false;
+    record_deinit(&peer->sealing[DATA_FRAMES]);
+    record_deinit(&peer->sealing[DATA_ACKS]);
 }

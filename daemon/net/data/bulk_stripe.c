@@ -15,15 +15,10 @@
  * lost.
  */
 #include "daemon/base/err.h"
-#include "daemon/host/tcp.h"
-#include "daemon/math/checksum.h"
-#include "daemon/net/data/bulk_message.h"
 #include "daemon/net/data/bulk_private.h"
-#include "daemon/net/zmq/curve.h"
 #include "daemon/net/zmq/zsock.h"
 
 #include <errno.h>
-#include <seqsync/status.h>
 #include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -32,19 +27,10 @@
 #include <unistd.h>
 #include <zmq.h>
 
-#define RECEIVE_BUDGET 8 /* frames before others have their turn */
-#define ACKNOWLEDGE_AFTER (BULK_CREDITS / 4)
-#define UNDER_WAY_MAX 16 /* new frames wait while so many are not acknowledged, see next_peer() */
-#define BURST_FRAMES 2   /* see burst_allows() */
-#define BURST_NS BULK_STUCK_NS
-#define BURST_URGENT_NS (10 * LOOP_NS_PER_MS)
-#define KEPT_MAX BULK_CREDITS /* messages that wait to be read where they are */
-#define KEPT_ALIGNMENT 8      /* of every type; libzmq puts short ones anywhere */
 #define RENEW_NS (2 * (BULK_CONNECT_MS + 500) * LOOP_NS_PER_MS) /* see peer_renew() */
-#define UNTAKEN_NS (TCP_UNTAKEN_MS * LOOP_NS_PER_MS)
-#define SLEEP_MS_MAX 1000
+#define EARLY_RENEW_NS (1000 * LOOP_NS_PER_MS)
+#define EARLY_RENEWALS 3
 #define SLEEP_MS_OVERDUE 20
-#define HEARTBEAT_NS (SLEEP_MS_MAX / 2 * LOOP_NS_PER_MS) /* at least, and so at most a sleep */
 
 void stripe_wake(struct stripe *stripe)
 {
@@ -61,500 +47,6 @@ static int socket_events(void *socket)
     return zmq_getsockopt(socket, ZMQ_EVENTS, &events, &size) == 0 ? events : 0;
 }
 
-/* A damaged header must not do harm either, so it is part of the checksum. @payload: that of the
- * payload. */
-static uint64_t frame_checksum(const struct bulk_header *header, uint64_t payload)
-{
-    struct bulk_header summed = *header;
-    uint8_t bytes[BULK_HEADER_BYTES];
-
-    summed.checksum = payload;
-    bulk_header_encode(&summed, bytes);
-    return checksum_xxh3(bytes, sizeof(bytes));
-}
-
-/* Results go to all peers, one right after the other, and nobody writes to them meanwhile: they are
- * read for the first peer only. */
-static uint64_t payload_checksum(struct stripe_sent *sent, const struct bulk_header *header,
-                                 const uint8_t *data)
-{
-    const bool for_all = header->kind == BULK_RESULT;
-
-    if (for_all && data == sent->data && header->length == sent->length &&
-        header->job == sent->job && header->step == sent->step) {
-        return sent->checksum;
-    }
-    const uint64_t checksum = checksum_xxh3(data, header->length);
-    if (for_all) {
-        *sent = (struct stripe_sent){.data = data,
-                                     .length = header->length,
-                                     .job = header->job,
-                                     .step = header->step,
-                                     .checksum = checksum};
-    }
-    return checksum;
-}
-
-static uint32_t ack_checksum(const struct bulk_ack *ack)
-{
-    struct bulk_ack zero = *ack;
-    uint8_t bytes[BULK_ACK_BYTES];
-
-    zero.checksum = 0;
-    bulk_ack_encode(&zero, bytes);
-    return (uint32_t)checksum_xxh3(bytes, sizeof(bytes));
-}
-
-/* ---- sending ---- */
-
-/* libzmq has let go of a frame's payload; called by its threads. */
-static void frame_on_free(void *data, void *hint)
-{
-    struct bulk_slot *slot = hint;
-    struct stripe *stripe = slot->window->owner;
-
-    (void)data;
-    stripe_meter_leave(stripe, slot);
-    window_release(slot, bulk_send_unref);
-    stripe_wake(stripe);
-}
-
-/* 0, -EAGAIN without room, or another negative errno: then nothing was sent. */
-static int slot_send(struct stripe *stripe, struct stripe_peer *peer, struct bulk_slot *slot)
-{
-    uint8_t header[BULK_HEADER_BYTES];
-    zmq_msg_t payload;
-
-    if (!window_may_send(&peer->window)) {
-        return -EAGAIN;
-    }
-    peer->changed = true; /* any call may consume what libzmq has to tell */
-    if (slot->header.length == 0) {
-        zmq_msg_init(&payload);
-    } else {
-        window_hold(slot);
-        if (zmq_msg_init_data(&payload, (void *)(uintptr_t)slot->data, slot->header.length,
-                              frame_on_free, slot) != 0) {
-            window_release(slot, bulk_send_unref);
-            return err_origin(-ENOMEM);
-        }
-    }
-    if (slot->voided) {
-        slot->header.checksum = frame_checksum(&slot->header, checksum_xxh3(NULL, 0));
-    }
-    bulk_header_encode(&slot->header, header);
-    if (zmq_send(peer->push, header, sizeof(header), ZMQ_DONTWAIT | ZMQ_SNDMORE) < 0 ||
-        zmq_msg_send(&payload, peer->push, ZMQ_DONTWAIT) < 0) {
-        const int r = -zmq_errno();
-        zmq_msg_close(&payload);
-        return r;
-    }
-    atomic_fetch_add(&stripe->bulk->sent_bytes, slot->header.length);
-    return 0;
-}
-
-static bool send_again(struct stripe *stripe, struct stripe_peer *peer, uint64_t now_ns)
-{
-    bool progress = false;
-
-    for (struct bulk_slot *slot; (slot = window_due(&peer->window, now_ns)) != NULL;) {
-        if (slot_send(stripe, peer, slot) < 0) {
-            break;
-        }
-        window_resent(slot, now_ns);
-        atomic_fetch_add(&stripe->bulk->resent_frames, 1);
-        progress = true;
-    }
-    return progress;
-}
-
-/*
- * After a pause, libzmq gets two frames, and then two for each that it lets go of: a link has
- * enough with that, and to check and copy sixteen megabytes would hold up what others begin at the
- * same time on these processors. A slow peer may keep the first ones: it holds up the others no
- * longer than one that is stuck, and keys, values and collectives (priority 0) for less.
- */
-static bool burst_allows(const struct stripe *stripe, uint64_t order, uint32_t held,
-                         uint64_t now_ns)
-{
-    const uint64_t for_ns = order >> BULK_ORDER_BITS == 0 ? BURST_URGENT_NS : BURST_NS;
-
-    return now_ns >= stripe->burst_ns + for_ns || 2 * held < BURST_FRAMES + stripe->burst_frames;
-}
-
-/*
- * The peer whose turn it is, node_count = none. A frame that is cut belongs to this stripe until it
- * is acknowledged, so one without a connection takes none.
- *
- * Few frames are under way at a time, to all peers together: those that the network holds for the
- * same receiver would only wait there, or be dropped, and one fast connection costs the processors
- * less than many slow ones.
- */
-static uint32_t next_peer(struct stripe *stripe, uint64_t now_ns)
-{
-    const uint32_t node_count = stripe->bulk->config.node_count;
-    uint64_t first = UINT64_MAX;
-    uint32_t next = node_count, under_way = 0, stuck = 0, held = 0;
-
-    for (uint32_t node = 0; node < node_count; node++) {
-        const struct stripe_peer *peer = &stripe->peers[node];
-        const struct bulk_queue *queue = &stripe->bulk->peers[node].queue;
-        const uint64_t order = bulk_queue_first(queue);
-        if (peer->push == NULL || peer->epoch != bulk_queue_epoch(queue)) {
-            continue;
-        }
-        const uint32_t frames = window_under_way(&peer->window);
-        under_way += frames;
-        stuck += window_is_stuck(&peer->window, now_ns) ? frames : 0;
-        held += window_held(&peer->window);
-        if (order < first && peer->has_pipe && window_has_room(&peer->window) &&
-            window_may_send(&peer->window)) {
-            first = order;
-            next = node;
-        }
-    }
-    if (under_way == 0) {
-        stripe->burst_ns = now_ns;
-        stripe->burst_frames = 0;
-    }
-    const bool may = under_way - stuck < UNDER_WAY_MAX && burst_allows(stripe, first, held, now_ns);
-    return may ? next : node_count;
-}
-
-/*
- * Whether the frame that was just cut needs no acknowledgement of its own: the next one goes the
- * same way. Of several stripes, another may take that. And enough must be under way to the peer
- * that the link does not run dry meanwhile.
- */
-static bool more_follows(const struct stripe *stripe, uint32_t node)
-{
-    const struct bulk *bulk = stripe->bulk;
-    const uint64_t order = bulk_queue_first(&bulk->peers[node].queue);
-    bool follows = bulk->config.stripes == 1 && order != UINT64_MAX &&
-                   window_under_way(&stripe->peers[node].window) >= BULK_ACK_FRAMES;
-
-    for (uint32_t other = 0; other < bulk->config.node_count && follows; other++) {
-        follows = order <= bulk_queue_first(&bulk->peers[other].queue);
-    }
-    return follows;
-}
-
-/* New frames, in the order of their transfers, whomever they are for. */
-static bool send_new(struct stripe *stripe, uint64_t now_ns)
-{
-    struct bulk *bulk = stripe->bulk;
-    bool progress = false;
-    struct bulk_cut cut;
-
-    for (uint32_t node; (node = next_peer(stripe, now_ns)) < bulk->config.node_count;) {
-        struct stripe_peer *peer = &stripe->peers[node];
-        if (!bulk_queue_cut(&bulk->peers[node].queue, peer->epoch, &cut, bulk_send_unref, stripe)) {
-            continue; /* another stripe was faster, or the peer is another one now */
-        }
-        stripe->burst_frames++;
-        cut.header.flags |= more_follows(stripe, node) ? BULK_MORE : 0;
-        struct bulk_slot *slot = window_add(&peer->window, cut.send, cut.data, &cut.header, now_ns);
-        if (window_under_way(&peer->window) == 1) {
-            stripe_meter_begin(stripe, node, now_ns);
-        }
-        slot->header.checksum =
-            frame_checksum(&slot->header, payload_checksum(&stripe->sent, &slot->header, cut.data));
-        if (slot_send(stripe, peer, slot) < 0) {
-            slot->resend = true; /* it is counted already, so it goes as one that was lost */
-            break;
-        }
-        progress = true;
-    }
-    return progress;
-}
-
-static bool send_acknowledgement(struct stripe *stripe, struct stripe_peer *peer)
-{
-    const struct bulk_config *config = &stripe->bulk->config;
-    uint8_t bytes[BULK_ACK_BYTES];
-    struct bulk_ack ack = {.incarnation = config->incarnation,
-                           .stripe = (uint8_t)stripe->index,
-                           .node = (uint16_t)config->node};
-
-    if (!peer->acknowledge || !peer->has_back) {
-        return false;
-    }
-    peer->changed = true;
-    const bool is_more = inbound_acknowledge(&peer->inbound, &ack);
-    ack.part = stripe_meter_part(stripe, (uint32_t)(peer - stripe->peers));
-    ack.checksum = ack_checksum(&ack);
-    bulk_ack_encode(&ack, bytes);
-    if (zmq_send(peer->back, bytes, sizeof(bytes), ZMQ_DONTWAIT) < 0) {
-        return false;
-    }
-    peer->acknowledge = is_more;
-    return true;
-}
-
-static void send_heartbeat(struct stripe *stripe, uint32_t node, uint64_t now_ns)
-{
-    const struct bulk_config *config = &stripe->bulk->config;
-    struct stripe_peer *peer = &stripe->peers[node];
-
-    if (!config->heartbeats || !peer->has_back || now_ns < peer->beat_ns + HEARTBEAT_NS ||
-        atomic_load(&stripe->bulk->peers[node].incarnation) == 0) {
-        return;
-    }
-    uint8_t bytes[BULK_ACK_BYTES];
-    struct bulk_ack beat = {.incarnation = config->incarnation,
-                            .cumulative = config->stripes,
-                            .stripe = (uint8_t)stripe->index,
-                            .node = (uint16_t)config->node,
-                            .part = 1};
-    peer->beat_ns = now_ns;
-    peer->changed = true;
-    beat.checksum = ack_checksum(&beat);
-    bulk_ack_encode(&beat, bytes);
-    (void)zmq_send(peer->back, bytes, sizeof(bytes), ZMQ_DONTWAIT);
-}
-
-/* ---- receiving ---- */
-
-/* The sender that the connection was authenticated as must be the one that the frame names. */
-static bool frame_is_from(const struct bulk *bulk, zmq_msg_t *part, uint32_t node)
-{
-    if (node >= bulk->config.node_count || node == bulk->config.node) {
-        return false;
-    }
-    return curve_is_from(bulk->config.curve, part, node);
-}
-
-static void report_broken(struct bulk *bulk, struct bulk_report *report, uint64_t job,
-                          uint32_t node, int32_t code, const char *text)
-{
-    if (report == NULL) {
-        /* Whole, or broken, already: the job goes on, or ends, all the same. */
-        atomic_fetch_add(&bulk->rejected_frames, 1);
-        return;
-    }
-    report->broken = true;
-    report->job = job;
-    report->node = node;
-    report->code = code;
-    report->text = text;
-    bulk_report_push(bulk, report);
-}
-
-/* libzmq tells of a frame only when it is whole, and most transfers are one frame: the time that it
- * took is worked out, from how fast the link is the other way. */
-static uint64_t report_begun_ns(const struct bulk_report *report, const struct stripe_peer *peer)
-{
-    const uint64_t wire_ns = window_wire_ns(&peer->window, report->first_bytes);
-
-    return report->first_ns > wire_ns ? report->first_ns - wire_ns : 0;
-}
-
-static void report_arrival(struct stripe *stripe, struct bulk_report *report,
-                           const struct bulk_header *header, zmq_msg_t *payload)
-{
-    const uint64_t begun_ns = report_begun_ns(report, &stripe->peers[header->node]);
-    struct bulk *bulk = stripe->bulk;
-    struct bulk_message *message = report->arrival.message;
-
-    report->broken = false;
-    report->arrival = (struct bulk_arrival){.key = {.job = header->job,
-                                                    .id = header->id,
-                                                    .part = header->part,
-                                                    .piece = header->piece,
-                                                    .kind = header->kind,
-                                                    .node = header->node},
-                                            .step = header->step,
-                                            .bytes = header->total,
-                                            .begun_ns = begun_ns,
-                                            .count = header->count,
-                                            .message = message,
-                                            .part = header->part,
-                                            .node = header->node,
-                                            .nonfinite = (header->flags & BULK_NONFINITE) != 0};
-    if (message != NULL) {
-        message->key = report->arrival.key;
-        message->step = header->step;
-        bulk_message_keep(message, payload, &bulk->kept);
-    }
-    bulk_report_push(bulk, report);
-}
-
-/* A frame that did not come before, and is whole. */
-static void frame_place(struct stripe *stripe, const struct bulk_header *header, zmq_msg_t *payload)
-{
-    struct bulk *bulk = stripe->bulk;
-    const void *data = zmq_msg_data(payload);
-    const bool may_keep =
-        (uintptr_t)data % KEPT_ALIGNMENT == 0 && atomic_load(&bulk->kept) < KEPT_MAX;
-    struct bulk_report *report = NULL;
-    const char *text = NULL;
-
-    if (header->kind == BULK_VOID) {
-        return;
-    }
-    const int r = bulk_table_place(&bulk->table, header, data, may_keep, &report, &text);
-    if (r == BULK_TABLE_UNEXPECTED) {
-        atomic_fetch_add(&bulk->unexpected_frames, 1);
-    } else if (r == BULK_TABLE_BROKEN) {
-        report_broken(bulk, report, header->job, header->node, SEQSYNC_ERR_PROTOCOL, text);
-    } else {
-        atomic_fetch_add(&bulk->received_bytes, header->length);
-        if (report != NULL) {
-            report_arrival(stripe, report, header, payload);
-        }
-    }
-}
-
-/* A frame came that was taken before. If that goes on for as long as a reader may stand still, its
- * sender does not hear what is acknowledged. */
-static void receive_twice(struct stripe *stripe, uint32_t node)
-{
-    struct stripe_peer *peer = &stripe->peers[node];
-    const uint64_t now_ns = loop_now_ns();
-
-    atomic_fetch_add(&stripe->bulk->duplicate_frames, 1);
-    peer->acknowledge = true;
-    if (now_ns >= peer->twice_ns + 2 * BULK_RETRY_NS_MAX) {
-        peer->deaf_ns = now_ns; /* the first one for long */
-    }
-    peer->twice_ns = now_ns;
-    if (now_ns >= peer->deaf_ns + UNTAKEN_NS && peer->back != NULL) {
-        peer->deaf_ns = now_ns;
-        (void)stripe_renew(stripe, node, &peer->back);
-    }
-}
-
-static void receive_frame(struct stripe *stripe, const struct bulk_header *header,
-                          zmq_msg_t *payload, uint64_t now_ns)
-{
-    struct bulk *bulk = stripe->bulk;
-    struct stripe_peer *peer = &stripe->peers[header->node];
-
-    if (frame_checksum(header, checksum_xxh3(zmq_msg_data(payload), header->length)) !=
-        header->checksum) {
-        if (inbound_has(&peer->inbound, header)) {
-            /* Sent again for want of an acknowledgement, when its memory was the next step's. */
-            receive_twice(stripe, header->node);
-            return;
-        }
-        atomic_fetch_add(&bulk->checksum_errors, 1);
-        peer->acknowledge |= inbound_damage(&peer->inbound, header);
-        return;
-    }
-    if (header->incarnation != atomic_load(&bulk->peers[header->node].incarnation)) {
-        /* Late, or early: the peer is not up for us yet, and sends it again. */
-        atomic_fetch_add(&bulk->unexpected_frames, 1);
-        return;
-    }
-    switch (inbound_classify(&peer->inbound, header)) {
-    case INBOUND_NEW:
-        frame_place(stripe, header, payload);
-        inbound_take(&peer->inbound, header->sequence);
-        inbound_defer(&peer->inbound, header, now_ns);
-        stripe_meter_receive(stripe, header);
-        peer->acknowledge |= peer->inbound.unacknowledged >= ACKNOWLEDGE_AFTER;
-        return;
-    case INBOUND_DUPLICATE:
-        receive_twice(stripe, header->node);
-        return;
-    case INBOUND_STALE:
-        atomic_fetch_add(&bulk->unexpected_frames, 1);
-        return;
-    case INBOUND_BEYOND:
-        atomic_fetch_add(&bulk->rejected_frames, 1);
-        return;
-    }
-}
-
-static void receive_acknowledgement(struct stripe *stripe, const struct bulk_ack *ack,
-                                    uint64_t now_ns)
-{
-    struct bulk *bulk = stripe->bulk;
-    struct bulk_send *broken;
-
-    if (ack_checksum(ack) != ack->checksum) {
-        atomic_fetch_add(&bulk->checksum_errors, 1);
-        return;
-    }
-    if (ack->sender == 0) {
-        atomic_store(&bulk->peers[ack->node].stripes, (uint32_t)ack->cumulative);
-        return;
-    }
-    if (ack->incarnation != atomic_load(&bulk->peers[ack->node].incarnation)) {
-        atomic_fetch_add(&bulk->unexpected_frames, 1);
-        return;
-    }
-    struct bulk_window *window = &stripe->peers[ack->node].window;
-    const uint64_t before = window->acknowledged_bytes;
-    if (window_acknowledge(window, ack, now_ns, bulk_send_unref, &broken) > 0) {
-        stripe_meter_take(stripe, ack->node, window->acknowledged_bytes - before, ack->part,
-                          now_ns);
-    }
-    if (broken != NULL && !atomic_exchange(&broken->reported, true)) {
-        report_broken(bulk, &broken->report, broken->header.job, ack->node, SEQSYNC_ERR_CHECKSUM,
-                      "the checksum of a frame does not fit its payload, however often it is "
-                      "sent: it is damaged on the way, or a worker wrote to what it had published");
-    }
-}
-
-/* One message; -EAGAIN without any. Parts beyond the second are counted and dropped. */
-static int receive_parts(void *pull, zmq_msg_t parts[2], int *ret_count)
-{
-    int n = 0;
-    bool more = true;
-
-    while (more) {
-        zmq_msg_t extra;
-        zmq_msg_t *part = n < 2 ? &parts[n] : &extra;
-        if (n >= 2) {
-            zmq_msg_init(&extra);
-        }
-        /* A message is here whole or not at all, so only the first part may find nothing. */
-        while (zmq_msg_recv(part, pull, ZMQ_DONTWAIT) < 0) {
-            if (zmq_errno() != EINTR) {
-                return -zmq_errno();
-            }
-        }
-        more = zmq_msg_more(part) != 0;
-        n++;
-        if (n > 2) {
-            zmq_msg_close(&extra);
-        }
-    }
-    *ret_count = n;
-    return 0;
-}
-
-static bool receive_one(struct stripe *stripe, uint64_t now_ns)
-{
-    struct bulk *bulk = stripe->bulk;
-    struct bulk_header header;
-    struct bulk_ack ack;
-    zmq_msg_t parts[2];
-    int n = 0;
-
-    zmq_msg_init(&parts[0]);
-    zmq_msg_init(&parts[1]);
-    const int r = receive_parts(stripe->pull, parts, &n);
-    const uint8_t *first = zmq_msg_data(&parts[0]);
-    if (r == 0 && n == 2 &&
-        bulk_header_decode(first, zmq_msg_size(&parts[0]), zmq_msg_size(&parts[1]), &header) ==
-            NULL &&
-        header.stripe == stripe->index && frame_is_from(bulk, &parts[1], header.node)) {
-        atomic_fetch_or(&bulk->peers[header.node].heard, 1u << stripe->index);
-        receive_frame(stripe, &header, &parts[1], now_ns);
-    } else if (r == 0 && n == 1 && bulk_ack_decode(first, zmq_msg_size(&parts[0]), &ack) == NULL &&
-               ack.stripe == stripe->index && frame_is_from(bulk, &parts[0], ack.node)) {
-        atomic_fetch_or(&bulk->peers[ack.node].heard, 1u << stripe->index);
-        receive_acknowledgement(stripe, &ack, now_ns);
-    } else if (r == 0) {
-        atomic_fetch_add(&bulk->rejected_frames, 1);
-    }
-    zmq_msg_close(&parts[0]);
-    zmq_msg_close(&parts[1]);
-    return r == 0;
-}
-
 /* ---- the thread ---- */
 
 /* By sockets of its own: one that is disconnected and connected anew takes messages for the old
@@ -565,8 +57,6 @@ static void peer_restart(struct stripe *stripe, uint32_t node, uint32_t epoch)
 
     peer->epoch = epoch;
     peer->acknowledge = false;
-    peer->has_pipe = false;
-    peer->has_back = false;
     peer->whole_ns = loop_now_ns();
     window_restart(&peer->window, bulk_send_unref);
     stripe_meter_take(stripe, node, 0, 0, 0);
@@ -605,8 +95,11 @@ static bool pipe_is_new(void *socket, bool *has_pipe)
     return *has_pipe && !had_pipe;
 }
 
-static void peer_look(struct stripe_peer *peer)
+static void peer_look(struct stripe *stripe, uint32_t node)
 {
+    struct stripe_peer *peer = &stripe->peers[node];
+    const bool had_pipe = peer->has_pipe, had_back = peer->has_back;
+
     if (pipe_is_new(peer->push, &peer->has_pipe)) {
         window_reconnected(&peer->window);
     }
@@ -615,6 +108,13 @@ static void peer_look(struct stripe_peer *peer)
         peer->acknowledge |= peer->inbound.sender != 0;
     }
     peer->changed = false;
+    /* With keys, a connection that has ended is replaced by a new socket. */
+    if (stripe->bulk->keys != NULL && had_pipe && !peer->has_pipe) {
+        (void)stripe_renew(stripe, node, &peer->push);
+    }
+    if (stripe->bulk->keys != NULL && had_back && !peer->has_back) {
+        (void)stripe_renew(stripe, node, &peer->back);
+    }
 }
 
 /*
@@ -629,13 +129,17 @@ static void peer_renew(struct stripe *stripe, uint32_t node, uint64_t now_ns)
 
     if (!is_up || (peer->has_pipe && peer->has_back)) {
         peer->whole_ns = now_ns;
+        peer->renewals = 0;
     }
     if (window_under_way(&peer->window) == 0 || peer->taken != peer->window.base) {
         peer->taken = peer->window.base;
         peer->taken_ns = now_ns;
     }
-    const bool broken = now_ns >= peer->whole_ns + RENEW_NS;
-    if ((broken && !peer->has_pipe) || now_ns >= peer->taken_ns + UNTAKEN_NS) {
+    /* With keys, a handshake that broke off has used up its password: try again sooner. */
+    const bool is_early = stripe->bulk->keys != NULL && peer->renewals < EARLY_RENEWALS;
+    const bool broken =
+        now_ns >= peer->whole_ns + (is_early ? EARLY_RENEW_NS << peer->renewals : RENEW_NS);
+    if ((broken && !peer->has_pipe) || now_ns >= peer->taken_ns + BULK_UNTAKEN_NS) {
         peer->taken_ns = now_ns;
         (void)stripe_renew(stripe, node, &peer->push); /* or the next time */
     }
@@ -643,6 +147,7 @@ static void peer_renew(struct stripe *stripe, uint32_t node, uint64_t now_ns)
         (void)stripe_renew(stripe, node, &peer->back);
     }
     if (broken) {
+        peer->renewals++;
         peer->whole_ns = now_ns;
     }
 }
@@ -655,34 +160,25 @@ static bool stripe_serve(struct stripe *stripe, uint32_t node, uint64_t now_ns)
     if (epoch != peer->epoch || (peer->push == NULL && peer->endpoint[0] != '\0')) {
         peer_restart(stripe, node, epoch);
     }
+    struct data_keys *keys = stripe->bulk->keys;
+    if (keys != NULL && peer->secret_version != data_keys_version(keys, node, DATA_OUTBOUND)) {
+        peer->whole_ns = now_ns;
+        stripe_disconnect(peer);
+        (void)stripe_connect(stripe, node);
+    }
     if (peer->push == NULL) {
         return false;
     }
     if (peer->changed) {
-        peer_look(peer);
+        peer_look(stripe, node);
     }
     peer_renew(stripe, node, now_ns);
-    send_heartbeat(stripe, node, now_ns);
-    const bool progress = send_acknowledgement(stripe, peer);
+    stripe_send_heartbeat(stripe, node, now_ns);
+    const bool progress = stripe_send_acknowledgement(stripe, peer);
     if (!peer->has_pipe) {
         return progress;
     }
-    return send_again(stripe, peer, now_ns) || progress;
-}
-
-static bool stripe_receive(struct stripe *stripe, uint64_t now_ns)
-{
-    for (int i = 0; i < RECEIVE_BUDGET; i++) {
-        if (!receive_one(stripe, now_ns)) {
-            /* All is read: say so, before the sender has to wait for it. */
-            for (uint32_t node = 0; node < stripe->bulk->config.node_count; node++) {
-                struct stripe_peer *peer = &stripe->peers[node];
-                peer->acknowledge |= inbound_deadline_ns(&peer->inbound) <= now_ns;
-            }
-            return i > 0;
-        }
-    }
-    return true;
+    return stripe_send_again(stripe, peer, now_ns) || progress;
 }
 
 /* @ns, if that is still to come and before @deadline_ns. */
@@ -695,7 +191,7 @@ static int sleep_ms(const struct stripe *stripe, uint64_t now_ns)
 {
     /* What is overdue waits for libzmq to let go of it, or for a connection. */
     const uint64_t overdue_ns = now_ns + SLEEP_MS_OVERDUE * LOOP_NS_PER_MS;
-    uint64_t deadline_ns = now_ns + SLEEP_MS_MAX * LOOP_NS_PER_MS;
+    uint64_t deadline_ns = now_ns + BULK_SLEEP_MS_MAX * LOOP_NS_PER_MS;
 
     for (uint32_t node = 0; node < stripe->bulk->config.node_count; node++) {
         const struct stripe_peer *peer = &stripe->peers[node];
@@ -704,8 +200,8 @@ static int sleep_ms(const struct stripe *stripe, uint64_t now_ns)
         deadline_ns = sooner_ns(deadline_ns, inbound_deadline_ns(&peer->inbound), now_ns);
     }
     if (stripe->burst_frames > 0) {
-        deadline_ns = sooner_ns(deadline_ns, stripe->burst_ns + BURST_URGENT_NS, now_ns);
-        deadline_ns = sooner_ns(deadline_ns, stripe->burst_ns + BURST_NS, now_ns);
+        deadline_ns = sooner_ns(deadline_ns, stripe->burst_ns + BULK_BURST_URGENT_NS, now_ns);
+        deadline_ns = sooner_ns(deadline_ns, stripe->burst_ns + BULK_BURST_NS, now_ns);
     }
     return (int)((deadline_ns - now_ns) / LOOP_NS_PER_MS) + 1;
 }
@@ -762,7 +258,7 @@ static void *stripe_main(void *arg)
                 progress |= stripe_serve(stripe, node, now_ns);
             }
         }
-        progress |= send_new(stripe, now_ns);
+        progress |= stripe_send_new(stripe, now_ns);
         stripe_wait(stripe, progress ? 0 : sleep_ms(stripe, now_ns));
     }
     for (uint32_t node = 0; node < bulk->config.node_count; node++) {
@@ -810,6 +306,10 @@ int stripe_open(struct stripe *stripe, struct bulk *bulk, uint32_t index, char *
     int r = stripe_listen(stripe, ret_text, size);
     for (uint32_t node = 0; node < config->node_count && r == 0; node++) {
         window_init(&stripe->peers[node].window, stripe, config->incarnation, index);
+        for (int role = 0; role < DATA_ROLES_N; role++) {
+            stripe->peers[node].opening[role].connection =
+                (struct data_connection){.stripe = (uint8_t)index, .role = (uint8_t)role};
+        }
         if (node != config->node) {
             snprintf(ret_text, size, "cannot make a bulk socket to %s at %s", config->names[node],
                      config->endpoints[node]);
@@ -837,6 +337,8 @@ void stripe_close(struct stripe *stripe)
     for (uint32_t node = 0; stripe->peers != NULL && node < stripe->bulk->config.node_count;
          node++) {
         stripe_disconnect(&stripe->peers[node]);
+        record_deinit(&stripe->peers[node].opening[DATA_FRAMES]);
+        record_deinit(&stripe->peers[node].opening[DATA_ACKS]);
     }
 }
 

@@ -195,9 +195,10 @@ void bulk_table_forget_steps(struct bulk_table *table, uint64_t job)
     table_forget(table, job, /* steps_only= */ true);
 }
 
-/* Copies @length bytes to @offset of the transfer; bounds were checked. */
-static void entry_copy(const struct bulk_entry *entry, uint64_t offset, const uint8_t *from,
-                       size_t length)
+/* Writes @length bytes at @offset of the transfer, from @from or @reader, or else zeros; bounds
+ * were checked. */
+static void entry_write(const struct bulk_entry *entry, uint64_t offset, size_t length,
+                        const uint8_t *from, struct record_reader *reader)
 {
     for (uint32_t i = 0; i < entry->piece_count && length > 0; i++) {
         const struct bulk_piece *piece = &entry->pieces[i];
@@ -206,8 +207,15 @@ static void entry_copy(const struct bulk_entry *entry, uint64_t offset, const ui
             continue;
         }
         const size_t n = length < piece->bytes - offset ? length : piece->bytes - (size_t)offset;
-        copy_cold((uint8_t *)piece->data + offset, from, n);
-        from += n;
+        uint8_t *to = (uint8_t *)piece->data + offset;
+        if (reader != NULL) {
+            record_read(reader, to, n);
+        } else if (from != NULL) {
+            copy_cold(to, from, n);
+            from += n;
+        } else {
+            memset(to, 0, n);
+        }
         length -= n;
         offset = 0;
     }
@@ -252,9 +260,9 @@ static struct bulk_report *entry_take_report(struct bulk_entry *entry)
     return report;
 }
 
-int bulk_table_place(struct bulk_table *table, const struct bulk_header *header,
-                     const void *payload, bool may_keep, struct bulk_report **ret_report,
-                     const char **ret_text)
+static int table_fill(struct bulk_table *table, const struct bulk_header *header,
+                      const void *payload, struct record_reader *reader, bool may_keep,
+                      struct bulk_report **ret_report, const char **ret_text)
 {
     const struct bulk_key key = header_key(header);
 
@@ -284,12 +292,17 @@ int bulk_table_place(struct bulk_table *table, const struct bulk_header *header,
     pthread_mutex_unlock(&table->lock);
 
     if (!keep) {
-        entry_copy(entry, header->offset, payload, header->length);
+        entry_write(entry, header->offset, header->length, payload, reader);
+    }
+    const bool forged = reader != NULL && !record_read_end(reader);
+    if (forged) {
+        entry_write(entry, header->offset, header->length, NULL, NULL);
     }
 
     pthread_mutex_lock(&table->lock);
     entry->busy--;
-    if (entry->received == entry->total && entry->busy == 0) {
+    entry->received -= forged ? header->length : 0;
+    if (!forged && entry->received == entry->total && entry->busy == 0) {
         entry->complete = true;
         *ret_report = entry_take_report(entry);
     }
@@ -300,5 +313,19 @@ int bulk_table_place(struct bulk_table *table, const struct bulk_header *header,
     }
     pthread_cond_broadcast(&table->idle);
     pthread_mutex_unlock(&table->lock);
-    return 0;
+    return forged ? BULK_TABLE_FORGED : 0;
+}
+
+int bulk_table_place(struct bulk_table *table, const struct bulk_header *header,
+                     const void *payload, bool may_keep, struct bulk_report **ret_report,
+                     const char **ret_text)
+{
+    return table_fill(table, header, payload, NULL, may_keep, ret_report, ret_text);
+}
+
+int bulk_table_decrypt(struct bulk_table *table, const struct bulk_header *header,
+                       struct record_reader *payload, struct bulk_report **ret_report,
+                       const char **ret_text)
+{
+    return table_fill(table, header, NULL, payload, /* may_keep= */ false, ret_report, ret_text);
 }

@@ -7,6 +7,7 @@
 #define SEQSYNC_IO_BULK_TABLE_H
 
 #include "daemon/net/data/bulk.h"
+#include "daemon/net/data/record.h"
 
 #include <pthread.h>
 
@@ -41,6 +42,7 @@ enum bulk_table_outcome {
     BULK_TABLE_UNEXPECTED = 1, /* nobody waits for it (any more): drop it */
     BULK_TABLE_BROKEN =
         2, /* it is expected, but lengths or offsets do not fit: *ret_text says how */
+    BULK_TABLE_FORGED = 3, /* its payload is not authentic; its place is zeroed and still empty */
 };
 
 int bulk_table_init(struct bulk_table *table);
@@ -66,5 +68,10 @@ void bulk_table_forget_steps(struct bulk_table *table, uint64_t job);
 int bulk_table_place(struct bulk_table *table, const struct bulk_header *header,
                      const void *payload, bool may_keep, struct bulk_report **ret_report,
                      const char **ret_text);
+
+/* The same for a frame whose header is verified: its payload is decrypted into its place. */
+int bulk_table_decrypt(struct bulk_table *table, const struct bulk_header *header,
+                       struct record_reader *payload, struct bulk_report **ret_report,
+                       const char **ret_text);
 
 #endif

@@ -155,8 +155,11 @@ int curve_open(const struct curve_config *config, struct curve **ret, char *ret_
         r = keys_check(curve, ret_text, size);
     }
     if (r == 0) {
-        r = zap_start(config->zmq, config->node_count, config->names, config->public_keys,
-                      &curve->zap);
+        curve->data_keys = data_keys_new(config->node_count);
+        r = curve->data_keys == NULL
+                ? -ENOMEM
+                : zap_start(config->zmq, config->node_count, config->names, config->public_keys,
+                            curve->data_keys, &curve->zap);
         if (r < 0) {
             snprintf(ret_text, size, "cannot start the key check (ZAP): %s", strerror(-r));
         }
@@ -181,6 +184,7 @@ void curve_close(struct curve *curve)
         return;
     }
     zap_stop(curve->zap);
+    data_keys_free(curve->data_keys);
     pthread_mutex_destroy(&curve->lock);
     pthread_cond_destroy(&curve->wake);
     explicit_bzero(curve->secret, sizeof(curve->secret));
@@ -190,6 +194,11 @@ void curve_close(struct curve *curve)
 bool curve_enabled(const struct curve *curve)
 {
     return curve != NULL;
+}
+
+struct data_keys *curve_data_keys(const struct curve *curve)
+{
+    return curve != NULL ? curve->data_keys : NULL;
 }
 
 static int set_text(void *socket, int option, const char *text)

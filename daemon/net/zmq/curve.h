@@ -1,5 +1,5 @@
 /*
- * CURVE keys of the peer sockets, and the ZAP handler that says whose keys are let in.
+ * CURVE keys of the control sockets, and the ZAP handler that says whose keys are let in.
  *
  * libzmq fails open: a CURVE server without a living handler on inproc://zeromq.zap.01 admits every
  * key. So the handler has a thread of its own in the same context, is bound before any server
@@ -20,6 +20,7 @@
 #define CURVE_KEY_BYTES 41 /* Z85 with NUL */
 
 struct curve;
+struct data_keys;
 
 struct curve_config {
     void *zmq;                   /* the one context */
@@ -47,6 +48,9 @@ void curve_close(struct curve *curve);
 
 /* false for NULL. */
 bool curve_enabled(const struct curve *curve);
+
+/* The secrets of the data connections, which the ZAP handler admits too. NULL for NULL. */
+struct data_keys *curve_data_keys(const struct curve *curve);
 
 /* Before bind/connect, in the socket's thread. Accept NULL. Negative errno. */
 int curve_apply_server(const struct curve *curve, void *socket);

@@ -14,6 +14,7 @@ struct curve {
     char secret[CURVE_KEY_BYTES];
     char public[CURVE_KEY_BYTES];
     struct zap *zap;
+    struct data_keys *data_keys;
     /* the watch */
     uv_async_t *async; /* NULL = not started */
     pthread_t watcher;

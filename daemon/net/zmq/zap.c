@@ -20,7 +20,8 @@ enum zap_part {
     ZAP_PART_DOMAIN = 2,
     ZAP_PART_MECHANISM = 5,
     ZAP_PART_CREDENTIALS = 6,
-    ZAP_PARTS_N = 7,
+    ZAP_PART_PASSWORD = 7, /* of PLAIN only */
+    ZAP_PARTS_N = 8,
 };
 
 struct zap {
@@ -32,6 +33,7 @@ struct zap {
     uint32_t count;
     const char *const *names;
     uint8_t (*keys)[KEY_BYTES]; /* [count] */
+    struct data_keys *data_keys;
     atomic_ullong admitted;
     atomic_ullong refused;
 };
@@ -45,9 +47,18 @@ static bool part_is(zmq_msg_t *part, const char *text)
 /* The member whose key it is, NULL = nobody's. */
 static const char *zap_judge(const struct zap *zap, zmq_msg_t parts[ZAP_PARTS_N], uint32_t count)
 {
-    if (count != ZAP_PARTS_N || !part_is(&parts[ZAP_PART_VERSION], "1.0") ||
-        !part_is(&parts[ZAP_PART_DOMAIN], ZAP_DOMAIN) ||
-        !part_is(&parts[ZAP_PART_MECHANISM], "CURVE") ||
+    if (count <= ZAP_PART_CREDENTIALS || !part_is(&parts[ZAP_PART_VERSION], "1.0") ||
+        !part_is(&parts[ZAP_PART_DOMAIN], ZAP_DOMAIN)) {
+        return NULL;
+    }
+    /* libzmq asks only about the mechanism of the socket, so a password opens no control socket. */
+    if (count == ZAP_PARTS_N && part_is(&parts[ZAP_PART_MECHANISM], "PLAIN")) {
+        zmq_msg_t *user = &parts[ZAP_PART_CREDENTIALS], *password = &parts[ZAP_PART_PASSWORD];
+        const int32_t node = data_keys_admit(zap->data_keys, zmq_msg_data(user), zmq_msg_size(user),
+                                             zmq_msg_data(password), zmq_msg_size(password));
+        return node >= 0 ? zap->names[node] : NULL;
+    }
+    if (count != ZAP_PART_CREDENTIALS + 1 || !part_is(&parts[ZAP_PART_MECHANISM], "CURVE") ||
         zmq_msg_size(&parts[ZAP_PART_CREDENTIALS]) != KEY_BYTES) {
         return NULL;
     }
@@ -189,7 +200,7 @@ static int zap_open(struct zap *zap, void *zmq, const char *const *public_keys)
 }
 
 int zap_start(void *zmq, uint32_t count, const char *const *names, const char *const *public_keys,
-              struct zap **ret)
+              struct data_keys *data_keys, struct zap **ret)
 {
     struct zap *zap = calloc(1, sizeof(*zap));
     if (zap == NULL) {
@@ -197,6 +208,7 @@ int zap_start(void *zmq, uint32_t count, const char *const *names, const char *c
     }
     zap->count = count;
     zap->names = names;
+    zap->data_keys = data_keys;
     int r = zap_open(zap, zmq, public_keys);
     if (r < 0) {
         zap_free(zap, /* threaded= */ false);

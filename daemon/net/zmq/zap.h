@@ -5,6 +5,8 @@
 #ifndef SEQSYNC_IO_ZAP_H
 #define SEQSYNC_IO_ZAP_H
 
+#include "daemon/net/zmq/data_keys.h"
+
 #include <stdint.h>
 
 #define ZAP_ENDPOINT "inproc://zeromq.zap.01"
@@ -18,7 +20,7 @@ struct zap;
  * one already.
  */
 int zap_start(void *zmq, uint32_t count, const char *const *names, const char *const *public_keys,
-              struct zap **ret);
+              struct data_keys *data_keys, struct zap **ret);
 
 /* Joins the thread. Accepts NULL. */
 void zap_stop(struct zap *zap);

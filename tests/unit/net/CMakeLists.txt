@@ -24,3 +24,4 @@ seqsync_test(test_worker_port_stall LABEL unit
     SOURCES test_worker_port_stall.c test_worker_port_fixture.c LINK seqsync_net)
 target_link_options(test_worker_port_stall PRIVATE -Wl,--wrap=sendmsg)
 seqsync_test(test_link_meter LABEL unit SOURCES test_link_meter.c LINK seqsync_net)
+seqsync_test(test_record LABEL unit SOURCES test_record.c LINK seqsync_net seqsync_test_support)
