@@ -20,7 +20,7 @@ endmacro()
 
 seqsync_needs(UV libuv libuv1-dev)
 seqsync_needs(ZMQ libzmq libzmq3-dev)
-seqsync_needs(CRYPTO libcrypto libssl-dev)
+seqsync_needs(CRYPTO libcrypto>=3 libssl-dev)
 seqsync_needs(PROTOBUF_C libprotobuf-c libprotobuf-c-dev)
 seqsync_needs(OPENBLAS openblas libopenblas-pthread-dev)
 seqsync_needs(XXHASH libxxhash libxxhash-dev)

@@ -177,6 +177,14 @@ static int socket_connect(struct stripe *stripe, uint32_t node, enum data_role r
         return err_origin(-zmq_errno());
     }
     int r = socket_options(stripe->bulk, *ret);
+    /* Whoever answers at the peer's address has only its handshake to send. */
+    const int64_t handshake_bytes = 1024;
+    const int one = 1;
+    if (r == 0 &&
+        (zmq_setsockopt(*ret, ZMQ_MAXMSGSIZE, &handshake_bytes, sizeof(handshake_bytes)) != 0 ||
+         zmq_setsockopt(*ret, ZMQ_RCVHWM, &one, sizeof(one)) != 0)) {
+        r = err_origin(-zmq_errno());
+    }
     r = r < 0 || stripe->bulk->keys == NULL ? r : socket_secure(stripe, node, role, *ret);
     if (r < 0) {
         return err_trace(r);

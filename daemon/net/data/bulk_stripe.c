@@ -161,6 +161,9 @@ static bool stripe_serve(struct stripe *stripe, uint32_t node, uint64_t now_ns)
         peer_restart(stripe, node, epoch);
     }
     struct data_keys *keys = stripe->bulk->keys;
+    for (int role = 0; role < DATA_ROLES_N && keys != NULL; role++) {
+        record_expire(&peer->opening[role], data_keys_version(keys, node, DATA_INBOUND));
+    }
     if (keys != NULL && peer->secret_version != data_keys_version(keys, node, DATA_OUTBOUND)) {
         peer->whole_ns = now_ns;
         stripe_disconnect(peer);

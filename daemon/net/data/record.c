@@ -129,6 +129,17 @@ static bool header_holds(struct record_state *state, uint64_t sequence, const ui
            tag_holds(state, header + tag_offset(header_bytes, RECORD_HEADER));
 }
 
+void record_expire(struct record_state *state, uint32_t version)
+{
+    const struct data_connection connection = {.stripe = state->connection.stripe,
+                                               .role = state->connection.role};
+
+    if (state->secret.version != 0 && state->secret.version != version) {
+        record_deinit(state);
+        state->connection = connection;
+    }
+}
+
 enum record_verdict record_verify(struct record_state *state, struct data_keys *keys, uint32_t node,
                                   const uint8_t *header, size_t header_bytes)
 {

@@ -59,6 +59,9 @@ enum record_verdict {
     RECORD_FORGED, /* altered, or made with another key */
 };
 
+/* Erases the keys of @state unless they are of the secret with @version. */
+void record_expire(struct record_state *state, uint32_t version);
+
 /* Verifies a header and its trailer. Only a valid one changes @state, whose connection names the
  * stripe and role. */
 enum record_verdict record_verify(struct record_state *state, struct data_keys *keys, uint32_t node,

@@ -352,9 +352,11 @@ static void a_connection_without_a_password_pins_little_memory(void **state)
     close(fd);
 }
 
-/* Decrypts as docs/security.md says, with OpenSSL's own HKDF. */
-static void expect_documented_format(const struct frame *frame, uint8_t epoch, uint32_t sequence)
+/* Checks one record as docs/security.md describes it, with OpenSSL's own HKDF. */
+static void expect_documented_record(const struct frame *frame, const struct data_connection *id,
+                                     uint32_t sequence, bool payload)
 {
+    const int associated = BULK_HEADER_BYTES + (payload ? 16 : 32);
     uint8_t info[34] = "seqsync data key";
     uint8_t key[64];
     uint8_t tag[16];
@@ -363,8 +365,10 @@ static void expect_documented_format(const struct frame *frame, uint8_t epoch, u
     EVP_PKEY_CTX *kdf = EVP_PKEY_CTX_new_id(EVP_PKEY_HKDF, NULL);
     EVP_CIPHER_CTX *cipher = EVP_CIPHER_CTX_new();
 
-    info[18] = 2;
-    info[26] = epoch;
+    info[16] = id->stripe;
+    info[17] = id->role;
+    info[18] = (uint8_t)id->number;
+    info[26] = (uint8_t)(1 + sequence / 65536);
     EVP_PKEY_derive_init(kdf);
     EVP_PKEY_CTX_set_hkdf_mode(kdf, EVP_PKEY_HKDEF_MODE_EXPAND_ONLY);
     EVP_PKEY_CTX_set_hkdf_md(kdf, EVP_sha512());
@@ -372,16 +376,67 @@ static void expect_documented_format(const struct frame *frame, uint8_t epoch, u
     EVP_PKEY_CTX_add1_hkdf_info(kdf, info, sizeof(info));
     assert_int_equal(EVP_PKEY_derive(kdf, key, &key_bytes), 1);
     for (int i = 0; i < 4; i++) {
-        key[43 - i] ^= (uint8_t)((2 * sequence + 1) >> (8 * i));
+        key[43 - i] ^= (uint8_t)((2 * sequence + payload) >> (8 * i));
     }
-    memcpy(tag, frame->header + BULK_HEADER_BYTES + 16, sizeof(tag));
-    EVP_DecryptInit_ex(cipher, EVP_aes_128_gcm(), NULL, key, key + 32);
-    EVP_DecryptUpdate(cipher, NULL, &length, frame->header, BULK_HEADER_BYTES + 16);
-    EVP_DecryptUpdate(cipher, f->frames[3].payload, &length, frame->payload, BYTES);
+    memcpy(tag, frame->header + associated, sizeof(tag));
+    EVP_DecryptInit_ex(cipher, id->number % 2 != 0 ? EVP_chacha20_poly1305() : EVP_aes_128_gcm(),
+                       NULL, key, key + 32);
+    EVP_DecryptUpdate(cipher, NULL, &length, frame->header, associated);
+    if (payload) {
+        EVP_DecryptUpdate(cipher, f->frames[3].payload, &length, frame->payload, BYTES);
+    }
     EVP_CIPHER_CTX_ctrl(cipher, EVP_CTRL_AEAD_SET_TAG, sizeof(tag), tag);
     assert_int_equal(EVP_DecryptFinal_ex(cipher, tag, &length), 1);
     EVP_CIPHER_CTX_free(cipher);
     EVP_PKEY_CTX_free(kdf);
+}
+
+static void messages_have_the_documented_format(void **state)
+{
+    static const struct data_connection ids[] = {{6, 3, DATA_FRAMES}, {9, 5, DATA_ACKS}};
+    (void)state;
+
+    for (size_t i = 0; i < 2; i++) {
+        record_connect(&f->connections[0].state, &f->secrets[SENDER], &ids[i]);
+        f->connections[0].state.sequence = 65535;
+        for (uint32_t sequence = 65535; sequence <= 65536; sequence++) {
+            expect_documented_record(seal(&f->frames[0], 0, 0), &ids[i], sequence, true);
+            expect_documented_record(&f->frames[0], &ids[i], sequence, false);
+        }
+    }
+}
+
+static bool has_stripes(void *count)
+{
+    return f->bulk->peers[SENDER].stripes == *(const uint32_t *)count;
+}
+
+/* A heartbeat is an acknowledgement whose effect can be seen: the sender's number of stripes. */
+static void altered_and_replayed_acknowledgements_have_no_effect(void **state)
+{
+    uint8_t beats[3][BULK_ACK_BYTES + RECORD_TRAILER_BYTES];
+    (void)state;
+
+    assert_true(dial(0, SENDER, &f->secrets[SENDER], 2));
+    record_connect(&f->connections[1].state, &f->secrets[SENDER],
+                   &(struct data_connection){.number = 2, .role = DATA_ACKS});
+    for (uint32_t i = 0; i < 3; i++) {
+        struct bulk_ack beat = {
+            .incarnation = 100 + SENDER, .cumulative = 5 + i, .node = SENDER, .part = 1};
+        beat.checksum = bulk_ack_checksum(&beat);
+        bulk_ack_encode(&beat, beats[i]);
+        assert_true(record_seal(&f->connections[1].state, beats[i], BULK_ACK_BYTES, NULL, NULL, 0));
+    }
+    beats[2][sizeof(beats[2]) - 1] ^= 1;
+    zmq_send(f->connections[0].socket, beats[0], sizeof(beats[0]), 0);
+    zmq_send(f->connections[0].socket, beats[1], sizeof(beats[1]), 0);
+    assert_true(proc_wait_until(has_stripes, &(uint32_t){6}, SOON_MS));
+    for (uint32_t i = 0; i < 3; i += 2) {
+        uint64_t seen = frames_seen();
+        zmq_send(f->connections[0].socket, beats[i], sizeof(beats[i]), 0);
+        assert_true(proc_wait_until(has_seen_more, &seen, SOON_MS));
+        assert_true(has_stripes(&(uint32_t){6}));
+    }
 }
 
 static void the_key_changes_before_its_limit(void **state)
@@ -392,8 +447,6 @@ static void the_key_changes_before_its_limit(void **state)
     assert_true(is_taken(0, seal(&f->frames[0], 0, 0)));
     assert_true(is_taken(0, seal(&f->frames[1], 0, 1)));
     expect_whole();
-    expect_documented_format(&f->frames[0], 1, RECORD_EPOCH_MESSAGES - 1);
-    expect_documented_format(&f->frames[1], 2, RECORD_EPOCH_MESSAGES);
 }
 
 int main(void)
@@ -408,6 +461,9 @@ int main(void)
         cmocka_unit_test_setup_teardown(a_password_admits_once_and_strangers_displace_nobody, setup,
                                         teardown),
         cmocka_unit_test_setup_teardown(a_connection_without_a_password_pins_little_memory, setup,
+                                        teardown),
+        cmocka_unit_test_setup_teardown(messages_have_the_documented_format, setup, teardown),
+        cmocka_unit_test_setup_teardown(altered_and_replayed_acknowledgements_have_no_effect, setup,
                                         teardown),
         cmocka_unit_test_setup_teardown(the_key_changes_before_its_limit, setup, teardown),
     };
