@@ -195,7 +195,9 @@ void answer_members(struct driver *driver, const Seqsync__Admin__MemberChange *c
     members->etcd = driver->store.client != NULL;
     answer->members = members;
     list_members(driver, members, running, stored, "leaving");
-    list_members(driver, members, stored, running, "joining");
+    if (stored != running) {
+        list_members(driver, members, stored, running, "joining");
+    }
     if (change != NULL) {
         answer_change(driver, change, answer);
     }

@@ -87,6 +87,10 @@ static void peer_on_message(void *ctx, uint32_t node, const Seqsync__Peer__PeerM
         if (from->notes->data_secret.len > 0) {
             bulk_peer_secret(driver->bulk, node, from->notes->data_secret.data,
                              from->notes->has_aes);
+            if (driver->config->secret_key_file[0] != '\0') {
+                log_msg(LOG_LEVEL_INFO, "data to node %s is encrypted with %s", driver->names[node],
+                        data_keys_cipher(from->notes->has_aes));
+            }
         } else {
             notes_receive(driver, node, from->notes);
         }

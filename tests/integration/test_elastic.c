@@ -83,6 +83,11 @@ static void a_job_shrinks_waits_below_its_minimum_and_grows(void **state)
     expect_listed("re-formed: rank 1 on node-b was lost");
     proc_signal(cluster.workers[0], SIGKILL);
     expect_listed("waits for ranks 0,1 to join (it has 2 and needs 3)");
+    char *members = NULL;
+    assert_int_equal(cluster_ctl(&cluster, 0, WORDS("cluster", "members", "-o", "name"), &members),
+                     0);
+    assert_string_equal(members, "node-a\nnode-b\nnode-c\n");
+    free(members);
     replace(1, argv);
     expect_line(1, "seat 1 generation 3 rank 0 of 3");
     assert_null(strstr(proc_out(cluster.workers[1]), " step 0\n"));

@@ -130,7 +130,7 @@ void fail_conductor_unreachable(struct job_end *ret, const char *const *node_nam
     struct text text;
 
     fail_begin(ret, SEQSYNC_ERR_UNREACHABLE, -1, (int32_t)node, &text,
-               "start the daemon of that node, or see the network to it, then try again");
+               "start the daemon of that node, or see why seqctl nodes shows it down");
     text_add(&text, "node %s, which conducts, cannot be reached: %s", node_names[node], why);
 }
 

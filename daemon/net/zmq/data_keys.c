@@ -98,6 +98,11 @@ void data_keys_take(struct data_keys *keys, uint32_t node,
     replace(keys, node, DATA_OUTBOUND, bytes, aes && has_aes());
 }
 
+const char *data_keys_cipher(bool aes)
+{
+    return aes && has_aes() ? "AES-128-GCM" : "ChaCha20-Poly1305";
+}
+
 void data_keys_forget(struct data_keys *keys, uint32_t node)
 {
     replace(keys, node, DATA_INBOUND, NULL, false);

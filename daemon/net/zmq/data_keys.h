@@ -46,6 +46,9 @@ int data_keys_offer(struct data_keys *keys, uint32_t node, struct data_secret *r
 void data_keys_take(struct data_keys *keys, uint32_t node,
                     const uint8_t bytes[WIRE_DATA_SECRET_BYTES], bool aes);
 
+/* The name of the cipher for a peer that has AES instructions, or not. */
+const char *data_keys_cipher(bool aes);
+
 /* Erases both secrets of a peer that is lost. */
 void data_keys_forget(struct data_keys *keys, uint32_t node);
 
