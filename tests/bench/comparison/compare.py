@@ -8,11 +8,13 @@ import signal
 import subprocess
 import sys
 
+import contenders
 import hosts
 import measure
 import plots
 import rows
 import scenes
+import summary
 
 
 def parse_arguments():
@@ -23,6 +25,9 @@ def parse_arguments():
     parser.add_argument("--only", metavar="SCENE", action="append", default=[],
                         help="scenes whose names begin so; may be repeated")
     parser.add_argument("--build", required=True, help=argparse.SUPPRESS)
+    parser.add_argument("--python", required=True, help=argparse.SUPPRESS)
+    for option in ("--libcrypto", "--tls-python", "--tls-libssl", "--baseline"):
+        parser.add_argument(option, help=argparse.SUPPRESS)
     return parser.parse_args()
 
 
@@ -39,9 +44,7 @@ def processor():
     return platform.machine()
 
 
-def describe_machine(quick):
-    import torch
-
+def describe_machine(arguments):
     top = os.path.dirname(os.path.abspath(__file__))
     return {
         "cpu": processor(),
@@ -49,11 +52,11 @@ def describe_machine(quick):
         "kernel": platform.release(),
         "compiler": first_line("cc", "--version"),
         "openmpi": first_line("mpirun", "--version"),
-        "gloo": f"torch {torch.__version__}",
+        "gloo": contenders.torch_version(arguments.python),
         "iperf3": first_line("iperf3", "--version"),
         "tcp": f"{hosts.CONGESTION_CONTROL}, {hosts.SYSCTL}",
         "commit": first_line("git", "-C", top, "rev-parse", "--short", "HEAD"),
-        "quick": quick,
+        "quick": arguments.quick,
     }
 
 
@@ -71,10 +74,15 @@ def main():
     hosts.sweep()
     measure.sweep()
     table = rows.Rows()
-    machine = describe_machine(arguments.quick)
+    comparison = scenes.Comparison(arguments, table)
+    names = [name for name, _ in comparison.scenes()]
+    for prefix in arguments.only:
+        if not any(name.startswith(prefix) for name in names):
+            print(f"error: no scene starts with {prefix}\n  scenes: {' '.join(names)}", file=sys.stderr)
+            return 64
+    machine = describe_machine(arguments)
     for key, value in machine.items():
         print(f"{key:<10} {value}")
-    comparison = scenes.Comparison(arguments.build, scenes.Course(arguments.quick), table)
     machine["busy_with_others"] = round(comparison.others_busy, 3)
     print(f"{'others':<10} {100 * comparison.others_busy:.0f} % of the processors\n\n{rows.HEADER}")
     interrupted = False
@@ -86,6 +94,8 @@ def main():
         table.write(arguments.json, machine, comparison.samples)
     if arguments.plots:
         plots.draw(arguments.plots, machine, comparison.samples)
+    for text in summary.lines(table.rows):
+        print(text)
     targets = [row for row in table.rows if row["target"] is not None]
     met = [row for row in targets if row["ok"]]
     print(f"\n{len(met)} of {len(targets)} targets are met; not met:")

@@ -2,6 +2,7 @@
 
 A place is a list of hosts with a number of workers on each, or this machine as it is (hosts=None).
 """
+import itertools
 import json
 import os
 import shlex
@@ -10,10 +11,39 @@ import sys
 import time
 
 from hosts import PORT
-from processes import Failed
+from processes import Failed, cpu_seconds
 
 HERE = os.path.dirname(os.path.abspath(__file__))
 ANSWER_SECONDS = 180
+OPENSSL_VERSION = """import ctypes, sys
+version = ctypes.CDLL(sys.argv[1]).OpenSSL_version
+version.restype = ctypes.c_char_p
+print(*version(0).decode().split()[:2])"""
+
+
+def output(*argv):
+    """What a program prints."""
+    try:
+        done = subprocess.run(argv, capture_output=True, text=True, check=False, timeout=ANSWER_SECONDS)
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise Failed(str(error)) from error
+    if done.returncode != 0:
+        raise Failed(f"{argv[0]}: {' '.join(done.stderr.split())[-300:]}")
+    return done.stdout.strip()
+
+
+def torch_version(python):
+    return "PyTorch " + output(python, "-c", "import importlib.metadata as m; print(m.version('torch'))")
+
+
+def loaded_openssl(pid, library):
+    """The path and version of the @library, libcrypto or libssl, that a process has mapped."""
+    with open(f"/proc/{pid}/maps") as file:
+        paths = {text.split(maxsplit=5)[-1].strip() for text in file if f"/{library}.so" in text}
+    if len(paths) != 1:
+        raise Failed(f"expected one {library} in process {pid}, found {sorted(paths)}")
+    path, = paths
+    return path, output(sys.executable, "-c", OPENSSL_VERSION, path)
 
 
 class Place:
@@ -23,6 +53,7 @@ class Place:
         self.processes, self.build, self.hosts, self.per_host = processes, build, hosts, per_host
         self.host_count = hosts.count if hosts else 1
         self.ranks = per_host * self.host_count
+        self.ports = itertools.count(PORT, 100)  # each begins a range that nobody here uses yet
 
     def host_of(self, rank, per_host=None):
         return rank // (per_host or self.per_host)
@@ -39,6 +70,14 @@ class Contender:
 
     def __init__(self, name, processes, started, ranks):
         self.name, self.processes, self.started, self.ranks = name, processes, started, ranks
+        self.daemons = []  # their processor time counts as this contender's
+        self.library = None  # the version of what encrypts its traffic
+
+    def cpu_seconds(self):
+        try:
+            return sum(cpu_seconds(process.pid) for process in self.ranks + self.daemons)
+        except OSError as error:
+            raise Failed(f"{self.name}: {error}") from error
 
     def ask(self, line):
         """The answers of all ranks, which work at it at the same time."""
@@ -76,9 +115,9 @@ def limit(place):
     return start("limit", place, [place.processes.start("limit", argv)], 1)
 
 
-def tcp(place, name, port, send_buffer):
+def tcp(place, name, send_buffer):
     """What TCP allows between hosts with one rank each: the bytes of an all-reduce, and no sum."""
-    started = []
+    started, port = [], next(place.ports)
     for rank in range(place.ranks):
         argv = [place.program("tests/bench/tcp_worker"), place.processes.path, name, rank, place.ranks,
                 place.hosts.address((rank + 1) % place.ranks), port, send_buffer]
@@ -87,12 +126,39 @@ def tcp(place, name, port, send_buffer):
     return start(name, place, started, place.ranks)
 
 
-def gloo(place):
-    store = os.path.join(place.processes.folder, f"gloo-{time.monotonic_ns()}")
-    argv = [sys.executable, "-B", os.path.join(HERE, "gloo_worker.py"), place.processes.path, store]
-    argv += [place.netns(rank) or "-" for rank in range(place.ranks)]
-    environment = {"GLOO_SOCKET_IFNAME": "eth0" if place.hosts else "lo"}
-    return start("gloo", place, [place.processes.start("gloo", argv, environment)], place.ranks)
+def torch_ranks(place, python, name, environment, daemons=None):
+    """Ranks that call torch.distributed: over Gloo, or over the seqsync backend with @daemons."""
+    store = os.path.join(place.processes.folder, f"{name}-{time.monotonic_ns()}")
+    argv = [python, "-B", os.path.join(HERE, "torch_worker.py"), place.processes.path, name, store]
+    if daemons:
+        argv += ["--build", place.build]
+    for rank in range(place.ranks):
+        argv += ["--rank", place.netns(rank) or "-", daemons.socket(place.host_of(rank)) if daemons else "-"]
+    return start(name, place, [place.processes.start(name, argv, environment)], place.ranks)
+
+
+def gloo(place, python, name="gloo", transport="TCP", **environment):
+    environment.update(GLOO_SOCKET_IFNAME="eth0" if place.hosts else "lo", GLOO_DEVICE_TRANSPORT=transport)
+    return torch_ranks(place, python, name, environment)
+
+
+def gloo_tls(place, python, libssl):
+    """Gloo's TLS transport, with one self-signed certificate for all ranks."""
+    key, certificate = (os.path.join(place.processes.folder, name) for name in ("tls.key", "tls.pem"))
+    output("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "1", "-subj", "/CN=compare",
+           "-keyout", key, "-out", certificate)
+    environment = {"LD_LIBRARY_PATH": libssl} if libssl else {}
+    for name, path in (("PKEY", key), ("CERT", certificate), ("CA_FILE", certificate)):
+        environment[f"GLOO_DEVICE_TRANSPORT_TCP_TLS_{name}"] = path
+    version = torch_version(python)
+    try:
+        contender = gloo(place, python, "gloo_tls", "TCP_TLS", **environment)
+    except Failed as error:
+        if "unsupported gloo device" in str(error):
+            raise Failed(f"{version} was built without Gloo's TLS transport; see --tls-python") from error
+        raise
+    contender.library = f"{version} with {loaded_openssl(contender.ranks[0].pid, 'libssl')[1]}"
+    return contender
 
 
 def write_agent(place):
@@ -140,14 +206,17 @@ def openmpi(place):
 
 class Daemons:
     """
-    A seqsyncd on each host, all of them up. Those of another @label are a cluster of their own, and
-    need other ports.
+    A cluster of its own: a seqsyncd on each host, all of them up. Several hosts use keys unless
+    @keys is false. @libcrypto is a file that the daemons load in place of the system's.
     """
 
-    def __init__(self, place, program="daemon/seqsyncd", label="node", port=PORT):
-        self.place, self.program, self.label, self.port = place, program, label, port
-        self.folder = place.processes.folder
-        self.started = []
+    def __init__(self, place, label="node", keys=True, program="daemon/seqsyncd", libcrypto=None):
+        self.place, self.program, self.label, self.port = place, program, label, next(place.ports)
+        self.folder, self.libcrypto = place.processes.folder, libcrypto
+        self.started, self.public_keys, self.library = [], [], None
+        if keys and place.host_count > 1:
+            self.public_keys = [output(place.program(program), "--genkey", self.key_file(host))
+                                for host in range(place.host_count)]
         for host in range(place.host_count):
             self.start(host)
         deadline = time.monotonic() + 30
@@ -157,6 +226,13 @@ class Daemons:
                 name = (gone or self.started)[0].name
                 raise Failed(f"seqsync: {name} is not up: {place.processes.log_end(name)}")
             time.sleep(0.05)
+        if self.public_keys:
+            path, self.library = loaded_openssl(self.started[0].pid, "libcrypto")
+            if libcrypto and not os.path.samefile(path, libcrypto):
+                raise Failed(f"the daemon loaded {path} instead of {libcrypto}")
+
+    def key_file(self, host):
+        return os.path.join(self.folder, self.name(host) + ".key")
 
     def name(self, host):
         return f"{self.label}-{host}"
@@ -177,8 +253,11 @@ class Daemons:
         if place.host_count > 1:
             lines.append("[peers]")
             for i in range(place.host_count):
-                lines.append(f"member = {self.name(i)} {place.hosts.endpoint(i, self.port)}")
-            lines += ["[security]", "allow-plaintext = yes"]
+                member = [self.name(i), place.hosts.endpoint(i, self.port), *self.public_keys[i:i + 1]]
+                lines.append(f"member = {' '.join(member)}")
+            lines.append("[security]")
+            lines.append(f"secret-key-file = {self.key_file(host)}" if self.public_keys
+                         else "allow-plaintext = yes")
         # Hosts share this machine's processors with everything that is compared.
         lines += ["[timeouts]", "peer-silence = 20s"]
         path = os.path.join(self.folder, name + ".conf")
@@ -186,6 +265,9 @@ class Daemons:
             file.write("\n".join(lines) + "\n")
         netns = place.hosts.names[host] if place.hosts else None
         argv = [place.program(self.program), "--config", path]
+        if self.libcrypto:
+            # A search path would replace the daemon's other libraries too.
+            argv = ["env", f"LD_PRELOAD={self.libcrypto}", *argv]
         self.started.append(place.processes.start(name, argv, netns=netns))
 
     def ask(self, host, *words):
@@ -220,5 +302,18 @@ class Daemons:
                 "SEQSYNC_SOCKET": self.socket(place.host_of(rank, each)),
             }
             argv = [place.program("tests/bench/" + program), place.processes.path, name, *arguments]
-            started.append(place.processes.start(f"{name}-{rank}", argv, environment))
-        return start(name, place, started, count)
+            started.append(place.processes.start(f"{name}-rank-{rank}", argv, environment))
+        return self.serve(start(name, place, started, count))
+
+    def torch(self, name, python):
+        """A contender whose processes use the torch.distributed backend."""
+        return self.serve(torch_ranks(self.place, python, name, {}, self))
+
+    def serve(self, contender):
+        contender.daemons, contender.library = self.started, self.library
+        return contender
+
+
+def seqsync(place, name, **options):
+    """Workers that reduce a bucket, on a cluster of their own with the @options of Daemons."""
+    return Daemons(place, name, **options).workers(name, "reduce_worker")

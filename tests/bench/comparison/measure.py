@@ -12,6 +12,7 @@ from processes import Failed, Processes
 
 SAMPLE_SECONDS = 0.02  # a sample has as many operations as take so long
 OPERATIONS_MAX = 2000
+GIB = 2**30
 
 
 class Rounds(NamedTuple):
@@ -48,6 +49,9 @@ class Measured:
 
     def __init__(self, failures=None):
         self.seconds, self.others = {}, {}
+        self.cpu_seconds = {}  # of all of a contender's processes, for an operation in each round
+        self.libraries = {}  # the versions of what encrypts, for contenders that do
+        self.bytes = 0  # of an operation
         self.failures = dict(failures or {})  # why a contender has no figures
 
     def has(self, *names):
@@ -59,11 +63,23 @@ class Measured:
     def median(self, name):
         return statistics.median(self.seconds[name])
 
+    def side(self, name):
+        """A contender's median rate and processor time, both by the bytes of one rank's buffer."""
+        return {
+            "contender": name,
+            "gib_per_second": self.bytes / GIB / self.median(name),
+            "cpu_seconds_per_gib": statistics.median(self.cpu_seconds[name]) * GIB / self.bytes,
+            "library": self.libraries.get(name),
+        }
+
     def keep_fastest(self, name, variants):
         """Makes one contender, @name, of several @variants."""
-        times = [self.seconds.pop(who) for who in variants if self.has(who)]
-        if times:
-            self.seconds[name] = min(times, key=statistics.median)
+        finished = [who for who in variants if self.has(who)]
+        if finished:
+            best = min(finished, key=self.median)
+            self.seconds[name], self.cpu_seconds[name] = self.seconds[best], self.cpu_seconds[best]
+            for who in finished:
+                del self.seconds[who], self.cpu_seconds[who]
         elif variants:
             self.failures[name] = self.why(*variants)
 
@@ -131,7 +147,10 @@ class Race:
 
     def turn(self, contender, watch):
         count = self.operations[contender]
+        before = contender.cpu_seconds()
         figures = watch(contender.name, count, lambda: contender.run(count))
+        used = contender.cpu_seconds() - before
+        self.measured.cpu_seconds.setdefault(contender.name, []).append(used / count)
         self.measured.seconds.setdefault(contender.name, []).append(figures[0])
         self.measured.others.setdefault(contender.name, []).append(figures[1:])
 
@@ -142,6 +161,8 @@ def interleave(entrants, failures, size, rounds, watch=None):
     it calls run() once, and returns what that returns.
     """
     race = Race(entrants, failures)
+    race.measured.bytes = 4 * size
+    race.measured.libraries = {contender.name: contender.library for contender in entrants}
     race.each(lambda contender: race.prepare(contender, size))
     for _ in rounds.each():
         race.each(lambda contender: race.turn(contender, watch or (lambda name, count, run: run())))

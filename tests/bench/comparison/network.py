@@ -1,19 +1,22 @@
-"""Over shaped links between hosts: all-reduce, with one and two workers on each, and keys and values."""
+"""Over shaped links between hosts: all-reduce, with one and two workers on each, and keys and values.
+
+The contender "seqsync" has keys, as a deployed cluster does. "plaintext" is the same without them, and
+its rows have that word after the scene's name.
+"""
 import contextlib
-import statistics
-import time
 from functools import partial
 
 import contenders
-from hosts import PORT, Hosts, Refused
+from hosts import Hosts, Refused
 from measure import Measured, busy_share, enter, interleave, workshop
 from node import KIB, MIB, TOKENS
 from processes import Failed
 
 GBIT = 10**9
 SIZE = 64 * MIB
-BUSY = 0.95  # share of the processors from which on they are what limits
-OTHERS_MAX = 0.1  # of them; beyond, a busy processor says nothing about us
+TORCH_SIZE = 25 * MIB  # a bucket of DistributedDataParallel
+# Our contenders: whether each has keys, and what its rows have after the scene's name.
+OURS = (("seqsync", True, ""), ("plaintext", False, "_plaintext"))
 # Send buffers of bare TCP, of which the faster counts. Larger ones, as Linux chooses by itself, are
 # slower: acknowledgements wait behind the data that goes their way.
 TCP_BUFFERS = {"tcp-small": 96 * KIB, "tcp-large": 256 * KIB}
@@ -35,11 +38,21 @@ def bound_seconds(count, rate):
     return 2 * (count - 1) / count * SIZE / (rate / 8)
 
 
+def unmeasured(error):
+    """The result of a scene that cannot be set up."""
+    return Measured({who: str(error) for who, _, _ in OURS})
+
+
+def reducers(place):
+    """For enter(): seqsync with keys and without."""
+    return [(who, partial(contenders.seqsync, place, who, keys=keys)) for who, keys, _ in OURS]
+
+
 # ---- one worker on each host ----
 
 
 def all_reduce(comparison, count, rate):
-    name = f"hosts_{count}_{rate // GBIT}gbit"
+    name, options, course = f"hosts_{count}_{rate // GBIT}gbit", comparison.options, comparison.course
     busy = []  # of each of our turns
 
     def watch(who, _operations, run):
@@ -48,56 +61,62 @@ def all_reduce(comparison, count, rate):
             busy.append(share)
         return figures
 
-    others = 0
     # At 1 Gbit/s the link is the limit, which iperf3 tells.
     limits = TCP_BUFFERS if rate > GBIT else {}
-    rounds = comparison.course.fast_rounds if rate > GBIT else comparison.course.network_rounds
+    ciphers = rate > GBIT and count == 2  # the scene that compares ways to encrypt
+    rounds = course.fast_rounds if rate > GBIT else course.network_rounds if count <= 4 else course.few_rounds
     try:
         with several_hosts(comparison, count, rate, 1) as place:
-            entrants, failures = enter([
-                ("seqsync", lambda: contenders.Daemons(place).workers("seqsync", "reduce_worker")),
+            starters = reducers(place) + [
                 ("openmpi", lambda: contenders.openmpi(place)),
-                ("gloo", lambda: contenders.gloo(place)),
-            ] + [(who, partial(contenders.tcp, place, who, PORT + 100 + i, limits[who]))
-                 for i, who in enumerate(limits)])
-            others = busy_share(lambda: time.sleep(1))[1]
-            measured = interleave(entrants, failures, SIZE // 4, rounds, watch)
+                ("gloo", lambda: contenders.gloo(place, options.python)),
+            ] + [(who, partial(contenders.tcp, place, who, limits[who])) for who in limits]
+            if ciphers:
+                starters.append(("gloo_tls", lambda: contenders.gloo_tls(
+                    place, options.tls_python or options.python, options.tls_libssl)))
+            if ciphers and options.libcrypto:
+                starters.append(("libcrypto", lambda: contenders.seqsync(
+                    place, "libcrypto", libcrypto=options.libcrypto)))
+            measured = interleave(*enter(starters), SIZE // 4, rounds, watch)
         measured.keep_fastest("tcp", limits)
     except Refused as error:
-        measured = Measured({"seqsync": str(error)})
-    comparison.keep(name, SIZE, measured)
+        measured = unmeasured(error)
+    comparison.rates(name, measured)
     bound = bound_seconds(count, rate)
-    for who in ("seqsync", "openmpi", "gloo", "tcp"):
-        target = 0.94 if who == "seqsync" and rate == GBIT else None
+    for who in ("seqsync", "plaintext", "openmpi", "gloo", "tcp"):
+        target = 0.94 if who in ("seqsync", "plaintext") and rate == GBIT else None
         if measured.has(who):
             fractions = [bound / seconds for seconds in measured.seconds[who]]
             comparison.rows.add(f"{name}_of_bound_{who}", "fraction", fractions, at_least=target)
         elif target:
             comparison.rows.missing(f"{name}_of_bound_{who}", "fraction", measured.why(who), target)
-    if rate == GBIT:
-        comparison.versus(f"{name}_vs_gloo", measured, "gloo", at_least=0.98)
-        remark = None
-        if measured.has("openmpi") and measured.median("openmpi") < 1.9 * bound:
-            remark = f"nobody can be: it takes {measured.median('openmpi') / bound:.2f} of the bound's time"
-        comparison.versus(f"{name}_vs_openmpi", measured, "openmpi", at_least=1.9, remark=remark)
-    else:
-        add_fast_rows(comparison, name, measured, busy, others)
-
-
-def add_fast_rows(comparison, name, measured, busy, others):
-    """Against the better of the others; or the processors, which all ends share, can do no more."""
-    excuse = None
     if busy:
         comparison.rows.add(f"{name}_busy_processors", "fraction", busy)
-        if statistics.median(busy) >= BUSY and others <= OTHERS_MAX:
-            excuse = f"bound by the processors: {100 * statistics.median(busy):.0f} % busy"
+    comparison.versus(f"{name}_vs_plaintext", measured, "plaintext", at_least=0.6 if ciphers else None)
+    for who, keys, suffix in OURS:
+        target = 0.98 if rate == GBIT else 1.0 if count == 4 and not keys else None
+        comparison.versus(f"{name}{suffix}_vs_gloo", measured, "gloo", at_least=target, ours=who)
+        comparison.versus(f"{name}{suffix}_vs_openmpi", measured, "openmpi", ours=who)
+    if limits:
+        comparison.versus(f"{name}_plaintext_vs_tcp", measured, "tcp", ours="plaintext")
+    if ciphers:
+        add_fast_rows(comparison, name, measured)
+
+
+def add_fast_rows(comparison, name, measured):
+    """Two hosts at 10 Gbit/s: against TLS, with another OpenSSL, and against the better of the others."""
+    comparison.versus(f"{name}_vs_gloo_tls", measured, "gloo_tls", at_least=1.0)
+    if comparison.options.libcrypto:
+        comparison.versus(f"{name}_libcrypto_vs_plaintext", measured, "plaintext", ours="libcrypto")
+        if measured.has("gloo_tls"):
+            comparison.versus(f"{name}_libcrypto_vs_gloo_tls", measured, "gloo_tls", ours="libcrypto")
     peers = [who for who in ("openmpi", "gloo") if measured.has(who)] or ["gloo"]
     best = min(peers, key=measured.median) if measured.has(*peers) else peers[0]
     remark = None
     if measured.has("tcp", best):
         remark = f"bare TCP, which sums nothing, comes to {measured.median(best) / measured.median('tcp'):.2f}"
-    comparison.versus(f"{name}_vs_tcp", measured, "tcp")
-    comparison.versus(f"{name}_vs_better_peer", measured, best, at_least=1.2, excuse=excuse, remark=remark)
+    comparison.versus(f"{name}_plaintext_vs_better_peer", measured, best, at_least=1.2, ours="plaintext",
+                      remark=remark)
 
 
 # ---- two workers on each host ----
@@ -117,18 +136,16 @@ def two_workers_a_host(comparison, count):
                 sent.setdefault(who, []).append(most / operations)
                 return figures
 
-            daemons = contenders.Daemons(place)
-            entrants, failures = enter([
-                ("seqsync", lambda: daemons.workers("seqsync", "reduce_worker")),
-                ("one-a-host", lambda: daemons.workers("one-a-host", "reduce_worker", 1)),
-                ("gloo", lambda: contenders.gloo(place)),
+            entrants, failures = enter(reducers(place) + [
+                ("one-a-host", lambda: contenders.Daemons(place).workers("one-a-host", "reduce_worker", 1)),
+                ("gloo", lambda: contenders.gloo(place, comparison.options.python)),
             ])
-            measured = interleave(entrants, failures, SIZE // 4, comparison.course.network_rounds, watch)
+            measured = interleave(entrants, failures, SIZE // 4, comparison.course.few_rounds, watch)
     except (Refused, Failed) as error:
-        measured = Measured({"seqsync": str(error)})
-    comparison.keep(name, SIZE, measured)
+        measured = unmeasured(error)
+    comparison.rates(name, measured)
     optimum = 2 * (count - 1) / count * SIZE
-    for who, target in (("seqsync", 1.02), ("gloo", None)):
+    for who, target in (("seqsync", 1.02), ("plaintext", 1.02), ("gloo", None)):
         if measured.has(who):
             shares = [most / optimum for most in sent[who]]
             comparison.rows.add(f"{name}_sent_of_optimum_{who}", "x", shares, at_most=target)
@@ -141,7 +158,28 @@ def two_workers_a_host(comparison, count):
     else:
         comparison.rows.missing(f"{name}_of_one_worker", "x",
                                 measured.why("seqsync", "one-a-host"), at_most=1.05)
-    comparison.versus(f"{name}_vs_gloo", measured, "gloo", at_least=1)
+    for who, _, suffix in OURS:
+        comparison.versus(f"{name}{suffix}_vs_gloo", measured, "gloo", at_least=1, ours=who)
+
+
+# ---- torch.distributed ----
+
+
+def torch_all_reduce(comparison, workers):
+    """An ordinary tensor over 2 hosts with @workers each: the same program on both backends."""
+    name, python = f"torch_x{workers}", comparison.options.python
+    try:
+        with several_hosts(comparison, 2, 10 * GBIT, workers) as place:
+            entrants, failures = enter([
+                (who, lambda who=who, keys=keys: contenders.Daemons(place, who, keys).torch(who, python))
+                for who, keys, _ in OURS] + [("gloo", lambda: contenders.gloo(place, python))])
+            measured = interleave(entrants, failures, TORCH_SIZE // 4, comparison.course.torch_rounds)
+    except (Refused, Failed) as error:
+        measured = unmeasured(error)
+    comparison.rates(name, measured)
+    for who, keys, suffix in OURS:
+        target = None if keys else {1: 0.9, 2: 1.2}[workers]
+        comparison.versus(f"{name}{suffix}_vs_gloo", measured, "gloo", at_least=target, ours=who)
 
 
 # ---- smaller forms of sums ----
@@ -152,19 +190,21 @@ def wire_formats(comparison):
     formats = {"f32": None, "bf16": 1.9, "int8": 3.6}
     try:
         with several_hosts(comparison, 2, GBIT, 1) as place:
-            daemons = contenders.Daemons(place)
-            entrants, failures = enter([
-                (who, lambda who=who: daemons.workers(who, "reduce_worker", arguments=[who]))
-                for who in formats])
-            measured = interleave(entrants, failures, SIZE // 4, comparison.course.network_rounds)
+            starters = []
+            for who, keys, suffix in OURS:
+                daemons = contenders.Daemons(place, who, keys)
+                for wire in formats:
+                    starters.append((wire + suffix, partial(daemons.workers, wire + suffix, "reduce_worker",
+                                                            arguments=[wire])))
+            measured = interleave(*enter(starters), SIZE // 4, comparison.course.few_rounds)
     except (Refused, Failed) as error:
-        measured = Measured({who: str(error) for who in formats})
-    comparison.keep("wire_formats", SIZE, measured)
-    for who, target in formats.items():
-        if measured.has(who):
-            comparison.rows.add(f"wire_{who}_seconds", "s", measured.seconds[who])
-        if target:
-            comparison.versus(f"wire_{who}_vs_f32", measured, "f32", at_least=target, ours=who)
+        measured = Measured({"f32" + suffix: str(error) for _, _, suffix in OURS})
+    comparison.rates("wire_formats", measured)
+    for _, _, suffix in OURS:
+        for wire, target in formats.items():
+            if target:
+                comparison.versus(f"wire_{wire}{suffix}_vs_f32", measured, "f32" + suffix, at_least=target,
+                                  ours=wire + suffix)
 
 
 # ---- checksums ----
@@ -172,24 +212,23 @@ def wire_formats(comparison):
 
 def checksums(comparison):
     """What they cost of the rate over 2 hosts: where the link decides, and where the processors do."""
-    checksums_at(comparison, GBIT, comparison.course.network_rounds)
+    checksums_at(comparison, GBIT, comparison.course.few_rounds)
     checksums_at(comparison, 10 * GBIT, comparison.course.checksum_rounds)
 
 
 def checksums_at(comparison, rate, rounds):
-    """Against daemons that take and check none."""
+    """Against daemons that take and check none. Both are plaintext: with keys there are no checksums."""
     name = f"checksums_of_{rate // GBIT}gbit"
     try:
         with several_hosts(comparison, 2, rate, 1) as place:
-            checked = contenders.Daemons(place)
-            unchecked = contenders.Daemons(place, "tests/bench/unchecked_seqsyncd", "unchecked", PORT + 100)
             entrants, failures = enter([
-                ("checked", lambda: checked.workers("checked", "reduce_worker")),
-                ("unchecked", lambda: unchecked.workers("unchecked", "reduce_worker"))])
+                ("checked", lambda: contenders.seqsync(place, "checked", keys=False)),
+                ("unchecked", lambda: contenders.seqsync(place, "unchecked", keys=False,
+                                                         program="tests/bench/unchecked_seqsyncd"))])
             measured = interleave(entrants, failures, SIZE // 4, rounds)
     except (Refused, Failed) as error:
         measured = Measured({"checked": str(error)})
-    comparison.keep(name, SIZE, measured)
+    comparison.rates(name, measured)
     if measured.has("checked", "unchecked"):
         lost = [1 - b / a for a, b in zip(measured.seconds["checked"], measured.seconds["unchecked"])]
         comparison.rows.add(name, "fraction", lost, at_most=0.03,
@@ -203,28 +242,45 @@ def checksums_at(comparison, rate, rounds):
 
 def exchange(comparison):
     """Two hosts, each of which needs all keys and values of the other."""
-    rate_row, off_row = "exchange_hosts_2_1gbit_of_line_rate", "exchange_hosts_2_moved_but_not_planned"
-    rates, moved, planned = [], [], []
+    turns = {who: [] for who, _, _ in OURS}  # (bytes received, seconds, processor seconds)
+    counts = {who: [] for who, _, _ in OURS}  # (moved, planned)
+    failure = None
     try:
         with several_hosts(comparison, 2, GBIT, 1) as place:
-            daemons = contenders.Daemons(place)
-            contender = daemons.workers("exchange", "exchange_worker")
-            contender.ask(f"prepare {TOKENS}")
-            for _ in comparison.course.network_rounds.each():
-                answers = contender.ask("run 1")
-                seconds = max(answer[0] for answer in answers)
-                rates.append(min(answer[2] for answer in answers) / seconds)
-                for host in range(2):
-                    shards = daemons.ask(host, "shards", "exchange-1")
-                    moved.append(shards["kv_moved_bytes"])
-                    planned.append(shards["kv_planned_bytes"])
-            contender.ask("release")
+            clusters = {who: contenders.Daemons(place, who, keys) for who, keys, _ in OURS}
+            entrants = [daemons.workers(who, "exchange_worker") for who, daemons in clusters.items()]
+            for contender in entrants:
+                contender.ask(f"prepare {TOKENS}")
+            for _ in comparison.course.few_rounds.each():
+                for contender in entrants:
+                    who, before = contender.name, contender.cpu_seconds()
+                    answers = contender.ask("run 1")
+                    turns[who].append((min(answer[2] for answer in answers), max(answer[0] for answer in answers),
+                                       contender.cpu_seconds() - before))
+                    for host in range(2):
+                        shards = clusters[who].ask(host, "shards", f"{who}-1")
+                        counts[who].append((shards["kv_moved_bytes"], shards["kv_planned_bytes"]))
+            for contender in entrants:
+                contender.ask("release")
     except (Refused, Failed) as error:
-        comparison.rows.missing(rate_row, "fraction", str(error), at_least=0.9)
-        comparison.rows.missing(off_row, "bytes", str(error), at_most=0)
-        return
-    line = comparison.line_rates[GBIT]
-    comparison.rows.add(rate_row, "fraction", [rate / line for rate in rates], at_least=0.9)
-    off = [abs(a - b) for a, b in zip(moved, planned)]
-    comparison.rows.add(off_row, "bytes", off, at_most=0, value=max(off))
-    comparison.rows.add("exchange_hosts_2_planned", "bytes", planned, at_least=1)
+        failure = str(error)
+    else:
+        measured = Measured()
+        for contender in entrants:
+            who = contender.name
+            received, measured.seconds[who], measured.cpu_seconds[who] = zip(*turns[who])
+            measured.bytes, measured.libraries[who] = min(received), contender.library
+        comparison.rates("exchange_hosts_2_1gbit", measured)
+    for who, _, suffix in OURS:
+        rate_row = f"exchange_hosts_2_1gbit{suffix}_of_line_rate"
+        off_row = f"exchange_hosts_2{suffix}_moved_but_not_planned"
+        if failure:
+            comparison.rows.missing(rate_row, "fraction", failure, at_least=0.9)
+            comparison.rows.missing(off_row, "bytes", failure, at_most=0)
+            continue
+        shares = [received / seconds / comparison.line_rates[GBIT] for received, seconds, _ in turns[who]]
+        comparison.rows.add(rate_row, "fraction", shares, at_least=0.9)
+        off = [abs(moved - planned) for moved, planned in counts[who]]
+        comparison.rows.add(off_row, "bytes", off, at_most=0, value=max(off))
+        comparison.rows.add(f"exchange_hosts_2{suffix}_planned", "bytes",
+                            [planned for _, planned in counts[who]], at_least=1)

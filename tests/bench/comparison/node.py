@@ -7,12 +7,14 @@ KIB, MIB = 1024, 1024 * 1024
 SMALL_MAX = 4 * KIB
 MEMORY_SHARE = 0.5  # of what is free, for the buffers of all contenders
 TOKENS = 32 * KIB
+OF_LIMIT = 0.83
+OF_BASELINE = 0.95  # "no slower", with room for the scatter between two runs of one build
 # How many times as fast as whom, {workers: [(smallest size, {contender: times})]}.
 TARGETS = {
-    2: [(64 * MIB, {"openmpi": 3.2, "gloo": 4, "limit": 0.8}),
+    2: [(64 * MIB, {"openmpi": 3.2, "gloo": 4, "limit": OF_LIMIT}),
         (16 * MIB, {"openmpi": 1.6, "gloo": 4}),
         (64 * KIB, {"openmpi": 1, "gloo": 2})],
-    4: [(64 * MIB, {"openmpi": 4, "gloo": 4, "limit": 0.8}),
+    4: [(64 * MIB, {"openmpi": 4, "gloo": 4, "limit": OF_LIMIT}),
         (16 * MIB, {"openmpi": 3, "gloo": 4}),
         (64 * KIB, {"openmpi": 1, "gloo": 2})],
 }
@@ -37,15 +39,16 @@ def all_reduce(comparison, workers):
     """All sizes with @workers workers; all contenders are there all the time."""
     with workshop() as processes:
         place = contenders.Place(processes, comparison.build, None, workers)
+        baseline = contenders.Place(processes, comparison.options.baseline, None, workers)
         entrants, failures = enter([
-            ("seqsync", lambda: contenders.Daemons(place).workers("seqsync", "reduce_worker")),
+            ("seqsync", lambda: contenders.seqsync(place, "seqsync")),
             ("openmpi", lambda: contenders.openmpi(place)),
-            ("gloo", lambda: contenders.gloo(place)),
+            ("gloo", lambda: contenders.gloo(place, comparison.options.python)),
             ("limit", lambda: contenders.limit(place)),
-        ])
+        ] + ([("baseline", lambda: contenders.seqsync(baseline, "baseline"))] if baseline.build else []))
         for size in comparison.course.sizes:
-            # A buffer a worker and one for the result, at most, with each of four contenders.
-            needed = 4 * (workers + 1) * size
+            # A buffer a worker and one for the result, at most, with each contender.
+            needed = len(entrants) * (workers + 1) * size
             if needed > MEMORY_SHARE * free_memory():
                 why = f"{needed // MIB} MiB of memory are too much for this machine"
                 measured = Measured({"seqsync": why})
@@ -66,6 +69,9 @@ def add_rows(comparison, name, workers, size, measured):
         comparison.rows.add(f"{name}_seconds_seqsync_step", "s", steps)
     if size <= SMALL_MAX and workers == 2:
         add_small_rows(comparison.rows, name, measured)
+    if comparison.options.baseline:
+        comparison.versus(f"{name}_vs_baseline", measured, "baseline",
+                          at_least=OF_BASELINE if size >= 64 * MIB else None)
     for least, targets in TARGETS[workers]:
         if size >= least:
             for who, times in targets.items():

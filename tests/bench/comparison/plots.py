@@ -8,9 +8,11 @@ matplotlib.use("Agg")
 from matplotlib import pyplot  # noqa: E402  (the backend is to be chosen first)
 
 COLORS = {"seqsync": "tab:blue", "openmpi": "tab:orange", "gloo": "tab:green", "limit": "tab:gray",
-          "one-a-host": "tab:cyan", "tcp": "tab:gray"}
+          "tcp": "tab:gray", "plaintext": "lightsteelblue",
+          "gloo_tls": "darkgreen", "baseline": "tab:purple"}
 LABELS = {"seqsync": "seqsync", "openmpi": "Open MPI", "gloo": "Gloo", "limit": "memory limit",
-          "one-a-host": "seqsync, one worker a host", "tcp": "bare TCP, no sum"}
+          "tcp": "bare TCP, no sum", "plaintext": "seqsync, plaintext", "gloo_tls": "Gloo over TLS",
+          "baseline": "seqsync, baseline build"}
 
 
 def by_contender(samples, prefix):
@@ -70,7 +72,7 @@ def draw_hosts(path, machine, samples):
     if not groups:
         return
     figure, axis = pyplot.subplots(figsize=(max(5, 1.4 * len(groups)), 4.2))
-    shown = [who for who in ("seqsync", "one-a-host", "openmpi", "gloo", "tcp")
+    shown = [who for who in ("seqsync", "plaintext", "openmpi", "gloo", "gloo_tls", "tcp")
              if any(who in sample["seconds"] for *_, sample in groups)]
     width = 0.8 / len(shown)
     for i, who in enumerate(shown):
@@ -80,7 +82,8 @@ def draw_hosts(path, machine, samples):
                 bound = 2 * (count - 1) / count * sample["bytes"] * 8 / rate
                 at.append(x + (i - (len(shown) - 1) / 2) * width)
                 heights.append(bound / statistics.median(sample["seconds"][who]))
-        axis.bar(at, heights, width, color=COLORS[who], label=LABELS[who])
+        axis.bar(at, heights, width, color=COLORS[who],
+                 label="seqsync with keys" if who == "seqsync" else LABELS[who])
     axis.axhline(1, color="0.4", linewidth=0.8)
     axis.set_xticks(range(len(groups)), [label for label, *_ in groups], fontsize=8)
     axis.set_ylabel("fraction of 2(n−1)/n · S/B, more is better")

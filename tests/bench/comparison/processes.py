@@ -3,9 +3,11 @@
 Every process carries a mark in its environment, dies with this one, and is ended by Processes.close()
 at the latest, with whatever it started itself. Only what carries the mark is touched.
 """
+import ctypes
 import os
 import signal
 import socket
+import struct
 import subprocess
 import time
 
@@ -16,11 +18,21 @@ class Failed(Exception):
     """A contender cannot go on; the text says why."""
 
 
+def cpu_seconds(pid):
+    """The processor time that all threads of a process have used, in user and kernel mode."""
+    clock = ctypes.c_int()
+    error = ctypes.CDLL(None).clock_getcpuclockid(pid, ctypes.byref(clock))
+    if error:
+        raise OSError(error, f"process {pid}: {os.strerror(error)}")
+    return time.clock_gettime(clock.value)
+
+
 class Rank:
     """The connection to one process of a contender."""
 
     def __init__(self, connection, lines, number):
         self.connection, self.lines, self.number = connection, lines, number
+        self.pid = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0]
 
     def send(self, line):
         self.connection.sendall((line + "\n").encode())

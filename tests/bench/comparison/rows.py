@@ -18,12 +18,12 @@ class Rows:
     def __init__(self):
         self.rows = []
 
-    def add(self, name, unit, values, at_least=None, at_most=None, value=None, excuse=None,
-            remark=None):
+    def add(self, name, unit, values, at_least=None, at_most=None, value=None, remark=None,
+            sides=()):
         """
         The median of @values (or @value, where it is not their median) against a target, of which
-        there may be none. @excuse: why a target that is missed is met nevertheless; @remark: what
-        there is to say of one that is missed.
+        there may be none. @remark: what there is to say of one that is missed; @sides: what
+        Measured.side() says of the contenders that the row is about.
         """
         row = {
             "name": name,
@@ -37,9 +37,9 @@ class Rows:
             row["bound"], row["ok"] = "at least", row["value"] >= at_least
         elif at_most is not None:
             row["bound"], row["ok"] = "at most", row["value"] <= at_most
-        if not row["ok"] and excuse:
-            row["ok"], row["why"] = True, excuse
-        elif not row["ok"] and remark:
+        if sides:
+            row["sides"] = sides
+        if not row["ok"] and remark:
             row["why"] = remark
         self.append(row)
 
@@ -91,6 +91,9 @@ def line(row, why=True):
     target = f"{row.get('bound', '')} {number(row['target'])}" if row["target"] is not None else ""
     scatter = "" if row["spread"] is None else f"{100 * row['spread']:.0f} %"
     text = f"{row['name']:<48} {number(row['value']):>10} {row['unit']:<8} {scatter:>6} {target:>15} {verdict}"
+    if row["unit"] == "GiB/s" and why:
+        side, = row["sides"]
+        text = f"{text.rstrip()}   {side['cpu_seconds_per_gib']:.2f} CPU s/GiB  {side['library'] or ''}".rstrip()
     return text + (f": {row['why']}" if why and row.get("why") else "")
 
 

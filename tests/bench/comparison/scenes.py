@@ -16,13 +16,16 @@ class Course:
 
     def __init__(self, quick):
         # Small sums are quick, and their times the most scattered: they get many rounds.
-        self.rounds = Rounds(5, 41, 1.5) if quick else Rounds(11, 101, 5)
+        self.rounds = Rounds(5, 41, 1) if quick else Rounds(11, 101, 5)
         self.network_rounds = Rounds(5, 11, 8) if quick else Rounds(9, 21, 20)
+        # For the scenes at 1 Gbit/s that are not in the summary. Their rounds differ by about 1 %.
+        self.few_rounds = Rounds(3, 3, 0) if quick else self.network_rounds
         # At 10 Gbit/s rounds differ by a tenth, and targets by less from what is measured.
         self.fast_rounds = Rounds(11, 61, 15) if quick else Rounds(41, 121, 40)
-        self.checksum_rounds = Rounds(40, 200, 22) if quick else Rounds(100, 400, 60)
+        self.torch_rounds = Rounds(11, 61, 6) if quick else Rounds(41, 201, 30)
+        self.checksum_rounds = Rounds(40, 200, 12) if quick else Rounds(100, 400, 60)
         self.sizes = [4 << i for i in range(0, 27, 2)]
-        self.training_rounds = Rounds(2, 5, 100) if quick else Rounds(3, 3, 0)
+        self.training_rounds = Rounds(2, 5, 40) if quick else Rounds(3, 3, 0)
         self.training_steps = 3
         self.training_layers = 4
         if quick:
@@ -35,20 +38,29 @@ class Course:
 class Comparison:
     """One run of everything: where programs are, and where rows and samples go."""
 
-    def __init__(self, build, course, rows):
-        self.build, self.course, self.rows = build, course, rows
-        self.samples = {}  # {name: {"bytes": .., "seconds": {contender: [..]}}}
+    def __init__(self, options, rows):
+        self.options, self.rows = options, rows
+        self.build, self.course = options.build, Course(options.quick)
+        self.samples = {}  # {name: {"bytes": .., "seconds": {contender: [..]}, "cpu_seconds": ..}}
         self.line_rates = {}  # bytes a second by iperf3, of links of a rate
         self.others_busy = busy_share(lambda: time.sleep(2))[1]
 
     def keep(self, name, size, measured):
-        self.samples[name] = {"bytes": size, "seconds": measured.seconds}
+        self.samples[name] = {"bytes": size, "seconds": measured.seconds, "cpu_seconds": measured.cpu_seconds}
+
+    def rates(self, name, measured):
+        """Keeps the samples, and adds a row for each contender: its rate and processor time."""
+        self.keep(name, measured.bytes, measured)
+        for who, seconds in measured.seconds.items():
+            side = measured.side(who)
+            self.rows.add(f"{name}_rate_{who}", "GiB/s", [1 / each for each in seconds],
+                          value=side["gib_per_second"], sides=[side])
 
     def versus(self, name, measured, who, at_least=None, ours="seqsync", **texts):
         """A row: how many times as fast we are as another."""
         if measured.has(ours, who):
             self.rows.ratio(name, measured.seconds[who], measured.seconds[ours], at_least,
-                            **texts)
+                            sides=[measured.side(ours), measured.side(who)], **texts)
         else:
             self.rows.missing(name, "x", measured.why(ours, who), at_least)
 
@@ -61,6 +73,9 @@ class Comparison:
         for count in (2, 4):
             scenes.append((f"hosts_{count}_x2_1gbit",
                            lambda count=count: network.two_workers_a_host(self, count)))
+        for workers in (1, 2):
+            scenes.append((f"torch_x{workers}",
+                           lambda workers=workers: network.torch_all_reduce(self, workers)))
         return scenes + [
             ("exchange_hosts", lambda: network.exchange(self)),
             ("exchange_one_node", lambda: node.exchange(self)),
