@@ -63,6 +63,18 @@ static bool walk_next(struct walk *walk)
     return false;
 }
 
+/* Finds the span of a piece that has only one. */
+static bool walk_whole(struct walk *walk)
+{
+    return walk_next(walk) && walk->left == 0;
+}
+
+static bool member_takes(const struct collect_work *work, uint32_t member,
+                         const struct collect_span *span)
+{
+    return span->to == COLLECT_ALL || span->to == work->places[member];
+}
+
 /* ---- sums ---- */
 
 static bool is_wide(const struct collect_work *work, const struct collect_stream *stream)
@@ -96,6 +108,22 @@ static void sum_plain(struct collect_work *work, void *to, const void *const *so
     note_overflow(work, reduce(&what, &culprit));
 }
 
+/* @member's contribution to a sum, from element @first on. */
+static uint8_t *contribution(const struct collect_work *work, uint32_t member,
+                             const struct collect_span *span, uint64_t first)
+{
+    const struct collect_part *part = work->parts[member];
+
+    return collect_range_at(work, part->from,
+                            collect_gives(part, span->to == COLLECT_ALL ? 0 : span->to), first);
+}
+
+/* Whether this node's sum is the contribution of its only member. */
+static bool is_alone(const struct collect_work *work, const struct collect_stream *stream)
+{
+    return work->member_count == 1 && !is_wide(work, stream);
+}
+
 /* The sum of this node's members, @n elements from @first on. */
 static void sum_members(struct collect_work *work, const struct collect_stream *stream,
                         const struct collect_span *span, uint64_t first, size_t n, uint8_t *to)
@@ -104,9 +132,7 @@ static void sum_members(struct collect_work *work, const struct collect_stream *
     int32_t culprit;
 
     for (uint32_t m = 0; m < work->member_count; m++) {
-        const struct collect_part *part = work->parts[m];
-        const uint32_t place = span->to == COLLECT_ALL ? 0 : span->to;
-        sources[m] = collect_range_at(work, part->from, collect_gives(part, place), first);
+        sources[m] = contribution(work, m, span, first);
     }
     if (is_wide(work, stream)) {
         (void)half_sum((float *)(void *)to, (enum seqsync_dtype)work->parts[0]->dtype, sources,
@@ -129,10 +155,16 @@ static void sum_span(struct collect_work *work, const struct walk *walk,
 
     for (uint64_t at = 0, n = 0; at < walk->count; at += n) {
         n = walk->count - at < step ? walk->count - at : step;
-        sum_members(work, walk->stream, walk->span, walk->first + at, n, own);
+        const uint8_t *ours = own;
+        if (is_alone(work, walk->stream)) {
+            ours = contribution(work, 0, walk->span, walk->first + at);
+        } else {
+            sum_members(work, walk->stream, walk->span, walk->first + at, n, own);
+        }
         for (uint32_t i = 0; i < node_count; i++) {
-            sources[i] =
-                froms[i] == NULL ? own : froms[i] + walk->offset + at * walk->stream->element_bytes;
+            sources[i] = froms[i] == NULL
+                             ? ours
+                             : froms[i] + walk->offset + at * walk->stream->element_bytes;
         }
         if (is_wide(work, walk->stream)) {
             (void)half_mean(result, (enum seqsync_dtype)work->parts[0]->dtype,
@@ -143,7 +175,7 @@ static void sum_span(struct collect_work *work, const struct walk *walk,
         }
         for (uint32_t m = 0; m < work->member_count; m++) {
             const struct collect_part *part = work->parts[m];
-            if (walk->span->to == COLLECT_ALL || walk->span->to == work->places[m]) {
+            if (member_takes(work, m, walk->span)) {
                 memcpy(collect_range_at(work, part->to, collect_takes(part, 0), walk->first + at),
                        result, n * work->element_bytes);
             }
@@ -164,7 +196,7 @@ void collect_piece_sum(struct collect_work *work, const struct collect_stream *s
 /* Where the elements of a span lie on this node: with the member that gives them, or with any that
  * has got them. */
 static void find_source(const struct collect_work *work, const struct collect_span *span,
-                        const struct buffer **ret_buffer, const struct seqsync_view **ret_view)
+                        struct buffer **ret_buffer, const struct seqsync_view **ret_view)
 {
     for (uint32_t m = 0; m < work->member_count; m++) {
         if (work->places[m] == span->from) {
@@ -177,11 +209,59 @@ static void find_source(const struct collect_work *work, const struct collect_sp
     *ret_view = collect_takes(work->parts[0], span->from);
 }
 
+uint8_t *collect_piece_source(const struct collect_work *work, const struct collect_stream *stream,
+                              uint32_t piece, struct buffer **ret_buffer)
+{
+    struct walk walk = walk_piece(stream, piece);
+    const struct seqsync_view *view;
+
+    if (!walk_whole(&walk)) {
+        return NULL;
+    }
+    if (stream->kind == COLLECT_SUM) {
+        *ret_buffer = work->parts[0]->from;
+        return is_alone(work, stream) ? contribution(work, 0, walk.span, walk.first) : NULL;
+    }
+    find_source(work, walk.span, ret_buffer, &view);
+    return view_is_range(view) ? collect_range_at(work, *ret_buffer, view, walk.first) : NULL;
+}
+
+static const struct seqsync_view *target_view(const struct collect_part *part,
+                                              const struct collect_span *span)
+{
+    return collect_takes(part, span->from == COLLECT_ALL ? 0 : span->from);
+}
+
+/* Where @part takes the span that @walk has found; NULL if that is not contiguous. */
+static uint8_t *target_range(const struct collect_work *work, const struct collect_part *part,
+                             const struct walk *walk)
+{
+    const struct seqsync_view *view = target_view(part, walk->span);
+
+    return view_is_range(view) ? collect_range_at(work, part->to, view, walk->first) : NULL;
+}
+
+uint8_t *collect_piece_target(const struct collect_work *work, const struct collect_stream *stream,
+                              uint32_t piece)
+{
+    struct walk walk = walk_piece(stream, piece);
+
+    if (stream->kind == COLLECT_SUM || !walk_whole(&walk)) {
+        return NULL;
+    }
+    for (uint32_t m = 0; m < work->member_count; m++) {
+        if (member_takes(work, m, walk.span)) {
+            return target_range(work, work->parts[m], &walk);
+        }
+    }
+    return NULL;
+}
+
 void collect_piece_pack(struct collect_work *work, const struct collect_stream *stream,
                         uint32_t piece, uint8_t *to)
 {
     const struct seqsync_view *view;
-    const struct buffer *buffer;
+    struct buffer *buffer;
 
     for (struct walk walk = walk_piece(stream, piece); walk_next(&walk);) {
         if (stream->kind == COLLECT_SUM) {
@@ -198,12 +278,12 @@ void collect_piece_take(struct collect_work *work, const struct collect_stream *
                         uint32_t piece, const uint8_t *from)
 {
     for (struct walk walk = walk_piece(stream, piece); walk_next(&walk);) {
-        const uint32_t giver = walk.span->from == COLLECT_ALL ? 0 : walk.span->from;
         for (uint32_t m = 0; m < work->member_count; m++) {
             const struct collect_part *part = work->parts[m];
-            if (walk.span->to == COLLECT_ALL || walk.span->to == work->places[m]) {
-                view_unpack(part->to->segment.data, collect_takes(part, giver), from + walk.offset,
-                            work->element_bytes, walk.first, walk.count);
+            if (member_takes(work, m, walk.span) &&
+                target_range(work, part, &walk) != from + walk.offset) {
+                view_unpack(part->to->segment.data, target_view(part, walk.span),
+                            from + walk.offset, work->element_bytes, walk.first, walk.count);
             }
         }
     }

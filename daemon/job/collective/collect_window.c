@@ -2,6 +2,7 @@
  * there. */
 #include "daemon/base/err.h"
 #include "daemon/job/collective/collect_wire.h"
+#include "daemon/net/data/bulk_message.h"
 #include "proto/collect.h"
 
 #include <stdlib.h>
@@ -20,6 +21,37 @@ size_t collect_slot_bytes(const struct collect_stream *stream)
 static uint32_t slot_count(const struct collect_wire *wire, const struct collect_in *in)
 {
     return in->piece_count < wire->window ? in->piece_count : wire->window;
+}
+
+/* Piece by piece: malloc() keeps blocks of that size, but would map all of them together anew for
+ * every collective, at the cost of a fault for each page. */
+static int memory_allocate(struct collect_work *work, size_t packer_bytes, size_t relay_bytes)
+{
+    struct collect_wire *wire = work->wire;
+
+    for (uint32_t i = 0; i < wire->in_count; i++) {
+        struct collect_in *in = &wire->ins[i];
+        for (uint32_t slot = 0; slot < slot_count(wire, in); slot++) {
+            in->slots[slot] = aligned_alloc(COLLECT_LINE_BYTES, in->slot_bytes);
+            if (in->slots[slot] == NULL) {
+                return err_origin(-ENOMEM);
+            }
+        }
+    }
+    for (uint32_t i = 0; i < wire->packer_count; i++) {
+        wire->packers[i] = (struct collect_packer){
+            .work = work, .memory = aligned_alloc(COLLECT_LINE_BYTES, packer_bytes)};
+        if (wire->packers[i].memory == NULL) {
+            return err_origin(-ENOMEM);
+        }
+    }
+    if (relay_bytes == 0) {
+        return 0;
+    }
+    wire->relay_memory = aligned_alloc(COLLECT_LINE_BYTES, relay_bytes);
+    return wire->relay_memory == NULL
+               ? err_origin(-ENOMEM)
+               : err_trace(collect_relay_open(wire->relay, wire->relay_memory));
 }
 
 /* -ENOMEM, or SEQSYNC_ERR_NO_CAPACITY. */
@@ -50,19 +82,7 @@ static int memory_open(struct collect_work *work)
         return r;
     }
     wire->charged_bytes = bytes;
-    wire->memory = aligned_alloc(COLLECT_LINE_BYTES, bytes);
-    if (wire->memory == NULL) {
-        return err_origin(-ENOMEM);
-    }
-    uint8_t *at = wire->memory;
-    for (uint32_t i = 0; i < wire->in_count; i++) {
-        wire->ins[i].memory = at;
-        at += slot_count(wire, &wire->ins[i]) * wire->ins[i].slot_bytes;
-    }
-    for (uint32_t i = 0; i < wire->packer_count; i++, at += packer_bytes) {
-        wire->packers[i] = (struct collect_packer){.work = work, .memory = at};
-    }
-    return relay_bytes > 0 ? err_trace(collect_relay_open(wire->relay, at)) : 0;
+    return err_trace(memory_allocate(work, packer_bytes, relay_bytes));
 }
 
 /* ---- what is expected ---- */
@@ -88,11 +108,24 @@ int collect_expect(const struct collect_work *work, uint32_t node, uint32_t part
                                  1 + (uint64_t)piece, &to, bytes > 0 ? 1 : 0));
 }
 
-int collect_expect_piece(const struct collect_in *in, uint32_t piece)
+/* An all-reduce in place may receive into its target, too: a result comes only after all that it
+ * is the sum of has been read. */
+int collect_expect_piece(struct collect_in *in, uint32_t piece)
 {
-    return collect_expect(in->work, in->node, in->part, piece,
-                          in->memory + piece % in->work->wire->window * in->slot_bytes,
-                          collect_piece_elements(&in->stream, piece) * in->stream.element_bytes);
+    const struct collect_work *work = in->work;
+    const uint32_t slot = piece % work->wire->window;
+    const struct bulk_key key = key_of(work, in->node, in->part, slot);
+    uint8_t *target = collect_piece_target(work, &in->stream, piece);
+    const struct bulk_piece to = {target != NULL ? target : in->slots[slot],
+                                  collect_piece_elements(&in->stream, piece) *
+                                      in->stream.element_bytes};
+
+    in->data[slot] = to.data;
+    if (target != NULL) {
+        return err_trace(collect_expect(work, in->node, in->part, piece, to.data, to.bytes));
+    }
+    return err_trace(bulk_expect_message(work->job->host->bulk, &key, work->job->generation,
+                                         1 + (uint64_t)piece, &to));
 }
 
 int collect_expect_relay(const struct collect_work *work, uint32_t node, void *data, size_t room)
@@ -198,6 +231,13 @@ void collect_wire_free(struct collect_work *work)
     }
     for (uint32_t i = 0; i < wire->in_count; i++) {
         free(wire->ins[i].stream.spans);
+        for (uint32_t slot = 0; slot < wire->window; slot++) {
+            free(wire->ins[i].slots[slot]);
+            bulk_message_free(wire->ins[i].messages[slot]);
+        }
+    }
+    for (uint32_t i = 0; i < wire->packer_count; i++) {
+        free(wire->packers[i].memory);
     }
     for (uint32_t i = 0; i < wire->out_count; i++) {
         free(wire->outs[i].stream.spans);
@@ -207,7 +247,7 @@ void collect_wire_free(struct collect_work *work)
     free(wire->ins);
     free(wire->outs);
     free(wire->members);
-    free(wire->memory);
+    free(wire->relay_memory);
     free(wire->tables);
     free(wire);
     work->wire = NULL;

@@ -1,7 +1,8 @@
 /*
  * The part of a collective that goes between nodes. What one node has for another is a stream, cut
  * into pieces of a fixed number of elements; each is put together on a lane, sent, and taken apart
- * on a lane of the receiver, while others are on their way.
+ * on a lane of the receiver, while others are on their way. A piece that is contiguous in a
+ * member's buffer is sent from there, and received there.
  *
  *   all-to-all       each node to each other: what its members give
  *   reduce-scatter   each node to each other: its sum of what that one's members get
@@ -23,6 +24,7 @@
 
 #include "daemon/base/err.h"
 #include "daemon/job/step/step.h"
+#include "daemon/net/data/bulk_message.h"
 #include "proto/collect.h"
 
 #include <seqsync/status.h>
@@ -75,7 +77,35 @@ static void packer_run(struct lane_job *lane)
 {
     struct collect_packer *packer = (struct collect_packer *)(void *)lane;
 
-    collect_piece_pack(packer->work, &packer->out->stream, packer->piece, packer->memory);
+    if (packer->buffer == NULL) {
+        collect_piece_pack(packer->work, &packer->out->stream, packer->piece, packer->memory);
+    }
+}
+
+/*
+ * Whether the collective cannot end, and its members write to their buffers again, before the
+ * receiver has the piece: a later piece waits for its credit, or its sum comes back.
+ */
+static bool is_awaited(const struct collect_work *work, const struct collect_out *out,
+                       uint32_t piece)
+{
+    return piece + (uint64_t)work->wire->window < out->piece_count ||
+           (out->stream.kind == COLLECT_SUM &&
+            work->parts[0]->kind == SEQSYNC__WORKER__COLLECT_KIND__COLLECT_ALL_REDUCE);
+}
+
+/* Chooses what the piece is sent from. Returns the bytes that a lane must pack. */
+static size_t packer_choose(struct collect_packer *packer)
+{
+    const struct collect_stream *stream = &packer->out->stream;
+    struct buffer *buffer = NULL;
+    uint8_t *source = is_awaited(packer->work, packer->out, packer->piece)
+                          ? collect_piece_source(packer->work, stream, packer->piece, &buffer)
+                          : NULL;
+
+    packer->data = source != NULL ? source : packer->memory;
+    packer->buffer = source != NULL ? buffer_ref(buffer) : NULL;
+    return source != NULL ? 0 : collect_slot_bytes(stream);
 }
 
 /* Pieces that are here of what this node passes on, or sums for others. */
@@ -146,7 +176,7 @@ void collect_pump(struct collect_work *work)
         wire->turn = (wire->turn + 1) % wire->out_count;
         wire->packing++;
         passed = 0;
-        collect_submit(work, &packer->lane, collect_slot_bytes(&packer->out->stream));
+        collect_submit(work, &packer->lane, packer_choose(packer));
     }
 }
 
@@ -156,6 +186,7 @@ static void packer_sent(void *owner)
     struct collect_work *work = packer->work;
 
     packer->out = NULL;
+    packer->buffer = buffer_unref(packer->buffer);
     collect_pump(work);
     collect_unref(work);
 }
@@ -171,7 +202,7 @@ static void packer_done(struct lane_job *lane)
 
     work->wire->packing--;
     if (work->over) {
-        collect_unref(work);
+        packer_sent(packer);
         return;
     }
     if (packer->piece + (uint64_t)wire->window < out->piece_count) {
@@ -179,13 +210,14 @@ static void packer_done(struct lane_job *lane)
                            0);
     }
     if (r == 0) {
-        r = collect_send(work, out->node, out->part, packer->piece, packer->memory,
+        r = collect_send(work, out->node, out->part, packer->piece, packer->data,
                          collect_piece_elements(&out->stream, packer->piece) *
                              out->stream.element_bytes,
                          packer_sent, packer);
     }
     if (r < 0) {
         out_of_memory(work);
+        packer->buffer = buffer_unref(packer->buffer);
         collect_unref(work);
         return;
     }
@@ -199,6 +231,8 @@ static int in_release(struct collect_in *in, uint32_t piece)
 {
     const uint32_t window = in->work->wire->window;
 
+    bulk_message_free(in->messages[piece % window]);
+    in->messages[piece % window] = NULL;
     in->here[piece % window] = false;
     in->ahead[piece % window] = true;
     while (in->ahead[in->taken % window]) {
@@ -222,13 +256,12 @@ static void taker_run(struct lane_job *lane)
     const uint8_t *froms[SEQSYNC_NODES_MAX];
 
     if (taker->in->stream.kind != COLLECT_SUM) {
-        collect_piece_take(work, &taker->in->stream, taker->piece,
-                           taker->in->memory + slot * taker->in->slot_bytes);
+        collect_piece_take(work, &taker->in->stream, taker->piece, taker->in->data[slot]);
         return;
     }
     const struct collect_in *in = wire->ins; /* sums come first, in the order of nodes */
     for (uint32_t node = 0; node < wire->node_count; node++) {
-        froms[node] = node == wire->own ? NULL : in->memory + slot * in->slot_bytes;
+        froms[node] = node == wire->own ? NULL : in->data[slot];
         in += node != wire->own;
     }
     collect_piece_sum(work, &taker->in->stream, taker->piece, froms, wire->node_count);
@@ -275,7 +308,9 @@ static void piece_arrived(struct collect_work *work, struct collect_in *in, uint
     struct collect_taker *taker = &in->takers[slot];
     *taker = (struct collect_taker){
         .lane = {.run = taker_run, .done = taker_done}, .in = in, .piece = piece};
-    collect_submit(work, &taker->lane, in->slot_bytes);
+    const bool is_in_place =
+        work->member_count == 1 && in->data[slot] == collect_piece_target(work, &in->stream, piece);
+    collect_submit(work, &taker->lane, is_in_place ? 0 : in->slot_bytes);
 }
 
 static void credit_arrived(struct collect_work *work, struct collect_out *out, uint32_t piece)
@@ -390,6 +425,10 @@ int collect_wire_arrived(struct collect_work *work, const struct bulk_arrival *a
     for (uint32_t i = 0; i < wire->in_count && arrival->key.part == part; i++) {
         struct collect_in *in = &wire->ins[i];
         if (in->part == part && wire->nodes[in->node] == arrival->node) {
+            if (arrival->message != NULL) {
+                in->messages[piece % wire->window] = arrival->message;
+                in->data[piece % wire->window] = zmq_msg_data(&arrival->message->payload);
+            }
             piece_arrived(work, in, piece);
             return 0;
         }

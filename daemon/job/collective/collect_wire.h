@@ -39,8 +39,11 @@ struct collect_in {
     bool ahead[COLLECT_WINDOW_MAX];
     bool here[COLLECT_WINDOW_MAX]; /* came, and is not taken yet */
     bool passed_on; /* its sender needs something of others for it, and may wait itself */
-    uint8_t *memory;
     size_t slot_bytes;
+    uint8_t *slots[COLLECT_WINDOW_MAX];
+    const uint8_t
+        *data[COLLECT_WINDOW_MAX]; /* of a slot's piece: in the slot, its target or its message */
+    struct bulk_message *messages[COLLECT_WINDOW_MAX];
     struct collect_taker takers[COLLECT_WINDOW_MAX];
 };
 
@@ -69,6 +72,8 @@ struct collect_packer {
     struct collect_out *out; /* NULL = idle */
     uint32_t piece;
     uint8_t *memory;
+    uint8_t *data;         /* what is sent: in memory, or in buffer */
+    struct buffer *buffer; /* a member's, with a reference; NULL = the piece is packed */
 };
 
 /* Of the group, by place. */
@@ -104,7 +109,7 @@ struct collect_wire {
     struct collect_relay *relay; /* of what goes from each to each, in teams; or NULL */
     struct collect_packer packers[COLLECT_PACKERS_MAX];
     uint32_t packer_count;
-    uint8_t *memory; /* of windows and packers */
+    uint8_t *relay_memory;
     uint64_t charged_bytes;
     uint64_t *tables; /* of an all-to-all: what other nodes' members give ours */
 };
@@ -121,7 +126,7 @@ size_t collect_slot_bytes(const struct collect_stream *stream);
 /* Expects a transfer of that part and number from a node, given by its place. -ENOMEM. */
 int collect_expect(const struct collect_work *work, uint32_t node, uint32_t part, uint32_t piece,
                    void *data, size_t bytes);
-int collect_expect_piece(const struct collect_in *in, uint32_t piece);
+int collect_expect_piece(struct collect_in *in, uint32_t piece);
 /* A message of the relay, of no more than @room bytes. */
 int collect_expect_relay(const struct collect_work *work, uint32_t node, void *data, size_t room);
 void collect_forget(const struct collect_work *work, uint32_t node, uint32_t part, uint32_t slot);

@@ -123,11 +123,20 @@ struct collect_stream {
 
 uint64_t collect_piece_elements(const struct collect_stream *stream, uint32_t piece);
 
+/* Where a piece that goes already lies, contiguous and as it travels, and in which buffer; or NULL.
+ */
+uint8_t *collect_piece_source(const struct collect_work *work, const struct collect_stream *stream,
+                              uint32_t piece, struct buffer **ret_buffer);
+
+/* Where a piece that comes lies contiguous in the result of its first taker; or NULL. */
+uint8_t *collect_piece_target(const struct collect_work *work, const struct collect_stream *stream,
+                              uint32_t piece);
+
 /* Puts a piece together. */
 void collect_piece_pack(struct collect_work *work, const struct collect_stream *stream,
                         uint32_t piece, uint8_t *to);
 
-/* Takes a piece of COLLECT_MOVE apart. */
+/* Takes a piece of COLLECT_MOVE apart. @from may be its collect_piece_target(). */
 void collect_piece_take(struct collect_work *work, const struct collect_stream *stream,
                         uint32_t piece, const uint8_t *from);
 

@@ -9,6 +9,7 @@
 #include "daemon/job/collective/collect_work.h"
 #include "daemon/job/collective/collective.h"
 #include "daemon/math/reduce.h"
+#include "daemon/net/data/bulk_message.h"
 #include "proto/collect.h"
 #include "proto/view.h"
 
@@ -478,7 +479,11 @@ int job_collect_arrived(struct job *job, const struct bulk_arrival *arrival)
 {
     struct collect_work *work = find_work(job, arrival->key.id);
 
-    return work != NULL ? err_trace(collect_wire_arrived(work, arrival)) : 0;
+    if (work == NULL) {
+        bulk_message_free(arrival->message);
+        return 0;
+    }
+    return err_trace(collect_wire_arrived(work, arrival));
 }
 
 uint32_t job_collect_waits_for(const struct job *job, uint64_t id, bool *ret_passed_on)
