@@ -11,6 +11,7 @@
  *                                         the same over the group of all ranks only
  *        group_worker brief MEMORY [NODES]
  *                                         that of f32, and little of it
+ *        group_worker long MEMORY NODES   more than fits a receiver's window
  *        group_worker async               16 at once, over groups that ranks begin in other orders
  *        group_worker flights [NODES]     likewise all kinds, with counts of 0 and strided views
  *        group_worker switch              heads and sequence, space and time, and back
@@ -228,6 +229,7 @@ static void one_reduce_scatter(const struct seqsync_group *group, int32_t place,
     }
     fill(dtype, from_memory, seed, all);
     check(seqsync_reduce_scatter(session, group, from_memory, to_memory, counts, dtype, op));
+    memset(from_memory, 0xff, (size_t)all * size_of(dtype)); /* nobody may read it any more */
     for (int64_t i = 0; i < counts[place]; i++) {
         if (!is(dtype, to_memory, i, reduced(group, dtype, op, seed, first + i))) {
             wrong("a reduce-scatter", i);
@@ -242,6 +244,7 @@ static void one_all_gather(const struct seqsync_group *group, int32_t place,
 
     fill(dtype, from_memory, seed, counts[place]);
     check(seqsync_all_gather(session, group, from_memory, to_memory, counts, NULL, dtype));
+    memset(from_memory, 0xff, (size_t)counts[place] * size_of(dtype)); /* likewise */
     for (int32_t m = 0; m < group->count; m++) {
         for (int64_t i = 0; i < counts[m]; i++, at++) {
             if (!is(dtype, to_memory, at, value_of(dtype, group->ranks[m], seed, i))) {
@@ -377,6 +380,24 @@ static void brief(void)
     const int32_t place = group_of((1u << ranks) - 1, members, &group);
 
     table_of(&group, place, SEQSYNC_F32, 1);
+}
+
+/* Daemons send such pieces straight from the ranks' buffers, and receive them there. */
+static void long_streams(void)
+{
+    const int64_t count = (int64_t)(AREA / sizeof(double)) - 3;
+    int32_t members[RANKS_MAX];
+    struct seqsync_group group;
+    int64_t counts[RANKS_MAX];
+    const int32_t place = group_of((1u << ranks) - 1, members, &group);
+
+    for (int32_t m = 0; m < group.count; m++) {
+        counts[m] = count / group.count - m;
+    }
+    one_all_reduce(&group, SEQSYNC_F64, SEQSYNC_SUM, 1, count, true);
+    one_reduce_scatter(&group, place, SEQSYNC_F64, SEQSYNC_SUM, 2, counts);
+    one_all_gather(&group, place, SEQSYNC_F64, 3, counts);
+    one_broadcast(&group, ranks - 1, SEQSYNC_F64, 4, count);
 }
 
 /* ---- several at once ---- */
@@ -967,6 +988,8 @@ int main(int argc, char **argv)
         table((1u << ranks) - 1);
     } else if (strcmp(what, "brief") == 0) {
         brief();
+    } else if (strcmp(what, "long") == 0) {
+        long_streams();
     } else if (strcmp(what, "async") == 0) {
         async();
     } else if (strcmp(what, "flights") == 0) {

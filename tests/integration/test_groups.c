@@ -150,6 +150,13 @@ static void every_kind_is_right_over_every_group_on_2_and_3_nodes(void **state)
     run(5, mixed, "table", "shared");
 }
 
+static void streams_longer_than_a_window_are_right(void **state)
+{
+    (void)state;
+    run(3, apart, "long", "shared");
+    run(5, mixed, "long", "private");
+}
+
 static void ranks_on_3_nodes_begin_groups_in_other_orders(void **state)
 {
     (void)state;
@@ -462,6 +469,8 @@ int main(int argc, char **argv)
         cmocka_unit_test_setup_teardown(ranks_begin_groups_in_other_orders, start_patient, stop),
         cmocka_unit_test_setup_teardown(every_kind_is_right_over_every_group_on_2_and_3_nodes,
                                         start_3_patient, stop),
+        cmocka_unit_test_setup_teardown(streams_longer_than_a_window_are_right, start_3_patient,
+                                        stop),
         cmocka_unit_test_setup_teardown(ranks_on_3_nodes_begin_groups_in_other_orders,
                                         start_3_patient, stop),
         cmocka_unit_test_setup_teardown(every_kind_has_the_same_bits_in_teams, start_teams, stop),
