@@ -26,7 +26,7 @@ def parse_arguments():
                         help="scenes whose names begin so; may be repeated")
     parser.add_argument("--build", required=True, help=argparse.SUPPRESS)
     parser.add_argument("--python", required=True, help=argparse.SUPPRESS)
-    for option in ("--libcrypto", "--tls-python", "--tls-libssl", "--baseline"):
+    for option in ("--libcrypto", "--tls-python", "--baseline"):
         parser.add_argument(option, help=argparse.SUPPRESS)
     return parser.parse_args()
 

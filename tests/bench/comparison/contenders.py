@@ -68,8 +68,9 @@ class Place:
 class Contender:
     """Processes that make the same thing happen together, when told so."""
 
-    def __init__(self, name, processes, started, ranks):
-        self.name, self.processes, self.started, self.ranks = name, processes, started, ranks
+    def __init__(self, name, place, started, ranks):
+        self.name, self.processes, self.started, self.ranks = name, place.processes, started, ranks
+        self.hosts = place.hosts
         self.daemons = []  # their processor time counts as this contender's
         self.library = None  # the version of what encrypts its traffic
 
@@ -87,6 +88,18 @@ class Contender:
             return [rank.answer(ANSWER_SECONDS) for rank in self.ranks]
         except (Failed, OSError) as error:
             raise Failed(f"{self.name}: {error}") from error
+
+    def prepare(self, size):
+        """The ranks check one result. If they are meant to encrypt, the link's traffic is checked too."""
+        if not self.library:
+            self.ask(f"prepare {size}")
+            return
+        traffic = self.hosts.capture(lambda: self.ask(f"prepare {size}"))
+        if not traffic:
+            raise Failed(f"{self.name}: no data was seen on the link")
+        # Half of the bytes of our f32 values are zero, and 1 in 256 of ciphertext.
+        if traffic.count(0) > 0.1 * len(traffic):
+            raise Failed(f"{self.name}: {self.library} sends the data unencrypted")
 
     def run(self, operations):
         """What each figure came to for the slowest rank, for one operation."""
@@ -106,7 +119,7 @@ class Contender:
 
 
 def start(name, place, started, count):
-    return Contender(name, place.processes, started, place.processes.greet(name, count, started))
+    return Contender(name, place, started, place.processes.greet(name, count, started))
 
 
 def limit(place):
@@ -142,12 +155,12 @@ def gloo(place, python, name="gloo", transport="TCP", **environment):
     return torch_ranks(place, python, name, environment)
 
 
-def gloo_tls(place, python, libssl):
+def gloo_tls(place, python):
     """Gloo's TLS transport, with one self-signed certificate for all ranks."""
     key, certificate = (os.path.join(place.processes.folder, name) for name in ("tls.key", "tls.pem"))
     output("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "1", "-subj", "/CN=compare",
            "-keyout", key, "-out", certificate)
-    environment = {"LD_LIBRARY_PATH": libssl} if libssl else {}
+    environment = {}
     for name, path in (("PKEY", key), ("CERT", certificate), ("CA_FILE", certificate)):
         environment[f"GLOO_DEVICE_TRANSPORT_TCP_TLS_{name}"] = path
     version = torch_version(python)

@@ -7,17 +7,21 @@ Both ends of each pair are shaped by tc's tbf, so that a host sends and receives
 link. Nothing of the real network is touched. Names carry our pid; what a killed run left behind is
 removed by the next.
 """
+import ctypes
 import json
 import os
 import signal
+import socket
 import statistics
 import subprocess
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 PREFIX = "seqsync-compare-"
 NETWORK = "10.77.0.0/24"
 PORT = 7410  # inside a network namespace of our own
 IPERF_SECONDS = 3
+CLONE_NEWNET, ETH_P_ALL, SO_RCVBUFFORCE = 0x40000000, 3, 33
 # What Debian has. BBR, which some machines have in its place, slows each connection down for a fifth
 # of a second every ten, whoever uses it: then rounds differ by a tenth.
 CONGESTION_CONTROL = "cubic"
@@ -130,6 +134,29 @@ class Hosts:
             text = command("ip", "-n", name, "-s", "-j", "link", "show", "dev", "eth0")
             counts.append(json.loads(text)[0]["stats64"]["tx"]["bytes"])
         return counts
+
+    def capture(self, action):
+        """The first few MiB of large packets that pass the first host's link during @action."""
+
+        def open_socket():
+            with open(f"/run/netns/{self.names[0]}") as file:
+                if ctypes.CDLL(None, use_errno=True).setns(file.fileno(), CLONE_NEWNET) != 0:
+                    raise Refused(f"cannot enter {self.names[0]}: {os.strerror(ctypes.get_errno())}")
+            return socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK)
+
+        with ThreadPoolExecutor(1) as thread:  # only that thread enters the namespace
+            tap = thread.submit(open_socket).result()
+        with tap:
+            tap.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, 4 << 20)
+            tap.bind(("eth0", ETH_P_ALL))
+            action()
+            packets = []
+            try:
+                while len(packets) < 10000:
+                    packets.append(tap.recv(65536))
+            except BlockingIOError:
+                pass
+        return b"".join(packet for packet in packets if len(packet) > 1000)
 
     def line_rate(self, processes):
         """Bytes per second that iperf3 gets over one link."""

@@ -141,7 +141,7 @@ class Race:
             self.attempt(contender, lambda: action(contender))
 
     def prepare(self, contender, size):
-        contender.ask(f"prepare {size}")
+        contender.prepare(size)
         wanted = SAMPLE_SECONDS / max(contender.run(1)[0], 1e-9)
         self.operations[contender] = max(1, min(OPERATIONS_MAX, int(wanted)))
 

@@ -73,7 +73,7 @@ def all_reduce(comparison, count, rate):
             ] + [(who, partial(contenders.tcp, place, who, limits[who])) for who in limits]
             if ciphers:
                 starters.append(("gloo_tls", lambda: contenders.gloo_tls(
-                    place, options.tls_python or options.python, options.tls_libssl)))
+                    place, options.tls_python or options.python)))
             if ciphers and options.libcrypto:
                 starters.append(("libcrypto", lambda: contenders.seqsync(
                     place, "libcrypto", libcrypto=options.libcrypto)))
