@@ -165,7 +165,10 @@ def gloo_tls(place, python):
         environment[f"GLOO_DEVICE_TRANSPORT_TCP_TLS_{name}"] = path
     version = torch_version(python)
     try:
-        contender = gloo(place, python, "gloo_tls", "TCP_TLS", **environment)
+        # The transport does not read while it writes. Two ranks deadlock unless the socket buffers
+        # hold all that they send each other at once.
+        with place.hosts.receive_buffers(16 << 20):
+            contender = gloo(place, python, "gloo_tls", "TCP_TLS", **environment)
     except Failed as error:
         if "unsupported gloo device" in str(error):
             raise Failed(f"{version} was built without Gloo's TLS transport; see --tls-python") from error

@@ -7,6 +7,7 @@ Both ends of each pair are shaped by tc's tbf, so that a host sends and receives
 link. Nothing of the real network is touched. Names carry our pid; what a killed run left behind is
 removed by the next.
 """
+import contextlib
 import ctypes
 import json
 import os
@@ -134,6 +135,19 @@ class Hosts:
             text = command("ip", "-n", name, "-s", "-j", "link", "show", "dev", "eth0")
             counts.append(json.loads(text)[0]["stats64"]["tx"]["bytes"])
         return counts
+
+    @contextlib.contextmanager
+    def receive_buffers(self, size):
+        """TCP sockets that are opened meanwhile keep receive buffers of @size bytes."""
+        sysctls = [("ip", "netns", "exec", name, "sysctl") for name in self.names]
+        before = command(*sysctls[0], "-n", "net.ipv4.tcp_rmem").strip()
+        try:
+            for sysctl in sysctls:
+                command(*sysctl, "-w", f"net.ipv4.tcp_rmem=4096 {size} {size}")
+            yield
+        finally:
+            for sysctl in sysctls:
+                command(*sysctl, "-w", f"net.ipv4.tcp_rmem={before}")
 
     def capture(self, action):
         """The first few MiB of large packets that pass the first host's link during @action."""
