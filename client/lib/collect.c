@@ -18,8 +18,50 @@
 #include <time.h>
 #include <unistd.h>
 
+#ifdef __SSE2__
+#include <emmintrin.h>
+#endif
+
 #define STAGING_STEP ((uint64_t)64 * 1024) /* staging buffers grow by whole ones of these */
 #define STAGING_SLOTS (SEQSYNC_COLLECTIVES_MAX + 8) /* later slots do not keep theirs */
+#define STREAM_BYTES_MIN ((size_t)8 << 20)          /* a smaller copy may stay in the caches */
+#define STREAM_AHEAD_BYTES 4096
+#define LINE_BYTES ((size_t)64)
+
+/* ---- copies to and from staging buffers ---- */
+
+/* With stores past the caches, which read no line only to overwrite it. memcpy() does that only
+ * beyond the size of the last cache, which other ranks and the daemon use too. */
+static void copy_streaming(uint8_t *to, const uint8_t *from, size_t bytes)
+{
+    size_t at = 0;
+
+#ifdef __SSE2__
+    at = -(uintptr_t)to % LINE_BYTES;
+    memcpy(to, from, at);
+    for (; at + STREAM_AHEAD_BYTES <= bytes; at += LINE_BYTES) {
+        __builtin_prefetch(from + at + STREAM_AHEAD_BYTES);
+        for (size_t i = at; i < at + LINE_BYTES; i += sizeof(__m128i)) {
+            _mm_stream_si128((void *)(to + i), _mm_loadu_si128((const void *)(from + i)));
+        }
+    }
+    _mm_sfence();
+#endif
+    memcpy(to + at, from + at, bytes - at);
+}
+
+static void stage_copy(void *to, const struct seqsync_view *to_view, const void *from,
+                       const struct seqsync_view *from_view, size_t element_bytes, uint64_t count)
+{
+    if (count * element_bytes < STREAM_BYTES_MIN || !view_is_range(to_view) ||
+        !view_is_range(from_view)) {
+        view_copy(to, to_view, from, from_view, element_bytes, 0, count);
+        return;
+    }
+    copy_streaming((uint8_t *)to + (size_t)to_view->offset * element_bytes,
+                   (const uint8_t *)from + (size_t)from_view->offset * element_bytes,
+                   count * element_bytes);
+}
 
 /* ---- describing ---- */
 
@@ -286,8 +328,8 @@ static int begin_from(const struct seqsync__collect *collect, struct seqsync__sl
     memcpy(given, side->views, side->count * sizeof(*given));
     r = side_stage(collect->session, side, &slot->staging[0], element_bytes);
     for (uint32_t i = 0; i < side->count && r == 0; i++) {
-        view_copy(side->buffer->map.data, &side->views[i], collect->from, &given[i], element_bytes,
-                  0, (uint64_t)side->views[i].count[2]);
+        stage_copy(side->buffer->map.data, &side->views[i], collect->from, &given[i], element_bytes,
+                   (uint64_t)side->views[i].count[2]);
     }
     free(given);
     return r;
@@ -649,8 +691,8 @@ int seqsync_collective_wait(struct seqsync_collective *collective,
     }
     const struct seqsync_buffer *packed = slot->staging[slot->to_in_place ? 0 : 1];
     for (uint32_t i = 0; r == 0 && slot->to_views != NULL && i < slot->to_count; i++) {
-        view_copy(slot->to, &slot->to_views[i], packed->map.data, &slot->packed_views[i],
-                  slot->element_bytes, 0, (uint64_t)slot->packed_views[i].count[2]);
+        stage_copy(slot->to, &slot->to_views[i], packed->map.data, &slot->packed_views[i],
+                   slot->element_bytes, (uint64_t)slot->packed_views[i].count[2]);
     }
     if (ret_buffer != NULL) {
         *ret_buffer = r == 0 ? slot->result : NULL;
