@@ -58,6 +58,14 @@ static int start_teams(void **state)
     return 0;
 }
 
+static int start_3_with_keys(void **state)
+{
+    (void)state;
+    cluster_start(&cluster,
+                  &(struct cluster_options){.nodes = 3, .step_timeout = "100s", .keys = true});
+    return 0;
+}
+
 /* They may have to wait for a processor. */
 static int start_many(void **state)
 {
@@ -155,6 +163,12 @@ static void streams_longer_than_a_window_are_right(void **state)
     (void)state;
     run(3, apart, "long", "shared");
     run(5, mixed, "long", "private");
+}
+
+static void long_streams_are_right_with_keys(void **state)
+{
+    (void)state;
+    run(3, apart, "long", "shared");
 }
 
 static void ranks_on_3_nodes_begin_groups_in_other_orders(void **state)
@@ -471,6 +485,7 @@ int main(int argc, char **argv)
                                         start_3_patient, stop),
         cmocka_unit_test_setup_teardown(streams_longer_than_a_window_are_right, start_3_patient,
                                         stop),
+        cmocka_unit_test_setup_teardown(long_streams_are_right_with_keys, start_3_with_keys, stop),
         cmocka_unit_test_setup_teardown(ranks_on_3_nodes_begin_groups_in_other_orders,
                                         start_3_patient, stop),
         cmocka_unit_test_setup_teardown(every_kind_has_the_same_bits_in_teams, start_teams, stop),

@@ -21,7 +21,7 @@
 #define RECORD_TRAILER_BYTES 48
 #define RECORD_IV_BYTES 12
 /* The largest part, and so all that a connection can make libzmq hold before it is admitted. */
-#define RECORD_PART_BYTES ((size_t)128 * 1024)
+#define RECORD_PART_BYTES ((size_t)256 * 1024)
 #define RECORD_PARTS_MAX (WIRE_BULK_CHUNK_BYTES / RECORD_PART_BYTES)
 /* Messages under one key: at most 2^36 bytes, where RFC 8446 allows AES-GCM 2^38.5. */
 #define RECORD_EPOCH_MESSAGES (UINT64_C(1) << 16)
