@@ -123,6 +123,8 @@ int __wrap_bulk_expect(struct bulk *bulk, const struct bulk_key *key, uint64_t g
                        uint64_t step, const struct bulk_piece *pieces, uint32_t piece_count);
 int __wrap_bulk_expect_at_most(struct bulk *bulk, const struct bulk_key *key, uint64_t generation,
                                uint64_t step, const struct bulk_piece *piece);
+int __wrap_bulk_expect_message(struct bulk *bulk, const struct bulk_key *key, uint64_t generation,
+                               uint64_t step, const struct bulk_piece *piece);
 void __wrap_bulk_forget(struct bulk *bulk, const struct bulk_key *key);
 
 void __wrap_lanes_run_sum(struct lanes *lanes, struct lane_job *job)
@@ -199,6 +201,12 @@ int __wrap_bulk_expect_at_most(struct bulk *bulk, const struct bulk_key *key, ui
 {
     (void)generation;
     return expect(bulk, key, step, piece, true);
+}
+
+int __wrap_bulk_expect_message(struct bulk *bulk, const struct bulk_key *key, uint64_t generation,
+                               uint64_t step, const struct bulk_piece *piece)
+{
+    return __wrap_bulk_expect(bulk, key, generation, step, piece, 1);
 }
 
 void __wrap_bulk_forget(struct bulk *bulk, const struct bulk_key *key)
