@@ -34,7 +34,7 @@ daemon/core/engine      include/seqsync/types.h include/seqsync/status.h daemon/
 daemon/cluster          daemon/core/types/message.h
 daemon/cluster/etcd     daemon/core/types/engine.h daemon/host daemon/runtime
 
-daemon/net/zmq          include/seqsync daemon/runtime daemon/host
+daemon/net/zmq          include/seqsync daemon/runtime daemon/host proto/bytes.h proto/wire.h
 daemon/net/control      include/seqsync daemon/runtime daemon/host daemon/net/zmq proto daemon/math
 daemon/net/data         include/seqsync daemon/runtime daemon/host daemon/net/zmq proto daemon/math
 daemon/net/admin        include/seqsync daemon/runtime daemon/host daemon/net/zmq proto
@@ -46,6 +46,7 @@ daemon/job/state        daemon/core/types daemon/core/state daemon/plan/*
 daemon/job/step         include/seqsync proto daemon/runtime daemon/math daemon/net/data
 daemon/job/step         daemon/job/state
 daemon/job/collective   include/seqsync proto daemon/math daemon/core/* daemon/job/state daemon/job/step
+daemon/job/collective   daemon/net/data/bulk_message.h
 daemon/job/planning     include/seqsync daemon/plan/* daemon/job/state daemon/job/step
 daemon/job/planning     daemon/job/collective
 daemon/job              include/seqsync daemon/host daemon/plan daemon/job/*

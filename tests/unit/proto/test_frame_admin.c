@@ -16,12 +16,12 @@ static void questions_are_of_the_enum(void **state)
     Seqsync__Admin__Request request = SEQSYNC__ADMIN__REQUEST__INIT;
 
     request.protocol = WIRE_PROTOCOL;
-    for (int question = -1; question < 9; question++) {
+    for (int question = -1; question < 10; question++) {
         const bool shards = question == SEQSYNC__ADMIN__QUESTION__QUESTION_SHARDS ||
                             question == SEQSYNC__ADMIN__QUESTION__QUESTION_CANCEL;
         request.question = (Seqsync__Admin__Question)question;
         request.job = "";
-        if (question < 1 || question > 7) {
+        if (question < 1 || question > 8) {
             fixture_expect_refused(f, PLANE_REQUEST, &request.base, "no such question");
             continue;
         }

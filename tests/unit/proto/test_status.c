@@ -24,7 +24,7 @@ static void names_are_those_of_the_header(void **state)
         ROW(SCHEMA_MISMATCH), ROW(BATCH_MISMATCH), ROW(PLAN_MISMATCH), ROW(PARAMETER_MISMATCH),
         ROW(COVERAGE),        ROW(ATTESTATION),    ROW(DUPLICATE),     ROW(STALE),
         ROW(NONFINITE),       ROW(LAYOUT),         ROW(CHECKSUM),      ROW(JOB_FAILED),
-        ROW(SHUTDOWN),        ROW(CONFIG),         ROW(INTERNAL),
+        ROW(SHUTDOWN),        ROW(CONFIG),         ROW(INTERNAL),      ROW(REGROUP),
 #undef ROW
     };
     const int count = (int)(sizeof(names) / sizeof(names[0]));
