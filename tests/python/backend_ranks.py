@@ -88,7 +88,7 @@ def run_rank(module, request, rank, directory):
 
 def serve(name):
     module = importlib.import_module(name)
-    root = Path(tempfile.mkdtemp(prefix="seqsync-test-"))
+    root = Path(tempfile.mkdtemp(prefix=f"seqsync-test-{os.getpid()}-"))
     for line in sys.stdin:
         request = json.loads(line)
         if "job" not in request:
