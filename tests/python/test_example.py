@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from test_transformers import tiny
+from _models.test_transformers import tiny
 from transformers import AutoTokenizer
 
 from seqsync import _library

@@ -20,8 +20,8 @@ from torch import Tensor
 
 from seqsync import _c
 from seqsync.errors import Error, UnsupportedError
-from seqsync.torch._memory import on_host
-from seqsync.torch._progress import Operation, Progress, Work
+from seqsync.torch._transport.memory import on_host
+from seqsync.torch._transport.progress import Operation, Progress, Work
 
 _FLOATS = {
     torch.float16: _c.F16,

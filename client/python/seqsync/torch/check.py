@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 
 from seqsync.torch import Context, Mask, rank, world_size
-from seqsync.torch._options import Options
+from seqsync.torch._kernels.options import Options
 
 HEADS, KV_HEADS, HEAD_DIM = 4, 2, 20
 DROPOUT, SOFTCAP = 0.25, 2.0

@@ -1,0 +1,1 @@
+"""The explicit API, its autograd functions and gradient averaging."""

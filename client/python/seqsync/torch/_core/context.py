@@ -1,0 +1,434 @@
+"""The context of the explicit API: a module, its parameters and its sessions."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import gc
+import itertools
+import math
+import operator
+import random
+import sys
+import traceback
+import weakref
+import zlib
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from seqsync import _c, _launch
+from seqsync._session import Session, claim
+from seqsync.errors import Error, UnsupportedError
+from seqsync.torch._core import inputs as _batch
+from seqsync.torch._core.gradients import Gradients, after_backward, own_parameters
+from seqsync.torch._core.step import Step
+from seqsync.torch._plan.mask import Mask
+from seqsync.torch._transport.group import Group
+from seqsync.torch._transport.job import PLACEMENTS, SPLITS, Batch, Job, Layer
+
+_CALLS_COUNTED = 256  # of one shape: their number only weighs the layers in the planner
+_ZIGZAG_SEQUENCES = 2048  # beyond this, zigzag can make more tiles than a plan may have
+
+OUTSIDE = (
+    "with min_ranks, split calls belong inside the function that is passed to Elastic.steps(), "
+    "which can repeat them; elsewhere, call the model inside `with seqsync.torch.unsplit(model)`"
+)
+
+_numbers = itertools.count()
+_ranks: list[int] = []
+
+
+def rank() -> int:
+    """This process's rank. If no model has been parallelized yet, all ranks must call it."""
+    return (_ranks or Context(nn.Module(), same_rng=False)._ranks())[0]
+
+
+def world_size() -> int:
+    """The number of ranks. If no model has been parallelized yet, all ranks must call it."""
+    return (_ranks or Context(nn.Module(), same_rng=False)._ranks())[1]
+
+
+class _Backward:
+    """A backward pass that has entered steps. Only autograd refers to it, as the callback at the
+    end of the pass, so it also goes away if the pass raises."""
+
+    def __init__(self, leave: Callable[[], None]) -> None:
+        self.leave = leave
+        self.steps: dict[Step, int] = {}  # with the graph task that entered each; tasks can nest
+        self.recomputed: Step | None = None
+
+    def __call__(self) -> None:
+        self.leave()
+
+    def recomputing(self) -> Step | None:
+        """The step whose model call made the running autograd node, if that call was split."""
+        node, task = torch._C._current_autograd_node(), torch._C._current_graph_task_id()
+        steps = [step for step, entered in self.steps.items() if entered == task]
+        if node is not None and steps:
+            steps = [step for step in steps if node._sequence_nr() in step._nodes]
+            if len(steps) > 1:  # each thread numbers its own nodes
+                raise UnsupportedError(
+                    "cannot checkpoint forward passes of several threads for one backward pass; "
+                    "make them on one thread"
+                )
+            self.recomputed = next(iter(steps), None)
+        return self.recomputed  # which also holds in the nested pass of a reentrant checkpoint
+
+
+class Context:
+    """Runs the steps of `module` across all ranks and completes its gradients.
+
+    Creating it is collective: every rank gets the parameters and buffers of rank 0, and, with
+    `same_rng`, its random state. `placement` ("auto", "contiguous", "zigzag", "whole", "measured")
+    and `split` ("auto", "keys", "heads", "queries") override the choices of the planner.
+
+    With `min_ranks`, the job goes on after a loss while it has so many ranks. Creating the context
+    is then local, and `Elastic` runs its steps.
+    """
+
+    def __init__(
+        self,
+        module: nn.Module,
+        *,
+        placement: str = "auto",
+        split: str = "auto",
+        same_rng: bool = True,
+        min_ranks: int = 0,
+    ) -> None:
+        _check_choice("placement", placement, PLACEMENTS)
+        _check_choice("split", split, SPLITS)
+        self.__setstate__({"module": module, "placement": placement, "split": split})
+        if isinstance(min_ranks, bool) or not isinstance(min_ranks, int) or min_ranks < 0:
+            raise Error(f"min_ranks is {min_ranks!r}; it must be an int from 0 to the world size")
+        if min_ranks:
+            if not same_rng:
+                raise UnsupportedError("min_ranks needs same_rng=True; use local_rng for dropout")
+            check_no_process_group()
+            claim(elastic=True)
+            self._min_ranks = min_ranks
+            return
+        self._equalize(own_parameters(module, self._group.size), module.buffers())
+        if same_rng:
+            self._equalize_rng()
+
+    def __getstate__(self) -> dict[str, Any]:
+        """A copy or a pickle keeps the options and opens its own sessions on first use."""
+        return {"module": self.module, "placement": self.placement, "split": self.split}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        self.module: nn.Module = state["module"]
+        self.placement: str = state["placement"]
+        self.split: str = state["split"]
+        self._min_ranks = 0
+        self._layers: Counter[Layer] = Counter()
+        self._sessions = itertools.count()
+        self._steps = 0
+        self._step: Step | None = None  # the latest
+        self._running: weakref.ref[_Backward] | None = None
+        self._drew = False  # whether a local random stream has been used
+        self._stale_buckets = False
+
+    @functools.cached_property
+    def _name(self) -> str:
+        number = next(_numbers)
+        if number % 8 == 7:  # a daemon admits few jobs, and discarded models still hold theirs
+            gc.collect()
+        return f"model{number}"
+
+    @functools.cached_property
+    def _job(self) -> Job:
+        return self._open()
+
+    @functools.cached_property
+    def _group(self) -> Group:
+        group = Group(self._job.session)
+        _ranks[:] = group.rank, group.size
+        return group
+
+    @functools.cached_property
+    def _gradients(self) -> Gradients:
+        return Gradients(self._group)
+
+    @property
+    def _backward(self) -> _Backward | None:
+        return self._running() if self._running else None
+
+    def _ranks(self) -> list[int]:
+        self.close()
+        return _ranks
+
+    def step(
+        self,
+        lengths: int | Sequence[int] | Tensor,
+        mask: Mask | Sequence[Mask] | None = None,
+        *,
+        context_lengths: Sequence[int] | None = None,
+        batch: Any = None,
+        placement: str | None = None,
+    ) -> Step:
+        """Plans a batch of sequences and returns its step, for use in a `with` statement.
+
+        `mask` is one mask for all sequences or one for each; the default is full attention.
+        `context_lengths` are the numbers of cross-attention tokens. The tensors in `batch` are
+        compared across the ranks. The step ends with the block, or, if the block has produced a
+        loss, with the backward pass of that loss. Several steps may precede one backward pass.
+        Collective.
+        """
+        sizes = _sizes("lengths", [lengths] if isinstance(lengths, int) else lengths, 1)
+        mask = mask or Mask.full()
+        masks = [mask] * len(sizes) if isinstance(mask, Mask) else list(mask)
+        contexts = [0] * len(sizes) if context_lengths is None else context_lengths
+        if not len(sizes) == len(masks) == len(contexts):
+            raise Error(
+                f"the step has {len(sizes)} lengths, {len(masks)} masks and "
+                f"{len(contexts)} context_lengths; they must be as many"
+            )
+        placement = placement or self.placement
+        _check_choice("placement", placement, PLACEMENTS)
+        self._prepare()
+        if batch is not None:
+            _batch.check_equal(self._group, batch)
+        # The search needs to know the layers. It also trades tokens for attention work when it cuts
+        # causal sequences, which makes ranks wait at every layer and use unequal memory.
+        cuts_causal = len(sizes) < self._group.size and set(masks) == {Mask.causal()}
+        if placement == "auto" and (cuts_causal or not self._layers):
+            placement = "zigzag" if len(sizes) <= _ZIGZAG_SEQUENCES else "contiguous"
+        described = Batch(sizes, masks, _sizes("context_lengths", contexts, 0), placement)
+        self._step = Step(self, described)
+        self._steps += 1
+        self._gradients.sharded = self._drew = False
+        return self._step
+
+    @contextlib.contextmanager
+    def no_sync(self) -> Iterator[None]:
+        """Backward passes inside leave `.grad` unaveraged until the next one outside, as in DDP."""
+        enabled, self._gradients.enabled = self._gradients.enabled, False
+        try:
+            yield
+        finally:
+            self._gradients.enabled = enabled
+
+    @contextlib.contextmanager
+    def local_rng(
+        self, device: torch.device | str = "cpu", *, seed: int | None = None
+    ) -> Iterator[None]:
+        """Gives each rank a random stream of its own inside the block, for dropout on shards.
+
+        Without `seed`, it takes one number from the common stream. That stream is otherwise left
+        as it was, and so stays equal on all ranks.
+        """
+        seed = int(torch.randint(1 << 62, ())) if seed is None else seed
+        seed = zlib.crc32(repr((seed, self._group.rank)).encode())
+        device = torch.device(device)
+        devices = [] if device.type == "cpu" else [device]
+        with torch.random.fork_rng(devices, device_type=device.type):
+            torch.default_generator.manual_seed(seed)
+            for accelerator in devices:
+                state = torch.Generator(accelerator).manual_seed(seed).get_state()
+                torch.get_device_module(accelerator).set_rng_state(state, accelerator)
+            before = _rng_states(devices)
+            yield
+            self._drew |= not all(map(torch.equal, before, _rng_states(devices)))
+
+    def close(self) -> None:
+        """Releases the shared memory of this context. A later step opens a new session.
+
+        With `min_ranks`, it leaves the job for good.
+        """
+        if self._min_ranks and "_job" not in vars(self):
+            return
+        self._commit()
+        self._group.session.close()
+
+    def _prepare(self) -> None:
+        """Ends the previous step, and follows what has changed in the module since."""
+        if self._min_ranks:
+            self._job.session.check_usable()
+        if self._step and self._step._in_block and not self._job.session.closed:
+            raise Error("the previous step is still open; steps of one context cannot be nested")
+        in_backward = torch._C._current_graph_task_id() >= 0
+        frames = traceback.walk_stack(None) if in_backward else ()
+        if any(frame.f_code.co_name == "recompute_fn" for frame, _ in frames):
+            # Its tensors would go to the graph of the first step, whose plan may differ.
+            raise _around("needs use_reentrant=True")
+        self._commit()
+        self._gradients.queued &= in_backward  # a backward pass that raised leaves it set
+        if self._job.session.closed:
+            self._reopen()
+        parameters = own_parameters(self.module, self._group.size)
+        self._equalize(p for p in parameters if not hasattr(p, "_seqsync_equal"))
+        if torch.is_grad_enabled():
+            self._stale_buckets |= self._gradients.track(parameters)
+        if self._min_ranks and self._stale_buckets:
+            raise UnsupportedError(
+                "the trainable parameters of a job with min_ranks cannot change; set "
+                "requires_grad and the dtype before Elastic.steps(), or go on from a checkpoint"
+            )
+
+    def _check_repeatable(self) -> None:
+        """At the end of a forward pass, which may be the recomputation of an earlier one."""
+        if self._drew and torch._C._current_graph_task_id() >= 0:
+            error = _around("cannot repeat its dropout")
+            self._abort(error)  # a rank without tokens has drawn nothing
+            raise error
+
+    def _note(self, layer: Layer, calls: int) -> None:
+        self._layers[layer] = max(self._layers[layer], min(calls, _CALLS_COUNTED))
+
+    def _plan(self, batch: Batch, layer: Layer | None = None) -> Job:
+        """Opens a step of the C library for `batch`, in place of the one that is open.
+
+        One `Step` may take several: when it meets a new layer, and when other batches run between
+        its forward and its backward pass. Collective.
+        """
+        self._commit()
+        try:
+            if self._stale_buckets:
+                self._group.barrier()
+                self._reopen()
+            if layer:
+                self._note(layer, 1)
+            for each, count in self._layers.items():
+                self._job.add(each, count)
+            self._job.begin(batch, self._group)
+        except BaseException as error:
+            if layer:
+                self._layers.pop(layer, None)
+            self._abort(error)
+            raise
+        self._gradients.attach(self._job)
+        return self._job
+
+    def _commit(self) -> None:
+        """Ends the step of the C library, if one is open."""
+        job, step = self._job, self._step
+        if job.batch is None or job.session.closed:
+            return
+        try:
+            if self._gradients.queued:
+                self._gradients.withdraw()
+            self._gradients.attach(None)
+            job.commit(step._loss if step and step._batch is job.batch else math.nan)
+        except BaseException as error:
+            self._abort(error)
+            raise
+
+    def _abort(self, cause: BaseException) -> None:
+        self._running = None
+        self._gradients.attach(None)
+        self._job.session.abort(cause)
+
+    def _enter_backward(self, step: Step) -> None:
+        backward = self._backward
+        if backward is None:
+            if self._job.batch is None:  # for the gradient buckets
+                self._plan(step._batch)
+            backward = _Backward(self._leave_backward)
+            self._running = weakref.ref(backward)
+            after_backward(backward)
+        backward.steps.setdefault(step, torch._C._current_graph_task_id())
+        self._gradients.queued, self._gradients.sharded = True, False
+
+    def _leave_backward(self) -> None:
+        for step in self._backward.steps if self._backward else ():
+            step._awaits_backward = False
+        self._running = None
+        try:
+            self._gradients.finish()
+        except BaseException as error:
+            self._abort(error)
+            raise
+        if not (self._step and self._step._in_block):
+            self._commit()
+
+    def _open(self, buckets: Sequence[_c.BucketShape] = ()) -> Job:
+        if self._min_ranks:
+            raise Error(OUTSIDE)
+        job = Job(Session(f"{self._name}.{next(self._sessions)}", (), buckets))
+        weakref.finalize(job, job.session.close).atexit = False
+        return job
+
+    def _reopen(self) -> None:
+        self._job.session.close()
+        self._job = self._open(self._gradients.shapes())
+        self._group.session = self._job.session
+        self._stale_buckets = False
+        self._gradients.attach(None)
+
+    def _join(self, session: Session) -> None:
+        """Starts afresh in the generation of an elastic job that `session` has joined."""
+        if self._step:
+            self._step._aborted = True
+        self._job, self._step, self._running = Job(session), None, None
+        self._group.rank, self._group.size = _ranks[:] = session.rank, session.world_size
+        self._gradients.reset()
+        parameters = own_parameters(self.module, session.world_size)
+        self._gradients.track(parameters)
+        for p in parameters:  # `Elastic` synchronizes them
+            p._seqsync_equal = True  # type: ignore[attr-defined]
+        session.register((), self._gradients.shapes())
+
+    def _equalize(self, *groups: Iterable[Tensor]) -> None:
+        """Gives every rank the values of rank 0."""
+        tensors = [x for x in itertools.chain(*groups) if not x.is_meta]
+        if not tensors:
+            return
+        shapes = {
+            "the shapes of the model's parameters": repr([(x.shape, x.dtype) for x in tensors])
+        }
+        _batch.check_equal(self._group, shapes, "build the same model on every rank")
+        for x in tensors:
+            self._group.broadcast(x)
+            if isinstance(x, nn.Parameter):
+                x._seqsync_equal = True  # type: ignore[attr-defined]
+
+    def _equalize_rng(self) -> None:
+        numpy = sys.modules.get("numpy")
+        seeds = self._group.objects(torch.initial_seed())
+        if len(set(seeds)) > 1:
+            torch.manual_seed(seeds[0])  # which also seeds the accelerators
+        state = torch.get_rng_state()
+        self._group.broadcast(state)
+        torch.set_rng_state(state)
+        states = random.getstate(), numpy.random.get_state() if numpy else None
+        python_state, numpy_state = self._group.objects(states if rank() == 0 else None)[0]
+        random.setstate(python_state)
+        if numpy and numpy_state:
+            numpy.random.set_state(numpy_state)
+
+
+def check_no_process_group() -> None:
+    if _launch.distributed():
+        raise UnsupportedError(
+            "min_ranks cannot be combined with torch.distributed, whose process groups do not "
+            "survive a loss; remove init_process_group, or, as FSDP jobs must, remove min_ranks "
+            "and recover from checkpoints"
+        )
+
+
+def _around(problem: str) -> UnsupportedError:
+    return UnsupportedError(
+        f"a checkpoint around the whole model or step {problem}; checkpoint its layers, for "
+        "example with gradient_checkpointing_enable()"
+    )
+
+
+def _rng_states(accelerators: Sequence[torch.device]) -> list[Tensor]:
+    others = [torch.get_device_module(device).get_rng_state(device) for device in accelerators]
+    return [torch.get_rng_state(), *others]
+
+
+def _check_choice(name: str, value: str, choices: Iterable[str]) -> None:
+    if value not in choices:
+        raise Error(f"{name} is {value!r}; it must be one of {', '.join(choices)}")
+
+
+def _sizes(name: str, values: Iterable[Any], least: int) -> list[int]:
+    sizes = [operator.index(value) for value in values]
+    if not sizes or not all(least <= size <= _c.TOKENS_MAX for size in sizes):
+        raise Error(f"{name} is {sizes}; it must have numbers from {least} to {_c.TOKENS_MAX}")
+    return sizes

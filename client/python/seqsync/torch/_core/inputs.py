@@ -1,0 +1,75 @@
+"""Compares the batches of the ranks, or joins them into one."""
+
+from __future__ import annotations
+
+import ctypes
+import zlib
+from collections.abc import Mapping
+from typing import Any
+
+from torch import Tensor
+from torch.utils._pytree import tree_map_only
+
+from seqsync.errors import Error, UnsupportedError
+from seqsync.torch._transport.group import Group
+from seqsync.torch._transport.memory import on_host
+
+SAME_BATCH = (
+    "every rank must pass the same whole batch: call parallelize before drawing data, pass it "
+    "per_rank_batches=True if each rank loads its own samples, and put calls of one rank alone "
+    "inside `with seqsync.torch.unsplit(model)`"
+)
+
+
+def _describe(value: Any) -> str:
+    if isinstance(value, Tensor):
+        host = on_host(value)
+        checksum = zlib.crc32((ctypes.c_char * host.nbytes).from_address(host.data_ptr() or 1))
+        return f"{value.dtype} {tuple(value.shape)} with checksum {checksum:08x}"
+    if isinstance(value, Mapping):
+        return repr({key: _describe(item) for key, item in value.items()})
+    if isinstance(value, list | tuple):
+        return repr([_describe(item) for item in value])
+    return repr(value) if isinstance(value, int | float | str | None) else type(value).__name__
+
+
+def check_equal(group: Group, batch: Any, remedy: str = SAME_BATCH) -> None:
+    """Raises on every rank unless all pass equal values."""
+    items = batch.items() if isinstance(batch, Mapping) else [("the batch", batch)]
+    mine = {str(name): _describe(value) for name, value in items}
+    digests = group.numbers(zlib.crc32(repr(sorted(mine.items())).encode()))
+    if all(digest == digests[0] for digest in digests):
+        return
+    first, *others = group.objects(mine)
+    for rank, other in enumerate(others, 1):
+        for name in first | other:
+            if first.get(name) != other.get(name):
+                raise Error(
+                    f"ranks 0 and {rank} differ in {name} ({first.get(name, 'missing'):.100} and "
+                    f"{other.get(name, 'missing'):.100}); {remedy}",
+                    "BATCH_MISMATCH",
+                )
+
+
+def concatenate(group: Group, inputs: dict[str, Any], names: list[str]) -> dict[str, Any]:
+    """Joins the inputs `names` of all ranks along their first dimension. Others must be equal."""
+    common = {name: value for name, value in inputs.items() if name not in names}
+    common["the names of the per-sample inputs"] = sorted(names)
+    check_equal(group, common, "only tensors with one row per sample may differ between ranks")
+    joined = dict(inputs)
+    shapes = group.objects({name: (*inputs[name].shape, inputs[name].dtype) for name in names})
+    for name in sorted(names):
+        if len({shape[name][1:] for shape in shapes}) > 1:
+            raise UnsupportedError(
+                f"per_rank_batches needs samples of one shape and type, but {name} is "
+                f"{[shape[name] for shape in shapes]} on the ranks; draw each step's samples "
+                "from one size bucket, or pass the same batch on every rank"
+            )
+        counts = [shape[name][0] for shape in shapes]
+        joined[name] = group.gather(inputs[name], counts)
+    return joined
+
+
+def replicate(group: Group, value: Any) -> Any:
+    """`value` with every tensor in it set up to receive the whole gradient."""
+    return tree_map_only(Tensor, group.replicate, value)

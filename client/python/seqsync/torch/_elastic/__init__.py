@@ -1,0 +1,1 @@
+"""Recovery from failed workers and daemons."""

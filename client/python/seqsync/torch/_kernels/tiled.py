@@ -1,0 +1,341 @@
+"""Attention for tensors on an accelerator.
+
+K and V are staged through the session's host memory. Each tile of the plan is uploaded and cut
+into blocks, which PyTorch's fused kernels compute in the dtype of the queries. Results are merged
+and accumulated in float32, in plan order. The fused kernels have neither soft-capping nor our
+dropout mask, so options run as plain matrix products on small blocks.
+
+Tensors are [rows, heads, head_dim] throughout.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import math
+from collections.abc import Iterator
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+from torch.nn.functional import pad
+
+from seqsync import _c
+from seqsync._session import Session
+from seqsync.errors import UnsupportedError
+from seqsync.torch._kernels.options import Options
+from seqsync.torch._transport.memory import borrow
+
+_MASK_SIDE = 512  # the most queries or keys of a block with an explicit mask
+_aten = torch.ops.aten
+
+
+class Block(NamedTuple):
+    """Queries and keys of a tile for one kernel call. Every query sees at least one key."""
+
+    queries: slice
+    keys: slice
+    causal: bool = False  # square, because the kernels align other shapes differently
+    band: tuple[int, int] | None = None  # query i of the block sees key j if low <= j - i <= high
+
+
+def blocks(q0: int, q1: int, k0: int, k1: int, low: int, high: int) -> Iterator[Block]:
+    """Covers each pair of queries [q0, q1) and keys [k0, k1) with low <= k - q <= high once."""
+    q0, q1 = max(q0, k0 - high), min(q1, k1 - low)
+    k0, k1 = max(k0, q0 + low), min(k1, q1 + high)
+    if q0 >= q1 or k0 >= k1:
+        return
+    if k0 - (q1 - 1) >= low:
+        if (k1 - 1) - q0 <= high:
+            yield Block(slice(q0, q1), slice(k0, k1))
+            return
+        diagonal, end = q0 + high, k1 - high
+        yield from blocks(q0, end, k0, diagonal, low, high)
+        yield Block(slice(q0, end), slice(diagonal, k1), causal=True)
+        yield from blocks(end, q1, k0, k1, low, high)
+    elif max(q1 - q0, k1 - k0) <= _MASK_SIDE:
+        band = max(low - (k0 - q0), -_MASK_SIDE), min(high - (k0 - q0), _MASK_SIDE)
+        yield Block(slice(q0, q1), slice(k0, k1), band=band)
+    elif q1 - q0 >= k1 - k0:
+        yield from blocks(q0, (q0 + q1) // 2, k0, k1, low, high)
+        yield from blocks((q0 + q1) // 2, q1, k0, k1, low, high)
+    else:
+        yield from blocks(q0, q1, k0, (k0 + k1) // 2, low, high)
+        yield from blocks(q0, q1, (k0 + k1) // 2, k1, low, high)
+
+
+def _bias(block: Block, q: Tensor, k: Tensor) -> Tensor | None:
+    """The additive mask for kernel inputs `q` and `k`. CUDA needs its rows aligned to 16."""
+    if block.band is None:
+        return None
+    (_, heads, queries, _), keys = q.shape, k.shape[2]
+    offset = torch.arange(keys + -keys % 16, device=q.device)
+    offset = offset - torch.arange(queries, device=q.device).unsqueeze(1)
+    hidden = (offset < block.band[0]) | (offset > block.band[1])
+    bias = q.new_zeros(hidden.shape).masked_fill(hidden, -math.inf)
+    return bias.narrow(1, 0, keys).expand(1, heads, queries, keys)
+
+
+def _to_kernel(rows: Tensor, like: Tensor, width: int) -> Tensor:
+    """[1, heads, rows, `width`] over dense rows, with the heads and the dtype of `like`.
+
+    The kernels need one head dimension, on CUDA a multiple of 8. Zero padding changes no product.
+    """
+    count, heads, dim = rows.shape
+    rows = rows.to(like.dtype).unsqueeze(2).expand(count, heads, like.shape[1] // heads, dim)
+    dense = like.new_zeros(count, like.shape[1], width + -width % 8)
+    _aten.copy_(dense.narrow(2, 0, dim).unflatten(1, (heads, -1)), rows)
+    return dense.transpose(0, 1).unsqueeze(0)
+
+
+def _from_kernel(result: Tensor, like: Tensor) -> Tensor:
+    """Undoes `_to_kernel` for the tensor `like`, in float32. Repeated heads are summed."""
+    _, heads, dim = like.shape
+    rows = result.squeeze(0).transpose(0, 1).narrow(2, 0, dim).float()
+    return rows if rows.shape[1] == heads else rows.unflatten(1, (heads, -1)).sum(2)
+
+
+def _has_flash(q: Tensor, block: Block, width: int) -> bool:
+    """Whether CUDA's flash kernel serves both passes. Otherwise the memory-efficient one does."""
+    return (
+        block.band is None
+        and q.dtype != torch.float32
+        and width <= 192
+        and torch.cuda.get_device_capability(q.device) >= (8, 0)
+    )
+
+
+def block_forward(
+    block: Block, q: Tensor, k: Tensor, v: Tensor, scale: float
+) -> tuple[Tensor, Tensor]:
+    """The output and the log-sum-exp, [rows, heads], of the block's rows `q`, `k` and `v`."""
+    width = max(q.shape[2], v.shape[2])
+    inputs = [_to_kernel(rows, q, width) for rows in (q, k, v)]
+    bias = _bias(block, inputs[0], inputs[1])
+    if q.device.type == "cpu":
+        result = _aten._scaled_dot_product_flash_attention_for_cpu(
+            *inputs, 0.0, block.causal, attn_mask=bias, scale=scale
+        )
+    elif _has_flash(q, block, width):
+        result = _aten._scaled_dot_product_flash_attention(*inputs, 0.0, block.causal, scale=scale)
+    else:
+        result = _aten._scaled_dot_product_efficient_attention(
+            *inputs, bias, True, 0.0, block.causal, scale=scale
+        )
+    out = _from_kernel(result[0], q.new_empty(0, q.shape[1], v.shape[2]))
+    return out, result[1].squeeze(0).narrow(1, 0, len(q)).t()
+
+
+def block_backward(
+    block: Block,
+    q: Tensor,
+    k: Tensor,
+    v: Tensor,
+    out: Tensor,
+    lse: Tensor,
+    grad_out: Tensor,
+    scale: float,
+) -> tuple[Tensor, Tensor, Tensor]:
+    """The block's share of dq, dk and dv. `out` and `lse` are those over all keys of each row."""
+    width = max(q.shape[2], v.shape[2])
+    inputs = [_to_kernel(rows, q, width) for rows in (grad_out, q, k, v)]
+    bias = _bias(block, inputs[1], inputs[2])
+    out, lse = _to_kernel(out, q, width), lse.t().unsqueeze(0)
+    rng = torch.zeros((), dtype=torch.int64, device="cpu")  # not read without dropout
+    if q.device.type == "cpu":
+        dq, dk, dv = _aten._scaled_dot_product_flash_attention_for_cpu_backward(
+            *inputs, out, lse, 0.0, block.causal, attn_mask=bias, scale=scale
+        )
+    elif _has_flash(q, block, width):
+        lse = lse.clone(memory_format=torch.contiguous_format)
+        dq, dk, dv = _aten._scaled_dot_product_flash_attention_backward(
+            *inputs, out, lse, None, None, len(q), len(k), 0.0, block.causal, rng, rng, scale=scale
+        )
+    else:
+        # As the forward kernel leaves it: padded to a multiple of 32 rows, except on ROCm.
+        lse = pad(lse, (0, 0 if torch.version.hip else -len(q) % 32), value=math.inf)
+        lse = lse.clone(memory_format=torch.contiguous_format)
+        wanted = [True, True, True, False]
+        dq, dk, dv, _ = _aten._scaled_dot_product_efficient_attention_backward(
+            *inputs, bias, out, lse, rng, rng, 0.0, wanted, block.causal, scale=scale
+        )
+    return _from_kernel(dq, q), _from_kernel(dk, k), _from_kernel(dv, v)
+
+
+class _Dense:
+    """A block with options, computed in float32. `queries` and `keys` are global indices."""
+
+    def __init__(self, tile: _c.Tile, block: Block, q: Tensor, k: Tensor, options: Options) -> None:
+        queries = torch.arange(block.queries.start, block.queries.stop, device=q.device)
+        queries += tile.q_first - tile.q_row
+        keys = torch.arange(block.keys.start, block.keys.stop, device=q.device) + tile.k_first
+        self.heads = q.shape[1]
+        self.q, self.k = self.by_head(q), self.by_head(k)
+        logits, self.slope = options.logits(self.q @ self.k.mT, queries, keys)
+        offset = keys - queries[:, None]
+        hidden = (offset < tile.band_low) | (offset > tile.band_high)
+        self.logits = logits.masked_fill(hidden, -math.inf)
+        self.keep = options.keep(self.heads, queries, keys)
+
+    def by_head(self, rows: Tensor) -> Tensor:
+        return rows.float().repeat_interleave(self.heads // rows.shape[1], 1).transpose(0, 1)
+
+    def weights(self, lse: Tensor) -> Tensor:
+        return (self.logits - lse.masked_fill(lse == -math.inf, 0).unsqueeze(2)).exp()
+
+    def forward(self, v: Tensor) -> tuple[Tensor, Tensor]:
+        lse = self.logits.logsumexp(2)
+        return ((self.weights(lse) * self.keep) @ self.by_head(v)).transpose(0, 1), lse.t()
+
+    def backward(
+        self, k: Tensor, v: Tensor, out: Tensor, lse: Tensor, grad_out: Tensor
+    ) -> tuple[Tensor, Tensor, Tensor]:
+        weights, grad = self.weights(lse.t()), self.by_head(grad_out)
+        delta = (grad * self.by_head(out)).sum(2, keepdim=True)
+        scores = weights * ((grad @ self.by_head(v).mT) * self.keep - delta) * self.slope
+        dk, dv = scores.mT @ self.q, (weights * self.keep).mT @ grad
+        dq = (scores @ self.k).transpose(0, 1)
+        return dq, _from_kernel(dk.unsqueeze(0), k), _from_kernel(dv.unsqueeze(0), v)
+
+
+class _Exchange:
+    """One published K/V exchange of an open step, for the queries `q`."""
+
+    def __init__(
+        self,
+        session: Session,
+        step: ctypes.c_void_p,
+        index: int,
+        layer: _c.Layer,
+        q: Tensor,
+    ) -> None:
+        if q.device.type not in ("cpu", "cuda"):
+            raise UnsupportedError(
+                f"attention on device '{q.device.type}' is not supported: use CUDA or the CPU"
+            )
+        if q.dtype not in (torch.float32, torch.bfloat16, torch.float16):
+            raise UnsupportedError(
+                f"attention in {q.dtype} is not supported: use float32, bfloat16 or float16"
+            )
+        self.session, self.step, self.index, self.layer, self.q = session, step, index, layer, q
+        count = ctypes.c_uint32()
+        address = session.query("step_tiles", step, layer.shape.space, ctypes.byref(count))
+        self.tiles = list((_c.Tile * count.value).from_address(address)) if count.value else []
+
+    def planes(self, function: str, rows: int, dtype: torch.dtype, *arguments: int) -> list[Tensor]:
+        """The first `rows` rows of the K and V planes in host memory that `function` gives."""
+        k, v = ctypes.c_void_p(), ctypes.c_void_p()
+        self.session.call(
+            function, self.step, self.index, *arguments, ctypes.byref(k), ctypes.byref(v)
+        )
+        return [
+            borrow(plane.value, (rows, self.layer.shape.heads_kv, dim), dtype)
+            for plane, dim in ((k, self.layer.shape.head_dim), (v, self.layer.value_dim))
+        ]
+
+    def upload(self, tile: _c.Tile) -> list[Tensor]:
+        """Waits for the tile's K and V. Returns them on the device."""
+        planes = self.planes("layer_wait", tile.k_row + tile.k_count, self.q.dtype, tile.source)
+        return [plane[tile.k_row :].to(self.q.device) for plane in planes]
+
+
+def _tile_blocks(tile: _c.Tile, options: Options) -> Iterator[Block]:
+    """Queries are rows of the rank's shard; keys count from the tile's first."""
+    shift = tile.k_first - tile.q_first + tile.q_row
+    low, high = tile.band_low - shift, tile.band_high - shift
+    end = tile.q_row + tile.q_count
+    if options.is_plain:
+        yield from blocks(tile.q_row, end, 0, tile.k_count, low, high)
+        return
+    for q0 in range(tile.q_row, end, _MASK_SIDE):
+        q1 = min(q0 + _MASK_SIDE, end)
+        k_end = min(tile.k_count, q1 + high)
+        for k0 in range(max(0, q0 + low), k_end, _MASK_SIDE):
+            yield Block(slice(q0, q1), slice(k0, min(k0 + _MASK_SIDE, k_end)))
+
+
+def forward(
+    session: Session,
+    step: ctypes.c_void_p,
+    exchange: int,
+    described: _c.Layer,
+    q: Tensor,
+    options: Options,
+) -> tuple[Tensor, Tensor]:
+    """The output and the log-sum-exp in float32. A row that sees no key gives 0 and -inf."""
+    with session.lock, torch.no_grad():
+        layer = _Exchange(session, step, exchange, described, q)
+        out = q.new_zeros(*q.shape[:2], described.value_dim, dtype=torch.float32)
+        lse = out.new_full(q.shape[:2], -math.inf)
+        with torch.autocast(q.device.type, enabled=False):
+            # Own tiles come first, while the keys of other ranks are in transit.
+            for tile in sorted(layer.tiles, key=lambda tile: tile.return_row >= 0):
+                k, v = layer.upload(tile)
+                for block in _tile_blocks(tile, options):
+                    rows, keys = block.queries, block.keys
+                    part, part_lse = (
+                        block_forward(block, q[rows], k[keys], v[keys], options.scale)
+                        if options.is_plain
+                        else _Dense(tile, block, q[rows], k[keys], options).forward(v[keys])
+                    )
+                    share = torch.sigmoid(part_lse - lse[rows]).masked_fill(part_lse.isneginf(), 0)
+                    out[rows].lerp_(part, share.unsqueeze(2))
+                    lse[rows] = torch.logaddexp(lse[rows], part_lse)
+        return out, lse
+
+
+def backward(
+    session: Session,
+    step: ctypes.c_void_p,
+    exchange: int,
+    described: _c.Layer,
+    q: Tensor,
+    out: Tensor,
+    lse: Tensor,
+    grad_out: Tensor,
+    options: Options,
+) -> tuple[Tensor, Tensor, Tensor]:
+    """dq, and dk and dv of the rank's own keys over the queries of all ranks, in float32.
+
+    For a replicated context, dk and dv are over this rank's queries only, as in the C library.
+    """
+    with session.lock, torch.no_grad():
+        layer = _Exchange(session, step, exchange, described, q)
+        shape = described.shape
+        own_rows = session.query("step_rows", step, shape.space)
+        dq = q.new_zeros(q.shape, dtype=torch.float32)
+        own = [
+            dq.new_zeros(own_rows, shape.heads_kv, dim)
+            for dim in (shape.head_dim, described.value_dim)
+        ]
+
+        def accumulate(tile: _c.Tile, sums: list[Tensor], first: int) -> None:
+            k, v = layer.upload(tile)
+            dk, dv = dq.new_zeros(k.shape), dq.new_zeros(v.shape)
+            for block in _tile_blocks(tile, options):
+                rows, keys = block.queries, block.keys
+                inputs = k[keys], v[keys], out[rows], lse[rows], grad_out[rows]
+                parts = (
+                    block_backward(block, q[rows], *inputs, options.scale)
+                    if options.is_plain
+                    else _Dense(tile, block, q[rows], k[keys], options).backward(*inputs)
+                )
+                for total, part in zip((dq[rows], dk[keys], dv[keys]), parts, strict=True):
+                    total.add_(part)
+            for total, part in zip(sums, (dk, dv), strict=True):
+                total[first : first + tile.k_count].add_(part.to(total.device))
+
+        with torch.autocast(q.device.type, enabled=False):
+            # The gradients that other ranks wait for leave first.
+            returns = layer.planes(
+                "return_buffer", session.query("step_return_rows", step, shape.space), dq.dtype
+            )
+            for tile in layer.tiles:
+                if tile.return_row >= 0:
+                    accumulate(tile, returns, tile.return_row)
+            session.call("return_publish", step, exchange)
+            for tile in layer.tiles:
+                if tile.return_row < 0:
+                    accumulate(tile, own, tile.k_row)
+        for total, others in zip(own, layer.planes("return_wait", own_rows, dq.dtype), strict=True):
+            total.add_(others.to(total.device))
+        return dq, own[0], own[1]

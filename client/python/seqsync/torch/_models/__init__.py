@@ -1,0 +1,1 @@
+"""`parallelize`, and an adapter for each family of models."""

@@ -1,0 +1,1 @@
+"""The adapter for models of transformers. Importing it imports that library."""

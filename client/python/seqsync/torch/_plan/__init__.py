@@ -1,0 +1,1 @@
+"""Masks, batches, layer shapes and tiles as Python values."""

@@ -1,0 +1,1 @@
+"""Has the daemon plan steps, and moves tensors between ranks."""

@@ -1,0 +1,358 @@
+"""Any order of forward and backward passes gives one process's gradients and leaks nothing."""
+
+import contextlib
+import copy
+import ctypes
+import functools
+import gc
+import itertools
+import os
+import weakref
+
+import pytest
+import torch
+from _models.test_transformers import compare, text, tiny
+from parity import assert_close, assert_same_gradients, gradient, pair
+from torch import nn
+from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
+
+import seqsync.torch
+from _core.test_context import WIDTH, Block, dense_attention
+from seqsync import _c
+from seqsync.torch import Context, Mask
+from seqsync.torch._core import attention as _attention
+from seqsync.torch._core import gradients as _gradients
+from seqsync.torch._core.step import Step
+from seqsync.torch._models.adapter import Call
+
+CHECKPOINTS = (None, True, False)  # none, or use_reentrant
+
+
+def checkpointed(function, reentrant):
+    if reentrant is None:
+        return function
+    return functools.partial(checkpoint, function, use_reentrant=reentrant)
+
+
+def set_checkpoints(model, reentrant):
+    if reentrant is None:
+        model.gradient_checkpointing_disable()
+    else:
+        model.gradient_checkpointing_enable({"use_reentrant": reentrant})
+
+
+def same(model, reference, script):
+    """Runs `script` on both, and compares the gradients."""
+    for m in (model, reference):
+        m.zero_grad()
+        script(m)
+    assert_same_gradients(model, reference)
+
+
+class Whole:
+    """The calls of a step on causal sequences, in one process."""
+
+    def __init__(self, lengths):
+        self.lengths = lengths
+
+    def attention(self, q, k, v, mask=None):
+        matrix = torch.block_diag(*(torch.ones(n, n).tril() for n in self.lengths))
+        return dense_attention(q, k, v, (matrix.triu(-mask.first) if mask else matrix) > 0)
+
+    shard = staticmethod(torch.clone)
+    mean = staticmethod(torch.mean)
+
+
+class Stack(nn.Module):
+    context = None
+
+    def __init__(self, depth=3):
+        super().__init__()
+        self.blocks = nn.ModuleList(Block() for _ in range(depth))
+
+    def step(self, lengths, placement=None):
+        if self.context is None:
+            return contextlib.nullcontext(Whole(lengths))
+        return self.context.step(lengths, Mask.causal(), placement=placement)
+
+    def forward(self, x, lengths, reentrant=None, placement=None, **options):
+        with self.step(lengths, placement) as step:
+            y, attend = step.shard(x), functools.partial(step.attention, **options)
+            for block in self.blocks:
+                y = checkpointed(block, reentrant)(y, attend)
+            return step.mean(y.square())
+
+
+def stacks(depth=3, **options):
+    torch.manual_seed(0)
+    model = Stack(depth)
+    reference, model.context = copy.deepcopy(model), Context(model, **options)
+    return model, reference
+
+
+def rows(*lengths):
+    return torch.randn(sum(lengths), WIDTH, requires_grad=True), list(lengths)
+
+
+def fail(_):
+    raise MemoryError
+
+
+def explicit_orders(model, reference, reentrant):
+    a, b = rows(70, 9), rows(33)
+
+    def preference(m):
+        (m(*a, reentrant) - m(*b, reentrant)).sigmoid().backward()
+
+    def first_in_first_out(m):
+        for loss in [m(*x, reentrant) for x in (a, b, a)]:
+            loss.backward()
+
+    def other_plan_for_the_same_batch(m):
+        loss = m(*a, reentrant, "measured")
+        with torch.no_grad():
+            m(*b, placement="contiguous")
+            m(*a, placement="whole")
+        loss.backward()
+
+    def new_layer(m):
+        loss = m(*a, reentrant, "auto")
+        (loss * m(*a, reentrant, "auto", mask=Mask.window(4))).backward()
+
+    def twice(m):
+        loss = m(*a, reentrant)
+        loss.backward(retain_graph=True)
+        (loss * m(*b, reentrant)).backward()
+
+    def without_sync(m):
+        losses = [m(*x, reentrant) for x in (a, b, a)]
+        with m.context.no_sync() if m.context else contextlib.nullcontext():
+            (losses[0] * losses[1]).backward()
+        losses[2].backward()
+
+    def after_a_failed_pass(m):
+        x = b[0] * 1
+        x.register_hook(fail)
+        loss, failing = m(*a, reentrant), m(x, b[1], reentrant)
+        with pytest.raises(MemoryError):
+            failing.backward()
+        m.zero_grad()
+        loss.backward()
+
+    def shared_keys(m):
+        with m.step(a[1]) as step:
+            y = step.shard(a[0])
+            _, k, v = m.blocks[0].heads(y)
+            for block in m.blocks:
+
+                def layer(y, k, v, block=block):
+                    return block(y, lambda q, *_: step.attention(q, k, v))
+
+                y = checkpointed(layer, reentrant)(y, k, v)
+            step.mean(y.square()).backward()
+
+    for script in (
+        *(preference, first_in_first_out, other_plan_for_the_same_batch, new_layer, twice),
+        *(without_sync, after_a_failed_pass, shared_keys),
+    ):
+        same(model, reference, script)
+
+
+def explicit(paths):
+    _gradients.BUCKET_BYTES = 2048
+    for path, reentrant in zip(paths, itertools.cycle(CHECKPOINTS)):
+        os.environ["SEQSYNC_STAGING"] = str(int(path == "staged"))
+        model, reference = stacks(split="auto" if path == "staged" else path)
+        explicit_orders(model, reference, reentrant)
+        a, b, grads = rows(70, 9), rows(33), []
+        for kind in CHECKPOINTS:
+            torch.manual_seed(1)
+            model.zero_grad()
+            (model(*a, kind, dropout=0.3) * model(*b, kind, dropout=0.3)).backward()
+            grads.append(gradient(model))
+            assert_close(grads[-1], grads[0])
+        model.context.close()
+
+
+def test_explicit_steps_in_any_order(ranks):
+    ranks(explicit, ["keys", "heads", "queries", "staged"], nodes=2, workers=3)
+
+
+def changes_between_passes():
+    _gradients.BUCKET_BYTES = 2048
+    model, reference = stacks()
+    a, b = rows(70, 9), rows(33)
+
+    def frozen_for_one_pass(m):
+        loss = m(*a)
+        m.blocks[1].requires_grad_(False)
+        other = m(*b)
+        m.requires_grad_(True)
+        (loss * other).backward()
+
+    same(model, reference, frozen_for_one_pass)
+
+    # The planner may give a batch another layout when it plans it again.
+    def other_layout(m):
+        loss = m(*a, False, "zigzag")
+        if m.context:
+            step = m.context._step
+            step._batch = type(step._batch)(**vars(step._batch) | {"placement": "contiguous"})
+        loss.backward()
+        assert not m.context or not step._layout.equals(m.context._job.layout)
+
+    same(model, reference, other_layout)
+
+    def whole_step(m):
+        (checkpoint(m, *a, use_reentrant=True) * m(*b, True)).backward()
+
+    same(model, reference, whole_step)
+    with pytest.raises(seqsync.UnsupportedError, match="whole model or step needs use_reentrant"):
+        checkpoint(model, *a, use_reentrant=False).backward()
+
+    def dropping(x):
+        with model.step(a[1]) as step, model.context.local_rng():
+            return step.sum(torch.dropout(step.shard(x), 0.5, True))
+
+    with pytest.raises(seqsync.UnsupportedError, match="cannot repeat its dropout"):
+        checkpoint(dropping, a[0], use_reentrant=True).backward()
+    same(model, reference, lambda m: m(*a).backward())
+
+
+def test_changes_between_the_passes(ranks):
+    ranks(changes_between_passes, nodes=2, workers=3)
+
+
+def parallelized():
+    _gradients.BUCKET_BYTES = 4096
+    model, reference = pair(tiny("qwen2"))
+    teachers = dict(zip((model, reference), pair(tiny(hidden_size=16)), strict=True))
+    a, b = text(2, 40, left=(0, 5)), text(1, 61)
+    embeddings = torch.randn(1, 61, 32, requires_grad=True)
+
+    def preference(m):
+        chosen, rejected = m(**a).loss, m(**b).logits.log_softmax(2)[..., 0].mean()
+        with torch.no_grad():
+            baseline = m(**text(1, 9) | b).loss
+        (chosen - rejected - baseline).sigmoid().backward()
+
+    def distillation(m):
+        logits = m(**b).logits
+        (logits - teachers[m](**b).logits).square().mean().backward(retain_graph=True)
+        with torch.no_grad():
+            target = teachers[m](**b).logits
+        (logits * target).mean().backward()
+
+    def with_an_unsplit_call(m):
+        before = m(**b).loss
+        with seqsync.torch.unsplit(m) if m is model else contextlib.nullcontext():
+            whole = m(**b).loss
+        (before * whole * m(**a).loss).backward()
+
+    def whole_model(m):
+        loss = checkpoint(
+            lambda x: m(inputs_embeds=x, labels=b["labels"]).loss, embeddings, use_reentrant=True
+        )
+        (loss * m(**a).loss).backward()
+
+    for reentrant in CHECKPOINTS:
+        set_checkpoints(model, reentrant)
+        for script in (preference, distillation, with_an_unsplit_call, whole_model):
+            same(model, reference, script)
+    assert_same_gradients(*teachers.values())
+    saved = [torch.ops.aten.mm.default, torch.ops.aten.cat.default]
+    selective = functools.partial(create_selective_checkpoint_contexts, saved)
+    model.gradient_checkpointing_enable({"use_reentrant": False, "context_fn": selective})
+    same(model, reference, preference)
+    with pytest.raises(seqsync.UnsupportedError, match="whole model or step needs use_reentrant"):
+        checkpoint(model, **b, use_reentrant=False).loss.backward()
+    for m in (model, reference):
+        m.zero_grad()
+    compare(model, reference, a)
+
+    grads = []
+    for reentrant in CHECKPOINTS:
+        model = tiny("gpt2", attn_pdrop=0.2, resid_pdrop=0.2, embd_pdrop=0.2)
+        set_checkpoints(seqsync.torch.parallelize(model), reentrant)
+        preference(model)
+        grads.append(gradient(model))
+        assert_close(grads[-1], grads[0])
+    with pytest.raises(seqsync.UnsupportedError, match="cannot repeat its dropout"):
+        whole_model(model)
+
+
+def test_model_calls_in_any_order(ranks):
+    ranks(parallelized, nodes=2, workers=3)
+
+
+def many_calls():
+    context = Context(nn.Module())
+    x = torch.randn(4, 1, 2, requires_grad=True)
+    with context.step(4, Mask.causal()) as step:
+        y = step.shard(x)
+        first = step.attention(y, y, y)
+        with torch.no_grad():
+            assert all(step.attention(y, y, y).equal(first) for _ in range(4096))
+        step.mean((first + step.attention(y, y, y)) / 2).backward()
+    assert_close(x.grad, torch.autograd.grad(Whole([4]).attention(x, x, x).mean(), x)[0])
+
+
+def test_more_calls_in_a_step_than_a_job_has_layers(ranks):
+    ranks(many_calls)
+
+
+def shared_bytes(context):
+    counters, session = _c.SessionCounters(), context._job.session
+    session.query("session_counters", session, ctypes.byref(counters))
+    return counters.shared_bytes
+
+
+def live():
+    """The numbers of tensors, steps and calls, including those in uncollected cycles."""
+    kinds = [type(x) for x in gc.get_objects()]
+    return [sum(issubclass(kind, base) for kind in kinds) for base in (torch.Tensor, Step, Call)]
+
+
+def memory():
+    batch, sizes = rows(600), []
+    for depth in (4, 32):
+        model, _ = stacks(depth, split="keys")
+        model.requires_grad_(False)  # gradient buckets do grow with the layers
+        for _ in range(2):
+            model(*batch, False).backward()
+        sizes.append(shared_bytes(model.context))
+        model.context.close()
+    assert 0 < sizes[1] <= 1.25 * sizes[0], sizes
+
+    model, keys, forward = seqsync.torch.parallelize(tiny()), [], _attention.Attention.forward
+
+    def recording(ctx, q, k, v, *rest):
+        keys.extend(weakref.ref(x.untyped_storage()) for x in (k, v))
+        return forward(ctx, q, k, v, *rest)
+
+    _attention.Attention.forward = staticmethod(recording)
+    a, b = text(2, 30, right=(4,)), text(1, 20)
+    model(**a).loss.backward()
+    gc.collect()
+    gc.freeze()
+    gc.disable()
+    for reentrant in CHECKPOINTS:
+        set_checkpoints(model, reentrant)
+        counts = []
+        for _ in range(3):
+            keys.clear()
+            with torch.no_grad():
+                logits = model(**b).logits + 0
+            assert keys and not any(key() is not None for key in keys)
+            outputs = model(**a)
+            assert any(key() is not None for key in keys) == (reentrant is None)
+            (outputs.loss * model(**b).logits.mul(logits).mean()).backward()
+            assert not any(key() is not None for key in keys)
+            model(**a)  # whose backward pass never comes
+            counts.append([*live(), shared_bytes(model._seqsync.context)])
+        assert counts[1] == counts[2], (reentrant, counts)
+    return sizes
+
+
+def test_keys_are_freed_and_nothing_leaks(ranks):
+    print("shared bytes with 4 and 32 layers:", ranks(memory, nodes=2, workers=2)[0])
