@@ -1,6 +1,12 @@
 cmake_minimum_required(VERSION 3.25)
 project(seqsync VERSION 0.1.0 LANGUAGES C)
 
+# deploy/build-wheel packs the files of another build tree.
+if(SEQSYNC_WHEEL_FROM)
+    install(SCRIPT ${SEQSYNC_WHEEL_FROM}/cmake_install.cmake COMPONENT wheel)
+    return()
+endif()
+
 list(APPEND CMAKE_MODULE_PATH "${CMAKE_SOURCE_DIR}/deploy/cmake")
 include(GNUInstallDirs)
 include(SeqsyncHelpers)
@@ -12,11 +18,11 @@ enable_testing()
 
 add_subdirectory(proto)
 add_subdirectory(daemon)
+add_subdirectory(client)
+include(wheel)
 if(SKBUILD)
-    include(wheel)
     return()
 endif()
-add_subdirectory(client)
 include(install)
 if(SEQSYNC_TESTS)
     add_subdirectory(tests)

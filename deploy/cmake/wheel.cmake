@@ -1,20 +1,41 @@
-# The native part of the Python package: two libraries and two programs in seqsync/_native.
+# The native part of the Python package: two libraries and two programs in seqsync/_native. The target and the install
+# component are both named wheel, and neither is part of the default. They reuse the objects of the ordinary targets.
 
 # A shared libopenblas.so.0 would be the same instance that NumPy or PyTorch may have loaded, with one thread count for
 # all. The static library is private: the version script of libseqsync-attention hides its symbols.
 find_library(OPENBLAS_ARCHIVE libopenblas.a HINTS ${OPENBLAS_LIBRARY_DIRS} ${OPENBLAS_LIBDIR})
 if(NOT OPENBLAS_ARCHIVE)
-    message(FATAL_ERROR "The Python package needs the static library libopenblas.a. On Debian or Ubuntu:\n"
-        "  sudo apt-get install libopenblas-pthread-dev")
+    if(SKBUILD)
+        message(FATAL_ERROR "The Python package needs the static library libopenblas.a. On Debian or Ubuntu:\n"
+            "  sudo apt-get install libopenblas-pthread-dev")
+    endif()
+    message(STATUS "There is no target wheel, because libopenblas.a is missing")
+    return()
 endif()
-set_target_properties(PkgConfig::OPENBLAS PROPERTIES INTERFACE_LINK_LIBRARIES "${OPENBLAS_ARCHIVE};m;Threads::Threads")
+add_library(wheel_attention SHARED $<TARGET_OBJECTS:seqsync_attention> $<TARGET_OBJECTS:seqsync_attention_objects>)
+target_link_libraries(wheel_attention PRIVATE seqsync ${OPENBLAS_ARCHIVE} m Threads::Threads seqsync_flags)
+target_link_options(wheel_attention PRIVATE $<TARGET_PROPERTY:seqsync_attention,LINK_OPTIONS> -Wl,--no-undefined)
+set_target_properties(wheel_attention PROPERTIES OUTPUT_NAME seqsync-attention SOVERSION 0 INSTALL_RPATH $ORIGIN
+    LIBRARY_OUTPUT_DIRECTORY wheel-files LINKER_LANGUAGE C EXCLUDE_FROM_ALL ON)
 
-foreach(folder lib attention ctl)
-    add_subdirectory(client/${folder})
-endforeach()
-target_link_options(seqsync_attention PRIVATE -Wl,--no-undefined)
+# A wheel has no prefix, so its daemon reads /etc/seqsync. This config.c takes the place of the one in the library.
+seqsync_program(wheel_seqsyncd SOURCES $<TARGET_OBJECTS:seqsyncd> daemon/host/config.c LINK seqsync_setup)
+target_compile_definitions(wheel_seqsyncd PRIVATE "CONFIG_DIRECTORY=\"/etc/seqsync\"")
+set_target_properties(wheel_seqsyncd PROPERTIES OUTPUT_NAME seqsyncd RUNTIME_OUTPUT_DIRECTORY wheel-files
+    EXPORT_COMPILE_COMMANDS OFF EXCLUDE_FROM_ALL ON)
 
+add_custom_target(wheel)
+add_dependencies(wheel seqsync wheel_attention wheel_seqsyncd seqctl)
+if(SKBUILD)
+    # pyproject.toml builds the ordinary targets.
+    add_dependencies(seqctl wheel_attention wheel_seqsyncd)
+endif()
+
+install(TARGETS seqsync wheel_attention wheel_seqsyncd seqctl
+    LIBRARY DESTINATION seqsync/_native/lib COMPONENT wheel EXCLUDE_FROM_ALL NAMELINK_SKIP
+    RUNTIME DESTINATION seqsync/_native/bin COMPONENT wheel EXCLUDE_FROM_ALL)
 # A wheel has no symbolic links, so each library is one file with its soname.
-set_target_properties(seqsync seqsync_attention PROPERTIES VERSION 0)
-install(TARGETS seqsync seqsync_attention LIBRARY DESTINATION seqsync/_native/lib COMPONENT wheel NAMELINK_SKIP)
-install(TARGETS seqsyncd seqctl RUNTIME DESTINATION seqsync/_native/bin COMPONENT wheel)
+install(CODE [[
+    set(folder "$ENV{DESTDIR}${CMAKE_INSTALL_PREFIX}/seqsync/_native/lib")
+    file(RENAME "${folder}/$<TARGET_FILE_NAME:seqsync>" "${folder}/$<TARGET_SONAME_FILE_NAME:seqsync>")]]
+    COMPONENT wheel EXCLUDE_FROM_ALL)
