@@ -262,7 +262,8 @@ static void a_step_waits_for_no_page(void **state)
 {
     (void)state;
 #ifdef __SANITIZE_THREAD__
-    skip(); /* its own memory, of many times the size, comes as it is touched */
+    print_message("skipped: ThreadSanitizer's own memory causes page faults\n");
+    skip();
 #endif
     start(1);
     /* A fault brings 16 pages that are read, so those of another rank's small bucket take 32 or

@@ -125,7 +125,7 @@ static void every_kernel_set_agrees_with_double_precision(void **state)
         struct fixture f = {.kernels = kernels_find(names[i])};
 
         if (!f.kernels) {
-            print_message("%s does not run on this processor, not tested\n", names[i]);
+            print_message("skipped: %s does not run on this processor\n", names[i]);
             continue;
         }
         for (int32_t columns = 1; columns <= 70; columns++) {

@@ -44,7 +44,7 @@ static int find_sets(void **state)
         if (sets[set_count]) {
             set_count++;
         } else {
-            print_message("%s is not tested: this processor lacks its instructions\n", names[i]);
+            print_message("skipped: this processor lacks the instructions of %s\n", names[i]);
         }
     }
     emulated = *kernels_get();

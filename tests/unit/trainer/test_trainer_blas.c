@@ -29,7 +29,7 @@ static void a_fallback_is_left_unless_the_user_chose_it(void **state)
 
     (void)state;
     if (!has_avx2() || !gotoblas_dynamic_init || !gotoblas_dynamic_quit) {
-        print_message("needs AVX2 and an OpenBLAS that chooses its kernels at run time\n");
+        print_message("skipped: needs AVX2 and an OpenBLAS that chooses its kernels at run time\n");
         skip();
         return;
     }

@@ -142,7 +142,7 @@ static void tables_of_all_instruction_sets_agree(void **state)
         const struct trainer_kernels *kernels = trainer_kernels_find(names[i]);
 
         if (!kernels) {
-            print_message("this processor has no %s\n", names[i]);
+            print_message("skipped: this processor has no %s\n", names[i]);
             continue;
         }
         exercise_exact(&trainer_kernels_portable, want);
@@ -213,7 +213,7 @@ static void cross_entropy_equals_its_definition(void **state)
         double want = 0;
 
         if (!k) {
-            print_message("this processor has no %s\n", names[i]);
+            print_message("skipped: this processor has no %s\n", names[i]);
             continue;
         }
         fill(x[0], 4 * CLASSES, 5, 4);
