@@ -61,14 +61,21 @@ function(seqsync_compares)
 endfunction()
 
 # seqsync_test(name LABEL unit ... TIMEOUT 60 SOURCES test_x.c ... LINK lib ...): a cmocka program run by ctest.
-# docs/testing.md lists the labels. SANITIZED_CASES "pattern": under a sanitizer, only the cases that match are run.
+# docs/testing.md lists the labels. SANITIZED_CASES pattern ...: under a sanitizer, only the cases that match are run.
 function(seqsync_test name)
-    cmake_parse_arguments(ARG "" "TIMEOUT;SANITIZED_CASES" "LABEL;SOURCES;LINK" ${ARGN})
+    cmake_parse_arguments(ARG "" "TIMEOUT" "LABEL;SANITIZED_CASES;SOURCES;LINK" ${ARGN})
     seqsync_program(${name} SOURCES ${ARG_SOURCES} LINK ${ARG_LINK} cmocka)
-    if(NOT SEQSYNC_SANITIZE)
-        set(ARG_SANITIZED_CASES)
+    # At -O3 the tests' own code takes longer to compile than the product. Sources of the product keep their flags.
+    list(FILTER ARG_SOURCES INCLUDE REGEX "(^|/)test_[^/]*$")
+    set_property(SOURCE ${ARG_SOURCES} APPEND PROPERTY COMPILE_OPTIONS $<$<CONFIG:Release>:-O1>)
+    if(SEQSYNC_SANITIZE AND ARG_SANITIZED_CASES)
+        # cmocka takes one pattern at a time, and passes if it matches nothing.
+        add_test(NAME ${name} COMMAND sh -ec [[for pattern; do "$0" "$pattern"; done]] $<TARGET_FILE:${name}>
+            ${ARG_SANITIZED_CASES})
+        set_tests_properties(${name} PROPERTIES FAIL_REGULAR_EXPRESSION " 0 test\\(s\\) run")
+    else()
+        add_test(NAME ${name} COMMAND ${name})
     endif()
-    add_test(NAME ${name} COMMAND ${name} ${ARG_SANITIZED_CASES})
     # Those that may take long begin first, or the last one would run alone.
     if(ARG_TIMEOUT)
         set(cost ${ARG_TIMEOUT})

@@ -10,7 +10,7 @@ endforeach()
 add_test(NAME layering_includes COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/includes.sh ${PROJECT_SOURCE_DIR})
 set_tests_properties(layering_includes PROPERTIES LABELS unit TIMEOUT 30)
 
-# The sum at the end of deploy/test is true.
+# The sum at the end of deploy/test is true, and its failures can be repeated.
 add_test(NAME test_deploy_test
     COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/test_deploy_test.sh ${CMAKE_SOURCE_DIR})
 set_tests_properties(test_deploy_test PROPERTIES LABELS unit TIMEOUT 60)

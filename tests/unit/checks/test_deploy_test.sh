@@ -1,6 +1,6 @@
 #!/bin/bash
 # deploy/test adds up what ctest reports: what could not be run is a failure, what skipped itself is
-# none, and ctest's own exit status counts.
+# none, and ctest's own exit status counts. `deploy/test failed` repeats exactly what failed.
 # usage: test_deploy_test.sh TOP_FOLDER
 # shellcheck disable=SC2034,SC2154,SC2317 # variables and functions of deploy/test
 set -eu
@@ -81,3 +81,86 @@ if [ "$(echo "$got" | xargs)" != '1 1' ]; then
     printf 'nested check_each: passes of the first check, and failures, are %s, not 1 1\n' "$got" >&2
     exit 1
 fi
+
+# `deploy/test failed` in a scratch checkout, with the real ctest. The test or check NAME appends its
+# name to ./ran, and fails while ./broken/NAME exists.
+mkdir -p "$tmp"/top/{deploy,broken,build/{release,asan},.cache/test-venv/bin,tests/python/folder}
+cd "$tmp/top"
+cp "$top/deploy/test" deploy
+ln -s /bin/true deploy/install-deps
+touch tests/python/folder/test_x.py
+cat >probe <<END
+#!/bin/sh
+echo "\$1" >>$PWD/ran
+[ ! -e "$PWD/broken/\$1" ]
+END
+for preset in release asan; do
+    for name in one one_more; do
+        echo "add_test($name $PWD/probe $preset-$name)"
+    done >"build/$preset/CTestTestfile.cmake"
+done
+cat >.cache/test-venv/bin/pytest <<'END'
+#!/bin/bash
+arguments=$(printf '%s\n' "$@")
+exec >"$(grep -A1 -x -e --junitxml <<<"$arguments" | tail -n 1)"
+status=0
+echo '<testsuite>'
+for name in test_a 'test_b[x.y @z]'; do
+    grep -qxF -e tests/python -e "tests/python/folder/test_x.py::Class::$name" <<<"$arguments" || continue
+    echo "<testcase classname='tests.python.folder.test_x.Class' name='$name@group'>"
+    ./probe "${name%%[*}" || { echo '<failure/>' && status=1; }
+    echo '</testcase>'
+done
+echo '</testsuite>'
+exit $status
+END
+chmod +x probe .cache/test-venv/bin/pytest
+
+# expect_run "BROKEN ..." "ARGUMENT ..." STATUS "RAN ...": RAN is sorted.
+expect_run() {
+    local status=0 got name
+    rm -f broken/*
+    : >ran
+    for name in $1; do touch "broken/$name"; done
+    (
+        set +eu
+        # shellcheck source=/dev/null
+        . deploy/test
+        build_now() { ./probe "build-$1"; }
+        venv_make() { :; }
+        wheel_make() { :; }
+        wheel_install() { :; }
+        part_docs() { check "a check" ./probe check; }
+        part_service() { check_each each ./probe first second; }
+        # shellcheck disable=SC2086 # several words
+        main $2
+    ) >out 2>&1 || status=$?
+    got=$(LC_ALL=C sort ran | xargs)
+    if [ "$status: $got" != "$3: $4" ]; then
+        cat out
+        printf 'deploy/test %s with broken "%s": got "%s", not "%s"\n' "$2" "$1" "$status: $got" "$3: $4" >&2
+        exit 1
+    fi
+}
+
+expect_run '' failed 64 ''
+expect_run 'release-one second test_b' '' 1 \
+    'build-release check first release-one release-one_more second test_a test_b'
+expect_run 'test_b' failed 1 'build-release release-one second test_b'
+expect_run '' failed 0 'build-release test_b'
+expect_run '' failed 0 ''
+
+# A test is repeated in the preset in which it failed.
+expect_run 'asan-one check' 'docs release asan' 1 \
+    'asan-one asan-one_more build-asan build-release check release-one release-one_more'
+expect_run '' failed 0 'asan-one build-asan check'
+
+# A failed build keeps all tests of its part pending.
+expect_run build-asan 'docs asan' 1 'build-asan check'
+expect_run build-asan failed 1 'build-asan'
+expect_run asan-one failed 1 'asan-one asan-one_more build-asan'
+
+# A failed test that has disappeared has not passed.
+expect_run 'asan-one asan-one_more' asan 1 'asan-one asan-one_more build-asan'
+sed -i /one_more/d build/asan/CTestTestfile.cmake
+expect_run '' failed 1 'asan-one build-asan'
