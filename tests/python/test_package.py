@@ -14,6 +14,7 @@ from launch_support import Place, finish
 
 import seqsync
 from seqsync._library import NATIVE
+from seqsync.torch._compat import OLDEST
 
 TOP = Path(__file__).parents[2]
 PACKAGE = Path(seqsync.__file__).parent
@@ -59,14 +60,16 @@ def test_the_wheel_has_what_it_needs_and_no_more():
     }
     assert not [name for name in files if "examples" in name]
     assert "Tag: py3-none-" in distribution.read_text("WHEEL")
-    assert "torch" in distribution.requires
+    requires = {line.partition(";")[0] for line in distribution.requires}
+    assert requires >= {f"{name}>={version}" for name, version in OLDEST.items()}
 
 
 @installed
 def test_the_commands_are_on_the_path(place):
     scripts = Path(sysconfig.get_path("scripts"))
     version = finish(place.start(scripts / "seqsyncd", "--version"))[0]
-    assert version == f"seqsyncd {importlib.metadata.version('seqsync')}\n"
+    assert version == f"seqsyncd {seqsync.__version__}\n"
+    assert seqsync.__version__ == importlib.metadata.version("seqsync")
     script = place.script("say(total(Session('a')))")
     run = place.start(scripts / "seqctl", "run", "-n", 2, "-w", 2, "--", sys.executable, script)
     assert finish(run)[0].count("] 2\n") == 2

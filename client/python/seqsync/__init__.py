@@ -2,4 +2,5 @@
 
 from seqsync.errors import Error, UnsupportedError
 
+__version__ = "0.1.0"
 __all__ = ["Error", "UnsupportedError"]

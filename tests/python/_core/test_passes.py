@@ -22,8 +22,8 @@ from seqsync import _c
 from seqsync.torch import Context, Mask
 from seqsync.torch._core import attention as _attention
 from seqsync.torch._core import gradients as _gradients
+from seqsync.torch._core.internal import Call
 from seqsync.torch._core.step import Step
-from seqsync.torch._models.adapter import Call
 
 CHECKPOINTS = (None, True, False)  # none, or use_reentrant
 

@@ -27,7 +27,7 @@ import seqsync.torch
 from seqsync import _launch
 from seqsync.torch import Context, Elastic, Mask
 from seqsync.torch._elastic import loop as _elastic
-from seqsync.torch._elastic import replica as _replica
+from seqsync.torch._elastic import replica
 
 EXAMPLE = Path(__file__).parents[3] / "client" / "python" / "examples" / "elastic.py"
 STEPS = 7
@@ -159,8 +159,8 @@ def train(pipe, kind, min_ranks, faults=None, fresh=False, checkpoint=None):
     if checkpoint and checkpoint.exists():
         elastic.load_state_dict(torch.load(checkpoint, weights_only=True))
     if faults.get(0) == "transfer":  # dies as the sender, once the others have the header
-        sync = _replica._sync
-        _replica._sync = lambda *a: die() if elastic.step and len(a[2]) > 1 else sync(*a)
+        sync = replica.sync_replicas
+        replica.sync_replicas = lambda *a: die() if elastic.step and len(a[2]) > 1 else sync(*a)
 
     def passes(step):
         fault = faults.pop(step, None)

@@ -1,6 +1,5 @@
 """The accelerator path: on the CPU with staging forced, and CUDA's operators with fake tensors."""
 
-import ctypes
 import math
 import random
 
@@ -10,25 +9,21 @@ from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.utils._python_dispatch import TorchDispatchMode
 
 import seqsync
-from seqsync import _c
-from seqsync._session import Session
-from seqsync.torch import check
-from seqsync.torch._kernels import tiled as _staged
-from seqsync.torch._kernels.options import Options
-from seqsync.torch._transport.memory import borrow
+from seqsync.torch import _kernels, check
+from seqsync.torch._kernels import tiled
 
 NO_LIMIT = 1 << 63
 
 
 def test_blocks_cover_a_band_exactly_once(monkeypatch):
-    monkeypatch.setattr(_staged, "_MASK_SIDE", 8)
+    monkeypatch.setattr(tiled, "_MASK_SIDE", 8)
     draw = random.Random(0)
     for _ in range(500):
         queries, keys = draw.randint(1, 40), draw.randint(1, 40)
         low, high = sorted(draw.randint(-45, 45) for _ in range(2))
         low, high = draw.choice([low, low, -NO_LIMIT]), draw.choice([high, high, NO_LIMIT])
         covered = torch.zeros(queries, keys)
-        for block in _staged.blocks(0, queries, 0, keys, low, high):
+        for block in tiled.blocks(0, queries, 0, keys, low, high):
             area = covered[block.queries, block.keys]
             seen = torch.ones_like(area)
             if block.causal:
@@ -42,50 +37,8 @@ def test_blocks_cover_a_band_exactly_once(monkeypatch):
         assert covered.equal(torch.ones_like(covered).triu(max(low, -99)).tril(min(high, 99)))
 
 
-def own_rows(session, step, space):
-    count = ctypes.c_uint32()
-    address = session.query("step_chunks", step, space, ctypes.byref(count))
-    chunks = (_c.Chunk * count.value).from_address(address) if count.value else []
-    return [chunk.first + i for chunk in chunks for i in range(chunk.count)]
-
-
-def sharded_context():
-    """The explicit API replicates the context, so this drives the session itself."""
-    case = check.Case("", None, lambda q, k: k >= 0, (50, 7), (40, 9))
-    shape = _c.ExchangeShape(_c.SPACE_CONTEXT, check.KV_HEADS, check.HEAD_DIM)
-    session, step = Session("sharded-context", [shape]), ctypes.c_void_p()
-    sizes = zip(case.lengths, case.context_lengths, strict=True)
-    sequences = (_c.Sequence * 2)(*(_c.Sequence(*size, mask=_c.MASK_FULL) for size in sizes))
-    batch = _c.Batch(ctypes.sizeof(_c.Batch), sequences, 2, 2, _c.SHARDED)
-    session.call("step_begin", session, ctypes.byref(batch), ctypes.byref(step))
-    rows, keys = (own_rows(session, step, space) for space in (_c.SPACE_TOKENS, shape.space))
-    assert len(keys) < 49
-
-    torch.manual_seed(0)
-    q, grad = torch.randn(2, 57, check.HEADS, check.HEAD_DIM)
-    k, v = torch.randn(2, 49, check.KV_HEADS, check.HEAD_DIM)
-    planes = ctypes.c_void_p(), ctypes.c_void_p()
-    session.call("layer_buffer", step, 0, *map(ctypes.byref, planes))
-    for plane, x in zip(planes, (k[keys], v[keys]), strict=True):
-        borrow(plane.value, x.shape, x.dtype).copy_(x)
-    session.call("kv_publish", step, 0)
-    described = _c.Layer(0, shape, _c.F32, check.HEAD_DIM)
-    layer, scale = (session, step, 0, described, q[rows]), Options(check.HEAD_DIM**-0.5)
-    out, lse = _staged.forward(*layer, scale)
-    results = out, *_staged.backward(*layer, out, lse, grad[rows], scale)
-    session.call("step_commit", step, None, None)
-
-    exact = check._run(lambda *x: check._whole(case, *x), [x.double() for x in (q, k, v, grad)])
-    for result, whole, own in zip(results, exact, (rows, rows, keys, keys), strict=True):
-        torch.testing.assert_close(result.double(), whole[own], rtol=0, atol=1e-5)
-
-
-def test_sharded_context(ranks):
-    ranks(sharded_context, nodes=2, workers=3)
-
-
 def all_cases():
-    _staged._MASK_SIDE = 48  # so that these short sequences are cut as long ones are
+    tiled._MASK_SIDE = 48  # so that these short sequences are cut as long ones are
     return check.check(torch.device("cpu"))
 
 
@@ -94,7 +47,7 @@ def test_every_mask_and_dtype_equals_one_process(ranks):
 
 
 def check_with_a_wrong_mask():
-    _staged._bias = lambda *_: None
+    tiled._bias = lambda *_: None
     check.CASES = [case for case in check.CASES if case.name == "window"]
     return check.check(torch.device("cpu"))
 
@@ -145,18 +98,17 @@ class Kernels(TorchDispatchMode):
 def test_cuda_operators(monkeypatch, dtype, dim, capability, options, kernel):
     monkeypatch.setattr(torch.cuda, "get_device_capability", lambda device: capability)
     keys = 37 if options.get("causal") else 39
-    block = _staged.Block(slice(0, 37), slice(0, keys), **options)
+    block = tiled.Block(slice(0, 37), slice(0, keys), **options)
     with FakeTensorMode(), Kernels() as kernels:
         q = torch.empty(37, 6, dim, dtype=dtype, device="cuda")
         k = torch.empty(keys, 2, dim, dtype=dtype, device="cuda")
-        out, lse = _staged.block_forward(block, q, k, k, 0.1)
-        results = out, lse, *_staged.block_backward(block, q, k, k, out, lse, out, 0.1)
+        out, lse = tiled.block_forward(block, q, k, k, 0.1)
+        results = out, lse, *tiled.block_backward(block, q, k, k, out, lse, out, 0.1)
     assert kernels.names == [f"{kernel}_attention.default", f"{kernel}_attention_backward.default"]
     assert [x.shape for x in results] == [q.shape, (37, 6), q.shape, k.shape, k.shape]
     assert all(x.is_cuda and x.dtype == torch.float32 for x in results)
 
 
-@pytest.mark.parametrize("options", [{"device": "meta"}, {"dtype": torch.float64}])
-def test_other_devices_and_types_are_refused(options):
-    with pytest.raises(seqsync.UnsupportedError, match="is not supported: use"):
-        _staged._Exchange(None, None, 0, None, torch.empty(1, 1, 8, **options))
+def test_other_devices_are_refused():
+    with pytest.raises(seqsync.UnsupportedError, match="'meta' is not supported: use"):
+        _kernels.choose(torch.device("meta"), None)

@@ -176,26 +176,27 @@ def test_open_sora(ranks):
     print("relative gradient error:", ranks(training, open_sora, nodes=2, workers=3)[0])
 
 
-def masked_and_checkpointed():
-    torch.manual_seed(0)
+def key_padding_mask():
     model, inputs = flux()
-    model, reference = pair(model, check=False)
-    batch = inputs(1, 2, 4)
-    for m, keys in ((model, 6), (reference, 12)):
-        m.enable_gradient_checkpointing()
-        mask = {"attention_mask": torch.ones(1, 1, 1, keys, dtype=torch.bool)}
-        m(**batch, joint_attention_kwargs=mask).sample.square().mean().backward()
-    assert_same_gradients(model, reference)
+    mask = {"attention_mask": (torch.arange(12) != 3).view(1, 1, 1, 12)}
+    batch = inputs(1, 2, 4) | {"joint_attention_kwargs": mask}
+    assert predict(model, batch).isfinite().all()
+    for check in (True, False):
+        with pytest.raises(seqsync.UnsupportedError, match="attention mask .* _cp_plan does not"):
+            seqsync.torch.parallelize(flux()[0], check=check)(**batch)
 
 
-def test_recomputation_is_split_where_all_attention_has_a_mask(ranks):
-    ranks(masked_and_checkpointed)
+def test_a_mask_that_the_plan_does_not_split_is_refused(ranks):
+    ranks(key_padding_mask)
 
 
 class Dropping:
     """A processor of Flux's attention with dropout, which none of diffusers' own has."""
 
     _parallel_config = None
+
+    def options(self, attn, x):
+        return {"dropout_p": 0.3 if attn.training else 0}
 
     def __call__(
         self, attn, hidden_states, encoder_hidden_states, attention_mask, image_rotary_emb
@@ -204,10 +205,34 @@ class Dropping:
         x = torch.cat(streams, 1)
         out = dispatch_attention_fn(
             *(f(x).unflatten(2, (attn.heads, -1)) for f in (attn.to_q, attn.to_k, attn.to_v)),
-            dropout_p=0.3 if attn.training else 0,
+            **self.options(attn, x),
             parallel_config=self._parallel_config,
         ).flatten(2)
         return out if len(streams) == 1 else out.split([x.shape[1] for x in streams], 1)[::-1]
+
+
+class Masking(Dropping):
+    """Hides keys by their own values, so that the mask is split with them."""
+
+    def options(self, attn, x):
+        return {"attn_mask": (x[:, :, 0] > -0.5)[:, None, None]}
+
+
+def masked_and_checkpointed():
+    torch.manual_seed(0)
+    model, inputs = flux()
+    for block in (*model.transformer_blocks, *model.single_transformer_blocks):
+        block.attn.processor = Masking()
+    model, reference = pair(model)
+    batch = inputs(1, 3, 4)
+    for m in (model, reference):
+        m.enable_gradient_checkpointing()
+        predict(m, batch).square().mean().backward()
+    assert_same_gradients(model, reference)
+
+
+def test_recomputation_is_split_where_all_attention_has_a_mask(ranks):
+    ranks(masked_and_checkpointed)
 
 
 def attention_dropout():

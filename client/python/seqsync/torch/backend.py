@@ -20,6 +20,7 @@ from torch import Tensor
 
 from seqsync import _c
 from seqsync.errors import Error, UnsupportedError
+from seqsync.torch import _compat
 from seqsync.torch._transport.memory import on_host
 from seqsync.torch._transport.progress import Operation, Progress, Work
 
@@ -50,8 +51,7 @@ _REDUCTIONS = (
 
 def _plain(tensor: Tensor) -> Tensor:
     """`tensor` without autograd history, if it has dense memory of its own."""
-    if hasattr(tensor, "trigger_wait"):  # the result of a functional collective
-        tensor = tensor.trigger_wait()
+    tensor = _compat.awaited(tensor)
     wrapper = type(tensor).__torch_dispatch__ is not Tensor.__torch_dispatch__
     if wrapper or tensor.layout != torch.strided or tensor.is_meta or tensor.is_quantized:
         raise UnsupportedError(
@@ -429,8 +429,6 @@ class ProcessGroup(dist.ProcessGroup):
         raise UnsupportedError("seqsync cannot receive from any source; pass src")
 
     # The names that older versions of PyTorch call.
-    _allgather_base = all_gather_single
-    _reduce_scatter_base = reduce_scatter_single
     allgather_into_tensor_coalesced = all_gather_single_coalesced
     reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced
     alltoall_base = all_to_all_single
@@ -472,9 +470,8 @@ class ProcessGroup(dist.ProcessGroup):
     def get_group_store(self) -> Any:
         return self._store
 
-    def _get_backend(self, device: torch.device) -> Any:
-        return self
 
+_compat.add_private_methods(ProcessGroup)
 
 _sessions = itertools.count()
 _world: Progress | None = None

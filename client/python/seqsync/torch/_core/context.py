@@ -10,7 +10,6 @@ import math
 import operator
 import random
 import sys
-import traceback
 import weakref
 import zlib
 from collections import Counter
@@ -20,15 +19,19 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from seqsync import _c, _launch
+from seqsync import _launch
 from seqsync._session import Session, claim
 from seqsync.errors import Error, UnsupportedError
-from seqsync.torch._core import inputs as _batch
-from seqsync.torch._core.gradients import Gradients, after_backward, own_parameters
+from seqsync.torch import _compat
+from seqsync.torch._core.gradients import Gradients, own_parameters
+from seqsync.torch._core.inputs import check_equal
 from seqsync.torch._core.step import Step
-from seqsync.torch._plan.mask import Mask
+from seqsync.torch._plan.mask import TOKENS_MAX, Mask
+from seqsync.torch._plan.shapes import PLACEMENTS, SPLITS, Batch, Bucket, Layer
+from seqsync.torch._transport.base import Transport
 from seqsync.torch._transport.group import Group
-from seqsync.torch._transport.job import PLACEMENTS, SPLITS, Batch, Job, Layer
+from seqsync.torch._transport.host import HostTransport
+from seqsync.torch._transport.job import Job
 
 _CALLS_COUNTED = 256  # of one shape: their number only weighs the layers in the planner
 _ZIGZAG_SEQUENCES = 2048  # beyond this, zigzag can make more tiles than a plan may have
@@ -43,12 +46,24 @@ _ranks: list[int] = []
 
 
 def rank() -> int:
-    """This process's rank. If no model has been parallelized yet, all ranks must call it."""
+    """This process's rank, for logging and saving.
+
+    If no model has been parallelized yet, all ranks must call it.
+
+    Returns:
+        A number from 0 to `world_size() - 1`. In an elastic job it can change between steps.
+    """
     return (_ranks or Context(nn.Module(), same_rng=False)._ranks())[0]
 
 
 def world_size() -> int:
-    """The number of ranks. If no model has been parallelized yet, all ranks must call it."""
+    """The number of ranks.
+
+    If no model has been parallelized yet, all ranks must call it.
+
+    Returns:
+        1 or more. In an elastic job it can change between steps.
+    """
     return (_ranks or Context(nn.Module(), same_rng=False)._ranks())[1]
 
 
@@ -66,10 +81,10 @@ class _Backward:
 
     def recomputing(self) -> Step | None:
         """The step whose model call made the running autograd node, if that call was split."""
-        node, task = torch._C._current_autograd_node(), torch._C._current_graph_task_id()
+        node, task = _compat.running_node(), _compat.backward_task()
         steps = [step for step, entered in self.steps.items() if entered == task]
         if node is not None and steps:
-            steps = [step for step in steps if node._sequence_nr() in step._nodes]
+            steps = [step for step in steps if node in step._nodes]
             if len(steps) > 1:  # each thread numbers its own nodes
                 raise UnsupportedError(
                     "cannot checkpoint forward passes of several threads for one backward pass; "
@@ -80,14 +95,35 @@ class _Backward:
 
 
 class Context:
-    """Runs the steps of `module` across all ranks and completes its gradients.
+    """Runs the steps of a module of your own across all ranks, and completes its gradients.
 
-    Creating it is collective: every rank gets the parameters and buffers of rank 0, and, with
-    `same_rng`, its random state. `placement` ("auto", "contiguous", "zigzag", "whole", "measured")
-    and `split` ("auto", "keys", "heads", "queries") override the choices of the planner.
+    Creating it is collective: every rank gets the parameters and buffers of rank 0.
 
-    With `min_ranks`, the job goes on after a loss while it has so many ranks. Creating the context
-    is then local, and `Elastic` runs its steps.
+    Args:
+        module: The module whose parameters get the gradients of one process.
+        placement: Which rank gets which tokens: "auto", "contiguous", "zigzag", "whole" (data
+            parallelism) or "measured" (by each rank's speed).
+        split: How attention is split: "auto", "keys" (K/V passing), "heads" (Ulysses) or "queries"
+            (query passing). Accelerators, cross-attention and layers with a mask of their own
+            always use K/V passing.
+        same_rng: Every rank also gets the random state (torch, `random`, NumPy) of rank 0.
+        min_ranks: If not 0, the job is elastic: it goes on after a failure while it has so many
+            ranks. Creating the context is then local, and `Elastic` runs its steps.
+
+    Raises:
+        Error: An argument is invalid, the ranks have built different modules, or not all of them
+            join the job in time.
+        UnsupportedError: A parameter is a DTensor outside FSDP2, or `min_ranks` is combined with
+            `same_rng=False`, a process group or another context.
+
+    Example:
+        qkv = torch.nn.Linear(64, 3 * 64)
+        context = seqsync.torch.Context(qkv)
+        x = torch.randn(3000, 64)  # two sequences, end to end
+        with context.step([1000, 2000], seqsync.torch.Mask.causal()) as step:
+            q, k, v = qkv(step.shard(x)).unflatten(1, (3, 4, 16)).unbind(1)
+            loss = step.mean(step.attention(q, k, v) ** 2)
+        loss.backward()
     """
 
     def __init__(
@@ -145,13 +181,17 @@ class Context:
 
     @functools.cached_property
     def _group(self) -> Group:
-        group = Group(self._job.session)
+        group = Group(self._transport())
         _ranks[:] = group.rank, group.size
         return group
 
     @functools.cached_property
     def _gradients(self) -> Gradients:
         return Gradients(self._group)
+
+    @property
+    def _has_joined(self) -> bool:
+        return "_job" in vars(self)
 
     @property
     def _backward(self) -> _Backward | None:
@@ -170,13 +210,26 @@ class Context:
         batch: Any = None,
         placement: str | None = None,
     ) -> Step:
-        """Plans a batch of sequences and returns its step, for use in a `with` statement.
+        """Plans a batch of sequences. Collective.
 
-        `mask` is one mask for all sequences or one for each; the default is full attention.
-        `context_lengths` are the numbers of cross-attention tokens. The tensors in `batch` are
-        compared across the ranks. The step ends with the block, or, if the block has produced a
-        loss, with the backward pass of that loss. Several steps may precede one backward pass.
-        Collective.
+        The step ends with its `with` block, or, if the block has produced a loss, with the backward
+        pass of that loss. Several steps may precede one backward pass.
+
+        Args:
+            lengths: The number of tokens of each sequence.
+            mask: One mask for all sequences, or one for each. The default is full attention.
+            context_lengths: The number of cross-attention tokens of each sequence.
+            batch: A tensor, or a dict or list of tensors, that is compared across the ranks.
+            placement: Replaces the context's placement for this step.
+
+        Returns:
+            The step, for use in a `with` statement.
+
+        Raises:
+            Error: The arguments are invalid or differ between ranks, or the block of another step
+                of this context is open.
+            UnsupportedError: The trainable parameters of an elastic job have changed, or the step
+                is inside a non-reentrant checkpoint.
         """
         sizes = _sizes("lengths", [lengths] if isinstance(lengths, int) else lengths, 1)
         mask = mask or Mask.full()
@@ -191,7 +244,7 @@ class Context:
         _check_choice("placement", placement, PLACEMENTS)
         self._prepare()
         if batch is not None:
-            _batch.check_equal(self._group, batch)
+            check_equal(self._group, batch)
         # The search needs to know the layers. It also trades tokens for attention work when it cuts
         # causal sequences, which makes ranks wait at every layer and use unequal memory.
         cuts_causal = len(sizes) < self._group.size and set(masks) == {Mask.causal()}
@@ -205,7 +258,12 @@ class Context:
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
-        """Backward passes inside leave `.grad` unaveraged until the next one outside, as in DDP."""
+        """Skips gradient averaging, as in DDP.
+
+        Returns:
+            A context manager. Backward passes inside it leave `.grad` unaveraged until the next one
+            outside.
+        """
         enabled, self._gradients.enabled = self._gradients.enabled, False
         try:
             yield
@@ -216,10 +274,14 @@ class Context:
     def local_rng(
         self, device: torch.device | str = "cpu", *, seed: int | None = None
     ) -> Iterator[None]:
-        """Gives each rank a random stream of its own inside the block, for dropout on shards.
+        """Gives each rank a random stream of its own, for dropout on shards.
 
-        Without `seed`, it takes one number from the common stream. That stream is otherwise left
-        as it was, and so stays equal on all ranks.
+        Args:
+            device: The device whose generator is replaced, beside that of the CPU.
+            seed: Is combined with the rank. The default is one number from the common stream.
+
+        Returns:
+            A context manager. It restores the common stream, which so stays equal on all ranks.
         """
         seed = int(torch.randint(1 << 62, ())) if seed is None else seed
         seed = zlib.crc32(repr((seed, self._group.rank)).encode())
@@ -239,10 +301,10 @@ class Context:
 
         With `min_ranks`, it leaves the job for good.
         """
-        if self._min_ranks and "_job" not in vars(self):
+        if self._min_ranks and not self._has_joined:
             return
         self._commit()
-        self._group.session.close()
+        self._job.session.close()
 
     def _prepare(self) -> None:
         """Ends the previous step, and follows what has changed in the module since."""
@@ -250,13 +312,11 @@ class Context:
             self._job.session.check_usable()
         if self._step and self._step._in_block and not self._job.session.closed:
             raise Error("the previous step is still open; steps of one context cannot be nested")
-        in_backward = torch._C._current_graph_task_id() >= 0
-        frames = traceback.walk_stack(None) if in_backward else ()
-        if any(frame.f_code.co_name == "recompute_fn" for frame, _ in frames):
+        if _compat.in_non_reentrant_recomputation():
             # Its tensors would go to the graph of the first step, whose plan may differ.
             raise _around("needs use_reentrant=True")
         self._commit()
-        self._gradients.queued &= in_backward  # a backward pass that raised leaves it set
+        self._gradients.queued &= _compat.in_backward()  # a backward pass that raised leaves it set
         if self._job.session.closed:
             self._reopen()
         parameters = own_parameters(self.module, self._group.size)
@@ -271,7 +331,7 @@ class Context:
 
     def _check_repeatable(self) -> None:
         """At the end of a forward pass, which may be the recomputation of an earlier one."""
-        if self._drew and torch._C._current_graph_task_id() >= 0:
+        if self._drew and _compat.in_backward():
             error = _around("cannot repeat its dropout")
             self._abort(error)  # a rank without tokens has drawn nothing
             raise error
@@ -288,7 +348,7 @@ class Context:
         self._commit()
         try:
             if self._stale_buckets:
-                self._group.barrier()
+                self._group.transport.barrier()
                 self._reopen()
             if layer:
                 self._note(layer, 1)
@@ -300,7 +360,7 @@ class Context:
                 self._layers.pop(layer, None)
             self._abort(error)
             raise
-        self._gradients.attach(self._job)
+        self._gradients.rewind(in_step=True)
         return self._job
 
     def _commit(self) -> None:
@@ -311,7 +371,7 @@ class Context:
         try:
             if self._gradients.queued:
                 self._gradients.withdraw()
-            self._gradients.attach(None)
+            self._gradients.rewind(in_step=False)
             job.commit(step._loss if step and step._batch is job.batch else math.nan)
         except BaseException as error:
             self._abort(error)
@@ -319,7 +379,7 @@ class Context:
 
     def _abort(self, cause: BaseException) -> None:
         self._running = None
-        self._gradients.attach(None)
+        self._gradients.rewind(in_step=False)
         self._job.session.abort(cause)
 
     def _enter_backward(self, step: Step) -> None:
@@ -329,8 +389,8 @@ class Context:
                 self._plan(step._batch)
             backward = _Backward(self._leave_backward)
             self._running = weakref.ref(backward)
-            after_backward(backward)
-        backward.steps.setdefault(step, torch._C._current_graph_task_id())
+            _compat.after_backward(backward)
+        backward.steps.setdefault(step, _compat.backward_task())
         self._gradients.queued, self._gradients.sharded = True, False
 
     def _leave_backward(self) -> None:
@@ -345,32 +405,36 @@ class Context:
         if not (self._step and self._step._in_block):
             self._commit()
 
-    def _open(self, buckets: Sequence[_c.BucketShape] = ()) -> Job:
+    def _open(self, buckets: Sequence[Bucket] = ()) -> Job:
         if self._min_ranks:
             raise Error(OUTSIDE)
-        job = Job(Session(f"{self._name}.{next(self._sessions)}", (), buckets))
-        weakref.finalize(job, job.session.close).atexit = False
+        job = Job.open(f"{self._name}.{next(self._sessions)}", buckets)
+        weakref.finalize(self, job.session.close).atexit = False
         return job
+
+    def _transport(self) -> Transport:
+        """Chooses how the tensors of the current job move."""
+        return HostTransport(self._job)
 
     def _reopen(self) -> None:
         self._job.session.close()
-        self._job = self._open(self._gradients.shapes())
-        self._group.session = self._job.session
+        self._job = self._open(self._gradients.buckets)
+        self._group.transport = self._transport()
         self._stale_buckets = False
-        self._gradients.attach(None)
+        self._gradients.rewind(in_step=False)
 
     def _join(self, session: Session) -> None:
-        """Starts afresh in the generation of an elastic job that `session` has joined."""
         if self._step:
             self._step._aborted = True
         self._job, self._step, self._running = Job(session), None, None
-        self._group.rank, self._group.size = _ranks[:] = session.rank, session.world_size
+        self._group.transport = self._transport()
+        _ranks[:] = session.rank, session.world_size
         self._gradients.reset()
         parameters = own_parameters(self.module, session.world_size)
         self._gradients.track(parameters)
         for p in parameters:  # `Elastic` synchronizes them
             p._seqsync_equal = True  # type: ignore[attr-defined]
-        session.register((), self._gradients.shapes())
+        self._job.register(self._gradients.buckets)
 
     def _equalize(self, *groups: Iterable[Tensor]) -> None:
         """Gives every rank the values of rank 0."""
@@ -380,9 +444,9 @@ class Context:
         shapes = {
             "the shapes of the model's parameters": repr([(x.shape, x.dtype) for x in tensors])
         }
-        _batch.check_equal(self._group, shapes, "build the same model on every rank")
+        check_equal(self._group, shapes, "build the same model on every rank")
         for x in tensors:
-            self._group.broadcast(x)
+            self._group.transport.broadcast(x)
             if isinstance(x, nn.Parameter):
                 x._seqsync_equal = True  # type: ignore[attr-defined]
 
@@ -392,7 +456,7 @@ class Context:
         if len(set(seeds)) > 1:
             torch.manual_seed(seeds[0])  # which also seeds the accelerators
         state = torch.get_rng_state()
-        self._group.broadcast(state)
+        self._group.transport.broadcast(state)
         torch.set_rng_state(state)
         states = random.getstate(), numpy.random.get_state() if numpy else None
         python_state, numpy_state = self._group.objects(states if rank() == 0 else None)[0]
@@ -405,7 +469,7 @@ def check_no_process_group() -> None:
     if _launch.distributed():
         raise UnsupportedError(
             "min_ranks cannot be combined with torch.distributed, whose process groups do not "
-            "survive a loss; remove init_process_group, or, as FSDP jobs must, remove min_ranks "
+            "survive a failure; remove init_process_group, or, as FSDP jobs must, remove min_ranks "
             "and recover from checkpoints"
         )
 
@@ -429,6 +493,6 @@ def _check_choice(name: str, value: str, choices: Iterable[str]) -> None:
 
 def _sizes(name: str, values: Iterable[Any], least: int) -> list[int]:
     sizes = [operator.index(value) for value in values]
-    if not sizes or not all(least <= size <= _c.TOKENS_MAX for size in sizes):
-        raise Error(f"{name} is {sizes}; it must have numbers from {least} to {_c.TOKENS_MAX}")
+    if not sizes or not all(least <= size <= TOKENS_MAX for size in sizes):
+        raise Error(f"{name} is {sizes}; it must have numbers from {least} to {TOKENS_MAX}")
     return sizes

@@ -2,29 +2,19 @@
 
 from __future__ import annotations
 
-import ctypes
-import sys
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor, nn
-from torch.autograd.graph import get_gradient_edge
 from torch.utils.hooks import RemovableHandle
 
-from seqsync import _c
 from seqsync.errors import Error, UnsupportedError
-from seqsync.torch._transport.group import SUMMABLE, Group
-from seqsync.torch._transport.job import Job
-from seqsync.torch._transport.memory import borrow
+from seqsync.torch import _compat
+from seqsync.torch._plan.shapes import BUCKETS_MAX, SUMMABLE, Bucket
+from seqsync.torch._transport.group import Group
 
 BUCKET_BYTES = 25 << 20  # larger where the model would need more buckets than the library has
 _NO_BUCKET = -1
-
-
-def after_backward(callback: Callable[[], None]) -> None:
-    """Runs `callback` at the end of the backward pass that is under way."""
-    torch.autograd.Variable._execution_engine.queue_callback(callback)
 
 
 def from_shard() -> Error:
@@ -36,20 +26,14 @@ def from_shard() -> Error:
 
 def own_parameters(module: nn.Module, world_size: int) -> list[nn.Parameter]:
     """The parameters of `module` that FSDP does not manage."""
-    fsdp = sys.modules.get("torch.distributed.fsdp")
     managed: set[int] = set()
-    for child in module.modules() if fsdp else ():
-        if not isinstance(child, getattr(fsdp, "FSDPModule", ())):
-            continue
-        state = child._get_fsdp_state()  # type: ignore[operator]
-        groups = getattr(state, "_fsdp_param_groups", None) or [state._fsdp_param_group]
-        for entry in (entry for group in groups if group for entry in group.fsdp_params):
-            if entry.mesh_info.mesh.size() != world_size:
-                raise UnsupportedError(
-                    f"FSDP shards {type(child).__name__} over {entry.mesh_info.mesh.size()} of "
-                    f"{world_size} ranks; pass fully_shard a mesh of all ranks"
-                )
-            managed |= {id(entry.sharded_param), id(getattr(entry, "_unsharded_param", None))}
+    for child, ranks, tensors in _compat.fsdp_parameters(module):
+        if ranks != world_size:
+            raise UnsupportedError(
+                f"FSDP shards {type(child).__name__} over {ranks} of {world_size} ranks; "
+                "pass fully_shard a mesh of all ranks"
+            )
+        managed |= tensors
     own = {name: p for name, p in module.named_parameters() if id(p) not in managed}
     for name, parameter in own.items():
         if hasattr(parameter, "device_mesh"):
@@ -58,18 +42,6 @@ def own_parameters(module: nn.Module, world_size: int) -> list[nn.Parameter]:
                 "remove tensor parallelism, or pass seqsync the module that fully_shard was given"
             )
     return list(own.values())
-
-
-@dataclass(eq=False)
-class _Bucket:
-    dtype: torch.dtype
-    parameters: list[nn.Parameter] = field(default_factory=list)
-    elements: int = 0
-
-    def views(self, address: int | None) -> Iterator[tuple[nn.Parameter, Tensor]]:
-        flat = borrow(address, (self.elements,), self.dtype)
-        parts = flat.split([p.numel() for p in self.parameters])
-        return ((p, part.view(p.shape)) for p, part in zip(self.parameters, parts, strict=True))
 
 
 class Gradients:
@@ -82,10 +54,10 @@ class Gradients:
     def __init__(self, group: Group) -> None:
         self.group = group
         self.enabled = True
-        self._job: Job | None = None
+        self.buckets: list[Bucket] = []
         self._parameters: list[nn.Parameter] = []
         self._signature: list[tuple[int, torch.dtype, int]] = []
-        self._buckets: list[_Bucket] = []
+        self._members: list[list[nn.Parameter]] = []  # of each bucket
         self._bucket_of: dict[int, int] = {}
         self._hooks: dict[int, list[RemovableHandle]] = {}
         self._local: set[int] = set()  # gradients that have an unaveraged part
@@ -109,44 +81,42 @@ class Gradients:
         if signature == self._signature:
             return False
         frozen = [p for p in parameters if not p.requires_grad and id(p) in self._hooks]
-        self._buckets, self._bucket_of = [], {id(p): _NO_BUCKET for p in frozen}
+        self.buckets, self._members = [], []
+        self._bucket_of = {id(p): _NO_BUCKET for p in frozen}
         for key in self._hooks.keys() - self._bucket_of.keys():
             for hook in self._hooks.pop(key):
                 hook.remove()
         total = sum(p.nbytes for p in trainable)
-        size = max(BUCKET_BYTES, total // (_c.BUCKETS_MAX - len(SUMMABLE)))
-        filling: dict[torch.dtype, int] = {}
+        size = max(BUCKET_BYTES, total // (BUCKETS_MAX - len(SUMMABLE)))
+        filling: dict[torch.dtype, tuple[int, int]] = {}  # a bucket and its bytes
         for p in trainable:
-            if p.dtype not in filling:
-                filling[p.dtype] = len(self._buckets)
-                self._buckets.append(_Bucket(p.dtype))
-            bucket = self._buckets[filling[p.dtype]]
-            self._bucket_of[id(p)] = filling[p.dtype]
-            bucket.parameters.append(p)
-            bucket.elements += p.numel()
-            if bucket.elements * p.itemsize >= size:
-                del filling[p.dtype]
+            index, filled = filling.pop(p.dtype, (len(self.buckets), 0))
+            if not filled:
+                self.buckets.append(Bucket(p.dtype, []))
+                self._members.append([])
+            self._bucket_of[id(p)] = index
+            self._members[index].append(p)
+            self.buckets[index].sizes.append(p.numel())
+            if filled + p.nbytes < size:
+                filling[p.dtype] = index, filled + p.nbytes
             self._hooks[id(p)] = [
                 p.register_hook(self._interceptor(p)),
                 p.register_post_accumulate_grad_hook(self._accumulated),
             ]
-            if p.grad is not None and torch._C._current_graph_task_id() >= 0:
+            if p.grad is not None and _compat.in_backward():
                 self._local.add(id(p))  # it may have arrived before the hooks
         self._parameters, self._signature = trainable + frozen, signature
         return True
 
-    def shapes(self) -> list[_c.BucketShape]:
-        return [_c.BucketShape(b.elements, _c.PARTIAL, SUMMABLE[b.dtype]) for b in self._buckets]
-
-    def attach(self, job: Job | None) -> None:
-        """Uses the buckets of the step that `job` has just begun, or none."""
-        self._job, self._sent, self._late = job, [], set()
-        buckets = enumerate(self._buckets if job else ())
-        self._waiting = {i: {id(p) for p in bucket.parameters} for i, bucket in buckets}
+    def rewind(self, in_step: bool) -> None:
+        """Follows the daemon's steps, in each of which every bucket can be sent once."""
+        self._sent, self._late = [], set()
+        buckets = enumerate(self._members if in_step else ())
+        self._waiting = {i: set(map(id, members)) for i, members in buckets}
 
     def reset(self) -> None:
         """Forgets a backward pass that has failed."""
-        self.attach(None)
+        self.rewind(in_step=False)
         self._local = set()
         self.queued = self.sharded = False
 
@@ -156,23 +126,19 @@ class Gradients:
         A bucket that one rank has sent needs all ranks. Its mean is not used: `finish` averages
         `.grad` again.
         """
-        if self.enabled and self._buckets:
-            sent = torch.tensor([i not in self._waiting for i in range(len(self._buckets))])
-            for index in self.group.reduce(sent.cpu().int(), _c.MAX).nonzero()[:, 0].tolist():
-                if index in self._waiting:
-                    self._send(index)
+        if self.enabled and self.buckets:
+            sent = self._highest([i not in self._waiting for i in range(len(self.buckets))])
+            for index in [i for i in self._waiting if sent[i]]:
+                self._send(index)
 
-    def _interceptor(self, parameter: nn.Parameter) -> Callable[[Tensor], Tensor | None]:
+    def _highest(self, values: Sequence[int]) -> list[int]:
+        """The element-wise maximum over the ranks."""
+        mine = torch.tensor(values, dtype=torch.int64, device="cpu")
+        return self.group.transport.all_reduce(mine, "max").tolist()
+
+    def _interceptor(self, leaf: nn.Parameter) -> Callable[[Tensor], Tensor | None]:
         """A hook that averages what `torch.autograd.grad` returns, since it bypasses `.grad`."""
-
-        def intercept(grad: Tensor) -> Tensor | None:
-            try:
-                torch._C._will_engine_execute_node(get_gradient_edge(parameter).node)
-            except RuntimeError:  # which it raises for a leaf under autograd.grad
-                return self.group.mean(grad)
-            return None
-
-        return intercept
+        return lambda grad: self.group.mean(grad) if _compat.is_returned_by_grad(leaf) else None
 
     def _accumulated(self, parameter: Tensor) -> None:
         key = id(parameter)
@@ -181,7 +147,7 @@ class Gradients:
             return
         if not self.queued:
             self.queued = True
-            after_backward(self.finish)
+            _compat.after_backward(self.finish)
         index = self._bucket_of[key]
         if index not in self._waiting:
             self._late.add(key)
@@ -191,19 +157,10 @@ class Gradients:
             self._send(index)
 
     def _send(self, index: int) -> None:
-        assert self._job
-        session = self._job.session
-        with session.lock:
-            for p, view in self._buckets[index].views(
-                session.query("bucket_buffer", session, index)
-            ):
-                if p.grad is None:
-                    view.zero_()
-                elif p.grad.is_sparse:
-                    raise UnsupportedError("sparse gradients are not supported; set sparse=False")
-                else:
-                    view.copy_(p.grad.detach())
-            session.call("gradient_contribute", self._job.step, index, 1)
+        grads = [p.grad for p in self._members[index]]
+        if any(grad is not None and grad.is_sparse for grad in grads):
+            raise UnsupportedError("sparse gradients are not supported; set sparse=False")
+        self.group.transport.send_bucket(index, self.buckets[index], grads)
         del self._waiting[index]
         self._sent.append(index)
 
@@ -225,21 +182,13 @@ class Gradients:
             unused if p.grad is None or id(p) not in self._local else bucketed + self._is_late(p)
             for p in self._parameters
         ]
-        agreed = self.group.reduce(torch.tensor(mine, device="cpu"), _c.MAX).tolist()
-        state = {id(p): value for p, value in zip(self._parameters, agreed, strict=True)}
+        state = dict(zip(map(id, self._parameters), self._highest(mine), strict=True))
         for index in list(self._waiting):
-            if any(state[id(p)] != unused for p in self._buckets[index].parameters):
+            if any(state[id(p)] != unused for p in self._members[index]):
                 self._send(index)
         for index in self._sent:
-            assert self._job
-            result = ctypes.c_void_p()
-            with self._job.session.lock:
-                self._job.session.call(
-                    "bucket_wait", self._job.step, index, ctypes.byref(result), None
-                )
-                for p, mean in self._buckets[index].views(result.value):
-                    if state[id(p)] == bucketed:
-                        _grad(p).copy_(mean)
+            grads = [_grad(p) if state[id(p)] == bucketed else None for p in self._members[index]]
+            self.group.transport.receive_bucket(index, self.buckets[index], grads)
         for p in self._parameters:
             if state[id(p)] == late:
                 _grad(p).copy_(self.group.mean(_grad(p)))

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import ctypes
 import zlib
 from collections.abc import Mapping
 from typing import Any
 
 from torch import Tensor
-from torch.utils._pytree import tree_map_only
 
 from seqsync.errors import Error, UnsupportedError
+from seqsync.torch._compat import tree_map_only
 from seqsync.torch._transport.group import Group
-from seqsync.torch._transport.memory import on_host
+from seqsync.torch._transport.memory import checksum
 
 SAME_BATCH = (
     "every rank must pass the same whole batch: call parallelize before drawing data, pass it "
@@ -23,9 +22,7 @@ SAME_BATCH = (
 
 def _describe(value: Any) -> str:
     if isinstance(value, Tensor):
-        host = on_host(value)
-        checksum = zlib.crc32((ctypes.c_char * host.nbytes).from_address(host.data_ptr() or 1))
-        return f"{value.dtype} {tuple(value.shape)} with checksum {checksum:08x}"
+        return f"{value.dtype} {tuple(value.shape)} with checksum {checksum(value):08x}"
     if isinstance(value, Mapping):
         return repr({key: _describe(item) for key, item in value.items()})
     if isinstance(value, list | tuple):

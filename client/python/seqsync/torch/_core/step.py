@@ -5,29 +5,30 @@ from __future__ import annotations
 import dataclasses
 import functools
 import math
-import os
 from collections import Counter
 from collections.abc import Callable
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from seqsync import _c
 from seqsync.errors import Error, UnsupportedError
-from seqsync.torch._core import attention as _attention
+from seqsync.torch import _kernels
+from seqsync.torch._compat import unrecorded
+from seqsync.torch._core.attention import Attention, Site
 from seqsync.torch._core.gradients import from_shard
 from seqsync.torch._kernels.options import Options
-from seqsync.torch._models.wrap import unrecorded
-from seqsync.torch._plan.mask import Mask
-from seqsync.torch._transport.job import Batch, Job, Layer
+from seqsync.torch._plan.mask import Mask, frame_size
+from seqsync.torch._plan.shapes import Batch, Layer
+from seqsync.torch._transport.job import Job
 from seqsync.torch._transport.layout import Layout
 from seqsync.torch._transport.memory import on_host
 
 if TYPE_CHECKING:
     from seqsync.torch._core.context import Context
+    from seqsync.torch._core.internal import Call
 
 
 class Step:
@@ -48,7 +49,7 @@ class Step:
         self._loss = math.nan
         self._in_block = True
         self._awaits_backward = self._aborted = False
-        self._call: Any = None  # of an adapter
+        self._call: Call | None = None  # of an adapter
         self._nodes = range(0)  # the sequence numbers of that call's autograd nodes
 
     @property
@@ -72,28 +73,72 @@ class Step:
         return torch.tensor([0, *self._batch.lengths], device="cpu").cumsum(0)
 
     def shard(self, x: Tensor) -> Tensor:
-        """This rank's rows of the whole tensor `x`. `x` receives the whole gradient."""
+        """Takes this rank's tokens.
+
+        Args:
+            x: A whole tensor. It receives the whole gradient.
+
+        Returns:
+            The rows `indices` of `x`.
+
+        Raises:
+            Error: `x` does not have one row for each token of the batch.
+        """
         self._context._gradients.sharded |= torch.is_grad_enabled() and not self._in_backward
         return self._layout.shard(self.replicate(x))
 
     def replicate(self, x: Tensor) -> Tensor:
-        """Marks an input that all ranks use whole, so that it receives the whole gradient.
+        """Marks an input that all ranks use whole. Parameters of the module do not need it.
 
-        Parameters of the context's module do not need it.
+        Args:
+            x: A tensor that is equal on all ranks.
+
+        Returns:
+            The values of `x`, which then receives the whole gradient.
         """
         return self._group.replicate(x)
 
     def gather(self, x: Tensor) -> Tensor:
-        """The whole tensor, from the shard `x` of every rank."""
+        """The inverse of `shard`.
+
+        Args:
+            x: A shard.
+
+        Returns:
+            The whole tensor, on every rank.
+
+        Raises:
+            Error: `x` does not have one row for each token of this rank.
+        """
         return self._watch(self._layout.gather(x))
 
     def sum(self, x: Tensor) -> Tensor:
-        """The sum of all elements of `x` on all ranks."""
+        """Sums over all ranks.
+
+        Args:
+            x: This rank's values, in any shape.
+
+        Returns:
+            The sum of all elements of all ranks, as a scalar. 16-bit values are summed in float32.
+
+        Raises:
+            UnsupportedError: `x` is complex.
+        """
         wide = torch.promote_types(x.dtype, torch.float32) if x.is_floating_point() else None
         return self._watch(self._group.sum(x.sum(dtype=wide)))
 
     def mean(self, x: Tensor) -> Tensor:
-        """The mean of all elements of `x` on all ranks, or 0 if there are none."""
+        """Averages over all ranks.
+
+        Args:
+            x: This rank's values, in any shape.
+
+        Returns:
+            `sum(x)` divided by the number of elements on all ranks, or 0 if there are none.
+
+        Raises:
+            UnsupportedError: `x` is complex.
+        """
         return self.sum(x) / max(1, sum(self._group.lengths(x.reshape(-1))))
 
     def attention(
@@ -109,20 +154,30 @@ class Step:
         alibi_slopes: Tensor | None = None,
         sinks: Tensor | None = None,
     ) -> Tensor:
-        """Self-attention across the ranks on shards of shape [tokens, heads, head_dim].
-
-        `k` and `v` may have fewer heads than `q`, and `v` another head_dim.
+        """Self-attention across the ranks.
 
         Args:
+            q: A shard of shape [tokens, heads, head_dim].
+            k: A shard like `q`. Its number of heads divides that of `q`.
+            v: A shard like `k`. It may have another head_dim.
             mask: Replaces the masks of the batch for this layer, and stays the same from step to
                 step.
             scale: Of the logits. The default is 1 / sqrt(head_dim).
             dropout: The probability that a weight is dropped. The mask follows from rank 0's random
                 state and the tokens' global indices, so it is the same on any number of ranks.
             softcap: A scaled logit x becomes softcap * tanh(x / softcap).
-            alibi_slopes: [heads]. Adds -slope * |query position - key position| to the logits.
+            alibi_slopes: [heads]. Adds -slope * abs(query position - key position) to the logits.
             sinks: [heads]. One more logit in each softmax, without a value. Like any whole
                 input, it needs `replicate` for its gradient unless it comes from parameters.
+
+        Returns:
+            A shard with the heads of `q` and the head_dim of `v`. A query without keys gives zeros.
+
+        Raises:
+            Error: A shape or an option is invalid, the ranks call different layers, or the step has
+                ended.
+            UnsupportedError: The dtype is not float32, bfloat16 or float16, the device is not the
+                CPU or CUDA, `alibi_slopes` require a gradient, or the model has a third `mask`.
         """
         self._layout.check(k, "k")
         own = mask if any(mask != other for other in self._batch.masks) else None
@@ -140,10 +195,23 @@ class Step:
         softcap: float | None = None,
         sinks: Tensor | None = None,
     ) -> Tensor:
-        """Attention of the shard `q` over the context tokens of each query's sequence.
+        """Attention over the context tokens of each query's sequence.
 
-        `k` and `v` are whole on every rank: [sum(context_lengths), heads, head_dim]. The options
-        are those of `attention`.
+        Args:
+            q: A shard of shape [tokens, heads, head_dim].
+            k: Whole on every rank: [sum(context_lengths), heads, head_dim].
+            v: Like `k`. It may have another head_dim.
+            scale: See `attention`.
+            dropout: See `attention`.
+            softcap: See `attention`.
+            sinks: See `attention`.
+
+        Returns:
+            A shard with the heads of `q` and the head_dim of `v`.
+
+        Raises:
+            Error: As in `attention`, or the rows of `k` are not the step's `context_lengths`.
+            UnsupportedError: As in `attention`.
         """
         if len(k) != sum(self._batch.context_lengths):
             raise Error(
@@ -156,11 +224,23 @@ class Step:
     def convolve(
         self, function: Callable[[Tensor], Tensor], x: Tensor, left: int, right: int
     ) -> Tensor:
-        """A convolution along each sequence of the shard `x`, [tokens, channels].
+        """A convolution along each sequence.
 
-        The halo of `left` rows before and `right` rows after each token comes from the ranks that
-        hold them, and is zero beyond the ends of a sequence. `function` is the convolution without
-        padding: it maps [left + n + right, channels] to n rows.
+        The halo of rows around each token comes from the ranks that hold them, and is zero beyond
+        the ends of a sequence.
+
+        Args:
+            function: The convolution without padding: it maps [left + n + right, channels] to n
+                rows.
+            x: A shard of shape [tokens, channels].
+            left: The rows of the halo before each token.
+            right: The rows of the halo after each token.
+
+        Returns:
+            The shard of the result.
+
+        Raises:
+            Error: `x` is no such shard, there is no halo, or `function` gives other rows.
         """
         self._layout.check(x, "x")
         if x.dim() != 2 or min(left, right) < 0 or left + right == 0:
@@ -185,17 +265,51 @@ class Step:
         """Switches a shard to the temporal layout: all frames at some spatial positions.
 
         Frames are those of `Mask.frames`. A sequence with another mask is one frame.
+
+        Args:
+            x: A shard.
+
+        Returns:
+            This rank's rows in the temporal layout.
+
+        Raises:
+            Error: `x` does not have one row for each token of this rank.
         """
         return self._layout.move(x, self._temporal)
 
     def to_spatial(self, x: Tensor) -> Tensor:
-        """The inverse of `to_temporal`."""
+        """The inverse of `to_temporal`.
+
+        Args:
+            x: This rank's rows in the temporal layout.
+
+        Returns:
+            The shard.
+
+        Raises:
+            Error: `x` has another number of rows.
+        """
         return self._temporal.move(x, self._layout)
 
     def temporal_attention(
         self, q: Tensor, k: Tensor, v: Tensor, *, causal: bool = False, scale: float | None = None
     ) -> Tensor:
-        """Attention from frame to frame at each spatial position, in the temporal layout."""
+        """Attention from frame to frame at each spatial position.
+
+        Args:
+            q: [rows, heads, head_dim], in the temporal layout.
+            k: Like `q`. Its number of heads divides that of `q`.
+            v: Like `k`.
+            causal: A frame sees only itself and earlier frames.
+            scale: Of the logits. The default is 1 / sqrt(head_dim).
+
+        Returns:
+            The output in the temporal layout.
+
+        Raises:
+            Error: A shape is invalid, or a sequence does not consist of whole frames.
+            UnsupportedError: The dtype is not float32, bfloat16 or float16.
+        """
         _check_heads(q, k, v)
         self._temporal.check(q, "q")
         self._temporal.check(k, "k")
@@ -218,7 +332,7 @@ class Step:
 
     def _frames(self, sequence: int) -> int:
         length, mask = self._batch.lengths[sequence], self._batch.masks[sequence]
-        size = mask.second if mask.kind == _c.MASK_SPATIAL else length
+        size = frame_size(mask) or length
         if length % size:
             raise Error(f"sequence {sequence} has {length} tokens, not whole frames of {size}")
         return length // size
@@ -276,15 +390,14 @@ class Step:
         if options.scale <= 0:  # C takes 0 for the default, and PyTorch's kernels give NaN below it
             q = -q if options.scale else q * 0
             options = dataclasses.replace(options, scale=-options.scale or 1)
-        staged = device != "cpu" or os.environ.get("SEQSYNC_STAGING") == "1"
-        shape = q.shape[1], k.shape[1], q.shape[2], v.shape[2]
-        layer = Layer(*shape, dtype, mask, cross, staged, self._context.split)
+        kernel = _kernels.choose(q.device, self._group.transport)
+        split = self._context.split if self._context.split in kernel.SPLITS else "keys"
+        layer = Layer(q.shape[1], k.shape[1], q.shape[2], v.shape[2], dtype, mask, cross, split)
         if not self._in_backward:
             self._used[layer] += 1
             self._context._note(layer, self._used[layer])
-        out: Tensor = _attention.Attention.apply(
-            q.to(dtype), k.to(dtype), v.to(dtype), sinks, self, layer, options
-        )
+        site = Site(self, layer, self._used[layer] - 1, kernel, options)
+        out: Tensor = Attention.apply(q.to(dtype), k.to(dtype), v.to(dtype), sinks, site)
         return out.to(result)
 
     def _resume(self, layer: Layer | None = None) -> Job:

@@ -1,4 +1,4 @@
-"""The training loop of a job that goes on when workers or daemons are lost."""
+"""The training loop of a job that goes on when workers or daemons fail."""
 
 from __future__ import annotations
 
@@ -18,15 +18,16 @@ from typing import Any, Protocol, TypeVar
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.utils._pytree import tree_map_only
 
 from seqsync._session import Session
 from seqsync.errors import Error, UnsupportedError
+from seqsync.torch._compat import buffers_of, tree_map_only
 from seqsync.torch._core.context import OUTSIDE, Context, check_no_process_group
-from seqsync.torch._elastic import replica as _replica
+from seqsync.torch._core.internal import Control, History
+from seqsync.torch._elastic import replica
 from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._plan.mask import Mask
-from seqsync.torch._transport.job import Layer
+from seqsync.torch._plan.shapes import Layer
 
 T = TypeVar("T")
 
@@ -45,26 +46,39 @@ class Stateful(Protocol):
 
 
 class Elastic:
-    """Keeps a model, `objects`, the random state and the step number together across losses.
+    """Keeps a model, other state, the random state and the step number together across failures.
 
-    `model` is a model from `parallelize`, or a `Context`; either was given `min_ranks`. `objects`
-    have `state_dict` and `load_state_dict`: optimizers, schedulers, a `GradScaler`.
+    Args:
+        model: A model from `parallelize`, or a `Context`. Either was given `min_ranks`.
+        **objects: Have `state_dict` and `load_state_dict`: optimizers, schedulers, a `GradScaler`.
 
-        elastic = Elastic(model, optimizer=optimizer)
-        for step, loss in elastic.steps(1000, forward_and_backward):
-            optimizer.step()
+    Raises:
+        Error: `min_ranks` was not given, or an object lacks these methods.
+        UnsupportedError: Some state cannot be copied to a new worker.
+
+    Example:
+        model = seqsync.torch.parallelize(model, min_ranks=2)
+        elastic = seqsync.torch.Elastic(model, optimizer=optimizer)
+
+        def forward_and_backward(step):  # runs again after a failure
+            ids = dataset[step % len(dataset)]["input_ids"].unsqueeze(0)
+            loss = model(ids, labels=ids).loss
+            loss.backward()
+            return loss.item()
+
+        for step, loss in elastic.steps(4, forward_and_backward):
+            optimizer.step()  # never repeats
     """
 
     def __init__(self, model: nn.Module | Context, /, **objects: Stateful) -> None:
         root = model.module if isinstance(model, Context) else model
-        found = (vars(module).get("_seqsync") for module in root.modules())
-        self._adapter = next((x for x in found if isinstance(x, Adapter)), None)
+        self._adapter = Adapter.of(root)
         context = model if isinstance(model, Context) else self._adapter and self._adapter.context
-        if not context or not context._min_ranks:
+        if not context or not Control(context).min_ranks:
             raise Error(
                 "Elastic needs parallelize(model, min_ranks=N) or Context(..., min_ranks=N)"
             )
-        self._context = context
+        self._control = Control(context)
         self._model = root if context.module in root.modules() else context.module
         self._objects = objects
         for name, value in objects.items():
@@ -96,16 +110,28 @@ class Elastic:
         return self._version // 2
 
     def steps(self, total: int, function: Callable[[int], T]) -> Iterator[tuple[int, T]]:
-        """Yields each step number below `total` that is still to do, with `function`'s result.
+        """Joins the job and runs the steps that are still to do.
 
-        `function(step)` makes the step's forward and backward passes, on a batch that follows from
-        `step` and the global random state. It starts without gradients. After a loss, its changes
-        to gradients, buffers, scalar attributes and the random state are undone, and it runs again.
         The loop's body applies the update. It never repeats, and can make no split call.
+
+        Args:
+            total: The number of steps of the whole job.
+            function: Takes the step number and makes the step's forward and backward passes, on a
+                batch that follows from that number and the global random state. It starts without
+                gradients. After a failure, its changes to gradients, buffers, scalar attributes
+                and the random state are undone, and it runs again.
+
+        Yields:
+            Each step number with the result of `function`.
+
+        Raises:
+            Error: The job cannot go on, one step has failed ten times, or `function` steps the
+                optimizer.
+            UnsupportedError: The process has a process group, or several workers have no daemon.
         """
         if operator.index(total) < 0:
             raise Error(f"total is {total}; it must be 0 or more")
-        if self._computing or (self._session is None and "_job" in vars(self._context)):
+        if self._computing or (self._session is None and self._control.has_joined):
             raise Error("the model is already in use by Elastic.steps(); use one Elastic, unnested")
         check_no_process_group()
         if self._ahead:
@@ -120,9 +146,14 @@ class Elastic:
             yield finished
 
     def state_dict(self) -> dict[str, Any]:
-        """A checkpoint of all that this object keeps together. One rank can take it alone."""
+        """Takes a checkpoint. One rank can do so alone.
+
+        Returns:
+            All that this object keeps together, for `torch.save`.
+        """
         model, numpy = self._model.state_dict(), sys.modules.get("numpy")
         buffers = self._model.named_buffers(remove_duplicate=False)
+        history = self._control.history
         state = {
             "step": self.step,
             "model": model,
@@ -130,8 +161,8 @@ class Elastic:
             "attributes": self._changed_attributes(),
             "objects": {name: _state(value) for name, value in self._objects.items()},
             "random": self._random(),
-            "calls": self._context._steps,
-            "layers": [(dataclasses.asdict(x), n) for x, n in self._context._layers.items()],
+            "calls": history.steps,
+            "layers": [(dataclasses.asdict(x), n) for x, n in history.layers.items()],
             "needs_check": bool(self._adapter and self._adapter.needs_check),
         }
         if numpy:
@@ -139,7 +170,14 @@ class Elastic:
         return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Loads a checkpoint, before `steps`. The state of a running job takes precedence."""
+        """Loads a checkpoint. The state of a running job takes precedence.
+
+        Args:
+            state: A result of `state_dict`.
+
+        Raises:
+            Error: `steps` has begun, or the checkpoint has other objects.
+        """
         if self._session:
             raise Error("load_state_dict() must be called before Elastic.steps()")
         self._load(state)
@@ -149,21 +187,21 @@ class Elastic:
         """Computes the next step, in as many generations as it takes. None after the last step."""
         joined, failures = self._session is not None, 0
         session = self._session = self._session or Session(
-            "elastic", min_ranks=self._context._min_ranks
+            "elastic", min_ranks=self._control.min_ranks
         )
         session.refusal = None
         try:
             while True:
                 try:
                     if not joined:
-                        self._context._join(session)
+                        self._control.join(session)
                         self._synchronize(session, total)
                     if self.step < total:
                         step, result = self.step, self._attempt(session, function)
                         self._version = 2 * (step + 1)
                         return step, result
                     if self._version == 2 * total:  # a rank may have missed the last commit
-                        self._context._group.barrier()
+                        self._control.group.transport.barrier()
                         self._version += 1
                     return None
                 except Exception as error:
@@ -186,23 +224,23 @@ class Elastic:
 
     def _attempt(self, session: Session, function: Callable[[int], T]) -> T:
         """Runs `function` up to a commit, or leaves no trace of it."""
-        context, adapter = self._context, self._adapter
+        control, adapter = self._control, self._adapter
         modules = [module for root in self._modules for module in root.modules()]
         attributes = [_scalars(module) for module in modules]
         buffers = [
             (module, name, x, x if x is None else x.detach().clone())
             for module in modules
-            for name, x in module._buffers.items()
+            for name, x in buffers_of(module).items()
         ]
-        streams, calls, layers = self._random(), context._steps, context._layers.copy()
+        streams, history = self._random(), control.history
         needs_check = bool(adapter and adapter.needs_check)
         _clear_gradients(modules)
         self._computing = True
         try:
             result = function(self.step)
-            context._commit()
-            if context._steps == calls:  # without a commit, nothing tells that all ranks got here
-                context._group.barrier()
+            control.commit()
+            if control.history.steps == history.steps:  # no commit tells that all ranks got here
+                control.group.transport.barrier()
             session.check_usable()  # the function may have caught the error
             return result
         except BaseException:
@@ -210,15 +248,15 @@ class Elastic:
             for module, scalars in zip(modules, attributes, strict=True):
                 vars(module).update(scalars)
             for module, name, x, saved in buffers:
-                module._buffers[name] = _restored(x, saved)
+                buffers_of(module)[name] = _restored(x, saved)
             self._set_random(streams)
-            self._set_history(calls, layers, needs_check)
+            self._set_history(history, needs_check)
             raise
         finally:
             self._computing = False
 
     def _synchronize(self, session: Session, total: int) -> None:
-        state, version = _replica.synchronize(session, self.state_dict(), self._version, self._live)
+        state, version = replica.synchronize(session, self.state_dict(), self._version, self._live)
         self._ahead = copy.deepcopy(state) if version > 2 * total else None
         self._load(state)
         self._version, self._live = version, True
@@ -233,7 +271,7 @@ class Elastic:
         self._model.load_state_dict(state["model"])
         for path, saved in state["buffers"].items():
             owner, _, name = path.rpartition(".")
-            buffers = self._model.get_submodule(owner)._buffers
+            buffers = buffers_of(self._model.get_submodule(owner))
             own = buffers.get(name)
             # Not in place: dynamic RoPE keeps its original frequencies under a second name.
             buffers[name] = own if _equal(own, saved) else saved.to(_device(own, saved), copy=True)
@@ -250,11 +288,10 @@ class Elastic:
             else:
                 value.load_state_dict(state["objects"][name])
         self._set_random(state["random"])
-        layers = {
-            Layer(**{**fields, "mask": fields["mask"] and Mask(**fields["mask"])}): count
-            for fields, count in state["layers"]
-        }
-        self._set_history(state["calls"], Counter(layers), state["needs_check"])
+        layers: Counter[Layer] = Counter()
+        for fields, count in state["layers"]:
+            layers[_layer(**fields)] += count
+        self._set_history(History(state["calls"], layers), state["needs_check"])
 
     def _attributes(self) -> dict[str, Any]:
         return {
@@ -268,9 +305,9 @@ class Elastic:
         """State outside `state_dict()`, such as the longest length that dynamic RoPE has seen."""
         return {k: x for k, x in self._attributes().items() if not _equal(self._initial.get(k), x)}
 
-    def _set_history(self, calls: int, layers: Counter[Layer], needs_check: bool) -> None:
+    def _set_history(self, history: History, needs_check: bool) -> None:
         """Dropout seeds, plans and the first call's check depend on the calls made so far."""
-        self._context._steps, self._context._layers = calls, layers
+        self._control.history = history
         if self._adapter:
             self._adapter.needs_check = needs_check
 
@@ -298,7 +335,7 @@ class Elastic:
 
     def _check_state(self) -> None:
         for name, value in ("the model", self._model), *self._objects.items():
-            _replica.check(name, _state(value))
+            replica.check(name, _state(value))
 
     def _check_update(self, *_: Any) -> None:
         if self._computing:
@@ -306,6 +343,11 @@ class Elastic:
                 "the function that is passed to Elastic.steps() may run more than once; step the "
                 "optimizer in the body of the loop"
             )
+
+
+def _layer(mask: Any, split: str, staged: bool = False, **fields: Any) -> Layer:
+    """A layer from a checkpoint. In those of commit a3e76d3, `staged` implies K/V passing."""
+    return Layer(mask=mask and Mask(**mask), split="keys" if staged else split, **fields)
 
 
 def _state(value: Stateful) -> Any:
@@ -319,9 +361,8 @@ def _parameters(optimizer: Optimizer) -> list[Tensor]:
 
 def _clear_gradients(modules: list[nn.Module]) -> None:
     for module in modules:
-        for p in module._parameters.values():
-            if p is not None:
-                p.grad = None
+        for p in module.parameters(recurse=False):
+            p.grad = None
 
 
 def _scalars(module: nn.Module) -> dict[str, Any]:

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import ctypes
 import io
 import pickle
-from collections.abc import Sequence
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_flatten, tree_leaves, tree_map_only, tree_unflatten
 
-from seqsync import _c
 from seqsync._session import Session
 from seqsync.errors import UnsupportedError
+from seqsync.torch._compat import tree_flatten, tree_leaves, tree_map_only, tree_unflatten
+from seqsync.torch._transport.host import sync_replicas
 from seqsync.torch._transport.memory import on_host
 
 
@@ -29,20 +27,20 @@ def synchronize(session: Session, state: Any, version: int, live: bool) -> tuple
     """
     header = _header(state)
     size = torch.tensor([len(header)], device="cpu")
-    newest = _sync(session, version if live else -1, [size])
+    newest = sync_replicas(session, version if live else -1, [size])
     if newest < 0:
-        newest, live = _sync(session, version, [size]), True
+        newest, live = sync_replicas(session, version, [size]), True
     current = live and version == newest
     if not current or len(header) != int(size):
         header, version = bytearray(int(size)), -1
-    _sync(session, version, [torch.frombuffer(header, dtype=torch.uint8)])
+    sync_replicas(session, version, [torch.frombuffer(header, dtype=torch.uint8)])
 
     leaves, structure = tree_flatten(_parse(header))
     wanted = [x for x in leaves if isinstance(x, Tensor)]
     own = [x for x in tree_leaves(state) if isinstance(x, Tensor)]
     current &= [(x.shape, x.dtype) for x in own] == [(x.shape, x.dtype) for x in wanted]
     tensors = [on_host(x) for x in own] if current else [_empty(x, "cpu") for x in wanted]
-    _sync(session, newest if current else -1, tensors)
+    sync_replicas(session, newest if current else -1, tensors)
     filled = iter(tensors)
     leaves = [next(filled) if isinstance(x, Tensor) else x for x in leaves]
     return tree_unflatten(leaves, structure), newest
@@ -79,10 +77,3 @@ def _header(state: Any) -> bytearray:
 
 def _parse(header: bytearray) -> Any:
     return torch.load(io.BytesIO(header), weights_only=True)
-
-
-def _sync(session: Session, version: int, tensors: Sequence[Tensor]) -> int:
-    regions = (_c.Region * len(tensors))(*(_c.Region(x.data_ptr(), x.nbytes) for x in tensors))
-    newest = ctypes.c_int64(version)
-    session.call("replica_sync", session, ctypes.byref(newest), regions, len(tensors))
-    return newest.value

@@ -1,16 +1,15 @@
-"""Attention for tensors on an accelerator.
+"""Attention in PyTorch's kernels, for tensors on an accelerator.
 
-K and V are staged through the session's host memory. Each tile of the plan is uploaded and cut
-into blocks, which PyTorch's fused kernels compute in the dtype of the queries. Results are merged
-and accumulated in float32, in plan order. The fused kernels have neither soft-capping nor our
-dropout mask, so options run as plain matrix products on small blocks.
+The K and V of each tile of the plan are fetched and cut into blocks, which PyTorch's fused kernels
+compute in the dtype of the queries. Results are merged and accumulated in float32, in plan order.
+The fused kernels have neither soft-capping nor our dropout mask, so options run as plain matrix
+products on small blocks.
 
 Tensors are [rows, heads, head_dim] throughout.
 """
 
 from __future__ import annotations
 
-import ctypes
 import math
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -19,14 +18,13 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from seqsync import _c
-from seqsync._session import Session
-from seqsync.errors import UnsupportedError
+from seqsync.torch import _compat
 from seqsync.torch._kernels.options import Options
-from seqsync.torch._transport.memory import borrow
+from seqsync.torch._plan.shapes import Tile
+from seqsync.torch._transport.base import Exchange
 
+SPLITS: tuple[str, ...] = ("keys",)
 _MASK_SIDE = 512  # the most queries or keys of a block with an explicit mask
-_aten = torch.ops.aten
 
 
 class Block(NamedTuple):
@@ -83,7 +81,7 @@ def _to_kernel(rows: Tensor, like: Tensor, width: int) -> Tensor:
     count, heads, dim = rows.shape
     rows = rows.to(like.dtype).unsqueeze(2).expand(count, heads, like.shape[1] // heads, dim)
     dense = like.new_zeros(count, like.shape[1], width + -width % 8)
-    _aten.copy_(dense.narrow(2, 0, dim).unflatten(1, (heads, -1)), rows)
+    torch.ops.aten.copy_(dense.narrow(2, 0, dim).unflatten(1, (heads, -1)), rows)
     return dense.transpose(0, 1).unsqueeze(0)
 
 
@@ -112,15 +110,11 @@ def block_forward(
     inputs = [_to_kernel(rows, q, width) for rows in (q, k, v)]
     bias = _bias(block, inputs[0], inputs[1])
     if q.device.type == "cpu":
-        result = _aten._scaled_dot_product_flash_attention_for_cpu(
-            *inputs, 0.0, block.causal, attn_mask=bias, scale=scale
-        )
+        result = _compat.cpu_attention(*inputs, 0.0, block.causal, attn_mask=bias, scale=scale)
     elif _has_flash(q, block, width):
-        result = _aten._scaled_dot_product_flash_attention(*inputs, 0.0, block.causal, scale=scale)
+        result = _compat.flash_attention(*inputs, 0.0, block.causal, scale=scale)
     else:
-        result = _aten._scaled_dot_product_efficient_attention(
-            *inputs, bias, True, 0.0, block.causal, scale=scale
-        )
+        result = _compat.efficient_attention(*inputs, bias, True, 0.0, block.causal, scale=scale)
     out = _from_kernel(result[0], q.new_empty(0, q.shape[1], v.shape[2]))
     return out, result[1].squeeze(0).narrow(1, 0, len(q)).t()
 
@@ -142,12 +136,12 @@ def block_backward(
     out, lse = _to_kernel(out, q, width), lse.t().unsqueeze(0)
     rng = torch.zeros((), dtype=torch.int64, device="cpu")  # not read without dropout
     if q.device.type == "cpu":
-        dq, dk, dv = _aten._scaled_dot_product_flash_attention_for_cpu_backward(
+        dq, dk, dv = _compat.cpu_attention_backward(
             *inputs, out, lse, 0.0, block.causal, attn_mask=bias, scale=scale
         )
     elif _has_flash(q, block, width):
         lse = lse.clone(memory_format=torch.contiguous_format)
-        dq, dk, dv = _aten._scaled_dot_product_flash_attention_backward(
+        dq, dk, dv = _compat.flash_attention_backward(
             *inputs, out, lse, None, None, len(q), len(k), 0.0, block.causal, rng, rng, scale=scale
         )
     else:
@@ -155,7 +149,7 @@ def block_backward(
         lse = pad(lse, (0, 0 if torch.version.hip else -len(q) % 32), value=math.inf)
         lse = lse.clone(memory_format=torch.contiguous_format)
         wanted = [True, True, True, False]
-        dq, dk, dv, _ = _aten._scaled_dot_product_efficient_attention_backward(
+        dq, dk, dv, _ = _compat.efficient_attention_backward(
             *inputs, bias, out, lse, rng, rng, 0.0, wanted, block.causal, scale=scale
         )
     return _from_kernel(dq, q), _from_kernel(dk, k), _from_kernel(dv, v)
@@ -164,7 +158,7 @@ def block_backward(
 class _Dense:
     """A block with options, computed in float32. `queries` and `keys` are global indices."""
 
-    def __init__(self, tile: _c.Tile, block: Block, q: Tensor, k: Tensor, options: Options) -> None:
+    def __init__(self, tile: Tile, block: Block, q: Tensor, k: Tensor, options: Options) -> None:
         queries = torch.arange(block.queries.start, block.queries.stop, device=q.device)
         queries += tile.q_first - tile.q_row
         keys = torch.arange(block.keys.start, block.keys.stop, device=q.device) + tile.k_first
@@ -197,48 +191,7 @@ class _Dense:
         return dq, _from_kernel(dk.unsqueeze(0), k), _from_kernel(dv.unsqueeze(0), v)
 
 
-class _Exchange:
-    """One published K/V exchange of an open step, for the queries `q`."""
-
-    def __init__(
-        self,
-        session: Session,
-        step: ctypes.c_void_p,
-        index: int,
-        layer: _c.Layer,
-        q: Tensor,
-    ) -> None:
-        if q.device.type not in ("cpu", "cuda"):
-            raise UnsupportedError(
-                f"attention on device '{q.device.type}' is not supported: use CUDA or the CPU"
-            )
-        if q.dtype not in (torch.float32, torch.bfloat16, torch.float16):
-            raise UnsupportedError(
-                f"attention in {q.dtype} is not supported: use float32, bfloat16 or float16"
-            )
-        self.session, self.step, self.index, self.layer, self.q = session, step, index, layer, q
-        count = ctypes.c_uint32()
-        address = session.query("step_tiles", step, layer.shape.space, ctypes.byref(count))
-        self.tiles = list((_c.Tile * count.value).from_address(address)) if count.value else []
-
-    def planes(self, function: str, rows: int, dtype: torch.dtype, *arguments: int) -> list[Tensor]:
-        """The first `rows` rows of the K and V planes in host memory that `function` gives."""
-        k, v = ctypes.c_void_p(), ctypes.c_void_p()
-        self.session.call(
-            function, self.step, self.index, *arguments, ctypes.byref(k), ctypes.byref(v)
-        )
-        return [
-            borrow(plane.value, (rows, self.layer.shape.heads_kv, dim), dtype)
-            for plane, dim in ((k, self.layer.shape.head_dim), (v, self.layer.value_dim))
-        ]
-
-    def upload(self, tile: _c.Tile) -> list[Tensor]:
-        """Waits for the tile's K and V. Returns them on the device."""
-        planes = self.planes("layer_wait", tile.k_row + tile.k_count, self.q.dtype, tile.source)
-        return [plane[tile.k_row :].to(self.q.device) for plane in planes]
-
-
-def _tile_blocks(tile: _c.Tile, options: Options) -> Iterator[Block]:
+def _tile_blocks(tile: Tile, options: Options) -> Iterator[Block]:
     """Queries are rows of the rank's shard; keys count from the tile's first."""
     shift = tile.k_first - tile.q_first + tile.q_row
     low, high = tile.band_low - shift, tile.band_high - shift
@@ -254,88 +207,63 @@ def _tile_blocks(tile: _c.Tile, options: Options) -> Iterator[Block]:
 
 
 def forward(
-    session: Session,
-    step: ctypes.c_void_p,
-    exchange: int,
-    described: _c.Layer,
-    q: Tensor,
-    options: Options,
+    kv: Exchange, options: Options, q: Tensor, sinks: Tensor | None
 ) -> tuple[Tensor, Tensor]:
-    """The output and the log-sum-exp in float32. A row that sees no key gives 0 and -inf."""
-    with session.lock, torch.no_grad():
-        layer = _Exchange(session, step, exchange, described, q)
-        out = q.new_zeros(*q.shape[:2], described.value_dim, dtype=torch.float32)
-        lse = out.new_full(q.shape[:2], -math.inf)
-        with torch.autocast(q.device.type, enabled=False):
-            # Own tiles come first, while the keys of other ranks are in transit.
-            for tile in sorted(layer.tiles, key=lambda tile: tile.return_row >= 0):
-                k, v = layer.upload(tile)
-                for block in _tile_blocks(tile, options):
-                    rows, keys = block.queries, block.keys
-                    part, part_lse = (
-                        block_forward(block, q[rows], k[keys], v[keys], options.scale)
-                        if options.is_plain
-                        else _Dense(tile, block, q[rows], k[keys], options).forward(v[keys])
-                    )
-                    share = torch.sigmoid(part_lse - lse[rows]).masked_fill(part_lse.isneginf(), 0)
-                    out[rows].lerp_(part, share.unsqueeze(2))
-                    lse[rows] = torch.logaddexp(lse[rows], part_lse)
-        return out, lse
+    out = q.new_zeros(*q.shape[:2], kv.layer.value_dim, dtype=torch.float32)
+    lse = out.new_full(q.shape[:2], -math.inf)
+    with kv.reading(), torch.autocast(q.device.type, enabled=False):
+        # Own tiles come first, while the keys of other ranks are in transit.
+        for tile in sorted(kv.tiles(), key=lambda tile: tile.is_remote):
+            k, v = kv.fetch(tile, q.device)
+            for block in _tile_blocks(tile, options):
+                rows, keys = block.queries, block.keys
+                part, part_lse = (
+                    block_forward(block, q[rows], k[keys], v[keys], options.scale)
+                    if options.is_plain
+                    else _Dense(tile, block, q[rows], k[keys], options).forward(v[keys])
+                )
+                share = torch.sigmoid(part_lse - lse[rows]).masked_fill(part_lse.isneginf(), 0)
+                out[rows].lerp_(part, share.unsqueeze(2))
+                lse[rows] = torch.logaddexp(lse[rows], part_lse)
+    if sinks is not None:
+        whole = torch.logaddexp(lse, sinks.to(lse))
+        out, lse = out * (lse - whole).exp().nan_to_num(0).unsqueeze(2), whole
+    return out.to(q.dtype), lse
 
 
 def backward(
-    session: Session,
-    step: ctypes.c_void_p,
-    exchange: int,
-    described: _c.Layer,
-    q: Tensor,
-    out: Tensor,
-    lse: Tensor,
-    grad_out: Tensor,
-    options: Options,
-) -> tuple[Tensor, Tensor, Tensor]:
-    """dq, and dk and dv of the rank's own keys over the queries of all ranks, in float32.
+    kv: Exchange, options: Options, rows: list[Tensor], sinks: Tensor | None
+) -> tuple[Tensor, Tensor, Tensor, Tensor | None]:
+    layer, (q, out, lse, grad) = kv.layer, rows
+    dq = q.new_zeros(q.shape, dtype=torch.float32)
+    own = [dq.new_zeros(kv.rows, layer.kv_heads, dim) for dim in (layer.dim, layer.value_dim)]
 
-    For a replicated context, dk and dv are over this rank's queries only, as in the C library.
-    """
-    with session.lock, torch.no_grad():
-        layer = _Exchange(session, step, exchange, described, q)
-        shape = described.shape
-        own_rows = session.query("step_rows", step, shape.space)
-        dq = q.new_zeros(q.shape, dtype=torch.float32)
-        own = [
-            dq.new_zeros(own_rows, shape.heads_kv, dim)
-            for dim in (shape.head_dim, described.value_dim)
-        ]
-
-        def accumulate(tile: _c.Tile, sums: list[Tensor], first: int) -> None:
-            k, v = layer.upload(tile)
-            dk, dv = dq.new_zeros(k.shape), dq.new_zeros(v.shape)
-            for block in _tile_blocks(tile, options):
-                rows, keys = block.queries, block.keys
-                inputs = k[keys], v[keys], out[rows], lse[rows], grad_out[rows]
-                parts = (
-                    block_backward(block, q[rows], *inputs, options.scale)
-                    if options.is_plain
-                    else _Dense(tile, block, q[rows], k[keys], options).backward(*inputs)
-                )
-                for total, part in zip((dq[rows], dk[keys], dv[keys]), parts, strict=True):
-                    total.add_(part)
-            for total, part in zip(sums, (dk, dv), strict=True):
-                total[first : first + tile.k_count].add_(part.to(total.device))
-
-        with torch.autocast(q.device.type, enabled=False):
-            # The gradients that other ranks wait for leave first.
-            returns = layer.planes(
-                "return_buffer", session.query("step_return_rows", step, shape.space), dq.dtype
+    def gradients(tile: Tile) -> tuple[Tensor, Tensor]:
+        """Adds the tile's share to dq, and returns its dK and dV."""
+        k, v = kv.fetch(tile, q.device)
+        dk, dv = dq.new_zeros(k.shape), dq.new_zeros(v.shape)
+        for block in _tile_blocks(tile, options):
+            queries, keys = block.queries, block.keys
+            inputs = k[keys], v[keys], out[queries], lse[queries], grad[queries]
+            parts = (
+                block_backward(block, q[queries], *inputs, options.scale)
+                if options.is_plain
+                else _Dense(tile, block, q[queries], k[keys], options).backward(*inputs)
             )
-            for tile in layer.tiles:
-                if tile.return_row >= 0:
-                    accumulate(tile, returns, tile.return_row)
-            session.call("return_publish", step, exchange)
-            for tile in layer.tiles:
-                if tile.return_row < 0:
-                    accumulate(tile, own, tile.k_row)
-        for total, others in zip(own, layer.planes("return_wait", own_rows, dq.dtype), strict=True):
-            total.add_(others.to(total.device))
-        return dq, own[0], own[1]
+            for total, part in zip((dq[queries], dk[keys], dv[keys]), parts, strict=True):
+                total.add_(part)
+        return dk, dv
+
+    with kv.reading(), torch.autocast(q.device.type, enabled=False):
+        tiles = kv.tiles()
+        # The gradients that other ranks wait for leave first.
+        kv.send_gradients((tile, gradients(tile)) for tile in tiles if tile.is_remote)
+        for tile in (tile for tile in tiles if not tile.is_remote):
+            for total, part in zip(own, gradients(tile), strict=True):
+                total[tile.k_row : tile.k_row + tile.k_count].add_(part)
+        for total, others in zip(own, kv.receive_gradients(q.device), strict=True):
+            total.add_(others)
+    if sinks is None:
+        return dq, own[0], own[1], None
+    weights = (sinks.to(lse) - lse.masked_fill(lse == -math.inf, math.inf)).exp()
+    return dq, own[0], own[1], -(weights * (out.float() * grad.float()).sum(2)).sum(0)

@@ -17,13 +17,13 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_map_only
 
 from seqsync.errors import UnsupportedError
-from seqsync.torch._core import inputs as _batch
+from seqsync.torch._compat import tree_map_only, uncompiled
 from seqsync.torch._core.context import Context
-from seqsync.torch._models.adapter import Adapter, Call, Inputs, by_name
-from seqsync.torch._models.wrap import Wrapping, patched, uncompiled, wrap
+from seqsync.torch._core.inputs import concatenate
+from seqsync.torch._models.adapter import Adapter, Inputs, ModelCall, by_name
+from seqsync.torch._models.wrap import Wrapping, patched, wrap
 from seqsync.torch._transport.layout import Layout
 
 
@@ -47,20 +47,28 @@ def is_open_sora(model: nn.Module) -> bool:
     return any(base.__name__ == "MMDiTModel" for base in type(model).__mro__)
 
 
+def plan_of(model: nn.Module) -> Any:
+    """The plan by which `model` is split, or None."""
+    if is_open_sora(model):
+        return OPEN_SORA_PLAN
+    return vars(model).get("_cp_plan") or getattr(type(model), "_cp_plan", None)
+
+
 class _Gathered(Exception):
     """Ends a run on a sample, whose length the rest of the model would not expect."""
 
 
-class _Call(Call):
+class _Call(ModelCall):
     longest = 0  # tokens of the longest split tensor
     whole = False  # there are fewer tokens than ranks, or this is the check's whole run
     gathered = False
+    lengths: list[int] | None = None  # of the sequences whose attention is planned
 
 
 class Diffusion(Adapter):
     def __init__(self, model: Any, context: Context, per_rank: bool, check: bool) -> None:
         super().__init__(model, context, per_rank, check)
-        self.plan: dict[str, Any] = OPEN_SORA_PLAN if is_open_sora(model) else model._cp_plan
+        self.plan: dict[str, Any] = plan_of(model)
         self.entries: dict[nn.Module, list[Any]] = {}
         for path, entry in self.plan.items():
             for module in _find(model, path.split(".") if path else []):
@@ -73,10 +81,10 @@ class Diffusion(Adapter):
 
     @property
     def _sample_tokens(self) -> int:
-        return 2 * self.context._group.size + 27
+        return 2 * self.group.size + 27
 
     def join(self, inputs: Inputs) -> tuple[Inputs, slice]:
-        group, planned = self.context._group, self.plan.get("", {})
+        group, planned = self.group, self.plan.get("", {})
         tensors = {name: x for name, x in inputs.items() if isinstance(x, Tensor) and x.dim()}
         main = tensors.get("hidden_states", tensors.get("img", next(iter(tensors.values()))))
         names = [
@@ -85,10 +93,10 @@ class Diffusion(Adapter):
             if len(x) == len(main) and getattr(planned.get(name), "split_dim", 1) != 0
         ]
         first = sum(group.lengths(main)[: group.rank])
-        return _batch.concatenate(group, inputs, names), slice(first, first + len(main))
+        return concatenate(group, inputs, names), slice(first, first + len(main))
 
     def split(self, inputs: Inputs, own: slice | None, check: bool) -> Wrapping:
-        call = _Call(own, check)
+        call = _Call(self.context, own, check)
         device = next(x.device for x in inputs.values() if isinstance(x, Tensor))
         with self.calling(call), self.context.local_rng(device, seed=call.seed):
             try:
@@ -99,7 +107,7 @@ class Diffusion(Adapter):
                 raise self.unsupported(self.model, "never gathers its output", "mend its _cp_plan")
             if own is not None:
                 outputs = tree_map_only(Tensor, lambda x: x[own], outputs)
-            self.watch(call, outputs)
+            call.watch(outputs)
         return outputs
 
     def _split_point(self, module: nn.Module, args: Any, kwargs: Any) -> Wrapping:
@@ -122,8 +130,8 @@ class Diffusion(Adapter):
             if axis is not None and not call.whole:
                 outputs[i], call.gathered = self._gather(outputs[i], axis.gather_dim), True
                 if call.step is None:  # all attention gathered its keys; backward needs a step
-                    self.begin(call, 1)
-                self.watch(call, outputs[i])
+                    call.begin(1)
+                call.watch(outputs[i])
         if gathers and call.checking:
             raise _Gathered(outputs)
         return outputs[0] if single else tuple(outputs.values())
@@ -148,16 +156,16 @@ class Diffusion(Adapter):
         for key, value in values.items():
             each(lambda x, dim: lengths.append(x.shape[dim]), value, axes.get(key))
         if lengths and not call.longest and not call.checking:
-            call.whole = max(lengths) < self.context._group.size
+            call.whole = max(lengths) < self.group.size
         call.longest = max([call.longest, *lengths])
         return {key: each(take, value, axes.get(key)) for key, value in values.items()}
 
     def _part(self, tokens: int) -> range:
-        group = self.context._group
+        group = self.group
         return range(tokens * group.rank // group.size, tokens * (group.rank + 1) // group.size)
 
     def _gather(self, x: Tensor, dim: int) -> Tensor:
-        group, rows = self.context._group, x.movedim(dim, 0)
+        group, rows = self.group, x.movedim(dim, 0)
         return group.gather(rows, group.lengths(rows)).movedim(0, dim).contiguous()
 
     # Attention
@@ -183,7 +191,7 @@ class Diffusion(Adapter):
     @uncompiled
     def _attend(self, module: nn.Module, original: Any, *args: Any, **kwargs: Any) -> Any:
         """Takes and returns [batch, tokens, heads, head_dim]."""
-        call, group = self.call, self.context._group
+        call, group = self.call, self.group
         options = by_name(original, args, kwargs)
         names = list(options)[:3] if args else ["query", "key", "value"]
         q, k, v = (options.pop(name) for name in names)
@@ -192,16 +200,18 @@ class Diffusion(Adapter):
         mask = options.get("attn_mask")
         if options.get("is_causal"):
             raise self.unsupported(module, "uses causal attention", "switch it off")
-        if mask is not None and (
-            mask.shape[-1] != k.shape[1] or mask.dim() > 2 < mask.shape[-2] + 1
-        ):
-            raise self.unsupported(module, "adds an attention bias", "pass a key padding mask")
+        if mask is not None and mask.dim() > 2 < mask.shape[-2] + 1:
+            raise self.unsupported(module, "adds an attention bias", "remove it")
+        if mask is not None and mask.shape[-1] != k.shape[1]:
+            problem = "gets an attention mask that its model's _cp_plan does not split"
+            raise self.unsupported(module, problem, "batch without padding, and pass no mask")
         queries, keys = zip(*group.numbers(q.shape[1], k.shape[1]), strict=True)
         tokens, longest = sum(queries), self._sample_tokens if call.checking else call.longest
         if mask is None and queries == keys and tokens >= longest:
             if call.step is None:
-                self.begin(call, [tokens] * len(q), placement="zigzag")
-            if call.step._batch.lengths == [tokens] * len(q):
+                call.lengths = [tokens] * len(q)
+                call.begin(call.lengths, placement="zigzag")
+            if call.lengths == [tokens] * len(q):
                 return self._self_attention(call, [q, k, v], queries, options)
         if mask is not None:
             options["attn_mask"] = self._gather(mask, -1)
@@ -215,18 +225,18 @@ class Diffusion(Adapter):
             first = torch.arange(samples, device="cpu")[:, None] * tokens
             held = [(first + part).flatten() for part in parts]
         else:  # number each sample's tokens in the order of the ranks that the plan gives them to
-            order = torch.cat(list(step._layout.held))
+            order = torch.cat(list(call.planned.held))
             order = order[torch.argsort(order // tokens, stable=True)].view(samples, tokens)
             held = [part.flatten() for part in order.split(list(counts), dim=1)]
-        layout = Layout(self.context._group, held, samples * tokens)
-        q, k, v = (layout.move(x.flatten(0, 1), step._layout) for x in qkv)
+        layout = Layout(self.group, held, samples * tokens)
+        q, k, v = (layout.move(x.flatten(0, 1), call.planned) for x in qkv)
         out = step.attention(q, k, v, scale=options.get("scale"), dropout=dropout)
-        result: Tensor = step._layout.move(out, layout).unflatten(0, qkv[0].shape[:2])
+        result: Tensor = call.planned.move(out, layout).unflatten(0, qkv[0].shape[:2])
         return result
 
     def _model_order(self, tokens: int, longest: int) -> list[Tensor]:
         """Each rank's positions in a sequence of text, if any, and then the longest tensor."""
-        size = self.context._group.size
+        size = self.group.size
         streams = torch.arange(tokens, device="cpu").tensor_split([max(0, tokens - longest)])
         return [
             torch.cat([x[len(x) * rank // size : len(x) * (rank + 1) // size] for x in streams])
@@ -239,7 +249,7 @@ class Diffusion(Adapter):
         """Every split tensor is cut, or repeated, to the same few tokens."""
         if split:
             return self.run_split(inputs)
-        call = _Call(None, checking=True)
+        call = _Call(self.context, None, checking=True)
         call.whole = True
         with self.calling(call):
             try:
@@ -249,7 +259,8 @@ class Diffusion(Adapter):
             except RuntimeError as error:
                 raise UnsupportedError(
                     f"the model fails on a part of its tokens ({error}); if it runs without "
-                    "seqsync, an input has one row per token and is missing from its _cp_plan"
+                    "seqsync, it gets an attention mask or another per-token input that its "
+                    "_cp_plan does not split; batch without padding, and leave that input out"
                 ) from error
 
     def expected(self, whole: Tensor, actual: Tensor) -> Tensor | None:

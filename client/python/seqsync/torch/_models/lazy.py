@@ -7,16 +7,17 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_map_only
 
 from seqsync.errors import Error
+from seqsync.torch import _compat
+from seqsync.torch._compat import tree_map_only
 
 _PROPERTIES = (
     "shape ndim dtype device layout requires_grad grad_fn is_leaf is_cpu is_cuda is_meta "
-    "is_sparse is_nested is_quantized itemsize nbytes _version _base _backward_hooks output_nr"
-)
+    "is_sparse is_nested is_quantized itemsize nbytes output_nr"
+).split() + list(_compat.METADATA_PROPERTIES)
 _METHODS = "size dim numel element_size is_floating_point is_complex __len__ register_hook"
-_METADATA = {getattr(Tensor, name).__get__ for name in _PROPERTIES.split()} | {
+_METADATA = {getattr(Tensor, name).__get__ for name in _PROPERTIES} | {
     getattr(Tensor, name) for name in _METHODS.split()
 }
 
@@ -56,7 +57,7 @@ class Lazy(Tensor):
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func in _METADATA:
-            with torch._C.DisableTorchFunctionSubclass():
+            with _compat.without_subclasses():
                 return func(*args, **(kwargs or {}))
         args, kwargs = tree_map_only(Lazy, Lazy._plain, (args, kwargs or {}))
         return func(*args, **kwargs)
@@ -90,7 +91,7 @@ class _Defer(torch.autograd.Function):
             return whole.detach()
 
         tracked = shard.requires_grad
-        lazy = Tensor._make_wrapper_subclass(Lazy, shape, dtype=shard.dtype, device=shard.device)
+        lazy = _compat.make_wrapper_subclass(Lazy, shape, dtype=shard.dtype, device=shard.device)
         lazy._compute, lazy._data, lazy._whole = compute, None, None
         ctx.graph = graph
         return lazy

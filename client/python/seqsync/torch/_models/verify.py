@@ -9,10 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm
-from torch.utils._pytree import tree_flatten, tree_unflatten
 
 from seqsync.errors import Error
+from seqsync.torch._compat import BatchNorm, tree_flatten, tree_unflatten
 from seqsync.torch._core.gradients import own_parameters
 
 if TYPE_CHECKING:
@@ -41,9 +40,7 @@ def verify(adapter: Adapter, inputs: dict[str, Any]) -> None:
             problem = f"fails on a shard of the sequence ({type(error).__name__}: {error})"
             raise adapter.unsupported(comparison.running[-1], problem, REMEDY) from error
         comparison.check(adapter.model, _record(whole), split, final=True)
-    failures = [
-        failure for failure in adapter.context._group.objects(comparison.failure) if failure
-    ]
+    failures = [failure for failure in adapter.group.objects(comparison.failure) if failure]
     if failures:
         _, index, problem = min(failures)
         raise adapter.unsupported(list(adapter.model.modules())[index], problem, REMEDY)
@@ -54,9 +51,9 @@ def _sensitive(adapter: Adapter) -> Iterator[None]:
     """Switches dropout off, and fills parameters that start at zero, which would hide a fault."""
     model = adapter.model
     modes = {module: module.training for module in model.modules()}
-    norms = [module for module in modes if isinstance(module, _BatchNorm)]
+    norms = [module for module in modes if isinstance(module, BatchNorm)]
     statistics = [(buffer, buffer.clone()) for norm in norms for buffer in norm.buffers()]
-    parameters = own_parameters(model, adapter.context._group.size)
+    parameters = own_parameters(model, adapter.group.size)
     zeros = [p.data for p in parameters if p.is_floating_point() and not p.any()]
     generator = torch.Generator().manual_seed(0)
     try:

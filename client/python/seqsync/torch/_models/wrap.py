@@ -5,13 +5,12 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable, Generator, Iterator
-from typing import Any, TypeVar, cast
+from typing import Any
 
-import torch
 from torch import nn
-from torch.utils._python_dispatch import _disable_current_modes
 
-F = TypeVar("F", bound=Callable[..., Any])
+from seqsync.torch._compat import uncompiled
+
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 # A wrapper is a generator: it yields the arguments for the wrapped method, receives the method's
@@ -19,20 +18,6 @@ Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 # wrapper's code and still compiles the method.
 Wrapping = Generator[Arguments, Any, Any]
 Wrapper = Callable[[nn.Module, tuple[Any, ...], dict[str, Any]], Wrapping]
-
-
-def uncompiled(function: F, recursive: bool = True) -> F:
-    """Keeps torch.compile out of `function`, and with `recursive` out of what it calls."""
-    return cast(F, torch.compiler.disable(function, recursive=recursive))
-
-
-def unrecorded(function: F) -> F:
-    """Hides the operations of `function` from dispatch modes.
-
-    Selective checkpointing expects a recomputation to repeat the operations of the forward pass.
-    Planning does not: it runs wherever a plan is needed.
-    """
-    return uncompiled(_disable_current_modes()(function))
 
 
 def wrap(module: nn.Module, wrapper: Wrapper, method: str = "forward") -> None:

@@ -2,21 +2,34 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
+import itertools
+import operator
 from array import array
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence, Sized
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from seqsync import _c
 from seqsync.errors import Error
 
+TOKENS_MAX = _c.TOKENS_MAX
+AREAS_MAX = 1024
+
 Area = tuple[int, int, int, int] | tuple[int, int, int, int, Literal["causal"]]
 
 
 @dataclass(frozen=True)
 class Mask:
-    """The keys of its own sequence that a query sees. Build one with the class methods."""
+    """The keys of its own sequence that a query sees. The class methods below each return one.
+
+    Example:
+        from seqsync.torch import Mask
+        text, video = Mask.window(1023), Mask.blocks(256, prefix=77)
+        with seqsync.torch.Context(torch.nn.Module()).step([3000, 77 + 4 * 256], [text, video]):
+            pass
+    """
 
     kind: int
     first: int = 0
@@ -37,58 +50,140 @@ class Mask:
 
     @classmethod
     def window(cls, left: int, right: int = 0) -> Mask:
-        """The keys from `left` tokens before the query to `right` tokens after it."""
-        return cls(_c.MASK_WINDOW, min(left, _c.TOKENS_MAX), min(right, _c.TOKENS_MAX))
+        """A sliding window around the query.
+
+        Args:
+            left: The number of keys before the query.
+            right: The number of keys after the query.
+
+        Raises:
+            Error: An argument is negative or no int.
+        """
+        return cls(
+            _c.MASK_WINDOW,
+            _count("window", "left", min(left, TOKENS_MAX), 0),
+            _count("window", "right", min(right, TOKENS_MAX), 0),
+        )
 
     @classmethod
     def blocks(cls, size: int, prefix: int = 0) -> Mask:
-        """Block-causal: a prefix, then blocks of `size` tokens that see themselves and all before.
+        """Block-causal: a prefix, then blocks that see themselves and all before.
 
         `blocks(1, prefix)` is the mask of a prefix language model.
+
+        Args:
+            size: The tokens of each block.
+            prefix: The tokens before the first block, which all see each other.
+
+        Raises:
+            Error: `size` is less than 1, or `prefix` is negative.
         """
+        prefix, size = _count("blocks", "prefix", prefix, 0), _count("blocks", "size", size, 1)
         return cls(_c.MASK_BLOCKS, prefix, size)
 
     @classmethod
     def frames(cls, size: int) -> Mask:
-        """Spatial attention: the keys of the query's own frame of `size` tokens."""
-        return cls(_c.MASK_SPATIAL, 0, size)
+        """Spatial attention: the keys of the query's own frame.
+
+        Args:
+            size: The tokens of each frame.
+
+        Raises:
+            Error: `size` is less than 1.
+        """
+        return cls(_c.MASK_SPATIAL, 0, _count("frames", "size", size, 1))
 
     @classmethod
     def rectangles(cls, areas: Iterable[Area]) -> Mask:
-        """Disjoint areas (query start, query end, key start, key end). Ends are exclusive.
+        """The keys in the listed areas of the attention matrix.
 
-        In an area with "causal" as a fifth item, a query sees only the keys at or before it.
+        Args:
+            areas: 1 to 1,024 disjoint areas (query start, query end, key start, key end). Ends are
+                exclusive. With "causal" as a fifth item, a query sees only the keys up to itself.
+
+        Raises:
+            Error: An area is malformed or empty, or two overlap.
         """
-        listed = list(areas)
-        for i, area in enumerate(listed):
-            if len(area) < 4 or tuple(area[4:]) not in ((), ("causal",)):
-                raise Error(
-                    f"areas[{i}] is {area!r}, but must be (query start, query end, key start, "
-                    'key end), optionally followed by "causal"'
-                )
+        listed = [_area(i, area) for i, area in enumerate(areas)]
+        if not 1 <= len(listed) <= AREAS_MAX:
+            raise Error(f"Mask.rectangles: {len(listed)} areas, but it takes 1 to {AREAS_MAX}")
         listed.sort(key=lambda area: (area[0], area[2]))
+        for i, area in enumerate(listed):
+            for other in itertools.islice(listed, i + 1, None):
+                if other[0] >= area[1]:
+                    break
+                if area[2] < other[3] and other[2] < area[3]:
+                    raise Error(f"Mask.rectangles: the areas {area} and {other} overlap")
         ends = tuple((area[0], area[1], area[2], area[3]) for area in listed)
         causal = tuple(i for i, area in enumerate(listed) if len(area) > 4)
         return cls(_c.MASK_RECTANGLES, 0, len(ends), ends, causal)
 
     @classmethod
     def shared_prompt(cls, prompt: int, answers: Iterable[int]) -> Mask:
-        """A causal prompt of `prompt` tokens, followed by answers of the given lengths.
+        """A causal prompt, then answers that each see the prompt, and themselves causally.
 
-        Each answer sees the whole prompt, and itself causally.
+        Args:
+            prompt: The tokens of the prompt.
+            answers: The tokens of each answer. With `prompt`, they add up to the sequence's length.
+
+        Raises:
+            Error: A length is less than 1, or there are more than 1,022 answers.
         """
-        if prompt < 1:
-            raise Error(f"prompt is {prompt}, but must be at least 1")
+        prompt, answers = _count("shared_prompt", "prompt", prompt, 1), list(answers)
+        if len(answers) > AREAS_MAX - 2:
+            raise Error(
+                f"Mask.shared_prompt: {len(answers)} answers, but it takes at most {AREAS_MAX - 2}"
+            )
         areas: list[Area] = [(0, prompt, 0, prompt, "causal")]
         end = prompt
         for i, length in enumerate(answers):
-            if length < 1:
-                raise Error(f"answers[{i}] is {length}, but must be at least 1")
+            length = _count("shared_prompt", f"answers[{i}]", length, 1)
             areas.append((end, end + length, end, end + length, "causal"))
             end += length
         if end > prompt:
             areas.append((prompt, end, 0, prompt))
         return replace(cls.rectangles(areas), tokens=end)
+
+    def __repr__(self) -> str:
+        if self.tokens:
+            prompt, *answers = (self.areas[i][1] - self.areas[i][0] for i in self.causal_areas)
+            return f"Mask.shared_prompt({prompt}, {answers})"
+        areas = [(*x, "causal") if i in self.causal_areas else x for i, x in enumerate(self.areas)]
+        calls = {
+            _c.MASK_FULL: "full()",
+            _c.MASK_CAUSAL: "causal()",
+            _c.MASK_WINDOW: f"window({self.first}, {self.second})".replace(", 0)", ")"),
+            _c.MASK_BLOCKS: f"blocks({self.second}, {self.first})".replace(", 0)", ")"),
+            _c.MASK_SPATIAL: f"frames({self.second})",
+            _c.MASK_RECTANGLES: f"rectangles({areas})",
+        }
+        return f"Mask.{calls[self.kind]}" if self.kind in calls else f"Mask({self.kind})"
+
+
+def frame_size(mask: Mask) -> int | None:
+    return mask.second if mask.kind == _c.MASK_SPATIAL else None
+
+
+def _count(method: str, name: str, value: Any, least: int) -> int:
+    with contextlib.suppress(TypeError):
+        if least <= (number := operator.index(value)) <= TOKENS_MAX:
+            return number
+    raise Error(
+        f"Mask.{method}: {name} is {value!r}, but must be an int from {least} to {TOKENS_MAX}"
+    )
+
+
+def _area(index: int, area: Area) -> Any:
+    name = f"areas[{index}]"
+    if not isinstance(area, Sized) or len(area) < 4 or tuple(area[4:]) not in ((), ("causal",)):
+        raise Error(
+            f"Mask.rectangles: {name} is {area!r}, but must be (query start, query end, key start, "
+            'key end), optionally followed by "causal"'
+        )
+    q0, q1, k0, k1 = (_count("rectangles", f"{name}[{i}]", area[i], 0) for i in range(4))
+    if q0 >= q1 or k0 >= k1 or (len(area) > 4 and k0 >= q1):
+        raise Error(f"Mask.rectangles: {name} is {area!r}, in which no query sees a key")
+    return q0, q1, k0, k1, *area[4:]
 
 
 def describe(
@@ -104,6 +199,10 @@ def describe(
                 raise Error(
                     f"the mask's prompt and answers have {mask.tokens} tokens, but sequence {i} "
                     f"has {length}"
+                )
+            if mask.areas and (end := max(max(area) for area in mask.areas)) > length:
+                raise Error(
+                    f"an area of Mask.rectangles ends at token {end}, but sequence {i} has {length}"
                 )
     rectangles = array("q")
     first_area: dict[Mask, int] = {}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import math
+import zlib
 
 import torch
 
@@ -20,3 +21,8 @@ def borrow(address: int | None, shape: tuple[int, ...], dtype: torch.dtype) -> t
 def on_host(tensor: torch.Tensor, dtype: torch.dtype | None = None) -> torch.Tensor:
     """`tensor` as contiguous host memory that C can read. It is copied only where necessary."""
     return tensor.detach().to("cpu", dtype).resolve_conj().resolve_neg().contiguous()
+
+
+def checksum(tensor: torch.Tensor) -> int:
+    host = on_host(tensor)
+    return zlib.crc32((ctypes.c_char * host.nbytes).from_address(host.data_ptr() or 1))

@@ -22,6 +22,7 @@ import torch.distributed as dist
 from seqsync import _c
 from seqsync._session import Session
 from seqsync.errors import Error
+from seqsync.torch import _compat
 
 # Sends and receives have slots of their own, so that neither can keep the other from starting.
 _SLOTS = {
@@ -112,11 +113,10 @@ class Work(dist.Work):
                 self._future = torch.futures.Future()
                 if self._done.is_set():
                     self._resolve()
-        if torch._C._current_graph_task_id() != -1:
+        if _compat.in_backward():
             # DDP ends the backward pass by waiting for its futures in C++, where neither Ctrl-C nor
             # an Error gets through. This wait comes first.
-            engine: Any = torch.autograd.Variable._execution_engine
-            engine.queue_callback(self.wait)
+            _compat.after_backward(self.wait)
         return self._future
 
 

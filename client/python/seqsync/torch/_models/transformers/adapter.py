@@ -17,20 +17,20 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
-from torch.utils._pytree import tree_map_only
 from transformers import AttentionInterface, AttentionMaskInterface, PreTrainedModel
 from transformers.integrations.sdpa_attention import sdpa_attention_forward
 from transformers.loss.loss_utils import ForCausalLMLoss
 from transformers.utils import ModelOutput
 
 from seqsync.errors import Error, UnsupportedError
-from seqsync.torch._core import inputs as _batch
+from seqsync.torch._compat import tree_map_only, uncompiled, unrecorded
 from seqsync.torch._core.context import Context
-from seqsync.torch._models.adapter import Adapter, Call, Inputs
+from seqsync.torch._core.inputs import concatenate
+from seqsync.torch._models.adapter import Adapter, Inputs, ModelCall
 from seqsync.torch._models.lazy import Lazy
-from seqsync.torch._models.transformers import alibi as _alibi
+from seqsync.torch._models.transformers import alibi
 from seqsync.torch._models.transformers.mask import Described, describe
-from seqsync.torch._models.wrap import Wrapping, patched, uncompiled, unrecorded, wrap
+from seqsync.torch._models.wrap import Wrapping, patched, wrap
 from seqsync.torch._plan.mask import Mask
 from seqsync.torch._transport.layout import Layout
 
@@ -59,13 +59,13 @@ def _no_cache() -> UnsupportedError:
     return UnsupportedError("a split call has no KV cache; pass use_cache=True to run it unsplit")
 
 
-class _Call(Call):
+class _Call(ModelCall):
     shape: tuple[int, int]  # batch, tokens
     layout: Layout  # of the rows of the flattened batch
     rows: Tensor  # that this rank computes: those of the plan, padding with a label, a dummy
 
-    def __init__(self, inputs: Inputs, own_samples: slice | None, checking: bool) -> None:
-        super().__init__(own_samples, checking)
+    def __init__(self, context: Context, inputs: Inputs, own: slice | None, checking: bool) -> None:
+        super().__init__(context, own, checking)
         self.inputs = inputs
         self.masks: list[Described] = []
         # Other outputs of layers, which later layers may take. Their graph refers to this call.
@@ -128,7 +128,7 @@ class Transformers(Adapter):
         for layer in self.layers:
             wrap(layer, self._layer)
         for module in self.attention:
-            if _alibi.forward_of(module):
+            if alibi.forward_of(module):
                 module.forward = functools.partial(_alibi_forward, module, module.forward)
             wrap(module, self._switch)
         for module in {*self.parent.children(), *self.owner.children()}:
@@ -180,7 +180,7 @@ class Transformers(Adapter):
         return True
 
     def join(self, inputs: Inputs) -> tuple[Inputs, slice]:
-        group, main = self.context._group, self._main(inputs)
+        group, main = self.group, self._main(inputs)
         sizes = group.numbers(*main.shape[:2])
         longest = max(tokens for _, tokens in sizes)
         inputs = {name: x for name, x in inputs.items() if name not in FLASH_ARGUMENTS}
@@ -207,7 +207,7 @@ class Transformers(Adapter):
         if self.lengths and pools and inputs.get("input_ids") is None:
             raise UnsupportedError("a classifier needs inputs_embeds of one length on all ranks")
         first = sum(samples for samples, _ in sizes[: group.rank])
-        return _batch.concatenate(group, inputs, names), slice(first, first + len(main))
+        return concatenate(group, inputs, names), slice(first, first + len(main))
 
     def _main(self, inputs: Inputs) -> Tensor:
         for name in (self.model.main_input_name, "input_ids", "inputs_embeds", *inputs):
@@ -219,7 +219,7 @@ class Transformers(Adapter):
         return any(inputs.get(name) is not None for name in ("input_ids", "inputs_embeds"))
 
     def split(self, inputs: Inputs, own: slice | None, check: bool) -> Wrapping:
-        call, config = _Call(inputs, own, check), self.model.config
+        call, config = _Call(self.context, inputs, own, check), self.model.config
 
         def option(name: str) -> Any:
             return getattr(config, name, None) if inputs.get(name) is None else inputs[name]
@@ -238,7 +238,7 @@ class Transformers(Adapter):
         with self.calling(call):
             if drops_layers:  # all ranks must skip the same ones
                 call.exit.enter_context(torch.random.fork_rng(devices=()))
-                seed = self.context._group.numbers(call.seed + self.context._steps)[0][0]
+                seed = self.group.numbers(call.seed + call.number)[0][0]
                 torch.default_generator.manual_seed(seed)
             if self._has_causal_head():
                 wrap(self.model.get_output_embeddings(), self._head)
@@ -250,7 +250,7 @@ class Transformers(Adapter):
                 raise self.unsupported(self.model, "returns no ModelOutput", "return one")
             call.has_loss = "loss" in outputs
             self._complete(call, outputs)
-            self.watch(call, outputs)
+            call.watch(outputs)
         call.inputs = {}
         return outputs if option("return_dict") else outputs.to_tuple()
 
@@ -335,8 +335,8 @@ class Transformers(Adapter):
         return (hidden, *others) if isinstance(result, tuple) else hidden
 
     def _gather(self, call: _Call, shard: Tensor) -> Tensor:
-        assert call.step
-        return call.step._watch(call.gather(shard))
+        call.watch(whole := call.gather(shard))
+        return whole
 
     @unrecorded
     def _plan(self, call: _Call, layer: nn.Module, hidden: Tensor) -> None:
@@ -356,12 +356,12 @@ class Transformers(Adapter):
                 "position_ids that restart with each document, and no attention_mask"
             )
         main = max((m.mask for m in masks), key=lambda mask: not mask.first)
-        step = self.begin(call, lengths, main)
-        group, real = self.context._group, valid.flatten().nonzero()[:, 0]
+        call.begin(lengths, main)
+        group, real = self.group, valid.flatten().nonzero()[:, 0]
         extra = self._labelled_padding(call, valid, main)
         held = [
             torch.cat([real[rows], extra[rank :: group.size]])
-            for rank, rows in enumerate(step._layout.held)
+            for rank, rows in enumerate(call.planned.held)
         ]
         call.layout = Layout(group, held, batch * tokens)
         call.rows = call.layout.mine if len(call.layout.mine) else real[:1]  # no empty reshape
@@ -412,7 +412,7 @@ class Transformers(Adapter):
         loss = call.step.sum(
             ForCausalLMLoss(logits, None, vocab_size, shift_labels=labels, **options)
         )
-        call.step._loss = loss.item()
+        call.report(loss.item())
         return loss
 
     def attend(self, module: Any, qkv: list[Tensor], mask: Any, options: Inputs) -> Tensor:
@@ -440,12 +440,12 @@ class Transformers(Adapter):
             softcap = sinks = None
         # There, a row of padding spreads its weight over the masked keys unless a sink takes it.
         if call.implementation == "eager" and sinks is None:
-            if call.layout.counts != call.step._layout.counts:
+            if call.layout.counts != call.planned.counts:
                 raise UnsupportedError(
                     "left padding predicts a label, which eager attention computes from masked "
                     f"keys; set the label of each sample's first token to {IGNORE}, or use sdpa"
                 )
-        planned = len(call.step._layout.mine)
+        planned = len(call.planned.mine)
         q, k, v = (x[0, :, :planned].transpose(0, 1) for x in qkv)
         try:
             out = call.step.attention(
@@ -479,7 +479,7 @@ class Transformers(Adapter):
             if self._is_text(inputs) and sizes == {main.shape[1]}:
                 valid = torch.ones(main.shape[:2]) if mask is None else mask.cpu()
                 row = int(valid.sum(1).argmax())
-                columns = valid[row].nonzero()[: 32 + 2 * self.context._group.size, 0]
+                columns = valid[row].nonzero()[: 32 + 2 * self.group.size, 0]
             for name, x in tensors.items():
                 x = x[[min(row, len(x) - 1)] * 2]
                 sample[name] = x if columns is None or x.dim() < 2 else x[:, columns]
@@ -487,7 +487,7 @@ class Transformers(Adapter):
         return self.run_split(sample) if split else self._forward(**self._arguments(sample))
 
     def expected(self, whole: Tensor, actual: Tensor) -> Tensor | None:
-        call: _Call = self._call
+        call: _Call = self.latest
         if whole.shape == actual.shape and call.is_whole(whole):
             padding = call.padding().view(*call.shape, *[1] * (whole.dim() - 2))
             return torch.where(padding.to(whole.device), actual, whole) if padding.any() else whole
@@ -509,7 +509,7 @@ def _names_used(module: nn.Module) -> tuple[str, ...]:
 
 
 def _attends(module: nn.Module) -> bool:
-    return "ALL_ATTENTION_FUNCTIONS" in _names_used(module) or bool(_alibi.forward_of(module))
+    return "ALL_ATTENTION_FUNCTIONS" in _names_used(module) or bool(alibi.forward_of(module))
 
 
 def _shifted(labels: Tensor | None, shifted: Tensor | None, ignore: int = IGNORE) -> Any:
@@ -544,7 +544,7 @@ def _attention(
 
 def _alibi_forward(module: nn.Module, original: Any, /, *args: Any, **kwargs: Any) -> Any:
     if _active.adapter and module in _active.adapter.attention:
-        return _alibi.forward_of(module)(_attention, module, *args, **kwargs)
+        return alibi.forward_of(module)(_attention, module, *args, **kwargs)
     return original(*args, **kwargs)
 
 

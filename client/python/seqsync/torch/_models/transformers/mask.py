@@ -8,9 +8,8 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from seqsync import _c
 from seqsync.errors import UnsupportedError
-from seqsync.torch._plan.mask import Mask
+from seqsync.torch._plan.mask import TOKENS_MAX, Mask
 
 Predicate = Callable[[Tensor, Tensor, Tensor, Tensor], Tensor]  # batch, head, query, key
 
@@ -58,7 +57,7 @@ def describe(predicate: Predicate, valid: Tensor, window: int | None) -> Describ
     both_ways = bool(sees(token + 1).any()) or (
         valid.shape[1] > 1 and bool(torch.vmap(predicate)(zero, zero, zero, zero + 1))
     )
-    left = _c.TOKENS_MAX if window is None else window - (not both_ways)
+    left = TOKENS_MAX if window is None else window - (not both_ways)
     right = left if both_ways else 0
     low, high = torch.maximum(begin, token - left), torch.minimum(end - 1, token + right)
     spread = [(token * 7919 + i * len(token) // 8) % len(token) for i in range(8)]

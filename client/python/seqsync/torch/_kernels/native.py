@@ -1,0 +1,70 @@
+"""Attention in libseqsync-attention, which reads K and V in shared memory and has every split."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+
+import torch
+from torch import Tensor
+
+from seqsync import _c
+from seqsync.errors import Error
+from seqsync.torch._kernels.options import Options
+from seqsync.torch._plan import shapes
+from seqsync.torch._transport.base import Exchange, Transport
+from seqsync.torch._transport.host import HostExchange, HostTransport
+from seqsync.torch._transport.memory import on_host
+
+SPLITS = tuple(shapes.SPLITS)
+
+
+def serves(device: torch.device, transport: Transport) -> bool:
+    declined = os.environ.get("SEQSYNC_STAGING") == "1"
+    return device.type == "cpu" and isinstance(transport, HostTransport) and not declined
+
+
+def forward(
+    kv: Exchange, options: Options, q: Tensor, sinks: Tensor | None
+) -> tuple[Tensor, Tensor]:
+    q, sinks = on_host(q), None if sinks is None else on_host(sinks, torch.float32)
+    out = q.new_empty(*q.shape[:2], kv.layer.value_dim)
+    lse = q.new_empty(q.shape[:2], dtype=torch.float32)
+    _run("attention_forward_call", kv, options, q=q, o=out, lse=lse, sinks=sinks)
+    return out, lse
+
+
+def backward(
+    kv: Exchange, options: Options, rows: list[Tensor], sinks: Tensor | None
+) -> tuple[Tensor, Tensor, Tensor, Tensor | None]:
+    layer, (q, out, lse, grad) = kv.layer, map(on_host, rows)
+    dq = lse.new_empty(q.shape)
+    dk, dv = (lse.new_empty(kv.rows, layer.kv_heads, dim) for dim in (layer.dim, layer.value_dim))
+    sinks = None if sinks is None else on_host(sinks, torch.float32)
+    d_sinks = None if sinks is None else torch.empty_like(sinks)
+    inputs = {"q": q, "o": out, "lse": lse, "d_o": grad, "sinks": sinks}
+    outputs = {"dq": dq, "dk": dk, "dv": dv, "d_sinks": d_sinks}
+    _run("attention_backward_call", kv, options, **inputs, **outputs)
+    return dq, dk, dv, d_sinks
+
+
+def _run(name: str, kv: Exchange, options: Options, **tensors: Tensor | None) -> None:
+    """One pass. `tensors` are fields of struct seqsync_attention_call."""
+    assert isinstance(kv, HostExchange)
+    layer, slopes = kv.layer, options.alibi_slopes
+    shape = _c.AttentionShape(
+        *(ctypes.sizeof(_c.AttentionShape), layer.heads, layer.kv_heads, layer.dim, options.scale),
+        *(layer.value_dim, shapes.SUMMABLE[layer.dtype], torch.get_num_threads(), options.softcap),
+        None if slopes is None else slopes.data_ptr(),
+    )
+    addresses = {field: x.data_ptr() for field, x in tensors.items() if x is not None}
+    call = _c.AttentionCall(
+        ctypes.sizeof(_c.AttentionCall), seed=options.seed, dropout=options.dropout, **addresses
+    )
+    kernel = ctypes.c_void_p()
+    if _c.function("attention_new")(ctypes.byref(shape), ctypes.byref(kernel)) < 0:
+        raise Error(f"cannot set up attention: {_c.function('attention_error')().decode()}")
+    try:
+        kv.job.session.call(name, kernel, kv.step, kv.index, ctypes.byref(call))
+    finally:
+        _c.function("attention_free")(kernel)

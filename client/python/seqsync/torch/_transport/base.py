@@ -1,0 +1,98 @@
+"""The interface through which tensors move between ranks. It knows nothing of autograd."""
+
+from __future__ import annotations
+
+import abc
+import itertools
+from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager
+from typing import Literal
+
+import torch
+from torch import Tensor
+
+from seqsync.torch._plan.shapes import Bucket, Layer, Tile
+
+_numbers = itertools.count()
+
+
+class Exchange(abc.ABC):
+    """The K and V that all ranks have published for one attention call, and their gradients."""
+
+    def __init__(self, layer: Layer, rows: int) -> None:
+        self.layer = layer
+        self.rows = rows  # of this rank's K and V
+        self.number = next(_numbers)
+
+    @abc.abstractmethod
+    def reading(self) -> AbstractContextManager[object]:
+        """The block in which the methods below are called, and in which their tensors are valid."""
+
+    @abc.abstractmethod
+    def tiles(self) -> Sequence[Tile]:
+        """This rank's tiles, in plan order."""
+
+    @abc.abstractmethod
+    def fetch(self, tile: Tile, device: torch.device) -> list[Tensor]:
+        """Waits for the K and V of `tile`. They are read-only."""
+
+    @abc.abstractmethod
+    def send_gradients(self, parts: Iterable[tuple[Tile, Sequence[Tensor]]]) -> None:
+        """Sends dK and dV of all remote tiles, in float32, to the ranks that own their keys."""
+
+    @abc.abstractmethod
+    def receive_gradients(self, device: torch.device) -> list[Tensor]:
+        """Waits for the sums of the dK and dV that other ranks sent for this rank's keys."""
+
+
+class Transport(abc.ABC):
+    """Moves the tensors of one job. All ranks make the same calls. Results keep their device."""
+
+    rank: int
+    size: int
+
+    # Collectives. Counts are rows of the first dimension.
+
+    @abc.abstractmethod
+    def barrier(self) -> None: ...
+
+    @abc.abstractmethod
+    def broadcast(self, x: Tensor) -> None:
+        """Overwrites `x` with the values of rank 0."""
+
+    @abc.abstractmethod
+    def all_reduce(self, x: Tensor, op: Literal["sum", "max"] = "sum") -> Tensor: ...
+
+    @abc.abstractmethod
+    def all_gather(self, x: Tensor, counts: Sequence[int]) -> Tensor: ...
+
+    @abc.abstractmethod
+    def reduce_scatter(self, x: Tensor, counts: Sequence[int]) -> Tensor: ...
+
+    @abc.abstractmethod
+    def all_to_all(self, x: Tensor, send: Sequence[int], receive: Sequence[int]) -> Tensor: ...
+
+    # K and V, within a planned step
+
+    @abc.abstractmethod
+    def publish(self, layer: Layer, call: int, k: Tensor, v: Tensor) -> Exchange:
+        """Replaces the published K and V. `call` counts the step's calls of `layer`."""
+
+    @property
+    @abc.abstractmethod
+    def published(self) -> Exchange | None:
+        """The latest exchange, until it is released or its step ends."""
+
+    @abc.abstractmethod
+    def release(self) -> None:
+        """Ends the latest exchange."""
+
+    # Gradient buckets, within a planned step. Ranks may send them in different orders.
+
+    @abc.abstractmethod
+    def send_bucket(self, index: int, bucket: Bucket, parts: Sequence[Tensor | None]) -> None:
+        """Starts to average the bucket with the number `index`. None stands for zeros."""
+
+    @abc.abstractmethod
+    def receive_bucket(self, index: int, bucket: Bucket, parts: Sequence[Tensor | None]) -> None:
+        """Waits for the bucket's mean, and writes it to those `parts` that are not None."""

@@ -1,0 +1,188 @@
+"""The transport through the daemon and its shared memory. Device tensors are copied to the host."""
+
+from __future__ import annotations
+
+import ctypes
+import itertools
+import math
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager
+from typing import Any, Literal
+
+import torch
+from torch import Tensor
+
+from seqsync import _c
+from seqsync._session import Session
+from seqsync.errors import UnsupportedError
+from seqsync.torch._plan.shapes import SUMMABLE, Bucket, Layer, Tile
+from seqsync.torch._transport.base import Exchange, Transport
+from seqsync.torch._transport.job import Job
+from seqsync.torch._transport.memory import borrow, on_host
+
+
+class HostExchange(Exchange):
+    """K and V in shared memory. `step` and `index` name them to the C libraries."""
+
+    def __init__(self, job: Job, layer: Layer, call: int, k: Tensor, v: Tensor) -> None:
+        super().__init__(layer, len(k))
+        self.job, self.step = job, job.step
+        self.index = job.layers[layer][call % len(job.layers[layer])]
+        with self.reading():
+            planes = self._planes("layer_buffer", self.rows, layer.dtype)
+            for plane, x in zip(planes, (k, v), strict=True):
+                plane.copy_(x.detach())
+            job.session.call("kv_publish", self.step, self.index)
+
+    def _planes(self, name: str, rows: int, dtype: torch.dtype, *arguments: int) -> list[Tensor]:
+        """The first `rows` rows of the K and V planes that the C function `name` gives."""
+        k, v = ctypes.c_void_p(), ctypes.c_void_p()
+        self.job.session.call(name, self.step, self.index, *arguments, *map(ctypes.byref, (k, v)))
+        return [
+            borrow(plane.value, (rows, self.layer.kv_heads, dim), dtype)
+            for plane, dim in ((k, self.layer.dim), (v, self.layer.value_dim))
+        ]
+
+    def reading(self) -> AbstractContextManager[object]:
+        return self.job.session.lock  # or another thread could unmap the memory
+
+    def tiles(self) -> Sequence[Tile]:
+        return self.job.tiles(self.layer)
+
+    def fetch(self, tile: Tile, device: torch.device) -> list[Tensor]:
+        end = tile.k_row + tile.k_count
+        planes = self._planes("layer_wait", end, self.layer.dtype, tile.source)
+        return [plane[tile.k_row :].to(device) for plane in planes]
+
+    def send_gradients(self, parts: Iterable[tuple[Tile, Sequence[Tensor]]]) -> None:
+        session = self.job.session
+        rows = session.query("step_return_rows", self.step, self.job.space(self.layer))
+        planes = self._planes("return_buffer", rows, torch.float32)
+        for tile, gradients in parts:
+            for plane, x in zip(planes, gradients, strict=True):
+                plane[tile.return_row : tile.return_row + tile.k_count].add_(x.cpu())
+        session.call("return_publish", self.step, self.index)
+
+    def receive_gradients(self, device: torch.device) -> list[Tensor]:
+        return [x.to(device) for x in self._planes("return_wait", self.rows, torch.float32)]
+
+
+class HostTransport(Transport):
+    def __init__(self, job: Job) -> None:
+        self._job, self._session = job, job.session
+        self.rank, self.size = job.session.rank, job.session.world_size
+        self._latest: HostExchange | None = None
+
+    def _collective(self, name: str, *arguments: Any) -> None:
+        addresses = (x.data_ptr() if isinstance(x, Tensor) else x for x in arguments)
+        self._session.call(name, self._session, None, *addresses)
+
+    def barrier(self) -> None:
+        self._collective("barrier_among")
+
+    def broadcast(self, x: Tensor) -> None:
+        host, width = _movable(x.unsqueeze(0))
+        self._collective("broadcast", 0, host, width, _c.BF16)
+        if self.rank != 0 and host.data_ptr() != x.data_ptr():
+            x.detach().copy_(host[0])
+
+    def all_reduce(self, x: Tensor, op: Literal["sum", "max"] = "sum") -> Tensor:
+        host, code = on_host(x), _c.SUM if op == "sum" else _c.MAX
+        result = torch.empty_like(host)
+        self._collective("all_reduce_among", host, result, x.numel(), _summable(x.dtype), code)
+        return result.to(x.device)
+
+    def all_gather(self, x: Tensor, counts: Sequence[int]) -> Tensor:
+        host, width = _movable(x)
+        assert len(host) == counts[self.rank]
+        result = host.new_empty(sum(counts), *x.shape[1:])
+        self._collective("all_gather", host, result, _counts(counts, width), None, _c.BF16)
+        return result.to(x)
+
+    def reduce_scatter(self, x: Tensor, counts: Sequence[int]) -> Tensor:
+        host, sizes = on_host(x), _counts(counts, math.prod(x.shape[1:]))
+        result = host.new_empty(counts[self.rank], *x.shape[1:])
+        self._collective("reduce_scatter", host, result, sizes, _summable(x.dtype), _c.SUM)
+        return result.to(x)
+
+    def all_to_all(self, x: Tensor, send: Sequence[int], receive: Sequence[int]) -> Tensor:
+        host, width = _movable(x)
+        assert len(host) == sum(send)
+        result = host.new_empty(sum(receive), *x.shape[1:])
+        sent, received = _ranges(send, width), _ranges(receive, width)
+        self._collective("all_to_all", host, sent, result, received, _c.BF16)
+        return result.to(x)
+
+    def publish(self, layer: Layer, call: int, k: Tensor, v: Tensor) -> Exchange:
+        self.release()
+        self._latest = HostExchange(self._job, layer, call, k, v)
+        return self._latest
+
+    @property
+    def published(self) -> HostExchange | None:
+        return self._latest if self._latest and self._latest.step is self._job.step else None
+
+    def release(self) -> None:
+        published, self._latest = self.published, None
+        if published:
+            self._session.call("layer_release", published.step, published.index)
+
+    def send_bucket(self, index: int, bucket: Bucket, parts: Sequence[Tensor | None]) -> None:
+        with self._session.lock:
+            address = self._session.query("bucket_buffer", self._session, index)
+            for view, part in _views(address, bucket, parts):
+                if part is None:
+                    view.zero_()
+                else:
+                    view.copy_(part.detach())
+            self._session.call("gradient_contribute", self._job.step, index, 1)
+
+    def receive_bucket(self, index: int, bucket: Bucket, parts: Sequence[Tensor | None]) -> None:
+        result = ctypes.c_void_p()
+        with self._session.lock:
+            self._session.call("bucket_wait", self._job.step, index, ctypes.byref(result), None)
+            for view, part in _views(result.value, bucket, parts):
+                if part is not None:
+                    part.copy_(view)
+
+
+def sync_replicas(session: Session, version: int, tensors: Sequence[Tensor]) -> int:
+    """Copies the host `tensors` of the rank with the highest version, and returns that version."""
+    regions = (_c.Region * len(tensors))(*(_c.Region(x.data_ptr(), x.nbytes) for x in tensors))
+    newest = ctypes.c_int64(version)
+    session.call("replica_sync", session, ctypes.byref(newest), regions, len(tensors))
+    return newest.value
+
+
+def _views(
+    address: int | None, bucket: Bucket, parts: Sequence[Tensor | None]
+) -> Iterator[tuple[Tensor, Tensor | None]]:
+    """Each part with its memory in the bucket at `address`."""
+    views = borrow(address, (sum(bucket.sizes),), bucket.dtype).split(bucket.sizes)
+    for view, part in zip(views, parts, strict=True):
+        yield view if part is None else view.view(part.shape), part
+
+
+def _summable(dtype: torch.dtype) -> int:
+    if dtype not in SUMMABLE:
+        raise UnsupportedError(f"cannot sum {dtype} across ranks; convert it to float32 or int64")
+    return SUMMABLE[dtype]
+
+
+def _movable(x: Tensor) -> tuple[Tensor, int]:
+    """`x` on the host in a type that C can move, and the number of 2-byte elements in a row."""
+    host = on_host(x, torch.int16 if x.itemsize == 1 else None)
+    return host, math.prod(x.shape[1:]) * host.itemsize // 2
+
+
+def _counts(rows: Sequence[int], width: int) -> Any:
+    return (ctypes.c_int64 * len(rows))(*(count * width for count in rows))
+
+
+def _ranges(rows: Sequence[int], width: int) -> Any:
+    starts = itertools.accumulate(rows, initial=0)
+    views = [
+        _c.View(start * width, (1, 1, count * width), (0, 0, 1))
+        for start, count in zip(starts, rows, strict=False)
+    ]
+    return (_c.View * len(views))(*views)

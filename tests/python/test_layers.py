@@ -1,0 +1,157 @@
+"""The rules of docs/architecture.md for the folders of the package, read from its source."""
+
+import ast
+import re
+from collections import defaultdict
+from pathlib import Path
+
+import pytest
+
+import seqsync
+
+ROOT = Path(seqsync.__file__).parent
+SOURCES = {
+    ".".join(path.relative_to(ROOT).with_suffix("").parts): path.read_text()
+    for path in ROOT.rglob("*.py")
+}
+SESSION = "_session _launch"
+LAYERS = "torch._plan torch._transport torch._kernels torch._core"
+# What a module may import of the package besides `errors`, `torch._compat` and its own folder.
+# The first match counts.
+IMPORTS = {
+    "torch._compat": "",
+    "torch._released": "",
+    "torch._plan": "_c",
+    "torch._transport": f"_c {SESSION} torch._plan",
+    "torch._kernels.native": "_c torch._plan torch._transport",
+    "torch._kernels": "torch._plan torch._transport.base",
+    "torch._core": f"{SESSION} torch._plan torch._transport torch._kernels",
+    "torch._models": "torch._plan torch._core torch._transport.layout torch._transport.group",
+    "torch._elastic": f"{SESSION} {LAYERS} torch._models",
+    "torch": f"_c {SESSION} {LAYERS} torch._models torch._elastic",
+}
+FAMILIES = "torch._models.transformers", "torch._models.diffusers"
+CALLS_C = "torch._transport", "torch._kernels.native"
+# Private names of other libraries than PyTorch, and of the standard library.
+FOREIGN = {
+    "torch._models.transformers": (
+        "_attn_implementation _attn_implementation_internal _loss_function"
+    ),
+    "torch._models.diffusers": "_cp_plan _parallel_config",
+    "torch._transport.job": "_fields",
+    "_supervisor": "_exit",
+}
+PRIVATE = re.compile(r"_[A-Za-z]\w*")
+
+
+def within(name, *prefixes):
+    return any(f"{name}.".startswith(f"{prefix}.") for prefix in prefixes)
+
+
+def folder(module):
+    return module.rpartition(".")[0]
+
+
+def imports(tree):
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            yield from (f"{'.' * node.level}{node.module}.{alias.name}" for alias in node.names)
+
+
+def import_faults(module, tree):
+    for name in imports(tree):
+        target = name.removeprefix("seqsync.")
+        if name.startswith("."):
+            yield f"imports {name} by a relative name"
+        elif within(name, "torch") and "._" in name and module != "torch._compat":
+            yield f"imports the private name {name}"
+        elif name != target and within(module, "torch") and not within(target, "errors"):
+            layer = next(layer for layer in IMPORTS if within(module, layer))
+            own = ".".join(layer.split(".")[:2])
+            allowed = ["torch._compat", *IMPORTS[layer].split(), *[own] * (own != "torch")]
+            public = own == "torch" and folder(target) == "torch"
+            family = next((x for x in FAMILIES if within(target, x)), None)
+            selects = module == "torch._models.parallelize"
+            if not (public or within(target, *allowed)):
+                yield f"imports {name}"
+            elif family and not within(module, family) and not selects:
+                yield f"imports {name} of another family"
+            elif folder(target) in SOURCES and PRIVATE.fullmatch(target.rpartition(".")[2]):
+                if folder(folder(target)) != folder(module):
+                    yield f"imports the private name {name}"
+        elif name != target and within(target, "torch") and not within(target, "torch._compat"):
+            yield f"imports {name}"
+
+
+def named_attributes(call):
+    """The strings by which `getattr`, `patched` and the like name an attribute."""
+    name = getattr(call.func, "attr", getattr(call.func, "id", ""))
+    if name in ("getattr", "hasattr", "setattr", "patched", "get", "setdefault"):
+        yield from (x.value for x in call.args[:2] if isinstance(x, ast.Constant))
+
+
+def defined(tree):
+    for node in ast.walk(tree):
+        if isinstance(node, ast.FunctionDef | ast.ClassDef):
+            yield node.name
+        elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
+            yield node.id
+        elif isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
+            if getattr(node.value, "id", None) == "self":
+                yield node.attr
+
+
+def used(tree):
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Attribute):
+            yield node.attr
+        elif isinstance(node, ast.Call):
+            yield from named_attributes(node)
+        elif isinstance(node, ast.Subscript) and isinstance(node.slice, ast.Constant):
+            yield node.slice.value
+
+
+def faults(sources):
+    trees = {module: ast.parse(text) for module, text in sources.items()}
+    own, users = defaultdict(set), defaultdict(set)
+    for module, tree in trees.items():
+        own[folder(module)] |= set(defined(tree))
+    for module, tree in trees.items():
+        yield from (f"{module} {fault}" for fault in import_faults(module, tree))
+        if within(module, "torch") and not within(module, *CALLS_C):
+            if re.search(r"\.(call|query|function)\(", sources[module]):
+                yield f"{module} calls the C library"
+        foreign = " ".join(names for key, names in FOREIGN.items() if within(module, key)).split()
+        for name in {x for x in used(tree) if isinstance(x, str) and PRIVATE.fullmatch(x)}:
+            if name.startswith("_seqsync"):  # our marks on modules and parameters
+                users[name].add(folder(module))
+            elif name not in {*own[folder(module)], *foreign} and module != "torch._compat":
+                yield f"{module} uses {name}, which is private to another folder or library"
+    yield from (f"{name} is used in {sorted(x)}" for name, x in users.items() if len(x) > 1)
+
+
+def test_the_package_keeps_the_rules():
+    assert list(faults(SOURCES)) == []
+
+
+@pytest.mark.parametrize(
+    "module, line, fault",
+    [
+        ("torch._plan.mask", "from seqsync.torch._core.step import Step", "imports"),
+        ("torch._kernels.tiled", "from seqsync.torch._transport import host", "imports"),
+        ("torch._core.step", "from seqsync import _c", "imports"),
+        ("torch._core.step", "job.session.call('kv_publish')", "calls the C library"),
+        ("torch._core.step", "from seqsync.torch._plan.mask import _count", "private name"),
+        ("torch._core.step", "torch._C._current_graph_task_id()", "uses _C"),
+        ("torch._core.step", "from torch.utils._pytree import tree_map", "private name"),
+        ("torch._models.diffusers", "import seqsync.torch._models.transformers", "another family"),
+        ("torch._models.adapter", "context._steps = 0", "uses _steps"),
+        ("torch._elastic.loop", "getattr(context, '_job')", "uses _job"),
+        ("torch._elastic.loop", "vars(model)['_seqsync']", "_seqsync is used in"),
+        ("_session", "import seqsync.torch", "imports"),
+    ],
+)
+def test_a_broken_rule_is_found(module, line, fault):
+    assert any(fault in found for found in faults(SOURCES | {module: f"{SOURCES[module]}{line}\n"}))
