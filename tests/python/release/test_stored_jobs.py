@@ -1,0 +1,105 @@
+"""Jobs that the first release stored load, are split, and go on with that release's numbers."""
+
+import importlib.metadata
+import pickle
+
+import pytest
+import torch
+from packaging.version import Version
+from parity import assert_close
+from release_jobs import (
+    FOLDER,
+    STEPS,
+    TOKENS,
+    elastic_job,
+    loss_of,
+    masks,
+    parameters,
+    train,
+    train_elastic,
+)
+
+import seqsync.torch
+
+# For each pickle, a module that sees only this rank's tokens.
+SHARDED = {
+    "llama": "model.layers.1.mlp.up_proj",
+    "bloom": "transformer.h.0.mlp.dense_h_to_4h",
+    "wan": "blocks.0.attn1.to_q",
+    "mmdit": "img_in",
+    "explicit": "",
+}
+
+
+def numbers(name):
+    return torch.load(FOLDER / name, weights_only=True)
+
+
+def unpickled(name):
+    return torch.load(FOLDER / f"{name}.pt", weights_only=False)
+
+
+def count_rows(module):
+    """A list that gets the number of tokens of each call."""
+    rows = []
+    module.register_forward_hook(lambda _, args, out: rows.append(args[0].shape[:-1].numel()))
+    return rows
+
+
+def assert_continues(model, losses, expected):
+    assert_close(torch.tensor(losses), torch.tensor(expected["losses"]))
+    assert_close(parameters(model), expected["parameters"])
+
+
+def assert_split(rows):
+    assert sum(rows) == TOKENS and min(rows) >= TOKENS // 4, rows
+
+
+def go_on(name):
+    job, expected = unpickled(name), numbers("continued.pt")[name]
+    model, batches, first = job["model"], expected["batches"], expected["batches"][0]
+    rows = count_rows(model.get_submodule(SHARDED[name]))
+    assert_continues(model, train(job, batches), expected)
+    own = rows[-1]
+    if name == "explicit":
+        context = job["context"]
+        assert (context.module, context.placement, context.split) == (model, "zigzag", "keys")
+        assert job["masks"] == masks()
+        return own
+    with seqsync.torch.unsplit(model):
+        loss_of(job, first)
+    assert rows[-1] == (
+        first[seqsync.torch.rank()]["labels"].numel() if name == "bloom" else TOKENS
+    )
+    with model.no_sync():
+        loss_of(job, first).backward()
+    with pytest.raises(seqsync.Error, match="already parallelized"):
+        seqsync.torch.parallelize(model)
+    if name == "llama" and seqsync.torch.rank() == 0:  # one rank alone can generate
+        ids = model.generate(first["input_ids"], max_new_tokens=1, do_sample=False)
+        assert ids.shape == (1, TOKENS + 1)
+    job = pickle.loads(pickle.dumps(unpickled(name)))  # this version can store it again
+    assert_continues(job["model"], train(job, batches), expected)
+    return own
+
+
+@pytest.mark.parametrize("name", SHARDED)
+def test_a_pickled_job_goes_on(ranks, name):
+    for library, version in numbers("continued.pt")["versions"].items():
+        if Version(importlib.metadata.version(library)) < Version(version):
+            pytest.skip(f"the pickles hold objects of {library} {version}; this one is older")
+    assert_split(ranks(go_on, name))
+
+
+def resume():
+    torch.manual_seed(1)  # other parameters and batches, unless the state replaces them
+    job = elastic_job()
+    rows = count_rows(job["model"].get_submodule(SHARDED["llama"]))
+    job["elastic"].load_state_dict(numbers("elastic.pt"))
+    assert job["elastic"].step == STEPS
+    assert_continues(job["model"], train_elastic(job, 2 * STEPS), numbers("elastic_continued.pt"))
+    return rows[-1]
+
+
+def test_an_elastic_checkpoint_goes_on(ranks):
+    assert_split(ranks(resume))
