@@ -50,7 +50,7 @@ static const char help[] =
     "                           keys: K/V passing (ring); heads: head parallelism (Ulysses);\n"
     "                           queries: K/V and query passing; auto: the daemon picks (auto)\n"
     "  --wire exact|bf16|int8   gradient compression between nodes (exact)\n"
-    "  --min-ranks N            make the job elastic: after the loss of a worker or a daemon,\n"
+    "  --min-ranks N            make the job elastic: after a worker or a daemon fails,\n"
     "                           go on as soon as at least N workers are present\n"
     "\n"
     "training:\n"
@@ -88,7 +88,7 @@ static const char help[] =
     "exit status:\n"
     "  0 success, 64 invalid options, 65 invalid data (NaN, mismatch between ranks), 66 input\n"
     "  unreadable, 69 daemon unreachable, 70 internal error, 71 out of memory, 73 or 74 cannot\n"
-    "  write a file, 75 temporary failure (lost worker or node, timeout, quota), 76 protocol\n"
+    "  write a file, 75 temporary failure (dead worker or node, timeout, quota), 76 protocol\n"
     "  mismatch, 77 permission denied, 78 invalid environment, 130 or 143 stopped early by\n"
     "  SIGINT or SIGTERM\n";
 

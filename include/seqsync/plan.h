@@ -91,7 +91,7 @@ struct seqsync_attestation {
  * The step is gone afterwards, unless @attestation itself is INVALID.
  *
  * After another error it is not known here whether the step was committed: the node that conducts
- * tells one node after another, and if it is lost in between, ranks of some nodes have seen step s
+ * tells one node after another, and if it fails in between, ranks of some nodes have seen step s
  * committed and others have not. A trainer that goes on from checkpoints must take the last step
  * that all of them have.
  */

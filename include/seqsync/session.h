@@ -69,8 +69,9 @@ struct seqsync_session_options {
     /* Raises the daemon's defaults for these two. It never lowers them, and is cut to job-max. */
     uint32_t default_timeout_ms;
     /*
-     * Nonzero makes the job elastic: after a loss it can go on with so many ranks, from 1 to
-     * world_size; see seqsync_session_reopen(). The same on all ranks. Never from the environment.
+     * Nonzero makes the job elastic: after a worker or a daemon fails, the job can go on with this
+     * many ranks, from 1 to world_size; see seqsync_session_reopen(). The same on all ranks. Never
+     * from the environment.
      */
     uint32_t min_ranks;
 };
@@ -163,7 +164,7 @@ void seqsync_session_leave(struct seqsync_session *session, const char *cause);
  * After an error that this session found, the job fails with that error on all ranks.
  *
  * Call it before the process ends, also where all steps are done: a worker that exits without it,
- * whatever its exit status, is lost, and all other ranks that are still there get WORKER_LOST.
+ * whatever its exit status, counts as failed, and all remaining ranks get WORKER_LOST.
  */
 struct seqsync_session *seqsync_session_close(struct seqsync_session *session);
 

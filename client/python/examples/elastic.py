@@ -21,7 +21,7 @@ parser = argparse.ArgumentParser(
 parser.add_argument("--min-ranks", type=int, default=1, help="train while so many workers are left")
 parser.add_argument("--steps", type=int, default=200)
 parser.add_argument("--tokens", type=int, default=1024, help="of a sequence")
-parser.add_argument("--checkpoint", type=Path, help="a file, for when all workers are lost at once")
+parser.add_argument("--checkpoint", type=Path, help="a file, for when all workers die at once")
 args = parser.parse_args()
 
 text = torch.tensor(list("\n".join(topics.values()).encode()))  # the reference that Python ships
