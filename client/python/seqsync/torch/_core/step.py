@@ -163,8 +163,9 @@ class Step:
             mask: Replaces the masks of the batch for this layer, and stays the same from step to
                 step.
             scale: Of the logits. The default is 1 / sqrt(head_dim).
-            dropout: The probability that a weight is dropped. The mask follows from rank 0's random
-                state and the tokens' global indices, so it is the same on any number of ranks.
+            dropout: The probability that a weight is dropped, also in evaluation. The mask follows
+                from rank 0's random state and the tokens' global indices, so it is the same on any
+                number of ranks and needs no `local_rng`.
             softcap: A scaled logit x becomes softcap * tanh(x / softcap).
             alibi_slopes: [heads]. Adds -slope * abs(query position - key position) to the logits.
             sinks: [heads]. One more logit in each softmax, without a value. Like any whole
