@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from seqsync._library import NATIVE
+from seqsync._messages import TIMEOUT_SETTING
 from seqsync.errors import Error
 
 TIMEOUT = 30 * 60
@@ -150,7 +151,7 @@ class _Rendezvous:
 
     def __init__(self, rank: int, world_size: int, store: Any, timeout: float | None) -> None:
         self.rank, self.world_size, self.timeout = rank, world_size, timeout or _join_timeout()
-        self.setting = "the timeout argument" if timeout else "SEQSYNC_JOIN_TIMEOUT"
+        self.setting = TIMEOUT_SETTING if timeout else "SEQSYNC_JOIN_TIMEOUT"
         self.deadline = time.monotonic() + self.timeout
         self.store = store if store is not None or world_size == 1 else self._default_store()
         self.prefix = ""
@@ -167,7 +168,9 @@ class _Rendezvous:
 
     def _default_store(self) -> Any:
         if (dist := distributed()) and dist.get_world_size() == self.world_size:
-            return dist.distributed_c10d._get_default_store()
+            from seqsync.torch._compat import default_store
+
+            return default_store()
         host, port = os.environ.get("MASTER_ADDR"), os.environ.get("MASTER_PORT", "29500")
         if not host or not port.isdecimal() or not 0 < int(port) < 65536:
             raise Error(
@@ -177,7 +180,7 @@ class _Rendezvous:
                 "CONFIG",
             )
         try:
-            from torch._C._distributed_c10d import TCPStore
+            from torch.distributed import TCPStore  # type: ignore[attr-defined]
         except ImportError as error:
             text = f"several ranks need PyTorch or seqctl run to start daemons: {error}"
             raise Error(text, "CONFIG") from error

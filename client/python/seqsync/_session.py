@@ -14,7 +14,7 @@ from collections.abc import Generator, Sequence
 from types import TracebackType
 from typing import Any
 
-from seqsync import _c, _launch
+from seqsync import _c, _launch, _messages
 from seqsync.errors import Error, UnsupportedError
 
 _NAME_MAX = 63
@@ -116,6 +116,7 @@ class Session:
         self.lost: Error | None = None
         self.refusal: str | None = None  # why no call may be made at present
         self._recovers = False
+        self._is_backend = name.startswith("dist")  # which decides the calls that a remedy names
         self.lock = threading.RLock()
         self._handle = ctypes.c_void_p()
         self._ended: Error | None = None
@@ -251,9 +252,11 @@ class Session:
         raw = _c.function("session_error")(self._handle) or _c.function("strerror")(status)
         raw = _c.function("attention_error")() if of_attention else raw
         text, code = raw.decode(errors="replace"), _c.function("status_name")(status).decode()
+        remote = re.match(rf"rank \d+ on \S+ gave up: ({_REMOTE}.*)", text)
+        text = text if remote else _messages.reword(text, self._is_backend)
         if self._recovers and code in _c.RECOVERABLE:
             self._ended = self.lost = Error(f"{code}: {text}", code)
-        if remote := re.match(rf"rank \d+ on \S+ gave up: ({_REMOTE}.*)", text):
+        if remote:
             if remote[2] == "UnsupportedError":
                 raise UnsupportedError(remote[1])
             raise Error(remote[1], code)
