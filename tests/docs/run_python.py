@@ -1,5 +1,6 @@
 """Runs each Python file of the command line on two ranks, forked so that torch is imported once."""
 
+import gc
 import multiprocessing
 import os
 import runpy
@@ -39,6 +40,7 @@ def rank_main(path, names, environment):
 def main():
     torch.set_num_threads(1)  # A thread pool would not survive the fork.
     names = given()
+    gc.freeze()  # or each rank's collector would copy every page
     for number, path in enumerate(sys.argv[1:]):
         with socket.create_server(("127.0.0.1", 0)) as free:
             port = free.getsockname()[1]

@@ -5,6 +5,7 @@ daemons outlive the tests.
 """
 
 import contextlib
+import gc
 import importlib
 import itertools
 import json
@@ -61,7 +62,7 @@ def daemons():
 
 @contextlib.contextmanager
 def start(module, **variables):
-    environment = {**os.environ, "OMP_NUM_THREADS": "1", **variables}
+    environment = {**os.environ, **variables}
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     command = [sys.executable, __file__, module]
     with daemons() as sockets, subprocess.Popen(command, env=environment, **pipes) as server:
@@ -88,6 +89,7 @@ def run_rank(module, request, rank, directory):
 
 def serve(name):
     module = importlib.import_module(name)
+    gc.freeze()  # or each rank's collector would copy every page
     root = Path(tempfile.mkdtemp(prefix=f"seqsync-test-{os.getpid()}-"))
     for line in sys.stdin:
         request = json.loads(line)

@@ -1,6 +1,11 @@
-"""Runs a function on every rank of a job with real daemons."""
+"""Runs a function on every rank of a job with real daemons.
+
+Ranks are forked from pytest, which has imported PyTorch and the test modules once.
+"""
 
 import contextlib
+import gc
+import importlib
 import multiprocessing
 import multiprocessing.connection
 import os
@@ -10,29 +15,51 @@ import traceback
 
 import pytest
 
-from seqsync import _library
+from seqsync import _library, _session
+
+# Neither a thread pool nor a CUDA context survives a fork.
+os.environ.update(OMP_NUM_THREADS="1", CUDA_VISIBLE_DEVICES="")
 
 DEADLINE_SECONDS = 600
-# Ranks are forked from a process that has imported these once, which saves seconds for each.
+# What most ranks would import at its first use.
 PRELOAD = [
     "seqsync.torch",
+    "torch._dynamo",
     "torch.distributed.fsdp",
     "transformers.models.llama.modeling_llama",
     "transformers.models.auto.modeling_auto",
-    "diffusers.models.transformers.transformer_wan",
-    "pytest",
 ]
 # Holds the daemons of `seqctl run` until the test closes the pipe.
 HOLD = 'echo "$RANK $SEQSYNC_SOCKET"; cat "$0"'
 
 
-def _rank_main(environment, pipe, function, arguments):
+def pytest_configure(config):
+    config.addinivalue_line("markers", "xdist_group: run by one worker, if xdist is in use")
+
+
+def pytest_collection_modifyitems(items):
+    """Slow tests go first, so that xdist's workers end at about the same time."""
+    items.sort(key=lambda item: not item.get_closest_marker("slow"))
+
+
+def fork(stack, main, *arguments):
+    """Runs `main(pipe, *arguments)` in a child that ends with `stack`. Returns the child and the
+    pipe's reading end."""
+    for name in PRELOAD:
+        importlib.import_module(name)
+    processes = multiprocessing.get_context("fork")
+    ours, theirs = processes.Pipe(duplex=False)
+    child = processes.Process(target=main, args=(theirs, *arguments))
+    gc.freeze()  # or the child's collector would copy every page
+    child.start()
+    stack.callback(child.join)
+    stack.callback(child.kill)
+    theirs.close()
+    return child, stack.enter_context(ours)
+
+
+def _rank_main(pipe, environment, function, arguments):
     os.environ.update(environment)
-    import torch
-
-    from seqsync import _session
-
-    torch.set_num_threads(1)
     try:
         outcome = True, function(*arguments)
     except BaseException as error:
@@ -68,10 +95,8 @@ def _daemons(nodes, workers, fifo, *options):
 def ranks(tmp_path):
     """`ranks(function, *arguments, nodes=1, workers=2)` returns each rank's result, in order.
 
-    `function` is at the top level of a test module. Results are pickled and hold no tensors.
+    Results are pickled and hold no tensors.
     """
-    processes = multiprocessing.get_context("forkserver")
-    processes.set_forkserver_preload(PRELOAD)
 
     def run(function, *arguments, nodes=1, workers=2, env=()):
         with (
@@ -82,15 +107,7 @@ def ranks(tmp_path):
             for rank, socket in enumerate(sockets):
                 environment = dict(env, SEQSYNC_SOCKET=socket, SEQSYNC_JOB="test")
                 environment.update(RANK=str(rank), WORLD_SIZE=str(workers))
-                ours, theirs = processes.Pipe(duplex=False)
-                child = processes.Process(
-                    target=_rank_main, args=(environment, theirs, function, arguments)
-                )
-                child.start()
-                stack.callback(child.join)
-                stack.callback(child.kill)
-                theirs.close()
-                pipes.append(ours)
+                pipes.append(fork(stack, _rank_main, environment, function, arguments)[1])
             deadline, outcomes = time.monotonic() + DEADLINE_SECONDS, {}
             while waiting := [pipe for pipe in pipes if pipe not in outcomes]:
                 ready = multiprocessing.connection.wait(waiting, deadline - time.monotonic())

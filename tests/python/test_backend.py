@@ -25,6 +25,8 @@ from torch.nn.parallel import DistributedDataParallel
 import seqsync
 import seqsync.torch.backend
 
+pytestmark = pytest.mark.xdist_group("backend")
+
 Op = dist.ReduceOp
 ONE_DAEMON, TWO_DAEMONS = [0, 0, 0], [0, 1, 0]
 FLOATS = [torch.float16, torch.bfloat16, torch.float32, torch.float64]
@@ -232,13 +234,15 @@ def train(rank, size, wrap, read=lambda tensor: tensor):
     whole = nn.Sequential(nn.Linear(7, 33), nn.Tanh(), nn.Linear(33, 5))
     model = wrap(copy.deepcopy(whole))
     for batch in torch.randn(3, size, 4, 7):
+        norms = []  # clipping would hide a wrong factor in the gradients
         for module, samples in ((whole, batch), (model, batch[rank])):
             module.zero_grad()
             module(samples).square().mean().backward()
-            nn.utils.clip_grad_norm_(module.parameters(), 0.1)
+            norms.append(nn.utils.clip_grad_norm_(module.parameters(), 0.1))
             with torch.no_grad():
                 for parameter in module.parameters():
                     parameter -= parameter.grad
+        close(read(norms[1]), norms[0])
         for ours, theirs in zip(model.parameters(), whole.parameters(), strict=True):
             close(read(ours.grad), theirs.grad)
             close(read(ours), theirs)
@@ -304,7 +308,7 @@ def late(rank, size):
         dist.barrier(None if rank else group)
 
 
-def lost_in_backward(rank, size):
+def death_in_backward(rank, size):
     model = DistributedDataParallel(nn.Linear(2, 2))
     loss = model(torch.ones(2)).sum()
     if rank == 0:
@@ -351,7 +355,7 @@ def exception_before_destroy(rank, size):
     [
         "different_sizes",
         "late",
-        "lost_in_backward",
+        "death_in_backward",
         "interrupted_in_backward",
         "exception_before_destroy",
     ],
@@ -378,7 +382,7 @@ def test_exit_with_and_without_destroy(server):
     assert server.run("leave", [0, 1]) == [[0, 0], ""]
 
 
-def lose_daemon(rank, size, directory):
+def kill_daemon(rank, size, directory):
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as probe:
         probe.connect(os.environ["SEQSYNC_SOCKET"])
         daemon = struct.unpack("3i", probe.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0]
@@ -393,7 +397,7 @@ def lose_daemon(rank, size, directory):
 
 def test_killed_daemon(server):
     with backend_ranks.daemons() as sockets:
-        codes, output = backend_ranks.Ranks(server.process, sockets).run("lose_daemon", [0, 0])
+        codes, output = backend_ranks.Ranks(server.process, sockets).run("kill_daemon", [0, 0])
     assert codes == [0, 0], output
 
 

@@ -1,7 +1,7 @@
 """The fine-tuning example, on a tiny model with the tokenizer of the real one."""
 
 import json
-import subprocess
+import runpy
 import sys
 from pathlib import Path
 
@@ -9,12 +9,15 @@ import pytest
 from _models.test_transformers import tiny
 from transformers import AutoTokenizer
 
-from seqsync import _library
-
 EXAMPLE = Path(__file__).parents[2] / "client" / "python" / "examples" / "finetune.py"
 
 
-def test_example_has_the_losses_of_one_process(tmp_path):
+def run(*arguments):
+    sys.argv = [EXAMPLE.name, *map(str, arguments)]
+    runpy.run_path(EXAMPLE, run_name="__main__")
+
+
+def test_example_has_the_losses_of_one_process(ranks, tmp_path):
     assert len(EXAMPLE.read_text().splitlines()) <= 120
     tokenizer = AutoTokenizer.from_pretrained("HuggingFaceTB/SmolLM2-135M-Instruct")
     tokenizer.save_pretrained(tmp_path)
@@ -22,11 +25,11 @@ def test_example_has_the_losses_of_one_process(tmp_path):
     text = tmp_path / "documents.txt"
     text.write_text("\ufeffone two three " * 40 + "\r\n \r\n" + "four five " * 9, newline="")
 
-    def losses(launcher, *options):
-        command = [*launcher, sys.executable, EXAMPLE, "--model", tmp_path, "--text", text]
-        command += ["--steps", "3", "--losses", tmp_path / "losses.json", *options]
-        subprocess.run(command, check=True, timeout=600)
+    def losses(workers, *options):
+        options += "--model", tmp_path, "--text", text, "--steps", 3
+        ranks(run, *options, "--losses", tmp_path / "losses.json", nodes=workers, workers=workers)
         return json.loads((tmp_path / "losses.json").read_text())
 
-    split = losses([_library.NATIVE / "bin" / "seqctl", "run", "-n", "2", "-w", "2", "--"])
-    assert split == pytest.approx(losses([], "--unsplit"), rel=1e-5)
+    whole = losses(1, "--unsplit")
+    assert whole[2] < whole[0] * (1 - 1e-4)  # the same document: the updates exceed the tolerance
+    assert losses(2) == pytest.approx(whole, rel=1e-5)

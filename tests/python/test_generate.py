@@ -55,7 +55,11 @@ def test_video_trains_on_a_table_of_videos_and_generates_them(ranks, tmp_path):
 
 def test_speech_trains_on_recorded_words_and_speaks(ranks, tmp_path, capsys, monkeypatch):
     fetched = subprocess.run([TOP / "deploy" / "fetch-speech"], check=True, stdout=subprocess.PIPE)
-    table = fetched.stdout.decode().strip()
+    whole, table = Path(fetched.stdout.decode().strip()), tmp_path / "words.csv"
+    # Every rank decodes each recording with an ffmpeg process of its own.
+    recordings = {word.casefold(): path for path, word in media.read_table(whole)}
+    words = "friday", "june", "five", "nine"
+    table.write_text("path,text\n" + "".join(f'"{recordings[w]}",{w}\n' for w in words))
     summaries(ranks, tmp_path, "speech", "--data", table, "--say", "Friday, June five.")
     again = "--data", table, "--load", tmp_path / "3" / "speech.pt", "--out", tmp_path
     ranks(run, "speech", *again, "--say", "nine", workers=1)
@@ -64,7 +68,7 @@ def test_speech_trains_on_recorded_words_and_speaks(ranks, tmp_path, capsys, mon
             assert least < sound.getnframes() / sound.getframerate() < most
     monkeypatch.setattr(sys, "argv", [])
     with pytest.raises(SystemExit):
-        run("speech", *again, "--say", "nine elephants")
+        run("speech", "--data", whole, "--out", tmp_path, "--say", "nine elephants")
     assert "unknown word 'elephants'" in capsys.readouterr().err
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from parity import assert_close, assert_same_gradients
+from parity import assert_close, assert_same_gradients, gradient
 from torch import nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
@@ -257,8 +257,9 @@ def guide():
     )
     torch.manual_seed(0)
     exec(code, names := {})
-    return names["loss"].item()
+    return names["loss"].item(), gradient(names["model"]).tolist()
 
 
-def test_the_guide_gives_the_same_loss_on_any_ranks(ranks):
-    assert ranks(guide, workers=3)[0] == pytest.approx(ranks(guide, workers=1)[0], rel=1e-5)
+def test_the_guide_gives_the_same_loss_and_gradients_on_one_and_three_ranks(ranks):
+    for three, one in zip(ranks(guide, workers=3)[0], ranks(guide, workers=1)[0], strict=True):
+        assert_close(torch.tensor(three), torch.tensor(one))

@@ -227,13 +227,13 @@ def parallelized():
     _gradients.BUCKET_BYTES = 4096
     model, reference = pair(tiny("qwen2"))
     teachers = dict(zip((model, reference), pair(tiny(hidden_size=16)), strict=True))
-    a, b = text(2, 40, left=(0, 5)), text(1, 61)
+    a, b, c = text(2, 40, left=(0, 5)), text(1, 61), text(1, 9)
     embeddings = torch.randn(1, 61, 32, requires_grad=True)
 
     def preference(m):
         chosen, rejected = m(**a).loss, m(**b).logits.log_softmax(2)[..., 0].mean()
         with torch.no_grad():
-            baseline = m(**text(1, 9) | b).loss
+            baseline = m(**c).loss
         (chosen - rejected - baseline).sigmoid().backward()
 
     def distillation(m):

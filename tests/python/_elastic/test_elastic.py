@@ -3,7 +3,6 @@
 import contextlib
 import copy
 import hashlib
-import multiprocessing
 import os
 import random
 import runpy
@@ -18,7 +17,7 @@ import numpy
 import pytest
 import torch
 from _models.test_transformers import text, tiny
-from conftest import DEADLINE_SECONDS, PRELOAD, _daemons
+from conftest import DEADLINE_SECONDS, _daemons, fork
 from torch import nn
 from torch.utils._pytree import tree_leaves
 
@@ -33,10 +32,9 @@ EXAMPLE = Path(__file__).parents[3] / "client" / "python" / "examples" / "elasti
 STEPS = 7
 
 
-def _main(environment, pipe, function, arguments):
+def _main(pipe, environment, function, arguments):
     os.environ.update(environment)
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    torch.set_num_threads(1)
     try:
         pipe.send(("done", function(pipe, *arguments)))
     except BaseException:
@@ -49,22 +47,13 @@ class Workers:
 
     def __init__(self, sockets, stack):
         self.sockets, self.stack, self.job, self.size = sockets, stack, "test", 3
-        self.processes = multiprocessing.get_context("forkserver")
-        self.processes.set_forkserver_preload(PRELOAD)
         self.children, self.pipes = {}, {}
 
     def start(self, seat, function, *arguments):
         environment = {"SEQSYNC_SOCKET": self.sockets[seat], "SEQSYNC_JOB": self.job}
         environment.update(RANK=str(seat), WORLD_SIZE=str(self.size))
-        self.pipes[seat], theirs = self.processes.Pipe(duplex=False)
-        child = self.processes.Process(
-            target=_main, args=(environment, theirs, function, arguments)
-        )
-        child.start()
-        self.stack.callback(child.join)
-        self.stack.callback(child.kill)
-        theirs.close()
-        self.children[seat] = child
+        started = fork(self.stack, _main, environment, function, arguments)
+        self.children[seat], self.pipes[seat] = started
 
     def expect(self, seat, kind):
         assert self.pipes[seat].poll(DEADLINE_SECONDS), f"seat {seat} does not answer"
@@ -272,7 +261,7 @@ def epochs(pipe, die_at, final):
             optimizer.step()
         group["lr"] /= 2
     list(elastic.steps(8, finish))
-    return losses, group["lr"], model.lm_head.weight.tolist()
+    return losses, group["lr"], [p.tolist() for p in model.parameters()]
 
 
 def test_a_replacement_catches_up_across_loops(workers, tmp_path):

@@ -116,6 +116,7 @@ def test_options_on_every_path(ranks, nodes, workers):
 def test_dropout_keeps_its_share_and_depends_on_the_seed():
     index = torch.arange(200)
     first, second = (Options(1, 0.3, seed).keep(4, index, index) for seed in (1, 2))
+    assert (first == 0).float().mean() == pytest.approx(0.3, abs=0.01)
     assert first.mean() == pytest.approx(1, abs=0.01)
     assert (first * second).mean() == pytest.approx(1, abs=0.02)  # independent
 
@@ -146,6 +147,7 @@ def error_ratios(tokens=512):
             attention = functools.partial(in_16_bits, context, dtype)
             out, *grads = both_passes(attention, inputs, grad / world_size())
             ours = [out, *(x * world_size() for x in grads)]
+            assert all(x.isfinite().all() for x in ours)  # max() overlooks NaN
             ratios[f"{path} {dtype}"] = max(
                 float(torch.dist(a.double(), right) / torch.dist(b.double(), right))
                 for a, b, right in zip(ours, theirs[dtype], exact, strict=True)

@@ -284,12 +284,12 @@ class Centered(nn.Module):
 
 
 def mixing():
+    torch.manual_seed(0)
     model, inputs = flux()
     model.single_transformer_blocks[1].act_mlp = Centered()
     with pytest.raises(seqsync.UnsupportedError, match=r"blocks.1.act_mlp \(Centered\) is off"):
         seqsync.torch.parallelize(model)(**inputs(1, 4, 7))
     model, inputs = flux()
-    torch.manual_seed(0)
     seqsync.torch.parallelize(model.bfloat16())(
         **{k: x.bfloat16() for k, x in inputs(1, 4, 7).items()}
     )

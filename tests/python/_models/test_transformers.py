@@ -76,6 +76,8 @@ def compare(model, reference, batch):
     real = batch.get("attention_mask", torch.ones(expected.logits.shape[:2])) > 0
     assert_close(actual.loss, expected.loss)
     assert_close(actual.logits[real], expected.logits[real])
+    predicts = nn.functional.pad(batch["labels"][:, 1:] != -100, (0, 1))
+    assert not actual.logits[~real & ~predicts].any()
     actual.loss.backward()
     expected.loss.backward()
     worst = assert_same_gradients(model, reference)
@@ -166,7 +168,8 @@ def attention_dropout():
             if reentrant is None:
                 assert error(*steps) > 1e-3
                 results.append(torch.cat(steps))
-            assert_close(torch.cat(steps), results[-1])
+            else:
+                assert_close(torch.cat(steps), results[-1])
     model = seqsync.torch.parallelize(tiny("gpt2", attn_pdrop=0.1, resid_pdrop=0.1, embd_pdrop=0.1))
     model(**text(2, 20)).loss.backward()
     model.zero_grad()
@@ -190,6 +193,9 @@ def encoders():
         real = batch["attention_mask"] > 0
         for ours, theirs in zip(actual.hidden_states, expected.hidden_states, strict=True):
             assert_close(ours[real], theirs[real])
+        assert not actual.hidden_states[-1][~real].any()
+        assert_close(actual.logits, expected.logits)
+        assert_close(actual.loss, expected.loss)
         actual.loss.backward()
         expected.loss.backward()
         assert_same_gradients(model, reference)
@@ -262,7 +268,7 @@ def training_loop():
     for reentrant in (False, True):
         model.gradient_checkpointing_enable({"use_reentrant": reentrant})
         compare(model, reference, text(2, 50, left=(3, 0)))
-    return model.lm_head.weight.tolist()
+    return [p.tolist() for p in model.parameters()]
 
 
 def test_training_loop_keeps_equal_bits_on_all_ranks(ranks):
@@ -337,7 +343,7 @@ def low_precision():
             loss.backward()
             errors.append(float((gradient(model).float() - gradient(exact)).norm()))
         ratios.append(errors[0] / errors[1])
-    assert max(ratios) <= 1.25, ratios
+    assert all(ratio <= 1.25 for ratio in ratios), ratios
     model = seqsync.torch.parallelize(tiny())
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     scaler = torch.amp.GradScaler("cpu", init_scale=2.0**40, backoff_factor=2.0**-32)
@@ -400,6 +406,7 @@ def per_rank_wrapper_and_layer_drop():
     model = tiny("opt", num_hidden_layers=4, layerdrop=0.5, ffn_dim=8, word_embed_proj_dim=32)
     seqsync.torch.parallelize(model, per_rank_batches=True)
     torch.manual_seed(rank)
+    model(**text(1, 20)).loss.backward()  # the first call's check runs every layer
     ran = []
     for number, layer in enumerate(model.model.decoder.layers):
         layer.register_forward_hook(lambda *_, number=number: ran.append(number))
@@ -410,7 +417,7 @@ def per_rank_wrapper_and_layer_drop():
 
 def test_per_rank_batches_with_a_wrapper_and_layer_drop(ranks):
     first, second = ranks(per_rank_wrapper_and_layer_drop)
-    assert first == second and len(first) < 8 * 4
+    assert first == second and 0 < len(first) < 6 * 4
 
 
 def dropout():
@@ -435,6 +442,7 @@ def dropout():
 
 def test_ranks_draw_different_dropout_masks_and_equal_noise(ranks):
     (mask, noise), (other_mask, other_noise) = ranks(dropout)
+    assert torch.tensor(mask).shape == torch.tensor(other_mask).shape
     assert mask != other_mask and noise == other_noise
 
 
