@@ -19,14 +19,12 @@ class Error(RuntimeError):
             docs/troubleshooting.md lists all codes. Test this in programs, not the message.
 
     Example:
-        ```python
         try:
-            model(**batch).loss.backward()
+            seqsync.torch.parallelize(model)(**next(iter(loader))).loss.backward()
         except seqsync.Error as error:
             if error.code in ("WORKER_LOST", "PEER_LOST"):
-                sys.exit(75)  # for the launcher to restart the job
+                raise SystemExit(75) from error  # for the launcher to restart the job
             raise
-        ```
     """
 
     def __init__(self, message: str, code: str = "INVALID") -> None:

@@ -1,0 +1,75 @@
+"""Writes docs/api.md from the public docstrings: python tests/docs/api.py > docs/api.md"""
+
+import inspect
+import re
+import textwrap
+
+import seqsync
+import seqsync.torch
+
+HEAD = """# Python API
+
+This page is generated from the docstrings with `python tests/docs/api.py > docs/api.md`.
+[pytorch.md](pytorch.md) is the guide.
+
+*Collective* means that all ranks make the call, in the same order. Any call that communicates
+raises `seqsync.Error` if another rank fails or does not come in time. In the examples, `model`,
+`optimizer`, `dataset` and `loader` are those of your script.
+"""
+LISTS = {"Args": "Arguments", "Raises": "Raises", "Attributes": "Attributes"}
+
+
+def entries():
+    """(heading level, name, object) for all public objects."""
+    order = "parallelize unsplit rank world_size Elastic Context Step Mask".split()
+    names = sorted(seqsync.torch.__all__, key=order.index)
+    for module, listed in ((seqsync.torch, names), (seqsync, seqsync.__all__)):
+        for name in listed:
+            value = getattr(module, name)
+            yield 2, f"{module.__name__}.{name}", value
+            for member in vars(value) if inspect.isclass(value) else ():
+                found = getattr(value, member)
+                if member[0] != "_" and (callable(found) or isinstance(found, property)):
+                    yield 3, f"{name}.{member}", found
+
+
+def parameters(value):
+    """Those that users pass. They get a Step or a Mask from other calls."""
+    if isinstance(value, property) or value in (seqsync.torch.Step, seqsync.torch.Mask):
+        return None
+    found = inspect.signature(value).parameters.values()
+    return [p.replace(annotation=p.empty) for p in found if p.name != "self"]
+
+
+def sections(value):
+    """The text before the first section, and the sections by title."""
+    text, *rest = re.split(r"\n\n(\w+):\n(?=    )", inspect.getdoc(value))
+    return text, dict(zip(rest[::2], map(textwrap.dedent, rest[1::2]), strict=True))
+
+
+def items(section):
+    return [" ".join(item.split()).split(": ", 1) for item in re.split(r"\n(?! )", section)]
+
+
+def render():
+    parts = [HEAD.strip()]
+    for level, name, value in entries():
+        parts.append(f"{'#' * level} {name}")
+        if (listed := parameters(value)) is not None:
+            call = f"{name.rpartition('.')[2]}{inspect.Signature(listed)}".replace("'", '"')
+            parts.append(f"```python\n{textwrap.fill(call, 100, subsequent_indent='    ')}\n```")
+        text, titled = sections(value)
+        parts.append(text)
+        for title, body in titled.items():
+            if title in LISTS:
+                rows = "\n".join(f"- `{term}`: {meaning}" for term, meaning in items(body))
+                parts.append(f"**{LISTS[title]}**\n\n{rows}")
+            elif title == "Example":
+                parts.append(f"<!-- test: run -->\n```python\n{body}\n```")
+            else:
+                parts.append(f"**{title}:** {body}")
+    return "\n\n".join(parts) + "\n"
+
+
+if __name__ == "__main__":
+    print(render(), end="")
