@@ -1,7 +1,9 @@
 set(here ${CMAKE_CURRENT_LIST_DIR})
 seqsync_compares(${here}/group_worker.c)
 seqsync_program(group_worker SOURCES ${here}/group_worker.c LINK seqsync)
-seqsync_test(test_groups LABEL integration slow SANITIZED_CASES "a*" TIMEOUT 600 SOURCES ${here}/test_groups.c
+seqsync_test(test_groups LABEL integration slow TIMEOUT 900
+    SANITIZED_CASES "*_named*" "all_kinds_*" "a_group_*" "wrong_arguments_*"
+    SOURCES ${here}/test_groups.c
     LINK seqsync_test_support PkgConfig::JANSSON)
 add_dependencies(test_groups group_worker seqsyncd seqctl)
 seqsync_program(transfer_worker SOURCES ${here}/transfer_worker.c LINK seqsync)

@@ -1,4 +1,6 @@
 set(here ${CMAKE_CURRENT_LIST_DIR})
 seqsync_program(short_worker SOURCES ${here}/short_worker.c LINK seqsync)
-seqsync_test(test_short LABEL integration slow SANITIZED_CASES "a_*_is_*" TIMEOUT 600 SOURCES ${here}/test_short.c LINK seqsync_test_support)
+seqsync_test(test_short LABEL integration slow TIMEOUT 600
+    SANITIZED_CASES "*_is_named_*" "*_is_gone_*" "who_gave_up_*" "*_scribbles_*"
+    SOURCES ${here}/test_short.c LINK seqsync_test_support)
 add_dependencies(test_short short_worker seqsyncd seqctl)

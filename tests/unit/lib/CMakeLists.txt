@@ -19,6 +19,6 @@ seqsync_test(test_lib_short_bucket LABEL unit tsan no-valgrind
 
 # The whole build is installed, so all of it must be there.
 add_test(NAME test_consumer COMMAND ${PROJECT_SOURCE_DIR}/tests/consumer/run.sh ${CMAKE_BINARY_DIR})
-set_tests_properties(test_consumer PROPERTIES LABELS "unit;no-valgrind" TIMEOUT 180)
+set_tests_properties(test_consumer PROPERTIES LABELS "unit;no-valgrind" TIMEOUT 180 COST 180)
 seqsync_test(test_share LABEL unit SOURCES test_share.c ${CMAKE_SOURCE_DIR}/client/lib/share.c
     LINK test_plan_fixture)
