@@ -33,6 +33,7 @@ def given():
 
 
 def rank_main(path, names, environment):
+    gc.freeze()  # or the collector would copy every page of the parent
     os.environ.update(environment)
     runpy.run_path(path, names, "__main__")
 
@@ -40,7 +41,6 @@ def rank_main(path, names, environment):
 def main():
     torch.set_num_threads(1)  # A thread pool would not survive the fork.
     names = given()
-    gc.freeze()  # or each rank's collector would copy every page
     for number, path in enumerate(sys.argv[1:]):
         with socket.create_server(("127.0.0.1", 0)) as free:
             port = free.getsockname()[1]

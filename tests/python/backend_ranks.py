@@ -71,6 +71,7 @@ def start(module, **variables):
 
 def run_rank(module, request, rank, directory):
     """Ends at once, unless the function calls sys.exit() for a regular end of the interpreter."""
+    gc.freeze()  # or the collector would copy every page of the server
     os.environ.update(SEQSYNC_SOCKET=request["sockets"][rank], SEQSYNC_JOB=f"test{request['job']}")
     log = os.open(directory / "output", os.O_WRONLY | os.O_APPEND)
     os.dup2(log, 1)
@@ -81,7 +82,10 @@ def run_rank(module, request, rank, directory):
     try:
         function = getattr(module, request["function"])
         code = function(rank, len(request["sockets"]), directory, *request["arguments"])
-    except (Exception, KeyboardInterrupt):
+    except SystemExit:
+        gc.unfreeze()
+        raise
+    except BaseException:
         print(f"rank {rank}: {traceback.format_exc()}")
         code = 1
     os._exit(code or 0)
@@ -89,7 +93,6 @@ def run_rank(module, request, rank, directory):
 
 def serve(name):
     module = importlib.import_module(name)
-    gc.freeze()  # or each rank's collector would copy every page
     root = Path(tempfile.mkdtemp(prefix=f"seqsync-test-{os.getpid()}-"))
     for line in sys.stdin:
         request = json.loads(line)

@@ -52,6 +52,7 @@ def fork(stack, main, *arguments):
     child = processes.Process(target=main, args=(theirs, *arguments))
     gc.freeze()  # or the child's collector would copy every page
     child.start()
+    gc.unfreeze()
     stack.callback(child.join)
     stack.callback(child.kill)
     theirs.close()

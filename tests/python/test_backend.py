@@ -16,16 +16,21 @@ import torch
 import torch._dynamo  # or each rank would import it
 import torch.distributed as dist
 import torch.distributed._functional_collectives as functional
+import torch.distributed.fsdp
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
+from versions import needs
 
 import seqsync
 import seqsync.torch.backend
 
-pytestmark = pytest.mark.xdist_group("backend")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.xdist_group("backend"),
+    needs("torch", "2.7", 'the backend "seqsync"'),
+]
 
 Op = dist.ReduceOp
 ONE_DAEMON, TWO_DAEMONS = [0, 0, 0], [0, 1, 0]
@@ -270,8 +275,8 @@ def fsdp(rank, size):
         mesh = init_device_mesh("cpu", shape, mesh_dim_names=("replicate", "shard")[-len(shape) :])
 
         def shard(model, mesh=mesh):
-            fully_shard(model[0], mesh=mesh)
-            return fully_shard(model, mesh=mesh)
+            dist.fsdp.fully_shard(model[0], mesh=mesh)
+            return dist.fsdp.fully_shard(model, mesh=mesh)
 
         train(rank, size, shard, lambda tensor: tensor.full_tensor())
 

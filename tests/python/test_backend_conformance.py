@@ -3,8 +3,12 @@
 import collections
 
 import backend_ranks
+import pytest
+from versions import has, needs
 
 
+@needs("torch", "2.7", 'the backend "seqsync"')
+@pytest.mark.slow
 def test_conformance(capsys):
     passed, failed, skipped = [], {}, collections.Counter()
     with backend_ranks.start("backend_suite", BACKEND="seqsync", WORLD_SIZE="4") as ranks:
@@ -24,4 +28,4 @@ def test_conformance(capsys):
         for reason, count in skipped.most_common():
             print(f"{count:5} skipped: {reason}")
     assert not failed, "\n".join(failed.values())
-    assert len(passed) >= 79
+    assert len(passed) >= (111 if has("torch", "2.16") else 79)

@@ -17,6 +17,7 @@ def run(*arguments):
     runpy.run_path(EXAMPLE, run_name="__main__")
 
 
+@pytest.mark.slow
 def test_example_has_the_losses_of_one_process(ranks, tmp_path):
     assert len(EXAMPLE.read_text().splitlines()) <= 120
     tokenizer = AutoTokenizer.from_pretrained("HuggingFaceTB/SmolLM2-135M-Instruct")

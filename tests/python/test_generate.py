@@ -39,6 +39,7 @@ def summaries(ranks, tmp_path, name, *arguments):
     return results
 
 
+@pytest.mark.slow
 def test_video_trains_on_a_table_of_videos_and_generates_them(ranks, tmp_path):
     torch.manual_seed(0)
     for name, frames in (("long one.mp4", 3), ("-short.mp4", 1)):
@@ -53,6 +54,7 @@ def test_video_trains_on_a_table_of_videos_and_generates_them(ranks, tmp_path):
     assert (tmp_path / "3" / "video-2.png").read_bytes().startswith(b"\x89PNG")
 
 
+@pytest.mark.slow
 def test_speech_trains_on_recorded_words_and_speaks(ranks, tmp_path, capsys, monkeypatch):
     fetched = subprocess.run([TOP / "deploy" / "fetch-speech"], check=True, stdout=subprocess.PIPE)
     whole, table = Path(fetched.stdout.decode().strip()), tmp_path / "words.csv"

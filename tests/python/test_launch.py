@@ -203,6 +203,7 @@ def test_hosts_without_a_known_address_say_so(place, hosts):
         assert "set SEQSYNC_ADDRESS" in finish(process, 1)[1]
 
 
+@pytest.mark.slow
 def test_slurm_variables_and_master_addr_are_enough(place, hosts):
     script = place.script("""
         session = Session("a")
@@ -218,6 +219,8 @@ def test_slurm_variables_and_master_addr_are_enough(place, hosts):
     assert [finish(process)[0] for process in ranks] == ["2\n", "2\n"]
 
 
+@pytest.mark.oldest
+@pytest.mark.slow
 def test_ranks_and_store_come_from_an_initialized_process_group(place):
     script = """
         import torch.distributed as dist
@@ -240,6 +243,7 @@ def test_pods_of_an_indexed_job_are_ranks(place):
     assert [finish(process)[0] for process in place.ranks(script, [0, 1])] == ["0 2\n", "1 2\n"]
 
 
+@pytest.mark.slow
 def test_torchrun_on_two_hosts_restarts_after_sigkill(place, hosts):
     script = place.script("""
         session = Session("a")
@@ -261,6 +265,8 @@ def test_torchrun_on_two_hosts_restarts_after_sigkill(place, hosts):
     assert [finish(agent)[0].count("sum 3") for agent in agents] == [1, 2]
 
 
+@pytest.mark.oldest
+@pytest.mark.slow
 def test_nothing_is_left_after_sigkill_of_torchrun(place):
     script = place.script("""
         session = Session("a")

@@ -76,6 +76,7 @@ def test_the_commands_are_on_the_path(place):
 
 
 @installed
+@pytest.mark.slow
 def test_openblas_is_private_and_starts_no_threads(place):
     script = """
         system = ctypes.CDLL("libopenblas.so.0", os.RTLD_GLOBAL)
@@ -97,6 +98,7 @@ def test_openblas_is_private_and_starts_no_threads(place):
 
 
 @bundled
+@pytest.mark.slow
 def test_the_wheel_runs_without_root_and_without_debian_packages(place):
     if os.getuid() != 0 or subprocess.run(["unshare", "--mount", "true"]).returncode != 0:
         pytest.skip("hiding libraries and changing the user needs root and mount namespaces")

@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.xdist_group("restart")  # for `undisturbed`
+
 BUILD = Path(__file__).resolve().parents[2] / "build/release"
 SEQCTL = str(BUILD / "client/ctl/seqctl")
 DEADLINE_SECONDS = 60
@@ -58,16 +60,17 @@ class Run:
                         found.append(int(process.name))
         return found
 
-    def kill(self, *victims: int | str, number: int = signal.SIGKILL) -> int:
-        """A number is a worker's seat, a letter is a daemon."""
+    def kill(self, *victims: int | str, after: str = "") -> int:
+        """A number is a worker's seat, a letter is a daemon. The signal follows `after` at once."""
         marks = [
             rf"\0RANK={victim}\0" if isinstance(victim, int) else rf"=[^\0]*/{victim}\.notify\0"
             for victim in victims
         ]
         pids = self.pids("|".join(marks))
+        self.expect(after)
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, number)
+                os.kill(pid, signal.SIGKILL)
         return len(pids)
 
     def finish(self, status: int = 0) -> None:
@@ -127,13 +130,15 @@ def test_an_elastic_job_has_the_bits_of_an_undisturbed_one(
 
 
 @pytest.mark.parametrize("victim", [0, 4, "a"])
-def test_a_loss_while_the_results_are_written(
+def test_a_failure_while_the_results_are_written(
     tmp_path: Path, undisturbed: Run, victim: int | str
 ) -> None:
     with start(tmp_path, "-n 3 -w 5 --restart 1", *TRAINER, "--min-ranks", "5") as run:
-        run.expect("after the training")
-        run.kill(victim)
+        run.expect("step 1/")
+        assert run.kill(victim, after="after the training") == 1
         run.finish()
+    if "(restart 1 of 1)" not in run.said:
+        pytest.skip("the job ended before the signal came")
     assert run.results() == undisturbed.results()
 
 

@@ -37,7 +37,12 @@ def masks(n):
 
 def dense_attention(q, k, v, matrix):
     q, k, v = (x.transpose(0, 1) for x in (q, k, v))
-    return F.scaled_dot_product_attention(q, k, v, matrix, enable_gqa=True).transpose(0, 1)
+    k, v = (x.repeat_interleave(len(q) // len(x), 0) for x in (k, v))
+    if matrix is None:
+        return F.scaled_dot_product_attention(q, k, v).transpose(0, 1)
+    blind = ~matrix.any(1, keepdim=True)  # PyTorch 2.4 gives NaN for a query without keys
+    out = F.scaled_dot_product_attention(q, k, v, matrix | blind)
+    return out.masked_fill(blind, 0).transpose(0, 1)
 
 
 class Block(nn.Module):
@@ -79,7 +84,12 @@ def attention_with_every_mask(split):
 
 @pytest.mark.parametrize(
     "nodes, workers, split, staging",
-    [(1, 1, "auto", 0), (2, 3, "heads", 0), (3, 5, "queries", 0), (2, 3, "auto", 1)],
+    [
+        (1, 1, "auto", 0),
+        pytest.param(2, 3, "heads", 0, marks=pytest.mark.oldest),
+        (3, 5, "queries", 0),
+        (2, 3, "auto", 1),
+    ],
 )
 def test_attention_with_every_mask(ranks, nodes, workers, split, staging):
     env = {"SEQSYNC_STAGING": str(staging)}
@@ -144,7 +154,7 @@ def video_layers():
         assert_same_gradients(model, reference)
 
 
-@pytest.mark.parametrize("staging", [0, 1])
+@pytest.mark.parametrize("staging", [pytest.param(0, marks=pytest.mark.oldest), 1])
 def test_cross_attention_halo_and_temporal_switch(ranks, staging):
     ranks(video_layers, nodes=2, workers=3, env={"SEQSYNC_STAGING": str(staging)})
 
@@ -175,6 +185,7 @@ def changing_graphs():
     assert_close(grad, torch.autograd.grad(expected, reference.qkv.weight)[0])
 
 
+@pytest.mark.oldest
 def test_graph_may_change_between_steps(ranks):
     ranks(changing_graphs, nodes=2, workers=3)
 
@@ -246,6 +257,7 @@ def misuse():
         assert tensor.mul_(2).isfinite().all()
 
 
+@pytest.mark.oldest
 def test_misuse_raises_and_the_context_recovers(ranks):
     ranks(misuse)
 

@@ -14,7 +14,8 @@ import torch
 from _models.test_transformers import compare, text, tiny
 from parity import assert_close, assert_same_gradients, gradient, pair
 from torch import nn
-from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
+from torch.utils.checkpoint import checkpoint
+from versions import has
 
 import seqsync.torch
 from _core.test_context import WIDTH, Block, dense_attention
@@ -174,6 +175,7 @@ def explicit(paths):
         model.context.close()
 
 
+@pytest.mark.slow
 def test_explicit_steps_in_any_order(ranks):
     ranks(explicit, ["keys", "heads", "queries", "staged"], nodes=2, workers=3)
 
@@ -260,10 +262,12 @@ def parallelized():
         for script in (preference, distillation, with_an_unsplit_call, whole_model):
             same(model, reference, script)
     assert_same_gradients(*teachers.values())
-    saved = [torch.ops.aten.mm.default, torch.ops.aten.cat.default]
-    selective = functools.partial(create_selective_checkpoint_contexts, saved)
-    model.gradient_checkpointing_enable({"use_reentrant": False, "context_fn": selective})
-    same(model, reference, preference)
+    if has("torch", "2.5"):  # which brings selective checkpointing
+        saved = [torch.ops.aten.mm.default, torch.ops.aten.cat.default]
+        contexts = torch.utils.checkpoint.create_selective_checkpoint_contexts
+        selective = functools.partial(contexts, saved)
+        model.gradient_checkpointing_enable({"use_reentrant": False, "context_fn": selective})
+        same(model, reference, preference)
     with pytest.raises(seqsync.UnsupportedError, match="whole model or step needs use_reentrant"):
         checkpoint(model, **b, use_reentrant=False).loss.backward()
     for m in (model, reference):
@@ -281,6 +285,8 @@ def parallelized():
         whole_model(model)
 
 
+@pytest.mark.oldest
+@pytest.mark.slow
 def test_model_calls_in_any_order(ranks):
     ranks(parallelized, nodes=2, workers=3)
 
@@ -297,6 +303,7 @@ def many_calls():
     assert_close(x.grad, torch.autograd.grad(Whole([4]).attention(x, x, x).mean(), x)[0])
 
 
+@pytest.mark.slow
 def test_more_calls_in_a_step_than_a_job_has_layers(ranks):
     ranks(many_calls)
 
@@ -354,5 +361,6 @@ def memory():
     return sizes
 
 
+@pytest.mark.oldest
 def test_keys_are_freed_and_nothing_leaks(ranks):
     print("shared bytes with 4 and 32 layers:", ranks(memory, nodes=2, workers=2)[0])

@@ -20,6 +20,7 @@ from _models.test_transformers import text, tiny
 from conftest import DEADLINE_SECONDS, _daemons, fork
 from torch import nn
 from torch.utils._pytree import tree_leaves
+from versions import has
 
 import seqsync
 import seqsync.torch
@@ -190,6 +191,7 @@ def train(pipe, kind, min_ranks, faults=None, fresh=False, checkpoint=None):
 
 
 @pytest.mark.parametrize("kind", ["gpt2", "bfloat16"])
+@pytest.mark.slow
 def test_a_fixed_layout_keeps_all_bits(workers, kind):
     (losses, _, digest), *_ = workers.run(train, kind, 3)
     workers.start(0, train, kind, 3, {2: "backward"})
@@ -205,6 +207,7 @@ def test_a_fixed_layout_keeps_all_bits(workers, kind):
 
 
 @pytest.mark.parametrize("kind", ["llama", "float32"])
+@pytest.mark.slow
 def test_shrinking_and_growing_keeps_the_losses(workers, kind):
     (losses, _, _), *_ = workers.run(train, kind, 2)
     workers.start(0, train, kind, 2, {2: "backward"})
@@ -219,6 +222,7 @@ def test_shrinking_and_growing_keeps_the_losses(workers, kind):
     assert len({result[2] for result in results}) == 1
 
 
+@pytest.mark.oldest
 def test_the_checkpoint_applies_if_the_last_state_is_lost(workers, tmp_path):
     workers.size, checkpoint = 2, tmp_path / "state.pt"
     (losses, _, digest), _ = workers.run(train, "llama", 2)
@@ -235,7 +239,8 @@ def test_the_checkpoint_applies_if_the_last_state_is_lost(workers, tmp_path):
 def epochs(pipe, die_at, final):
     """Dynamic RoPE, changes between loops and a last save: state that a step does not return."""
     rope = {"rope_type": "dynamic", "factor": 4.0, "rope_theta": 10000.0}
-    model = tiny(max_position_embeddings=16, initializer_range=0.5, rope_parameters=rope)
+    name = "rope_parameters" if has("transformers", "5.0") else "rope_scaling"
+    model = tiny(max_position_embeddings=16, initializer_range=0.5, **{name: rope})
     model = seqsync.torch.parallelize(model, min_ranks=3)
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     group, losses = optimizer.param_groups[0], {}
@@ -264,6 +269,7 @@ def epochs(pipe, die_at, final):
     return losses, group["lr"], [p.tolist() for p in model.parameters()]
 
 
+@pytest.mark.slow
 def test_a_replacement_catches_up_across_loops(workers, tmp_path):
     final = tmp_path / "final"
     expected, *_ = workers.run(epochs, None, tmp_path / "undisturbed")

@@ -9,6 +9,7 @@ import torch
 from parity import error
 from torch import nn
 from torch.nn import functional as F
+from versions import has
 
 from seqsync.torch import Context, Mask, world_size
 from seqsync.torch._kernels import tiled as _staged
@@ -108,7 +109,7 @@ def options_on_every_path():
         context.close()
 
 
-@pytest.mark.parametrize("nodes, workers", [(1, 1), (2, 3)])
+@pytest.mark.parametrize("nodes, workers", [(1, 1), pytest.param(2, 3, marks=pytest.mark.oldest)])
 def test_options_on_every_path(ranks, nodes, workers):
     ranks(options_on_every_path, nodes=nodes, workers=workers)
 
@@ -123,9 +124,12 @@ def test_dropout_keeps_its_share_and_depends_on_the_seed():
 
 def sdpa(*qkv):
     q, k, v = (x.transpose(0, 1).unsqueeze(0) for x in qkv)
-    return F.scaled_dot_product_attention(q, k, v, is_causal=True, enable_gqa=True)[0].transpose(
-        0, 1
-    )
+    if has("torch", "2.5"):
+        out = F.scaled_dot_product_attention(q, k, v, is_causal=True, enable_gqa=True)
+    else:
+        k, v = (x.repeat_interleave(HEADS // KV_HEADS, 1) for x in (k, v))
+        out = F.scaled_dot_product_attention(q, k, v, is_causal=True)
+    return out[0].transpose(0, 1)
 
 
 def in_16_bits(context, dtype, *qkv):
@@ -157,6 +161,7 @@ def error_ratios(tokens=512):
 
 
 @pytest.mark.parametrize("nodes, workers", [(1, 1), (2, 3), (3, 8)])
+@pytest.mark.slow
 def test_16_bit_error_is_near_that_of_pytorch(ranks, nodes, workers):
     ratios = ranks(error_ratios, nodes=nodes, workers=workers)[0]
     print(

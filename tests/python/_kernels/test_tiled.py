@@ -42,6 +42,8 @@ def all_cases():
     return check.check(torch.device("cpu"))
 
 
+@pytest.mark.oldest
+@pytest.mark.slow
 def test_every_mask_and_dtype_equals_one_process(ranks):
     assert all(ranks(all_cases, nodes=2, workers=3, env={"SEQSYNC_STAGING": "1"}))
 
@@ -84,6 +86,7 @@ class Kernels(TorchDispatchMode):
         return operator(*args, **(kwargs or {}))
 
 
+@pytest.mark.oldest
 @pytest.mark.parametrize(
     ("dtype", "dim", "capability", "options", "kernel"),
     [

@@ -14,8 +14,21 @@ from diffusers.models.attention_dispatch import dispatch_attention_fn
 from parity import assert_close, assert_same_gradients, error, gradient, pair
 from torch import nn
 from torch.nn import functional as F
+from versions import has, needs
 
 import seqsync.torch
+
+
+@pytest.fixture(autouse=True)
+def attention_of_pytorch_2_4(monkeypatch):
+    """diffusers passes an argument that PyTorch 2.4 lacks, also without seqsync."""
+
+    def without_gqa(*args, enable_gqa=False, attention=F.scaled_dot_product_attention, **kwargs):
+        assert not enable_gqa
+        return attention(*args, **kwargs)
+
+    if not has("torch", "2.5"):
+        monkeypatch.setattr(F, "scaled_dot_product_attention", without_gqa)
 
 
 def wan():
@@ -166,7 +179,14 @@ def training(build):
     return worst
 
 
-@pytest.mark.parametrize("build, nodes, workers", [(wan, 2, 3), (flux, 3, 4), (ltx, 1, 2)])
+@pytest.mark.parametrize(
+    "build, nodes, workers",
+    [
+        pytest.param(wan, 2, 3, marks=pytest.mark.oldest),
+        pytest.param(flux, 3, 4, marks=pytest.mark.oldest),
+        pytest.param(ltx, 1, 2, marks=needs("diffusers", "0.36", "LTX")),
+    ],
+)
 def test_diffusers(ranks, build, nodes, workers):
     ranks(training, build, nodes=nodes, workers=workers)
 
@@ -256,8 +276,25 @@ def attention_dropout():
     return results[0].tolist()
 
 
+@needs("diffusers", "0.36", "a processor of one's own")
+@pytest.mark.slow
 def test_attention_dropout_is_the_same_on_any_ranks(ranks):
     assert_close(*(torch.tensor(ranks(attention_dropout, workers=n)[0]) for n in (1, 3)))
+
+
+def without_plans():
+    with pytest.raises(seqsync.UnsupportedError, match="need diffusers 0.36"):
+        seqsync.torch.parallelize(ltx()[0])
+    model, inputs = flux()
+    model.transformer_blocks[0].attn.processor = Dropping()
+    with pytest.raises(seqsync.UnsupportedError, match="Dropping; it needs diffusers 0.36"):
+        seqsync.torch.parallelize(model, check=False)(**inputs(1, 3, 4))
+
+
+@pytest.mark.oldest
+@pytest.mark.skipif(has("diffusers", "0.36"), reason="only diffusers 0.35 has no plans")
+def test_what_needs_a_later_diffusers_says_so(ranks):
+    ranks(without_plans)
 
 
 def per_rank_batches():

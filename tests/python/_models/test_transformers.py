@@ -1,14 +1,18 @@
 """`parallelize` on transformers models, against one process."""
 
+import contextlib
 import copy
 import pickle
+from unittest import mock
 
 import pytest
 import torch
 import transformers
+from huggingface_hub import snapshot_download
 from parity import assert_close, assert_same_gradients, error, gradient, pair
 from torch import nn
 from transformers import AutoConfig, AutoModel, AutoModelForCausalLM
+from versions import has, needs
 
 import seqsync.torch
 
@@ -45,11 +49,22 @@ WITH_OPTIONS = {
     "bloom": {"hidden_size": 24, "num_attention_heads": 6, **LARGE},
     "mpt": {"hidden_size": 24, "num_attention_heads": 6, "attn_config": {"clip_qkv": 1.0}, **LARGE},
 }
+# The versions that these need, where the oldest supported ones do not serve.
+LATER = {"roberta": "5.0", "modernbert": "5.1", "bloom": "5.2", "mpt": "5.2", "opt": "5.2"}
+PACKS = has("torch", "2.6") or has("transformers", "5.0")
+LABELS_PADDING = has("torch", "2.5")
+
+
+def served(kind):
+    """`test_what_needs_later_versions_says_so` covers the others."""
+    return has("transformers", LATER.get(kind, "0"))
 
 
 def tiny(kind="llama", auto=AutoModelForCausalLM, **options):
     torch.manual_seed(0)
     config = AutoConfig.for_model(kind, **TINY | (DECODERS | WITH_OPTIONS).get(kind, {}) | options)
+    if not has("torch", "2.5") and getattr(config, "sliding_window", None):
+        config._attn_implementation = "eager"  # transformers fails to build sdpa's mask
     return auto.from_config(config).train()
 
 
@@ -63,7 +78,17 @@ def text(samples, tokens, left=(), right=()):
         mask[row, :count] = 0
     for row, count in enumerate(right):
         mask[row, tokens - count :] = 0
-    return {"input_ids": ids * mask, "attention_mask": mask, "labels": ids.where(mask > 0, -100)}
+    labels = ids.where(mask > 0, -100)
+    for row, count in enumerate(() if LABELS_PADDING else left):
+        labels[row, count] = -100
+    return {"input_ids": ids * mask, "attention_mask": mask, "labels": labels}
+
+
+def labelled_padding():
+    """A batch whose last token of left padding predicts a label."""
+    batch = text(1, 40, left=(3,))
+    batch["labels"][0, 3] = batch["input_ids"][0, 3]
+    return batch
 
 
 def packed(*lengths):
@@ -80,6 +105,11 @@ def compare(model, reference, batch):
     assert not actual.logits[~real & ~predicts].any()
     actual.loss.backward()
     expected.loss.backward()
+    if not has("transformers", "5.0"):
+        # An expert without tokens has no gradient there. Rows outside the loss make it zero.
+        for name, p in (*model.named_parameters(), *reference.named_parameters()):
+            if ".experts." in name and p.grad is None:
+                p.grad = torch.zeros_like(p)
     worst = assert_same_gradients(model, reference)
     model.zero_grad()
     reference.zero_grad()
@@ -95,22 +125,25 @@ def decoders(kinds):
             text(1, 131),
             text(2, 64),
             text(3, 70, left=(0, 9, 68), right=(30, 0, 0)),
-            packed(60, 1, 7, 90),
+            *[packed(60, 1, 7, 90)] * PACKS,
         ):
             compare(model, reference, batch)
 
 
-@pytest.mark.parametrize("nodes, workers", [(1, 1), (1, 2), (3, 5)])
+@pytest.mark.parametrize(
+    "nodes, workers", [(1, 1), pytest.param(1, 2, marks=pytest.mark.oldest), (3, 5)]
+)
 def test_llama(ranks, nodes, workers):
     ranks(decoders, ["llama"], nodes=nodes, workers=workers)
 
 
+@pytest.mark.oldest
 def test_other_decoders(ranks):
     ranks(decoders, [kind for kind in DECODERS if kind != "llama"], nodes=2, workers=3)
 
 
 def attention_options():
-    for kind in WITH_OPTIONS:
+    for kind in filter(served, WITH_OPTIONS):
         model, reference = pair(tiny(kind))
         padded = text(3, 70, left=(0, 9, 68), right=(30, 0, 0))
         if kind not in ("gpt_oss", "deepseek_v3"):  # which have sinks or sdpa
@@ -121,11 +154,14 @@ def attention_options():
             model = pickle.loads(pickle.dumps(model))
         model.gradient_checkpointing_enable()
         compare(model, reference, padded)
-    with pytest.raises(seqsync.UnsupportedError, match="MPT counts padding"):
-        model(padded["input_ids"], attention_mask=(torch.arange(70) != 5).expand(3, -1))
     with torch.no_grad(), seqsync.torch.unsplit(model):
         assert model(**batch).loss == reference(**batch).loss
-    compare(*pair(tiny("bloom", pretraining_tp=2, slow_but_exact=True)), batch)
+    if served("mpt") and served("bloom"):
+        with pytest.raises(seqsync.UnsupportedError, match="MPT counts padding"):
+            model(padded["input_ids"], attention_mask=(torch.arange(70) != 5).expand(3, -1))
+        compare(*pair(tiny("bloom", pretraining_tp=2, slow_but_exact=True)), batch)
+    if not has("torch", "2.5"):  # transformers fails to build sdpa's mask for a window
+        batch["attention_mask"] = torch.ones_like(batch["input_ids"])
     # transformers does not offer sdpa for these models. If it is forced, the model's choice holds.
     models = {kind: tiny(kind) for kind in ("gpt_oss", "gemma2")}
     for model in models.values():
@@ -141,6 +177,8 @@ def attention_options():
         compare(model, reference, batch)
 
 
+@pytest.mark.oldest
+@pytest.mark.slow
 def test_softcap_sinks_value_dimension_and_alibi(ranks):
     ranks(attention_options, nodes=2, workers=3)
 
@@ -150,7 +188,7 @@ def attention_dropout():
     rank, size, results = seqsync.torch.rank(), seqsync.torch.world_size(), []
     for kind, options, variants in (
         ("gpt2", {"attn_pdrop": 0.3}, [(True, True), (False, False)]),
-        ("bloom", {"attention_dropout": 0.3}, []),
+        *[("bloom", {"attention_dropout": 0.3}, [])] * served("bloom"),
     ):
         for reentrant, per_rank in ((None, False), *variants):
             model = tiny(kind, **options)
@@ -177,6 +215,7 @@ def attention_dropout():
     return [x.tolist() for x in results]
 
 
+@pytest.mark.slow
 def test_attention_dropout_is_the_same_on_any_ranks(ranks):
     one, three = ranks(attention_dropout, workers=1), ranks(attention_dropout, nodes=2, workers=3)
     for expected, actual in zip(one[0], three[0], strict=True):
@@ -201,6 +240,7 @@ def encoders():
         assert_same_gradients(model, reference)
 
 
+@needs("transformers", LATER["modernbert"], "ModernBERT")
 def test_encoders(ranks):
     ranks(encoders, nodes=2, workers=3)
 
@@ -212,34 +252,41 @@ def pretrained(name):
     return compare(*pair(model), {"input_ids": ids, "labels": ids})
 
 
-def whisper(name):
-    model, reference = pair(AutoModel.from_pretrained(name).encoder)
+def download(name):
+    return snapshot_download(name, allow_patterns=["*.json", "model.safetensors", "merges.txt"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["distilbert/distilgpt2", "HuggingFaceTB/SmolLM2-135M-Instruct"])
+def test_pretrained(ranks, name):
+    print("relative gradient error:", ranks(pretrained, download(name), nodes=2, workers=2)[0])
+
+
+@pytest.mark.slow
+def test_whisper(ranks):
+    """One process's error against float64 can exceed 1e-5, so it sets the bound."""
+    reference = AutoModel.from_pretrained(download("openai/whisper-tiny")).encoder
+    model, exact = copy.deepcopy(reference), copy.deepcopy(reference).double()
     torch.manual_seed(0)
-    features = torch.randn(1, 80, 3000, requires_grad=True)
-    weights = torch.randn(1, 1500, 384)
-    results = []
-    for encoder in (model, reference):
-        output, features.grad = encoder(features).last_hidden_state, None
+    features, weights = torch.randn(1, 80, 3000), torch.randn(1, 1500, 384)
+
+    def both_passes(encoder):
+        x = features.to(encoder.dtype, copy=True).requires_grad_()
+        output = encoder(x).last_hidden_state
         (output * weights).mean().backward()
-        results.append((output, features.grad))
-    for actual, expected in zip(*results, strict=True):
-        assert_close(actual, expected, 1e-4)
-    return assert_same_gradients(model, reference)
+        return output.detach().float(), x.grad.float(), gradient(encoder).float()
 
+    expected = both_passes(reference)
+    bound = 4 * max(map(error, expected, both_passes(exact)))
+    assert bound < 1e-3
 
-@pytest.mark.parametrize(
-    "function, name",
-    [
-        (pretrained, "distilbert/distilgpt2"),
-        (pretrained, "HuggingFaceTB/SmolLM2-135M-Instruct"),
-        (whisper, "openai/whisper-tiny"),
-    ],
-)
-def test_pretrained(ranks, function, name):
-    from huggingface_hub import snapshot_download
+    def split():
+        results = both_passes(seqsync.torch.parallelize(model))
+        for actual, right in zip(results, expected, strict=True):
+            assert_close(actual, right, bound)
+        return assert_same_gradients(model, reference, bound)
 
-    folder = snapshot_download(name, allow_patterns=["*.json", "model.safetensors", "merges.txt"])
-    print("relative gradient error:", ranks(function, folder, nodes=2, workers=2)[0])
+    print(f"relative gradient error: {ranks(split, nodes=2, workers=2)[0]}, bound {bound}")
 
 
 def training_loop():
@@ -327,6 +374,7 @@ def outputs_and_inputs():
         model(**text(1, 20, right=(5,))).logits.sum().backward()
 
 
+@pytest.mark.oldest
 def test_outputs_are_whole_and_inputs_get_whole_gradients(ranks):
     ranks(outputs_and_inputs, nodes=2, workers=3)
 
@@ -359,6 +407,7 @@ def low_precision():
     return ratios
 
 
+@pytest.mark.oldest
 def test_bf16_and_grad_scaler(ranks):
     print("error over that of one process:", ranks(low_precision, nodes=2, workers=3)[0])
 
@@ -369,7 +418,9 @@ def per_rank_batches():
     for batches in (
         [text(1, 90), text(2, 11), text(1, 2)],
         [text(2, 30, right=(0, 9)), text(1, 50, left=(4,)), text(1, 30, right=(0,))],
-        [packed(20, 30), packed(7), packed(3, 3, 60)],
+        [packed(20, 30), packed(7), packed(3, 3, 60)]
+        if PACKS
+        else [packed(n) for n in (50, 7, 66)],
     ):
         actual, expected = model(**batches[rank]), [reference(**batch) for batch in batches]
         counts = [(batch["labels"][:, 1:] != -100).sum() for batch in batches]
@@ -384,6 +435,7 @@ def per_rank_batches():
         assert_same_gradients(model, reference)
 
 
+@pytest.mark.oldest
 def test_per_rank_batches_form_one_global_batch(ranks):
     ranks(per_rank_batches, nodes=2, workers=3)
 
@@ -415,6 +467,7 @@ def per_rank_wrapper_and_layer_drop():
     return ran
 
 
+@needs("transformers", LATER["opt"], "OPT")
 def test_per_rank_batches_with_a_wrapper_and_layer_drop(ranks):
     first, second = ranks(per_rank_wrapper_and_layer_drop)
     assert first == second and 0 < len(first) < 6 * 4
@@ -484,6 +537,8 @@ def compiled():
     assert_same_gradients(model, reference)
 
 
+@pytest.mark.oldest
+@pytest.mark.slow
 def test_torch_compile(ranks):
     ranks(compiled)
 
@@ -513,8 +568,50 @@ def fsdp():
             optimizer.zero_grad()
 
 
+@needs("torch", "2.7", 'the backend "seqsync"')
+@pytest.mark.slow
 def test_fsdp2_shards_the_parameters(ranks):
     ranks(fsdp, nodes=2, workers=3)
+
+
+def early_fsdp(store):
+    """FSDP2 of PyTorch 2.4 and 2.5, over Gloo. Stand-ins replace what it expects of CUDA."""
+    from torch.distributed._composable.fsdp import fully_shard
+
+    torch.cuda.Stream = torch.cuda.Event = torch.cuda.current_stream = mock.MagicMock()
+    torch.cuda.stream = contextlib.nullcontext
+
+    def split_copy(*args, out, original=torch.split_with_sizes_copy, **kwargs):
+        original(*args, out=[x.data for x in out], **kwargs)  # CUDA's keeps the version counters
+
+    def reduce_scatter(output, input, group, op):  # which Gloo lacks
+        torch.distributed.all_reduce(input, group=group)
+        output.copy_(input.chunk(2)[group.rank()] / (2 if op == op.AVG else 1))
+
+    torch.split_with_sizes_copy = split_copy
+    torch.distributed.reduce_scatter_tensor = reduce_scatter
+    torch.distributed.init_process_group(
+        "gloo", f"file://{store}", rank=seqsync.torch.rank(), world_size=2
+    )
+    model, reference = pair(tiny(tie_word_embeddings=False))
+    for module in (*model.model.layers, model):
+        fully_shard(module)
+    for reentrant in (None, True, False):
+        batch = text(2, 50, right=(0, 7))
+        if reentrant is not None:
+            model.gradient_checkpointing_enable({"use_reentrant": reentrant})
+        for m in (model, reference):
+            m.zero_grad()
+            m(**batch).loss.backward()
+        assert model.lm_head.weight.to_local().numel() < reference.lm_head.weight.numel()
+        whole = torch.cat([p.grad.full_tensor().flatten() for p in model.parameters()])
+        assert_close(whole, gradient(reference))
+
+
+@pytest.mark.oldest
+@pytest.mark.skipif(has("torch", "2.6"), reason="FSDP2 has its final module since torch 2.6")
+def test_fsdp2_in_its_early_module(ranks, tmp_path):
+    ranks(early_fsdp, tmp_path / "store")
 
 
 class Convolved(nn.Module):
@@ -548,7 +645,7 @@ def refusals():
     refused(tiny("mixtral"), "router_logits", {**text(1, 40), "output_router_logits": True})
     eager = tiny()
     eager.set_attn_implementation("eager")
-    refused(eager, "left padding predicts a label", text(1, 40, left=(3,)))
+    refused(eager, "left padding predicts a label", labelled_padding())
     llama4 = {"floor_scale": 80, "no_rope_layers": [0, 0], "moe_layers": []}
     refused(tiny("llama4_text", intermediate_size_mlp=8, **llama4), "counts itself", text(1, 90))
     answers = {"start_positions": torch.tensor([1]), "end_positions": torch.tensor([2])}
@@ -568,3 +665,32 @@ def refusals():
 
 def test_what_cannot_be_exact_raises_on_every_rank(ranks):
     ranks(refusals, nodes=2, workers=3)
+
+
+def later_versions():
+    def refused(model, match, batch):
+        with pytest.raises(seqsync.UnsupportedError, match=match):
+            seqsync.torch.parallelize(model, check=False)(**batch)
+
+    for kind, version in LATER.items():
+        if not served(kind):
+            model = tiny(kind, AutoModel, word_embed_proj_dim=32)
+            refused(model, f"(?i){kind}[^;]* {version}", {"input_ids": text(1, 9)["input_ids"]})
+    if not PACKS:
+        refused(tiny(), "packed documents need PyTorch 2.6", packed(5, 7))
+    if not LABELS_PADDING:
+        refused(tiny(), "predicts a label, which needs PyTorch 2.5", labelled_padding())
+    if not has("transformers", "5.0"):
+        refused(tiny("gpt2"), "takes a head_mask", {**text(1, 9), "head_mask": torch.ones(4)})
+    if not has("torch", "2.7"):
+        with pytest.raises(seqsync.UnsupportedError, match="needs PyTorch 2.7"):
+            store = torch.distributed.HashStore()
+            torch.distributed.init_process_group("seqsync", store=store, rank=0, world_size=1)
+
+
+@pytest.mark.oldest
+@pytest.mark.skipif(
+    has("torch", "2.7") and has("transformers", "5.2"), reason="these versions serve everything"
+)
+def test_what_needs_later_versions_says_so(ranks):
+    ranks(later_versions)
