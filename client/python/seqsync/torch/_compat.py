@@ -83,7 +83,8 @@ def in_non_reentrant_recomputation() -> bool:
 def is_returned_by_grad(leaf: Tensor) -> bool:
     """In a hook of `leaf`: whether `torch.autograd.grad` returns its gradient."""
     try:
-        torch._C._will_engine_execute_node(torch.autograd.graph.get_gradient_edge(leaf).node)
+        with torch.enable_grad():  # without which PyTorch 2.4 finds no node
+            torch._C._will_engine_execute_node(torch.autograd.graph.get_gradient_edge(leaf).node)
     except RuntimeError:  # which it raises in that case alone
         return True
     return False
@@ -130,9 +131,10 @@ def buffers_of(module: nn.Module) -> dict[str, Tensor | None]:
 
 def fsdp_parameters(root: nn.Module) -> Iterator[tuple[nn.Module, int, set[int]]]:
     """For each parameter of FSDP2: its FSDP module, the size of its mesh and its tensors' ids."""
-    fsdp = sys.modules.get("torch.distributed.fsdp")
+    sources = "torch.distributed.fsdp", "torch.distributed._composable.fsdp"  # before PyTorch 2.6
+    fsdp = tuple(filter(None, (getattr(sys.modules.get(x), "FSDPModule", None) for x in sources)))
     for module in root.modules() if fsdp else ():
-        if isinstance(module, getattr(fsdp, "FSDPModule", ())):
+        if isinstance(module, fsdp):
             state = module._get_fsdp_state()  # type: ignore[operator]
             groups = getattr(state, "_fsdp_param_groups", None) or [state._fsdp_param_group]
             for entry in (entry for group in groups if group for entry in group.fsdp_params):

@@ -479,6 +479,11 @@ _world: Progress | None = None
 
 def _create(options: Any, _backend_options: Any) -> ProcessGroup:
     global _world
+    if not _compat.has_version("torch", "2.7"):  # older ones drop our Work objects
+        raise UnsupportedError(
+            f'the backend "seqsync" needs PyTorch 2.7 or later, not {torch.__version__}; use '
+            '"gloo" or "nccl", beside which parallelize and Context work'
+        )
     ranks = list(options.global_ranks_in_group)
     if ranks and _world and not _world.closed:
         return ProcessGroup(options, _world, owner=False)

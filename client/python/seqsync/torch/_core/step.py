@@ -319,9 +319,9 @@ class Step:
         for i, parts in enumerate(zip(*(x.split(counts) for x in (q, k, v)), strict=True)):
             if counts[i] > 0:
                 a, b, c = (x.unflatten(0, (self._frames(i), -1)).permute(1, 2, 0, 3) for x in parts)
-                out = F.scaled_dot_product_attention(
-                    a, b, c, is_causal=causal, scale=scale, enable_gqa=True
-                )
+                if k.shape[1] < q.shape[1]:  # PyTorch 2.4 has no enable_gqa
+                    b, c = (x.repeat_interleave(q.shape[1] // k.shape[1], 1) for x in (b, c))
+                out = F.scaled_dot_product_attention(a, b, c, is_causal=causal, scale=scale)
                 results.append(out.permute(2, 0, 1, 3).flatten(0, 1))
         return torch.cat(results)
 

@@ -19,7 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.errors import UnsupportedError
-from seqsync.torch._compat import tree_map_only, uncompiled
+from seqsync.torch._compat import has_version, tree_map_only, uncompiled
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.inputs import concatenate
 from seqsync.torch._models.adapter import Adapter, Inputs, ModelCall, by_name
@@ -42,6 +42,24 @@ OPEN_SORA_PLAN = {
     "final_layer": Axis(),
 }
 
+# The models that are served on diffusers 0.35, which has no plans, and their processors.
+_PLANS_0_35 = {
+    "diffusers.models.transformers.transformer_wan.WanTransformer3DModel": {
+        "": {"timestep": Axis(expected_dims=2)},
+        "rope": {0: Axis(expected_dims=4), 1: Axis(expected_dims=4)},
+        "blocks.0": {"hidden_states": Axis()},
+        "proj_out": Axis(),
+    },
+    "diffusers.models.transformers.transformer_flux.FluxTransformer2DModel": {
+        "": {
+            **dict.fromkeys(("hidden_states", "encoder_hidden_states"), Axis()),
+            **dict.fromkeys(("img_ids", "txt_ids"), Axis(split_dim=0, expected_dims=2)),
+        },
+        "proj_out": Axis(),
+    },
+}
+_PROCESSORS_0_35 = "WanAttnProcessor", "FluxAttnProcessor"
+
 
 def is_open_sora(model: nn.Module) -> bool:
     return any(base.__name__ == "MMDiTModel" for base in type(model).__mro__)
@@ -51,7 +69,9 @@ def plan_of(model: nn.Module) -> Any:
     """The plan by which `model` is split, or None."""
     if is_open_sora(model):
         return OPEN_SORA_PLAN
-    return vars(model).get("_cp_plan") or getattr(type(model), "_cp_plan", None)
+    own = vars(model).get("_cp_plan") or getattr(type(model), "_cp_plan", None)
+    names = (f"{base.__module__}.{base.__name__}" for base in type(model).__mro__)
+    return own or next(filter(None, map(_PLANS_0_35.get, names)), None)
 
 
 class _Gathered(Exception):
@@ -185,6 +205,13 @@ class Diffusion(Adapter):
                     problem = f"computes attention in {type(processor).__name__}"
                     raise self.unsupported(module, problem, "use the model's default processor")
                 hook = functools.partial(self._attend, module, getattr(source, name))
+                if name == "dispatch_attention_fn" and not has_version("diffusers", "0.36"):
+                    # Its processors cannot tell that function whether their keys are split.
+                    if (kind := type(processor).__name__) not in _PROCESSORS_0_35:
+                        problem = f"computes attention in {kind}"
+                        raise self.unsupported(module, problem, "it needs diffusers 0.36 or later")
+                    if not getattr(module, "is_cross_attention", False):  # Wan's text is whole
+                        hook = functools.partial(hook, parallel_config=_SHARDED)
                 stack.enter_context(patched(source, name, hook))
             return (yield args, kwargs)
 

@@ -87,7 +87,7 @@ class _Defer(torch.autograd.Function):
                 return gather(leaf).view(shape)
             with torch.inference_mode(False), torch.enable_grad():
                 whole = gather(leaf.requires_grad_()).view(shape)
-                graph.extend(map(torch.autograd.graph.get_gradient_edge, (whole, leaf)))
+                graph.extend((_Hollow.apply(whole), torch.autograd.graph.get_gradient_edge(leaf)))
             return whole.detach()
 
         tracked = shard.requires_grad
@@ -102,6 +102,18 @@ class _Defer(torch.autograd.Function):
             return None, None, None
         whole, leaf = ctx.graph
         return torch.autograd.grad([whole], [leaf], grads, retain_graph=True)[0], None, None
+
+
+class _Hollow(torch.autograd.Function):
+    """A tensor's place in the graph, without its memory. PyTorch 2.4 cannot start from an edge."""
+
+    @staticmethod
+    def forward(ctx: Any, x: Tensor) -> Tensor:
+        return x.new_zeros(()).expand(x.shape)
+
+    @staticmethod
+    def backward(ctx: Any, *grads: Tensor) -> Tensor:
+        return grads[0]
 
 
 class _Resolve(torch.autograd.Function):

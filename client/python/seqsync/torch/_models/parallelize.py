@@ -71,7 +71,8 @@ def parallelize(
             f"{type(model).__name__} contains several models ({names}); parallelize each of them"
             if found
             else f"{type(model).__name__} is not a transformers model, a diffusers model with a "
-            "_cp_plan or Open-Sora's MMDiT; write its attention with seqsync.torch.Context"
+            "_cp_plan (all but Wan and Flux need diffusers 0.36 or later) or Open-Sora's MMDiT; "
+            "write its attention with seqsync.torch.Context"
         )
     context = Context(
         model, placement=placement, split=split, same_rng=not per_rank_batches, min_ranks=min_ranks
@@ -114,6 +115,8 @@ def _supported(module: nn.Module) -> list[tuple[nn.Module, type[Adapter]]]:
         from seqsync.torch._models.transformers.adapter import Transformers
 
         return [(module, Transformers)]
+    if type(module).__module__.startswith("diffusers."):
+        _compat.require("diffusers")
     if plan_of(module):
         return [(module, Diffusion)]
     return [found for child in module.children() for found in _supported(child)]

@@ -23,7 +23,7 @@ from transformers.loss.loss_utils import ForCausalLMLoss
 from transformers.utils import ModelOutput
 
 from seqsync.errors import Error, UnsupportedError
-from seqsync.torch._compat import tree_map_only, uncompiled, unrecorded
+from seqsync.torch._compat import has_version, tree_map_only, uncompiled, unrecorded
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.inputs import concatenate
 from seqsync.torch._models.adapter import Adapter, Inputs, ModelCall
@@ -37,6 +37,14 @@ from seqsync.torch._transport.layout import Layout
 IGNORE = -100
 CACHES = ("cache", "past_key_values")
 FLASH_ARGUMENTS = ("cu_seq_lens_q", "cu_seq_lens_k", "max_length_q", "max_length_k")
+
+# What older versions do differently in one process.
+_IGNORES_DOCUMENTS = not (has_version("transformers", "5.0") or has_version("torch", "2.6"))
+_SDPA_SEES_MASKED_KEYS = not has_version("torch", "2.5")
+_UPGRADE = (
+    "; transformers may also be too old: BERT and RoBERTa need 5.0, ModernBERT 5.1, and BLOOM, MPT "
+    "and OPT 5.2"
+) * (not has_version("transformers", "5.2"))
 
 
 class _Active:
@@ -156,7 +164,7 @@ class Transformers(Adapter):
                 self.model,
                 f"has {len(stacks)} stacks of layers that use the AttentionInterface, not one",
                 "parallelize the encoder or decoder that has the long sequence, or write its "
-                "attention with seqsync.torch.Context",
+                f"attention with seqsync.torch.Context{_UPGRADE}",
             )
         ((name, stack),) = stacks.items()
         path = name.split(".")
@@ -349,6 +357,13 @@ class Transformers(Adapter):
         if any(m.lengths != masks[0].lengths or m.valid.shape != call.shape for m in masks):
             problem = "uses masks that cut the tokens in different ways"
             raise self.unsupported(self.owner, problem, "use full or sliding-window layers only")
+        positions = call.inputs.get("position_ids")
+        if _IGNORES_DOCUMENTS and call.masks and positions is not None and positions.dim() == 2:
+            restarts = (positions.diff() < 1).cpu() & valid[:, 1:]
+            if restarts.any() and call.inputs.get("attention_mask") is None:
+                raise UnsupportedError(
+                    "packed documents need PyTorch 2.6 or transformers 5; upgrade one, or pad"
+                )
         bounds = call.inputs.get("cu_seq_lens_q")
         if bounds is not None and bounds.diff().tolist() != lengths:
             raise UnsupportedError(
@@ -418,6 +433,8 @@ class Transformers(Adapter):
     def attend(self, module: Any, qkv: list[Tensor], mask: Any, options: Inputs) -> Tensor:
         call: _Call = self.call
         problems = ["adds a bias"] if options.get("position_bias") is not None else []
+        if options.get("head_mask") is not None:  # an argument of transformers 4
+            problems.append("takes a head_mask")
         if isinstance(mask, Tensor):
             problems.append("takes a mask tensor or an attention bias")
         if any(x.shape[0] != 1 or x.shape[2] != len(call.rows) for x in qkv):
@@ -427,6 +444,7 @@ class Transformers(Adapter):
                 problems.append("scales queries by positions that it counts itself")
         if problems:
             remedy = "seqsync computes self-attention with a 2-D attention_mask; run it unsplit"
+            remedy += _UPGRADE if isinstance(mask, Tensor) else ""
             raise self.unsupported(module, " and ".join(problems), remedy)
         causal = options.get("is_causal")
         causal = getattr(module, "is_causal", True) if causal is None else causal
@@ -439,11 +457,16 @@ class Transformers(Adapter):
                 sdpa_attention_forward(module, q, k, v, None, softcap=softcap)
             softcap = sinks = None
         # There, a row of padding spreads its weight over the masked keys unless a sink takes it.
-        if call.implementation == "eager" and sinks is None:
-            if call.layout.counts != call.planned.counts:
+        if call.layout.counts != call.planned.counts:
+            remedy = f"set the label of each sample's first token to {IGNORE}"
+            if call.implementation == "eager" and sinks is None:
                 raise UnsupportedError(
                     "left padding predicts a label, which eager attention computes from masked "
-                    f"keys; set the label of each sample's first token to {IGNORE}, or use sdpa"
+                    f"keys; {remedy}, or use sdpa"
+                )
+            if call.implementation == "sdpa" and _SDPA_SEES_MASKED_KEYS:
+                raise UnsupportedError(
+                    f"left padding predicts a label, which needs PyTorch 2.5 or later; {remedy}"
                 )
         planned = len(call.planned.mine)
         q, k, v = (x[0, :, :planned].transpose(0, 1) for x in qkv)

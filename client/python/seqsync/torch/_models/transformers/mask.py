@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from seqsync.errors import UnsupportedError
+from seqsync.torch._compat import has_version
 from seqsync.torch._plan.mask import TOKENS_MAX, Mask
 
 Predicate = Callable[[Tensor, Tensor, Tensor, Tensor], Tensor]  # batch, head, query, key
@@ -33,6 +34,8 @@ def describe(predicate: Predicate, valid: Tensor, window: int | None) -> Describ
     A guess from neighbouring tokens is tested for every query: at both edges of its keys, just
     outside them, and at keys spread over the row. The cost is linear in the number of tokens.
     """
+    # Predicates that need vmap need PyTorch 2.6 too. That of 2.4 fails under saved tensor hooks.
+    each = torch.vmap(predicate) if has_version("torch", "2.6") else predicate
     row, column = valid.nonzero(as_tuple=True)
     token = torch.arange(len(row), device=valid.device)
     head = torch.zeros_like(token)
@@ -41,7 +44,7 @@ def describe(predicate: Predicate, valid: Tensor, window: int | None) -> Describ
         """For each token, whether it sees the token `key`."""
         inside = (key >= 0) & (key < len(token))
         key = key.clamp(0, len(token) - 1)
-        seen = torch.as_tensor(torch.vmap(predicate)(row, head, column, column[key]))
+        seen = torch.as_tensor(each(row, head, column, column[key]))
         return seen.bool() & inside & (row[key] == row)
 
     if len(token) == 0:
@@ -55,7 +58,7 @@ def describe(predicate: Predicate, valid: Tensor, window: int | None) -> Describ
     end = begin + lengths.repeat_interleave(lengths)
     zero = head[:1]
     both_ways = bool(sees(token + 1).any()) or (
-        valid.shape[1] > 1 and bool(torch.vmap(predicate)(zero, zero, zero, zero + 1))
+        valid.shape[1] > 1 and bool(each(zero, zero, zero, zero + 1))
     )
     left = TOKENS_MAX if window is None else window - (not both_ways)
     right = left if both_ways else 0
