@@ -18,7 +18,7 @@ import pytest
 from seqsync import _library, _session
 
 # Neither a thread pool nor a CUDA context survives a fork.
-os.environ.update(OMP_NUM_THREADS="1", CUDA_VISIBLE_DEVICES="")
+os.environ.update(OMP_NUM_THREADS="1", TOKENIZERS_PARALLELISM="false", CUDA_VISIBLE_DEVICES="")
 
 DEADLINE_SECONDS = 600
 # What most ranks would import at its first use.

@@ -9,7 +9,7 @@ import pytest
 import torch
 import transformers
 from huggingface_hub import snapshot_download
-from parity import assert_close, assert_same_gradients, error, gradient, pair
+from parity import TOLERANCE, assert_close, assert_same_gradients, error, gradient, pair
 from torch import nn
 from transformers import AutoConfig, AutoModel, AutoModelForCausalLM
 from versions import has, needs
@@ -245,40 +245,23 @@ def test_encoders(ranks):
     ranks(encoders, nodes=2, workers=3)
 
 
-def pretrained(name):
-    model = AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
-    words = "Long sequences are split over the ranks, and every rank gets the same numbers. " * 5
-    ids = transformers.AutoTokenizer.from_pretrained(name)(words, return_tensors="pt").input_ids
-    return compare(*pair(model), {"input_ids": ids, "labels": ids})
-
-
 def download(name):
     return snapshot_download(name, allow_patterns=["*.json", "model.safetensors", "merges.txt"])
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["distilbert/distilgpt2", "HuggingFaceTB/SmolLM2-135M-Instruct"])
-def test_pretrained(ranks, name):
-    print("relative gradient error:", ranks(pretrained, download(name), nodes=2, workers=2)[0])
+def compare_pretrained(ranks, reference, both_passes):
+    """`both_passes(model)` returns the tensors to compare besides the parameters' gradients.
 
-
-@pytest.mark.slow
-def test_whisper(ranks):
-    """One process's error against float64 can exceed 1e-5, so it sets the bound."""
-    reference = AutoModel.from_pretrained(download("openai/whisper-tiny")).encoder
+    With trained weights, one process's error against float64 can exceed the usual tolerance. The
+    bound grows with that error.
+    """
     model, exact = copy.deepcopy(reference), copy.deepcopy(reference).double()
-    torch.manual_seed(0)
-    features, weights = torch.randn(1, 80, 3000), torch.randn(1, 1500, 384)
-
-    def both_passes(encoder):
-        x = features.to(encoder.dtype, copy=True).requires_grad_()
-        output = encoder(x).last_hidden_state
-        (output * weights).mean().backward()
-        return output.detach().float(), x.grad.float(), gradient(encoder).float()
-
-    expected = both_passes(reference)
-    bound = 4 * max(map(error, expected, both_passes(exact)))
-    assert bound < 1e-3
+    expected = [x.detach() for x in both_passes(reference)]
+    errors = [error(x, y.float()) for x, y in zip(expected, both_passes(exact), strict=True)]
+    errors.append(assert_same_gradients(reference, exact.float(), 1e-4))
+    del exact
+    assert all(own <= 1e-4 for own in errors), errors
+    bound = max(TOLERANCE, 4 * max(errors))
 
     def split():
         results = both_passes(seqsync.torch.parallelize(model))
@@ -287,6 +270,37 @@ def test_whisper(ranks):
         return assert_same_gradients(model, reference, bound)
 
     print(f"relative gradient error: {ranks(split, nodes=2, workers=2)[0]}, bound {bound}")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["distilbert/distilgpt2", "HuggingFaceTB/SmolLM2-135M-Instruct"])
+def test_pretrained(ranks, name):
+    folder = download(name)
+    words = "Long sequences are split over the ranks, and every rank gets the same numbers. " * 5
+    ids = transformers.AutoTokenizer.from_pretrained(folder)(words, return_tensors="pt").input_ids
+
+    def both_passes(model):
+        outputs = model(input_ids=ids, labels=ids)
+        outputs.loss.backward()
+        return outputs.loss, outputs.logits
+
+    model = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
+    compare_pretrained(ranks, model, both_passes)
+
+
+@pytest.mark.slow
+def test_whisper(ranks):
+    model = AutoModel.from_pretrained(download("openai/whisper-tiny")).encoder
+    torch.manual_seed(0)
+    features, weights = torch.randn(1, 80, 3000), torch.randn(1, 1500, 384)
+
+    def both_passes(encoder):
+        x = features.to(encoder.dtype, copy=True).requires_grad_()
+        output = encoder(x).last_hidden_state
+        (output * weights).mean().backward()
+        return output, x.grad
+
+    compare_pretrained(ranks, model, both_passes)
 
 
 def training_loop():
