@@ -47,6 +47,12 @@ def heads(count: int) -> None:
         attend(step, model, count)
 
 
+def wide(_: int) -> None:
+    with Context(nn.Module()).step(8) as step:
+        q = torch.ones(len(step.indices), 1, 1025)
+        step.attention(q, q, q)
+
+
 def detached(rank: int) -> None:
     """In the last step, the loss of rank 1 does not depend on one of two attention calls."""
     model = nn.Linear(4, 4)
@@ -102,6 +108,7 @@ def in_group(call: Callable[[], object]) -> None:
 # What a rank does, and the code and the message of its error.
 MISTAKES: dict[str, tuple[Callable[[int], object], str, str]] = {
     "frozen": (frozen, "SCHEMA_MISMATCH", "0.+1.+requires_grad"),
+    "head_dim": (wide, "INVALID", "attention: head_dim is 1025, but must be 1 to 1024"),
     "heads": (
         lambda rank: heads(1 + rank),
         "SCHEMA_MISMATCH",

@@ -9,7 +9,6 @@ import torch
 from torch import Tensor
 
 from seqsync import _c
-from seqsync.errors import Error
 from seqsync.torch._kernels.options import Options
 from seqsync.torch._plan import shapes
 from seqsync.torch._transport.base import Exchange, Transport
@@ -62,8 +61,7 @@ def _run(name: str, kv: Exchange, options: Options, **tensors: Tensor | None) ->
         ctypes.sizeof(_c.AttentionCall), seed=options.seed, dropout=options.dropout, **addresses
     )
     kernel = ctypes.c_void_p()
-    if _c.function("attention_new")(ctypes.byref(shape), ctypes.byref(kernel)) < 0:
-        raise Error(f"cannot set up attention: {_c.function('attention_error')().decode()}")
+    kv.job.session.call("attention_new", ctypes.byref(shape), ctypes.byref(kernel))
     try:
         kv.job.session.call(name, kernel, kv.step, kv.index, ctypes.byref(call))
     finally:
