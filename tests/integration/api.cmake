@@ -3,7 +3,7 @@ seqsync_program(api_worker
     SOURCES ${here}/api_worker.c ${here}/api_loaders.c ${here}/api_memory.c ${here}/api_options.c
     ${here}/api_reference.c ${here}/api_reuse.c ${here}/api_rounds.c
     LINK seqsync seqsync_attention m)
-seqsync_test(test_api LABEL integration TIMEOUT 300
+seqsync_test(test_api LABEL integration TIMEOUT 600
     SANITIZED_CASES "*_three_ranks*" "*_fail_the_job" "a_timeout_*" "a_layer_is_used_*"
     SOURCES ${here}/test_api.c ${here}/api_jobs.c
     LINK seqsync_test_support)

@@ -26,14 +26,28 @@ static const uint32_t blocks[RANKS] = {0, 0, 1, 1, 2, 2}, mixed[RANKS] = {2, 0, 
 
 static struct cluster roomy, narrow;
 
-static int start(void **state)
+static int start_with(const char *step_timeout)
 {
     static const char *const extra[] = {"arena.limit=" LIMIT, "arena.per-user-limit=" LIMIT, NULL};
+    struct cluster_options options = {.nodes = NODES, .step_timeout = step_timeout};
 
-    (void)state;
-    cluster_start(&roomy, &(struct cluster_options){.nodes = NODES, .step_timeout = "60s"});
-    cluster_start(&narrow, &(struct cluster_options){.nodes = NODES, .extra = extra});
+    cluster_start(&roomy, &options);
+    options.extra = extra;
+    cluster_start(&narrow, &options);
     return 0;
+}
+
+/* On a busy machine, a healthy step can take longer than the timeout that other cases wait for. */
+static int start(void **state)
+{
+    (void)state;
+    return start_with("60s");
+}
+
+static int start_impatient(void **state)
+{
+    (void)state;
+    return start_with("8s");
 }
 
 static int stop(void **state)
@@ -206,13 +220,16 @@ int main(int argc, char **argv)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(few_ranks_at_a_time_give_the_bits_of_all_at_once),
         cmocka_unit_test(rows_are_released_once_they_came_and_once),
+        cmocka_unit_test(who_is_killed_with_rows_that_others_wait_to_replace_is_named),
+    };
+    const struct CMUnitTest timeouts[] = {
         cmocka_unit_test(who_does_not_release_rows_is_named),
         cmocka_unit_test(who_keeps_others_from_releasing_rows_is_named),
-        cmocka_unit_test(who_is_killed_with_rows_that_others_wait_to_replace_is_named),
     };
 
     if (argc > 1) {
         cmocka_set_test_filter(argv[1]);
     }
-    return cmocka_run_group_tests_name("berths", tests, start, stop);
+    return cmocka_run_group_tests_name("berths", tests, start, stop) +
+           cmocka_run_group_tests_name("timeouts", timeouts, start_impatient, stop);
 }
