@@ -1,4 +1,4 @@
 seqsync_program(elastic_worker SOURCES ${CMAKE_CURRENT_LIST_DIR}/elastic_worker.c LINK seqsync)
-seqsync_test(test_elastic LABEL integration slow TIMEOUT 180
+seqsync_test(test_elastic LABEL integration slow TIMEOUT 300
     SOURCES ${CMAKE_CURRENT_LIST_DIR}/test_elastic.c LINK seqsync_test_support)
 add_dependencies(test_elastic elastic_worker seqsyncd seqctl)

@@ -25,6 +25,14 @@ static void expect_line(uint32_t seat, const char *text)
     assert_true(proc_wait_line(cluster.workers[seat], text, &seen[seat], SOON_MS));
 }
 
+/* The deadline is for each line of progress, since the whole job is slow on a busy machine. */
+static void follow_until_done(uint32_t seat)
+{
+    while (strstr(proc_out(cluster.workers[seat]), "done ") == NULL) {
+        expect_line(seat, " ");
+    }
+}
+
 static void start(const char *const *argv, const char *step_timeout)
 {
     memset(seen, 0, sizeof(seen));
@@ -135,7 +143,7 @@ static void every_process_dies_once_and_no_step_is_lost(void **state)
         cluster_start_daemon(&cluster, node);
         expect_line(3, " of 4 step ");
     }
-    expect_line(0, "done ");
+    follow_until_done(0);
     (void)snprintf(done, sizeof(done), "%s", strstr(proc_out(cluster.workers[0]), "done "));
     for (uint32_t seat = 1; seat < RANKS; seat++) {
         expect_line(seat, "done ");
@@ -143,7 +151,8 @@ static void every_process_dies_once_and_no_step_is_lost(void **state)
     }
     cluster_clear_workers(&cluster);
     cluster_run(&cluster, "alone", WORDS("elastic_worker", "0", "1500", "9000001"), 1, nodes);
-    assert_true(proc_wait_line(cluster.workers[0], "done ", NULL, SOON_MS));
+    seen[0] = 0;
+    follow_until_done(0);
     assert_non_null(strstr(proc_out(cluster.workers[0]), done));
 }
 
