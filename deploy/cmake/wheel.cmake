@@ -26,10 +26,6 @@ set_target_properties(wheel_seqsyncd PROPERTIES OUTPUT_NAME seqsyncd RUNTIME_OUT
 
 add_custom_target(wheel)
 add_dependencies(wheel seqsync wheel_attention wheel_seqsyncd seqctl)
-if(SKBUILD)
-    # pyproject.toml builds the ordinary targets.
-    add_dependencies(seqctl wheel_attention wheel_seqsyncd)
-endif()
 
 install(TARGETS seqsync wheel_attention wheel_seqsyncd seqctl
     LIBRARY DESTINATION seqsync/_native/lib COMPONENT wheel EXCLUDE_FROM_ALL NAMELINK_SKIP

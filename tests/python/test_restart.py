@@ -137,9 +137,9 @@ def test_a_failure_while_the_results_are_written(
         run.expect("step 1/")
         assert run.kill(victim, after="after the training") == 1
         run.finish()
+    assert run.results() == undisturbed.results()
     if "(restart 1 of 1)" not in run.said:
         pytest.skip("the job ended before the signal came")
-    assert run.results() == undisturbed.results()
 
 
 def test_a_replacement_for_a_complete_job_is_ended(tmp_path: Path) -> None:

@@ -216,6 +216,9 @@ def misuse():
         context.step(9 + rank)
     with pytest.raises(seqsync.Error, match="have 8 tokens, but sequence 0 has 9"):
         context.step(9, Mask.shared_prompt(3, [2, 3]))
+    for wrong in ("causal", Mask.causal, torch.ones(9, 9) > 0):
+        with pytest.raises(seqsync.Error, match=f"mask is a {type(wrong).__name__}; pass a Mask"):
+            context.step(9, wrong)
     with pytest.raises(seqsync.Error, match=r"lengths is \[9, 0\]"):
         context.step([9, 0])
     with pytest.raises(seqsync.Error, match="batch's 8 tokens"), context.step(8) as step:
@@ -234,6 +237,7 @@ def misuse():
         step.gather(step.shard(x))
     for options, message in (
         ({"dropout": 1.5}, "dropout is 1.5; it must be 0 to 1"),
+        ({"mask": torch.ones(9, 9)}, "mask is a Tensor"),
         ({"softcap": 0}, "softcap is 0; it must be"),
         ({"softcap": 1e20}, "softcap is 1e\\+20"),
         ({"sinks": torch.zeros(3)}, r"sinks has shape \(3,\); it must be \(4,\)"),

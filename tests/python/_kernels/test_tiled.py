@@ -58,6 +58,23 @@ def test_check_notices_a_wrong_kernel(ranks):
     assert not any(ranks(check_with_a_wrong_mask, env={"SEQSYNC_STAGING": "1"}))
 
 
+def beyond_the_memory():
+    context = seqsync.torch.Context(torch.nn.Module(), split="keys", placement="contiguous")
+    try:
+        with context.step(512) as step:
+            x = torch.ones(len(step.indices), 32, 256)
+            return step.mean(step.attention(x, x, x)).item()
+    except seqsync.Error as error:
+        return error.code
+
+
+def test_keys_are_streamed_only_to_a_kernel_that_can_take_them(ranks, monkeypatch):
+    monkeypatch.setenv("SEQSYNC_ARENA_LIMIT", "80M")  # streamed K/V need 48M, all K/V 128M
+    assert ranks(beyond_the_memory, nodes=8, workers=8) == pytest.approx([1] * 8)
+    staged = ranks(beyond_the_memory, nodes=8, workers=8, env={"SEQSYNC_STAGING": "1"})
+    assert staged == ["NO_CAPACITY"] * 8
+
+
 class Kernels(TorchDispatchMode):
     """Records the attention operators, and checks the layouts that CUDA's kernels require."""
 

@@ -26,7 +26,7 @@ from seqsync.torch import _compat
 from seqsync.torch._core.gradients import Gradients, own_parameters
 from seqsync.torch._core.inputs import check_equal
 from seqsync.torch._core.step import Step
-from seqsync.torch._plan.mask import TOKENS_MAX, Mask
+from seqsync.torch._plan.mask import TOKENS_MAX, Mask, check_is_mask
 from seqsync.torch._plan.shapes import PLACEMENTS, SPLITS, Batch, Bucket, Layer
 from seqsync.torch._transport.base import Transport
 from seqsync.torch._transport.group import Group
@@ -232,8 +232,11 @@ class Context:
                 is inside a non-reentrant checkpoint.
         """
         sizes = _sizes("lengths", [lengths] if isinstance(lengths, int) else lengths, 1)
-        mask = mask or Mask.full()
-        masks = [mask] * len(sizes) if isinstance(mask, Mask) else list(mask)
+        mask = Mask.full() if mask is None else mask
+        listed = isinstance(mask, Iterable) and not isinstance(mask, str | Tensor)
+        masks: list[Any] = list(mask) if listed else [mask] * len(sizes)  # type: ignore[arg-type]
+        for each in masks:
+            check_is_mask(each)
         contexts = [0] * len(sizes) if context_lengths is None else context_lengths
         if not len(sizes) == len(masks) == len(contexts):
             raise Error(
@@ -244,7 +247,7 @@ class Context:
         _check_choice("placement", placement, PLACEMENTS)
         self._prepare()
         if batch is not None:
-            check_equal(self._group, batch)
+            check_equal(self._group, batch, "every rank must pass the same whole batch")
         # The search needs to know the layers. It also trades tokens for attention work when it cuts
         # causal sequences, which makes ranks wait at every layer and use unequal memory.
         cuts_causal = len(sizes) < self._group.size and set(masks) == {Mask.causal()}
@@ -409,7 +412,8 @@ class Context:
         if self._min_ranks:
             raise Error(OUTSIDE)
         job = Job.open(f"{self._name}.{next(self._sessions)}", buckets)
-        weakref.finalize(self, job.session.close).atexit = False
+        self._closer = weakref.finalize(self, job.session.close)
+        self._closer.atexit = False
         return job
 
     def _transport(self) -> Transport:
@@ -417,6 +421,7 @@ class Context:
         return HostTransport(self._job)
 
     def _reopen(self) -> None:
+        self._closer.detach()
         self._job.session.close()
         self._job = self._open(self._gradients.buckets)
         self._group.transport = self._transport()

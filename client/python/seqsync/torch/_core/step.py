@@ -20,7 +20,7 @@ from seqsync.torch._compat import unrecorded
 from seqsync.torch._core.attention import Attention, Site
 from seqsync.torch._core.gradients import from_shard
 from seqsync.torch._kernels.options import Options
-from seqsync.torch._plan.mask import Mask, frame_size
+from seqsync.torch._plan.mask import Mask, check_is_mask, frame_size
 from seqsync.torch._plan.shapes import Batch, Layer
 from seqsync.torch._transport.job import Job
 from seqsync.torch._transport.layout import Layout
@@ -181,6 +181,8 @@ class Step:
                 CPU or CUDA, `alibi_slopes` require a gradient, or the model has a third `mask`.
         """
         self._layout.check(k, "k")
+        if mask is not None:
+            check_is_mask(mask)
         own = mask if any(mask != other for other in self._batch.masks) else None
         options = self._options(q, k, v, scale, dropout, softcap, alibi_slopes)
         return self._attend(q, k, v, sinks, options, own, cross=False)
@@ -393,7 +395,8 @@ class Step:
             options = dataclasses.replace(options, scale=-options.scale or 1)
         kernel = _kernels.choose(q.device, self._group.transport)
         split = self._context.split if self._context.split in kernel.SPLITS else "keys"
-        layer = Layer(q.shape[1], k.shape[1], q.shape[2], v.shape[2], dtype, mask, cross, split)
+        shape = q.shape[1], k.shape[1], q.shape[2], v.shape[2]
+        layer = Layer(*shape, dtype, mask, cross, split, kernel.STREAMS)
         if not self._in_backward:
             self._used[layer] += 1
             self._context._note(layer, self._used[layer])

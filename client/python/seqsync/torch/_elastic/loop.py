@@ -345,9 +345,10 @@ class Elastic:
             )
 
 
-def _layer(mask: Any, split: str, staged: bool = False, **fields: Any) -> Layer:
-    """A layer from a checkpoint. In those of commit a3e76d3, `staged` implies K/V passing."""
-    return Layer(mask=mask and Mask(**mask), split="keys" if staged else split, **fields)
+def _layer(mask: Any, staged: bool = False, **fields: Any) -> Layer:
+    """A layer from a checkpoint. Those of commit a3e76d3 mark the tiled kernel as `staged`."""
+    fields |= {"split": "keys", "streams": False} if staged else {}
+    return Layer(mask=mask and Mask(**mask), **fields)
 
 
 def _state(value: Stateful) -> Any:

@@ -17,6 +17,7 @@ class Kernel(Protocol):
     """Tensors are [rows, heads, head_dim], and this rank's rows are in the order of the plan."""
 
     SPLITS: tuple[str, ...]  # that it can compute; every kernel has "keys"
+    STREAMS: bool  # whether it can take streamed K/V; the planner requires it for other splits
 
     def forward(
         self, kv: Exchange, options: Options, q: Tensor, sinks: Tensor | None

@@ -16,6 +16,7 @@ from seqsync.torch._transport.host import HostExchange, HostTransport
 from seqsync.torch._transport.memory import on_host
 
 SPLITS = tuple(shapes.SPLITS)
+STREAMS = True
 
 
 def serves(device: torch.device, transport: Transport) -> bool:

@@ -24,6 +24,7 @@ from seqsync.torch._plan.shapes import Tile
 from seqsync.torch._transport.base import Exchange
 
 SPLITS: tuple[str, ...] = ("keys",)
+STREAMS = False
 _MASK_SIDE = 512  # the most queries or keys of a block with an explicit mask
 
 

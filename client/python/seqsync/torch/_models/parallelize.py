@@ -42,7 +42,8 @@ def parallelize(
         min_ranks: See `Context`.
 
     Returns:
-        `model`, changed in place. It gains the method `no_sync` of `Context`.
+        `model`, changed in place. It gains the method `no_sync` of `Context`. Its copies and
+        pickles stay parallelized.
 
     Raises:
         Error: As for `Context`, or the model is already parallelized. A call of the model raises it

@@ -160,6 +160,11 @@ class Mask:
         return f"Mask.{calls[self.kind]}" if self.kind in calls else f"Mask({self.kind})"
 
 
+def check_is_mask(mask: object) -> None:
+    if not isinstance(mask, Mask):
+        raise Error(f"mask is a {type(mask).__name__}; pass a Mask, such as Mask.causal()")
+
+
 def frame_size(mask: Mask) -> int | None:
     return mask.second if mask.kind == _c.MASK_SPATIAL else None
 

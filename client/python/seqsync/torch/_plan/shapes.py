@@ -36,6 +36,7 @@ class Layer:
     mask: Mask | None = None  # None: the masks of the batch
     cross: bool = False
     split: str = "auto"
+    streams: bool = True  # whether the plan may stream remote K/V through a few buffers
 
 
 @dataclass(frozen=True)

@@ -61,7 +61,7 @@ class Job:
         if missing <= 0:
             return
         shape = _c.ExchangeShape(self.space(layer), layer.kv_heads, layer.dim)
-        if shape.space == _c.SPACE_TOKENS:  # the others always use K/V passing
+        if shape.space == _c.SPACE_TOKENS and layer.streams:  # else the plan passes K/V whole
             shape.heads, shape.split = layer.heads, SPLITS[layer.split]
         described = _c.Layer(
             ctypes.sizeof(_c.Layer), shape, SUMMABLE[layer.dtype], layer.value_dim, 1

@@ -444,7 +444,9 @@ class Transformers(Adapter):
                 problems.append("scales queries by positions that it counts itself")
         if problems:
             remedy = "seqsync computes self-attention with a 2-D attention_mask; run it unsplit"
-            remedy += _UPGRADE if isinstance(mask, Tensor) else ""
+            given = call.inputs.get("attention_mask")
+            if isinstance(mask, Tensor) and getattr(given, "ndim", 2) == 2:
+                remedy += _UPGRADE
             raise self.unsupported(module, " and ".join(problems), remedy)
         causal = options.get("is_causal")
         causal = getattr(module, "is_causal", True) if causal is None else causal
