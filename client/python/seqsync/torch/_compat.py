@@ -135,7 +135,7 @@ def fsdp_parameters(root: nn.Module) -> Iterator[tuple[nn.Module, int, set[int]]
     fsdp = tuple(filter(None, (getattr(sys.modules.get(x), "FSDPModule", None) for x in sources)))
     for module in root.modules() if fsdp else ():
         if isinstance(module, fsdp):
-            state = module._get_fsdp_state()  # type: ignore[operator]
+            state = module._get_fsdp_state()
             groups = getattr(state, "_fsdp_param_groups", None) or [state._fsdp_param_group]
             for entry in (entry for group in groups if group for entry in group.fsdp_params):
                 tensors = entry.sharded_param, getattr(entry, "_unsharded_param", None)
