@@ -57,6 +57,17 @@ def _ranks(rank: int | None, size: int | None, defaults: _c.SessionDefaults) -> 
     return defaults.rank, defaults.world_size
 
 
+def _defaults() -> _c.SessionDefaults:
+    defaults = _c.SessionDefaults()
+    _c.function("session_defaults_read")(ctypes.byref(defaults))
+    return defaults
+
+
+def launched_world_size() -> int:
+    """The world size that a new session would have."""
+    return _ranks(None, None, _defaults())[1]
+
+
 def _job(launcher: bytes, name: str, world_size: int, launched: bool = True) -> bytes:
     """`launcher`.`name`, made a valid job name without making different names equal."""
     alone = world_size == 1 and not os.environ.get("SEQSYNC_JOB") and not launched
@@ -107,8 +118,7 @@ class Session:
             claim(elastic=False)
         if timeout is not None and not timeout > 0:
             raise Error(f"timeout is {timeout}; it must be greater than 0 seconds")
-        defaults = _c.SessionDefaults()
-        _c.function("session_defaults_read")(ctypes.byref(defaults))
+        defaults = _defaults()
         self.rank, self.world_size = _ranks(rank, world_size, defaults)
         if min_ranks > self.world_size:
             text = f"min_ranks is {min_ranks}; it must be 1 to the world size, {self.world_size}"

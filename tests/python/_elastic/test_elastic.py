@@ -314,6 +314,41 @@ def test_a_step_counts_if_a_worker_joins_after_its_commit(workers):
     assert computed == finished == list(range(last[0] + 1))
 
 
+class Loader:
+    def __init__(self):
+        self.state = {"drawn": [], "position": torch.zeros(())}
+
+    def state_dict(self):
+        return self.state
+
+    def load_state_dict(self, state):
+        self.state = state
+
+
+def draw_batches(pipe, die_at):
+    model, context, loss = build("float32", 3)
+    loader = Loader()
+
+    def function(step):
+        loader.state["drawn"].append(step)
+        loader.state["position"] += 1
+        if step == die_at:
+            die()
+        loss().backward()
+
+    for _ in Elastic(context, loader=loader).steps(4, function):
+        pass
+    return loader.state["drawn"], int(loader.state["position"])
+
+
+def test_a_loader_is_rewound_with_a_repeated_step(workers):
+    for seat in range(3):
+        workers.start(seat, draw_batches, 2 if seat == 1 else None)
+    workers.expect(1, "killed")
+    workers.start(1, draw_batches, None)
+    assert workers.results() == [([0, 1, 2, 3], 4)] * 3
+
+
 def fail_after_each_commit(pipe):
     _, context, loss = build("float32", 1)
     _elastic._FAILURES_MAX = 2

@@ -499,7 +499,6 @@ def dropout():
             model.gradient_checkpointing_enable()
         model.zero_grad()
         torch.set_rng_state(state)
-        model._seqsync.context._steps = 7
         model(**batch).loss.backward()
         grads.append(gradient(model))
     assert_close(*grads)

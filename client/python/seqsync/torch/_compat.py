@@ -142,7 +142,18 @@ def fsdp_parameters(root: nn.Module) -> Iterator[tuple[nn.Module, int, set[int]]
                 yield module, entry.mesh_info.mesh.size(), set(map(id, tensors))
 
 
+def is_marked_by_fsdp(module: nn.Module) -> bool:
+    """Whether FSDP1 or FSDP2 shards any part of `module`."""
+    marks = "_is_fsdp_managed_module", "_fsdp_wrapped_module"
+    return any(mark in vars(x) or mark in x._modules for x in module.modules() for mark in marks)
+
+
 # torch.distributed
+
+
+def running_ddp() -> Any:
+    """The DistributedDataParallel module whose forward pass is running, or None."""
+    return nn.parallel.DistributedDataParallel._get_active_ddp_module()
 
 
 def default_store() -> Any:

@@ -8,8 +8,6 @@ import gc
 import itertools
 import math
 import operator
-import random
-import sys
 import weakref
 import zlib
 from collections import Counter
@@ -20,10 +18,11 @@ import torch
 from torch import Tensor, nn
 
 from seqsync import _launch
-from seqsync._session import Session, claim
+from seqsync._session import Session, claim, launched_world_size
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch import _compat
-from seqsync.torch._core.gradients import Gradients, own_parameters
+from seqsync.torch._core import owners, replicas
+from seqsync.torch._core.gradients import Gradients
 from seqsync.torch._core.inputs import check_equal
 from seqsync.torch._core.step import Step
 from seqsync.torch._plan.mask import TOKENS_MAX, Mask, check_is_mask
@@ -34,6 +33,7 @@ from seqsync.torch._transport.host import HostTransport
 from seqsync.torch._transport.job import Job
 
 _CALLS_COUNTED = 256  # of one shape: their number only weighs the layers in the planner
+_CHECK_INTERVAL = 3  # steps between two comparisons of the ranks
 _ZIGZAG_SEQUENCES = 2048  # beyond this, zigzag can make more tiles than a plan may have
 
 OUTSIDE = (
@@ -109,12 +109,14 @@ class Context:
         same_rng: Every rank also gets the random state (torch, `random`, NumPy) of rank 0.
         min_ranks: If not 0, the job is elastic: it goes on after a failure while it has so many
             ranks. Creating the context is then local, and `Elastic` runs its steps.
+        average_gradients: If False, `.grad` is left to an optimizer that averages it over all ranks
+            itself, such as ZeRO-2. DDP and FSDP2 are recognized without it.
 
     Raises:
         Error: An argument is invalid, the ranks have built different modules, or not all of them
             join the job in time.
-        UnsupportedError: A parameter is a DTensor outside FSDP2, or `min_ranks` is combined with
-            `same_rng=False`, a process group or another context.
+        UnsupportedError: The parameters are sharded, but not by FSDP2, or `min_ranks` is combined
+            with `same_rng=False`, a process group or another context.
 
     Example:
         qkv = torch.nn.Linear(64, 3 * 64)
@@ -134,31 +136,40 @@ class Context:
         split: str = "auto",
         same_rng: bool = True,
         min_ranks: int = 0,
+        average_gradients: bool = True,
     ) -> None:
         _check_choice("placement", placement, PLACEMENTS)
         _check_choice("split", split, SPLITS)
         self.__setstate__({"module": module, "placement": placement, "split": split})
+        self.average_gradients = average_gradients
         if isinstance(min_ranks, bool) or not isinstance(min_ranks, int) or min_ranks < 0:
             raise Error(f"min_ranks is {min_ranks!r}; it must be an int from 0 to the world size")
         if min_ranks:
             if not same_rng:
                 raise UnsupportedError("min_ranks needs same_rng=True; use local_rng for dropout")
+            if not average_gradients:
+                raise UnsupportedError("min_ranks needs average_gradients=True")
             check_no_process_group()
             claim(elastic=True)
             self._min_ranks = min_ranks
             return
-        self._equalize(own_parameters(module, self._group.size), module.buffers())
+        replicas.equalize(self._group, [*self._parameters().values(), *module.buffers()])
         if same_rng:
-            self._equalize_rng()
+            replicas.equalize_rng(self._group)
 
     def __getstate__(self) -> dict[str, Any]:
         """A copy or a pickle keeps the options and opens its own sessions on first use."""
-        return {"module": self.module, "placement": self.placement, "split": self.split}
+        return {
+            key: vars(self)[key] for key in ("module", "placement", "split", "average_gradients")
+        }
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.module: nn.Module = state["module"]
         self.placement: str = state["placement"]
         self.split: str = state["split"]
+        self.average_gradients: bool = state.get("average_gradients", True)
+        self._per_rank = False  # whether the ranks pass their own samples
+        self._upstream: list[nn.Parameter] = []  # outside the module, but averaged with it
         self._min_ranks = 0
         self._layers: Counter[Layer] = Counter()
         self._sessions = itertools.count()
@@ -187,7 +198,7 @@ class Context:
 
     @functools.cached_property
     def _gradients(self) -> Gradients:
-        return Gradients(self._group)
+        return Gradients(self._group, self.average_gradients)
 
     @property
     def _has_joined(self) -> bool:
@@ -226,8 +237,8 @@ class Context:
             The step, for use in a `with` statement.
 
         Raises:
-            Error: The arguments are invalid or differ between ranks, or the block of another step
-                of this context is open.
+            Error: The arguments are invalid or differ between ranks, a parameter differs between
+                ranks, or the block of another step of this context is open.
             UnsupportedError: The trainable parameters of an elastic job have changed, or the step
                 is inside a non-reentrant checkpoint.
         """
@@ -245,9 +256,13 @@ class Context:
             )
         placement = placement or self.placement
         _check_choice("placement", placement, PLACEMENTS)
-        self._prepare()
+        own = self._prepare()
+        replicas.check_trainable(self._group, own)
         if batch is not None:
             check_equal(self._group, batch, "every rank must pass the same whole batch")
+        if self._steps % _CHECK_INTERVAL == 0:
+            others = replicas.trained_with(own.values()) if self._per_rank else {}
+            replicas.check_parameters(self._group, others | own)
         # The search needs to know the layers. It also trades tokens for attention work when it cuts
         # causal sequences, which makes ranks wait at every layer and use unequal memory.
         cuts_causal = len(sizes) < self._group.size and set(masks) == {Mask.causal()}
@@ -309,10 +324,17 @@ class Context:
         self._commit()
         self._job.session.close()
 
-    def _prepare(self) -> None:
-        """Ends the previous step, and follows what has changed in the module since."""
+    def _prepare(self) -> dict[str, nn.Parameter]:
+        """Ends the previous step, follows what has changed since, and returns `_parameters`."""
         if self._min_ranks:
             self._job.session.check_usable()
+        elif (size := launched_world_size()) != self._group.size:
+            raise Error(
+                f"seqsync was set up with a world size of {self._group.size}, but the launch now "
+                f"has {size}; start the processes with torchrun or srun, or call parallelize after "
+                "they have started, in Lightning in configure_model()",
+                "CONFIG",
+            )
         if self._step and self._step._in_block and not self._job.session.closed:
             raise Error("the previous step is still open; steps of one context cannot be nested")
         if _compat.in_non_reentrant_recomputation():
@@ -322,15 +344,35 @@ class Context:
         self._gradients.queued &= _compat.in_backward()  # a backward pass that raised leaves it set
         if self._job.session.closed:
             self._reopen()
-        parameters = own_parameters(self.module, self._group.size)
-        self._equalize(p for p in parameters if not hasattr(p, "_seqsync_equal"))
+        parameters = self._parameters()
+        new = (p for p in parameters.values() if not hasattr(p, "_seqsync_equal"))
+        replicas.equalize(self._group, new)
         if torch.is_grad_enabled():
-            self._stale_buckets |= self._gradients.track(parameters)
+            self._track(list(parameters.values()))
         if self._min_ranks and self._stale_buckets:
             raise UnsupportedError(
                 "the trainable parameters of a job with min_ranks cannot change; set "
                 "requires_grad and the dtype before Elastic.steps(), or go on from a checkpoint"
             )
+        return parameters
+
+    def _parameters(self) -> dict[str, nn.Parameter]:
+        upstream = {replicas.outside(i, p): p for i, p in enumerate(self._upstream)}
+        return owners.own_parameters(self.module, self._group.size) | upstream
+
+    def _track(self, parameters: list[nn.Parameter]) -> None:
+        self._stale_buckets |= self._gradients.track(parameters)
+        self._gradients.delegate(owners.averaged_by_ddp(self._group.size))
+
+    def _adopt(self, inputs: Any) -> None:
+        """Takes on the parameters that `inputs` come from, if nothing else averages them."""
+        found = [p for p in owners.upstream_parameters(inputs) if not hasattr(p, "_seqsync_equal")]
+        if found and self.average_gradients:
+            taken = owners.wrapped_parameters() | set(map(id, self.module.parameters()))
+            self._upstream += [p for p in found if id(p) not in taken]
+            inside = set(map(id, self.module.parameters()))
+            for p in (p for p in found if id(p) not in inside):  # it is too late to overwrite them
+                p._seqsync_equal = True  # type: ignore[attr-defined]
 
     def _check_repeatable(self) -> None:
         """At the end of a forward pass, which may be the recomputation of an earlier one."""
@@ -397,11 +439,14 @@ class Context:
         self._gradients.queued, self._gradients.sharded = True, False
 
     def _leave_backward(self) -> None:
-        for step in self._backward.steps if self._backward else ():
-            step._awaits_backward = False
-        self._running = None
+        steps, self._running = list(self._backward.steps if self._backward else ()), None
         try:
+            for step in steps:
+                step._awaits_backward = False
+                if step._call:
+                    step._call.after_backward()
             self._gradients.finish()
+            self._gradients.end_delegation()
         except BaseException as error:
             self._abort(error)
             raise
@@ -435,39 +480,11 @@ class Context:
         self._group.transport = self._transport()
         _ranks[:] = session.rank, session.world_size
         self._gradients.reset()
-        parameters = own_parameters(self.module, session.world_size)
+        parameters = list(self._parameters().values())
         self._gradients.track(parameters)
         for p in parameters:  # `Elastic` synchronizes them
             p._seqsync_equal = True  # type: ignore[attr-defined]
         self._job.register(self._gradients.buckets)
-
-    def _equalize(self, *groups: Iterable[Tensor]) -> None:
-        """Gives every rank the values of rank 0."""
-        tensors = [x for x in itertools.chain(*groups) if not x.is_meta]
-        if not tensors:
-            return
-        shapes = {
-            "the shapes of the model's parameters": repr([(x.shape, x.dtype) for x in tensors])
-        }
-        check_equal(self._group, shapes, "build the same model on every rank")
-        for x in tensors:
-            self._group.transport.broadcast(x)
-            if isinstance(x, nn.Parameter):
-                x._seqsync_equal = True  # type: ignore[attr-defined]
-
-    def _equalize_rng(self) -> None:
-        numpy = sys.modules.get("numpy")
-        seeds = self._group.objects(torch.initial_seed())
-        if len(set(seeds)) > 1:
-            torch.manual_seed(seeds[0])  # which also seeds the accelerators
-        state = torch.get_rng_state()
-        self._group.transport.broadcast(state)
-        torch.set_rng_state(state)
-        states = random.getstate(), numpy.random.get_state() if numpy else None
-        python_state, numpy_state = self._group.objects(states if rank() == 0 else None)[0]
-        random.setstate(python_state)
-        if numpy and numpy_state:
-            numpy.random.set_state(numpy_state)
 
 
 def check_no_process_group() -> None:

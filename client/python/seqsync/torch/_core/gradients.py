@@ -24,35 +24,20 @@ def from_shard() -> Error:
     )
 
 
-def own_parameters(module: nn.Module, world_size: int) -> list[nn.Parameter]:
-    """The parameters of `module` that FSDP does not manage."""
-    managed: set[int] = set()
-    for child, ranks, tensors in _compat.fsdp_parameters(module):
-        if ranks != world_size:
-            raise UnsupportedError(
-                f"FSDP shards {type(child).__name__} over {ranks} of {world_size} ranks; "
-                "pass fully_shard a mesh of all ranks"
-            )
-        managed |= tensors
-    own = {name: p for name, p in module.named_parameters() if id(p) not in managed}
-    for name, parameter in own.items():
-        if hasattr(parameter, "device_mesh"):
-            raise UnsupportedError(
-                f"parameter {name} is a DTensor that no FSDP module inside the model manages; "
-                "remove tensor parallelism, or pass seqsync the module that fully_shard was given"
-            )
-    return list(own.values())
-
-
 class Gradients:
     """Keeps `.grad` equal to the mean over the ranks.
 
     Averaging is idempotent, so it runs on the accumulated `.grad`. A gradient that changes after
     its bucket has left, or while no step is open, is averaged by an all-reduce of its own.
+
+    Where DDP averages a gradient, or without `averages`, `.grad` is left alone.
     """
 
-    def __init__(self, group: Group) -> None:
+    def __init__(self, group: Group, averages: bool) -> None:
         self.group = group
+        self._averages = averages
+        self._by_ddp: set[int] = set()
+        self._by_ddp_is_spent = False  # a backward pass has followed the calls that set it
         self.enabled = True
         self.buckets: list[Bucket] = []
         self._parameters: list[nn.Parameter] = []
@@ -67,29 +52,36 @@ class Gradients:
         self.queued = False
         self.sharded = False  # the last step has shards, and no backward pass has entered it
 
+    def delegate(self, parameters: set[int]) -> None:
+        """At a forward pass: DDP averages the parameters with these ids in its backward pass."""
+        self._by_ddp = parameters if self._by_ddp_is_spent else self._by_ddp | parameters
+        self._by_ddp_is_spent = False
+
+    def tracks(self, parameters: list[nn.Parameter]) -> bool:
+        return _signature(parameters) == self._signature
+
     def track(self, parameters: list[nn.Parameter]) -> bool:
         """Follows the trainable ones of `parameters`. True if the buckets have changed.
 
         One that is frozen now keeps its hooks, without a bucket: it may be trainable again by the
         backward pass of an earlier step.
         """
+        if self.tracks(parameters):
+            return False
         trainable = [p for p in parameters if p.requires_grad and p.numel() > 0]
         for p in trainable:
             if p.dtype not in SUMMABLE:
                 raise UnsupportedError(f"cannot average gradients of {p.dtype}; use a real type")
-        signature = [(id(p), p.dtype, p.numel()) for p in trainable]
-        if signature == self._signature:
-            return False
         frozen = [p for p in parameters if not p.requires_grad and id(p) in self._hooks]
         self.buckets, self._members = [], []
-        self._bucket_of = {id(p): _NO_BUCKET for p in frozen}
-        for key in self._hooks.keys() - self._bucket_of.keys():
+        self._bucket_of = {id(p): _NO_BUCKET for p in frozen + trainable}
+        for key in self._hooks.keys() - set(map(id, frozen)):
             for hook in self._hooks.pop(key):
                 hook.remove()
         total = sum(p.nbytes for p in trainable)
         size = max(BUCKET_BYTES, total // (BUCKETS_MAX - len(SUMMABLE)))
         filling: dict[torch.dtype, tuple[int, int]] = {}  # a bucket and its bytes
-        for p in trainable:
+        for p in trainable if self._averages else ():
             index, filled = filling.pop(p.dtype, (len(self.buckets), 0))
             if not filled:
                 self.buckets.append(Bucket(p.dtype, []))
@@ -99,14 +91,16 @@ class Gradients:
             self.buckets[index].sizes.append(p.numel())
             if filled + p.nbytes < size:
                 filling[p.dtype] = index, filled + p.nbytes
+        for p in trainable:
             self._hooks[id(p)] = [
                 p.register_hook(self._interceptor(p)),
                 p.register_post_accumulate_grad_hook(self._accumulated),
             ]
             if p.grad is not None and _compat.in_backward():
                 self._local.add(id(p))  # it may have arrived before the hooks
-        self._parameters, self._signature = trainable + frozen, signature
-        return True
+        self._parameters, self._signature = trainable + frozen, _signature(parameters)
+        self.rewind(in_step=False)
+        return self._averages
 
     def rewind(self, in_step: bool) -> None:
         """Follows the daemon's steps, in each of which every bucket can be sent once."""
@@ -142,6 +136,10 @@ class Gradients:
 
     def _accumulated(self, parameter: Tensor) -> None:
         key = id(parameter)
+        if key in self._by_ddp:
+            self._by_ddp_is_spent = True
+        if key in self._by_ddp or not self._averages:
+            return
         self._local.add(key)
         if not self.enabled:
             return
@@ -169,13 +167,14 @@ class Gradients:
         self.queued = False
         if self.sharded:
             raise from_shard()
-        if not self.enabled or not self._parameters:
+        if not self.enabled or not self._averages or self._bucket_of.keys() <= self._by_ddp:
             return
+        self._local -= self._by_ddp
         if any(p.grad is None and self._has_left(p) for p in self._parameters):
             raise UnsupportedError(
                 "a hook consumed .grad during the backward pass, before it was averaged over the "
-                "ranks; step the optimizer after backward(), and pass seqsync the outermost "
-                "module that fully_shard was given"
+                "ranks; step the optimizer after backward(), or, if it averages over all ranks "
+                "itself, as ZeRO-2 does, pass average_gradients=False"
             )
         unused, bucketed, late = range(3)
         mine = [
@@ -194,6 +193,10 @@ class Gradients:
                 _grad(p).copy_(self.group.mean(_grad(p)))
         self._local, self._late, self._sent = set(), set(), []
 
+    def end_delegation(self) -> None:
+        """DDP averages only the first backward pass after a forward pass."""
+        self._by_ddp = set()
+
     def _has_left(self, p: nn.Parameter) -> bool:
         """Whether this backward pass has produced the gradient of `p`."""
         index = self._bucket_of[id(p)]
@@ -204,6 +207,10 @@ class Gradients:
     def _is_late(self, p: nn.Parameter) -> bool:
         index = self._bucket_of[id(p)]
         return id(p) in self._late or (index not in self._waiting and index not in self._sent)
+
+
+def _signature(parameters: list[nn.Parameter]) -> list[tuple[int, torch.dtype, int]]:
+    return [(id(p), p.dtype, p.numel()) for p in parameters if p.requires_grad and p.numel() > 0]
 
 
 def _grad(p: nn.Parameter) -> Tensor:

@@ -30,7 +30,9 @@ def _describe(value: Any) -> str:
     return repr(value) if isinstance(value, int | float | str | None) else type(value).__name__
 
 
-def check_equal(group: Group, batch: Any, remedy: str = SAME_BATCH) -> None:
+def check_equal(
+    group: Group, batch: Any, remedy: str = SAME_BATCH, code: str = "BATCH_MISMATCH"
+) -> None:
     """Raises on every rank unless all pass equal values."""
     items = batch.items() if isinstance(batch, Mapping) else [("the batch", batch)]
     mine = {str(name): _describe(value) for name, value in items}
@@ -44,7 +46,7 @@ def check_equal(group: Group, batch: Any, remedy: str = SAME_BATCH) -> None:
                 raise Error(
                     f"ranks 0 and {rank} differ in {name} ({first.get(name, 'missing'):.100} and "
                     f"{other.get(name, 'missing'):.100}); {remedy}",
-                    "BATCH_MISMATCH",
+                    code,
                 )
 
 

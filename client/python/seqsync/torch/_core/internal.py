@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import weakref
 import zlib
 from collections import Counter
@@ -14,6 +15,7 @@ from torch import Tensor
 
 from seqsync._session import Session
 from seqsync.torch import _compat
+from seqsync.torch._core import replicas
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.step import Step
 from seqsync.torch._plan.shapes import Layer
@@ -22,7 +24,7 @@ from seqsync.torch._transport.layout import Layout
 
 
 class History(NamedTuple):
-    """The steps so far. Dropout seeds and plans depend on them."""
+    """The steps so far. Plans and periodic checks depend on them."""
 
     steps: int
     layers: Counter[Layer]
@@ -55,6 +57,22 @@ class Control:
         """Precedes the collectives of a model call. Collective."""
         self._context._prepare()
 
+    def note_own_samples(self, inputs: Any) -> None:
+        """Precedes a call in which each rank passes its own `inputs`."""
+        replicas.watch_optimizers()
+        self._context._per_rank = True
+        self._context._adopt(inputs)
+
+    def note_unsplit(self, collective: bool) -> None:
+        """Precedes an unsplit call whose gradients must be averaged. If all ranks are known to make
+        it, they also get rank 0's values of new parameters."""
+        context = self._context
+        if collective or self.has_joined:
+            parameters = list(context._parameters().values())
+            if collective and not context._gradients.tracks(parameters):
+                context._prepare()
+            context._track(parameters)
+
     def commit(self) -> None:
         """Ends the daemon's step, if one is open. Collective."""
         self._context._commit()
@@ -83,8 +101,10 @@ class Call:
         self._grad_enabled = torch.is_grad_enabled()
         self.exit = contextlib.ExitStack()  # unwinds at the end of the forward pass
         self.in_forward = True
-        self.number = context._steps
-        self.seed = zlib.crc32(bytes(torch.get_rng_state().tolist())) + (self.number << 32)
+        self.draws = False  # whether it takes numbers that follow from `seed`, besides `local_rng`
+        self.seed = zlib.crc32(bytes(torch.get_rng_state().tolist()))
+        self._compares = context._steps < 3 or context._steps % 3 == 0
+        self._arrived: dict[bool, Tensor] | None = None
 
     @property
     def step(self) -> Step | None:
@@ -104,6 +124,11 @@ class Call:
             with self.exit:
                 yield
             self._context._check_repeatable()
+            drew = self._context._group.numbers(self.draws or self._context._drew)
+            if [
+                1
+            ] in drew:  # The next seed must differ. Otherwise the stream is that of one process.
+                torch.rand((), device="cpu")
             if self.step:
                 self.step._nodes = range(self._first_node, _compat.next_node())
         except BaseException as error:
@@ -127,7 +152,29 @@ class Call:
                 if isinstance(leaf, Tensor):
                     step._watch(leaf)
 
+    def expect_equal_gradients(self, outputs: Any, hidden: Any = None) -> None:
+        """All ranks should compute the same loss from the tensors in `outputs` and `hidden`.
+
+        `hidden` also gets gradients through `outputs`, which differ, so it counts only alone.
+        """
+        if self._compares and self.step:
+            self._arrived = {}
+            for is_hidden, tensors in enumerate(map(_compat.tree_leaves, (outputs, hidden))):
+                for x in (x for x in tensors if isinstance(x, Tensor) and x.requires_grad):
+                    x.register_hook(functools.partial(_arrive, self._arrived, bool(is_hidden)))
+
+    def after_backward(self) -> None:
+        arrived, self._arrived = self._arrived, None
+        if arrived is not None:
+            mine = arrived.get(False, arrived.get(True, torch.zeros(4, device="cpu")))
+            replicas.check_output_gradients(self._context._group, mine)
+
     def report(self, loss: float) -> None:
         """The loss that `seqctl` shows for the step."""
         assert self.step
         self.step._loss = loss
+
+
+def _arrive(arrived: dict[bool, Tensor], key: bool, grad: Tensor | None) -> None:
+    if grad is not None:
+        arrived[key] = replicas.summary(grad) + arrived.get(key, 0)

@@ -21,7 +21,7 @@ from torch.optim import Optimizer
 
 from seqsync._session import Session
 from seqsync.errors import Error, UnsupportedError
-from seqsync.torch._compat import buffers_of, tree_map_only
+from seqsync.torch._compat import buffers_of, tree_leaves, tree_map_only
 from seqsync.torch._core.context import OUTSIDE, Context, check_no_process_group
 from seqsync.torch._core.internal import Control, History
 from seqsync.torch._elastic import replica
@@ -34,6 +34,7 @@ T = TypeVar("T")
 # The library's own limit restarts with every commit, and a training step may have several.
 _FAILURES_MAX = 10
 
+_COPIED_BYTES = 1 << 14
 _NUMBERS = {bool, int, float}
 
 _log = logging.getLogger("seqsync")
@@ -118,8 +119,8 @@ class Elastic:
             total: The number of steps of the whole job.
             function: Takes the step number and makes the step's forward and backward passes, on a
                 batch that follows from that number and the global random state. It starts without
-                gradients. After a failure, its changes to gradients, buffers, scalar attributes
-                and the random state are undone, and it runs again.
+                gradients. After a failure, its changes to gradients, buffers, scalar attributes,
+                the random state and objects such as a loader are undone, and it runs again.
 
         Yields:
             Each step number with the result of `function`.
@@ -234,6 +235,8 @@ class Elastic:
         ]
         streams, history = self._random(), control.history
         needs_check = bool(adapter and adapter.needs_check)
+        others = [x for x in self._objects.values() if not isinstance(x, nn.Module | Optimizer)]
+        states = [_snapshot(x.state_dict()) for x in others]
         _clear_gradients(modules)
         self._computing = True
         try:
@@ -249,6 +252,8 @@ class Elastic:
                 vars(module).update(scalars)
             for module, name, x, saved in buffers:
                 buffers_of(module)[name] = _restored(x, saved)
+            for value, state in zip(others, states, strict=True):
+                value.load_state_dict(state)
             self._set_random(streams)
             self._set_history(history, needs_check)
             raise
@@ -306,7 +311,7 @@ class Elastic:
         return {k: x for k, x in self._attributes().items() if not _equal(self._initial.get(k), x)}
 
     def _set_history(self, history: History, needs_check: bool) -> None:
-        """Dropout seeds, plans and the first call's check depend on the calls made so far."""
+        """Plans and checks depend on the calls made so far."""
         self._control.history = history
         if self._adapter:
             self._adapter.needs_check = needs_check
@@ -354,6 +359,12 @@ def _layer(mask: Any, staged: bool = False, **fields: Any) -> Layer:
 def _state(value: Stateful) -> Any:
     """A learning rate may be a numpy.float64, which `weights_only` refuses."""
     return tree_map_only(float, float, value.state_dict())
+
+
+def _snapshot(state: Any) -> Any:
+    """A copy that shares large tensors, such as averaged weights, which only the body changes."""
+    large = (x for x in tree_leaves(state) if isinstance(x, Tensor) and x.nbytes > _COPIED_BYTES)
+    return copy.deepcopy(state, {id(x): x for x in large})
 
 
 def _parameters(optimizer: Optimizer) -> list[Tensor]:

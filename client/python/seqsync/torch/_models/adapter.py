@@ -5,6 +5,8 @@ from __future__ import annotations
 import abc
 import contextlib
 import inspect
+import sys
+import warnings
 from collections.abc import Iterator
 from typing import Any
 
@@ -12,6 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.errors import UnsupportedError
+from seqsync.torch import _compat
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.inputs import check_equal, replicate
 from seqsync.torch._core.internal import Call, Control
@@ -41,6 +44,7 @@ class Adapter(abc.ABC):
     """
 
     latest: Any = None  # the ModelCall that began last
+    has_warned = False  # of an unsplit training call
 
     def __init__(self, model: nn.Module, context: Context, per_rank: bool, check: bool) -> None:
         self.model = model
@@ -87,8 +91,36 @@ class Adapter(abc.ABC):
         name = next(names, "") or "the model"
         return UnsupportedError(f"{name} ({type(module).__name__}) {problem}; {remedy}")
 
-    def runs_unsplit(self, inputs: Inputs) -> bool:
-        return False
+    def note_unsplit(self, reason: str | None, inputs: Any = None) -> None:
+        """Before a call that runs whole: for `reason`, or because the user has asked for it."""
+        if not torch.is_grad_enabled() or _compat.in_backward():
+            return
+        control = Control(self.context)
+        if self.per_rank and reason:
+            control.note_own_samples(inputs)
+        if self.per_rank or _compat.running_ddp():
+            control.note_unsplit(collective=self.per_rank and bool(reason))
+        if reason:
+            self.warn_unsplit(reason)
+
+    def warn_unsplit(self, reason: str) -> None:
+        if not self.has_warned and any(p.requires_grad for p in self.context.module.parameters()):
+            self.has_warned = True
+            name = type(self.model).__name__
+            text = f"a training call of {name} runs unsplit and saves no memory or time: {reason}"
+            warnings.warn(text, stacklevel=1)
+
+    def note_bypass(self, module: nn.Module, inputs: Any) -> None:
+        """Before `module`, a part of the model, runs outside a split call."""
+        reason = (
+            f"its {type(module).__name__} is called directly, or from a forward method that was "
+            "set after parallelize; call the model itself, and parallelize it last"
+        )
+        self.note_unsplit(None if self.suspended else reason, inputs)
+
+    def why_unsplit(self, inputs: Inputs) -> str | None:
+        """The reason, if a call of the model with `inputs` cannot be split."""
+        return None
 
     @abc.abstractmethod
     def join(self, inputs: Inputs) -> tuple[Inputs, slice]:
@@ -116,8 +148,16 @@ class Adapter(abc.ABC):
 
     def _root(self, model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Wrapping:
         inputs = by_name(self._forward, args, kwargs)
-        if self.suspended or self.runs_unsplit(inputs):
-            return (yield args, kwargs)
+        reason = None if self.suspended else self.why_unsplit(inputs)
+        if self.suspended or reason:
+            self.note_unsplit(reason, inputs)
+            with self.unsplit():
+                return (yield args, kwargs)
+        return (yield from self.split_call(inputs))
+
+    def split_call(self, inputs: Inputs) -> Wrapping:
+        if self.per_rank:
+            Control(self.context).note_own_samples(inputs)
         Control(self.context).prepare()
         group, own = self.group, None
         if self.per_rank:
@@ -129,6 +169,12 @@ class Adapter(abc.ABC):
             verify(self, inputs)
             self.needs_check = False
         return (yield from self.split(inputs, own, False))
+
+
+def in_framework() -> bool:
+    """Whether the caller is Trainer, accelerate or DDP, which expect each rank's own loss."""
+    accelerate = sys.modules.get("accelerate.state")
+    return bool(_compat.running_ddp() or (accelerate and accelerate.is_initialized()))
 
 
 def by_name(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Inputs:

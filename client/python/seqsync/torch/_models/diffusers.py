@@ -127,12 +127,17 @@ class Diffusion(Adapter):
                 raise self.unsupported(self.model, "never gathers its output", "mend its _cp_plan")
             if own is not None:
                 outputs = tree_map_only(Tensor, lambda x: x[own], outputs)
+            elif not check:
+                call.expect_equal_gradients(outputs)
+            if call.whole and not check and torch.is_grad_enabled():
+                self.warn_unsplit("its sequence has fewer tokens than there are ranks")
             call.watch(outputs)
         return outputs
 
     def _split_point(self, module: nn.Module, args: Any, kwargs: Any) -> Wrapping:
         call: _Call | None = self.call
         if call is None:
+            self.note_bypass(module, (args, kwargs))
             return (yield args, kwargs)
         entries = self.entries[module]
         axes = {key: axis for e in entries if isinstance(e, dict) for key, axis in e.items()}
@@ -225,8 +230,9 @@ class Diffusion(Adapter):
         if not is_open_sora(self.model) and options.pop("parallel_config", None) is None:
             return original(q, k, v, **options)  # its keys are whole on every rank
         mask = options.get("attn_mask")
-        if options.get("is_causal"):
-            raise self.unsupported(module, "uses causal attention", "switch it off")
+        for name, value in options.items():
+            if name not in _KNOWN_OPTIONS and (isinstance(value, Tensor) or value):
+                raise self.unsupported(module, f"passes {name} to attention", "switch it off")
         if mask is not None and mask.dim() > 2 < mask.shape[-2] + 1:
             raise self.unsupported(module, "adds an attention bias", "remove it")
         if mask is not None and mask.shape[-1] != k.shape[1]:
@@ -303,6 +309,7 @@ class Diffusion(Adapter):
         return streams.narrow(dim + 1, part.start, len(part)).flatten(dim, dim + 1)
 
 
+_KNOWN_OPTIONS = {"attn_mask", "dropout_p", "scale", "enable_gqa", "backend"}
 _SHARDED = object()  # what diffusers passes on to attention whose keys are split
 
 

@@ -25,6 +25,7 @@ def parallelize(
     placement: str = "auto",
     split: str = "auto",
     min_ranks: int = 0,
+    average_gradients: bool = True,
 ) -> M:
     """Splits the sequences of every call of a model over all ranks.
 
@@ -40,6 +41,7 @@ def parallelize(
         placement: See `Context`.
         split: See `Context`.
         min_ranks: See `Context`.
+        average_gradients: See `Context`.
 
     Returns:
         `model`, changed in place. It gains the method `no_sync` of `Context`. Its copies and
@@ -76,7 +78,12 @@ def parallelize(
             "write its attention with seqsync.torch.Context"
         )
     context = Context(
-        model, placement=placement, split=split, same_rng=not per_rank_batches, min_ranks=min_ranks
+        model,
+        placement=placement,
+        split=split,
+        same_rng=not per_rank_batches,
+        min_ranks=min_ranks,
+        average_gradients=average_gradients,
     )
     inner, family = found[0]
     family(inner, context, per_rank_batches, check).install()

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from seqsync.errors import Error
 from seqsync.torch._compat import BatchNorm, tree_flatten, tree_unflatten
-from seqsync.torch._core.gradients import own_parameters
+from seqsync.torch._core.owners import own_parameters
 
 if TYPE_CHECKING:
     from seqsync.torch._models.adapter import Adapter
@@ -53,7 +53,7 @@ def _sensitive(adapter: Adapter) -> Iterator[None]:
     modes = {module: module.training for module in model.modules()}
     norms = [module for module in modes if isinstance(module, BatchNorm)]
     statistics = [(buffer, buffer.clone()) for norm in norms for buffer in norm.buffers()]
-    parameters = own_parameters(model, adapter.group.size)
+    parameters = own_parameters(model, adapter.group.size).values()
     zeros = [p.data for p in parameters if p.is_floating_point() and not p.any()]
     generator = torch.Generator().manual_seed(0)
     try:

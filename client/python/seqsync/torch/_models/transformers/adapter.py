@@ -26,15 +26,17 @@ from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._compat import has_version, tree_map_only, uncompiled, unrecorded
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.inputs import concatenate
-from seqsync.torch._models.adapter import Adapter, Inputs, ModelCall
+from seqsync.torch._models.adapter import Adapter, Inputs, ModelCall, by_name, in_framework
 from seqsync.torch._models.lazy import Lazy
 from seqsync.torch._models.transformers import alibi
 from seqsync.torch._models.transformers.mask import Described, describe
+from seqsync.torch._models.transformers.options import unknown
 from seqsync.torch._models.wrap import Wrapping, patched, wrap
 from seqsync.torch._plan.mask import Mask
 from seqsync.torch._transport.layout import Layout
 
 IGNORE = -100
+LABELS = ("labels", "shift_labels")
 CACHES = ("cache", "past_key_values")
 FLASH_ARGUMENTS = ("cu_seq_lens_q", "cu_seq_lens_k", "max_length_q", "max_length_k")
 
@@ -80,6 +82,7 @@ class _Call(ModelCall):
         self.shards: list[weakref.ref[Tensor]] = []
         self.sharded = self.head_sharded = self.every_layer = self.has_loss = False
         self.implementation = ""  # of attention in one process
+        self.received: set[str] = set()  # the keywords with which attention was called last
 
     def shard(self, x: Tensor) -> Tensor:
         """[batch or 1, tokens, ...] -> [1, rows, ...]"""
@@ -127,6 +130,7 @@ class _Call(ModelCall):
 
 class Transformers(Adapter):
     model: Any
+    outer: Inputs | None = None  # the model's inputs, during a call that splits only its backbone
 
     def __init__(self, model: Any, context: Context, per_rank: bool, check: bool) -> None:
         super().__init__(model, context, per_rank, check)
@@ -177,15 +181,52 @@ class Transformers(Adapter):
         with self.unsplit():
             return (yield args, kwargs)
 
-    def runs_unsplit(self, inputs: Inputs) -> bool:
+    def why_unsplit(self, inputs: Inputs) -> str | None:
         caches = [inputs[name] for name in CACHES if inputs.get(name) is not None]
         if any(isinstance(cache, NoCache) for cache in caches):
             raise _no_cache()
-        if not caches and not inputs.get("use_cache"):
-            return inputs.get("encoder_outputs") is not None
-        if torch.is_grad_enabled() and self.model.training:
-            warnings.warn("a call with a KV cache runs unsplit on every rank", stacklevel=1)
-        return True
+        if caches or inputs.get("use_cache"):
+            reason = "it has a KV cache, as with use_cache=True or prefix tuning"
+        elif inputs.get("encoder_outputs") is not None:
+            reason = "it gets encoder_outputs"
+        else:
+            return None
+        trains = torch.is_grad_enabled() and inputs.get("labels") is not None
+        if trains and self.per_rank and not in_framework():
+            raise self.unsupported(
+                self.model,
+                f"runs unsplit because {reason}, and so cannot give the loss of all ranks' samples",
+                "pass the whole batch on every rank, or compute each rank's loss from its logits",
+            )
+        return reason
+
+    def split_call(self, inputs: Inputs) -> Wrapping:
+        """A framework scales a loss over the rank's own samples, and so does a forward method that
+        it has set. For that, only the backbone is split, and the head gets those samples."""
+        is_replaced = getattr(self._forward, "__func__", None) is not type(self.model).forward
+        counts = inputs.get("num_items_in_batch") is not None
+        has_head = self.owner is not self.model
+        if not (self.per_rank and in_framework() and (counts or (has_head and is_replaced))):
+            return (yield from super().split_call(inputs))
+        if not has_head:
+            problem = "has no separate backbone, so its loss cannot cover one rank's samples"
+            raise self.unsupported(self.model, problem, "pass the whole batch on every rank")
+        vars(self).setdefault("owner_forward", self.owner.forward)
+        wrap(self.owner, self._backbone)
+        with patched(self, "outer", inputs):
+            return (yield (), inputs)
+
+    def _backbone(self, owner: nn.Module, args: Any, kwargs: Any) -> Wrapping:
+        if self.outer is None:
+            return (yield args, kwargs)
+        forward = vars(self)["owner_forward"]
+        inputs = by_name(forward, args, kwargs)
+        inputs.pop("num_items_in_batch", None)
+        for name in LABELS:  # they tell which padding is needed
+            if isinstance(x := self.outer.get(name), Tensor) and x.dim() == 2:
+                inputs[name] = x
+        with patched(self, "model", owner), patched(self, "_forward", forward):
+            return (yield from super().split_call(inputs))
 
     def join(self, inputs: Inputs) -> tuple[Inputs, slice]:
         group, main = self.group, self._main(inputs)
@@ -246,8 +287,8 @@ class Transformers(Adapter):
         with self.calling(call):
             if drops_layers:  # all ranks must skip the same ones
                 call.exit.enter_context(torch.random.fork_rng(devices=()))
-                seed = self.group.numbers(call.seed + call.number)[0][0]
-                torch.default_generator.manual_seed(seed)
+                torch.default_generator.manual_seed(self.group.numbers(call.seed)[0][0])
+                call.draws = True
             if self._has_causal_head():
                 wrap(self.model.get_output_embeddings(), self._head)
                 call.exit.enter_context(patched(self.model, "_loss_function", self._loss))
@@ -256,14 +297,18 @@ class Transformers(Adapter):
                 raise self.unsupported(self.layers[-1], "was not called", "remove unused layers")
             if not isinstance(outputs, ModelOutput):
                 raise self.unsupported(self.model, "returns no ModelOutput", "return one")
-            call.has_loss = "loss" in outputs
+            call.has_loss = "loss" in outputs or inputs.get("labels") is not None
             self._complete(call, outputs)
             call.watch(outputs)
+            if own is None and not check:
+                tensors = [x for x in outputs.values() if isinstance(x, Tensor)]
+                call.expect_equal_gradients(tensors, outputs.get("hidden_states", ())[-1:])
         call.inputs = {}
         return outputs if option("return_dict") else outputs.to_tuple()
 
     def _arguments(self, inputs: Inputs) -> Inputs:
-        arguments = {name: x for name, x in inputs.items() if name not in FLASH_ARGUMENTS}
+        dropped = FLASH_ARGUMENTS + (() if self.outer is None else LABELS)
+        arguments = {name: x for name, x in inputs.items() if name not in dropped}
         if self._caches():
             arguments["use_cache"] = False
         if inputs.get("return_dict") is False or not self.model.config.return_dict:
@@ -289,14 +334,17 @@ class Transformers(Adapter):
         own, shard = call.own_samples, outputs["logits"] if call.head_sharded else None
         tokens = slice(self.lengths[own.start] if own and self.lengths else None)
 
-        def own_part(x: Tensor) -> Tensor:
+        def own_part(name: str, x: Tensor) -> Tensor:
             if own is None or x.dim() == 0 or len(x) != call.shape[0]:
                 return x
-            return x[own, tokens] if x.shape[:2] == call.shape else x[own]
+            pooled = x.dim() == 1 or (x.dim() == 2 and name in ("logits", "pooler_output"))
+            if pooled or not self.lengths or call.shape[1] - x.shape[1] not in (0, 1):
+                return x[own]
+            return x[own, : x.shape[1] - call.shape[1] + tokens.stop]  # 1 less for predictions
 
         for name, value in list(outputs.items()):
             if value is not shard:
-                outputs[name] = tree_map_only(Tensor, own_part, value)
+                outputs[name] = tree_map_only(Tensor, functools.partial(own_part, name), value)
         if shard is not None:
             samples = range(call.shape[0])[own or slice(None)]
             shape = (len(samples), len(range(call.shape[1])[tokens]), shard.shape[-1])
@@ -314,15 +362,21 @@ class Transformers(Adapter):
     def _switch(self, module: Any, args: Any, kwargs: Any) -> Wrapping:
         """Selects seqsync's attention and masks while `module` runs in a split call."""
         with contextlib.ExitStack() as stack:
-            if self.call:
+            if call := self.call:
+                call.received = set(kwargs)
                 config = getattr(module, "config", self.owner.config)
                 stack.enter_context(patched(config, "_attn_implementation_internal", "seqsync"))
                 stack.enter_context(patched(_active, "adapter", self))
+            elif module is self.owner:
+                self.note_bypass(module, (args, kwargs))
+                stack.enter_context(self.unsplit())
             return (yield args, kwargs)
 
     def _layer(self, layer: nn.Module, args: Any, kwargs: Any) -> Wrapping:
         call: _Call | None = self.call
         if call is None:
+            if layer is self.layers[0] and not self.suspended:
+                self.note_bypass(layer, (args, kwargs))
             return (yield args, kwargs)
         if not args:
             args, kwargs = (kwargs.pop("hidden_states"),), kwargs
@@ -365,7 +419,7 @@ class Transformers(Adapter):
                     "packed documents need PyTorch 2.6 or transformers 5; upgrade one, or pad"
                 )
         bounds = call.inputs.get("cu_seq_lens_q")
-        if bounds is not None and bounds.diff().tolist() != lengths:
+        if bounds is not None and [n for n in bounds.diff().tolist() if n] != lengths:
             raise UnsupportedError(
                 "cu_seq_lens_q names other documents than the model's mask has; pass "
                 "position_ids that restart with each document, and no attention_mask"
@@ -432,9 +486,9 @@ class Transformers(Adapter):
 
     def attend(self, module: Any, qkv: list[Tensor], mask: Any, options: Inputs) -> Tensor:
         call: _Call = self.call
-        problems = ["adds a bias"] if options.get("position_bias") is not None else []
-        if options.get("head_mask") is not None:  # an argument of transformers 4
-            problems.append("takes a head_mask")
+        problems = ["adds a bias"] if options.pop("position_bias", None) is not None else []
+        if names := unknown(module, call.implementation, options, call.received):
+            problems.append(f"passes {', '.join(names)} to attention")
         if isinstance(mask, Tensor):
             problems.append("takes a mask tensor or an attention bias")
         if any(x.shape[0] != 1 or x.shape[2] != len(call.rows) for x in qkv):

@@ -1,0 +1,147 @@
+"""Makes what all ranks hold whole equal, and checks that it stays so."""
+
+from __future__ import annotations
+
+import functools
+import math
+import random
+import sys
+import warnings
+import weakref
+import zlib
+from collections.abc import Iterable, Mapping
+
+import torch
+from torch import Tensor, nn
+from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
+
+from seqsync.errors import Error
+from seqsync.torch._core.inputs import check_equal
+from seqsync.torch._transport.group import Group
+from seqsync.torch._transport.memory import checksum
+
+_SAMPLE = 32  # elements of each parameter, beside its sum
+# The difference that counts as rounding, relative to the largest element of the sample.
+_ROUNDING = {torch.float64: 3e-5, torch.float32: 3e-5, torch.float16: 2e-3, torch.bfloat16: 1.6e-2}
+
+_optimizers: weakref.WeakKeyDictionary[Optimizer, None] = weakref.WeakKeyDictionary()
+
+
+def equalize(group: Group, tensors: Iterable[Tensor]) -> None:
+    """Gives every rank the values of rank 0."""
+    tensors = [x for x in tensors if not x.is_meta]
+    if not tensors:
+        return
+    shapes = {"the shapes of the model's parameters": repr([(x.shape, x.dtype) for x in tensors])}
+    check_equal(group, shapes, "build the same model on every rank")
+    for x in tensors:
+        group.transport.broadcast(x)
+        if isinstance(x, nn.Parameter):
+            x._seqsync_equal = True  # type: ignore[attr-defined]
+
+
+def equalize_rng(group: Group) -> None:
+    numpy = sys.modules.get("numpy")
+    seeds = group.objects(torch.initial_seed())
+    if len(set(seeds)) > 1:
+        torch.manual_seed(seeds[0])  # which also seeds the accelerators
+    state = torch.get_rng_state()
+    group.transport.broadcast(state)
+    torch.set_rng_state(state)
+    states = random.getstate(), numpy.random.get_state() if numpy else None
+    python_state, numpy_state = group.objects(states if group.rank == 0 else None)[0]
+    random.setstate(python_state)
+    if numpy and numpy_state:
+        numpy.random.set_state(numpy_state)
+
+
+@functools.cache
+def watch_optimizers() -> None:
+    register_optimizer_step_post_hook(lambda optimizer, *_: _optimizers.setdefault(optimizer))
+
+
+def trained_with(parameters: Iterable[Tensor]) -> dict[str, nn.Parameter]:
+    """The other parameters of the optimizers that have updated any of `parameters`."""
+    own, others = set(map(id, parameters)), []
+    for optimizer in list(_optimizers):
+        held = [p for group in optimizer.param_groups for p in group["params"]]
+        if not own.isdisjoint(map(id, held)):
+            others += [p for p in held if id(p) not in own and p.requires_grad]
+    return {outside(i, p): p for i, p in enumerate(others)}
+
+
+def outside(number: int, p: Tensor) -> str:
+    """A name for a parameter that has none here."""
+    return f"number {number} outside the parallelized module, of shape {tuple(p.shape)},"
+
+
+def check_trainable(group: Group, parameters: Mapping[str, nn.Parameter]) -> None:
+    """Or the gradients of different parameters of one size would be averaged."""
+    digests = group.numbers(zlib.crc32(bytes(p.requires_grad for p in parameters.values())))
+    if any(digest != digests[0] for digest in digests):
+        flags = {f"requires_grad of {name}": p.requires_grad for name, p in parameters.items()}
+        check_equal(group, flags, "make it equal on every rank", "SCHEMA_MISMATCH")
+
+
+@torch.no_grad()
+def check_parameters(group: Group, parameters: Mapping[str, nn.Parameter]) -> None:
+    """Raises on every rank if a parameter differs between ranks by more than rounding.
+
+    The sample shows a small change to many elements, and the sum a large change to few.
+    """
+    named = {
+        name: p
+        for name, p in parameters.items()
+        if type(p) is nn.Parameter and p.dtype in _ROUNDING and p.numel() and not p.is_meta
+    }
+    if group.size == 1 or not named:
+        return
+    parts = []
+    for p in named.values():
+        parts += [p.flatten()[:: p.numel() // _SAMPLE | 1], p.sum().view(1)]
+    mine = torch.cat([x.to(parts[0].device) for x in parts]).cpu().double().nan_to_num(0, 0, 0)
+    digests = group.numbers(len(mine), checksum(mine))
+    if all(digest == digests[0] for digest in digests):
+        return
+    shapes = {"the parameters": repr([p.shape for p in named.values()])}
+    check_equal(group, shapes, "build the same model and optimizer on every rank")
+    columns = group.gather(mine[None], [1] * group.size).split([len(x) for x in parts], 1)
+    for (name, p), sample, total in zip(named.items(), columns[::2], columns[1::2], strict=True):
+        step, largest = _ROUNDING[p.dtype], sample.abs().max()
+        differs = ((sample - sample[0]).abs() > step * largest).any(1)
+        scale = largest * math.sqrt(p.numel()) + total.abs().max()
+        differs |= (total - total[0]).abs()[:, 0] > step * scale
+        if differs.any():
+            ranks = ", ".join(map(str, differs.nonzero()[:, 0].tolist()))
+            remedy = (
+                "parallelize a module that contains it, so that its gradient is averaged"
+                if name.endswith(",")
+                else "load checkpoints, swap weights and step the optimizer on every rank"
+            )
+            raise Error(
+                f"parameter {name} differs between rank 0 and rank {ranks}; {remedy}",
+                "PARAMETER_MISMATCH",
+            )
+
+
+def summary(grad: Tensor) -> Tensor:
+    """The norm of `grad` and three sums of its elements, relative to their rounding."""
+    flat = grad.detach().flatten()
+    sums = [flat[::stride].sum(dtype=torch.float32) for stride in (1, 3, 7)]
+    rounding = 1e-3 if grad.itemsize >= 4 else 5e-2
+    return torch.stack([flat.norm(dtype=torch.float32) * rounding, *sums]).cpu()
+
+
+def check_output_gradients(group: Group, mine: Tensor) -> None:
+    """Warns if ranks that share a batch have different `summary`s of its outputs' gradients."""
+    rows = group.gather(mine[None], [1] * group.size)
+    limit = rows[:, 0].max() + 1e-3 * rows[0, 1:].abs()
+    differs = ((rows[:, 1:] - rows[0, 1:]).abs() > limit).any(1)
+    if differs.any():
+        ranks = ", ".join(map(str, differs.nonzero()[:, 0].tolist()))
+        warnings.warn(
+            f"rank 0 and rank {ranks} compute different losses from the same outputs, and the "
+            "model gets the mean of their gradients; if a module beside it was built without a "
+            "seed, parallelize a module that contains both, or build it after parallelize",
+            stacklevel=1,
+        )

@@ -1,0 +1,316 @@
+"""Ordinary training scripts get the numbers of one process, a warning or an error."""
+
+import copy
+import os
+import warnings
+
+import pytest
+import torch
+import torch.distributed as dist
+import transformers
+from parity import assert_close, assert_same_gradients, pair
+from torch import nn
+from torch.distributed.fsdp import FullyShardedDataParallel
+from torch.distributed.fsdp.wrap import ModuleWrapPolicy
+from torch.nn import functional as F
+from torch.nn.parallel import DistributedDataParallel
+
+import seqsync.torch
+from _models.test_diffusion import flux, predict
+from _models.test_transformers import packed, text, tiny
+from seqsync.torch import Context, rank
+
+UNSPLIT = "training call of .* runs unsplit"
+
+
+def gloo(folder):
+    store, size = dist.FileStore(str(folder / "store")), int(os.environ["WORLD_SIZE"])
+    dist.init_process_group("gloo", store=store, rank=int(os.environ["RANK"]), world_size=size)
+
+
+def own_loss(logits, batch):
+    return F.cross_entropy(logits[:, :-1].mT, batch["labels"][:, 1:])
+
+
+def through_backbone(model, batch):
+    return own_loss(model.lm_head(model.model(batch["input_ids"]).last_hidden_state), batch)
+
+
+def through_layers(model, batch):
+    x = model.model.embed_tokens(batch["input_ids"])
+    rotary = model.model.rotary_emb(x, torch.arange(x.shape[1])[None])
+    for layer in model.model.layers:
+        x = layer(x, attention_mask=None, position_embeddings=rotary)
+    return own_loss(model.lm_head(x), batch)
+
+
+def with_cache(model, batch):
+    return own_loss(model(batch["input_ids"], use_cache=True).logits, batch)
+
+
+def replaced(model, batch):
+    model.forward = lambda **inputs: through_backbone(model, inputs)
+    return model(**batch)
+
+
+def unsplit_calls():
+    for loss in through_backbone, through_layers, with_cache, replaced:
+        model, reference = pair(tiny(), per_rank_batches=True)
+        batches = text(1, 24), text(2, 9)
+        with pytest.warns(UserWarning, match=UNSPLIT) as caught:
+            for reentrant in (False, True):
+                loss(model, batches[rank()]).backward()
+                (sum(loss(reference, batch) for batch in batches) / 2).backward()
+                assert_same_gradients(model, reference)
+                if loss is not with_cache:
+                    model.gradient_checkpointing_enable({"use_reentrant": not reentrant})
+        assert sum("unsplit" in str(warning.message) for warning in caught) == 1
+    model, reference = pair(tiny(), per_rank_batches=True)
+    with pytest.raises(seqsync.UnsupportedError, match="KV cache.*whole batch on every rank"):
+        model(**batches[rank()], use_cache=True)
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        with seqsync.torch.unsplit(model):
+            model(**batches[rank()]).loss.backward()
+        with torch.no_grad():
+            through_backbone(model, batches[0])
+    (sum(reference(**batch).loss for batch in batches) / 2).backward()
+    assert_same_gradients(model, reference)
+    model, inputs = flux()
+    with pytest.warns(UserWarning, match=f"{UNSPLIT}.*fewer tokens than"):
+        predict(seqsync.torch.parallelize(model), inputs(1, 1, 1))
+
+
+def test_unsplit_calls_say_so_and_average_their_gradients(ranks):
+    ranks(unsplit_calls)
+
+
+def modules_outside(folder):
+    gloo(folder)
+    model, reference = pair(tiny().requires_grad_(False), per_rank_batches=True)
+    front, wrapped = nn.Linear(5, 32), nn.Linear(5, 5)
+    plain, x = copy.deepcopy(nn.Sequential(wrapped, front)), torch.randn(2, 1, 20, 5)
+    both = nn.Sequential(DistributedDataParallel(wrapped, gradient_as_bucket_view=True), front)
+    for _ in range(3):
+        model(inputs_embeds=both(x[rank()])).logits.square().mean().backward()
+        reference(inputs_embeds=plain(x[:, 0])).logits.square().mean().backward()
+        assert_same_gradients(both, plain)
+
+    model = seqsync.torch.parallelize(tiny(auto=transformers.AutoModel), per_rank_batches=True)
+    head = nn.Linear(32, 1)
+    optimizer = torch.optim.SGD([*model.parameters(), *head.parameters()], 0.1)
+    torch.manual_seed(rank())
+    with pytest.raises(seqsync.Error, match=r"outside the parallelized module, of shape \(1, 32\)"):
+        for _ in range(4):
+            head(model(text(1, 20)["input_ids"]).last_hidden_state).square().mean().backward()
+            optimizer.step()
+
+
+def test_per_rank_modules_outside_are_averaged_or_named(ranks, tmp_path):
+    ranks(modules_outside, tmp_path)
+
+
+def inside_ddp(folder):
+    gloo(folder)
+    for per_rank in (False, True):
+        model, reference = pair(tiny(), per_rank_batches=per_rank)
+        ddp = DistributedDataParallel(model, gradient_as_bucket_view=True)
+        for call in (ddp, ddp, model, ddp):  # DDP averages nothing of a call that goes around it
+            batch = text(2, 24)
+            own = {name: x[[rank()]] for name, x in batch.items()} if per_rank else batch
+            model.zero_grad()
+            reference.zero_grad()
+            with ddp.no_sync():
+                ddp(**own).loss.backward()
+            call(**own).loss.backward()
+            (2 * reference(**batch).loss).backward()
+            assert_same_gradients(model, reference)
+
+    batches = text(1, 30, left=(4,)), text(2, 11, right=(0, 3))
+    count = sum((batch["labels"][:, 1:] != -100).sum() for batch in batches)
+    expected = [reference(**batch, num_items_in_batch=count) for batch in batches]
+    actual = ddp(**batches[rank()], num_items_in_batch=count)
+    assert_close(actual.loss, expected[rank()].loss)
+    model.zero_grad()
+    reference.zero_grad()
+    (2 * actual.loss).backward()  # as Trainer does
+    sum(x.loss for x in expected).backward()
+    assert_same_gradients(model, reference)
+    assert_close(
+        model(**batches[rank()], num_items_in_batch=count).loss, sum(x.loss for x in expected)
+    )
+
+    alone = [dist.new_group([r]) for r in range(2)][rank()]
+    with pytest.raises(seqsync.UnsupportedError, match="DDP averages over 1 of 2 ranks"):
+        DistributedDataParallel(seqsync.torch.parallelize(tiny()), process_group=alone)(**batch)
+
+
+@pytest.mark.oldest
+def test_ddp_owns_the_gradients_and_gets_each_ranks_loss(ranks, tmp_path):
+    ranks(inside_ddp, tmp_path)
+
+
+def without_averaging():
+    model, reference = pair(tiny(), average_gradients=False)
+    batch = text(1, 30)
+    for m in (copy.deepcopy(model), model, reference):
+        m(**batch).loss.backward()
+    return model.lm_head.weight.grad.tolist(), reference.lm_head.weight.grad.tolist()
+
+
+def test_gradients_can_be_left_to_the_optimizer(ranks):
+    (first, expected), (second, _) = ranks(without_averaging)
+    assert first != second
+    assert_close((torch.tensor(first) + torch.tensor(second)) / 2, torch.tensor(expected))
+
+
+def fsdp1(folder):
+    gloo(folder)
+    for original, by_layer in ((False, True), (True, False)):
+        model, reference = pair(tiny())
+        policy = ModuleWrapPolicy({type(model.model.layers[0])}) if by_layer else None
+        options = {"auto_wrap_policy": policy, "use_orig_params": original}
+        model = FullyShardedDataParallel(model, device_id=torch.device("cpu"), **options)
+        shards = [(p, p.detach().clone()) for p in model.parameters()]
+        with pytest.raises(seqsync.UnsupportedError, match="FSDP1.*use fully_shard"):
+            model(**text(1, 20))
+        if not original:  # the others are views of the gathered weights now
+            assert all(p.equal(before) for p, before in shards[1:])
+    sharded = FullyShardedDataParallel(tiny(), device_id=torch.device("cpu"))
+    with pytest.raises(seqsync.UnsupportedError, match="FSDP1"):
+        seqsync.torch.parallelize(sharded)
+
+
+def test_fsdp1_is_refused_before_a_weight_is_written(ranks, tmp_path):
+    ranks(fsdp1, tmp_path)
+
+
+def launched_later():
+    os.environ.update(RANK="0", WORLD_SIZE="1")
+    model = seqsync.torch.parallelize(tiny())
+    os.environ.update(WORLD_SIZE="2")
+    with pytest.raises(seqsync.Error, match="world size of 1, but the launch now has 2") as caught:
+        model(**text(1, 20))
+    assert caught.type is seqsync.Error
+
+
+def test_a_world_size_that_changes_is_an_error_of_the_launch(ranks):
+    ranks(launched_later, workers=1)
+
+
+def replicas():
+    def train(model, steps):
+        for _ in range(steps):
+            model(**text(1, 20)).loss.backward()
+
+    def next_value(weight):
+        weight.copy_(weight.nextafter(2 * weight))
+
+    for dtype, change, found in (
+        (torch.float32, next_value, False),
+        (torch.bfloat16, next_value, False),
+        (torch.float32, lambda weight: weight.add_(1e-5), True),  # as one update of Adam
+        (torch.float32, lambda weight: weight[5, 1].add_(0.1), True),
+        (torch.bfloat16, lambda weight: weight.normal_(0, 0.02, generator=torch.Generator()), True),
+    ):
+        model = seqsync.torch.parallelize(tiny().to(dtype))
+        train(model, 3)
+        if rank() == 1:
+            change(model.model.layers[1].mlp.up_proj.weight.data)
+        if not found:
+            train(model, 3)
+            continue
+        with pytest.raises(seqsync.Error, match="1.mlp.up_proj.weight differs .* 0 and rank 1;"):
+            train(model, 3)
+    linear = nn.Linear(3, 3)
+    context = Context(linear)
+    linear.bias.requires_grad_(rank() < 2)
+    with pytest.raises(seqsync.Error, match="ranks 0 and 2 differ in requires_grad of bias"):
+        context.step(5)
+    linear.bias.requires_grad_().data.add_(rank())
+    with pytest.raises(seqsync.Error, match="bias differs between rank 0 and rank 1, 2") as caught:
+        context.step(5)
+    assert caught.value.code == "PARAMETER_MISMATCH"
+
+
+def test_replicas_that_differ_are_named_within_three_steps(ranks):
+    ranks(replicas, nodes=2, workers=3)
+
+
+def unseeded_head():
+    for auto, output in (
+        (transformers.AutoModel, lambda outputs: outputs.last_hidden_state),
+        (transformers.AutoModelForCausalLM, lambda outputs: outputs.hidden_states[-1]),
+        (transformers.AutoModelForCausalLM, lambda outputs: outputs.logits[..., :32]),
+    ):
+        model = seqsync.torch.parallelize(tiny(auto=auto))
+
+        def backward(head, model=model, output=output):
+            outputs = model(text(1, 20)["input_ids"], output_hidden_states=True)
+            head(output(outputs)[:, -1]).square().sum().backward()
+
+        head = nn.Linear(32, 1)
+        with warnings.catch_warnings():
+            warnings.simplefilter("error")
+            backward(head)
+        nn.init.normal_(head.weight, generator=torch.Generator().manual_seed(rank()))
+        with pytest.warns(UserWarning, match="rank 0 and rank 1 compute different losses"):
+            backward(head)
+
+
+def test_ranks_with_different_losses_get_a_warning(ranks):
+    ranks(unseeded_head)
+
+
+def resume():
+    for kind, options in (
+        ("llama", {"attention_dropout": 0.3}),
+        ("gpt2", {"resid_pdrop": 0.3}),
+        ("opt", {"layerdrop": 0.5, "num_hidden_layers": 8, "dropout": 0}),
+    ):
+        first, resumed = (seqsync.torch.parallelize(tiny(kind, **options)) for _ in range(2))
+        batch = text(2, 24)
+        first(**batch).loss.backward()
+        state = torch.get_rng_state()
+        losses = [first(**batch).loss.item() for _ in range(3)]
+        torch.set_rng_state(state)
+        assert [resumed(**batch).loss.item() for _ in range(3)] == pytest.approx(losses, 1e-6)
+        assert len(set(losses)) > 1
+    model = seqsync.torch.parallelize(tiny())
+    state = torch.get_rng_state()
+    model(**batch).loss.backward()
+    assert torch.get_rng_state().equal(state)  # as in one process without dropout
+
+
+def test_a_resumed_run_draws_the_same_masks(ranks):
+    ranks(resume)
+
+
+def attention_options():
+    model, reference = pair(tiny())
+    batch = packed(15, 8) | {"cu_seq_lens_q": torch.tensor([0, 15, 23, 23, 23])}
+    ignored = {"sample_weights": torch.ones(1), "tag": "a"}
+    assert_close(model(**batch, **ignored).loss, reference(**batch, **ignored).loss)
+
+    def shifted(module, q, k, v, attention_mask, shift=0, **options):
+        return transformers.AttentionInterface()["sdpa"](module, q + shift, k, v, None, **options)
+
+    transformers.AttentionInterface.register("shifted", shifted)
+    model.config._attn_implementation_internal = "shifted"
+    with pytest.raises(seqsync.UnsupportedError, match="self_attn .* passes shift to attention"):
+        model(**text(1, 20), shift=1.0)
+
+    sizes = {"head_dim": 16, "rotary_dim": 8, "index_n_heads": 2, "index_head_dim": 16}
+    config = transformers.MiniMaxM3VLTextConfig(
+        **{"vocab_size": 97, "hidden_size": 32, "dense_intermediate_size": 32, **sizes},
+        **{"num_hidden_layers": 1, "num_attention_heads": 2, "num_key_value_heads": 2},
+        **{"layer_types": ["indexed_attention"], "mlp_layer_types": ["dense"]},
+        **{"bos_token_id": 1, "eos_token_id": 2},
+    )
+    model = seqsync.torch.parallelize(transformers.MiniMaxM3VLForCausalLM(config))
+    with pytest.raises(seqsync.UnsupportedError, match="passes block_indices to attention"):
+        model(**text(1, 40))
+
+
+def test_attention_options_are_refused_unless_one_process_ignores_them(ranks):
+    ranks(attention_options)

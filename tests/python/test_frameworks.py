@@ -1,0 +1,224 @@
+"""Trainer, TRL, PEFT, Lightning and DeepSpeed give the numbers of one process, or say why not.
+
+All train with SGD and without clipping, which would hide a wrong scale.
+"""
+
+import copy
+import importlib
+import os
+import sys
+
+import pytest
+import torch
+import transformers
+from _models.test_scripts import UNSPLIT, gloo
+from _models.test_transformers import text, tiny
+from launch_support import Place
+from parity import assert_close, assert_same_gradients, pair
+
+import seqsync.torch
+from seqsync.torch import rank
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("frameworks")]
+PLAIN_SGD = {"optim": "sgd", "learning_rate": 0.5, "lr_scheduler_type": "constant"}
+PLAIN_SGD |= {"max_grad_norm": 0, "use_cpu": True, "bf16": False, "disable_tqdm": True}
+PLAIN_SGD |= {"logging_steps": 1, "save_strategy": "no", "report_to": []}
+
+
+@pytest.fixture
+def launched(ranks, tmp_path, monkeypatch):
+    """Imports `modules` once, and runs `function(folder)` on two ranks with a Gloo group."""
+    monkeypatch.setenv("DS_ACCELERATOR", "cpu")
+
+    def main(function):
+        local = {"LOCAL_RANK": os.environ["RANK"], "LOCAL_WORLD_SIZE": "2"}
+        os.environ.update(local, MASTER_ADDR="127.0.0.1", MASTER_PORT="1")  # never used
+        gloo(tmp_path)
+        function(tmp_path)
+
+    def run(function, *modules):
+        for name in modules:
+            importlib.import_module(name)
+        ranks(main, function)
+
+    return run
+
+
+def weights(model):
+    return torch.cat([p.detach().flatten() for p in model.parameters()])
+
+
+def assert_same_training(train):
+    """`train(change)` returns a trainer that has trained `change(model)`. The reference is the same
+    trainer without seqsync, since its batches and loss scaling are its own."""
+    plain = train(lambda model: model)
+    split = train(lambda model: seqsync.torch.parallelize(model, per_rank_batches=True))
+    start = weights(tiny())
+    assert_close(weights(split.model) - start, weights(plain.model) - start, 1e-4)
+    for ours, theirs in zip(split.state.log_history, plain.state.log_history, strict=True):
+        for key in ours.keys() & {"loss", "eval_loss"}:
+            assert ours[key] == pytest.approx(theirs[key], rel=1e-5)
+
+
+def trainer(folder):
+    torch.manual_seed(1)
+    data = [{name: x[0] for name, x in text(1, n).items()} for n in (30, 9, 17, 40, 5, 22, 13, 8)]
+    for options in ({"gradient_accumulation_steps": 2}, {"average_tokens_across_devices": False}):
+
+        def train(change, options=options):
+            arguments = transformers.TrainingArguments(
+                folder, per_device_train_batch_size=1, per_device_eval_batch_size=1, max_steps=2,
+                **PLAIN_SGD, **options,
+            )  # fmt: skip
+            trainer = transformers.Trainer(change(tiny()), arguments, train_dataset=data)
+            trainer.train()
+            trainer.evaluate(data)
+            return trainer
+
+        assert_same_training(train)
+
+
+def test_trainer_with_a_batch_for_each_rank(launched):
+    launched(trainer, "transformers.trainer")
+
+
+def with_trl(folder):
+    import datasets
+    import tokenizers
+    import trl
+    from trl.trainer.sft_trainer import DataCollatorForLanguageModeling
+    from trl.trainer.utils import add_fused_lm_head
+
+    collator = DataCollatorForLanguageModeling(pad_token_id=0, padding_free=True)
+    batch = collator([{"input_ids": [5, 6, 7] * 5}, {"input_ids": [8, 9] * 4}])
+    model, reference = pair(tiny())
+    assert_close(model(**batch).loss, reference(**batch, use_cache=False).loss)
+
+    add_fused_lm_head(model := tiny())
+    add_fused_lm_head(reference)
+    seqsync.torch.parallelize(model, per_rank_batches=True)
+    batch = text(1, 20 + 10 * rank(), right=(0,)) | {"fused_lm_head": True}
+    assert_close(model(**batch).log_probs, reference(**batch).log_probs)
+
+    words = {"p": 0, "e": 2, **{f"w{i}": i for i in range(3, 97)}, "b": 1}
+    inner = tokenizers.Tokenizer(tokenizers.models.WordLevel(words, unk_token="p"))
+    inner.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
+    tokenizer = transformers.PreTrainedTokenizerFast(
+        tokenizer_object=inner, pad_token="p", eos_token="e"
+    )
+
+    def phrases(*lengths):
+        return [" " + " ".join(f"w{3 + i * n % 90}" for i in range(n)) + " " for n in lengths]
+
+    pairs = {"prompt": phrases(3, 9, 5, 14), "chosen": phrases(11, 2, 7, 4)}
+    pairs = datasets.Dataset.from_dict(pairs | {"rejected": phrases(6, 8, 19, 3)})
+    texts = datasets.Dataset.from_dict({"text": phrases(30, 9, 17, 40)})
+    options = {"per_device_train_batch_size": 1, "max_steps": 2, **PLAIN_SGD}
+
+    def dpo(change):
+        trainer = trl.DPOTrainer(
+            tiny(), tiny(), trl.DPOConfig(folder, **options), train_dataset=pairs,
+            processing_class=tokenizer,
+        )  # fmt: skip
+        change(trainer.model)
+        trainer.train()
+        return trainer
+
+    def sft(change):
+        arguments = trl.SFTConfig(folder, **options)
+        trainer = trl.SFTTrainer(
+            change(tiny()), arguments, train_dataset=texts, processing_class=tokenizer
+        )
+        trainer.train()
+        return trainer
+
+    assert_same_training(dpo)
+    with pytest.warns(UserWarning, match=f"{UNSPLIT}.*forward method that was set after"):
+        assert_same_training(sft)
+
+
+def test_trl(launched):
+    launched(with_trl, "trl.trainer.dpo_trainer", "trl.trainer.sft_trainer")
+
+
+def with_peft(folder):
+    import peft
+
+    batches = text(1, 24), text(1, 24)
+    torch.manual_seed(0)
+    for kind in peft.PromptTuningConfig, peft.PrefixTuningConfig:
+        for outermost in (True, False):
+            config = kind(task_type="CAUSAL_LM", num_virtual_tokens=4)
+            reference = peft.get_peft_model(tiny(), config)
+            model = copy.deepcopy(reference)
+            seqsync.torch.parallelize(
+                model if outermost else model.base_model, per_rank_batches=True
+            )
+            model(batches[rank()]["input_ids"]).logits.square().mean().backward()
+            sum(reference(b["input_ids"]).logits.square().mean() / 2 for b in batches).backward()
+            assert_same_gradients(model, reference)
+
+
+def test_prompt_and_prefix_tuning_with_a_batch_for_each_rank(launched):
+    launched(with_peft, "peft")
+
+
+def zero(folder):
+    import deepspeed
+
+    def engine(model, stage):
+        config = {"train_micro_batch_size_per_gpu": 1, "zero_optimization": {"stage": stage}}
+        config |= {"zero_allow_untested_optimizer": True, "gradient_clipping": 0}
+        optimizer = torch.optim.SGD(model.parameters(), 0.5)
+        return deepspeed.initialize(model=model, optimizer=optimizer, config=config)[0]
+
+    model, reference = pair(tiny(), average_gradients=False)
+    start, optimizer = weights(model), torch.optim.SGD(reference.parameters(), 0.5)
+    split = engine(model, 2)
+    for _ in range(4):
+        batch = text(1, 30)
+        split.backward(split(**batch).loss)
+        split.step()
+        reference(**batch).loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    assert_close(weights(model) - start, weights(reference) - start, 1e-4)
+    split = engine(seqsync.torch.parallelize(tiny()), 2)
+    with pytest.raises(seqsync.Error, match="average_gradients=False"):
+        split.backward(split(**batch).loss)
+    with pytest.raises(seqsync.UnsupportedError, match="ZeRO-3"):
+        engine(seqsync.torch.parallelize(tiny()), 3)(**batch)
+
+
+def test_zero_2_averages_and_zero_3_is_refused(launched):
+    launched(zero, "deepspeed")
+
+
+LIGHTNING = """
+    import lightning, torch, transformers, seqsync.torch
+
+    class Module(lightning.LightningModule):
+        def training_step(self, ids):
+            return self.model(ids, labels=ids).loss
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.1)
+
+    module = Module()
+    sizes = dict(vocab_size=8, hidden_size=8, intermediate_size=8, num_attention_heads=2)
+    config = transformers.LlamaConfig(num_hidden_layers=1, **sizes)
+    module.model = seqsync.torch.parallelize(transformers.LlamaForCausalLM(config))
+    trainer = lightning.Trainer(accelerator="cpu", devices=2, max_steps=1, barebones=True)
+    trainer.fit(module, torch.utils.data.DataLoader(torch.ones(2, 20, dtype=torch.int64)))
+"""
+
+
+def test_lightning_starting_its_own_processes_is_an_error_of_the_launch():
+    place = Place()
+    try:
+        process = place.start(sys.executable, place.script(LIGHTNING))
+        errors = process.communicate(timeout=180)[1].decode()
+        assert process.returncode != 0
+        assert "seqsync.errors.Error: seqsync was set up with a world size of 1" in errors, errors
+    finally:
+        place.close()
