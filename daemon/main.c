@@ -473,6 +473,19 @@ static void raise_descriptor_limit(void)
     }
 }
 
+/* The kernel applies the limit on file sizes to memfds too. Beyond the hard limit, an allocation
+ * must fail with EFBIG instead of ending the daemon. */
+static void raise_file_size_limit(void)
+{
+    struct rlimit limit;
+
+    (void)signal(SIGXFSZ, SIG_IGN);
+    if (getrlimit(RLIMIT_FSIZE, &limit) == 0 && limit.rlim_cur < limit.rlim_max) {
+        limit.rlim_cur = limit.rlim_max;
+        (void)setrlimit(RLIMIT_FSIZE, &limit);
+    }
+}
+
 /* Frames come and go by the thousand, each of a MiB: memory that went back to the kernel would have
  * to be mapped and cleared again for the next. What is larger is still mapped by itself. */
 static void keep_freed_memory(void)
@@ -617,6 +630,7 @@ int main(int argc, char **argv)
     }
     umask(0077);
     raise_descriptor_limit();
+    raise_file_size_limit();
     keep_freed_memory();
     log_set_level((enum log_level)config.log_level);
     if (realpath("/proc/self/exe", program) == NULL) {

@@ -162,6 +162,10 @@ int32_t segment_refusal(int r, const char **ret_why)
     case -ENFILE:
         *ret_why = "the machine may open no more files (fs.file-max)";
         return SEQSYNC_ERR_NO_CAPACITY;
+    case -EFBIG:
+        *ret_why = "it exceeds the daemon's file size limit (raise ulimit -f, or LimitFSIZE of its "
+                   "unit)";
+        return SEQSYNC_ERR_NO_CAPACITY;
     case -ENOMEM:
         *ret_why = "there is not enough memory on this node";
         return SEQSYNC_ERR_NO_MEMORY;

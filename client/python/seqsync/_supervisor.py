@@ -12,6 +12,7 @@ import contextlib
 import ctypes
 import json
 import os
+import resource
 import select
 import signal
 import socket
@@ -164,8 +165,10 @@ def main() -> None:
         try:
             supervise(ranks, stack)
         except (OSError, ValueError, subprocess.SubprocessError) as error:
+            limit = resource.getrlimit(resource.RLIMIT_FSIZE)[0]
+            text = f"{error} (ulimit -f allows {limit} bytes)" if 0 <= limit < 4096 else str(error)
             with contextlib.suppress(OSError):
-                ranks[0].sendall(json.dumps({"error": str(error)}).encode() + b"\n")
+                ranks[0].sendall(json.dumps({"error": text}).encode() + b"\n")
     os._exit(0)  # The last rank takes the end of its connection for the end of this process.
 
 
