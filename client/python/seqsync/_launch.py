@@ -1,4 +1,4 @@
-"""Starts one private daemon per node where no daemon is running.
+"""Starts one private daemon per node where no daemon is running, or names a run on shared daemons.
 
 The ranks meet in a torch.distributed store. The lowest rank of each node starts a supervisor
 (_supervisor.py), which owns the daemon. Every local rank stays connected to the supervisor.
@@ -38,9 +38,11 @@ _UNITS = {  # As in proto/duration.h.
 }
 _SUPERVISOR_SECONDS = 120
 _EXIT_SECONDS = 10
+_LOOPBACK = "127.0.0.1"
 
 _lock = threading.Lock()
 _daemon = (0, b"")  # The largest world that has private daemons, and this node's socket.
+_run_ids: dict[int, bytes] = {}  # By world size.
 _connections: list[socket.socket] = []
 _supervisors: list[subprocess.Popen[bytes]] = []
 
@@ -78,6 +80,41 @@ def private_daemon(rank: int, world_size: int, store: Any, timeout: float | None
                 raise Error(f"cannot start private daemons: {error}", "UNREACHABLE") from error
             _daemon = (world_size, os.fsencode(f"{directory}/seqsync.sock"))
         return _daemon[1]
+
+
+def run_name(launcher: bytes, rank: int, size: int, store: Any, timeout: float | None) -> bytes:
+    """`launcher` with a random ID that tells this run from others on shared daemons. Collective.
+
+    Launchers give different runs one name, and the ranks of one run can spell MASTER_ADDR
+    differently. So the ranks of a run are those that meet in one store.
+    """
+    if size == 1 or os.environ.get("SEQSYNC_JOB"):
+        return launcher
+    with _lock:
+        if store is not None or size not in _run_ids:
+            # The name of a step of srun or a run of mpirun is unique.
+            needs_master = launcher == b"default" or "RANK" in os.environ
+            store = _group_store(size) if store is None else store
+            if store is None and not (needs_master and os.environ.get("MASTER_ADDR")):
+                return launcher + _run_ids.setdefault(size, b"")
+            try:
+                _run_ids[size] = b"-" + _Rendezvous(rank, size, store, timeout).run_id().encode()
+            except (OSError, RuntimeError) as error:
+                raise Error(
+                    f"{error}; on shared daemons, ranks meet in a store unless each run has a "
+                    "SEQSYNC_JOB of its own",
+                    error.code if isinstance(error, Error) else "UNREACHABLE",
+                ) from error
+        return launcher + _run_ids[size]
+
+
+def _group_store(world_size: int) -> Any:
+    """The store of the default process group, if that has `world_size` ranks."""
+    if (dist := distributed()) and dist.get_world_size() == world_size:
+        from seqsync.torch._compat import default_store
+
+        return default_store()
+    return None
 
 
 def release(keep: int = 0) -> None:
@@ -146,8 +183,38 @@ def _join_timeout() -> float:
     return sum(float(number) * units.get(unit.lower(), 0) for number, unit in terms) or TIMEOUT
 
 
+def _master(world_size: int) -> tuple[str, int]:
+    host, port = os.environ.get("MASTER_ADDR"), os.environ.get("MASTER_PORT", "29500")
+    if not host or not port.isdecimal() or not 0 < int(port) < 65536:
+        raise Error(
+            f"{world_size} ranks need MASTER_ADDR (the host of rank 0; now {host!r}) and "
+            f"MASTER_PORT (now {port!r}) to find each other; set these, or launch with torchrun "
+            "or seqctl run",
+            "CONFIG",
+        )
+    return host, int(port)
+
+
+def _master_store(host: str, port: int, rank: int, timeout: float) -> Any:
+    """The store that torchrun or else rank 0 serves, or None while it is not up."""
+    try:
+        from torch.distributed import TCPStore  # type: ignore[attr-defined]
+    except ImportError as error:
+        raise Error(f"several ranks need PyTorch or seqctl run: {error}", "CONFIG") from error
+    serves = rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
+    if serves:
+        host = _LOOPBACK  # With a name that does not resolve, TCPStore would block.
+    else:
+        try:
+            socket.create_connection((host, port), 1).close()
+        except OSError:
+            return None
+    limit = datetime.timedelta(seconds=min(timeout, TIMEOUT))
+    return TCPStore(host, port, None, serves, limit, wait_for_workers=False, multi_tenant=True)
+
+
 class _Rendezvous:
-    """One start of the private daemons, as one rank takes part in it."""
+    """One meeting of the ranks in a store, as one rank takes part in it."""
 
     def __init__(self, rank: int, world_size: int, store: Any, timeout: float | None) -> None:
         self.rank, self.world_size, self.timeout = rank, world_size, timeout or _join_timeout()
@@ -167,35 +234,12 @@ class _Rendezvous:
         return result
 
     def _default_store(self) -> Any:
-        if (dist := distributed()) and dist.get_world_size() == self.world_size:
-            from seqsync.torch._compat import default_store
-
-            return default_store()
-        host, port = os.environ.get("MASTER_ADDR"), os.environ.get("MASTER_PORT", "29500")
-        if not host or not port.isdecimal() or not 0 < int(port) < 65536:
-            raise Error(
-                f"no seqsync daemon is running, and {self.world_size} ranks need MASTER_ADDR (the "
-                f"host of rank 0; now {host!r}) and MASTER_PORT (now {port!r}) to start their own; "
-                "set these, or launch with torchrun or seqctl run",
-                "CONFIG",
-            )
-        try:
-            from torch.distributed import TCPStore  # type: ignore[attr-defined]
-        except ImportError as error:
-            text = f"several ranks need PyTorch or seqctl run to start daemons: {error}"
-            raise Error(text, "CONFIG") from error
-
-        def is_up() -> bool:
-            with contextlib.suppress(OSError), socket.create_connection((host, int(port)), 1):
-                return True
-            return False
-
-        serves = self.rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
-        if not serves:
-            self._until(is_up, lambda: f"the store at MASTER_ADDR:MASTER_PORT, {host}:{port}")
-        limit = datetime.timedelta(seconds=min(self.timeout, TIMEOUT))
-        return TCPStore(
-            host, int(port), None, serves, limit, wait_for_workers=False, multi_tenant=True
+        if (store := _group_store(self.world_size)) is not None:
+            return store
+        host, port = _master(self.world_size)
+        return self._until(
+            lambda: _master_store(host, port, self.rank, self.timeout),
+            lambda: f"rank 0 to serve the store at MASTER_ADDR:MASTER_PORT, {host}:{port}",
         )
 
     def _set(self, key: str, value: Any) -> None:
@@ -250,7 +294,8 @@ class _Rendezvous:
         store = self.store
         while hasattr(store, "underlying_store"):
             store = store.underlying_store
-        master = getattr(store, "host", None) or os.environ.get("MASTER_ADDR")
+        host = getattr(store, "host", None)
+        master = host if host and host != _LOOPBACK else os.environ.get("MASTER_ADDR", host)
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         network = f"{boot} {os.readlink('/proc/self/ns/net')}"
         files = f"{os.readlink('/proc/self/ns/mnt')} {os.getuid()}"
@@ -266,10 +311,22 @@ class _Rendezvous:
         if chosen := os.environ.get("SEQSYNC_ADDRESS"):
             return chosen
         if len({r["network"] for r in ranks}) == 1:
-            return "127.0.0.1"
+            return _LOOPBACK
         # On the host that MASTER_ADDR names, the name often resolves to a loopback address.
         public = [r["address"] for r in [ranks[self.rank], *ranks] if _is_public(r["address"])]
         return _address_towards(public[0]) if public else ""
+
+    def _part(self) -> None:
+        if self.rank == 0:  # Its process may serve the store.
+            self._gather("done", True, list(range(self.world_size)))
+        else:
+            self._set(f"done/{self.rank}", True)
+
+    def run_id(self) -> str:
+        """A random text that all ranks get."""
+        ranks = self._meet({"nonce": os.urandom(6).hex()})
+        self._part()
+        return ranks[0]["nonce"]
 
     def run(self) -> str:
         """Returns the directory of this node's daemon once all daemons are ready."""
@@ -292,10 +349,7 @@ class _Rendezvous:
         if not failures and not supervisor:
             _connections.append(socket.socket(socket.AF_UNIX))
             _connections[-1].connect(f"{nodes[leader]['directory']}/supervisor.sock")
-        if self.rank == 0:  # Its process may serve the store.
-            self._gather("done", True, list(range(self.world_size)))
-        else:
-            self._set(f"done/{self.rank}", True)
+        self._part()
         for rank, text in failures:
             raise Error(f"the private daemon of rank {rank} cannot start: {text}", "UNREACHABLE")
         return str(nodes[leader]["directory"])
@@ -304,6 +358,7 @@ class _Rendezvous:
 def _after_fork() -> None:
     global _daemon, _lock
     _daemon, _lock = (0, b""), threading.Lock()
+    _run_ids.clear()
     while _connections:
         _connections.pop().close()
 

@@ -90,7 +90,7 @@ class Session:
 
     `rank` and `world_size` default to those that an earlier session was given, then to the
     launcher's variables, then to torch.distributed. `store` is a `torch.distributed.Store` through
-    which private daemons find each other. `timeout` limits every wait, in seconds, and makes the
+    which the ranks find each other. `timeout` limits every wait, in seconds, and makes the
     daemon wait as long. Without it, SEQSYNC_STEP_TIMEOUT and SEQSYNC_JOIN_TIMEOUT hold, which
     default to 30 minutes. The attribute `step_timeout` is the job's, in seconds.
 
@@ -135,7 +135,7 @@ class Session:
         next(self._waiting)
         self._callback = ctypes.CFUNCTYPE(ctypes.c_int)(functools.partial(next, self._waiting, 1))
 
-        path, default_ms = defaults.socket_path, _launch.TIMEOUT * 1000
+        path, run, default_ms = defaults.socket_path, defaults.job, _launch.TIMEOUT * 1000
         if not os.environ.get("SEQSYNC_SOCKET") and not _launch.is_listening(path):
             if min_ranks and self.world_size > 1:
                 raise UnsupportedError(
@@ -147,10 +147,12 @@ class Session:
                 timeout = defaults.timeout_ms / 1000
             path = _launch.private_daemon(self.rank, self.world_size, store, timeout)
             default_ms = 0  # It is that daemon's own default.
+        elif not min_ranks:  # A replacement of an elastic job starts alone.
+            run = _launch.run_name(run, self.rank, self.world_size, store, timeout)
         options = _c.SessionOptions(
             ctypes.sizeof(_c.SessionOptions),
             path,
-            _job(defaults.job, name, self.world_size, bool(defaults.launched)),
+            _job(run, name, self.world_size, bool(defaults.launched)),
             self.rank,
             self.world_size,
             0 if timeout is None else max(1, int(min(timeout * 1000, _TIMEOUT_MAX_MS))),
