@@ -14,7 +14,7 @@ SOURCES = {
     ".".join(path.relative_to(ROOT).with_suffix("").parts): path.read_text()
     for path in ROOT.rglob("*.py")
 }
-SESSION = "_session _launch"
+SESSION = "_session _launch _waits"
 LAYERS = "torch._plan torch._transport torch._kernels torch._core"
 # What a module may import of the package besides `errors`, `torch._compat` and its own folder.
 # The first match counts.
@@ -40,6 +40,7 @@ FOREIGN = {
     "torch._models.diffusers": "_cp_plan _parallel_config",
     "torch._transport.job": "_fields",
     "_supervisor": "_exit",
+    "_waits": "_replace",
 }
 PRIVATE = re.compile(r"_[A-Za-z]\w*")
 

@@ -194,6 +194,7 @@ _SIGNATURES = {
     "session_error": "s:p",
     "session_rank": "i:p",
     "session_world_size": "i:p",
+    "session_generation": "l:p",
     "session_step_timeout_ms": "i:p",
     "session_counters": "v:pp",
     "session_register": "i:ppipi",

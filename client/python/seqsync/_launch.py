@@ -7,6 +7,7 @@ The ranks meet in a torch.distributed store. The lowest rank of each node starts
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import datetime
 import ipaddress
 import json
@@ -22,6 +23,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from seqsync import _waits
 from seqsync._library import NATIVE
 from seqsync._messages import TIMEOUT_SETTING
 from seqsync.errors import Error
@@ -38,11 +40,13 @@ _UNITS = {  # As in proto/duration.h.
 }
 _SUPERVISOR_SECONDS = 120
 _EXIT_SECONDS = 10
+_STORE_SECONDS = 10
 _LOOPBACK = "127.0.0.1"
 
 _lock = threading.Lock()
 _daemon = (0, b"")  # The largest world that has private daemons, and this node's socket.
 _run_ids: dict[int, bytes] = {}  # By world size.
+_masters: list[Any] = []  # At most one: the store for the states of waiting ranks, or its error.
 _connections: list[socket.socket] = []
 _supervisors: list[subprocess.Popen[bytes]] = []
 
@@ -106,6 +110,59 @@ def run_name(launcher: bytes, rank: int, size: int, store: Any, timeout: float |
                     error.code if isinstance(error, Error) else "UNREACHABLE",
                 ) from error
         return launcher + _run_ids[size]
+
+
+class _Folder:
+    """A store in the directory of `seqctl run`, which removes it."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+
+    def _file(self, key: str) -> Path:
+        return Path(self._path, key.replace("/", "+"))
+
+    def set(self, key: str, value: str) -> None:
+        new = self._file(f"new{threading.get_native_id()}")
+        new.write_text(value)
+        new.replace(self._file(key))
+
+    def get(self, key: str) -> bytes:
+        return self._file(key).read_bytes()
+
+    def check(self, keys: list[str]) -> bool:
+        return all(self._file(key).exists() for key in keys)
+
+
+def wait_store(rank: int, size: int, given: Any, elastic: bool) -> Any:
+    """The store in which waiting ranks share their states, or None while rank 0 does not serve it.
+
+    Raises `Error` if the launch has none. The store of a process group is not kept, since the next
+    group on its port would find the keys of this one.
+    """
+    if folder := os.environ.get("SEQSYNC_RUN_DIR"):
+        return _Folder(folder)
+    if elastic or (given is None and "torch.distributed" not in sys.modules):
+        raise Error("the ranks have no store", "CONFIG")
+    group = _group_store(size)
+    if (store := given if group is None else group) is not None:
+        return _innermost(store)
+    if not _masters:
+        try:
+            if (store := _master_store(*_master(size), rank, _STORE_SECONDS)) is None:
+                return None
+            _masters.append(store)
+        except RuntimeError as error:  # PyTorch would log each further attempt.
+            _masters.append(str(error))
+    if isinstance(_masters[0], str):
+        raise Error(_masters[0], "CONFIG")
+    return _masters[0]
+
+
+def _innermost(store: Any) -> Any:
+    """`store` without the prefixes of process groups."""
+    while hasattr(store, "underlying_store"):
+        store = store.underlying_store
+    return store
 
 
 def _group_store(world_size: int) -> Any:
@@ -225,8 +282,13 @@ class _Rendezvous:
 
     def _until(self, ready: Callable[[], Any], what: Callable[[], str]) -> Any:
         """Polls, because a wait inside the store would not see Ctrl-C."""
-        pause = 0.002
+        pause, start, due = 0.002, time.monotonic(), _waits.LOG_SECONDS
         while not (result := ready()):
+            if (waited := time.monotonic() - start) >= due:
+                _waits.log.warning(
+                    "seqsync: rank %d has waited %.0f s for %s", self.rank, waited, what()
+                )
+                due = 2 * waited
             if time.monotonic() > self.deadline:
                 text = f"TIMEOUT: rank {self.rank} waited {self.timeout:g} s for {what()}"
                 raise Error(f"{text}; raise {self.setting} to wait longer", "TIMEOUT")
@@ -288,12 +350,15 @@ class _Rendezvous:
             ranks = self._peek("ranks")
             return ranks if ranks and me in ranks else None
 
-        return list(self._until(accepted, lambda: "all ranks to start seqsync; rank 0 names them"))
+        def missing() -> str:
+            absent = [r for r in range(self.world_size) if not self._peek(f"rank/{r}")]
+            # The keys of an earlier attempt mean that rank 0 has not begun this one.
+            return f"ranks {absent or [0]} to start seqsync"
+
+        return list(self._until(accepted, missing))
 
     def _describe(self) -> dict[str, str]:
-        store = self.store
-        while hasattr(store, "underlying_store"):
-            store = store.underlying_store
+        store = _innermost(self.store)
         host = getattr(store, "host", None)
         master = host if host and host != _LOOPBACK else os.environ.get("MASTER_ADDR", host)
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
@@ -359,6 +424,8 @@ def _after_fork() -> None:
     global _daemon, _lock
     _daemon, _lock = (0, b""), threading.Lock()
     _run_ids.clear()
+    while _masters:  # Its destructor would stop the parent's server.
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(_masters.pop()))
     while _connections:
         _connections.pop().close()
 

@@ -14,7 +14,7 @@ from collections.abc import Generator, Sequence
 from types import TracebackType
 from typing import Any
 
-from seqsync import _c, _launch, _messages
+from seqsync import _c, _launch, _messages, _waits
 from seqsync.errors import Error, UnsupportedError
 
 _NAME_MAX = 63
@@ -92,7 +92,8 @@ class Session:
     launcher's variables, then to torch.distributed. `store` is a `torch.distributed.Store` through
     which the ranks find each other. `timeout` limits every wait, in seconds, and makes the
     daemon wait as long. Without it, SEQSYNC_STEP_TIMEOUT and SEQSYNC_JOIN_TIMEOUT hold, which
-    default to 30 minutes. The attribute `step_timeout` is the job's, in seconds.
+    default to 30 minutes. The attribute `step_timeout` is the job's, in seconds. Messages about
+    long waits call the session by `owner`, the class name of its module.
 
     Signal handlers run during waits. If one raises, as Ctrl-C does, the job is aborted and the
     waiting call raises that exception.
@@ -112,6 +113,7 @@ class Session:
         store: Any = None,
         timeout: float | None = None,
         min_ranks: int = 0,
+        owner: str = "",
     ) -> None:
         global _explicit
         if not min_ranks:
@@ -131,6 +133,9 @@ class Session:
         self._handle = ctypes.c_void_p()
         self._ended: Error | None = None
         self._raised: BaseException | None = None
+        self._calling = ""
+        self._wait: _waits.Wait | None = None
+        self._run_name = defaults.job.decode(errors="replace")
         self._waiting = self._watch()
         next(self._waiting)
         self._callback = ctypes.CFUNCTYPE(ctypes.c_int)(functools.partial(next, self._waiting, 1))
@@ -159,6 +164,10 @@ class Session:
             _c.NONFINITE_PASS,
             default_timeout_ms=default_ms if timeout is None else 0,
             min_ranks=min_ranks,
+        )
+        shared = functools.partial(_launch.wait_store, self.rank, self.world_size, store, False)
+        self.ledger = _waits.Ledger(
+            name, owner, self.rank, self.world_size, self._run_name, None if min_ranks else shared
         )
         _install_hooks(os.getpid())
         _open.append(self)
@@ -195,6 +204,7 @@ class Session:
         with self.lock:
             self._ended = self.lost = None
             self._recovers = False
+            self.ledger.store = None  # This rank's number is void.
             self.call("session_reopen", ctypes.byref(self._handle))
             self._joined()
 
@@ -202,6 +212,11 @@ class Session:
         self.rank = self.query("session_rank", self)
         self.world_size = self.query("session_world_size", self)
         self._recovers = True
+        run = f"{self._run_name}/{self.query('session_generation', self)}"
+        shared = functools.partial(_launch.wait_store, self.rank, self.world_size, None, True)
+        old = self.ledger
+        old.close()
+        self.ledger = _waits.Ledger(old.job, old.owner, self.rank, self.world_size, run, shared)
 
     def _watch(self) -> Generator[int, None, None]:
         """Yields 0 each time that the library asks whether to interrupt a wait, until it should.
@@ -213,6 +228,8 @@ class Session:
             while not self._ended:
                 yield 0
                 ctypes.pythonapi.PyErr_CheckSignals()
+                need = self.ledger.need_of_call(self._calling)
+                self._wait = (self._wait or _waits.Wait(self.ledger, need)).tick()
         except GeneratorExit:
             raise
         except BaseException as error:
@@ -244,7 +261,15 @@ class Session:
                 self.check_usable()
             if self._in_handler:
                 raise Error("a signal handler cannot use a seqsync session during one of its waits")
-            result = _c.function(name)(*arguments)
+            self._calling = name
+            self.ledger.enter_call(name)
+            try:
+                result = _c.function(name)(*arguments)
+            finally:
+                wait, self._wait = self._wait, None
+                verdict = wait and wait.end()
+            if verdict and result < 0:
+                self._raised = self._raised or verdict
             if self._raised:
                 error, self._raised = self._raised, None
                 self._leave(error)
@@ -279,6 +304,7 @@ class Session:
         text = None if cause is None else _describe(cause, self.rank)
         reason = "the seqsync session is closed" + (f" after {text}" if text else "")
         self._ended, self.lost = self._ended or Error(reason, "JOB_FAILED"), None
+        self.ledger.close()
         if self.lock.acquire(timeout=lock_timeout):
             try:
                 _c.function("session_leave")(self._handle, text and text.encode(errors="replace"))

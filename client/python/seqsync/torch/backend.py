@@ -191,7 +191,8 @@ class ProcessGroup(dist.ProcessGroup):
         return self._progress.submit(operations, result, seconds if seconds > 0 else self._timeout)
 
     def _collective(self, name: str, finish: Callable[[], None] | None, *rest: Any) -> Operation:
-        return Operation(name, (self._group, *rest), ("collective", _tag(self._name), 0), finish)
+        channel = "collective", _tag(self._name), 0
+        return Operation(name, (self._group, *rest), channel, finish, self._ranks)
 
     def _member(self, call: str, rank: int) -> int:
         if not 0 <= rank < self.size():

@@ -456,7 +456,7 @@ class Context:
     def _open(self, buckets: Sequence[Bucket] = ()) -> Job:
         if self._min_ranks:
             raise Error(OUTSIDE)
-        job = Job.open(f"{self._name}.{next(self._sessions)}", buckets)
+        job = Job.open(f"{self._name}.{next(self._sessions)}", buckets, type(self.module).__name__)
         self._closer = weakref.finalize(self, job.session.close)
         self._closer.atexit = False
         return job

@@ -188,7 +188,7 @@ class Elastic:
         """Computes the next step, in as many generations as it takes. None after the last step."""
         joined, failures = self._session is not None, 0
         session = self._session = self._session or Session(
-            "elastic", min_ranks=self._control.min_ranks
+            "elastic", min_ranks=self._control.min_ranks, owner=type(self._model).__name__
         )
         session.refusal = None
         try:

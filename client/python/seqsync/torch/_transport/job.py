@@ -36,9 +36,9 @@ class Job:
         self._spaces: dict[Mask, int] = {}
 
     @classmethod
-    def open(cls, name: str, buckets: Sequence[Bucket]) -> Job:
+    def open(cls, name: str, buckets: Sequence[Bucket], owner: str) -> Job:
         """Collective."""
-        return cls(Session(name, (), _shapes(buckets)))
+        return cls(Session(name, (), _shapes(buckets), owner=owner))
 
     def register(self, buckets: Sequence[Bucket]) -> None:
         """Collective, once in each generation of an elastic session."""

@@ -19,7 +19,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from seqsync import _c
+from seqsync import _c, _waits
 from seqsync._session import Session
 from seqsync.errors import Error
 from seqsync.torch import _compat
@@ -33,6 +33,7 @@ _SLOTS = {
 _SLOTS_PER_CHANNEL = 4
 _PENDING_MAX = 65536
 _SLEEP_MS = 50
+_TICK_SECONDS = 0.1
 _RAISE = "raise the timeout of the process group or, if it has none, SEQSYNC_STEP_TIMEOUT"
 
 
@@ -44,6 +45,7 @@ class Operation:
     arguments: tuple[Any, ...]
     channel: tuple[str, int, int]  # kind of slot, tag, peer; a channel starts in order
     finish: Callable[[], None] | None = None
+    members: Sequence[int] = ()  # of a collective's group
 
 
 class Work(dist.Work):
@@ -52,6 +54,8 @@ class Work(dist.Work):
     def __init__(self, progress: Progress, tensors: list[torch.Tensor], timeout: float) -> None:
         super().__init__()
         self.remaining = 0
+        self.operation = ""  # the last one, and what it needs of other ranks
+        self.need: _waits.Need | None = None
         self.seconds = timeout
         # The grace period lets a daemon with the same timeout name the late rank first.
         self.deadline = time.monotonic() + timeout + min(timeout / 10, 5)
@@ -81,7 +85,8 @@ class Work(dist.Work):
         limit = min(self.deadline + 5 - time.monotonic(), threading.TIMEOUT_MAX)
         own = timeout.total_seconds() if timeout else limit
         try:
-            done = self._done.wait(min(own, limit))
+            # A wait with its own timeout ends without the other ranks.
+            done = self._block(min(own, limit), self.need if own >= limit else None)
             if not done and own >= limit:
                 raise Error(f"TIMEOUT: no result after {self.seconds:g} s; {_RAISE}", "TIMEOUT")
         except BaseException as cause:
@@ -92,6 +97,22 @@ class Work(dist.Work):
             raise Error(f"TIMEOUT: {text}", "TIMEOUT")
         if self._error:
             raise type(self._error)(str(self._error), self._error.code)
+        return True
+
+    def _block(self, seconds: float, need: _waits.Need | None) -> bool:
+        end = time.monotonic() + seconds
+        if self._done.wait(min(seconds, _TICK_SECONDS)):
+            return True
+        wait = _waits.Wait(self._progress.ledger, need, self.operation)
+        try:
+            while not self._done.wait(min(end - time.monotonic(), _TICK_SECONDS)):
+                if time.monotonic() >= end:
+                    return False
+                wait = wait.tick()
+        finally:
+            verdict = wait.end()
+        if verdict and self._error:
+            raise verdict
         return True
 
     def is_completed(self) -> bool:
@@ -158,6 +179,7 @@ class Progress(Session):
                     raise Error(f"more than {_PENDING_MAX} operations are pending", "NO_CAPACITY")
                 work.remaining = len(operations)
                 for operation in operations:
+                    work.operation, work.need = self._enter(operation)
                     self._pending[operation] = next(self._numbers), work
                     channel = self._channels.setdefault(operation.channel, deque())
                     channel.append(operation)
@@ -170,6 +192,14 @@ class Progress(Session):
             if not operations:
                 work.complete()
         return work
+
+    def _enter(self, operation: Operation) -> tuple[str, _waits.Need]:
+        """Counts `operation`. Returns its name in torch.distributed, and what it waits for."""
+        slot, tag, peer = operation.channel
+        sender, receiver = (self.rank, peer) if slot == "send" else (peer, self.rank)
+        kind = f"{tag}" if operation.members else f"{tag} {sender} {receiver}"
+        need = _waits.Need(kind, self.ledger.enter(kind), operation.members or [peer])
+        return "recv" if slot == "receive" else operation.name, need
 
     def collectives(self, tag: int) -> list[Work]:
         """The unfinished collectives with `tag`."""
