@@ -334,7 +334,7 @@ def interrupted_in_backward(rank, size):
 
     def interrupt():
         main = threading.main_thread().ident
-        while sys._current_frames()[main].f_back.f_back.f_code.co_name != "wait":
+        while sys._current_frames()[main].f_back.f_back.f_code.co_name != "_block":
             os.sched_yield()
         signal.pthread_kill(main, signal.SIGINT)
 

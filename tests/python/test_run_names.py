@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 from launch_support import DEADLINE
 from torch import nn
+from versions import needs
 
 import seqsync
 from seqsync.torch import Context
@@ -58,7 +59,7 @@ def test_runs_with_one_name_and_different_masters_stay_apart(ranks, slurm):
     assert ranks(by_master, free_ports(), together, nodes=2, workers=4, env=env) == [2, 2, 200, 200]
 
 
-@pytest.mark.oldest
+@needs("torch", "2.7", 'the backend "seqsync"')
 def test_runs_with_one_port_and_different_stores_stay_apart(ranks, tmp_path):
     sums = ranks(by_group, tmp_path, multiprocessing.Barrier(4), workers=4, env=STATIC)
     assert sums == [(2, 2), (2, 2), (200, 200), (200, 200)]
@@ -75,6 +76,7 @@ def without_partner(ports: list[int], named: bool) -> float | str:
         return f"{error.code}, {error}"
 
 
+@pytest.mark.oldest
 def test_a_rank_waits_for_its_own_partner(ranks):
     ports = free_ports()
     first, second = ranks(without_partner, ports, False, env={"TORCHELASTIC_RUN_ID": "fixed"})

@@ -16,6 +16,7 @@ import torch.distributed as dist
 import transformers
 from launch_support import DEADLINE, TORCHRUN, Place, finish
 from torch import Tensor, nn
+from versions import needs
 
 import seqsync
 from seqsync import _waits
@@ -174,7 +175,7 @@ def has_one_batch_less(path: str) -> None:
     dist.barrier()
 
 
-@pytest.mark.oldest
+@needs("torch", "2.7", 'the backend "seqsync"')
 def test_waits_in_a_process_group_count_and_use_its_store(ranks, tmp_path):
     for text in ranks(error_of, has_one_batch_less, tmp_path / "store"):
         assert re.search(r"rank 0 is in step\(\) of Linear.*rank 1 is in torch.d\w+.barrier", text)
@@ -187,6 +188,7 @@ def both_receive(path: str) -> None:
     dist.recv(torch.ones(1), 1 - rank())
 
 
+@needs("torch", "2.7", 'the backend "seqsync"')
 def test_two_receives_wait_for_each_other(ranks, tmp_path):
     for text in ranks(error_of, both_receive, tmp_path / "store"):
         assert re.search(rf"ranks 0-1 are in torch.distributed.recv\(\) {HERE}", text)

@@ -266,7 +266,7 @@ def _master_store(host: str, port: int, rank: int, timeout: float) -> Any:
             socket.create_connection((host, port), 1).close()
         except OSError:
             return None
-    limit = datetime.timedelta(seconds=min(timeout, TIMEOUT))
+    limit = datetime.timedelta(seconds=min(max(timeout, _STORE_SECONDS), TIMEOUT))
     return TCPStore(host, port, None, serves, limit, wait_for_workers=False, multi_tenant=True)
 
 
