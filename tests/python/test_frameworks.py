@@ -57,7 +57,7 @@ def assert_same_training(train):
     assert_close(weights(split.model) - start, weights(plain.model) - start, 1e-4)
     for ours, theirs in zip(split.state.log_history, plain.state.log_history, strict=True):
         for key in ours.keys() & {"loss", "eval_loss"}:
-            assert ours[key] == pytest.approx(theirs[key], rel=1e-5)
+            assert ours[key] == pytest.approx(theirs[key], rel=1e-5, abs=1e-6)  # GRPO's is near 0
 
 
 def trainer(folder):
@@ -80,6 +80,27 @@ def trainer(folder):
 
 def test_trainer_with_a_batch_for_each_rank(launched):
     launched(trainer, "transformers.trainer")
+
+
+def with_accelerate(folder):
+    from accelerate import Accelerator
+
+    accelerator = Accelerator(cpu=True, mixed_precision="bf16")
+    torch.manual_seed(0)
+    reference, batches = tiny(initializer_range=0.3), (text(1, 40), text(1, 3))
+    count = sum(batch["labels"][:, 1:].numel() for batch in batches)
+    own = [reference(**batch, num_items_in_batch=count).loss.item() for batch in batches]
+    model = seqsync.torch.parallelize(copy.deepcopy(reference), per_rank_batches=True)
+    loss = model(**batches[rank()], num_items_in_batch=count).loss  # still a bare loop
+    assert loss.item() == pytest.approx(sum(own), rel=1e-5)
+    model = seqsync.torch.parallelize(accelerator.prepare(reference), per_rank_batches=True)
+    losses = [model(**batches[rank()], **x).loss for x in ({}, {"num_items_in_batch": count})]
+    assert [x.item() for x in losses] == pytest.approx([sum(own), own[rank()]], rel=2**-6)
+    assert len({x.item() for x in accelerator.gather(losses[0].detach())}) == 1
+
+
+def test_accelerate_changes_the_loss_only_of_a_prepared_model_with_a_count(launched):
+    launched(with_accelerate, "accelerate")
 
 
 def with_trl(folder):
@@ -132,13 +153,25 @@ def with_trl(folder):
         trainer.train()
         return trainer
 
+    def grpo(change):
+        sizes = {"per_device_train_batch_size": 2, "num_generations": 2, "max_completion_length": 9}
+        trainer = trl.GRPOTrainer(
+            tiny(), lambda completion_ids, **_: [float(sum(ids)) for ids in completion_ids],
+            trl.GRPOConfig(folder, **options | sizes),
+            train_dataset=pairs.select_columns("prompt"), processing_class=tokenizer,
+        )  # fmt: skip
+        change(trainer.model)
+        trainer.train()
+        return trainer
+
     assert_same_training(dpo)
+    assert_same_training(grpo)
     with pytest.warns(UserWarning, match=f"{UNSPLIT}.*forward method that was set after"):
         assert_same_training(sft)
 
 
 def test_trl(launched):
-    launched(with_trl, "trl.trainer.dpo_trainer", "trl.trainer.sft_trainer")
+    launched(with_trl, *(f"trl.trainer.{kind}_trainer" for kind in ("dpo", "grpo", "sft")))
 
 
 def with_peft(folder):
@@ -166,26 +199,27 @@ def test_prompt_and_prefix_tuning_with_a_batch_for_each_rank(launched):
 def zero(folder):
     import deepspeed
 
+    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # it takes minutes to compile
+
     def engine(model, stage):
-        config = {"train_micro_batch_size_per_gpu": 1, "zero_optimization": {"stage": stage}}
+        zero = {"stage": stage, "reduce_bucket_size": 5000}
+        config = {"train_micro_batch_size_per_gpu": 1, "zero_optimization": zero}
         config |= {"zero_allow_untested_optimizer": True, "gradient_clipping": 0}
         optimizer = torch.optim.SGD(model.parameters(), 0.5)
         return deepspeed.initialize(model=model, optimizer=optimizer, config=config)[0]
 
-    model, reference = pair(tiny(), average_gradients=False)
-    start, optimizer = weights(model), torch.optim.SGD(reference.parameters(), 0.5)
-    split = engine(model, 2)
-    for _ in range(4):
-        batch = text(1, 30)
-        split.backward(split(**batch).loss)
-        split.step()
-        reference(**batch).loss.backward()
-        optimizer.step()
-        optimizer.zero_grad()
-    assert_close(weights(model) - start, weights(reference) - start, 1e-4)
-    split = engine(seqsync.torch.parallelize(tiny()), 2)
-    with pytest.raises(seqsync.Error, match="average_gradients=False"):
-        split.backward(split(**batch).loss)
+    for average in (False, True):
+        model, reference = pair(tiny(), average_gradients=average)
+        start, optimizer = weights(model), torch.optim.SGD(reference.parameters(), 0.5)
+        split = engine(model, 2)
+        for _ in range(4):
+            batch = text(1, 30)
+            split.backward(split(**batch).loss)
+            split.step()
+            reference(**batch).loss.backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        assert_close(weights(model) - start, weights(reference) - start, 1e-4)
     with pytest.raises(seqsync.UnsupportedError, match="ZeRO-3"):
         engine(seqsync.torch.parallelize(tiny()), 3)(**batch)
 

@@ -37,6 +37,7 @@ FOREIGN = {
     "torch._models.transformers": (
         "_attn_implementation _attn_implementation_internal _loss_function"
     ),
+    "torch._models.adapter": "_is_accelerate_prepared",
     "torch._models.diffusers": "_cp_plan _parallel_config",
     "torch._transport.job": "_fields",
     "_supervisor": "_exit",

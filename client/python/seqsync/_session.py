@@ -63,9 +63,12 @@ def _defaults() -> _c.SessionDefaults:
     return defaults
 
 
-def launched_world_size() -> int:
-    """The world size that a new session would have."""
-    return _ranks(None, None, _defaults())[1]
+def launched_world_size() -> int | None:
+    """The world size that a new session would have, if anything states it."""
+    defaults, dist = _defaults(), _launch.distributed()
+    if _explicit or (defaults.launched and not defaults.problem):
+        return _ranks(None, None, defaults)[1]
+    return dist.get_world_size() if dist else None
 
 
 def _job(launcher: bytes, name: str, world_size: int, launched: bool = True) -> bytes:

@@ -1,7 +1,10 @@
 """Ordinary training scripts get the numbers of one process, a warning or an error."""
 
 import copy
+import gc
 import os
+import pickle
+import types
 import warnings
 
 import pytest
@@ -58,12 +61,12 @@ def unsplit_calls():
         model, reference = pair(tiny(), per_rank_batches=True)
         batches = text(1, 24), text(2, 9)
         with pytest.warns(UserWarning, match=UNSPLIT) as caught:
-            for reentrant in (False, True):
+            for reentrant in (True, False):
+                if loss is not with_cache:
+                    model.gradient_checkpointing_enable({"use_reentrant": reentrant})
                 loss(model, batches[rank()]).backward()
                 (sum(loss(reference, batch) for batch in batches) / 2).backward()
                 assert_same_gradients(model, reference)
-                if loss is not with_cache:
-                    model.gradient_checkpointing_enable({"use_reentrant": not reentrant})
         assert sum("unsplit" in str(warning.message) for warning in caught) == 1
     model, reference = pair(tiny(), per_rank_batches=True)
     with pytest.raises(seqsync.UnsupportedError, match="KV cache.*whole batch on every rank"):
@@ -76,6 +79,23 @@ def unsplit_calls():
             through_backbone(model, batches[0])
     (sum(reference(**batch).loss for batch in batches) / 2).backward()
     assert_same_gradients(model, reference)
+    with pytest.raises(seqsync.Error, match="call backward.. different numbers of times"):
+        for _ in range(2):
+            loss = through_backbone(model, batches[rank()])
+            for _ in range(1 + rank()):
+                loss.backward(retain_graph=True)
+
+    def forward(self, input_ids, attention_mask, labels):
+        logits = self.lm_head(self.model(input_ids, attention_mask).last_hidden_state)
+        loss = own_loss(logits, {"labels": labels})
+        return transformers.modeling_outputs.CausalLMOutput(loss=loss)
+
+    model = tiny()
+    model.forward = types.MethodType(forward, model)
+    model, reference = pair(model)
+    batch = text(2, 21, right=(0, 6))
+    assert_close(model(**batch).loss, reference(**batch).loss)
+
     model, inputs = flux()
     with pytest.warns(UserWarning, match=f"{UNSPLIT}.*fewer tokens than"):
         predict(seqsync.torch.parallelize(model), inputs(1, 1, 1))
@@ -83,6 +103,17 @@ def unsplit_calls():
 
 def test_unsplit_calls_say_so_and_average_their_gradients(ranks):
     ranks(unsplit_calls)
+
+
+class Probe(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.backbone, self.head = tiny(auto=transformers.AutoModel), nn.Linear(32, 1)
+
+    def forward(self, ids):
+        with torch.no_grad():
+            hidden = self.backbone(ids).last_hidden_state
+        return self.head(hidden).square().mean()
 
 
 def modules_outside(folder):
@@ -96,14 +127,31 @@ def modules_outside(folder):
         reference(inputs_embeds=plain(x[:, 0])).logits.square().mean().backward()
         assert_same_gradients(both, plain)
 
-    model = seqsync.torch.parallelize(tiny(auto=transformers.AutoModel), per_rank_batches=True)
-    head = nn.Linear(32, 1)
-    optimizer = torch.optim.SGD([*model.parameters(), *head.parameters()], 0.1)
-    torch.manual_seed(rank())
-    with pytest.raises(seqsync.Error, match=r"outside the parallelized module, of shape \(1, 32\)"):
+    def train(model, *groups):
+        head, call = nn.Linear(32, 1), getattr(model, "model", model)
+        nn.init.ones_(head.weight), nn.init.zeros_(head.bias)
+        optimizers = [torch.optim.SGD(group(model, head), 0.1) for group in groups]
+        torch.manual_seed(rank())
         for _ in range(4):
-            head(model(text(1, 20)["input_ids"]).last_hidden_state).square().mean().backward()
-            optimizer.step()
+            head(call(text(1, 20)["input_ids"]).last_hidden_state).square().mean().backward()
+            for optimizer in optimizers:
+                optimizer.step()
+
+    named = r"outside the parallelized module, of shape \(1, 32\), differs"
+    for auto in (transformers.AutoModel, transformers.AutoModelForCausalLM):  # split, unsplit
+        model = seqsync.torch.parallelize(tiny(auto=auto), per_rank_batches=True)
+        with pytest.raises(seqsync.Error, match=named):
+            train(model, lambda model, head: [*model.parameters(), *head.parameters()])
+        gc.collect()
+    model = seqsync.torch.parallelize(tiny(auto=transformers.AutoModel), per_rank_batches=True)
+    with pytest.warns(UserWarning, match=named):
+        train(model, lambda model, _: model.parameters(), lambda _, head: head.parameters())
+
+    model, reference = pair(Probe(), per_rank_batches=True)
+    ids = text(2, 20)["input_ids"]
+    model(ids[[rank()]]).backward()
+    reference(ids).backward()
+    assert_same_gradients(model, reference)
 
 
 def test_per_rank_modules_outside_are_averaged_or_named(ranks, tmp_path):
@@ -139,6 +187,17 @@ def inside_ddp(folder):
     assert_close(
         model(**batches[rank()], num_items_in_batch=count).loss, sum(x.loss for x in expected)
     )
+
+    model, reference = pair(tiny())
+    model.model.norm.requires_grad_(False)
+    ddp = DistributedDataParallel(model, gradient_as_bucket_view=True)
+    model.requires_grad_(True)  # DDP does not follow this
+    x = torch.randn(1, 24, 32, requires_grad=True)
+    for m in (ddp, reference) * 2:
+        loss = m(inputs_embeds=x).logits.square().mean() + m(**batch).loss
+        torch.autograd.grad(loss, x, retain_graph=True)
+        loss.backward()
+    assert_same_gradients(model, reference)
 
     alone = [dist.new_group([r]) for r in range(2)][rank()]
     with pytest.raises(seqsync.UnsupportedError, match="DDP averages over 1 of 2 ranks"):
@@ -271,10 +330,11 @@ def resume():
         first, resumed = (seqsync.torch.parallelize(tiny(kind, **options)) for _ in range(2))
         batch = text(2, 24)
         first(**batch).loss.backward()
-        state = torch.get_rng_state()
+        state, pickled = torch.get_rng_state(), pickle.loads(pickle.dumps(first))
         losses = [first(**batch).loss.item() for _ in range(3)]
-        torch.set_rng_state(state)
-        assert [resumed(**batch).loss.item() for _ in range(3)] == pytest.approx(losses, 1e-6)
+        for model in resumed, pickled:
+            torch.set_rng_state(state)
+            assert [model(**batch).loss.item() for _ in range(3)] == pytest.approx(losses, 1e-6)
         assert len(set(losses)) > 1
     model = seqsync.torch.parallelize(tiny())
     state = torch.get_rng_state()

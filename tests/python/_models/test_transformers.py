@@ -694,7 +694,11 @@ def later_versions():
     if not LABELS_PADDING:
         refused(tiny(), "predicts a label, which needs PyTorch 2.5", labelled_padding())
     if not has("transformers", "5.0"):
-        refused(tiny("gpt2"), "takes a head_mask", {**text(1, 9), "head_mask": torch.ones(4)})
+        refused(
+            tiny("gpt2"),
+            "passes head_mask to attention",
+            {**text(1, 9), "head_mask": torch.ones(4)},
+        )
     if not has("torch", "2.7"):
         with pytest.raises(seqsync.UnsupportedError, match="needs PyTorch 2.7"):
             store = torch.distributed.HashStore()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import sys
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TypeVar, cast
 
 import torch
@@ -142,10 +142,9 @@ def fsdp_parameters(root: nn.Module) -> Iterator[tuple[nn.Module, int, set[int]]
                 yield module, entry.mesh_info.mesh.size(), set(map(id, tensors))
 
 
-def is_marked_by_fsdp(module: nn.Module) -> bool:
-    """Whether FSDP1 or FSDP2 shards any part of `module`."""
-    marks = "_is_fsdp_managed_module", "_fsdp_wrapped_module"
-    return any(mark in vars(x) or mark in x._modules for x in module.modules() for mark in marks)
+def is_marked_by_fsdp(modules: Iterable[nn.Module]) -> bool:
+    """Whether FSDP1 or FSDP2 shards any of `modules`."""
+    return any("_is_fsdp_managed_module" in vars(module) for module in modules)
 
 
 # torch.distributed
@@ -154,6 +153,11 @@ def is_marked_by_fsdp(module: nn.Module) -> bool:
 def running_ddp() -> Any:
     """The DistributedDataParallel module whose forward pass is running, or None."""
     return nn.parallel.DistributedDataParallel._get_active_ddp_module()
+
+
+def reduced_parameters(ddp: Any) -> list[Tensor]:
+    """Those that were trainable when `ddp` was built. It briefly allocates their size."""
+    return [p for x in ddp.reducer._get_zeros_like_grad_buckets() for p in x.parameters()]
 
 
 def default_store() -> Any:

@@ -110,7 +110,7 @@ class Context:
         min_ranks: If not 0, the job is elastic: it goes on after a failure while it has so many
             ranks. Creating the context is then local, and `Elastic` runs its steps.
         average_gradients: If False, `.grad` is left to an optimizer that averages it over all ranks
-            itself, such as ZeRO-2. DDP and FSDP2 are recognized without it.
+            itself, such as ZeRO-2. DDP, FSDP2 and DeepSpeed are recognized without it.
 
     Raises:
         Error: An argument is invalid, the ranks have built different modules, or not all of them
@@ -159,19 +159,22 @@ class Context:
 
     def __getstate__(self) -> dict[str, Any]:
         """A copy or a pickle keeps the options and opens its own sessions on first use."""
-        return {
-            key: vars(self)[key] for key in ("module", "placement", "split", "average_gradients")
-        }
+        keys = "module", "placement", "split", "average_gradients"
+        # Placements, and so the dropout masks of a resumed run, depend on the known layers.
+        return {key: vars(self)[key] for key in keys} | {"layers": dict(self._layers)}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.module: nn.Module = state["module"]
         self.placement: str = state["placement"]
         self.split: str = state["split"]
-        self.average_gradients: bool = state.get("average_gradients", True)
+        self.average_gradients = state.get("average_gradients", True)
         self._per_rank = False  # whether the ranks pass their own samples
+        self._has_adapter = False
+        self._passes = 0  # backward passes through unsplit calls
+        self._trains = False  # whether the latest step has gradients
         self._upstream: list[nn.Parameter] = []  # outside the module, but averaged with it
         self._min_ranks = 0
-        self._layers: Counter[Layer] = Counter()
+        self._layers: Counter[Layer] = Counter(state.get("layers"))
         self._sessions = itertools.count()
         self._steps = 0
         self._step: Step | None = None  # the latest
@@ -198,7 +201,14 @@ class Context:
 
     @functools.cached_property
     def _gradients(self) -> Gradients:
-        return Gradients(self._group, self.average_gradients)
+        context = weakref.ref(self)  # the hooks on the parameters may outlive it
+
+        def without_step() -> None:
+            if (alive := context()) and alive._per_rank and not alive._backward:
+                alive._passes += 1
+                alive._compare(alive._passes, alive._parameters())
+
+        return Gradients(self._group, bool(self.average_gradients), without_step)
 
     @property
     def _has_joined(self) -> bool:
@@ -260,9 +270,7 @@ class Context:
         replicas.check_trainable(self._group, own)
         if batch is not None:
             check_equal(self._group, batch, "every rank must pass the same whole batch")
-        if self._steps % _CHECK_INTERVAL == 0:
-            others = replicas.trained_with(own.values()) if self._per_rank else {}
-            replicas.check_parameters(self._group, others | own)
+        self._compare(self._steps, own)
         # The search needs to know the layers. It also trades tokens for attention work when it cuts
         # causal sequences, which makes ranks wait at every layer and use unequal memory.
         cuts_causal = len(sizes) < self._group.size and set(masks) == {Mask.causal()}
@@ -328,7 +336,7 @@ class Context:
         """Ends the previous step, follows what has changed since, and returns `_parameters`."""
         if self._min_ranks:
             self._job.session.check_usable()
-        elif (size := launched_world_size()) != self._group.size:
+        elif (size := launched_world_size()) not in (None, self._group.size):
             raise Error(
                 f"seqsync was set up with a world size of {self._group.size}, but the launch now "
                 f"has {size}; start the processes with torchrun or srun, or call parallelize after "
@@ -347,7 +355,9 @@ class Context:
         parameters = self._parameters()
         new = (p for p in parameters.values() if not hasattr(p, "_seqsync_equal"))
         replicas.equalize(self._group, new)
-        if torch.is_grad_enabled():
+        self._trains = torch.is_grad_enabled()
+        self._gradients.after_call = True
+        if self._trains or self._per_rank:  # a head may be trained on outputs without gradients
             self._track(list(parameters.values()))
         if self._min_ranks and self._stale_buckets:
             raise UnsupportedError(
@@ -361,18 +371,26 @@ class Context:
         return owners.own_parameters(self.module, self._group.size) | upstream
 
     def _track(self, parameters: list[nn.Parameter]) -> None:
+        self._gradients.averages &= not owners.is_in_zero(parameters)
         self._stale_buckets |= self._gradients.track(parameters)
-        self._gradients.delegate(owners.averaged_by_ddp(self._group.size))
+        if torch.is_grad_enabled():
+            self._gradients.delegate(owners.averaged_by_ddp(self._group.size))
 
     def _adopt(self, inputs: Any) -> None:
         """Takes on the parameters that `inputs` come from, if nothing else averages them."""
-        found = [p for p in owners.upstream_parameters(inputs) if not hasattr(p, "_seqsync_equal")]
-        if found and self.average_gradients:
-            taken = owners.wrapped_parameters() | set(map(id, self.module.parameters()))
-            self._upstream += [p for p in found if id(p) not in taken]
+        if self.average_gradients and (found := owners.without_owner(owners.upstream(inputs))):
             inside = set(map(id, self.module.parameters()))
-            for p in (p for p in found if id(p) not in inside):  # it is too late to overwrite them
-                p._seqsync_equal = True  # type: ignore[attr-defined]
+            for p in (p for p in found if id(p) not in inside):
+                p._seqsync_equal = True  # type: ignore[attr-defined]  # too late to overwrite it
+                self._upstream.append(p)
+            owners.claim(found)
+
+    def _compare(self, number: int, own: dict[str, nn.Parameter]) -> None:
+        """Compares the ranks' parameters, if that is due at the step with `number`. Collective."""
+        if number % _CHECK_INTERVAL == 0:
+            replicas.check_parameters(self._group, own)
+            if self._has_adapter and self._gradients.averages:
+                replicas.check_outside(self._group, own.values(), self._per_rank)
 
     def _check_repeatable(self) -> None:
         """At the end of a forward pass, which may be the recomputation of an earlier one."""
@@ -392,7 +410,7 @@ class Context:
         """
         self._commit()
         try:
-            if self._stale_buckets:
+            if self._stale_buckets and self._trains:
                 self._group.transport.barrier()
                 self._reopen()
             if layer:
@@ -405,7 +423,7 @@ class Context:
                 self._layers.pop(layer, None)
             self._abort(error)
             raise
-        self._gradients.rewind(in_step=True)
+        self._gradients.rewind(in_step=not self._stale_buckets)
         return self._job
 
     def _commit(self) -> None:

@@ -10,6 +10,7 @@ from torch.utils.hooks import RemovableHandle
 
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch import _compat
+from seqsync.torch._core import owners
 from seqsync.torch._plan.shapes import BUCKETS_MAX, SUMMABLE, Bucket
 from seqsync.torch._transport.group import Group
 
@@ -33,9 +34,10 @@ class Gradients:
     Where DDP averages a gradient, or without `averages`, `.grad` is left alone.
     """
 
-    def __init__(self, group: Group, averages: bool) -> None:
+    def __init__(self, group: Group, averages: bool, without_step: Callable[[], None]) -> None:
         self.group = group
-        self._averages = averages
+        self.averages = averages
+        self._without_step = without_step  # ends a backward pass that has entered no step
         self._by_ddp: set[int] = set()
         self._by_ddp_is_spent = False  # a backward pass has followed the calls that set it
         self.enabled = True
@@ -50,6 +52,7 @@ class Gradients:
         self._waiting: dict[int, set[int]] = {}  # unsent buckets and what they wait for
         self._sent: list[int] = []
         self.queued = False
+        self.after_call = False  # whether a forward pass has begun since the last `finish`
         self.sharded = False  # the last step has shards, and no backward pass has entered it
 
     def delegate(self, parameters: set[int]) -> None:
@@ -81,7 +84,7 @@ class Gradients:
         total = sum(p.nbytes for p in trainable)
         size = max(BUCKET_BYTES, total // (BUCKETS_MAX - len(SUMMABLE)))
         filling: dict[torch.dtype, tuple[int, int]] = {}  # a bucket and its bytes
-        for p in trainable if self._averages else ():
+        for p in trainable if self.averages else ():
             index, filled = filling.pop(p.dtype, (len(self.buckets), 0))
             if not filled:
                 self.buckets.append(Bucket(p.dtype, []))
@@ -100,7 +103,8 @@ class Gradients:
                 self._local.add(id(p))  # it may have arrived before the hooks
         self._parameters, self._signature = trainable + frozen, _signature(parameters)
         self.rewind(in_step=False)
-        return self._averages
+        owners.claim(trainable)
+        return self.averages
 
     def rewind(self, in_step: bool) -> None:
         """Follows the daemon's steps, in each of which every bucket can be sent once."""
@@ -112,7 +116,7 @@ class Gradients:
         """Forgets a backward pass that has failed."""
         self.rewind(in_step=False)
         self._local = set()
-        self.queued = self.sharded = False
+        self.queued = self.sharded = self.after_call = False
 
     def withdraw(self) -> None:
         """Lets the step end within a backward pass. Collective.
@@ -138,7 +142,7 @@ class Gradients:
         key = id(parameter)
         if key in self._by_ddp:
             self._by_ddp_is_spent = True
-        if key in self._by_ddp or not self._averages:
+        if key in self._by_ddp or not self.averages:
             return
         self._local.add(key)
         if not self.enabled:
@@ -146,6 +150,7 @@ class Gradients:
         if not self.queued:
             self.queued = True
             _compat.after_backward(self.finish)
+            _compat.after_backward(self._without_step)
         index = self._bucket_of[key]
         if index not in self._waiting:
             self._late.add(key)
@@ -167,7 +172,7 @@ class Gradients:
         self.queued = False
         if self.sharded:
             raise from_shard()
-        if not self.enabled or not self._averages or self._bucket_of.keys() <= self._by_ddp:
+        if not self.enabled or not self.averages or self._bucket_of.keys() <= self._by_ddp:
             return
         self._local -= self._by_ddp
         if any(p.grad is None and self._has_left(p) for p in self._parameters):
@@ -181,7 +186,14 @@ class Gradients:
             unused if p.grad is None or id(p) not in self._local else bucketed + self._is_late(p)
             for p in self._parameters
         ]
-        state = dict(zip(map(id, self._parameters), self._highest(mine), strict=True))
+        *agreed, some, not_all = self._highest([*mine, self.after_call, not self.after_call])
+        if some and not_all:
+            raise Error(
+                "the ranks call backward() different numbers of times for one forward pass; make "
+                "as many calls on each, or put all but the last inside `with model.no_sync()`"
+            )
+        self.after_call = False
+        state = dict(zip(map(id, self._parameters), agreed, strict=True))
         for index in list(self._waiting):
             if any(state[id(p)] != unused for p in self._members[index]):
                 self._send(index)
@@ -194,8 +206,8 @@ class Gradients:
         self._local, self._late, self._sent = set(), set(), []
 
     def end_delegation(self) -> None:
-        """DDP averages only the first backward pass after a forward pass."""
-        self._by_ddp = set()
+        """DDP averages only the first backward pass after a forward pass that fills `.grad`."""
+        self.delegate(set())
 
     def _has_left(self, p: nn.Parameter) -> bool:
         """Whether this backward pass has produced the gradient of `p`."""

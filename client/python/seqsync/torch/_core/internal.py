@@ -24,7 +24,7 @@ from seqsync.torch._transport.layout import Layout
 
 
 class History(NamedTuple):
-    """The steps so far. Plans and periodic checks depend on them."""
+    """The steps so far. Dropout seeds, plans and checks depend on them."""
 
     steps: int
     layers: Counter[Layer]
@@ -53,25 +53,28 @@ class Control:
     def history(self, history: History) -> None:
         self._context._steps, self._context._layers = history
 
+    def note_call(self, per_rank: bool, inputs: Any = None) -> None:
+        """Precedes each call of a model. With `per_rank`, each rank passes its own `inputs`."""
+        replicas.watch_optimizers()
+        self._context._has_adapter, self._context._per_rank = True, per_rank
+        if per_rank:
+            self._context._adopt(inputs)
+
     def prepare(self) -> None:
-        """Precedes the collectives of a model call. Collective."""
+        """Precedes the collectives of a split call. Collective."""
         self._context._prepare()
 
-    def note_own_samples(self, inputs: Any) -> None:
-        """Precedes a call in which each rank passes its own `inputs`."""
-        replicas.watch_optimizers()
-        self._context._per_rank = True
-        self._context._adopt(inputs)
-
-    def note_unsplit(self, collective: bool) -> None:
-        """Precedes an unsplit call whose gradients must be averaged. If all ranks are known to make
-        it, they also get rank 0's values of new parameters."""
+    def track(self, collective: bool) -> None:
+        """Has the gradients of unsplit calls averaged. If all ranks are known to make this call,
+        they also get rank 0's values of new parameters."""
         context = self._context
-        if collective or self.has_joined:
+        trains = context._upstream or any(p.requires_grad for p in context.module.parameters())
+        if trains and (collective or self.has_joined):
             parameters = list(context._parameters().values())
             if collective and not context._gradients.tracks(parameters):
                 context._prepare()
             context._track(parameters)
+            context._gradients.after_call |= collective
 
     def commit(self) -> None:
         """Ends the daemon's step, if one is open. Collective."""
@@ -102,7 +105,10 @@ class Call:
         self.exit = contextlib.ExitStack()  # unwinds at the end of the forward pass
         self.in_forward = True
         self.draws = False  # whether it takes numbers that follow from `seed`, besides `local_rng`
-        self.seed = zlib.crc32(bytes(torch.get_rng_state().tolist()))
+        # Seeds must differ between calls and follow from a checkpoint. That of an elastic job has
+        # the number of steps. Elsewhere, a call that draws advances the script's random stream.
+        self.number = context._steps if context._min_ranks else 0
+        self.seed = zlib.crc32(bytes(torch.get_rng_state().tolist())) + (self.number << 32)
         self._compares = context._steps < 3 or context._steps % 3 == 0
         self._arrived: dict[bool, Tensor] | None = None
 
@@ -124,10 +130,8 @@ class Call:
             with self.exit:
                 yield
             self._context._check_repeatable()
-            drew = self._context._group.numbers(self.draws or self._context._drew)
-            if [
-                1
-            ] in drew:  # The next seed must differ. Otherwise the stream is that of one process.
+            drew = self.draws or self._context._drew
+            if not self._context._min_ranks and [1] in self._context._group.numbers(drew):
                 torch.rand((), device="cpu")
             if self.step:
                 self.step._nodes = range(self._first_node, _compat.next_node())

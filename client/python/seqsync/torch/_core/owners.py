@@ -1,16 +1,22 @@
-"""Finds out who averages the gradient of a parameter: seqsync, DDP or FSDP2."""
+"""Finds out who averages the gradient of a parameter: seqsync, DDP, FSDP2 or DeepSpeed."""
 
 from __future__ import annotations
 
 import gc
+import weakref
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.weak import WeakIdKeyDictionary
 
 from seqsync import _launch
 from seqsync.errors import UnsupportedError
 from seqsync.torch import _compat
+
+_reduced: weakref.WeakKeyDictionary[nn.Module, set[int]] = weakref.WeakKeyDictionary()  # by DDP
+_has_owner = WeakIdKeyDictionary()  # by parameter
 
 
 def own_parameters(module: nn.Module, world_size: int) -> dict[str, nn.Parameter]:
@@ -23,7 +29,7 @@ def own_parameters(module: nn.Module, world_size: int) -> dict[str, nn.Parameter
                 "pass fully_shard a mesh of all ranks"
             )
         managed |= tensors
-    if not managed and _compat.is_marked_by_fsdp(module):
+    if not managed and _compat.is_marked_by_fsdp(module.modules()):
         raise UnsupportedError(
             "the model is sharded by FullyShardedDataParallel (FSDP1), or by fully_shard on a "
             "module around it; use fully_shard (FSDP2), and pass seqsync the outermost module "
@@ -54,13 +60,28 @@ def averaged_by_ddp(world_size: int) -> set[int]:
             f"DDP averages over {ddp.process_group.size()} of {world_size} ranks; give it the "
             "group of all ranks, or remove it"
         )
-    named = ddp.module.named_parameters()
-    return {id(p) for name, p in named if name not in ddp.parameters_to_ignore}
+    if ddp not in _reduced:
+        _reduced[ddp] = set(map(id, _compat.reduced_parameters(ddp)))
+    return _reduced[ddp]
 
 
-def upstream_parameters(inputs: Any) -> list[nn.Parameter]:
-    """The parameters that the tensors in `inputs` were computed from."""
-    tensors = [x for x in _compat.tree_leaves(inputs) if isinstance(x, Tensor)]
+def is_in_zero(parameters: list[nn.Parameter]) -> bool:
+    """Whether DeepSpeed's ZeRO-1 or ZeRO-2 has taken on `parameters`."""
+    return any(hasattr(p, "param_idx_in_group") for p in parameters)
+
+
+def _tensors(value: Any, depth: int = 2) -> Iterator[Tensor]:
+    """Also those in the attributes of objects, such as the layers of a KV cache."""
+    for leaf in _compat.tree_leaves(value):
+        if isinstance(leaf, Tensor):
+            yield leaf
+        elif depth and not isinstance(leaf, nn.Module):
+            yield from _tensors(dict(getattr(leaf, "__dict__", {})), depth - 1)
+
+
+def upstream(inputs: Any) -> list[Tensor]:
+    """The leaves of the graphs that led to the tensors in `inputs`."""
+    tensors = list(_tensors(inputs))
     leaves, nodes, seen = list(tensors), [x.grad_fn for x in tensors], set()
     while nodes:
         node = nodes.pop()
@@ -68,15 +89,26 @@ def upstream_parameters(inputs: Any) -> list[nn.Parameter]:
             seen.add(node)
             leaves += [node.variable] if hasattr(node, "variable") else []
             nodes += [earlier for earlier, _ in node.next_functions]
-    return list({id(p): p for p in leaves if type(p) is nn.Parameter and p.requires_grad}.values())
+    return leaves
 
 
-def wrapped_parameters() -> set[int]:
-    """The ids of the parameters of all DDP and FSDP modules in this process. This is slow."""
-    found: set[int] = set()
-    for x in gc.get_objects() if _launch.distributed() else ():
-        if issubclass(type(x), DistributedDataParallel):
-            found |= set(map(id, x.parameters()))
-        elif issubclass(type(x), nn.Module) and _compat.is_marked_by_fsdp(x):
-            found.update(*(tensors for _, _, tensors in _compat.fsdp_parameters(x)))
-    return found
+def claim(parameters: Iterable[Tensor]) -> None:
+    """Notes that a context averages `parameters`."""
+    for p in parameters:
+        _has_owner[p] = True
+
+
+def without_owner(parameters: Iterable[Tensor]) -> list[nn.Parameter]:
+    """The trainable ones that no context, DDP module or FSDP module in this process has."""
+    plain = {id(p): p for p in parameters if type(p) is nn.Parameter and p.requires_grad}
+    if new := [p for p in plain.values() if p not in _has_owner]:
+        wrapped: set[int] = set()
+        for x in gc.get_objects() if _launch.distributed() else ():  # slow, but rare
+            if issubclass(type(x), DistributedDataParallel) or (
+                issubclass(type(x), nn.Module) and _compat.is_marked_by_fsdp([x])
+            ):
+                wrapped.update(map(id, x.parameters()))
+                wrapped.update(*(tensors for _, _, tensors in _compat.fsdp_parameters(x)))
+        for p in new:
+            _has_owner[p] = id(p) in wrapped
+    return [p for p in plain.values() if not _has_owner[p]]

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
 from seqsync.errors import Error
+from seqsync.torch._core import owners
 from seqsync.torch._core.inputs import check_equal
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.memory import checksum
@@ -60,16 +61,6 @@ def watch_optimizers() -> None:
     register_optimizer_step_post_hook(lambda optimizer, *_: _optimizers.setdefault(optimizer))
 
 
-def trained_with(parameters: Iterable[Tensor]) -> dict[str, nn.Parameter]:
-    """The other parameters of the optimizers that have updated any of `parameters`."""
-    own, others = set(map(id, parameters)), []
-    for optimizer in list(_optimizers):
-        held = [p for group in optimizer.param_groups for p in group["params"]]
-        if not own.isdisjoint(map(id, held)):
-            others += [p for p in held if id(p) not in own and p.requires_grad]
-    return {outside(i, p): p for i, p in enumerate(others)}
-
-
 def outside(number: int, p: Tensor) -> str:
     """A name for a parameter that has none here."""
     return f"number {number} outside the parallelized module, of shape {tuple(p.shape)},"
@@ -83,9 +74,37 @@ def check_trainable(group: Group, parameters: Mapping[str, nn.Parameter]) -> Non
         check_equal(group, flags, "make it equal on every rank", "SCHEMA_MISMATCH")
 
 
-@torch.no_grad()
 def check_parameters(group: Group, parameters: Mapping[str, nn.Parameter]) -> None:
-    """Raises on every rank if a parameter differs between ranks by more than rounding.
+    """Raises on every rank if a parameter differs between ranks by more than rounding."""
+    if difference := _difference(group, parameters):
+        remedy = "load checkpoints, swap weights and step the optimizer on every rank"
+        raise Error(f"{difference}; {remedy}", "PARAMETER_MISMATCH")
+
+
+def check_outside(group: Group, own: Iterable[Tensor], per_rank: bool) -> None:
+    """Looks for trained parameters that differ between ranks and that nothing averages.
+
+    They are an error if one optimizer has them and some of `own`, and ranks have their own samples.
+    Otherwise they may be meant to differ, and draw a warning.
+    """
+    ids = set(map(id, own))
+    held: dict[bool, list[Tensor]] = {True: [], False: []}
+    for optimizer in list(_optimizers):
+        trained = [p for each in optimizer.param_groups for p in each["params"]]
+        others = [p for p in trained if id(p) not in ids]
+        held[per_rank and len(others) < len(trained)] += others
+    for is_error in (True, False)[not per_rank :]:
+        named = {outside(i, p): p for i, p in enumerate(owners.without_owner(held[is_error]))}
+        if difference := _difference(group, named):
+            text = f"{difference}; parallelize a module that contains it, so that it stays equal"
+            if is_error:
+                raise Error(text, "PARAMETER_MISMATCH")
+            warnings.warn(text, stacklevel=1)
+
+
+@torch.no_grad()
+def _difference(group: Group, parameters: Mapping[str, nn.Parameter]) -> str | None:
+    """Names the first parameter that differs, if all ranks have the same list of them.
 
     The sample shows a small change to many elements, and the sum a large change to few.
     """
@@ -94,17 +113,17 @@ def check_parameters(group: Group, parameters: Mapping[str, nn.Parameter]) -> No
         for name, p in parameters.items()
         if type(p) is nn.Parameter and p.dtype in _ROUNDING and p.numel() and not p.is_meta
     }
-    if group.size == 1 or not named:
-        return
+    if group.size == 1:
+        return None
     parts = []
     for p in named.values():
         parts += [p.flatten()[:: p.numel() // _SAMPLE | 1], p.sum().view(1)]
-    mine = torch.cat([x.to(parts[0].device) for x in parts]).cpu().double().nan_to_num(0, 0, 0)
-    digests = group.numbers(len(mine), checksum(mine))
-    if all(digest == digests[0] for digest in digests):
-        return
-    shapes = {"the parameters": repr([p.shape for p in named.values()])}
-    check_equal(group, shapes, "build the same model and optimizer on every rank")
+    mine = torch.cat([x.to(parts[0].device) for x in parts] or [torch.zeros(0, device="cpu")])
+    mine = mine.cpu().double().nan_to_num(0, 0, 0)
+    sizes = zlib.crc32(repr([p.numel() for p in named.values()]).encode())
+    lists, digests = map(set, zip(*group.numbers(sizes, checksum(mine)), strict=True))
+    if len(lists) > 1 or len(digests) == 1:
+        return None
     columns = group.gather(mine[None], [1] * group.size).split([len(x) for x in parts], 1)
     for (name, p), sample, total in zip(named.items(), columns[::2], columns[1::2], strict=True):
         step, largest = _ROUNDING[p.dtype], sample.abs().max()
@@ -113,15 +132,8 @@ def check_parameters(group: Group, parameters: Mapping[str, nn.Parameter]) -> No
         differs |= (total - total[0]).abs()[:, 0] > step * scale
         if differs.any():
             ranks = ", ".join(map(str, differs.nonzero()[:, 0].tolist()))
-            remedy = (
-                "parallelize a module that contains it, so that its gradient is averaged"
-                if name.endswith(",")
-                else "load checkpoints, swap weights and step the optimizer on every rank"
-            )
-            raise Error(
-                f"parameter {name} differs between rank 0 and rank {ranks}; {remedy}",
-                "PARAMETER_MISMATCH",
-            )
+            return f"parameter {name} differs between rank 0 and rank {ranks}"
+    return None
 
 
 def summary(grad: Tensor) -> Tensor:

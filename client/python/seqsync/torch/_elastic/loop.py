@@ -311,7 +311,7 @@ class Elastic:
         return {k: x for k, x in self._attributes().items() if not _equal(self._initial.get(k), x)}
 
     def _set_history(self, history: History, needs_check: bool) -> None:
-        """Plans and checks depend on the calls made so far."""
+        """Dropout seeds, plans and checks depend on the calls made so far."""
         self._control.history = history
         if self._adapter:
             self._adapter.needs_check = needs_check
@@ -363,6 +363,10 @@ def _state(value: Stateful) -> Any:
 
 def _snapshot(state: Any) -> Any:
     """A copy that shares large tensors, such as averaged weights, which only the body changes."""
+    if type(state) is dict:
+        return {key: _snapshot(value) for key, value in state.items()}
+    if type(state) is list and set(map(type, state)) <= _NUMBERS:  # such as a long history
+        return state.copy()
     large = (x for x in tree_leaves(state) if isinstance(x, Tensor) and x.nbytes > _COPIED_BYTES)
     return copy.deepcopy(state, {id(x): x for x in large})
 

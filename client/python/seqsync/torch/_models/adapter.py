@@ -5,7 +5,7 @@ from __future__ import annotations
 import abc
 import contextlib
 import inspect
-import sys
+import traceback
 import warnings
 from collections.abc import Iterator
 from typing import Any
@@ -24,6 +24,8 @@ from seqsync.torch._models.wrap import Wrapping, run, wrap
 from seqsync.torch._transport.group import Group
 
 Inputs = dict[str, Any]
+
+_FRAMEWORKS = "transformers.trainer", "trl.", "accelerate.", "deepspeed.runtime"
 
 
 class ModelCall(Call):
@@ -45,6 +47,7 @@ class Adapter(abc.ABC):
 
     latest: Any = None  # the ModelCall that began last
     has_warned = False  # of an unsplit training call
+    was_asked = False  # for one, with `unsplit`
 
     def __init__(self, model: nn.Module, context: Context, per_rank: bool, check: bool) -> None:
         self.model = model
@@ -57,6 +60,9 @@ class Adapter(abc.ABC):
     def install(self) -> None:
         wrap(self.model, self._root)
         vars(self.model)["_seqsync"] = self
+        if self.per_rank:  # the script may never call the model itself
+            Control(self.context).note_call(per_rank=True)
+            Control(self.context).track(collective=False)
 
     @staticmethod
     def of(model: nn.Module) -> Adapter | None:
@@ -93,13 +99,15 @@ class Adapter(abc.ABC):
 
     def note_unsplit(self, reason: str | None, inputs: Any = None) -> None:
         """Before a call that runs whole: for `reason`, or because the user has asked for it."""
-        if not torch.is_grad_enabled() or _compat.in_backward():
+        if not torch.is_grad_enabled():
             return
-        control = Control(self.context)
-        if self.per_rank and reason:
-            control.note_own_samples(inputs)
-        if self.per_rank or _compat.running_ddp():
-            control.note_unsplit(collective=self.per_rank and bool(reason))
+        self.was_asked |= not reason
+        if _compat.in_backward():  # a reentrant checkpoint had no gradients in the forward pass
+            reason = None if self.was_asked else reason
+        elif self.per_rank or _compat.running_ddp():
+            control = Control(self.context)
+            control.note_call(self.per_rank, inputs if reason else None)
+            control.track(collective=self.per_rank and bool(reason))
         if reason:
             self.warn_unsplit(reason)
 
@@ -117,6 +125,15 @@ class Adapter(abc.ABC):
             "set after parallelize; call the model itself, and parallelize it last"
         )
         self.note_unsplit(None if self.suspended else reason, inputs)
+
+    def in_framework(self) -> bool:
+        """Whether the caller is Trainer, accelerate or DDP, which expect each rank's own loss."""
+        callers = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(None))
+        return bool(
+            _compat.running_ddp()
+            or any(hasattr(x, "_is_accelerate_prepared") for x in (self.model, self.context.module))
+            or any(name.startswith(_FRAMEWORKS) for name in callers)
+        )
 
     def why_unsplit(self, inputs: Inputs) -> str | None:
         """The reason, if a call of the model with `inputs` cannot be split."""
@@ -156,8 +173,7 @@ class Adapter(abc.ABC):
         return (yield from self.split_call(inputs))
 
     def split_call(self, inputs: Inputs) -> Wrapping:
-        if self.per_rank:
-            Control(self.context).note_own_samples(inputs)
+        Control(self.context).note_call(self.per_rank, inputs)
         Control(self.context).prepare()
         group, own = self.group, None
         if self.per_rank:
@@ -169,12 +185,6 @@ class Adapter(abc.ABC):
             verify(self, inputs)
             self.needs_check = False
         return (yield from self.split(inputs, own, False))
-
-
-def in_framework() -> bool:
-    """Whether the caller is Trainer, accelerate or DDP, which expect each rank's own loss."""
-    accelerate = sys.modules.get("accelerate.state")
-    return bool(_compat.running_ddp() or (accelerate and accelerate.is_initialized()))
 
 
 def by_name(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Inputs:

@@ -53,7 +53,8 @@ def _sensitive(adapter: Adapter) -> Iterator[None]:
     modes = {module: module.training for module in model.modules()}
     norms = [module for module in modes if isinstance(module, BatchNorm)]
     statistics = [(buffer, buffer.clone()) for norm in norms for buffer in norm.buffers()]
-    parameters = own_parameters(model, adapter.group.size).values()
+    whole = set(map(id, own_parameters(adapter.context.module, adapter.group.size).values()))
+    parameters = [p for p in model.parameters() if id(p) in whole]
     zeros = [p.data for p in parameters if p.is_floating_point() and not p.any()]
     generator = torch.Generator().manual_seed(0)
     try:

@@ -26,7 +26,7 @@ from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._compat import has_version, tree_map_only, uncompiled, unrecorded
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.inputs import concatenate
-from seqsync.torch._models.adapter import Adapter, Inputs, ModelCall, by_name, in_framework
+from seqsync.torch._models.adapter import Adapter, Inputs, ModelCall, by_name
 from seqsync.torch._models.lazy import Lazy
 from seqsync.torch._models.transformers import alibi
 from seqsync.torch._models.transformers.mask import Described, describe
@@ -192,7 +192,7 @@ class Transformers(Adapter):
         else:
             return None
         trains = torch.is_grad_enabled() and inputs.get("labels") is not None
-        if trains and self.per_rank and not in_framework():
+        if trains and self.per_rank and not self.in_framework():
             raise self.unsupported(
                 self.model,
                 f"runs unsplit because {reason}, and so cannot give the loss of all ranks' samples",
@@ -201,14 +201,12 @@ class Transformers(Adapter):
         return reason
 
     def split_call(self, inputs: Inputs) -> Wrapping:
-        """A framework scales a loss over the rank's own samples, and so does a forward method that
-        it has set. For that, only the backbone is split, and the head gets those samples."""
-        is_replaced = getattr(self._forward, "__func__", None) is not type(self.model).forward
+        """With `num_items_in_batch`, a framework scales a loss over the rank's own samples. For
+        that, only the backbone is split, and the head gets those samples."""
         counts = inputs.get("num_items_in_batch") is not None
-        has_head = self.owner is not self.model
-        if not (self.per_rank and in_framework() and (counts or (has_head and is_replaced))):
+        if not (self.per_rank and counts and self.in_framework()):
             return (yield from super().split_call(inputs))
-        if not has_head:
+        if self.owner is self.model:
             problem = "has no separate backbone, so its loss cannot cover one rank's samples"
             raise self.unsupported(self.model, problem, "pass the whole batch on every rank")
         vars(self).setdefault("owner_forward", self.owner.forward)
@@ -287,7 +285,8 @@ class Transformers(Adapter):
         with self.calling(call):
             if drops_layers:  # all ranks must skip the same ones
                 call.exit.enter_context(torch.random.fork_rng(devices=()))
-                torch.default_generator.manual_seed(self.group.numbers(call.seed)[0][0])
+                seed = self.group.numbers(call.seed + call.number)[0][0]
+                torch.default_generator.manual_seed(seed)
                 call.draws = True
             if self._has_causal_head():
                 wrap(self.model.get_output_embeddings(), self._head)
@@ -309,7 +308,10 @@ class Transformers(Adapter):
     def _arguments(self, inputs: Inputs) -> Inputs:
         dropped = FLASH_ARGUMENTS + (() if self.outer is None else LABELS)
         arguments = {name: x for name, x in inputs.items() if name not in dropped}
-        if self._caches():
+        accepted = inspect.signature(self._forward).parameters.values()  # a user's may lack it
+        if self._caches() and any(
+            p.name == "use_cache" or p.kind == p.VAR_KEYWORD for p in accepted
+        ):
             arguments["use_cache"] = False
         if inputs.get("return_dict") is False or not self.model.config.return_dict:
             arguments["return_dict"] = True
@@ -324,6 +326,7 @@ class Transformers(Adapter):
     def _has_causal_head(self) -> bool:
         return (
             "loss_function" in _names_used(self.model)
+            and _original(self._forward) is _original(type(self.model).forward)  # not replaced
             and not self.model.config.is_encoder_decoder
             and self.model.get_output_embeddings() is not None
             and self.model.loss_function is ForCausalLMLoss
@@ -562,7 +565,7 @@ class Transformers(Adapter):
             for name, x in tensors.items():
                 x = x[[min(row, len(x) - 1)] * 2]
                 sample[name] = x if columns is None or x.dim() < 2 else x[:, columns]
-        sample["return_dict"] = True
+        sample.pop("return_dict", None)
         return self.run_split(sample) if split else self._forward(**self._arguments(sample))
 
     def expected(self, whole: Tensor, actual: Tensor) -> Tensor | None:
@@ -585,6 +588,12 @@ class Transformers(Adapter):
 def _names_used(module: nn.Module) -> tuple[str, ...]:
     code = getattr(inspect.unwrap(type(module).forward), "__code__", None)
     return code.co_names if code else ()
+
+
+def _original(function: Any) -> Any:
+    """`function` without its decorators and its instance."""
+    function = inspect.unwrap(function)
+    return _original(function.__func__) if inspect.ismethod(function) else function
 
 
 def _attends(module: nn.Module) -> bool:
