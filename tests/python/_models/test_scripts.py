@@ -109,6 +109,7 @@ class Probe(nn.Module):
     def __init__(self):
         super().__init__()
         self.backbone, self.head = tiny(auto=transformers.AutoModel), nn.Linear(32, 1)
+        self.backbone.requires_grad_(False)
 
     def forward(self, ids):
         with torch.no_grad():
@@ -148,10 +149,14 @@ def modules_outside(folder):
         train(model, lambda model, _: model.parameters(), lambda _, head: head.parameters())
 
     model, reference = pair(Probe(), per_rank_batches=True)
+    ddp = DistributedDataParallel(model, gradient_as_bucket_view=True)
     ids = text(2, 20)["input_ids"]
-    model(ids[[rank()]]).backward()
-    reference(ids).backward()
-    assert_same_gradients(model, reference)
+    for call in (model, ddp, ddp, model):
+        with torch.no_grad():
+            ddp(ids[[rank()]])
+        call(ids[[rank()]]).backward()
+        reference(ids).backward()
+        assert_same_gradients(model, reference)
 
 
 def test_per_rank_modules_outside_are_averaged_or_named(ranks, tmp_path):

@@ -373,8 +373,7 @@ class Context:
     def _track(self, parameters: list[nn.Parameter]) -> None:
         self._gradients.averages &= not owners.is_in_zero(parameters)
         self._stale_buckets |= self._gradients.track(parameters)
-        if torch.is_grad_enabled():
-            self._gradients.delegate(owners.averaged_by_ddp(self._group.size))
+        self._gradients.delegate(owners.averaged_by_ddp(self._group.size), torch.is_grad_enabled())
 
     def _adopt(self, inputs: Any) -> None:
         """Takes on the parameters that `inputs` come from, if nothing else averages them."""

@@ -39,7 +39,7 @@ class Gradients:
         self.averages = averages
         self._without_step = without_step  # ends a backward pass that has entered no step
         self._by_ddp: set[int] = set()
-        self._by_ddp_is_spent = False  # a backward pass has followed the calls that set it
+        self._by_ddp_is_spent = False  # the next forward pass replaces it
         self.enabled = True
         self.buckets: list[Bucket] = []
         self._parameters: list[nn.Parameter] = []
@@ -55,10 +55,15 @@ class Gradients:
         self.after_call = False  # whether a forward pass has begun since the last `finish`
         self.sharded = False  # the last step has shards, and no backward pass has entered it
 
-    def delegate(self, parameters: set[int]) -> None:
-        """At a forward pass: DDP averages the parameters with these ids in its backward pass."""
-        self._by_ddp = parameters if self._by_ddp_is_spent else self._by_ddp | parameters
-        self._by_ddp_is_spent = False
+    def delegate(self, parameters: set[int], with_grad: bool = True) -> None:
+        """At a forward pass: DDP averages the parameters with these ids in its backward pass.
+
+        A pass without gradients may feed a trained head, or be an evaluation. So it counts only
+        until the next pass.
+        """
+        pending = set() if self._by_ddp_is_spent else self._by_ddp
+        self._by_ddp = pending | parameters
+        self._by_ddp_is_spent = not (with_grad or pending)
 
     def tracks(self, parameters: list[nn.Parameter]) -> bool:
         return _signature(parameters) == self._signature

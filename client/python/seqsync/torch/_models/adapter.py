@@ -100,6 +100,8 @@ class Adapter(abc.ABC):
     def note_unsplit(self, reason: str | None, inputs: Any = None) -> None:
         """Before a call that runs whole: for `reason`, or because the user has asked for it."""
         if not torch.is_grad_enabled():
+            if self.per_rank and reason:  # a head may be trained on the outputs
+                Control(self.context).track(collective=False)
             return
         self.was_asked |= not reason
         if _compat.in_backward():  # a reentrant checkpoint had no gradients in the forward pass
