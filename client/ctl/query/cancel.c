@@ -26,6 +26,8 @@ static bool is_listed(const Seqsync__Admin__Answer *answer, const Seqsync__Admin
 
 static int wait_for_end(const struct ctl *ctl, const Seqsync__Admin__Job *job, struct error *error)
 {
+    bool asked_again = false;
+
     for (uint64_t waited_ns = 0; waited_ns <= ctl->timeout_ns; waited_ns += POLL_NS) {
         struct ask ask = ASK_NULL;
         const int status =
@@ -35,6 +37,12 @@ static int wait_for_end(const struct ctl *ctl, const Seqsync__Admin__Job *job, s
         if (status == EX_UNAVAILABLE && strcmp(error->code, "UNREACHABLE") == 0) {
             *error = (struct error){.exit_status = EX_OK}; /* private daemons end with their job */
             return EX_OK;
+        }
+        /* A question that reaches such a daemon as it exits gets no answer. */
+        if (status == EX_UNAVAILABLE && !asked_again) {
+            *error = (struct error){.exit_status = EX_OK};
+            asked_again = true;
+            continue;
         }
         if (!listed) {
             return status;
