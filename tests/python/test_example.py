@@ -14,6 +14,7 @@ EXAMPLE = Path(__file__).parents[2] / "client" / "python" / "examples" / "finetu
 
 def run(*arguments):
     sys.argv = [EXAMPLE.name, *map(str, arguments)]
+    sys.path.insert(0, str(EXAMPLE.parent))  # as python does for a script
     runpy.run_path(EXAMPLE, run_name="__main__")
 
 

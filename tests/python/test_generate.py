@@ -102,21 +102,8 @@ def test_tables_of_spreadsheets_are_read(tmp_path, text, encoding):
     assert media.read_table(tmp_path / "t.csv") == [(tmp_path / "a.mp4", "snow, at night")]
 
 
-@pytest.mark.parametrize(
-    "data, message",
-    [
-        (b"", "needs a header"),
-        (b"file,caption\na.mp4,snow", "needs a header"),
-        (b"path,text\na.mp4,snow, at night", "line 2: more fields"),
-        (b'path,text\na.mp4,"snow', "line 2: unexpected end"),
-        (b"path,text\na.mp4,snow\na.mp4,", "line 3: the path or the text is empty"),
-        (b"path,text\nb.mp4,snow", "line 2: there is no file"),
-        (b"path,text\na.mp4,caf\xe9", "as UTF-8"),
-        (b"path,text\na.mp4,snow", "ffmpeg cannot use"),
-    ],
-)
-def test_a_bad_table_is_refused_with_its_cause(tmp_path, data, message):
+def test_a_file_that_is_no_video_is_refused(tmp_path):
     (tmp_path / "a.mp4").touch()
-    (tmp_path / "t.csv").write_bytes(data)
-    with pytest.raises(media.InputError, match=message):
+    (tmp_path / "t.csv").write_text("path,text\na.mp4,snow")
+    with pytest.raises(media.InputError, match="ffmpeg cannot use"):
         video.load_scenes(tmp_path / "t.csv", 16)

@@ -7,7 +7,6 @@ seqctl run -n 2 -w 3 -- python finetune.py        three workers on two daemons
 
 import argparse
 import json
-import re
 from pathlib import Path
 from pydoc_data.topics import topics
 
@@ -25,7 +24,8 @@ parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
 parser.add_argument(
     "--text",
     type=Path,
-    help="UTF-8 documents, separated by empty lines (default: the reference that Python ships)",
+    help="documents: text with empty lines between them, or JSON Lines or CSV with a field text "
+    "(default: the reference that Python ships)",
 )
 parser.add_argument("--tokens", type=int, default=2048, help="of a document, at most")
 parser.add_argument("--steps", type=int, default=6, help="one document each")
@@ -39,12 +39,12 @@ if args.tokens < 2 or args.steps < 1:
 
 texts = list(topics.values())
 if args.text:
+    import media  # beside this file
+
     try:
-        texts = re.split(r"\n\s*\n", args.text.read_text("utf-8-sig").strip())
-    except (OSError, UnicodeError) as error:
-        parser.error(f"cannot read {args.text} as UTF-8 text: {error}")
-    if any("\0" in text for text in texts):
-        parser.error(f"{args.text} has NUL bytes; save it as UTF-8 text")
+        texts = media.read_documents(args.text)
+    except media.InputError as error:
+        parser.error(str(error))
 
 disable_progress_bar()
 tokenizer = AutoTokenizer.from_pretrained(args.model)
@@ -58,6 +58,9 @@ model = AutoModelForCausalLM.from_pretrained(args.model, dtype=torch.float32).tr
 if not args.unsplit:
     model = seqsync.torch.parallelize(model)  # the added line
 first_rank = args.unsplit or seqsync.torch.rank() == 0
+if first_rank:
+    cut = sum(len(ids) == args.tokens for ids in encoded)
+    print(f"{len(documents)} of {len(texts)} documents have text; {cut} are cut at --tokens")
 
 # The loop of one process. Every rank passes the whole document and gets the whole loss.
 optimizer = torch.optim.AdamW(model.parameters(), args.lr)

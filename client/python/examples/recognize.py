@@ -20,7 +20,7 @@ def word_accuracy(sounds: Iterable[Tensor], sentences: Sequence[list[str]]) -> f
     logging.disable_progress_bar()
     processor = AutoProcessor.from_pretrained(MODEL)
     model = WhisperForConditionalGeneration.from_pretrained(MODEL)
-    errors = 0
+    errors = total = 0
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "sound.wav"
         for sound, words in zip(sounds, sentences, strict=True):
@@ -30,14 +30,15 @@ def word_accuracy(sounds: Iterable[Tensor], sentences: Sequence[list[str]]) -> f
             ids = model.generate(**inputs, language="en", max_length=8 * len(words))
             heard = processor.batch_decode(ids, skip_special_tokens=True)[0]
             print(f"said:  {' '.join(words)}\nheard: {heard.strip()}")
-            errors += edit_distance(words, spell(heard))
-    return 1 - errors / sum(map(len, sentences))
+            said = spell(" ".join(words))
+            errors, total = errors + edit_distance(said, spell(heard)), total + len(said)
+    return 1 - errors / total
 
 
 def spell(text: str) -> list[str]:
     """The words of a transcript. Whisper writes spoken digits as numbers, such as 25 or 3rd."""
     text = re.sub(r"(?<=\d)(st|nd|rd|th)\b", "", text.casefold())
-    return [DIGITS[int(w)] if w.isdecimal() else w for w in re.findall(r"\d|[^\W\d][\w']*", text)]
+    return media.split_words(re.sub(r"\d", lambda digit: f" {DIGITS[int(digit[0])]} ", text))
 
 
 def edit_distance(a: list[str], b: list[str]) -> int:

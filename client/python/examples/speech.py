@@ -20,6 +20,7 @@ from pathlib import Path
 
 import media
 import torch
+from media import split_words
 from recognize import word_accuracy
 from torch import Tensor, nn
 from torch.nn import functional as F
@@ -35,16 +36,13 @@ WIDTH, HEADS, LAYERS, TAPS = 128, 2, 3, 31
 WORDS = media.CACHE / "speech" / "words.csv"
 
 
-def split_words(text: str) -> list[str]:
-    return re.findall(r"[\w']+", text.casefold())
-
-
 class Voice:
     """One recording of each word. A word always lasts as long as its recording."""
 
     def __init__(self, table: Path) -> None:
         self.mel: dict[str, Tensor] = {}
-        for path, text in media.read_table(table):
+        rows = media.read_table(table)
+        for path, text in rows:
             word, *others = split_words(text) or [""]
             if others or not word or word in self.mel:
                 raise media.InputError(f"{table}: {text!r} is not one word, or is there twice")
@@ -52,6 +50,8 @@ class Voice:
             frames = F.pad(frames, (0, 0, 0, -len(frames) % FRAMES), value=media.SILENCE)
             self.mel[word] = frames.reshape(-1, TOKEN_VALUES)
         self.words = list(self.mel)
+        # An older speech.pt spells the words without their combining marks and signs.
+        self.bare_words = ["".join(re.findall(r"[\w']", text.casefold())) for _, text in rows]
 
     def join(self, words: list[str], pauses: list[int]) -> tuple[Tensor, Tensor]:
         """For each token of an utterance, its word and place in it; and the recorded tokens."""
@@ -185,7 +185,7 @@ def main() -> None:
     if args.load:
         try:
             saved = torch.load(args.load)
-            if saved["words"] != voice.words:
+            if saved["words"] not in (voice.words, voice.bare_words):
                 raise ValueError("it was trained on other words; pass the same --data")
             model.load_state_dict(saved["model"])
         except pickle.UnpicklingError:
