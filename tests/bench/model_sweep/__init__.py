@@ -1,0 +1,1 @@
+"""A catalogue of tiny models, and the benchmark that compares them with one process."""

@@ -1,0 +1,176 @@
+"""Runs a case whole or split, and compares the two."""
+
+import contextlib
+import dataclasses
+import io
+import math
+from collections.abc import Mapping
+from typing import NamedTuple
+from unittest import mock
+
+import numpy as np
+import torch
+from parity import TOLERANCE
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_map_only
+from torch.utils.flop_counter import flop_registry
+
+import seqsync.torch
+from model_sweep import catalogue
+
+# A float64 run that is further away took another route or drew other random numbers.
+LARGEST_ROUNDING_ERROR = 1e-3
+
+
+class Run(NamedTuple):
+    values: dict  # of arrays: "output...", "buffer.NAME" and "gradient.NAME"
+    flops: int = 0
+    reported_share: float | None = None
+    gather: str = ""
+
+
+class Flops(TorchDispatchMode):
+    """Counts products and convolutions, but not fused attention: planned attention runs in C."""
+
+    total = 0
+
+    def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
+        out = operator(*args, **kwargs or {})
+        name = operator.name()
+        if "grouped_mm" in name:
+            self.total += 2 * args[0].numel() * args[1].shape[-1]
+        elif "rnn_layer" in name:
+            self.total += 2 * args[0].shape[:-1].numel() * (args[1].numel() + args[2].numel())
+        elif "attention" not in name and (formula := flop_registry.get(operator.overloadpacket)):
+            self.total += formula(*args, **kwargs or {}, out_val=out)
+        return out
+
+
+def tensors(value, path="output"):
+    if isinstance(value, torch.Tensor):
+        yield path, value
+    elif isinstance(value, Mapping | list | tuple):
+        for key, item in value.items() if isinstance(value, Mapping) else enumerate(value):
+            yield from tensors(item, f"{path}.{key}")
+    elif dataclasses.is_dataclass(value):
+        yield from tensors(vars(value), path)
+
+
+def loss_of(outputs):
+    """The model's own loss, or else a fixed random weighting of its outputs."""
+    if "output.loss" in outputs:
+        return outputs["output.loss"].sum()
+    generator = torch.Generator().manual_seed(2)
+    terms = [x for x in outputs.values() if x.requires_grad]
+    return sum((x * torch.randn(x.shape, generator=generator)).mean() for x in terms)
+
+
+def _call(model, inputs):
+    catalogue.seed(1)
+    return dict(tensors(model(**tree_map_only(torch.Tensor, torch.clone, inputs))))
+
+
+def _step(model, inputs, padded):
+    outputs = _call(model, inputs)
+    loss_of(outputs).backward()
+    gradients = {name: p.grad for name, p in model.named_parameters()}
+    state = [*tensors(dict(model.named_buffers()), "buffer"), *tensors(gradients, "gradient")]
+    values = {key: np.array(x.detach().numpy()) for key, x in (*outputs.items(), *state)}
+    if padded:
+        real = inputs["attention_mask"].numpy() > 0
+        for key in outputs:
+            if values[key].shape[:2] == real.shape:
+                values[key] = values[key][real]
+            elif values[key].shape[:1] == (real.size,):
+                values[key] = values[key][real.flatten()]
+    return values
+
+
+def _flops(model, inputs):
+    """In a call of its own, so that the compared call runs as a user's does."""
+    with Flops() as counter:
+        _call(model, inputs)
+    return counter.total
+
+
+def whole(name, padded=False):
+    model, inputs = catalogue.instance(name, padded)
+    values = _step(model, inputs, padded)
+    for key, value in values.items():
+        if not key.startswith("buffer") and np.isnan(value).any():
+            raise ValueError(f"{key} has NaN in one process")
+    if not any(value.any() for key, value in values.items() if key.startswith("gradient")):
+        raise ValueError("all gradients are zero in one process")
+    return Run(values, _flops(model, inputs))
+
+
+def _float32_noise(like, draw=torch.randn_like):
+    return draw(like, dtype=torch.float32).to(like.dtype)
+
+
+def whole_in_float64(name, padded=False):
+    model, inputs = catalogue.instance(name, padded)
+    if hasattr(model, "set_experts_implementation"):
+        model.set_experts_implementation("eager")  # grouped_mm has no float64
+    inputs = tree_map_only(
+        torch.Tensor, lambda x: x.double() if x.is_floating_point() else x, inputs
+    )
+    with mock.patch("torch.randn_like", _float32_noise):
+        return Run(_step(model.double(), inputs, padded))
+
+
+def split(name, padded=False):
+    """Called on every rank."""
+    model, inputs = catalogue.instance(name, padded)
+    values = _step(seqsync.torch.parallelize(model), inputs, padded)
+    share, gather = None, ""
+    if hasattr(seqsync.torch, "explain"):  # Earlier versions can be measured too.
+        with contextlib.redirect_stdout(io.StringIO()):
+            report = seqsync.torch.explain(model)
+        share = report.split_share
+        for largest in report.gathers[:1]:
+            gather = f"{largest.operator} of {largest.bytes / 1024:.0f} KiB at {largest.source}"
+    return Run(values, _flops(model, inputs), share, gather)
+
+
+def _size(array):
+    return float(np.abs(array[np.isfinite(array)].astype(np.float64)).max(initial=0))
+
+
+def error(actual, expected, same_types=True):
+    """The largest relative error and its place, on the scales of parity.py."""
+    if odd := actual.keys() ^ expected.keys():
+        return math.inf, f"{min(odd)} exists on one side only"
+    largest = max(_size(x) for key, x in expected.items() if key.startswith("gradient"))
+    errors = []
+    for key, y in expected.items():
+        x, scale = actual[key], _size(y)
+        if x.shape != y.shape or (same_types and x.dtype != y.dtype):
+            return math.inf, f"{key} is {x.dtype}{x.shape}, not {y.dtype}{y.shape}"
+        if key.startswith("gradient"):
+            scale = min(largest, 20 * max(scale, 1e-2 * largest))
+        differs = (x != y) & ~(np.isnan(x) & np.isnan(y))
+        gaps = np.abs(x[differs].astype(np.float64) - y[differs])
+        gap = float(gaps.max(initial=0)) if np.isfinite(gaps).all() else math.inf
+        errors.append((gap / max(scale, 1e-30), key))
+    return max(errors)
+
+
+def worst_error(runs, reference):
+    return max(error(run.values, reference.values) for run in runs)
+
+
+def tolerance(reference, precise):
+    """Two float32 runs can each be as far from float64 as one process is."""
+    rounding = error(reference.values, precise.values, same_types=False)[0]
+    return TOLERANCE + 2 * rounding if rounding <= LARGEST_ROUNDING_ERROR else TOLERANCE
+
+
+def share(runs, reference):
+    """The lower of the counted and the reported share of split FLOPs. None on one rank."""
+    ranks = len(runs)
+    if ranks == 1:
+        return None
+    repeated = (sum(run.flops for run in runs) / reference.flops - 1) / (ranks - 1)
+    reported = [run.reported_share for run in runs if run.reported_share is not None]
+    return max(0.0, min(1.0, 1 - repeated, *reported))
