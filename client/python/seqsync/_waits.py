@@ -14,6 +14,7 @@ import contextlib
 import itertools
 import json
 import logging
+import math
 import os
 import sys
 import threading
@@ -54,7 +55,7 @@ _BACKWARD, _FORWARD = "backward()", "a forward call"
 _ENTRIES = {
     "__init__": "Context()",
     "__exit__": "the end of a step",
-    "__torch_function__": "the first use of an output",
+    "__torch_function__": "a use of a sharded tensor",
     "_create": "init_process_group()",
 }
 _UNSPLIT = (
@@ -101,6 +102,7 @@ class Ledger:
         self.job, self.owner, self.rank, self.size = job, owner, rank, size
         self.prefix, self.store = f"seqsync/waits/{run}/{size}/", store if size > 1 else None
         self.counts: dict[str, int] = {}
+        self.patience = math.inf  # the seconds after which a wait is an error
         _ledgers.add(self)
 
     def enter(self, kind: str) -> int:
@@ -149,6 +151,8 @@ class Wait:
             return Wait(self._ledger, self._need, self._operation)
         self._ticked = time.monotonic()
         waited = self._ticked - self._start
+        if waited > self._ledger.patience:
+            raise Error(f"rank {self._ledger.rank} has waited {waited:.0f} s for the other ranks")
         if waited < SHARE_SECONDS:
             return self
         if not self._state:

@@ -5,9 +5,23 @@ from seqsync.torch import backend as backend  # registers "seqsync" with torch.d
 from seqsync.torch._core.context import Context, rank, world_size
 from seqsync.torch._core.step import Step
 from seqsync.torch._elastic.loop import Elastic
-from seqsync.torch._models.parallelize import parallelize, unsplit
+from seqsync.torch._models.parallelize import explain, parallelize, unsplit
 from seqsync.torch._plan.mask import Mask
+from seqsync.torch._sharded.custom import local_part, register_rule, whole
 
-__all__ = ["Context", "Elastic", "Mask", "Step", "parallelize", "rank", "unsplit", "world_size"]
+__all__ = [
+    "Context",
+    "Elastic",
+    "Mask",
+    "Step",
+    "explain",
+    "local_part",
+    "parallelize",
+    "rank",
+    "register_rule",
+    "unsplit",
+    "whole",
+    "world_size",
+]
 
 _released.install()

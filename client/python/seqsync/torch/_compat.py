@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import re
 import sys
+import threading
 import traceback
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TypeVar, cast
@@ -38,24 +41,17 @@ def require(library: str, version: str | None = None, feature: str = "seqsync") 
 
 require("torch")  # before the names below, which older versions lack
 
-from torch.nn.modules.batchnorm import _BatchNorm  # noqa: E402
-from torch.utils import _pytree  # noqa: E402
+from torch.utils import _pytree, checkpoint  # noqa: E402
 from torch.utils._python_dispatch import _disable_current_modes  # noqa: E402
 
-BatchNorm = _BatchNorm
 tree_flatten, tree_unflatten = _pytree.tree_flatten, _pytree.tree_unflatten
 tree_leaves, tree_map_only = _pytree.tree_leaves, _pytree.tree_map_only
 
 # Autograd
 
 
-def backward_task() -> int:
-    """The number of the backward pass that runs on this thread, or -1."""
-    return torch._C._current_graph_task_id()
-
-
 def in_backward() -> bool:
-    return backward_task() >= 0
+    return torch._C._current_graph_task_id() >= 0
 
 
 def after_backward(callback: Callable[[], object]) -> None:
@@ -64,15 +60,78 @@ def after_backward(callback: Callable[[], object]) -> None:
     engine.queue_callback(callback)
 
 
-def next_node() -> int:
-    """The sequence number that this thread's next autograd node will get."""
-    return torch._C._autograd._get_sequence_nr()
+running_node: Callable[[], Any] = torch._C._current_autograd_node
 
 
-def running_node() -> int | None:
-    """The sequence number of the autograd node that is running, if any."""
-    node = torch._C._current_autograd_node()
-    return None if node is None else node._sequence_nr()
+def in_custom_function(ignored_node: Any) -> bool:
+    """Whether the forward or backward method of a custom autograd function is running."""
+    if not (torch._C._is_fwd_grad_enabled() or torch.is_inference_mode_enabled()):
+        return True
+    node = running_node()
+    return node is not ignored_node and isinstance(node, torch.autograd.function.BackwardCFunction)
+
+
+def outside_custom_forward() -> contextlib.AbstractContextManager[Any]:
+    """Undoes the sign by which `in_custom_function` knows a forward method."""
+    return torch.autograd.forward_ad._set_fwd_grad_enabled(not torch.is_inference_mode_enabled())
+
+
+def in_transform() -> bool:
+    """Whether the caller runs under `torch.vmap` or another transform of `torch.func`."""
+    return torch._C._are_functorch_transforms_active()
+
+
+def outside_transforms() -> contextlib.AbstractContextManager[Any]:
+    clear = getattr(torch._functorch.pyfunctorch, "temporarily_clear_interpreter_stack", None)
+    return clear() if clear and in_transform() else contextlib.nullcontext()
+
+
+_apply = vars(torch.autograd.Function)["apply"]
+
+
+def raw_apply(function: type) -> Callable[..., Any]:
+    """The `apply` method of an autograd function, without what `intercept_functions` adds."""
+    return cast(Callable[..., Any], _apply.__get__(None, function))
+
+
+def intercept_functions(apply: Callable[..., Any]) -> None:
+    """Custom autograd functions do not consult `__torch_function__`, so replace their `apply`."""
+    torch.autograd.Function.apply = classmethod(apply)  # type: ignore[method-assign,assignment]
+
+
+# Functions that return their tensor arguments, and only do bookkeeping in the backward pass.
+IDENTITY_FUNCTIONS = (
+    "torch.distributed.fsdp._fully_shard._fsdp_param_group.RegisterPostBackwardFunction",
+    "torch.distributed._composable.fsdp._fsdp_param_group.RegisterPostBackwardFunction",
+    "torch.nn.parallel.distributed._DDPSink",
+)
+
+
+def intercept_checkpoints(make: Callable[[Any], Any]) -> None:
+    """Passes the function that a non-reentrant checkpoint recomputes through `make`, and the
+    inputs that it saves through the method `strip` of the result."""
+    source: Any = checkpoint
+    frame, latest = source._CheckpointFrame, threading.local()
+    initialize = frame.__init__
+
+    def init(self: Any, recompute: Any, *args: Any, **kwargs: Any) -> None:
+        initialize(self, made := make(recompute), *args, **kwargs)
+        latest.made = made if hasattr(source, "_NoopSaveInputs") else None
+
+    def apply(dummy: Tensor, kwargs: Any, *args: Any) -> Any:
+        made, latest.made = latest.made, None
+        return raw_apply(source._NoopSaveInputs)(dummy, kwargs, *made.strip(args))
+
+    frame.__init__ = init
+    if save := getattr(frame, "save_inputs", None):
+        frame.save_inputs = lambda self, *args: save(self, *self.recompute_fn.strip(args))
+    else:
+        source._NoopSaveInputs.apply = staticmethod(apply)
+
+
+def in_checkpoint() -> bool:
+    frames = traceback.walk_stack(None)
+    return any(frame.f_globals is vars(checkpoint) for frame, _ in frames)
 
 
 def in_non_reentrant_recomputation() -> bool:
@@ -104,12 +163,53 @@ def unrecorded(function: F) -> F:
     Selective checkpointing expects a recomputation to repeat the operations of the forward pass.
     Planning does not: it runs wherever a plan is needed.
     """
-    return uncompiled(_disable_current_modes()(function))
+
+    @functools.wraps(function)
+    def hidden(*args: Any, **kwargs: Any) -> Any:
+        if not torch._C._len_torch_dispatch_stack():
+            return function(*args, **kwargs)
+        with _disable_current_modes():
+            return function(*args, **kwargs)
+
+    return cast(F, uncompiled(hidden))
 
 
 make_wrapper_subclass = Tensor._make_wrapper_subclass
 without_subclasses = torch._C.DisableTorchFunctionSubclass
-METADATA_PROPERTIES = "_version", "_base", "_backward_hooks"
+is_alias: Callable[[Tensor, Tensor], bool] = torch._C._is_alias_of
+CALL_METHOD = "_call_impl"  # of a module: runs its hooks and its forward method
+PART_PROPERTIES = "_version _base _backward_hooks"
+
+
+def version(x: Tensor) -> int | None:
+    """The number of in-place writes to `x`, unless it is an inference tensor."""
+    return None if x.is_inference() else x._version
+
+
+def base_of(x: Tensor) -> Tensor:
+    return x if x._base is None else x._base
+
+
+def written_arguments(operator: Any, args: Any, kwargs: Any) -> list[Any]:
+    """The arguments that a call of an ATen operator overwrites."""
+    return [
+        args[i] if i < len(args) else kwargs.get(each.name)
+        for i, each in enumerate(operator._schema.arguments)
+        if each.alias_info and each.alias_info.is_write
+    ]
+
+
+def has_hooks(module: nn.Module) -> bool:
+    tables = module._forward_hooks, module._forward_pre_hooks, module._backward_hooks
+    return any(tables) or bool(module._backward_pre_hooks)
+
+
+def has_global_hooks() -> bool:
+    """Whether every module has a hook besides one forward pre-hook."""
+    source = nn.modules.module
+    tables = source._global_forward_hooks, source._global_backward_hooks
+    return any(tables) or len(source._global_forward_pre_hooks) > 1
+
 
 # The fused attention kernels. Only these operators return the log-sum-exp.
 

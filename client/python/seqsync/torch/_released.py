@@ -7,26 +7,31 @@ import sys
 from types import ModuleType
 from typing import Any
 
-# The module of commit a3e76d3: today's module, and the names in it that a pickle can have.
+# For each module of commit a3e76d3, where the names that a pickle can have are today.
 _MOVED = {
-    "_context": ("_core.context", ["Context"]),
-    "_mask": ("_plan.mask", ["Mask"]),
-    "_wrap": ("_models.wrap", ["run"]),
-    "_diffusion": ("_models.diffusers", ["Diffusion", "Axis"]),
-    "_transformers": (
-        "_models.transformers.adapter",
-        ["Transformers", "NoCache", "_alibi_forward"],
-    ),
+    "_context": {"Context": "_core.context.Context"},
+    "_mask": {"Mask": "_plan.mask.Mask"},
+    "_wrap": {"run": "_models.wrap.run"},
+    "_diffusion": {"Diffusion": "_models.adapter.Adapter", "Axis": "_released.Retired"},
+    "_transformers": {
+        "Transformers": "_models.adapter.Adapter",
+        "NoCache": "_models.transformers.family.NoCache",
+        "_alibi_forward": "_models.transformers.alibi.forward",
+    },
 }
+
+
+class Retired:
+    """An object that today's adapter drops."""
 
 
 class _Moved(ModuleType):
     """Imports today's module only when a pickle asks, since that may import transformers."""
 
     def __getattr__(self, name: str) -> Any:
-        module, names = _MOVED[self.__name__.rpartition(".")[2]]
-        if name not in names:
+        if not (path := _MOVED[self.__name__.rpartition(".")[2]].get(name)):
             raise AttributeError(name)
+        module, _, name = path.rpartition(".")
         return getattr(importlib.import_module(f"seqsync.torch.{module}"), name)
 
 

@@ -9,7 +9,6 @@ import itertools
 import math
 import operator
 import weakref
-import zlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
@@ -21,7 +20,7 @@ from seqsync import _launch
 from seqsync._session import Session, claim, launched_world_size
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch import _compat
-from seqsync.torch._core import owners, replicas
+from seqsync.torch._core import owners, replicas, streams
 from seqsync.torch._core.gradients import Gradients
 from seqsync.torch._core.inputs import check_equal
 from seqsync.torch._core.step import Step
@@ -34,7 +33,7 @@ from seqsync.torch._transport.job import Job
 
 _CALLS_COUNTED = 256  # of one shape: their number only weighs the layers in the planner
 _CHECK_INTERVAL = 3  # steps between two comparisons of the ranks
-_ZIGZAG_SEQUENCES = 2048  # beyond this, zigzag can make more tiles than a plan may have
+ZIGZAG_SEQUENCES = 2048  # beyond this, zigzag can make more tiles than a plan may have
 
 OUTSIDE = (
     "with min_ranks, split calls belong inside the function that is passed to Elastic.steps(), "
@@ -73,25 +72,10 @@ class _Backward:
 
     def __init__(self, leave: Callable[[], None]) -> None:
         self.leave = leave
-        self.steps: dict[Step, int] = {}  # with the graph task that entered each; tasks can nest
-        self.recomputed: Step | None = None
+        self.steps: dict[Step, None] = {}
 
     def __call__(self) -> None:
         self.leave()
-
-    def recomputing(self) -> Step | None:
-        """The step whose model call made the running autograd node, if that call was split."""
-        node, task = _compat.running_node(), _compat.backward_task()
-        steps = [step for step, entered in self.steps.items() if entered == task]
-        if node is not None and steps:
-            steps = [step for step in steps if node in step._nodes]
-            if len(steps) > 1:  # each thread numbers its own nodes
-                raise UnsupportedError(
-                    "cannot checkpoint forward passes of several threads for one backward pass; "
-                    "make them on one thread"
-                )
-            self.recomputed = next(iter(steps), None)
-        return self.recomputed  # which also holds in the nested pass of a reentrant checkpoint
 
 
 class Context:
@@ -271,16 +255,21 @@ class Context:
         if batch is not None:
             check_equal(self._group, batch, "every rank must pass the same whole batch")
         self._compare(self._steps, own)
-        # The search needs to know the layers. It also trades tokens for attention work when it cuts
-        # causal sequences, which makes ranks wait at every layer and use unequal memory.
-        cuts_causal = len(sizes) < self._group.size and set(masks) == {Mask.causal()}
-        if placement == "auto" and (cuts_causal or not self._layers):
-            placement = "zigzag" if len(sizes) <= _ZIGZAG_SEQUENCES else "contiguous"
-        described = Batch(sizes, masks, _sizes("context_lengths", contexts, 0), placement)
+        described = self._describe(sizes, masks, _sizes("context_lengths", contexts, 0), placement)
         self._step = Step(self, described)
         self._steps += 1
         self._gradients.sharded = self._drew = False
         return self._step
+
+    def _describe(
+        self, sizes: list[int], masks: list[Mask], contexts: list[int], placement: str
+    ) -> Batch:
+        # The search needs to know the layers. It also trades tokens for attention work when it cuts
+        # causal sequences, which makes ranks wait at every layer and use unequal memory.
+        cuts_causal = len(sizes) < self._group.size and set(masks) == {Mask.causal()}
+        if placement == "auto" and (cuts_causal or not self._layers):
+            placement = "zigzag" if len(sizes) <= ZIGZAG_SEQUENCES else "contiguous"
+        return Batch(sizes, masks, contexts, placement)
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -310,17 +299,9 @@ class Context:
             A context manager. It restores the common stream, which so stays equal on all ranks.
         """
         seed = int(torch.randint(1 << 62, ())) if seed is None else seed
-        seed = zlib.crc32(repr((seed, self._group.rank)).encode())
-        device = torch.device(device)
-        devices = [] if device.type == "cpu" else [device]
-        with torch.random.fork_rng(devices, device_type=device.type):
-            torch.default_generator.manual_seed(seed)
-            for accelerator in devices:
-                state = torch.Generator(accelerator).manual_seed(seed).get_state()
-                torch.get_device_module(accelerator).set_rng_state(state, accelerator)
-            before = _rng_states(devices)
+        with streams.seeded(torch.device(device), seed, self._group.rank) as drew:
             yield
-            self._drew |= not all(map(torch.equal, before, _rng_states(devices)))
+        self._drew |= drew[0]
 
     def close(self) -> None:
         """Releases the shared memory of this context. A later step opens a new session.
@@ -452,7 +433,7 @@ class Context:
             backward = _Backward(self._leave_backward)
             self._running = weakref.ref(backward)
             _compat.after_backward(backward)
-        backward.steps.setdefault(step, _compat.backward_task())
+        backward.steps[step] = None
         self._gradients.queued, self._gradients.sharded = True, False
 
     def _leave_backward(self) -> None:
@@ -460,8 +441,8 @@ class Context:
         try:
             for step in steps:
                 step._awaits_backward = False
-                if step._call:
-                    step._call.after_backward()
+                if call := step._call and step._call():
+                    call.after_backward()
             self._gradients.finish()
             self._gradients.end_delegation()
         except BaseException as error:
@@ -518,11 +499,6 @@ def _around(problem: str) -> UnsupportedError:
         f"a checkpoint around the whole model or step {problem}; checkpoint its layers, for "
         "example with gradient_checkpointing_enable()"
     )
-
-
-def _rng_states(accelerators: Sequence[torch.device]) -> list[Tensor]:
-    others = [torch.get_device_module(device).get_rng_state(device) for device in accelerators]
-    return [torch.get_rng_state(), *others]
 
 
 def _check_choice(name: str, value: str, choices: Iterable[str]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import zlib
 from collections.abc import Mapping
 from typing import Any
@@ -9,7 +10,6 @@ from typing import Any
 from torch import Tensor
 
 from seqsync.errors import Error, UnsupportedError
-from seqsync.torch._compat import tree_map_only
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.memory import checksum
 
@@ -25,6 +25,10 @@ def _describe(value: Any) -> str:
         return f"{value.dtype} {tuple(value.shape)} with checksum {checksum(value):08x}"
     if isinstance(value, Mapping):
         return repr({key: _describe(item) for key, item in value.items()})
+    if dataclasses.is_dataclass(value) and hasattr(value, "__dict__"):
+        return _describe({k: x for k, x in vars(value).items() if isinstance(x, Tensor)})
+    if hasattr(value, "__array_interface__") and not value.dtype.hasobject:
+        return f"{value.dtype} {value.shape} with checksum {zlib.crc32(value.tobytes()):08x}"
     if isinstance(value, list | tuple):
         return repr([_describe(item) for item in value])
     return repr(value) if isinstance(value, int | float | str | None) else type(value).__name__
@@ -67,8 +71,3 @@ def concatenate(group: Group, inputs: dict[str, Any], names: list[str]) -> dict[
         counts = [shape[name][0] for shape in shapes]
         joined[name] = group.gather(inputs[name], counts)
     return joined
-
-
-def replicate(group: Group, value: Any) -> Any:
-    """`value` with every tensor in it set up to receive the whole gradient."""
-    return tree_map_only(Tensor, group.replicate, value)

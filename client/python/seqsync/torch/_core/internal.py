@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 import weakref
-import zlib
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -15,12 +15,14 @@ from torch import Tensor
 
 from seqsync._session import Session
 from seqsync.torch import _compat
-from seqsync.torch._core import replicas
-from seqsync.torch._core.context import Context
+from seqsync.torch._core import replicas, streams
+from seqsync.torch._core.context import ZIGZAG_SEQUENCES, Context
 from seqsync.torch._core.step import Step
-from seqsync.torch._plan.shapes import Layer
+from seqsync.torch._plan.mask import Mask, is_window
+from seqsync.torch._plan.shapes import LAYER_MASKS_MAX, Layer
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.layout import Layout
+from seqsync.torch._transport.memory import checksum
 
 
 class History(NamedTuple):
@@ -84,101 +86,138 @@ class Control:
         """Starts afresh in the generation of an elastic job that `session` has joined."""
         self._context._join(session)
 
-    def recomputed_call(self) -> Call | None:
-        """The call that a checkpoint is recomputing, if it was split."""
-        backward = self._context._backward
-        step = backward.recomputing() if backward else None
-        return step._call if step else None
+
+class Planned(NamedTuple):
+    """Where an attention call runs."""
+
+    step: Step
+    layout: Layout  # which rank holds which tokens of the step
+    mask: Mask | None  # of the layer, in place of those of the step
 
 
 class Call:
-    """One split forward pass of a model, with at most one step.
+    """One split forward pass of a model, with a step for each shape of attention in it.
 
-    The step owns its call, which so stays until the recomputation in the backward pass is done.
+    Its autograd graph refers to it, so it must hold no tensor of that graph.
     """
 
     def __init__(self, context: Context) -> None:
-        self._context = context
-        self._step: weakref.ref[Step] | None = None
-        self._first_node = _compat.next_node()
-        self._grad_enabled = torch.is_grad_enabled()
-        self.exit = contextlib.ExitStack()  # unwinds at the end of the forward pass
+        self.context = context
+        self.group, self.control = context._group, Control(context)
         self.in_forward = True
-        self.draws = False  # whether it takes numbers that follow from `seed`, besides `local_rng`
-        # Seeds must differ between calls and follow from a checkpoint. That of an elastic job has
-        # the number of steps. Elsewhere, a call that draws advances the script's random stream.
-        self.number = context._steps if context._min_ranks else 0
-        self.seed = zlib.crc32(bytes(torch.get_rng_state().tolist())) + (self.number << 32)
+        self._grad_enabled = torch.is_grad_enabled()
+        self._steps: list[Step] = []
+        self._planned: dict[tuple[tuple[int, ...], tuple[Mask, ...]], Planned] = {}
+        self._exit = contextlib.ExitStack()  # unwinds at the end of the forward pass
         self._compares = context._steps < 3 or context._steps % 3 == 0
-        self._arrived: dict[bool, Tensor] | None = None
-
-    @property
-    def step(self) -> Step | None:
-        return self._step() if self._step else None
-
-    @property
-    def planned(self) -> Layout:
-        """Which rank holds which tokens of the step."""
-        assert self.step
-        return self.step._layout
+        self._arrived: list[Tensor] | None = None
+        self._seed = checksum(torch.get_rng_state()) + (context._steps << 32)
 
     @contextlib.contextmanager
-    def running(self) -> Iterator[None]:
+    def running(self, device: torch.device) -> Iterator[None]:
         """The forward pass. An exception in it ends the job on all ranks."""
-        self._context._drew = False
+        self.context._drew = False
         try:
-            with self.exit:
+            with streams.common(self.group, device), self._exit:
                 yield
-            self._context._check_repeatable()
-            drew = self.draws or self._context._drew
-            if not self._context._min_ranks and [1] in self._context._group.numbers(drew):
-                torch.rand((), device="cpu")
-            if self.step:
-                self.step._nodes = range(self._first_node, _compat.next_node())
         except BaseException as error:
-            self._context._job.session.abort(error)
+            self.abort(error)
             raise
         finally:
             self.in_forward = False
 
+    @contextlib.contextmanager
+    def layer_stream(self, device: torch.device, layer: int) -> Iterator[None]:
+        """In an elastic job, the random stream of a layer follows from the number of steps, so
+        that checkpoints of commit a3e76d3 go on with the same attention dropout."""
+        if not self.context._min_ranks:
+            yield
+            return
+        with streams.seeded(device, self._seed + layer, 0) as drew:
+            yield
+        self.context._drew |= drew[0]
+
     @_compat.unrecorded
-    def begin(self, *arguments: Any, placement: str | None = None) -> Step:
-        """`Context.step`, for a step that ends with this call's forward or backward pass."""
-        with torch.set_grad_enabled(self._grad_enabled):
-            step = self._context.step(*arguments, placement=placement)
-        step._call, self._step = self, weakref.ref(step)
-        return self.exit.enter_context(step)
+    def plan(self, lengths: Sequence[int], masks: Sequence[Mask], placement: str) -> Planned:
+        """`placement` applies unless the user has chosen one. Collective."""
+        key = tuple(lengths), tuple(masks)
+        if key not in self._planned:
+            self._planned[key] = self._shared(*key) or self._begin(lengths, masks, placement)
+        return self._planned[key]
 
-    def watch(self, outputs: Any) -> None:
-        """Notes the tensors in `outputs` as those through which a backward pass enters the step."""
-        if step := self.step:
-            for leaf in _compat.tree_leaves(outputs):
-                if isinstance(leaf, Tensor):
-                    step._watch(leaf)
+    def _shared(self, lengths: tuple[int, ...], masks: tuple[Mask, ...]) -> Planned | None:
+        """Layers with and without a sliding window alternate, and so share a step."""
+        mask, others = masks[0], [x.mask for x in self._planned.values()]
+        known = {mask, *others, *(layer.mask for layer in self.context._layers)} - {None}
+        if len(set(masks)) > 1 or mask.areas or len(known) > LAYER_MASKS_MAX:
+            return None
+        for step in self._steps:
+            main, *others = set(step._batch.masks)
+            if tuple(step._batch.lengths) == lengths and not others and not main.areas:
+                if is_window(mask) or is_window(main):
+                    return Planned(step, step._layout, mask)
+        return None
 
-    def expect_equal_gradients(self, outputs: Any, hidden: Any = None) -> None:
-        """All ranks should compute the same loss from the tensors in `outputs` and `hidden`.
+    def _begin(self, lengths: Sequence[int], masks: Sequence[Mask], placement: str) -> Planned:
+        context = self.context
+        if context.placement != "auto":
+            placement = context.placement
+        elif len(lengths) > ZIGZAG_SEQUENCES:
+            placement = "auto"
+        with torch.inference_mode(False), torch.set_grad_enabled(self._grad_enabled):
+            if self._steps:
+                batch = context._describe([*lengths], [*masks], [0] * len(masks), placement)
+                step = Step(context, batch)
+            else:
+                step = context.step(lengths, masks, placement=placement)
+        step._call = weakref.ref(self)
+        self._steps.append(self._exit.enter_context(step))
+        return Planned(step, step._layout, None)
 
-        `hidden` also gets gradients through `outputs`, which differ, so it counts only alone.
-        """
-        if self._compares and self.step:
-            self._arrived = {}
-            for is_hidden, tensors in enumerate(map(_compat.tree_leaves, (outputs, hidden))):
-                for x in (x for x in tensors if isinstance(x, Tensor) and x.requires_grad):
-                    x.register_hook(functools.partial(_arrive, self._arrived, bool(is_hidden)))
+    def end(self, loss: Tensor | None) -> None:
+        """Ends the forward pass. `seqctl` shows the `loss`."""
+        if not self._steps:  # for the gradient buckets
+            self.plan([self.group.size], [Mask.full()], "contiguous")
+        for step in self._steps:
+            step._loss = step._loss if loss is None else loss.item()
+
+    def all_pass(self, number: int, seconds: float = math.inf) -> bool:
+        """Whether all ranks pass the same `number`. Raises if one does not within `seconds`."""
+        ledger = self.context._job.session.ledger
+        ledger.patience = math.inf if self.context._min_ranks else seconds
+        try:
+            return self.group.numbers(number) == [[number]] * self.group.size
+        finally:
+            ledger.patience = math.inf
+
+    def abort(self, cause: BaseException) -> None:
+        self.context._abort(cause)
+
+    def watch(self, x: Tensor) -> None:
+        """Notes that a backward pass enters this call through `x`."""
+        if x.requires_grad:
+            for step in self._steps:
+                step._awaits_backward = True
+            x.register_hook(lambda _: self.enter_backward())
+
+    def enter_backward(self) -> None:
+        if self._grad_enabled and _compat.in_backward():
+            for step in reversed(self._steps):
+                step._enter_backward()
+
+    def expect_equal_gradients(self, outputs: Sequence[Tensor]) -> None:
+        """All ranks should compute the same loss from the whole tensors `outputs`."""
+        if self._compares:
+            self._arrived = []
+            for x in (x for x in outputs if x.requires_grad):
+                x.register_hook(functools.partial(_arrive, self._arrived))
 
     def after_backward(self) -> None:
         arrived, self._arrived = self._arrived, None
         if arrived is not None:
-            mine = arrived.get(False, arrived.get(True, torch.zeros(4, device="cpu")))
-            replicas.check_output_gradients(self._context._group, mine)
-
-    def report(self, loss: float) -> None:
-        """The loss that `seqctl` shows for the step."""
-        assert self.step
-        self.step._loss = loss
+            replicas.check_output_gradients(self.group, sum(arrived, torch.zeros(4, device="cpu")))
 
 
-def _arrive(arrived: dict[bool, Tensor], key: bool, grad: Tensor | None) -> None:
-    if grad is not None:
-        arrived[key] = replicas.summary(grad) + arrived.get(key, 0)
+def _arrive(arrived: list[Tensor], grad: Tensor | None) -> None:
+    if grad is not None and not grad.is_complex():
+        arrived[:] = [sum(arrived, replicas.summary(grad))]

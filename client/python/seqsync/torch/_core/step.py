@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import math
+import weakref
 from collections import Counter
 from collections.abc import Callable
 from types import TracebackType
@@ -49,8 +50,7 @@ class Step:
         self._loss = math.nan
         self._in_block = True
         self._awaits_backward = self._aborted = False
-        self._call: Call | None = None  # of an adapter
-        self._nodes = range(0)  # the sequence numbers of that call's autograd nodes
+        self._call: weakref.ref[Call] | None = None  # of a parallelized model
 
     @property
     def indices(self) -> Tensor:
@@ -427,7 +427,7 @@ class Step:
             x.register_hook(self._enter_backward)
         return x
 
-    def _enter_backward(self, _: Tensor) -> None:
+    def _enter_backward(self, _: Tensor | None = None) -> None:
         if self._aborted or self._context._job.session.closed:
             raise Error("backward() reached a step that has failed, or whose context was closed")
         self._context._enter_backward(self)

@@ -73,8 +73,8 @@ class Elastic:
 
     def __init__(self, model: nn.Module | Context, /, **objects: Stateful) -> None:
         root = model.module if isinstance(model, Context) else model
-        self._adapter = Adapter.of(root)
-        context = model if isinstance(model, Context) else self._adapter and self._adapter.context
+        adapter = Adapter.of(root)
+        context = model if isinstance(model, Context) else adapter and adapter.context
         if not context or not Control(context).min_ranks:
             raise Error(
                 "Elastic needs parallelize(model, min_ranks=N) or Context(..., min_ranks=N)"
@@ -164,7 +164,7 @@ class Elastic:
             "random": self._random(),
             "calls": history.steps,
             "layers": [(dataclasses.asdict(x), n) for x, n in history.layers.items()],
-            "needs_check": bool(self._adapter and self._adapter.needs_check),
+            "needs_check": False,  # commit a3e76d3 reads it
         }
         if numpy:
             state["random"] = tree_map_only(numpy.ndarray, numpy.ndarray.tolist, state["random"])
@@ -225,7 +225,7 @@ class Elastic:
 
     def _attempt(self, session: Session, function: Callable[[int], T]) -> T:
         """Runs `function` up to a commit, or leaves no trace of it."""
-        control, adapter = self._control, self._adapter
+        control = self._control
         modules = [module for root in self._modules for module in root.modules()]
         attributes = [_scalars(module) for module in modules]
         buffers = [
@@ -234,7 +234,6 @@ class Elastic:
             for name, x in buffers_of(module).items()
         ]
         streams, history = self._random(), control.history
-        needs_check = bool(adapter and adapter.needs_check)
         others = [x for x in self._objects.values() if not isinstance(x, nn.Module | Optimizer)]
         states = [_snapshot(x.state_dict()) for x in others]
         _clear_gradients(modules)
@@ -255,7 +254,7 @@ class Elastic:
             for value, state in zip(others, states, strict=True):
                 value.load_state_dict(state)
             self._set_random(streams)
-            self._set_history(history, needs_check)
+            control.history = history
             raise
         finally:
             self._computing = False
@@ -296,7 +295,7 @@ class Elastic:
         layers: Counter[Layer] = Counter()
         for fields, count in state["layers"]:
             layers[_layer(**fields)] += count
-        self._set_history(History(state["calls"], layers), state["needs_check"])
+        self._control.history = History(state["calls"], layers)
 
     def _attributes(self) -> dict[str, Any]:
         return {
@@ -309,12 +308,6 @@ class Elastic:
     def _changed_attributes(self) -> dict[str, Any]:
         """State outside `state_dict()`, such as the longest length that dynamic RoPE has seen."""
         return {k: x for k, x in self._attributes().items() if not _equal(self._initial.get(k), x)}
-
-    def _set_history(self, history: History, needs_check: bool) -> None:
-        """Dropout seeds, plans and checks depend on the calls made so far."""
-        self._control.history = history
-        if self._adapter:
-            self._adapter.needs_check = needs_check
 
     @functools.cached_property
     def _accelerators(self) -> list[torch.device]:

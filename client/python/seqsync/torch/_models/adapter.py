@@ -1,65 +1,134 @@
-"""What `parallelize` does at every call of a model, whatever its family."""
+"""What `parallelize` does at every call of a model or of one of its modules."""
 
 from __future__ import annotations
 
-import abc
 import contextlib
-import inspect
+import functools
+import sys
 import traceback
 import warnings
+import weakref
 from collections.abc import Iterator
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from seqsync.errors import UnsupportedError
+from seqsync.errors import Error, UnsupportedError
 from seqsync.torch import _compat
 from seqsync.torch._core.context import Context
-from seqsync.torch._core.inputs import check_equal, replicate
-from seqsync.torch._core.internal import Call, Control
-from seqsync.torch._core.step import Step
-from seqsync.torch._models.verify import verify
-from seqsync.torch._models.wrap import Wrapping, run, wrap
-from seqsync.torch._transport.group import Group
-
-Inputs = dict[str, Any]
+from seqsync.torch._core.inputs import check_equal
+from seqsync.torch._core.internal import Control
+from seqsync.torch._models import outputs
+from seqsync.torch._models.family import Family, Hints
+from seqsync.torch._models.report import Report
+from seqsync.torch._models.structure import Inputs, as_arguments, by_name, map_tensors, tensors_of
+from seqsync.torch._models.wrap import Wrapping, is_wrapped, patched, wrap, wrapped
+from seqsync.torch._sharded import foreign, functions
+from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, is_bypassed, running, trusted
+from seqsync.torch._sharded.tensor import Sharded, form, is_split
 
 _FRAMEWORKS = "transformers.trainer", "trl.", "accelerate.", "deepspeed.runtime"
+_LABELS = "labels", "shift_labels"
+_CONTAINERS = nn.ModuleList, nn.ModuleDict, nn.ParameterList, nn.ParameterDict
+_ANY_MODEL = Family()
+
+_adapters: weakref.WeakSet[Adapter] = weakref.WeakSet()
 
 
-class ModelCall(Call):
-    def __init__(self, context: Context, own_samples: slice | None, checking: bool) -> None:
-        super().__init__(context)
-        self.own_samples = own_samples  # with per-rank batches, this rank's part of the batch
-        self.checking = checking  # whether it is part of the first call's check
+def family_of(module: nn.Module) -> Family:
+    base = getattr(sys.modules.get("transformers.modeling_utils"), "PreTrainedModel", None)
+    if base is None or not isinstance(module, base):
+        return _ANY_MODEL
+    _compat.require("transformers")
+    from seqsync.torch._models.transformers.family import TRANSFORMERS
 
-    def begin(self, *arguments: Any, placement: str | None = None) -> Step:
-        return super().begin(*arguments, placement="zigzag" if self.checking else placement)
+    return TRANSFORMERS
 
 
-class Adapter(abc.ABC):
-    """Splits the calls of one model. Subclasses know where a family of models is split.
+def _library_models(module: nn.Module) -> list[nn.Module]:
+    """The outermost transformers of transformers, diffusers and Open-Sora in `module`."""
+    is_open_sora = any(base.__name__ == "MMDiTModel" for base in type(module).__mro__)
+    if family_of(module) is not _ANY_MODEL or is_open_sora or getattr(module, "_cp_plan", None):
+        return [module]
+    return [found for child in module.children() for found in _library_models(child)]
 
-    Pickled models contain an adapter's attributes, and the names of the methods that it passes to
-    `wrap`.
+
+def _is_stack(module: nn.Module) -> bool:
+    layers = list(module.children()) if isinstance(module, nn.ModuleList | nn.Sequential) else []
+    return bool(layers) and all(any(True for _ in layer.children()) for layer in layers)
+
+
+def enter(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Wrapping:
+    """Wraps the model and its modules. A copy of one module alone finds no adapter."""
+    call, adapter = running.call, vars(module).get("_seqsync")
+    if call and (adapter is None or adapter.context is call.context):
+        if is_bypassed():
+            return (yield args, kwargs)
+        return (yield from family_of(module).forward(module, args, kwargs, Hints()))
+    adapter = adapter or next((each for each in _adapters if module in each.members), None)
+    if adapter is None or adapter.is_busy or _compat.in_transform():
+        return (yield args, kwargs)
+    return (yield from adapter.call(module, args, kwargs))
+
+
+def _keep_wrapped(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Wrapping:
+    """The script may replace `forward` after `parallelize`."""
+    if is_wrapped(module, enter):
+        return (yield args, kwargs)
+    with patched(module, "forward", wrapped(module, enter)):
+        return (yield args, kwargs)
+
+
+class Adapter:
+    """Splits the calls of one parallelized module.
+
+    Pickled models contain its attributes, and the names of the functions that it passes to `wrap`.
     """
 
-    latest: Any = None  # the ModelCall that began last
-    has_warned = False  # of an unsplit training call
-    was_asked = False  # for one, with `unsplit`
+    latest: SplitCall | None = None
+    outer: Inputs | None = None  # the model's labels, during a call that splits only its backbone
+    suspended = False
+    is_passing = False  # an unsplit call is running
+    has_warned = False  # of a training call that is split too little
+    was_asked = False  # for an unsplit one, with `unsplit`
+    roots: tuple[nn.Module, ...] = ()  # whose calls are split also without gradients
+    members: frozenset[nn.Module] | set[nn.Module] = frozenset()  # those that are wrapped
 
-    def __init__(self, model: nn.Module, context: Context, per_rank: bool, check: bool) -> None:
-        self.model = model
-        self.context = context
-        self.per_rank = per_rank
-        self.needs_check = check
-        self.suspended = False
-        self._forward = model.forward
+    def __init__(self, context: Context, per_rank: bool) -> None:
+        self.context, self.per_rank = context, per_rank
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {name: vars(self)[name] for name in _STORED if name in vars(self)}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update({name: state[name] for name in _STORED if name in state})
+        _adapters.add(self)
 
     def install(self) -> None:
-        wrap(self.model, self._root)
-        vars(self.model)["_seqsync"] = self
+        """With per-rank batches, code around one library model keeps each rank's own samples."""
+        model, inner = self.context.module, _library_models(self.context.module)
+        inner = inner if len(inner) == 1 else []
+        self.roots = tuple(dict.fromkeys([model] * (not (self.per_rank and inner)) + inner))
+        layers = {layer for m in model.modules() if _is_stack(m) for layer in m.children()}
+        self.members = set(self.roots)
+        for module in model.modules():
+            if isinstance(module, _CONTAINERS) or not any(True for _ in module.children()):
+                continue
+            if not self.per_rank or module in layers or any(map(_is_stack, module.modules())):
+                self.members.update([module] * any(True for _ in module.parameters()))
+        self.members -= {model} - {*self.roots}
+        for module in model.modules():
+            family_of(module).prepare(module)
+        for module in (module for module in model.modules() if module in self.members):
+            wrap(module, enter)
+            if family_of(module) is not _ANY_MODEL and hasattr(module, "generate"):
+                wrap(module, self._generate, "generate")
+        for root in self.roots:
+            vars(root)["_seqsync"] = self
+            if not self.per_rank:  # there, a replaced method keeps each rank's own loss
+                wrap(root, _keep_wrapped, _compat.CALL_METHOD)
+        _adapters.add(self)
         if self.per_rank:  # the script may never call the model itself
             Control(self.context).note_call(per_rank=True)
             Control(self.context).track(collective=False)
@@ -71,131 +140,181 @@ class Adapter(abc.ABC):
         return next((adapter for adapter in found if isinstance(adapter, Adapter)), None)
 
     @property
-    def group(self) -> Group:
-        return Control(self.context).group
-
-    def __getstate__(self) -> dict[str, Any]:
-        return {**vars(self), "latest": None}
-
-    @property
-    def call(self) -> Any:
-        """The split call that the running code belongs to, or None if it runs unsplit."""
-        if self.latest and self.latest.in_forward:
-            return self.latest
-        return Control(self.context).recomputed_call()
+    def is_busy(self) -> bool:
+        return self.is_passing or bool(self.latest and self.latest.in_forward)
 
     @contextlib.contextmanager
     def unsplit(self) -> Iterator[None]:
-        suspended, self.suspended = self.suspended, True
-        try:
+        with patched(self, "suspended", True), functions.entered(None):
             yield
-        finally:
-            self.suspended = suspended
 
-    def unsupported(self, module: nn.Module, problem: str, remedy: str) -> UnsupportedError:
-        names = (name for name, other in self.context.module.named_modules() if other is module)
-        name = next(names, "") or "the model"
-        return UnsupportedError(f"{name} ({type(module).__name__}) {problem}; {remedy}")
+    def _generate(self, model: nn.Module, args: Any, kwargs: Any) -> Wrapping:
+        args, kwargs = map_tensors((args, kwargs), lambda _, x: form(x))
+        with self.unsplit():
+            return (yield args, kwargs)
 
-    def note_unsplit(self, reason: str | None, inputs: Any = None) -> None:
+    def _root(self, module: nn.Module, args: Any, kwargs: Any) -> Wrapping:
+        """In pickles of commit a3e76d3, this wraps the model, and the methods below its modules."""
+        if self.roots:
+            return (yield args, kwargs)
+        self.install()
+        return (yield from enter(module, args, kwargs))
+
+    _layer = _switch = _split_point = _norm = _head = _root
+
+    def call(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Wrapping:
+        """An outermost call of `module`."""
+        inputs = by_name(module.forward, args, kwargs)
+        reason = None if self.suspended else self._why_unsplit(module, inputs)
+        if reason is None and not self.suspended:
+            if self._splits_backbone(module, inputs):
+                with patched(self, "outer", {name: inputs.get(name) for name in _LABELS}):
+                    return (yield args, kwargs)
+            if (joined := self._agree(module, inputs)) is not None:
+                return (yield from self._split(module, len(args), *joined))
+            reason = f"the ranks call its {type(module).__name__} with inputs of different shapes"
+        self._note_unsplit(reason, inputs)
+        with patched(self, "is_passing", True), functions.entered(None):
+            return (yield args, kwargs)
+
+    # Calls that are not split
+
+    def _why_unsplit(self, module: nn.Module, inputs: Inputs) -> str | None:
+        """The reason is empty if it is not worth a warning."""
+        family, name = family_of(module), type(module).__name__
+        if reason := family.why_unsplit(inputs):
+            trains = torch.is_grad_enabled() and inputs.get("labels") is not None
+            if trains and self.per_rank and module in self.roots and not self._in_framework():
+                raise UnsupportedError(
+                    f"{name} runs unsplit because {reason}, and so cannot give the loss of all "
+                    "ranks' samples; pass the whole batch on every rank, or compute each rank's "
+                    "loss from its logits"
+                )
+            return reason
+        if module in self.roots or (self.outer is not None and family is not _ANY_MODEL):
+            return None
+        if self.outer is not None or not torch.is_grad_enabled() or is_bypassed():
+            return "" if not _compat.in_backward() else f"its {name} is checkpointed on its own"
+        if _compat.in_backward() or _compat.in_checkpoint():
+            return f"its {name} is checkpointed on its own; checkpoint it inside the model's call"
+        if self.per_rank:
+            has_stack = any(map(_is_stack, module.modules()))
+            return None if has_stack else f"its {name} is called directly; call the model itself"
+        return None if any(map(_has_tokens, tensors_of(inputs).values())) else ""
+
+    def _note_unsplit(self, reason: str | None, inputs: Inputs) -> None:
         """Before a call that runs whole: for `reason`, or because the user has asked for it."""
+        is_asked, control = reason is None, Control(self.context)
         if not torch.is_grad_enabled():
-            if self.per_rank and reason:  # a head may be trained on the outputs
-                Control(self.context).track(collective=False)
+            if self.per_rank and not is_asked:  # a head may be trained on the outputs
+                control.track(collective=False)
             return
-        self.was_asked |= not reason
+        self.was_asked |= is_asked
         if _compat.in_backward():  # a reentrant checkpoint had no gradients in the forward pass
             reason = None if self.was_asked else reason
         elif self.per_rank or _compat.running_ddp():
-            control = Control(self.context)
-            control.note_call(self.per_rank, inputs if reason else None)
+            control.note_call(self.per_rank, None if is_asked else inputs)
             control.track(collective=self.per_rank and bool(reason))
         if reason:
-            self.warn_unsplit(reason)
+            self._warn(f"runs unsplit and saves no memory or time: {reason}")
 
-    def warn_unsplit(self, reason: str) -> None:
+    def _warn(self, text: str) -> None:
         if not self.has_warned and any(p.requires_grad for p in self.context.module.parameters()):
             self.has_warned = True
-            name = type(self.model).__name__
-            text = f"a training call of {name} runs unsplit and saves no memory or time: {reason}"
-            warnings.warn(text, stacklevel=1)
+            warnings.warn(
+                f"a training call of {type(self.roots[-1]).__name__} {text}", stacklevel=1
+            )
 
-    def note_bypass(self, module: nn.Module, inputs: Any) -> None:
-        """Before `module`, a part of the model, runs outside a split call."""
-        reason = (
-            f"its {type(module).__name__} is called directly, or from a forward method that was "
-            "set after parallelize; call the model itself, and parallelize it last"
-        )
-        self.note_unsplit(None if self.suspended else reason, inputs)
+    # Split calls
 
-    def in_framework(self) -> bool:
+    def _in_framework(self) -> bool:
         """Whether the caller is Trainer, accelerate or DDP, which expect each rank's own loss."""
         callers = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(None))
+        models = self.context.module, *self.roots
         return bool(
             _compat.running_ddp()
-            or any(hasattr(x, "_is_accelerate_prepared") for x in (self.model, self.context.module))
+            or any(hasattr(model, "_is_accelerate_prepared") for model in models)
             or any(name.startswith(_FRAMEWORKS) for name in callers)
         )
 
-    def why_unsplit(self, inputs: Inputs) -> str | None:
-        """The reason, if a call of the model with `inputs` cannot be split."""
-        return None
+    def _splits_backbone(self, module: nn.Module, inputs: Inputs) -> bool:
+        """With `num_items_in_batch`, a framework scales a loss over the rank's own samples. For
+        that, only the backbone is split, and the head gets those samples."""
+        counts = inputs.get("num_items_in_batch") is not None and module in self.roots
+        if not (self.per_rank and counts and self._in_framework()):
+            return False
+        if not any(family_of(m) is not _ANY_MODEL for m in module.modules() if m is not module):
+            raise UnsupportedError(
+                f"{type(module).__name__} has no separate backbone, so its loss cannot cover one "
+                "rank's samples; pass the whole batch on every rank"
+            )
+        return True
 
-    @abc.abstractmethod
-    def join(self, inputs: Inputs) -> tuple[Inputs, slice]:
-        """The global batch from each rank's `inputs`, and this rank's samples in it."""
+    def _agree(self, module: nn.Module, inputs: Inputs) -> tuple[Inputs, Hints] | None:
+        """The inputs that all ranks have alike, unless those of a direct call cannot be joined."""
+        control, is_part = Control(self.context), module not in self.roots
+        control.note_call(self.per_rank, inputs)
+        control.prepare()
+        group = control.group
+        if not self.per_rank:
+            plain = map_tensors(inputs, lambda _, x: repr(x.shape) if is_split(x) else form(x))
+            check_equal(group, {**plain, "grad mode": torch.is_grad_enabled()})
+            return {
+                name: group.replicate(x) if type(x) is Tensor else x for name, x in inputs.items()
+            }, Hints(is_part=is_part)
+        labels = {k: x for k, x in (self.outer or {}).items() if getattr(x, "ndim", 0) == 2}
+        labels = {name: x for name, x in labels.items() if name not in inputs}
+        if is_part:  # each rank has its own count, which the backbone does not need
+            inputs = {name: x for name, x in inputs.items() if name != "num_items_in_batch"}
+        try:
+            plain = map_tensors(inputs | labels, lambda _, x: form(x))
+            inputs, samples = family_of(module).join(group, module, plain)
+        except Error as error:
+            differs = isinstance(error, UnsupportedError) or error.code == "BATCH_MISMATCH"
+            if is_part and differs and self.outer is None:
+                return None
+            raise
+        labels = {name: inputs.pop(name) for name in labels}
+        return inputs, Hints(samples, labels or None, is_part)
 
-    @abc.abstractmethod
-    def split(self, inputs: Inputs, own: slice | None, check: bool) -> Wrapping:
-        """Yields the model's inputs, receives its outputs and returns them whole."""
-
-    @abc.abstractmethod
-    def run_sample(self, inputs: Inputs, split: bool) -> Any:
-        """Runs the model on a short sample of `inputs`, whole or split."""
-
-    @abc.abstractmethod
-    def expected(self, whole: Tensor, actual: Tensor) -> Tensor | None:
-        """What the split sample should give where the whole sample gave `whole`, if known."""
-
-    def run_split(self, inputs: Inputs) -> Any:
-        """One split call for the check."""
-        return run(lambda *_: self.split(inputs, None, True), self.model, self._forward)
-
-    def calling(self, call: ModelCall) -> contextlib.AbstractContextManager[None]:
-        self.latest = call
-        return call.running()
-
-    def _root(self, model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Wrapping:
-        inputs = by_name(self._forward, args, kwargs)
-        reason = None if self.suspended else self.why_unsplit(inputs)
-        if self.suspended or reason:
-            self.note_unsplit(reason, inputs)
-            with self.unsplit():
-                return (yield args, kwargs)
-        return (yield from self.split_call(inputs))
-
-    def split_call(self, inputs: Inputs) -> Wrapping:
-        Control(self.context).note_call(self.per_rank, inputs)
-        Control(self.context).prepare()
-        group, own = self.group, None
-        if self.per_rank:
-            inputs, own = self.join(inputs)
-        else:
-            check_equal(group, {**inputs, "grad mode": torch.is_grad_enabled()})
-            inputs = {name: replicate(group, value) for name, value in inputs.items()}
-        if self.needs_check:
-            verify(self, inputs)
-            self.needs_check = False
-        return (yield from self.split(inputs, own, False))
+    def _split(self, module: nn.Module, positional: int, inputs: Inputs, hints: Hints) -> Wrapping:
+        functions.install()
+        call = self.latest = SplitCall(self.context)
+        tensors, family = list(tensors_of(inputs).values()), family_of(module)
+        devices = (x.device for x in (*tensors, *module.parameters()) if x.device.type != "cpu")
+        with call.running(next((x for x in devices if x.type != "meta"), torch.device("cpu"))):
+            with trusted(), functions.entered(call):
+                wrap_input = functools.partial(_wrap_input, call)
+                arguments = as_arguments({k: wrap_input(x) for k, x in inputs.items()}, positional)
+                result = yield from family.forward(module, *arguments, hints)
+            call.end(family.loss_of(result))
+            largest = max((x.nbytes for x in tensors if type(x) is not Sharded), default=0)
+            result = outputs.complete(call, result, hints.samples, largest)
+            outputs.unwrap_buffers(module)
+            if not call.all_pass(call.digest):
+                raise Error(
+                    "the call has used a parameter outside the parallelized module that differs "
+                    "between the ranks; parallelize a module that contains it",
+                    "PARAMETER_MISMATCH",
+                )
+        share = Report.of(call).split_share
+        if share < 0.5 and torch.is_grad_enabled() and call.group.size > 1:
+            self._warn(
+                f"splits only {share:.0%} of its FLOPs; seqsync.torch.explain(model) says why"
+            )
+        return result
 
 
-def by_name(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Inputs:
-    """The arguments of a call, all as keywords."""
-    parameters = inspect.signature(function).parameters.values()
-    names = [p.name for p in parameters if p.kind == p.POSITIONAL_OR_KEYWORD]
-    if len(args) > len(names):
-        raise UnsupportedError(
-            f"{function.__qualname__} names {len(names)} positional arguments and got {len(args)}; "
-            "pass them by keyword"
-        )
-    return dict(**dict(zip(names, args, strict=False)), **kwargs)
+_STORED = "context", "per_rank", "has_warned", "was_asked", "roots", "members"
+
+
+def _has_tokens(x: Tensor) -> bool:
+    is_matrix = x.ndim == 2 and x.is_floating_point() and x.shape[1] < 1 << 13  # and no waveform
+    return x.ndim > 1 and max(x.shape[:1] if is_matrix else x.shape) >= MIN_TOKENS
+
+
+def _wrap_input(call: SplitCall, x: Any) -> Any:
+    if type(x) is not Tensor:
+        return x
+    foreign.covered(x)
+    return functions.wrap_whole(call, x) if x.ndim > 1 and x.is_floating_point() else x

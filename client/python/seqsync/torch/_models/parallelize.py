@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-import sys
 from typing import TypeVar
 
 from torch import nn
 
 from seqsync.errors import Error, UnsupportedError
-from seqsync.torch import _compat
 from seqsync.torch._core.context import Context
 from seqsync.torch._models.adapter import Adapter
-from seqsync.torch._models.diffusers import Diffusion, plan_of
+from seqsync.torch._models.report import Report
 
 M = TypeVar("M", bound=nn.Module)
 
@@ -33,11 +31,10 @@ def parallelize(
     parameters and buffers of rank 0.
 
     Args:
-        model: A module that is, or contains, one model of transformers, one of diffusers with a
-            `_cp_plan`, or Open-Sora's MMDiT.
+        model: Any module.
         per_rank_batches: Each rank passes its own samples, which form one global batch. By
             default every rank passes the same whole batch and gets the random state of rank 0.
-        check: At the first call, compare the split model with the whole one on a short sample.
+        check: Has no effect. Every call sees each operator that mixes tokens.
         placement: See `Context`.
         split: See `Context`.
         min_ranks: See `Context`.
@@ -50,8 +47,7 @@ def parallelize(
     Raises:
         Error: As for `Context`, or the model is already parallelized. A call of the model raises it
             if the ranks pass different batches.
-        UnsupportedError: Here or in a call, if a module cannot be computed exactly, or its library
-            is too old.
+        UnsupportedError: As for `Context`, or in a call that cannot be computed exactly.
 
     Example:
         model = seqsync.torch.parallelize(model)
@@ -67,16 +63,6 @@ def parallelize(
             "per_rank_batches cannot be combined with min_ranks, because a failed rank would take "
             "its samples with it; pass the whole batch on every rank"
         )
-    found = _supported(model)
-    if len(found) != 1:
-        names = ", ".join(type(module).__name__ for module, _ in found)
-        raise UnsupportedError(
-            f"{type(model).__name__} contains several models ({names}); parallelize each of them"
-            if found
-            else f"{type(model).__name__} is not a transformers model, a diffusers model with a "
-            "_cp_plan (all but Wan and Flux need diffusers 0.36 or later) or Open-Sora's MMDiT; "
-            "write its attention with seqsync.torch.Context"
-        )
     context = Context(
         model,
         placement=placement,
@@ -85,8 +71,7 @@ def parallelize(
         min_ranks=min_ranks,
         average_gradients=average_gradients,
     )
-    inner, family = found[0]
-    family(inner, context, per_rank_batches, check).install()
+    Adapter(context, per_rank_batches).install()
     if not hasattr(model, "no_sync"):
         vars(model)["no_sync"] = context.no_sync
     return model
@@ -110,21 +95,36 @@ def unsplit(model: nn.Module) -> contextlib.AbstractContextManager[None]:
             with seqsync.torch.unsplit(model), torch.no_grad():
                 print(model(**next(iter(loader))).loss)
     """
+    return _adapter(model).unsplit()
+
+
+def explain(model: nn.Module) -> Report:
+    """Prints how the last call of a model was split. It needs no communication.
+
+    Args:
+        model: A model from `parallelize`.
+
+    Returns:
+        A named tuple. `split_share` is the share of the FLOPs of matrix products, convolutions and
+        attention that ran on parts. `bytes_moved` is what this rank has received in the forward
+        pass, besides the K/V of attention. `gathers` lists the `operator`, `source` line and
+        `bytes` of every gather, the largest first.
+
+    Raises:
+        Error: The model is not parallelized, or has had no split call.
+
+    Example:
+        model = seqsync.torch.parallelize(model)
+        model(**next(iter(loader)))
+        seqsync.torch.explain(model)
+    """
+    if (call := _adapter(model).latest) is None:
+        raise Error(f"{type(model).__name__} has had no split call yet")
+    print(report := Report.of(call))
+    return report
+
+
+def _adapter(model: nn.Module) -> Adapter:
     if adapter := Adapter.of(model):
-        return adapter.unsplit()
+        return adapter
     raise Error(f"{type(model).__name__} is not parallelized")
-
-
-def _supported(module: nn.Module) -> list[tuple[nn.Module, type[Adapter]]]:
-    """The outermost models in `module` that have an adapter."""
-    transformers = sys.modules.get("transformers")
-    if transformers and isinstance(module, transformers.PreTrainedModel):
-        _compat.require("transformers")
-        from seqsync.torch._models.transformers.adapter import Transformers
-
-        return [(module, Transformers)]
-    if type(module).__module__.startswith("diffusers."):
-        _compat.require("diffusers")
-    if plan_of(module):
-        return [(module, Diffusion)]
-    return [found for child in module.children() for found in _supported(child)]

@@ -14,8 +14,8 @@ from seqsync.torch._compat import uncompiled
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 # A wrapper is a generator: it yields the arguments for the wrapped method, receives the method's
-# result or exception, and returns the result. In this form torch.compile sees none of the
-# wrapper's code and still compiles the method.
+# result or exception, and returns the result or yields again. In this form torch.compile sees none
+# of the wrapper's code and still compiles the method.
 Wrapping = Generator[Arguments, Any, Any]
 Wrapper = Callable[[nn.Module, tuple[Any, ...], dict[str, Any]], Wrapping]
 
@@ -25,37 +25,48 @@ def wrap(module: nn.Module, wrapper: Wrapper, method: str = "forward") -> None:
     wrappers = module.__dict__.setdefault("_seqsync_wrappers", [])
     if (wrapper, method) not in wrappers:
         wrappers.append((wrapper, method))
-        inner = getattr(module, method)
-        outer = functools.partial(run, wrapper, module, inner)
-        names = "__module__", "__name__", "__qualname__", "__doc__"  # all of which pickle
-        setattr(module, method, functools.update_wrapper(outer, inner, names, updated=()))
+        setattr(module, method, wrapped(module, wrapper, method))
+
+
+def wrapped(module: nn.Module, wrapper: Wrapper, method: str = "forward") -> Any:
+    inner = getattr(module, method)
+    outer = functools.partial(run, wrapper, module, inner)
+    names = "__module__", "__name__", "__qualname__", "__doc__"  # all of which pickle
+    return functools.update_wrapper(outer, inner, names, updated=())
+
+
+def is_wrapped(module: nn.Module, wrapper: Wrapper) -> bool:
+    """Whether `wrapper` is the outermost one of `forward`."""
+    return getattr(module.forward, "args", (None,))[:1] == (wrapper,)
 
 
 @functools.partial(uncompiled, recursive=False)
 def run(wrapper: Wrapper, module: nn.Module, inner: Any, /, *args: Any, **kwargs: Any) -> Any:
-    wrapping, args, kwargs = _before(wrapper, module, args, kwargs)
-    try:
-        result = inner(*args, **kwargs)
-    except BaseException as error:
-        # As a plain argument, the error would form a cycle with its traceback. That would keep the
-        # activations of every checkpoint, which ends its recomputation with an exception.
-        return _resume(wrapping.throw, [error])
-    return _resume(wrapping.send, [result])
+    wrapping = _start(wrapper, module, args, kwargs)
+    is_done, value = _resume(wrapping.send, [None])
+    while not is_done:
+        try:
+            result = [inner(*value[0], **value[1])]
+        except BaseException as error:
+            # As a plain argument, the error would form a cycle with its traceback. That would keep
+            # the activations of every checkpoint, which ends its recomputation with an exception.
+            is_done, value = _resume(wrapping.throw, [error])
+        else:
+            is_done, value = _resume(wrapping.send, result)
+    return value
 
 
 @uncompiled
-def _before(wrapper: Wrapper, module: nn.Module, args: Any, kwargs: Any) -> Any:
-    wrapping = wrapper(module, args, kwargs)
-    return wrapping, *next(wrapping)
+def _start(wrapper: Wrapper, module: nn.Module, args: Any, kwargs: Any) -> Wrapping:
+    return wrapper(module, args, kwargs)
 
 
 @uncompiled
-def _resume(resume: Callable[[Any], Any], value: list[Any]) -> Any:
+def _resume(resume: Callable[[Any], Any], value: list[Any]) -> tuple[bool, Any]:
     try:
-        resume(value.pop())
+        return False, resume(value.pop())
     except StopIteration as stop:
-        return stop.value
-    raise AssertionError("a wrapper yields once")
+        return True, stop.value
 
 
 @contextlib.contextmanager

@@ -165,6 +165,10 @@ def check_is_mask(mask: object) -> None:
         raise Error(f"mask is a {type(mask).__name__}; pass a Mask, such as Mask.causal()")
 
 
+def is_window(mask: Mask) -> bool:
+    return mask.kind == _c.MASK_WINDOW
+
+
 def frame_size(mask: Mask) -> int | None:
     return mask.second if mask.kind == _c.MASK_SPATIAL else None
 

@@ -14,6 +14,7 @@ from seqsync.torch._plan.mask import Mask
 PLACEMENTS = {"auto": 0, "contiguous": 1, "zigzag": 2, "whole": 4, "measured": 5}
 SPLITS = {"auto": 0, "keys": 1, "heads": 2, "queries": 3}
 BUCKETS_MAX = _c.BUCKETS_MAX
+LAYER_MASKS_MAX = 2  # of a job, besides the masks of its batches
 SUMMABLE = {
     torch.float32: _c.F32,
     torch.float64: _c.F64,

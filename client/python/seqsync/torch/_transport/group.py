@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from seqsync.torch._compat import raw_apply
 from seqsync.torch._transport.base import Transport
 
 
@@ -30,13 +31,13 @@ class _Linear(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor, None, None]:
-        return _linear(grads[0], *ctx.maps), None, None
+        return linear_map(grads[0], *ctx.maps), None, None
 
 
-def _linear(
+def linear_map(
     x: Tensor, apply: Callable[[Tensor], Tensor], adjoint: Callable[[Tensor], Tensor]
 ) -> Tensor:
-    result: Tensor = _Linear.apply(x, apply, adjoint)
+    result: Tensor = raw_apply(_Linear)(x, apply, adjoint)
     return result
 
 
@@ -57,6 +58,8 @@ class Group:
 
     def mean(self, x: Tensor) -> Tensor:
         """The mean over the ranks."""
+        if x.is_complex():
+            return torch.view_as_complex(self.mean(torch.view_as_real(x.resolve_conj())))
         wide = x.to(torch.promote_types(x.dtype, torch.float32))
         return (self.sum(wide) / self.size).to(x.dtype)
 
@@ -79,23 +82,31 @@ class Group:
         def reduce(x: Tensor) -> Tensor:
             return self.transport.all_reduce(x)
 
-        return _linear(x, reduce, reduce)
+        return linear_map(x, reduce, reduce)
 
     def replicate(self, x: Tensor) -> Tensor:
         """A copy of `x` that passes the whole gradient back to it."""
-        return _linear(x, torch.clone, self.mean) if x.requires_grad else x
+        return linear_map(x, torch.clone, self.mean) if x.requires_grad else x
 
     def gather(self, x: Tensor, counts: Sequence[int]) -> Tensor:
         """The rows of all ranks in rank order."""
-        return _linear(
+        return linear_map(
             x,
             lambda rows: self.transport.all_gather(rows, counts),
             lambda rows: self.transport.reduce_scatter(rows, counts),
         )
 
+    def scatter_sum(self, x: Tensor, counts: Sequence[int]) -> Tensor:
+        """The adjoint of `gather`."""
+        return linear_map(
+            x,
+            lambda rows: self.transport.reduce_scatter(rows, counts),
+            lambda rows: self.transport.all_gather(rows, counts),
+        )
+
     def exchange(self, x: Tensor, send: Sequence[int], receive: Sequence[int]) -> Tensor:
         """An all-to-all: `send[r]` rows go to rank r, and `receive[r]` rows come from it."""
-        return _linear(
+        return linear_map(
             x,
             lambda rows: self.transport.all_to_all(rows, send, receive),
             lambda rows: self.transport.all_to_all(rows, receive, send),

@@ -13,7 +13,16 @@ from seqsync import _c
 from seqsync._session import Session
 from seqsync.errors import UnsupportedError
 from seqsync.torch._plan.mask import Mask, describe
-from seqsync.torch._plan.shapes import PLACEMENTS, SPLITS, SUMMABLE, Batch, Bucket, Layer, Tile
+from seqsync.torch._plan.shapes import (
+    LAYER_MASKS_MAX,
+    PLACEMENTS,
+    SPLITS,
+    SUMMABLE,
+    Batch,
+    Bucket,
+    Layer,
+    Tile,
+)
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.layout import Layout
 
@@ -48,7 +57,7 @@ class Job:
         """The `enum seqsync_space` that has the keys and the mask of `layer`."""
         if layer.cross or not layer.mask:
             return _c.SPACE_CONTEXT if layer.cross else _c.SPACE_TOKENS
-        if layer.mask not in self._spaces and len(self._spaces) == 2:
+        if layer.mask not in self._spaces and len(self._spaces) == LAYER_MASKS_MAX:
             raise UnsupportedError(
                 "a model may use at most 2 different layer masks besides the mask of its "
                 "batch; give its sliding windows the same width"

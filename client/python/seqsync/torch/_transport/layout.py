@@ -2,13 +2,26 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from seqsync.errors import Error
+from seqsync.torch._compat import unrecorded
 from seqsync.torch._transport.group import Group
+
+
+class _Route(NamedTuple):
+    """How a rank gets its rows of another layout."""
+
+    leaving: Tensor | None  # its rows that other ranks need; None if no row changes rank at all
+    send: list[int]
+    receive: list[int]
+    order: Tensor  # of the result, among its own rows, those that arrive, and a row of zeros
+    has_zeros: bool
 
 
 class Layout:
@@ -20,15 +33,13 @@ class Layout:
         self.total = total
         self.mine = held[group.rank]
         self.counts = [len(rows) for rows in held]
+        self._routes: weakref.WeakKeyDictionary[Layout, _Route | None] = weakref.WeakKeyDictionary()
 
     @classmethod
     def of_ranks(cls, group: Group, mine: Tensor, total: int) -> Layout:
         """The layout in which each rank holds the rows that it passes. Collective."""
         counts = group.lengths(mine)
         return cls(group, group.gather(mine, counts).split(counts), total)
-
-    def equals(self, other: Layout) -> bool:
-        return all(map(torch.equal, self.held, other.held))
 
     def shard(self, x: Tensor) -> Tensor:
         if x.dim() == 0 or len(x) != self.total:
@@ -45,36 +56,55 @@ class Layout:
                 f"{self.group.rank}, but {name} has shape {tuple(x.shape)}"
             )
 
-    def gather(self, x: Tensor, shape: tuple[int, ...] | None = None) -> Tensor:
-        """All rows, in one dimension or in `shape`."""
+    def gather(self, x: Tensor) -> Tensor:
         self.check(x)
         rows = self.group.gather(x, self.counts)
         order = torch.cat(list(self.held)).to(x.device)
-        return _place(rows, order, shape or (self.total,))
+        # Unlike index_copy, index_put saves no values for the backward pass.
+        return rows.new_zeros(self.total, *rows.shape[1:]).index_put_((order,), rows)
 
     def move(self, x: Tensor, target: Layout) -> Tensor:
         """The rows that this rank holds in `target`. Only rows that change rank are sent."""
         self.check(x)
-        if target is self or self.equals(target):
+        if target not in self._routes:
+            self._routes[target] = self._route(target)
+        if (route := self._routes[target]) is None:
             return x
-        rank = self.group.rank
+        parts = [x]
+        if route.leaving is not None:
+            leaving = x.index_select(0, route.leaving.to(x.device))
+            parts.append(self.group.exchange(leaving, route.send, route.receive))
+        if route.has_zeros:
+            parts.append(x.new_zeros(1, *x.shape[1:]))
+        return (torch.cat(parts) if parts[1:] else x).index_select(0, route.order.to(x.device))
+
+    def received(self, target: Layout) -> int:
+        """The number of rows that this rank has received in a `move` to `target`."""
+        route = self._routes[target]
+        return sum(route.receive) if route else 0
+
+    @unrecorded
+    @torch.inference_mode(False)
+    def _route(self, target: Layout) -> _Route | None:
+        if target is self or all(map(torch.equal, self.held, target.held)):
+            return None
+        rank, size = self.group.rank, self.group.size
         owner = torch.full((self.total + 1,), -1, device="cpu")
         for holder, rows in enumerate(self.held):
             owner[rows] = holder
-        row = torch.empty_like(owner)
-        row[self.mine] = torch.arange(len(x), device="cpu")
-        send = [row[rows[owner[rows] == rank]] for rows in target.held]
-        source = owner[target.mine]
-        receive = [(source == holder).nonzero()[:, 0] for holder in range(self.group.size)]
-        keep, kept = send[rank], receive[rank]
-        send[rank], receive[rank] = keep[:0], kept[:0]
-        arrived = self.group.exchange(
-            x.index_select(0, torch.cat(send).to(x.device)),
-            [len(rows) for rows in send],
-            [len(rows) for rows in receive],
-        )
-        values = torch.cat([x.index_select(0, keep.to(x.device)), arrived])
-        return _place(values, torch.cat([kept, *receive]).to(x.device), target.mine.shape)
+        row = torch.zeros_like(owner)
+        row[self.mine] = torch.arange(len(self.mine), device="cpu")
+        sources = [owner[rows] for rows in target.held]
+        crosses = any(((x >= 0) & (x != holder)).any() for holder, x in enumerate(sources))
+        send = [row[rows[x == rank]] for rows, x in zip(target.held, sources, strict=True)]
+        receive = [(sources[rank] == holder).nonzero()[:, 0] for holder in range(size)]
+        send[rank] = receive[rank] = row[:0]
+        arriving, order = torch.cat(receive), row[target.mine]
+        end = len(self.mine) + len(arriving)
+        order[arriving] = torch.arange(len(self.mine), end, device="cpu")
+        order[zeros := sources[rank] < 0] = end
+        counts = [len(rows) for rows in send], [len(rows) for rows in receive]
+        return _Route(torch.cat(send) if crosses else None, *counts, order, bool(zeros.any()))
 
     def with_halos(self, starts: Tensor, left: int, right: int) -> tuple[Layout, Tensor]:
         """A layout with `left` rows before and `right` rows after each range of tokens, and the
@@ -99,9 +129,3 @@ class Layout:
                     begins.cumsum(0) - 1
                 )
         return Layout(self.group, held, self.total), own
-
-
-def _place(rows: Tensor, index: Tensor, shape: tuple[int, ...]) -> Tensor:
-    """Puts `rows` at `index` among zeros. Unlike index_copy, it saves no values for backward."""
-    indices = (index,) if len(shape) == 1 else torch.unravel_index(index, shape)
-    return rows.new_zeros(*shape, *rows.shape[1:]).index_put_(indices, rows)

@@ -1,73 +1,116 @@
-"""Reads padding, documents and windows from the mask function of a transformers model."""
+"""Reads the keys of each query from the arguments of a transformers mask function."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass
+from typing import Any
 
 import torch
 from torch import Tensor
+from transformers import masking_utils
 
-from seqsync.errors import UnsupportedError
-from seqsync.torch._compat import has_version
-from seqsync.torch._plan.mask import TOKENS_MAX, Mask
+from seqsync.torch import _compat
+from seqsync.torch._sharded import masks
+from seqsync.torch._sharded.functions import entered
+from seqsync.torch._sharded.masks import Keys
 
-Predicate = Callable[[Tensor, Tensor, Tensor, Tensor], Tensor]  # batch, head, query, key
+Options = dict[str, Any]
 
-
-@dataclass(frozen=True, eq=False)
-class Described:
-    """Takes the place of the mask tensor on its way through the model."""
-
-    mask: Mask
-    valid: Tensor  # [batch, tokens]: not padding
-    lengths: list[int]  # of the documents, row after row
-
-    def to(self, *_: object) -> Described:
-        """MPT converts its mask to bool."""
-        return self
+BUILDERS = {"flex": masking_utils.eager_mask}  # flex attention also takes an additive tensor
+# With these and their intersections, a query sees one range of keys around itself.
+_RANGES = """and_masks causal_mask_function bidirectional_mask_function sliding_window_overlay
+    sliding_window_bidirectional_overlay chunked_overlay packed_sequence_mask_function
+    remap_positions_for_packed_sequence""".split()
 
 
-def describe(predicate: Predicate, valid: Tensor, window: int | None) -> Described | None:
-    """The mask that `predicate` stands for, or None if it is not one that seqsync computes.
+class _Needed(Exception):
+    pass
 
-    A guess from neighbouring tokens is tested for every query: at both edges of its keys, just
-    outside them, and at keys spread over the row. The cost is linear in the number of tokens.
-    """
-    # Predicates that need vmap need PyTorch 2.6 too. That of 2.4 fails under saved tensor hooks.
-    each = torch.vmap(predicate) if has_version("torch", "2.6") else predicate
-    row, column = valid.nonzero(as_tuple=True)
-    token = torch.arange(len(row), device=valid.device)
-    head = torch.zeros_like(token)
 
-    def sees(key: Tensor) -> Tensor:
-        """For each token, whether it sees the token `key`."""
-        inside = (key >= 0) & (key < len(token))
-        key = key.clamp(0, len(token) - 1)
-        seen = torch.as_tensor(each(row, head, column, column[key]))
-        return seen.bool() & inside & (row[key] == row)
+def _refuse(*_: Any) -> Any:
+    raise _Needed
 
-    if len(token) == 0:
-        raise UnsupportedError("the batch has only padding; leave it out")
-    starts = ~sees(token - 1)
-    if window == 1:  # then no token sees the one before it
+
+def square_shape(options: Options) -> tuple[int, int] | None:
+    """The samples and the tokens, if it is a mask of self-attention without a cache."""
+    positions, padding = options.get("cache_position"), options.get("attention_mask")
+    shape = options.get("batch_size", 0), options.get("kv_length", 0)
+    queries = options.get("q_length") if positions is None else len(positions)
+    first = options.get("q_offset", 0) if positions is None else positions[0]
+    if queries != shape[1] or first != 0 or options.get("kv_offset") or not min(shape):
         return None
-    first = starts.nonzero()[:, 0]
-    lengths = first.diff(append=first.new_tensor([len(token)]))
-    begin = first.repeat_interleave(lengths)
-    end = begin + lengths.repeat_interleave(lengths)
-    zero = head[:1]
-    both_ways = bool(sees(token + 1).any()) or (
-        valid.shape[1] > 1 and bool(each(zero, zero, zero, zero + 1))
-    )
-    left = TOKENS_MAX if window is None else window - (not both_ways)
-    right = left if both_ways else 0
-    low, high = torch.maximum(begin, token - left), torch.minimum(end - 1, token + right)
-    spread = [(token * 7919 + i * len(token) // 8) % len(token) for i in range(8)]
-    inner = [low + (high - low) * i // 4 for i in range(5)]
-    for key in (low - 1, high + 1, token, *inner, *spread):
-        if not torch.equal(sees(key), (low <= key) & (key <= high)):
-            return None
-    plain = Mask.full() if both_ways else Mask.causal()
-    mask = plain if window is None else Mask.window(left, right)
-    return Described(mask, valid.cpu(), lengths.tolist())
+    fits = padding is None or tuple(padding.shape) == shape
+    return shape if fits and "mask_function" in options else None
+
+
+def device_of(options: Options) -> Any:
+    return options.get("device") or getattr(options.get("cache_position"), "device", "cpu")
+
+
+@_compat.unrecorded
+def is_skipped(function: Any, options: Options) -> bool:
+    """Whether `function` needs no tensor, as for causal attention without padding."""
+    try:
+        build(function, options | {"mask_function": _refuse, "use_vmap": False})
+    except _Needed:
+        return False
+    return True
+
+
+@_compat.unrecorded
+def build(function: Any, options: Options) -> Tensor:
+    """Once, and so unseen by a checkpoint."""
+    with entered(None), torch.no_grad():
+        result: Tensor = function(**options)
+    return result
+
+
+def _is_range(function: Any) -> bool:
+    if isinstance(function, tuple | list):
+        return all(map(_is_range, function))
+    if not callable(function):
+        return True
+    if getattr(function, "__module__", None) != masking_utils.__name__:
+        return False
+    cells = (cell.cell_contents for cell in function.__closure__ or ())
+    return function.__qualname__.partition(".")[0] in _RANGES and all(map(_is_range, cells))
+
+
+@_compat.unrecorded
+@torch.inference_mode(False)
+def describe(options: Options, real: Tensor, gives_zeros: bool) -> Keys | None:
+    """None if the keys of some query are no range, apart from padding."""
+    predicate, padding = options["mask_function"], options.get("attention_mask")
+    (samples, tokens), device = real.shape, device_of(options)
+    valid = real if padding is None else real & padding.bool().cpu()
+    if predicate is masking_utils.causal_mask_function:
+        plain = Keys.plain(tokens, causal=True)
+        return Keys(plain.low, plain.high, valid, gives_zeros)
+    if not _is_range(predicate):
+        keys = masks.of_rows(
+            lambda *ends: _rows(options, *ends), samples, tokens, tokens, gives_zeros
+        )
+        return keys and Keys(keys.low, keys.high, keys.valid & real, gives_zeros)
+    sample = torch.arange(samples, device=device)[:, None]
+    query = torch.arange(tokens, device=device).expand(samples, -1)
+
+    def farthest(direction: int) -> Tensor:
+        """A binary search for the last key on one side."""
+        end = query
+        for bit in reversed(range(tokens.bit_length())):
+            key = (end + direction * (1 << bit)).clamp(0, tokens - 1)
+            end = key.where(predicate(sample, sample * 0, query, key), end)
+        return end.cpu()
+
+    if not predicate(sample, sample * 0, query, query).all():
+        return None
+    return Keys(farthest(-1), farthest(1) + 1, valid, gives_zeros)
+
+
+def _rows(options: Options, first: int, end: int) -> Tensor:
+    """Some rows of the mask, as transformers computes them."""
+    if options.get("cache_position") is None:
+        queries = {"q_length": end - first, "q_offset": first}
+    else:
+        queries = {"cache_position": options["cache_position"][first:end]}
+    skips = "allow_is_causal_skip", "allow_is_bidirectional_skip", "allow_torch_fix"
+    return build(masking_utils.sdpa_mask, options | queries | dict.fromkeys(skips, False))[:, 0]

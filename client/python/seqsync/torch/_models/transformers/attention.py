@@ -1,0 +1,166 @@
+"""Plans the attention functions of transformers. Any other call runs the function itself."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import importlib
+import inspect
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from seqsync.torch import _compat
+from seqsync.torch._models.structure import by_name
+from seqsync.torch._sharded.call import SplitCall
+from seqsync.torch._sharded.functions import entered
+from seqsync.torch._sharded.masks import Keys
+from seqsync.torch._sharded.rules.attention import attend, can_plan, keys_of
+from seqsync.torch._sharded.tensor import defer, form
+
+# transformers copies the eager function of these models to most others.
+_EAGER = "llama gemma2 gpt_oss whisper gpt_neox opt".split()
+_EAGER += ["gpt2"] * _compat.has_version("transformers", "5.0")
+_SERVED = {"scaling", "dropout", "is_causal", "softcap"}
+_SERVED_BY_KIND = {
+    "flex": {"s_aux"},
+    "flash": {"s_aux", "sliding_window", "position_ids", "deterministic"}
+    | {"cu_seq_lens_q", "cu_seq_lens_k", "max_length_q", "max_length_k"},
+}
+
+
+def kind_of(function: Any) -> str | None:
+    function = getattr(function, "func", function)
+    kind = getattr(function, "__name__", "").removesuffix("_attention_forward")
+    is_own = str(getattr(function, "__module__", "")).startswith("transformers.integrations.")
+    return kind if is_own and kind in ("sdpa", "flash", "flex") else None
+
+
+def same_code(first: Any, second: Any) -> bool:
+    a, b = (getattr(each, "__code__", None) for each in (first, second))
+    if a is None or b is None:
+        return False
+    return (a.co_code, a.co_names, a.co_consts[1:]) == (b.co_code, b.co_names, b.co_consts[1:])
+
+
+@functools.cache
+def _is_known_eager(function: Any) -> bool:
+    for name in _EAGER:
+        source = importlib.import_module(f"transformers.models.{name}.modeling_{name}")
+        known = source.eager_attention_forward
+        if same_code(function, known.args[-1] if isinstance(known, functools.partial) else known):
+            return True
+    return False
+
+
+@functools.cache
+def _reads(function: Any) -> frozenset[Any]:
+    """The options that `function` may read. It ignores the others."""
+    code = inspect.unwrap(getattr(function, "func", function)).__code__
+    return frozenset(
+        (*code.co_varnames[: code.co_argcount + code.co_kwonlyargcount], *code.co_consts)
+    )
+
+
+def planned(
+    call: SplitCall,
+    kind: str,
+    original: Any,
+    module: Any,
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+    real: Callable[[tuple[int, int]], Tensor] | None,
+) -> tuple[Tensor, Tensor | None] | None:
+    """The output and the weights. `real` tells the tokens of joined per-rank batches."""
+    if kind == "eager" and not _is_known_eager(original):
+        return None
+    reads = _reads(original)
+    given = kwargs if len(args) == 4 else by_name(original, (module, *args), kwargs)
+    options = {name: x for name, x in given.items() if x is not None and x is not False}
+    names = "query", "key", "value", "attention_mask"
+    q, k, v, mask = args if len(args) == 4 else (options.pop(name, None) for name in names)
+    served = _SERVED | _SERVED_BY_KIND.get(kind, set()) | {"module"}
+    if any(name in reads for name in options.keys() - served) or not can_plan(q, k, v):
+        return None
+    if kind == "sdpa" and "softcap" in options and "softcap" in reads:  # which it refuses
+        return None
+    causal = given.get("is_causal")
+    causal = getattr(module, "is_causal", True) if causal is None else causal
+    has_sinks = kind == "eager" and "sinks" in original.__code__.co_names
+    if kind == "flash":
+        keys = _flash_keys(call, mask, q.shape[0], q.shape[2], causal, options, real)
+    else:
+        keys = keys_of(call, mask, q.shape[2], kind == "sdpa" and mask is None and bool(causal))
+    if keys and has_sinks:  # a query without keys puts all its weight on the sink
+        keys = call.memo(("sinks", keys), lambda: dataclasses.replace(keys, gives_zeros=True))
+    dropout = options.get("dropout", 0) if module.training or kind != "eager" else 0
+    out = attend(
+        call,
+        q,
+        k,
+        v,
+        keys,
+        scale=options.get("scaling"),
+        dropout=dropout,
+        softcap=options.get("softcap") if "softcap" in reads else None,
+        sinks=module.sinks if has_sinks else options.get("s_aux") if "s_aux" in served else None,
+    )
+    if out is None:
+        return None
+    weights = None
+    if kind == "eager" and not dropout:  # only a hook is likely to read them
+
+        def compute() -> Tensor:
+            with entered(None):
+                result: Tensor = original(module, *map(form, args), **kwargs)[1]
+            return result
+
+        weights = defer(call, q.new_empty(0), (*q.shape[:3], q.shape[2]), compute)
+    return out.transpose(1, 2), weights
+
+
+@_compat.unrecorded
+@torch.inference_mode(False)
+def _flash_keys(
+    call: SplitCall,
+    mask: Tensor | None,
+    samples: int,
+    tokens: int,
+    causal: bool,
+    options: dict[str, Any],
+    real: Callable[[tuple[int, int]], Tensor] | None,
+) -> Keys | None:
+    """FlashAttention gets padding, documents and the window as separate arguments."""
+    bounds, positions = options.get("cu_seq_lens_q"), options.get("position_ids")
+    window = options.get("sliding_window", tokens)
+    if mask is not None and mask.shape != (samples, tokens):
+        return None
+
+    def describe() -> Keys | None:
+        token = torch.arange(tokens, device="cpu").expand(samples, -1)
+        valid, starts = real((samples, tokens)) if real else token >= 0, token == 0
+        if mask is not None:
+            valid = valid & form(mask).bool().cpu()
+        elif bounds is not None:
+            if not torch.equal(bounds, options.get("cu_seq_lens_k", bounds)):
+                return None
+            starts = starts | torch.isin(
+                token + tokens * torch.arange(samples, device="cpu")[:, None], bounds.cpu()
+            )
+        elif (
+            positions is not None
+            and positions.shape == (samples, tokens)
+            and (samples == 1 or real)
+        ):
+            starts = starts | (positions == positions.min()).cpu()
+        ends = starts.roll(-1, 1)
+        low = token.where(starts, 0).cummax(1).values.maximum(token - window + 1)
+        last = token.where(ends, tokens).flip(1).cummin(1).values.flip(1)
+        high = (token if causal else last.minimum(token + window - 1)) + 1
+        return Keys(low, high.where(valid, low), valid)
+
+    # The tensors stay alive with the result, and so keep their ids.
+    key = "flash", samples, tokens, causal, window, *map(id, (mask, bounds, positions))
+    return call.memo(key, lambda: (describe(), mask, bounds, positions))[0]

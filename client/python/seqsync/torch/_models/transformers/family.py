@@ -1,0 +1,210 @@
+"""What the sharded tensor cannot know of a transformers model: its padding, masks and batches.
+
+The first layer of a stack takes its tokens in the layout that the daemon has planned, without the
+padding. If an operator then reads padding, the model starts again and computes it.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import weakref
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+from transformers.utils import ModelOutput
+
+from seqsync.errors import Error, UnsupportedError
+from seqsync.torch._core import streams
+from seqsync.torch._core.inputs import concatenate
+from seqsync.torch._models.family import Family, Hints, Samples
+from seqsync.torch._models.structure import Inputs, by_name, tensors_of
+from seqsync.torch._models.transformers import alibi, tokenwise
+from seqsync.torch._models.transformers.scope import IGNORE, ModelScope, Pass
+from seqsync.torch._models.wrap import Wrapping, wrap
+from seqsync.torch._sharded.call import NeedsPadding, is_bypassed, running
+from seqsync.torch._sharded.functions import entered, wrap_whole
+from seqsync.torch._sharded.tensor import relayout
+from seqsync.torch._transport.group import Group
+
+CACHES = "cache", "past_key_values"
+FLASH_ARGUMENTS = "cu_seq_lens_q", "cu_seq_lens_k", "max_length_q", "max_length_k"
+_READ_PADDING = "output_attentions", "output_router_logits", "start_positions"
+_PER_IMAGE = "pixel_values", "image_grid_thw", "video_grid_thw", "image_sizes"
+
+# For each model, the kinds of call in which it has read padding.
+_needs_padding: weakref.WeakKeyDictionary[nn.Module, set[Any]] = weakref.WeakKeyDictionary()
+
+
+class NoCache:
+    """Stands where a split call would return its KV cache."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_") or name not in ("update", "get_seq_length", "layers"):
+            raise AttributeError(name)
+        raise _no_cache()
+
+
+def _no_cache() -> UnsupportedError:
+    return UnsupportedError("a split call has no KV cache; pass use_cache=True to run it unsplit")
+
+
+class Transformers(Family):
+    def prepare(self, model: nn.Module) -> None:
+        for name, module in model.named_modules():
+            tokenwise.prepare(module)
+            alibi.prepare(module)
+            if not isinstance(module, nn.ModuleList) or not any(map(_attends, module.modules())):
+                continue
+            if any("_seqsync_layer" in vars(each) for each in _above(model, name, module)):
+                continue
+            packs = all(any(map(_attends, layer.modules())) for layer in module)
+            packs &= not any(isinstance(each, nn.Conv1d) for each in module.modules())
+            for index, layer in enumerate(module):
+                vars(layer)["_seqsync_layer"] = name if packs else None, index
+                wrap(layer, _layer)
+
+    def why_unsplit(self, inputs: Inputs) -> str | None:
+        caches = [inputs[name] for name in CACHES if inputs.get(name) is not None]
+        if any(isinstance(cache, NoCache) for cache in caches):
+            raise _no_cache()
+        if caches or inputs.get("use_cache"):
+            return "it has a KV cache, as with use_cache=True or prefix tuning"
+        return None if inputs.get("encoder_outputs") is None else "it gets encoder_outputs"
+
+    def join(self, group: Group, model: Any, inputs: Inputs) -> tuple[Inputs, Samples]:
+        main = _main(model, inputs)
+        counts, tokens = map(list, zip(*group.numbers(*main.shape[:2]), strict=True))
+        is_text = any(inputs.get(name) is not None for name in ("input_ids", "inputs_embeds"))
+        pads = is_text and min(tokens) < max(tokens)
+        inputs = {k: None if k in FLASH_ARGUMENTS else x for k, x in inputs.items()}
+        if pads and inputs.get("attention_mask") is None and inputs.get("position_ids") is None:
+            inputs["attention_mask"] = main.new_ones(main.shape[:2], dtype=torch.int64)
+        has_axes = getattr(inputs.get("position_ids"), "ndim", 0) == 3  # [axes, samples, tokens]
+        if has_axes:
+            inputs["position_ids"] = inputs["position_ids"].permute(1, 2, 0)
+        pad_token = getattr(model.config, "pad_token_id", None) or 0
+        fills = {"input_ids": pad_token, "labels": IGNORE, "shift_labels": IGNORE}
+        names = []
+        for name, x in inputs.items():
+            if isinstance(x, Tensor) and name.startswith(_PER_IMAGE):
+                names.append(name)
+            elif isinstance(x, Tensor) and x.dim() > 0 and name != "logits_to_keep":
+                x = x.expand(len(main), *x.shape[1:]) if len(x) == 1 else x
+                if pads and x.shape[:2] == main.shape[:2]:
+                    widths = (0, 0) * (x.dim() - 2) + (0, max(tokens) - x.shape[1])
+                    x = F.pad(x, widths, value=fills.get(name, 0))
+                if len(x) == len(main):
+                    names.append(name)
+                    inputs[name] = x
+        if pads and inputs.get("logits_to_keep", 0) != 0:
+            raise UnsupportedError("logits_to_keep needs one sequence length on all ranks; pad")
+        pools = type(model).__name__.endswith("SequenceClassification")
+        if pads and pools and inputs.get("input_ids") is None:
+            raise UnsupportedError("a classifier needs inputs_embeds of one length on all ranks")
+        inputs = concatenate(group, inputs, names)
+        if has_axes:
+            inputs["position_ids"] = inputs["position_ids"].permute(2, 0, 1).contiguous()
+        inputs = {name: x for name, x in inputs.items() if name not in FLASH_ARGUMENTS}
+        return inputs, Samples(counts, tokens if pads else None)
+
+    def forward(
+        self, model: Any, args: tuple[Any, ...], kwargs: dict[str, Any], hints: Hints
+    ) -> Wrapping:
+        call = running.call
+        assert call
+        if isinstance(running.scope, ModelScope):
+            with entered(call, ModelScope(running.scope.shared)):
+                return (yield args, kwargs)
+        inputs, config = by_name(model.forward, args, kwargs), model.config
+
+        def option(name: str) -> Any:
+            return getattr(config, name, None) if inputs.get(name) is None else inputs[name]
+
+        caches = bool(getattr(config.get_text_config(decoder=True), "use_cache", False))
+        accepted = inspect.signature(model.forward).parameters.values()  # a user's may lack it
+        drops_cache = (
+            caches
+            and not getattr(config, "is_encoder_decoder", False)
+            and not self.why_unsplit(inputs)
+            and inputs.get("use_cache") is None
+            and any(p.name == "use_cache" or p.kind == p.VAR_KEYWORD for p in accepted)
+            and "use_cache" not in list(inputs)[: len(args)]
+        )
+        kwargs = {**kwargs, "use_cache": False} if drops_cache else kwargs
+        kind = model.training, frozenset(name for name, x in inputs.items() if x is not None)
+        kinds = _needs_padding.setdefault(model, set())
+        device = next((x.device for x in tensors_of(inputs).values()), torch.device("cpu"))
+        states, flops = streams.states(device), call.flops.copy()
+        while True:
+            skips = kind not in kinds and all(
+                x is None or x is False for x in map(option, _READ_PADDING)
+            )
+            shared = Pass(model, inputs, hints, skips, bool(option("output_attentions")))
+            try:
+                with entered(call, ModelScope(shared)):
+                    outputs = yield args, kwargs
+                break
+            except NeedsPadding:
+                if not skips:
+                    raise Error("a model has read padding that another model has skipped") from None
+                kinds.add(kind)
+                streams.restore(device, states)
+                call.flops = flops
+            finally:
+                shared.end()
+        if drops_cache and isinstance(outputs, ModelOutput):
+            _mark_caches(outputs)
+        return outputs
+
+
+TRANSFORMERS = Transformers()
+
+
+def _main(model: Any, inputs: Inputs) -> Tensor:
+    for name in (model.main_input_name, "input_ids", "inputs_embeds", *inputs):
+        if isinstance(x := inputs.get(name), Tensor) and x.dim() > 1:
+            return x
+    raise Error("the model's inputs need the shape [batch, tokens, ...]")
+
+
+def _mark_caches(outputs: Any) -> None:
+    values = dict(outputs) | {name: NoCache() for name in CACHES if name in vars(outputs)}
+    outputs.clear()
+    for name in dict.fromkeys([*outputs.__dataclass_fields__, *values]):  # tuples keep this order
+        if name in values:
+            outputs[name] = values[name]
+
+
+def _above(model: nn.Module, name: str, stack: nn.ModuleList) -> list[nn.Module]:
+    """The modules around a stack, and its first layer."""
+    path = name.split(".")
+    return [stack[0], *(model.get_submodule(".".join(path[:i])) for i in range(1, len(path)))]
+
+
+def _attends(module: nn.Module) -> bool:
+    return _uses_interface(type(module)) or bool(alibi.forward_of(module))
+
+
+@functools.cache
+def _uses_interface(kind: Any) -> bool:
+    code = getattr(inspect.unwrap(kind.forward), "__code__", None)
+    return code is not None and "ALL_ATTENTION_FUNCTIONS" in code.co_names
+
+
+def _layer(layer: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Wrapping:
+    call, scope = running.call, running.scope
+    hidden = args[0] if args else kwargs.get("hidden_states")
+    if not (call and isinstance(scope, ModelScope) and isinstance(hidden, Tensor)) or is_bypassed():
+        return (yield args, kwargs)
+    stack, index = vars(layer)["_seqsync_layer"]
+    if stack is not None and (split := scope.layout(call, stack, hidden.shape)):
+        call.operator = "the first layer"
+        hidden = relayout(wrap_whole(call, hidden), call, *split)
+        args, kwargs = (
+            ((hidden, *args[1:]), kwargs) if args else ((), kwargs | {"hidden_states": hidden})
+        )
+    with call.layer_stream(hidden.device, index):
+        return (yield args, kwargs)

@@ -1,0 +1,167 @@
+"""While a transformers model runs split, its masks are described and not built."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import sys
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+from transformers.masking_utils import ALL_MASK_ATTENTION_FUNCTIONS
+from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
+
+from seqsync.torch import _compat
+from seqsync.torch._models.family import Hints
+from seqsync.torch._models.structure import Inputs
+from seqsync.torch._models.transformers import attention, mask
+from seqsync.torch._models.wrap import patched
+from seqsync.torch._plan.mask import is_window
+from seqsync.torch._sharded import masks
+from seqsync.torch._sharded.call import MIN_TOKENS, Scope, SplitCall, is_bypassed, running
+from seqsync.torch._sharded.masks import Keys
+from seqsync.torch._sharded.owner import NOBODY
+from seqsync.torch._sharded.rules.attention import Described, plan
+from seqsync.torch._sharded.tensor import defer, form, simplest
+
+IGNORE = -100
+
+
+class Pass:
+    """One attempt of an outermost transformers model."""
+
+    def __init__(
+        self, model: nn.Module, inputs: Inputs, hints: Hints, skips: bool, needs_weights: bool
+    ) -> None:
+        self.skips, self.needs_weights = skips, needs_weights  # padding; of attention
+        self.samples, self.is_part = hints.samples, hints.is_part
+        given = hints.labels or inputs
+        self.labels = {name: given.get(name) for name in ("labels", "shift_labels")}
+        self.sources = {sys.modules.get(type(module).__module__) for module in model.modules()}
+        self.masks: list[tuple[tuple[int, int], Callable[[], Keys | None]]] = []  # not yet planned
+
+    def end(self) -> None:
+        self.labels, self.masks = {}, []
+
+    def real(self, shape: tuple[int, ...]) -> Tensor:
+        """The tokens that were not added to give the ranks' batches one length."""
+        counts, tokens = self.samples or ([], None)
+        if not tokens or tuple(shape) != (sum(counts), max(tokens)):
+            return torch.ones(shape, dtype=torch.bool, device="cpu")
+        lengths = [
+            length for count, length in zip(counts, tokens, strict=True) for _ in range(count)
+        ]
+        return torch.arange(shape[1], device="cpu") < torch.tensor(lengths, device="cpu")[:, None]
+
+    def computed(self, keys: Keys, valid: Tensor) -> Tensor:
+        """The `valid` tokens, and padding that has or predicts a label."""
+        is_causal = bool((keys.high <= torch.arange(1, valid.shape[1] + 1, device="cpu")).all())
+        labels, shifted = (form(self.labels.get(name)) for name in ("labels", "shift_labels"))
+        if getattr(shifted, "shape", None) == valid.shape:
+            needed = shifted.cpu() != IGNORE
+        elif getattr(labels, "shape", None) == valid.shape:
+            needed = labels.cpu() != IGNORE
+            needed = F.pad(needed[:, 1:], (0, 1)) if is_causal else needed
+        elif self.is_part and is_causal:  # a loss outside may predict each first token
+            needed = F.pad(valid[:, 1:], (0, 1)) & (valid.cumsum(1) == 0)
+        else:
+            return valid
+        return valid | (needed & self.real(valid.shape))
+
+
+class ModelScope(Scope):
+    """One call of a transformers model, which may be inside another."""
+
+    def __init__(self, shared: Pass) -> None:
+        self.shared = shared
+        self._layouts: dict[tuple[str, torch.Size], Any] = {}
+
+    def layout(self, call: SplitCall, stack: str, shape: torch.Size) -> Any:
+        """The axes and the owner of the hidden states of a stack, if the daemon plans them."""
+        if (stack, shape) not in self._layouts:
+            self._layouts[stack, shape] = len(shape) > 2 and self._plan(call, shape[0], shape[1])
+        return self._layouts[stack, shape]
+
+    @_compat.unrecorded
+    @torch.inference_mode(False)
+    def _plan(self, call: SplitCall, samples: int, tokens: int) -> Any:
+        shared, shape = self.shared, (samples, tokens)
+        described = [get for size, get in shared.masks if size == shape] if shared.skips else []
+        shared.masks = [each for each in shared.masks if each[0] != shape]
+        if not (keys := [each for get in described if (each := get())]):
+            return None
+        valid = functools.reduce(torch.logical_or, (each.valid for each in keys)).expand(shape)
+        computed = shared.computed(keys[0], valid)
+        found = [masks.sequences(each, computed) for each in keys]
+        if not all(found) or (computed.all() and samples * tokens < MIN_TOKENS):
+            return None
+        main = min(filter(None, found), key=lambda each: is_window(each.masks[0]))
+        ranks = plan(call, main, shape, "auto")[1]
+        others = computed & (ranks == NOBODY)  # they see no key, and need no place in the plan
+        ranks[others] = call.blocks(int(others.sum())).ranks.long()
+        index, owner = simplest(call, call.owner(ranks, planned=True))
+        return (0, 1) if index is None else (index,), owner
+
+    @contextlib.contextmanager
+    def patches(self) -> Iterator[None]:
+        with contextlib.ExitStack() as stack:
+            if not isinstance(running.scope, ModelScope):
+                kinds = {"eager": "eager"}
+                for name, function in list(ALL_ATTENTION_FUNCTIONS.items()):
+                    if kind := attention.kind_of(function):
+                        kinds[name] = kind
+                        new = functools.partial(_attention, kind, function)
+                        stack.enter_context(_replaced(ALL_ATTENTION_FUNCTIONS, name, new))
+                for name in kinds.keys() & ALL_MASK_ATTENTION_FUNCTIONS.keys():
+                    new = functools.partial(_mask, kinds[name], ALL_MASK_ATTENTION_FUNCTIONS[name])
+                    stack.enter_context(_replaced(ALL_MASK_ATTENTION_FUNCTIONS, name, new))
+                for source in self.shared.sources:
+                    if function := vars(source).get("eager_attention_forward") if source else None:
+                        new = functools.partial(_attention, "eager", function)
+                        stack.enter_context(patched(source, "eager_attention_forward", new))
+            yield
+
+
+def _replaced(interface: Any, name: str, function: Any) -> contextlib.AbstractContextManager[None]:
+    return patched(interface, "_local_mapping", {**interface._local_mapping, name: function})
+
+
+def active() -> tuple[SplitCall, Pass] | None:
+    """Other threads and unsplit code also reach the replaced functions."""
+    if running.call and isinstance(running.scope, ModelScope) and not is_bypassed():
+        return running.call, running.scope.shared
+    return None
+
+
+@_compat.uncompiled
+def _attention(kind: str, original: Any, module: nn.Module, *args: Any, **kwargs: Any) -> Any:
+    if (found := active()) and not found[1].needs_weights:
+        call, shared = found
+        real = shared.real if shared.samples else None
+        if result := attention.planned(call, kind, original, module, args, kwargs, real):
+            return result
+    return original(module, *args, **kwargs)
+
+
+@_compat.uncompiled
+def _mask(kind: str, original: Any, *args: Any, **options: Any) -> Any:
+    if args or not (found := active()) or not (shape := mask.square_shape(options)):
+        return original(*args, **options)
+    call, shared = found
+    options = {name: form(value) for name, value in options.items()}
+    gives_zeros = kind in ("flash", "flex") or (kind == "sdpa" and masks.GIVES_ZEROS)
+    keys = functools.cache(lambda: mask.describe(options, shared.real(shape), gives_zeros))
+    shared.masks.append((shape, keys))
+    build = mask.BUILDERS.get(kind, original)
+    if kind == "flash" or mask.is_skipped(build, options):
+        return build(**options)
+    dtype = torch.bool if kind == "sdpa" else options.get("dtype") or torch.float32
+    like = torch.empty(0, dtype=dtype, device=mask.device_of(options))
+    deferred = defer(
+        call, like, (shape[0], 1, shape[1], shape[1]), lambda: mask.build(build, options)
+    )
+    deferred.note = Described(keys, kind == "sdpa")
+    return deferred

@@ -1,0 +1,129 @@
+"""The state that the sharded tensors of one model call share, and which call is running."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import threading
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterator
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor
+
+from seqsync.errors import Error
+from seqsync.torch import _compat
+from seqsync.torch._core.context import Context
+from seqsync.torch._core.internal import Call
+from seqsync.torch._sharded.owner import Owner
+
+T = TypeVar("T")
+
+MIN_TOKENS = 16  # a shorter axis is not worth splitting
+READ_SECONDS = 30  # that a rank waits for the others to read a sharded tensor after its call
+READ_REMEDY = (
+    "a sharded tensor is spread over the ranks, so all ranks must make the same uses of it, with "
+    "equal operands; call seqsync.torch.whole(x) on every rank and use its result on one, or use "
+    "seqsync.torch.local_part(x)"
+)
+
+
+class Scope:
+    """A part of a call in which a library's model runs. Only there may padding be skipped."""
+
+    def patches(self) -> contextlib.AbstractContextManager[Any]:
+        """In force while the scope runs, and while a checkpoint recomputes a part of it."""
+        raise NotImplementedError
+
+
+class NeedsPadding(BaseException):
+    """An operator reads padding that was skipped. The scope starts again and computes it."""
+
+
+class _Running(threading.local):
+    call: SplitCall | None = None
+    scope: Scope | None = None
+    node: Any = None  # of autograd, whose backward method `trusted` has entered
+    hook: Any = None  # of every module, while there is a call
+    digest = 0  # of the operator that runs after the end of its call
+
+
+running = _Running()
+
+
+class SplitCall(Call):
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self.operator = ""  # the latest
+        self.flops: Counter[bool] = Counter()  # by whether they were split
+        self.bytes_moved = 0
+        self.gathers: Counter[tuple[str, str]] = Counter()  # bytes, by operator and source line
+        self.digest = 0  # of the parameters outside the model that the call has used
+        self.parameters: set[int] = set()  # the ids of the model's
+        self._memo: dict[Hashable, Any] = {}
+        self._owners: dict[Owner, Owner] = {}
+
+    def memo(self, key: Hashable, compute: Callable[[], T]) -> T:
+        """Computes indices once for the call, unseen by checkpoints."""
+        if key not in self._memo:
+            self._memo[key] = _planning(compute)
+        result: T = self._memo[key]
+        return result
+
+    def owner(self, ranks: Tensor, planned: bool = False) -> Owner:
+        owner = _planning(lambda: Owner(self.group, ranks, planned))
+        return self._owners.setdefault(owner, owner)
+
+    def blocks(self, length: int) -> Owner:
+        """Equal contiguous parts."""
+        size = self.group.size
+        return self.memo(
+            length, lambda: self.owner(torch.arange(length, device="cpu") * size // max(length, 1))
+        )
+
+    def count_gather(self, nbytes: int) -> None:
+        frame: Any = sys._getframe()
+        while frame.f_back and _is_library(str(frame.f_globals.get("__name__"))):
+            frame = frame.f_back
+        self.gathers[self.operator, f"{frame.f_code.co_filename}:{frame.f_lineno}"] += nbytes
+
+    @contextlib.contextmanager
+    def reading(self, digest: int = 0) -> Iterator[None]:
+        """Around collectives on a tensor. After the forward pass, one rank may be alone here."""
+        digest = running.digest or digest
+        try:
+            if not (running.call or self.in_forward or self.all_pass(digest, READ_SECONDS)):
+                raise Error("the ranks use different tensors or operands")
+            yield
+        except Error as error:
+            if READ_REMEDY in str(error) or self.control.min_ranks:
+                raise
+            self.abort(named := type(error)(f"{error}; {READ_REMEDY}", error.code))
+            raise named from None
+
+
+def _is_library(module: str) -> bool:
+    return module.partition(".")[0] in ("seqsync", "torch", "einops", "contextlib")
+
+
+@_compat.unrecorded
+def _planning(compute: Callable[[], T]) -> T:
+    with torch.inference_mode(False):
+        return compute()
+
+
+def is_bypassed() -> bool:
+    """Whether the caller is code that expects whole tensors and tracks their gradients itself."""
+    return _compat.in_transform() or _compat.in_custom_function(running.node)
+
+
+@contextlib.contextmanager
+def trusted() -> Iterator[None]:
+    """Code that may split even inside a custom autograd function, such as a checkpoint."""
+    previous, running.node = running.node, _compat.running_node()
+    try:
+        with _compat.outside_custom_forward():
+            yield
+    finally:
+        running.node = previous

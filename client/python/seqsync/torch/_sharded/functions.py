@@ -1,0 +1,185 @@
+"""Follows a call into modules, custom autograd functions and checkpoints."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import types
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils.checkpoint import CheckpointFunction
+
+from seqsync.torch import _compat
+from seqsync.torch._sharded import foreign
+from seqsync.torch._sharded.call import Scope, SplitCall, is_bypassed, running, trusted
+from seqsync.torch._sharded.dispatch import dispatch, each_tensor, tensors_in
+from seqsync.torch._sharded.operators import BY_TARGET, Op
+from seqsync.torch._sharded.tensor import Sharded, current, form, is_split, make
+
+_WEIGHTED = nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d, nn.ConvTranspose1d, nn.ConvTranspose2d
+_CALLABLES = types.FunctionType, types.MethodType, functools.partial
+
+
+@functools.cache
+def install() -> None:
+    """Changes nothing for code that has no sharded tensor and runs outside a split call."""
+    _compat.intercept_functions(apply)
+    _compat.intercept_checkpoints(_Resumed)
+
+
+@contextlib.contextmanager
+def entered(call: SplitCall | None, scope: Scope | None = None) -> Iterator[None]:
+    """Makes `call` the running one."""
+    previous = running.call, running.scope
+    with scope.patches() if scope and scope is not running.scope else contextlib.nullcontext():
+        _set(call, scope)
+        try:
+            yield
+        finally:
+            _set(*previous)
+
+
+def _set(call: SplitCall | None, scope: Scope | None) -> None:
+    if call and not running.call:
+        running.hook = nn.modules.module.register_module_forward_pre_hook(_mark_input)
+    elif running.call and not call:
+        running.hook.remove()
+    running.call, running.scope = call, scope
+
+
+def wrap_whole(call: SplitCall, x: Any) -> Any:
+    """Lets operators split the plain `x`."""
+    is_dense = type(x) is Tensor and x.layout == torch.strided and not x.is_nested
+    return make(call, foreign.guard(call, x)) if is_dense else x
+
+
+@_compat.uncompiled
+def _mark_input(module: nn.Module, args: tuple[Any, ...]) -> Any:
+    call = running.call
+    if not (call and args and type(x := args[0]) is Tensor and x.ndim) or is_bypassed():
+        return None
+    has_matrix = isinstance(module, _WEIGHTED) or any(p.ndim > 1 for p in module.parameters(False))
+    if has_matrix and (x.is_floating_point() or isinstance(module, nn.Embedding)):
+        return wrap_whole(call, x), *args[1:]
+    return None
+
+
+def _strip(values: Sequence[Any]) -> tuple[list[Any], list[Any]]:
+    """The parts in place of sharded tensors, and what `_dress` needs to wrap them again."""
+    layouts = [
+        (x.call, x.axes, x.owner, x.strides, x.digest)
+        if type(x) is Sharded and x.compute is None and current(x) is x
+        else None
+        for x in values
+    ]
+    return [x.held if kind else x for x, kind in zip(values, layouts, strict=True)], layouts
+
+
+def _dress(values: Sequence[Any], layouts: Sequence[Any]) -> list[Any]:
+    dressed = list(values)
+    for i, layout in enumerate(layouts):
+        if layout:
+            dressed[i] = make(layout[0], values[i], *layout[1:3])
+            dressed[i].strides, dressed[i].digest = layout[3:]
+    return dressed
+
+
+class _Resumed:
+    """A function that a checkpoint calls later, as a part of the call that is running now.
+
+    The checkpoint saves plain parts, so that hooks such as `save_on_cpu` gather nothing.
+    """
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self.function, self.layouts = function, []  # type: ignore[var-annotated]
+        self.state = running.call, running.scope
+
+    def strip(self, args: Sequence[Any]) -> list[Any]:
+        parts, self.layouts = _strip(args)
+        return parts
+
+    @functools.partial(_compat.uncompiled, recursive=False)
+    def __call__(self, *args: Any) -> Any:
+        run, call = self.function, self.state[0]
+        if not call and not any(self.layouts):
+            return run(*args)
+        if call:
+            call.enter_backward()
+        with trusted(), entered(*self.state):
+            return run(*_dress(args, self.layouts))
+
+
+def _reentrant(apply: Callable[..., Any], function: Any, preserve: Any, *args: Any) -> Any:
+    resumed, outputs = _Resumed(function), []
+
+    def run(*parts: Any) -> Any:
+        result = resumed(*parts)
+        values = list(result) if isinstance(result, tuple) else [result]
+        if not outputs:
+            outputs.append(_strip(values)[1])
+        for i, layout in enumerate(outputs[0]):  # a recomputation returns the same layouts
+            values[i] = form(values[i], *layout[1:3]) if layout else form(values[i])
+        return tuple(values) if isinstance(result, tuple) else values[0]
+
+    call = running.call
+    guarded = [foreign.guard(call, x) if call and type(x) is Tensor else x for x in args]
+    result = apply(run, preserve, *resumed.strip(guarded))
+    if isinstance(result, tuple):
+        return tuple(_dress(result, outputs[0]))
+    return _dress([result], outputs[0])[0]
+
+
+def _identity(apply: Callable[..., Any], *args: Any) -> Any:
+    parts, layouts = _strip([current(x) if type(x) is Sharded else x for x in args])
+    kept = [layout for x, layout in zip(args, layouts, strict=True) if isinstance(x, Tensor)]
+    return tuple(_dress(apply(*parts), kept))
+
+
+def apply(cls: Any, *args: Any, **kwargs: Any) -> Any:
+    """Replaces `torch.autograd.Function.apply`."""
+    if running.call is None and Sharded not in map(type, args):
+        return _compat.raw_apply(cls)(*args, **kwargs)
+    return _apply(cls, args, kwargs)
+
+
+@_compat.uncompiled
+def _apply(cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    raw, name = _compat.raw_apply(cls), f"{cls.__module__}.{cls.__qualname__}"
+    sharded = [x for x in tensors_in((args, kwargs), []) if type(x) is Sharded]
+    if issubclass(cls, CheckpointFunction) and not is_bypassed():
+        return _reentrant(raw, *args)
+    if not sharded:
+        with entered(None) if name.partition(".")[0] != "seqsync" else contextlib.nullcontext():
+            return raw(*args, **kwargs)
+    if name in _compat.IDENTITY_FUNCTIONS:
+        return _identity(raw, *args)
+    call, rule = running.call or sharded[0].call, BY_TARGET.get(cls) or BY_TARGET.get(name)
+    resumes = bool(args) and isinstance(args[0], _CALLABLES) and running.call is not None
+    if resumes:  # another library's checkpoint: it keeps whole inputs, but its body is split
+        body = _Resumed(args[0])
+        args = (lambda *inner: each_tensor(body(*inner), form), *args[1:])
+
+    def on_parts(*plain: Any, **options: Any) -> Any:
+        with entered(None):
+            return raw(*plain, **options)
+
+    def on_whole(*plain: Any, **options: Any) -> Any:
+        result = on_parts(*plain, **options)
+        for y in tensors_in([result], []) if is_shared else ():
+            if y.requires_grad:  # its backward method may not be linear in the gradient
+                y.register_hook(lambda grad: grad if grad is None else call.group.mean(grad))
+        return result
+
+    def by_rule(op: Op) -> Any:
+        assert rule
+        op.func = on_parts
+        try:
+            return rule.apply(op)
+        finally:
+            op.func = on_whole
+
+    is_shared = running.call is not None or any(map(is_split, sharded))
+    return dispatch(on_whole, args, kwargs, cls.__name__, rule and rule._replace(apply=by_rule))

@@ -1,0 +1,212 @@
+"""Moves the parts of a tensor from one layout to another."""
+
+from __future__ import annotations
+
+import functools
+import math
+import warnings
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from seqsync.torch import _compat
+from seqsync.torch._sharded import foreign, geometry
+from seqsync.torch._sharded.call import NeedsPadding, SplitCall, running
+from seqsync.torch._sharded.owner import NOBODY, Owner
+from seqsync.torch._transport.group import linear_map
+
+Axes = tuple[int, ...]
+Split = tuple[Axes, Any]  # with an Owner, or with None for a whole tensor
+
+_PADDING = (
+    "the loss depends on outputs at padded positions, which seqsync leaves zero; mask them, before "
+    "any division, to get the numbers of one process"
+)
+
+
+def take(x: Tensor, axes: Axes, owner: Owner) -> Tensor:
+    """This rank's part of the whole `x`."""
+    if len(axes) == 1 and owner.first is not None:
+        return x.narrow(axes[0], owner.first, owner.count)
+    if len(axes) == 1:
+        return x.index_select(axes[0], owner.mine.to(x.device))
+    return _part(_rows(x, axes).index_select(0, owner.mine.to(x.device)), axes, owner.sizes)
+
+
+@_compat.unrecorded
+def convert(
+    call: SplitCall,
+    x: Tensor,
+    shape: Sequence[int],
+    source: Split,
+    target: Split,
+    digest: int = 0,
+    strides: Sequence[int] | None = None,
+) -> Tensor:
+    """The part `x` in the layout `target`. Skipped padding reads as zeros. Collective.
+
+    The result is one autograd node that saves nothing, and has a gradient in any grad mode. So it
+    can be cached, and a checkpoint need not repeat it.
+    """
+    call, (axes, owner) = running.call or call, source
+    with _compat.outside_transforms(), torch.inference_mode(False), torch.enable_grad():
+        if len(axes) + len(target[0]) > 2 and _union(axes, target[0]) is None:
+            between = axes[-1] if len(axes) == 2 else target[0][-1]
+            middle = (between,), call.blocks(shape[between])
+            x = convert(call, x, shape, source, middle, digest)
+            return convert(call, x, shape, middle, target, digest)
+        zeros = _zeros(call, shape, source, target) if owner.has_gaps else None
+        if zeros is not None and running.scope:
+            raise NeedsPadding
+        forward: Callable[[Tensor], Tensor]
+        back: Callable[[Tensor], Tensor]
+        if target[1] is None:
+            forward = functools.partial(_gather, call, shape, strides, source)
+            back = functools.partial(scatter_sum, axes=axes, owner=owner)
+        else:
+            move = _move if _union(axes, target[0]) else _switch
+            forward = functools.partial(move, call, shape, source, target)
+            back = functools.partial(move, call, shape, target, source)
+
+        def adjoint(grad: Tensor) -> Tensor:
+            call.enter_backward()
+            if zeros is not None and (grad.detach() != 0).logical_and_(zeros.to(grad.device)).any():
+                warnings.warn(_PADDING, stacklevel=1)
+            return back(grad).detach()
+
+        with call.reading(digest):
+            return foreign.covered(linear_map(x, lambda part: forward(part).detach(), adjoint))
+
+
+def add_up(call: SplitCall, x: Tensor) -> Tensor:
+    """The sum of `x` over the ranks. Collective."""
+    if x.is_complex():
+        return torch.view_as_complex(add_up(call, torch.view_as_real(x.resolve_conj())))
+
+    def adjoint(grad: Tensor) -> Tensor:
+        call.enter_backward()
+        return call.group.sum(grad)
+
+    wide = torch.promote_types(x.dtype, torch.float32) if x.is_floating_point() else torch.int64
+    call.bytes_moved += x.nbytes * _counts(call)
+    with call.reading():
+        total = linear_map(x.to(wide), _compat.unrecorded(call.group.sum), adjoint)
+    return foreign.covered(total).to(x.dtype)
+
+
+def scatter_sum(x: Tensor, axes: Axes, owner: Owner) -> Tensor:
+    """The adjoint of a gather: this rank's part of the sum of every rank's whole `x`."""
+    if x.is_complex():
+        part = scatter_sum(torch.view_as_real(x.resolve_conj()), axes, owner)
+        return torch.view_as_complex(part.contiguous())
+    layout = owner.layout
+    rows = _rows(x, axes).index_select(0, torch.cat(list(layout.held)).to(x.device))
+    return _part(layout.group.scatter_sum(rows, layout.counts), axes, owner.sizes)
+
+
+def widen(call: SplitCall, split: Split, axes: Axes, shape: Sequence[int]) -> Owner:
+    """The owner of the same parts along `axes`, which include those of `split`."""
+    own, owner = split
+    if own == axes:
+        result: Owner = owner
+        return result
+    sizes, index = tuple(shape[a] for a in axes), axes.index(own[0])
+    return call.memo(
+        ("widen", owner, index, sizes),
+        lambda: call.owner(owner.ranks.unsqueeze(1 - index).expand(sizes), owner.planned),
+    )
+
+
+def without_gaps(call: SplitCall, owner: Owner) -> Owner:
+    """Deals the skipped indices to the ranks. No other index changes rank."""
+
+    def deal() -> Owner:
+        ranks = owner.ranks.flatten().clone()
+        ranks[owner.skipped] = call.blocks(len(owner.skipped)).ranks
+        return call.owner(ranks.view(owner.shape), owner.planned)
+
+    return call.memo(("filled", owner), deal) if owner.has_gaps else owner
+
+
+def _counts(call: SplitCall) -> bool:
+    return call.group.size > 1 and not _compat.in_backward()
+
+
+def _union(first: Axes, second: Axes) -> Axes | None:
+    """The one that includes the other, if any."""
+    short, long = sorted((first, second), key=len)
+    return long if short == long or (len(short) < len(long) and {*short} <= {*long}) else None
+
+
+def _zeros(call: SplitCall, shape: Sequence[int], source: Split, target: Split) -> Tensor | None:
+    """Where the result has skipped padding, if it has any on some rank."""
+    axes = _union(source[0], target[0]) or source[0]
+    skipped = widen(call, source, axes, shape).ranks == NOBODY
+    shares = target[1] is not None and {*target[0]} <= {*axes}
+    if shares and not (skipped & (widen(call, target, axes, shape).ranks != NOBODY)).any():
+        return None
+    zeros = _part(skipped.view(-1, *[1] * (len(shape) - len(axes))), axes, skipped.shape)
+    if not shares:
+        return zeros
+    sizes = [shape[a] if a in axes else 1 for a in range(len(shape))]
+    return take(zeros.expand(sizes), *target)
+
+
+def _rows(x: Tensor, axes: Axes) -> Tensor:
+    return x.movedim(axes, (0, 1)[: len(axes)]).flatten(0, len(axes) - 1)
+
+
+def _part(rows: Tensor, axes: Axes, sizes: Sequence[int]) -> Tensor:
+    return rows.unflatten(0, sizes).movedim((0, 1)[: len(axes)], axes)
+
+
+def _bytes(x: Tensor) -> Tensor:
+    """The transport would convert 8-bit floating-point numbers to integers."""
+    return x.view(torch.uint8) if x.itemsize == 1 and x.is_floating_point() else x
+
+
+def _gather(
+    call: SplitCall, shape: Sequence[int], strides: Sequence[int] | None, split: Split, x: Tensor
+) -> Tensor:
+    axes, owner = split
+    whole = _part(owner.layout.gather(_rows(_bytes(x), axes)), axes, owner.shape)
+    whole = whole if whole.dtype == x.dtype else whole.view(x.dtype)
+    if _counts(call):
+        call.bytes_moved += whole.nbytes - x.nbytes
+        call.count_gather(whole.nbytes)
+    strides = (strides and geometry.compact(shape, strides)) or geometry.dense(shape)
+    if geometry.same_order(shape, strides, whole.stride()):
+        return whole.as_strided(shape, strides)
+    return whole.new_empty_strided(shape, strides).copy_(whole)
+
+
+def _move(call: SplitCall, shape: Sequence[int], source: Split, target: Split, x: Tensor) -> Tensor:
+    """Between layouts along the same axes, or where one has a second axis."""
+    axes = _union(source[0], target[0]) or ()
+    before, after = (widen(call, split, axes, shape).layout for split in (source, target))
+    rows = before.move(_rows(_bytes(x), axes), after)
+    call.bytes_moved += before.received(after) * rows[:1].nbytes * _counts(call)
+    own = dict(zip(target[0], target[1].sizes, strict=True))
+    part = _part(rows, axes, [own.get(axis, shape[axis]) for axis in axes])
+    return part if part.dtype == x.dtype else part.view(x.dtype)
+
+
+def _switch(
+    call: SplitCall, shape: Sequence[int], source: Split, target: Split, x: Tensor
+) -> Tensor:
+    """An all-to-all from one axis to another."""
+    ((old,), before), ((new,), after) = source, target
+    rows = _bytes(x).movedim((new, old), (0, 1))
+    rest, counts = rows.shape[2:], before.layout.counts
+    send = [count * before.count * math.prod(rest) for count in after.layout.counts]
+    receive = [after.count * count * math.prod(rest) for count in counts]
+    ordered = rows.index_select(0, torch.cat(after.layout.held).to(x.device))
+    pieces = call.group.exchange(ordered.flatten(), send, receive).split(receive)
+    call.bytes_moved += (sum(receive) - receive[call.group.rank]) * x.itemsize * _counts(call)
+    result = rows.new_zeros(after.count, before.total, *rest)
+    for piece, held in zip(pieces, before.layout.held, strict=True):
+        result[:, held.to(x.device)] = piece.view(after.count, len(held), *rest)
+    part = result.movedim((0, 1), (new, old)).contiguous()
+    return part if part.dtype == x.dtype else part.view(x.dtype)

@@ -1,0 +1,81 @@
+"""An intercepted call of an operator, and the table of rules."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from torch import Tensor
+
+from seqsync.torch._sharded.call import SplitCall
+from seqsync.torch._sharded.tensor import form
+
+
+class Op:
+    """A rule gets this, and returns the result or `NotImplemented` for a run on whole tensors."""
+
+    __slots__ = "name", "func", "args", "kwargs", "call", "writes", "flops"
+
+    def __init__(
+        self, name: str, func: Any, args: Any, kwargs: dict[str, Any], call: SplitCall
+    ) -> None:
+        self.name, self.func, self.args, self.kwargs, self.call = name, func, args, kwargs, call
+        self.writes = False  # to its first argument, whose parts a rule may then overwrite
+        self.flops: int | None = None  # in one process, if the rule has counted them
+
+    def get(self, position: int, name: str, default: Any = None) -> Any:
+        """An argument. PyTorch also accepts NumPy's names."""
+        if position < len(self.args):
+            return self.args[position]
+        return self.kwargs.get(name, self.kwargs.get(_NUMPY.get(name, name), default))
+
+    def run(self, first: Tensor) -> Any:
+        """The operator on `first`, with its other arguments whole."""
+        rest, kwargs = map(form, self.args[1:]), {k: form(x) for k, x in self.kwargs.items()}
+        return self.func(first, *rest, **kwargs)
+
+    def tensors(self) -> list[Tensor]:
+        """The arguments that are tensors."""
+        return [x for x in (*self.args, *self.kwargs.values()) if isinstance(x, Tensor)]
+
+    def run_on(self, *tensors: Tensor) -> Any:
+        """The operator with `tensors` in place of those of `tensors()`."""
+        new = iter(tensors)
+        args = [next(new) if isinstance(x, Tensor) else x for x in self.args]
+        kwargs = {k: next(new) if isinstance(x, Tensor) else x for k, x in self.kwargs.items()}
+        return self.func(*args, **kwargs)
+
+
+class Rule(NamedTuple):
+    """`kind` tells how the strides of a result are found:
+
+    - "pointwise": from those of the operands;
+    - "view": on the meta device, which also tells whether it is a view;
+    - "copy": on the meta device, if an operand is not contiguous;
+    - "own": the rule sets them, or the result is always contiguous.
+    """
+
+    apply: Callable[[Op], Any]
+    kind: str
+
+
+_NUMPY = {"dim": "axis", "keepdim": "keepdims"}
+BY_NAME: dict[str, Rule] = {}  # PyTorch's own operators
+QUERIES: dict[str, Callable[[Op], Any]] = {}  # tried first; they move no values unasked
+BY_TARGET: dict[Any, Rule] = {}  # others, or the qualified names of autograd functions
+
+
+def rule(names: str, kind: str = "copy") -> Callable[[Any], Any]:
+    def register(apply: Callable[[Op], Any]) -> Callable[[Op], Any]:
+        BY_NAME.update(dict.fromkeys(names.split(), Rule(apply, kind)))
+        return apply
+
+    return register
+
+
+def query(names: str) -> Callable[[Any], Any]:
+    def register(apply: Callable[[Op], Any]) -> Callable[[Op], Any]:
+        QUERIES.update(dict.fromkeys(names.split(), apply))
+        return apply
+
+    return register

@@ -1,0 +1,222 @@
+"""Attention: through the daemon's plan if its mask is known, and else by heads or queries."""
+
+from __future__ import annotations
+
+import contextlib
+import types
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from seqsync.torch._core.internal import Planned
+from seqsync.torch._plan.mask import Mask
+from seqsync.torch._sharded import masks, moves
+from seqsync.torch._sharded.call import MIN_TOKENS, NeedsPadding, SplitCall, running
+from seqsync.torch._sharded.masks import Keys, Sequences
+from seqsync.torch._sharded.operators import Op, rule
+from seqsync.torch._sharded.owner import NOBODY, Owner
+from seqsync.torch._sharded.rules.random import own_stream
+from seqsync.torch._sharded.rules.spread import choose, run_parts, seed
+from seqsync.torch._sharded.tensor import Axes, Sharded, form, is_split, make, simplest
+from seqsync.torch._transport.layout import Layout
+
+_NAMES = "query key value attn_mask dropout_p is_causal".split()
+_DTYPES = torch.float32, torch.bfloat16, torch.float16
+_HEAD_DIM_MAX = 1024
+_TOKENS = 0, 2  # of [samples, heads, tokens, head_dim]
+
+
+class Described(NamedTuple):
+    """The note of a deferred mask."""
+
+    keys: Callable[[], Keys | None]
+    is_bool: bool  # after a conversion between bool and float, it means something else
+
+
+def keys_of(call: SplitCall, mask: Tensor | None, tokens: int, causal: bool) -> Keys | None:
+    if mask is None:
+        return call.memo(("keys", tokens, causal), lambda: Keys.plain(tokens, causal))
+    if causal or is_split(mask):
+        return None
+    if isinstance(note := getattr(mask, "note", None), Described):
+        same = note.is_bool == (mask.dtype == torch.bool) and mask.shape[-1] == tokens
+        return note.keys() if same else None
+    return masks.of_tensor(form(mask), tokens)
+
+
+def plan(
+    call: SplitCall, found: Sequences, shape: tuple[int, int], placement: str
+) -> tuple[Planned, Tensor]:
+    """The step for `found`, and the rank of each token of the batch in it."""
+    planned = call.plan(found.lengths, found.masks, placement)
+    ranks = torch.full((shape[0] * shape[1],), NOBODY, device="cpu")
+    for rank, held in enumerate(planned.layout.held):
+        ranks[found.rows[held]] = rank
+    return planned, ranks.view(shape)
+
+
+class _Route(NamedTuple):
+    planned: Planned
+    layout: Layout  # of the rows of the flattened batch, in the order of the step
+    axes: Axes  # of the result
+    owner: Owner
+    pairs: int  # of a query and a key that it sees, roughly
+
+
+def _route(call: SplitCall, keys: Keys, q: Sharded, any_order: bool) -> _Route | None:
+    axes, owner, shape = q.axes, q.owner, (q.shape[0], q.shape[2])
+    source = moves.widen(call, (axes, owner), _TOKENS, q.shape).ranks
+    if ((source == NOBODY) & keys.valid).any():
+        raise NeedsPadding
+    if (found := masks.sequences(keys, source != NOBODY)) is None:
+        return None
+    is_causal = any(mask == Mask.causal() or mask.causal_areas for mask in found.masks)
+    if len(found.lengths) > shape[0]:
+        placement = "auto"
+    else:
+        placement = "zigzag" if is_causal or shape[0] > 1 else "contiguous"
+    planned, ranks = plan(call, found, shape, placement)
+    rows = found.rows
+    if any_order and {planned.mask or mask for mask in found.masks} == {Mask.full()}:
+        # Each sequence's tokens are numbered so that as few as possible change rank.
+        sequence = torch.repeat_interleave(torch.tensor(found.lengths, device="cpu"))
+        have, want = (sequence * call.group.size + x.flatten()[rows] for x in (source, ranks))
+        rows = torch.empty_like(rows).index_put_(
+            (want.argsort(stable=True),), rows[have.argsort(stable=True)]
+        )
+    elif is_causal and not owner.planned and not owner.has_gaps and (ranks != NOBODY).all():
+        # The result stays where the plan has it, and the rest of the model follows.
+        index, single = simplest(call, call.owner(ranks, planned=True))
+        axes, owner = ((2,), single) if index == 1 else (axes, owner)
+    layout = Layout(call.group, [rows[held] for held in planned.layout.held], source.numel())
+    return _Route(planned, layout, axes, owner, int((keys.high - keys.low).expand(shape).sum()))
+
+
+def attend(
+    call: SplitCall, q: Tensor, k: Tensor, v: Tensor, keys: Keys | None, **options: Any
+) -> Tensor | None:
+    """Planned self-attention on [samples, heads, tokens, head_dim], or None if it does not apply.
+
+    `options` are those of `Step.attention`.
+    """
+    if keys is None or not running.call or not can_plan(q, k, v):
+        return None
+    batch, heads, tokens, _ = q.shape
+    if not (is_split(q) and {*q.axes} <= {*_TOKENS}):
+        axis = (2,), call.blocks(tokens)
+        q = make(call, form(q, *axis), *axis)
+    assert is_split(q)
+    # Many short sequences, as in temporal attention, are better dealt to the ranks whole.
+    is_long = tokens > max(batch, MIN_TOKENS - 1) and 2 in q.axes and q.owner.balanced
+    if not (is_long or q.owner.planned) or len(keys.low) not in (1, batch):
+        return None
+    key = "route", keys, q.axes, q.owner, batch, tokens, not options.get("dropout")
+    if (route := call.memo(key, lambda: _route(call, keys, q, key[-1]))) is None:
+        return None
+    source = moves.widen(call, (q.axes, q.owner), _TOKENS, q.shape).layout
+    target = moves.widen(call, (route.axes, route.owner), _TOKENS, q.shape).layout
+    parts = [form(x, q.axes, q.owner).transpose(1, 2).flatten(0, 1) for x in (q, k, v)]
+    rows = [source.move(x, route.layout) for x in parts]
+    out = route.planned.step.attention(*rows, mask=route.planned.mask, **options)
+    call.watch(out)
+    own = dict(zip(route.axes, route.owner.sizes, strict=True))
+    held = route.layout.move(out, target).unflatten(0, (own.get(0, batch), own.get(2, tokens)))
+    if call.in_forward:
+        call.flops[True] += 2 * heads * route.pairs * (q.shape[3] + v.shape[3])
+        call.bytes_moved += source.received(route.layout) * sum(x[:1].nbytes for x in rows)
+        call.bytes_moved += route.layout.received(target) * out[:1].nbytes
+    result = make(call, held.transpose(1, 2), route.axes, route.owner)
+    width = v.shape[3]
+    result.strides = (tokens * heads * width, width, heads * width, 1) if heads > 1 else None
+    return result
+
+
+def can_plan(q: Tensor, k: Tensor, v: Tensor) -> bool:
+    if not q.ndim == k.ndim == v.ndim == 4 or not (q.numel() and k.numel() and v.numel()):
+        return False
+    return (
+        (len(q), q.shape[2], q.shape[3]) == (len(k), k.shape[2], k.shape[3])
+        and k.shape[:3] == v.shape[:3]
+        and q.shape[1] % k.shape[1] == 0
+        and max(q.shape[3], v.shape[3]) <= _HEAD_DIM_MAX
+        and all(x.dtype in _DTYPES for x in (q, k, v))
+        and q.device.type in ("cpu", "cuda")
+    )
+
+
+@rule("scaled_dot_product_attention", "own")
+def attention(op: Op) -> Any:
+    call, options = op.call, dict(zip(_NAMES, op.args, strict=False)) | op.kwargs
+    q, k, v, mask = (options.pop(name, None) for name in _NAMES[:4])
+    if not 3 <= q.ndim == k.ndim == v.ndim or type(mask) not in (Tensor, Sharded, type(None)):
+        return NotImplemented
+    causal, dropout = bool(options.get("is_causal")), options.get("dropout_p") or 0
+    q = q if is_split(k) else seed(call, q, range(q.ndim - 1))
+    known = options.keys() <= {"is_causal", "dropout_p", "scale", "enable_gqa"}
+    if known and can_plan(q, k, v) and (options.get("enable_gqa") or k.shape[1] in (1, q.shape[1])):
+        if (
+            any(is_split(x) and 2 in x.axes for x in (q, k, v))
+            or getattr(q, "owner", None)
+            and q.owner.planned
+        ):
+            keys = keys_of(call, mask, q.shape[2], causal)
+            out = attend(call, q, k, v, keys, scale=options.get("scale"), dropout=dropout)
+            if out is not None:
+                return out
+    op.flops = 2 * q.shape[:-1].numel() * k.shape[-2] * (q.shape[-1] + v.shape[-1])
+    k, v = (_without_hidden_gaps(call, x, mask) for x in (k, v))
+    leading = [*range(-q.ndim, -3), "heads" if q.shape[-3] == k.shape[-3] else None]
+    rows = [*leading, "queries", None]
+    tensors, labels = [q, k, v], [rows, [*leading, None, None], [*leading, None, None]]
+    if mask is not None:
+        if causal or not 2 <= mask.ndim <= q.ndim:
+            return NotImplemented
+        tensors, labels = [*tensors, mask], [*labels, rows[q.ndim - mask.ndim :]]
+    if (choice := choose(call, tensors, labels, rows, heavy=True)) is None:
+        return NotImplemented
+
+    def run(*parts: Tensor) -> Tensor:
+        own = dict(options)
+        if causal and "queries" in choice[0]:
+            positions = choice[1].coordinates[1].to(q.device)[:, None]
+            own.update(
+                is_causal=False, attn_mask=positions >= torch.arange(k.shape[-2], device=q.device)
+            )
+        if not parts[0].numel():  # fused kernels refuse it
+            return parts[0][..., :1].expand(*parts[0].shape[:-1], v.shape[-1]) + sum(
+                x.sum() * 0 for x in parts[1:] if x.is_floating_point()
+            )
+        return op.func(*parts, **own)
+
+    with own_stream(call, q.device) if dropout else contextlib.nullcontext():
+        return run_parts(call, run, tensors, labels, [rows], choice)
+
+
+def _without_hidden_gaps(call: SplitCall, x: Tensor, mask: Tensor | None) -> Tensor:
+    """Keys that were skipped may be zeros if `mask` hides them, as in cross-attention."""
+    if not (is_split(x) and x.owner.has_gaps and x.ndim == 4 and {*x.axes} <= {*_TOKENS}):
+        return x
+    if mask is None or mask.ndim != 4 or is_split(mask):
+        return x
+    whole = form(mask)
+    seen = (whole if whole.dtype == torch.bool else whole > -1e4).any(2).any(1).cpu()
+    if (seen & (moves.widen(call, (x.axes, x.owner), _TOKENS, x.shape).ranks == NOBODY)).any():
+        return x
+    scope, running.scope = running.scope, None
+    try:
+        owner = moves.without_gaps(call, x.owner)
+        return make(call, form(x, x.axes, owner), x.axes, owner)
+    finally:
+        running.scope = scope
+
+
+@rule("multi_head_attention_forward", "own")
+def multi_head_attention(op: Op) -> Any:
+    """Runs the body of PyTorch's function, whose operators have rules."""
+    source = F.multi_head_attention_forward
+    scope = {**source.__globals__, "has_torch_function": lambda _: False}
+    body = types.FunctionType(source.__code__, scope, op.name, source.__defaults__)
+    return body(*op.args, **op.kwargs)

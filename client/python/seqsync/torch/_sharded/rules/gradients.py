@@ -1,0 +1,156 @@
+"""Shows users' code the gradients of one process.
+
+Inside the graph, a part has world_size times its gradient, and the gradient of a whole tensor is
+the mean over the ranks.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from seqsync.errors import UnsupportedError
+from seqsync.torch import _compat
+from seqsync.torch._sharded.call import SplitCall, running, trusted
+from seqsync.torch._sharded.operators import Op, query
+from seqsync.torch._sharded.tensor import Sharded, current, form, is_split, make, reattach
+
+
+def source_of(x: Sharded) -> Sharded:
+    """The tensor that all uses of `x` pass their gradient to."""
+    while x.origin is not None:
+        x = x.origin.source
+    return current(x)
+
+
+def _reader(x: Sharded) -> Callable[[Tensor], Tensor]:
+    """From the gradient of `source_of(x).held` to that of `x`. It refers to no graph."""
+    source, adapters = source_of(x), []
+    call, axes, owner, is_whole = source.call, source.axes, source.owner, not is_split(x)
+    while x.origin is not None:
+        adapters, x = [x.origin.adapt, *adapters], x.origin.source
+
+    def read(grad: Tensor) -> Tensor:
+        grad = make(call, grad / call.group.size, axes, owner) if owner else call.group.mean(grad)
+        for adapt in filter(None, adapters):
+            grad = adapt(grad)
+        result: Tensor = form(grad) if is_whole else grad
+        return result
+
+    return read
+
+
+def _observe(x: Sharded, hook: Callable[[Tensor], Tensor | None]) -> Any:
+    source, read = source_of(x), _reader(x)
+    call, axes, owner, shape = source.call, source.axes, source.owner, source.shape
+    is_adapted = x.origin is not None and x.origin.adapt is not None
+
+    def observe(grad: Tensor | None) -> Tensor | None:
+        if grad is None:
+            return None
+        call.enter_backward()
+        with trusted():
+            seen = read(grad)
+            version = _compat.version(getattr(seen, "held", seen))
+            result = seen if (returned := hook(seen)) is None else returned
+            if result is seen and version == _compat.version(getattr(seen, "held", seen)):
+                return None
+            if is_adapted or result.shape != shape:
+                raise UnsupportedError("with per_rank_batches, a hook cannot change this gradient")
+            changed: Tensor = form(result, axes, owner)
+            return changed * call.group.size if owner else changed
+
+    return source.held.register_hook(observe)
+
+
+@query("register_hook")
+def register_hook(op: Op) -> Any:
+    x, hook = op.args[0], op.get(1, "hook")
+    if str(getattr(hook, "__module__", "")).startswith("torch.distributed."):  # it only waits
+        return source_of(x).held.register_hook(hook)
+    return _observe(x, hook)
+
+
+@query("retain_grad")
+def retain_grad(op: Op) -> None:
+    x = weakref.ref(op.args[0])
+
+    def retain(grad: Tensor) -> None:
+        if (y := x()) is not None:
+            y.retained = grad if y.retained is None else y.retained + grad
+
+    if not (held := source_of(op.args[0]).held).is_leaf and not op.args[0].retains:
+        op.args[0].retains = True
+        _observe(op.args[0], retain)
+    elif not held.requires_grad:
+        held.retain_grad()  # raises
+
+
+@query("grad retains_grad")
+def gradient(op: Op) -> Any:
+    x = op.args[0]
+    if op.func is torch.autograd.grad:
+        return _grad(op)
+    if op.name == "retains_grad":
+        return x.retains
+    if not (source := source_of(x)).held.is_leaf:
+        return x.retained
+    grad = source.held.grad
+    return grad if grad is None or not is_split(source) else _reader(x)(grad)
+
+
+@query("grad=")
+def set_gradient(op: Op) -> None:
+    x, grad = op.args
+    x.retained = grad
+    if (source := source_of(x)).held.is_leaf:
+        scale = source.call.group.size if is_split(source) else 1
+        source.held.grad = None if grad is None else form(grad, source.axes, source.owner) * scale
+
+
+@query("requires_grad_ requires_grad=")
+def set_requires_grad(op: Op) -> Any:
+    x, wanted = current(op.args[0]), op.get(1, "requires_grad", True)
+    if wanted != x.held.requires_grad:
+        x.held.requires_grad_(wanted)
+        x.forms = x.filled = x.origin = None
+        if x.root is not None:  # its views now pass their gradient to it
+            x.root.views = [each for each in x.root.views or () if each() is not x]
+            x.root = x.replay = None
+        if wanted and not is_split(x) and running.call:
+            _average(x.held, op.call)
+        reattach(x)
+    return x if op.name == "requires_grad_" else None
+
+
+def _average(leaf: Tensor, call: SplitCall) -> None:
+    group = call.group
+    leaf.register_hook(lambda grad: grad if grad is None else group.mean(grad))
+
+
+@query("backward")
+def backward(op: Op) -> Any:
+    """`Tensor.backward` and `torch.autograd.backward`."""
+    inputs = op.kwargs.get("inputs")
+    listed = [inputs] if isinstance(inputs, Tensor) else inputs or ()
+    for x in (x for x in listed if type(x) is Sharded):
+        x.retain_grad()
+    args, kwargs = _compat.tree_map_only(Sharded, form, (op.args, {**op.kwargs, "inputs": None}))
+    if inputs is not None:
+        kwargs["inputs"] = [source_of(x).held if type(x) is Sharded else x for x in listed]
+    return op.func(*args, **kwargs)
+
+
+def _grad(op: Op) -> Any:
+    """`torch.autograd.grad`."""
+    (outputs, inputs), kwargs = op.args, _compat.tree_map_only(Sharded, form, op.kwargs)
+    held = [source_of(x).held if type(x) is Sharded else x for x in inputs]
+    grads = op.func(tuple(map(form, outputs)), held, **kwargs)
+    return tuple(
+        _reader(x)(each) if type(x) is Sharded and each is not None else each
+        for x, each in zip(inputs, grads, strict=True)
+    )

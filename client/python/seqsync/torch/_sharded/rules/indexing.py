@@ -1,0 +1,325 @@
+"""Operators that select, repeat or overwrite rows. A selected row stays on its rank."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Hashable
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from seqsync.torch._sharded import geometry
+from seqsync.torch._sharded.call import SplitCall, running
+from seqsync.torch._sharded.operators import Op, query, rule
+from seqsync.torch._sharded.owner import Owner
+from seqsync.torch._sharded.rules.spread import along, axes_of, choose, part, spread
+from seqsync.torch._sharded.tensor import (
+    Axes,
+    Sharded,
+    adopt,
+    form,
+    is_split,
+    make,
+    make_simplest,
+    relayout,
+)
+
+_ALL = slice(None)
+
+
+def pick(
+    call: SplitCall,
+    held: Tensor,
+    axes: Axes,
+    owner: Owner,
+    key: Hashable,
+    select: Callable[[Tensor], Tensor],
+) -> Sharded:
+    """Copies the indices that `select` picks from the grid of all. `key` names it, unless None."""
+
+    def plan() -> tuple[Owner, Tensor]:
+        ids = select(torch.arange(owner.total, device="cpu").view(owner.shape))
+        new = call.owner(owner.ranks.flatten()[ids])
+        return new, owner.rows[ids.flatten()[new.mine]]
+
+    new, rows = plan() if key is None else call.memo(("pick", owner, key), plan)
+    return make_simplest(call, held.index_select(axes[-1], rows.to(held.device)), axes, new)
+
+
+def sliced(call: SplitCall, x: Sharded, axis: int, item: slice) -> Sharded:
+    """A slice along a split axis. It is a view of the part if the step is 1 along a single axis."""
+    owner, (start, stop, step) = x.owner, item.indices(x.shape[axis])
+    if (start, stop, step) == (0, x.shape[axis], 1):
+        return x
+    if step != 1 or len(x.axes) == 2:
+        index = (_ALL,) * x.axes.index(axis) + (item,)
+        key = x.axes.index(axis), start, stop, step
+        return pick(call, x.held, x.axes, owner, key, lambda ids: ids[index])
+
+    def plan() -> tuple[Owner, int]:
+        return call.owner(owner.ranks[start:stop]), int((owner.mine < start).sum())
+
+    new, first = call.memo((owner, start, stop), plan)
+    return make(call, x.held.narrow(axis, first, new.count), x.axes, new)
+
+
+def _items(x: Tensor, index: Any) -> list[Any] | None:
+    """One item for each axis, and None for each new one. A mask becomes its indices."""
+    items: list[Any] = []
+    for item in index if type(index) is tuple else (index,):
+        if type(item) is list and item and all(type(i) is int for i in item):
+            item = torch.tensor(item, device="cpu")
+        if isinstance(item, Tensor) and item.dtype == torch.bool and item.ndim:
+            items += [(item.shape[i], y) for i, y in enumerate(form(item).nonzero(as_tuple=True))]
+        elif isinstance(item, Tensor) and item.dtype in (torch.int64, torch.int32):
+            items.append(form(item) if item.ndim else int(item))
+        elif type(item) is slice:
+            ends = (
+                i if i is None else operator.index(i) for i in (item.start, item.stop, item.step)
+            )
+            items.append(slice(*ends))
+        elif item is None or item is ... or type(item) is int:
+            items.append(item)
+        else:
+            return None
+    dots = [i for i, item in enumerate(items) if item is ...] or [len(items)]
+    missing = x.ndim - sum(item is not None and item is not ... for item in items)
+    if missing < 0 or len(dots) > 1:
+        return None
+    items[dots[0] : dots[0] + 1] = [_ALL] * missing
+    for size, i in zip(x.shape, _places(items), strict=True):
+        item = items[i]
+        if type(item) is tuple:
+            items[i] = item[1]
+        if (
+            (type(item) is tuple and item[0] != size)
+            or (type(item) is int and not -size <= item < size)
+            or (type(item) is slice and item.step is not None and item.step < 1)
+        ):
+            return None
+    return items
+
+
+def _places(items: list[Any]) -> list[int]:
+    return [i for i, item in enumerate(items) if item is not None]
+
+
+def _other_axis(call: SplitCall, x: Sharded, items: list[Any]) -> Sharded | None:
+    """A loop over tokens, such as a scan, runs on parts of another axis."""
+    kept = [type(items[i]) is slice for i in _places(items)]
+    labels = [axis if kept[axis] and axis not in x.axes else None for axis in range(x.ndim)]
+    choice = choose(call, [x], [labels], labels, False)
+    return choice and relayout(x, call, (labels.index(choice[0][0]),), choice[1])  # type: ignore[arg-type]
+
+
+def _basic(call: SplitCall, x: Sharded, items: list[Any]) -> Tensor:
+    """Applies numbers, slices and new axes."""
+    items, places = list(items), _places(items)
+    inner = [a for a in x.axes if type(i := items[places[a]]) is int and 0 < i < x.shape[a] - 1]
+    if inner and inner[-1] == x.axes[-1] and running.call and not x.owner.has_gaps:
+        other = _other_axis(call, x, items)
+        x = x if other is None else other
+    for axis in x.axes:
+        if axis in x.axes:
+            item, size = items[places[axis]], x.shape[axis]
+            is_number = type(item) is int
+            x = sliced(call, x, axis, slice(item % size, item % size + 1) if is_number else item)
+            items[places[axis]] = 0 if is_number else _ALL
+    if not is_split(x) or any(type(items[places[axis]]) is int for axis in x.axes):
+        whole: Tensor = form(x)[tuple(items)]
+        return whole
+    axes = tuple(sum(type(item) is not int for item in items[: places[a]]) for a in x.axes)
+    return make(call, x.held[tuple(items)], axes, x.owner)
+
+
+@query("__getitem__")
+def all_of_a_mask(op: Op) -> Any:
+    """Models cut a mask to the length that it already has."""
+    x, index = op.args
+    if type(x) is Sharded and x.note is not None and type(index) is tuple:
+        if all(item is ... or type(item) is slice for item in index):
+            expected = geometry.results(op.func, op.args, {})
+            return x if expected and expected[0].shape == x.shape else NotImplemented
+    return NotImplemented
+
+
+@rule("__getitem__", "view")
+def getitem(op: Op) -> Any:
+    x, index = op.args
+    if not is_split(x):
+        if is_split(index) and index.dtype == torch.int64:  # a lookup in a table
+            return make(op.call, form(x)[index.held], index.axes, index.owner)
+        return NotImplemented
+    if (items := _items(x, index)) is None:
+        return NotImplemented
+    kept = [item for item in items if type(item) is not int]
+    axes = [axis for axis, item in enumerate(kept) if isinstance(item, Tensor)]
+    if axes and axes[-1] - axes[0] >= len(axes):  # their result would move to the front
+        return NotImplemented
+    y = _basic(op.call, x, [_ALL if isinstance(item, Tensor) else item for item in items])
+    if not axes:
+        return y
+    indices = torch.broadcast_tensors(*(kept[axis].to(x.device) for axis in axes))
+    sizes = y.shape[axes[0] : axes[-1] + 1]
+    if not indices[0].numel() or any(map(_is_outside, indices, sizes)):
+        return (
+            form(y)[(_ALL,) * axes[0] + tuple(indices)]
+            if indices[0].numel()
+            else _none(y, axes, indices)
+        )
+    flat = [index.flatten().long() % size for index, size in zip(indices, sizes, strict=True)]
+    return _rows(y, axes[0], flat).unflatten(axes[0], indices[0].shape)
+
+
+def _none(x: Tensor, axes: list[int], indices: Any) -> Tensor:
+    """No rows, but with the history of `x`."""
+    empty = x.flatten(axes[0], axes[-1]).narrow(axes[0], 0, 0)
+    return empty.reshape(*x.shape[: axes[0]], *indices[0].shape, *x.shape[axes[-1] + 1 :]).clone()
+
+
+def _is_outside(index: Tensor, size: int, least: int | None = None) -> bool:
+    return bool(((index < (-size if least is None else least)) | (index >= size)).any())
+
+
+def _rows(x: Tensor, axis: int, indices: list[Tensor]) -> Tensor:
+    """Indexes adjacent axes from `axis` on."""
+    last = axis + len(indices) - 1
+    if len(indices) > 1 and is_split(x) and last > x.axes[-1]:  # one column of each row
+        if len(indices[0]) <= 2 * x.shape[axis:last].numel():
+            rows = _rows(x, axis, indices[:-1])
+            sizes = [1 if a == axis + 1 else size for a, size in enumerate(rows.shape)]
+            column = indices[-1].view([-1 if a == axis else 1 for a in range(rows.ndim)])
+            return rows.gather(axis + 1, column.expand(sizes)).squeeze(axis + 1)
+    flat = indices[0]
+    for index, size in zip(indices[1:], x.shape[axis + 1 :], strict=False):
+        flat = flat * size + index
+    return x.flatten(axis, last).index_select(axis, flat)
+
+
+@rule("__setitem__", "own")
+def setitem(op: Op) -> Any:
+    (x, index, value), call = op.args, op.call
+    is_tensor = isinstance(value, Tensor)
+    if not (is_tensor or isinstance(value, int | float)):
+        return NotImplemented
+    if isinstance(index, Tensor) and index.dtype == torch.bool and not is_tensor:
+        if index.ndim == 0 or index.shape != x.shape[: index.ndim]:
+            return NotImplemented
+        x.masked_fill_(index[(..., *[None] * (x.ndim - index.ndim))], value)
+        return None
+    items = _items(x, index)
+    if items is None or any(isinstance(item, Tensor) for item in items):
+        return NotImplemented
+    own = [items[_places(items)[axis]] for axis in x.axes]
+    if any(type(item) is int for item in own):
+        if x.root is not None or (other := _other_axis(call, x, items)) is None:
+            return NotImplemented
+        adopt(x, other)
+    elif any(item.step not in (None, 1) or (len(own) == 2 and item != _ALL) for item in own):
+        return NotImplemented
+    target = _basic(call, x, items)
+    if not is_split(target):  # it is empty
+        return None
+    if not is_tensor:
+        target.held.fill_(value)
+        return None
+    while value.ndim > target.ndim and value.shape[0] == 1:
+        value = value[0]
+    pairs = zip(value.shape[::-1], target.shape[::-1], strict=False)
+    if value.ndim > target.ndim or any(size not in (1, needed) for size, needed in pairs):
+        return NotImplemented
+    choice = tuple(axis - target.ndim for axis in target.axes), target.owner
+    target.held.copy_(part(value, range(-value.ndim, 0), choice))
+    return None
+
+
+@rule("select narrow", "view")
+def select(op: Op) -> Any:
+    x, dim, expected = op.args[0], op.get(1, "dim"), geometry.results(op.func, op.args, op.kwargs)
+    if not is_split(x) or expected is None:
+        return NotImplemented
+    dim, items = dim % x.ndim, [_ALL] * x.ndim
+    first = op.get(2, "index" if op.name == "select" else "start")
+    first += x.shape[dim] * (first < 0)
+    items[dim] = first if op.name == "select" else slice(first, first + expected[0].shape[dim])
+    return _basic(op.call, x, items)
+
+
+@rule("split chunk split_with_sizes tensor_split unbind", "view")
+def pieces(op: Op) -> Any:
+    x, expected = op.args[0], geometry.results(op.func, op.args, op.kwargs)
+    if not is_split(x) or expected is None:
+        return NotImplemented
+    dim = op.get(1 if op.name == "unbind" else 2, "dim", 0) % x.ndim
+    if dim not in x.axes or (op.name == "unbind" and dim == x.axes[-1] and x.shape[dim] > 2):
+        return along(op, [dim])
+    if op.name == "unbind":
+        return tuple(x.select(dim, i) for i in range(x.shape[dim]))
+    if sum(each.shape[dim] for each in expected) != x.shape[dim]:  # they overlap
+        return NotImplemented
+    results, start = [], 0
+    for each in expected:
+        piece = sliced(op.call, x, dim, slice(start, start := start + each.shape[dim]))
+        results.append(make(op.call, x.held[...], x.axes, x.owner) if piece is x else piece)
+    return tuple(results)
+
+
+@rule("index_select")
+def index_select(op: Op) -> Any:
+    x, index = op.args[0], op.get(2, "index")
+    if not is_split(x) or len(dims := axes_of(x, op.get(1, "dim"))) > 1 or index.ndim != 1:
+        return NotImplemented
+    if dims[0] not in x.axes:
+        return along(op, dims)
+    index = form(index).cpu()
+    if index.dtype not in (torch.int64, torch.int32) or _is_outside(index, x.shape[dims[0]], 0):
+        return NotImplemented
+    at = x.axes.index(dims[0])
+    return pick(op.call, x.held, x.axes, x.owner, None, lambda ids: ids.index_select(at, index))
+
+
+@rule("flip roll repeat_interleave")
+def rearrange(op: Op) -> Any:
+    x = op.args[0]
+    if op.name == "flip":
+        dims = op.args[1:] if len(op.args) > 2 else op.get(1, "dims")
+    else:
+        dims = op.get(2, "dims" if op.name == "roll" else "dim")
+    if not is_split(x) or dims in (None, (), []):
+        return NotImplemented
+    axes = axes_of(x, dims)
+    if not {*axes} & {*x.axes}:
+        return along(op, axes)
+    if len(axes) > 1 or len({dims} if isinstance(dims, int) else dims) > 1:
+        return along(op, axes)
+    sizes = [-1 if axis == axes[0] else 1 for axis in range(x.ndim)]
+    index = op.run(torch.arange(x.shape[axes[0]], device=x.device).view(sizes))
+    return x.index_select(axes[0], index.flatten())
+
+
+@rule("index_add index_add_")
+def index_add(op: Op) -> Any:
+    x, index, source = op.args[0], form(op.get(2, "index")), op.get(3, "source")
+    if not is_split(x) or x.axes != tuple(axes_of(x, op.get(1, "dim"))) or index.ndim != 1:
+        return NotImplemented
+    (axis,), index, owner = x.axes, index.cpu().long(), x.owner
+    if source.shape[axis : axis + 1] != index.shape or _is_outside(index, owner.total, 0):
+        return NotImplemented
+    sources = op.call.owner(owner.ranks[index])
+    rows = owner.rows[index[sources.mine]].to(x.device)
+    alpha = op.kwargs.get("alpha", 1)
+    held = op.func(x.held, axis, rows, form(source, x.axes, sources), alpha=alpha)
+    return x if op.writes else make(op.call, held, x.axes, owner)
+
+
+@rule("gather take_along_dim scatter scatter_ scatter_add scatter_add_")
+def gather(op: Op) -> Any:
+    tensors = op.tensors()
+    x, dim = tensors[0], op.get(1 + (op.name == "take_along_dim"), "dim")
+    if any(y.ndim != x.ndim for y in tensors) or not isinstance(dim, int):
+        return NotImplemented
+    mixed = axes_of(x, dim)
+    same = [len({y.shape[axis] for y in tensors}) == 1 for axis in range(x.ndim)]
+    labels = [axis if same[axis] and axis not in mixed else None for axis in range(x.ndim)]
+    return spread(op, op.run_on, tensors, [labels] * len(tensors), labels)

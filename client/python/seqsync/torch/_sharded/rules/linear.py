@@ -1,0 +1,102 @@
+"""Products of matrices. A linear layer is where a whole tensor begins to be split."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Hashable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from seqsync.torch._sharded.operators import Op, rule
+from seqsync.torch._sharded.rules.spread import Labels, seed, spread
+from seqsync.torch._sharded.tensor import is_split
+
+
+@rule("linear", "own")
+def linear(op: Op) -> Any:
+    x, weight = op.args[0], op.get(1, "weight")
+    rows = list(range(x.ndim - 1))
+    op.flops = 2 * x.shape[:-1].numel() * weight.numel()
+    if x.ndim < 2 or weight.ndim != 2:
+        return NotImplemented
+    return spread(op, op.run, [seed(op.call, x, rows)], [[*rows, None]], [*rows, None], heavy=True)
+
+
+@rule("embedding", "own")
+def embedding(op: Op) -> Any:
+    ids = op.args[0]
+    if op.func is torch.embedding or op.kwargs.get("max_norm") or op.kwargs["scale_grad_by_freq"]:
+        return NotImplemented
+    rows = list(range(ids.ndim))
+    return spread(op, op.run, [seed(op.call, ids, rows)], [rows], rows)
+
+
+def _product(
+    op: Op, run: Any, tensors: Sequence[Tensor], labels: Sequence[Labels], out: Labels
+) -> Any:
+    sizes: dict[Hashable, int] = {}
+    for x, own in zip(tensors, labels, strict=True):
+        sizes.update((label, n) for label, n in zip(own, x.shape, strict=True) if n != 1)
+    op.flops = 2 * math.prod(sizes.values()) * (len(tensors) > 1)
+    if not any(map(is_split, tensors)) and len(tensors) > 1:
+        kept = [axis for axis, label in enumerate(labels[0][:-1]) if label in out]
+        tensors = [seed(op.call, tensors[0], kept), *tensors[1:]]
+    return spread(op, run, tensors, labels, out, heavy=len(tensors) > 1)
+
+
+@rule("matmul __matmul__ __rmatmul__ linalg_matmul mm bmm mv", "own")
+def matmul(op: Op) -> Any:
+    tensors = op.tensors()[:: -1 if op.name == "__rmatmul__" else 1]
+    if len(tensors) != 2 or len(op.args) + len(op.kwargs) != 2 or not all(x.ndim for x in tensors):
+        return NotImplemented
+    a, b = tensors
+    if a.shape[-1] != b.shape[max(-2, -b.ndim)]:
+        return NotImplemented
+    rows, columns = ["i"] * (a.ndim > 1), ["j"] * (b.ndim > 1)
+    labels = [[*range(2 - a.ndim, 0), *rows, "k"], [*range(2 - b.ndim, 0), "k", *columns]]
+    out = [*range(2 - max(a.ndim, b.ndim), 0), *rows, *columns]
+    return _product(op, torch.matmul if "matmul" in op.name else op.func, tensors, labels, out)
+
+
+@rule("addmm baddbmm", "own")
+def add_product(op: Op) -> Any:
+    if len(op.args) != 3 or not op.kwargs.keys() <= {"alpha", "beta"}:
+        return NotImplemented
+    (bias, a, b), batch = op.args, ["b"] * (op.name == "baddbmm")
+    if not a.ndim == b.ndim == 2 + len(batch) or a.shape[-1] != b.shape[-2] or bias.ndim > a.ndim:
+        return NotImplemented
+    op.flops, out = 2 * a.numel() * b.shape[-1], [*batch, "i", "j"]
+    a = a if is_split(b) else seed(op.call, a, range(a.ndim - 1))
+    labels = [out[len(out) - bias.ndim :], [*batch, "i", None], [*batch, None, "j"]]
+    return spread(op, op.run_on, [bias, a, b], labels, out, heavy=True)
+
+
+@rule("linalg_solve_triangular linalg_inv")
+def solve(op: Op) -> Any:
+    tensors = op.tensors()
+    labels = [[*range(2 - x.ndim, 0), None, None] for x in tensors]
+    if min(x.ndim for x in tensors) < 2:
+        return NotImplemented
+    return spread(op, op.run_on, tensors, labels, max(labels, key=len))
+
+
+@rule("einsum", "view")
+def einsum(op: Op) -> Any:
+    text, *tensors = op.args
+    tensors = tensors[0] if len(tensors) == 1 and isinstance(tensors[0], list | tuple) else tensors
+    if not isinstance(text, str) or text.count("->") != 1:
+        return NotImplemented
+    terms, result = text.replace(" ", "").split("->")
+
+    def letters(term: str, ndim: int) -> list[Hashable]:
+        before, dots, after = term.partition("...")
+        return [*before, *(range(len(term) - 3 - ndim, 0) if dots else ()), *after]
+
+    labels = [letters(term, x.ndim) for term, x in zip(terms.split(","), tensors, strict=False)]
+    if [len(set(own)) for own in labels] != [x.ndim for x in tensors]:
+        return NotImplemented
+    dots = len({label for own in labels for label in own if isinstance(label, int)})
+    out = letters(result, len(result) - 3 + dots)
+    return _product(op, lambda *parts: op.func(text, *parts), tensors, labels, out)

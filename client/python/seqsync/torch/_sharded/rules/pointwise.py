@@ -1,0 +1,74 @@
+"""Operators that compute each element from the same element of their operands."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from seqsync.torch._sharded.operators import Op, Rule, rule
+from seqsync.torch._sharded.rules.spread import spread
+from seqsync.torch._sharded.tensor import Sharded, defer, form, is_split, make
+
+# Those that lack the tag in some version of PyTorch, or have no ATen operator of their name.
+_UNTAGGED = set(
+    """float double half bfloat16 long int short bool byte char cfloat cdouble cpu cuda clone copy
+    fill zero zeros_like ones_like empty_like full_like gelu silu relu relu6 leaky_relu elu selu
+    celu mish softplus softsign hardtanh hardswish hardsigmoid hardshrink softshrink tanhshrink
+    threshold logsigmoid log_sigmoid where masked_fill polar complex isfinite isclose and or xor
+    invert truediv floordiv floor_divide mod div pos multiply divide subtract negative absolute clip
+    square radd rsub rmul rdiv rtruediv rfloordiv rmod rpow rand ror rxor iadd isub imul idiv ipow
+    itruediv ifloordiv imod iand ior ixor special_expit special_erf special_logit special_log1p
+    special_expm1 special_xlogy resolve_conj nan_to_num""".split()
+)
+_MISTAGGED = "equal", "rrelu", "isin", "rrelu_with_noise", "native_dropout_backward"
+
+
+def is_pointwise(name: str) -> bool:
+    bare = name.strip("_")
+    if bare == "rand" and name != "__rand__" or bare in _MISTAGGED:
+        return False
+    packet = getattr(torch.ops.aten, bare, None)
+    overloads = packet.overloads() if hasattr(packet, "overloads") else ()  # type: ignore[union-attr]
+    tagged = any(torch.Tag.pointwise in getattr(packet, each).tags for each in overloads)
+    return tagged or bare in _UNTAGGED
+
+
+def pointwise(op: Op) -> Any:
+    tensors = op.tensors()
+    if op.name == "where" and len(op.args) + len(op.kwargs) == 1:
+        return NotImplemented
+    if type(first := tensors[0]) is Sharded and first.owner is not None:
+        # Most calls have operands that are split alike, or that have no split axis.
+        axes, owner, trailing = first.axes, first.owner, first.ndim - first.axes[-1]
+        parts = []
+        for x in tensors:
+            if type(x) is not Sharded and x.ndim < trailing:
+                parts.append(x)
+            elif is_split(x) and x.owner is owner and x.axes == axes and x.ndim == first.ndim:
+                parts.append(x.held)
+            else:
+                break
+        else:
+            y = op.run_on(*parts)
+            if isinstance(y, Tensor):
+                return first if y is first.held else make(op.call, y, axes, owner)
+    labels = [range(-x.ndim, 0) for x in tensors]
+    return spread(op, op.run_on, tensors, labels, max(labels, key=len))
+
+
+POINTWISE = Rule(pointwise, "pointwise")
+
+
+@rule("to type", "pointwise")
+def convert(op: Op) -> Any:
+    x = op.args[0]
+    if len(op.args) + len(op.kwargs) == 1 or "memory_format" in op.kwargs:
+        return NotImplemented
+    if type(x) is Sharded and x.note is not None:  # a mask that has not been built
+        like = op.run(x.held)
+        y = x if like is x.held else defer(op.call, like, x.shape, lambda: op.run(form(x)))
+        y.note = x.note
+        return y
+    return pointwise(op) if is_split(x) else NotImplemented

@@ -1,0 +1,245 @@
+"""Operators that reorder, merge, repeat or join axes. They move no data if they can avoid it."""
+
+from __future__ import annotations
+
+import itertools
+import operator
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from seqsync.torch._sharded import geometry
+from seqsync.torch._sharded.call import SplitCall
+from seqsync.torch._sharded.operators import Op, rule
+from seqsync.torch._sharded.owner import Owner, deciding_axis
+from seqsync.torch._sharded.rules.indexing import pick, sliced
+from seqsync.torch._sharded.rules.spread import along, axes_of, spread
+from seqsync.torch._sharded.tensor import Axes, Sharded, form, is_split, make, relayout
+
+_MERGED_MAX = 1 << 22  # indices of a split axis that has swallowed a wide one
+
+
+def one_axis(call: SplitCall, x: Sharded) -> Sharded:
+    """`x`, split along its tokens alone."""
+    axis = x.axes[-1]
+    return x if len(x.axes) == 1 else relayout(x, call, (axis,), call.blocks(x.shape[axis]))
+
+
+def _expected(op: Op, func: Any = None) -> geometry.Result | None:
+    results = geometry.results(func or op.func, op.args, op.kwargs)
+    return results[0] if results and is_split(op.args[0]) else None
+
+
+@rule("detach data real imag conj view_as_real view_as_complex", "view")
+def elementwise_view(op: Op) -> Any:
+    x = op.args[0]
+    if op.name != "view_as_complex":
+        return along(op, [])
+    labels = [*range(x.ndim - 1), None]
+    return spread(op, lambda part: op.func(_pairs(part)), [x], [labels], labels)
+
+
+def _pairs(x: Tensor) -> Tensor:
+    aligned = x.stride(-1) == 1 and not any(n % 2 for n in (x.storage_offset(), *x.stride()[:-1]))
+    return x if aligned else x.clone(memory_format=torch.contiguous_format)
+
+
+@rule("contiguous", "view")
+def contiguous(op: Op) -> Any:
+    """`dispatch` has returned the tensor itself if one process would."""
+    x = op.args[0]
+    if _expected(op) is None:
+        return NotImplemented
+    kind = op.get(1, "memory_format", torch.contiguous_format)
+    return make(op.call, x.held.clone(memory_format=kind), x.axes, x.owner)
+
+
+@rule("transpose swapaxes swapdims permute movedim moveaxis t T mT", "view")
+def reorder(op: Op) -> Any:
+    x = op.args[0]
+    if _expected(op) is None:
+        return NotImplemented
+
+    def places() -> Axes:  # where the sizes 2 and 3 of a probe go
+        sizes = [2 + x.axes.index(axis) if axis in x.axes else 1 for axis in range(x.ndim)]
+        shape = op.run(torch.empty(sizes, device="meta")).shape
+        return tuple(shape.index(2 + i) for i in range(len(x.axes)))
+
+    axes = op.call.memo((op.func, x.ndim, x.axes, repr((op.args[1:], op.kwargs))), places)
+    held, owner = op.run(x.held), x.owner
+    if axes[0] > axes[-1]:
+        held, axes = held.transpose(*axes), axes[::-1]
+        return pick(op.call, held, axes, owner, "transpose", lambda ids: ids.T)
+    return make(op.call, held, axes, owner)
+
+
+class _Reshape(NamedTuple):
+    axes: Axes
+    owner: Owner
+    # If the parts are no slabs of the new axes: the merged shape, and its owner before and after.
+    move: tuple[tuple[int, int], Owner, Owner] | None = None
+
+
+@rule("view reshape flatten unflatten ravel squeeze unsqueeze", "view")
+def reshape(op: Op) -> Any:
+    x, call = op.args[0], op.call
+    if any(isinstance(value, torch.dtype) for value in (*op.args, *op.kwargs.values())):
+        return NotImplemented
+    expected = _expected(op, Tensor.reshape if op.name == "view" else None)
+    if expected is None or x.numel() == 0:
+        return NotImplemented
+    shape = expected.shape
+    if len(x.axes) == 2 and _planned(call, x, shape) is None:
+        x = one_axis(call, x)
+    if (plan := _planned(call, x, shape)) is None:
+        return NotImplemented
+    held = x.held
+    if plan.move:
+        (before, after), source, target = plan.move
+        merged = make(call, held.reshape(before, source.count, after), (1,), source)
+        held = form(merged, (1,), target)
+    elif expected.view_of is None and op.name != "view":
+        held = held.clone(memory_format=torch.contiguous_format)
+    sizes = list(shape)
+    for axis, size in zip(plan.axes, plan.owner.sizes, strict=True):
+        sizes[axis] = size
+    return make(call, held.reshape(sizes), plan.axes, plan.owner)
+
+
+def _planned(call: SplitCall, x: Sharded, shape: torch.Size) -> _Reshape | None:
+    key = "reshape", x.shape, x.axes, x.owner, shape
+    return call.memo(key, lambda: _plan(call, x.shape, x.axes, x.owner, shape))
+
+
+def _plan(
+    call: SplitCall, source: Sequence[int], axes: Axes, owner: Owner, shape: Sequence[int]
+) -> _Reshape | None:
+    old, new = ([1, *itertools.accumulate(sizes, operator.mul)] for sizes in (source, shape))
+    spans = [(new[axis], new[axis + 1]) for axis in range(len(shape))]
+    if owner.total > 1 and all((old[axis], old[axis + 1]) in spans for axis in axes):
+        kept = tuple(spans.index((old[axis], old[axis + 1])) for axis in axes)
+        return _Reshape(kept, owner) if len(set(kept)) == len(kept) else None
+    start, end = old[axes[0]], old[axes[-1] + 1]
+    if end != start * owner.total:  # another axis lies between the two
+        return None
+    low = max(p for p in old if p <= start and p in new)
+    high = min(p for p in old if p >= end and p in new)
+    group = [a for a, (first, last) in enumerate(spans) if low <= first < last <= high]
+    if not group or high // low > max(_MERGED_MAX, 64 * owner.total):
+        return None
+    ranks = owner.ranks.reshape(1, -1, 1).expand(start // low, -1, high // end)
+    grid = ranks.reshape([shape[axis] for axis in group])
+    if found := deciding_axis(grid):
+        return _Reshape((group[found[0]],), call.owner(found[1], owner.planned))
+    for i in range(len(group) - 1):
+        pairs = grid.flatten(i, i + 1)
+        if (found := deciding_axis(pairs)) and found[0] == i:
+            both = found[1].view(grid.shape[i : i + 2])
+            return _Reshape((group[i], group[i + 1]), call.owner(both, owner.planned))
+    axis = max(group, key=lambda axis: (call.blocks(shape[axis]).balanced, -axis))
+    axis = axis if call.blocks(shape[axis]).balanced else max(group, key=shape.__getitem__)
+    line = call.blocks(shape[axis]).ranks.view([-1 if a == axis else 1 for a in group])
+    flat = call.owner(grid.flatten()), call.owner(line.expand_as(grid).flatten())
+    return _Reshape((axis,), call.blocks(shape[axis]), ((low, old[-1] // high), *flat))
+
+
+@rule("expand broadcast_to", "view")
+def expand(op: Op) -> Any:
+    x, expected = op.args[0], _expected(op)
+    if expected is None or 1 in x.owner.shape:
+        return NotImplemented
+    sizes = list(expected.shape)
+    axes = tuple(axis + len(sizes) - x.ndim for axis in x.axes)
+    for axis, size in zip(axes, x.owner.sizes, strict=True):
+        sizes[axis] = size
+    return make(op.call, x.held.expand(sizes), axes, x.owner)
+
+
+@rule("repeat tile", "own")
+def repeat(op: Op) -> Any:
+    x, expected = op.args[0], _expected(op)
+    if expected is None or not expected.shape.numel():
+        return NotImplemented
+    x = x[(None,) * (len(expected.shape) - x.ndim)]
+    if not is_split(x):
+        return NotImplemented
+    times = [new // old for new, old in zip(expected.shape, x.shape, strict=True)]
+    held = x.held.repeat([1 if axis in x.axes else n for axis, n in enumerate(times)])
+    own = tuple(times[axis] for axis in x.axes)
+    if max(own) == 1:
+        return make(op.call, held, x.axes, x.owner)
+    return pick(op.call, held, x.axes, x.owner, ("repeat", own), lambda ids: ids.repeat(own))
+
+
+@rule("cat concat concatenate stack", "copy")
+def cat(op: Op) -> Any:
+    tensors, dim, call = list(op.args[0]), op.get(1, "dim", 0), op.call
+    if op.name == "stack":
+        if len({x.shape for x in tensors}) > 1 or not any(map(is_split, tensors)):
+            return NotImplemented
+        tensors = [x.unsqueeze(dim) for x in tensors]
+    x = max(filter(is_split, tensors), key=lambda x: x.numel(), default=None)
+    if x is None or len(axes := axes_of(x, dim)) > 1 or not -x.ndim <= dim < x.ndim:
+        return NotImplemented
+    # PyTorch skips an empty tensor with one axis, such as a new cache.
+    tensors = [y for y in tensors if y.shape != (0,) or y.dtype != x.dtype or x.ndim == 1]
+    (dim,) = axes
+    if len({(y.ndim, y.shape[:dim], y.shape[dim + 1 :]) for y in tensors}) > 1:
+        return NotImplemented
+    if dim not in x.axes:
+        labels = [None if axis == dim else axis for axis in range(x.ndim)]
+        return spread(op, lambda *y: torch.cat(y, dim), tensors, [labels] * len(tensors), labels)
+    owners = tuple(
+        y.owner if is_split(y) and y.axes == (dim,) else call.blocks(y.shape[dim]) for y in tensors
+    )
+    if len(owners) == 1:
+        owner = owners[0]
+    else:
+        owner = call.memo(owners, lambda: call.owner(torch.cat([each.ranks for each in owners])))
+    parts = [form(y, (dim,), each) for y, each in zip(tensors, owners, strict=True)]
+    return make(call, torch.cat(parts, dim), (dim,), owner)
+
+
+@rule("pad constant_pad_nd", "copy")
+def pad(op: Op) -> Any:
+    x, call, widths = op.args[0], op.call, [int(width) for width in op.get(1, "pad")]
+    mode = op.get(2, "mode", "constant") if op.name == "pad" else "constant"
+    value = op.get(2 + (op.name == "pad"), "value")
+    if not is_split(x) or len(widths) % 2 or len(widths) > 2 * x.ndim:
+        return NotImplemented
+    at = {x.ndim - 1 - i // 2: i for i in range(0, len(widths), 2) if any(widths[i : i + 2])}
+    if not at.keys() & x.axes and (mode == "constant" or min(x.owner.layout.counts)):
+        if mode == "constant" or x.axes[-1] < x.ndim - len(widths) // 2:
+            return make(call, op.run(x.held), x.axes, x.owner)
+    if mode != "constant":
+        return _pad_with_values(op, x, widths, mode)
+    x = one_axis(call, x)
+    (axis,), i = x.axes, at.get(x.axes[0], len(widths))
+    left, right = widths[i : i + 2] or (0, 0)
+    if x.shape[axis] + min(left, 0) + min(right, 0) <= 0:
+        return NotImplemented
+    x = sliced(call, x, axis, slice(max(-left, 0), x.shape[axis] + min(right, 0)))
+    left, right, ranks = max(left, 0), max(right, 0), x.owner.ranks
+
+    def padded() -> tuple[Owner, list[bool]]:
+        first, last = ranks[:1].clamp(min=0), ranks[-1:].clamp(min=0)
+        owner = call.owner(torch.cat([first.expand(left), ranks, last.expand(right)]))
+        return owner, [int(end) == call.group.rank for end in (first, last)]
+
+    owner, (is_first, is_last) = call.memo(("pad", x.owner, left, right), padded)
+    widths[i : i + 2] = [left * is_first, right * is_last][: len(widths) - i]
+    return make(call, F.pad(x.held, widths, value=value), x.axes, owner)
+
+
+def _pad_with_values(op: Op, x: Tensor, widths: list[int], mode: str) -> Any:
+    """Reflection, replication and wrapping around repeat rows, which stay on their ranks."""
+    if _expected(op) is None or min(widths) < 0:
+        return NotImplemented
+    for i in range(0, len(widths), 2):
+        axis = x.ndim - 1 - i // 2
+        line = torch.arange(x.shape[axis], dtype=torch.float64, device="cpu")[None, None]
+        x = x.index_select(axis, F.pad(line, widths[i : i + 2], mode)[0, 0].long().to(x.device))
+    return x

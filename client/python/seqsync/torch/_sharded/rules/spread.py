@@ -1,0 +1,168 @@
+"""Runs an operator on parts, given a label for each axis of its operands and results.
+
+Axes with the same label are split alike. The label None marks an axis that the operator mixes.
+A label that the result lacks is summed over.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from typing import Any
+
+from torch import Tensor
+
+from seqsync.torch._sharded import moves
+from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
+from seqsync.torch._sharded.operators import Op
+from seqsync.torch._sharded.owner import Owner
+from seqsync.torch._sharded.tensor import Sharded, form, is_split, make, relayout
+
+Labels = Sequence[Hashable]
+Choice = tuple[tuple[Hashable, ...], Owner]
+
+
+def choose(
+    call: SplitCall, tensors: Sequence[Tensor], labels: Sequence[Labels], out: Labels, heavy: bool
+) -> Choice | None:
+    """The labels to split by, which moves the least. A `heavy` operator needs balanced parts."""
+    sizes: dict[Hashable, int] = {}
+    for x, own in zip(tensors, labels, strict=True):
+        for label, size in zip(own, x.shape, strict=True):
+            if size != 1 and label is not None and sizes.setdefault(label, size) != size:
+                return None
+    parts = [
+        (x, own, tuple(own[axis] for axis in x.axes))
+        for x, own in zip(tensors, labels, strict=True)
+        if is_split(x)
+    ]
+
+    def fits(names: tuple[Hashable, ...], owner: Owner) -> bool:
+        if None in names or tuple(sizes.get(name, 1) for name in names) != owner.shape:
+            return False
+        if len(names) == 1:
+            return True
+        ordered = [label for label in out if label in names] == list(names)
+        return ordered and all(names[1] in own for own in labels if names[0] in own)
+
+    def is_slow(owner: Owner) -> bool:
+        return heavy and not owner.balanced and owner.total >= MIN_TOKENS
+
+    options = [(names, x.owner) for x, _, names in parts if fits(names, x.owner)]
+    if not parts:
+        return None
+    if options and options[:1] * len(parts) == options:
+        if options[0][0][0] in out and not is_slow(options[0][1]):
+            return options[0]
+    options += [((name,), call.blocks(n)) for name, n in sizes.items() if n >= call.group.size]
+
+    def cost(option: Choice) -> tuple[float, ...]:
+        names, owner = option
+        moved = 0.0 if names[0] in out else 2.0 * math.prod(sizes.get(x, 1) for x in out)
+        for x, own, held in parts:
+            has = all(name in own and x.shape[own.index(name)] > 1 for name in names)
+            if held != names or x.owner != owner:
+                moved += x.numel() / (call.group.size if has else 1)
+        fills = any(x.owner.has_gaps for x, _, _ in parts) and not owner.has_gaps
+        longest = -owner.total if heavy else 0
+        return fills, is_slow(owner), moved, not owner.planned, not owner.balanced, longest
+
+    return min(options, key=cost, default=None)
+
+
+def part(x: Tensor, own: Labels, choice: Choice) -> Tensor:
+    """What this rank needs of the operand `x`."""
+    names, owner = choice
+    axes = {
+        i: own.index(name)
+        for i, name in enumerate(names)
+        if name in own and x.shape[own.index(name)] == owner.shape[i]
+    }
+    result: Tensor
+    if len(axes) == len(names):
+        result = form(x, tuple(axes.values()), owner)
+    elif not axes:
+        result = form(x)
+    else:  # it is broadcast along one of two axes
+        ((i, axis),) = axes.items()
+        result = form(x).index_select(axis, owner.coordinates[i].to(x.device))
+        result = result.transpose(axis, own.index(names[1]))
+    return result
+
+
+def run_parts(
+    call: SplitCall,
+    run: Callable[..., Any],
+    tensors: Sequence[Tensor],
+    labels: Sequence[Labels],
+    outs: Sequence[Labels],
+    choice: Choice,
+) -> Any:
+    """The last of `outs` also holds for further results. A result may lack the axes of None."""
+    names, owner = choice
+    result = run(*(part(x, own, choice) for x, own in zip(tensors, labels, strict=True)))
+    if names[0] not in outs[0]:
+        return moves.add_up(call, result)
+
+    def wrap(y: Any, out: Labels) -> Any:
+        if not isinstance(y, Tensor):
+            return y
+        if type(x := tensors[0]) is Sharded and y is x.held:
+            return x
+        out = [label for label in out if label is not None] if y.ndim < len(out) else out
+        return make(call, y, tuple(map(out.index, names)), owner)
+
+    if not isinstance(result, tuple | list):
+        return wrap(result, outs[0])
+    return type(result)([wrap(y, outs[min(i, len(outs) - 1)]) for i, y in enumerate(result)])
+
+
+def spread(
+    op: Op,
+    run: Callable[..., Any],
+    tensors: Sequence[Tensor],
+    labels: Sequence[Labels],
+    out: Labels,
+    heavy: bool = False,
+) -> Any:
+    choice = choose(op.call, tensors, labels, out, heavy)
+    if op.writes and choice is not None:
+        x = tensors[0]
+        assert is_split(x)
+        names = tuple(labels[0][axis] for axis in x.axes)
+        choice = None if None in names or 1 in x.owner.shape else (names, x.owner)
+    elif choice is not None and choice[0][0] not in out:  # zeros may not be what padding adds
+        choice = choice[0], moves.without_gaps(op.call, choice[1])
+    if choice is None:
+        return NotImplemented
+    return run_parts(op.call, run, tensors, labels, [out], choice)
+
+
+def along(op: Op, mixed: Iterable[int]) -> Any:
+    """An operator that mixes the axes `mixed` of its first argument, and needs the others whole."""
+    x = op.args[0]
+    if not is_split(x):
+        return NotImplemented
+    hidden = set(mixed)
+    labels = [None if axis in hidden else axis for axis in range(x.ndim)]
+    return spread(op, op.run, [x], [labels], labels)
+
+
+def axes_of(x: Tensor, dims: Any) -> list[int]:
+    """The axes that an argument `dim` names. An invalid one names all, so that PyTorch raises."""
+    listed = [dims] if isinstance(dims, int) else dims
+    if not isinstance(listed, tuple | list) or not listed:
+        return list(range(x.ndim))
+    if not all(isinstance(dim, int) and -x.ndim <= dim < x.ndim for dim in listed):
+        return list(range(x.ndim))
+    return [dim % x.ndim for dim in listed]
+
+
+def seed(call: SplitCall, x: Tensor, axes: Iterable[int]) -> Tensor:
+    """Begins to split a whole tensor along the longest of `axes`. That needs no communication."""
+    if type(x) is not Sharded or x.owner is not None or not running.call:
+        return x
+    axis = max(axes, key=lambda axis: (x.shape[axis], axis), default=None)
+    if axis is None or x.shape[axis] < max(MIN_TOKENS, call.group.size):
+        return x
+    return relayout(x, call, (axis,), call.blocks(x.shape[axis]))
