@@ -4,6 +4,7 @@ import contextlib
 import dataclasses
 import io
 import math
+import os
 from collections.abc import Mapping
 from typing import NamedTuple
 from unittest import mock
@@ -70,9 +71,13 @@ def _call(model, inputs):
     return dict(tensors(model(**tree_map_only(torch.Tensor, torch.clone, inputs))))
 
 
-def _step(model, inputs, padded):
+def _step(model, inputs):
     outputs = _call(model, inputs)
     loss_of(outputs).backward()
+    return outputs
+
+
+def _values(model, inputs, outputs, padded):
     gradients = {name: p.grad for name, p in model.named_parameters()}
     state = [*tensors(dict(model.named_buffers()), "buffer"), *tensors(gradients, "gradient")]
     values = {key: np.array(x.detach().numpy()) for key, x in (*outputs.items(), *state)}
@@ -95,7 +100,7 @@ def _flops(model, inputs):
 
 def whole(name, padded=False):
     model, inputs = catalogue.instance(name, padded)
-    values = _step(model, inputs, padded)
+    values = _values(model, inputs, _step(model, inputs), padded)
     for key, value in values.items():
         if not key.startswith("buffer") and np.isnan(value).any():
             raise ValueError(f"{key} has NaN in one process")
@@ -116,20 +121,22 @@ def whole_in_float64(name, padded=False):
         torch.Tensor, lambda x: x.double() if x.is_floating_point() else x, inputs
     )
     with mock.patch("torch.randn_like", _float32_noise):
-        return Run(_step(model.double(), inputs, padded))
+        return Run(_values(model, inputs, _step(model.double(), inputs), padded))
 
 
 def split(name, padded=False):
     """Called on every rank."""
     model, inputs = catalogue.instance(name, padded)
-    values = _step(seqsync.torch.parallelize(model), inputs, padded)
+    outputs = _step(seqsync.torch.parallelize(model), inputs)
     share, gather = None, ""
     if hasattr(seqsync.torch, "explain"):  # Earlier versions can be measured too.
         with contextlib.redirect_stdout(io.StringIO()):
             report = seqsync.torch.explain(model)
         share = report.split_share
         for largest in report.gathers[:1]:
-            gather = f"{largest.operator} of {largest.bytes / 1024:.0f} KiB at {largest.source}"
+            source = os.path.basename(largest.source)
+            gather = f"{largest.operator} of {largest.bytes / 1024:.0f} KiB at {source}"
+    values = _values(model, inputs, outputs, padded)  # after the report, since reading gathers
     return Run(values, _flops(model, inputs), share, gather)
 
 

@@ -29,7 +29,7 @@ def wave(stride=20):
 
 
 def ctc():
-    return {"input_values": wave(), "labels": words(1, 20)}
+    return {"input_values": wave(), "labels": words(1, 5)}
 
 
 def codec():
@@ -51,11 +51,11 @@ SPEECH = {
          "sew-d", "wav2vec2-conformer"), ("AutoModelForCTC", WAVE, lambda _: ctc())),
     "wav2vec2-bert": ("AutoModelForCTC",
         dict(vocab_size=128, feature_projection_input_dim=MELS, apply_spec_augment=False),
-        lambda _: dict(input_features=randn(1, TOKENS, MELS), labels=words(1, 20))),
+        lambda _: dict(input_features=randn(1, TOKENS, MELS), labels=words(1, 5))),
     "parakeet_ctc": ("AutoModelForCTC",
         dict(encoder_config=dict(num_mel_bins=MELS, subsampling_conv_channels=8,
                                  num_key_value_heads=4, initializer_range=0.02)),
-        lambda _: dict(input_features=randn(1, 8 * TOKENS, MELS), labels=words(1, 20),
+        lambda _: dict(input_features=randn(1, 8 * TOKENS, MELS), labels=words(1, 5),
                        attention_mask=torch.ones(1, 8 * TOKENS).long())),
     "whisper": ("AutoModelForSpeechSeq2Seq", dict(num_mel_bins=MELS, max_source_positions=TOKENS),
         lambda _: dict(input_features=randn(1, MELS, 2 * TOKENS), labels=words(1, 70))),
@@ -144,7 +144,12 @@ VISION = {
 
 def build(kind, class_name, overrides, inputs):
     config, cls = tiny(kind, **overrides), getattr(transformers, class_name)
-    return getattr(cls, "from_config", cls)(config), inputs(config)
+    model = getattr(cls, "from_config", cls)(config)
+    if class_name == "AutoModelForCTC":
+        # The rounding error of CTC's gradient grows with the loss. Likely blanks keep that small.
+        head = model.ctc_head if hasattr(model, "ctc_head") else model.lm_head
+        head.bias.data[config.pad_token_id] = 7.0
+    return model, inputs(config)
 
 
 def cases():

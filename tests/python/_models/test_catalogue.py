@@ -1,0 +1,51 @@
+"""`parallelize` on a sample of the models of tests/bench/models, against one process."""
+
+import os
+
+import pytest
+from model_sweep import catalogue, measure
+from parity import TOLERANCE
+
+# By nodes and ranks.
+CASES = {
+    (1, 1): "llama mamba2 Flux plain:conformer",
+    (1, 2): """qwen3_5_text deepseek_v3 t5:seq2seq whisper:speech vits qwen2_vl:image HunyuanVideo
+        LTX2Video StableAudioDiT plain:nanogpt plain:encoder""",
+    (1, 3): "nemotron_h modernbert:masked wav2vec2 CogVideoX SD3 plain:unet plain:stdit",
+    (2, 4): "gemma3:image parakeet_ctc Mochi plain:moe",
+    (2, 5): "gpt_oss Wan plain:linear-attention plain:conformer",
+}
+
+
+def runs(names, padded):
+    """Each case split, and this rank's turn of them whole."""
+    turn = names[int(os.environ["RANK"]) :: int(os.environ["WORLD_SIZE"])]
+    whole = {name: measure.whole(name, padded) for name in turn}
+    return whole, {name: measure.split(name, padded) for name in names}
+
+
+def check(ranks, names, nodes, workers, padded=False):
+    assert set(names) <= set(catalogue.cases())  # This imports the libraries before the fork.
+    results = ranks(runs, names, padded, nodes=nodes, workers=workers)
+    problems = []
+    for whole, _ in results:
+        for name, reference in whole.items():
+            split = [split[name] for _, split in results]
+            error, place = measure.worst_error(split, reference)
+            if error > TOLERANCE:
+                (precise,) = ranks(measure.whole_in_float64, name, padded, workers=1)
+                if error > measure.tolerance(reference, precise):
+                    problems.append(f"{name}: {place} is off by {error:.1e}")
+            if workers > 1 and (share := measure.share(split, reference)) < 0.9:
+                problems.append(f"{name}: {share:.1%} split; largest gather: {split[0].gather}")
+    assert not problems, "\n".join(problems)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("nodes, workers", CASES)
+def test_models_are_right_and_split(ranks, nodes, workers):
+    check(ranks, CASES[nodes, workers].split(), nodes, workers)
+
+
+def test_padded_batches(ranks):
+    check(ranks, ["llama", "lfm2", "bart:seq2seq"], 1, 2, padded=True)
