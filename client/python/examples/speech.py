@@ -6,8 +6,9 @@ seqctl run -n 2 -w 4 -- python speech.py             four workers on two daemons
 python speech.py --load out/speech.pt --say "nine"   without training again
 
 The model turns noise into mel frames by flow matching, and Griffin-Lim turns these into sound. It
-is only large enough to reproduce the words that it was trained on, in any order. The default words
-were recorded by Allison Smith for Asterisk (CC-BY-SA-3.0).
+is plain PyTorch, and one line splits it over the workers. It is only large enough to reproduce the
+words that it was trained on, in any order. The default words were recorded by Allison Smith for
+Asterisk (CC-BY-SA-3.0).
 """
 
 import argparse
@@ -24,10 +25,10 @@ from media import split_words
 from recognize import word_accuracy
 from torch import Tensor, nn
 from torch.nn import functional as F
+from torch.nn.utils.rnn import pad_sequence
 from tqdm import tqdm
 
 import seqsync.torch
-from seqsync.torch import Context, Step
 
 FRAMES = 2  # mel frames of a token
 TOKEN_VALUES = FRAMES * media.BANDS
@@ -77,17 +78,17 @@ class Block(nn.Module):
         super().__init__()
         self.norms = nn.ModuleList(nn.LayerNorm(WIDTH) for _ in range(3))
         self.qkv, self.out = nn.Linear(WIDTH, 3 * WIDTH), nn.Linear(WIDTH, WIDTH)
-        self.conv = nn.Conv1d(WIDTH, WIDTH, TAPS, groups=WIDTH)  # no padding: see forward
+        self.conv = nn.Conv1d(WIDTH, WIDTH, TAPS, padding=TAPS // 2, groups=WIDTH)
         self.mlp = nn.Sequential(
             nn.Linear(WIDTH, 4 * WIDTH), nn.GELU(), nn.Linear(4 * WIDTH, WIDTH)
         )
 
-    def forward(self, step: Step, x: Tensor) -> Tensor:
-        q, k, v = self.qkv(self.norms[0](x)).unflatten(1, (3, HEADS, -1)).unbind(1)
-        x = x + self.out(step.attention(q, k, v).flatten(1))
-        # The rows around this rank's tokens come from the ranks that hold them.
-        halo = TAPS // 2
-        x = x + step.convolve(lambda rows: self.conv(rows.T).T, self.norms[1](x), halo, halo)
+    def forward(self, x: Tensor, mask: Tensor) -> Tensor:
+        q, k, v = self.qkv(self.norms[0](x)).unflatten(2, (3, HEADS, -1)).permute(2, 0, 3, 1, 4)
+        y = F.scaled_dot_product_attention(q, k, v, mask[:, None, None])
+        x = x + self.out(y.transpose(1, 2).flatten(2))
+        y = self.norms[1](x) * mask[..., None]  # the convolution sees zeros beyond the end
+        x = x + self.conv(y.transpose(1, 2)).transpose(1, 2)
         result: Tensor = x + self.mlp(self.norms[2](x))
         return result
 
@@ -104,19 +105,19 @@ class Model(nn.Module):
         self.blocks = nn.ModuleList(Block() for _ in range(LAYERS))
         self.head = nn.Sequential(nn.LayerNorm(WIDTH), nn.Linear(WIDTH, TOKEN_VALUES))
 
-    def forward(self, step: Step, noisy: Tensor, t: Tensor, text: Tensor) -> Tensor:
-        """The arguments are shards: they have a row for each token of this rank."""
-        x = self.word(text[:, 0]) + self.place(text[:, 1])  # the word, and the place within it
+    def forward(self, noisy: Tensor, mask: Tensor, t: Tensor, text: Tensor) -> Tensor:
+        """`noisy` is [batch, tokens, TOKEN_VALUES], `mask` false at its padding, `t` its noise."""
+        x = self.word(text[..., 0]) + self.place(text[..., 1])  # the word, and the place within it
         # The noisier the input, the less it counts: pure noise says nothing about the result.
         x = x + self.frames((1 - t) * noisy) + self.time(t)
         for block in self.blocks:
-            x = block(step, x)
+            x = block(x, mask)
         result: Tensor = self.head(x)
         return result
 
 
-def train(context: Context, model: Model, voice: Voice, steps: int) -> list[float]:
-    """All ranks have the same random state, so they draw the same batch and keep their part."""
+def train(model: Model, voice: Voice, steps: int) -> list[float]:
+    """The loop of one process. All ranks have the same random state, so they draw one batch."""
     optimizer = torch.optim.AdamW(model.parameters(), 4e-3, betas=(0.9, 0.95), fused=True)
     schedule = torch.optim.lr_scheduler.LambdaLR(
         optimizer, lambda i: min((i + 1) / 20, 1, 2.5 * (1 - i / steps))
@@ -124,13 +125,11 @@ def train(context: Context, model: Model, voice: Voice, steps: int) -> list[floa
     losses, bar = [], tqdm(range(steps), "training", unit="step", disable=seqsync.torch.rank() > 0)
     for _ in bar:
         texts, mels = zip(voice.utterance(40), voice.utterance(45), strict=True)
-        text, mel = torch.cat(texts), torch.cat(mels)
-        levels = 1 - torch.rand(len(texts), 1) ** 3  # mostly near 1, which is pure noise
-        with context.step([len(each) for each in texts], batch=text) as step:
-            clean, noise = step.shard(mel), step.shard(torch.randn_like(mel))
-            t = levels[step.sequence_ids]
-            predicted = model(step, torch.lerp(clean, noise, t), t, step.shard(text))
-            loss = step.mean((predicted - clean).square())
+        text, clean = (pad_sequence(list(each), batch_first=True) for each in (texts, mels))
+        mask = torch.arange(text.shape[1]) < torch.tensor([[len(each)] for each in texts])
+        t = 1 - torch.rand(len(text), 1, 1) ** 3  # mostly near 1, which is pure noise
+        predicted = model(torch.lerp(clean, torch.randn_like(clean), t), mask, t, text)
+        loss = (predicted - clean).square().mean(2)[mask].mean()
         loss.backward()  # every rank gets the gradient of the whole batch
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
@@ -142,14 +141,13 @@ def train(context: Context, model: Model, voice: Voice, steps: int) -> list[floa
 
 
 @torch.no_grad()
-def speak(context: Context, model: Model, text: Tensor, steps: int = 8) -> Tensor:
+def speak(model: Model, text: Tensor, steps: int = 8) -> Tensor:
     """Follows the flow from noise to mel frames."""
-    with context.step(len(text)) as step:
-        x = step.shard(torch.randn(len(text), TOKEN_VALUES))
-        for left in range(steps, 0, -1):
-            clean = model(step, x, torch.full((len(x), 1), left / steps), step.shard(text))
-            x = torch.lerp(x, clean, 1 / left)  # an Euler step along the straight path
-        return step.gather(x).view(-1, media.BANDS)
+    x, mask = torch.randn(1, len(text), TOKEN_VALUES), torch.ones(1, len(text), dtype=torch.bool)
+    for left in range(steps, 0, -1):
+        clean = model(x, mask, torch.full((1, 1, 1), left / steps), text[None])
+        x = torch.lerp(x, clean, 1 / left)  # an Euler step along the straight path
+    return x.reshape(-1, media.BANDS)
 
 
 def main() -> None:
@@ -192,13 +190,13 @@ def main() -> None:
             parser.error(f"cannot load {args.load}: it is not a model that speech.py wrote")
         except Exception as error:
             parser.error(f"cannot load {args.load}: {error}")
-    context = Context(model)  # joins the job; backward() then sums the gradients over the ranks
+    model = seqsync.torch.parallelize(model)  # the added line
     started = time.monotonic()
-    losses = [] if args.load else train(context, model, voice, args.steps)
+    losses = [] if args.load else train(model, voice, args.steps)
     if args.score:
         sentences += [random.choices(voice.words, k=10) for _ in range(12)]
     utterances = [voice.join(words, [4] * len(words)) for words in sentences]
-    spoken = [speak(context, model, text) for text, _ in utterances]
+    spoken = [speak(model, text) for text, _ in utterances]
     summary = {"seconds": time.monotonic() - started}
     if seqsync.torch.rank() > 0:
         return

@@ -5,7 +5,8 @@ torchrun --nproc-per-node 2 video.py           two workers
 seqctl run -n 2 -w 4 -- python video.py        four workers on two daemons
 
 The model is a diffusion transformer in the manner of Open-Sora's STDiT, trained by rectified flow.
-It is only large enough to reproduce the scenes that it was trained on.
+It is plain PyTorch, and one line splits it over the workers. It is only large enough to reproduce
+the scenes that it was trained on.
 """
 
 import argparse
@@ -17,10 +18,10 @@ from pathlib import Path
 import media
 import torch
 from torch import Tensor, nn
+from torch.nn import functional as F
 from tqdm import tqdm
 
 import seqsync.torch
-from seqsync.torch import Context, Mask, Step
 
 SIZE, FPS = (72, 128), 10  # height and width in pixels; frames a second
 PATCH = 2, 4, 4  # frames, rows and columns of a token
@@ -42,7 +43,7 @@ class Scene:
     def __post_init__(self) -> None:
         self.words = self.caption.casefold().split()
         grid = self.frames.view(-1, PATCH[0], ROWS, PATCH[1], COLUMNS, PATCH[2], 3)
-        self.tokens = grid.permute(0, 2, 4, 1, 3, 5, 6).reshape(-1, PATCH_VALUES)
+        self.tokens = grid.permute(0, 2, 4, 1, 3, 5, 6).reshape(-1, ROWS * COLUMNS, PATCH_VALUES)
 
 
 def to_frames(tokens: Tensor) -> Tensor:
@@ -50,9 +51,17 @@ def to_frames(tokens: Tensor) -> Tensor:
     return grid.permute(0, 3, 1, 4, 2, 5, 6).reshape(-1, *SIZE, 3)
 
 
-def heads(x: Tensor, parts: int) -> tuple[Tensor, ...]:
-    """[tokens, parts * WIDTH] -> `parts` tensors of [tokens, HEADS, head_dim]"""
-    return torch.unflatten(x, 1, (parts, HEADS, -1)).unbind(1)
+def pad(rows: list[Tensor]) -> tuple[Tensor, Tensor]:
+    """A batch that is padded with zeros, and its mask, which is true where there is no padding."""
+    batch = nn.utils.rnn.pad_sequence(rows, batch_first=True)
+    return batch, torch.arange(batch.shape[1]) < torch.tensor([[len(row)] for row in rows])
+
+
+def attention(q: Tensor, k: Tensor, v: Tensor, keys: Tensor | None = None) -> Tensor:
+    """Of [batch, tokens, WIDTH] each. `keys` is the mask of k and v."""
+    q, k, v = (torch.unflatten(x, 2, (HEADS, -1)).transpose(1, 2) for x in (q, k, v))
+    mask = None if keys is None else keys[:, None, None]
+    return F.scaled_dot_product_attention(q, k, v, mask).transpose(1, 2).flatten(2)
 
 
 class Block(nn.Module):
@@ -68,17 +77,18 @@ class Block(nn.Module):
             nn.Linear(WIDTH, 2 * WIDTH), nn.GELU(), nn.Linear(2 * WIDTH, WIDTH)
         )
 
-    def forward(self, step: Step, x: Tensor, text: Tensor) -> Tensor:
+    def forward(self, x: Tensor, frames: Tensor, text: Tensor, words: Tensor) -> Tensor:
+        """`frames` and `words` are the masks of `x` and `text`."""
         y = self.norms[0](x)
-        if self.temporal:  # each rank trades its frames for a part of every frame, and back
-            # The tensors keep the shape [tokens, ...]; only the tokens that a rank holds change.
-            y = step.temporal_attention(*heads(self.qkv(step.to_temporal(y)), 3))
-            y = step.to_spatial(y)
-        else:
-            y = step.attention(*heads(self.qkv(y), 3))
-        x = x + self.out(y.flatten(1))
-        y = step.cross_attention(*heads(self.q(self.norms[1](x)), 1), *heads(self.kv(text), 2))
-        x = x + y.flatten(1)
+        if self.temporal:  # a sequence for each position in the frame
+            q, k, v = self.qkv(y.transpose(1, 2).flatten(0, 1)).chunk(3, 2)
+            y = attention(q, k, v, frames.repeat_interleave(ROWS * COLUMNS, 0))
+            y = y.view(len(x), ROWS * COLUMNS, -1, WIDTH).transpose(1, 2)
+        else:  # a sequence for each frame
+            y = attention(*self.qkv(y.flatten(0, 1)).chunk(3, 2)).view(x.shape)
+        x = x + self.out(y)
+        k, v = self.kv(text).chunk(2, 2)
+        x = x + attention(self.q(self.norms[1](x)).flatten(1, 2), k, v, words).view(x.shape)
         result: Tensor = x + self.mlp(self.norms[2](x))
         return result
 
@@ -101,37 +111,23 @@ class Model(nn.Module):
         self.blocks = nn.ModuleList(Block(temporal=i % 2 == 1) for i in range(LAYERS))
         self.head = nn.Sequential(nn.LayerNorm(WIDTH), nn.Linear(WIDTH, PATCH_VALUES))
 
-    def forward(self, step: Step, noisy: Tensor, t: Tensor, scenes: list[Scene]) -> Tensor:
-        """`noisy` and its noise level `t` are shards, with a row for each token of this rank."""
-        text = torch.cat([self.embed(scene.words) for scene in scenes])  # whole on every rank
-        index = step.positions
-        where = torch.stack(
-            [index // (ROWS * COLUMNS), index // COLUMNS % ROWS, index % COLUMNS], 1
-        )
-        angles = where.float() @ self.waves
-        x = self.position(torch.cat([angles.sin(), angles.cos()], 1))
+    def forward(self, noisy: Tensor, frames: Tensor, t: Tensor, scenes: list[Scene]) -> Tensor:
+        """`noisy` is [batch, frames, ROWS * COLUMNS, PATCH_VALUES], and `t` its noise level."""
+        ids, words = pad([torch.tensor([self.vocabulary[w] for w in s.words]) for s in scenes])
+        text = self.word(ids) + self.word_position.weight[: ids.shape[1]]
+        where = torch.cartesian_prod(*map(torch.arange, (noisy.shape[1], ROWS, COLUMNS)))
+        angles = where.view(-1, ROWS * COLUMNS, 3).float() @ self.waves
+        x = self.position(torch.cat([angles.sin(), angles.cos()], 2))
         # The noisier the input, the less it counts: pure noise says nothing about the result.
         x = x + self.patch((1 - t) * noisy) + self.time(t)
         for block in self.blocks:
-            x = block(step, x, text)
+            x = block(x, frames, text, words)
         result: Tensor = self.head(x)
         return result
 
-    def embed(self, words: list[str]) -> Tensor:
-        ids = torch.tensor([self.vocabulary[word] for word in words])
-        result: Tensor = self.word(ids) + self.word_position.weight[: len(ids)]
-        return result
 
-
-def begin(context: Context, scenes: list[Scene]) -> Step:
-    """Plans a batch of videos of different lengths. `step.attention` stays within a frame."""
-    lengths, captions = [len(s.tokens) for s in scenes], [len(s.words) for s in scenes]
-    data = [s.tokens for s in scenes]  # it is an error if the ranks have different batches
-    return context.step(lengths, Mask.frames(ROWS * COLUMNS), context_lengths=captions, batch=data)
-
-
-def train(context: Context, model: Model, scenes: list[Scene], steps: int) -> list[float]:
-    """All ranks have the same random state, so they draw the same noise and keep their part."""
+def train(model: Model, scenes: list[Scene], steps: int) -> list[float]:
+    """The loop of one process. All ranks have the same random state, so they draw one batch."""
     optimizer = torch.optim.AdamW(model.parameters(), 4e-3, betas=(0.9, 0.95), fused=True)
     schedule = torch.optim.lr_scheduler.LambdaLR(
         optimizer, lambda i: min((i + 1) / 20, 1, 1.5 * (1 - i / steps))
@@ -139,13 +135,10 @@ def train(context: Context, model: Model, scenes: list[Scene], steps: int) -> li
     losses, bar = [], tqdm(range(steps), "training", unit="step", disable=seqsync.torch.rank() > 0)
     for _ in bar:
         batch = [scenes[i] for i in sorted(torch.randperm(len(scenes))[:2].tolist())]
-        videos = torch.cat([scene.tokens for scene in batch])
-        levels = 1 - torch.rand(len(batch), 1) ** 3  # mostly near 1, which is pure noise
-        with begin(context, batch) as step:
-            clean, noise = step.shard(videos), step.shard(torch.randn_like(videos))
-            t = levels[step.sequence_ids]
-            predicted = model(step, torch.lerp(clean, noise, t), t, batch)
-            loss = step.mean((predicted - clean).square())
+        clean, frames = pad([scene.tokens for scene in batch])
+        t = 1 - torch.rand(len(batch), 1, 1, 1) ** 3  # mostly near 1, which is pure noise
+        predicted = model(torch.lerp(clean, torch.randn_like(clean), t), frames, t, batch)
+        loss = (predicted - clean).square().mean((2, 3))[frames].mean()
         loss.backward()  # every rank gets the gradient of the whole batch
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
@@ -157,14 +150,13 @@ def train(context: Context, model: Model, scenes: list[Scene], steps: int) -> li
 
 
 @torch.no_grad()
-def generate(context: Context, model: Model, scene: Scene, steps: int = 8) -> Tensor:
+def generate(model: Model, scene: Scene, steps: int = 8) -> Tensor:
     """Follows the flow from noise to a video. It takes only the caption and length of `scene`."""
-    with begin(context, [scene]) as step:
-        x = step.shard(torch.randn(scene.tokens.shape))
-        for left in range(steps, 0, -1):
-            clean = model(step, x, torch.full((len(x), 1), left / steps), [scene])
-            x = torch.lerp(x, clean, 1 / left)  # an Euler step along the straight path
-        return to_frames(step.gather(x)).clamp(-1, 1)
+    x, frames = pad([torch.randn(scene.tokens.shape)])
+    for left in range(steps, 0, -1):
+        clean = model(x, frames, torch.full((1, 1, 1, 1), left / steps), [scene])
+        x = torch.lerp(x, clean, 1 / left)  # an Euler step along the straight path
+    return to_frames(x).clamp(-1, 1)
 
 
 def psnr(frames: Tensor, scene: Scene) -> float:
@@ -206,13 +198,13 @@ def main() -> None:
 
     torch.manual_seed(0)
     model = Model(scenes)
-    context = Context(model)  # joins the job; backward() then sums the gradients over the ranks
+    model = seqsync.torch.parallelize(model)  # the added line
     started = time.monotonic()
-    losses = train(context, model, scenes, args.steps)
-    videos = [generate(context, model, scene) for scene in scenes]
+    losses = train(model, scenes, args.steps)
+    videos = [generate(model, scene) for scene in scenes]
     # A control: the same lengths with the previous scene's caption must give other videos.
     swapped = [Scene(scenes[i - 1].caption, scene.frames) for i, scene in enumerate(scenes)]
-    controls = [psnr(generate(context, model, scene), scene) for scene in swapped]
+    controls = [psnr(generate(model, scene), scene) for scene in swapped]
     seconds = time.monotonic() - started
     if seqsync.torch.rank() > 0:
         return
