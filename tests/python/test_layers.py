@@ -26,19 +26,20 @@ IMPORTS = {
     "torch._kernels.native": "_c torch._plan torch._transport",
     "torch._kernels": "torch._plan torch._transport.base",
     "torch._core": f"{SESSION} torch._plan torch._transport torch._kernels",
-    "torch._models": "torch._plan torch._core torch._transport.layout torch._transport.group",
+    "torch._sharded": "torch._plan torch._core torch._transport.layout torch._transport.group "
+    "torch._transport.memory",
+    "torch._models": "torch._plan torch._core torch._sharded torch._transport.group",
     "torch._elastic": f"{SESSION} {LAYERS} torch._models",
-    "torch": f"_c {SESSION} {LAYERS} torch._models torch._elastic",
+    "torch": f"_c {SESSION} {LAYERS} torch._sharded torch._models torch._elastic",
 }
-FAMILIES = "torch._models.transformers", "torch._models.diffusers"
+FAMILIES = ("torch._models.transformers",)
 CALLS_C = "torch._transport", "torch._kernels.native"
 # Private names of other libraries than PyTorch, and of the standard library.
 FOREIGN = {
-    "torch._models.transformers": (
-        "_attn_implementation _attn_implementation_internal _loss_function"
-    ),
-    "torch._models.adapter": "_is_accelerate_prepared",
-    "torch._models.diffusers": "_cp_plan _parallel_config",
+    "torch._models.transformers": "_local_mapping",
+    "torch._models.adapter": "_is_accelerate_prepared _cp_plan",
+    "torch._models.structure": "_fields",
+    "torch._sharded": "_fields _replace _getframe",
     "torch._transport.job": "_fields",
     "_supervisor": "_exit",
     "_waits": "_replace",
@@ -75,7 +76,7 @@ def import_faults(module, tree):
             allowed = ["torch._compat", *IMPORTS[layer].split(), *[own] * (own != "torch")]
             public = own == "torch" and folder(target) == "torch"
             family = next((x for x in FAMILIES if within(target, x)), None)
-            selects = module == "torch._models.parallelize"
+            selects = module == "torch._models.adapter"
             if not (public or within(target, *allowed)):
                 yield f"imports {name}"
             elif family and not within(module, family) and not selects:
@@ -148,7 +149,7 @@ def test_the_package_keeps_the_rules():
         ("torch._core.step", "from seqsync.torch._plan.mask import _count", "private name"),
         ("torch._core.step", "torch._C._current_graph_task_id()", "uses _C"),
         ("torch._core.step", "from torch.utils._pytree import tree_map", "private name"),
-        ("torch._models.diffusers", "import seqsync.torch._models.transformers", "another family"),
+        ("torch._models.outputs", "import seqsync.torch._models.transformers", "another family"),
         ("torch._models.adapter", "context._steps = 0", "uses _steps"),
         ("torch._elastic.loop", "getattr(context, '_job')", "uses _job"),
         ("torch._elastic.loop", "vars(model)['_seqsync']", "_seqsync is used in"),

@@ -14,7 +14,6 @@ import contextlib
 import itertools
 import json
 import logging
-import math
 import os
 import sys
 import threading
@@ -102,7 +101,7 @@ class Ledger:
         self.job, self.owner, self.rank, self.size = job, owner, rank, size
         self.prefix, self.store = f"seqsync/waits/{run}/{size}/", store if size > 1 else None
         self.counts: dict[str, int] = {}
-        self.patience = math.inf  # the seconds after which a wait is an error
+        self.deadline: tuple[float, str] | None = None  # seconds for a wait, and the error's text
         _ledgers.add(self)
 
     def enter(self, kind: str) -> int:
@@ -151,8 +150,8 @@ class Wait:
             return Wait(self._ledger, self._need, self._operation)
         self._ticked = time.monotonic()
         waited = self._ticked - self._start
-        if waited > self._ledger.patience:
-            raise Error(f"rank {self._ledger.rank} has waited {waited:.0f} s for the other ranks")
+        if (deadline := self._ledger.deadline) and waited > deadline[0]:
+            raise Error(f"rank {self._ledger.rank} has waited {waited:.0f} s {deadline[1]}")
         if waited < SHARE_SECONDS:
             return self
         if not self._state:

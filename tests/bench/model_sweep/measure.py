@@ -11,7 +11,6 @@ from unittest import mock
 
 import numpy as np
 import torch
-from parity import TOLERANCE
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_map_only
 from torch.utils.flop_counter import flop_registry
@@ -19,7 +18,7 @@ from torch.utils.flop_counter import flop_registry
 import seqsync.torch
 from model_sweep import catalogue
 
-# A float64 run that is further away took another route or drew other random numbers.
+# A larger error in float32 is wrong, whatever a run in float64 gives.
 LARGEST_ROUNDING_ERROR = 1e-3
 
 
@@ -109,19 +108,18 @@ def whole(name, padded=False):
     return Run(values, _flops(model, inputs))
 
 
-def _float32_noise(like, draw=torch.randn_like):
-    return draw(like, dtype=torch.float32).to(like.dtype)
-
-
-def whole_in_float64(name, padded=False):
+def in_float64(name, padded, is_split):
     model, inputs = catalogue.instance(name, padded)
     if hasattr(model, "set_experts_implementation"):
         model.set_experts_implementation("eager")  # grouped_mm has no float64
     inputs = tree_map_only(
         torch.Tensor, lambda x: x.double() if x.is_floating_point() else x, inputs
     )
-    with mock.patch("torch.randn_like", _float32_noise):
-        return Run(_values(model, inputs, _step(model.double(), inputs), padded))
+    model = seqsync.torch.parallelize(model.double()) if is_split else model.double()
+    # Some models name a narrower type themselves.
+    with mock.patch.multiple(torch, float32=torch.float64, bfloat16=torch.float64):
+        with mock.patch.object(torch.Tensor, "float", torch.Tensor.double):
+            return Run(_values(model, inputs, _step(model, inputs), padded))
 
 
 def split(name, padded=False):
@@ -144,7 +142,7 @@ def _size(array):
     return float(np.abs(array[np.isfinite(array)].astype(np.float64)).max(initial=0))
 
 
-def error(actual, expected, same_types=True):
+def error(actual, expected):
     """The largest relative error and its place, on the scales of parity.py."""
     if odd := actual.keys() ^ expected.keys():
         return math.inf, f"{min(odd)} exists on one side only"
@@ -152,7 +150,7 @@ def error(actual, expected, same_types=True):
     errors = []
     for key, y in expected.items():
         x, scale = actual[key], _size(y)
-        if x.shape != y.shape or (same_types and x.dtype != y.dtype):
+        if x.shape != y.shape or x.dtype != y.dtype:
             return math.inf, f"{key} is {x.dtype}{x.shape}, not {y.dtype}{y.shape}"
         if key.startswith("gradient"):
             scale = min(largest, 20 * max(scale, 1e-2 * largest))
@@ -165,12 +163,6 @@ def error(actual, expected, same_types=True):
 
 def worst_error(runs, reference):
     return max(error(run.values, reference.values) for run in runs)
-
-
-def tolerance(reference, precise):
-    """Two float32 runs can each be as far from float64 as one process is."""
-    rounding = error(reference.values, precise.values, same_types=False)[0]
-    return TOLERANCE + 2 * rounding if rounding <= LARGEST_ROUNDING_ERROR else TOLERANCE
 
 
 def share(runs, reference):

@@ -25,8 +25,10 @@ about 200 tokens, more than its windows and chunks. The cases include every caus
 transformers and every video, audio and image transformer of diffusers.
 
 A case is right if every rank has the loss, outputs, buffers and parameter gradients of one process,
-within {tolerance:g} of their largest values. If a case exceeds that, the tolerance grows by twice
-the error of one process against float64. That applied to {widened} of the right cases.
+within {tolerance:g} of their largest values. Some models magnify the rounding of float32, as a cast
+to bfloat16 does. A case that is off by at most 1e-3 is therefore compared again with both sides in
+float64, under the same tolerance; its attention then runs in PyTorch. That applied to {repeated} of
+the right cases.
 
 The split share is the part of the forward FLOPs that the ranks divide instead of repeating. It is
 the lower of two figures: that of `seqsync.torch.explain`, and a count of the matrix products and
@@ -118,7 +120,7 @@ def page(outcomes, ranks, padded, machine):
     text = PAGE.format(
         table="\n".join([*table, _table_line("total", outcomes)]),
         tolerance=TOLERANCE,
-        widened=sum(outcome.tolerance > TOLERANCE for outcome in right),
+        repeated=sum(outcome.precise_error is not None for outcome in right),
         ranks=ranks,
         padded=" --padded" * padded,
         **machine,

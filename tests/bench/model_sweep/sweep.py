@@ -20,7 +20,7 @@ class Outcome(NamedTuple):
     note: str = ""
     error: float | None = None
     share: float | None = None
-    tolerance: float = TOLERANCE
+    precise_error: float | None = None  # in float64, if `error` is beyond the tolerance
 
 
 def judge(ranks, case, padded):
@@ -34,13 +34,17 @@ def judge(ranks, case, padded):
         (TRACES / f"{case.name}.txt").write_text(failure.trace or failure.summary)
         verdict = "refused" if failure.refused else "failed" if reference else "unbuilt"
         return Outcome(case, verdict, failure.summary)
-    (error, place), tolerance = measure.worst_error(runs, reference), TOLERANCE
-    if error > tolerance:
+    (error, place), precise = measure.worst_error(runs, reference), None
+    if TOLERANCE < error <= measure.LARGEST_ROUNDING_ERROR:
         with contextlib.suppress(Failure):  # Some models do not run in float64.
-            precise = ranks.first(measure.whole_in_float64, case.name, padded)
-            tolerance = measure.tolerance(reference, precise)
-    verdict, note = ("right", runs[0].gather) if error <= tolerance else ("wrong", place)
-    return Outcome(case, verdict, note, error, measure.share(runs, reference), tolerance)
+            exact = ranks.first(measure.in_float64, case.name, padded, False)
+            precise = measure.worst_error(
+                ranks.all(measure.in_float64, case.name, padded, True), exact
+            )[0]
+            ranks.all(leave_jobs)
+    is_right = (error if precise is None else precise) <= TOLERANCE
+    verdict, note = ("right", runs[0].gather) if is_right else ("wrong", place)
+    return Outcome(case, verdict, note, error, measure.share(runs, reference), precise)
 
 
 def run(only, count, padded, deadline):
@@ -57,7 +61,7 @@ def run(only, count, padded, deadline):
             start = time.monotonic()
             outcomes.append(outcome := judge(ranks, case, padded))
             error = "" if outcome.error is None else f"{outcome.error:.0e}"
-            error += f"/{outcome.tolerance:.0e}" * (outcome.tolerance > TOLERANCE)
+            error += "" if outcome.precise_error is None else f"/{outcome.precise_error:.0e}"
             share = "" if outcome.share is None else f"{outcome.share:.1%}"
             figures = f"{error:<11} {share:>6} {time.monotonic() - start:5.1f} s"
             print(

@@ -33,9 +33,7 @@ def check(ranks, names, nodes, workers, padded=False):
             split = [split[name] for _, split in results]
             error, place = measure.worst_error(split, reference)
             if error > TOLERANCE:
-                (precise,) = ranks(measure.whole_in_float64, name, padded, workers=1)
-                if error > measure.tolerance(reference, precise):
-                    problems.append(f"{name}: {place} is off by {error:.1e}")
+                problems.append(f"{name}: {place} is off by {error:.1e}")
             if workers > 1 and (share := measure.share(split, reference)) < 0.9:
                 problems.append(f"{name}: {share:.1%} split; largest gather: {split[0].gather}")
     assert not problems, "\n".join(problems)

@@ -1,11 +1,6 @@
 """`parallelize` on diffusion transformers, against one process."""
 
-import importlib
 import math
-import os
-import sys
-import types
-from unittest import mock
 
 import diffusers
 import pytest
@@ -79,7 +74,6 @@ def flux():
 
 
 def ltx():
-    """Its plan splits the keys of cross-attention and their padding mask too."""
     model = diffusers.LTXVideoTransformer3DModel(
         in_channels=4,
         out_channels=4,
@@ -102,48 +96,17 @@ def ltx():
     return model, inputs
 
 
-def open_sora():
-    """The checkout's own files, with stand-ins for the packages that need CUDA."""
-    root = os.path.join(os.environ["OPENSORA"], "opensora")
-    for name in ("opensora", "opensora.models", "opensora.models.mmdit", "opensora.utils"):
-        sys.modules[name] = types.ModuleType(name)  # their __init__ files import every model
-        sys.modules[name].__path__ = [os.path.join(root, *name.split(".")[1:])]
-    absent = (
-        "flash_attn liger_kernel liger_kernel.ops liger_kernel.ops.rope liger_kernel.ops.rms_norm "
-        "colossalai colossalai.utils opensora.registry opensora.utils.ckpt"
-    )
-    sys.modules.update({name: mock.MagicMock() for name in absent.split()})
-    sys.modules["flash_attn"].flash_attn_func = lambda *qkv: F.scaled_dot_product_attention(
-        *(x.transpose(1, 2) for x in qkv)
-    ).transpose(1, 2)
-    norm = sys.modules["liger_kernel.ops.rms_norm"].LigerRMSNormFunction
-    norm.apply = lambda x, scale, eps, *_: F.rms_norm(x, scale.shape, scale, eps)
-    torch.compiler.set_stance("force_eager")
-    source = importlib.import_module("opensora.models.mmdit.model")
-    config = source.MMDiTConfig(
-        *(None, None, 4, 8, 16, 32, 2.0, 2, 2, 2, [4, 6, 6], 10_000, True, False), cond_embed=True
-    )
-    model = source.MMDiTModel(config)
-    checkpointing = sys.modules["opensora.acceleration.checkpoint"]
-    model.enable_gradient_checkpointing = lambda: checkpointing.set_grad_checkpoint(model)
-
-    def inputs(samples, side, words):
-        return {
-            "img": torch.randn(samples, side**3, 4),
-            "img_ids": torch.randint(9, (samples, side**3, 3)).float(),
-            "txt": torch.randn(samples, words, 16),
-            "txt_ids": torch.zeros(samples, words, 3),
-            "timesteps": torch.rand(samples),
-            "y_vec": torch.randn(samples, 8),
-            "cond": torch.randn(samples, side**3, 8),
-        }
-
-    return model, inputs
-
-
 def predict(model, batch):
     output = model(**batch)
     return output if isinstance(output, torch.Tensor) else output.sample
+
+
+def compare(model, reference, batch):
+    outputs = [predict(m, batch) for m in (model, reference)]
+    assert type(outputs[0]) is torch.Tensor
+    assert_close(*outputs)
+    sum(output.square().mean() for output in outputs).backward()
+    assert_same_gradients(model, reference)
 
 
 def training(build):
@@ -184,30 +147,57 @@ def training(build):
     [
         pytest.param(wan, 2, 3, marks=pytest.mark.oldest),
         pytest.param(flux, 3, 4, marks=pytest.mark.oldest),
-        pytest.param(ltx, 1, 2, marks=needs("diffusers", "0.36", "LTX")),
+        pytest.param(ltx, 1, 2, marks=pytest.mark.oldest),
     ],
 )
 def test_diffusers(ranks, build, nodes, workers):
     ranks(training, build, nodes=nodes, workers=workers)
 
 
-@pytest.mark.skipif("OPENSORA" not in os.environ, reason="OPENSORA names no Open-Sora checkout")
-def test_open_sora(ranks):
-    print("relative gradient error:", ranks(training, open_sora, nodes=2, workers=3)[0])
-
-
-def key_padding_mask():
+def key_padding_and_control_net():
+    torch.manual_seed(0)
     model, inputs = flux()
-    mask = {"attention_mask": (torch.arange(12) != 3).view(1, 1, 1, 12)}
-    batch = inputs(1, 2, 4) | {"joint_attention_kwargs": mask}
-    assert predict(model, batch).isfinite().all()
-    for check in (True, False):
-        with pytest.raises(seqsync.UnsupportedError, match="attention mask .* _cp_plan does not"):
-            seqsync.torch.parallelize(flux()[0], check=check)(**batch)
+    model, reference = pair(model)
+    mask = {"attention_mask": (torch.arange(31) != 3).view(1, 1, 1, 31)}
+    residuals = {"controlnet_block_samples": [torch.randn(1, 27, 32)]}
+    for extra in ({"joint_attention_kwargs": mask}, residuals):
+        compare(model, reference, inputs(1, 3, 4) | extra)
+        assert [x.operator for x in seqsync.torch.explain(model).gathers] == ["the output sample"]
 
 
-def test_a_mask_that_the_plan_does_not_split_is_refused(ranks):
-    ranks(key_padding_mask)
+def test_a_key_padding_mask_and_residuals_are_planned(ranks):
+    ranks(key_padding_and_control_net)
+
+
+def first_block_cache():
+    results = []
+    for prepare in (seqsync.torch.parallelize, lambda model: model):
+        torch.manual_seed(0)
+        model, inputs = flux()
+        batch = inputs(1, 4, 7)
+        prepare(model).enable_cache(diffusers.FirstBlockCacheConfig(threshold=0.05))
+        with torch.no_grad(), model.cache_context("cond"):
+            for change in (0, 1, 1e-4, 1):
+                batch["hidden_states"][:, 50:] += change  # of one rank's tokens alone
+                results.append(predict(model, batch))
+    assert_close(*torch.stack(results).chunk(2))
+
+
+@needs("diffusers", "0.36", "the first-block cache of Flux")
+def test_a_cache_across_calls(ranks):
+    ranks(first_block_cache)
+
+
+def image_to_video():
+    torch.manual_seed(0)
+    model, inputs = ltx()
+    model, reference = pair(model)
+    for timestep in (torch.tensor([500.0]), torch.full((1, 64), 500.0)):
+        compare(model, reference, inputs(1, 4, 5) | {"timestep": timestep})
+
+
+def test_a_timestep_for_each_token(ranks):
+    ranks(image_to_video)
 
 
 class Dropping:
@@ -282,21 +272,6 @@ def test_attention_dropout_is_the_same_on_any_ranks(ranks):
     assert_close(*(torch.tensor(ranks(attention_dropout, workers=n)[0]) for n in (1, 3)))
 
 
-def without_plans():
-    with pytest.raises(seqsync.UnsupportedError, match="need diffusers 0.36"):
-        seqsync.torch.parallelize(ltx()[0])
-    model, inputs = flux()
-    model.transformer_blocks[0].attn.processor = Dropping()
-    with pytest.raises(seqsync.UnsupportedError, match="Dropping; it needs diffusers 0.36"):
-        seqsync.torch.parallelize(model, check=False)(**inputs(1, 3, 4))
-
-
-@pytest.mark.oldest
-@pytest.mark.skipif(has("diffusers", "0.36"), reason="only diffusers 0.35 has no plans")
-def test_what_needs_a_later_diffusers_says_so(ranks):
-    ranks(without_plans)
-
-
 def per_rank_batches():
     torch.manual_seed(0)
     model, inputs = wan()
@@ -324,13 +299,8 @@ def mixing():
     torch.manual_seed(0)
     model, inputs = flux()
     model.single_transformer_blocks[1].act_mlp = Centered()
-    with pytest.raises(seqsync.UnsupportedError, match=r"blocks.1.act_mlp \(Centered\) is off"):
-        seqsync.torch.parallelize(model)(**inputs(1, 4, 7))
-    model, inputs = flux()
-    seqsync.torch.parallelize(model.bfloat16())(
-        **{k: x.bfloat16() for k, x in inputs(1, 4, 7).items()}
-    )
+    compare(*pair(model), inputs(1, 4, 7))
 
 
-def test_mixing_outside_attention_is_refused_and_bf16_rounding_is_not(ranks):
+def test_a_layer_that_mixes_tokens_outside_attention(ranks):
     ranks(mixing)

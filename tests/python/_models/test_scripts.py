@@ -23,8 +23,6 @@ from _models.test_diffusion import flux, predict
 from _models.test_transformers import packed, text, tiny
 from seqsync.torch import Context, rank
 
-UNSPLIT = "training call of .* runs unsplit"
-
 
 def gloo(folder):
     store, size = dist.FileStore(str(folder / "store")), int(os.environ["WORLD_SIZE"])
@@ -60,14 +58,17 @@ def unsplit_calls():
     for loss in through_backbone, through_layers, with_cache, replaced:
         model, reference = pair(tiny(), per_rank_batches=True)
         batches = text(1, 24), text(2, 9)
-        with pytest.warns(UserWarning, match=UNSPLIT) as caught:
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
             for reentrant in (True, False):
                 if loss is not with_cache:
                     model.gradient_checkpointing_enable({"use_reentrant": reentrant})
                 loss(model, batches[rank()]).backward()
                 (sum(loss(reference, batch) for batch in batches) / 2).backward()
                 assert_same_gradients(model, reference)
-        assert sum("unsplit" in str(warning.message) for warning in caught) == 1
+        is_split = loss in (through_backbone, replaced)
+        assert sum("unsplit" in str(warning.message) for warning in caught) == (not is_split)
+        assert not is_split or seqsync.torch.explain(model).split_share > 0.99
     model, reference = pair(tiny(), per_rank_batches=True)
     with pytest.raises(seqsync.UnsupportedError, match="KV cache.*whole batch on every rank"):
         model(**batches[rank()], use_cache=True)
@@ -97,7 +98,7 @@ def unsplit_calls():
     assert_close(model(**batch).loss, reference(**batch).loss)
 
     model, inputs = flux()
-    with pytest.warns(UserWarning, match=f"{UNSPLIT}.*fewer tokens than"):
+    with pytest.warns(UserWarning, match="splits only 0% of its FLOPs.*explain"):
         predict(seqsync.torch.parallelize(model), inputs(1, 1, 1))
 
 
@@ -139,7 +140,10 @@ def modules_outside(folder):
                 optimizer.step()
 
     named = r"outside the parallelized module, of shape \(1, 32\), differs"
-    for auto in (transformers.AutoModel, transformers.AutoModelForCausalLM):  # split, unsplit
+    for auto in (
+        transformers.AutoModel,
+        transformers.AutoModelForCausalLM,
+    ):  # the model, its backbone
         model = seqsync.torch.parallelize(tiny(auto=auto), per_rank_batches=True)
         with pytest.raises(seqsync.Error, match=named):
             train(model, lambda model, head: [*model.parameters(), *head.parameters()])
@@ -361,21 +365,23 @@ def attention_options():
         return transformers.AttentionInterface()["sdpa"](module, q + shift, k, v, None, **options)
 
     transformers.AttentionInterface.register("shifted", shifted)
-    model.config._attn_implementation_internal = "shifted"
-    with pytest.raises(seqsync.UnsupportedError, match="self_attn .* passes shift to attention"):
-        model(**text(1, 20), shift=1.0)
+    for m in (model, reference):
+        m.config._attn_implementation_internal = "shifted"
+    batch = text(1, 20)
+    assert_close(model(**batch, shift=1.0).logits, reference(**batch, shift=1.0).logits)
 
     sizes = {"head_dim": 16, "rotary_dim": 8, "index_n_heads": 2, "index_head_dim": 16}
     config = transformers.MiniMaxM3VLTextConfig(
         **{"vocab_size": 97, "hidden_size": 32, "dense_intermediate_size": 32, **sizes},
         **{"num_hidden_layers": 1, "num_attention_heads": 2, "num_key_value_heads": 2},
         **{"layer_types": ["indexed_attention"], "mlp_layer_types": ["dense"]},
-        **{"bos_token_id": 1, "eos_token_id": 2},
+        **{"bos_token_id": 1, "eos_token_id": 2, "initializer_range": 0.2},
     )
-    model = seqsync.torch.parallelize(transformers.MiniMaxM3VLForCausalLM(config))
-    with pytest.raises(seqsync.UnsupportedError, match="passes block_indices to attention"):
-        model(**text(1, 40))
+    model, reference = pair(transformers.MiniMaxM3VLForCausalLM(config))
+    ids = text(1, 2300)["input_ids"]  # up to 2,048 tokens, it chooses all blocks of keys
+    with torch.no_grad():
+        assert_close(model(ids).logits, reference(ids, use_cache=False).logits)
 
 
-def test_attention_options_are_refused_unless_one_process_ignores_them(ranks):
+def test_attention_options_and_sparse_attention_give_the_numbers_of_one_process(ranks):
     ranks(attention_options)

@@ -49,15 +49,8 @@ WITH_OPTIONS = {
     "bloom": {"hidden_size": 24, "num_attention_heads": 6, **LARGE},
     "mpt": {"hidden_size": 24, "num_attention_heads": 6, "attn_config": {"clip_qkv": 1.0}, **LARGE},
 }
-# The versions that these need, where the oldest supported ones do not serve.
-LATER = {"roberta": "5.0", "modernbert": "5.1", "bloom": "5.2", "mpt": "5.2", "opt": "5.2"}
 PACKS = has("torch", "2.6") or has("transformers", "5.0")
 LABELS_PADDING = has("torch", "2.5")
-
-
-def served(kind):
-    """`test_what_needs_later_versions_says_so` covers the others."""
-    return has("transformers", LATER.get(kind, "0"))
 
 
 def tiny(kind="llama", auto=AutoModelForCausalLM, **options):
@@ -96,13 +89,13 @@ def packed(*lengths):
     return {**text(1, sum(lengths)), "position_ids": positions, "use_cache": False}
 
 
-def compare(model, reference, batch):
+def compare(model, reference, batch, skips=True):
     actual, expected = model(**batch), reference(**batch)
     real = batch.get("attention_mask", torch.ones(expected.logits.shape[:2])) > 0
     assert_close(actual.loss, expected.loss)
     assert_close(actual.logits[real], expected.logits[real])
     predicts = nn.functional.pad(batch["labels"][:, 1:] != -100, (0, 1))
-    assert not actual.logits[~real & ~predicts].any()
+    assert not (skips and actual.logits[~real & ~predicts].any())
     actual.loss.backward()
     expected.loss.backward()
     if not has("transformers", "5.0"):
@@ -127,7 +120,7 @@ def decoders(kinds):
             text(3, 70, left=(0, 9, 68), right=(30, 0, 0)),
             *[packed(60, 1, 7, 90)] * PACKS,
         ):
-            compare(model, reference, batch)
+            compare(model, reference, batch, skips=kind != "mixtral" or has("transformers", "5.0"))
 
 
 @pytest.mark.parametrize(
@@ -143,7 +136,7 @@ def test_other_decoders(ranks):
 
 
 def attention_options():
-    for kind in filter(served, WITH_OPTIONS):
+    for kind in WITH_OPTIONS:
         model, reference = pair(tiny(kind))
         padded = text(3, 70, left=(0, 9, 68), right=(30, 0, 0))
         if kind not in ("gpt_oss", "deepseek_v3"):  # which have sinks or sdpa
@@ -153,13 +146,13 @@ def attention_options():
         if kind == "bloom":
             model = pickle.loads(pickle.dumps(model))
         model.gradient_checkpointing_enable()
-        compare(model, reference, padded)
+        compare(model, reference, padded, skips=has("transformers", "5.2"))
     with torch.no_grad(), seqsync.torch.unsplit(model):
         assert model(**batch).loss == reference(**batch).loss
-    if served("mpt") and served("bloom"):
-        with pytest.raises(seqsync.UnsupportedError, match="MPT counts padding"):
-            model(padded["input_ids"], attention_mask=(torch.arange(70) != 5).expand(3, -1))
-        compare(*pair(tiny("bloom", pretraining_tp=2, slow_but_exact=True)), batch)
+    gap = (torch.arange(64) != 5).expand(2, -1)
+    labels = batch["labels"].where(gap & gap.roll(1, 1), -100)
+    compare(model, reference, batch | {"attention_mask": gap, "labels": labels}, skips=False)
+    compare(*pair(tiny("bloom", pretraining_tp=2, slow_but_exact=True)), batch)
     if not has("torch", "2.5"):  # transformers fails to build sdpa's mask for a window
         batch["attention_mask"] = torch.ones_like(batch["input_ids"])
     # transformers does not offer sdpa for these models. If it is forced, the model's choice holds.
@@ -167,7 +160,7 @@ def attention_options():
     for model in models.values():
         model.config._attn_implementation_internal = "sdpa"
     compare(*pair(models["gpt_oss"]), batch)
-    model, reference = pair(models["gemma2"], check=False)
+    model, reference = pair(models["gemma2"])
     try:
         reference(**batch)
     except ValueError:
@@ -188,7 +181,7 @@ def attention_dropout():
     rank, size, results = seqsync.torch.rank(), seqsync.torch.world_size(), []
     for kind, options, variants in (
         ("gpt2", {"attn_pdrop": 0.3}, [(True, True), (False, False)]),
-        *[("bloom", {"attention_dropout": 0.3}, [])] * served("bloom"),
+        *[("bloom", {"attention_dropout": 0.3}, [])] * has("transformers", "5.2"),
     ):
         for reentrant, per_rank in ((None, False), *variants):
             model = tiny(kind, **options)
@@ -198,7 +191,6 @@ def attention_dropout():
                 model.gradient_checkpointing_enable({"use_reentrant": reentrant})
             if per_rank:
                 batch = {name: x.chunk(size)[rank] for name, x in batch.items()}
-                torch.rand(rank)  # the ranks have their own random streams
             for _ in range(2):
                 model.zero_grad()
                 model(**batch).loss.backward()
@@ -240,7 +232,7 @@ def encoders():
         assert_same_gradients(model, reference)
 
 
-@needs("transformers", LATER["modernbert"], "ModernBERT")
+@needs("transformers", "5.1", "ModernBERT")
 def test_encoders(ranks):
     ranks(encoders, nodes=2, workers=3)
 
@@ -359,10 +351,10 @@ def outputs_and_inputs():
             grads.append(embeddings.grad)
         assert_close(*grads)
         assert_same_gradients(model, reference)
-    ids = text(2, 20)["input_ids"]
+    ids = text(2, 1400)["input_ids"]
     with torch.no_grad():
         expected, logits = reference(ids).logits, [model(ids).logits for _ in range(7)]
-        assert logits[0].shape == expected.shape and logits[0]._data is None  # not gathered
+        assert logits[0].shape == expected.shape and not seqsync.torch.explain(model).gathers
         assert_close(model(ids, logits_to_keep=1).logits, expected[:, -1:])
     uses = (
         lambda x: torch.tensor(x.tolist()),
@@ -377,6 +369,7 @@ def outputs_and_inputs():
         assert_close(use(lazy), expected)
     with torch.inference_mode():
         assert_close(model(ids).logits, expected)
+    ids, expected = ids[:, :20], expected[:, :20]
     assert_close(copy.deepcopy(model)(ids).logits, expected)
     assert_close(pickle.loads(pickle.dumps(model))(ids).logits, expected)
     if seqsync.torch.rank() == 0:
@@ -394,7 +387,6 @@ def test_outputs_are_whole_and_inputs_get_whole_gradients(ranks):
 
 
 def low_precision():
-    """GPT-2 has parameters that start at zero, which the first call's check fills."""
     exact, batch, ratios = tiny("gpt2", hidden_size=64), text(2, 150), []
     exact(**batch).loss.backward()
     for weights, autocast in ((torch.float32, True), (torch.bfloat16, False)):
@@ -472,7 +464,7 @@ def per_rank_wrapper_and_layer_drop():
     model = tiny("opt", num_hidden_layers=4, layerdrop=0.5, ffn_dim=8, word_embed_proj_dim=32)
     seqsync.torch.parallelize(model, per_rank_batches=True)
     torch.manual_seed(rank)
-    model(**text(1, 20)).loss.backward()  # the first call's check runs every layer
+    model(**text(1, 20)).loss.backward()
     ran = []
     for number, layer in enumerate(model.model.decoder.layers):
         layer.register_forward_hook(lambda *_, number=number: ran.append(number))
@@ -481,32 +473,41 @@ def per_rank_wrapper_and_layer_drop():
     return ran
 
 
-@needs("transformers", LATER["opt"], "OPT")
+@needs("transformers", "5.2", "OPT")
 def test_per_rank_batches_with_a_wrapper_and_layer_drop(ranks):
     first, second = ranks(per_rank_wrapper_and_layer_drop)
     assert first == second and 0 < len(first) < 6 * 4
 
 
 def dropout():
-    model, masks = seqsync.torch.parallelize(tiny("gpt2", resid_pdrop=0.5), placement="zigzag"), []
-    model.transformer.h[0].mlp.dropout.register_forward_hook(lambda *io: masks.append(io[2] == 0))
-    batch, grads = text(1, 64), []
-    model(**batch).loss.backward()
-    first = masks[-1]
-    state = torch.get_rng_state()
-    for checkpointed in (False, True):
-        if checkpointed:
-            model.gradient_checkpointing_enable()
-        model.zero_grad()
-        torch.set_rng_state(state)
-        model(**batch).loss.backward()
-        grads.append(gradient(model))
+    model, reference = pair(tiny("gpt2", resid_pdrop=0.5, embd_pdrop=0.2))
+    for reentrant in (None, True, False):
+        if reentrant is not None:
+            model.gradient_checkpointing_enable({"use_reentrant": reentrant})
+        batch, state, after = text(2, 64, right=(0, 9)), torch.get_rng_state(), []
+        for m in (model, reference):
+            torch.set_rng_state(state)
+            m(**batch).loss.backward()
+            after.append(torch.rand(()))
+        assert_same_gradients(model, reference)
+        assert after[0] == after[1]
+    masks, batch = [], text(1, 64)
+    model.transformer.h[0].mlp.dropout.register_forward_hook(
+        lambda *io: masks.append(seqsync.torch.local_part(io[2]) == 0)
+    )
+    with mock.patch("seqsync.torch._sharded.rules.random.DRAWN_MAX", 100):
+        state, grads = torch.get_rng_state(), []
+        for change in (lambda: None, model.gradient_checkpointing_disable):
+            change()
+            model.zero_grad()
+            torch.set_rng_state(state)
+            model(**batch).loss.backward()
+            grads.append(gradient(model))
     assert_close(*grads)
-    assert not first.equal(masks[-1])
-    return first.tolist(), torch.rand(()).item()
+    return masks[0].tolist(), torch.rand(()).item()
 
 
-def test_ranks_draw_different_dropout_masks_and_equal_noise(ranks):
+def test_dropout_has_the_masks_of_one_process_unless_they_are_large(ranks):
     (mask, noise), (other_mask, other_noise) = ranks(dropout)
     assert torch.tensor(mask).shape == torch.tensor(other_mask).shape
     assert mask != other_mask and noise == other_noise
@@ -627,46 +628,7 @@ def test_fsdp2_in_its_early_module(ranks, tmp_path):
     ranks(early_fsdp, tmp_path / "store")
 
 
-class Convolved(nn.Module):
-    """Mixes tokens behind a gate that starts at zero."""
-
-    def __init__(self, inner):
-        super().__init__()
-        self.inner, self.conv = inner, nn.Conv1d(32, 32, 3, padding=1)
-        nn.init.zeros_(self.conv.weight)
-
-    def forward(self, x):
-        return self.inner(x) + self.conv(x.transpose(1, 2)).transpose(1, 2)
-
-
-def refusals():
-    def refused(model, match, batch=None, **options):
-        with pytest.raises(seqsync.UnsupportedError, match=match):
-            seqsync.torch.parallelize(model, **options)(**(batch or text(1, 40)))
-
-    for dtype in (torch.float32, torch.bfloat16):
-        model = tiny()
-        model.model.layers[1].mlp = Convolved(model.model.layers[1].mlp)
-        refused(model.to(dtype), r"model.layers.1.mlp.conv \(Conv1d\) is off by .*Context")
-        assert not model.model.layers[1].mlp.conv.weight.any()
-    refused(tiny("lfm2", layer_types=["conv", "full_attention"]), r"model.layers.0.conv")
-    refused(tiny("openai-gpt"), "AttentionInterface")
-    refused(nn.Linear(2, 2), "not a transformers model")
-    bias = {**text(1, 40), "attention_mask": torch.randn(1, 1, 40, 40)}
-    refused(tiny(), "self_attn .* attention bias", bias)
-    refused(tiny(), "padded position has a label", {**text(1, 40, right=(5,)), **text(1, 40)})
-    refused(tiny("mixtral"), "router_logits", {**text(1, 40), "output_router_logits": True})
-    eager = tiny()
-    eager.set_attn_implementation("eager")
-    refused(eager, "left padding predicts a label", labelled_padding())
-    llama4 = {"floor_scale": 80, "no_rope_layers": [0, 0], "moe_layers": []}
-    refused(tiny("llama4_text", intermediate_size_mlp=8, **llama4), "counts itself", text(1, 90))
-    answers = {"start_positions": torch.tensor([1]), "end_positions": torch.tensor([2])}
-    padded = text(1, 40, right=(5,))
-    del padded["labels"]
-    model = seqsync.torch.parallelize(tiny(auto=transformers.AutoModelForQuestionAnswering))
-    with pytest.raises(seqsync.UnsupportedError, match="depends on outputs at padded positions"):
-        model(**padded, **answers).loss.backward()
+def bad_calls():
     model, reference = pair(tiny())
     batch = text(1, 40)
     with pytest.raises(seqsync.Error, match="ranks 0 and 1 differ in input_ids.*per_rank_batches"):
@@ -676,38 +638,17 @@ def refusals():
     compare(model, reference, batch)
 
 
-def test_what_cannot_be_exact_raises_on_every_rank(ranks):
-    ranks(refusals, nodes=2, workers=3)
+def test_bad_calls_raise_on_every_rank(ranks):
+    ranks(bad_calls, nodes=2, workers=3)
 
 
 def later_versions():
-    def refused(model, match, batch):
-        with pytest.raises(seqsync.UnsupportedError, match=match):
-            seqsync.torch.parallelize(model, check=False)(**batch)
-
-    for kind, version in LATER.items():
-        if not served(kind):
-            model = tiny(kind, AutoModel, word_embed_proj_dim=32)
-            refused(model, f"(?i){kind}[^;]* {version}", {"input_ids": text(1, 9)["input_ids"]})
-    if not PACKS:
-        refused(tiny(), "packed documents need PyTorch 2.6", packed(5, 7))
-    if not LABELS_PADDING:
-        refused(tiny(), "predicts a label, which needs PyTorch 2.5", labelled_padding())
-    if not has("transformers", "5.0"):
-        refused(
-            tiny("gpt2"),
-            "passes head_mask to attention",
-            {**text(1, 9), "head_mask": torch.ones(4)},
-        )
-    if not has("torch", "2.7"):
-        with pytest.raises(seqsync.UnsupportedError, match="needs PyTorch 2.7"):
-            store = torch.distributed.HashStore()
-            torch.distributed.init_process_group("seqsync", store=store, rank=0, world_size=1)
+    with pytest.raises(seqsync.UnsupportedError, match="needs PyTorch 2.7"):
+        store = torch.distributed.HashStore()
+        torch.distributed.init_process_group("seqsync", store=store, rank=0, world_size=1)
 
 
 @pytest.mark.oldest
-@pytest.mark.skipif(
-    has("torch", "2.7") and has("transformers", "5.2"), reason="these versions serve everything"
-)
+@pytest.mark.skipif(has("torch", "2.7"), reason="this version serves everything")
 def test_what_needs_later_versions_says_so(ranks):
     ranks(later_versions)

@@ -40,9 +40,11 @@ def unpickled(name):
 
 
 def count_rows(module):
-    """A list that gets the number of tokens of each call."""
+    """A list that gets the number of this rank's tokens in each call."""
     rows = []
-    module.register_forward_hook(lambda _, args, out: rows.append(args[0].shape[:-1].numel()))
+    module.register_forward_hook(
+        lambda _, args, out: rows.append(seqsync.torch.local_part(out).shape[:-1].numel())
+    )
     return rows
 
 

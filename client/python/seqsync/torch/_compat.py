@@ -178,6 +178,7 @@ make_wrapper_subclass = Tensor._make_wrapper_subclass
 without_subclasses = torch._C.DisableTorchFunctionSubclass
 is_alias: Callable[[Tensor, Tensor], bool] = torch._C._is_alias_of
 CALL_METHOD = "_call_impl"  # of a module: runs its hooks and its forward method
+GROUPED_MM = "_grouped_mm"
 PART_PROPERTIES = "_version _base _backward_hooks"
 
 
@@ -197,6 +198,13 @@ def written_arguments(operator: Any, args: Any, kwargs: Any) -> list[Any]:
         for i, each in enumerate(operator._schema.arguments)
         if each.alias_info and each.alias_info.is_write
     ]
+
+
+def overloads_of(operator: Any) -> list[Any]:
+    """All forms in which an operator of `torch.ops` or `torch.library.custom_op` is called."""
+    operator = getattr(operator, "_opoverload", operator)
+    packet = getattr(operator, "overloadpacket", operator)
+    return [packet, *(getattr(packet, name) for name in packet.overloads())]
 
 
 def has_hooks(module: nn.Module) -> bool:

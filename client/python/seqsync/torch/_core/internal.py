@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import math
 import weakref
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -181,14 +180,14 @@ class Call:
         for step in self._steps:
             step._loss = step._loss if loss is None else loss.item()
 
-    def all_pass(self, number: int, seconds: float = math.inf) -> bool:
-        """Whether all ranks pass the same `number`. Raises if one does not within `seconds`."""
+    def all_pass(self, number: int, deadline: tuple[float, str] | None = None) -> bool:
+        """Whether all ranks pass the same `number`. `deadline` is as in `Ledger`."""
         ledger = self.context._job.session.ledger
-        ledger.patience = math.inf if self.context._min_ranks else seconds
+        ledger.deadline = None if self.context._min_ranks else deadline
         try:
             return self.group.numbers(number) == [[number]] * self.group.size
         finally:
-            ledger.patience = math.inf
+            ledger.deadline = None
 
     def abort(self, cause: BaseException) -> None:
         self.context._abort(cause)

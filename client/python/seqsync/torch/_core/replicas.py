@@ -138,7 +138,7 @@ def _difference(group: Group, parameters: Mapping[str, nn.Parameter]) -> str | N
 
 def summary(grad: Tensor) -> Tensor:
     """The norm of `grad` and three sums of its elements, relative to their rounding."""
-    flat = grad.detach().flatten()
+    flat = grad.detach().flatten().to(torch.float32 if grad.itemsize > 4 else grad.dtype)
     sums = [flat[::stride].sum(dtype=torch.float32) for stride in (1, 3, 7)]
     rounding = 1e-3 if grad.itemsize >= 4 else 5e-2
     return torch.stack([flat.norm(dtype=torch.float32) * rounding, *sums]).cpu()

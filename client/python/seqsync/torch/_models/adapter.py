@@ -69,7 +69,7 @@ def enter(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> W
     adapter = adapter or next((each for each in _adapters if module in each.members), None)
     if adapter is None or adapter.is_busy or _compat.in_transform():
         return (yield args, kwargs)
-    return (yield from adapter.call(module, args, kwargs))
+    return (yield from adapter.run(module, args, kwargs))
 
 
 def _keep_wrapped(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Wrapping:
@@ -162,7 +162,7 @@ class Adapter:
 
     _layer = _switch = _split_point = _norm = _head = _root
 
-    def call(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Wrapping:
+    def run(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Wrapping:
         """An outermost call of `module`."""
         inputs = by_name(module.forward, args, kwargs)
         reason = None if self.suspended else self._why_unsplit(module, inputs)

@@ -92,8 +92,9 @@ class SplitCall(Call):
     def reading(self, digest: int = 0) -> Iterator[None]:
         """Around collectives on a tensor. After the forward pass, one rank may be alone here."""
         digest = running.digest or digest
+        deadline = READ_SECONDS, f"for the other ranks; {READ_REMEDY}"
         try:
-            if not (running.call or self.in_forward or self.all_pass(digest, READ_SECONDS)):
+            if not (running.call or self.in_forward or self.all_pass(digest, deadline)):
                 raise Error("the ranks use different tensors or operands")
             yield
         except Error as error:

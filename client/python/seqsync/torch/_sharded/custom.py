@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from seqsync.errors import Error
+from seqsync.torch import _compat
 from seqsync.torch._sharded import functions, views
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.dispatch import dispatch, filled, tensors_in
@@ -109,10 +110,7 @@ def register_rule(function: T, rule: str | Callable[..., Any]) -> T:
         BY_TARGET[function] = made
         return cast(T, function)
     if type(function).__module__.startswith("torch."):
-        operator = getattr(function, "_opoverload", function)  # of torch.library.custom_op
-        packet: Any = getattr(operator, "overloadpacket", operator)
-        targets = [packet, *(getattr(packet, name) for name in packet.overloads())]
-        BY_TARGET.update(dict.fromkeys(targets, made))
+        BY_TARGET.update(dict.fromkeys(_compat.overloads_of(function), made))
         return function
 
     def plain(*args: Any, **kwargs: Any) -> Any:
@@ -187,6 +185,7 @@ _KERNELS = {
     "liger_kernel.ops.swiglu.LigerSiLUMulFunction": "...*, ...* -> ...*",
     "liger_kernel.ops.geglu.LigerGELUMulFunction": "...*, ...* -> ...*",
     "liger_kernel.ops.rope.LigerRopeFunction": "b*t*, b*t*, bt*, bt* -> b*t*, b*t*",
+    "transformers.models.bloom.modeling_bloom.GeLUFunction": "... -> ...",
     "bitsandbytes.autograd._functions.MatMul4Bit": "...*, **, * -> ...*",
 }
 BY_TARGET.update({name: Rule(_by_pattern(text), "own") for name, text in _KERNELS.items()})

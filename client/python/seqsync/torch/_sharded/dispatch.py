@@ -282,7 +282,10 @@ def run_whole(op: Op, operands: list[Tensor]) -> tuple[Any, list[Tensor]]:
                 whole.copy_(source)
             views.follow(x)
     if op.flops is None and op.call.in_forward:  # a guess, as for a recurrent network
-        weights = sum(x.numel() for x in operands if isinstance(x, nn.Parameter) and x.ndim > 1)
+        inside = (p for x in op.args if isinstance(x, nn.Module) for p in x.parameters())
+        weights = sum(
+            x.numel() for x in (*operands, *inside) if isinstance(x, nn.Parameter) and x.ndim > 1
+        )
         rows = max(x.shape[:-1].numel() for x in operands if type(x) is Sharded)
         op.flops = 2 * rows * weights if op.name not in _LIGHT else 0
     same = {id(y): x for x, y in zip(operands, sources, strict=True) if _stays(op, x)}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import inspect
 import types
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -20,6 +21,7 @@ from seqsync.torch._sharded.operators import BY_TARGET, Op
 from seqsync.torch._sharded.tensor import Sharded, current, form, is_split, make
 
 _WEIGHTED = nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d, nn.ConvTranspose1d, nn.ConvTranspose2d
+_CHECKPOINT = inspect.signature(CheckpointFunction.forward).parameters
 _CALLABLES = types.FunctionType, types.MethodType, functools.partial
 
 
@@ -112,6 +114,12 @@ class _Resumed:
             return run(*_dress(args, self.layouts))
 
 
+@functools.cache
+def _is_checkpoint(cls: Any) -> bool:
+    """Whether it is PyTorch's reentrant checkpoint or a copy of it, such as that of Open-Sora."""
+    return inspect.signature(cls.forward).parameters.keys() == _CHECKPOINT.keys()
+
+
 def _reentrant(apply: Callable[..., Any], function: Any, preserve: Any, *args: Any) -> Any:
     resumed, outputs = _Resumed(function), []
 
@@ -149,7 +157,7 @@ def apply(cls: Any, *args: Any, **kwargs: Any) -> Any:
 def _apply(cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     raw, name = _compat.raw_apply(cls), f"{cls.__module__}.{cls.__qualname__}"
     sharded = [x for x in tensors_in((args, kwargs), []) if type(x) is Sharded]
-    if issubclass(cls, CheckpointFunction) and not is_bypassed():
+    if _is_checkpoint(cls) and not is_bypassed():
         return _reentrant(raw, *args)
     if not sharded:
         with entered(None) if name.partition(".")[0] != "seqsync" else contextlib.nullcontext():
@@ -157,8 +165,9 @@ def _apply(cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     if name in _compat.IDENTITY_FUNCTIONS:
         return _identity(raw, *args)
     call, rule = running.call or sharded[0].call, BY_TARGET.get(cls) or BY_TARGET.get(name)
-    resumes = bool(args) and isinstance(args[0], _CALLABLES) and running.call is not None
-    if resumes:  # another library's checkpoint: it keeps whole inputs, but its body is split
+    bodies = (*_CALLABLES, nn.Module) if "checkpoint" in name.lower() else _CALLABLES
+    if running.call and args and isinstance(args[0], bodies):
+        # Another kind of checkpoint keeps whole inputs, but its body is split.
         body = _Resumed(args[0])
         args = (lambda *inner: each_tensor(body(*inner), form), *args[1:])
 

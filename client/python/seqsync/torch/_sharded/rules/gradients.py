@@ -44,7 +44,7 @@ def _reader(x: Sharded) -> Callable[[Tensor], Tensor]:
     return read
 
 
-def _observe(x: Sharded, hook: Callable[[Tensor], Tensor | None]) -> Any:
+def _observe(x: Sharded, hook: Callable[[Tensor], Tensor | None], last: bool = False) -> Any:
     source, read = source_of(x), _reader(x)
     call, axes, owner, shape = source.call, source.axes, source.owner, source.shape
     is_adapted = x.origin is not None and x.origin.adapt is not None
@@ -64,6 +64,9 @@ def _observe(x: Sharded, hook: Callable[[Tensor], Tensor | None]) -> Any:
             changed: Tensor = form(result, axes, owner)
             return changed * call.group.size if owner else changed
 
+    if last:  # after every other hook
+        node, number = source.held.grad_fn, source.held.output_nr
+        return node and node.register_prehook(lambda grads: observe(grads[number]))
     return source.held.register_hook(observe)
 
 
@@ -85,7 +88,7 @@ def retain_grad(op: Op) -> None:
 
     if not (held := source_of(op.args[0]).held).is_leaf and not op.args[0].retains:
         op.args[0].retains = True
-        _observe(op.args[0], retain)
+        _observe(op.args[0], retain, last=True)
     elif not held.requires_grad:
         held.retain_grad()  # raises
 

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from seqsync.torch._sharded import geometry
-from seqsync.torch._sharded.call import SplitCall, running
+from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
 from seqsync.torch._sharded.operators import Op, query, rule
 from seqsync.torch._sharded.owner import Owner
 from seqsync.torch._sharded.rules.spread import along, axes_of, choose, part, spread
@@ -105,21 +105,31 @@ def _places(items: list[Any]) -> list[int]:
     return [i for i, item in enumerate(items) if item is not None]
 
 
-def _other_axis(call: SplitCall, x: Sharded, items: list[Any]) -> Sharded | None:
+def _other_axis(call: SplitCall, x: Sharded, items: list[Any]) -> tuple[Axes, Any] | None:
     """A loop over tokens, such as a scan, runs on parts of another axis."""
     kept = [type(items[i]) is slice for i in _places(items)]
     labels = [axis if kept[axis] and axis not in x.axes else None for axis in range(x.ndim)]
-    choice = choose(call, [x], [labels], labels, False)
-    return choice and relayout(x, call, (labels.index(choice[0][0]),), choice[1])  # type: ignore[arg-type]
+    choice: Any = call.memo(
+        ("loop", x.shape, x.axes, x.owner, *labels),
+        lambda: choose(call, [x], [labels], labels, False),
+    )
+    return choice and tuple(choice)
 
 
 def _basic(call: SplitCall, x: Sharded, items: list[Any]) -> Tensor:
     """Applies numbers, slices and new axes."""
     items, places = list(items), _places(items)
-    inner = [a for a in x.axes if type(i := items[places[a]]) is int and 0 < i < x.shape[a] - 1]
-    if inner and inner[-1] == x.axes[-1] and running.call and not x.owner.has_gaps:
-        other = _other_axis(call, x, items)
-        x = x if other is None else other
+    token, length = items[places[x.axes[-1]]], x.shape[x.axes[-1]]
+    # The first or last token of a hidden state is more likely pooled than the start of a loop.
+    is_loop = type(token) is int and (0 < token < length - 1 or x.ndim > 3) and length > 1
+    if is_loop and running.call and not x.owner.has_gaps:
+        other = _other_axis(call, x, items) if x.numel() > MIN_TOKENS * x.owner.total else None
+        if other is None:
+            return form(x)[tuple(items)]  # type: ignore[no-any-return]
+        if items[places[other[0][0]]] == _ALL:
+            axis = sum(type(item) is not int for item in items[: places[other[0][0]]])
+            return make(call, form(x, *other)[tuple(items)], (axis,), other[1])
+        x = relayout(x, call, *other)
     for axis in x.axes:
         if axis in x.axes:
             item, size = items[places[axis]], x.shape[axis]
@@ -215,7 +225,7 @@ def setitem(op: Op) -> Any:
     if any(type(item) is int for item in own):
         if x.root is not None or (other := _other_axis(call, x, items)) is None:
             return NotImplemented
-        adopt(x, other)
+        adopt(x, relayout(x, call, *other))
     elif any(item.step not in (None, 1) or (len(own) == 2 and item != _ALL) for item in own):
         return NotImplemented
     target = _basic(call, x, items)
@@ -311,6 +321,25 @@ def index_add(op: Op) -> Any:
     alpha = op.kwargs.get("alpha", 1)
     held = op.func(x.held, axis, rows, form(source, x.axes, sources), alpha=alpha)
     return x if op.writes else make(op.call, held, x.axes, owner)
+
+
+@rule("index_copy_")
+def permute_rows(op: Op) -> Any:
+    """If every row is replaced, as when the tokens of experts are sorted back, none moves."""
+    x, index, source = op.args[0], form(op.get(2, "index")), op.get(3, "source")
+    if (
+        x.root is not None
+        or not is_split(source)
+        or (x.shape, x.dtype) != (source.shape, source.dtype)
+    ):
+        return NotImplemented
+    if source.axes != tuple(axes_of(x, op.get(1, "dim"))) or index.shape != source.owner.shape:
+        return NotImplemented
+    ordered, order = index.sort()
+    if x.requires_grad or not torch.equal(ordered, torch.arange(len(index), device=index.device)):
+        return NotImplemented
+    adopt(x, source.index_select(source.axes[0], order))
+    return x
 
 
 @rule("gather take_along_dim scatter scatter_ scatter_add scatter_add_")

@@ -9,9 +9,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from seqsync.torch._compat import GROUPED_MM
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.rules.spread import Labels, seed, spread
-from seqsync.torch._sharded.tensor import is_split
+from seqsync.torch._sharded.tensor import form, is_split, make
 
 
 @rule("linear", "own")
@@ -71,6 +72,19 @@ def add_product(op: Op) -> Any:
     a = a if is_split(b) else seed(op.call, a, range(a.ndim - 1))
     labels = [out[len(out) - bias.ndim :], [*batch, "i", None], [*batch, None, "j"]]
     return spread(op, op.run_on, [bias, a, b], labels, out, heavy=True)
+
+
+@rule(f"grouped_mm {GROUPED_MM}", "own")
+def grouped_mm(op: Op) -> Any:
+    """The rows of each expert lie together, and `offs` has their ends."""
+    x, weights, ends = op.args[0], op.get(1, "mat_b"), op.kwargs.get("offs")
+    if len(op.args) != 2 or not is_split(x) or x.axes != (0,) or x.ndim != 2 or weights.ndim != 3:
+        return NotImplemented
+    op.flops = 2 * x.numel() * weights.shape[-1]
+    if ends is None or op.kwargs.get("bias") is not None or not min(x.owner.layout.counts):
+        return NotImplemented
+    own = torch.searchsorted(x.owner.mine.to(x.device), form(ends).long()).to(ends.dtype)
+    return make(op.call, op.func(x.held, form(weights), **op.kwargs | {"offs": own}), (0,), x.owner)
 
 
 @rule("linalg_solve_triangular linalg_inv")

@@ -7,6 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from seqsync.torch._sharded import geometry
 from seqsync.torch._sharded.operators import Op, Rule, rule
 from seqsync.torch._sharded.rules.spread import spread
 from seqsync.torch._sharded.tensor import Sharded, defer, form, is_split, make
@@ -64,11 +65,16 @@ POINTWISE = Rule(pointwise, "pointwise")
 @rule("to type", "pointwise")
 def convert(op: Op) -> Any:
     x = op.args[0]
-    if len(op.args) + len(op.kwargs) == 1 or "memory_format" in op.kwargs:
-        return NotImplemented
     if type(x) is Sharded and x.note is not None:  # a mask that has not been built
         like = op.run(x.held)
         y = x if like is x.held else defer(op.call, like, x.shape, lambda: op.run(form(x)))
         y.note = x.note
         return y
-    return pointwise(op) if is_split(x) else NotImplemented
+    if not is_split(x) or "memory_format" not in op.kwargs:
+        return pointwise(op) if is_split(x) else NotImplemented
+    if not (expected := geometry.results(op.func, op.args, op.kwargs)):
+        return NotImplemented
+    if expected[0].is_operand:  # the strides of the part do not tell
+        return x
+    held = op.run(x.held)
+    return make(op.call, held.clone() if held is x.held else held, x.axes, x.owner)

@@ -236,7 +236,7 @@ def pad(op: Op) -> Any:
 
 def _pad_with_values(op: Op, x: Tensor, widths: list[int], mode: str) -> Any:
     """Reflection, replication and wrapping around repeat rows, which stay on their ranks."""
-    if _expected(op) is None or min(widths) < 0:
+    if min(widths) < 0 or not geometry.results(F.pad, (x, widths, mode), {}):
         return NotImplemented
     for i in range(0, len(widths), 2):
         axis = x.ndim - 1 - i // 2

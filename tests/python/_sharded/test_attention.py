@@ -1,0 +1,88 @@
+"""Mask tensors that are recognized go to the planned exchange, and all others are exact too."""
+
+import itertools
+from unittest import mock
+
+import pytest
+import torch
+from parity import assert_close
+from torch.nn import functional as F
+from versions import has
+
+import seqsync.torch
+from _sharded.support import host, split
+from seqsync.torch import Mask
+from seqsync.torch._sharded import masks
+
+TOKENS = 48
+Q, K = torch.arange(TOKENS)[:, None], torch.arange(TOKENS)
+DOCUMENTS = torch.tensor([0] * 20 + [1] + [2] * 27)
+RIGHT = K < torch.tensor([TOKENS, 30]).view(2, 1, 1, 1)
+
+
+def planned_masks():
+    """Each with the masks of its sequences, if they are no rectangles."""
+    same = DOCUMENTS[:, None] == DOCUMENTS
+    yield K <= Q, [Mask.causal()] * 2
+    yield (K <= Q) & (Q - K < 7), [Mask.window(6)] * 2
+    yield (Q - K).abs() <= 5, [Mask.window(5, 5)] * 2
+    yield same & (K <= Q), [Mask.causal()] * 6
+    yield Q // 8 == K // 8, [Mask.full()] * 12
+    yield K // 8 <= Q // 8, [Mask.blocks(8, 8)] * 2
+    yield (K < 9) | (K <= Q), [Mask.blocks(1, 9)] * 2
+    yield RIGHT, None
+    yield RIGHT & (K <= Q), None
+    yield (K % 9 != 4).expand(2, 3, 1, -1), None
+    yield torch.where(RIGHT, 0, -torch.inf), None
+    yield torch.where(K <= Q, 0, torch.finfo().min), [Mask.causal()] * 2
+    if has("torch", "2.5"):
+        yield RIGHT.flip(-1) & (K <= Q), [Mask.causal()] * 2
+
+
+def other_masks():
+    yield torch.randn(1, 3, TOKENS, TOKENS, requires_grad=True)
+    yield -0.1 * (Q - K).abs()
+    yield (Q - K) % 3 == 0
+    yield (Q - K).abs() <= torch.tensor([2, 3, 4]).view(3, 1, 1)  # one for each head
+    yield torch.where(RIGHT.flip(-1) & (K <= Q), 0, -2e4)  # padded queries see all keys
+
+
+def test_masks_are_recognized():
+    for mask, expected in planned_masks():
+        found = masks.sequences(masks.of_tensor(mask, TOKENS), torch.ones(2, TOKENS).bool())
+        assert found.masks == expected if expected else any(each.areas for each in found.masks)
+
+
+def compare(model, mask, axes, queries=TOKENS, **options):
+    """Returns whether the call was planned."""
+    torch.manual_seed(0)
+    leaves = [torch.randn(2, 3, n, 8, requires_grad=True) for n in (queries, TOKENS, TOKENS)]
+    weights, results = torch.randn(2, 3, queries, 8), []
+
+    def run(prepare):
+        return F.scaled_dot_product_attention(*map(prepare, leaves), mask, **options)
+
+    attention = seqsync.torch.Step.attention
+    with mock.patch.object(seqsync.torch.Step, "attention", autospec=True) as step:
+        step.side_effect = attention
+        outputs = model(lambda: run(lambda x: split(x, axes, 1))), run(torch.clone)
+    wanted = leaves + [mask] * bool(mask is not None and mask.requires_grad)
+    results = [(out, *torch.autograd.grad((out * weights).sum(), wanted)) for out in outputs]
+    for actual, expected in zip(*results, strict=True):
+        assert_close(actual, expected)
+    return step.called
+
+
+def all_masks():
+    model = host()
+    for axes in ((2,), (0, 2)):
+        assert all(compare(model, mask, axes) for mask, _ in planned_masks())
+        assert not any(compare(model, mask, axes) for mask in other_masks())
+    for causal, axes in itertools.product((False, True), ((0,), (1,), (2,), (3,))):
+        assert compare(model, None, axes, is_causal=causal, scale=0.2) == (axes == (2,))
+        assert not compare(model, None, axes, queries=31, is_causal=causal)
+
+
+@pytest.mark.parametrize("workers", [pytest.param(2, marks=pytest.mark.oldest), 5])
+def test_attention_with_every_mask(ranks, workers):
+    ranks(all_masks, workers=workers)
