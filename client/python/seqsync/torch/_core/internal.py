@@ -119,6 +119,7 @@ class Call:
         try:
             with streams.common(self.group, device), self._exit:
                 yield
+                self.context._check_repeatable()
         except BaseException as error:
             self.abort(error)
             raise
