@@ -11,7 +11,7 @@ import sys
 import pytest
 import torch
 import transformers
-from _models.test_scripts import UNSPLIT, gloo
+from _models.test_scripts import gloo
 from _models.test_transformers import text, tiny
 from launch_support import Place
 from parity import assert_close, assert_same_gradients, pair
@@ -166,8 +166,7 @@ def with_trl(folder):
 
     assert_same_training(dpo)
     assert_same_training(grpo)
-    with pytest.warns(UserWarning, match=f"{UNSPLIT}.*forward method that was set after"):
-        assert_same_training(sft)
+    assert_same_training(sft)
 
 
 def test_trl(launched):

@@ -201,7 +201,9 @@ def changes_between_passes():
             step = m.context._step
             step._batch = type(step._batch)(**vars(step._batch) | {"placement": "contiguous"})
         loss.backward()
-        assert not m.context or not step._layout.equals(m.context._job.layout)
+        assert not m.context or not all(
+            map(torch.equal, step._layout.held, m.context._job.layout.held)
+        )
 
     same(model, reference, other_layout)
 
@@ -281,8 +283,12 @@ def parallelized():
         preference(model)
         grads.append(gradient(model))
         assert_close(grads[-1], grads[0])
-    with pytest.raises(seqsync.UnsupportedError, match="cannot repeat its dropout"):
-        whole_model(model)
+    for call in (functools.partial(checkpoint, use_reentrant=True), lambda f, x: f(x)):
+        model.zero_grad()
+        torch.manual_seed(0)
+        call(lambda x: model(inputs_embeds=x, labels=b["labels"]).loss, embeddings).backward()
+        grads.append(gradient(model))
+    assert_close(*grads[-2:])
 
 
 @pytest.mark.oldest

@@ -430,7 +430,7 @@ def refusals(pipe, ending):
     refused("would not get", Elastic, model, x=torch.optim.SGD(Model().parameters()))
     elastic = Elastic(model, optimizer=optimizer)
     refused("has the objects", elastic.load_state_dict, Elastic(model).state_dict())
-    for _, logits in elastic.steps(1, lambda _: model(**text(1, 9)).logits):
+    for _, logits in elastic.steps(1, lambda _: model(**text(1, 3000)).logits):
         refused("inside the function", loss)
         refused("inside the function", logits.sum)
         refused("no other seqsync job", copy.deepcopy(model), **text(1, 9))

@@ -5,7 +5,9 @@ import dataclasses
 import functools
 import pickle
 import warnings
+import weakref
 
+import numpy as np
 import pytest
 import torch
 from parity import assert_close, assert_same_gradients, gradient, pair
@@ -304,3 +306,79 @@ def outside_parameters():
 
 def test_a_head_that_differs_between_ranks_is_refused(ranks):
     ranks(outside_parameters)
+
+
+class Quantizer(nn.Module):
+    """Keeps state in the ways that research code does, and returns a parameter and a latent."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.first, self.block, self.last = nn.Linear(4, 16), Block(), nn.Linear(16, 16)
+        self.register_buffer("codes", torch.randn(24, 16))
+
+    def forward(self, x, sizes):
+        self.hidden = (hidden := self.block(self.first(x))).detach()
+        self.graph = weakref.ref(hidden)
+        weights = (self.hidden.flatten(0, 1) @ self.codes.T).softmax(-1)
+        self.codes.data = weights.T @ self.hidden.flatten(0, 1) / 9
+        self.mean = nn.Parameter(self.hidden.mean(0), requires_grad=False)
+        latent = hidden.split(list(sizes), 1)[0].mean(1)
+        y = checkpointing.checkpoint(
+            lambda: self.block(hidden + latent[:, None]), use_reentrant=False
+        )
+        self.array = seqsync.torch.whole(hidden).detach().numpy() + hidden.detach().numpy()
+        return self.last(y).square().mean(), latent, self.last.bias
+
+
+def state_and_hooks():
+    model, reference = pair(Quantizer())
+    x = torch.randn(2, 50, 4)
+    for m in (model, reference):
+        m.last.weight.register_hook(lambda grad: grad.clamp(-0.01, 0.01))
+    for sizes in (np.array([20, 30]), np.array([35, 15])):
+        outputs = [m(x, sizes) for m in (model, reference)]
+        for loss, latent, _ in outputs:
+            latent.retain_grad()
+            loss.backward()
+        assert type(outputs[0][1]) is torch.Tensor and outputs[0][2] is model.last.bias
+        assert_close(outputs[0][1].grad, outputs[1][1].grad)
+        assert_same_gradients(model, reference)
+        assert_close(*(torch.from_numpy(m.array) for m in (model, reference)))
+        assert_close(model.hidden.add_(1).sum(), reference.hidden.add_(1).sum())
+        if rank() == 0:
+            assert_close(model.codes, reference.codes)
+            assert_close(model.mean, reference.mean)
+        del model.mean, reference.mean, outputs, loss, latent
+        assert model.graph() is None  # a detached tensor does not keep its source
+
+
+def test_state_on_modules_and_hooks_on_parameters(ranks):
+    ranks(state_and_hooks)
+
+
+def scripts_and_transforms():
+    script = getattr(torch.jit, "script", None) or torch.jit._script.script
+
+    def scripted():  # whose copies have no leaves for parameters
+        torch.manual_seed(0)
+        inner = script(nn.Sequential(nn.Linear(32, 8), nn.Tanh()))
+        return nn.Sequential(nn.Linear(8, 32), inner, nn.Linear(8, 64))
+
+    model, reference = seqsync.torch.parallelize(scripted()), scripted()
+    x = torch.randn(2, 40, 8)
+    for m in (model, reference):
+        m(x).square().mean().backward()
+    assert_same_gradients(model, reference)
+    model, reference = pair(Net())
+    for m in (model, reference):
+        weights = {name: 0.9 * p for name, p in m.named_parameters()}
+        loss(torch.func.functional_call(m, weights, ({"x": x[..., :4]},))).backward()
+    assert_same_gradients(model, reference)
+    model, reference = pair(nn.Sequential(nn.Linear(8, 8), nn.Tanh()))
+    with pytest.warns(UserWarning, match="runs unsplit: it is inside torch.func"):
+        assert_close(*(torch.func.jvp(m, (x,), (x,))[1] for m in (model, reference)))
+
+
+def test_torchscript_and_torch_func(ranks):
+    ranks(scripts_and_transforms)

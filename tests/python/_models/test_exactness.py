@@ -2,11 +2,13 @@
 
 import contextlib
 import copy
+import random
 import time
 import types
 import warnings
 from unittest import mock
 
+import numpy as np
 import pytest
 import torch
 import transformers
@@ -20,9 +22,14 @@ from _models.test_scripts import through_backbone, through_layers
 from _models.test_transformers import TINY, compare, labelled_padding, packed, text, tiny
 from seqsync.torch import explain, local_part, rank, whole, world_size
 
-LONG = 3000  # tokens whose logits stay sharded
+LONG = 3000  # tokens whose logits are not gathered at once
 VISION = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 2}
 VISION |= {"num_attention_heads": 2, "image_size": 16, "patch_size": 4}
+
+
+def with_sharded_outputs(function, *arguments):
+    with mock.patch.multiple("seqsync.torch._models.outputs", WHOLE_BYTES=0):
+        return function(*arguments)
 
 
 def both(model, reference, loss):
@@ -228,6 +235,13 @@ def hooks():
     assert_close(ours["mlp"], theirs["mlp"])
     assert_same_gradients(ours["projector"], theirs["projector"])
 
+    model.gradient_checkpointing_enable({"use_reentrant": True})
+    outputs = [m(**batch, output_hidden_states=True) for m in (model, reference)]
+    for each in outputs:
+        each.hidden_states[-1].retain_grad()
+        each.loss.backward()
+    assert_close(*(each.hidden_states[-1].grad for each in outputs))
+    model.gradient_checkpointing_disable()
     outputs = [m(**batch, output_hidden_states=True) for m in (model, reference)]
     for i in range(3):
         grads = [
@@ -246,7 +260,7 @@ def test_hooks_and_hidden_states_have_the_values_and_gradients_of_one_process(ra
 
 def own_losses():
     model, reference = pair(tiny())
-    batch = text(2, LONG, right=(0, 700))
+    batch = text(2, 800, right=(0, 700))
     mask, labels = batch["attention_mask"][:, 1:], batch["input_ids"][:, 1:, None]
 
     def log_probabilities(m):
@@ -269,12 +283,107 @@ def own_losses():
 
 
 def test_losses_from_sharded_logits(ranks):
-    ranks(own_losses)
+    ranks(with_sharded_outputs, own_losses)
+
+
+def accuracy_on_one_rank():
+    model, reference = pair(tiny())
+    ids = text(1, LONG)["input_ids"]
+    logits = [m(ids).logits for m in (model, reference)]
+    for x in logits:
+        F.cross_entropy(x[0], ids[0]).backward()
+    assert_same_gradients(model, reference)
+    if rank() == 0:
+        assert_close(*(x.amax(-1) for x in logits))
+        model.lm_head.register_forward_hook(lambda *io: print(io[2].mean()))
+    with pytest.raises(seqsync.Error, match="all ranks must make the same uses"):
+        model(ids[:, :50], labels=ids[:, :50])
+
+
+def test_logits_that_all_ranks_have_used_can_be_read_alone_but_not_those_in_a_hook(ranks):
+    ranks(accuracy_on_one_rank)
+
+
+class Wrapper(nn.Module):
+    def __init__(self, head):
+        super().__init__()
+        self.model, self.head, self.rnn = (
+            tiny(),
+            head,
+            nn.GRU(97, 4, bidirectional=True, batch_first=True),
+        )
+
+    def forward(self, input_ids, attention_mask=None, **options):
+        return self.head(
+            self, self.model(input_ids, attention_mask, **options).logits, attention_mask
+        )
+
+
+def wrappers():
+    def pooled(_, x, mask):
+        return (x * mask[..., None]).sum(1) + x.masked_fill(mask[..., None] == 0, -9).amax(1)
+
+    def tagged(self, x, mask):
+        return self.rnn(x)[0]
+
+    batch = text(2, 60, right=(0, 25))
+    del batch["labels"]
+    for head, computed in ((pooled, [95, 95]), (tagged, [95, 120, 120])):
+        model, reference = pair(Wrapper(head))
+        rows = rows_in(model.model.model.layers[0].mlp)
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            for _ in range(2):
+                both(model, reference, lambda m: m(**batch).square().mean())
+        texts = [str(each.message) for each in caught]
+        assert [text.startswith("gru at ") for text in texts] == [True] * (head is tagged), texts
+        assert [
+            sum(x) for x in zip(*model._seqsync.latest.group.objects(rows), strict=True)
+        ] == computed
+    if rank() == 0:
+        with torch.no_grad():
+            assert_close(model(**batch, use_cache=True), reference(**batch))
+
+
+def test_code_around_a_model_reads_the_padding_of_one_process(ranks):
+    ranks(wrappers)
+
+
+def second_attempt():
+    model = tiny()
+    nn.utils.parametrizations.spectral_norm(model.model.layers[0].mlp.up_proj)
+    model, reference = pair(model)
+    for m in (model, reference):
+        noise = lambda *io: io[2] * random.uniform(0.5, 1) * np.random.uniform(0.5, 1)  # noqa: E731
+        m.model.layers[0].mlp.register_forward_hook(noise)
+        m.model.layers[1].mlp.register_forward_hook(lambda *io: io[2] - io[2].mean(1, True))
+    batch = text(2, 60, right=(0, 25))
+
+    def seeded(m):
+        random.seed(0), np.random.seed(0)
+        return m(**batch).loss
+
+    with pytest.warns(UserWarning, match="mean at .*test_exactness.* reads padded positions"):
+        both(model, reference, seeded)
+
+    def kept_by_a_hook(m):
+        kept = []
+        with m.model.layers[0].mlp.register_forward_hook(lambda *io: kept.append(io[2])):
+            return m(**batch).loss + 1e3 * kept[0].square().mean()
+
+    model, reference = pair(tiny())
+    with pytest.warns(UserWarning, match="square at .* reads a tensor from a hook"):
+        kept_by_a_hook(model)
+    both(model, reference, kept_by_a_hook)
+
+
+def test_a_hook_that_reads_padding_gets_it(ranks):
+    ranks(second_attempt)
 
 
 def lone_read(others_wait, barrier):
     model = seqsync.torch.parallelize(tiny())
-    batch = text(1, LONG)
+    batch = text(1, 100)
     outputs, start = model(**batch), time.monotonic()
     with mock.patch("seqsync.torch._sharded.call.READ_SECONDS", 1):
         with pytest.raises(seqsync.Error, match=r"all ranks must .*seqsync.torch.whole\(x\)"):
@@ -296,7 +405,7 @@ def lone_read(others_wait, barrier):
 @pytest.mark.parametrize("others_wait", [False, True])
 def test_one_rank_that_reads_a_large_output_alone_gets_the_remedy(ranks, others_wait):
     barrier = torch.multiprocessing.get_context("fork").Barrier(2)
-    assert max(ranks(lone_read, others_wait, barrier)) < 30
+    assert max(ranks(with_sharded_outputs, lone_read, others_wait, barrier)) < 30
 
 
 def in_chunks(self, input_ids, labels):

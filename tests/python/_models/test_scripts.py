@@ -82,7 +82,7 @@ def unsplit_calls():
     assert_same_gradients(model, reference)
     with pytest.raises(seqsync.Error, match="call backward.. different numbers of times"):
         for _ in range(2):
-            loss = through_backbone(model, batches[rank()])
+            loss = with_cache(model, batches[rank()])
             for _ in range(1 + rank()):
                 loss.backward(retain_graph=True)
 

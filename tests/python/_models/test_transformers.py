@@ -351,6 +351,8 @@ def outputs_and_inputs():
             grads.append(embeddings.grad)
         assert_close(*grads)
         assert_same_gradients(model, reference)
+    options = {"inputs_embeds": embeddings, "return_dict": False, "output_hidden_states": True}
+    assert_close(model(**options)[2][1], reference(**options)[2][1])
     ids = text(2, 1400)["input_ids"]
     with torch.no_grad():
         expected, logits = reference(ids).logits, [model(ids).logits for _ in range(7)]

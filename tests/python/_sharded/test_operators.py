@@ -10,7 +10,7 @@ def with_rules(share):
     from torch.testing._internal.common_methods_invocations import op_db
 
     ruled = [op for op in op_db if operator_samples.has_rule(op) and "masked." not in op.name]
-    return operator_samples.run(3, set(ruled[share::2]).__contains__)
+    return operator_samples.run(3, lambda op: any(op is x for x in ruled[share::2]))
 
 
 @pytest.mark.slow

@@ -81,6 +81,10 @@ def in_transform() -> bool:
     return torch._C._are_functorch_transforms_active()
 
 
+def in_forward_ad() -> bool:
+    return torch.autograd.forward_ad._current_level >= 0
+
+
 def outside_transforms() -> contextlib.AbstractContextManager[Any]:
     clear = getattr(torch._functorch.pyfunctorch, "temporarily_clear_interpreter_stack", None)
     return clear() if clear and in_transform() else contextlib.nullcontext()
@@ -96,7 +100,7 @@ def raw_apply(function: type) -> Callable[..., Any]:
 
 def intercept_functions(apply: Callable[..., Any]) -> None:
     """Custom autograd functions do not consult `__torch_function__`, so replace their `apply`."""
-    torch.autograd.Function.apply = classmethod(apply)  # type: ignore[method-assign,assignment]
+    torch.autograd.Function.apply = classmethod(apply)
 
 
 # Functions that return their tensor arguments, and only do bookkeeping in the backward pass.
@@ -176,7 +180,7 @@ def unrecorded(function: F) -> F:
 
 make_wrapper_subclass = Tensor._make_wrapper_subclass
 without_subclasses = torch._C.DisableTorchFunctionSubclass
-is_alias: Callable[[Tensor, Tensor], bool] = torch._C._is_alias_of
+is_alias: Callable[[Tensor, Tensor], bool] = torch._C._is_alias_of  # type: ignore[attr-defined]
 CALL_METHOD = "_call_impl"  # of a module: runs its hooks and its forward method
 GROUPED_MM = "_grouped_mm"
 PART_PROPERTIES = "_version _base _backward_hooks"
@@ -207,9 +211,15 @@ def overloads_of(operator: Any) -> list[Any]:
     return [packet, *(getattr(packet, name) for name in packet.overloads())]
 
 
-def has_hooks(module: nn.Module) -> bool:
-    tables = module._forward_hooks, module._forward_pre_hooks, module._backward_hooks
-    return any(tables) or bool(module._backward_pre_hooks)
+def hooks_of(x: nn.Module | Tensor) -> list[Any]:
+    names = "_forward_hooks _forward_pre_hooks _backward_hooks _backward_pre_hooks"
+    names = "_backward_hooks _post_accumulate_grad_hooks" if isinstance(x, Tensor) else names
+    return [hook for name in names.split() for hook in (getattr(x, name) or {}).values()]
+
+
+def parameters_of(module: nn.Module) -> dict[str, nn.Parameter | None]:
+    """The module's own table of parameters."""
+    return module._parameters
 
 
 def has_global_hooks() -> bool:

@@ -152,8 +152,8 @@ class Call:
         if len(set(masks)) > 1 or mask.areas or len(known) > LAYER_MASKS_MAX:
             return None
         for step in self._steps:
-            main, *others = set(step._batch.masks)
-            if tuple(step._batch.lengths) == lengths and not others and not main.areas:
+            main, *rest = set(step._batch.masks)
+            if tuple(step._batch.lengths) == lengths and not rest and not main.areas:
                 if is_window(mask) or is_window(main):
                     return Planned(step, step._layout, mask)
         return None
@@ -215,7 +215,8 @@ class Call:
     def after_backward(self) -> None:
         arrived, self._arrived = self._arrived, None
         if arrived is not None:
-            replicas.check_output_gradients(self.group, sum(arrived, torch.zeros(4, device="cpu")))
+            mine = arrived.pop() if arrived else torch.zeros(4, device="cpu")
+            replicas.check_output_gradients(self.group, mine)
 
 
 def _arrive(arrived: list[Tensor], grad: Tensor | None) -> None:

@@ -35,7 +35,8 @@ def own_parameters(module: nn.Module, world_size: int) -> dict[str, nn.Parameter
             "module around it; use fully_shard (FSDP2), and pass seqsync the outermost module "
             "that it was given"
         )
-    own = {name: p for name, p in module.named_parameters() if id(p) not in managed}
+    # `torch.func.functional_call` puts other tensors in the place of parameters.
+    own = {name: p for name, p in module.named_parameters() if id(p) not in managed and p.is_leaf}
     for name, parameter in own.items():
         if hasattr(parameter, "ds_id"):
             raise UnsupportedError(

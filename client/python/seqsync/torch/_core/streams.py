@@ -6,7 +6,7 @@ import contextlib
 import random
 import sys
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
@@ -26,6 +26,20 @@ def restore(device: torch.device, saved: list[Tensor]) -> None:
     torch.set_rng_state(saved[0])
     for state in saved[1:]:
         torch.get_device_module(device).set_rng_state(state, device)
+
+
+def snapshot(device: torch.device) -> Callable[[], None]:
+    """A function that puts the streams of torch, `random` and NumPy back."""
+    numpy: Any = sys.modules.get("numpy.random")
+    saved = states(device), random.getstate(), numpy and numpy.get_state()
+
+    def rewind() -> None:
+        restore(device, saved[0])
+        random.setstate(saved[1])
+        if numpy:
+            numpy.set_state(saved[2])
+
+    return rewind
 
 
 @contextlib.contextmanager

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import sys
 import traceback
 import warnings
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
@@ -16,22 +15,31 @@ from torch import Tensor, nn
 
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch import _compat
+from seqsync.torch._core import streams
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.inputs import check_equal
 from seqsync.torch._core.internal import Control
-from seqsync.torch._models import outputs
+from seqsync.torch._models import hooks, outputs
 from seqsync.torch._models.family import Family, Hints
 from seqsync.torch._models.report import Report
 from seqsync.torch._models.structure import Inputs, as_arguments, by_name, map_tensors, tensors_of
 from seqsync.torch._models.wrap import Wrapping, is_wrapped, patched, wrap, wrapped
 from seqsync.torch._sharded import foreign, functions
-from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, is_bypassed, running, trusted
+from seqsync.torch._sharded.call import (
+    MIN_TOKENS,
+    NeedsPadding,
+    SplitCall,
+    is_bypassed,
+    running,
+    trusted,
+)
 from seqsync.torch._sharded.tensor import Sharded, form, is_split
 
 _FRAMEWORKS = "transformers.trainer", "trl.", "accelerate.", "deepspeed.runtime"
 _LABELS = "labels", "shift_labels"
-_CONTAINERS = nn.ModuleList, nn.ModuleDict, nn.ParameterList, nn.ParameterDict
+_NOT_WRAPPED = nn.ModuleList, nn.ModuleDict, nn.ParameterList, torch.jit.ScriptModule
 _ANY_MODEL = Family()
+_SAVED_ELEMENTS = 1 << 16  # of a buffer; larger ones are mostly constant tables
 
 _adapters: weakref.WeakSet[Adapter] = weakref.WeakSet()
 
@@ -47,7 +55,7 @@ def family_of(module: nn.Module) -> Family:
 
 
 def _library_models(module: nn.Module) -> list[nn.Module]:
-    """The outermost transformers of transformers, diffusers and Open-Sora in `module`."""
+    """The outermost models in `module` around which commit a3e76d3 took other code."""
     is_open_sora = any(base.__name__ == "MMDiTModel" for base in type(module).__mro__)
     if family_of(module) is not _ANY_MODEL or is_open_sora or getattr(module, "_cp_plan", None):
         return [module]
@@ -65,9 +73,9 @@ def enter(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> W
     if call and (adapter is None or adapter.context is call.context):
         if is_bypassed():
             return (yield args, kwargs)
-        return (yield from family_of(module).forward(module, args, kwargs, Hints()))
+        return (yield from family_of(module).forward(module, args, kwargs, Hints(is_part=True)))
     adapter = adapter or next((each for each in _adapters if module in each.members), None)
-    if adapter is None or adapter.is_busy or _compat.in_transform():
+    if adapter is None or adapter.is_busy:
         return (yield args, kwargs)
     return (yield from adapter.run(module, args, kwargs))
 
@@ -88,6 +96,8 @@ class Adapter:
 
     latest: SplitCall | None = None
     outer: Inputs | None = None  # the model's labels, during a call that splits only its backbone
+    need_padding: frozenset[Any] = frozenset()  # the kinds of call that have read padding
+    computes_padding = False  # in every call
     suspended = False
     is_passing = False  # an unsplit call is running
     has_warned = False  # of a training call that is split too little
@@ -113,7 +123,7 @@ class Adapter:
         layers = {layer for m in model.modules() if _is_stack(m) for layer in m.children()}
         self.members = set(self.roots)
         for module in model.modules():
-            if isinstance(module, _CONTAINERS) or not any(True for _ in module.children()):
+            if isinstance(module, _NOT_WRAPPED) or not any(True for _ in module.children()):
                 continue
             if not self.per_rank or module in layers or any(map(_is_stack, module.modules())):
                 self.members.update([module] * any(True for _ in module.parameters()))
@@ -164,6 +174,11 @@ class Adapter:
 
     def run(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Wrapping:
         """An outermost call of `module`."""
+        if _compat.in_transform() or _compat.in_forward_ad():
+            if not self.suspended:
+                self._warn("runs unsplit: it is inside torch.func or forward-mode differentiation")
+            with patched(self, "is_passing", True):
+                return (yield args, kwargs)
         inputs = by_name(module.forward, args, kwargs)
         reason = None if self.suspended else self._why_unsplit(module, inputs)
         if reason is None and not self.suspended:
@@ -182,7 +197,8 @@ class Adapter:
     def _why_unsplit(self, module: nn.Module, inputs: Inputs) -> str | None:
         """The reason is empty if it is not worth a warning."""
         family, name = family_of(module), type(module).__name__
-        if reason := family.why_unsplit(inputs):
+        inner = family_of(self.roots[-1]) if module in self.roots else family  # may get `inputs`
+        if reason := inner.why_unsplit(inputs):
             trains = torch.is_grad_enabled() and inputs.get("labels") is not None
             if trains and self.per_rank and module in self.roots and not self._in_framework():
                 raise UnsupportedError(
@@ -277,20 +293,55 @@ class Adapter:
         labels = {name: inputs.pop(name) for name in labels}
         return inputs, Hints(samples, labels or None, is_part)
 
+    def _attempts(
+        self,
+        call: SplitCall,
+        module: nn.Module,
+        positional: int,
+        inputs: Inputs,
+        hints: Hints,
+        device: torch.device,
+    ) -> Wrapping:
+        """If an operator reads skipped padding, this call and all of its kind compute it."""
+        kind = type(module), module.training, *(k for k, x in inputs.items() if x is not None)
+        call.skips &= kind not in self.need_padding and any(
+            family_of(m) is not _ANY_MODEL for m in module.modules()
+        )
+        hooks.note(call, self.per_rank)
+        rewind = _snapshot(module, device) if call.skips else None
+        while True:
+            try:
+                with trusted(), functions.entered(call):
+                    marked = {name: _wrap_input(call, x) for name, x in inputs.items()}
+                    args, kwargs = as_arguments(marked, positional)
+                    return (yield from family_of(module).forward(module, args, kwargs, hints))
+            except NeedsPadding as reader:
+                if not (call.skips and rewind):
+                    raise Error(f"{reader} reads padding that another model has skipped") from None
+                call.skips, self.need_padding = False, self.need_padding | {kind}
+                call.flops.clear()
+                rewind()
+                if call.has_hooks or family_of(module) is _ANY_MODEL:
+                    warnings.warn(
+                        f"{reader} reads padded positions, so they are computed from now on; this "
+                        "one forward pass has started again, and its hooks may have run twice",
+                        stacklevel=1,
+                    )
+
     def _split(self, module: nn.Module, positional: int, inputs: Inputs, hints: Hints) -> Wrapping:
         functions.install()
+        self.computes_padding |= bool(self.latest and self.latest.has_missed_padding)
         call = self.latest = SplitCall(self.context)
-        tensors, family = list(tensors_of(inputs).values()), family_of(module)
+        call.skips = not self.computes_padding
+        tensors = list(tensors_of(inputs).values())
         devices = (x.device for x in (*tensors, *module.parameters()) if x.device.type != "cpu")
-        with call.running(next((x for x in devices if x.type != "meta"), torch.device("cpu"))):
-            with trusted(), functions.entered(call):
-                wrap_input = functools.partial(_wrap_input, call)
-                arguments = as_arguments({k: wrap_input(x) for k, x in inputs.items()}, positional)
-                result = yield from family.forward(module, *arguments, hints)
-            call.end(family.loss_of(result))
+        device = next((x for x in devices if x.type != "meta"), torch.device("cpu"))
+        with call.running(device), functions.catching_assignments():
+            result = yield from self._attempts(call, module, positional, inputs, hints, device)
+            call.end(_loss_of(result))
             largest = max((x.nbytes for x in tensors if type(x) is not Sharded), default=0)
             result = outputs.complete(call, result, hints.samples, largest)
-            outputs.unwrap_buffers(module)
+            outputs.unwrap_state(module)
             if not call.all_pass(call.digest):
                 raise Error(
                     "the call has used a parameter outside the parallelized module that differs "
@@ -306,6 +357,29 @@ class Adapter:
 
 
 _STORED = "context", "per_rank", "has_warned", "was_asked", "roots", "members"
+
+
+def _snapshot(model: nn.Module, device: torch.device) -> Callable[[], None]:
+    """A function that undoes what a forward pass does to random streams and small buffers."""
+    rewind_streams = streams.snapshot(device)
+    saved = [
+        (table, name, x, x.detach().clone())
+        for table in (_compat.buffers_of(module) for module in model.modules() if module.training)
+        for name, x in table.items()
+        if x is not None and x.numel() <= _SAVED_ELEMENTS
+    ]
+
+    def rewind() -> None:
+        rewind_streams()
+        for table, name, x, value in saved:
+            x.data, table[name] = value, x
+
+    return rewind
+
+
+def _loss_of(outputs: Any) -> Tensor | None:
+    loss = outputs.get("loss") if isinstance(outputs, dict) else outputs
+    return loss if isinstance(loss, Tensor) and not loss.ndim and loss.is_floating_point() else None
 
 
 def _has_tokens(x: Tensor) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from torch import Tensor, nn
+from torch import nn
 
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core.inputs import concatenate
@@ -65,11 +65,3 @@ class Family:
     ) -> Wrapping:
         """Runs the model inside a split call."""
         return (yield args, kwargs)
-
-    def loss_of(self, outputs: Any) -> Tensor | None:
-        loss = outputs.get("loss") if isinstance(outputs, dict) else outputs
-        return (
-            loss
-            if isinstance(loss, Tensor) and not loss.ndim and loss.is_floating_point()
-            else None
-        )

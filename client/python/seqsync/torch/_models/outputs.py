@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import math
+import functools
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from seqsync.torch._compat import buffers_of
+from seqsync.torch._compat import buffers_of, parameters_of
 from seqsync.torch._models.family import Samples
 from seqsync.torch._models.structure import map_tensors
 from seqsync.torch._sharded import moves
@@ -17,7 +17,7 @@ from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall
 from seqsync.torch._sharded.tensor import Origin, Sharded, current, defer, form, is_split, make
 
 WHOLE_BYTES = 32 << 20  # an output up to this size, or twice that of the largest input, is gathered
-WHOLE_LOGITS_BYTES = 1 << 20  # most scripts never read them
+WHOLE_LOGITS_BYTES = 1 << 20  # most scripts never read them, so larger ones wait for that
 
 
 def complete(call: SplitCall, outputs: Any, samples: Samples | None, input_bytes: int) -> Any:
@@ -25,24 +25,43 @@ def complete(call: SplitCall, outputs: Any, samples: Samples | None, input_bytes
     compared: list[Tensor] = []  # only the script's loss passes them a gradient
 
     def each(path: str, x: Tensor) -> Tensor:
-        if id(x) not in done:
-            limit = WHOLE_LOGITS_BYTES if path == "logits" else max(WHOLE_BYTES, 2 * input_bytes)
-            call.operator = f"the output {path}".strip()
-            call.watch(current(x).held if type(x) is Sharded else x)
-            if samples and x.shape[:1] == (sum(samples.counts),):
-                done[id(x)] = _own_samples(call, path, x, samples, limit)
-            elif is_split(x) and x.numel() * x.itemsize > limit:
-                done[id(x)] = x
-            else:
-                is_final = not x.forms if is_split(x) else not _feeds_model(x)
-                done[id(x)] = _with_origin(x, value := form(x))
-                compared.extend([value] * is_final)
-        return done[id(x)]
+        if type(x) is not Sharded and x.is_leaf and x.requires_grad:  # such as a parameter
+            return x
+        call.operator = f"the output {path}".strip()
+        call.watch(current(x).held if type(x) is Sharded else x)
+        nbytes = x.numel() * x.itemsize if is_split(x) else 0
+        waits = path == "logits" and nbytes > WHOLE_LOGITS_BYTES
+        if samples and x.shape[:1] == (sum(samples.counts),):
+            return _own_samples(call, path, x, samples, waits)
+        if nbytes > max(WHOLE_BYTES, 2 * input_bytes):
+            vars(x)["is_output"] = True
+            return x
+        if waits and is_split(x):
+            adjoint = functools.partial(moves.scatter_sum, axes=x.axes, owner=x.owner)
+            return _deferred(x, x.shape, lambda: form(x), adjoint, None)
+        is_final = not x.forms if is_split(x) else not _feeds_model(x)
+        compared.extend([value := form(x)][:is_final])
+        if _feeds_model(x) and not _has_tokens(x):  # a plain tensor can afford the averaging
+            value.register_hook(lambda grad: grad if grad is None else call.group.mean(grad))
+        return _with_origin(x, value)
 
-    outputs = map_tensors(outputs, each)
+    def once(path: str, x: Tensor) -> Tensor:
+        return done[id(x)] if id(x) in done else done.setdefault(id(x), each(path, x))
+
+    outputs = map_tensors(outputs, once)
     if samples is None:
         call.expect_equal_gradients(compared)
     return outputs
+
+
+def _has_tokens(x: Tensor) -> bool:
+    return is_split(x) or max(x.shape[:-1], default=0) >= MIN_TOKENS
+
+
+def _deferred(x: Sharded, shape: Any, compute: Any, adjoint: Any, adapt: Any) -> Tensor:
+    deferred = defer(x.call, x.held, shape, compute, adjoint)
+    deferred.origin = Origin(x, adapt)
+    return deferred
 
 
 def _feeds_model(x: Tensor) -> bool:
@@ -52,7 +71,7 @@ def _feeds_model(x: Tensor) -> bool:
 
 def _with_origin(x: Tensor, value: Tensor, adapt: Any = None) -> Tensor:
     """The plain `value`, unless its gradient would miss a part of that of `x`."""
-    if not _feeds_model(x) or max(x.shape[:-1], default=0) < MIN_TOKENS and not is_split(x):
+    if not (_feeds_model(x) and _has_tokens(x)):
         return value
     assert type(x) is Sharded
     copy = make(x.call, value)
@@ -60,7 +79,7 @@ def _with_origin(x: Tensor, value: Tensor, adapt: Any = None) -> Tensor:
     return copy
 
 
-def _own_samples(call: SplitCall, path: str, x: Tensor, samples: Samples, limit: int) -> Tensor:
+def _own_samples(call: SplitCall, path: str, x: Tensor, samples: Samples, waits: bool) -> Tensor:
     rank, counts = call.group.rank, samples.counts
     owner = call.owner(torch.repeat_interleave(torch.tensor(counts, device="cpu")))
     shape = [counts[rank], *x.shape[1:]]
@@ -72,8 +91,7 @@ def _own_samples(call: SplitCall, path: str, x: Tensor, samples: Samples, limit:
         part: Tensor = form(y, (0,), owner)
         return part if list(part.shape) == shape else part[:, : shape[1]]
 
-    is_large = path == "logits" and math.prod(x.shape) * x.itemsize > limit
-    if not (is_large and is_split(x)):
+    if not (waits and is_split(x)):
         return _with_origin(x, own(x), own)
     whole, split = x.shape, (x.axes, x.owner)
 
@@ -81,13 +99,13 @@ def _own_samples(call: SplitCall, path: str, x: Tensor, samples: Samples, limit:
         grad = F.pad(grad, (0, 0) * (len(shape) - 2) + (0, whole[1] - shape[1]))
         return moves.convert(call, grad, whole, ((0,), owner), split)
 
-    deferred = defer(call, x.held, shape, lambda: own(x), adjoint)
-    deferred.origin = Origin(x, own)
-    return deferred
+    return _deferred(x, shape, lambda: own(x), adjoint, own)
 
 
-def unwrap_buffers(model: nn.Module) -> None:
-    """A buffer that the call has replaced must be whole, so that one rank can save it."""
+def unwrap_state(model: nn.Module) -> None:
+    """A buffer or parameter that the call has replaced must be whole, for one rank to save."""
     for module in model.modules():
-        buffers = buffers_of(module)
-        buffers.update({name: form(x) for name, x in buffers.items() if type(x) is Sharded})
+        for table, is_buffer in ((buffers_of(module), True), (parameters_of(module), False)):
+            for name, x in [(name, x) for name, x in table.items() if type(x) is Sharded]:
+                whole = form(x)
+                table[name] = whole if is_buffer else nn.Parameter(whole.detach(), x.requires_grad)

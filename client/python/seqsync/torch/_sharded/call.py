@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import sys
 import threading
+import zlib
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator
 from typing import Any, TypeVar
@@ -21,6 +22,7 @@ from seqsync.torch._sharded.owner import Owner
 T = TypeVar("T")
 
 MIN_TOKENS = 16  # a shorter axis is not worth splitting
+_LIBRARIES = "seqsync", "torch", "einops", "contextlib"
 READ_SECONDS = 30  # that a rank waits for the others to read a sharded tensor after its call
 READ_REMEDY = (
     "a sharded tensor is spread over the ranks, so all ranks must make the same uses of it, with "
@@ -30,7 +32,7 @@ READ_REMEDY = (
 
 
 class Scope:
-    """A part of a call in which a library's model runs. Only there may padding be skipped."""
+    """A part of a call in which a library's model runs."""
 
     def patches(self) -> contextlib.AbstractContextManager[Any]:
         """In force while the scope runs, and while a checkpoint recomputes a part of it."""
@@ -38,7 +40,10 @@ class Scope:
 
 
 class NeedsPadding(BaseException):
-    """An operator reads padding that was skipped. The scope starts again and computes it."""
+    """An operator reads padding that was skipped. The call starts again and computes it."""
+
+    def __init__(self, operator: str) -> None:
+        super().__init__(f"{operator} at {source_line()}")
 
 
 class _Running(threading.local):
@@ -61,8 +66,17 @@ class SplitCall(Call):
         self.gathers: Counter[tuple[str, str]] = Counter()  # bytes, by operator and source line
         self.digest = 0  # of the parameters outside the model that the call has used
         self.parameters: set[int] = set()  # the ids of the model's
+        self.hooked: set[int] = set()  # of those whose hooks need the whole gradient
+        self.has_hooks = False  # of the script, on modules; they may differ between ranks
+        self.skips = True  # whether it may skip padding
+        self.has_missed_padding = False  # that a tensor from a hook should have had
         self._memo: dict[Hashable, Any] = {}
         self._owners: dict[Owner, Owner] = {}
+
+    @property
+    def is_skipping(self) -> bool:
+        """Whether the running code must not read this call's skipped padding."""
+        return self.skips and running.call is self
 
     def memo(self, key: Hashable, compute: Callable[[], T]) -> T:
         """Computes indices once for the call, unseen by checkpoints."""
@@ -83,18 +97,19 @@ class SplitCall(Call):
         )
 
     def count_gather(self, nbytes: int) -> None:
-        frame: Any = sys._getframe()
-        while frame.f_back and _is_library(str(frame.f_globals.get("__name__"))):
-            frame = frame.f_back
-        self.gathers[self.operator, f"{frame.f_code.co_filename}:{frame.f_lineno}"] += nbytes
+        self.gathers[self.operator, source_line()] += nbytes
 
     @contextlib.contextmanager
-    def reading(self, digest: int = 0) -> Iterator[None]:
-        """Around collectives on a tensor. After the forward pass, one rank may be alone here."""
-        digest = running.digest or digest
-        deadline = READ_SECONDS, f"for the other ranks; {READ_REMEDY}"
+    def reading(self, digest: int = 0, what: Any = None) -> Iterator[None]:
+        """Around collectives on a tensor. One rank may be alone here, in a hook or after the call.
+
+        After the call, the ranks compare `digest`, and before that `what`.
+        """
+        is_after = not (running.call or self.in_forward)
+        digest = running.digest or digest if is_after else zlib.crc32(repr(what).encode())
+        deadline = (READ_SECONDS, f"for the other ranks; {READ_REMEDY}") if is_after else None
         try:
-            if not (running.call or self.in_forward or self.all_pass(digest, deadline)):
+            if (is_after or self.has_hooks) and not self.all_pass(digest, deadline):
                 raise Error("the ranks use different tensors or operands")
             yield
         except Error as error:
@@ -104,8 +119,12 @@ class SplitCall(Call):
             raise named from None
 
 
-def _is_library(module: str) -> bool:
-    return module.partition(".")[0] in ("seqsync", "torch", "einops", "contextlib")
+def source_line() -> str:
+    """Of the innermost caller outside PyTorch and seqsync."""
+    frame: Any = sys._getframe()
+    while frame.f_back and str(frame.f_globals.get("__name__")).partition(".")[0] in _LIBRARIES:
+        frame = frame.f_back
+    return f"{frame.f_code.co_filename}:{frame.f_lineno}"
 
 
 @_compat.unrecorded

@@ -13,13 +13,12 @@ from torch.nn import functional as F
 
 from seqsync.errors import Error
 from seqsync.torch import _compat
-from seqsync.torch._sharded import functions, views
-from seqsync.torch._sharded.call import running
-from seqsync.torch._sharded.dispatch import dispatch, filled, tensors_in
-from seqsync.torch._sharded.operators import BY_TARGET, Op, Rule
+from seqsync.torch._sharded import after, functions
+from seqsync.torch._sharded.dispatch import dispatch
+from seqsync.torch._sharded.operators import BY_TARGET, Op, Rule, tensors_in
 from seqsync.torch._sharded.rules.gradients import source_of
 from seqsync.torch._sharded.rules.spread import choose, run_parts, seed
-from seqsync.torch._sharded.tensor import Sharded, current, is_split
+from seqsync.torch._sharded.tensor import Sharded, form, is_split
 
 T = TypeVar("T", bound=Callable[..., Any])
 
@@ -65,8 +64,12 @@ def whole(x: Tensor) -> Tensor:
     """
     if type(x) is not Sharded:
         return x
-    x.call.operator = "whole"
-    return views.make_whole(x if running.scope else filled(current(x)))
+    x.call.operator, x.is_used = "whole", True
+    x = cast(Sharded, after.with_padding(x)) if is_split(x) and not x.call.is_skipping else x
+    result: Tensor = form(x)
+    if x.forms:  # the script may change it
+        x.forms.pop(((), None), None)
+    return result
 
 
 def register_rule(function: T, rule: str | Callable[..., Any]) -> T:

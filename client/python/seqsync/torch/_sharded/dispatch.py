@@ -4,31 +4,36 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import operator
-import sys
-import zlib
-from collections.abc import Callable, Iterator
+import numbers
+from collections.abc import Callable
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from seqsync.errors import UnsupportedError
 from seqsync.torch import _compat
-from seqsync.torch._sharded import foreign, geometry, moves, views
+from seqsync.torch._sharded import after, bypass, foreign, geometry, views
 from seqsync.torch._sharded import rules as rules  # which fill the table
-from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, is_bypassed, running
-from seqsync.torch._sharded.operators import BY_NAME, BY_TARGET, QUERIES, Op, Rule
-from seqsync.torch._sharded.rules.pointwise import POINTWISE, is_pointwise
+from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
+from seqsync.torch._sharded.operators import (
+    BY_NAME,
+    BY_TARGET,
+    QUERIES,
+    Op,
+    Rule,
+    each_item,
+    each_tensor,
+    tensors_in,
+)
+from seqsync.torch._sharded.rules.pointwise import POINTWISE, hides_padding, is_pointwise
 from seqsync.torch._sharded.tensor import (
-    Origin,
     Sharded,
     current,
+    filled,
     form,
     is_split,
     is_tracked,
     make,
-    relayout,
 )
 
 _WRITERS = {
@@ -37,9 +42,11 @@ _WRITERS = {
     ilshift irshift""".split()
 }
 # They expose memory, which may be written unseen, or depend on where in it a tensor lies.
+_EXPORTS = "numpy", "__array__", "__dlpack__"
 _NEED_MEMORY = {
-    *"data_ptr untyped_storage storage storage_offset numpy __array__ __dlpack__".split(),
-    *"as_strided as_strided_scatter __cuda_array_interface__ is_set_to".split(),
+    *_EXPORTS,
+    *"data_ptr untyped_storage storage storage_offset __cuda_array_interface__".split(),
+    *"as_strided as_strided_scatter is_set_to".split(),
 }
 
 
@@ -57,39 +64,6 @@ def _resolve(func: Any) -> tuple[str, Rule | None, bool, Any]:
     writes = name in _WRITERS or (name[-1] == "_" and name[-2] != "_")
     rule = BY_NAME.get(name) or (POINTWISE if is_pointwise(name) else None)
     return name, rule, writes, QUERIES.get(name)
-
-
-def each_item(values: Any, function: Callable[[Any], Any]) -> Any:
-    items = list(map(function, values))
-    if all(map(operator.is_, items, values)):
-        return values
-    return type(values)(*items) if hasattr(values, "_fields") else type(values)(items)
-
-
-def each_tensor(value: Any, function: Callable[[Any], Any]) -> Any:
-    """`value` with `function` applied to the tensors in it."""
-    if isinstance(value, Tensor):
-        return function(value)
-    if isinstance(value, tuple | list):
-        return each_item(value, lambda item: each_tensor(item, function))
-    if type(value) is dict:
-        return {key: each_tensor(item, function) for key, item in value.items()}
-    if type(value) is slice:
-        return slice(*(each_tensor(x, function) for x in (value.start, value.stop, value.step)))
-    return value
-
-
-def tensors_in(values: Any, found: list[Tensor]) -> list[Tensor]:
-    for value in values:
-        if isinstance(value, Tensor):
-            found.append(value)
-        elif isinstance(value, tuple | list):
-            tensors_in(value, found)
-        elif type(value) is dict:
-            tensors_in(value.values(), found)
-        elif type(value) is slice:
-            tensors_in((value.start, value.stop, value.step), found)
-    return found
 
 
 @_compat.uncompiled
@@ -123,39 +97,38 @@ def dispatch(
     targets = tensors_in([kwargs.get("out"), args[0] if op.writes and args else None], [])
     op.call.operator = name
     if is_bypassed():
-        return _bypass(op, sharded, targets)
-    trains, has_gaps = torch.is_grad_enabled(), False
+        return bypass.run(op, sharded, targets)
+    trains, zeros = torch.is_grad_enabled(), {}
     for x in sharded:
         if x.is_stale:
             current(x)
         x.is_used |= trains
-        has_gaps |= x.owner is not None and x.owner.has_gaps
-    if has_gaps and not running.scope:
-        return dispatch(func, *each_tensor((args, kwargs), filled), name, rule, writes)
+        if x.owner is not None and x.owner.has_gaps:
+            if not running.scope and hides_padding(op, x):
+                zeros[id(x)] = filled(x)
+            elif not x.call.is_skipping:
+                zeros[id(x)] = after.with_padding(x)
+    if zeros:
+        args, kwargs = each_tensor((args, kwargs), lambda x: zeros.get(id(x), x))
+        return dispatch(func, args, kwargs, name, rule, writes)
     has_parts = any(x.owner is not None for x in sharded)
     if trains and (has_parts or running.call) and len(sharded) < len(operands):
         _guard(op, operands, targets)
-    if name in _NEED_MEMORY:
-        views.make_whole(sharded[0])
-    if "out" in kwargs and kwargs["out"] is not None or not (has_parts or running.call):
+    if name in _NEED_MEMORY or str(getattr(func, "__module__", "")).startswith("torch.distributed"):
+        for x in sharded:
+            # Another layout would change what a checkpoint recomputes.
+            if name in _EXPORTS and x.family and views.members(x)[0].held.requires_grad:
+                return op.run(form(x).clone())
+            views.make_whole(x)
+    if kwargs.get("out") is not None or not (has_parts or running.call):
         rule = None if rule is None or rule.kind != "view" else rule._replace(apply=_unknown)
     if targets:
         return _write(op, rule, targets)
     if running.call or not has_parts:
         return _compute(op, rule, operands)
-    with _comparing(op, operands) as digest:
+    with after.comparing(op, operands) as digest:
         result = _compute(op, rule, operands)
-        return each_tensor(result, lambda y: _after_call(y, digest, sharded))
-
-
-def filled(x: Any) -> Any:
-    """Outside the model that has skipped it, padding is zeros."""
-    if not (is_split(x) and x.owner.has_gaps):
-        return x
-    if x.filled is None:
-        x.filled = relayout(x, x.call, x.axes, moves.without_gaps(x.call, x.owner))
-        x.filled.origin = Origin(make(x.call, x.held, x.axes, x.owner))
-    return x.filled
+        return each_tensor(result, lambda y: after.small_whole(y, digest, sharded))
 
 
 def _unknown(op: Op) -> Any:
@@ -165,7 +138,7 @@ def _unknown(op: Op) -> Any:
 def _guard(op: Op, operands: list[Tensor], targets: list[Tensor]) -> None:
     copies = {}
     for x in operands:
-        if type(x) is not Sharded and x.requires_grad and id(x) not in op.call.parameters:
+        if type(x) is not Sharded and x.requires_grad:
             if (y := foreign.guard(op.call, x, any(x is other for other in targets))) is not x:
                 copies[id(x)] = y
     if copies:
@@ -175,7 +148,8 @@ def _guard(op: Op, operands: list[Tensor], targets: list[Tensor]) -> None:
 def _compute(op: Op, rule: Rule | None, operands: list[Tensor]) -> Any:
     kind, expected = rule.kind if rule else "", None
     if kind == "view" and any(map(is_tracked, operands)):
-        op.args = (op.args[0], *each_tensor(tuple(op.args[1:]), _number))
+        op.args = (op.args[0], *map(_number, op.args[1:]))
+        op.kwargs = {name: _number(value) for name, value in op.kwargs.items()}
         operands = tensors_in(op.kwargs.values(), tensors_in(op.args, []))
         expected = geometry.results(op.func, op.args, op.kwargs)
         if expected is None and op.name in ("view", "view_as"):  # our strides may be too strict
@@ -190,8 +164,8 @@ def _compute(op: Op, rule: Rule | None, operands: list[Tensor]) -> Any:
         if "memory_format" in op.kwargs:
             expected = geometry.results(op.func, op.args, op.kwargs)
         elif not all(map(_is_contiguous, operands)):
-            shapes = tuple((tuple(x.shape), x.stride()) for x in operands)
-            result.strides = geometry.elementwise(tuple(result.shape), shapes)
+            each = tuple((tuple(x.shape), x.stride()) for x in operands)
+            result.strides = geometry.elementwise(tuple(result.shape), each)
     elif kind == "copy" and sources is None and not all(map(_is_contiguous, operands)):
         expected = geometry.results(op.func, op.args, op.kwargs)
     many = isinstance(result, tuple | list)
@@ -199,7 +173,7 @@ def _compute(op: Op, rule: Rule | None, operands: list[Tensor]) -> Any:
     for i, y in enumerate(results):
         if isinstance(y, Tensor) and not any(y is x for x in operands):
             twin = expected[i] if expected and len(expected) == len(results) else None
-            results[i] = _finish(op, rule, operands, sources, y, i if many else None, twin)
+            results[i] = _finish(op, operands, sources, y, i if many else None, twin)
     if not many:
         return results[0]
     new = iter(results)
@@ -210,9 +184,17 @@ def _is_contiguous(x: Tensor) -> bool:
     return x.strides is None if type(x) is Sharded else x.is_contiguous()
 
 
-def _number(x: Tensor) -> Any:
-    """A tensor that stands for a size or an index."""
-    return int(x) if x.ndim == 0 and x.dtype in (torch.int64, torch.int32) else x
+def _number(value: Any) -> Any:
+    """Plain ints for the tensors and NumPy numbers that stand for sizes and indices."""
+    if type(value) is int or value is None:
+        return value
+    if isinstance(value, tuple | list):
+        return each_item(value, _number)
+    if isinstance(value, Tensor):
+        return int(value) if not value.ndim and value.dtype in (torch.int64, torch.int32) else value
+    if type(value) is slice:
+        return slice(_number(value.start), _number(value.stop), _number(value.step))
+    return int(value) if isinstance(value, numbers.Integral) and type(value) is not bool else value
 
 
 def _evaluate(op: Op, rule: Rule | None, operands: list[Tensor]) -> tuple[Any, list[Tensor] | None]:
@@ -228,7 +210,6 @@ def _evaluate(op: Op, rule: Rule | None, operands: list[Tensor]) -> tuple[Any, l
 
 def _finish(
     op: Op,
-    rule: Rule | None,
     operands: list[Tensor],
     sources: list[Tensor] | None,
     y: Tensor,
@@ -242,26 +223,37 @@ def _finish(
             if is_tracked(operands[i]) and y.layout == torch.strided:
                 if _compat.is_alias(source, y):
                     y, shared = (y.clone(), None) if twin and shared is None else (y, i)
+                    if twin is None and hasattr(torch.ops.aten, op.name):  # for its strides
+                        found = geometry.results(op.func, op.args, op.kwargs)
+                        twin = found[index or 0] if found else None
                     break
     if shared is not None and is_tracked(source := operands[shared]):
         view = y if type(y) is Sharded else make(op.call, y)
         view.strides, view.digest = twin.strides if twin else view.strides, source.digest
-        trains = torch.is_grad_enabled()
-
-        def replay() -> Tensor:
-            for x in operands:
-                if type(x) is Sharded:
-                    current(x)
-            with torch.set_grad_enabled(trains):
-                result = _evaluate(op, rule, operands)[0]
-            again: Tensor = result if index is None else result[index]
-            return again
-
-        views.link(view, source, replay)
+        detaches = op.name in ("detach", "data")
+        views.link(view, source, _step(op, source, index), detaches)
         return view
     if twin and is_split(y):
         y.strides = twin.strides
     return y if type(y) is not Tensor else mark(op.call, y)
+
+
+def _step(op: Op, source: Tensor, index: int | None) -> Callable[[Tensor], Tensor]:
+    """Repeats a view operator on another tensor. It does not refer to `source`."""
+    func, trains = op.func, torch.is_grad_enabled()
+    arguments = each_tensor((op.args, op.kwargs), lambda x: _SOURCE if x is source else x)
+
+    def step(y: Tensor) -> Tensor:
+        args, kwargs = each_tensor(arguments, lambda x: y if x is _SOURCE else x)
+        with torch.set_grad_enabled(trains):
+            result = func(*args, **kwargs)
+        view: Tensor = result if index is None else result[index]
+        return view
+
+    return step
+
+
+_SOURCE = torch.empty(0, device="meta")
 
 
 def mark(call: SplitCall, x: Tensor) -> Tensor:
@@ -303,16 +295,16 @@ def _stays(op: Op, x: Tensor) -> bool:
 def _write(op: Op, rule: Rule | None, targets: list[Tensor]) -> Any:
     x, operands = targets[0], tensors_in(op.kwargs.values(), tensors_in(op.args, []))
     if rule and op.writes and len(targets) == 1 and is_split(x) and views.can_write_parts(x):
-        with contextlib.nullcontext(0) if running.call else _comparing(op, operands) as digest:
+        with contextlib.nullcontext(0) if running.call else after.comparing(op, operands) as digest:
             result = rule.apply(op)
         if result is not NotImplemented:
             views.written(x)
-            for member in views.family(x):
+            for member in views.members(x):
                 member.digest = digest
             return result
     others = [each for each in targets if type(each) is Sharded]
     for target in others:
-        for member in views.family(target):
+        for member in views.members(target):
             member.is_attached = False
         views.make_whole(target)
     result = run_whole(op, operands)[0]
@@ -321,77 +313,7 @@ def _write(op: Op, rule: Rule | None, targets: list[Tensor]) -> Any:
     return result
 
 
-@contextlib.contextmanager
-def _comparing(op: Op, operands: list[Tensor]) -> Iterator[int]:
-    """After a call, ranks compare a digest of the operator before they communicate for it."""
-    scalars = [x for x in (*op.args, *op.kwargs.values()) if isinstance(x, int | float)]
-    digest = zlib.crc32(repr((op.name, scalars, [tuple(x.shape) for x in operands])).encode())
-    for x in operands:
-        if is_split(x):
-            digest = zlib.crc32(repr(x.digest).encode(), digest)
-        elif not foreign.is_parameter(op.call, x) and getattr(x, "compute", None) is None:
-            digest = foreign.digest(digest, form(x))
-    previous, running.digest = running.digest, digest
-    try:
-        yield digest
-    finally:
-        running.digest = previous
-
-
-def _after_call(y: Tensor, digest: int, operands: list[Sharded]) -> Tensor:
-    """Gathers a result with few rows or few columns, so that one rank can read it alone."""
-    if not is_split(y) or any(y is x for x in operands):
-        return y
-    y.digest = digest
-    if y.root is not None or min(y.owner.total, y.numel() // y.owner.total) > MIN_TOKENS:
-        return y
-    whole: Tensor = form(y)
-    return whole
-
-
-def _bypass(op: Op, sharded: list[Sharded], targets: list[Tensor]) -> Any:
-    """Inside `torch.vmap`, or in a custom autograd function that `functions.py` has not seen."""
-    _check_bypass(op.name, sharded, targets)
-    frame: Any = sys._getframe()
-    while (frame := frame.f_back) and not _compat.in_backward():
-        ctx = frame.f_locals.get("ctx") if frame.f_code.co_name == "forward" else None
-        if isinstance(ctx, torch.autograd.function.BackwardCFunction):
-            if any(map(_needs_gradient, sharded)) and not hasattr(ctx, "_seqsync_averages"):
-                mean = functools.partial(each_tensor, function=op.call.group.mean)
-                vars(ctx)["_seqsync_averages"] = ctx.register_prehook(mean)
-            break
-    args, kwargs = each_tensor((op.args, op.kwargs), form)
-    return op.func(*args, **kwargs)
-
-
-def _needs_gradient(x: Sharded) -> bool:
-    return x.held.requires_grad
-
-
-def _check_bypass(name: str, sharded: list[Sharded], targets: list[Any]) -> None:
-    for x in sharded:
-        is_target = any(x is target for target in targets)
-        if _needs_gradient(x) and (is_target or not x.is_attached) and not _compat.in_backward():
-            raise UnsupportedError(
-                f"{name} gets a sharded tensor in code that seqsync cannot follow, such as an "
-                "alias of a custom function's apply, and it is or was changed in place; pass "
-                "that code seqsync.torch.whole(x)"
-            )
-        if is_target:
-            views.make_whole(x)
-
-
-@_compat.uncompiled
-def on_operator(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
-    """An operator has reached a wrapper from C++, below autograd."""
-    sharded = [x for x in tensors_in((args, kwargs), []) if type(x) is Sharded]
-    sharded[0].call.operator = str(func)
-    if "_local_scalar_dense" not in str(func):
-        targets = tensors_in(_compat.written_arguments(func, args, kwargs), [])
-        _check_bypass(str(func), sharded, targets)
-    plain = {id(x): form(x).detach() for x in sharded}
-    args, kwargs = each_tensor((args, kwargs), lambda x: plain.get(id(x), x))
-    return func(*args, **kwargs)
-
-
-Sharded.on_function, Sharded.on_operator = staticmethod(on_function), staticmethod(on_operator)
+Sharded.on_function, Sharded.on_operator = (
+    staticmethod(on_function),
+    staticmethod(bypass.on_operator),
+)

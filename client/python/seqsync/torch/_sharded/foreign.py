@@ -1,12 +1,14 @@
 """Completes the gradients of tensors from outside the model that meet a sharded tensor.
 
 Each rank sees only the gradient of its own tokens. That is averaged for the model's parameters,
-but nothing would average it for a head beside the model or a tensor in a closure.
+but nothing would average it for a head beside the model or a tensor in a closure. A hook on a
+parameter runs before that averaging, so such a parameter counts as one from outside.
 """
 
 from __future__ import annotations
 
 import zlib
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -20,8 +22,9 @@ _SAMPLE = 1 << 16  # elements
 
 
 def covered(x: Tensor) -> Tensor:
-    if x.grad_fn is not None:
-        x.grad_fn.metadata[_COVERED] = True
+    node: Any = x.grad_fn
+    if node is not None:
+        node.metadata[_COVERED] = True
     return x
 
 
@@ -29,7 +32,7 @@ def guard(call: SplitCall, x: Tensor, written: bool = False) -> Tensor:
     """The plain `x`, or a copy that passes the whole gradient back to it."""
     if not (x.requires_grad and torch.is_grad_enabled()) or _is_covered(call, x):
         return x
-    if call.in_forward and isinstance(x, nn.Parameter):
+    if call.in_forward and isinstance(x, nn.Parameter) and id(x) not in call.hooked:
         call.digest = digest(call.digest, x)
     if written:
         x.register_hook(lambda grad: grad if grad is None else call.group.mean(grad))
@@ -40,7 +43,8 @@ def guard(call: SplitCall, x: Tensor, written: bool = False) -> Tensor:
 @_compat.unrecorded
 def digest(previous: int, x: Tensor) -> int:
     """Extends a checksum by a sample of the plain `x`."""
-    sample = x.detach().flatten()[:: x.numel() // _SAMPLE | 1]
+    step = int((x.numel() / _SAMPLE) ** (1 / max(x.ndim, 1))) | 1
+    sample = x.detach()[(slice(None, None, step),) * x.ndim]
     return zlib.crc32(repr((x.shape, checksum(sample))).encode(), previous)
 
 
@@ -53,12 +57,13 @@ def is_parameter(call: SplitCall, x: Tensor) -> bool:
 
 def _is_covered(call: SplitCall, x: Tensor) -> bool:
     if x.grad_fn is None:
-        return is_parameter(call, x)
-    nodes, seen = [x.grad_fn], set()
+        return is_parameter(call, x) and id(x) not in call.hooked
+    nodes: list[Any] = [x.grad_fn]
+    seen = set()
     while nodes:
         node = nodes.pop()
         if hasattr(node, "variable"):
-            if not is_parameter(call, node.variable):
+            if not _is_covered(call, node.variable):
                 return False
         elif node not in seen and _COVERED not in node.metadata:
             seen.add(node)

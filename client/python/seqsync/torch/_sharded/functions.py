@@ -16,8 +16,8 @@ from torch.utils.checkpoint import CheckpointFunction
 from seqsync.torch import _compat
 from seqsync.torch._sharded import foreign
 from seqsync.torch._sharded.call import Scope, SplitCall, is_bypassed, running, trusted
-from seqsync.torch._sharded.dispatch import dispatch, each_tensor, tensors_in
-from seqsync.torch._sharded.operators import BY_TARGET, Op
+from seqsync.torch._sharded.dispatch import dispatch
+from seqsync.torch._sharded.operators import BY_TARGET, Op, each_tensor, tensors_in
 from seqsync.torch._sharded.tensor import Sharded, current, form, is_split, make
 
 _WEIGHTED = nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d, nn.ConvTranspose1d, nn.ConvTranspose2d
@@ -52,6 +52,32 @@ def _set(call: SplitCall | None, scope: Scope | None) -> None:
     running.call, running.scope = call, scope
 
 
+def data(x: Tensor) -> Tensor:
+    result: Tensor = _DATA.__get__(x)
+    return result
+
+
+def _set_data(x: Tensor, value: Tensor) -> None:
+    _DATA.__set__(x, form(value).detach().clone() if is_split(value) else form(value))
+
+
+@contextlib.contextmanager
+def catching_assignments() -> Iterator[None]:
+    """`plain.data = sharded` consults no hook, and would leave `plain` without memory."""
+    is_outermost = "data" not in vars(Tensor)
+    if is_outermost:
+        Tensor.data = _CATCHING  # type: ignore[assignment]
+    try:
+        yield
+    finally:
+        if is_outermost:
+            del Tensor.data
+
+
+_DATA: Any = Tensor.data
+_CATCHING = property(data, _set_data)
+
+
 def wrap_whole(call: SplitCall, x: Any) -> Any:
     """Lets operators split the plain `x`."""
     is_dense = type(x) is Tensor and x.layout == torch.strided and not x.is_nested
@@ -71,6 +97,9 @@ def _mark_input(module: nn.Module, args: tuple[Any, ...]) -> Any:
 
 def _strip(values: Sequence[Any]) -> tuple[list[Any], list[Any]]:
     """The parts in place of sharded tensors, and what `_dress` needs to wrap them again."""
+    for x in values:
+        if type(x) is Sharded:
+            x.is_used |= torch.is_grad_enabled()
     layouts = [
         (x.call, x.axes, x.owner, x.strides, x.digest)
         if type(x) is Sharded and x.compute is None and current(x) is x
@@ -121,7 +150,8 @@ def _is_checkpoint(cls: Any) -> bool:
 
 
 def _reentrant(apply: Callable[..., Any], function: Any, preserve: Any, *args: Any) -> Any:
-    resumed, outputs = _Resumed(function), []
+    resumed = _Resumed(function)
+    outputs: list[list[Any]] = []  # their layouts, after the first run
 
     def run(*parts: Any) -> Any:
         result = resumed(*parts)

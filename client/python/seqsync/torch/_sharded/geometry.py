@@ -6,6 +6,7 @@ They decide what `contiguous` and `reshape` copy, and the order in which random 
 from __future__ import annotations
 
 import functools
+import numbers
 import operator
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -56,7 +57,8 @@ def elementwise(shape: Strides, operands: tuple[tuple[Strides, Strides], ...]) -
         small = [min(size, 2) for size in sizes]
         tiny.append(torch.empty_strided(small, steps, dtype=torch.uint8, device="cpu"))
     probe = functools.reduce(operator.add, tiny[1:], tiny[0]) if tiny[1:] else tiny[0].clone()
-    result = dense(shape, sorted(range(len(shape)), key=lambda axis: -probe.stride(axis)))
+    order = probe.stride()
+    result = dense(shape, sorted(range(len(shape)), key=lambda axis: -order[axis]))
     return None if same_order(shape, result, dense(shape)) else result
 
 
@@ -85,10 +87,10 @@ def _key(value: Any) -> Any:
         return kind, *map(_key, value)
     if kind is slice:
         return kind, _key(value.start), _key(value.stop), _key(value.step)
-    return (kind, value) if isinstance(value, _SCALARS) else kind
+    return kind, value if isinstance(value, _SCALARS) else object()  # which equals no other key
 
 
-_SCALARS = int, float, str, torch.dtype, torch.memory_format
+_SCALARS = numbers.Number, str, torch.dtype, torch.memory_format, torch.device, type(...)
 
 
 @_compat.unrecorded

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import math
 import warnings
@@ -44,22 +45,26 @@ def convert(
     target: Split,
     digest: int = 0,
     strides: Sequence[int] | None = None,
+    may_fill: bool = False,
 ) -> Tensor:
-    """The part `x` in the layout `target`. Skipped padding reads as zeros. Collective.
+    """The part `x` in the layout `target`. Collective.
+
+    Skipped padding reads as zeros after its call, and with `may_fill`.
 
     The result is one autograd node that saves nothing, and has a gradient in any grad mode. So it
     can be cached, and a checkpoint need not repeat it.
     """
-    call, (axes, owner) = running.call or call, source
+    is_skipping, (axes, owner) = call.is_skipping and not may_fill, source
+    call, origin = running.call or call, call
     with _compat.outside_transforms(), torch.inference_mode(False), torch.enable_grad():
         if len(axes) + len(target[0]) > 2 and _union(axes, target[0]) is None:
             between = axes[-1] if len(axes) == 2 else target[0][-1]
             middle = (between,), call.blocks(shape[between])
-            x = convert(call, x, shape, source, middle, digest)
+            x = convert(origin, x, shape, source, middle, digest)
             return convert(call, x, shape, middle, target, digest)
         zeros = _zeros(call, shape, source, target) if owner.has_gaps else None
-        if zeros is not None and running.scope:
-            raise NeedsPadding
+        if zeros is not None and is_skipping:
+            raise NeedsPadding(call.operator)
         forward: Callable[[Tensor], Tensor]
         back: Callable[[Tensor], Tensor]
         if target[1] is None:
@@ -76,7 +81,8 @@ def convert(
                 warnings.warn(_PADDING, stacklevel=1)
             return back(grad).detach()
 
-        with call.reading(digest):
+        is_local = target == (axes, without_gaps(call, owner))
+        with contextlib.nullcontext() if is_local else call.reading(digest, tuple(shape)):
             return foreign.covered(linear_map(x, lambda part: forward(part).detach(), adjoint))
 
 
@@ -91,7 +97,7 @@ def add_up(call: SplitCall, x: Tensor) -> Tensor:
 
     wide = torch.promote_types(x.dtype, torch.float32) if x.is_floating_point() else torch.int64
     call.bytes_moved += x.nbytes * _counts(call)
-    with call.reading():
+    with call.reading(0, (call.operator, x.shape)):
         total = linear_map(x.to(wide), _compat.unrecorded(call.group.sum), adjoint)
     return foreign.covered(total).to(x.dtype)
 
@@ -159,7 +165,7 @@ def _rows(x: Tensor, axes: Axes) -> Tensor:
 
 
 def _part(rows: Tensor, axes: Axes, sizes: Sequence[int]) -> Tensor:
-    return rows.unflatten(0, sizes).movedim((0, 1)[: len(axes)], axes)
+    return torch.unflatten(rows, 0, sizes).movedim((0, 1)[: len(axes)], axes)
 
 
 def _bytes(x: Tensor) -> Tensor:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -79,3 +80,36 @@ def query(names: str) -> Callable[[Any], Any]:
         return apply
 
     return register
+
+
+def each_item(values: Any, function: Callable[[Any], Any]) -> Any:
+    items = list(map(function, values))
+    if all(map(operator.is_, items, values)):
+        return values
+    return type(values)(*items) if hasattr(values, "_fields") else type(values)(items)
+
+
+def each_tensor(value: Any, function: Callable[[Any], Any]) -> Any:
+    """`value` with `function` applied to the tensors in it."""
+    if isinstance(value, Tensor):
+        return function(value)
+    if isinstance(value, tuple | list):
+        return each_item(value, lambda item: each_tensor(item, function))
+    if type(value) is dict:
+        return {key: each_tensor(item, function) for key, item in value.items()}
+    if type(value) is slice:
+        return slice(*(each_tensor(x, function) for x in (value.start, value.stop, value.step)))
+    return value
+
+
+def tensors_in(values: Any, found: list[Tensor]) -> list[Tensor]:
+    for value in values:
+        if isinstance(value, Tensor):
+            found.append(value)
+        elif isinstance(value, tuple | list):
+            tensors_in(value, found)
+        elif type(value) is dict:
+            tensors_in(value.values(), found)
+        elif type(value) is slice:
+            tensors_in((value.start, value.stop, value.step), found)
+    return found

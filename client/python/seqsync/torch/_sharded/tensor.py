@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeGuard
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeGuard, cast
 
 import torch
 from torch import Tensor
@@ -23,6 +23,20 @@ class Origin(NamedTuple):
 
     source: Sharded
     adapt: Callable[[Tensor], Tensor] | None = None
+
+
+class Family:
+    """A tensor and its views."""
+
+    def __init__(self, root: Sharded) -> None:
+        self._root = weakref.ref(root)
+        self.spare: Any = None  # a detached root, for detached views that outlive it
+        self.views: list[weakref.ref[Sharded]] = []
+
+    @property
+    def root(self) -> Sharded:
+        root: Sharded = self.spare if (alive := self._root()) is None else alive
+        return root
 
 
 class Sharded(Tensor):
@@ -48,12 +62,14 @@ class Sharded(Tensor):
     retains = False  # after `retain_grad`
     retained: Tensor | None = None  # its gradient then
     digest = 0  # of the operators and operands that have led to it since its call
+    is_output = False  # of the model, or a gradient
+    version: int | None = None  # of a whole `held`, when the wrapper was attached to it
     is_used = False  # by an operator, with gradients
     is_attached = True  # the gradient of the wrapper itself flows into the current `held`
-    # A view is computed again from `root` after a write. See views.py.
-    root: Sharded | None = None
-    replay: Callable[[], Tensor] | None = None
-    views: list[weakref.ref[Sharded]] | None = None
+    # A view is computed again after a write. See views.py.
+    family: Family | None = None
+    steps: tuple[Callable[[Tensor], Tensor], ...] = ()  # from the root to this view
+    kept: Sharded | None = None  # the root, unless this view is detached
     is_stale = False
 
     # `dispatch.py` sets these two.
@@ -105,7 +121,7 @@ def is_split(x: Any) -> TypeGuard[Sharded]:
 
 def is_tracked(x: Any) -> TypeGuard[Sharded]:
     """Whether writes to `x` need more than a write to the tensor that it holds."""
-    return type(x) is Sharded and (x.owner is not None or x.root is not None)
+    return type(x) is Sharded and (x.owner is not None or bool(x.steps))
 
 
 def make(call: SplitCall, held: Tensor, axes: Axes = (), owner: Owner | None = None) -> Sharded:
@@ -131,8 +147,11 @@ def make(call: SplitCall, held: Tensor, axes: Axes = (), owner: Owner | None = N
     x.held, x.call = held, call
     if owner is not None:
         x.axes, x.owner = axes, owner
-    elif not held.is_contiguous():
-        x.strides = held.stride()
+    else:
+        x.strides, x.version = (
+            None if held.is_contiguous() else held.stride(),
+            _compat.version(held),
+        )
     return x
 
 
@@ -180,7 +199,7 @@ def adopt(x: Sharded, value: Tensor) -> None:
         x.held, x.axes, x.owner = current(value).held, value.axes, value.owner
     else:
         x.held, x.axes, x.owner = value, (), None
-    x.forms = x.filled = x.compute = x.note = None
+    x.forms = x.filled = x.compute = x.note = x.version = None
     x.is_stale = False
 
 
@@ -189,13 +208,15 @@ def reattach(x: Sharded) -> None:
     if x.held.requires_grad and not torch.is_inference_mode_enabled():
         with torch.enable_grad(), _compat.without_subclasses():
             _attach(x, x.held, x.shape, x.call, (x.axes, x.owner))
-    x.is_attached = True
+    x.is_attached, x.version = True, None if x.owner else _compat.version(x.held)
 
 
 def current(x: Sharded) -> Sharded:
     """Brings a stale view or a deferred tensor up to date."""
-    if source := x.replay if x.is_stale else x.compute:
-        adopt(x, source())
+    if x.is_stale and x.family:
+        adopt(x, functools.reduce(lambda y, step: step(y), x.steps, cast(Tensor, x.family.root)))
+    elif x.compute:
+        adopt(x, x.compute())
     return x
 
 
@@ -217,11 +238,28 @@ def form(x: Any, axes: Axes = (), owner: Owner | None = None) -> Any:
 
 def relayout(x: Tensor, call: SplitCall, axes: Axes, owner: Owner) -> Sharded:
     """A copy of `x` in another layout."""
+    if type(x) is Sharded:
+        x.is_used |= torch.is_grad_enabled()
     if is_split(x) and x.axes == axes and x.owner == owner:
         return x
     y = make(call, form(x, axes, owner), axes, owner)
     y.strides, y.digest = geometry.compact(x.shape, x.stride()), getattr(x, "digest", 0)
     return y
+
+
+def filled(x: Any) -> Any:
+    """`x` with zeros for the padding that its call has skipped."""
+    if not (is_split(x) and x.owner.has_gaps):
+        return x
+    if x.filled is None:
+        owner = moves.without_gaps(x.call, x.owner)
+        held = moves.convert(
+            x.call, x.held, x.shape, (x.axes, x.owner), (x.axes, owner), x.digest, may_fill=True
+        )
+        x.filled = make(x.call, held, x.axes, owner)
+        x.filled.strides, x.filled.digest = geometry.compact(x.shape, x.stride()), x.digest
+        x.filled.origin = Origin(make(x.call, x.held, x.axes, x.owner))
+    return x.filled
 
 
 def _wrapper(shape: torch.Size, dtype: torch.dtype, device: torch.device) -> Sharded:

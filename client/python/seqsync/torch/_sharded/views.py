@@ -1,8 +1,8 @@
 """Keeps views consistent under in-place writes, also where a view of a split tensor is a copy.
 
-A view remembers the operator that made it, and repeats it at its first use after a write. A write
-goes to the parts if they share memory with those of the root. Otherwise the root is gathered, so
-that all its views become true views.
+A view remembers the operators that made it from its root, and repeats them at its first use after
+a write. A write goes to the parts if they share memory with those of the root. Otherwise the root
+is gathered, so that all its views become true views.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from torch import Tensor
 
 from seqsync.torch import _compat
 from seqsync.torch._sharded.tensor import (
+    Family,
     Origin,
     Sharded,
     adopt,
@@ -25,47 +26,72 @@ from seqsync.torch._sharded.tensor import (
 )
 
 
-def link(view: Sharded, source: Sharded, replay: Callable[[], Tensor]) -> None:
-    root = view.root = source.root if source.root is not None else source
-    view.replay, root.views = replay, root.views or []
-    if len(root.views) % 64 == 63:
-        root.views = [each for each in root.views if each() is not None]
-    root.views.append(weakref.ref(view))
+def link(view: Sharded, source: Sharded, step: Callable[[Tensor], Tensor], detaches: bool) -> None:
+    """`step` makes `view` from `source`. A detached view must not keep the root's graph alive."""
+    unlink(view)  # a rule may have made it with other operators
+    family = view.family = source.family = source.family or Family(source)
+    view.steps = *source.steps, step
+    if not detaches:
+        view.kept = source.kept if source.steps else source
+    elif family.spare is None:
+        _keep_spare(family)
+    if len(family.views) % 64 == 63:
+        family.views = [each for each in family.views if each() is not None]
+    family.views.append(weakref.ref(view))
 
 
-def family(x: Sharded) -> list[Sharded]:
-    """The root of `x` and its live views, each after the one that it was made from."""
-    root = x if x.root is None else x.root
-    return [root, *(view for each in root.views or () if (view := each()) is not None)]
+@_compat.unrecorded
+def _keep_spare(family: Family) -> None:
+    root = family.root
+    family.spare = make(root.call, root.held.detach(), root.axes, root.owner)
+    family.spare.strides = root.strides
+
+
+def unlink(x: Sharded) -> None:
+    if x.family:
+        x.family.views = [each for each in x.family.views if each() is not x]
+    x.family, x.steps, x.kept = None, (), None
+
+
+def members(x: Sharded) -> list[Sharded]:
+    """The root of `x` and its live views."""
+    if x.family is None:
+        return [x]
+    return [x.family.root, *(view for each in x.family.views if (view := each()) is not None)]
 
 
 def can_write_parts(x: Tensor) -> bool:
     """Whether a write to the part of `x` reaches its root on every rank. Collective."""
     if not is_split(x):
         return False
-    if x.root is None:
+    if not (x.family and x.steps):
         return True
     with x.call.reading(x.digest):
-        return [0] not in x.call.group.numbers(_compat.is_alias(x.held, x.root.held))
+        return [0] not in x.call.group.numbers(_compat.is_alias(x.held, x.family.root.held))
 
 
 def written(x: Sharded) -> None:
     """`x.held` has changed in place."""
-    for member in family(x):
+    for member in members(x):
         member.forms = member.filled = member.origin = None
-        member.is_stale = member is not x and member.root is not None
+        member.is_stale = member is not x and bool(member.steps)
         member.is_attached = False
+    if x.family and x.family.spare is not None:
+        _keep_spare(x.family)
     reattach(x)
 
 
 def make_whole(x: Sharded) -> Tensor:
     """Turns the family of `x` into whole tensors that share memory as in one process."""
-    members = family(current(x))
-    for member in members:
+    root, *views = members(current(x))
+    for member in (root, *views):
         if is_split(member) and not member.is_stale and member.origin is None:
             member.origin = Origin(make(member.call, member.held, member.axes, member.owner))
-        adopt(member, form(member) if member.replay is None else member.replay())
-        member.root = member.replay = member.views = None
+        value = form(root)
+        for step in member.steps:
+            value = step(value)
+        adopt(member, value)
+        member.family, member.steps, member.kept = None, (), None
     return x.held
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import functools
 import importlib
 import inspect
@@ -94,7 +93,7 @@ def planned(
     else:
         keys = keys_of(call, mask, q.shape[2], kind == "sdpa" and mask is None and bool(causal))
     if keys and has_sinks:  # a query without keys puts all its weight on the sink
-        keys = call.memo(("sinks", keys), lambda: dataclasses.replace(keys, gives_zeros=True))
+        keys = call.memo(("sinks", keys), functools.partial(Keys, keys.low, keys.high, keys.valid))
     dropout = options.get("dropout", 0) if module.training or kind != "eager" else 0
     out = attend(
         call,

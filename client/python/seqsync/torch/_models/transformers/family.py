@@ -1,14 +1,12 @@
 """What the sharded tensor cannot know of a transformers model: its padding, masks and batches.
 
 The first layer of a stack takes its tokens in the layout that the daemon has planned, without the
-padding. If an operator then reads padding, the model starts again and computes it.
+padding. If an operator then reads padding, the call starts again and computes it.
 """
 
 from __future__ import annotations
 
-import functools
 import inspect
-import weakref
 from typing import Any
 
 import torch
@@ -17,14 +15,13 @@ from torch.nn import functional as F
 from transformers.utils import ModelOutput
 
 from seqsync.errors import Error, UnsupportedError
-from seqsync.torch._core import streams
 from seqsync.torch._core.inputs import concatenate
 from seqsync.torch._models.family import Family, Hints, Samples
-from seqsync.torch._models.structure import Inputs, by_name, tensors_of
+from seqsync.torch._models.structure import Inputs, by_name
 from seqsync.torch._models.transformers import alibi, tokenwise
 from seqsync.torch._models.transformers.scope import IGNORE, ModelScope, Pass
 from seqsync.torch._models.wrap import Wrapping, wrap
-from seqsync.torch._sharded.call import NeedsPadding, is_bypassed, running
+from seqsync.torch._sharded.call import is_bypassed, running
 from seqsync.torch._sharded.functions import entered, wrap_whole
 from seqsync.torch._sharded.tensor import relayout
 from seqsync.torch._transport.group import Group
@@ -33,9 +30,6 @@ CACHES = "cache", "past_key_values"
 FLASH_ARGUMENTS = "cu_seq_lens_q", "cu_seq_lens_k", "max_length_q", "max_length_k"
 _READ_PADDING = "output_attentions", "output_router_logits", "start_positions"
 _PER_IMAGE = "pixel_values", "image_grid_thw", "video_grid_thw", "image_sizes"
-
-# For each model, the kinds of call in which it has read padding.
-_needs_padding: weakref.WeakKeyDictionary[nn.Module, set[Any]] = weakref.WeakKeyDictionary()
 
 
 class NoCache:
@@ -133,31 +127,19 @@ class Transformers(Family):
             and any(p.name == "use_cache" or p.kind == p.VAR_KEYWORD for p in accepted)
             and "use_cache" not in list(inputs)[: len(args)]
         )
-        kwargs = {**kwargs, "use_cache": False} if drops_cache else kwargs
-        kind = model.training, frozenset(name for name, x in inputs.items() if x is not None)
-        kinds = _needs_padding.setdefault(model, set())
-        device = next((x.device for x in tensors_of(inputs).values()), torch.device("cpu"))
-        states, flops = streams.states(device), call.flops.copy()
-        while True:
-            skips = kind not in kinds and all(
-                x is None or x is False for x in map(option, _READ_PADDING)
-            )
-            shared = Pass(model, inputs, hints, skips, bool(option("output_attentions")))
-            try:
-                with entered(call, ModelScope(shared)):
-                    outputs = yield args, kwargs
-                break
-            except NeedsPadding:
-                if not skips:
-                    raise Error("a model has read padding that another model has skipped") from None
-                kinds.add(kind)
-                streams.restore(device, states)
-                call.flops = flops
-            finally:
-                shared.end()
+        is_tuple = drops_cache and option("return_dict") is False  # which has a slot for the cache
+        kwargs = kwargs | ({"use_cache": False} if drops_cache else {})
+        kwargs = kwargs | ({"return_dict": True} if is_tuple else {})
+        skips = call.skips and all(x is None or x is False for x in map(option, _READ_PADDING))
+        shared = Pass(model, inputs, hints, skips, bool(option("output_attentions")))
+        try:
+            with entered(call, ModelScope(shared)):
+                outputs = yield args, kwargs
+        finally:
+            shared.end()
         if drops_cache and isinstance(outputs, ModelOutput):
             _mark_caches(outputs)
-        return outputs
+        return outputs.to_tuple() if is_tuple else outputs
 
 
 TRANSFORMERS = Transformers()
@@ -185,13 +167,9 @@ def _above(model: nn.Module, name: str, stack: nn.ModuleList) -> list[nn.Module]
 
 
 def _attends(module: nn.Module) -> bool:
-    return _uses_interface(type(module)) or bool(alibi.forward_of(module))
-
-
-@functools.cache
-def _uses_interface(kind: Any) -> bool:
-    code = getattr(inspect.unwrap(kind.forward), "__code__", None)
-    return code is not None and "ALL_ATTENTION_FUNCTIONS" in code.co_names
+    code = getattr(inspect.unwrap(type(module).forward), "__code__", None)
+    uses_interface = code is not None and "ALL_ATTENTION_FUNCTIONS" in code.co_names
+    return uses_interface or bool(alibi.forward_of(module))
 
 
 def _layer(layer: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Wrapping:

@@ -31,7 +31,7 @@ IGNORE = -100
 
 
 class Pass:
-    """One attempt of an outermost transformers model."""
+    """One call of an outermost transformers model."""
 
     def __init__(
         self, model: nn.Module, inputs: Inputs, hints: Hints, skips: bool, needs_weights: bool
@@ -69,7 +69,7 @@ class Pass:
             needed = F.pad(valid[:, 1:], (0, 1)) & (valid.cumsum(1) == 0)
         else:
             return valid
-        return valid | (needed & self.real(valid.shape))
+        return valid | self.real(valid.shape).logical_and(needed)
 
 
 class ModelScope(Scope):

@@ -5,7 +5,6 @@ torch.compile can then fuse them, and experts neither read padding nor move toke
 
 from __future__ import annotations
 
-import functools
 from typing import Any
 
 import torch
@@ -24,14 +23,12 @@ _PARTS = nn.Linear, nn.SiLU, nn.GELU, nn.ReLU
 _KNOWN = LlamaMLP.forward, LlamaRMSNorm.forward
 
 
-@functools.cache
 def _is_experts(kind: Any) -> bool:
     """Whether the class has the interface of `use_experts_implementation`."""
     scope = getattr(kind.forward, "__globals__", {})
     return bool(scope.get("__name__") == "transformers.integrations.moe")
 
 
-@functools.cache
 def _is_known(kind: Any) -> bool:
     return _is_experts(kind) or any(same_code(kind.forward, known) for known in _KNOWN)
 
@@ -43,7 +40,7 @@ def prepare(module: nn.Module) -> None:
 
 def _is_plain(part: nn.Module) -> bool:
     is_known = type(part) in _PARTS or type(part).__module__ == "transformers.activations"
-    return is_known and "forward" not in vars(part) and not _compat.has_hooks(part)
+    return is_known and "forward" not in vars(part) and not _compat.hooks_of(part)
 
 
 def _on_parts(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Wrapping:
@@ -55,7 +52,9 @@ def _on_parts(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) 
     fits = all(isinstance(y, Tensor) and y.shape[:-1] == x.shape[:-1] for y in others)
     if not (fits and x.owner.balanced and all(map(_is_plain, module.children()))):
         return (yield args, kwargs)
-    if _compat.has_global_hooks() or (x.owner.has_gaps and not running.scope):
+    if _compat.has_global_hooks() or call.hooked or (x.owner.has_gaps and not x.call.is_skipping):
+        return (yield args, kwargs)
+    if not all(isinstance(p, nn.Parameter) for p in module.parameters()):  # as in functional_call
         return (yield args, kwargs)
     x.is_used |= torch.is_grad_enabled()
     is_empty = is_experts and not x.held.numel()  # they need a token to stay in the graph

@@ -20,7 +20,7 @@ from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.owner import NOBODY, Owner
 from seqsync.torch._sharded.rules.random import own_stream
 from seqsync.torch._sharded.rules.spread import choose, run_parts, seed
-from seqsync.torch._sharded.tensor import Axes, Sharded, form, is_split, make, simplest
+from seqsync.torch._sharded.tensor import Axes, Sharded, filled, form, is_split, make, simplest
 from seqsync.torch._transport.layout import Layout
 
 _NAMES = "query key value attn_mask dropout_p is_causal".split()
@@ -70,7 +70,7 @@ def _route(call: SplitCall, keys: Keys, q: Sharded, any_order: bool) -> _Route |
     axes, owner, shape = q.axes, q.owner, (q.shape[0], q.shape[2])
     source = moves.widen(call, (axes, owner), _TOKENS, q.shape).ranks
     if ((source == NOBODY) & keys.valid).any():
-        raise NeedsPadding
+        raise NeedsPadding("attention")
     if (found := masks.sequences(keys, source != NOBODY)) is None:
         return None
     is_causal = any(mask == Mask.causal() or mask.causal_areas for mask in found.masks)
@@ -157,11 +157,7 @@ def attention(op: Op) -> Any:
     q = q if is_split(k) else seed(call, q, range(q.ndim - 1))
     known = options.keys() <= {"is_causal", "dropout_p", "scale", "enable_gqa"}
     if known and can_plan(q, k, v) and (options.get("enable_gqa") or k.shape[1] in (1, q.shape[1])):
-        if (
-            any(is_split(x) and 2 in x.axes for x in (q, k, v))
-            or getattr(q, "owner", None)
-            and q.owner.planned
-        ):
+        if any(is_split(x) and (2 in x.axes or x.owner.planned) for x in (q, k, v)):
             keys = keys_of(call, mask, q.shape[2], causal)
             out = attend(call, q, k, v, keys, scale=options.get("scale"), dropout=dropout)
             if out is not None:
@@ -178,7 +174,7 @@ def attention(op: Op) -> Any:
     if (choice := choose(call, tensors, labels, rows, heavy=True)) is None:
         return NotImplemented
 
-    def run(*parts: Tensor) -> Tensor:
+    def run(*parts: Tensor) -> Any:
         own = dict(options)
         if causal and "queries" in choice[0]:
             positions = choice[1].coordinates[1].to(q.device)[:, None]
@@ -205,12 +201,8 @@ def _without_hidden_gaps(call: SplitCall, x: Tensor, mask: Tensor | None) -> Ten
     seen = (whole if whole.dtype == torch.bool else whole > -1e4).any(2).any(1).cpu()
     if (seen & (moves.widen(call, (x.axes, x.owner), _TOKENS, x.shape).ranks == NOBODY)).any():
         return x
-    scope, running.scope = running.scope, None
-    try:
-        owner = moves.without_gaps(call, x.owner)
-        return make(call, form(x, x.axes, owner), x.axes, owner)
-    finally:
-        running.scope = scope
+    result: Tensor = filled(x)
+    return result
 
 
 @rule("multi_head_attention_forward", "own")

@@ -89,7 +89,7 @@ def convolution(op: Op) -> Any:
 
 
 def _fetch(call: SplitCall, rows: Tensor, source: Layout, halos: Layout) -> Tensor:
-    with call.reading():
+    with call.reading(0, call.operator):
         rows = source.move(rows, halos)
     if not _compat.in_backward():
         call.bytes_moved += source.received(halos) * rows[:1].nbytes

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from seqsync.errors import UnsupportedError
 from seqsync.torch import _compat
+from seqsync.torch._sharded import views
 from seqsync.torch._sharded.call import SplitCall, running, trusted
 from seqsync.torch._sharded.operators import Op, query
 from seqsync.torch._sharded.tensor import Sharded, current, form, is_split, make, reattach
@@ -29,13 +30,16 @@ def source_of(x: Sharded) -> Sharded:
 
 def _reader(x: Sharded) -> Callable[[Tensor], Tensor]:
     """From the gradient of `source_of(x).held` to that of `x`. It refers to no graph."""
-    source, adapters = source_of(x), []
+    source = source_of(x)
+    adapters: list[Any] = []
     call, axes, owner, is_whole = source.call, source.axes, source.owner, not is_split(x)
     while x.origin is not None:
         adapters, x = [x.origin.adapt, *adapters], x.origin.source
 
     def read(grad: Tensor) -> Tensor:
         grad = make(call, grad / call.group.size, axes, owner) if owner else call.group.mean(grad)
+        if type(grad) is Sharded:
+            grad.is_output = True
         for adapt in filter(None, adapters):
             grad = adapt(grad)
         result: Tensor = form(grad) if is_whole else grad
@@ -121,9 +125,8 @@ def set_requires_grad(op: Op) -> Any:
     if wanted != x.held.requires_grad:
         x.held.requires_grad_(wanted)
         x.forms = x.filled = x.origin = None
-        if x.root is not None:  # its views now pass their gradient to it
-            x.root.views = [each for each in x.root.views or () if each() is not x]
-            x.root = x.replay = None
+        if x.steps:  # its views now pass their gradient to it
+            views.unlink(x)
         if wanted and not is_split(x) and running.call:
             _average(x.held, op.call)
         reattach(x)

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from seqsync.torch._sharded import geometry
+from seqsync.torch._sharded import geometry, views
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
 from seqsync.torch._sharded.operators import Op, query, rule
 from seqsync.torch._sharded.owner import Owner
@@ -221,12 +221,13 @@ def setitem(op: Op) -> Any:
     items = _items(x, index)
     if items is None or any(isinstance(item, Tensor) for item in items):
         return NotImplemented
-    own = [items[_places(items)[axis]] for axis in x.axes]
-    if any(type(item) is int for item in own):
-        if x.root is not None or (other := _other_axis(call, x, items)) is None:
+    if any(type(items[_places(items)[axis]]) is int for axis in x.axes):
+        if x.steps or (other := _other_axis(call, x, items)) is None:
             return NotImplemented
         adopt(x, relayout(x, call, *other))
-    elif any(item.step not in (None, 1) or (len(own) == 2 and item != _ALL) for item in own):
+        views.written(x)
+    own = [items[_places(items)[axis]] for axis in x.axes]
+    if any(item.step not in (None, 1) or (len(own) == 2 and item != _ALL) for item in own):
         return NotImplemented
     target = _basic(call, x, items)
     if not is_split(target):  # it is empty
@@ -327,11 +328,7 @@ def index_add(op: Op) -> Any:
 def permute_rows(op: Op) -> Any:
     """If every row is replaced, as when the tokens of experts are sorted back, none moves."""
     x, index, source = op.args[0], form(op.get(2, "index")), op.get(3, "source")
-    if (
-        x.root is not None
-        or not is_split(source)
-        or (x.shape, x.dtype) != (source.shape, source.dtype)
-    ):
+    if x.steps or not is_split(source) or (x.shape, x.dtype) != (source.shape, source.dtype):
         return NotImplemented
     if source.axes != tuple(axes_of(x, op.get(1, "dim"))) or index.shape != source.owner.shape:
         return NotImplemented

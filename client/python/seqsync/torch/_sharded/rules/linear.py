@@ -70,7 +70,7 @@ def add_product(op: Op) -> Any:
         return NotImplemented
     op.flops, out = 2 * a.numel() * b.shape[-1], [*batch, "i", "j"]
     a = a if is_split(b) else seed(op.call, a, range(a.ndim - 1))
-    labels = [out[len(out) - bias.ndim :], [*batch, "i", None], [*batch, None, "j"]]
+    labels: list[Labels] = [out[len(out) - bias.ndim :], [*batch, "i", None], [*batch, None, "j"]]
     return spread(op, op.run_on, [bias, a, b], labels, out, heavy=True)
 
 

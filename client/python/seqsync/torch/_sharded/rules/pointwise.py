@@ -62,6 +62,25 @@ def pointwise(op: Op) -> Any:
 POINTWISE = Rule(pointwise, "pointwise")
 
 
+def hides_padding(op: Op, x: Sharded) -> bool:
+    """Whether the operator masks the skipped padding of `x`, as before pooling."""
+    name, tensors = op.name.strip("_"), op.tensors()
+    if name in ("mul", "rmul", "masked_fill") and len(tensors) == 2 and not op.writes:
+        mask = tensors[tensors[0] is x]
+    elif name == "where" and op.func is torch.where and op.get(1, "input") is x:
+        mask = tensors[0]
+    else:
+        return False
+    pairs = zip(mask.shape[::-1], x.shape[::-1], strict=False)
+    if is_split(mask) or mask.ndim > x.ndim or any(n not in (1, size) for n, size in pairs):
+        return False
+    if mask.ndim < x.ndim - x.axes[-1] or mask.requires_grad:
+        return False
+    rows = form(mask).expand(x.shape).movedim(x.axes, (0, 1)[: len(x.axes)])
+    skipped = rows[torch.unravel_index(x.owner.skipped.to(x.device), x.owner.shape)]
+    return bool(skipped.all() if name == "masked_fill" else not skipped.any())
+
+
 @rule("to type", "pointwise")
 def convert(op: Op) -> Any:
     x = op.args[0]

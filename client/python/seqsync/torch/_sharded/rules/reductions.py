@@ -75,7 +75,7 @@ def mixed_only(call: SplitCall, x: Sharded, mixed: Sequence[int]) -> Sharded:
     return relayout(x, call, axes, moves.without_gaps(call, x.owner))
 
 
-def total(call: SplitCall, part: Tensor, dims: Sequence[int], keep: bool = False) -> Tensor:
+def total(call: SplitCall, part: Tensor, dims: list[int], keep: bool = False) -> Tensor:
     """The sum over `dims` and the ranks, in float32 or wider."""
     is_narrow = part.is_floating_point() and part.itemsize < 4
     return moves.add_up(call, part.sum(dims, keep, dtype=torch.float32 if is_narrow else None))

@@ -10,6 +10,7 @@ import math
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from seqsync.torch._sharded import moves
@@ -78,15 +79,14 @@ def part(x: Tensor, own: Labels, choice: Choice) -> Tensor:
         for i, name in enumerate(names)
         if name in own and x.shape[own.index(name)] == owner.shape[i]
     }
-    result: Tensor
     if len(axes) == len(names):
-        result = form(x, tuple(axes.values()), owner)
+        result: Tensor = form(x, tuple(axes.values()), owner)
     elif not axes:
         result = form(x)
     else:  # it is broadcast along one of two axes
         ((i, axis),) = axes.items()
-        result = form(x).index_select(axis, owner.coordinates[i].to(x.device))
-        result = result.transpose(axis, own.index(names[1]))
+        rows = torch.index_select(form(x), axis, owner.coordinates[i].to(x.device))
+        result = rows.transpose(axis, own.index(names[1]))
     return result
 
 

@@ -1,0 +1,56 @@
+"""Operators on sharded tensors after the end of their call, where one rank may be alone."""
+
+from __future__ import annotations
+
+import contextlib
+import warnings
+import zlib
+from collections.abc import Iterator
+
+from torch import Tensor
+
+from seqsync.torch._sharded import foreign
+from seqsync.torch._sharded.call import MIN_TOKENS, running, source_line
+from seqsync.torch._sharded.operators import Op
+from seqsync.torch._sharded.tensor import Sharded, filled, form, is_split
+
+
+@contextlib.contextmanager
+def comparing(op: Op, operands: list[Tensor]) -> Iterator[int]:
+    """The ranks compare a digest of the operator before they communicate for it."""
+    scalars = [x for x in (*op.args, *op.kwargs.values()) if isinstance(x, int | float)]
+    digest = zlib.crc32(repr((op.name, scalars, [tuple(x.shape) for x in operands])).encode())
+    for x in operands:
+        if is_split(x):
+            digest = zlib.crc32(repr(x.digest).encode(), digest)
+        elif not foreign.is_parameter(op.call, x) and getattr(x, "compute", None) is None:
+            digest = foreign.digest(digest, form(x))
+    previous, running.digest = running.digest, digest
+    try:
+        yield digest
+    finally:
+        running.digest = previous
+
+
+def small_whole(y: Tensor, digest: int, operands: list[Sharded]) -> Tensor:
+    """Gathers a result with few rows or few columns, so that one rank can read it alone."""
+    if not is_split(y) or any(y is x for x in operands):
+        return y
+    y.digest = digest
+    if y.steps or min(y.owner.total, y.numel() // y.owner.total) > MIN_TOKENS:
+        return y
+    whole: Tensor = form(y)
+    return whole
+
+
+def with_padding(x: Sharded) -> Tensor:
+    """The skipped padding of an output is zeros. A hook expects the values of one process."""
+    if x.owner.has_gaps and not (x.is_output or x.call.has_missed_padding):
+        x.call.has_missed_padding = True
+        warnings.warn(
+            f"{x.call.operator} at {source_line()} reads a tensor from a hook, whose padded "
+            "positions were skipped and are zeros; later calls compute them",
+            stacklevel=1,
+        )
+    result: Tensor = filled(x)
+    return result

@@ -1,0 +1,62 @@
+"""Code that has got a sharded tensor without `__torch_function__` gets the whole tensor."""
+
+from __future__ import annotations
+
+import functools
+import sys
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from seqsync.errors import UnsupportedError
+from seqsync.torch import _compat
+from seqsync.torch._sharded import views
+from seqsync.torch._sharded.operators import Op, each_tensor, tensors_in
+from seqsync.torch._sharded.tensor import Sharded, form
+
+
+def run(op: Op, sharded: list[Sharded], targets: list[Tensor]) -> Any:
+    """Inside `torch.vmap`, or in a custom autograd function that `functions.py` has not seen."""
+    _check(op.name, sharded, targets)
+    frame: Any = sys._getframe()
+    while (frame := frame.f_back) and not _compat.in_backward():
+        ctx = frame.f_locals.get("ctx") if frame.f_code.co_name == "forward" else None
+        if isinstance(ctx, torch.autograd.function.BackwardCFunction):
+            if any(map(_needs_gradient, sharded)) and not hasattr(ctx, "_seqsync_averages"):
+                mean = functools.partial(each_tensor, function=op.call.group.mean)
+                vars(ctx)["_seqsync_averages"] = ctx.register_prehook(mean)
+            break
+    args, kwargs = each_tensor((op.args, op.kwargs), form)
+    return op.func(*args, **kwargs)
+
+
+def _needs_gradient(x: Sharded) -> bool:
+    return x.held.requires_grad
+
+
+def _check(name: str, sharded: list[Sharded], targets: list[Any]) -> None:
+    for x in sharded:
+        is_target = any(x is target for target in targets)
+        is_changed = not x.is_attached or x.version not in (None, _compat.version(x.held))
+        if _needs_gradient(x) and (is_target or is_changed) and not _compat.in_backward():
+            raise UnsupportedError(
+                f"{name} gets a sharded tensor in code that seqsync cannot follow, such as an "
+                "alias of a custom function's apply, and it is or was changed in place; pass "
+                "that code seqsync.torch.whole(x)"
+            )
+        if is_target:
+            views.make_whole(x)
+
+
+@_compat.uncompiled
+def on_operator(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+    """An operator has reached a wrapper from C++, below autograd."""
+    sharded = [x for x in tensors_in((args, kwargs), []) if type(x) is Sharded]
+    sharded[0].call.operator = str(func)
+    if "_local_scalar_dense" not in str(func):
+        targets = tensors_in(_compat.written_arguments(func, args, kwargs), [])
+        _check(str(func), sharded, targets)
+    plain = {id(x): form(x).detach() for x in sharded}
+    args, kwargs = each_tensor((args, kwargs), lambda x: plain.get(id(x), x))
+    return func(*args, **kwargs)
