@@ -351,8 +351,6 @@ def outputs_and_inputs():
             grads.append(embeddings.grad)
         assert_close(*grads)
         assert_same_gradients(model, reference)
-    options = {"inputs_embeds": embeddings, "return_dict": False, "output_hidden_states": True}
-    assert_close(model(**options)[2][1], reference(**options)[2][1])
     ids = text(2, 1400)["input_ids"]
     with torch.no_grad():
         expected, logits = reference(ids).logits, [model(ids).logits for _ in range(7)]
@@ -379,6 +377,8 @@ def outputs_and_inputs():
         assert model.generate(ids, **options).equal(reference.generate(ids, **options))
         with seqsync.torch.unsplit(model):
             assert_close(model(ids).logits, expected)
+    options = {"inputs_embeds": embeddings, "return_dict": False, "output_hidden_states": True}
+    assert_close(model(**options)[2][1], reference(**options)[2][1])
     with pytest.warns(UserWarning, match="depends on outputs at padded positions"):
         model(**text(1, 20, right=(5,))).logits.sum().backward()
 

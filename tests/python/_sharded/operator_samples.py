@@ -82,7 +82,7 @@ def difference(model, function, sample, expected, cases):
             actual = with_gradients(*each)
             torch.testing.assert_close(actual, expected, equal_nan=True, rtol=1e-6, atol=1e-6)
     except Exception as error:
-        model._seqsync.context.close()  # the ranks may be out of step
+        model._seqsync.latest.abort(error)  # the ranks may be out of step
         return cases[where if len(made) == len(cases) else len(made)], error
     return None, None
 

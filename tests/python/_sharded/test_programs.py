@@ -117,8 +117,10 @@ OPERATIONS = [
     lambda r, x, y: x.masked_fill_(x > 0.7, -1),
     lambda r, x, y: x.index_fill_(0, rows(r, len(x), 1), 2),
     lambda r, x, y: x.index_add_(0, rows(r, len(x), 2), x[:1].expand(2, *x.shape[1:]).cos()),
-    lambda r, x, y: x.transpose_(0, -1) if x._base is None else x,
+    lambda r, x, y: x.transpose_(0, -1),
     lambda r, x, y: assign(x, x < -0.7, 0.25),
+    lambda r, x, y: assign(x, torch.tensor(r.sample(range(len(x)), 2)), y[:2].sin()),
+    lambda r, x, y: x.new_zeros(x.shape).copy_(x),
     assign_part,
     assign_part,
     # random numbers

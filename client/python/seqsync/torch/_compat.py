@@ -122,9 +122,9 @@ def intercept_checkpoints(make: Callable[[Any], Any]) -> None:
         initialize(self, made := make(recompute), *args, **kwargs)
         latest.made = made if hasattr(source, "_NoopSaveInputs") else None
 
-    def apply(dummy: Tensor, kwargs: Any, *args: Any) -> Any:
+    def apply(dummy: Tensor, *args: Any) -> Any:
         made, latest.made = latest.made, None
-        return raw_apply(source._NoopSaveInputs)(dummy, kwargs, *made.strip(args))
+        return raw_apply(source._NoopSaveInputs)(dummy, *made.strip(args))
 
     frame.__init__ = init
     if save := getattr(frame, "save_inputs", None):

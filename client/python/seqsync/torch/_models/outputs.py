@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import warnings
 from typing import Any
 
 import torch
@@ -33,6 +34,12 @@ def complete(call: SplitCall, outputs: Any, samples: Samples | None, input_bytes
         waits = path == "logits" and nbytes > WHOLE_LOGITS_BYTES
         if samples and x.shape[:1] == (sum(samples.counts),):
             return _own_samples(call, path, x, samples, waits)
+        if samples and is_split(x) and not path.startswith("router_logits"):
+            warnings.warn(
+                f"{call.operator} has shape {tuple(x.shape)}, whose first axis is not the "
+                f"{sum(samples.counts)} samples of all ranks; it holds them all, not this rank's",
+                stacklevel=1,
+            )
         if nbytes > max(WHOLE_BYTES, 2 * input_bytes):
             vars(x)["is_output"] = True
             return x

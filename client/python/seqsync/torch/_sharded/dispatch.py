@@ -151,7 +151,8 @@ def _compute(op: Op, rule: Rule | None, operands: list[Tensor]) -> Any:
         op.args = (op.args[0], *map(_number, op.args[1:]))
         op.kwargs = {name: _number(value) for name, value in op.kwargs.items()}
         operands = tensors_in(op.kwargs.values(), tensors_in(op.args, []))
-        expected = geometry.results(op.func, op.args, op.kwargs)
+        if op.name != "__getitem__" or len(operands) == 1:  # else it copies
+            expected = geometry.results(op.func, op.args, op.kwargs)
         if expected is None and op.name in ("view", "view_as"):  # our strides may be too strict
             reshape = getattr(Tensor, op.name.replace("view", "reshape"))
             shapes = geometry.results(reshape, op.args, op.kwargs)
@@ -294,7 +295,9 @@ def _stays(op: Op, x: Tensor) -> bool:
 
 def _write(op: Op, rule: Rule | None, targets: list[Tensor]) -> Any:
     x, operands = targets[0], tensors_in(op.kwargs.values(), tensors_in(op.args, []))
-    if rule and op.writes and len(targets) == 1 and is_split(x) and views.can_write_parts(x):
+    adds_history = torch.is_grad_enabled() and any(y.requires_grad for y in operands)
+    by_rule = op.writes and len(targets) == 1
+    if rule and by_rule and is_split(x) and views.can_write_parts(x, adds_history):
         with contextlib.nullcontext(0) if running.call else after.comparing(op, operands) as digest:
             result = rule.apply(op)
         if result is not NotImplemented:

@@ -60,12 +60,14 @@ def members(x: Sharded) -> list[Sharded]:
     return [x.family.root, *(view for each in x.family.views if (view := each()) is not None)]
 
 
-def can_write_parts(x: Tensor) -> bool:
+def can_write_parts(x: Tensor, adds_history: bool) -> bool:
     """Whether a write to the part of `x` reaches its root on every rank. Collective."""
     if not is_split(x):
         return False
     if not (x.family and x.steps):
         return True
+    if adds_history and x.kept is None:  # it is detached, and would lose that when it is stale
+        return False
     with x.call.reading(x.digest):
         return [0] not in x.call.group.numbers(_compat.is_alias(x.held, x.family.root.held))
 
@@ -84,13 +86,14 @@ def written(x: Sharded) -> None:
 def make_whole(x: Sharded) -> Tensor:
     """Turns the family of `x` into whole tensors that share memory as in one process."""
     root, *views = members(current(x))
+    values: dict[tuple[object, ...], Tensor] = {(): form(root)}  # views share their sources
     for member in (root, *views):
         if is_split(member) and not member.is_stale and member.origin is None:
             member.origin = Origin(make(member.call, member.held, member.axes, member.owner))
-        value = form(root)
-        for step in member.steps:
-            value = step(value)
-        adopt(member, value)
+        for i, step in enumerate(member.steps):
+            if member.steps[: i + 1] not in values:
+                values[member.steps[: i + 1]] = step(values[member.steps[:i]])
+        adopt(member, values[member.steps])
         member.family, member.steps, member.kept = None, (), None
     return x.held
 

@@ -51,7 +51,7 @@ def is_skipped(function: Any, options: Options) -> bool:
     """Whether `function` needs no tensor, as for causal attention without padding."""
     try:
         build(function, options | {"mask_function": _refuse, "use_vmap": False})
-    except _Needed:
+    except (_Needed, RuntimeError):  # vmap may refuse to start
         return False
     return True
 

@@ -93,9 +93,12 @@ class ModelScope(Scope):
         shared.masks = [each for each in shared.masks if each[0] != shape]
         if not (keys := [each for get in described if (each := get())]):
             return None
-        valid = functools.reduce(torch.logical_or, (each.valid for each in keys)).expand(shape)
+        # Further masks with other padding are those of cross-attention.
+        valid = keys[0].valid.expand(shape)
+        keys = [each for each in keys if torch.equal(each.valid.expand(shape), valid)]
         computed = shared.computed(keys[0], valid)
-        found = [masks.sequences(each, computed) for each in keys]
+        # Whether a query without keys gives zeros shows only in attention, which may have sinks.
+        found = [masks.sequences(Keys(x.low, x.high, x.valid), computed) for x in keys]
         if not all(found) or (computed.all() and samples * tokens < MIN_TOKENS):
             return None
         main = min(filter(None, found), key=lambda each: is_window(each.masks[0]))

@@ -105,6 +105,8 @@ def attend(
     if keys is None or not running.call or not can_plan(q, k, v):
         return None
     batch, heads, tokens, _ = q.shape
+    if len({x.owner if is_split(x) and x.owner.has_gaps else None for x in (q, k, v)}) > 1:
+        return None  # cross-attention, where each side has its own padding
     if not (is_split(q) and {*q.axes} <= {*_TOKENS}):
         axis = (2,), call.blocks(tokens)
         q = make(call, form(q, *axis), *axis)

@@ -173,13 +173,21 @@ def getitem(op: Op) -> Any:
     indices = torch.broadcast_tensors(*(kept[axis].to(x.device) for axis in axes))
     sizes = y.shape[axes[0] : axes[-1] + 1]
     if not indices[0].numel() or any(map(_is_outside, indices, sizes)):
-        return (
-            form(y)[(_ALL,) * axes[0] + tuple(indices)]
-            if indices[0].numel()
-            else _none(y, axes, indices)
-        )
+        whole = (_ALL,) * axes[0] + tuple(indices)
+        return form(y)[whole] if indices[0].numel() else _none(y, axes, indices)
     flat = [index.flatten().long() % size for index, size in zip(indices, sizes, strict=True)]
-    return _rows(y, axes[0], flat).unflatten(axes[0], indices[0].shape)
+    result = _rows(y, axes[0], flat).unflatten(axes[0], indices[0].shape)
+    if is_split(result):
+        views.unlink(result)
+        # PyTorch iterates over `x` with a stride of 0 along the indexed axes, and over the indices.
+        own = iter(x.stride())
+        steps = [0 if item is None else next(own) for item in items]
+        steps = [step for step, item in zip(steps, items, strict=True) if type(item) is not int]
+        before, after, shape = steps[: axes[0]], steps[axes[-1] + 1 :], tuple(result.shape)
+        source = shape, (*before, *[0] * indices[0].ndim, *after)
+        index = shape, (*[0] * len(before), *indices[0].stride(), *[0] * len(after))
+        result.strides = geometry.elementwise(shape, (source, index))
+    return result
 
 
 def _none(x: Tensor, axes: list[int], indices: Any) -> Tensor:
@@ -219,8 +227,10 @@ def setitem(op: Op) -> Any:
         x.masked_fill_(index[(..., *[None] * (x.ndim - index.ndim))], value)
         return None
     items = _items(x, index)
-    if items is None or any(isinstance(item, Tensor) for item in items):
+    if items is None:
         return NotImplemented
+    if any(isinstance(item, Tensor) for item in items):
+        return _put_rows(op, x, items, value) if is_tensor else NotImplemented
     if any(type(items[_places(items)[axis]]) is int for axis in x.axes):
         if x.steps or (other := _other_axis(call, x, items)) is None:
             return NotImplemented
@@ -242,6 +252,23 @@ def setitem(op: Op) -> Any:
         return NotImplemented
     choice = tuple(axis - target.ndim for axis in target.axes), target.owner
     target.held.copy_(part(value, range(-value.ndim, 0), choice))
+    return None
+
+
+def _put_rows(op: Op, x: Sharded, items: list[Any], value: Tensor) -> Any:
+    """`x[index] = value` along the split axis, as with the tokens of an expert."""
+    (axis, *others), owner = x.axes, x.owner
+    if others or len(items) != x.ndim or not isinstance(index := items.pop(axis), Tensor):
+        return NotImplemented
+    if index.ndim != 1 or not all(type(item) is slice and item == _ALL for item in items):
+        return NotImplemented
+    if value.shape != (*x.shape[:axis], len(index), *x.shape[axis + 1 :]) or not len(index):
+        return NotImplemented
+    if _is_outside(index := index.cpu().long(), owner.total):
+        return NotImplemented
+    sources = op.call.owner(owner.ranks[index])
+    rows = owner.rows[index[sources.mine]].to(x.device)
+    x.held[(_ALL,) * axis + (rows,)] = form(value, x.axes, sources)
     return None
 
 

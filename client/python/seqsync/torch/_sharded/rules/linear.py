@@ -87,6 +87,16 @@ def grouped_mm(op: Op) -> Any:
     return make(op.call, op.func(x.held, form(weights), **op.kwargs | {"offs": own}), (0,), x.owner)
 
 
+@rule("cdist", "own")
+def distances(op: Op) -> Any:
+    a, b = op.args[:2] if len(op.args) > 1 else (None, None)
+    if a is None or b is None or min(a.ndim, b.ndim) < 2:
+        return NotImplemented
+    labels: list[Labels] = [[*range(2 - x.ndim, 0), own, None] for x, own in ((a, "i"), (b, "j"))]
+    out: Labels = [*range(2 - max(a.ndim, b.ndim), 0), "i", "j"]
+    return spread(op, op.run_on, [a, b], labels, out)
+
+
 @rule("linalg_solve_triangular linalg_inv")
 def solve(op: Op) -> Any:
     tensors = op.tensors()

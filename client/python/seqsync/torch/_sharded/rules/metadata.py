@@ -8,8 +8,11 @@ from torch import Tensor
 
 from seqsync.torch import _compat
 from seqsync.torch._sharded import geometry
+from seqsync.torch._sharded.call import is_bypassed, running
 from seqsync.torch._sharded.operators import Op, query
-from seqsync.torch._sharded.tensor import Sharded, current
+from seqsync.torch._sharded.tensor import Sharded, current, is_split, make
+
+_FILLED = "new_empty", "new_zeros", "new_ones", "new_full"
 
 
 @query(
@@ -44,7 +47,16 @@ def of_part(op: Op) -> Any:
     x, *rest = op.args
     if type(x) is not Sharded or any(isinstance(y, Tensor) and y.ndim for y in rest):
         return NotImplemented
-    return op.func((current(x) if x.is_stale else x).held, *rest, **op.kwargs)
+    x = current(x) if x.is_stale else x
+    if op.name in _FILLED and is_split(x) and running.call is x.call and not is_bypassed():
+        sizes, rest = (
+            (rest[0], rest[1:]) if rest and isinstance(rest[0], tuple | list) else (rest, [])
+        )
+        if len(sizes) == x.ndim and all(sizes[axis] == x.shape[axis] for axis in x.axes):
+            # The model is likely to copy tokens of `x` into it.
+            own = [x.held.shape[axis] if axis in x.axes else n for axis, n in enumerate(sizes)]
+            return make(x.call, op.func(x.held, own, *rest, **op.kwargs), x.axes, x.owner)
+    return op.func(x.held, *op.args[1:], **op.kwargs)
 
 
 @query("type_as view_as reshape_as expand_as to")

@@ -49,10 +49,17 @@ def channel_dropout(op: Op) -> Any:
     x = op.args[0]
     if not is_split(x) or op.writes or x.ndim != int(op.name[-2]) + 2:
         return NotImplemented
-    ones = x.new_ones(*x.shape[:2], *[1] * (x.ndim - 2))
+    ones = x.held.new_ones(*x.shape[:2], *[1] * (x.ndim - 2))
     return x if (keep := op.run(ones)) is ones else x * keep
 
 
 @rule("rand_like randn_like randint_like", "own")
 def noise(op: Op) -> Any:
     return op.run(_like(op.args[0])) if is_split(op.args[0]) else NotImplemented
+
+
+@rule("normal_ uniform_ exponential_ random_")
+def fill_with_noise(op: Op) -> Any:
+    x = op.args[0]
+    x.held.copy_(form(op.run(geometry.stand_in(x)), x.axes, x.owner))
+    return x

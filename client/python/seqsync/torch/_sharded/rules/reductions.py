@@ -55,14 +55,14 @@ def along_last(op: Op) -> Any:
     mixed = range(x.ndim - _LAST.get(op.name, x.ndim - 2), x.ndim)
     labels = [None if axis in mixed else axis for axis in range(x.ndim)]
 
-    def run(part: Tensor) -> Any:  # these operators refuse an empty channel axis
-        empty = [axis for axis in range(1, x.ndim) if not part.shape[axis] and axis not in mixed]
+    def run(part: Tensor) -> Any:  # these operators refuse an empty part
+        empty = [axis for axis in range(x.ndim) if not part.shape[axis] and axis not in mixed]
         if not empty:
             return op.run(part)
-        sizes = [max(size, axis == empty[0]) for axis, size in enumerate(part.shape)]
+        sizes = [size or 1 for size in part.shape]
         return op.run(torch.cat([part, part.new_zeros(sizes)], empty[0])).narrow(empty[0], 0, 0)
 
-    if op.kwargs.get("return_indices") or "with_indices" in op.func.__name__:
+    if not x.numel() or op.kwargs.get("return_indices") or "with_indices" in op.func.__name__:
         return NotImplemented
     return spread(op, run, [x], [labels], labels)
 
