@@ -36,6 +36,7 @@ from seqsync.torch._sharded.tensor import (
     make,
 )
 
+_SEQUENCES = tuple, list
 _WRITERS = {
     f"__{name}__"
     for name in """setitem set iadd isub imul itruediv idiv ifloordiv imod ipow iand ior ixor
@@ -150,7 +151,8 @@ def _compute(op: Op, rule: Rule | None, operands: list[Tensor]) -> Any:
     if kind == "view" and any(map(is_tracked, operands)):
         op.args = (op.args[0], *map(_number, op.args[1:]))
         op.kwargs = {name: _number(value) for name, value in op.kwargs.items()}
-        operands = tensors_in(op.kwargs.values(), tensors_in(op.args, []))
+        if len(operands) > 1:
+            operands = tensors_in(op.kwargs.values(), tensors_in(op.args, []))
         if op.name != "__getitem__" or len(operands) == 1:  # else it copies
             expected = geometry.results(op.func, op.args, op.kwargs)
         if expected is None and op.name in ("view", "view_as"):  # our strides may be too strict
@@ -161,7 +163,7 @@ def _compute(op: Op, rule: Rule | None, operands: list[Tensor]) -> Any:
             if not isinstance(op.args[0], list | tuple):
                 return operands[expected[0].view_of or 0]
     result, sources = _evaluate(op, rule, operands)
-    if kind == "pointwise" and is_split(result) and not any(result is x for x in operands):
+    if kind == "pointwise" and is_split(result) and id(result) not in map(id, operands):
         if "memory_format" in op.kwargs:
             expected = geometry.results(op.func, op.args, op.kwargs)
         elif not all(map(_is_contiguous, operands)):
@@ -169,10 +171,12 @@ def _compute(op: Op, rule: Rule | None, operands: list[Tensor]) -> Any:
             result.strides = geometry.elementwise(tuple(result.shape), each)
     elif kind == "copy" and sources is None and not all(map(_is_contiguous, operands)):
         expected = geometry.results(op.func, op.args, op.kwargs)
-    many = isinstance(result, tuple | list)
+    if expected is None and sources is None and type(result) is Sharded:
+        return result
+    many = isinstance(result, _SEQUENCES)
     results = list(result) if many else [result]
     for i, y in enumerate(results):
-        if isinstance(y, Tensor) and not any(y is x for x in operands):
+        if isinstance(y, Tensor) and id(y) not in map(id, operands):
             twin = expected[i] if expected and len(expected) == len(results) else None
             results[i] = _finish(op, operands, sources, y, i if many else None, twin)
     if not many:
@@ -187,15 +191,15 @@ def _is_contiguous(x: Tensor) -> bool:
 
 def _number(value: Any) -> Any:
     """Plain ints for the tensors and NumPy numbers that stand for sizes and indices."""
-    if type(value) is int or value is None:
+    if type(value) is int or value is None or value is ...:
         return value
-    if isinstance(value, tuple | list):
+    if isinstance(value, _SEQUENCES):
         return each_item(value, _number)
     if isinstance(value, Tensor):
         return int(value) if not value.ndim and value.dtype in (torch.int64, torch.int32) else value
     if type(value) is slice:
         return slice(_number(value.start), _number(value.stop), _number(value.step))
-    return int(value) if isinstance(value, numbers.Integral) and type(value) is not bool else value
+    return int(value) if type(value) is not bool and isinstance(value, numbers.Integral) else value
 
 
 def _evaluate(op: Op, rule: Rule | None, operands: list[Tensor]) -> tuple[Any, list[Tensor] | None]:
@@ -242,7 +246,9 @@ def _finish(
 def _step(op: Op, source: Tensor, index: int | None) -> Callable[[Tensor], Tensor]:
     """Repeats a view operator on another tensor. It does not refer to `source`."""
     func, trains = op.func, torch.is_grad_enabled()
-    arguments = each_tensor((op.args, op.kwargs), lambda x: _SOURCE if x is source else x)
+    arguments = (_SOURCE, *op.args[1:]), op.kwargs
+    if op.args[0] is not source:
+        arguments = each_tensor((op.args, op.kwargs), lambda x: _SOURCE if x is source else x)
 
     def step(y: Tensor) -> Tensor:
         args, kwargs = each_tensor(arguments, lambda x: y if x is _SOURCE else x)

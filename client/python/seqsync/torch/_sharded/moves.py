@@ -208,11 +208,15 @@ def _switch(
     rest, counts = rows.shape[2:], before.layout.counts
     send = [count * before.count * math.prod(rest) for count in after.layout.counts]
     receive = [after.count * count * math.prod(rest) for count in counts]
-    ordered = rows.index_select(0, torch.cat(after.layout.held).to(x.device))
+    order = torch.cat(after.layout.held)
+    is_sorted = len(order) == len(rows) and bool((order.diff() > 0).all())
+    ordered = rows if is_sorted else rows.index_select(0, order.to(x.device))
     pieces = call.group.exchange(ordered.flatten(), send, receive).split(receive)
     call.bytes_moved += (sum(receive) - receive[call.group.rank]) * x.itemsize * _counts(call)
-    result = rows.new_zeros(after.count, before.total, *rest)
+    result = (rows.new_zeros if before.has_gaps else rows.new_empty)(
+        after.count, before.total, *rest
+    )
     for piece, held in zip(pieces, before.layout.held, strict=True):
-        result[:, held.to(x.device)] = piece.view(after.count, len(held), *rest)
+        result.index_copy_(1, held.to(x.device), piece.view(after.count, len(held), *rest))
     part = result.movedim((0, 1), (new, old)).contiguous()
     return part if part.dtype == x.dtype else part.view(x.dtype)

@@ -104,6 +104,8 @@ def each_tensor(value: Any, function: Callable[[Any], Any]) -> Any:
 
 def tensors_in(values: Any, found: list[Tensor]) -> list[Tensor]:
     for value in values:
+        if value is None or type(value) is int:  # much faster than the next test
+            continue
         if isinstance(value, Tensor):
             found.append(value)
         elif isinstance(value, tuple | list):
