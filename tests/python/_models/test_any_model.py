@@ -349,6 +349,9 @@ def state_and_hooks():
         if rank() == 0:
             assert_close(model.codes, reference.codes)
             assert_close(model.mean, reference.mean)
+        with pytest.raises(RuntimeError, match=r"assignment to .data .*whole\(x\)"):
+            (plain := torch.zeros(1)).data = model.hidden
+            plain.sum()
         del model.mean, reference.mean, outputs, loss, latent
         assert model.graph() is None  # a detached tensor does not keep its source
 

@@ -179,6 +179,7 @@ def unrecorded(function: F) -> F:
 
 
 make_wrapper_subclass = Tensor._make_wrapper_subclass
+forbid_storage = torch._C._set_storage_access_error_msg  # or a read of it would crash
 without_subclasses = torch._C.DisableTorchFunctionSubclass
 is_alias: Callable[[Tensor, Tensor], bool] = torch._C._is_alias_of  # type: ignore[attr-defined]
 CALL_METHOD = "_call_impl"  # of a module: runs its hooks and its forward method

@@ -17,6 +17,11 @@ from seqsync.torch._sharded.owner import Owner, deciding_axis
 
 Axes = tuple[int, ...]
 
+_NO_MEMORY = (
+    "a sharded tensor has no memory that an extension or an assignment to .data could use; pass "
+    "seqsync.torch.whole(x) instead"
+)
+
 
 class Origin(NamedTuple):
     """A tensor is a copy of `source`, whose gradient `adapt` turns into its own."""
@@ -264,6 +269,7 @@ def filled(x: Any) -> Any:
 
 def _wrapper(shape: torch.Size, dtype: torch.dtype, device: torch.device) -> Sharded:
     x: Sharded = _compat.make_wrapper_subclass(Sharded, shape, dtype=dtype, device=device)
+    _compat.forbid_storage(x, _NO_MEMORY)
     vars(x).update(shape=shape, ndim=len(shape), dtype=dtype, device=device)
     return x
 
