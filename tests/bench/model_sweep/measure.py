@@ -118,7 +118,9 @@ def in_float64(name, padded, is_split):
     model = seqsync.torch.parallelize(model.double()) if is_split else model.double()
     # Some models name a narrower type themselves.
     with mock.patch.multiple(torch, float32=torch.float64, bfloat16=torch.float64):
-        with mock.patch.object(torch.Tensor, "float", torch.Tensor.double):
+        with mock.patch.multiple(
+            torch.Tensor, float=torch.Tensor.double, bfloat16=torch.Tensor.double
+        ):
             return Run(_values(model, inputs, _step(model, inputs), padded))
 
 
