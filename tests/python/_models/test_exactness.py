@@ -159,6 +159,12 @@ def padding_is_skipped():
         assert largest.elements < 400 * 400  # no mask and no scores
         compare(model, reference, batch)
         counts.append(rows[0])
+    model = seqsync.torch.parallelize(tiny("gpt2"))  # which passes its mask by position
+    for reentrant in (True, False):
+        model.gradient_checkpointing_enable({"use_reentrant": reentrant})
+        with (largest := Largest()):
+            model(**batch).loss.backward()
+        assert largest.elements < 400 * 400
     return counts
 
 

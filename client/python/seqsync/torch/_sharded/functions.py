@@ -127,14 +127,18 @@ class _Resumed:
     def __init__(self, function: Callable[..., Any]) -> None:
         self.function, self.layouts = function, []  # type: ignore[var-annotated]
         self.state = running.call, running.scope
+        self.masks: dict[int, Sharded] = {}
 
     def strip(self, args: Sequence[Any]) -> list[Any]:
-        parts, self.layouts = _strip(args)
+        # A mask that has not been built is no input to save, since a checkpoint would detach it.
+        self.masks = {i: x for i, x in enumerate(args) if type(x) is Sharded and x.note is not None}
+        parts, self.layouts = _strip([None if i in self.masks else x for i, x in enumerate(args)])
         return parts
 
     @functools.partial(_compat.uncompiled, recursive=False)
     def __call__(self, *args: Any) -> Any:
         run, call = self.function, self.state[0]
+        args = tuple(self.masks.get(i, x) for i, x in enumerate(args))
         if not call and not any(self.layouts):
             return run(*args)
         if call:
