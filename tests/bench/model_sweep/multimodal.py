@@ -37,7 +37,7 @@ def codec():
 
 
 def prompt(count, token):
-    """Text with `count` placeholders for an image or a sound."""
+    """Text with `count` image or audio tokens."""
     ids = words(1, TOKENS)
     ids[:, 9 : 9 + count] = token
     return {"input_ids": ids, "labels": ids.where(ids != token, -100)}

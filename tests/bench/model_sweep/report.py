@@ -108,7 +108,7 @@ def _cells(*cells):
 def _reason(outcome):
     """The first sentence of the note, without this machine's folders."""
     sentence = re.sub(r"(?<![\w.])/\S*/", "", outcome.note).split(". ")[0]
-    return textwrap.shorten(sentence, 160, placeholder=" ...")
+    return textwrap.shorten(sentence, 160)
 
 
 def page(outcomes, ranks, padded, machine):

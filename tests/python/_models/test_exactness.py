@@ -387,6 +387,74 @@ def test_a_hook_that_reads_padding_gets_it(ranks):
     ranks(second_attempt)
 
 
+class Queue(nn.Module):
+    def __init__(self, in_place):
+        super().__init__()
+        self.model, self.in_place = tiny(), in_place
+        self.register_buffer("queue", torch.ones(1 << 17))
+
+    def forward(self, **batch):
+        self.queue = self.queue.add_(1) if self.in_place else self.queue + 1
+        return self.model.model(**batch)[0].square().mean() * self.queue[0]
+
+
+def large_buffers():
+    batch = text(2, 60, right=(0, 25))
+    del batch["labels"]
+    with pytest.warns(UserWarning, match="reads padded positions"):
+        both(*pair(Queue(in_place=False)), lambda m: m(**batch))
+    with pytest.raises(seqsync.UnsupportedError, match="changed the buffer 'queue' in place"):
+        seqsync.torch.parallelize(Queue(in_place=True))(**batch)
+
+
+def test_a_second_attempt_does_not_change_a_large_buffer_twice(ranks):
+    ranks(large_buffers)
+
+
+def streams_that_differ():
+    model, reference = pair(tiny("gpt2", resid_pdrop=0.3))
+    batch, after = text(1, 50), []
+    for m in (model, reference):
+        noise = lambda *io: io[2] * random.uniform(0.5, 1) * np.random.uniform(0.5, 1)  # noqa: E731
+        m.transformer.h[0].mlp.register_forward_hook(noise)
+
+    def two_calls(m):
+        seed = rank() if m is model else 0
+        torch.manual_seed(seed), random.seed(seed), np.random.seed(seed)
+        loss = m(**batch).loss + m(**batch).loss
+        after.append((torch.rand(()).item(), random.random(), np.random.random()))
+        return loss
+
+    both(model, reference, two_calls)
+    assert [a == b for a, b in zip(*after, strict=True)] == [rank() == 0] * 3
+
+
+def test_ranks_with_their_own_streams_draw_the_numbers_of_rank_0(ranks):
+    ranks(streams_that_differ)
+
+
+def index_by_rank():
+    logits = seqsync.torch.parallelize(tiny())(text(1, LONG)["input_ids"]).logits
+    with pytest.raises(seqsync.Error, match="all ranks must make the same uses"):
+        logits[:, 100 * rank() : 100 * rank() + 50].sum().item()
+
+
+def test_slices_that_differ_between_ranks_raise(ranks):
+    ranks(with_sharded_outputs, index_by_rank)
+
+
+def activation_over_tokens():
+    model, reference = pair(tiny())
+    for m in (model, reference):
+        del m.model.layers[0].mlp.act_fn
+        m.model.layers[0].mlp.act_fn = lambda x: x.cumsum(1)
+    compare(model, reference, text(1, 100))
+
+
+def test_an_activation_function_may_mix_tokens(ranks):
+    ranks(activation_over_tokens)
+
+
 def lone_read(others_wait, barrier):
     model = seqsync.torch.parallelize(tiny())
     batch = text(1, 100)

@@ -191,6 +191,7 @@ def attention_dropout():
                 model.gradient_checkpointing_enable({"use_reentrant": reentrant})
             if per_rank:
                 batch = {name: x.chunk(size)[rank] for name, x in batch.items()}
+                torch.rand(rank)  # the ranks have their own random streams
             for _ in range(2):
                 model.zero_grad()
                 model(**batch).loss.backward()

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import pickle
 import random
 import sys
 import zlib
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -16,28 +17,55 @@ from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.memory import checksum
 
 
-def states(device: torch.device) -> list[Tensor]:
+def _states(device: torch.device) -> list[Tensor]:
     """Those of the generators of the CPU and of `device`."""
     others = [] if device.type == "cpu" else [torch.get_device_module(device).get_rng_state(device)]
     return [torch.get_rng_state(), *others]
 
 
-def restore(device: torch.device, saved: list[Tensor]) -> None:
+def _restore(device: torch.device, saved: list[Tensor]) -> None:
     torch.set_rng_state(saved[0])
     for state in saved[1:]:
         torch.get_device_module(device).set_rng_state(state, device)
 
 
+class _Stream(NamedTuple):
+    get: Callable[[], Any]
+    put: Callable[[Any], Any]
+    advance: Callable[[], Any]
+
+
+def _streams(device: torch.device) -> list[_Stream]:
+    """Those of torch on the CPU and on `device`, of `random`, and of NumPy if it is loaded."""
+    found = [_Stream(torch.get_rng_state, torch.set_rng_state, lambda: torch.rand(1, device="cpu"))]
+    if device.type != "cpu":
+        module = torch.get_device_module(device)
+        found.append(
+            _Stream(
+                lambda: module.get_rng_state(device),
+                lambda state: module.set_rng_state(state, device),
+                lambda: torch.rand(1, device=device),
+            )
+        )
+    found.append(_Stream(random.getstate, random.setstate, random.random))
+    if numpy := sys.modules.get("numpy.random"):
+        return [*found, _Stream(numpy.get_state, numpy.set_state, numpy.random)]
+    return [*found, _Stream(lambda: None, lambda _: None, lambda: None)]
+
+
+def _digest(state: Any) -> int:
+    if isinstance(state, Tensor):
+        return checksum(state)
+    return zlib.crc32(pickle.dumps(state))
+
+
 def snapshot(device: torch.device) -> Callable[[], None]:
     """A function that puts the streams of torch, `random` and NumPy back."""
-    numpy: Any = sys.modules.get("numpy.random")
-    saved = states(device), random.getstate(), numpy and numpy.get_state()
+    saved = [(stream, stream.get()) for stream in _streams(device)]
 
     def rewind() -> None:
-        restore(device, saved[0])
-        random.setstate(saved[1])
-        if numpy:
-            numpy.set_state(saved[2])
+        for stream, state in saved:
+            stream.put(state)
 
     return rewind
 
@@ -45,52 +73,38 @@ def snapshot(device: torch.device) -> Callable[[], None]:
 @contextlib.contextmanager
 def seeded(device: torch.device, *numbers: int) -> Iterator[list[bool]]:
     """A stream that follows from `numbers`. After the block, the list tells if it was used."""
-    seed, saved, drew = zlib.crc32(repr(numbers).encode()), states(device), [False]
+    seed, saved, drew = zlib.crc32(repr(numbers).encode()), _states(device), [False]
     kinds = [torch.device("cpu"), device][: len(saved)]
-    restore(device, first := [torch.Generator(x).manual_seed(seed).get_state() for x in kinds])
+    _restore(device, first := [torch.Generator(x).manual_seed(seed).get_state() for x in kinds])
     try:
         yield drew
-        drew[0] = not all(map(torch.equal, first, states(device)))
+        drew[0] = not all(map(torch.equal, first, _states(device)))
     finally:
-        restore(device, saved)
+        _restore(device, saved)
 
 
 @contextlib.contextmanager
 def common(group: Group, device: torch.device) -> Iterator[None]:
-    """Makes the streams of torch, `random` and NumPy equal on all ranks. Collective.
+    """All ranks draw from rank 0's streams of torch, `random` and NumPy. Collective.
 
-    A stream that is equal already stays as it is. Any other is replaced by one that follows from
-    rank 0's, and advances by one number if that was used.
+    Afterwards a rank whose stream differed has its own back, advanced by one number if rank 0's
+    was used.
     """
-    numpy: Any = sys.modules.get("numpy.random")
-    of_numpy = zlib.crc32(repr(_numbers(numpy.get_state())).encode()) if numpy else 0
-    mine = sum(map(checksum, states(device))), hash(random.getstate()[1]), of_numpy
-    seeds = list(zip(*group.numbers(*mine), strict=True))
-    differs = [len(set(each)) > 1 for each in seeds]
-    with contextlib.ExitStack() as stack:
-        if differs[1]:
-            stack.enter_context(_replaced(random, random.getstate, random.setstate, seeds[1][0]))
-        if differs[2] and numpy:
-            stack.enter_context(_replaced(numpy, numpy.get_state, numpy.set_state, seeds[2][0]))
-        drew = stack.enter_context(seeded(device, seeds[0][0])) if differs[0] else [False]
-        yield
-    if drew[0]:
-        torch.rand((), device="cpu")
-
-
-def _numbers(state: Any) -> list[Any]:
-    return [zlib.crc32(x) if hasattr(x, "tobytes") else x for x in state]
-
-
-@contextlib.contextmanager
-def _replaced(source: Any, get: Any, put: Any, seed: int) -> Iterator[None]:
-    saved = get()
-    source.seed(seed % (1 << 32))
-    first = _numbers(get())
+    streams = _streams(device)
+    mine = [stream.get() for stream in streams]
+    digests = group.numbers(*map(_digest, mine))
+    lent = []
+    if any(each != digests[0] for each in digests):
+        first = group.objects(None if group.rank else mine)[0]
+        for i, (stream, digest) in enumerate(zip(streams, digests[0], strict=True)):
+            if digest != digests[group.rank][i] and first[i] is not None:
+                stream.put(first[i])
+                lent.append((stream, mine[i], digest))
     try:
         yield
     finally:
-        drew = _numbers(get()) != first
-        put(saved)
-        if drew:
-            source.random()
+        for stream, own, digest in lent:
+            drew = _digest(stream.get()) != digest
+            stream.put(own)
+            if drew:
+                stream.advance()

@@ -55,7 +55,7 @@ def family_of(module: nn.Module) -> Family:
 
 
 def _library_models(module: nn.Module) -> list[nn.Module]:
-    """The outermost models in `module` around which commit a3e76d3 took other code."""
+    """The outermost models of transformers, diffusers or Open-Sora in `module`."""
     is_open_sora = any(base.__name__ == "MMDiTModel" for base in type(module).__mro__)
     if family_of(module) is not _ANY_MODEL or is_open_sora or getattr(module, "_cp_plan", None):
         return [module]
@@ -216,7 +216,7 @@ class Adapter:
         if self.per_rank:
             has_stack = any(map(_is_stack, module.modules()))
             return None if has_stack else f"its {name} is called directly; call the model itself"
-        return None if any(map(_has_tokens, tensors_of(inputs).values())) else ""
+        return None if any(map(_is_long, tensors_of(inputs).values())) else ""
 
     def _note_unsplit(self, reason: str | None, inputs: Inputs) -> None:
         """Before a call that runs whole: for `reason`, or because the user has asked for it."""
@@ -324,7 +324,7 @@ class Adapter:
                 if call.has_hooks or family_of(module) is _ANY_MODEL:
                     warnings.warn(
                         f"{reader} reads padded positions, so they are computed from now on; this "
-                        "one forward pass has started again, and its hooks may have run twice",
+                        "one forward pass has started again, so some of its code has run twice",
                         stacklevel=1,
                     )
 
@@ -360,19 +360,27 @@ _STORED = "context", "per_rank", "has_warned", "was_asked", "roots", "members"
 
 
 def _snapshot(model: nn.Module, device: torch.device) -> Callable[[], None]:
-    """A function that undoes what a forward pass does to random streams and small buffers."""
+    """A function that undoes what a forward pass does to random streams and buffers."""
     rewind_streams = streams.snapshot(device)
     saved = [
-        (table, name, x, x.detach().clone())
+        (table, name, x, x.detach().clone() if x.numel() <= _SAVED_ELEMENTS else _compat.version(x))
         for table in (_compat.buffers_of(module) for module in model.modules() if module.training)
         for name, x in table.items()
-        if x is not None and x.numel() <= _SAVED_ELEMENTS
+        if x is not None
     ]
 
     def rewind() -> None:
         rewind_streams()
-        for table, name, x, value in saved:
-            x.data, table[name] = value, x
+        for table, name, x, before in saved:
+            table[name] = x
+            if isinstance(before, Tensor):
+                x.data = before
+            elif before != _compat.version(x):
+                raise UnsupportedError(
+                    "the forward pass reads padded positions after it has changed the buffer "
+                    f"{name!r} in place, so it cannot start again to compute them; assign a new "
+                    "tensor to the buffer, or change it at the end of the forward pass"
+                )
 
     return rewind
 
@@ -382,7 +390,7 @@ def _loss_of(outputs: Any) -> Tensor | None:
     return loss if isinstance(loss, Tensor) and not loss.ndim and loss.is_floating_point() else None
 
 
-def _has_tokens(x: Tensor) -> bool:
+def _is_long(x: Tensor) -> bool:
     is_matrix = x.ndim == 2 and x.is_floating_point() and x.shape[1] < 1 << 13  # and no waveform
     return x.ndim > 1 and max(x.shape[:1] if is_matrix else x.shape) >= MIN_TOKENS
 

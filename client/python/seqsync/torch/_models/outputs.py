@@ -47,9 +47,11 @@ def complete(call: SplitCall, outputs: Any, samples: Samples | None, input_bytes
             adjoint = functools.partial(moves.scatter_sum, axes=x.axes, owner=x.owner)
             return _deferred(x, x.shape, lambda: form(x), adjoint, None)
         is_final = not x.forms if is_split(x) else not _feeds_model(x)
-        compared.extend([value := form(x)][:is_final])
-        if _feeds_model(x) and not _has_tokens(x):  # a plain tensor can afford the averaging
-            value.register_hook(lambda grad: grad if grad is None else call.group.mean(grad))
+        value = form(x)
+        if is_final:
+            compared.append(value)
+        if _feeds_model(x) and not _has_token_axis(x):  # a plain tensor can afford the averaging
+            call.group.average_gradient(value)
         return _with_origin(x, value)
 
     def once(path: str, x: Tensor) -> Tensor:
@@ -61,7 +63,7 @@ def complete(call: SplitCall, outputs: Any, samples: Samples | None, input_bytes
     return outputs
 
 
-def _has_tokens(x: Tensor) -> bool:
+def _has_token_axis(x: Tensor) -> bool:
     return is_split(x) or max(x.shape[:-1], default=0) >= MIN_TOKENS
 
 
@@ -78,7 +80,7 @@ def _feeds_model(x: Tensor) -> bool:
 
 def _with_origin(x: Tensor, value: Tensor, adapt: Any = None) -> Tensor:
     """The plain `value`, unless its gradient would miss a part of that of `x`."""
-    if not (_feeds_model(x) and _has_tokens(x)):
+    if not (_feeds_model(x) and _has_token_axis(x)):
         return value
     assert type(x) is Sharded
     copy = make(x.call, value)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import numbers
 import warnings
 import zlib
 from collections.abc import Iterator
+from typing import Any
 
 from torch import Tensor
 
@@ -18,7 +20,7 @@ from seqsync.torch._sharded.tensor import Sharded, filled, form, is_split
 @contextlib.contextmanager
 def comparing(op: Op, operands: list[Tensor]) -> Iterator[int]:
     """The ranks compare a digest of the operator before they communicate for it."""
-    scalars = [x for x in (*op.args, *op.kwargs.values()) if isinstance(x, int | float)]
+    scalars = _numbers((*op.args, *op.kwargs.values()))
     digest = zlib.crc32(repr((op.name, scalars, [tuple(x.shape) for x in operands])).encode())
     for x in operands:
         if is_split(x):
@@ -30,6 +32,15 @@ def comparing(op: Op, operands: list[Tensor]) -> Iterator[int]:
         yield digest
     finally:
         running.digest = previous
+
+
+def _numbers(value: Any) -> Any:
+    """An argument without what may differ between ranks, such as tensors and devices."""
+    if isinstance(value, slice):
+        value = value.start, value.stop, value.step
+    if isinstance(value, tuple | list | range):
+        return [_numbers(each) for each in value]
+    return value if isinstance(value, numbers.Number) else None
 
 
 def small_whole(y: Tensor, digest: int, operands: list[Sharded]) -> Tensor:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import re
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
 import torch
@@ -17,7 +17,7 @@ from seqsync.torch._sharded import after, functions
 from seqsync.torch._sharded.dispatch import dispatch
 from seqsync.torch._sharded.operators import BY_TARGET, Op, Rule, tensors_in
 from seqsync.torch._sharded.rules.gradients import source_of
-from seqsync.torch._sharded.rules.spread import choose, run_parts, seed
+from seqsync.torch._sharded.rules.spread import choose, parse_terms, run_parts, seed
 from seqsync.torch._sharded.tensor import Sharded, form, is_split
 
 T = TypeVar("T", bound=Callable[..., Any])
@@ -133,12 +133,6 @@ def _by_function(function: Callable[..., Any]) -> Callable[[Op], Any]:
     return lambda op: function(*op.args, **op.kwargs)
 
 
-def _labels(term: str, ndim: int) -> list[Hashable]:
-    before, dots, after = term.partition("...")
-    labels = [*before, *(range(len(term) - 3 - ndim, 0) if dots else ()), *after]
-    return [None if label == "*" else label for label in labels]
-
-
 def _by_pattern(pattern: str) -> Callable[[Op], Any]:
     text = pattern.replace(" ", "")
     if not _PATTERN.fullmatch(text):
@@ -147,12 +141,10 @@ def _by_pattern(pattern: str) -> Callable[[Op], Any]:
 
     def apply(op: Op) -> Any:
         tensors = op.tensors()
-        labels = [_labels(term, x.ndim) for term, x in zip(inputs, tensors, strict=False)]
+        labels, outs = parse_terms(inputs, tensors, results)
         if [len(own) for own in labels] != [x.ndim for x in tensors]:
             shapes = ", ".join(str(tuple(x.shape)) for x in tensors)
             raise Error(f"the pattern {pattern!r} of {op.name} does not fit the shapes {shapes}")
-        dots = len({label for own in labels for label in own if isinstance(label, int)})
-        outs = [_labels(term, len(term) - 3 + dots) for term in results]
         labels = [[x if all(x in out for out in outs) else None for x in own] for own in labels]
         if not any(map(is_split, tensors)):
             tensors[0] = seed(op.call, tensors[0], [a for a, x in enumerate(labels[0]) if x])

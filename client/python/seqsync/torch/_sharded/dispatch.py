@@ -39,7 +39,7 @@ from seqsync.torch._sharded.tensor import (
 _SEQUENCES = tuple, list
 _WRITERS = {
     f"__{name}__"
-    for name in """setitem set iadd isub imul itruediv idiv ifloordiv imod ipow iand ior ixor
+    for name in """setitem iadd isub imul itruediv idiv ifloordiv imod ipow iand ior ixor
     ilshift irshift""".split()
 }
 # They expose memory, which may be written unseen, or depend on where in it a tensor lies.
@@ -155,9 +155,8 @@ def _compute(op: Op, rule: Rule | None, operands: list[Tensor]) -> Any:
             operands = tensors_in(op.kwargs.values(), tensors_in(op.args, []))
         if op.name != "__getitem__" or len(operands) == 1:  # else it copies
             expected = geometry.results(op.func, op.args, op.kwargs)
-        if expected is None and op.name in ("view", "view_as"):  # our strides may be too strict
-            reshape = getattr(Tensor, op.name.replace("view", "reshape"))
-            shapes = geometry.results(reshape, op.args, op.kwargs)
+        if expected is None and op.name == "view":  # our strides may be too strict
+            shapes = geometry.results(Tensor.reshape, op.args, op.kwargs)
             expected = shapes and [each._replace(view_of=0) for each in shapes]
         if expected and len(expected) == 1 and expected[0].is_operand and op.name != "data":
             if not isinstance(op.args[0], list | tuple):

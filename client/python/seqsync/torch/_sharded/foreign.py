@@ -35,7 +35,7 @@ def guard(call: SplitCall, x: Tensor, written: bool = False) -> Tensor:
     if call.in_forward and isinstance(x, nn.Parameter) and id(x) not in call.hooked:
         call.digest = digest(call.digest, x)
     if written:
-        x.register_hook(lambda grad: grad if grad is None else call.group.mean(grad))
+        call.group.average_gradient(x)
         return x
     return covered(call.group.replicate(x))
 

@@ -213,7 +213,7 @@ def _apply(cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         result = on_parts(*plain, **options)
         for y in tensors_in([result], []) if is_shared else ():
             if y.requires_grad:  # its backward method may not be linear in the gradient
-                y.register_hook(lambda grad: grad if grad is None else call.group.mean(grad))
+                call.group.average_gradient(y)
         return result
 
     def by_rule(op: Op) -> Any:

@@ -16,7 +16,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from seqsync.torch import _compat
 from seqsync.torch._plan.mask import AREAS_MAX, Area, Mask
 
-_MASKED = -1e4  # an additive mask at or below this gives a weight of exactly 0
+MASKED = -1e4  # an additive mask at or below this gives a weight of exactly 0
 _BLOCK = 1 << 22  # elements of a mask that are read at once
 _IRREGULAR_MAX = 256  # sequences with a mask of their own, which keeps within the limit of areas
 # Before PyTorch 2.5, a query without keys gives NaN.
@@ -88,7 +88,7 @@ def _recognize(mask: Tensor, tokens: int) -> Keys | None:
     def rows(first: int, end: int) -> Tensor:
         block = mask[:, :, first:end]
         sees = block if is_bool else block == 0
-        if not (is_bool or (sees | (block <= _MASKED)).all()):
+        if not (is_bool or (sees | (block <= MASKED)).all()):
             raise _Irregular
         if sees.shape[1] > 1 and not (sees == sees[:, :1]).all():
             raise _Irregular

@@ -13,9 +13,8 @@ from torch import Tensor
 from seqsync.torch import _compat
 from seqsync.torch._sharded import geometry, moves
 from seqsync.torch._sharded.call import SplitCall
+from seqsync.torch._sharded.moves import Axes
 from seqsync.torch._sharded.owner import Owner, deciding_axis
-
-Axes = tuple[int, ...]
 
 _NO_MEMORY = (
     "a sharded tensor has no memory that an extension or an assignment to .data could use; pass "
@@ -30,7 +29,7 @@ class Origin(NamedTuple):
     adapt: Callable[[Tensor], Tensor] | None = None
 
 
-class Family:
+class ViewFamily:
     """A tensor and its views."""
 
     def __init__(self, root: Sharded) -> None:
@@ -72,7 +71,7 @@ class Sharded(Tensor):
     is_used = False  # by an operator, with gradients
     is_attached = True  # the gradient of the wrapper itself flows into the current `held`
     # A view is computed again after a write. See views.py.
-    family: Family | None = None
+    family: ViewFamily | None = None
     steps: tuple[Callable[[Tensor], Tensor], ...] = ()  # from the root to this view
     kept: Sharded | None = None  # the root, unless this view is detached
     is_stale = False

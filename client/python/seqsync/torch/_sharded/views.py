@@ -14,9 +14,9 @@ from torch import Tensor
 
 from seqsync.torch import _compat
 from seqsync.torch._sharded.tensor import (
-    Family,
     Origin,
     Sharded,
+    ViewFamily,
     adopt,
     current,
     form,
@@ -29,7 +29,7 @@ from seqsync.torch._sharded.tensor import (
 def link(view: Sharded, source: Sharded, step: Callable[[Tensor], Tensor], detaches: bool) -> None:
     """`step` makes `view` from `source`. A detached view must not keep the root's graph alive."""
     unlink(view)  # a rule may have made it with other operators
-    family = view.family = source.family = source.family or Family(source)
+    family = view.family = source.family = source.family or ViewFamily(source)
     view.steps = *source.steps, step
     if not detaches:
         view.kept = source.kept if source.steps else source
@@ -41,7 +41,7 @@ def link(view: Sharded, source: Sharded, step: Callable[[Tensor], Tensor], detac
 
 
 @_compat.unrecorded
-def _keep_spare(family: Family) -> None:
+def _keep_spare(family: ViewFamily) -> None:
     root = family.root
     family.spare = make(root.call, root.held.detach(), root.axes, root.owner)
     family.spare.strides = root.strides

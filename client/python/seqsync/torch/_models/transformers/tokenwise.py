@@ -52,6 +52,8 @@ def _on_parts(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) 
     fits = all(isinstance(y, Tensor) and y.shape[:-1] == x.shape[:-1] for y in others)
     if not (fits and x.owner.balanced and all(map(_is_plain, module.children()))):
         return (yield args, kwargs)
+    if "act_fn" in vars(module) and not is_experts:  # a function, whose code is not known
+        return (yield args, kwargs)
     if _compat.has_global_hooks() or call.hooked or (x.owner.has_gaps and not x.call.is_skipping):
         return (yield args, kwargs)
     if not all(isinstance(p, nn.Parameter) for p in module.parameters()):  # as in functional_call

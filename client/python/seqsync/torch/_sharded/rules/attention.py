@@ -16,11 +16,12 @@ from seqsync.torch._plan.mask import Mask
 from seqsync.torch._sharded import masks, moves
 from seqsync.torch._sharded.call import MIN_TOKENS, NeedsPadding, SplitCall, running
 from seqsync.torch._sharded.masks import Keys, Sequences
+from seqsync.torch._sharded.moves import Axes
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.owner import NOBODY, Owner
 from seqsync.torch._sharded.rules.random import own_stream
 from seqsync.torch._sharded.rules.spread import choose, run_parts, seed
-from seqsync.torch._sharded.tensor import Axes, Sharded, filled, form, is_split, make, simplest
+from seqsync.torch._sharded.tensor import Sharded, filled, form, is_split, make, simplest
 from seqsync.torch._transport.layout import Layout
 
 _NAMES = "query key value attn_mask dropout_p is_causal".split()
@@ -200,7 +201,7 @@ def _without_hidden_gaps(call: SplitCall, x: Tensor, mask: Tensor | None) -> Ten
     if mask is None or mask.ndim != 4 or is_split(mask):
         return x
     whole = form(mask)
-    seen = (whole if whole.dtype == torch.bool else whole > -1e4).any(2).any(1).cpu()
+    seen = (whole if whole.dtype == torch.bool else whole > masks.MASKED).any(2).any(1).cpu()
     if (seen & (moves.widen(call, (x.axes, x.owner), _TOKENS, x.shape).ranks == NOBODY)).any():
         return x
     result: Tensor = filled(x)

@@ -16,7 +16,7 @@ from torch import Tensor
 from seqsync.errors import UnsupportedError
 from seqsync.torch import _compat
 from seqsync.torch._sharded import views
-from seqsync.torch._sharded.call import SplitCall, running, trusted
+from seqsync.torch._sharded.call import running, trusted
 from seqsync.torch._sharded.operators import Op, query
 from seqsync.torch._sharded.tensor import Sharded, current, form, is_split, make, reattach
 
@@ -128,14 +128,9 @@ def set_requires_grad(op: Op) -> Any:
         if x.steps:  # its views now pass their gradient to it
             views.unlink(x)
         if wanted and not is_split(x) and running.call:
-            _average(x.held, op.call)
+            op.call.group.average_gradient(x.held)
         reattach(x)
     return x if op.name == "requires_grad_" else None
-
-
-def _average(leaf: Tensor, call: SplitCall) -> None:
-    group = call.group
-    leaf.register_hook(lambda grad: grad if grad is None else group.mean(grad))
 
 
 @query("backward")

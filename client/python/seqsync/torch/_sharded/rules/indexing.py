@@ -11,11 +11,11 @@ from torch import Tensor
 
 from seqsync.torch._sharded import geometry, views
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
+from seqsync.torch._sharded.moves import Axes
 from seqsync.torch._sharded.operators import Op, query, rule
 from seqsync.torch._sharded.owner import Owner
 from seqsync.torch._sharded.rules.spread import along, axes_of, choose, part, spread
 from seqsync.torch._sharded.tensor import (
-    Axes,
     Sharded,
     adopt,
     form,

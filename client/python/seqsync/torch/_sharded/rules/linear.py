@@ -11,7 +11,7 @@ from torch import Tensor
 
 from seqsync.torch._compat import GROUPED_MM
 from seqsync.torch._sharded.operators import Op, rule
-from seqsync.torch._sharded.rules.spread import Labels, seed, spread
+from seqsync.torch._sharded.rules.spread import Labels, parse_terms, seed, spread
 from seqsync.torch._sharded.tensor import form, is_split, make
 
 
@@ -113,14 +113,7 @@ def einsum(op: Op) -> Any:
     if not isinstance(text, str) or text.count("->") != 1:
         return NotImplemented
     terms, result = text.replace(" ", "").split("->")
-
-    def letters(term: str, ndim: int) -> list[Hashable]:
-        before, dots, after = term.partition("...")
-        return [*before, *(range(len(term) - 3 - ndim, 0) if dots else ()), *after]
-
-    labels = [letters(term, x.ndim) for term, x in zip(terms.split(","), tensors, strict=False)]
+    labels, (out,) = parse_terms(terms.split(","), tensors, [result])
     if [len(set(own)) for own in labels] != [x.ndim for x in tensors]:
         return NotImplemented
-    dots = len({label for own in labels for label in own if isinstance(label, int)})
-    out = letters(result, len(result) - 3 + dots)
     return _product(op, lambda *parts: op.func(text, *parts), tensors, labels, out)

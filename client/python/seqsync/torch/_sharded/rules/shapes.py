@@ -13,11 +13,12 @@ from torch.nn import functional as F
 
 from seqsync.torch._sharded import geometry
 from seqsync.torch._sharded.call import SplitCall
+from seqsync.torch._sharded.moves import Axes
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.owner import Owner, deciding_axis
 from seqsync.torch._sharded.rules.indexing import pick, sliced
 from seqsync.torch._sharded.rules.spread import along, axes_of, spread
-from seqsync.torch._sharded.tensor import Axes, Sharded, form, is_split, make, relayout
+from seqsync.torch._sharded.tensor import Sharded, form, is_split, make, relayout
 
 _MERGED_MAX = 1 << 22  # indices of a split axis that has swallowed a wide one
 

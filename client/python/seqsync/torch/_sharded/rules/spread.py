@@ -23,6 +23,21 @@ Labels = Sequence[Hashable]
 Choice = tuple[tuple[Hashable, ...], Owner]
 
 
+def parse_terms(
+    terms: Iterable[str], tensors: Sequence[Tensor], results: Iterable[str]
+) -> tuple[list[Labels], list[Labels]]:
+    """The labels of the operands and of the results, from terms as in `einsum`. `*` is None."""
+
+    def labels(term: str, ndim: int) -> Labels:
+        before, dots, after = term.partition("...")
+        own = [*before, *(range(len(term) - 3 - ndim, 0) if dots else ()), *after]
+        return [None if label == "*" else label for label in own]
+
+    inputs = [labels(term, x.ndim) for term, x in zip(terms, tensors, strict=False)]
+    dots = len({label for own in inputs for label in own if isinstance(label, int)})
+    return inputs, [labels(term, len(term) - 3 + dots) for term in results]
+
+
 def choose(
     call: SplitCall, tensors: Sequence[Tensor], labels: Sequence[Labels], out: Labels, heavy: bool
 ) -> Choice | None:
