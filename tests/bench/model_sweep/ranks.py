@@ -48,9 +48,9 @@ def _serve(pipe, environment):
 class Ranks(contextlib.ExitStack):
     """The processes and their daemon start at the first call, and again after `close`."""
 
-    def __init__(self, count, deadline):
+    def __init__(self, count, deadline, nodes=1):
         super().__init__()
-        self.count, self.deadline, self.pipes = count, deadline, []
+        self.count, self.deadline, self.nodes, self.pipes = count, deadline, nodes, []
 
     def _start(self):
         for name in PRELOAD:
@@ -60,7 +60,7 @@ class Ranks(contextlib.ExitStack):
         processes = multiprocessing.get_context("fork")
         gc.freeze()  # or the children's collectors would copy every page
         self.callback(gc.unfreeze)
-        for rank, socket in enumerate(self.enter_context(_daemons(1, self.count, fifo))):
+        for rank, socket in enumerate(self.enter_context(_daemons(self.nodes, self.count, fifo))):
             environment = {"SEQSYNC_SOCKET": socket, "SEQSYNC_JOB": "models"}
             environment.update(RANK=str(rank), WORLD_SIZE=str(self.count))
             ours, theirs = processes.Pipe()

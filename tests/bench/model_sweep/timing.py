@@ -12,6 +12,7 @@ from pathlib import Path
 
 import diffusers
 import torch
+import transformers
 
 import seqsync.torch
 from model_sweep import catalogue, diffusion, language, measure
@@ -37,7 +38,25 @@ def video(class_name, inputs, **sizes):
     return diffusion.build(getattr(diffusers, class_name), sizes, inputs)
 
 
+def narrow_llama(layers=2):
+    """Checkpointed, with the proportions of an 8B model that has 150,000 tokens."""
+    torch.manual_seed(0)
+    sizes = dict(vocab_size=37 * 64, hidden_size=64, intermediate_size=224)
+    sizes |= dict(num_attention_heads=4, num_key_value_heads=1, max_position_embeddings=1 << 20)
+    model = transformers.LlamaForCausalLM(
+        transformers.LlamaConfig(num_hidden_layers=layers, **sizes)
+    )
+    model.gradient_checkpointing_enable()
+    return model.train()
+
+
+def documents():
+    ids, positions = torch.randint(37 * 64, (1, 16384)), torch.arange(16384)[None] % 512
+    return {"input_ids": ids, "labels": ids, "position_ids": positions, "use_cache": False}
+
+
 MODELS = {
+    "narrow Llama": lambda: (narrow_llama(), documents()),
     "HunyuanVideo": lambda: video(
         "HunyuanVideoTransformer3DModel", diffusion.GUIDED, rope_axes_dim=(16, 24, 24)
     ),
@@ -166,10 +185,10 @@ def _contender(stack, package):
     return timed
 
 
-def speed_rows(rounds, base):
+def speed_rows(rounds, base, names=("Llama", "Wan", "padded Llama"), most=1.05):
     packages = Path(seqsync.__file__).absolute().parent, _base_package(base)
     with contextlib.ExitStack() as stack:
         contenders = [_contender(stack, package) for package in packages]
-        for name in ("Llama", "Wan", "padded Llama"):
+        for name in names:
             ratios = _ratios(name, rounds, *(functools.partial(c, name) for c in contenders))
-            yield row(f"{name}, step time against commit {BASE}", ratios, "ratio", most=1.05)
+            yield row(f"{name}, step time against commit {BASE}", ratios, "ratio", most=most)

@@ -1,4 +1,4 @@
-"""Times a training step of a 2-layer Llama with seqsync, DeepSpeed Ulysses and one process."""
+"""Compares a training step of a Llama with seqsync, DeepSpeed Ulysses and one process."""
 
 import argparse
 import contextlib
@@ -12,8 +12,15 @@ import statistics
 import subprocess
 import sys
 import tempfile
+import warnings
 from multiprocessing.connection import Connection, wait
 from pathlib import Path
+
+TESTS = Path(__file__).resolve().parents[2]
+sys.path += [str(TESTS / "bench"), str(TESTS / "python")]
+
+from model_sweep import report, timing  # noqa: E402
+from torch_comparison import long_sequences  # noqa: E402
 
 STEP_TOKENS, MEMORY_TOKENS = 8192, 16384
 DEADLINE_SECONDS = 600
@@ -82,12 +89,6 @@ class Contender:
         return max(peak - base + mapped - earlier for peak, base, mapped, earlier in growths)
 
 
-def row(name, ratios, target, ok):
-    value = statistics.median(ratios)
-    spread = (max(ratios) - min(ratios)) / value
-    return dict(name=name, value=value, unit="ratio", spread=spread, target=target, ok=ok(value))
-
-
 def step_rows(rounds):
     with contextlib.ExitStack() as stack:
         contenders = {
@@ -113,7 +114,7 @@ def step_rows(rounds):
         ("bf16 step, speedup over DeepSpeed Ulysses", "ulysses", True, 1.2),
     ):
         pairs = zip(seconds[peer, bf16], seconds["seqsync", bf16], strict=True)
-        yield row(name, [theirs / ours for theirs, ours in pairs], target, target.__le__)
+        yield report.row(name, [theirs / ours for theirs, ours in pairs], "ratio", least=target)
 
 
 def memory_row():
@@ -121,7 +122,9 @@ def memory_row():
         four = Contender(stack, "seqsync", 4, env=EXACT_MEMORY).activation_bytes()
         one = Contender(stack, "one", 1, threads=2, env=EXACT_MEMORY).activation_bytes()
     print(f"activation memory: {four / 2**20:.0f} MiB of 4 workers each, {one / 2**20:.0f} of one")
-    return row("peak activation memory, 4 workers against 1", [four / one], 0.4, (0.4).__ge__)
+    return report.row(
+        "peak activation memory, 4 workers against 1", [four / one], "ratio", most=0.4
+    )
 
 
 def machine():
@@ -139,16 +142,22 @@ def main():
     parser = argparse.ArgumentParser(prog="tests/bench/compare-torch", description=__doc__)
     parser.add_argument("--json", type=Path, help="write machine and rows to this file")
     parser.add_argument("--rounds", type=int, default=9, help="of each contender, in turns")
+    parser.add_argument("--base", type=Path, help=f"an environment with commit {timing.BASE}")
+    parts = {
+        "ulysses": lambda: [*step_rows(args.rounds), memory_row()],
+        "memory": long_sequences.memory_rows,
+        "traffic": long_sequences.traffic_rows,
+        "speed": lambda: timing.speed_rows(args.rounds, args.base, ["narrow Llama"], 1.1),
+        "million": long_sequences.million_rows,
+    }
+    parser.add_argument("--part", choices=parts, action="append", help="the default is all")
     args = parser.parse_args()
+    warnings.simplefilter("ignore", FutureWarning)
     if args.rounds < 1:
         parser.error("--rounds must be at least 1")
-    rows = [*step_rows(args.rounds), memory_row()]
+    rows = [entry for part in args.part or parts for entry in parts[part]()]
     for entry in rows:
-        verdict = "met" if entry["ok"] else "MISSED"
-        print(
-            "{name:<52} {value:5.2f}  spread {spread:4.0%}  target {target:4.2f} ".format(**entry),
-            verdict,
-        )
+        print(report.line(entry))
     if args.json:
         args.json.write_text(json.dumps({"machine": machine(), "rows": rows}, indent=1) + "\n")
     return 0 if all(entry["ok"] for entry in rows) else 1

@@ -28,7 +28,10 @@ VISION |= {"num_attention_heads": 2, "image_size": 16, "patch_size": 4}
 
 
 def with_sharded_outputs(function, *arguments):
-    with mock.patch.multiple("seqsync.torch._models.outputs", WHOLE_BYTES=0):
+    with (
+        mock.patch("seqsync.torch._models.outputs.WHOLE_BYTES", 0),
+        mock.patch("seqsync.torch._sharded.head.SMALL_BYTES", 0),
+    ):
         return function(*arguments)
 
 
@@ -299,14 +302,15 @@ def accuracy_on_one_rank():
     for x in logits:
         F.cross_entropy(x[0], ids[0]).backward()
     assert_same_gradients(model, reference)
+    best = [x.amax(-1) for x in logits]
     if rank() == 0:
-        assert_close(*(x.amax(-1) for x in logits))
+        assert_close(*best)
         model.lm_head.register_forward_hook(lambda *io: print(io[2].mean()))
     with pytest.raises(seqsync.Error, match="all ranks must make the same uses"):
         model(ids[:, :50], labels=ids[:, :50])
 
 
-def test_logits_that_all_ranks_have_used_can_be_read_alone_but_not_those_in_a_hook(ranks):
+def test_a_small_result_can_be_read_alone_but_not_the_logits_in_a_hook(ranks):
     ranks(accuracy_on_one_rank)
 
 

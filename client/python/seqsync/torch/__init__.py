@@ -5,6 +5,7 @@ from seqsync.torch import backend as backend  # registers "seqsync" with torch.d
 from seqsync.torch._core.context import Context, rank, world_size
 from seqsync.torch._core.step import Step
 from seqsync.torch._elastic.loop import Elastic
+from seqsync.torch._models.losses import token_log_probs
 from seqsync.torch._models.parallelize import explain, parallelize, unsplit
 from seqsync.torch._plan.mask import Mask
 from seqsync.torch._sharded.custom import local_part, register_rule, whole
@@ -19,6 +20,7 @@ __all__ = [
     "parallelize",
     "rank",
     "register_rule",
+    "token_log_probs",
     "unsplit",
     "whole",
     "world_size",

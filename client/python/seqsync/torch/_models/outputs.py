@@ -2,23 +2,34 @@
 
 from __future__ import annotations
 
-import functools
 import warnings
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn import functional as F
 
 from seqsync.torch._compat import buffers_of, parameters_of
 from seqsync.torch._models.family import Samples
 from seqsync.torch._models.structure import map_tensors
-from seqsync.torch._sharded import moves
+from seqsync.torch._sharded import head, moves
+from seqsync.torch._sharded.after import has_few_values
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall
-from seqsync.torch._sharded.tensor import Origin, Sharded, current, defer, form, is_split, make
+from seqsync.torch._sharded.functions import entered
+from seqsync.torch._sharded.moves import Split
+from seqsync.torch._sharded.owner import NOBODY
+from seqsync.torch._sharded.tensor import (
+    Origin,
+    Sharded,
+    current,
+    defer,
+    entries,
+    form,
+    is_split,
+    like_part,
+    make,
+)
 
-WHOLE_BYTES = 32 << 20  # an output up to this size, or twice that of the largest input, is gathered
-WHOLE_LOGITS_BYTES = 1 << 20  # most scripts never read them, so larger ones wait for that
+WHOLE_BYTES = 1 << 20  # an output up to this size is gathered, so that one rank can read it alone
 
 
 def complete(call: SplitCall, outputs: Any, samples: Samples | None, input_bytes: int) -> Any:
@@ -29,23 +40,20 @@ def complete(call: SplitCall, outputs: Any, samples: Samples | None, input_bytes
         if type(x) is not Sharded and x.is_leaf and x.requires_grad:  # such as a parameter
             return x
         call.operator = f"the output {path}".strip()
-        call.watch(current(x).held if type(x) is Sharded else x)
-        nbytes = x.numel() * x.itemsize if is_split(x) else 0
-        waits = path == "logits" and nbytes > WHOLE_LOGITS_BYTES
+        for entry in entries(current(x)) if type(x) is Sharded else [x]:
+            call.watch(entry)
+        is_large = is_split(x) and _is_large(path, x, input_bytes)
         if samples and x.shape[:1] == (sum(samples.counts),):
-            return _own_samples(call, path, x, samples, waits)
+            return _own_samples(call, path, x, samples, is_large and path == "logits")
         if samples and is_split(x) and not path.startswith("router_logits"):
             warnings.warn(
                 f"{call.operator} has shape {tuple(x.shape)}, whose first axis is not the "
                 f"{sum(samples.counts)} samples of all ranks; it holds them all, not this rank's",
                 stacklevel=1,
             )
-        if nbytes > max(WHOLE_BYTES, 2 * input_bytes):
+        if is_large:
             vars(x)["is_output"] = True
             return x
-        if waits and is_split(x):
-            adjoint = functools.partial(moves.scatter_sum, axes=x.axes, owner=x.owner)
-            return _deferred(x, x.shape, lambda: form(x), adjoint, None)
         is_final = not x.forms if is_split(x) else not _feeds_model(x)
         value = form(x)
         if is_final:
@@ -67,15 +75,18 @@ def _has_token_axis(x: Tensor) -> bool:
     return is_split(x) or max(x.shape[:-1], default=0) >= MIN_TOKENS
 
 
-def _deferred(x: Sharded, shape: Any, compute: Any, adjoint: Any, adapt: Any) -> Tensor:
-    deferred = defer(x.call, x.held, shape, compute, adjoint)
-    deferred.origin = Origin(x, adapt)
-    return deferred
+def _is_large(path: str, x: Sharded, input_bytes: int) -> bool:
+    """A prediction of the size of an input, as that of a diffusion model, counts as small."""
+    if path == "logits":
+        bound = head.SMALL_BYTES
+    else:
+        bound = max(WHOLE_BYTES, 0 if "hidden_state" in path else 2 * input_bytes)
+    return x.numel() * x.itemsize > bound and not has_few_values(x)
 
 
 def _feeds_model(x: Tensor) -> bool:
     """Whether `x` is a hidden state, whose gradient also comes from later layers."""
-    return type(x) is Sharded and x.is_used and x.held.requires_grad
+    return type(x) is Sharded and x.is_used and like_part(x).requires_grad
 
 
 def _with_origin(x: Tensor, value: Tensor, adapt: Any = None) -> Tensor:
@@ -90,25 +101,38 @@ def _with_origin(x: Tensor, value: Tensor, adapt: Any = None) -> Tensor:
 
 def _own_samples(call: SplitCall, path: str, x: Tensor, samples: Samples, waits: bool) -> Tensor:
     rank, counts = call.group.rank, samples.counts
-    owner = call.owner(torch.repeat_interleave(torch.tensor(counts, device="cpu")))
+    ranks = torch.repeat_interleave(torch.tensor(counts, device="cpu")).to(torch.int16)
     shape = [counts[rank], *x.shape[1:]]
+    axes: tuple[int, ...] = (0,)
     is_pooled = x.ndim == 1 or (x.ndim == 2 and path in ("logits", "pooler_output"))
     if samples.tokens and not is_pooled and max(samples.tokens) - x.shape[1] in (0, 1):
-        shape[1] -= max(samples.tokens) - samples.tokens[rank]  # predictions have 1 less
+        less = max(samples.tokens) - x.shape[1]  # predictions have 1 less
+        lengths = torch.tensor(samples.tokens, device="cpu")[ranks.long(), None] - less
+        ranks = ranks[:, None].where(torch.arange(x.shape[1], device="cpu") < lengths, NOBODY)
+        shape[1], axes = samples.tokens[rank] - less, (0, 1)
+
+    def target() -> Split:
+        return axes, call.memo(("own", ranks.shape), lambda: call.owner(ranks))
 
     def own(y: Tensor) -> Tensor:
-        part: Tensor = form(y, (0,), owner)
-        return part if list(part.shape) == shape else part[:, : shape[1]]
+        part: Tensor = form(y, *target())
+        return part.reshape(shape) if len(axes) == 2 else part
 
     if not (waits and is_split(x)):
         return _with_origin(x, own(x), own)
     whole, split = x.shape, (x.axes, x.owner)
 
     def adjoint(grad: Tensor) -> Tensor:
-        grad = F.pad(grad, (0, 0) * (len(shape) - 2) + (0, whole[1] - shape[1]))
-        return moves.convert(call, grad, whole, ((0,), owner), split)
+        part = grad.flatten(0, 1)[None] if len(axes) == 2 else grad
+        return moves.convert(call, part, whole, target(), split, may_fill=True)
 
-    return _deferred(x, shape, lambda: own(x), adjoint, own)
+    def redo(function: Any) -> Tensor:
+        with entered(call):
+            return _own_samples(call, path, function(x), samples, waits)
+
+    deferred = defer(call, like_part(x), shape, lambda: own(x), adjoint)
+    deferred.origin = Origin(x, own, redo)
+    return deferred
 
 
 def unwrap_state(model: nn.Module) -> None:

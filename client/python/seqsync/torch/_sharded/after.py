@@ -43,12 +43,19 @@ def _numbers(value: Any) -> Any:
     return value if isinstance(value, numbers.Number) else None
 
 
+def has_few_values(x: Sharded) -> bool:
+    """Whether the split `x` has few rows, or few values for each token."""
+    by_samples = x.axes == (0,) and len(x) <= x.call.samples
+    tokens = x.shape[:2].numel() if by_samples else x.owner.total
+    return bool(x.shape[:-1].numel() <= MIN_TOKENS or x.numel() <= MIN_TOKENS * tokens)
+
+
 def small_whole(y: Tensor, digest: int, operands: list[Sharded]) -> Tensor:
     """Gathers a result with few rows or few columns, so that one rank can read it alone."""
     if not is_split(y) or any(y is x for x in operands):
         return y
     y.digest = digest
-    if y.steps or min(y.owner.total, y.numel() // y.owner.total) > MIN_TOKENS:
+    if y.steps or not has_few_values(y):
         return y
     whole: Tensor = form(y)
     return whole

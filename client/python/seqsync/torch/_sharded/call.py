@@ -38,6 +38,10 @@ class Scope:
         """In force while the scope runs, and while a checkpoint recomputes a part of it."""
         raise NotImplementedError
 
+    def expected(self, call: SplitCall, shape: torch.Size) -> Any:
+        """The axes and the owner that its layers will likely have, if `shape` is their tokens."""
+        raise NotImplementedError
+
 
 class NeedsPadding(BaseException):
     """An operator reads padding that was skipped. The call starts again and computes it."""
@@ -68,6 +72,7 @@ class SplitCall(Call):
         self.parameters: set[int] = set()  # the ids of the model's
         self.hooked: set[int] = set()  # of those whose hooks need the whole gradient
         self.has_hooks = False  # of the script, on modules; they may differ between ranks
+        self.vocabulary = self.samples = 0  # of the model and of its batch, if they are known
         self.skips = True  # whether it may skip padding
         self.has_missed_padding = False  # that a tensor from a hook should have had
         self._memo: dict[Hashable, Any] = {}

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.torch import _compat
-from seqsync.torch._sharded import after, bypass, foreign, geometry, views
+from seqsync.torch._sharded import after, bypass, foreign, geometry, head, views
 from seqsync.torch._sharded import rules as rules  # which fill the table
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
 from seqsync.torch._sharded.operators import (
@@ -203,8 +203,11 @@ def _number(value: Any) -> Any:
 
 def _evaluate(op: Op, rule: Rule | None, operands: list[Tensor]) -> tuple[Any, list[Tensor] | None]:
     """The result, and the whole operands if no rule has served."""
-    result = rule.apply(op) if rule and op.args else NotImplemented
-    sources = None
+    result, sources = NotImplemented, None
+    if rule and op.args:
+        if type(x := op.args[0]) is Sharded and x.head:
+            result = head.apply(op, x)
+        result = rule.apply(op) if result is NotImplemented else result
     if result is NotImplemented:
         result, sources = run_whole(op, operands)
     if op.flops and op.call.in_forward:
@@ -302,6 +305,8 @@ def _write(op: Op, rule: Rule | None, targets: list[Tensor]) -> Any:
     x, operands = targets[0], tensors_in(op.kwargs.values(), tensors_in(op.args, []))
     adds_history = torch.is_grad_enabled() and any(y.requires_grad for y in operands)
     by_rule = op.writes and len(targets) == 1
+    if is_split(x) and x.head and x.steps:
+        views.share_memory(x)
     if rule and by_rule and is_split(x) and views.can_write_parts(x, adds_history):
         with contextlib.nullcontext(0) if running.call else after.comparing(op, operands) as digest:
             result = rule.apply(op)

@@ -6,6 +6,7 @@ import contextlib
 import functools
 import inspect
 import types
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -175,9 +176,15 @@ def _reentrant(apply: Callable[..., Any], function: Any, preserve: Any, *args: A
 
 
 def _identity(apply: Callable[..., Any], *args: Any) -> Any:
-    parts, layouts = _strip([current(x) if type(x) is Sharded else x for x in args])
-    kept = [layout for x, layout in zip(args, layouts, strict=True) if isinstance(x, Tensor)]
-    return tuple(_dress(apply(*parts), kept))
+    tensors = [x for x in args if isinstance(x, Tensor)]
+    # DDP passes its outputs through such a function, but needs that only for a static graph.
+    is_optional = isinstance(args[0], weakref.ref) and not getattr(args[0](), "static_graph", True)
+    waiting = {id(x) for x in tensors if type(x) is Sharded and (x.head or x.compute)}
+    passed = [x for x in args if not (is_optional and id(x) in waiting)]
+    parts, layouts = _strip([current(x) if type(x) is Sharded else x for x in passed])
+    kept = [layout for x, layout in zip(passed, layouts, strict=True) if isinstance(x, Tensor)]
+    results = iter(_dress(apply(*parts), kept) if kept else ())
+    return tuple(x if is_optional and id(x) in waiting else next(results) for x in tensors)
 
 
 def apply(cls: Any, *args: Any, **kwargs: Any) -> Any:

@@ -27,6 +27,7 @@ class Origin(NamedTuple):
 
     source: Sharded
     adapt: Callable[[Tensor], Tensor] | None = None
+    redo: Callable[[Any], Tensor] | None = None  # gives such a copy of a function of `source`
 
 
 class ViewFamily:
@@ -48,12 +49,12 @@ class Sharded(Tensor):
 
     It is *split* if `held` has only this rank's indices along `axes`. With two axes, they lie along
     the second, and the first has size 1. It is *whole* if `axes` is empty. It is *deferred* while
-    it has a `compute` function, which gives its whole value at the first use.
+    it has a `compute` function, which gives its whole value at the first use. A split one with a
+    `head` computes its part when `held` is first read.
 
     Code that bypasses `__torch_function__` sees a tensor whose gradient flows into `held`.
     """
 
-    held: Tensor
     call: SplitCall  # that made it
     axes: Axes = ()
     owner: Any = None  # an Owner if it is split
@@ -61,6 +62,9 @@ class Sharded(Tensor):
     forms: dict[tuple[Axes, Owner | None], Tensor] | None = None  # its values in other layouts
     compute: Callable[[], Tensor] | None = None
     note: Any = None  # what is known of a deferred value
+    head: Any = None  # a `Head`
+    like: Tensor  # with a head: stands for the part, but has no values
+    misses_gradient = False  # an operator has used its head in its place
     origin: Origin | None = None
     filled: Sharded | None = None  # with zeros for skipped padding
     retains = False  # after `retain_grad`
@@ -96,6 +100,12 @@ class Sharded(Tensor):
             strides = self.strides or geometry.dense(self.shape)
             return strides if dim is None else strides[dim]
 
+    @functools.cached_property
+    def held(self) -> Tensor:
+        held: Tensor = self.head.compute()
+        self.head = None
+        return held
+
     def __len__(self) -> int:
         if not self.shape:
             raise TypeError("len() of a 0-d tensor")
@@ -126,6 +136,16 @@ def is_split(x: Any) -> TypeGuard[Sharded]:
 def is_tracked(x: Any) -> TypeGuard[Sharded]:
     """Whether writes to `x` need more than a write to the tensor that it holds."""
     return type(x) is Sharded and (x.owner is not None or bool(x.steps))
+
+
+def like_part(x: Sharded) -> Tensor:
+    """A tensor with the type and the history of the part. It may have no values."""
+    return x.like if x.head else x.held
+
+
+def entries(x: Sharded) -> list[Tensor]:
+    """The tensors through which the gradient of `x` enters its call."""
+    return [y for y in (x.head.tensors() if x.head else [x.held]) if y.requires_grad]
 
 
 def make(call: SplitCall, held: Tensor, axes: Axes = (), owner: Owner | None = None) -> Sharded:
@@ -203,7 +223,7 @@ def adopt(x: Sharded, value: Tensor) -> None:
         x.held, x.axes, x.owner = current(value).held, value.axes, value.owner
     else:
         x.held, x.axes, x.owner = value, (), None
-    x.forms = x.filled = x.compute = x.note = x.version = None
+    x.forms = x.filled = x.compute = x.note = x.head = x.version = None
     x.is_stale = False
 
 
@@ -255,6 +275,9 @@ def filled(x: Any) -> Any:
     """`x` with zeros for the padding that its call has skipped."""
     if not (is_split(x) and x.owner.has_gaps):
         return x
+    if x.filled is None and x.head and (logits := x.head.filled(x)) is not None:
+        x.filled = logits
+        logits.strides, logits.digest = geometry.compact(x.shape, x.stride()), x.digest
     if x.filled is None:
         owner = moves.without_gaps(x.call, x.owner)
         held = moves.convert(

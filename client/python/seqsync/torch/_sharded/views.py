@@ -43,7 +43,10 @@ def link(view: Sharded, source: Sharded, step: Callable[[Tensor], Tensor], detac
 @_compat.unrecorded
 def _keep_spare(family: ViewFamily) -> None:
     root = family.root
-    family.spare = make(root.call, root.held.detach(), root.axes, root.owner)
+    if root.head:
+        family.spare = root.head.detached()
+    else:
+        family.spare = make(root.call, root.held.detach(), root.axes, root.owner)
     family.spare.strides = root.strides
 
 
@@ -58,6 +61,13 @@ def members(x: Sharded) -> list[Sharded]:
     if x.family is None:
         return [x]
     return [x.family.root, *(view for each in x.family.views if (view := each()) is not None)]
+
+
+def share_memory(x: Sharded) -> None:
+    """Makes the view `x`, whose part has not been computed, from the part of its root."""
+    adopt(root := members(x)[0], root)
+    x.is_stale = True
+    current(x)
 
 
 def can_write_parts(x: Tensor, adds_history: bool) -> bool:

@@ -50,6 +50,8 @@ class Transformers(Family):
         for name, module in model.named_modules():
             tokenwise.prepare(module)
             alibi.prepare(module)
+            if type(module).__name__.endswith("RotaryEmbedding"):
+                wrap(module, _rotary)
             if not isinstance(module, nn.ModuleList) or not any(map(_attends, module.modules())):
                 continue
             if any("_seqsync_layer" in vars(each) for each in _above(model, name, module)):
@@ -109,10 +111,11 @@ class Transformers(Family):
     ) -> Wrapping:
         call = running.call
         assert call
-        if isinstance(running.scope, ModelScope):
-            with entered(call, ModelScope(running.scope.shared)):
-                return (yield args, kwargs)
         inputs, config = by_name(model.forward, args, kwargs), model.config
+        if isinstance(running.scope, ModelScope):
+            with entered(call, ModelScope(running.scope.shared, model, inputs)):
+                return (yield args, kwargs)
+        call.vocabulary = getattr(config.get_text_config(decoder=True), "vocab_size", 0)
 
         def option(name: str) -> Any:
             return getattr(config, name, None) if inputs.get(name) is None else inputs[name]
@@ -133,7 +136,7 @@ class Transformers(Family):
         skips = call.skips and all(x is None or x is False for x in map(option, _READ_PADDING))
         shared = Pass(model, inputs, hints, skips, bool(option("output_attentions")))
         try:
-            with entered(call, ModelScope(shared)):
+            with entered(call, ModelScope(shared, model, inputs)):
                 outputs = yield args, kwargs
         finally:
             shared.end()
@@ -186,3 +189,31 @@ def _layer(layer: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> W
         )
     with call.layer_stream(hidden.device, index):
         return (yield args, kwargs)
+
+
+def _rotary(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Wrapping:
+    """Splits the positions, so that a rank computes the sines and cosines of its tokens only."""
+    call, scope = running.call, running.scope
+    x, positions = (*args, kwargs.get("position_ids"), None)[:2] if args else (None, None)
+    if (
+        not (call and scope and isinstance(x, Tensor) and type(positions) is Tensor)
+        or is_bypassed()
+    ):
+        return (yield args, kwargs)
+    shape, first = x.shape[:2], positions.ndim - 2
+    if first < 0 or positions.is_floating_point() or not (split := scope.expected(call, shape)):
+        return (yield args, kwargs)
+    (axes, owner), kind = split, str(getattr(module, "rope_type", ""))
+    if positions.shape[first:] not in (shape, (1, shape[1])):
+        return (yield args, kwargs)
+    if owner.has_gaps and ("dynamic" in kind or "longrope" in kind):  # they read every position
+        return (yield args, kwargs)
+    if 0 in axes and positions.shape[first] != shape[0]:  # the samples share their positions
+        tokens = sum(owner.layout.counts) * shape.numel() // owner.total
+        if call.has_hooks or tokens >= call.group.size * shape[1]:
+            return (yield args, kwargs)
+        positions = positions.expand(*positions.shape[:first], *shape)
+    parts = relayout(positions, call, tuple(first + axis for axis in axes), owner)
+    if len(args) > 1:
+        return (yield (x, parts, *args[2:]), kwargs)
+    return (yield args, kwargs | {"position_ids": parts})

@@ -12,6 +12,7 @@ from seqsync.torch import _compat
 from seqsync.torch._sharded import masks
 from seqsync.torch._sharded.functions import entered
 from seqsync.torch._sharded.masks import Keys
+from seqsync.torch._sharded.tensor import form
 
 Options = dict[str, Any]
 
@@ -104,6 +105,33 @@ def describe(options: Options, real: Tensor, gives_zeros: bool) -> Keys | None:
     if not predicate(sample, sample * 0, query, query).all():
         return None
     return Keys(farthest(-1), farthest(1) + 1, valid, gives_zeros)
+
+
+@_compat.unrecorded
+@torch.inference_mode(False)
+def guess(model: Any, padding: Any, positions: Any, real: Tensor) -> Keys | None:
+    """What the mask of `model` will likely be, if its layers take their tokens as planned."""
+    modules, config, tokens = list(model.modules()), model.config, real.shape[1]
+    stacks = {vars(m)["_seqsync_layer"][0] for m in modules if "_seqsync_layer" in vars(m)}
+    kinds = {bool(vars(m)["is_causal"]) for m in modules if "is_causal" in vars(m)}
+    if len(stacks) != 1 or None in stacks or len(kinds) != 1:
+        return None
+    if padding is not None and getattr(padding, "shape", None) != real.shape:
+        return None
+    is_causal = kinds.pop() and getattr(config, "is_causal", True)
+    plain = Keys.plain(tokens, is_causal)
+    low, high = plain.low, plain.high
+    if is_causal and padding is None and getattr(positions, "shape", ())[1:] == (tokens,):
+        starts = form(positions).cpu().diff(prepend=low[:, :1].expand(len(positions), 1)) != 1
+        low = (high - 1).where(starts, 0).cummax(1).values
+    window = getattr(config, "sliding_window", None)
+    if (
+        is_causal
+        and window
+        and "full_attention" not in (getattr(config, "layer_types", None) or ())
+    ):
+        low = torch.maximum(low, high - window)
+    return Keys(low, high, real if padding is None else real & form(padding).bool().cpu())
 
 
 def _rows(options: Options, first: int, end: int) -> Tensor:

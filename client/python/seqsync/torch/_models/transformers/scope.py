@@ -75,9 +75,21 @@ class Pass:
 class ModelScope(Scope):
     """One call of a transformers model, which may be inside another."""
 
-    def __init__(self, shared: Pass) -> None:
-        self.shared = shared
-        self._layouts: dict[tuple[str, torch.Size], Any] = {}
+    def __init__(self, shared: Pass, model: nn.Module, inputs: Inputs) -> None:
+        self.shared, self._model = shared, model
+        self._layouts: dict[tuple[str | None, torch.Size], Any] = {}
+        given = (inputs.get(name) for name in ("input_ids", "inputs_embeds"))
+        self._tokens = next((x.shape[:2] for x in given if isinstance(x, Tensor)), None)
+        self._inputs = inputs.get("attention_mask"), inputs.get("position_ids")
+
+    def expected(self, call: SplitCall, shape: torch.Size) -> Any:
+        """Embeddings precede the masks. After a wrong guess, the first layer moves them."""
+        if shape != self._tokens or len(shape) != 2:
+            return None
+        if (None, shape) not in self._layouts and self.shared.skips and call.in_forward:
+            keys = mask.guess(self._model, *self._inputs, self.shared.real(shape))
+            self._layouts[None, shape] = keys and self._place(call, [keys], (shape[0], shape[1]))
+        return self._layouts.get((None, shape))
 
     def layout(self, call: SplitCall, stack: str, shape: torch.Size) -> Any:
         """The axes and the owner of the hidden states of a stack, if the daemon plans them."""
@@ -91,20 +103,25 @@ class ModelScope(Scope):
         shared, shape = self.shared, (samples, tokens)
         described = [get for size, get in shared.masks if size == shape] if shared.skips else []
         shared.masks = [each for each in shared.masks if each[0] != shape]
-        if not (keys := [each for get in described if (each := get())]):
-            return None
+        keys = [each for get in described if (each := get())]
+        return self._place(call, keys, shape) if keys else None
+
+    @_compat.unrecorded
+    @torch.inference_mode(False)
+    def _place(self, call: SplitCall, keys: list[Keys], shape: tuple[int, int]) -> Any:
         # Further masks with other padding are those of cross-attention.
         valid = keys[0].valid.expand(shape)
         keys = [each for each in keys if torch.equal(each.valid.expand(shape), valid)]
-        computed = shared.computed(keys[0], valid)
+        computed = self.shared.computed(keys[0], valid)
         # Whether a query without keys gives zeros shows only in attention, which may have sinks.
         found = [masks.sequences(Keys(x.low, x.high, x.valid), computed) for x in keys]
-        if not all(found) or (computed.all() and samples * tokens < MIN_TOKENS):
+        if not all(found) or (computed.all() and computed.numel() < MIN_TOKENS):
             return None
         main = min(filter(None, found), key=lambda each: is_window(each.masks[0]))
         ranks = plan(call, main, shape, "auto")[1]
         others = computed & (ranks == NOBODY)  # they see no key, and need no place in the plan
         ranks[others] = call.blocks(int(others.sum())).ranks.long()
+        call.samples = max(call.samples, shape[0])
         index, owner = simplest(call, call.owner(ranks, planned=True))
         return (0, 1) if index is None else (index,), owner
 

@@ -18,7 +18,16 @@ from seqsync.torch import _compat
 from seqsync.torch._sharded import views
 from seqsync.torch._sharded.call import running, trusted
 from seqsync.torch._sharded.operators import Op, query
-from seqsync.torch._sharded.tensor import Sharded, current, form, is_split, make, reattach
+from seqsync.torch._sharded.tensor import (
+    Sharded,
+    current,
+    entries,
+    form,
+    is_split,
+    like_part,
+    make,
+    reattach,
+)
 
 
 def source_of(x: Sharded) -> Sharded:
@@ -26,6 +35,16 @@ def source_of(x: Sharded) -> Sharded:
     while x.origin is not None:
         x = x.origin.source
     return current(x)
+
+
+def _observed(x: Sharded) -> Sharded:
+    if (source := source_of(x)).misses_gradient:
+        raise UnsupportedError(
+            "these logits have been used without being computed whole, so autograd has no "
+            "gradient for them; call logits.retain_grad() first, and then compute the loss from "
+            "them, in place of passing labels to the model"
+        )
+    return source
 
 
 def _reader(x: Sharded) -> Callable[[Tensor], Tensor]:
@@ -49,7 +68,7 @@ def _reader(x: Sharded) -> Callable[[Tensor], Tensor]:
 
 
 def _observe(x: Sharded, hook: Callable[[Tensor], Tensor | None], last: bool = False) -> Any:
-    source, read = source_of(x), _reader(x)
+    source, read = _observed(x), _reader(x)
     call, axes, owner, shape = source.call, source.axes, source.owner, source.shape
     is_adapted = x.origin is not None and x.origin.adapt is not None
 
@@ -78,7 +97,7 @@ def _observe(x: Sharded, hook: Callable[[Tensor], Tensor | None], last: bool = F
 def register_hook(op: Op) -> Any:
     x, hook = op.args[0], op.get(1, "hook")
     if str(getattr(hook, "__module__", "")).startswith("torch.distributed."):  # it only waits
-        return source_of(x).held.register_hook(hook)
+        return [each.register_hook(hook) for each in entries(source_of(x))][0]
     return _observe(x, hook)
 
 
@@ -104,7 +123,7 @@ def gradient(op: Op) -> Any:
         return _grad(op)
     if op.name == "retains_grad":
         return x.retains
-    if not (source := source_of(x)).held.is_leaf:
+    if not like_part(source := source_of(x)).is_leaf:
         return x.retained
     grad = source.held.grad
     return grad if grad is None or not is_split(source) else _reader(x)(grad)
@@ -149,7 +168,7 @@ def backward(op: Op) -> Any:
 def _grad(op: Op) -> Any:
     """`torch.autograd.grad`."""
     (outputs, inputs), kwargs = op.args, _compat.tree_map_only(Sharded, form, op.kwargs)
-    held = [source_of(x).held if type(x) is Sharded else x for x in inputs]
+    held = [_observed(x).held if type(x) is Sharded else x for x in inputs]
     grads = op.func(tuple(map(form, outputs)), held, **kwargs)
     return tuple(
         _reader(x)(each) if type(x) is Sharded and each is not None else each

@@ -64,7 +64,7 @@ def sliced(call: SplitCall, x: Sharded, axis: int, item: slice) -> Sharded:
     return make(call, x.held.narrow(axis, first, new.count), x.axes, new)
 
 
-def _items(x: Tensor, index: Any) -> list[Any] | None:
+def items_of(x: Tensor, index: Any) -> list[Any] | None:
     """One item for each axis, and None for each new one. A mask becomes its indices."""
     items: list[Any] = []
     for item in index if type(index) is tuple else (index,):
@@ -161,7 +161,7 @@ def getitem(op: Op) -> Any:
         if is_split(index) and index.dtype == torch.int64:  # a lookup in a table
             return make(op.call, form(x)[index.held], index.axes, index.owner)
         return NotImplemented
-    if (items := _items(x, index)) is None:
+    if (items := items_of(x, index)) is None:
         return NotImplemented
     kept = [item for item in items if type(item) is not int]
     axes = [axis for axis, item in enumerate(kept) if isinstance(item, Tensor)]
@@ -226,7 +226,7 @@ def setitem(op: Op) -> Any:
             return NotImplemented
         x.masked_fill_(index[(..., *[None] * (x.ndim - index.ndim))], value)
         return None
-    items = _items(x, index)
+    items = items_of(x, index)
     if items is None:
         return NotImplemented
     if any(isinstance(item, Tensor) for item in items):

@@ -10,9 +10,11 @@ import torch
 from torch import Tensor
 
 from seqsync.torch._compat import GROUPED_MM
+from seqsync.torch._sharded import head
+from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.rules.spread import Labels, parse_terms, seed, spread
-from seqsync.torch._sharded.tensor import form, is_split, make
+from seqsync.torch._sharded.tensor import form, is_split, make, relayout
 
 
 @rule("linear", "own")
@@ -22,7 +24,12 @@ def linear(op: Op) -> Any:
     op.flops = 2 * x.shape[:-1].numel() * weight.numel()
     if x.ndim < 2 or weight.ndim != 2:
         return NotImplemented
-    return spread(op, op.run, [seed(op.call, x, rows)], [[*rows, None]], [*rows, None], heavy=True)
+    x, labels, bias = seed(op.call, x, rows), [*rows, None], op.get(2, "bias")
+    weights = [weight] if bias is None else [weight, bias]
+    if not (dtype := is_split(x) and head.compute_type(op, x, weights)):
+        return spread(op, op.run, [x], [labels], labels, heavy=True)
+    hidden = spread(op, lambda y: y.to(dtype, copy=True), [x], [labels], labels, heavy=True)
+    return head.defer(hidden, weights) if is_split(hidden) else NotImplemented
 
 
 @rule("embedding", "own")
@@ -31,6 +38,9 @@ def embedding(op: Op) -> Any:
     if op.func is torch.embedding or op.kwargs.get("max_norm") or op.kwargs["scale_grad_by_freq"]:
         return NotImplemented
     rows = list(range(ids.ndim))
+    if running.scope and not is_split(ids):
+        split = running.scope.expected(op.call, ids.shape)
+        ids = relayout(ids, op.call, *split) if split else ids
     return spread(op, op.run, [seed(op.call, ids, rows)], [rows], rows)
 
 
@@ -55,6 +65,10 @@ def matmul(op: Op) -> Any:
     a, b = tensors
     if a.shape[-1] != b.shape[max(-2, -b.ndim)]:
         return NotImplemented
+    if "matmul" in op.name and a.ndim == b.ndim == 3 and is_split(b) and type(a) is Tensor:
+        # As in rotary embeddings, `a` may repeat one matrix for all samples.
+        if len(a) == len(b) and not (a.stride(0) or a.requires_grad):
+            tensors[0] = a = a[0]
     rows, columns = ["i"] * (a.ndim > 1), ["j"] * (b.ndim > 1)
     labels = [[*range(2 - a.ndim, 0), *rows, "k"], [*range(2 - b.ndim, 0), "k", *columns]]
     out = [*range(2 - max(a.ndim, b.ndim), 0), *rows, *columns]

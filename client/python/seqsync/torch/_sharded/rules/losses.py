@@ -7,6 +7,8 @@ from typing import Any
 from torch import Tensor
 from torch.nn import functional as F
 
+from seqsync.torch._compat import in_checkpoint
+from seqsync.torch._sharded import head
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.rules.reductions import total
 from seqsync.torch._sharded.rules.spread import spread
@@ -53,11 +55,15 @@ def cross_entropy(op: Op) -> Any:
     if not is_soft and target.shape != x.shape[:1] + x.shape[2:]:
         return NotImplemented
 
-    def run(*parts: Tensor) -> Any:
-        parts = tuple(part.contiguous() for part in parts)  # as the backward kernel demands
-        return inner.run_on(*parts, *[form(weight)] * (weight is not None))
+    func, options = op.func, {name: form(value) for name, value in inner.kwargs.items()}
 
-    each = spread(op, run, [x, target], [classes, classes if is_soft else rows], rows)
+    def run(*parts: Tensor) -> Any:  # the backward kernel demands contiguous tensors
+        return func(*(part.contiguous() for part in parts), **options)
+
+    if is_split(x) and x.head and x.ndim == 2 and not (is_soft or in_checkpoint()):
+        each = head.reduce(x, run, target)
+    else:
+        each = spread(op, run, [x, target], [classes, classes if is_soft else rows], rows)
     if each is NotImplemented or how == "none":
         return each
     if is_soft:

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from seqsync.torch._sharded import geometry
-from seqsync.torch._sharded.operators import Op, Rule, rule
+from seqsync.torch._sharded.operators import Op, Rule, query, rule
 from seqsync.torch._sharded.rules.spread import spread
 from seqsync.torch._sharded.tensor import Sharded, defer, form, is_split, make
 
@@ -79,6 +79,15 @@ def hides_padding(op: Op, x: Sharded) -> bool:
     rows = form(mask).expand(x.shape).movedim(x.axes, (0, 1)[: len(x.axes)])
     skipped = rows[torch.unravel_index(x.owner.skipped.to(x.device), x.owner.shape)]
     return bool(skipped.all() if name == "masked_fill" else not skipped.any())
+
+
+@query("float")
+def to_float(op: Op) -> Any:
+    """accelerate converts every output. One that is deferred stays so."""
+    x = op.args[0]
+    if type(x) is Sharded and x.compute and x.origin and x.origin.redo:
+        return x if x.dtype == torch.float32 else x.origin.redo(op.func)
+    return NotImplemented
 
 
 @rule("to type", "pointwise")

@@ -1,0 +1,164 @@
+"""Memory, traffic and step time of a narrow Llama with the vocabulary of an 8B model in proportion.
+
+The peak memory of a worker is the growth of its private memory in a step, above weights and
+gradients, plus its share of the node's shared memory.
+"""
+
+import concurrent.futures
+import ctypes
+import functools
+import gc
+import os
+import re
+import subprocess
+import time
+from pathlib import Path
+
+import torch
+from model_sweep import timing
+from model_sweep.ranks import Ranks
+from model_sweep.report import row
+from torch.nn import functional as F
+from torch.utils.checkpoint import checkpoint
+
+import seqsync.torch
+from seqsync import _library
+
+WIDTH, TOKENS, DOCUMENT, MIB = 64, 16384, 512, 1 << 20
+DEADLINE_SECONDS = 3600
+M_MMAP_THRESHOLD = -3
+
+_state = {}
+
+
+def _field(name, pid="self", file="status"):
+    found = re.search(rf"^{name}:\s+(\d+)", Path(f"/proc/{pid}/{file}").read_text(), re.M)
+    return int(found[1]) * 1024
+
+
+def _tiled(forward):
+    def run(x):
+        return torch.cat([checkpoint(forward, y, use_reentrant=False) for y in x.split(256, 1)], 1)
+
+    return seqsync.torch.register_rule(run, "...* -> ...*")
+
+
+def prepare(split, layers=2, tiles_mlp=False, per_rank=False):
+    ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 1 << 16)  # freed tensors go back to the system
+    model = _state["model"] = timing.narrow_llama(layers)
+    for layer in model.model.layers if tiles_mlp else ():
+        layer.mlp.forward = _tiled(layer.mlp.forward)
+    if split:
+        seqsync.torch.parallelize(model, per_rank_batches=per_rank)
+    return os.getpid(), sum(p.nbytes for p in model.parameters())
+
+
+def step(use, tokens, batch):
+    """The growth of private memory, and the seconds. `tokens` may list each rank's."""
+    model, rank = _state["model"], int(os.environ["RANK"])
+    tokens = tokens[rank] if isinstance(tokens, list) else tokens
+    ids = torch.randint(37 * WIDTH, (1, tokens), generator=torch.Generator().manual_seed(1))
+    options = {"position_ids": torch.arange(tokens)[None] % DOCUMENT} if batch == "packed" else {}
+    ids = ids.view(-1, DOCUMENT) if batch == "rows" else ids
+    gc.collect()
+    ctypes.CDLL(None).malloc_trim(0)
+    Path("/proc/self/clear_refs").write_text("5")
+    before, start = _field("VmRSS"), time.perf_counter()
+    outputs = model(ids, labels=None if use == "own" else ids, use_cache=False, **options)
+    if use == "argmax":
+        outputs.logits.argmax(-1)
+    if use == "own":
+        log_probs = outputs.logits[:, :-1].float().log_softmax(-1)
+        loss = F.nll_loss(log_probs.flatten(0, 1), ids[:, 1:].flatten())
+        del log_probs
+    else:
+        loss = outputs.loss
+    del outputs
+    loss.backward()
+    return _field("VmHWM") - before, time.perf_counter() - start
+
+
+def _descendants(pid):
+    for file in Path(f"/proc/{pid}/task").glob("*/children"):
+        for child in file.read_text().split():
+            yield from (child, *_descendants(child))
+
+
+def measure(workers, use, tokens=TOKENS, batch="one", warm_up=None, **options):
+    """Peak bytes of the largest worker, and seconds. 0 workers are one plain process."""
+    with Ranks(workers or 1, DEADLINE_SECONDS) as ranks:
+        pids = [pid for pid, _ in ranks.all(functools.partial(prepare, bool(workers), **options))]
+        names = {pid: Path(f"/proc/{pid}/comm").read_text() for pid in _descendants(os.getpid())}
+        pids += [pid for pid, name in names.items() if name == "seqsyncd\n"]
+        ranks.all(step, use, warm_up or tokens, batch)
+        with concurrent.futures.ThreadPoolExecutor(1) as pool:
+            running, shared = pool.submit(ranks.all, step, use, tokens, batch), 0
+            while workers and not concurrent.futures.wait([running], 0.1).done:
+                now = sum(_field("Pss_Shmem", pid, "smaps_rollup") for pid in pids)
+                shared = max(shared, now / workers)
+        private, seconds = map(max, zip(*running.result(), strict=True))
+    total = sum(tokens) if isinstance(tokens, list) else tokens
+    print(
+        f"{use} loss, {workers or 'no'} workers, {total} tokens ({batch}) {options or ''}: "
+        f"{private / MIB:.1f} MiB private, {shared / MIB:.1f} MiB shared",
+        flush=True,
+    )
+    return private + shared, seconds
+
+
+def formula(tokens, workers, layers, tiles_mlp):
+    """That of docs/pytorch.md, for an MLP of 3.5 times the width."""
+    per_token = (layers + 16) * WIDTH + (0 if tiles_mlp else 5 * 3.5 * WIDTH)
+    return 4 * per_token * tokens / workers
+
+
+def memory_rows():
+    for name, use, most in (
+        ("own loss from the logits", "own", 0.35),
+        ("built-in loss and argmax", "argmax", 0.35),
+        ("built-in loss", "built-in", 0.10),
+    ):
+        ratio = measure(4, use)[0] / measure(0, use)[0]
+        yield row(f"memory, {name}, 4 workers against one process", [ratio], "ratio", most=most)
+    for use in ("built-in", "own"):
+        ratio = measure(8, use, 8 * TOKENS, "packed")[0] / measure(1, use, TOKENS, "packed")[0]
+        yield row(f"memory, {use} loss, 8 times the ranks and tokens", [ratio], "ratio", most=1.3)
+    skewed = [TOKENS - 15 * 64] + [64] * 15
+    ratio = measure(16, "built-in", skewed, per_rank=True)[0] / measure(16, "built-in")[0]
+    yield row("memory, 1 long and 15 short samples against one", [ratio], "ratio", most=1.3)
+    for layers, tiles_mlp in ((2, False), (16, False), (2, True)):
+        options = {"layers": layers, "tiles_mlp": tiles_mlp}
+        peak = measure(2, "built-in", 2 * TOKENS, "packed", **options)[0]
+        ratio = peak / formula(2 * TOKENS, 2, **options)
+        name = f"memory against the formula, {layers} layers{', tiled MLP' * tiles_mlp}"
+        yield row(name, [max(ratio, 1 / ratio)], "ratio", most=1.15)
+
+
+def _sent_bytes():
+    """By this rank's daemon."""
+    admin = Path(os.environ["SEQSYNC_SOCKET"]).with_suffix(".admin")
+    command = [_library.NATIVE / "bin" / "seqctl", "--admin", admin, "metrics"]
+    text = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    return int(re.search(r"^seqsync_sent_bytes_total (\d+)", text, re.M)[1])
+
+
+def traffic_rows():
+    """An all-reduce between 2 nodes sends the gradient's size in each direction."""
+    with Ranks(2, DEADLINE_SECONDS, nodes=2) as ranks:
+        gradient_bytes, counts = ranks.all(prepare, True)[0][1], []
+        for _ in range(3):
+            ranks.all(step, "built-in", TOKENS, "packed")
+            counts.append(sum(ranks.all(_sent_bytes)))
+    ratio = (counts[2] - counts[1]) / (2 * gradient_bytes)
+    yield row("bytes between 2 nodes against the gradients alone", [ratio], "ratio", most=1.1)
+
+
+def million_rows():
+    peak, seconds = measure(4, "built-in", 1 << 20, "packed", warm_up=TOKENS)
+    yield row("a million tokens on 4 workers, memory of a worker", [peak / MIB], "MiB")
+    yield row("a million tokens on 4 workers, step time", [seconds], "s")
+    # Plain transformers would build a mask for packed documents, so it gets them as samples.
+    tokens = int(peak / measure(0, "built-in", TOKENS, "rows")[0] * TOKENS) // 4096 * 4096
+    while measure(0, "built-in", tokens, "rows", warm_up=DOCUMENT)[0] <= peak:
+        tokens += 4096
+    yield row("tokens at which one process exceeds that memory", [tokens], "tokens")
