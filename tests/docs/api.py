@@ -21,7 +21,7 @@ LISTS = {"Args": "Arguments", "Raises": "Raises", "Attributes": "Attributes"}
 
 def entries():
     """(heading level, name, object) for all public objects."""
-    order = "parallelize unsplit explain whole local_part register_rule rank world_size".split()
+    order = "parallelize unsplit explain token_log_probs whole local_part register_rule rank world_size".split()
     order += "Elastic Context Step Mask".split()
     names = sorted(seqsync.torch.__all__, key=order.index)
     for module, listed in ((seqsync.torch, names), (seqsync, seqsync.__all__)):
