@@ -103,6 +103,16 @@ def head_in_chunks(model, batch):
     return sum(checkpoint(loss, h, y, use_reentrant=False) for h, y in pairs) / ROWS
 
 
+def backward_in_chunks(model, batch):
+    hidden = model.model(batch["input_ids"], batch.get("attention_mask")).last_hidden_state
+    free, total = hidden.detach().requires_grad_(), 0
+    for h, y in zip(free[:, :-1].chunk(3, 1), next_tokens(batch)[0].chunk(3, 1), strict=True):
+        (loss := token_log_probs(model.lm_head(h), y).mean()).backward()
+        total += loss.detach()
+    hidden.backward(free.grad)
+    return total.requires_grad_()
+
+
 def hidden_states(model, batch):
     outputs = model(**batch, output_hidden_states=True)
     mask = (batch["labels"] >= 0)[..., None]
@@ -139,14 +149,30 @@ def in_place(model, batch):
     logits = logits_of(model, batch)
     before = logits / 1
     logits[..., 1:].div_(0.5)
+    (view := logits[:, :]).mean()
+    view[..., :5] -= 1
     labels = next_tokens(batch)[0]
     return sum(token_log_probs(x[:, :-1], labels).mean() for x in (logits, before))
 
 
+def temperature_in_place(model, batch):
+    logits = logits_of(model, batch)[:, :-1]
+    logits.div_(0.7)
+    return token_log_probs(logits, next_tokens(batch)[0]).mean()
+
+
+def categorical(model, batch):
+    policy = torch.distributions.Categorical(logits=logits_of(model, batch)[:, :-1])
+    labels, mask = next_tokens(batch)
+    each = policy.log_prob(labels.clamp(min=0)) + policy.entropy() / 2
+    return (each * mask).mean() + policy.logits[mask].nanmean()
+
+
 # These never have the logits of a shard, nor a whole hidden state.
 TILED = built_in, accuracy, shifted, masked, kept, own_loss_function, log_probs, last_token
-TILED += head_in_chunks, hidden_states
+TILED += head_in_chunks, backward_in_chunks, hidden_states
 SHARDED = gathered, sample_by_sample, distilled, classes_first, in_place
+SHARDED += temperature_in_place, categorical
 
 
 def uses(padded):
@@ -185,6 +211,10 @@ def other_heads():
         outputs, largest = largest_allocation(lambda m=model: m(**batch))
         assert largest < 4 * ROWS * CLASSES / world_size() / 3, kind
         expected, real = reference(**batch), batch["attention_mask"] > 0
+        labels = next_tokens(batch)[0]
+        picked, largest = largest_allocation(token_log_probs, outputs.logits[:, :-1], labels)
+        assert largest < 4 * ROWS * CLASSES / world_size() / 3, kind
+        assert_close(picked, token_log_probs(expected.logits[:, :-1], labels))
         assert_close(outputs.logits[real], expected.logits[real])
         assert not outputs.logits[1, -1].any()
         for each in (outputs, expected):
@@ -231,6 +261,7 @@ def gradients_of_logits():
     batch, grads = text(4, TOKENS), []
     for m in (model, reference):
         logits = logits_of(m, batch)
+        logits.argmax(-1)
         logits.retain_grad()
         token_log_probs(logits, batch["labels"]).sum().backward()
         grads.append(logits.grad)
@@ -243,6 +274,13 @@ def gradients_of_logits():
         logits = logits_of(m, batch)
         checkpoint(lambda x=logits: x.sin().mean(), use_reentrant=False).backward()
     assert_same_gradients(model, reference)
+    ours, theirs = (logits_of(m, batch) for m in (model, reference))
+    if rank() == 0:
+        assert local_part(ours).numel() == theirs.numel() // 2
+    assert_close(ours[:, -1], theirs[:, -1])
+    with torch.no_grad():
+        ours[:, :-1].mul_(2), theirs[:, :-1].mul_(2)
+        assert_close(ours.sum(-1), theirs.sum(-1))
     with pytest.raises(seqsync.Error, match=r"\(4, 299\) and \(4, 300, 400\)"):
         token_log_probs(outputs.logits, batch["labels"][:, 1:])
 
@@ -343,7 +381,42 @@ def own_model():
             )
         assert (largest < HIDDEN_BYTES) == (m is not reference)
     assert_same_gradients(model, reference)
+    for m in (model, reference):  # a penalty on the gradient
+        m.zero_grad()
+        loss = F.cross_entropy(m(ids).view(-1, CLASSES), ids.view(-1))
+        grads = torch.autograd.grad(loss, [*m.parameters()], create_graph=True)
+        sum(each.square().sum() for each in grads).backward()
+    assert_same_gradients(model, reference)
 
 
 def test_the_head_of_any_model_is_tiled(ranks):
     ranks(own_model)
+
+
+class Images(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.words, self.patches = nn.Embedding(CLASSES, WIDTH), nn.Linear(8, WIDTH)
+
+    def forward(self, ids, patches):
+        x = self.words(ids)
+        return (
+            x.masked_scatter((ids < 200)[..., None].expand_as(x), self.patches(patches))
+            .sin()
+            .mean()
+        )
+
+
+def placeholders():
+    model, reference = pair(Images())
+    for ids in (torch.randint(CLASSES, (2, 500)), torch.arange(197, 397)[None]):
+        patches = torch.randn(int((ids < 200).sum()), 8)
+        losses = [m(ids, patches) for m in (model, reference)]
+        assert_close(*losses)
+        assert not seqsync.torch.explain(model).gathers
+        sum(losses).backward()
+        assert_same_gradients(model, reference)
+
+
+def test_image_features_replace_their_placeholders_on_parts(ranks):
+    ranks(placeholders, workers=3)

@@ -44,7 +44,12 @@ def local_part(x: Tensor) -> Tensor:
         )
         model(**next(iter(loader)))
     """
-    return source_of(x).held if type(x) is Sharded else x
+    if type(x) is not Sharded:
+        return x
+    if (source := source_of(x)).head:  # which stays, because the other ranks may keep theirs
+        source.misses_gradient |= torch.is_grad_enabled()
+        return cast(Tensor, source.head.compute())
+    return source.held
 
 
 def whole(x: Tensor) -> Tensor:

@@ -305,8 +305,6 @@ def _write(op: Op, rule: Rule | None, targets: list[Tensor]) -> Any:
     x, operands = targets[0], tensors_in(op.kwargs.values(), tensors_in(op.args, []))
     adds_history = torch.is_grad_enabled() and any(y.requires_grad for y in operands)
     by_rule = op.writes and len(targets) == 1
-    if is_split(x) and x.head and x.steps:
-        views.share_memory(x)
     if rule and by_rule and is_split(x) and views.can_write_parts(x, adds_history):
         with contextlib.nullcontext(0) if running.call else after.comparing(op, operands) as digest:
             result = rule.apply(op)

@@ -17,9 +17,11 @@ from torch.nn import functional as F
 
 from seqsync.torch import _compat
 from seqsync.torch._sharded import geometry
+from seqsync.torch._sharded.moves import Axes
 from seqsync.torch._sharded.operators import Op
+from seqsync.torch._sharded.owner import Owner
 from seqsync.torch._sharded.rules.indexing import items_of
-from seqsync.torch._sharded.tensor import Sharded, filled, form, is_split, make
+from seqsync.torch._sharded.tensor import Sharded, filled, form, is_split, make, relayout
 
 SMALL_BYTES = 256 << 10  # of logits that are computed at once, and gathered if they are an output
 _BLOCK = {"cpu": 1 << 18, "cuda": 1 << 26}  # elements
@@ -59,14 +61,22 @@ class Head(NamedTuple):
         hidden = make(x.call, x.held.detach(), x.axes, x.owner)
         return _logits(Head(hidden, tuple(w.detach() for w in self.weights), self.steps))
 
-    def filled(self, x: Sharded) -> Sharded | None:
-        """The logits `x` with zeros for skipped padding, if zeros in `hidden` give those."""
+    def moved(self, axes: Axes, owner: Owner) -> Sharded:
         with torch.inference_mode(False), torch.enable_grad():
-            zeros = self.weights[0].new_zeros(1, 1)
-            if len(self.weights) > 1 or self.finish(zeros).any():
-                return None
-            x.misses_gradient = True
-            return _logits(self._replace(hidden=filled(self.hidden)))
+            return _logits(
+                self._replace(hidden=relayout(self.hidden, self.hidden.call, axes, owner))
+            )
+
+    def filled(self) -> Sharded | None:
+        """These logits with zeros for skipped padding, unless a step changes zeros."""
+        x, weights = self.hidden, self.weights
+        if self.finish(weights[0].new_zeros(1, 1)).any():
+            return None
+        with torch.inference_mode(False), torch.enable_grad():
+            if len(weights) > 1:  # the bias becomes the weight of an input that is 0 in the padding
+                x = make(x.call, F.pad(x.held, (0, 1), value=1), x.axes, x.owner)
+                weights = (torch.cat([weights[0], weights[1][:, None]], 1),)
+            return _logits(Head(filled(x), weights, self.steps))
 
 
 def _apply(steps: Sequence[Step], logits: Tensor) -> Tensor:
@@ -156,9 +166,10 @@ def _keeps_classes(x: Sharded, index: Any) -> bool:
 
 def reduce(x: Sharded, function: Step, *others: Tensor) -> Sharded:
     """`function` on blocks of rows of `x`, and of `others`, which have one value for each row."""
-    x.misses_gradient |= torch.is_grad_enabled()
     columns = [form(y, x.axes, x.owner).flatten() for y in others]
-    return make(x.call, _blocks(x.head, function, columns, *x.head.tensors()), x.axes, x.owner)
+    result = _blocks(x.head, function, columns, *x.head.tensors())
+    x.misses_gradient |= result.requires_grad
+    return make(x.call, result, x.axes, x.owner)
 
 
 def _ranges(hidden: Tensor, weight: Tensor) -> list[slice]:
@@ -189,13 +200,22 @@ class _Blocks(torch.autograd.Function):
         return torch.cat(results).view(*hidden.shape[:-1], *results[0].shape[1:])
 
     @staticmethod
-    @torch.autograd.function.once_differentiable
     def backward(ctx: Any, grad: Tensor) -> Any:
         saved = ctx.saved_tensors if ctx.last else ctx.kept
         (hidden, *weights), columns = saved[: ctx.count], saved[ctx.count :]
         rows, grad = hidden.flatten(0, -2), grad.flatten(0, hidden.ndim - 2)
-        wide = torch.promote_types(rows.dtype, torch.float32)
-        needs = ctx.needs_input_grad[3:]
+        wide, needs = torch.promote_types(rows.dtype, torch.float32), ctx.needs_input_grad[3:]
+
+        def from_logits(logits: Tensor, block: slice) -> Any:
+            with torch.enable_grad(), torch.autocast(*ctx.autocast):
+                y = ctx.finish(logits)
+                return ctx.last(y, *(each[block] for each in columns)) if ctx.last else y
+
+        if torch.is_grad_enabled():  # a second derivative needs the graph of all blocks
+            y = from_logits(_linear(rows, *weights), slice(None))
+            wanted = [x for x, is_needed in zip(saved, needs, strict=False) if is_needed]
+            grads = iter(torch.autograd.grad(y, wanted, grad, create_graph=True))
+            return None, None, None, *(next(grads) if is_needed else None for is_needed in needs)
         to_rows = torch.empty_like(rows) if needs[0] else None
         to_weight, to_bias = (
             torch.zeros_like(weights[i], dtype=wide) if any(needs[i + 1 : i + 2]) else None
@@ -203,9 +223,7 @@ class _Blocks(torch.autograd.Function):
         )
         for block in _ranges(rows, weights[0]):
             logits = _linear(rows[block], *weights).requires_grad_()
-            with torch.enable_grad(), torch.autocast(*ctx.autocast):
-                y = ctx.finish(logits)
-                y = ctx.last(y, *(each[block] for each in columns)) if ctx.last else y
+            y = from_logits(logits, block)
             with torch.autocast(rows.device.type, enabled=False):
                 (each,) = torch.autograd.grad(y, logits, grad[block])
                 if to_rows is not None:

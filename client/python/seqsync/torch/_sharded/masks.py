@@ -112,18 +112,19 @@ def sequences(keys: Keys, computed: Tensor) -> Sequences | None:
     are tokens that neither see nor are seen.
     """
     samples, tokens = computed.shape
-    offsets = torch.arange(samples, device="cpu")[:, None] * tokens
-    low, high = ((x + offsets).flatten() for x in (keys.low, keys.high))
-    valid, computed = keys.valid.expand(samples, -1).flatten(), computed.flatten()
-    seen = F.pad(valid.cumsum(0), (1, 0))
-    sees = seen[high] > seen[low]
+    # Most of a batch may be padding, so the tables below have no rows for it.
+    valid = keys.valid.expand(samples, -1)
+    at = sample, column = (valid | computed).nonzero(as_tuple=True)
+    rows, valid, computed = sample * tokens + column, valid[at], computed[at]
+    low, high = (x.expand(samples, -1)[at] + sample * tokens for x in (keys.low, keys.high))
+    sees = torch.searchsorted(rows[valid], high) > torch.searchsorted(rows[valid], low)
     planned = valid | (computed & sees)
     if not planned.any() or (not keys.gives_zeros and (computed & ~sees).any()):
         return None
-    rows, position = planned.nonzero()[:, 0], F.pad(planned.cumsum(0), (1, 0))
-    if not sees[rows].all():
+    if not sees[planned].all():
         return None
-    low, high, valid = position[low[rows]], position[high[rows]], valid[rows]
+    rows, valid = rows[planned], valid[planned]
+    low, high = (torch.searchsorted(rows, x[planned]) for x in (low, high))
     token = torch.arange(len(rows), device="cpu")
     after = high.cummax(0).values <= token + 1
     before = F.pad(low.flip(0).cummin(0).values.flip(0)[1:], (0, 1), value=len(rows)) > token

@@ -29,12 +29,13 @@ class Owner:
         data = ctypes.string_at(self.ranks.data_ptr(), self.ranks.nbytes) if self.total else b""
         self._key = self.shape, data, planned, group.size
         flat = self.ranks.flatten()
-        counts = (flat.int() + 1).bincount(minlength=group.size + 1).tolist()
-        self.skipped, *held = flat.argsort(stable=True).split(counts)
+        kept = (flat != NOBODY).nonzero()[:, 0]
+        counts = flat[kept].int().bincount(minlength=group.size).tolist()
+        held = kept[flat[kept].argsort(stable=True)].split(counts)
         self.layout = Layout(group, held, self.total)
         self.mine, self.count = self.layout.mine, len(self.layout.mine)
-        self.has_gaps = counts[0] > 0
-        self.balanced = planned or max(counts[1:]) * group.size <= _IMBALANCE * sum(counts[1:])
+        self.has_gaps = len(kept) < self.total
+        self.balanced = planned or max(counts) * group.size <= _IMBALANCE * sum(counts)
         self.sizes = (1, self.count)[-len(self.shape) :]  # of a part, along the split axes
         # The first index of this rank, if each rank has one range.
         dense = all(int(x[-1] - x[0]) + 1 == len(x) for x in held if len(x))
@@ -45,6 +46,12 @@ class Owner:
 
     def __eq__(self, other: object) -> bool:
         return self is other or (isinstance(other, Owner) and self._key == other._key)
+
+    @functools.cached_property
+    @unrecorded
+    @torch.inference_mode(False)
+    def skipped(self) -> Tensor:
+        return (self.ranks.flatten() == NOBODY).nonzero()[:, 0]
 
     @functools.cached_property
     @unrecorded

@@ -63,7 +63,7 @@ class Sharded(Tensor):
     compute: Callable[[], Tensor] | None = None
     note: Any = None  # what is known of a deferred value
     head: Any = None  # a `Head`
-    like: Tensor  # with a head: stands for the part, but has no values
+    like: Any = None  # if it has or had a head: stands for the part, but has no values
     misses_gradient = False  # an operator has used its head in its place
     origin: Origin | None = None
     filled: Sharded | None = None  # with zeros for skipped padding
@@ -140,7 +140,7 @@ def is_tracked(x: Any) -> TypeGuard[Sharded]:
 
 def like_part(x: Sharded) -> Tensor:
     """A tensor with the type and the history of the part. It may have no values."""
-    return x.like if x.head else x.held
+    return cast(Tensor, x.like) if x.head else x.held
 
 
 def entries(x: Sharded) -> list[Tensor]:
@@ -275,7 +275,7 @@ def filled(x: Any) -> Any:
     """`x` with zeros for the padding that its call has skipped."""
     if not (is_split(x) and x.owner.has_gaps):
         return x
-    if x.filled is None and x.head and (logits := x.head.filled(x)) is not None:
+    if x.filled is None and x.head and (logits := x.head.filled()) is not None:
         x.filled = logits
         logits.strides, logits.digest = geometry.compact(x.shape, x.stride()), x.digest
     if x.filled is None:
@@ -286,6 +286,7 @@ def filled(x: Any) -> Any:
         x.filled = make(x.call, held, x.axes, owner)
         x.filled.strides, x.filled.digest = geometry.compact(x.shape, x.stride()), x.digest
         x.filled.origin = Origin(make(x.call, x.held, x.axes, x.owner))
+    x.misses_gradient |= x.filled.like is not None and torch.is_grad_enabled()
     return x.filled
 
 

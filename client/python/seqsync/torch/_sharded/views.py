@@ -10,6 +10,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable
 
+import torch
 from torch import Tensor
 
 from seqsync.torch import _compat
@@ -23,6 +24,7 @@ from seqsync.torch._sharded.tensor import (
     is_split,
     make,
     reattach,
+    relayout,
 )
 
 
@@ -63,10 +65,12 @@ def members(x: Sharded) -> list[Sharded]:
     return [x.family.root, *(view for each in x.family.views if (view := each()) is not None)]
 
 
-def share_memory(x: Sharded) -> None:
-    """Makes the view `x`, whose part has not been computed, from the part of its root."""
-    adopt(root := members(x)[0], root)
-    x.is_stale = True
+def _renew(x: Sharded, root: Sharded, value: Sharded) -> None:
+    """Gives `root` the part of `value`, and makes its view `x` from that."""
+    adopt(root, value)
+    root.is_attached &= value is root
+    for view in members(x)[1:]:
+        view.is_stale = True
     current(x)
 
 
@@ -78,8 +82,27 @@ def can_write_parts(x: Tensor, adds_history: bool) -> bool:
         return True
     if adds_history and x.kept is None:  # it is detached, and would lose that when it is stale
         return False
-    with x.call.reading(x.digest):
-        return [0] not in x.call.group.numbers(_compat.is_alias(x.held, x.family.root.held))
+    root, call = x.family.root, x.call
+
+    def is_alias() -> bool:
+        with call.reading(x.digest):
+            return is_split(x) and [0] not in call.group.numbers(
+                _compat.is_alias(x.held, root.held)
+            )
+
+    def by_tokens() -> Sharded:
+        """A range of the tokens of several samples is a copy, unless the tokens alone are split."""
+        split = root.axes[1:], call.blocks(root.shape[root.axes[1]])
+        return root.head.moved(*split) if root.head else relayout(root, call, *split)
+
+    if root.like is not None:  # the view may have come from its head
+        _renew(x, root, by_tokens() if root.head and len(root.axes) == 2 else root)
+    if is_alias():
+        return True
+    if len(root.axes) < 2:
+        return False
+    _renew(x, root, by_tokens())
+    return is_alias()
 
 
 def written(x: Sharded) -> None:
@@ -90,7 +113,8 @@ def written(x: Sharded) -> None:
         member.is_attached = False
     if x.family and x.family.spare is not None:
         _keep_spare(x.family)
-    reattach(x)
+    if torch.is_grad_enabled() or not x.steps:  # autograd refuses a view that changed without it
+        reattach(x)
 
 
 def make_whole(x: Sharded) -> Tensor:

@@ -120,7 +120,7 @@ class ModelScope(Scope):
         main = min(filter(None, found), key=lambda each: is_window(each.masks[0]))
         ranks = plan(call, main, shape, "auto")[1]
         others = computed & (ranks == NOBODY)  # they see no key, and need no place in the plan
-        ranks[others] = call.blocks(int(others.sum())).ranks.long()
+        ranks[others] = call.blocks(int(others.count_nonzero())).ranks
         call.samples = max(call.samples, shape[0])
         index, owner = simplest(call, call.owner(ranks, planned=True))
         return (0, 1) if index is None else (index,), owner

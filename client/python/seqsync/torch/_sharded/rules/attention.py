@@ -53,7 +53,7 @@ def plan(
 ) -> tuple[Planned, Tensor]:
     """The step for `found`, and the rank of each token of the batch in it."""
     planned = call.plan(found.lengths, found.masks, placement)
-    ranks = torch.full((shape[0] * shape[1],), NOBODY, device="cpu")
+    ranks = torch.full((shape[0] * shape[1],), NOBODY, dtype=torch.int16, device="cpu")
     for rank, held in enumerate(planned.layout.held):
         ranks[found.rows[held]] = rank
     return planned, ranks.view(shape)

@@ -41,9 +41,10 @@ def _observed(x: Sharded) -> Sharded:
     if (source := source_of(x)).misses_gradient:
         raise UnsupportedError(
             "these logits have been used without being computed whole, so autograd has no "
-            "gradient for them; call logits.retain_grad() first, and then compute the loss from "
-            "them, in place of passing labels to the model"
+            "gradient for them; call logits.retain_grad() first, before any other use, and compute "
+            "the loss from them in place of passing labels to the model"
         )
+    source.filled = None if source.head else source.filled
     return source
 
 
@@ -159,7 +160,12 @@ def backward(op: Op) -> Any:
     listed = [inputs] if isinstance(inputs, Tensor) else inputs or ()
     for x in (x for x in listed if type(x) is Sharded):
         x.retain_grad()
-    args, kwargs = _compat.tree_map_only(Sharded, form, (op.args, {**op.kwargs, "inputs": None}))
+    args, kwargs = op.args, {**op.kwargs, "inputs": None}
+    x, grad = args[0], kwargs.get("gradient")
+    if is_split(x) and is_split(grad) and x.shape == grad.shape:  # as after a head in chunks
+        args = (current(x).held,)
+        kwargs["gradient"] = form(grad, x.axes, x.owner) * x.call.group.size
+    args, kwargs = _compat.tree_map_only(Sharded, form, (args, kwargs))
     if inputs is not None:
         kwargs["inputs"] = [source_of(x).held if type(x) is Sharded else x for x in listed]
     return op.func(*args, **kwargs)

@@ -14,7 +14,7 @@ from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
 from seqsync.torch._sharded.moves import Axes
 from seqsync.torch._sharded.operators import Op, query, rule
 from seqsync.torch._sharded.owner import Owner
-from seqsync.torch._sharded.rules.spread import along, axes_of, choose, part, spread
+from seqsync.torch._sharded.rules.spread import along, axes_of, choose, part, seed, spread
 from seqsync.torch._sharded.tensor import (
     Sharded,
     adopt,
@@ -24,6 +24,7 @@ from seqsync.torch._sharded.tensor import (
     make_simplest,
     relayout,
 )
+from seqsync.torch._transport.group import linear_map
 
 _ALL = slice(None)
 
@@ -44,7 +45,16 @@ def pick(
         return new, owner.rows[ids.flatten()[new.mine]]
 
     new, rows = plan() if key is None else call.memo(("pick", owner, key), plan)
-    return make_simplest(call, held.index_select(axes[-1], rows.to(held.device)), axes, new)
+    axis, rows, shape = axes[-1], rows.to(held.device), held.shape
+    if key is None or not (held.requires_grad and torch.is_grad_enabled()):
+        return make_simplest(call, held.index_select(axis, rows), axes, new)
+    # Like the view that it stands for, it saves nothing, and so serves several backward passes.
+    picked = linear_map(
+        held,
+        lambda x: x.index_select(axis, rows),
+        lambda grad: grad.new_zeros(shape).index_add_(axis, rows, grad),
+    )
+    return make_simplest(call, picked, axes, new)
 
 
 def sliced(call: SplitCall, x: Sharded, axis: int, item: slice) -> Sharded:
@@ -364,6 +374,30 @@ def permute_rows(op: Op) -> Any:
         return NotImplemented
     adopt(x, source.index_select(source.axes[0], order))
     return x
+
+
+@rule("masked_scatter")
+def replace_rows(op: Op) -> Any:
+    """Whole rows, as when the features of images replace their placeholders in a text."""
+    x, mask, source = op.args[0], op.get(1, "mask"), op.get(2, "source")
+    if not is_split(x) or is_split(mask) or x.ndim - 1 in x.axes or mask.dtype != torch.bool:
+        return NotImplemented
+    if mask.shape[:-1] != x.shape[:-1] or mask.shape[-1] not in (1, x.shape[-1]):
+        return NotImplemented
+    if (mask.shape[-1] > 1 and mask.stride(-1)) or source.shape[-1:] != x.shape[-1:]:
+        return NotImplemented
+    rows = form(mask)[..., :1]
+    if source.dtype != x.dtype or not 0 < rows.sum() <= source.shape[:-1].numel():
+        return NotImplemented
+    source = seed(op.call, source.reshape(-1, x.shape[-1]), [0])
+    if not is_split(source):  # it has few rows
+        index = form((rows.flatten().cumsum(0) - 1).view(x.shape[:-1]), x.axes, x.owner)
+        return torch.where(rows, make(op.call, form(source)[index], x.axes, x.owner), x)
+    # Any row will do for a token that stays, so those are spread over the source.
+    others = torch.arange(rows.numel(), device=rows.device) * len(source) // rows.numel()
+    index = (rows.flatten().cumsum(0) - 1).where(rows.flatten(), others)
+    picked = source.index_select(0, index).view(x.shape)
+    return torch.where(rows, relayout(picked, op.call, x.axes, x.owner), x)
 
 
 @rule("gather take_along_dim scatter scatter_ scatter_add scatter_add_")

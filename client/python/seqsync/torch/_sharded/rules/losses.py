@@ -10,6 +10,7 @@ from torch.nn import functional as F
 from seqsync.torch._compat import in_checkpoint
 from seqsync.torch._sharded import head
 from seqsync.torch._sharded.operators import Op, rule
+from seqsync.torch._sharded.owner import NOBODY
 from seqsync.torch._sharded.rules.reductions import total
 from seqsync.torch._sharded.rules.spread import spread
 from seqsync.torch._sharded.tensor import form, is_split
@@ -71,10 +72,12 @@ def cross_entropy(op: Op) -> Any:
     target = form(target)
     counts = target != op.kwargs["ignore_index"]
     ignores_padding = is_split(each) and each.ndim == len(each.axes)
-    if ignores_padding and not counts.flatten()[each.owner.skipped.to(counts.device)].any():
+    if ignores_padding and not (counts & (each.owner.ranks == NOBODY).to(counts.device)).any():
         result = total(op.call, each.held, [*range(each.ndim)])
     else:
         result = each.sum()
     if how == "mean":
-        result = result / (counts.sum() if weight is None else form(weight)[target[counts]].sum())
+        result = result / (
+            counts.count_nonzero() if weight is None else form(weight)[target[counts]].sum()
+        )
     return result.to(each.dtype)

@@ -19,7 +19,7 @@ from seqsync.torch._sharded.tensor import Sharded, form, is_split, make, relayou
 # The position of the argument `dim`, and its default. Without one, the operator mixes all axes.
 _DIM: dict[str, tuple[int, int | None]] = {
     **dict.fromkeys("softmax log_softmax softmin cumsum cumprod cummax cummin".split(), (1, None)),
-    **dict.fromkeys("logcumsumexp argmax argmin prod median nansum nanmean".split(), (1, None)),
+    **dict.fromkeys("logcumsumexp argmax argmin prod median".split(), (1, None)),
     **dict.fromkeys("special_softmax special_log_softmax count_nonzero".split(), (1, None)),
     **dict.fromkeys("sort argsort glu".split(), (1, -1)),
     **dict.fromkeys("topk kthvalue".split(), (2, -1)),
@@ -107,6 +107,18 @@ def add(op: Op) -> Any:
     result = total(op.call, part.to(dtype), mixed, bool(op.get(2, "keepdim")))
     count = math.prod(x.shape[axis] for axis in mixed)
     return (result / count if op.name == "mean" else result).to(dtype)
+
+
+@rule("nansum nanmean")
+def add_numbers(op: Op) -> Any:
+    x, dims, keep = op.args[0], op.get(1, "dim"), bool(op.get(2, "keepdim"))
+    if not is_split(x) or not _is_valid(x, dims):
+        return NotImplemented
+    mixed = axes_of(x, dims)
+    if not (_crosses(x, dims) and x.dtype == torch.float32 and op.kwargs.get("dtype") is None):
+        return along(op, mixed)
+    result = x.masked_fill(missing := x.isnan(), 0).sum(mixed, keep)
+    return result if op.name == "nansum" else result / (~missing).float().sum(mixed, keep)
 
 
 @rule("var std var_mean std_mean")

@@ -159,6 +159,12 @@ def expand(op: Op) -> Any:
     return make(op.call, x.held.expand(sizes), axes, x.owner)
 
 
+@rule("broadcast_tensors", "own")
+def broadcast(op: Op) -> Any:
+    shape = torch.broadcast_shapes(*(x.shape for x in op.args))
+    return tuple(x if x.shape == shape else x.expand(shape) for x in op.args)
+
+
 @rule("repeat tile", "own")
 def repeat(op: Op) -> Any:
     x, expected = op.args[0], _expected(op)
