@@ -9,8 +9,6 @@
 #include <stdlib.h>
 #include <string.h>
 
-_Static_assert(ENGINE_JOBS_MAX <= WIRE_NOTES_MAX, "a note about each job fits one message");
-
 #define TICK_MS 500
 /* Peers send a heartbeat to each data port at least once a second. Silence is counted in ticks, so
  * that time in which this daemon was suspended does not count. */
@@ -121,10 +119,11 @@ static void send_notes(struct driver *driver, uint32_t node, struct job_note *jo
 {
     Seqsync__Peer__PeerMessage message = SEQSYNC__PEER__PEER_MESSAGE__INIT;
     Seqsync__Peer__Notes notes = SEQSYNC__PEER__NOTES__INIT;
-    Seqsync__Peer__JobNote items[ENGINE_JOBS_MAX];
-    Seqsync__Peer__JobNote *list[ENGINE_JOBS_MAX];
+    Seqsync__Peer__JobNote items[WIRE_NOTES_MAX];
+    Seqsync__Peer__JobNote *list[WIRE_NOTES_MAX];
     struct peer_notes *peer = &driver->notes.peers[node];
 
+    count = count < WIRE_NOTES_MAX ? count : WIRE_NOTES_MAX;
     notes.unreachable = silent_stripes(driver, node);
     const bool empty = count == 0 && notes.unreachable == 0;
     if ((empty && !peer->told) || !peer_is_up(driver, node)) {

@@ -4,6 +4,7 @@
 #include "client/ctl/common/ask.h"
 #include "client/ctl/common/show.h"
 #include "client/ctl/common/text.h"
+#include "client/ctl/query/groups.h"
 #include "client/ctl/query/hidden.h"
 #include "client/ctl/query/query.h"
 
@@ -204,6 +205,9 @@ int jobs_run(struct ctl *ctl, struct error *error)
 {
     struct ask ask = ASK_NULL;
     int status = ask_daemon(&ask, ctl, SEQSYNC__ADMIN__QUESTION__QUESTION_JOBS, NULL, error);
+    if (status == EX_OK) {
+        groups_sort(ask.answer->jobs, ask.answer->n_jobs);
+    }
     if (status == EX_OK && ctl->json) {
         status = show_json(ctl, jobs_json(ask.answer), error);
     } else if (status == EX_OK && !ctl->quiet) {

@@ -4,6 +4,7 @@
 #include "client/ctl/common/show.h"
 #include "client/ctl/common/table.h"
 #include "client/ctl/common/text.h"
+#include "client/ctl/query/groups.h"
 #include "client/ctl/query/heat.h"
 #include "client/ctl/query/hidden.h"
 #include "client/ctl/query/jobs.h"
@@ -134,11 +135,11 @@ static json_t *shards_json(const Seqsync__Admin__Shards *shards)
 }
 
 static void shards_row(struct table *table, const struct ctl *ctl,
-                       const Seqsync__Admin__Shard *shard)
+                       const Seqsync__Admin__Shard *shard, uint32_t first_rank)
 {
     const struct holds holds = shard_holds(shard);
     table_row(table);
-    table_cell(table, "%u", shard->rank);
+    table_cell(table, "%u", first_rank + shard->rank);
     table_cell(table, "%s", shard->node_name);
     if (shard->pid) {
         table_cell(table, "%d", shard->pid);
@@ -313,7 +314,7 @@ static int shards_text(const struct ctl *ctl, const Seqsync__Admin__Shards *shar
     struct table *table = table_new(columns, sizeof(columns) / sizeof(columns[0]));
     table_limit(table, WIDTH);
     for (size_t i = 0; i < shards->n_shards; i++) {
-        shards_row(table, ctl, shards->shards[i]);
+        shards_row(table, ctl, shards->shards[i], 0);
     }
     int status = table_print(table, ctl, error);
     table_free(table);
@@ -327,8 +328,76 @@ static int shards_text(const struct ctl *ctl, const Seqsync__Admin__Shards *shar
     return status;
 }
 
+/* Adds the group @job to @table, or else to @list. A daemon has only the plans of its own ranks. */
+static int add_group(struct ctl *ctl, const Seqsync__Admin__Job *job, struct table *table,
+                     json_t *list, struct error *error)
+{
+    Seqsync__Admin__Shards unknown = SEQSYNC__ADMIN__SHARDS__INIT;
+    const uint32_t first_rank = (uint32_t)groups_index(job->name) * job->world_size;
+    struct ask ask = ASK_NULL;
+    struct error own = {0};
+    int status = ask_daemon(&ask, ctl, SEQSYNC__ADMIN__QUESTION__QUESTION_SHARDS, job->name, &own);
+    const Seqsync__Admin__Shards *shards = status == EX_OK ? ask.answer->shards : NULL;
+
+    if (status != EX_OK && status != EX_DATAERR) {
+        *error = own;
+        ask_deinit(&ask);
+        return status;
+    }
+    unknown.job = (Seqsync__Admin__Job *)(uintptr_t)job; /* only read */
+    shards = shards != NULL ? shards : &unknown;
+    if (list != NULL) {
+        json_array_append_new(list, shards_json(shards));
+    } else if ((ctl->format == CTL_TABLE || ctl->format == CTL_WIDE) && !ctl->no_headers) {
+        title_line(ctl, "job %s  %s  step %llu  ranks %u-%u  %s%s", job->name, job_state(job),
+                   (unsigned long long)job->step, first_rank, first_rank + job->world_size - 1,
+                   shards->n_shards > 0 ? "plan: " : "no plan on this node", shards->strategy);
+    }
+    for (size_t i = 0; i < shards->n_shards && list == NULL; i++) {
+        shards_row(table, ctl, shards->shards[i], first_rank);
+    }
+    ask_deinit(&ask);
+    return EX_OK;
+}
+
+/* One table for all groups of the model that the command names. Sets @found if it has any. */
+static int groups_run(struct ctl *ctl, bool *found, struct error *error)
+{
+    struct ask ask = ASK_NULL;
+    int status = ask_daemon(&ask, ctl, SEQSYNC__ADMIN__QUESTION__QUESTION_JOBS, NULL, error);
+    const size_t count = status == EX_OK ? ask.answer->n_jobs : 0;
+    struct table *table = table_new(columns, sizeof(columns) / sizeof(columns[0]));
+    json_t *list = ctl->json ? json_array() : NULL;
+
+    table_limit(table, WIDTH);
+    groups_sort(count > 0 ? ask.answer->jobs : NULL, count);
+    for (size_t i = 0; i < count && status == EX_OK; i++) {
+        if (groups_belongs(ask.answer->jobs[i], ctl->words[0])) {
+            *found = true;
+            status = ctl->quiet ? EX_OK : add_group(ctl, ask.answer->jobs[i], table, list, error);
+        }
+    }
+    if (status == EX_OK && *found && ctl->json) {
+        status = show_json(
+            ctl, json_pack("{s:s, s:O}", "schema", "seqctl.groups/1", "groups", list), error);
+    } else if (status == EX_OK && *found && !ctl->quiet) {
+        status = table_print(table, ctl, error);
+    }
+    json_decref(list);
+    table_free(table);
+    ask_deinit(&ask);
+    return status;
+}
+
 int shards_run(struct ctl *ctl, struct error *error)
 {
+    if (strstr(ctl->words[0], ".model") != NULL && groups_index(ctl->words[0]) < 0) {
+        bool found = false;
+        const int status = groups_run(ctl, &found, error);
+        if (status != EX_OK || found) {
+            return status;
+        }
+    }
     struct ask ask = ASK_NULL;
     int status =
         ask_daemon(&ask, ctl, SEQSYNC__ADMIN__QUESTION__QUESTION_SHARDS, ctl->words[0], error);

@@ -49,7 +49,7 @@ struct engine *engine_free(struct engine *engine)
     if (engine == NULL) {
         return NULL;
     }
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+    for (uint32_t i = 0; i < engine->slots; i++) {
         engine_job_free(engine->jobs[i]);
         free(engine->joins.items[i].views);
         free(engine->formings.items[i].views);
@@ -69,7 +69,7 @@ void engine_drop(struct engine *engine, const char *what)
 
 struct engine_job *engine_running(const struct engine *engine, const char *name)
 {
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+    for (uint32_t i = 0; i < engine->slots; i++) {
         struct engine_job *job = engine->jobs[i];
         if (job != NULL && job->state == JOB_RUNNING && strcmp(job->name, name) == 0) {
             return job;
@@ -81,7 +81,7 @@ struct engine_job *engine_running(const struct engine *engine, const char *name)
 /* The running job of that number, or NULL. */
 static struct engine_job *find_job(const struct engine *engine, uint64_t id)
 {
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+    for (uint32_t i = 0; i < engine->slots; i++) {
         struct engine_job *job = engine->jobs[i];
         if (job != NULL && job->id == id && job->state == JOB_RUNNING) {
             return job;
@@ -94,7 +94,7 @@ static struct engine_job *find_job(const struct engine *engine, uint64_t id)
 static struct engine_job *find_worker(const struct engine *engine, uint32_t worker,
                                       uint32_t *ret_local)
 {
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+    for (uint32_t i = 0; i < engine->slots; i++) {
         struct engine_job *job = engine->jobs[i];
         for (uint32_t k = 0; job != NULL && job->state == JOB_RUNNING && k < job->local_count;
              k++) {
@@ -223,7 +223,7 @@ static void on_worker_lost(struct engine *engine, const struct event *event)
 /* A node that was away learns which jobs run on others, so that seqctl gets an answer there. */
 static void tell_running(struct engine *engine, uint32_t node)
 {
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+    for (uint32_t i = 0; i < engine->slots; i++) {
         const struct engine_job *job = engine->jobs[i];
         if (job != NULL && engine_job_is_live(job) && !job->conduct->ending &&
             !rank_set_has(&job->nodes, node)) {
@@ -237,7 +237,7 @@ static void tell_running(struct engine *engine, uint32_t node)
  * that still run when it is back. */
 static void forget_jobs(struct engine *engine)
 {
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+    for (uint32_t i = 0; i < engine->slots; i++) {
         const struct engine_job *job = engine->jobs[i];
         if (job != NULL && job->state == JOB_RUNNING && job->local_count == 0) {
             engine->jobs[i] = engine_job_free(engine->jobs[i]);
@@ -253,7 +253,7 @@ static void on_peer_up(struct engine *engine, uint32_t node)
     } else if (engine_conducts(engine)) {
         tell_running(engine, node);
     }
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+    for (uint32_t i = 0; i < engine->slots; i++) {
         if (engine->jobs[i] != NULL && engine_job_is_live(engine->jobs[i])) {
             engine_job_meet(engine, engine->jobs[i]);
         }
@@ -266,7 +266,7 @@ static bool ends_a_job(const struct engine *engine, uint32_t node)
 {
     bool ends = false;
 
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+    for (uint32_t i = 0; i < engine->slots; i++) {
         const struct engine_job *job = engine->jobs[i];
         const bool running = job != NULL && job->state == JOB_RUNNING;
         const bool part = running && (node == engine->conductor || rank_set_has(&job->nodes, node));
@@ -284,7 +284,7 @@ static void on_peer_lost(struct engine *engine, uint32_t node)
     outbox_trace(&engine->out, ends ? TRACE_WARNING : TRACE_INFO, "node %s is lost: %s%s",
                  engine->config.node_names[node], how,
                  ends ? "; ending the jobs it takes part in" : "");
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+    for (uint32_t i = 0; i < engine->slots; i++) {
         if (engine->jobs[i] != NULL) {
             engine_job_peer_lost(engine, engine->jobs[i], node, how);
         }
@@ -336,7 +336,7 @@ static void leave_conductor(struct engine *engine)
 
     fail_conductor_lost(&end, engine->config.node_names, engine->conductor, ENGINE_DEPOSED);
     forming_depose(engine, /* only_elastic= */ false);
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+    for (uint32_t i = 0; i < engine->slots; i++) {
         struct engine_job *job = engine->jobs[i];
         if (job != NULL && job->state == JOB_RUNNING && engine_conducts(engine)) {
             engine_job_fail(engine, job, &end);
@@ -443,7 +443,7 @@ static struct engine_job **find_place(struct engine *engine, const struct entry 
 {
     struct engine_job **oldest = NULL;
 
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX && entry->formed.min_ranks != 0; i++) {
+    for (uint32_t i = 0; i < engine->slots && entry->formed.min_ranks != 0; i++) {
         const struct engine_job *job = engine->jobs[i];
         if (job != NULL && engine_job_regroups(job) && strcmp(job->name, entry->formed.name) == 0) {
             return &engine->jobs[i];
@@ -451,10 +451,11 @@ static struct engine_job **find_place(struct engine *engine, const struct entry 
     }
     for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
         struct engine_job **place = &engine->jobs[i];
-        if (*place == NULL) {
+        if (*place == NULL && (i < ENGINE_JOBS_KEPT || oldest == NULL)) {
+            engine_use_slot(engine, i);
             return place;
         }
-        if ((*place)->state != JOB_RUNNING &&
+        if (*place != NULL && (*place)->state != JOB_RUNNING &&
             (oldest == NULL || (*place)->ended_ns < (*oldest)->ended_ns)) {
             oldest = place;
         }
@@ -632,7 +633,7 @@ static void on_tick(struct engine *engine)
          node = liveness_ping(&engine->liveness, engine->now_ns)) {
         outbox_action(&engine->out, ACTION_PING)->ping.node = node;
     }
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+    for (uint32_t i = 0; i < engine->slots; i++) {
         if (engine->jobs[i] != NULL) {
             engine_job_tick(engine, engine->jobs[i]);
         }
@@ -649,7 +650,7 @@ uint64_t engine_deadline_ns(const struct engine *engine)
                        engine_earlier(join_deadline_ns(engine), forming_deadline_ns(engine)));
 
     deadline = engine_earlier(deadline, records_deadline_ns(engine));
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+    for (uint32_t i = 0; i < engine->slots; i++) {
         if (engine->jobs[i] != NULL) {
             deadline = engine_earlier(deadline, engine_job_deadline_ns(engine, engine->jobs[i]));
         }
@@ -687,7 +688,7 @@ void engine_step(struct engine *engine, const struct event *event, struct action
 {
     outbox_clear(&engine->out);
     set_time(engine, event->now_ns);
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+    for (uint32_t i = 0; i < engine->slots; i++) {
         if (engine->jobs[i] != NULL && engine->jobs[i]->tables_idle) {
             engine_job_free_tables(engine->jobs[i]);
         }

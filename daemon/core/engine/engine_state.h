@@ -23,9 +23,15 @@ struct engine {
     struct joins joins;
     struct formings formings; /* at the conductor */
     struct engine_job *jobs[ENGINE_JOBS_MAX];
+    uint32_t slots;         /* of these three tables, only so many have ever been used */
     uint64_t dropped;       /* events and messages about what is no more */
     struct records records; /* at the conductor */
 };
+
+static inline void engine_use_slot(struct engine *engine, uint32_t slot)
+{
+    engine->slots = slot < engine->slots ? engine->slots : slot + 1;
+}
 
 static inline bool engine_conducts(const struct engine *engine)
 {

@@ -8,7 +8,7 @@
 /* A job that waits here only: the conductor, if it is this node, knows more of it. */
 static bool join_is_known(const struct engine *engine, const char *name)
 {
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+    for (uint32_t i = 0; i < engine->slots; i++) {
         const struct forming *forming = &engine->formings.items[i];
         if (forming->used && strcmp(forming->name, name) == 0) {
             return true;
@@ -23,7 +23,7 @@ static const struct engine_job *next_ended(const struct engine *engine,
 {
     const struct engine_job *next = NULL;
 
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+    for (uint32_t i = 0; i < engine->slots; i++) {
         const struct engine_job *job = engine->jobs[i];
         if (job == NULL || job->state == JOB_RUNNING) {
             continue;
@@ -63,7 +63,7 @@ void engine_forming_waits(const struct engine *engine, const char *name, char *r
     struct text text;
 
     text_init(&text, ret, size);
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX && text.used == 0; i++) {
+    for (uint32_t i = 0; i < engine->slots && text.used == 0; i++) {
         const struct forming *forming = &engine->formings.items[i];
         if (forming->used && strcmp(forming->name, name) == 0) {
             regroup_explain(engine, forming, &text);
@@ -80,18 +80,18 @@ uint32_t engine_jobs(const struct engine *engine, struct job_view *ret_jobs, uin
 {
     uint32_t count = 0;
 
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX && count < max; i++) {
+    for (uint32_t i = 0; i < engine->slots && count < max; i++) {
         const struct engine_job *job = engine->jobs[i];
         if (job != NULL && job->state == JOB_RUNNING && job_is_heard_of(engine, job)) {
             report_view_job(job, engine->now_ns, &ret_jobs[count++]);
         }
     }
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX && count < max; i++) {
+    for (uint32_t i = 0; i < engine->slots && count < max; i++) {
         if (engine->formings.items[i].used) {
             view_forming(engine, &engine->formings.items[i], &ret_jobs[count++]);
         }
     }
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX && count < max; i++) {
+    for (uint32_t i = 0; i < engine->slots && count < max; i++) {
         const struct join *join = &engine->joins.items[i];
         if (join->count > 0 && !join_is_known(engine, join->name)) {
             report_view_join(join, engine->config.node, engine->now_ns, &ret_jobs[count++]);
@@ -106,7 +106,7 @@ uint32_t engine_jobs(const struct engine *engine, struct job_view *ret_jobs, uin
 
 uint64_t engine_job_waits(const struct engine *engine, uint64_t id, char *ret, size_t size)
 {
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+    for (uint32_t i = 0; i < engine->slots; i++) {
         if (engine->jobs[i] != NULL && engine->jobs[i]->id == id) {
             return engine_job_explain(engine, engine->jobs[i], ret, size);
         }
@@ -117,7 +117,7 @@ uint64_t engine_job_waits(const struct engine *engine, uint64_t id, char *ret, s
 
 bool engine_job_stall(const struct engine *engine, uint64_t id, struct stall_view *ret)
 {
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+    for (uint32_t i = 0; i < engine->slots; i++) {
         const struct engine_job *job = engine->jobs[i];
         if (job != NULL && job->id == id && job->state == JOB_RUNNING && job->local_count > 0) {
             stall_view(engine, job, ret);

@@ -11,7 +11,7 @@
 
 struct forming *forming_find(struct engine *engine, const char *name)
 {
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+    for (uint32_t i = 0; i < engine->slots; i++) {
         struct forming *forming = &engine->formings.items[i];
         if (forming->used && !forming->deposed && strcmp(forming->name, name) == 0) {
             return forming;
@@ -49,7 +49,7 @@ static int forming_room(const struct engine *engine, uint32_t uid)
 {
     uint32_t count = 0, of_user = 0;
 
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+    for (uint32_t i = 0; i < engine->slots; i++) {
         const struct forming *forming = &engine->formings.items[i];
         const struct engine_job *job = engine->jobs[i];
         if (forming->used) {
@@ -80,6 +80,7 @@ static int forming_open(struct engine *engine, const struct message_join *join,
         if (forming->used) {
             continue;
         }
+        engine_use_slot(engine, i);
         /* An elastic job has the largest world size that a worker declares. */
         const uint32_t room_for = join->min_ranks != 0 ? SEQSYNC_RANKS_MAX : join->world_size;
         forming->views = calloc(room_for, sizeof(struct rank_view));
@@ -408,7 +409,7 @@ static void forming_drop_node(struct engine *engine, struct forming *forming, ui
 
 void forming_peer_lost(struct engine *engine, uint32_t node)
 {
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+    for (uint32_t i = 0; i < engine->slots; i++) {
         struct forming *forming = &engine->formings.items[i];
         if (forming->used && !forming->proposed && joined_on(forming, node) > 0) {
             forming_drop_node(engine, forming, node);
@@ -451,7 +452,7 @@ void forming_cancel(struct engine *engine, const char *job, uint32_t uid, const 
 
 void forming_depose(struct engine *engine, bool only_elastic)
 {
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+    for (uint32_t i = 0; i < engine->slots; i++) {
         struct forming *forming = &engine->formings.items[i];
         forming->deposed |= forming->used && (!only_elastic || forming->min_ranks != 0);
     }
@@ -475,7 +476,7 @@ uint64_t forming_deadline_ns(const struct engine *engine)
 {
     uint64_t deadline = UINT64_MAX;
 
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+    for (uint32_t i = 0; i < engine->slots; i++) {
         const struct forming *forming = &engine->formings.items[i];
         if (forming->used && !forming->proposed) {
             deadline = engine_earlier(deadline, deadline_ns(engine, forming));
@@ -515,7 +516,7 @@ static void forming_expire(struct engine *engine, struct forming *forming)
 /* One a tick: each may refuse as many as there can be ranks. */
 void forming_tick(struct engine *engine)
 {
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+    for (uint32_t i = 0; i < engine->slots; i++) {
         struct forming *forming = &engine->formings.items[i];
         if (!forming->used || forming->proposed) {
             continue;

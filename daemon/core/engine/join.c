@@ -14,7 +14,7 @@
 
 static struct join *join_find(struct engine *engine, const char *name)
 {
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+    for (uint32_t i = 0; i < engine->slots; i++) {
         struct join *join = &engine->joins.items[i];
         if (join->count > 0 && strcmp(join->name, name) == 0) {
             return join;
@@ -26,7 +26,7 @@ static struct join *join_find(struct engine *engine, const char *name)
 static struct join_worker *join_find_worker(const struct engine *engine, uint32_t handle,
                                             struct join **ret_join)
 {
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+    for (uint32_t i = 0; i < engine->slots; i++) {
         struct join *join = (struct join *)(uintptr_t)&engine->joins.items[i];
         for (uint32_t k = 0; join->count > 0 && k < SEQSYNC_LOCAL_RANKS_MAX; k++) {
             if (join->workers[k].used && join->workers[k].worker == handle) {
@@ -58,6 +58,7 @@ static int join_place(struct engine *engine, const char *name, struct join **ret
 
     for (uint32_t i = 0; i < ENGINE_JOBS_MAX && join == NULL; i++) {
         if (engine->joins.items[i].count == 0) {
+            engine_use_slot(engine, i);
             join = &engine->joins.items[i];
         }
     }
@@ -341,7 +342,7 @@ void join_refuse(struct engine *engine, uint32_t handle, const struct job_end *e
 
 void join_refuse_ticket(struct engine *engine, uint64_t ticket, const struct job_end *end)
 {
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+    for (uint32_t i = 0; i < engine->slots; i++) {
         struct join *join = &engine->joins.items[i];
         for (uint32_t k = 0; join->count > 0 && k < SEQSYNC_LOCAL_RANKS_MAX; k++) {
             if (join->workers[k].used && join->workers[k].ticket == ticket) {
@@ -387,7 +388,7 @@ bool join_take(struct engine *engine, const struct entry *formed, uint32_t rank,
 
 void join_conductor_up(struct engine *engine)
 {
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+    for (uint32_t i = 0; i < engine->slots; i++) {
         struct join *join = &engine->joins.items[i];
         for (uint32_t k = 0; join->count > 0 && k < SEQSYNC_LOCAL_RANKS_MAX; k++) {
             if (join->workers[k].used && !join->workers[k].sent) {
@@ -402,7 +403,7 @@ void join_conductor_lost(struct engine *engine, const char *how)
     struct job_end end;
 
     fail_conductor_lost(&end, engine->config.node_names, engine->conductor, how);
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+    for (uint32_t i = 0; i < engine->slots; i++) {
         struct join *join = &engine->joins.items[i];
         for (uint32_t k = 0; join->count > 0 && k < SEQSYNC_LOCAL_RANKS_MAX; k++) {
             struct join_worker *worker = &join->workers[k];
@@ -429,7 +430,7 @@ uint64_t join_deadline_ns(const struct engine *engine)
 {
     uint64_t deadline = UINT64_MAX;
 
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+    for (uint32_t i = 0; i < engine->slots; i++) {
         const struct join *join = &engine->joins.items[i];
         for (uint32_t k = 0; join->count > 0 && k < SEQSYNC_LOCAL_RANKS_MAX; k++) {
             if (join->workers[k].used) {
@@ -445,7 +446,7 @@ void join_tick(struct engine *engine)
     const char *reason = engine->liveness.peers[engine->conductor].reason;
     struct job_end end;
 
-    for (uint32_t i = 0; i < ENGINE_JOBS_MAX; i++) {
+    for (uint32_t i = 0; i < engine->slots; i++) {
         struct join *join = &engine->joins.items[i];
         for (uint32_t k = 0; join->count > 0 && k < SEQSYNC_LOCAL_RANKS_MAX; k++) {
             struct join_worker *worker = &join->workers[k];
