@@ -34,7 +34,8 @@ def given():
 
 def rank_main(path, names, environment):
     gc.freeze()  # or the collector would copy every page of the parent
-    os.environ.update(environment)
+    os.environ.update(environment, LOCAL_RANK=environment["RANK"])
+    os.chdir(os.path.dirname(path))
     runpy.run_path(path, names, "__main__")
 
 
@@ -45,6 +46,7 @@ def main():
         with socket.create_server(("127.0.0.1", 0)) as free:
             port = free.getsockname()[1]
         job = dict(SEQSYNC_JOB=f"sample{number}", WORLD_SIZE=str(RANKS), MASTER_PORT=str(port))
+        job |= dict(MASTER_ADDR="127.0.0.1", LOCAL_WORLD_SIZE=str(RANKS))
         ranks = [
             multiprocessing.get_context("fork").Process(
                 target=rank_main, args=(path, names, dict(job, RANK=str(rank)))

@@ -37,7 +37,10 @@ CALLS_C = "torch._transport", "torch._kernels.native"
 # Private names of other libraries than PyTorch, and of the standard library.
 FOREIGN = {
     "torch._models.transformers": "_local_mapping",
-    "torch._models.adapter": "_is_accelerate_prepared _cp_plan",
+    "torch._models.adapter": "_cp_plan",
+    "torch._models.frameworks": "_is_accelerate_prepared",
+    "integrations.lightning": "_accelerator_connector",
+    "integrations.accelerate": "_is_accelerate_prepared _getframe",
     "torch._models.structure": "_fields",
     "torch._sharded": "_fields _replace _getframe",
     "torch._transport.job": "_fields",
@@ -84,6 +87,9 @@ def import_faults(module, tree):
             elif folder(target) in SOURCES and PRIVATE.fullmatch(target.rpartition(".")[2]):
                 if folder(folder(target)) != folder(module):
                     yield f"imports the private name {name}"
+        elif name != target and within(module, "integrations"):
+            if not (target == "torch" or within(target, "errors", "integrations")):
+                yield f"imports {name}, which is not public"
         elif name != target and within(target, "torch") and not within(target, "torch._compat"):
             yield f"imports {name}"
 
@@ -145,6 +151,8 @@ def test_the_package_keeps_the_rules():
         ("torch._plan.mask", "from seqsync.torch._core.step import Step", "imports"),
         ("torch._kernels.tiled", "from seqsync.torch._transport import host", "imports"),
         ("torch._core.step", "from seqsync import _c", "imports"),
+        ("integrations.trainer", "from seqsync.torch._core.step import Step", "not public"),
+        ("torch._models.adapter", "import seqsync.integrations.trainer", "imports"),
         ("torch._core.step", "job.session.call('kv_publish')", "calls the C library"),
         ("torch._core.step", "from seqsync.torch._plan.mask import _count", "private name"),
         ("torch._core.step", "torch._C._current_graph_task_id()", "uses _C"),

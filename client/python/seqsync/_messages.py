@@ -93,3 +93,12 @@ def reword(text: str, backend: bool) -> str:
     for pattern, replacement in RULES.items():
         text = re.sub(pattern, replacement, text)
     return text.replace("<calls>", _BACKEND_CALLS if backend else _MODEL_CALLS)
+
+
+def renumber(text: str, first_rank: int) -> str:
+    """The daemon counts the ranks of a group from 0, and the script from `first_rank`."""
+
+    def shifted(ranks: re.Match[str]) -> str:
+        return re.sub(r"\d+", lambda number: str(int(number[0]) + first_rank), ranks[0])
+
+    return re.sub(r"\branks? \d+(?:(?:, ?|-| and )\d+)*", shifted, text)

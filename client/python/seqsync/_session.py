@@ -18,6 +18,7 @@ from seqsync import _c, _launch, _messages, _waits
 from seqsync.errors import Error, UnsupportedError
 
 _NAME_MAX = 63
+_RUN_NAME_MAX = 38  # leaves room for the numbers of a model, a group and a session
 _TIMEOUT_MAX_MS = 2**30 - 1
 _EXIT_LOCK_SECONDS = 5
 # The message of an exception that has ended a job. See Session._leave().
@@ -63,6 +64,11 @@ def _defaults() -> _c.SessionDefaults:
     return defaults
 
 
+def launched_ranks() -> tuple[int, int]:
+    """The rank and the world size that a new session would have."""
+    return _ranks(None, None, _defaults())
+
+
 def launched_world_size() -> int | None:
     """The world size that a new session would have, if anything states it."""
     defaults, dist = _defaults(), _launch.distributed()
@@ -71,18 +77,25 @@ def launched_world_size() -> int | None:
     return dist.get_world_size() if dist else None
 
 
-def _job(launcher: bytes, name: str, world_size: int, launched: bool = True) -> bytes:
+def _job(
+    launcher: bytes, name: str, world_size: int, launched: bool = True, keeps_name: bool = False
+) -> bytes:
     """`launcher`.`name`, made a valid job name without making different names equal."""
     alone = world_size == 1 and not os.environ.get("SEQSYNC_JOB") and not launched
     # Unnamed runs may share a system daemon, as may the processes of one Slurm batch script.
     if launcher == b"default" or alone:
         run = os.urandom(4).hex() if world_size == 1 else os.environ.get("MASTER_PORT", "0")
         launcher += b"-" + run.encode()
-    job = launcher + b"." + name.encode()
-    valid = re.sub(rb"[^\w.-]", b"-", job)
-    if valid == job and len(job) <= _NAME_MAX:
-        return job
-    return valid[: _NAME_MAX - 13] + b"." + hashlib.sha256(job).hexdigest()[:12].encode()
+    if keeps_name:  # by which seqctl finds the groups of a model
+        launcher = _valid(launcher, _RUN_NAME_MAX)
+    return _valid(launcher + b"." + name.encode(), _NAME_MAX)
+
+
+def _valid(name: bytes, limit: int) -> bytes:
+    valid = re.sub(rb"[^\w.-]", b"-", name)
+    if valid == name and len(name) <= limit:
+        return name
+    return valid[: limit - 13] + b"." + hashlib.sha256(name).hexdigest()[:12].encode()
 
 
 class Session:
@@ -97,6 +110,9 @@ class Session:
     daemon wait as long. Without it, SEQSYNC_STEP_TIMEOUT and SEQSYNC_JOIN_TIMEOUT hold, which
     default to 30 minutes. The attribute `step_timeout` is the job's, in seconds. Messages about
     long waits call the session by `owner`, the class name of its module.
+
+    With `cp_size`, the job has only so many consecutive ranks, from `first_rank` on, and the
+    attributes `rank` and `world_size` count within it.
 
     Signal handlers run during waits. If one raises, as Ctrl-C does, the job is aborted and the
     waiting call raises that exception.
@@ -117,6 +133,7 @@ class Session:
         timeout: float | None = None,
         min_ranks: int = 0,
         owner: str = "",
+        cp_size: int = 0,
     ) -> None:
         global _explicit
         if not min_ranks:
@@ -124,7 +141,10 @@ class Session:
         if timeout is not None and not timeout > 0:
             raise Error(f"timeout is {timeout}; it must be greater than 0 seconds")
         defaults = _defaults()
-        self.rank, self.world_size = _ranks(rank, world_size, defaults)
+        launch = _ranks(rank, world_size, defaults)
+        self.world_size = cp_size or launch[1]
+        self.rank = launch[0] % self.world_size
+        self.first_rank = launch[0] - self.rank
         if min_ranks > self.world_size:
             text = f"min_ranks is {min_ranks}; it must be 1 to the world size, {self.world_size}"
             raise Error(text)
@@ -153,14 +173,14 @@ class Session:
                 )
             if timeout is None and "SEQSYNC_TIMEOUT_MS" in os.environ:
                 timeout = defaults.timeout_ms / 1000
-            path = _launch.private_daemon(self.rank, self.world_size, store, timeout)
+            path = _launch.private_daemon(*launch, store, timeout)
             default_ms = 0  # It is that daemon's own default.
         elif not min_ranks:  # A replacement of an elastic job starts alone.
-            run = _launch.run_name(run, self.rank, self.world_size, store, timeout)
+            run = _launch.run_name(run, *launch, store, timeout)
         options = _c.SessionOptions(
             ctypes.sizeof(_c.SessionOptions),
             path,
-            _job(run, name, self.world_size, bool(defaults.launched)),
+            _job(run, name, launch[1], bool(defaults.launched), bool(cp_size)),
             self.rank,
             self.world_size,
             0 if timeout is None else max(1, int(min(timeout * 1000, _TIMEOUT_MAX_MS))),
@@ -168,10 +188,12 @@ class Session:
             default_timeout_ms=default_ms if timeout is None else 0,
             min_ranks=min_ranks,
         )
-        shared = functools.partial(_launch.wait_store, self.rank, self.world_size, store, False)
+        shared = functools.partial(_launch.wait_store, *launch, store, False)
         self.ledger = _waits.Ledger(
-            name, owner, self.rank, self.world_size, self._run_name, None if min_ranks else shared
+            name, owner, *launch, self._run_name, None if min_ranks else shared
         )
+        if self.world_size < launch[1]:
+            self.ledger.members = [*range(self.first_rank, self.first_rank + self.world_size)]
         _install_hooks(os.getpid())
         _open.append(self)
         try:
@@ -294,6 +316,7 @@ class Session:
         text, code = raw.decode(errors="replace"), _c.function("status_name")(status).decode()
         remote = re.match(rf"rank \d+ on \S+ gave up: ({_REMOTE}.*)", text)
         text = text if remote else _messages.reword(text, self._is_backend)
+        text = text if remote else _messages.renumber(text, self.first_rank)
         if self._recovers and code in _c.RECOVERABLE:
             self._ended = self.lost = Error(f"{code}: {text}", code)
         if remote:
@@ -304,7 +327,7 @@ class Session:
 
     def _leave(self, cause: BaseException | None, lock_timeout: float = -1) -> None:
         """Leaves the job and interrupts a wait on another thread. Shared memory stays mapped."""
-        text = None if cause is None else _describe(cause, self.rank)
+        text = None if cause is None else _describe(cause, self.first_rank + self.rank)
         reason = "the seqsync session is closed" + (f" after {text}" if text else "")
         self._ended, self.lost = self._ended or Error(reason, "JOB_FAILED"), None
         self.ledger.close()

@@ -100,6 +100,7 @@ class Ledger:
     ) -> None:
         self.job, self.owner, self.rank, self.size = job, owner, rank, size
         self.prefix, self.store = f"seqsync/waits/{run}/{size}/", store if size > 1 else None
+        self.members: list[int] | None = None  # of the job, unless it has all ranks
         self.counts: dict[str, int] = {}
         self.deadline: tuple[float, str] | None = None  # seconds for a wait, and the error's text
         _ledgers.add(self)
@@ -118,7 +119,7 @@ class Ledger:
 
     def need_of_call(self, name: str) -> Need | None:
         kind = _AWAITED.get(name)
-        return Need(kind, self.counts.get(kind, 0)) if kind else None
+        return Need(kind, self.counts.get(kind, 0), self.members) if kind else None
 
     def close(self) -> None:
         _ledgers.discard(self)

@@ -5,6 +5,11 @@ from seqsync.torch import backend as backend  # registers "seqsync" with torch.d
 from seqsync.torch._core.context import Context, rank, world_size
 from seqsync.torch._core.step import Step
 from seqsync.torch._elastic.loop import Elastic
+from seqsync.torch._models.data_parallel import (
+    data_parallel_rank,
+    data_parallel_size,
+    share_random_state,
+)
 from seqsync.torch._models.losses import token_log_probs
 from seqsync.torch._models.parallelize import explain, parallelize, unsplit
 from seqsync.torch._plan.mask import Mask
@@ -15,11 +20,14 @@ __all__ = [
     "Elastic",
     "Mask",
     "Step",
+    "data_parallel_rank",
+    "data_parallel_size",
     "explain",
     "local_part",
     "parallelize",
     "rank",
     "register_rule",
+    "share_random_state",
     "token_log_probs",
     "unsplit",
     "whole",

@@ -17,13 +17,14 @@ import torch
 from torch import Tensor, nn
 
 from seqsync import _launch
-from seqsync._session import Session, claim, launched_world_size
+from seqsync._session import Session, claim, launched_ranks, launched_world_size
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch import _compat
 from seqsync.torch._core import owners, replicas, streams
 from seqsync.torch._core.gradients import Gradients
 from seqsync.torch._core.inputs import check_equal
 from seqsync.torch._core.step import Step
+from seqsync.torch._core.world import World
 from seqsync.torch._plan.mask import TOKENS_MAX, Mask, check_is_mask
 from seqsync.torch._plan.shapes import PLACEMENTS, SPLITS, Batch, Bucket, Layer
 from seqsync.torch._transport.base import Transport
@@ -90,17 +91,21 @@ class Context:
         split: How attention is split: "auto", "keys" (K/V passing), "heads" (Ulysses) or "queries"
             (query passing). Accelerators, cross-attention and layers with a mask of their own
             always use K/V passing.
-        same_rng: Every rank also gets the random state (torch, `random`, NumPy) of rank 0.
+        same_rng: Every rank also gets the random state (torch, `random`, NumPy) of the first rank
+            of its group.
         min_ranks: If not 0, the job is elastic: it goes on after a failure while it has so many
             ranks. Creating the context is then local, and `Elastic` runs its steps.
         average_gradients: If False, `.grad` is left to an optimizer that averages it over all ranks
             itself, such as ZeRO-2. DDP, FSDP2 and DeepSpeed are recognized without it.
+        cp_size: So many consecutive ranks form a group, which shares a batch and a random state.
+            Steps and their collectives then cover the group, and gradients are averaged over all
+            ranks. The default is one group of all ranks.
 
     Raises:
         Error: An argument is invalid, the ranks have built different modules, or not all of them
             join the job in time.
         UnsupportedError: The parameters are sharded, but not by FSDP2, or `min_ranks` is combined
-            with `same_rng=False`, a process group or another context.
+            with `same_rng=False`, `cp_size`, a process group or another context.
 
     Example:
         qkv = torch.nn.Linear(64, 3 * 64)
@@ -121,11 +126,12 @@ class Context:
         same_rng: bool = True,
         min_ranks: int = 0,
         average_gradients: bool = True,
+        cp_size: int | None = None,
     ) -> None:
         _check_choice("placement", placement, PLACEMENTS)
         _check_choice("split", split, SPLITS)
         self.__setstate__({"module": module, "placement": placement, "split": split})
-        self.average_gradients = average_gradients
+        self.average_gradients, self.cp_size = average_gradients, cp_size
         if isinstance(min_ranks, bool) or not isinstance(min_ranks, int) or min_ranks < 0:
             raise Error(f"min_ranks is {min_ranks!r}; it must be an int from 0 to the world size")
         if min_ranks:
@@ -133,17 +139,21 @@ class Context:
                 raise UnsupportedError("min_ranks needs same_rng=True; use local_rng for dropout")
             if not average_gradients:
                 raise UnsupportedError("min_ranks needs average_gradients=True")
+            if cp_size is not None:
+                raise UnsupportedError("min_ranks needs one group of all ranks; remove cp_size")
             check_no_process_group()
             claim(elastic=True)
             self._min_ranks = min_ranks
             return
-        replicas.equalize(self._group, [*self._parameters().values(), *module.buffers()])
+        if cp_size is not None:
+            _check_cp_size(cp_size, launched_ranks()[1])
+        replicas.equalize(self._all, [*self._parameters().values(), *module.buffers()])
         if same_rng:
             replicas.equalize_rng(self._group)
 
     def __getstate__(self) -> dict[str, Any]:
         """A copy or a pickle keeps the options and opens its own sessions on first use."""
-        keys = "module", "placement", "split", "average_gradients"
+        keys = "module", "placement", "split", "average_gradients", "cp_size"
         # Placements, and so the dropout masks of a resumed run, depend on the known layers.
         return {key: vars(self)[key] for key in keys} | {"layers": dict(self._layers)}
 
@@ -152,9 +162,10 @@ class Context:
         self.placement: str = state["placement"]
         self.split: str = state["split"]
         self.average_gradients = state.get("average_gradients", True)
+        self.cp_size = state.get("cp_size")
         self._per_rank = False  # whether the ranks pass their own samples
         self._has_adapter = False
-        self._passes = 0  # backward passes through unsplit calls
+        self._passes = 0  # backward passes through unsplit calls, or all with several groups
         self._trains = False  # whether the latest step has gradients
         self._upstream: list[nn.Parameter] = []  # outside the module, but averaged with it
         self._min_ranks = 0
@@ -178,21 +189,46 @@ class Context:
         return self._open()
 
     @functools.cached_property
+    def _groups(self) -> tuple[int, int]:
+        """The number of this rank's group, and how many there are."""
+        rank, size = launched_ranks() if self.cp_size else (0, 1)
+        cp_size = min(self.cp_size or 1, size)  # a pickle may be loaded on fewer ranks
+        _check_cp_size(cp_size, size)
+        return rank // cp_size, size // cp_size
+
+    @functools.cached_property
+    def _world(self) -> World | None:
+        if self._groups[1] == 1:
+            return None
+        return World(self._name, type(self.module).__name__, launched_ranks()[1])
+
+    @functools.cached_property
     def _group(self) -> Group:
-        group = Group(self._transport())
-        _ranks[:] = group.rank, group.size
+        """The ranks that share this rank's batch."""
+        world, group = self._world, Group(self._transport())
+        _ranks[:] = (world.group.rank, world.group.size) if world else (group.rank, group.size)
         return group
+
+    @property
+    def _all(self) -> Group:
+        group = self._group
+        return self._world.group if self._world else group
+
+    @property
+    def _differs(self) -> bool:
+        """Whether ranks have different samples, so that even unsplit calls need averaging."""
+        return self._per_rank or self._groups[1] > 1
 
     @functools.cached_property
     def _gradients(self) -> Gradients:
         context = weakref.ref(self)  # the hooks on the parameters may outlive it
 
         def without_step() -> None:
-            if (alive := context()) and alive._per_rank and not alive._backward:
+            if (alive := context()) and alive._differs and not alive._backward:
                 alive._passes += 1
-                alive._compare(alive._passes, alive._parameters())
+                alive._compare(alive._passes, alive._parameters(), alive._all)
 
-        return Gradients(self._group, bool(self.average_gradients), without_step)
+        return Gradients(self._all, self._group, bool(self.average_gradients), without_step)
 
     @property
     def _has_joined(self) -> bool:
@@ -254,7 +290,7 @@ class Context:
         replicas.check_trainable(self._group, own)
         if batch is not None:
             check_equal(self._group, batch, "every rank must pass the same whole batch")
-        self._compare(self._steps, own)
+        self._compare(self._steps, own, self._group)
         described = self._describe(sizes, masks, _sizes("context_lengths", contexts, 0), placement)
         self._step = Step(self, described)
         self._steps += 1
@@ -312,16 +348,18 @@ class Context:
             return
         self._commit()
         self._job.session.close()
+        if self._world:
+            self._world.close()
 
     def _prepare(self) -> dict[str, nn.Parameter]:
         """Ends the previous step, follows what has changed since, and returns `_parameters`."""
         if self._min_ranks:
             self._job.session.check_usable()
-        elif (size := launched_world_size()) not in (None, self._group.size):
+        elif (size := launched_world_size()) not in (None, self._all.size):
             raise Error(
-                f"seqsync was set up with a world size of {self._group.size}, but the launch now "
+                f"seqsync was set up with a world size of {self._all.size}, but the launch now "
                 f"has {size}; start the processes with torchrun or srun, or call parallelize after "
-                "they have started, in Lightning in configure_model()",
+                "they have started, or in Lightning use SeqSyncStrategy",
                 "CONFIG",
             )
         if self._step and self._step._in_block and not self._job.session.closed:
@@ -331,14 +369,13 @@ class Context:
             raise _around("needs use_reentrant=True")
         self._commit()
         self._gradients.queued &= _compat.in_backward()  # a backward pass that raised leaves it set
-        if self._job.session.closed:
-            self._reopen()
+        self._revive()
         parameters = self._parameters()
         new = (p for p in parameters.values() if not hasattr(p, "_seqsync_equal"))
-        replicas.equalize(self._group, new)
+        replicas.equalize(self._all, new)
         self._trains = torch.is_grad_enabled()
         self._gradients.after_call = True
-        if self._trains or self._per_rank:  # a head may be trained on outputs without gradients
+        if self._trains or self._differs:  # a head may be trained on outputs without gradients
             self._track(list(parameters.values()))
         if self._min_ranks and self._stale_buckets:
             raise UnsupportedError(
@@ -347,14 +384,21 @@ class Context:
             )
         return parameters
 
+    def _revive(self) -> None:
+        """Opens new jobs after an error or `close`. Collective."""
+        if self._world:
+            self._world.revive()
+        if self._job.session.closed:
+            self._reopen()
+
     def _parameters(self) -> dict[str, nn.Parameter]:
         upstream = {replicas.outside(i, p): p for i, p in enumerate(self._upstream)}
-        return owners.own_parameters(self.module, self._group.size) | upstream
+        return owners.own_parameters(self.module, self._all.size) | upstream
 
     def _track(self, parameters: list[nn.Parameter]) -> None:
         self._gradients.averages &= not owners.is_in_zero(parameters)
-        self._stale_buckets |= self._gradients.track(parameters)
-        self._gradients.delegate(owners.averaged_by_ddp(self._group.size), torch.is_grad_enabled())
+        self._stale_buckets |= self._gradients.track(parameters) and not self._world
+        self._gradients.delegate(owners.averaged_by_ddp(self._all.size), torch.is_grad_enabled())
 
     def _adopt(self, inputs: Any) -> None:
         """Takes on the parameters that `inputs` come from, if nothing else averages them."""
@@ -365,12 +409,13 @@ class Context:
                 self._upstream.append(p)
             owners.claim(found)
 
-    def _compare(self, number: int, own: dict[str, nn.Parameter]) -> None:
+    def _compare(self, number: int, own: dict[str, nn.Parameter], group: Group) -> None:
         """Compares the ranks' parameters, if that is due at the step with `number`. Collective."""
         if number % _CHECK_INTERVAL == 0:
-            replicas.check_parameters(self._group, own)
+            replicas.check_parameters(group, own)
             if self._has_adapter and self._gradients.averages:
-                replicas.check_outside(self._group, own.values(), self._per_rank)
+                differs = self._per_rank or group is not self._group
+                replicas.check_outside(group, own.values(), differs)
 
     def _check_repeatable(self) -> None:
         """At the end of a forward pass, which may be the recomputation of an earlier one."""
@@ -403,7 +448,8 @@ class Context:
                 self._layers.pop(layer, None)
             self._abort(error)
             raise
-        self._gradients.rewind(in_step=not self._stale_buckets)
+        if not self._world:
+            self._gradients.rewind(in_step=not self._stale_buckets)
         return self._job
 
     def _commit(self) -> None:
@@ -412,9 +458,10 @@ class Context:
         if job.batch is None or job.session.closed:
             return
         try:
-            if self._gradients.queued:
-                self._gradients.withdraw()
-            self._gradients.rewind(in_step=False)
+            if not self._world:
+                if self._gradients.queued:
+                    self._gradients.withdraw()
+                self._gradients.rewind(in_step=False)
             job.commit(step._loss if step and step._batch is job.batch else math.nan)
         except BaseException as error:
             self._abort(error)
@@ -424,17 +471,35 @@ class Context:
         self._running = None
         self._gradients.rewind(in_step=False)
         self._job.session.abort(cause)
+        if self._world:
+            self._world.abort(cause)
 
     def _enter_backward(self, step: Step) -> None:
         backward = self._backward
         if backward is None:
-            if self._job.batch is None:  # for the gradient buckets
+            if self._world:
+                self._begin_buckets(self._world)
+            elif self._job.batch is None:  # for the gradient buckets
                 self._plan(step._batch)
             backward = _Backward(self._leave_backward)
             self._running = weakref.ref(backward)
             _compat.after_backward(backward)
         backward.steps[step] = None
         self._gradients.queued, self._gradients.sharded = True, False
+
+    def _begin_buckets(self, world: World) -> None:
+        if not self._gradients.is_due:
+            return
+        try:
+            own = self._parameters()
+            replicas.check_trainable(world.group, own)
+            self._compare(self._passes, own, world.group)
+            world.begin(self._gradients.buckets)
+        except BaseException as error:
+            self._abort(error)
+            raise
+        self._passes += 1
+        self._gradients.rewind(in_step=True)
 
     def _leave_backward(self) -> None:
         steps, self._running = list(self._backward.steps if self._backward else ()), None
@@ -445,6 +510,9 @@ class Context:
                     call.after_backward()
             self._gradients.finish()
             self._gradients.end_delegation()
+            if self._world:
+                self._gradients.rewind(in_step=False)
+                self._world.commit()
         except BaseException as error:
             self._abort(error)
             raise
@@ -454,7 +522,11 @@ class Context:
     def _open(self, buckets: Sequence[Bucket] = ()) -> Job:
         if self._min_ranks:
             raise Error(OUTSIDE)
-        job = Job.open(f"{self._name}.{next(self._sessions)}", buckets, type(self.module).__name__)
+        name, cp_size = self._name, 0
+        if self._world:
+            name, buckets, cp_size = f"{name}.group{self._groups[0]}", (), self.cp_size or 0
+        name = f"{name}.{next(self._sessions)}"
+        job = Job.open(name, buckets, type(self.module).__name__, cp_size)
         self._closer = weakref.finalize(self, job.session.close)
         self._closer.atexit = False
         return job
@@ -499,6 +571,13 @@ def _around(problem: str) -> UnsupportedError:
         f"a checkpoint around the whole model or step {problem}; checkpoint its layers, for "
         "example with gradient_checkpointing_enable()"
     )
+
+
+def _check_cp_size(cp_size: Any, size: int) -> None:
+    if isinstance(cp_size, bool) or not isinstance(cp_size, int) or cp_size < 1 or size % cp_size:
+        raise Error(
+            f"cp_size is {cp_size!r}; it must be an int that divides the world size, {size}"
+        )
 
 
 def _check_choice(name: str, value: str, choices: Iterable[str]) -> None:

@@ -34,8 +34,11 @@ class Gradients:
     Where DDP averages a gradient, or without `averages`, `.grad` is left alone.
     """
 
-    def __init__(self, group: Group, averages: bool, without_step: Callable[[], None]) -> None:
+    def __init__(
+        self, group: Group, sharing: Group, averages: bool, without_step: Callable[[], None]
+    ) -> None:
         self.group = group
+        self._sharing = sharing  # those of its ranks that share this rank's batch
         self.averages = averages
         self._without_step = without_step  # ends a backward pass that has entered no step
         self._by_ddp: set[int] = set()
@@ -64,6 +67,11 @@ class Gradients:
         pending = set() if self._by_ddp_is_spent else self._by_ddp
         self._by_ddp = pending | parameters
         self._by_ddp_is_spent = not (with_grad or pending)
+
+    @property
+    def is_due(self) -> bool:
+        """Whether a backward pass averages gradients now."""
+        return self.enabled and self.averages and not self._bucket_of.keys() <= self._by_ddp
 
     def tracks(self, parameters: list[nn.Parameter]) -> bool:
         return _signature(parameters) == self._signature
@@ -141,7 +149,7 @@ class Gradients:
 
     def _interceptor(self, leaf: nn.Parameter) -> Callable[[Tensor], Tensor | None]:
         """A hook that averages what `torch.autograd.grad` returns, since it bypasses `.grad`."""
-        return lambda grad: self.group.mean(grad) if _compat.is_returned_by_grad(leaf) else None
+        return lambda grad: self._sharing.mean(grad) if _compat.is_returned_by_grad(leaf) else None
 
     def _accumulated(self, parameter: Tensor) -> None:
         key = id(parameter)
@@ -177,7 +185,7 @@ class Gradients:
         self.queued = False
         if self.sharded:
             raise from_shard()
-        if not self.enabled or not self.averages or self._bucket_of.keys() <= self._by_ddp:
+        if not self.is_due:
             return
         self._local -= self._by_ddp
         if any(p.grad is None and self._has_left(p) for p in self._parameters):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import zlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from torch import Tensor
@@ -12,12 +12,6 @@ from torch import Tensor
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.memory import checksum
-
-SAME_BATCH = (
-    "every rank must pass the same whole batch: call parallelize before drawing data, pass it "
-    "per_rank_batches=True if each rank loads its own samples, and put calls of one rank alone "
-    "inside `with seqsync.torch.unsplit(model)`"
-)
 
 
 def _describe(value: Any) -> str:
@@ -35,7 +29,7 @@ def _describe(value: Any) -> str:
 
 
 def check_equal(
-    group: Group, batch: Any, remedy: str = SAME_BATCH, code: str = "BATCH_MISMATCH"
+    group: Group, batch: Any, remedy: str | Callable[[], str], code: str = "BATCH_MISMATCH"
 ) -> None:
     """Raises on every rank unless all pass equal values."""
     items = batch.items() if isinstance(batch, Mapping) else [("the batch", batch)]
@@ -44,11 +38,13 @@ def check_equal(
     if all(digest == digests[0] for digest in digests):
         return
     first, *others = group.objects(mine)
-    for rank, other in enumerate(others, 1):
+    base, remedy = group.transport.first_rank, remedy() if callable(remedy) else remedy
+    for rank, other in enumerate(others, base + 1):
         for name in first | other:
             if first.get(name) != other.get(name):
                 raise Error(
-                    f"ranks 0 and {rank} differ in {name} ({first.get(name, 'missing'):.100} and "
+                    f"ranks {base} and {rank} differ in {name} "
+                    f"({first.get(name, 'missing'):.100} and "
                     f"{other.get(name, 'missing'):.100}); {remedy}",
                     code,
                 )

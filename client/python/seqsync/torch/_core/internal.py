@@ -43,6 +43,11 @@ class Control:
         return self._context._group
 
     @property
+    def groups(self) -> tuple[int, int]:
+        """The number of this rank's group, and how many there are."""
+        return self._context._groups
+
+    @property
     def has_joined(self) -> bool:
         return self._context._has_joined
 
@@ -58,12 +63,17 @@ class Control:
         """Precedes each call of a model. With `per_rank`, each rank passes its own `inputs`."""
         replicas.watch_optimizers()
         self._context._has_adapter, self._context._per_rank = True, per_rank
-        if per_rank:
+        if self._context._differs:
             self._context._adopt(inputs)
 
     def prepare(self) -> None:
         """Precedes the collectives of a split call. Collective."""
         self._context._prepare()
+
+    def revive(self) -> None:
+        """Precedes a collective outside a call. Collective."""
+        if not self.min_ranks:
+            self._context._revive()
 
     def track(self, collective: bool) -> None:
         """Has the gradients of unsplit calls averaged. If all ranks are known to make this call,

@@ -131,9 +131,15 @@ def _difference(group: Group, parameters: Mapping[str, nn.Parameter]) -> str | N
         scale = largest * math.sqrt(p.numel()) + total.abs().max()
         differs |= (total - total[0]).abs()[:, 0] > step * scale
         if differs.any():
-            ranks = ", ".join(map(str, differs.nonzero()[:, 0].tolist()))
-            return f"parameter {name} differs between rank 0 and rank {ranks}"
+            return f"parameter {name} differs between {_named(group, differs)}"
     return None
+
+
+def _named(group: Group, differs: Tensor) -> str:
+    first = group.transport.first_rank
+    return (
+        f"rank {first} and rank {', '.join(map(str, (differs.nonzero()[:, 0] + first).tolist()))}"
+    )
 
 
 def summary(grad: Tensor) -> Tensor:
@@ -150,9 +156,8 @@ def check_output_gradients(group: Group, mine: Tensor) -> None:
     limit = rows[:, 0].max() + 1e-3 * rows[0, 1:].abs()
     differs = ((rows[:, 1:] - rows[0, 1:]).abs() > limit).any(1)
     if differs.any():
-        ranks = ", ".join(map(str, differs.nonzero()[:, 0].tolist()))
         warnings.warn(
-            f"rank 0 and rank {ranks} compute different losses from the same outputs, and the "
+            f"{_named(group, differs)} compute different losses from the same outputs, and the "
             "model gets the mean of their gradients; if a module beside it was built without a "
             "seed, parallelize a module that contains both, or build it after parallelize",
             stacklevel=1,

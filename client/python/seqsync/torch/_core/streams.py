@@ -83,12 +83,10 @@ def seeded(device: torch.device, *numbers: int) -> Iterator[list[bool]]:
         _restore(device, saved)
 
 
-@contextlib.contextmanager
-def common(group: Group, device: torch.device) -> Iterator[None]:
-    """All ranks draw from rank 0's streams of torch, `random` and NumPy. Collective.
+def lend(group: Group, device: torch.device) -> list[tuple[_Stream, Any, int]]:
+    """Gives all ranks rank 0's streams of torch, `random` and NumPy. Collective.
 
-    Afterwards a rank whose stream differed has its own back, advanced by one number if rank 0's
-    was used.
+    Returns those that have changed here, each with its earlier state and the digest of the new one.
     """
     streams = _streams(device)
     mine = [stream.get() for stream in streams]
@@ -100,6 +98,17 @@ def common(group: Group, device: torch.device) -> Iterator[None]:
             if digest != digests[group.rank][i] and first[i] is not None:
                 stream.put(first[i])
                 lent.append((stream, mine[i], digest))
+    return lent
+
+
+@contextlib.contextmanager
+def common(group: Group, device: torch.device) -> Iterator[None]:
+    """All ranks draw from rank 0's streams. Collective.
+
+    Afterwards a rank whose stream differed has its own back, advanced by one number if rank 0's
+    was used.
+    """
+    lent = lend(group, device)
     try:
         yield
     finally:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import sys
-import traceback
 import warnings
 import weakref
 from collections.abc import Callable, Iterator
@@ -19,7 +19,7 @@ from seqsync.torch._core import streams
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.inputs import check_equal
 from seqsync.torch._core.internal import Control
-from seqsync.torch._models import hooks, outputs
+from seqsync.torch._models import frameworks, hooks, outputs
 from seqsync.torch._models.family import Family, Hints
 from seqsync.torch._models.report import Report
 from seqsync.torch._models.structure import Inputs, as_arguments, by_name, map_tensors, tensors_of
@@ -35,7 +35,6 @@ from seqsync.torch._sharded.call import (
 )
 from seqsync.torch._sharded.tensor import Sharded, form, is_split
 
-_FRAMEWORKS = "transformers.trainer", "trl.", "accelerate.", "deepspeed.runtime"
 _LABELS = "labels", "shift_labels"
 _NOT_WRAPPED = nn.ModuleList, nn.ModuleDict, nn.ParameterList, torch.jit.ScriptModule
 _ANY_MODEL = Family()
@@ -81,8 +80,10 @@ def enter(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> W
 
 
 def _keep_wrapped(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Wrapping:
-    """The script may replace `forward` after `parallelize`."""
-    if is_wrapped(module, enter):
+    """The script may replace `forward` after `parallelize`. Lightning passes its steps that way."""
+    source = str(getattr(module.forward, "__module__", "")).partition(".")[0]
+    is_step = source in ("lightning", "pytorch_lightning") and "forward" in vars(module)
+    if is_step or is_wrapped(module, enter):
         return (yield args, kwargs)
     with patched(module, "forward", wrapped(module, enter)):
         return (yield args, kwargs)
@@ -139,8 +140,8 @@ class Adapter:
             if not self.per_rank:  # there, a replaced method keeps each rank's own loss
                 wrap(root, _keep_wrapped, _compat.CALL_METHOD)
         _adapters.add(self)
-        if self.per_rank:  # the script may never call the model itself
-            Control(self.context).note_call(per_rank=True)
+        if self._differs:  # the script may never call the model itself
+            Control(self.context).note_call(self.per_rank)
             Control(self.context).track(collective=False)
 
     @staticmethod
@@ -148,6 +149,17 @@ class Adapter:
         """The adapter of `model`, or of a module in it."""
         found = (vars(module).get("_seqsync") for module in model.modules())
         return next((adapter for adapter in found if isinstance(adapter, Adapter)), None)
+
+    @staticmethod
+    def needed(model: nn.Module) -> Adapter:
+        if adapter := Adapter.of(model):
+            return adapter
+        raise Error(f"{type(model).__name__} is not parallelized")
+
+    @property
+    def _differs(self) -> bool:
+        """Whether ranks have different samples, so that even unsplit calls need averaging."""
+        return self.per_rank or Control(self.context).groups[1] > 1
 
     @property
     def is_busy(self) -> bool:
@@ -200,7 +212,12 @@ class Adapter:
         inner = family_of(self.roots[-1]) if module in self.roots else family  # may get `inputs`
         if reason := inner.why_unsplit(inputs):
             trains = torch.is_grad_enabled() and inputs.get("labels") is not None
-            if trains and self.per_rank and module in self.roots and not self._in_framework():
+            if (
+                trains
+                and self.per_rank
+                and module in self.roots
+                and not frameworks.scales_own_loss(self.context.module, *self.roots)
+            ):
                 raise UnsupportedError(
                     f"{name} runs unsplit because {reason}, and so cannot give the loss of all "
                     "ranks' samples; pass the whole batch on every rank, or compute each rank's "
@@ -222,15 +239,15 @@ class Adapter:
         """Before a call that runs whole: for `reason`, or because the user has asked for it."""
         is_asked, control = reason is None, Control(self.context)
         if not torch.is_grad_enabled():
-            if self.per_rank and not is_asked:  # a head may be trained on the outputs
+            if self._differs and not is_asked:  # a head may be trained on the outputs
                 control.track(collective=False)
             return
         self.was_asked |= is_asked
         if _compat.in_backward():  # a reentrant checkpoint had no gradients in the forward pass
             reason = None if self.was_asked else reason
-        elif self.per_rank or _compat.running_ddp():
+        elif self._differs or _compat.running_ddp():
             control.note_call(self.per_rank, None if is_asked else inputs)
-            control.track(collective=self.per_rank and bool(reason))
+            control.track(collective=self._differs and bool(reason))
         if reason:
             self._warn(f"runs unsplit and saves no memory or time: {reason}")
 
@@ -243,21 +260,15 @@ class Adapter:
 
     # Split calls
 
-    def _in_framework(self) -> bool:
-        """Whether the caller is Trainer, accelerate or DDP, which expect each rank's own loss."""
-        callers = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(None))
-        models = self.context.module, *self.roots
-        return bool(
-            _compat.running_ddp()
-            or any(hasattr(model, "_is_accelerate_prepared") for model in models)
-            or any(name.startswith(_FRAMEWORKS) for name in callers)
-        )
-
     def _splits_backbone(self, module: nn.Module, inputs: Inputs) -> bool:
         """With `num_items_in_batch`, a framework scales a loss over the rank's own samples. For
         that, only the backbone is split, and the head gets those samples."""
         counts = inputs.get("num_items_in_batch") is not None and module in self.roots
-        if not (self.per_rank and counts and self._in_framework()):
+        if not (
+            self.per_rank
+            and counts
+            and frameworks.scales_own_loss(self.context.module, *self.roots)
+        ):
             return False
         if not any(family_of(m) is not _ANY_MODEL for m in module.modules() if m is not module):
             raise UnsupportedError(
@@ -274,7 +285,8 @@ class Adapter:
         group = control.group
         if not self.per_rank:
             plain = map_tensors(inputs, lambda _, x: repr(x.shape) if is_split(x) else form(x))
-            check_equal(group, {**plain, "grad mode": torch.is_grad_enabled()})
+            remedy = functools.partial(frameworks.same_batch, self.context, *self.roots)
+            check_equal(group, {**plain, "grad mode": torch.is_grad_enabled()}, remedy)
             return {
                 name: group.replicate(x) if type(x) is Tensor else x for name, x in inputs.items()
             }, Hints(is_part=is_part)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-from typing import TypeVar
+import importlib
+import sys
+from typing import Any, TypeVar
 
 from torch import nn
 
@@ -12,7 +14,7 @@ from seqsync.torch._core.context import Context
 from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._models.report import Report
 
-M = TypeVar("M", bound=nn.Module)
+M = TypeVar("M")
 
 
 def parallelize(
@@ -24,14 +26,16 @@ def parallelize(
     split: str = "auto",
     min_ranks: int = 0,
     average_gradients: bool = True,
+    cp_size: int | None = None,
+    accelerator: Any = None,
 ) -> M:
-    """Splits the sequences of every call of a model over all ranks.
+    """Splits the sequences of every call of a model over all ranks, or over groups of them.
 
     Loss, outputs and gradients are those of one process. All ranks call this, and get the
     parameters and buffers of rank 0.
 
     Args:
-        model: Any module.
+        model: Any module, or a Trainer of transformers or TRL before its `train()`.
         per_rank_batches: Each rank passes its own samples, which form one global batch. By
             default every rank passes the same whole batch and gets the random state of rank 0.
         check: Has no effect. Every call sees each operator that mixes tokens.
@@ -39,9 +43,13 @@ def parallelize(
         split: See `Context`.
         min_ranks: See `Context`.
         average_gradients: See `Context`.
+        cp_size: So many consecutive ranks form a group, which shares a batch and a random state.
+            Gradients are averaged over the groups, as in DDP. The default is one group.
+        accelerator: An `accelerate.Accelerator` that has not prepared its data loaders yet. From
+            then on it treats each group as one process.
 
     Returns:
-        `model`, changed in place. It gains the method `no_sync` of `Context`. Its copies and
+        `model`, changed in place. A module gains the method `no_sync` of `Context`. Its copies and
         pickles stay parallelized.
 
     Raises:
@@ -56,6 +64,22 @@ def parallelize(
             optimizer.step()
             optimizer.zero_grad()
     """
+    options: dict[str, Any] = {"placement": placement, "split": split, "cp_size": cp_size}
+    options |= {"min_ranks": min_ranks, "average_gradients": average_gradients}
+    is_trainer = isinstance(model, getattr(sys.modules.get("transformers.trainer"), "Trainer", ()))
+    if per_rank_batches and (is_trainer or accelerator is not None):
+        raise UnsupportedError(
+            "with a trainer or an accelerator, the ranks of a group share a batch; for "
+            "per_rank_batches, pass the model alone"
+        )
+    if is_trainer:
+        importlib.import_module("seqsync.integrations.trainer").attach(model, **options)
+        return model
+    if not isinstance(model, nn.Module):
+        raise Error(
+            f"parallelize takes a torch.nn.Module or a Trainer of transformers, not "
+            f"{type(model).__name__}; Lightning has seqsync.integrations.lightning.SeqSyncStrategy"
+        )
     if Adapter.of(model):
         raise Error("the model is already parallelized; call parallelize once")
     if min_ranks and per_rank_batches:
@@ -63,17 +87,12 @@ def parallelize(
             "per_rank_batches cannot be combined with min_ranks, because a failed rank would take "
             "its samples with it; pass the whole batch on every rank"
         )
-    context = Context(
-        model,
-        placement=placement,
-        split=split,
-        same_rng=not per_rank_batches,
-        min_ranks=min_ranks,
-        average_gradients=average_gradients,
-    )
+    context = Context(model, same_rng=not per_rank_batches, **options)
     Adapter(context, per_rank_batches).install()
     if not hasattr(model, "no_sync"):
         vars(model)["no_sync"] = context.no_sync
+    if accelerator is not None:
+        importlib.import_module("seqsync.integrations.accelerate").attach(accelerator, model)
     return model
 
 
@@ -95,7 +114,7 @@ def unsplit(model: nn.Module) -> contextlib.AbstractContextManager[None]:
             with seqsync.torch.unsplit(model), torch.no_grad():
                 print(model(**next(iter(loader))).loss)
     """
-    return _adapter(model).unsplit()
+    return Adapter.needed(model).unsplit()
 
 
 def explain(model: nn.Module) -> Report:
@@ -118,13 +137,7 @@ def explain(model: nn.Module) -> Report:
         model(**next(iter(loader)))
         seqsync.torch.explain(model)
     """
-    if (call := _adapter(model).latest) is None:
+    if (call := Adapter.needed(model).latest) is None:
         raise Error(f"{type(model).__name__} has had no split call yet")
     print(report := Report.of(call))
     return report
-
-
-def _adapter(model: nn.Module) -> Adapter:
-    if adapter := Adapter.of(model):
-        return adapter
-    raise Error(f"{type(model).__name__} is not parallelized")

@@ -105,7 +105,7 @@ def dispatch(
             current(x)
         x.is_used |= trains
         if x.owner is not None and x.owner.has_gaps:
-            if not running.scope and hides_padding(op, x):
+            if (not running.scope or x.numel() == x.owner.total) and hides_padding(op, x):
                 zeros[id(x)] = filled(x)
             elif not x.call.is_skipping:
                 zeros[id(x)] = after.with_padding(x)

@@ -50,6 +50,7 @@ class Transport(abc.ABC):
 
     rank: int
     size: int
+    first_rank = 0  # the number of its rank 0 in the whole run, for messages
 
     # Collectives. Counts are rows of the first dimension.
 

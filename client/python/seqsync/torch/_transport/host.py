@@ -71,6 +71,7 @@ class HostTransport(Transport):
     def __init__(self, job: Job) -> None:
         self._job, self._session = job, job.session
         self.rank, self.size = job.session.rank, job.session.world_size
+        self.first_rank = job.session.first_rank
         self._latest: HostExchange | None = None
 
     def _collective(self, name: str, *arguments: Any) -> None:

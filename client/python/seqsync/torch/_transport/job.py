@@ -45,9 +45,9 @@ class Job:
         self._spaces: dict[Mask, int] = {}
 
     @classmethod
-    def open(cls, name: str, buckets: Sequence[Bucket], owner: str) -> Job:
+    def open(cls, name: str, buckets: Sequence[Bucket], owner: str, cp_size: int = 0) -> Job:
         """Collective."""
-        return cls(Session(name, (), _shapes(buckets), owner=owner))
+        return cls(Session(name, (), _shapes(buckets), owner=owner, cp_size=cp_size))
 
     def register(self, buckets: Sequence[Bucket]) -> None:
         """Collective, once in each generation of an elastic session."""

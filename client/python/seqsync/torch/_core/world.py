@@ -1,0 +1,60 @@
+"""All ranks of a run in which each group of `cp_size` ranks has a batch and a job of its own."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import weakref
+from collections.abc import Sequence
+
+from seqsync.torch._plan.mask import Mask
+from seqsync.torch._plan.shapes import Batch, Bucket
+from seqsync.torch._transport.group import Group
+from seqsync.torch._transport.host import HostTransport
+from seqsync.torch._transport.job import Job
+
+
+class World:
+    """Its job has the gradient buckets, and a step for each backward pass that fills them.
+
+    Forward passes do not use it, so groups may differ in their number and their shapes.
+    """
+
+    def __init__(self, name: str, owner: str, size: int) -> None:
+        self._name, self._owner, self._size = name, owner, size
+        self._sessions = itertools.count()
+        self.group = Group(self._open(()))
+
+    def _open(self, buckets: Sequence[Bucket]) -> HostTransport:
+        name = f"{self._name}.{next(self._sessions)}"
+        self._job, self._buckets = Job.open(name, buckets, self._owner, self._size), [*buckets]
+        self._closer = weakref.finalize(self, self._job.session.close)
+        self._closer.atexit = False
+        return HostTransport(self._job)
+
+    def revive(self) -> None:
+        """Opens a new job if this one has been closed. Collective."""
+        if self._job.session.closed:
+            self.close()
+            self.group.transport = self._open(self._buckets)
+
+    def begin(self, buckets: Sequence[Bucket]) -> None:
+        """Collective."""
+        self.commit()
+        if buckets != self._buckets:
+            self.group.transport.barrier()
+            self.close()
+            self.group.transport = self._open(buckets)
+        self._job.begin(Batch([self._size], [Mask.full()], [0], "contiguous"), self.group)
+
+    def commit(self) -> None:
+        """Ends the step, if one is open. Collective."""
+        if self._job.batch is not None and not self._job.session.closed:
+            self._job.commit(math.nan)
+
+    def abort(self, cause: BaseException) -> None:
+        self._job.session.abort(cause)
+
+    def close(self) -> None:
+        self._closer.detach()
+        self._job.session.close()

@@ -1,0 +1,77 @@
+"""What a data loader needs to give the ranks of a group the same batch."""
+
+from __future__ import annotations
+
+import torch
+from torch import nn
+
+from seqsync.torch._core import streams
+from seqsync.torch._core.context import Context
+from seqsync.torch._core.internal import Control
+from seqsync.torch._models.adapter import Adapter
+
+
+def _place(model: nn.Module | Context) -> tuple[int, int]:
+    adapter = None if isinstance(model, Context) else Adapter.needed(model)
+    control = Control(adapter.context if adapter else model)  # type: ignore[arg-type]
+    (index, count), group = control.groups, control.group
+    if adapter and adapter.per_rank:
+        return index * group.size + group.rank, count * group.size
+    return index, count
+
+
+def data_parallel_rank(model: nn.Module | Context) -> int:
+    """The number of the batch that this rank loads in each step, for a sampler.
+
+    Args:
+        model: A model from `parallelize`, or a `Context`.
+
+    Returns:
+        The number of this rank's group of `cp_size` ranks. With `per_rank_batches`, its rank.
+
+    Raises:
+        Error: The model is not parallelized.
+
+    Example:
+        model = seqsync.torch.parallelize(model, cp_size=2)
+        size = seqsync.torch.data_parallel_size(model)
+        rank = seqsync.torch.data_parallel_rank(model)
+        sampler = torch.utils.data.DistributedSampler(dataset, size, rank)
+    """
+    return _place(model)[0]
+
+
+def data_parallel_size(model: nn.Module | Context) -> int:
+    """The number of different batches in each step, for a sampler.
+
+    Args:
+        model: A model from `parallelize`, or a `Context`.
+
+    Returns:
+        The number of groups of `cp_size` ranks. With `per_rank_batches`, the number of ranks.
+
+    Raises:
+        Error: The model is not parallelized.
+    """
+    return _place(model)[1]
+
+
+def share_random_state(model: nn.Module) -> None:
+    """Gives the ranks of each group the random state of its first rank again. Collective.
+
+    `parallelize` has done that once. Call this after one rank alone has drawn random numbers, as
+    for a validation sample. Inside `unsplit`, and with `per_rank_batches`, it does nothing.
+
+    Args:
+        model: A model from `parallelize`. The state is that of `random`, of NumPy, and of torch on
+            the CPU and on the model's device.
+
+    Raises:
+        Error: The model is not parallelized.
+    """
+    adapter = Adapter.needed(model)
+    if not (adapter.suspended or adapter.per_rank):
+        devices = (p.device for p in adapter.context.module.parameters() if not p.is_meta)
+        control = Control(adapter.context)
+        control.revive()
+        streams.lend(control.group, next(devices, torch.device("cpu")))

@@ -1,0 +1,56 @@
+"""Recognizes the training framework that calls a model."""
+
+from __future__ import annotations
+
+import traceback
+
+from torch import nn
+
+from seqsync.torch import _compat
+from seqsync.torch._core.context import Context
+from seqsync.torch._core.internal import Control
+
+_CALLS = {
+    "transformers.trainer": "under Trainer or TRL, call seqsync.torch.parallelize(trainer) before "
+    "train(), in place of parallelize(model)",
+    "lightning": "under Lightning, pass strategy=SeqSyncStrategy() from "
+    "seqsync.integrations.lightning, in place of parallelize(model)",
+    "accelerate": "under accelerate, call seqsync.torch.parallelize(model, "
+    "accelerator=accelerator) before accelerator.prepare()",
+}
+
+
+def _callers(*models: nn.Module) -> list[str]:
+    names = [str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(None)]
+    is_prepared = any(
+        hasattr(model, "_is_accelerate_prepared") for model in (*models, _compat.running_ddp())
+    )
+    return names + ["accelerate.accelerator"] * is_prepared
+
+
+def scales_own_loss(*models: nn.Module) -> bool:
+    """Whether the caller is Trainer, accelerate or DDP, which expect each rank's own loss."""
+    sources = "transformers.trainer", "trl.", "accelerate.", "deepspeed.runtime"
+    return bool(_compat.running_ddp() or any(x.startswith(sources) for x in _callers(*models)))
+
+
+def same_batch(context: Context, *roots: nn.Module) -> str:
+    """The remedy for batches that differ."""
+    callers, has_groups = _callers(context.module, *roots), Control(context).groups[1] > 1
+    who = "the ranks of a group" if has_groups else "every rank"
+    alone = "put calls of one rank alone inside `with seqsync.torch.unsplit(model)`"
+    for source, call in _CALLS.items():
+        if any(name.startswith(source) for name in callers):
+            return (
+                f"{who} must pass the same whole batch: {call}; with that, seed the loading of "
+                f"data by seqsync.torch.data_parallel_rank(model) and not by the rank, and {alone}"
+            )
+    how = (
+        "give the sampler seqsync.torch.data_parallel_rank(model) and data_parallel_size(model)"
+        if has_groups
+        else "pass it per_rank_batches=True if each rank loads its own samples"
+    )
+    return (
+        f"{who} must pass the same whole batch: call parallelize before drawing data, {how}, "
+        f"and {alone}"
+    )

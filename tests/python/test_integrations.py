@@ -1,0 +1,492 @@
+"""Trainer, TRL, accelerate and Lightning with the added line.
+
+One group of 2 ranks is compared with one process, and 2 groups of 2 with plain DDP on 2 ranks. All
+train with SGD and without clipping, which would hide a wrong scale.
+"""
+
+import contextlib
+import functools
+import importlib
+import json
+import os
+import sys
+import textwrap
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+import transformers
+from _models.test_scripts import gloo
+from _models.test_transformers import PACKS, text, tiny
+from launch_support import TORCHRUN, Place
+from parity import assert_close
+from torch.nn import functional as F
+from torch.utils.data import DataLoader
+from versions import has
+
+import seqsync.torch
+
+pytestmark = [pytest.mark.slow, pytest.mark.oldest]
+SGD = {"optim": "sgd", "learning_rate": 0.5, "warmup_steps": 1, "max_grad_norm": 1e9}
+SGD |= {"use_cpu": True, "bf16": False, "disable_tqdm": True, "logging_steps": 1}
+SGD |= {"save_strategy": "no", "report_to": [], "per_device_train_batch_size": 1, "max_steps": 3}
+LENGTHS = 30, 49, 17, 40, 25, 22, 33, 28, 61, 19, 44, 36, 27
+TIMES = "runtime", "per_second", "step_time", "mfu"
+_launches = iter(range(1 << 30))
+
+
+@pytest.fixture
+def launch(ranks, tmp_path):
+    """`launch(function, workers, cp_size)` is rank 0's `function(folder, added_line)`."""
+
+    def main(function, folder, cp_size):
+        if (size := os.environ["WORLD_SIZE"]) == "1":
+            del os.environ["RANK"], os.environ["WORLD_SIZE"]
+        else:
+            os.environ.update(LOCAL_RANK=os.environ["RANK"], LOCAL_WORLD_SIZE=size)
+            os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="1")  # never used
+            os.environ["TORCHELASTIC_RUN_ID"] = "test"  # or Lightning would start processes
+            gloo(folder)
+        added = functools.partial(seqsync.torch.parallelize, cp_size=cp_size)
+        return function(folder, added if cp_size else lambda *_, **__: None)
+
+    def run(function, workers, cp_size=0):
+        (folder := tmp_path / str(next(_launches))).mkdir()
+        return ranks(main, function, folder, cp_size, workers=workers)[0]
+
+    importlib.import_module("transformers.trainer")
+    return run
+
+
+def weights(model):
+    return torch.cat([p.detach().flatten() for p in model.parameters() if p.requires_grad]).numpy()
+
+
+def assert_same(actual, expected):
+    """Each maps the name of a case to its logs and the change of its weights."""
+    assert actual.keys() == expected.keys()
+    for name, (logs, change) in actual.items():
+        tolerance = 5e-2 if "bf16" in name else 1e-4
+        assert np.abs(change).max() > 1e-4, name
+        assert_close(torch.tensor(change), torch.tensor(expected[name][1]), tolerance)
+        for ours, theirs in zip(logs, expected[name][0], strict=True):
+            ours, theirs = (
+                {key: x for key, x in log.items() if not any(word in key for word in TIMES)}
+                for log in (ours, theirs)
+            )
+            assert ours == pytest.approx(theirs, rel=tolerance, abs=1e-6, nan_ok=True), name
+
+
+def compare(launch, function, groups=(1, 2)):
+    for count in groups:
+        assert_same(launch(function, 2 * count, 2), launch(function, count))
+
+
+def trained(trainer, added, **options):
+    start = weights(trainer.model)
+    added(trainer)
+    trainer.train(**options)
+    if hasattr(trainer.model, "no_sync"):
+        assert seqsync.torch.explain(trainer.model).split_share > 0.9
+    return trainer.state.log_history, weights(trainer.model) - start
+
+
+def samples():
+    torch.manual_seed(1)
+    return [{name: x[0] for name, x in text(1, n).items()} for n in LENGTHS]
+
+
+def padded(rows, length=0):
+    ids = torch.nn.utils.rnn.pad_sequence([row["input_ids"] for row in rows], batch_first=True)
+    ids = F.pad(ids, (0, max(length - ids.shape[1], 0)))
+    return {
+        "input_ids": ids,
+        "attention_mask": (ids > 0).long(),
+        "labels": ids.where(ids > 0, -100),
+    }
+
+
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return iter(self.rows)
+
+
+def accuracy(prediction):
+    logits, labels = prediction.predictions[:, :-1], prediction.label_ids[:, 1:]
+    return {"samples": len(labels), "accuracy": (logits.argmax(-1) == labels)[labels >= 0].mean()}
+
+
+class Sample(transformers.TrainerCallback):
+    def on_step_end(self, args, state, control, model, **_):
+        if state.is_world_process_zero:
+            model.generate(torch.tensor([[5, 6]]), do_sample=True, max_new_tokens=3)
+
+
+def with_trainer(folder, added):
+    data, stream = samples(), Stream()
+    stream.rows = data
+
+    def trainer(options, dataset=data, collator=padded, **more):
+        arguments = transformers.TrainingArguments(folder, **SGD | options)
+        return transformers.Trainer(tiny(), arguments, collator, dataset, dataset, **more)
+
+    def masking(rows):
+        batch = padded(rows)
+        return batch | {
+            "labels": batch["labels"].where(torch.rand(batch["labels"].shape) < 0.8, -100)
+        }
+
+    evaluation = {"eval_strategy": "steps", "eval_steps": 2, "per_device_eval_batch_size": 2}
+    epochs = {"max_steps": -1, "num_train_epochs": 1, "per_device_train_batch_size": 2}
+    epochs |= {"gradient_accumulation_steps": 2, "gradient_checkpointing": True}
+    epochs |= {"include_num_input_tokens_seen": True, "save_strategy": "steps", "save_steps": 1}
+    fixed = functools.partial(padded, length=64)
+    results = {
+        "epochs": trained(trainer(epochs | evaluation, compute_metrics=accuracy), added),
+        "stream": trained(trainer(evaluation, stream, fixed, compute_metrics=accuracy), added),
+        "callback": trained(trainer({}, collator=masking, callbacks=[Sample]), added),
+        "workers": trained(trainer({"dataloader_num_workers": 1}, collator=masking), added),
+        "own mean": trained(trainer({"average_tokens_across_devices": False}), added),
+    }
+    if has("torch", "2.6"):  # before which transformers loads no optimizer
+        first = str(folder / "checkpoint-1")
+        results["resumed"] = trained(trainer(epochs), added, resume_from_checkpoint=first)
+        assert_close(*(torch.tensor(results[name][1]) for name in ("resumed", "epochs")))
+    return results | {"bf16": trained(trainer({"bf16": True}), added)}
+
+
+def test_trainer(launch):
+    compare(launch, with_trainer)
+
+
+def trl_parts():
+    import datasets
+    import tokenizers
+
+    words = {"p": 0, "e": 2, **{f"w{i}": i for i in range(3, 97)}, "b": 1}
+    inner = tokenizers.Tokenizer(tokenizers.models.WordLevel(words, unk_token="p"))
+    inner.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
+    tokenizer = transformers.PreTrainedTokenizerFast(
+        tokenizer_object=inner,
+        pad_token="p",
+        eos_token="e",
+        model_input_names=["input_ids", "attention_mask"],
+    )
+
+    def dataset(**columns):
+        return datasets.Dataset.from_dict(
+            {
+                name: [
+                    " " + " ".join(f"w{3 + i * n % 90}" for i in range(n)) + " " for n in lengths
+                ]
+                for name, lengths in columns.items()
+            }
+        )
+
+    return tokenizer, dataset
+
+
+def lora():
+    import peft
+
+    return peft.LoraConfig(
+        target_modules="all-linear", init_lora_weights=False, task_type="CAUSAL_LM"
+    )
+
+
+def with_trl(folder, added):
+    import trl
+
+    tokenizer, dataset = trl_parts()
+    pairs = dataset(prompt=LENGTHS[:12], chosen=LENGTHS[1:], rejected=LENGTHS[:0:-1])
+    common = SGD | {"per_device_train_batch_size": 2, "eval_strategy": "steps", "eval_steps": 3}
+
+    def sft(peft_config=None, **options):
+        texts = dataset(text=LENGTHS * 2)
+        return trl.SFTTrainer(
+            tiny(), trl.SFTConfig(folder, **common | {"max_length": 100} | options),
+            train_dataset=texts, eval_dataset=texts, processing_class=tokenizer,
+            peft_config=peft_config,
+        )  # fmt: skip
+
+    def dpo(reference, peft_config=None):
+        return trl.DPOTrainer(
+            tiny(), reference, trl.DPOConfig(folder, **common), train_dataset=pairs,
+            eval_dataset=pairs, processing_class=tokenizer, peft_config=peft_config,
+        )  # fmt: skip
+
+    cases = {
+        "padded": lambda: sft(gradient_accumulation_steps=2),
+        "LoRA": lambda: sft(lora()),
+        "DPO": lambda: dpo(tiny(initializer_range=0.05)),
+        "DPO with LoRA": lambda: dpo(None, lora()),
+    }
+    if PACKS:
+        cases["packing"] = lambda: sft(packing=True)
+        cases["no padding"] = lambda: sft(padding_free=True, max_length=None)
+    return {name: trained(make(), added) for name, make in cases.items()}
+
+
+def test_sft_and_dpo(launch):
+    for kind in ("sft", "dpo"):
+        importlib.import_module(f"trl.trainer.{kind}_trainer")
+    compare(launch, with_trl)
+
+
+def with_grpo(folder, added):
+    import trl
+
+    tokenizer, dataset = trl_parts()
+    sizes = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 2}
+    sizes |= {"num_generations": 4, "max_completion_length": 20, "scale_rewards": "batch"}
+    trainer = trl.GRPOTrainer(
+        tiny(), lambda completion_ids, **_: [float(sum(ids)) for ids in completion_ids],
+        trl.GRPOConfig(folder, **SGD | sizes), train_dataset=dataset(prompt=LENGTHS),
+        processing_class=tokenizer,
+    )  # fmt: skip
+
+    def seeded(trainer):  # TRL has seeded each process by its rank
+        added(trainer)
+        torch.manual_seed(trainer.accelerator.process_index)
+
+    return {"GRPO": trained(trainer, seeded)}
+
+
+def test_grpo(launch):
+    importlib.import_module("trl.trainer.grpo_trainer")
+    compare(launch, with_grpo)
+
+
+def saved_activations(folder, added):
+    """The most bytes that a rank saves in a step, with a vocabulary of 37 times the width."""
+    import trl
+
+    tokenizer, dataset = trl_parts()
+    options, sizes = SGD | {"max_steps": 1, "gradient_checkpointing": False}, {}
+    model = functools.partial(tiny, vocab_size=37 * 32)
+    for name, trainer in {
+        "SFT": lambda: trl.SFTTrainer(
+            model(), trl.SFTConfig(folder, **options), train_dataset=dataset(text=[1000] * 4),
+            processing_class=tokenizer,
+        ),
+        "DPO": lambda: trl.DPOTrainer(
+            model(), model(), trl.DPOConfig(folder, **options), processing_class=tokenizer,
+            train_dataset=dataset(prompt=[100] * 4, chosen=[900] * 4, rejected=[800] * 4),
+        ),
+    }.items():  # fmt: skip
+        added(trainer := trainer())
+        storages = {}
+
+        def pack(x, storages=storages):
+            storages[x.untyped_storage().data_ptr()] = x.untyped_storage()
+            return x
+
+        with torch.autograd.graph.saved_tensors_hooks(pack, lambda x: x):
+            trainer.train()
+        own = {p.untyped_storage().data_ptr() for p in trainer.model.parameters()}
+        sizes[name] = sum(x.nbytes() for at, x in storages.items() if at not in own)
+    every = [None] * 4
+    torch.distributed.all_gather_object(every, sizes)
+    return {name: max(each[name] for each in every) for name in sizes}
+
+
+def test_a_rank_of_4_saves_a_quarter_of_the_activations(launch):
+    for kind in ("sft", "dpo"):
+        importlib.import_module(f"trl.trainer.{kind}_trainer")
+    split, plain = launch(saved_activations, 4, 4), launch(saved_activations, 4)
+    print(ratios := {name: split[name] / plain[name] for name in plain})
+    assert max(ratios.values()) <= 0.35, ratios
+
+
+def with_accelerate(folder, added):
+    """A diffusion script in the manner of those of diffusers."""
+    import accelerate
+    import diffusers
+    from _models.test_diffusion import wan
+
+    accelerator = accelerate.Accelerator(cpu=True, gradient_accumulation_steps=2)
+    accelerate.utils.set_seed(0)
+    model, inputs = wan()
+    inputs = inputs(1, 4, 5)
+    clips = torch.randn(13, *inputs["hidden_states"].shape[1:])
+    start, logs = weights(model), []
+    added(model, accelerator=accelerator)
+    optimizer = torch.optim.SGD(model.parameters(), 0.5)
+    steps = accelerator.num_processes, 8 * accelerator.num_processes
+    scheduler = diffusers.optimization.get_scheduler("linear", optimizer, None, *steps)
+    loader = DataLoader(clips, shuffle=True)
+    model, optimizer, loader, scheduler = accelerator.prepare(model, optimizer, loader, scheduler)
+    for clip in loader:
+        with accelerator.accumulate(model):
+            noise = torch.randn_like(clip)
+            given = inputs | {"hidden_states": clip + noise, "timestep": torch.randint(1000, (1,))}
+            loss = F.mse_loss(model(**given).sample, noise)
+            accelerator.backward(loss)
+            norm = accelerator.sync_gradients and accelerator.clip_grad_norm_(
+                model.parameters(), 1e9
+            )
+            optimizer.step(), scheduler.step(), optimizer.zero_grad()
+        logs.append({"norm": float(norm), "rate": scheduler.get_last_lr()[0]})
+        logs[-1]["sum"] = accelerator.reduce(loss.detach()).item()
+        logs[-1]["losses"] = accelerator.gather(loss.detach()).square().sum().item()
+        logs[-1]["clips"] = len(accelerator.gather_for_metrics(["clip"]))
+        if accelerator.is_main_process:
+            plain = accelerator.unwrap_model(model)
+            whole = (
+                seqsync.torch.unsplit(plain)
+                if hasattr(plain, "no_sync")
+                else contextlib.nullcontext()
+            )
+            with whole, torch.no_grad():
+                plain(**given | {"hidden_states": torch.randn_like(clip)})
+    accelerator.save_state(folder / "state")
+    accelerator.wait_for_everyone()
+    accelerator.load_state(folder / "state")
+    return {"diffusion": (logs, weights(model) - start)}
+
+
+def test_accelerate(launch):
+    importlib.import_module("_models.test_diffusion")
+    compare(launch, with_accelerate)
+
+
+def mistakes(folder, added):
+    import accelerate
+
+    arguments = transformers.TrainingArguments(folder, **SGD)
+    trainer = transformers.Trainer(added(tiny()), arguments, padded, samples())
+    with pytest.raises(seqsync.Error, match=r"call seqsync.torch.parallelize\(trainer\)"):
+        trainer.train()
+    trainer = transformers.Trainer(None, arguments, padded, samples(), model_init=lambda: tiny())
+    with pytest.raises(seqsync.UnsupportedError, match="model_init"):
+        added(trainer)
+
+    accelerator = accelerate.Accelerator(cpu=True)
+    model, loader = accelerator.prepare(added(tiny()), DataLoader(samples()))
+    with pytest.raises(seqsync.Error, match=r"parallelize\(model, accelerator=accelerator\)"):
+        model(**next(iter(loader)))
+
+    optimizer = torch.optim.SGD((model := tiny()).parameters(), 0.5)
+    constant = transformers.get_constant_schedule(optimizer)
+    warming = transformers.get_constant_schedule_with_warmup(optimizer, accelerator.num_processes)
+    added(model, accelerator=accelerator)
+    accelerator.prepare(constant)
+    with pytest.raises(seqsync.Error, match="scheduler was built before parallelize"):
+        accelerator.prepare(warming)
+    with pytest.raises(seqsync.Error, match="another model has cp_size=2"):
+        added(tiny(), accelerator=accelerator, cp_size=1)
+
+
+def test_mistakes_name_the_right_call(launch):
+    launch(mistakes, 2, 2)
+
+
+LIGHTNING = """
+    import json, sys, lightning, torch, transformers, seqsync.torch
+    from seqsync.integrations.lightning import SeqSyncStrategy
+
+    class Module(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            sizes = dict(vocab_size=50, hidden_size=16, intermediate_size=16, num_attention_heads=2)
+            config = transformers.LlamaConfig(num_hidden_layers=1, **sizes)
+            self.model, self.logs = transformers.LlamaForCausalLM(config), []
+
+        def training_step(self, ids):
+            loss = self.model(ids, labels=ids).loss
+            self.logs.append({"loss": self.all_gather(loss.detach()).square().sum().item()})
+            return loss
+
+        def on_before_optimizer_step(self, _):
+            self.logs[-1]["norm"] = torch.nn.utils.clip_grad_norm_(self.parameters(), 1e9).item()
+
+        def validation_step(self, ids):
+            self.log("loss", self.model(ids, labels=ids).loss, sync_dist=True)
+            self.log("tokens", float(ids.numel()), reduce_fx="sum", sync_dist=True)
+
+        def on_train_batch_end(self, *_):
+            if self.trainer.is_global_zero:
+                torch.rand(3)
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.5)
+
+    devices, cp_size = map(int, sys.argv[1:])
+    lightning.seed_everything(0, workers=True)
+    module, ids = Module(), torch.randint(50, (12, 40))
+    start = torch.nn.utils.parameters_to_vector(module.parameters()).detach()
+    strategy = SeqSyncStrategy(cp_size=cp_size) if cp_size > 0 else "auto"
+    if cp_size < 0:
+        module.configure_model = lambda: seqsync.torch.parallelize(module.model)
+    trainer = lightning.Trainer(
+        accelerator="cpu", devices=devices, strategy=strategy, max_steps=3, logger=False,
+        accumulate_grad_batches=2, enable_checkpointing=False, enable_progress_bar=False,
+        num_sanity_val_steps=0,
+    )
+    loader = torch.utils.data.DataLoader(ids, shuffle=True)
+    trainer.fit(module, loader)
+    logs = module.logs + trainer.validate(module, loader, verbose=False)
+    assert not cp_size or seqsync.torch.explain(module).split_share > 0.9
+    change = torch.nn.utils.parameters_to_vector(module.parameters()) - start
+    if trainer.is_global_zero:
+        open("result.json", "w").write(json.dumps([logs, change.tolist()]))
+"""
+
+
+def run_script(script, *arguments, launcher=(sys.executable,), result="result.json"):
+    place = Place()
+    try:
+        (path := place.folder / "script.py").write_text(script)
+        process = place.start(*launcher, path, *arguments, OMP_NUM_THREADS=1)
+        errors = process.communicate(timeout=300)[1].decode()
+        assert process.returncode == 0, errors
+        return json.loads((place.folder / result).read_text())
+    finally:
+        place.close()
+
+
+def forked(script, *arguments, result="result.json"):
+    """As `run_script`, for `launch`, whose ranks need not import anything again."""
+
+    def run(folder, _):
+        os.chdir(folder)
+        sys.argv = ["script.py", *map(str, arguments)]
+        exec(script, {"__name__": "__main__"})
+        is_first = os.environ.get("RANK", "0") == "0"
+        return is_first and json.loads((folder / result).read_text())
+
+    return run
+
+
+TWO = *TORCHRUN, "--standalone", "--nproc-per-node", 2
+
+
+@pytest.mark.parametrize(
+    "groups, launcher", [(1, TWO), (2, [sys.executable])], ids=["torchrun", "own"]
+)
+def test_lightning(launch, groups, launcher):
+    importlib.import_module("lightning")
+    script = textwrap.dedent(LIGHTNING)
+    actual = run_script(script, 2 * groups, 2, launcher=launcher)
+    assert_same({"Lightning": actual}, {"Lightning": launch(forked(script, groups, 0), groups)})
+    with pytest.raises(pytest.fail.Exception, match=r"pass strategy=SeqSyncStrategy\(\)"):
+        launch(forked(script, 2, -1), 2)
+
+
+def test_the_sft_example_has_the_losses_of_one_process(launch, tmp_path):
+    script = (Path(__file__).parents[2] / "client/python/examples/sft.py").read_text()
+    assert len(script.splitlines()) <= 50
+    tokenizer = transformers.AutoTokenizer.from_pretrained("HuggingFaceTB/SmolLM2-135M-Instruct")
+    tokenizer.save_pretrained(tmp_path / "model")
+    tiny(vocab_size=len(tokenizer), initializer_range=0.2).save_pretrained(tmp_path / "model")
+    options = "--model", tmp_path / "model", "--tokens", 300, "--steps", 3
+    plain = "\n".join(line for line in script.splitlines() if "seqsync" not in line)
+    log = "out/sft/trainer_state.json"
+    states = (
+        run_script(script, *options, launcher=TWO, result=log),
+        launch(forked(plain, *options, result=log), 1),
+    )
+    for key in ("loss", "grad_norm"):
+        actual, expected = ([x[key] for x in state["log_history"][:3]] for state in states)
+        assert actual == pytest.approx(expected, rel=1e-4)
