@@ -17,13 +17,14 @@ import numpy as np
 import pytest
 import torch
 import transformers
+from _models.test_diffusion import attention_of_pytorch_2_4, wan  # noqa: F401
 from _models.test_scripts import gloo
 from _models.test_transformers import PACKS, text, tiny
 from launch_support import TORCHRUN, Place
 from parity import assert_close
 from torch.nn import functional as F
 from torch.utils.data import DataLoader
-from versions import has
+from versions import has, needs
 
 import seqsync.torch
 
@@ -201,6 +202,7 @@ def with_trl(folder, added):
     tokenizer, dataset = trl_parts()
     pairs = dataset(prompt=LENGTHS[:12], chosen=LENGTHS[1:], rejected=LENGTHS[:0:-1])
     common = SGD | {"per_device_train_batch_size": 2, "eval_strategy": "steps", "eval_steps": 3}
+    common |= {"ddp_find_unused_parameters": False}  # DDP cannot, with reentrant checkpoints
 
     def sft(peft_config=None, **options):
         texts = dataset(text=LENGTHS * 2)
@@ -291,6 +293,7 @@ def saved_activations(folder, added):
     return {name: max(each[name] for each in every) for name in sizes}
 
 
+@needs("transformers", "5.0", "a padding mask under saved_tensors_hooks")
 def test_a_rank_of_4_saves_a_quarter_of_the_activations(launch):
     for kind in ("sft", "dpo"):
         importlib.import_module(f"trl.trainer.{kind}_trainer")
@@ -303,7 +306,6 @@ def with_accelerate(folder, added):
     """A diffusion script in the manner of those of diffusers."""
     import accelerate
     import diffusers
-    from _models.test_diffusion import wan
 
     accelerator = accelerate.Accelerator(cpu=True, gradient_accumulation_steps=2)
     accelerate.utils.set_seed(0)
@@ -347,7 +349,6 @@ def with_accelerate(folder, added):
 
 
 def test_accelerate(launch):
-    importlib.import_module("_models.test_diffusion")
     compare(launch, with_accelerate)
 
 

@@ -36,6 +36,7 @@ trainer = SFTTrainer(
         learning_rate=1e-3,
         logging_steps=1,
         report_to="none",
+        ddp_find_unused_parameters=False,
         use_cpu=not torch.cuda.is_available(),
         bf16=torch.cuda.is_available(),
     ),

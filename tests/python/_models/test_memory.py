@@ -16,6 +16,7 @@ from versions import has, needs
 import seqsync.torch
 from seqsync.torch import local_part, rank, token_log_probs, world_size
 
+from .test_scripts import gloo
 from .test_transformers import PACKS, packed, text, tiny
 
 WIDTH, CLASSES, SAMPLES, TOKENS = 32, 400, 30, 300
@@ -420,3 +421,19 @@ def placeholders():
 
 def test_image_features_replace_their_placeholders_on_parts(ranks):
     ranks(placeholders, workers=3)
+
+
+def in_ddp(folder):
+    gloo(folder)
+    model, reference = pair(wide())
+    ddp = nn.parallel.DistributedDataParallel(model, find_unused_parameters=True)
+    batch = text(4, TOKENS)
+    for use in (built_in, log_probs):
+        use(ddp, batch).backward(), use(reference, batch).backward()
+        assert_same_gradients(model, reference)
+    assert ddp(**batch).logits.head
+
+
+@pytest.mark.oldest
+def test_ddp_that_looks_for_unused_parameters_leaves_the_logits_uncomputed(ranks, tmp_path):
+    ranks(in_ddp, tmp_path)

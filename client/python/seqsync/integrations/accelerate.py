@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from accelerate import utils
 from accelerate.data_loader import DataLoaderShard, prepare_data_loader
+from accelerate.utils.deepspeed import DummyScheduler
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 from torch.utils.data import IterableDataset
@@ -124,7 +125,7 @@ class Groups:
         return prepared
 
     def prepare(self: Any, *args: Any, **kwargs: Any) -> Any:
-        if any(isinstance(x, utils.DummyScheduler) and not x.lr_scheduler_callable for x in args):
+        if any(isinstance(x, DummyScheduler) and not x.lr_scheduler_callable for x in args):
             raise UnsupportedError(
                 "DeepSpeed would count the steps of a DummyScheduler by processes, not by groups; "
                 "pass a scheduler of PyTorch"

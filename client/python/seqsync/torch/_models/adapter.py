@@ -285,7 +285,7 @@ class Adapter:
         group = control.group
         if not self.per_rank:
             plain = map_tensors(inputs, lambda _, x: repr(x.shape) if is_split(x) else form(x))
-            remedy = functools.partial(frameworks.same_batch, self.context, *self.roots)
+            remedy = functools.partial(frameworks.same_batch, self.context)
             check_equal(group, {**plain, "grad mode": torch.is_grad_enabled()}, remedy)
             return {
                 name: group.replicate(x) if type(x) is Tensor else x for name, x in inputs.items()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import traceback
 
 from torch import nn
@@ -20,23 +21,24 @@ _CALLS = {
 }
 
 
-def _callers(*models: nn.Module) -> list[str]:
-    names = [str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(None)]
-    is_prepared = any(
-        hasattr(model, "_is_accelerate_prepared") for model in (*models, _compat.running_ddp())
-    )
-    return names + ["accelerate.accelerator"] * is_prepared
+def _callers() -> list[str]:
+    return [str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(None)]
 
 
 def scales_own_loss(*models: nn.Module) -> bool:
     """Whether the caller is Trainer, accelerate or DDP, which expect each rank's own loss."""
     sources = "transformers.trainer", "trl.", "accelerate.", "deepspeed.runtime"
-    return bool(_compat.running_ddp() or any(x.startswith(sources) for x in _callers(*models)))
+    return bool(
+        _compat.running_ddp()
+        or any(hasattr(model, "_is_accelerate_prepared") for model in models)
+        or any(name.startswith(sources) for name in _callers())
+    )
 
 
-def same_batch(context: Context, *roots: nn.Module) -> str:
+def same_batch(context: Context) -> str:
     """The remedy for batches that differ."""
-    callers, has_groups = _callers(context.module, *roots), Control(context).groups[1] > 1
+    state, has_groups = sys.modules.get("accelerate.state"), Control(context).groups[1] > 1
+    callers = _callers() + ["accelerate"] * bool(state and state.is_initialized())
     who = "the ranks of a group" if has_groups else "every rank"
     alone = "put calls of one rank alone inside `with seqsync.torch.unsplit(model)`"
     for source, call in _CALLS.items():

@@ -175,16 +175,16 @@ def _reentrant(apply: Callable[..., Any], function: Any, preserve: Any, *args: A
     return _dress([result], outputs[0])[0]
 
 
-def _identity(apply: Callable[..., Any], *args: Any) -> Any:
-    tensors = [x for x in args if isinstance(x, Tensor)]
+def _identity(apply: Callable[..., Any], owner: Any, *args: Any) -> Any:
     # DDP passes its outputs through such a function, but needs that only for a static graph.
-    is_optional = isinstance(args[0], weakref.ref) and not getattr(args[0](), "static_graph", True)
-    waiting = {id(x) for x in tensors if type(x) is Sharded and (x.head or x.compute)}
-    passed = [x for x in args if not (is_optional and id(x) in waiting)]
+    is_optional = isinstance(owner, weakref.ref) and not getattr(owner(), "static_graph", True)
+    waits = [is_optional and type(x) is Sharded and bool(x.head or x.compute) for x in args]
+    passed = [x for x, is_waiting in zip(args, waits, strict=True) if not is_waiting]
     parts, layouts = _strip([current(x) if type(x) is Sharded else x for x in passed])
-    kept = [layout for x, layout in zip(passed, layouts, strict=True) if isinstance(x, Tensor)]
-    results = iter(_dress(apply(*parts), kept) if kept else ())
-    return tuple(x if is_optional and id(x) in waiting else next(results) for x in tensors)
+    results = iter(_dress(apply(owner, *parts), layouts) if parts else ())
+    return tuple(
+        x if is_waiting else next(results) for x, is_waiting in zip(args, waits, strict=True)
+    )
 
 
 def apply(cls: Any, *args: Any, **kwargs: Any) -> Any:
