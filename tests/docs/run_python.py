@@ -34,6 +34,7 @@ def given():
 
 def rank_main(path, names, environment):
     gc.freeze()  # or the collector would copy every page of the parent
+    torch.set_num_threads(1)  # renews PyTorch's pool, or autograd's threads would race to do so
     os.environ.update(environment, LOCAL_RANK=environment["RANK"])
     os.chdir(os.path.dirname(path))
     runpy.run_path(path, names, "__main__")

@@ -9,6 +9,7 @@ import functools
 import importlib
 import json
 import os
+import random
 import sys
 import textwrap
 from pathlib import Path
@@ -129,7 +130,7 @@ def with_trainer(folder, added):
     stream.rows = data
 
     def trainer(options, dataset=data, collator=padded, **more):
-        arguments = transformers.TrainingArguments(folder, **SGD | options)
+        arguments = transformers.TrainingArguments(**SGD | {"output_dir": folder} | options)
         return transformers.Trainer(tiny(), arguments, collator, dataset, dataset, **more)
 
     def masking(rows):
@@ -142,19 +143,32 @@ def with_trainer(folder, added):
     epochs = {"max_steps": -1, "num_train_epochs": 1, "per_device_train_batch_size": 2}
     epochs |= {"gradient_accumulation_steps": 2, "gradient_checkpointing": True}
     epochs |= {"include_num_input_tokens_seen": True, "save_strategy": "steps", "save_steps": 1}
-    fixed = functools.partial(padded, length=64)
+    fixed, workers = functools.partial(padded, length=64), {"dataloader_num_workers": 1}
+    saving = {"save_strategy": "steps", "save_steps": 1, "output_dir": folder / "callback"}
+    streaming = evaluation | workers | saving | {"output_dir": folder / "stream"}
     results = {
         "epochs": trained(trainer(epochs | evaluation, compute_metrics=accuracy), added),
-        "stream": trained(trainer(evaluation, stream, fixed, compute_metrics=accuracy), added),
-        "callback": trained(trainer({}, collator=masking, callbacks=[Sample]), added),
-        "workers": trained(trainer({"dataloader_num_workers": 1}, collator=masking), added),
+        "stream": trained(trainer(streaming, stream, fixed, compute_metrics=accuracy), added),
+        "callback": trained(trainer(saving, collator=masking, callbacks=[Sample]), added),
+        "workers": trained(trainer(workers, collator=masking), added),
         "own mean": trained(trainer({"average_tokens_across_devices": False}), added),
     }
     if has("torch", "2.6"):  # before which transformers loads no optimizer
         first = str(folder / "checkpoint-1")
         results["resumed"] = trained(trainer(epochs), added, resume_from_checkpoint=first)
         assert_close(*(torch.tensor(results[name][1]) for name in ("resumed", "epochs")))
-    return results | {"bf16": trained(trainer({"bf16": True}), added)}
+        for name, again in {
+            "stream": trainer({}, stream, fixed),
+            "callback": trainer({}, collator=masking, callbacks=[Sample]),
+        }.items():
+            first = str(folder / name / "checkpoint-1")
+            results[f"resumed {name}"] = trained(again, added, resume_from_checkpoint=first)
+    cached = trainer({"ddp_find_unused_parameters": True})
+    cached.model.config.use_cache = True  # DDP passes the cache through an autograd function
+    return results | {
+        "cache": trained(cached, added),
+        "bf16": trained(trainer({"bf16": True}), added),
+    }
 
 
 def test_trainer(launch):
@@ -350,6 +364,41 @@ def with_accelerate(folder, added):
 
 def test_accelerate(launch):
     compare(launch, with_accelerate)
+
+
+class Shuffled(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return iter(random.sample(range(13), 13))
+
+    def __len__(self):
+        return 13
+
+
+def streamed(_, added):
+    import accelerate
+
+    accelerator, model = accelerate.Accelerator(cpu=True), torch.nn.Linear(2, 2)
+    accelerate.utils.set_seed(0, device_specific=True)
+    added(model, accelerator=accelerator)
+    optimizer, schedules = torch.optim.SGD(model.parameters(), 1.0), torch.optim.lr_scheduler
+    chain = [schedules.ConstantLR(optimizer), schedules.ExponentialLR(optimizer, 0.9)]
+    optimizer, scheduler, loader = accelerator.prepare(
+        optimizer, schedules.ChainedScheduler(chain), DataLoader(Shuffled(), 2)
+    )
+    optimizer.step(), scheduler.step()
+    if accelerator.num_processes < accelerator.state.num_processes:
+        with pytest.raises(seqsync.Error, match=r"call accelerator.skip_first_batches"):
+            list(accelerate.skip_first_batches(loader, 1))
+    random.seed(accelerator.process_index)
+    epochs = loader, accelerator.skip_first_batches(loader, 1)
+    samples = [[accelerator.gather_for_metrics(x).tolist() for x in each] for each in epochs]
+    return samples, scheduler.get_last_lr()
+
+
+def test_groups_get_each_sample_of_a_shuffled_stream_once(launch):
+    actual = launch(streamed, 4, 2)
+    assert sorted(x for batch in actual[0][0] for x in batch) == [*range(13)]
+    assert actual == launch(streamed, 2)
 
 
 def mistakes(folder, added):

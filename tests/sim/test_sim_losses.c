@@ -794,6 +794,8 @@ static void a_place_is_not_given_to_a_run_that_does_not_fit(void **state)
 
 static const struct sim_script waiting = {.job = "job", .world_size = 2, .steps = 1};
 
+#define START_MS 5 /* between the starts of two waiting jobs */
+
 /* As many jobs as @users may have, each @count, wait for their second ranks. */
 static void many_wait(struct sim *sim, uint32_t users, uint32_t count)
 {
@@ -806,7 +808,7 @@ static void many_wait(struct sim *sim, uint32_t users, uint32_t count)
         scripts[i].job = names[i];
         scripts[i].uid = 1000 + i / count;
         sim_start_rank_on(sim, &scripts[i], 0, i % 2);
-        sim_elapse_ms(sim, 5);
+        sim_elapse_ms(sim, START_MS);
         assert_int_equal(sim_outcome(sim, names[i], 0)->state, SIM_RUNNING);
     }
 }
@@ -819,7 +821,8 @@ static void too_many_jobs_are_refused(void **state)
     many_wait(sim, 2, ENGINE_JOBS_MAX / 2);
     sim_start_rank_on(sim, &waiting, 0, 1);
     sim_elapse_ms(sim, 50);
-    expect_end(sim, 0, SEQSYNC_ERR_NO_CAPACITY, 200, "rank 0 cannot join job job: as many jobs as");
+    expect_end(sim, 0, SEQSYNC_ERR_NO_CAPACITY, ENGINE_JOBS_MAX * START_MS,
+               "rank 0 cannot join job job: as many jobs as");
     sim_free(sim);
 }
 
@@ -833,7 +836,8 @@ static void no_user_keeps_the_others_out(void **state)
     other.uid = 1000;
     sim_start_rank_on(sim, &other, 0, 1);
     sim_elapse_ms(sim, 50);
-    expect_end(sim, 0, SEQSYNC_ERR_NO_CAPACITY, 200, "rank 0 cannot join job job: its user has as");
+    expect_end(sim, 0, SEQSYNC_ERR_NO_CAPACITY, ENGINE_JOBS_OF_USER_MAX * START_MS,
+               "rank 0 cannot join job job: its user has as");
     other.uid = 1001;
     sim_start_rank_on(sim, &other, 1, 0);
     sim_elapse_ms(sim, 50);

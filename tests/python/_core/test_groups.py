@@ -1,5 +1,6 @@
 """`cp_size`: groups that share a batch, against the mean gradient of one process."""
 
+import contextlib
 import copy
 import json
 import os
@@ -17,6 +18,7 @@ from _models.test_transformers import text, tiny
 from parity import assert_close, assert_same_gradients, pair
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
+from torch.utils.checkpoint import checkpoint
 from versions import needs
 
 import seqsync.torch
@@ -111,6 +113,26 @@ def overlap():
 
 def test_buckets_overlap_and_groups_serve_per_rank_batches_and_the_explicit_api(ranks):
     ranks(overlap, workers=4)
+
+
+def unequal_passes():
+    model, reference = pair(tiny(), cp_size=2)
+    for split in range(2):
+        alone = data_parallel_rank(model) != split
+        with seqsync.torch.unsplit(model) if alone else contextlib.nullcontext():
+            backward(model, reference, split)
+        assert_same_gradients(model, reference)
+
+    layer = seqsync.torch.parallelize(nn.TransformerEncoderLayer(8, 2, 8, 0.0), cp_size=2)
+    x = torch.randn(40, 1, 8, requires_grad=True)
+    with pytest.raises(seqsync.Error, match="counting each reentrant checkpoint"):
+        for step in range(2):
+            calls = range(1 + (data_parallel_rank(layer) + step) % 2)
+            sum(checkpoint(layer, x, use_reentrant=True).sum() for _ in calls).backward()
+
+
+def test_a_group_may_run_unsplit_but_not_make_more_backward_passes(ranks):
+    ranks(unequal_passes, workers=4)
 
 
 def other_owners(folder):

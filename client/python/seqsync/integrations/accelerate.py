@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import functools
 import gc
-import itertools
-import math
 import sys
 import traceback
 import weakref
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import torch
-from accelerate import utils
-from accelerate.data_loader import DataLoaderShard, prepare_data_loader
+from accelerate import data_loader, utils
+from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 from accelerate.utils.deepspeed import DummyScheduler
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler
@@ -108,8 +108,11 @@ class Groups:
     ) -> Any:
         if not getattr(data_loader, "_is_accelerate_prepared", False):
             places = self.device_placement if device_placement is None else device_placement
-            data_loader = _prepared(self, copy.copy(data_loader), places)
+            data_loader = _prepared(self, copy.copy(data_loader), places, slice_fn_for_dispatch)
         return super().prepare_data_loader(data_loader)  # type: ignore[misc]
+
+    def skip_first_batches(self, dataloader: Any, num_batches: int = 0) -> Any:
+        return skip_first_batches(dataloader, num_batches)
 
     def prepare_scheduler(self: Any, scheduler: Any) -> Any:
         """It steps once for each group, where accelerate would step once for each process."""
@@ -140,59 +143,71 @@ def _is_constant(scheduler: LRScheduler) -> bool:
 
 def _steps(prepared: Any, count: int, *args: Any, **kwargs: Any) -> None:
     for _ in range(count if prepared.gradient_state.sync_gradients else 1):
-        if prepared.scheduler.last_epoch < getattr(prepared.scheduler, "total_steps", math.inf):
+        end = getattr(prepared.scheduler, "total_steps", None)  # OneCycleLR raises beyond it
+        if end is None or prepared.scheduler.last_epoch < end:
             type(prepared).step(prepared, *args, **kwargs)
 
 
-class _Stream(IterableDataset[Any]):
-    """One group's samples, dealt as by accelerate's dispatcher. Every rank reads all of them."""
-
-    def __init__(self, loader: Any, samples: int, groups: int, index: int) -> None:
-        self.dataset, self.drops_last = loader.dataset, loader.drop_last
-        self.samples, self.groups, self.index = samples, groups, index  # of all groups in a step
-        self.remainder = -1  # the samples of a last, short step
-
-    def __iter__(self) -> Iterator[Any]:
-        source, first = iter(self.dataset), None
-        while taken := list(itertools.islice(source, self.samples)):
-            first = first or taken
-            if len(taken) < self.samples:
-                self.remainder = -1 if self.drops_last else len(taken)
-                if self.drops_last:
-                    return
-            each = math.ceil(len(taken) / self.groups)
-            yield from (taken + first * self.groups)[self.index * each : (self.index + 1) * each]
-
-    def set_epoch(self, epoch: int) -> None:
-        if hasattr(self.dataset, "set_epoch"):
-            self.dataset.set_epoch(epoch)
-
-
-class _Loader(DataLoaderShard):  # type: ignore[misc]
+class _Sharing:
     """One rank may have drawn random numbers since the last batch, as for a validation sample."""
 
+    groups: Groups
+    end_of_dataloader: bool
+    replaces_dispatcher = False
+
     def __iter__(self) -> Iterator[Any]:
-        seqsync.torch.share_random_state(self.parallelized)
-        for batch in super().__iter__():
-            if self.end_of_dataloader and isinstance(self.dataset, _Stream):
-                self.remainder = self.dataset.remainder  # for `gather_for_metrics`
+        model = self.groups.parallelized
+        seqsync.torch.share_random_state(model)
+        for batch in super().__iter__():  # type: ignore[misc]
+            if isinstance(self, _Dispatcher):  # rank 0 alone has loaded it
+                seqsync.torch.share_random_state(model)
+            elif self.end_of_dataloader and self.replaces_dispatcher:
+                with contextlib.suppress(TypeError, ValueError):  # it has no tensor
+                    self.remainder = utils.find_batch_size(batch)  # for `gather_for_metrics`
             yield batch
-            seqsync.torch.share_random_state(self.parallelized)
+            seqsync.torch.share_random_state(model)
 
 
-def _prepared(accelerator: Any, loader: Any, places: bool) -> Any:
+class _Shard(_Sharing, DataLoaderShard):  # type: ignore[misc]
+    pass
+
+
+class _Dispatcher(_Sharing, DataLoaderDispatcher):  # type: ignore[misc]
+    """Rank 0 loads a batch for each group, and every rank cuts out that of its group."""
+
+
+def _for_groups(plain: Any, groups: Groups) -> Any:
+    cls = _Dispatcher if isinstance(plain, DataLoaderDispatcher) else _Shard
+    loader: Any = cls.__new__(cls)
+    vars(loader).update(vars(plain), groups=groups, _is_accelerate_prepared=True)
+    if cls is _Dispatcher:
+        rank, device = groups.state.process_index, groups.state.device
+        loader.state = SimpleNamespace(
+            num_processes=groups.num_processes, process_index=rank, device=device
+        )
+    return loader
+
+
+def _cut(groups: Groups, cut: Any, batch: Any, rows: slice, **ranks: int) -> Any:
+    if ranks["num_processes"] != groups.num_processes:
+        raise Error("call accelerator.skip_first_batches(), not the function of that name")
+    size = rows.stop - rows.start
+    start = size and rows.start // size // groups.cp_size * size
+    return cut(batch, slice(start, start + size), **ranks | {"process_index": groups.process_index})
+
+
+def skip_first_batches(dataloader: Any, num_batches: int = 0) -> Any:
+    """As the function of accelerate, which would return a loader for processes."""
+    rest = data_loader.skip_first_batches(dataloader, num_batches)
+    return _for_groups(rest, dataloader.groups) if isinstance(dataloader, _Sharing) else rest
+
+
+def _prepared(accelerator: Any, loader: Any, places: bool, cut: Any) -> Any:
     config, groups = accelerator.dataloader_config, accelerator.num_processes
     index, seeding = accelerator.process_index, loader.worker_init_fn
     if isinstance(seeding, functools.partial) and "rank" in seeding.keywords:  # as under Trainer
         loader.worker_init_fn = functools.partial(seeding, rank=index)
-    is_stream = isinstance(loader.dataset, IterableDataset) and not hasattr(
-        loader.dataset, "__len__"
-    )
-    keeps = config.split_batches or config.use_stateful_dataloader
-    if is_stream and config.dispatch_batches is not False and not keeps:
-        samples = (loader.batch_size or 1) * groups
-        vars(loader)["dataset"], groups, index = _Stream(loader, samples, groups, index), 1, 0
-    plain = prepare_data_loader(
+    plain = data_loader.prepare_data_loader(
         loader,
         accelerator.device,
         num_processes=groups,
@@ -200,14 +215,14 @@ def _prepared(accelerator: Any, loader: Any, places: bool) -> Any:
         split_batches=config.split_batches,
         put_on_device=places,
         rng_types=accelerator.rng_types.copy(),
-        dispatch_batches=False,  # or rank 0 would cut each batch into a part for every process
+        dispatch_batches=groups > 1 and config.dispatch_batches,  # it can send only tensors
         even_batches=config.even_batches,
+        slice_fn_for_dispatch=functools.partial(_cut, accelerator, cut or utils.slice_tensors),
         use_seedable_sampler=config.use_seedable_sampler,
         data_seed=config.data_seed,
         non_blocking=config.non_blocking,
         use_stateful_dataloader=config.use_stateful_dataloader,
     )
-    prepared: Any = _Loader.__new__(_Loader)
-    vars(prepared).update(vars(plain))
-    vars(prepared).update(parallelized=accelerator.parallelized, _is_accelerate_prepared=True)
-    return prepared
+    is_stream = isinstance(loader.dataset, IterableDataset) and config.dispatch_batches is None
+    vars(plain)["replaces_dispatcher"] = places and (is_stream or config.dispatch_batches)
+    return _for_groups(plain, accelerator)

@@ -98,4 +98,7 @@ class SeqSyncStrategy(DDPStrategy):  # type: ignore[misc]
 
     def all_gather(self, tensor: Tensor, group: Any = None, sync_grads: bool = False) -> Tensor:
         rows: Tensor = super().all_gather(seqsync.torch.whole(tensor), group, sync_grads)
-        return rows[:: self._size] if len(rows) == self.world_size else rows
+        if len(rows) == self.world_size:
+            grouped = rows.reshape(len(rows) // self._size, self._size, *rows.shape[1:])
+            rows = grouped.mean(1) if rows.requires_grad else grouped[:, 0]  # for equal gradients
+        return rows

@@ -7,12 +7,14 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+import transformers.trainer
 from accelerate import utils
 from torch import Tensor, nn
 
 import seqsync.torch
 from seqsync.errors import UnsupportedError
 from seqsync.integrations import require
+from seqsync.integrations.accelerate import skip_first_batches
 
 _MODELS = "model", "ref_model", "teacher_model"
 
@@ -34,6 +36,7 @@ def attach(trainer: Any, **options: Any) -> None:
     for name in _MODELS:
         if isinstance(model := getattr(trainer, name, None), nn.Module):
             seqsync.torch.parallelize(model, accelerator=accelerator, **options)
+    vars(transformers.trainer)["skip_first_batches"] = skip_first_batches  # for resuming
     size = accelerator.cp_size
     total, flops = trainer.get_total_train_batch_size, trainer.floating_point_ops
     trainer.get_total_train_batch_size = lambda args: total(args) // size

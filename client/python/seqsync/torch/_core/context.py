@@ -224,11 +224,19 @@ class Context:
         context = weakref.ref(self)  # the hooks on the parameters may outlive it
 
         def without_step() -> None:
-            if (alive := context()) and alive._differs and not alive._backward:
+            if (alive := context()) and alive._world:  # another group may have split its call
+                alive._enter_backward(None)
+            else:
+                _compat.after_backward(gradients.finish)
+                _compat.after_backward(compare)
+
+        def compare() -> None:
+            if (alive := context()) and alive._per_rank and not alive._backward:
                 alive._passes += 1
                 alive._compare(alive._passes, alive._parameters(), alive._all)
 
-        return Gradients(self._all, self._group, bool(self.average_gradients), without_step)
+        gradients = Gradients(self._all, self._group, bool(self.average_gradients), without_step)
+        return gradients
 
     @property
     def _has_joined(self) -> bool:
@@ -374,7 +382,7 @@ class Context:
         new = (p for p in parameters.values() if not hasattr(p, "_seqsync_equal"))
         replicas.equalize(self._all, new)
         self._trains = torch.is_grad_enabled()
-        self._gradients.after_call = True
+        self._gradients.after_call |= not _compat.in_backward()
         if self._trains or self._differs:  # a head may be trained on outputs without gradients
             self._track(list(parameters.values()))
         if self._min_ranks and self._stale_buckets:
@@ -474,18 +482,19 @@ class Context:
         if self._world:
             self._world.abort(cause)
 
-    def _enter_backward(self, step: Step) -> None:
+    def _enter_backward(self, step: Step | None) -> None:
         backward = self._backward
         if backward is None:
             if self._world:
                 self._begin_buckets(self._world)
-            elif self._job.batch is None:  # for the gradient buckets
+            elif step and self._job.batch is None:  # for the gradient buckets
                 self._plan(step._batch)
             backward = _Backward(self._leave_backward)
             self._running = weakref.ref(backward)
             _compat.after_backward(backward)
-        backward.steps[step] = None
-        self._gradients.queued, self._gradients.sharded = True, False
+        self._gradients.queued = True
+        if step:
+            backward.steps[step], self._gradients.sharded = None, False
 
     def _begin_buckets(self, world: World) -> None:
         if not self._gradients.is_due:

@@ -40,7 +40,7 @@ class Gradients:
         self.group = group
         self._sharing = sharing  # those of its ranks that share this rank's batch
         self.averages = averages
-        self._without_step = without_step  # ends a backward pass that has entered no step
+        self._without_step = without_step  # at the first gradient of a pass outside any step
         self._by_ddp: set[int] = set()
         self._by_ddp_is_spent = False  # the next forward pass replaces it
         self.enabled = True
@@ -162,8 +162,7 @@ class Gradients:
             return
         if not self.queued:
             self.queued = True
-            _compat.after_backward(self.finish)
-            _compat.after_backward(self._without_step)
+            self._without_step()
         index = self._bucket_of[key]
         if index not in self._waiting:
             self._late.add(key)
@@ -203,7 +202,8 @@ class Gradients:
         if some and not_all:
             raise Error(
                 "the ranks call backward() different numbers of times for one forward pass; make "
-                "as many calls on each, or put all but the last inside `with model.no_sync()`"
+                "as many calls on each, counting each reentrant checkpoint around the model, or "
+                "put all but the last inside `with model.no_sync()`"
             )
         self.after_call = False
         state = dict(zip(map(id, self._parameters), agreed, strict=True))

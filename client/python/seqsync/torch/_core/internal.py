@@ -85,7 +85,7 @@ class Control:
             if collective and not context._gradients.tracks(parameters):
                 context._prepare()
             context._track(parameters)
-            context._gradients.after_call |= collective
+            context._gradients.after_call |= collective or self.groups[1] > 1
 
     def commit(self) -> None:
         """Ends the daemon's step, if one is open. Collective."""

@@ -14,6 +14,9 @@ from seqsync.torch._core.internal import Control
 _CALLS = {
     "transformers.trainer": "under Trainer or TRL, call seqsync.torch.parallelize(trainer) before "
     "train(), in place of parallelize(model)",
+    "lightning.fabric": "under Fabric, pass use_distributed_sampler=False to setup_dataloaders()",
+    "pytorch_lightning": "under Lightning, import lightning.pytorch and not pytorch_lightning, and "
+    "pass strategy=SeqSyncStrategy() from seqsync.integrations.lightning",
     "lightning": "under Lightning, pass strategy=SeqSyncStrategy() from "
     "seqsync.integrations.lightning, in place of parallelize(model)",
     "accelerate": "under accelerate, call seqsync.torch.parallelize(model, "
@@ -41,6 +44,8 @@ def same_batch(context: Context) -> str:
     callers = _callers() + ["accelerate"] * bool(state and state.is_initialized())
     who = "the ranks of a group" if has_groups else "every rank"
     alone = "put calls of one rank alone inside `with seqsync.torch.unsplit(model)`"
+    if any(name.startswith("lightning.pytorch") for name in callers):  # which is built on Fabric
+        callers = ["lightning"]
     for source, call in _CALLS.items():
         if any(name.startswith(source) for name in callers):
             return (
