@@ -68,6 +68,7 @@ def _rank_main(pipe, environment, function, arguments):
         for session in list(_session._open):
             session.abort(error)
     for session in list(_session._open):
+        session.finish()
         session.close()
     pipe.send(outcome)
 

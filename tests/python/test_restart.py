@@ -114,7 +114,7 @@ def test_an_elastic_job_has_the_bits_of_an_undisturbed_one(
         run.expect("generation 1: rank 0 of 5, from step 0\n")
         assert run.kill(0) == 1
         faults: list[tuple[str, list[int | str]]] = [
-            ("before the training", [3]),
+            ("before the training|step 1/", [3]),  # rank 0 may have died before that line
             ("step 5/", ["b"]),
             ("step 12/", ["a", 0]),
             ("step 20/", [0, 1, 2, 3]),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import contextlib
 import ctypes
 import functools
 import hashlib
@@ -10,7 +11,7 @@ import os
 import re
 import sys
 import threading
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from types import TracebackType
 from typing import Any
 
@@ -21,6 +22,7 @@ _NAME_MAX = 63
 _RUN_NAME_MAX = 38  # leaves room for the numbers of a model, a group and a session
 _TIMEOUT_MAX_MS = 2**30 - 1
 _EXIT_LOCK_SECONDS = 5
+_EXIT_COMMIT_SECONDS = 2
 # The message of an exception that has ended a job. See Session._leave().
 _REMOTE = r"rank \d+: (\w+)"
 
@@ -150,6 +152,7 @@ class Session:
             raise Error(text)
         self.lost: Error | None = None
         self.refusal: str | None = None  # why no call may be made at present
+        self.commit: Callable[[], None] | None = None  # ends the open step, see `finish`
         self._recovers = False
         self._is_backend = name.startswith("dist")  # which decides the calls that a remedy names
         self.lock = threading.RLock()
@@ -344,6 +347,16 @@ class Session:
         self._leave(cause)
         self.close()
 
+    def finish(self) -> None:
+        """At the end of a script whose last forward pass still awaits its backward pass.
+
+        To leave in that step would fail the last collective of a slower rank.
+        """
+        if self.commit and not (self.closed or self._recovers):
+            self.ledger.deadline = _EXIT_COMMIT_SECONDS, "for the other ranks to end"
+            with contextlib.suppress(Error):
+                self.commit()
+
     def close(self) -> None:
         """Leaves the job and unmaps its shared memory."""
         with self.lock:
@@ -375,6 +388,9 @@ def _at_exit() -> None:
     if isinstance(cause, SystemExit):
         cause = cause.__context__ if cause.code else None
     for session in list(_open):
+        if cause is None and session.lock.acquire(blocking=False):
+            session.finish()
+            session.lock.release()
         session._leave(cause, _EXIT_LOCK_SECONDS)
     _launch.release()
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ctypes
+import functools
+import math
 import operator
 from collections.abc import Sequence
 
@@ -88,6 +90,7 @@ class Job:
             "step_begin", self.session, ctypes.byref(described), ctypes.byref(self.step)
         )
         self.batch, count = batch, ctypes.c_uint32()
+        self.session.commit = functools.partial(self.commit, math.nan)
         address = self.session.query("step_chunks", self.step, _c.SPACE_TOKENS, ctypes.byref(count))
         self.layout = Layout.of_ranks(group, _indices(address, count.value), sum(batch.lengths))
 
@@ -107,6 +110,7 @@ class Job:
     def commit(self, loss: float) -> None:
         report = _c.Attestation(ctypes.sizeof(_c.Attestation), len(self.layout.mine), -1, loss=loss)
         step, self.step, self.batch = self.step, ctypes.c_void_p(), None
+        self.session.commit = None
         self.session.call("step_commit", step, ctypes.byref(report), None)
 
 
