@@ -14,23 +14,29 @@
 #define BATCH_SHAPE_BYTES 9
 #define BATCH_RECTANGLE_BYTES 16
 #define BATCH_BAND_BYTES 8u
+#define BATCH_WORKLOAD_BYTES 56u
 #define BATCH_HAS_BANDS (UINT32_C(1) << 31)
+#define BATCH_HAS_WORKLOAD (UINT32_C(1) << 30) /* only under WIRE_FEATURE_WORKLOAD */
+#define BATCH_FLAGS (BATCH_HAS_BANDS | BATCH_HAS_WORKLOAD)
 
 _Static_assert(BATCH_BYTES_MAX >=
-                   BATCH_HEAD_BYTES +
+                   BATCH_HEAD_BYTES + BATCH_WORKLOAD_BYTES +
                        SEQSYNC_SEQUENCES_MAX *
                            (BATCH_SEQUENCE_BYTES + (SEQSYNC_SPACES_N - 2) * BATCH_SHAPE_BYTES) +
                        SEQSYNC_RECTANGLES_MAX * (BATCH_RECTANGLE_BYTES + BATCH_BAND_BYTES),
                "the bound holds");
+_Static_assert(sizeof(struct seqsync_workload) == BATCH_WORKLOAD_BYTES, "it has no padding");
 _Static_assert(SEQSYNC_TOKENS_MAX <= UINT32_MAX, "numbers of tokens fit 4 bytes");
 
 const char batch_no_memory[] = "out of memory for the batch";
 
-/* Which optional lists there are: bit s for the masks of space s, and BATCH_HAS_BANDS. */
+/* Which optional lists there are: bit s for the masks of space s, and BATCH_FLAGS. */
 static uint32_t lists_of(const struct seqsync_batch *batch)
 {
+    static const struct seqsync_workload none;
     uint32_t lists = batch->bands != NULL && batch->rectangle_count > 0 ? BATCH_HAS_BANDS : 0;
 
+    lists |= memcmp(&batch->workload, &none, sizeof(none)) != 0 ? BATCH_HAS_WORKLOAD : 0;
     for (uint32_t s = 0; s < SEQSYNC_SPACES_N; s++) {
         lists |= (uint32_t)(batch->masks[s] != NULL) << s;
     }
@@ -39,12 +45,12 @@ static uint32_t lists_of(const struct seqsync_batch *batch)
 
 static size_t mask_lists(uint32_t lists)
 {
-    return (size_t)__builtin_popcount(lists & ~BATCH_HAS_BANDS);
+    return (size_t)__builtin_popcount(lists & ~BATCH_FLAGS);
 }
 
 static size_t length_of(const struct seqsync_batch *batch, uint32_t lists)
 {
-    return BATCH_HEAD_BYTES +
+    return BATCH_HEAD_BYTES + ((lists & BATCH_HAS_WORKLOAD) != 0 ? BATCH_WORKLOAD_BYTES : 0u) +
            batch->sequence_count * (BATCH_SEQUENCE_BYTES + BATCH_SHAPE_BYTES * mask_lists(lists)) +
            (size_t)batch->rectangle_count *
                (BATCH_RECTANGLE_BYTES + ((lists & BATCH_HAS_BANDS) != 0 ? BATCH_BAND_BYTES : 0u));
@@ -77,6 +83,34 @@ static void shape_get(const uint8_t **at, struct seqsync_mask_shape *ret)
     ret->mask = (uint32_t)bytes_get(at, 1);
 }
 
+static void workload_put(uint8_t **at, const struct seqsync_workload *workload)
+{
+    bytes_put(at, (uint64_t)workload->rank_rate, 8);
+    bytes_put(at, (uint64_t)workload->link_rate, 8);
+    bytes_put(at, (uint64_t)workload->token_work, 8);
+    for (uint32_t s = 0; s < SEQSYNC_SPACES_N; s++) {
+        bytes_put(at, workload->layers[s], 4);
+    }
+    bytes_put(at, workload->heads, 4);
+    bytes_put(at, workload->heads_kv, 4);
+    bytes_put(at, workload->head_dim, 4);
+    bytes_put(at, workload->element_bytes, 4);
+}
+
+static void workload_get(const uint8_t **at, struct seqsync_workload *ret)
+{
+    ret->rank_rate = (int64_t)bytes_get(at, 8);
+    ret->link_rate = (int64_t)bytes_get(at, 8);
+    ret->token_work = (int64_t)bytes_get(at, 8);
+    for (uint32_t s = 0; s < SEQSYNC_SPACES_N; s++) {
+        ret->layers[s] = (uint32_t)bytes_get(at, 4);
+    }
+    ret->heads = (uint32_t)bytes_get(at, 4);
+    ret->heads_kv = (uint32_t)bytes_get(at, 4);
+    ret->head_dim = (uint32_t)bytes_get(at, 4);
+    ret->element_bytes = (uint32_t)bytes_get(at, 4);
+}
+
 size_t batch_encode(const struct seqsync_batch *batch, uint8_t *ret_bytes)
 {
     uint8_t *at = ret_bytes;
@@ -91,6 +125,9 @@ size_t batch_encode(const struct seqsync_batch *batch, uint8_t *ret_bytes)
     bytes_put(&at, lists, 4);
     bytes_put(&at, batch->seed, 8);
     bytes_put(&at, batch->content_digest, 8);
+    if ((lists & BATCH_HAS_WORKLOAD) != 0) {
+        workload_put(&at, &batch->workload);
+    }
     for (uint32_t i = 0; i < batch->sequence_count; i++) {
         const struct seqsync_sequence *sequence = &batch->sequences[i];
         const struct seqsync_mask_shape own = batch_shape_of(sequence);
@@ -198,7 +235,7 @@ const char *batch_decode(const uint8_t *bytes, size_t length, struct batch_room 
     const uint32_t lists = (uint32_t)bytes_get(&at, 4);
     batch.seed = bytes_get(&at, 8);
     batch.content_digest = bytes_get(&at, 8);
-    if ((lists & ~BATCH_HAS_BANDS) >> SEQSYNC_SPACES_N != 0) {
+    if ((lists & ~BATCH_FLAGS) >> SEQSYNC_SPACES_N != 0) {
         return "a batch has masks of a space that there is not";
     }
     if (batch.sequence_count < 1 || batch.sequence_count > SEQSYNC_SEQUENCES_MAX ||
@@ -206,6 +243,12 @@ const char *batch_decode(const uint8_t *bytes, size_t length, struct batch_room 
         ((lists & BATCH_HAS_BANDS) != 0 && batch.rectangle_count == 0) ||
         length != length_of(&batch, lists)) {
         return "a batch's length does not fit its sequence_count and rectangle_count";
+    }
+    if ((lists & BATCH_HAS_WORKLOAD) != 0) {
+        workload_get(&at, &batch.workload);
+        if ((lists_of(&batch) & BATCH_HAS_WORKLOAD) == 0) {
+            return "an encoded workload is all zero";
+        }
     }
     const char *why = lists_get(at, lists, room, &batch);
     if (why == NULL) {

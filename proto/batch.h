@@ -8,7 +8,7 @@
 #include <seqsync/exchange.h>
 #include <seqsync/types.h>
 
-#define BATCH_BYTES_MAX (64 + SEQSYNC_SEQUENCES_MAX * (25 + 2 * 9) + SEQSYNC_RECTANGLES_MAX * 24)
+#define BATCH_BYTES_MAX (128 + SEQSYNC_SEQUENCES_MAX * (25 + 2 * 9) + SEQSYNC_RECTANGLES_MAX * 24)
 
 /* An error message that names an argument, its value and the valid range. */
 struct batch_why {
@@ -29,6 +29,17 @@ static inline struct seqsync_mask_shape batch_shape_of(const struct seqsync_sequ
                                        .window_right = sequence->window_right,
                                        .mask = sequence->mask,
                                        .reserved = sequence->reserved};
+}
+
+/* The number of attention layers whose keys the caller moves itself. */
+static inline int64_t batch_own_layers(const struct seqsync_batch *batch)
+{
+    int64_t count = 0;
+
+    for (uint32_t s = 0; s < SEQSYNC_SPACES_N; s++) {
+        count += batch->workload.layers[s];
+    }
+    return count;
 }
 
 /* NULL if the batch is within the limits of types.h, else the message, which is in @why. */

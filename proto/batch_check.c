@@ -226,6 +226,22 @@ static bool sequence_ok(struct check *check, uint32_t index, int64_t *tokens, in
 }
 
 /* The batch's own fields, except context_role. */
+static bool workload_ok(struct check *check)
+{
+    const struct seqsync_workload *load = &check->batch->workload;
+    const int64_t layers = batch_own_layers(check->batch);
+    const int64_t least = layers > 0, most = least * SEQSYNC_WORKLOAD_SIZE_MAX;
+
+    return within(check, "workload.rank_rate", load->rank_rate, 0, INT64_MAX, "") &&
+           within(check, "workload.link_rate", load->link_rate, 0, INT64_MAX, "") &&
+           within(check, "workload.token_work", load->token_work, 0, SEQSYNC_TOKEN_WORK_MAX, "") &&
+           within(check, "workload.layers", layers, 0, SEQSYNC_WORKLOAD_SIZE_MAX, " in all") &&
+           within(check, "workload.heads", load->heads, least, most, "") &&
+           within(check, "workload.heads_kv", load->heads_kv, least, load->heads, "") &&
+           within(check, "workload.head_dim", load->head_dim, least, most, "") &&
+           within(check, "workload.element_bytes", load->element_bytes, least, 8 * least, "");
+}
+
 static bool head_ok(struct check *check)
 {
     const struct seqsync_batch *batch = check->batch;
@@ -261,7 +277,7 @@ const char *batch_check(const struct seqsync_batch *batch, struct batch_why *why
     struct check check = {.batch = batch, .why = why};
     int64_t tokens = 0;
     int64_t context = 0;
-    bool ok = head_ok(&check);
+    bool ok = head_ok(&check) && workload_ok(&check);
 
     for (uint32_t i = 0; ok && i < batch->rectangle_count; i++) {
         ok = rectangle_ok(&check, i);

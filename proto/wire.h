@@ -15,8 +15,10 @@
 /* Bits of Hello.features and Welcome.features. A bit never changes its meaning. */
 #define WIRE_FEATURE_UNKNOWN_FIELDS UINT64_C(1) /* fields that the reader lacks are ignored */
 #define WIRE_FEATURE_ELASTIC UINT64_C(2)        /* Hello.min_ranks, Welcome.rank and REGROUP */
+#define WIRE_FEATURE_WORKLOAD UINT64_C(4)       /* a batch may have a workload */
+/* All that this release supports. */
 #define WIRE_WORKER_FEATURES                                                                       \
-    (WIRE_FEATURE_UNKNOWN_FIELDS | WIRE_FEATURE_ELASTIC) /* all that this release supports */
+    (WIRE_FEATURE_UNKNOWN_FIELDS | WIRE_FEATURE_ELASTIC | WIRE_FEATURE_WORKLOAD)
 
 /* A SEQPACKET datagram, which a socket's usual buffer takes. */
 #define WIRE_WORKER_FRAME_MAX (128 * 1024)

@@ -207,6 +207,9 @@ static int encode_batch(struct seqsync_session *session, const struct seqsync_ba
     struct batch_why text;
     const char *why = batch_check(batch, &text);
 
+    if ((session->features & WIRE_FEATURE_WORKLOAD) == 0) {
+        whole.workload = (struct seqsync_workload){.rank_rate = 0};
+    }
     why = why != NULL ? why : add_windows(session, &whole, windows, &text);
     why = why != NULL ? why
                       : batch_check_exchanges(&whole, session->schema.exchanges,

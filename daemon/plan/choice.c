@@ -148,10 +148,14 @@ bool choice_is_settled(const struct choice *choice)
 
 /* Whether @a is better than the best, if the shortest step takes @shortest. */
 static bool is_better(const struct choice_price *a, const struct choice_price *best,
-                      double shortest)
+                      double shortest, bool keeps_nodes)
 {
     if (a->lacking != best->lacking) {
         return a->lacking < best->lacking;
+    }
+    if (keeps_nodes && (a->sent == 0) != (best->sent == 0) &&
+        (a->sent == 0 ? a : best)->seconds < PLAN_KEEP_NODES * shortest) {
+        return a->sent == 0;
     }
     if (!is_short(a->seconds, shortest) || !is_short(best->seconds, shortest)) {
         return a->seconds < best->seconds;
@@ -193,7 +197,8 @@ int choice_offer(struct choice *choice, struct placement *cut)
         (price.lacking == choice->price.lacking && price.seconds < choice->shortest)) {
         choice->shortest = price.seconds;
     }
-    if (!is_first && !is_better(&price, &choice->price, choice->shortest)) {
+    if (!is_first &&
+        !is_better(&price, &choice->price, choice->shortest, choice->input->keeps_nodes)) {
         return 0;
     }
     const struct placement before = choice->best;

@@ -204,6 +204,31 @@ struct seqsync_sequence {
     uint32_t reserved;  /* 0 */
 };
 
+#define SEQSYNC_WORKLOAD_SIZE_MAX 4096 /* layers, heads, and elements of a head */
+#define SEQSYNC_TOKEN_WORK_MAX (1 << 24)
+
+/*
+ * What the planner assumes about the model and the hardware. It affects only the placement. A field
+ * that is 0 keeps the daemon's own estimate, and a daemon of an older release ignores all of them.
+ */
+struct seqsync_workload {
+    int64_t rank_rate; /* floating-point operations per second of a rank */
+    int64_t link_rate; /* bytes per second that a node receives from other nodes */
+    /* The work of a token outside attention, in query-key pairs of each layer of self-attention:
+     * 0 .. SEQSYNC_TOKEN_WORK_MAX. The estimate follows from the sizes of the gradient buckets. */
+    int64_t token_work;
+    /* Attention layers in each space whose keys the caller moves itself, as on GPUs. They need no
+     * registration and get no shared memory, and seqsync_step_tiles() has their tiles. With any of
+     * them, queries stay on their rank, and sequences on one node unless that costs 15 % or more.
+     */
+    uint32_t layers[SEQSYNC_SPACES_N];
+    /* The shape of those layers: each at least 1 if there are any, and otherwise 0. */
+    uint32_t heads;
+    uint32_t heads_kv; /* at most @heads */
+    uint32_t head_dim;
+    uint32_t element_bytes; /* at most 8 */
+};
+
 /* The sequences of one step. Borrowed during a call. */
 struct seqsync_batch {
     size_t size;                              /* sizeof(struct seqsync_batch), for later growth */
@@ -222,6 +247,7 @@ struct seqsync_batch {
      * sequences'. */
     const struct seqsync_mask_shape *masks[SEQSYNC_SPACES_N];
     const struct seqsync_band *bands; /* [rectangle_count]; NULL: all rectangles are whole */
+    struct seqsync_workload workload;
 };
 
 /* True if keys of @space are the batch's tokens. */

@@ -23,7 +23,7 @@ def entries():
     """(heading level, name, object) for all public objects."""
     order = "parallelize unsplit explain token_log_probs whole local_part register_rule".split()
     order += "rank world_size data_parallel_rank data_parallel_size share_random_state".split()
-    order += "Elastic Context Step Mask".split()
+    order += "Elastic Context Step Mask Speeds".split()
     names = sorted(seqsync.torch.__all__, key=order.index)
     for module, listed in ((seqsync.torch, names), (seqsync, seqsync.__all__)):
         for name in listed:

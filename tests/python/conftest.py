@@ -19,6 +19,7 @@ from seqsync import _library, _session
 
 # Neither a thread pool nor a CUDA context survives a fork.
 os.environ.update(OMP_NUM_THREADS="1", TOKENIZERS_PARALLELISM="false", CUDA_VISIBLE_DEVICES="")
+os.environ["TORCH_DISABLE_NATIVE_JIT"] = "1"  # its CUDA kernels would bypass the simulated GPU
 
 DEADLINE_SECONDS = 600
 # What most ranks would import at its first use.

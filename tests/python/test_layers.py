@@ -24,7 +24,7 @@ IMPORTS = {
     "torch._plan": "_c",
     "torch._transport": f"_c {SESSION} torch._plan",
     "torch._kernels.native": "_c torch._plan torch._transport",
-    "torch._kernels": "torch._plan torch._transport.base",
+    "torch._kernels": "torch._plan torch._transport.base torch._transport.memory",
     "torch._core": f"{SESSION} torch._plan torch._transport torch._kernels",
     "torch._sharded": "torch._plan torch._core torch._transport.layout torch._transport.group "
     "torch._transport.memory",
@@ -44,6 +44,7 @@ FOREIGN = {
     "torch._models.structure": "_fields",
     "torch._sharded": "_fields _replace _getframe",
     "torch._transport.job": "_fields",
+    "torch._transport.communicator": "_exit",
     "_supervisor": "_exit",
     "_waits": "_replace",
 }

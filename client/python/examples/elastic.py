@@ -28,6 +28,10 @@ text = torch.tensor(list("\n".join(topics.values()).encode()))  # the reference 
 if min(args.min_ranks, args.steps) < 1 or not 2 <= args.tokens < len(text):
     parser.error(f"--min-ranks and --steps must be at least 1, and --tokens 2 to {len(text) - 1}")
 
+device = torch.device("cpu")
+if torch.cuda.is_available():  # each worker of a node takes a GPU of its own
+    device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", 0)) % torch.cuda.device_count())
+    torch.cuda.set_device(device)
 torch.manual_seed(0)
 config = LlamaConfig(
     vocab_size=256,
@@ -37,20 +41,21 @@ config = LlamaConfig(
     num_attention_heads=4,
     attention_dropout=0.1,
 )
-model = seqsync.torch.parallelize(LlamaForCausalLM(config).train(), min_ranks=args.min_ranks)
+model = LlamaForCausalLM(config).to(device).train()
+model = seqsync.torch.parallelize(model, min_ranks=args.min_ranks)
 optimizer = torch.optim.AdamW(model.parameters(), 3e-3)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, args.steps)
 
 elastic = seqsync.torch.Elastic(model, optimizer=optimizer, scheduler=scheduler)
 if args.checkpoint and args.checkpoint.exists():  # used only if no running worker has state
-    elastic.load_state_dict(torch.load(args.checkpoint, weights_only=True))
+    elastic.load_state_dict(torch.load(args.checkpoint, "cpu", weights_only=True))
 
 
 def forward_and_backward(step: int) -> float:
     """Runs again if a process dies meanwhile, so its batch follows from `step`."""
     generator = torch.Generator().manual_seed(step)
     start = int(torch.randint(len(text) - args.tokens, (), generator=generator))
-    ids = text[None, start : start + args.tokens]
+    ids = text[None, start : start + args.tokens].to(device)
     loss = model(input_ids=ids, labels=ids).loss
     loss.backward()
     return float(loss.detach())

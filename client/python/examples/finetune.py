@@ -7,6 +7,7 @@ seqctl run -n 2 -w 3 -- python finetune.py        three workers on two daemons
 
 import argparse
 import json
+import os
 from pathlib import Path
 from pydoc_data.topics import topics
 
@@ -53,8 +54,12 @@ documents = [torch.tensor([ids]) for ids in sorted(encoded, key=len, reverse=Tru
 if not documents:
     parser.error(f"{args.text} has no document of at least 2 tokens")
 
+device = torch.device("cpu")
+if torch.cuda.is_available():  # each worker of a node takes a GPU of its own
+    device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", 0)) % torch.cuda.device_count())
+    torch.cuda.set_device(device)
 torch.manual_seed(0)
-model = AutoModelForCausalLM.from_pretrained(args.model, dtype=torch.float32).train()
+model = AutoModelForCausalLM.from_pretrained(args.model, dtype=torch.float32).to(device).train()
 if not args.unsplit:
     model = seqsync.torch.parallelize(model)  # the added line
 first_rank = args.unsplit or seqsync.torch.rank() == 0
@@ -66,7 +71,7 @@ if first_rank:
 optimizer = torch.optim.AdamW(model.parameters(), args.lr)
 losses = []
 for step in tqdm(range(args.steps), unit="step", disable=not first_rank):
-    ids = documents[step % len(documents)]
+    ids = documents[step % len(documents)].to(device)
     loss = model(input_ids=ids, labels=ids).loss
     loss.backward()
     torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)

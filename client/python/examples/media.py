@@ -31,6 +31,14 @@ class InputError(Exception):
     """A file that cannot be used. The message says why."""
 
 
+def own_device() -> torch.device:
+    """This worker's GPU if there is one, and else the CPU."""
+    if not torch.cuda.is_available():
+        return torch.device("cpu")
+    torch.cuda.set_device(int(os.environ.get("LOCAL_RANK", 0)) % torch.cuda.device_count())
+    return torch.device("cuda", torch.cuda.current_device())
+
+
 def _warn(message: str) -> None:
     if os.environ.get("RANK", "0") == "0":
         print(f"warning: {message}", file=sys.stderr)

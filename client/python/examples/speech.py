@@ -34,6 +34,7 @@ FRAMES = 2  # mel frames of a token
 TOKEN_VALUES = FRAMES * media.BANDS
 TOKENS_A_SECOND = media.RATE // (FRAMES * media.HOP)
 WIDTH, HEADS, LAYERS, TAPS = 128, 2, 3, 31
+DEVICE = media.own_device()
 WORDS = media.CACHE / "speech" / "words.csv"
 
 
@@ -128,6 +129,7 @@ def train(model: Model, voice: Voice, steps: int) -> list[float]:
         text, clean = (pad_sequence(list(each), batch_first=True) for each in (texts, mels))
         mask = torch.arange(text.shape[1]) < torch.tensor([[len(each)] for each in texts])
         t = 1 - torch.rand(len(text), 1, 1) ** 3  # mostly near 1, which is pure noise
+        text, clean, mask, t = (each.to(DEVICE) for each in (text, clean, mask, t))
         predicted = model(torch.lerp(clean, torch.randn_like(clean), t), mask, t, text)
         loss = (predicted - clean).square().mean(2)[mask].mean()
         loss.backward()  # every rank gets the gradient of the whole batch
@@ -143,11 +145,12 @@ def train(model: Model, voice: Voice, steps: int) -> list[float]:
 @torch.no_grad()
 def speak(model: Model, text: Tensor, steps: int = 8) -> Tensor:
     """Follows the flow from noise to mel frames."""
-    x, mask = torch.randn(1, len(text), TOKEN_VALUES), torch.ones(1, len(text), dtype=torch.bool)
+    x, text = torch.randn(1, len(text), TOKEN_VALUES, device=DEVICE), text.to(DEVICE)
+    mask = x.new_ones(1, len(text), dtype=torch.bool)
     for left in range(steps, 0, -1):
-        clean = model(x, mask, torch.full((1, 1, 1), left / steps), text[None])
+        clean = model(x, mask, x.new_full((1, 1, 1), left / steps), text[None])
         x = torch.lerp(x, clean, 1 / left)  # an Euler step along the straight path
-    return x.reshape(-1, media.BANDS)
+    return x.reshape(-1, media.BANDS).cpu()
 
 
 def main() -> None:
@@ -179,10 +182,10 @@ def main() -> None:
 
     random.seed(0)
     torch.manual_seed(0)
-    model = Model(voice)
+    model = Model(voice).to(DEVICE)
     if args.load:
         try:
-            saved = torch.load(args.load)
+            saved = torch.load(args.load, "cpu")
             if saved["words"] not in (voice.words, voice.bare_words):
                 raise ValueError("it was trained on other words; pass the same --data")
             model.load_state_dict(saved["model"])

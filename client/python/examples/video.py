@@ -28,6 +28,7 @@ PATCH = 2, 4, 4  # frames, rows and columns of a token
 PATCH_VALUES = 3 * PATCH[0] * PATCH[1] * PATCH[2]
 ROWS, COLUMNS = SIZE[0] // PATCH[1], SIZE[1] // PATCH[2]
 WIDTH, HEADS, LAYERS, WAVES = 128, 2, 4, 128
+DEVICE = media.own_device()
 CLIP = media.CACHE / "cockatoo.mp4"  # from imageio, BSD-2-Clause
 CLIP_SCENES = [  # caption, start in seconds, frames
     ("a cockatoo leans towards the camera", 0.4, 14),
@@ -54,7 +55,8 @@ def to_frames(tokens: Tensor) -> Tensor:
 def pad(rows: list[Tensor]) -> tuple[Tensor, Tensor]:
     """A batch that is padded with zeros, and its mask, which is true where there is no padding."""
     batch = nn.utils.rnn.pad_sequence(rows, batch_first=True)
-    return batch, torch.arange(batch.shape[1]) < torch.tensor([[len(row)] for row in rows])
+    mask = torch.arange(batch.shape[1]) < torch.tensor([[len(row)] for row in rows])
+    return batch.to(DEVICE), mask.to(DEVICE)
 
 
 def attention(q: Tensor, k: Tensor, v: Tensor, keys: Tensor | None = None) -> Tensor:
@@ -116,7 +118,7 @@ class Model(nn.Module):
         ids, words = pad([torch.tensor([self.vocabulary[w] for w in s.words]) for s in scenes])
         text = self.word(ids) + self.word_position.weight[: ids.shape[1]]
         where = torch.cartesian_prod(*map(torch.arange, (noisy.shape[1], ROWS, COLUMNS)))
-        angles = where.view(-1, ROWS * COLUMNS, 3).float() @ self.waves
+        angles = where.view(-1, ROWS * COLUMNS, 3).to(self.waves) @ self.waves
         x = self.position(torch.cat([angles.sin(), angles.cos()], 2))
         # The noisier the input, the less it counts: pure noise says nothing about the result.
         x = x + self.patch((1 - t) * noisy) + self.time(t)
@@ -136,7 +138,9 @@ def train(model: Model, scenes: list[Scene], steps: int) -> list[float]:
     for _ in bar:
         batch = [scenes[i] for i in sorted(torch.randperm(len(scenes))[:2].tolist())]
         clean, frames = pad([scene.tokens for scene in batch])
-        t = 1 - torch.rand(len(batch), 1, 1, 1) ** 3  # mostly near 1, which is pure noise
+        t = (
+            1 - torch.rand(len(batch), 1, 1, 1, device=DEVICE) ** 3
+        )  # mostly near 1, which is pure noise
         predicted = model(torch.lerp(clean, torch.randn_like(clean), t), frames, t, batch)
         loss = (predicted - clean).square().mean((2, 3))[frames].mean()
         loss.backward()  # every rank gets the gradient of the whole batch
@@ -154,9 +158,9 @@ def generate(model: Model, scene: Scene, steps: int = 8) -> Tensor:
     """Follows the flow from noise to a video. It takes only the caption and length of `scene`."""
     x, frames = pad([torch.randn(scene.tokens.shape)])
     for left in range(steps, 0, -1):
-        clean = model(x, frames, torch.full((1, 1, 1, 1), left / steps), [scene])
+        clean = model(x, frames, torch.full((1, 1, 1, 1), left / steps, device=DEVICE), [scene])
         x = torch.lerp(x, clean, 1 / left)  # an Euler step along the straight path
-    return to_frames(x).clamp(-1, 1)
+    return to_frames(x).clamp(-1, 1).cpu()
 
 
 def psnr(frames: Tensor, scene: Scene) -> float:
@@ -197,7 +201,7 @@ def main() -> None:
         parser.error(str(error))
 
     torch.manual_seed(0)
-    model = Model(scenes)
+    model = Model(scenes).to(DEVICE)
     model = seqsync.torch.parallelize(model)  # the added line
     started = time.monotonic()
     losses = train(model, scenes, args.steps)

@@ -28,6 +28,8 @@ SHARDED, REPLICATED, PARTIAL = range(1, 4)
 SPACE_TOKENS, SPACE_CONTEXT, SPACE_TOKENS_2, SPACE_TOKENS_3 = range(4)
 NONFINITE_PASS = 2
 TOKENS_MAX = 1 << 28
+TOKEN_WORK_MAX = 1 << 24
+WORKLOAD_SIZE_MAX = 4096
 BAND_NONE_LOW, BAND_NONE_HIGH = -(1 << 63), (1 << 63) - 1
 BUCKETS_MAX = 16384
 COLLECTIVES_MAX = 16
@@ -109,6 +111,14 @@ class Band(ctypes.Structure):
     _fields_ = _fields(c_int64, "low high")
 
 
+class Workload(ctypes.Structure):
+    _fields_ = (
+        _fields(c_int64, "rank_rate link_rate token_work")
+        + _fields(c_uint32 * 4, "layers")
+        + _fields(c_uint32, "heads heads_kv head_dim element_bytes")
+    )
+
+
 class Batch(ctypes.Structure):
     _fields_ = (
         _fields(c_size_t, "size")
@@ -118,6 +128,7 @@ class Batch(ctypes.Structure):
         + _fields(ctypes.POINTER(Rectangle), "rectangles")
         + _fields(ctypes.POINTER(MaskShape) * 4, "masks")
         + _fields(ctypes.POINTER(Band), "bands")
+        + _fields(Workload, "workload")
     )
 
 
@@ -194,6 +205,7 @@ _SIGNATURES = {
     "session_error": "s:p",
     "session_rank": "i:p",
     "session_world_size": "i:p",
+    "session_node": "i:p",
     "session_generation": "l:p",
     "session_step_timeout_ms": "i:p",
     "session_counters": "v:pp",
@@ -202,6 +214,7 @@ _SIGNATURES = {
     "replica_sync": "i:pppi",
     "step_begin": "i:ppp",
     "step_commit": "i:ppp",
+    "step_plan_digest": "l:p",
     "step_rows": "l:pi",
     "step_chunks": "p:pip",
     "step_tiles": "p:pip",

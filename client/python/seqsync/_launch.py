@@ -233,6 +233,12 @@ def _is_public(address: str) -> bool:
     return bool(address) and not ipaddress.ip_address(address).is_loopback
 
 
+def own_address() -> str:
+    """At which the other nodes of the launch reach this one, or "" if that is unknown."""
+    master = os.environ.get("MASTER_ADDR", "")
+    return address if master and _is_public(address := _address_towards(master)) else master
+
+
 def _join_timeout() -> float:
     """SEQSYNC_JOIN_TIMEOUT in seconds. The library reports an invalid value."""
     terms = re.findall(r"(\d*\.?\d+)\s*([^\d.\s]+)", os.environ.get("SEQSYNC_JOIN_TIMEOUT", ""))

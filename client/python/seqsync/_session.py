@@ -144,7 +144,7 @@ class Session:
             raise Error(f"timeout is {timeout}; it must be greater than 0 seconds")
         defaults = _defaults()
         launch = _ranks(rank, world_size, defaults)
-        self.world_size = cp_size or launch[1]
+        self.cp_size, self.world_size = cp_size, cp_size or launch[1]
         self.rank = launch[0] % self.world_size
         self.first_rank = launch[0] - self.rank
         if min_ranks > self.world_size:
@@ -346,6 +346,10 @@ class Session:
             return
         self._leave(cause)
         self.close()
+
+    def interrupt(self) -> None:
+        """Leaves the job, also while another thread waits in it."""
+        self._leave(None, _EXIT_LOCK_SECONDS)
 
     def finish(self) -> None:
         """At the end of a script whose last forward pass still awaits its backward pass.

@@ -106,7 +106,8 @@ class Ledger:
         _ledgers.add(self)
 
     def enter(self, kind: str) -> int:
-        _users.add(threading.current_thread())
+        if self.store or self in _ledgers:
+            _users.add(threading.current_thread())
         number = self.counts[kind] = self.counts.get(kind, 0) + 1
         if len(self.counts) > _KINDS_MAX:  # Other ranks then take all its operations for entered.
             _ledgers.discard(self)

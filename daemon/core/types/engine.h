@@ -58,8 +58,8 @@
 #include "daemon/core/types/message.h"
 #include "daemon/core/types/rank_set.h"
 
-#define ENGINE_JOBS_MAX 384         /* running or being formed */
-#define ENGINE_JOBS_OF_USER_MAX 320 /* of them: nobody keeps all others out */
+#define ENGINE_JOBS_MAX 448         /* running or being formed */
+#define ENGINE_JOBS_OF_USER_MAX 400 /* of them: nobody keeps all others out */
 #define ENGINE_JOBS_KEPT 64         /* beyond this many jobs, a new one replaces an ended one */
 #define ENGINE_LOSSES_MAX 64        /* history kept for seqctl */
 

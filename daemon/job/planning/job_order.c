@@ -68,6 +68,23 @@ static uint64_t order_key(const struct plan_order *order)
     return hash_end(&hash);
 }
 
+static void take_workload(struct plan_order *order)
+{
+    const struct seqsync_workload *workload = &order->batch.workload;
+    struct plan_input *input = &order->input;
+
+    _Static_assert(SEQSYNC_TOKEN_WORK_MAX <= PLAN_TOKEN_WORK_MAX, "the planner takes it");
+    input->token_work = workload->token_work > 0 ? workload->token_work : input->token_work;
+    if (batch_own_layers(&order->batch) > 0) {
+        for (uint32_t s = 0; s < SEQSYNC_SPACES_N; s++) {
+            const uint32_t layers = input->layers[s] + workload->layers[s];
+            input->layers[s] = layers < PLAN_LAYERS_MAX ? layers : PLAN_LAYERS_MAX;
+        }
+        plan_forbid_loans(input);
+        input->keeps_nodes = input->node_count > 1;
+    }
+}
+
 void plan_order_init(struct plan_order *order, const struct job *job, const uint8_t *bytes,
                      size_t length)
 {
@@ -107,7 +124,8 @@ void plan_order_init(struct plan_order *order, const struct job *job, const uint
         order->input.rank_speeds = order->rank_speeds;
         order->input.token_work = job->speeds.plan_token_work;
     }
-    order->machine = job_machine(job, order->batch.placement);
+    take_workload(order);
+    order->machine = job_machine(job, &order->batch);
     if (order->machine.links != 0 && plan_order_copy_links(order) < 0) {
         order_fail(order, SEQSYNC_ERR_NO_MEMORY, "out of memory while planning");
     }
@@ -145,7 +163,7 @@ static int order_improve(struct plan_order *order)
     struct cost before, after;
 
     order->model = plan_order_model(order);
-    if (!plan_may_choose(&order->batch) || order->model.layers == 0) {
+    if (!plan_may_choose(&order->batch) || order->model.layers == 0 || order->input.keeps_nodes) {
         return 0;
     }
     int r = predict(order, &before);
@@ -179,6 +197,10 @@ static int order_improve(struct plan_order *order)
 
 static int order_search(struct plan_order *order)
 {
+    if (order->input.keeps_nodes) { /* only a model shows what crosses nodes */
+        order->model = plan_order_model(order);
+        order->input.model = &order->model;
+    }
     int r = plan_order_make(order);
 
     if (r == 0) {

@@ -8,9 +8,9 @@
 
 /*
  * Query-key pairs that the work outside attention of one token is worth, by what was registered: a
- * parameter takes two operations for a token, a pair four for each element of a head; backward
- * takes twice and two and a half times as many. Pairs are counted in layers of self-attention, see
- * pairs_of(). Steps of different shapes correct it.
+ * parameter takes two operations for a token, a pair four for each element of a query head;
+ * backward takes twice and two and a half times as many. Pairs are counted in layers of
+ * self-attention, see pairs_of(). Steps of different shapes correct it.
  */
 static double registered_token_work(const struct job *job)
 {
@@ -21,8 +21,8 @@ static double registered_token_work(const struct job *job)
     }
     for (uint32_t i = 0; i < job->schema.exchange_count; i++) {
         const struct seqsync_exchange_shape *exchange = &job->exchanges[i];
-        elements +=
-            seqsync_space_is_tokens(exchange->space) ? (double)arena_row_elements(exchange) : 0;
+        const double heads = exchange->heads > 0 ? exchange->heads : (double)exchange->heads_kv;
+        elements += seqsync_space_is_tokens(exchange->space) ? heads * exchange->head_dim : 0;
     }
     const double work = elements > 0 ? 3 * 2 * parameters / (3.5 * 4 * elements) : 0;
     return work < PLAN_TOKEN_WORK_MAX ? work : PLAN_TOKEN_WORK_MAX;

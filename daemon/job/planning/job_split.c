@@ -14,9 +14,10 @@
 
 #include <string.h>
 
-#define STRIPE_RATE 1.25e9 /* bytes a second: what [peers] bulk-stripes has one connection for */
-#define LATENCY 1e-4       /* seconds, of a message from daemon to daemon */
-#define RANK_RATE 50e9     /* operations a second */
+#define STRIPE_RATE 1.25e9  /* bytes a second: what [peers] bulk-stripes has one connection for */
+#define LATENCY 1e-4        /* seconds, of a message from daemon to daemon */
+#define RANK_RATE 50e9      /* operations a second */
+#define DEVICE_LATENCY 1e-5 /* seconds, of a transfer that the caller makes */
 
 uint32_t job_head_dim(const struct job *job, uint32_t exchange)
 {
@@ -34,16 +35,23 @@ static double pair_operations(const struct job *job, uint32_t exchange)
     return 3.5 * 4 * heads * job_head_dim(job, exchange);
 }
 
-struct job_machine job_machine(const struct job *job, uint32_t placement)
+struct job_machine job_machine(const struct job *job, const struct seqsync_batch *batch)
 {
     struct job_machine machine = {
         .link_rate = STRIPE_RATE * job->bulk_stripes, .rank_rate = RANK_RATE, .latency = LATENCY};
 
-    if (placement == SEQSYNC_PLACE_MEASURED) {
+    if (batch->placement == SEQSYNC_PLACE_MEASURED) {
         machine.link_rate = job->seen.link_rate > 0 ? job->seen.link_rate : machine.link_rate;
         machine.rank_rate = job->seen.rank_rate > 0 ? job->seen.rank_rate : machine.rank_rate;
         machine.latency = job->seen.latency > 0 ? job->seen.latency : machine.latency;
         machine.links = job->seen.links;
+    }
+    if (batch->workload.rank_rate > 0) {
+        machine.rank_rate = (double)batch->workload.rank_rate;
+    }
+    if (batch->workload.link_rate > 0) {
+        machine.link_rate = (double)batch->workload.link_rate;
+        machine.links = 0;
     }
     return machine;
 }
@@ -99,8 +107,30 @@ static struct plan_model machine_model(const struct plan_order *order)
                                .latencies = order->latencies};
 }
 
+/* The layers whose keys the caller moves, in both passes. */
+static struct plan_model workload_model(const struct plan_order *order)
+{
+    const struct seqsync_workload *workload = &order->batch.workload;
+    const int64_t layers =
+        batch_own_layers(&order->batch) - workload->layers[SEQSYNC_SPACE_CONTEXT];
+    struct plan_model model = machine_model(order);
+
+    model.layers = layers > 0 ? (uint32_t)layers : 1;
+    model.heads = workload->heads;
+    model.heads_kv = workload->heads_kv;
+    model.head_dim = workload->head_dim;
+    model.element_bytes = workload->element_bytes;
+    model.transient = true;
+    model.latency = DEVICE_LATENCY;
+    model.pair_seconds = 3.5 * 4 * model.heads * model.head_dim / order->machine.rank_rate;
+    return model;
+}
+
 struct plan_model plan_order_model(const struct plan_order *order)
 {
+    if (batch_own_layers(&order->batch) > 0) {
+        return workload_model(order);
+    }
     const struct job *job = order->job;
     struct plan_model model = machine_model(order);
     const struct seqsync_exchange_shape *first = NULL;

@@ -121,7 +121,7 @@ struct arena_berths plan_order_berths(const struct plan_order *order, uint32_t n
                                       uint32_t count);
 
 /* What the machines of a job are taken to be for a batch's placement. */
-struct job_machine job_machine(const struct job *job, uint32_t placement);
+struct job_machine job_machine(const struct job *job, const struct seqsync_batch *batch);
 
 /* The speeds of a job's ranks are newly known. */
 void job_machine_observe(struct job *job);

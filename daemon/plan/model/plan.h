@@ -57,6 +57,7 @@
 
 /* Predicted steps that differ by less are equally long: nobody could tell. */
 #define PLAN_STEP_PERMILLE 2
+#define PLAN_KEEP_NODES 1.15 /* see plan_input.keeps_nodes */
 
 /* The model and the machines, as far as a step's time depends on them. A pair is one query and one
  * key, in all heads of one layer. */
@@ -99,6 +100,8 @@ struct plan_input {
      * are held, else they travel wherever that saves bytes (loan.h). */
     int64_t query_bytes;
     int64_t key_bytes;
+    bool keeps_nodes; /* a placement without traffic between nodes may take PLAN_KEEP_NODES times
+                         as long as the fastest; needs a model with a bandwidth */
     uint64_t moves; /* changes that the search tries; 0: so many that it takes some milliseconds */
     const uint32_t *node; /* whose tiles, sources, needs and sums are wanted; NULL: all nodes' */
 };

@@ -202,10 +202,10 @@ def test_mistakes_are_named_by_the_ranks_of_the_whole_run(ranks):
     ranks(mistakes, workers=4)
 
 
-def seqctl(*words):
+def seqctl(*words, check=True):
     admin = Path(os.environ["SEQSYNC_SOCKET"]).with_suffix(".admin")
     command = [_library.NATIVE / "bin" / "seqctl", "--admin", admin, *words]
-    return subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    return subprocess.run(command, capture_output=True, text=True, check=check).stdout
 
 
 def shown(barrier):
@@ -233,12 +233,12 @@ def test_seqctl_shows_the_groups_of_a_model_together(ranks):
 
 
 def many_jobs():
-    """As many as a model and its reference model have with 128 groups."""
-    sessions = [_session.Session(f"many{i}") for i in range(2 * 129)]
+    """As many as a model and its reference model have with 128 groups of GPUs."""
+    sessions = [_session.Session(f"many{i}") for i in range(3 * 129)]
     for session in sessions:
         session.call("barrier_among", session, None)
     return sum(job["state"] == "running" for job in json.loads(seqctl("--json", "jobs"))["jobs"])
 
 
 def test_a_user_may_have_the_jobs_of_128_groups(ranks):
-    assert ranks(many_jobs, nodes=2, workers=2) == [258, 258]
+    assert ranks(many_jobs, nodes=2, workers=2) == [387, 387]

@@ -297,6 +297,21 @@ static void cross_attention_makes_no_token_cheaper(void **state)
     job_fixture_close(&f);
 }
 
+static void pairs_are_counted_in_query_heads(void **state)
+{
+    struct job_fixture f;
+
+    (void)state;
+    job_fixture_start(&f, UINT64_MAX, 1);
+    const double token_work = f.job->speeds.token_work;
+    for (uint32_t e = 0; e < f.job->schema.exchange_count; e++) {
+        f.job->exchanges[e].heads = 4 * (uint32_t)f.job->exchanges[e].heads_kv;
+    }
+    job_speeds_follow_schema(f.job);
+    assert_true(fabs(4 * f.job->speeds.token_work / token_work - 1) < 1e-9);
+    job_fixture_close(&f);
+}
+
 static void order_plan(struct plan_order *order, const struct job *job, uint32_t placement,
                        int64_t tokens, uint32_t count)
 {
@@ -801,6 +816,7 @@ int main(void)
         cmocka_unit_test(large_parts_are_made_and_given_back_on_a_lane),
         cmocka_unit_test(parameters_count_as_work),
         cmocka_unit_test(cross_attention_makes_no_token_cheaper),
+        cmocka_unit_test(pairs_are_counted_in_query_heads),
         cmocka_unit_test(queries_travel_where_ranks_would_wait_for_keys),
         cmocka_unit_test(what_is_too_large_for_a_node_is_shared),
         cmocka_unit_test(heads_that_have_no_memory_leave_it_to_keys),

@@ -274,6 +274,30 @@ static void without_context_no_role_is_needed(void **state)
     assert_non_null(strstr(batch_decode(f->bytes, length, &f->decoded, &got), "context_role"));
 }
 
+static void a_workload_is_checked_and_encoded(void **state)
+{
+    struct fixture *f = *state;
+    const size_t plain = batch_bytes(&f->batch);
+    struct seqsync_batch got;
+
+    f->batch.workload = (struct seqsync_workload){
+        .rank_rate = INT64_MAX, .link_rate = 2, .token_work = 3, .layers = {4, 5, 6, 7}};
+    assert_non_null(strstr(batch_check(&f->batch, &f->why), "batch.workload.heads is 0"));
+    f->batch.workload.heads = 9;
+    f->batch.workload.heads_kv = 10;
+    assert_non_null(strstr(batch_check(&f->batch, &f->why), "batch.workload.heads_kv is 10"));
+    f->batch.workload.heads_kv = 3;
+    f->batch.workload.head_dim = 11;
+    f->batch.workload.element_bytes = 2;
+    const size_t length = batch_encode(&f->batch, f->bytes);
+    assert_int_equal(length, plain + sizeof(got.workload));
+    assert_null(batch_decode(f->bytes, length, &f->decoded, &got));
+    assert_memory_equal(&got.workload, &f->batch.workload, sizeof(got.workload));
+    assert_int_equal(got.sequences[0].tokens, f->sequences[0].tokens);
+    memset(f->bytes + 40, 0, sizeof(got.workload)); /* nobody encodes it so */
+    assert_non_null(strstr(batch_decode(f->bytes, length, &f->decoded, &got), "all zero"));
+}
+
 static void exchanges_need_masks_for_their_space(void **state)
 {
     struct fixture *f = *state;
@@ -352,6 +376,7 @@ int main(int argc, char **argv)
         TEST(rectangles_out_of_order_are_called_so),
         TEST(without_context_no_role_is_needed),
         TEST(exchanges_need_masks_for_their_space),
+        TEST(a_workload_is_checked_and_encoded),
         TEST(every_truncation_and_a_tail_are_refused),
         TEST(every_byte_counts),
         TEST(digests_tell_batches_apart),

@@ -13,12 +13,14 @@ from seqsync.torch._models.data_parallel import (
 from seqsync.torch._models.losses import token_log_probs
 from seqsync.torch._models.parallelize import explain, parallelize, unsplit
 from seqsync.torch._plan.mask import Mask
+from seqsync.torch._plan.workload import Speeds
 from seqsync.torch._sharded.custom import local_part, register_rule, whole
 
 __all__ = [
     "Context",
     "Elastic",
     "Mask",
+    "Speeds",
     "Step",
     "data_parallel_rank",
     "data_parallel_size",

@@ -239,6 +239,10 @@ flash_attention = _aten._scaled_dot_product_flash_attention
 flash_attention_backward = _aten._scaled_dot_product_flash_attention_backward
 efficient_attention = _aten._scaled_dot_product_efficient_attention
 efficient_attention_backward = _aten._scaled_dot_product_efficient_attention_backward
+flash_varlen = _aten._flash_attention_forward
+flash_varlen_backward = _aten._flash_attention_backward
+efficient_varlen = _aten._efficient_attention_forward
+efficient_varlen_backward = _aten._efficient_attention_backward
 
 # Modules
 
@@ -279,6 +283,14 @@ def reduced_parameters(ddp: Any) -> list[Tensor]:
     return [p for x in ddp.reducer._get_zeros_like_grad_buckets() for p in x.parameters()]
 
 
+def nccl_group(store: Any, rank: int, size: int, timeout: Any) -> Any:
+    """A backend outside the state of torch.distributed. It connects at its first collective."""
+    backend: Any = torch.distributed.ProcessGroupNCCL
+    options = backend.Options()
+    options._timeout, options.is_high_priority_stream = timeout, True
+    return backend(store, rank, size, options)
+
+
 def default_store() -> Any:
     return torch.distributed.distributed_c10d._get_default_store()
 
@@ -293,3 +305,4 @@ def add_private_methods(group: Any) -> None:
     group._allgather_base = group.all_gather_single
     group._reduce_scatter_base = group.reduce_scatter_single
     group._get_backend = lambda self, device: self
+    group.supports_splitting = False  # asked of the result, with a `device_id`

@@ -1,13 +1,16 @@
-"""Compares attention across ranks with one process: python -m seqsync.torch.check --device cuda
+"""Compares attention and a model across ranks with one process.
+
+    torchrun --nproc-per-node 8 -m seqsync.torch.check [--bench]
 
 Starts two ranks unless a launcher has started it. Prints the largest relative error of the output
-and of dq, dk and dv against float64. Exits with 1 if one is above 1e-5 in float32, or, in half
+and the gradients against float64. Exits with 1 if one is above 1e-5 in float32, or, in half
 precision, above both the dtype's epsilon and twice the error of PyTorch's own attention.
 """
 
 from __future__ import annotations
 
 import argparse
+import copy
 import functools
 import math
 import os
@@ -18,7 +21,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from seqsync.torch import Context, Mask, rank, world_size
+from seqsync.torch import Context, Mask, _timing, parallelize, rank, world_size
 from seqsync.torch._kernels.options import Options
 
 HEADS, KV_HEADS, HEAD_DIM = 4, 2, 20
@@ -109,52 +112,118 @@ def _error(results: list[Tensor], exact: list[Tensor]) -> float:
     return float(torch.stack(errors).max())
 
 
-def check(device: torch.device) -> bool:
+class _Model(torch.nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.embedding = torch.nn.Embedding(50, 48)
+        self.layers = torch.nn.ModuleList(
+            torch.nn.TransformerEncoderLayer(48, 6, 64, 0, "gelu", batch_first=True)
+            for _ in range(2)
+        )
+        self.head = torch.nn.Linear(48, 50)
+
+    def forward(self, ids: Tensor) -> Tensor:
+        x = self.embedding(ids)
+        for layer in self.layers:
+            x = layer(x)
+        return torch.nn.functional.cross_entropy(self.head(x).flatten(0, 1), ids.flatten())
+
+
+def _model_errors(device: torch.device, transport: str) -> list[float]:
+    """Of `parallelize` and of one process, in the loss and the averaged gradients."""
+    torch.manual_seed(0)
+    model, ids = _Model(), torch.randint(50, (3, 200))
+
+    def run(own: _Model, steps: int) -> list[Tensor]:
+        for _ in range(steps):
+            own.zero_grad()
+            (loss := own(ids.to(own.head.weight.device))).backward()
+        grads = torch.cat([p.grad.flatten() for p in own.parameters() if p.grad is not None])
+        return [x.detach().cpu().double() for x in (loss, grads)]
+
+    exact, own = run(copy.deepcopy(model).double(), 1), run(copy.deepcopy(model).to(device), 1)
+    split = run(parallelize(model.to(device), transport=transport), 2)
+    return [_error(split, exact), _error(own, exact)]
+
+
+def _report(name: str, dtype: torch.dtype, split: str, error: float, own: float) -> bool:
+    right = error <= (1e-5 if dtype == torch.float32 else max(2 * own, torch.finfo(dtype).eps))
+    if rank() == 0 or not right:
+        verdict = "ok" if right else f"FAILED on rank {rank()}"
+        print(f"{name:12}{dtype!s:16}{split:7}{error:<10.1e}{own:<13.1e}{verdict}", flush=True)
+    return right
+
+
+def check(device: torch.device, transport: str = "auto") -> bool:
     """Runs all cases on all ranks. Returns whether they pass."""
     dtypes = [torch.float32, torch.bfloat16, torch.float16]
     if device.type == "cuda" and torch.cuda.get_device_capability(device) < (8, 0):
         dtypes.remove(torch.bfloat16)
-    context = Context(torch.nn.Module(), placement="zigzag")
+    on_device = transport == "device" or (transport == "auto" and device.type == "cuda")
+    contexts = [
+        Context(torch.nn.Module(), placement="zigzag", split=split, transport=transport)
+        for split in (("keys", "heads") if on_device else ("auto",))
+    ]
     generator, passed = torch.Generator().manual_seed(0), True
     if rank() == 0:
         print(f"{world_size()} ranks on {device.type}, relative error against float64")
-        print(f"{'mask':12}{'dtype':16}{'seqsync':10}one process")
+        print(f"{'mask':12}{'dtype':16}{'split':7}{'seqsync':10}one process")
     for case in CASES:
         queries = sum(case.lengths), HEADS, HEAD_DIM
         keys = sum(case.context_lengths or case.lengths), KV_HEADS, HEAD_DIM
         inputs = [torch.randn(size, generator=generator) for size in (queries, keys, keys, queries)]
         inputs = [x.bfloat16().half() for x in inputs]  # exact in every dtype
-        whole, split = functools.partial(_whole, case), functools.partial(_split, context, case)
+        whole = functools.partial(_whole, case)
         exact = _run(whole, [x.double() for x in inputs])
         for dtype in dtypes:
             converted = [x.to(device, dtype) for x in inputs]
-            error, own = (_error(_run(f, converted), exact) for f in (split, whole))
-            right = error <= (
-                1e-5 if dtype == torch.float32 else max(2 * own, torch.finfo(dtype).eps)
-            )
-            passed &= right
-            if rank() == 0:
-                verdict = "ok" if right else "FAILED"
-                print(f"{case.name:12}{dtype!s:16}{error:<10.1e}{own:<13.1e}{verdict}", flush=True)
-    context.close()
-    return passed
+            own = _error(_run(whole, converted), exact)
+            for context in contexts:
+                error = _error(_run(functools.partial(_split, context, case), converted), exact)
+                passed &= _report(case.name, dtype, context.split, error, own)
+    for context in contexts:
+        context.close()
+    return _report("model", torch.float32, "auto", *_model_errors(device, transport)) and passed
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m seqsync.torch.check", description=__doc__)
-    parser.add_argument("--device", required=True, help="cpu, cuda (a GPU per rank) or cuda:N")
-    name = parser.parse_args().device
+    parser = argparse.ArgumentParser(
+        prog="python -m seqsync.torch.check",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument(
+        "--device",
+        default="cuda" if torch.cuda.is_available() else "cpu",
+        help="cpu, cuda (a GPU per rank; the default if there is one) or cuda:N",
+    )
+    parser.add_argument("--transport", choices=("auto", "device", "daemon"), default="auto")
+    parser.add_argument(
+        "--bench", action="store_true", help="then time a layer beside a plain Ulysses and a ring"
+    )
+    parser.add_argument("--tokens", type=int, help="of that layer (65,536 on GPUs, else 2,048)")
+    args = parser.parse_args()
     try:
-        device = torch.empty(0, device=name).device
-    except (AssertionError, RuntimeError) as error:
-        parser.error(f"cannot use device {name}: {error}")
+        device = torch.device(args.device)
+        if args.device == "cuda":
+            local = int(os.environ.get("LOCAL_RANK", os.environ.get("SEQSYNC_RANK", "0")))
+            device = torch.device("cuda", local % max(1, torch.cuda.device_count()))
+        if device.type == "cuda":
+            torch.cuda.set_device(device)
+        torch.empty(0, device=device)
+    except (AssertionError, AttributeError, RuntimeError) as error:
+        parser.error(f"cannot use device {args.device}: {error}")
     if not {"RANK", "SEQSYNC_RANK"} & os.environ.keys():
         launcher = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
-        command = [*launcher, "-m", "seqsync.torch.check", "--device", name]
+        command = [*launcher, "-m", "seqsync.torch.check", *sys.argv[1:]]
         os.execv(sys.executable, [sys.executable, *command])
-    if name == "cuda":
-        device = torch.device("cuda", rank() % torch.cuda.device_count())
-    return 0 if check(device) else 1
+    if args.bench and not {"RANK", "MASTER_ADDR"} <= os.environ.keys():
+        parser.error("--bench needs a process group; launch it with torchrun")
+    passed = check(device, args.transport)
+    if args.bench:
+        tokens = args.tokens or (1 << 16 if device.type == "cuda" else 1 << 11)
+        passed &= _timing.compare(device, tokens, args.transport)
+    return 0 if passed else 1
 
 
 if __name__ == "__main__":

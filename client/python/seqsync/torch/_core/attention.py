@@ -86,4 +86,8 @@ class _Gradients(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> None:
-        raise UnsupportedError("attention has no second derivative; do not use create_graph=True")
+        raise no_second_derivative()
+
+
+def no_second_derivative() -> UnsupportedError:
+    return UnsupportedError("attention has no second derivative; do not use create_graph=True")

@@ -27,7 +27,9 @@ from seqsync.torch._core.step import Step
 from seqsync.torch._core.world import World
 from seqsync.torch._plan.mask import TOKENS_MAX, Mask, check_is_mask
 from seqsync.torch._plan.shapes import PLACEMENTS, SPLITS, Batch, Bucket, Layer
+from seqsync.torch._plan.workload import Speeds
 from seqsync.torch._transport.base import Transport
+from seqsync.torch._transport.device import DeviceTransport
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.host import HostTransport
 from seqsync.torch._transport.job import Job
@@ -35,6 +37,9 @@ from seqsync.torch._transport.job import Job
 _CALLS_COUNTED = 256  # of one shape: their number only weighs the layers in the planner
 _CHECK_INTERVAL = 3  # steps between two comparisons of the ranks
 ZIGZAG_SEQUENCES = 2048  # beyond this, zigzag can make more tiles than a plan may have
+_ASSUMED = Layer(
+    16, 16, 128, 128, torch.bfloat16, on_device=True
+)  # before the first attention call
 
 OUTSIDE = (
     "with min_ranks, split calls belong inside the function that is passed to Elastic.steps(), "
@@ -89,8 +94,9 @@ class Context:
         placement: Which rank gets which tokens: "auto", "contiguous", "zigzag", "whole" (data
             parallelism) or "measured" (by each rank's speed).
         split: How attention is split: "auto", "keys" (K/V passing), "heads" (Ulysses) or "queries"
-            (query passing). Accelerators, cross-attention and layers with a mask of their own
-            always use K/V passing.
+            (query passing). Cross-attention always uses K/V passing. So do, with the daemon's
+            transport, accelerators and layers with a mask of their own, and with the device
+            transport, "queries".
         same_rng: Every rank also gets the random state (torch, `random`, NumPy) of the first rank
             of its group.
         min_ranks: If not 0, the job is elastic: it goes on after a failure while it has so many
@@ -100,6 +106,11 @@ class Context:
         cp_size: So many consecutive ranks form a group, which shares a batch and a random state.
             Steps and their collectives then cover the group, and gradients are averaged over all
             ranks. The default is one group of all ranks.
+        transport: How tensors move. "device" is torch.distributed, with NCCL for CUDA tensors and
+            Gloo for those on the CPU. "daemon" is shared memory and the daemons' own connections.
+            "auto" takes the first for CUDA tensors and the second for others. A process group of
+            all ranks is like "device", but replaces the one that seqsync would create.
+        speeds: Those that the planner assumes, as a `Speeds`.
 
     Raises:
         Error: An argument is invalid, the ranks have built different modules, or not all of them
@@ -127,11 +138,20 @@ class Context:
         min_ranks: int = 0,
         average_gradients: bool = True,
         cp_size: int | None = None,
+        transport: str | torch.distributed.ProcessGroup = "auto",
+        speeds: Speeds | None = None,
     ) -> None:
         _check_choice("placement", placement, PLACEMENTS)
         _check_choice("split", split, SPLITS)
         self.__setstate__({"module": module, "placement": placement, "split": split})
+        if not isinstance(transport, torch.distributed.ProcessGroup):
+            _check_choice("transport", transport, ("auto", "device", "daemon"))
+        elif transport.size() != launched_ranks()[1] or transport.rank() != launched_ranks()[0]:
+            raise Error("the process group in transport must have all ranks, in their order")
+        if not isinstance(speeds, Speeds | None):
+            raise Error(f"speeds is {speeds!r}; pass a seqsync.torch.Speeds")
         self.average_gradients, self.cp_size = average_gradients, cp_size
+        self.transport, self.speeds = transport, speeds or Speeds()
         if isinstance(min_ranks, bool) or not isinstance(min_ranks, int) or min_ranks < 0:
             raise Error(f"min_ranks is {min_ranks!r}; it must be an int from 0 to the world size")
         if min_ranks:
@@ -149,13 +169,17 @@ class Context:
             _check_cp_size(cp_size, launched_ranks()[1])
         replicas.equalize(self._all, [*self._parameters().values(), *module.buffers()])
         if same_rng:
-            replicas.equalize_rng(self._group)
+            replicas.equalize_rng(self._group, self._device)
 
     def __getstate__(self) -> dict[str, Any]:
         """A copy or a pickle keeps the options and opens its own sessions on first use."""
-        keys = "module", "placement", "split", "average_gradients", "cp_size"
+        keys = "module", "placement", "split", "average_gradients", "cp_size", "speeds"
+        transport = self.transport if isinstance(self.transport, str) else "device"
         # Placements, and so the dropout masks of a resumed run, depend on the known layers.
-        return {key: vars(self)[key] for key in keys} | {"layers": dict(self._layers)}
+        return {key: vars(self)[key] for key in keys} | {
+            "layers": dict(self._layers),
+            "transport": transport,
+        }
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.module: nn.Module = state["module"]
@@ -163,6 +187,8 @@ class Context:
         self.split: str = state["split"]
         self.average_gradients = state.get("average_gradients", True)
         self.cp_size = state.get("cp_size")
+        self.transport = state.get("transport", "auto")
+        self.speeds = state.get("speeds", Speeds())
         self._per_rank = False  # whether the ranks pass their own samples
         self._has_adapter = False
         self._passes = 0  # backward passes through unsplit calls, or all with several groups
@@ -200,7 +226,8 @@ class Context:
     def _world(self) -> World | None:
         if self._groups[1] == 1:
             return None
-        return World(self._name, type(self.module).__name__, launched_ranks()[1])
+        make = functools.partial(_transport, self.transport, is_world=True)
+        return World(self._name, type(self.module).__name__, launched_ranks()[1], make)
 
     @functools.cached_property
     def _group(self) -> Group:
@@ -237,6 +264,22 @@ class Context:
 
         gradients = Gradients(self._all, self._group, bool(self.average_gradients), without_step)
         return gradients
+
+    @property
+    def _device(self) -> torch.device:
+        """The module's accelerator, if it is on one."""
+        devices = (p.device for p in self.module.parameters() if not (p.is_cpu or p.is_meta))
+        return next(devices, torch.device("cpu"))
+
+    def _wants(self, device: torch.device) -> bool:
+        """Whether the user has chosen the device transport for tensors on `device`."""
+        return self.transport != "daemon" and (device.type == "cuda" or self.transport != "auto")
+
+    @functools.cached_property
+    def _weights(self) -> int:
+        """The number of parameters that a token is multiplied with."""
+        modules = (m for m in self.module.modules() if not isinstance(m, nn.Embedding))
+        return sum(p.numel() for m in modules for p in m.parameters(recurse=False))
 
     @property
     def _has_joined(self) -> bool:
@@ -311,9 +354,16 @@ class Context:
         # The search needs to know the layers. It also trades tokens for attention work when it cuts
         # causal sequences, which makes ranks wait at every layer and use unequal memory.
         cuts_causal = len(sizes) < self._group.size and set(masks) == {Mask.causal()}
-        if placement == "auto" and (cuts_causal or not self._layers):
+        if placement == "auto" and (cuts_causal or not self._layers) and not self._spans_nodes():
             placement = "zigzag" if len(sizes) <= ZIGZAG_SEQUENCES else "contiguous"
         return Batch(sizes, masks, contexts, placement)
+
+    def _spans_nodes(self) -> bool:
+        """Whether the device transport has several nodes. Only the search keeps samples on one."""
+        on_device = any(layer.on_device for layer in self._layers)
+        if not self._layers and self._group.transport.serves(self._device):
+            on_device = True
+        return on_device and len({*self._job.nodes(self._group)}) > 1
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -342,7 +392,7 @@ class Context:
         Returns:
             A context manager. It restores the common stream, which so stays equal on all ranks.
         """
-        seed = int(torch.randint(1 << 62, ())) if seed is None else seed
+        seed = int(torch.randint(1 << 62, (), device="cpu")) if seed is None else seed
         with streams.seeded(torch.device(device), seed, self._group.rank) as drew:
             yield
         self._drew |= drew[0]
@@ -397,7 +447,10 @@ class Context:
         if self._world:
             self._world.revive()
         if self._job.session.closed:
-            self._reopen()
+            buckets = self._gradients.buckets
+            is_open = any(self._wants(each.device) for each in buckets)  # where they are averaged
+            self._reopen(() if is_open else buckets)
+            self._stale_buckets = is_open and not self._world
 
     def _parameters(self) -> dict[str, nn.Parameter]:
         upstream = {replicas.outside(i, p): p for i, p in enumerate(self._upstream)}
@@ -445,12 +498,16 @@ class Context:
         try:
             if self._stale_buckets and self._trains:
                 self._group.transport.barrier()
-                self._reopen()
+                buckets = self._group.transport.staged(self._gradients.buckets)
+                if buckets or self._job.has_buckets:
+                    self._reopen(buckets)
+                self._stale_buckets = False
             if layer:
                 self._note(layer, 1)
             for each, count in self._layers.items():
                 self._job.add(each, count)
-            self._job.begin(batch, self._group)
+            assumed = _ASSUMED if not self._layers and self._spans_nodes() else None
+            self._job.begin(batch, self._group, self._weights, self.speeds, assumed)
         except BaseException as error:
             if layer:
                 self._layers.pop(layer, None)
@@ -542,14 +599,14 @@ class Context:
 
     def _transport(self) -> Transport:
         """Chooses how the tensors of the current job move."""
-        return HostTransport(self._job)
+        choice = "daemon" if self._min_ranks else self.transport
+        return _transport(choice, self._job, world=self._world.group if self._world else None)
 
-    def _reopen(self) -> None:
+    def _reopen(self, buckets: Sequence[Bucket]) -> None:
         self._closer.detach()
         self._job.session.close()
-        self._job = self._open(self._gradients.buckets)
+        self._job = self._open(buckets)
         self._group.transport = self._transport()
-        self._stale_buckets = False
         self._gradients.rewind(in_step=False)
 
     def _join(self, session: Session) -> None:
@@ -564,6 +621,10 @@ class Context:
         for p in parameters:  # `Elastic` synchronizes them
             p._seqsync_equal = True  # type: ignore[attr-defined]
         self._job.register(self._gradients.buckets)
+
+
+def _transport(choice: Any, job: Job, **options: Any) -> Transport:
+    return HostTransport(job) if choice == "daemon" else DeviceTransport(job, choice, **options)
 
 
 def check_no_process_group() -> None:

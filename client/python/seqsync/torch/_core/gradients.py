@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -46,7 +47,7 @@ class Gradients:
         self.enabled = True
         self.buckets: list[Bucket] = []
         self._parameters: list[nn.Parameter] = []
-        self._signature: list[tuple[int, torch.dtype, int]] = []
+        self._signature: list[tuple[Any, ...]] = []
         self._members: list[list[nn.Parameter]] = []  # of each bucket
         self._bucket_of: dict[int, int] = {}
         self._hooks: dict[int, list[RemovableHandle]] = {}
@@ -100,7 +101,7 @@ class Gradients:
         for p in trainable if self.averages else ():
             index, filled = filling.pop(p.dtype, (len(self.buckets), 0))
             if not filled:
-                self.buckets.append(Bucket(p.dtype, []))
+                self.buckets.append(Bucket(p.dtype, [], p.device))
                 self._members.append([])
             self._bucket_of[id(p)] = index
             self._members[index].append(p)
@@ -124,6 +125,7 @@ class Gradients:
         self._sent, self._late = [], set()
         buckets = enumerate(self._members if in_step else ())
         self._waiting = {i: set(map(id, members)) for i, members in buckets}
+        self.group.transport.expect_buckets(self.buckets if in_step else ())
 
     def reset(self) -> None:
         """Forgets a backward pass that has failed."""
@@ -198,6 +200,10 @@ class Gradients:
             unused if p.grad is None or id(p) not in self._local else bucketed + self._is_late(p)
             for p in self._parameters
         ]
+        if self.group.transport.orders_buckets:  # before any wait for a group that has begun one
+            for index in list(self._waiting):
+                self._send(index)
+            self.group.transport.flush_buckets()
         *agreed, some, not_all = self._highest([*mine, self.after_call, not self.after_call])
         if some and not_all:
             raise Error(
@@ -217,6 +223,8 @@ class Gradients:
             if state[id(p)] == late:
                 _grad(p).copy_(self.group.mean(_grad(p)))
         self._local, self._late, self._sent = set(), set(), []
+        if self.group.transport.orders_buckets:
+            self.rewind(in_step=False)
 
     def end_delegation(self) -> None:
         """DDP averages only the first backward pass after a forward pass that fills `.grad`."""
@@ -234,8 +242,9 @@ class Gradients:
         return id(p) in self._late or (index not in self._waiting and index not in self._sent)
 
 
-def _signature(parameters: list[nn.Parameter]) -> list[tuple[int, torch.dtype, int]]:
-    return [(id(p), p.dtype, p.numel()) for p in parameters if p.requires_grad and p.numel() > 0]
+def _signature(parameters: list[nn.Parameter]) -> list[tuple[Any, ...]]:
+    trainable = (p for p in parameters if p.requires_grad and p.numel() > 0)
+    return [(id(p), p.dtype, p.numel(), p.device) for p in trainable]
 
 
 def _grad(p: nn.Parameter) -> Tensor:

@@ -11,29 +11,40 @@ from torch import Tensor
 
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._transport.group import Group
-from seqsync.torch._transport.memory import checksum
+from seqsync.torch._transport.memory import checksums
 
 
-def _describe(value: Any) -> str:
+def _describe(value: Any, checksum: Callable[[Tensor], int]) -> str:
     if isinstance(value, Tensor):
         return f"{value.dtype} {tuple(value.shape)} with checksum {checksum(value):08x}"
     if isinstance(value, Mapping):
-        return repr({key: _describe(item) for key, item in value.items()})
+        return repr({key: _describe(item, checksum) for key, item in value.items()})
     if dataclasses.is_dataclass(value) and hasattr(value, "__dict__"):
-        return _describe({k: x for k, x in vars(value).items() if isinstance(x, Tensor)})
+        return _describe({k: x for k, x in vars(value).items() if isinstance(x, Tensor)}, checksum)
     if hasattr(value, "__array_interface__") and not value.dtype.hasobject:
         return f"{value.dtype} {value.shape} with checksum {zlib.crc32(value.tobytes()):08x}"
     if isinstance(value, list | tuple):
-        return repr([_describe(item) for item in value])
+        return repr([_describe(item, checksum) for item in value])
     return repr(value) if isinstance(value, int | float | str | None) else type(value).__name__
+
+
+def _described(items: list[tuple[Any, Any]]) -> dict[str, str]:
+    tensors: list[Tensor] = []
+
+    def note(x: Tensor) -> int:
+        tensors.append(x)
+        return 0
+
+    _describe([value for _, value in items], note)
+    sums = iter(checksums(tensors))
+    return {str(name): _describe(value, lambda _: next(sums)) for name, value in items}
 
 
 def check_equal(
     group: Group, batch: Any, remedy: str | Callable[[], str], code: str = "BATCH_MISMATCH"
 ) -> None:
     """Raises on every rank unless all pass equal values."""
-    items = batch.items() if isinstance(batch, Mapping) else [("the batch", batch)]
-    mine = {str(name): _describe(value) for name, value in items}
+    mine = _described([*batch.items()] if isinstance(batch, Mapping) else [("the batch", batch)])
     digests = group.numbers(zlib.crc32(repr(sorted(mine.items())).encode()))
     if all(digest == digests[0] for digest in digests):
         return

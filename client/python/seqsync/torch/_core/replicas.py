@@ -41,11 +41,18 @@ def equalize(group: Group, tensors: Iterable[Tensor]) -> None:
             x._seqsync_equal = True  # type: ignore[attr-defined]
 
 
-def equalize_rng(group: Group) -> None:
+def equalize_rng(group: Group, device: torch.device) -> None:
+    """Gives every rank the random state of rank 0, whose module is on `device`."""
     numpy = sys.modules.get("numpy")
-    seeds = group.objects(torch.initial_seed())
-    if len(set(seeds)) > 1:
-        torch.manual_seed(seeds[0])  # which also seeds the accelerators
+    gpu = device if device.type == "cuda" else None
+    has_gpu = group.rank == 0 and torch.cuda.is_initialized()
+    on_gpu = torch.cuda.get_rng_state(gpu or "cuda").tolist() if has_gpu else None
+    seed, on_gpu = group.objects((torch.initial_seed(), on_gpu))[0]
+    if seed != torch.initial_seed():
+        torch.manual_seed(seed)  # which also seeds accelerators that rank 0 has not used yet
+    if on_gpu and group.rank:  # the script may not have chosen this rank's GPU yet
+        state = torch.tensor(on_gpu, dtype=torch.uint8, device="cpu")
+        torch.cuda.set_rng_state_all([state] * torch.cuda.device_count())
     state = torch.get_rng_state()
     group.transport.broadcast(state)
     torch.set_rng_state(state)

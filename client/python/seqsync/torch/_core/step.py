@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import math
+import warnings
 import weakref
 from collections import Counter
 from collections.abc import Callable
@@ -19,17 +20,22 @@ from seqsync.errors import Error, UnsupportedError
 from seqsync.torch import _kernels
 from seqsync.torch._compat import unrecorded
 from seqsync.torch._core.attention import Attention, Site
+from seqsync.torch._core.device_attention import DeviceAttention, DeviceSite
 from seqsync.torch._core.gradients import from_shard
+from seqsync.torch._kernels import varlen
 from seqsync.torch._kernels.options import Options
 from seqsync.torch._plan.mask import Mask, check_is_mask, frame_size
+from seqsync.torch._plan.schedule import Schedule
 from seqsync.torch._plan.shapes import Batch, Layer
 from seqsync.torch._transport.job import Job
 from seqsync.torch._transport.layout import Layout
-from seqsync.torch._transport.memory import on_host
+from seqsync.torch._transport.memory import on_host, upload
 
 if TYPE_CHECKING:
     from seqsync.torch._core.context import Context
     from seqsync.torch._core.internal import Call
+
+_warned: set[str] = set()
 
 
 class Step:
@@ -46,6 +52,7 @@ class Step:
         self._batch = batch
         self._layout = context._plan(batch).layout
         self._used: Counter[Layer] = Counter()  # calls of the forward pass
+        self._schedules: dict[Layer, tuple[Layout, Schedule]] = {}
         self._halos: dict[tuple[int, int], tuple[Layout, Tensor]] = {}
         self._loss = math.nan
         self._in_block = True
@@ -54,17 +61,17 @@ class Step:
 
     @property
     def indices(self) -> Tensor:
-        """The row in a whole tensor of each token of this rank."""
+        """The row in a whole tensor of each token of this rank, on the CPU."""
         return self._layout.mine.clone()
 
     @property
     def sequence_ids(self) -> Tensor:
-        """The number of the sequence of each token of this rank."""
+        """The number of the sequence of each token of this rank, on the CPU."""
         return torch.searchsorted(self._starts, self._layout.mine, right=True) - 1
 
     @property
     def positions(self) -> Tensor:
-        """The position within its sequence of each token of this rank."""
+        """The position within its sequence of each token of this rank, on the CPU."""
         return self._layout.mine - self._starts[self.sequence_ids]
 
     @functools.cached_property
@@ -262,7 +269,7 @@ class Step:
                 f"the convolution must map {len(padded)} rows to {len(padded) - halo}, but gave "
                 f"shape {tuple(result.shape)}; it needs no padding, stride 1 and {halo + 1} taps"
             )
-        return result.index_select(0, own.to(result.device))
+        return result.index_select(0, upload(own, result.device))
 
     def to_temporal(self, x: Tensor) -> Tensor:
         """Switches a shard to the temporal layout: all frames at some spatial positions.
@@ -394,15 +401,43 @@ class Step:
             q = -q if options.scale else q * 0
             options = dataclasses.replace(options, scale=-options.scale or 1)
         kernel = _kernels.choose(q.device, self._group.transport)
-        split = self._context.split if self._context.split in kernel.SPLITS else "keys"
+        on_device, split = self._stays_on(q.device, options), self._context.split
+        split = split if on_device or split in kernel.SPLITS else "keys"
         shape = q.shape[1], k.shape[1], q.shape[2], v.shape[2]
-        layer = Layer(*shape, dtype, mask, cross, split, kernel.STREAMS)
+        layer = Layer(*shape, dtype, mask, cross, split, kernel.STREAMS, on_device)
         if not self._in_backward:
             self._used[layer] += 1
             self._context._note(layer, self._used[layer])
-        site = Site(self, layer, self._used[layer] - 1, kernel, options)
-        out: Tensor = Attention.apply(q.to(dtype), k.to(dtype), v.to(dtype), sinks, site)
-        return out.to(result)
+        q, k, v = (x.to(dtype) for x in (q, k, v))
+        if not on_device:
+            site = Site(self, layer, self._used[layer] - 1, kernel, options)
+            out: Tensor = Attention.apply(q, k, v, sinks, site)
+            return out.to(result)
+        if layer not in self._schedules:  # the backward pass needs no step of the daemon
+            job = self._resume(layer)
+            self._schedules[layer] = job.layout, job.schedule(layer, self._context.speeds)
+        planned, schedule = self._schedules[layer]
+        keys = (x if cross else self._layout.move(x, planned) for x in (k, v))
+        inputs = self._layout.move(q, planned), *keys, sinks
+        out = DeviceAttention.apply(*inputs, DeviceSite(self, schedule, options.scale))
+        return planned.move(out, self._layout).to(result)
+
+    def _stays_on(self, device: torch.device, options: Options) -> bool:
+        """Whether attention takes the device transport. Says once why it cannot."""
+        if self._context._min_ranks:
+            reason = "an elastic job" if self._context._wants(device) else None
+        elif not self._group.transport.serves(device):
+            return False
+        elif not (reason := varlen.why_not(options, device)):
+            return True
+        if reason and reason not in _warned:
+            _warned.add(reason)
+            warnings.warn(
+                f"with {reason}, attention stages K/V through the daemon's host memory, which on "
+                "GPUs is far slower than the device transport",
+                stacklevel=1,
+            )
+        return False
 
     def _resume(self, layer: Layer | None = None) -> Job:
         """The job, with this step's batch planned and `layer` registered. Collective."""

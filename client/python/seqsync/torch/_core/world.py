@@ -5,12 +5,12 @@ from __future__ import annotations
 import itertools
 import math
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from seqsync.torch._plan.mask import Mask
 from seqsync.torch._plan.shapes import Batch, Bucket
+from seqsync.torch._transport.base import Transport
 from seqsync.torch._transport.group import Group
-from seqsync.torch._transport.host import HostTransport
 from seqsync.torch._transport.job import Job
 
 
@@ -20,17 +20,19 @@ class World:
     Forward passes do not use it, so groups may differ in their number and their shapes.
     """
 
-    def __init__(self, name: str, owner: str, size: int) -> None:
-        self._name, self._owner, self._size = name, owner, size
+    def __init__(
+        self, name: str, owner: str, size: int, transport: Callable[[Job], Transport]
+    ) -> None:
+        self._name, self._owner, self._size, self._transport = name, owner, size, transport
         self._sessions = itertools.count()
         self.group = Group(self._open(()))
 
-    def _open(self, buckets: Sequence[Bucket]) -> HostTransport:
+    def _open(self, buckets: Sequence[Bucket]) -> Transport:
         name = f"{self._name}.{next(self._sessions)}"
         self._job, self._buckets = Job.open(name, buckets, self._owner, self._size), [*buckets]
         self._closer = weakref.finalize(self, self._job.session.close)
         self._closer.atexit = False
-        return HostTransport(self._job)
+        return self._transport(self._job)
 
     def revive(self) -> None:
         """Opens a new job if this one has been closed. Collective."""
@@ -41,6 +43,7 @@ class World:
     def begin(self, buckets: Sequence[Bucket]) -> None:
         """Collective."""
         self.commit()
+        buckets = self.group.transport.staged(buckets)
         if buckets != self._buckets:
             self.group.transport.barrier()
             self.close()

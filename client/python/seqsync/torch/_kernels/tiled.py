@@ -1,4 +1,4 @@
-"""Attention in PyTorch's kernels, for tensors on an accelerator.
+"""Attention in PyTorch's kernels, for tensors that are staged through host memory.
 
 The K and V of each tile of the plan are fetched and cut into blocks, which PyTorch's fused kernels
 compute in the dtype of the queries. Results are merged and accumulated in float32, in plan order.
@@ -207,11 +207,33 @@ def _tile_blocks(tile: Tile, options: Options) -> Iterator[Block]:
             yield Block(slice(q0, q1), slice(k0, min(k0 + _MASK_SIDE, k_end)))
 
 
+def nothing_seen(q: Tensor, width: int | None = None) -> tuple[Tensor, Tensor]:
+    """The output and the log-sum-exp before any key, in float32."""
+    out = q.new_zeros(*q.shape[:2], width or q.shape[2], dtype=torch.float32)
+    return out, out.new_full(q.shape[:2], -math.inf)
+
+
+def merge(out: Tensor, lse: Tensor, part: Tensor, part_lse: Tensor) -> None:
+    """Adds the result of further keys to `out` and `lse`."""
+    share = torch.sigmoid(part_lse - lse).masked_fill_(part_lse.isneginf(), 0)
+    out.lerp_(part.float(), share.unsqueeze(2))
+    torch.logaddexp(lse, part_lse, out=lse)
+
+
+def with_sinks(out: Tensor, lse: Tensor, sinks: Tensor) -> tuple[Tensor, Tensor]:
+    whole = torch.logaddexp(lse, sinks.to(lse))
+    return out * (lse - whole).exp().nan_to_num(0).unsqueeze(2), whole
+
+
+def sink_gradient(sinks: Tensor, out: Tensor, lse: Tensor, grad: Tensor) -> Tensor:
+    weights = (sinks.to(lse) - lse.masked_fill(lse == -math.inf, math.inf)).exp()
+    return -(weights * (out.float() * grad.float()).sum(2)).sum(0)
+
+
 def forward(
     kv: Exchange, options: Options, q: Tensor, sinks: Tensor | None
 ) -> tuple[Tensor, Tensor]:
-    out = q.new_zeros(*q.shape[:2], kv.layer.value_dim, dtype=torch.float32)
-    lse = out.new_full(q.shape[:2], -math.inf)
+    out, lse = nothing_seen(q, kv.layer.value_dim)
     with kv.reading(), torch.autocast(q.device.type, enabled=False):
         # Own tiles come first, while the keys of other ranks are in transit.
         for tile in sorted(kv.tiles(), key=lambda tile: tile.is_remote):
@@ -223,12 +245,9 @@ def forward(
                     if options.is_plain
                     else _Dense(tile, block, q[rows], k[keys], options).forward(v[keys])
                 )
-                share = torch.sigmoid(part_lse - lse[rows]).masked_fill(part_lse.isneginf(), 0)
-                out[rows].lerp_(part, share.unsqueeze(2))
-                lse[rows] = torch.logaddexp(lse[rows], part_lse)
+                merge(out[rows], lse[rows], part, part_lse)
     if sinks is not None:
-        whole = torch.logaddexp(lse, sinks.to(lse))
-        out, lse = out * (lse - whole).exp().nan_to_num(0).unsqueeze(2), whole
+        out, lse = with_sinks(out, lse, sinks)
     return out.to(q.dtype), lse
 
 
@@ -264,7 +283,4 @@ def backward(
                 total[tile.k_row : tile.k_row + tile.k_count].add_(part)
         for total, others in zip(own, kv.receive_gradients(q.device), strict=True):
             total.add_(others)
-    if sinks is None:
-        return dq, own[0], own[1], None
-    weights = (sinks.to(lse) - lse.masked_fill(lse == -math.inf, math.inf)).exp()
-    return dq, own[0], own[1], -(weights * (out.float() * grad.float()).sum(2)).sum(0)
+    return dq, own[0], own[1], None if sinks is None else sink_gradient(sinks, out, lse, grad)

@@ -13,6 +13,7 @@ from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._core.context import Context
 from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._models.report import Report
+from seqsync.torch._plan.workload import Speeds
 
 M = TypeVar("M")
 
@@ -28,6 +29,8 @@ def parallelize(
     average_gradients: bool = True,
     cp_size: int | None = None,
     accelerator: Any = None,
+    transport: Any = "auto",
+    speeds: Speeds | None = None,
 ) -> M:
     """Splits the sequences of every call of a model over all ranks, or over groups of them.
 
@@ -47,6 +50,8 @@ def parallelize(
             Gradients are averaged over the groups, as in DDP. The default is one group.
         accelerator: An `accelerate.Accelerator` that has not prepared its data loaders yet. From
             then on it treats each group as one process.
+        transport: See `Context`.
+        speeds: See `Context`.
 
     Returns:
         `model`, changed in place. A module gains the method `no_sync` of `Context`. Its copies and
@@ -66,6 +71,7 @@ def parallelize(
     """
     options: dict[str, Any] = {"placement": placement, "split": split, "cp_size": cp_size}
     options |= {"min_ranks": min_ranks, "average_gradients": average_gradients}
+    options |= {"transport": transport, "speeds": speeds}
     is_trainer = isinstance(model, getattr(sys.modules.get("transformers.trainer"), "Trainer", ()))
     if per_rank_batches and (is_trainer or accelerator is not None):
         raise UnsupportedError(

@@ -38,6 +38,11 @@ class Layer:
     cross: bool = False
     split: str = "auto"
     streams: bool = True  # whether the plan may stream remote K/V through a few buffers
+    on_device: bool = False  # the device transport moves its tensors, and the daemon only plans
+
+    @property
+    def width(self) -> int:
+        return max(self.dim, self.value_dim)
 
 
 @dataclass(frozen=True)
@@ -53,6 +58,7 @@ class Bucket(NamedTuple):
 
     dtype: torch.dtype
     sizes: list[int]  # the elements of each
+    device: torch.device
 
 
 class Tile(NamedTuple):

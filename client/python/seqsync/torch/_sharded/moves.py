@@ -17,6 +17,7 @@ from seqsync.torch._sharded import foreign, geometry
 from seqsync.torch._sharded.call import NeedsPadding, SplitCall, running
 from seqsync.torch._sharded.owner import NOBODY, Owner
 from seqsync.torch._transport.group import linear_map
+from seqsync.torch._transport.memory import upload
 
 Axes = tuple[int, ...]
 Split = tuple[Axes, Any]  # with an Owner, or with None for a whole tensor
@@ -32,8 +33,8 @@ def take(x: Tensor, axes: Axes, owner: Owner) -> Tensor:
     if len(axes) == 1 and owner.first is not None:
         return x.narrow(axes[0], owner.first, owner.count)
     if len(axes) == 1:
-        return x.index_select(axes[0], owner.mine.to(x.device))
-    return _part(_rows(x, axes).index_select(0, owner.mine.to(x.device)), axes, owner.sizes)
+        return x.index_select(axes[0], upload(owner.mine, x.device))
+    return _part(_rows(x, axes).index_select(0, upload(owner.mine, x.device)), axes, owner.sizes)
 
 
 @_compat.unrecorded
@@ -77,7 +78,10 @@ def convert(
 
         def adjoint(grad: Tensor) -> Tensor:
             call.enter_backward()
-            if zeros is not None and (grad.detach() != 0).logical_and_(zeros.to(grad.device)).any():
+            if (
+                zeros is not None
+                and (grad.detach() != 0).logical_and_(upload(zeros, grad.device)).any()
+            ):
                 warnings.warn(_PADDING, stacklevel=1)
             return back(grad).detach()
 
@@ -108,7 +112,7 @@ def scatter_sum(x: Tensor, axes: Axes, owner: Owner) -> Tensor:
         part = scatter_sum(torch.view_as_real(x.resolve_conj()), axes, owner)
         return torch.view_as_complex(part.contiguous())
     layout = owner.layout
-    rows = _rows(x, axes).index_select(0, torch.cat(list(layout.held)).to(x.device))
+    rows = _rows(x, axes).index_select(0, upload(layout.order, x.device))
     return _part(layout.group.scatter_sum(rows, layout.counts), axes, owner.sizes)
 
 
@@ -208,15 +212,15 @@ def _switch(
     rest, counts = rows.shape[2:], before.layout.counts
     send = [count * before.count * math.prod(rest) for count in after.layout.counts]
     receive = [after.count * count * math.prod(rest) for count in counts]
-    order = torch.cat(after.layout.held)
+    order = after.layout.order
     is_sorted = len(order) == len(rows) and bool((order.diff() > 0).all())
-    ordered = rows if is_sorted else rows.index_select(0, order.to(x.device))
+    ordered = rows if is_sorted else rows.index_select(0, upload(order, x.device))
     pieces = call.group.exchange(ordered.flatten(), send, receive).split(receive)
     call.bytes_moved += (sum(receive) - receive[call.group.rank]) * x.itemsize * _counts(call)
     result = (rows.new_zeros if before.has_gaps else rows.new_empty)(
         after.count, before.total, *rest
     )
     for piece, held in zip(pieces, before.layout.held, strict=True):
-        result.index_copy_(1, held.to(x.device), piece.view(after.count, len(held), *rest))
+        result.index_copy_(1, upload(held, x.device), piece.view(after.count, len(held), *rest))
     part = result.movedim((0, 1), (new, old)).contiguous()
     return part if part.dtype == x.dtype else part.view(x.dtype)

@@ -52,6 +52,10 @@ class Transport(abc.ABC):
     size: int
     first_rank = 0  # the number of its rank 0 in the whole run, for messages
 
+    def serves(self, device: torch.device) -> bool:
+        """Whether tensors stay on `device` while they move. Collective at first."""
+        return False
+
     # Collectives. Counts are rows of the first dimension.
 
     @abc.abstractmethod
@@ -89,6 +93,24 @@ class Transport(abc.ABC):
         """Ends the latest exchange."""
 
     # Gradient buckets, within a planned step. Ranks may send them in different orders.
+
+    def staged(self, buckets: Sequence[Bucket]) -> list[Bucket]:
+        """Those that need the daemon's memory: all or none. Collective at first."""
+        return [] if all(self.serves(bucket.device) for bucket in buckets) else [*buckets]
+
+    def expect_buckets(self, buckets: Sequence[Bucket]) -> None:  # noqa: B027
+        """Forgets those that were sent. Each of `buckets` may now be sent once."""
+
+    @property
+    def orders_buckets(self) -> bool:
+        """Whether every rank must send all buckets and then call `flush_buckets`."""
+        return False
+
+    def advance_buckets(self) -> None:  # noqa: B027
+        """Lets sent buckets start, as every collective of a backward pass does. Collective."""
+
+    def flush_buckets(self) -> None:  # noqa: B027
+        """Starts all buckets. Collective."""
 
     @abc.abstractmethod
     def send_bucket(self, index: int, bucket: Bucket, parts: Sequence[Tensor | None]) -> None:

@@ -90,7 +90,7 @@ class HostTransport(Transport):
     def all_reduce(self, x: Tensor, op: Literal["sum", "max"] = "sum") -> Tensor:
         host, code = on_host(x), _c.SUM if op == "sum" else _c.MAX
         result = torch.empty_like(host)
-        self._collective("all_reduce_among", host, result, x.numel(), _summable(x.dtype), code)
+        self._collective("all_reduce_among", host, result, x.numel(), summable(x.dtype), code)
         return result.to(x.device)
 
     def all_gather(self, x: Tensor, counts: Sequence[int]) -> Tensor:
@@ -103,7 +103,7 @@ class HostTransport(Transport):
     def reduce_scatter(self, x: Tensor, counts: Sequence[int]) -> Tensor:
         host, sizes = on_host(x), _counts(counts, math.prod(x.shape[1:]))
         result = host.new_empty(counts[self.rank], *x.shape[1:])
-        self._collective("reduce_scatter", host, result, sizes, _summable(x.dtype), _c.SUM)
+        self._collective("reduce_scatter", host, result, sizes, summable(x.dtype), _c.SUM)
         return result.to(x)
 
     def all_to_all(self, x: Tensor, send: Sequence[int], receive: Sequence[int]) -> Tensor:
@@ -164,7 +164,7 @@ def _views(
         yield view if part is None else view.view(part.shape), part
 
 
-def _summable(dtype: torch.dtype) -> int:
+def summable(dtype: torch.dtype) -> int:
     if dtype not in SUMMABLE:
         raise UnsupportedError(f"cannot sum {dtype} across ranks; convert it to float32 or int64")
     return SUMMABLE[dtype]

@@ -14,7 +14,11 @@ from torch import Tensor
 from seqsync import _c
 from seqsync._session import Session
 from seqsync.errors import UnsupportedError
+from seqsync.torch._compat import unrecorded
+from seqsync.torch._plan import workload
 from seqsync.torch._plan.mask import Mask, describe
+from seqsync.torch._plan.schedule import Plan, Schedule
+from seqsync.torch._plan.segments import FAR, windows_of
 from seqsync.torch._plan.shapes import (
     LAYER_MASKS_MAX,
     PLACEMENTS,
@@ -25,6 +29,7 @@ from seqsync.torch._plan.shapes import (
     Layer,
     Tile,
 )
+from seqsync.torch._plan.workload import Speeds
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.layout import Layout
 
@@ -44,12 +49,27 @@ class Job:
         self.step = ctypes.c_void_p()  # a new object for each step
         self.batch: Batch | None = None  # of the open step
         self.layers: dict[Layer, list[int]] = {}
+        self.has_buckets = False
         self._spaces: dict[Mask, int] = {}
+        self._digest = 0  # of the latest plan
+        self._schedules: dict[Layer, Schedule] = {}  # under that plan
+        self._nodes: list[int] = []
 
     @classmethod
     def open(cls, name: str, buckets: Sequence[Bucket], owner: str, cp_size: int = 0) -> Job:
         """Collective."""
-        return cls(Session(name, (), _shapes(buckets), owner=owner, cp_size=cp_size))
+        job = cls(Session(name, (), _shapes(buckets), owner=owner, cp_size=cp_size))
+        job.has_buckets = bool(buckets)
+        return job
+
+    @property
+    def node(self) -> int:
+        return int(self.session.query("session_node", self.session))
+
+    def nodes(self, group: Group) -> list[int]:
+        """That of each rank. Collective at first."""
+        self._nodes = self._nodes or [node for (node,) in group.numbers(self.node)]
+        return self._nodes
 
     def register(self, buckets: Sequence[Bucket]) -> None:
         """Collective, once in each generation of an elastic session."""
@@ -72,6 +92,9 @@ class Job:
         if missing <= 0:
             return
         shape = _c.ExchangeShape(self.space(layer), layer.kv_heads, layer.dim)
+        if layer.on_device:  # `begin` tells the daemon
+            self.layers[layer] = [-1] * count
+            return
         if shape.space == _c.SPACE_TOKENS and layer.streams:  # else the plan passes K/V whole
             shape.heads, shape.split = layer.heads, SPLITS[layer.split]
         described = _c.Layer(
@@ -81,18 +104,60 @@ class Job:
         self.session.call("session_add_layers", self.session, *arguments)
         self.layers.setdefault(layer, []).extend(range(first.value, first.value + missing))
 
-    def begin(self, batch: Batch, group: Group) -> None:
-        """Has the batch planned. Collective."""
+    def begin(
+        self,
+        batch: Batch,
+        group: Group,
+        parameters: int = 0,
+        speeds: Speeds | None = None,
+        assumed: Layer | None = None,
+    ) -> None:
+        """Has the batch planned, for a model with so many `parameters`. Collective.
+
+        `assumed` stands in for layers that are not known yet.
+        """
         layer_masks = {space: mask for mask, space in self._spaces.items()}
         described = describe(batch.lengths, batch.context_lengths, batch.masks, layer_masks)
         described.placement = PLACEMENTS[batch.placement]
+        layers = [(x, len(numbers), self.space(x)) for x, numbers in self.layers.items()]
+        layers += [(assumed, 1, _c.SPACE_TOKENS)] if assumed else []
+        described.workload = workload.describe(layers, parameters, speeds or Speeds())
         self.session.call(
             "step_begin", self.session, ctypes.byref(described), ctypes.byref(self.step)
         )
         self.batch, count = batch, ctypes.c_uint32()
         self.session.commit = functools.partial(self.commit, math.nan)
-        address = self.session.query("step_chunks", self.step, _c.SPACE_TOKENS, ctypes.byref(count))
-        self.layout = Layout.of_ranks(group, _indices(address, count.value), sum(batch.lengths))
+        digest = self.session.query("step_plan_digest", self.step)
+        if digest != self._digest:  # which is equal on all ranks
+            self._digest, self._schedules = 0, {}
+            at = self.session.query("step_chunks", self.step, _c.SPACE_TOKENS, ctypes.byref(count))
+            with torch.inference_mode(False):
+                self.layout = Layout.of_ranks(group, _indices(at, count.value), sum(batch.lengths))
+            self._digest = digest
+
+    @unrecorded
+    @torch.inference_mode(False)
+    def schedule(self, layer: Layer, speeds: Speeds) -> Schedule:
+        """For a layer on the device. Collective, unless the latest plans have been equal."""
+        if layer not in self._schedules:
+            batch, group = self.batch, self.layout.group
+            assert batch
+            rows = [
+                [t.q_first, t.q_first + t.q_count, t.k_first, t.k_first + t.k_count]
+                + [max(t.band_low, -FAR), min(t.band_high, FAR), group.rank]
+                for t in self.tiles(layer)
+            ]
+            mine = torch.tensor(rows, dtype=torch.int64, device="cpu").view(-1, 7)
+            masks = [layer.mask] * len(batch.lengths) if layer.mask else batch.masks
+            plan = Plan(
+                self.layout.held,
+                self.nodes(group),
+                group.gather(mine, group.lengths(mine)),
+                None if layer.cross else windows_of(batch.lengths, masks),
+                sum(batch.context_lengths) if layer.cross else 0,
+            )
+            self._schedules[layer] = Schedule(plan, layer, speeds, group.rank)
+        return self._schedules[layer]
 
     def tiles(self, layer: Layer) -> list[Tile]:
         count = ctypes.c_uint32()

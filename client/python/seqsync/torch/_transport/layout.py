@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import weakref
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -12,6 +13,7 @@ from torch import Tensor
 from seqsync.errors import Error
 from seqsync.torch._compat import unrecorded
 from seqsync.torch._transport.group import Group
+from seqsync.torch._transport.memory import upload
 
 
 class _Route(NamedTuple):
@@ -41,13 +43,20 @@ class Layout:
         counts = group.lengths(mine)
         return cls(group, group.gather(mine, counts).split(counts), total)
 
+    @functools.cached_property
+    @unrecorded
+    @torch.inference_mode(False)
+    def order(self) -> Tensor:
+        """The rows of all ranks, end to end."""
+        return torch.cat(list(self.held))
+
     def shard(self, x: Tensor) -> Tensor:
         if x.dim() == 0 or len(x) != self.total:
             raise Error(
                 f"expected one row for each of the batch's {self.total} tokens, "
                 f"but the tensor has shape {tuple(x.shape)}; flatten [batch, tokens] into rows"
             )
-        return x.index_select(0, self.mine.to(x.device))
+        return x.index_select(0, upload(self.mine, x.device))
 
     def check(self, x: Tensor, name: str = "the tensor") -> None:
         if x.dim() == 0 or len(x) != len(self.mine):
@@ -59,7 +68,7 @@ class Layout:
     def gather(self, x: Tensor) -> Tensor:
         self.check(x)
         rows = self.group.gather(x, self.counts)
-        order = torch.cat(list(self.held)).to(x.device)
+        order = upload(self.order, x.device)
         # Unlike index_copy, index_put saves no values for the backward pass.
         return rows.new_zeros(self.total, *rows.shape[1:]).index_put_((order,), rows)
 
@@ -72,11 +81,12 @@ class Layout:
             return x
         parts = [x]
         if route.leaving is not None:
-            leaving = x.index_select(0, route.leaving.to(x.device))
+            leaving = x.index_select(0, upload(route.leaving, x.device))
             parts.append(self.group.exchange(leaving, route.send, route.receive))
         if route.has_zeros:
             parts.append(x.new_zeros(1, *x.shape[1:]))
-        return (torch.cat(parts) if parts[1:] else x).index_select(0, route.order.to(x.device))
+        rows = torch.cat(parts) if parts[1:] else x
+        return rows.index_select(0, upload(route.order, x.device))
 
     def received(self, target: Layout) -> int:
         """The number of rows that this rank has received in a `move` to `target`."""

@@ -1,12 +1,18 @@
-"""Tensors over memory of the C libraries."""
+"""Tensors over memory of the C libraries, and copies between the host and a device."""
 
 from __future__ import annotations
 
 import ctypes
 import math
 import zlib
+from collections.abc import Sequence
 
 import torch
+
+from seqsync.torch._compat import unrecorded
+
+_WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32}
+_PART = 1 << 22
 
 
 def borrow(address: int | None, shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
@@ -21,6 +27,43 @@ def borrow(address: int | None, shape: tuple[int, ...], dtype: torch.dtype) -> t
 def on_host(tensor: torch.Tensor, dtype: torch.dtype | None = None) -> torch.Tensor:
     """`tensor` as contiguous host memory that C can read. It is copied only where necessary."""
     return tensor.detach().to("cpu", dtype).resolve_conj().resolve_neg().contiguous()
+
+
+def upload(index: torch.Tensor, device: torch.device) -> torch.Tensor:
+    """The host tensor `index`, which never changes, on `device`.
+
+    On a GPU, the host does not wait for the copy, and `index` keeps it.
+    """
+    if device.type != "cuda" or index.is_cuda:
+        return index.to(device)
+    copies, stream = vars(index).setdefault("uploads", {}), torch.cuda.current_stream(device)
+    if (key := (stream.device, stream.stream_id)) not in copies:
+        copies[key] = _upload(index, device)
+    result: torch.Tensor = copies[key]
+    return result
+
+
+@unrecorded
+@torch.inference_mode(False)
+def _upload(index: torch.Tensor, device: torch.device) -> torch.Tensor:
+    return index.contiguous().pin_memory().to(device, non_blocking=True)
+
+
+def checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
+    """Those of tensors on a GPU are computed there, and cost one wait for it together."""
+    sums = [_sum_on_device(x) for x in tensors if x.is_cuda]
+    found = iter(torch.stack([x.to(sums[0].device) for x in sums]).tolist() if sums else ())
+    return [next(found) % 0xFFFFFFFB if x.is_cuda else checksum(x) for x in tensors]
+
+
+def _sum_on_device(x: torch.Tensor) -> torch.Tensor:
+    dense = x.detach().resolve_conj().resolve_neg().contiguous().as_strided((x.numel(),), (1,))
+    total = x.new_zeros((), dtype=torch.int64)
+    for number, part in enumerate(dense.view(_WORDS[min(x.itemsize, 4)]).split(_PART)):
+        z = torch.arange(number * _PART, number * _PART + len(part), device=x.device) << 32
+        z = (z + part + 1) * 0x2545F4914F6CDD1D  # products wrap around
+        total += ((z ^ (z >> 31)) * 0x3C79AC492BA7B653).sum()
+    return total
 
 
 def checksum(tensor: torch.Tensor) -> int:

@@ -23,6 +23,7 @@ from seqsync.torch._sharded.rules.random import own_stream
 from seqsync.torch._sharded.rules.spread import choose, run_parts, seed
 from seqsync.torch._sharded.tensor import Sharded, filled, form, is_split, make, simplest
 from seqsync.torch._transport.layout import Layout
+from seqsync.torch._transport.memory import upload
 
 _NAMES = "query key value attn_mask dropout_p is_causal".split()
 _DTYPES = torch.float32, torch.bfloat16, torch.float16
@@ -75,21 +76,26 @@ def _route(call: SplitCall, keys: Keys, q: Sharded, any_order: bool) -> _Route |
     if (found := masks.sequences(keys, source != NOBODY)) is None:
         return None
     is_causal = any(mask == Mask.causal() or mask.causal_areas for mask in found.masks)
-    if len(found.lengths) > shape[0]:
+    places_samples = shape[0] > 1 and call.group.transport.serves(q.device)
+    if len(found.lengths) > shape[0] or places_samples:
         placement = "auto"
     else:
         placement = "zigzag" if is_causal or shape[0] > 1 else "contiguous"
     planned, ranks = plan(call, found, shape, placement)
     rows = found.rows
-    if any_order and {planned.mask or mask for mask in found.masks} == {Mask.full()}:
+    is_free = not owner.planned and not owner.has_gaps and bool((ranks != NOBODY).all())
+    if places_samples and is_free:
+        # The result stays where the plan has it, and the rest of the model follows.
+        index, owner = simplest(call, call.owner(ranks, planned=True))
+        axes = _TOKENS if index is None else (_TOKENS[index],)
+    elif any_order and {planned.mask or mask for mask in found.masks} == {Mask.full()}:
         # Each sequence's tokens are numbered so that as few as possible change rank.
         sequence = torch.repeat_interleave(torch.tensor(found.lengths, device="cpu"))
         have, want = (sequence * call.group.size + x.flatten()[rows] for x in (source, ranks))
         rows = torch.empty_like(rows).index_put_(
             (want.argsort(stable=True),), rows[have.argsort(stable=True)]
         )
-    elif is_causal and not owner.planned and not owner.has_gaps and (ranks != NOBODY).all():
-        # The result stays where the plan has it, and the rest of the model follows.
+    elif is_causal and is_free:
         index, single = simplest(call, call.owner(ranks, planned=True))
         axes, owner = ((2,), single) if index == 1 else (axes, owner)
     layout = Layout(call.group, [rows[held] for held in planned.layout.held], source.numel())
@@ -167,6 +173,8 @@ def attention(op: Op) -> Any:
                 return out
     op.flops = 2 * q.shape[:-1].numel() * k.shape[-2] * (q.shape[-1] + v.shape[-1])
     k, v = (_without_hidden_gaps(call, x, mask) for x in (k, v))
+    if not (causal or dropout) and (out := _by_sample(op, q, k, v, mask, options)) is not None:
+        return out
     leading = [*range(-q.ndim, -3), "heads" if q.shape[-3] == k.shape[-3] else None]
     rows = [*leading, "queries", None]
     tensors, labels = [q, k, v], [rows, [*leading, None, None], [*leading, None, None]]
@@ -180,7 +188,7 @@ def attention(op: Op) -> Any:
     def run(*parts: Tensor) -> Any:
         own = dict(options)
         if causal and "queries" in choice[0]:
-            positions = choice[1].coordinates[1].to(q.device)[:, None]
+            positions = upload(choice[1].coordinates[1], q.device)[:, None]
             own.update(
                 is_causal=False, attn_mask=positions >= torch.arange(k.shape[-2], device=q.device)
             )
@@ -192,6 +200,28 @@ def attention(op: Op) -> Any:
 
     with own_stream(call, q.device) if dropout else contextlib.nullcontext():
         return run_parts(call, run, tensors, labels, [rows], choice)
+
+
+def _by_sample(op: Op, q: Tensor, k: Tensor, v: Tensor, mask: Any, options: Any) -> Tensor | None:
+    """Cross-attention to a short context, where the plan has placed each sample's queries."""
+    if not (is_split(q) and q.ndim == 4 and q.axes == _TOKENS and q.owner.planned):
+        return None
+    if q.owner.has_gaps or not len(q) == len(k) == len(v) or k.shape[2] >= q.shape[2]:
+        return None
+    if mask is not None and (mask.ndim != 4 or mask.shape[2] != 1 or len(mask) not in (1, len(q))):
+        return None
+    held = form(q, q.axes, q.owner)
+    whole = [form(x).expand(len(q), -1, -1, -1) for x in (k, v, mask) if x is not None]
+    counts = q.owner.coordinates[0].bincount(minlength=len(q)).tolist()
+    parts = [
+        op.func(part, *(x[i : i + 1] for x in whole), **options)
+        for i, part in enumerate(held.split(counts, 2))
+        if counts[i]
+    ]
+    if not parts:  # this rank stays in the graph
+        zero = sum(x.sum() * 0 for x in whole if x.is_floating_point())
+        parts = [held[..., :1].expand(*held.shape[:-1], v.shape[-1]) + zero]
+    return make(op.call, torch.cat(parts, 2), q.axes, q.owner)
 
 
 def _without_hidden_gaps(call: SplitCall, x: Tensor, mask: Tensor | None) -> Tensor:

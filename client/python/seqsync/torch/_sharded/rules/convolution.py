@@ -15,6 +15,7 @@ from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.owner import Owner
 from seqsync.torch._sharded.tensor import Sharded, form, is_split, make
 from seqsync.torch._transport.layout import Layout
+from seqsync.torch._transport.memory import upload
 
 _PLAIN = "input weight bias stride padding dilation groups".split()
 _TRANSPOSED = "input weight bias stride padding output_padding groups dilation".split()
@@ -76,14 +77,14 @@ def convolution(op: Op) -> Any:
         rows = _fetch(call, form(x, (axis,), source).movedim(axis, 0), source.layout, halos)
     else:
         padded = F.pad(form(x).movedim(axis, -1), (0, 1)).movedim(-1, 0)
-        rows = padded.index_select(0, halos.mine.to(x.device))
+        rows = padded.index_select(0, upload(halos.mine, x.device))
     for name in {"padding", "output_padding"} & options.keys():
         options[name][i] = 0
     y = op.func(rows.movedim(0, axis), weight, bias, **options)
     y = (
         y.narrow(axis, own, owner.count)
         if isinstance(own, int)
-        else y.index_select(axis, own.to(y.device))
+        else y.index_select(axis, upload(own, y.device))
     )
     return make(call, y, (axis,), owner)
 

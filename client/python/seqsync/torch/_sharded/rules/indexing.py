@@ -25,6 +25,7 @@ from seqsync.torch._sharded.tensor import (
     relayout,
 )
 from seqsync.torch._transport.group import linear_map
+from seqsync.torch._transport.memory import upload
 
 _ALL = slice(None)
 
@@ -45,7 +46,7 @@ def pick(
         return new, owner.rows[ids.flatten()[new.mine]]
 
     new, rows = plan() if key is None else call.memo(("pick", owner, key), plan)
-    axis, rows, shape = axes[-1], rows.to(held.device), held.shape
+    axis, rows, shape = axes[-1], upload(rows, held.device), held.shape
     if key is None or not (held.requires_grad and torch.is_grad_enabled()):
         return make_simplest(call, held.index_select(axis, rows), axes, new)
     # Like the view that it stands for, it saves nothing, and so serves several backward passes.
@@ -277,7 +278,7 @@ def _put_rows(op: Op, x: Sharded, items: list[Any], value: Tensor) -> Any:
     if _is_outside(index := index.cpu().long(), owner.total):
         return NotImplemented
     sources = op.call.owner(owner.ranks[index])
-    rows = owner.rows[index[sources.mine]].to(x.device)
+    rows = upload(owner.rows[index[sources.mine]], x.device)
     x.held[(_ALL,) * axis + (rows,)] = form(value, x.axes, sources)
     return None
 
@@ -355,7 +356,7 @@ def index_add(op: Op) -> Any:
     if source.shape[axis : axis + 1] != index.shape or _is_outside(index, owner.total, 0):
         return NotImplemented
     sources = op.call.owner(owner.ranks[index])
-    rows = owner.rows[index[sources.mine]].to(x.device)
+    rows = upload(owner.rows[index[sources.mine]], x.device)
     alpha = op.kwargs.get("alpha", 1)
     held = op.func(x.held, axis, rows, form(source, x.axes, sources), alpha=alpha)
     return x if op.writes else make(op.call, held, x.axes, owner)

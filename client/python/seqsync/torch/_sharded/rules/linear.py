@@ -15,6 +15,7 @@ from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.rules.spread import Labels, parse_terms, seed, spread
 from seqsync.torch._sharded.tensor import form, is_split, make, relayout
+from seqsync.torch._transport.memory import upload
 
 
 @rule("linear", "own")
@@ -97,7 +98,7 @@ def grouped_mm(op: Op) -> Any:
     op.flops = 2 * x.numel() * weights.shape[-1]
     if ends is None or op.kwargs.get("bias") is not None or not min(x.owner.layout.counts):
         return NotImplemented
-    own = torch.searchsorted(x.owner.mine.to(x.device), form(ends).long()).to(ends.dtype)
+    own = torch.searchsorted(upload(x.owner.mine, x.device), form(ends).long()).to(ends.dtype)
     return make(op.call, op.func(x.held, form(weights), **op.kwargs | {"offs": own}), (0,), x.owner)
 
 

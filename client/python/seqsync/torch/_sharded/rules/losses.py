@@ -10,10 +10,10 @@ from torch.nn import functional as F
 from seqsync.torch._compat import in_checkpoint
 from seqsync.torch._sharded import head
 from seqsync.torch._sharded.operators import Op, rule
-from seqsync.torch._sharded.owner import NOBODY
 from seqsync.torch._sharded.rules.reductions import total
 from seqsync.torch._sharded.rules.spread import spread
 from seqsync.torch._sharded.tensor import form, is_split
+from seqsync.torch._transport.memory import upload
 
 
 def _unreduced(op: Op) -> tuple[Op, str] | None:
@@ -72,7 +72,9 @@ def cross_entropy(op: Op) -> Any:
     target = form(target)
     counts = target != op.kwargs["ignore_index"]
     ignores_padding = is_split(each) and each.ndim == len(each.axes)
-    if ignores_padding and not (counts & (each.owner.ranks == NOBODY).to(counts.device)).any():
+    if ignores_padding and each.owner.has_gaps:
+        ignores_padding = not counts.flatten()[upload(each.owner.skipped, counts.device)].any()
+    if ignores_padding:
         result = total(op.call, each.held, [*range(each.ndim)])
     else:
         result = each.sum()

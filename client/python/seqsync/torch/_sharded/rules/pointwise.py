@@ -11,6 +11,7 @@ from seqsync.torch._sharded import geometry
 from seqsync.torch._sharded.operators import Op, Rule, query, rule
 from seqsync.torch._sharded.rules.spread import spread
 from seqsync.torch._sharded.tensor import Sharded, defer, form, is_split, make
+from seqsync.torch._transport.memory import upload
 
 # Those that lack the tag in some version of PyTorch, or have no ATen operator of their name.
 _UNTAGGED = set(
@@ -77,7 +78,7 @@ def hides_padding(op: Op, x: Sharded) -> bool:
     if mask.ndim < x.ndim - x.axes[-1] or mask.requires_grad:
         return False
     rows = form(mask).expand(x.shape).movedim(x.axes, (0, 1)[: len(x.axes)])
-    skipped = rows[torch.unravel_index(x.owner.skipped.to(x.device), x.owner.shape)]
+    skipped = rows[torch.unravel_index(upload(x.owner.skipped, x.device), x.owner.shape)]
     return bool(skipped.all() if name == "masked_fill" else not skipped.any())
 
 

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from seqsync.torch._sharded import geometry
+from seqsync.torch._sharded import geometry, moves
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.moves import Axes
 from seqsync.torch._sharded.operators import Op, rule
@@ -19,6 +19,7 @@ from seqsync.torch._sharded.owner import Owner, deciding_axis
 from seqsync.torch._sharded.rules.indexing import pick, sliced
 from seqsync.torch._sharded.rules.spread import along, axes_of, spread
 from seqsync.torch._sharded.tensor import Sharded, form, is_split, make, relayout
+from seqsync.torch._transport.memory import upload
 
 _MERGED_MAX = 1 << 22  # indices of a split axis that has swallowed a wide one
 
@@ -199,6 +200,8 @@ def cat(op: Op) -> Any:
     if dim not in x.axes:
         labels = [None if axis == dim else axis for axis in range(x.ndim)]
         return spread(op, lambda *y: torch.cat(y, dim), tensors, [labels] * len(tensors), labels)
+    if x.axes[1:] == (dim,) and not any(is_split(y) and y.owner.has_gaps for y in tensors):
+        return _cat_by_sample(call, tensors, x)
     owners = tuple(
         y.owner if is_split(y) and y.axes == (dim,) else call.blocks(y.shape[dim]) for y in tensors
     )
@@ -208,6 +211,29 @@ def cat(op: Op) -> Any:
         owner = call.memo(owners, lambda: call.owner(torch.cat([each.ranks for each in owners])))
     parts = [form(y, (dim,), each) for y, each in zip(tensors, owners, strict=True)]
     return make(call, torch.cat(parts, dim), (dim,), owner)
+
+
+def _cat_by_sample(call: SplitCall, tensors: list[Tensor], x: Sharded) -> Sharded:
+    """Along the tokens, where `x` has samples and tokens split together. Tokens keep their rank,
+    and those of other operands go where their sample begins."""
+    axes, dim = x.axes, x.axes[1]
+
+    def owner_of(y: Tensor) -> Owner:
+        if is_split(y) and y.axes in (axes, axes[:1]):
+            return moves.widen(call, (y.axes, y.owner), axes, y.shape)
+        first = x.owner.ranks[:, :1].expand(-1, y.shape[dim])
+        return call.memo(("beside", x.owner, y.shape[dim]), lambda: call.owner(first))
+
+    def plan() -> tuple[Owner, Tensor]:
+        samples = torch.cat([each.coordinates[0] for each in owners])
+        ranks = torch.cat([each.ranks for each in owners], 1)
+        return call.owner(ranks), samples.argsort(stable=True)
+
+    tensors = [y for y in tensors if y.shape[dim]]
+    owners = tuple(map(owner_of, tensors))
+    owner, order = call.memo(("by sample", owners), plan)
+    parts = [form(y, axes, each) for y, each in zip(tensors, owners, strict=True)]
+    return make(call, torch.cat(parts, dim).index_select(dim, upload(order, x.device)), axes, owner)
 
 
 @rule("pad constant_pad_nd", "copy")

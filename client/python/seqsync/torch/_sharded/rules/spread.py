@@ -18,6 +18,7 @@ from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
 from seqsync.torch._sharded.operators import Op
 from seqsync.torch._sharded.owner import Owner
 from seqsync.torch._sharded.tensor import Sharded, form, is_split, make, relayout
+from seqsync.torch._transport.memory import upload
 
 Labels = Sequence[Hashable]
 Choice = tuple[tuple[Hashable, ...], Owner]
@@ -81,7 +82,15 @@ def choose(
                 moved += x.numel() / (call.group.size if has else 1)
         fills = any(x.owner.has_gaps for x, _, _ in parts) and not owner.has_gaps
         longest = -owner.total if heavy else 0
-        return fills, is_slow(owner), moved, not owner.planned, not owner.balanced, longest
+        return (
+            fills,
+            is_slow(owner),
+            moved,
+            not owner.planned,
+            -len(names),
+            not owner.balanced,
+            longest,
+        )
 
     return min(options, key=cost, default=None)
 
@@ -100,7 +109,7 @@ def part(x: Tensor, own: Labels, choice: Choice) -> Tensor:
         result = form(x)
     else:  # it is broadcast along one of two axes
         ((i, axis),) = axes.items()
-        rows = torch.index_select(form(x), axis, owner.coordinates[i].to(x.device))
+        rows = torch.index_select(form(x), axis, upload(owner.coordinates[i], x.device))
         result = rows.transpose(axis, own.index(names[1]))
     return result
 

@@ -1,0 +1,67 @@
+"""What the planner is told about the model and the hardware."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Sequence
+
+from seqsync import _c
+from seqsync.errors import Error
+from seqsync.torch._plan.shapes import Layer
+
+PAIR_FLOPS = 3.5 * 4  # of a query, a key and an element of a head, in both passes
+_PARAMETER_FLOPS = 3 * 2  # of a token and a parameter, likewise
+
+
+@dataclasses.dataclass(frozen=True)
+class Speeds:
+    """The speeds by which batches are planned. They affect where tokens go, not the results.
+
+    Args:
+        flops: The floating-point operations per second that a rank reaches in attention. The
+            default is 3e14 with the device transport, and 5e10 without it.
+        bandwidth: The bytes per second that a node receives from other nodes. The default is 5e10
+            with the device transport, and the daemon's own estimate without it.
+        local_bandwidth: The bytes per second that a rank receives from others on its node, with
+            the device transport. The default is 2e11.
+
+    Raises:
+        Error: A speed is no number from 1 to 1e18.
+
+    Example:
+        speeds = seqsync.torch.Speeds(flops=1.5e14, bandwidth=25e9 / 8, local_bandwidth=2e10)
+        model = seqsync.torch.parallelize(model, speeds=speeds)
+    """
+
+    flops: float | None = None
+    bandwidth: float | None = None
+    local_bandwidth: float | None = None
+
+    def __post_init__(self) -> None:
+        for name, x in vars(self).items():
+            if x is not None and not (isinstance(x, int | float) and 1 <= x <= 1e18):
+                raise Error(f"Speeds: {name} is {x!r}, but must be a number from 1 to 1e18")
+
+
+def of_devices(speeds: Speeds) -> tuple[float, float, float]:
+    return speeds.flops or 3e14, speeds.bandwidth or 5e10, speeds.local_bandwidth or 2e11
+
+
+def describe(
+    layers: Sequence[tuple[Layer, int, int]], parameters: int, speeds: Speeds
+) -> _c.Workload:
+    """`layers` has each shape with its count and its space. A token meets `parameters` weights."""
+    workload, rates = _c.Workload(), (speeds.flops or 0, speeds.bandwidth or 0)
+    if widths := sum(n * x.heads * x.width for x, n, _ in layers if not x.cross):
+        work = _PARAMETER_FLOPS * parameters / (PAIR_FLOPS * widths)
+        workload.token_work = min(math.ceil(work), _c.TOKEN_WORK_MAX)
+    if on_device := [each for each in layers if each[0].on_device]:
+        for _, count, space in on_device:
+            workload.layers[space] = min(workload.layers[space] + count, _c.WORKLOAD_SIZE_MAX // 4)
+        main = max(on_device, key=lambda each: (not each[0].cross, each[1]))[0]
+        sizes = (min(x, _c.WORKLOAD_SIZE_MAX) for x in (main.heads, main.kv_heads, main.width))
+        workload.heads, workload.heads_kv, workload.head_dim = sizes
+        workload.element_bytes, rates = main.dtype.itemsize, of_devices(speeds)[:2]
+    workload.rank_rate, workload.link_rate = map(int, rates)
+    return workload

@@ -1,0 +1,177 @@
+"""A process group of torch.distributed for the ranks of a job, and a watch on its collectives."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import socket
+import threading
+import time
+import warnings
+from collections import deque
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed import TCPStore  # type: ignore[attr-defined]
+
+from seqsync import _launch
+from seqsync._session import Session
+from seqsync.errors import Error
+from seqsync.torch import _compat
+from seqsync.torch._transport.group import Group
+from seqsync.torch._transport.host import HostTransport
+from seqsync.torch._transport.job import Job
+
+POLL_SECONDS = 0.25
+GRACE_SECONDS = 10  # for a collective to end, after the job has failed
+_MARKS_MAX = 4096
+_LOOPBACK = "127.0.0.1"
+
+_open: dict[tuple[Any, ...], Communicator | None] = {}
+
+
+class Communicator:
+    """All jobs of the same ranks share one, so that their collectives have one order.
+
+    Only the device knows when it reaches a collective, and a host that waits for the device cannot
+    call the daemon. So a thread does, in a job of its own: it enters a barrier whenever its device
+    has reached a collective that some rank had not reached at the last one. The daemon names the
+    rank that is missing.
+    """
+
+    def __init__(self, backend: Any, device: torch.device, session: Session) -> None:
+        self.backend, self.device, self._session = backend, device, session
+        self.started = 0  # collectives
+        self.holder: object | None = None  # may start buckets without an agreement of all ranks
+        self.failure: Error | None = None
+        self._marks: deque[tuple[int, Any]] = deque(maxlen=_MARKS_MAX)  # before each collective
+        self._end: tuple[int, Any] = 0, None  # after the latest that was waited for
+        self._stop = threading.Event()
+        self._thread = threading.Thread(target=self._watch, name="seqsync-watch", daemon=True)
+        self._thread.start()
+        atexit.register(self._close)
+
+    def _mark(self) -> Any:
+        is_cuda = self.device.type == "cuda"
+        return torch.cuda.current_stream(self.device).record_event() if is_cuda else None
+
+    def start(self, name: str, *arguments: Any) -> Callable[[], None]:
+        """Starts a collective. The result makes the current stream wait for it, and on a CPU the
+        caller. Until then, it holds the tensors."""
+        self._check()
+        self.started = number = self.started + 1
+        self._marks.append((number, self._mark()))
+        work = getattr(self.backend, name)(*arguments)
+
+        def wait(_: Any = arguments) -> None:
+            if self.device.type == "cpu":
+                self._wait_on_host(work)
+            else:
+                work.wait()
+            self._end = max(self._end, (number, self._mark()), key=lambda end: end[0])
+
+        return wait
+
+    def _wait_on_host(self, work: Any) -> None:
+        done = threading.Event()
+        work.get_future().add_done_callback(lambda _: done.set())
+        while not done.wait(POLL_SECONDS):
+            self._check()
+        try:
+            work.wait()
+        except RuntimeError as error:
+            self._thread.join(GRACE_SECONDS)  # the daemon knows which rank is lost
+            self._check()
+            raise Error(f"in a device collective: {error}", "WORKER_LOST") from error
+
+    def _check(self) -> None:
+        if self.failure:
+            raise Error(str(self.failure), self.failure.code)
+
+    def _watch(self) -> None:
+        group, reached, least = Group(HostTransport(Job(self._session))), 0, 0
+        try:
+            while not self._stop.wait(POLL_SECONDS):
+                while self._marks and _has_passed(self._marks[0][1]):
+                    reached = self._marks.popleft()[0]
+                if reached > least:
+                    least = min(group.numbers(reached))[0]
+                elif not self._is_idle():
+                    self._session.call("collective_check", self._session)
+        except Error as error:
+            advice = "; that rank or its device hangs, or needs a longer SEQSYNC_STEP_TIMEOUT"
+            text = str(error).partition("; make the same")[0] + advice * (error.code == "TIMEOUT")
+            self.failure = Error(f"in a device collective: {text}", error.code)
+        deadline = time.monotonic() + GRACE_SECONDS
+        while self.device.type == "cuda" and not (self._is_idle() or self._stop.wait(POLL_SECONDS)):
+            if time.monotonic() > deadline:  # no exception can reach a thread that waits for CUDA
+                logging.getLogger("seqsync").critical("seqsync: %s; exiting", self.failure)
+                os._exit(1)
+
+    def _is_idle(self) -> bool:
+        return self._end[0] == self.started and _has_passed(self._end[1])
+
+    def _close(self) -> None:
+        self._stop.set()
+        self._session.interrupt()
+        self._thread.join(GRACE_SECONDS)
+
+
+def _has_passed(event: Any) -> bool:
+    return event is None or bool(event.query())
+
+
+def connect(group: Group, job: Job, device: torch.device, given: Any) -> Communicator | None:
+    """None if the ranks cannot have one. `group` is that of the daemon's transport. Collective."""
+    first = group.transport.first_rank
+    key = os.getpid(), device.type, first, group.size, given
+    if key not in _open:
+        if reason := _why_not(group, job, device):
+            _open[key] = None
+            warnings.warn(f"{reason}, so tensors are staged through host memory", stacklevel=1)
+            return None
+        session = Session(
+            f"{device.type}{len(_open) if given else ''}.ranks{first}-{first + group.size - 1}",
+            owner="a device collective",
+            cp_size=job.session.cp_size,
+        )
+        session.ledger.close()  # its waits are no part of a deadlock of the script
+        _open[key] = Communicator(given or _backend(group, job, device), device, session)
+    return _open[key]
+
+
+def _why_not(group: Group, job: Job, device: torch.device) -> str | None:
+    if device.type == "cpu":
+        return None
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")  # for PyTorch 2.4, which has no UUID
+    properties = torch.cuda.get_device_properties(device)
+    mine = str(getattr(properties, "uuid", (job.node, visible, device.index)))
+    gpus, first = group.objects(mine), group.transport.first_rank
+    for rank, gpu in enumerate(gpus):
+        if (other := gpus.index(gpu)) < rank:
+            return (
+                f"ranks {first + other} and {first + rank} share a GPU; give each its own with "
+                'torch.cuda.set_device(int(os.environ["LOCAL_RANK"])) before the model is moved. '
+                "NCCL cannot serve them"
+            )
+    return None if dist.is_nccl_available() else "this build of PyTorch has no NCCL"
+
+
+def _backend(group: Group, job: Job, device: torch.device) -> Any:
+    """It is unknown to torch.distributed, whose state the script and its framework own."""
+    timeout = timedelta(seconds=job.session.step_timeout + 6 * GRACE_SECONDS)  # ours comes first
+    store, mine = None, None
+    if group.rank == 0:
+        store = TCPStore(_LOOPBACK, 0, None, True, timeout, wait_for_workers=False)
+        mine = job.node, socket.gethostname(), _launch.own_address(), store.port
+    node, name, address, port = group.objects(mine)[0]
+    is_here = node == job.node or (not address and name == socket.gethostname())
+    store = store or TCPStore(_LOOPBACK if is_here else address or name, port, None, False, timeout)
+    if device.type == "cpu":
+        return dist.ProcessGroupGloo(store, group.rank, group.size, timeout)
+    with torch.cuda.device(device):
+        return _compat.nccl_group(store, group.rank, group.size, timeout)

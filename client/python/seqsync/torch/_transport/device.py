@@ -1,0 +1,252 @@
+"""The transport through torch.distributed: NCCL for CUDA tensors, and on request Gloo for others.
+
+All other tensors go through the daemon. The ranks also compare each collective there before they
+start it, which needs no wait for the device. So different calls give an error and not a hang, and
+the daemon names a rank that does not come.
+"""
+
+from __future__ import annotations
+
+import math
+import zlib
+from collections.abc import Callable, Sequence
+from typing import Any, Literal
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from seqsync.errors import Error
+from seqsync.torch._compat import unrecorded
+from seqsync.torch._plan.shapes import Bucket
+from seqsync.torch._transport import communicator
+from seqsync.torch._transport.communicator import Communicator
+from seqsync.torch._transport.group import Group
+from seqsync.torch._transport.host import HostTransport, summable
+from seqsync.torch._transport.job import Job
+
+_PRIME = (1 << 31) - 1
+
+
+class DeviceTransport(HostTransport):
+    """`choice` is the argument `transport` of `Context`. With `cp_size`, `world` has all ranks."""
+
+    def __init__(self, job: Job, choice: Any, world: Group | None = None, is_world: bool = False):
+        super().__init__(job)
+        self._choice, self._world, self._is_world = choice, world, is_world
+        self._host = Group(HostTransport(job))
+        self._count = 0  # of the buckets that are averaged on the device in this step
+        self._flats: dict[int, tuple[Tensor, Any]] = {}  # sent buckets, each with its stream
+        self._waits: list[Callable[[], None]] = []  # of started ones, from the last bucket down
+        self._averaging: Communicator | None = None
+
+    def serves(self, device: torch.device) -> bool:
+        if device.type != "cuda" and (device.type != "cpu" or self._choice == "auto"):
+            return False
+        return self.size == 1 or self._communicator(device) is not None
+
+    def _communicator(self, device: torch.device) -> Any:
+        given = None if isinstance(self._choice, str) else self._choice
+        is_usable = given is not None and given.size() == self.size and _has(given, device)
+        return communicator.connect(self._host, self._job, device, given if is_usable else None)
+
+    def _moves(self, x: Tensor) -> bool:
+        """Integers on the host are seqsync's own messages."""
+        return (x.is_cuda or x.is_floating_point()) and self.serves(x.device)
+
+    @property
+    def _owner(self) -> DeviceTransport | None:
+        """That of the buckets which this transport's agreements start."""
+        owner = self._world.transport if self._world else self
+        return owner if isinstance(owner, DeviceTransport) and not self._is_world else None
+
+    def _agree(self, link: Communicator | None, what: Any, balance: int = 0) -> None:
+        """Checks that all ranks are at the collective `what`, and that `balance` adds up to 0.
+
+        Then it starts the buckets that are complete on all of them.
+        """
+        owner = self._owner
+        started, ready = link.started % _PRIME if link else 0, owner._ready() if owner else 0
+        mine = [zlib.crc32(repr(what).encode()) % _PRIME, balance % _PRIME, started, ready, 0]
+        row = torch.tensor([mine], dtype=torch.int32, device="cpu")
+        digests, balances, counts, readies, _ = (
+            super().all_gather(row, [1] * self.size).t().tolist()
+        )
+        if len({*digests}) > 1 or sum(balances) % _PRIME:
+            others = [i + self.first_rank for i, each in enumerate(digests) if each != digests[0]]
+            who = f"ranks {self.first_rank} and {others[0]}" if others else "the ranks"
+            raise Error(
+                f"INVALID: {who} made different calls, here {what}; make the same model, Step and "
+                "backward() calls on every rank, in the same order and with the same shapes, "
+                "dtypes, requires_grad, no_grad() and no_sync()"
+            )
+        if len({*counts}) > 1:
+            raise Error(
+                "INVALID: the ranks have started different numbers of device collectives, as after "
+                "an error in backward(); start the job again"
+            )
+        if owner:
+            owner._start_buckets(min(readies))
+
+    @unrecorded
+    def start_all_to_all(
+        self, x: Tensor, send: Sequence[int], receive: Sequence[int]
+    ) -> Callable[[], Tensor]:
+        """Starts `all_to_all`. The result waits for it."""
+        if self.size == 1:
+            self._agree(None, None)
+            return x.detach().clone
+        link, width = self._communicator(x.device), math.prod(x.shape[1:]) * x.itemsize
+        source = _dense(x, link.device)
+        result = source.new_empty(sum(receive), *x.shape[1:])
+        sizes = [[rows * width for rows in each] for each in (receive, send)]
+        balance = sum(
+            _weight(self.rank, other) * leaving - _weight(other, self.rank) * arriving
+            for other, (arriving, leaving) in enumerate(zip(*sizes, strict=True))
+        )
+        self._agree(link, f"an all-to-all of {x.dtype}", balance)
+        options = dist.AllToAllOptions()
+        wait = link.start("alltoall_base", _bytes(result), _bytes(source), *sizes, options)
+
+        def finish(device: torch.device = x.device) -> Tensor:
+            wait()
+            return result.to(device)
+
+        return finish
+
+    def all_to_all(self, x: Tensor, send: Sequence[int], receive: Sequence[int]) -> Tensor:
+        if not self._moves(x):
+            return super().all_to_all(x, send, receive)
+        return self.start_all_to_all(x, send, receive)()
+
+    def all_gather(self, x: Tensor, counts: Sequence[int]) -> Tensor:
+        if not self._moves(x):
+            return super().all_gather(x, counts)
+        copies = x.detach().expand(self.size, *x.shape).flatten(0, 1)
+        return self.all_to_all(copies, [len(x)] * self.size, counts)
+
+    def reduce_scatter(self, x: Tensor, counts: Sequence[int]) -> Tensor:
+        if not self._moves(x):
+            return super().reduce_scatter(x, counts)
+        parts = self.all_to_all(x, counts, [counts[self.rank]] * self.size)
+        parts = parts.view(self.size, counts[self.rank], *x.shape[1:])
+        return parts.sum(0, dtype=_wide(x.dtype)).to(x.dtype)
+
+    @unrecorded
+    def all_reduce(self, x: Tensor, op: Literal["sum", "max"] = "sum") -> Tensor:
+        if not self._moves(x):
+            return super().all_reduce(x, op)
+        if self.size == 1 or not x.numel():
+            return x.detach().clone()
+        link, options = self._communicator(x.device), dist.AllreduceOptions()
+        options.reduceOp = dist.ReduceOp.SUM if op == "sum" else dist.ReduceOp.MAX
+        result = torch.empty(x.shape, dtype=_wide(x.dtype), device=link.device).copy_(x.detach())
+        self._agree(link, f"a {op} of {x.numel()} values of {x.dtype}")
+        link.start("allreduce", [result.view(-1)], options)()
+        return result.to(x)
+
+    @unrecorded
+    def broadcast(self, x: Tensor) -> None:
+        if not self._moves(x):
+            super().broadcast(x)
+        elif self.size > 1 and x.numel():
+            link = self._communicator(x.device)
+            dense = _dense(x, link.device)
+            self._agree(link, f"a broadcast of {x.nbytes} bytes")
+            link.start("broadcast", [_bytes(dense)], dist.BroadcastOptions())()
+            if self.rank != 0 and dense.data_ptr() != x.data_ptr():
+                x.detach().copy_(dense)
+
+    # Gradient buckets. They start from the last one down, the order in which most are complete.
+
+    def expect_buckets(self, buckets: Sequence[Bucket]) -> None:
+        if self._averaging and self._averaging.holder is self:
+            self._averaging.holder = None
+        self._flats, self._waits, self._averaging = {}, [], None
+        self._count = 0 if self._job.has_buckets else len(buckets)
+        if self._count and self.size > 1:
+            self._averaging = link = self._communicator(buckets[0].device)
+            if self._is_world and link.holder is None:
+                self._agree(link, "backward()")
+                link.holder = self
+
+    @property
+    def orders_buckets(self) -> bool:
+        return self._count > 0
+
+    def _ready(self) -> int:
+        """Groups start the buckets of all ranks without an agreement among them. That keeps one
+        order only for one model at a time."""
+        if not self._averaging or (self._is_world and self._averaging.holder is not self):
+            return 0
+        count = len(self._waits)
+        while self._count - 1 - count in self._flats:
+            count += 1
+        return count
+
+    def _start_buckets(self, count: int) -> None:
+        while self._averaging and len(self._waits) < count:
+            flat, stream = self._flats[self._count - 1 - len(self._waits)]
+            if stream and (current := torch.cuda.current_stream(flat.device)) != stream:
+                current.wait_stream(stream)
+                flat.record_stream(current)
+            self._waits.append(self._averaging.start("allreduce", [flat], dist.AllreduceOptions()))
+
+    def advance_buckets(self) -> None:
+        if self._owner and self._owner._averaging:
+            self._agree(None, "backward()")
+
+    def flush_buckets(self) -> None:
+        if (link := self._averaging) and link.holder is not self:
+            self._agree(link, "the end of backward()")
+        self._start_buckets(self._count)
+        if link and link.holder is self:
+            link.holder = None
+
+    def send_bucket(self, index: int, bucket: Bucket, parts: Sequence[Tensor | None]) -> None:
+        if not self._count:
+            super().send_bucket(index, bucket, parts)
+        elif link := self._averaging:
+            like = torch.empty(0, dtype=bucket.dtype, device=link.device)
+            rows = [
+                like.new_zeros(size) if part is None else part.detach().to(like).flatten()
+                for size, part in zip(bucket.sizes, parts, strict=True)
+            ]
+            stream = torch.cuda.current_stream(link.device) if like.is_cuda else None
+            self._flats[index] = torch.cat(rows).to(_wide(bucket.dtype)), stream
+
+    def receive_bucket(self, index: int, bucket: Bucket, parts: Sequence[Tensor | None]) -> None:
+        if not self._count:
+            super().receive_bucket(index, bucket, parts)
+        elif self._averaging:
+            position = self._count - 1 - index
+            wait, self._waits[position] = self._waits[position], lambda: None
+            wait()
+            means = self._flats.pop(index)[0].div_(self.size).split(bucket.sizes)
+            for mean, part in zip(means, parts, strict=True):
+                if part is not None:
+                    part.copy_(mean.view(part.shape))
+
+
+def _has(group: Any, device: torch.device) -> bool:
+    """Whether the process group has NCCL or Gloo for `device`."""
+    name, config = "nccl" if device.type == "cuda" else "gloo", dist.get_backend_config(group)
+    return f"{device.type}:{name}" in config
+
+
+def _weight(source: int, target: int) -> int:
+    return zlib.crc32(b"%d %d" % (source, target))
+
+
+def _wide(dtype: torch.dtype) -> torch.dtype:
+    summable(dtype)
+    return torch.promote_types(dtype, torch.float32) if dtype.is_floating_point else dtype
+
+
+def _dense(x: Tensor, device: torch.device) -> Tensor:
+    return x.detach().to(device).resolve_conj().resolve_neg().contiguous()
+
+
+def _bytes(dense: Tensor) -> Tensor:
+    """NCCL lacks some types."""
+    return dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)

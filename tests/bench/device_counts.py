@@ -1,0 +1,150 @@
+"""Counts the work of the device transport on simulated GPUs. It measures no time."""
+
+import argparse
+import json
+import os
+import platform
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+os.environ["TORCH_DISABLE_NATIVE_JIT"] = "1"
+
+import simulated_gpu as gpu
+import torch
+import torch.distributed as dist
+from _models.test_diffusion import wan
+from _models.test_transformers import text, tiny
+from _transport.test_device import random_layers
+
+import seqsync.torch
+from seqsync import _library
+from seqsync.torch import Context, Mask, _timing
+
+RANKS, HEADS, KV_HEADS, HEAD_DIM = 4, 12, 4, 16
+BATCHES = {
+    "full": ([512], Mask.full()),
+    "causal": ([512], Mask.causal()),
+    "packed": (
+        [190, 1, 90, 6, 20, 29, 27, 26, 4, 10, 5, 17, 26, 16, 17, 22, 14, 27, 93],
+        Mask.causal(),
+    ),
+    "few documents": ([200, 31, 1, 96, 17, 120, 47], Mask.causal()),
+}
+
+
+def row(name, value, unit, target=None):
+    ok = None if target is None else value <= target
+    return {"name": name, "value": value, "unit": unit, "spread": 0, "target": target, "ok": ok}
+
+
+def largest(context, counts):
+    every = context._group.objects(counts)
+    return {name: max(each[name] for each in every) for name in counts}
+
+
+def shards(rows):
+    options = {"device": "cuda", "dtype": torch.bfloat16, "requires_grad": True}
+    return [torch.randn(rows, heads, HEAD_DIM, **options) for heads in (HEADS, KV_HEADS, KV_HEADS)]
+
+
+def layer(context, lengths, mask):
+    """Both passes of one layer: what a second layer adds to a step."""
+    totals = []
+    for layers in (1, 1, 1, 2):
+        with context.step(lengths, mask) as step:
+            inputs = [shards(len(step.indices)) for _ in range(layers)]
+            with gpu.counting() as seen:
+                outputs = [step.attention(*each) for each in inputs]
+                step.sum(torch.cat(outputs)).backward()
+        totals.append(seen)
+    return largest(context, {name: totals[3][name] - totals[2][name] for name in seen})
+
+
+def layer_rows():
+    context, rows = Context(torch.nn.Module()), []
+    folder = Path(context._group.objects(tempfile.gettempdir() + f"/counts{os.getpid()}")[0])
+    store = dist.FileStore(str(folder), RANKS)  # which removes its file
+    dist.init_process_group("nccl", store=store, rank=seqsync.torch.rank(), world_size=RANKS)
+    inputs = shards(512 // RANKS)
+    with gpu.counting() as ulysses:
+        _timing.ulysses(*inputs).sum().backward()
+    dist.destroy_process_group()
+    for name, batch in BATCHES.items():
+        seen = layer(context, *batch)
+        ratio = seen["received"] / sum(batch[0]) / (ulysses["received"] / 512)  # per token
+        rows += [
+            row(f"{name}: attention calls", seen["attention"], "calls", 4),
+            row(f"{name}: kernel launches", seen["kernels"], "launches", 60),
+            row(f"{name}: host synchronizations", seen["syncs"], "waits", 0),
+            row(f"{name}: bytes over PCIe", seen["h2d"] + seen["d2h"], "bytes", 0),
+            row(
+                f"{name}: bytes received / Ulysses", ratio, "ratio", 0.5 if name == "packed" else 1
+            ),
+        ]
+    return rows
+
+
+def step_syncs(model, batch):
+    """The most in a step, after the first. Every third one also compares the parameters."""
+    model, counts = seqsync.torch.parallelize(model.cuda()), []
+    batch = {name: x.cuda() for name, x in batch.items()}
+    for _ in range(4):
+        with gpu.counting() as seen, torch.autocast("cuda", torch.bfloat16):
+            out = model(**batch)
+            (out.loss if "labels" in batch else out.sample.float().square().mean()).backward()
+        counts.append(seen["syncs"])
+    return largest(model._seqsync.context, {"syncs": max(counts[1:])})["syncs"]
+
+
+def model_rows():
+    (video, inputs), rows = wan(), []
+    for name, build, batch in (
+        ("Llama", lambda n: tiny(num_hidden_layers=n), text(1, 64)),
+        ("Wan", lambda n: type(video).from_config(video.config, num_layers=n), inputs(1, 4, 5)),
+    ):
+        few, many = (step_syncs(build(layers), batch) for layers in (2, 8))
+        rows.append(row(f"{name}, 2 layers: host synchronizations in a step", few, "waits", 10))
+        rows.append(row(f"{name}, 8 layers: the same", many, "waits", min(few, 10)))
+    return rows
+
+
+def worker(part, path):
+    if part == "counts":
+        gpu.install()
+        torch.cuda.set_device(int(os.environ["RANK"]))
+        rows = layer_rows() + model_rows()
+    else:
+        error = random_layers(28)
+        name = f"relative error in f32 over Gloo, {seqsync.torch.world_size()} ranks"
+        rows = [row(name, largest(Context(torch.nn.Module()), {0: error})[0], "ratio", 1e-5)]
+    if seqsync.torch.rank() == 0:
+        Path(path).write_text(json.dumps(rows))
+
+
+def main():
+    parser = argparse.ArgumentParser(prog="device-counts", description=__doc__)
+    parser.add_argument("--json", metavar="FILE", help="also write the rows there")
+    parser.add_argument("--worker", nargs=2, help=argparse.SUPPRESS)
+    args, rows = parser.parse_args(), []
+    if args.worker:
+        return worker(*args.worker)
+    gpu.build()
+    with tempfile.NamedTemporaryFile("r") as result:
+        for part, ranks in (("counts", RANKS), *(("error", n) for n in range(1, 6))):
+            command = [_library.NATIVE / "bin" / "seqctl", "run", "-w", str(ranks), "--"]
+            command += [sys.executable, __file__, "--worker", part, result.name]
+            subprocess.run(command, check=True, timeout=900)
+            rows += json.loads(Path(result.name).read_text())
+    for each in rows:
+        verdict = "met" if each["ok"] else "MISSED"
+        print(f"{each['name']:56}{each['value']:10.3g}  target {each['target']:<8g}{verdict}")
+    if args.json:
+        machine = {"system": platform.platform(), "torch": torch.__version__, "gpu": "simulated"}
+        Path(args.json).write_text(json.dumps({"machine": machine, "rows": rows}, indent=1))
+    return 0 if all(each["ok"] for each in rows) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

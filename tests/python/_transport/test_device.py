@@ -1,0 +1,329 @@
+"""The device transport over Gloo, on real processes. test_gpu.py runs these cases on CUDA too."""
+
+import contextlib
+import math
+import os
+import random
+import signal
+import warnings
+from unittest import mock
+
+import pytest
+import torch
+from _core.test_groups import backward
+from _models.test_diffusion import attention_of_pytorch_2_4, flux, wan  # noqa: F401
+from _models.test_scripts import gloo
+from _models.test_transformers import text, tiny
+from parity import assert_close, assert_same_gradients, pair
+from torch import nn
+
+import seqsync.torch
+from seqsync.torch import Context, Mask, Speeds, rank, world_size
+from seqsync.torch._plan import segments
+from seqsync.torch._transport.communicator import Communicator
+from seqsync.torch._transport.host import HostTransport
+
+HEADS = (4, 4), (6, 2), (12, 4), (3, 1), (7, 7), (1, 1)
+
+
+def draw_mask(draw, length):
+    """A mask, and whether it lets the query `q` see the key `k`."""
+    a, b, cut = draw.randint(0, 20), draw.randint(1, 20), draw.randint(1, length)
+    middle = (cut + length) // 2
+    answers = [n for n in (middle - cut, length - middle) if n]
+    return draw.choice(
+        [
+            (Mask.full(), lambda q, k: k >= 0),
+            (Mask.causal(), lambda q, k: k <= q),
+            (Mask.window(a), lambda q, k: (q - a <= k) & (k <= q)),
+            (Mask.window(a, b), lambda q, k: (q - a <= k) & (k <= q + b)),
+            (Mask.blocks(b, a), lambda q, k: (k - a) // b <= ((q - a) // b).clamp(min=-1)),
+            (Mask.frames(b), lambda q, k: k // b == q // b),
+            (Mask.rectangles([(0, cut, cut - 1, length)]), lambda q, k: (q < cut) & (k >= cut - 1)),
+            (
+                Mask.shared_prompt(cut, answers),
+                lambda q, k: (k <= q) & ((k < cut) | ((k < middle) == (q < middle))),
+            ),
+        ]
+    )
+
+
+def dense(seen, q, k, v, sinks):
+    k, v = (x.repeat_interleave(q.shape[1] // k.shape[1], 1) for x in (k, v))
+    logits = (torch.einsum("qhd,khd->hqk", q, k) * q.shape[2] ** -0.5).masked_fill(~seen, -math.inf)
+    last = q.new_full(q.shape[1:2], -1e9) if sinks is None else sinks
+    weights = torch.cat([logits, last[:, None, None].expand(-1, len(q), 1)], 2).softmax(2)
+    return torch.einsum("hqk,khd->qhd", weights[..., :-1], v)
+
+
+def random_layers(count, device="cpu", dtype=torch.float32, tolerance=1e-5, transport="device"):
+    draw, worst = random.Random(world_size()), 0
+    contexts = [
+        Context(nn.Module(), split=split, transport=transport)
+        for split in ("auto", "keys", "heads")
+    ]
+    for case in range(count):
+        lengths = [draw.choice([1, 2, 9, 40, 75]) for _ in range(draw.randint(1, 4))]
+        masks, sees = zip(*(draw_mask(draw, length) for length in lengths), strict=True)
+        is_cross, (heads, kv_heads) = case % 7 == 6, draw.choice(HEADS)
+        keys = [draw.randint(i == 0, 9) for i in range(len(lengths))] if is_cross else lengths
+        grids = [torch.meshgrid(*map(torch.arange, x), indexing="ij") for x in zip(lengths, keys)]  # noqa: B905
+        own = Mask.window(5) if case % 7 == 3 else None
+        sees = [lambda q, k: (q - 5 <= k) & (k <= q)] * 4 if own else sees
+        seen = torch.block_diag(*((sees[i](*grid) | is_cross) for i, grid in enumerate(grids)))
+        dim, value_dim = draw.choice([(8, 8), (16, 16), (12, 20)])
+        shapes = (sum(lengths), heads, dim), *((sum(keys), kv_heads, n) for n in (dim, value_dim))
+        exact = [torch.randn(shape).to(dtype).double().requires_grad_() for shape in shapes]
+        exact += [torch.randn(heads).to(dtype).double().requires_grad_()] * (case % 4 == 1)
+        expected = dense(seen, *[*exact, None][:4])
+        weights = torch.randn(expected.shape).to(dtype)
+        expected = [expected, *torch.autograd.grad((expected * weights).sum(), exact)]
+
+        q, k, v, *sinks = leaves = [x.detach().to(device, dtype).requires_grad_() for x in exact]
+        placement = draw.choice(["auto", "zigzag", "contiguous", "whole"])
+        options = {"context_lengths": keys if is_cross else None, "placement": placement}
+        with contexts[case % 3].step(lengths, masks, **options) as step:
+            sinks = step.replicate(sinks[0]) if sinks else None
+            if is_cross:
+                out = step.cross_attention(step.shard(q), *map(step.replicate, (k, v)), sinks=sinks)
+            else:
+                out = step.attention(*map(step.shard, (q, k, v)), mask=own, sinks=sinks)
+            out = step.gather(out)
+        actual = [out, *torch.autograd.grad((out * weights.to(device)).sum(), leaves)]
+        scale = max(float(x.detach().abs().max()) for x in expected)
+        for x, y in zip(actual, expected, strict=True):
+            worst = max(worst, float((x.cpu().double() - y).detach().abs().max()) / scale)
+            assert x.isfinite().all() and worst <= tolerance, (case, lengths, masks, worst)
+    assert all(layer.on_device for context in contexts for layer in context._layers)
+    return worst
+
+
+@pytest.mark.oldest
+@pytest.mark.parametrize("nodes, workers", [(1, 1), (1, 2), (1, 3), (2, 4), (1, 4), (2, 5)])
+def test_random_layers_have_the_numbers_of_one_process(ranks, nodes, workers):
+    print(max(ranks(random_layers, 28, nodes=nodes, workers=workers)))
+
+
+def test_a_call_has_a_bounded_number_of_segments_and_of_copies_of_keys(monkeypatch):
+    def calls(*rectangles):
+        tiles = [[*each, -segments.FAR, segments.FAR] for each in rectangles]
+        return segments.calls(torch.tensor(tiles), torch.arange(100), torch.arange(100), None)
+
+    blocks = calls(*((i, i + 5, 0, i + 5) for i in range(0, 100, 5)))
+    assert 1 < len(blocks) <= 6 and all(call.k_starts[-1] <= 300 for call in blocks)
+    documents = [(i, i + 2, i, i + 2) for i in range(0, 100, 2)]
+    assert [(call.rows, call.keys) for call in calls(*documents)] == [(None, None)]
+    monkeypatch.setattr(segments, "SEGMENTS_MAX", 20)
+    assert [len(call.q_starts) - 1 for call in calls(*documents)] == [20, 20, 10]
+
+
+@contextlib.contextmanager
+def without_staging():
+    """Neither K/V nor buckets may enter the daemon's memory."""
+    with mock.patch.multiple(HostTransport, publish=None, send_bucket=None):
+        yield
+
+
+def models(folder):
+    gloo(folder)
+    for transport in ("device", torch.distributed.group.WORLD):
+        model, reference = pair(tiny(), transport=transport)
+        model.gradient_checkpointing_enable()
+        with without_staging():
+            for batch in (text(1, 70), text(3, 41, left=(5,), right=(0, 9)), text(1, 70)):
+                for m in (model, reference):
+                    m(**batch).loss.backward()
+                assert_same_gradients(model, reference)
+        model._seqsync.context.close()
+    for build in (wan, flux):
+        model, inputs = build()
+        model, reference = pair(model, transport="device")
+        for samples in (1, 2, 3):
+            batch = inputs(samples, 4, 5)
+            with without_staging():
+                for m in (model, reference):
+                    m(**batch).sample.square().mean().backward()
+            assert_same_gradients(model, reference)
+
+
+@pytest.mark.oldest
+@pytest.mark.parametrize("nodes, workers", [(1, 3), (2, 4)])
+def test_models(ranks, tmp_path, nodes, workers):
+    ranks(models, tmp_path, nodes=nodes, workers=workers)
+
+
+class Experts(nn.Module):
+    """Each rank's backward pass completes other buckets."""
+
+    def __init__(self):
+        super().__init__()
+        self.layers = nn.ModuleList(nn.Linear(8, 8) for _ in range(6))
+        self.unused = nn.Linear(8, 8)
+
+    def forward(self, x, used, attend):
+        for i, layer in enumerate(self.layers):
+            x = attend(torch.where(used[:, i, None], layer(x), x) if used[:, i].any() else x)
+        return x
+
+
+def buckets_in_one_order(device="cpu"):
+    torch.manual_seed(0)
+    reference, x, order = Experts(), torch.randn(40, 8), []
+    used = torch.arange(40)[:, None] >= torch.tensor([0, 30, 0, 0, 15, 0])
+    start = Communicator.start
+
+    def noting(self, name, *arguments):
+        order.append(name)
+        return start(self, name, *arguments)
+
+    def whole(y):
+        return dense(torch.ones(40, 40, dtype=torch.bool), *[y[:, None]] * 3, None)[:, 0]
+
+    reference(x, used, whole).square().mean().backward()
+    model = Experts().to(device)
+    model.load_state_dict(reference.state_dict())
+    model.unused.requires_grad_(False)
+    with mock.patch("seqsync.torch._core.gradients.BUCKET_BYTES", 200):
+        context = Context(model, transport="device", placement="contiguous")
+        with context.step(40) as step:
+            mine = step.shard(x.to(device)).requires_grad_(), step.shard(used.to(device))
+            y = model(*mine, lambda y: step.attention(*[y[:, None]] * 3)[:, 0])
+            loss = step.mean(y.square())
+        with mock.patch.object(Communicator, "start", noting):
+            loss.backward()
+    assert_same_gradients(model.cpu(), reference)
+    assert "alltoall_base" in order[order.index("allreduce", 1) :], "no bucket overlaps"
+
+
+def test_buckets_leave_in_one_order_and_overlap(ranks):
+    ranks(buckets_in_one_order, workers=3)
+
+
+def groups():
+    with mock.patch("seqsync.torch._core.gradients.BUCKET_BYTES", 10000), without_staging():
+        for cp_size in (1, 2):
+            model, reference = pair(tiny(), cp_size=cp_size, transport="device")
+            for seed in range(3):
+                with model.no_sync():
+                    backward(model, reference, seed + 5)
+                backward(model, reference, seed)
+                assert_same_gradients(model, reference)
+                (
+                    model.model.norm.requires_grad_(seed != 0),
+                    reference.model.norm.requires_grad_(seed != 0),
+                )
+                model.zero_grad(), reference.zero_grad()
+
+
+def test_groups(ranks):
+    ranks(groups, nodes=2, workers=4)
+
+
+def placed():
+    """The nodes that have tokens of each sequence."""
+
+    def nodes_of(lengths, mask=None, **speeds):
+        context = Context(nn.Linear(64, 64), transport="device", speeds=Speeds(**speeds))
+        with context.step(4, mask) as step:  # so that the plan knows the layer
+            step.attention(*[torch.zeros(len(step.indices), 8, 64)] * 3)
+        with context.step(lengths, mask) as step:
+            nodes = step.gather(torch.full((len(step.indices),), rank() // 2)).split(lengths)
+        context.close()
+        return [each.unique().tolist() for each in nodes]
+
+    for mask in (Mask.full(), Mask.causal()):
+        assert sorted(nodes_of([30000, 31500], mask)) == [[0], [1]]
+    assert nodes_of([90000, 10000])[0] == [0, 1]
+    assert sorted(nodes_of([90000, 10000], bandwidth=1e6)) == [[0], [1]]
+
+    model, inputs = wan()
+    model = seqsync.torch.parallelize(model, transport="device")
+    tokens = []
+    model.blocks[-1].ffn.register_forward_hook(lambda *x: tokens.append(x[2].owner.ranks))
+    for _ in range(2):
+        model(**inputs(2, 5, 5)).sample.sum().backward()
+    assert [(each // 2).unique(dim=1).flatten().tolist() for each in tokens] == [[0, 1], [0, 1]]
+
+    model, inputs = flux()
+    moved = []
+    for layers in (1, 3):  # which join the tokens of text and image, and part them again
+        own = type(model).from_config(model.config, num_single_layers=layers)
+        own = seqsync.torch.parallelize(own, transport="device")
+        own(**inputs(2, 5, 5)).sample.sum().backward()
+        moved.append(seqsync.torch.explain(own).bytes_moved)
+    assert moved[0] == moved[1]
+
+
+def test_the_plan_keeps_a_sample_on_one_node_where_it_fits(ranks):
+    ranks(placed, nodes=2, workers=4)
+
+
+def shares(frozen):
+    """Tokens of each rank, where attention alone would put the long sequence on most of them."""
+    model = nn.Linear(1024, 1024).requires_grad_(not frozen)
+    context = Context(model)
+    for _ in range(2):
+        with context.step([200] + [10] * 40) as step:
+            step.attention(*[torch.zeros(len(step.indices), 1, 8)] * 3)
+    return len(step.indices)
+
+
+def test_parameters_without_buckets_count_as_work(ranks):
+    """As those of FSDP do."""
+    assert ranks(shares, True) == ranks(shares, False) == pytest.approx([300, 300], abs=3)
+
+
+def options():
+    with pytest.raises(seqsync.Error, match="transport is 'nccl'; it must be one of auto, device"):
+        Context(nn.Module(), transport="nccl")
+    with pytest.raises(seqsync.Error, match="flops is 0, but must be"):
+        Speeds(flops=0)
+    q, results = torch.randn(30, 2, 8), []
+    for transport in ("daemon", "device", "device"):
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            with Context(nn.Module(), transport=transport).step(30) as step:
+                results.append(step.gather(step.attention(*[step.shard(q)] * 3, softcap=1.0)))
+        assert ["with soft-capping" in str(x.message) for x in caught] == [True] * (
+            len(results) == 2
+        )
+        assert_close(results[-1], results[0])
+
+    context = Context(nn.Module(), transport="device")
+    with context.step(30) as step:
+        x = step.shard(q.requires_grad_())
+        loss = step.sum(step.attention(x, x, x))
+    (first,) = torch.autograd.grad(loss, q, create_graph=True)
+    with pytest.raises(seqsync.Error, match="no second derivative"):
+        with context.step(30) as step:
+            step.sum(first).backward()
+    for wrong in (
+        torch.zeros(15, 2 + rank()),
+        torch.zeros(15, dtype=[torch.half, torch.float][rank()]),
+    ):
+        with pytest.raises(seqsync.Error, match="made different calls"), context.step(30) as step:
+            step.gather(wrong)
+
+
+def test_options_without_a_fused_kernel_are_staged_and_mistakes_are_errors(ranks):
+    ranks(options)
+
+
+def stopped(pids):
+    context = Context(nn.Module(), transport="device")
+    with context.step(30) as step:
+        step.gather(torch.zeros(len(step.indices)))
+    pids[rank()], start = os.getpid(), Communicator.start
+    if rank() == 1:  # it has agreed to the collective, so the others wait in Gloo
+        Communicator.start = lambda *x: (os.kill(os.getpid(), signal.SIGSTOP), start(*x))[1]
+    with pytest.raises(seqsync.Error) as caught, context.step(30) as step:
+        step.gather(torch.zeros(len(step.indices)))
+    os.kill(pids[1], signal.SIGCONT)
+    return str(caught.value)
+
+
+def test_a_rank_that_stops_in_a_collective_is_named(ranks):
+    pids = torch.multiprocessing.get_context("fork").Array("i", 3)
+    results = ranks(stopped, pids, workers=3, env={"SEQSYNC_STEP_TIMEOUT": "4s"})
+    for error in results[::2]:
+        assert "rank 1" in error and "TIMEOUT" in error, error

@@ -1,0 +1,213 @@
+"""Simulated GPUs for the pinned PyTorch. After `install()`, "cuda" is a working device.
+
+CPU kernels do the arithmetic. `device.cpp` refuses operators that mix devices, finds races between
+streams and counts the work. `kernels.py` has the rules of the attention kernels, and `nccl.py`
+those of NCCL. It knows only the rules that are written there, and has no caching allocator.
+"""
+
+import contextlib
+import ctypes
+import fcntl
+import hashlib
+import importlib
+import os
+import subprocess
+import types
+import warnings
+from pathlib import Path
+
+import torch
+
+DEVICES = 8
+CAPABILITY = [9, 0]
+COUNTERS = "kernels syncs h2d d2h races written".split()
+_c, _libraries = None, []
+
+
+def build():
+    """The library for the installed PyTorch. It is compiled once."""
+    source, root = Path(__file__).with_name("device.cpp"), Path(torch.__file__).parent
+    digest = hashlib.sha256(source.read_bytes() + torch.__version__.encode()).hexdigest()[:16]
+    library = source.parents[3] / "build" / "simulated_gpu" / f"{digest}.so"
+    library.parent.mkdir(parents=True, exist_ok=True)
+    with library.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not library.exists():
+            flags = f"-I{root / 'include'}", f"-L{root / 'lib'}", "-ltorch_cpu", "-lc10"
+            command = "g++", "-std=c++20", "-O0", "-shared", "-fPIC", source, *flags
+            subprocess.run([*command, "-o", library.with_suffix(".new")], check=True, timeout=600)
+            library.with_suffix(".new").replace(library)
+    return library
+
+
+def install():
+    """For the rest of the process, which must not have run a backward pass."""
+    global _c
+    _c = ctypes.PyDLL(str(build()))
+    _c.sim_counter.restype = _c.sim_calls.restype = ctypes.c_int64
+    _c.sim_last_race.restype = ctypes.c_char_p
+    _c.sim_resize.argtypes = ctypes.c_void_p, ctypes.c_size_t
+    warnings.filterwarnings("ignore", "Warning only once for all operators")
+    errors = os.dup(2)
+    with open(os.devnull, "w") as null:
+        os.dup2(null.fileno(), 2)  # the warning about replaced kernels
+        _c.sim_install()
+    os.dup2(errors, 2)
+    os.close(errors)
+    for name, value in _CUDA.items():
+        setattr(torch.cuda, name, value)
+    torch.cuda._initialized, torch.backends.cudnn.enabled = True, False
+    resize = torch.UntypedStorage.resize_
+    torch.UntypedStorage.resize_ = lambda self, n: (
+        (_c.sim_resize(self._cdata, n), self)[1] if self.device.type == "cuda" else resize(self, n)
+    )
+    clone = torch.UntypedStorage.clone
+    torch.UntypedStorage.clone = lambda self: (
+        torch.empty(0, dtype=torch.uint8, device=self.device).set_(self).clone().untyped_storage()
+        if self.device.type == "cuda"
+        else clone(self)
+    )
+    _libraries.append(library := torch.library.Library("aten", "IMPL"))
+    for key in ("AutogradCUDA", "CUDA"):
+        for name, function in _COMPOSITES.items():
+            library.impl(name, function, key, allow_override=True)
+    library.impl("native_dropout", _dropout, "CUDA", allow_override=True)
+    library.impl("record_stream", lambda x, stream: None, "CUDA", allow_override=True)
+    importlib.import_module("simulated_gpu.kernels")
+    importlib.import_module("simulated_gpu.nccl")
+
+
+def counters():
+    """Kernel launches, host synchronizations, bytes to and from the device, and so on."""
+    from simulated_gpu import kernels, nccl
+
+    values = {name: _c.sim_counter(i) for i, name in enumerate(COUNTERS)}
+    names = (f"aten::{name}" for name in vars(kernels) if "_attention" in name)
+    return values | nccl.counts | {"attention": sum(_c.sim_calls(x.encode()) for x in names)}
+
+
+def last_race():
+    return _c.sim_last_race().decode()
+
+
+@contextlib.contextmanager
+def counting():
+    """After the block, the result has the growth of `counters()`."""
+    before, result = counters(), {}
+    yield result
+    result.update({name: value - before[name] for name, value in counters().items()})
+
+
+@contextlib.contextmanager
+def hidden():
+    """A simulated library is at work: nothing is counted, and the host does not wait."""
+    _c.sim_hide(1)
+    try:
+        yield
+    finally:
+        _c.sim_hide(0)
+
+
+def hang():
+    """From now on, this process's events never complete."""
+    _c.sim_hang()
+
+
+def _index(device=None):
+    index = device if isinstance(device, int) or device is None else torch.device(device).index
+    return _c.sim_device(-1) if index is None else index
+
+
+@contextlib.contextmanager
+def _device(device):
+    old = _c.sim_device(_index(device))
+    try:
+        yield
+    finally:
+        _c.sim_device(old)
+
+
+@contextlib.contextmanager
+def _stream(stream):
+    with stream or contextlib.nullcontext():
+        yield
+
+
+def _generator(device=None):
+    return torch._C._accelerator_getDefaultGenerator(_index(device))
+
+
+def _new_stream(device=None, priority=0):
+    return torch.Stream(torch.device("cuda", _index(device)))
+
+
+def _properties(device=None):
+    sizes = {"total_memory": 80 << 30, "multi_processor_count": 132}
+    major, minor = CAPABILITY
+    return types.SimpleNamespace(
+        name="simulated", uuid=_index(device), major=major, minor=minor, **sizes
+    )
+
+
+_CUDA = {
+    "_lazy_init": lambda: None,
+    "init": lambda: None,
+    "is_available": lambda: True,
+    "is_initialized": lambda: True,
+    "device_count": lambda: DEVICES,
+    "current_device": _index,
+    "set_device": lambda device: (_c.sim_device(_index(device)), None)[1],
+    "_exchange_device": lambda index: _c.sim_device(index),
+    "_maybe_exchange_device": lambda index: _c.sim_device(index),
+    "get_device_capability": lambda device=None: tuple(CAPABILITY),
+    "get_device_properties": _properties,
+    "get_device_name": lambda device=None: "simulated",
+    "is_bf16_supported": lambda *_, **__: True,
+    "is_current_stream_capturing": lambda: False,
+    "empty_cache": lambda: None,
+    "synchronize": lambda device=None: torch.accelerator.synchronize(_index(device)),
+    "current_stream": lambda device=None: torch.accelerator.current_stream(_index(device)),
+    "stream": _stream,
+    "Stream": type(
+        "Stream", (), {"__new__": staticmethod(lambda cls, *a, **k: _new_stream(*a, **k))}
+    ),
+    "Event": type("Event", (), {"__new__": staticmethod(lambda cls, *a, **k: torch.Event("cuda"))}),
+    "get_rng_state": lambda device=None: _generator(device).get_state(),
+    "set_rng_state": lambda state, device=None: _generator(device).set_state(state),
+    "get_rng_state_all": lambda: [_generator(i).get_state() for i in range(DEVICES)],
+    "set_rng_state_all": lambda states: [_generator(i).set_state(x) for i, x in enumerate(states)],
+    "device": _device,
+    "manual_seed": lambda seed: _generator().manual_seed(seed),
+    "manual_seed_all": lambda seed: [_generator(i).manual_seed(seed) for i in range(DEVICES)],
+}
+
+
+# These composite operators would ask the driver for the device's properties, or have no CPU kernel.
+def _sdpa(q, k, v, mask=None, dropout=0.0, causal=False, *, scale=None, enable_gqa=False):
+    if mask is not None and mask.dtype == torch.bool:
+        mask = torch.zeros_like(mask, dtype=q.dtype).masked_fill(~mask, -torch.inf)
+    math = torch.ops.aten._scaled_dot_product_attention_math
+    return math(q, k, v, mask, dropout, causal, scale=scale, enable_gqa=enable_gqa)[0]
+
+
+def _rms_norm(x, shape, weight=None, eps=None):
+    mean = x.float().square().mean(tuple(range(-len(shape), 0)), keepdim=True)
+    y = x.float() * torch.rsqrt(mean + (eps or torch.finfo(torch.float32).eps))
+    return (y if weight is None else y * weight).to(x.dtype)
+
+
+def _dropout(x, p, train):
+    keep = torch.empty_like(x, dtype=torch.bool).bernoulli_(1 - p if train is not False else 1)
+    return x * keep / (1 - p if train is not False else 1), keep
+
+
+def _softmax(function):
+    return lambda x, dim, dtype=None: function(x.to(dtype or x.dtype), dim, False)
+
+
+_COMPOSITES = {
+    "scaled_dot_product_attention": _sdpa,
+    "rms_norm": _rms_norm,
+    "softmax.int": _softmax(torch._softmax),
+    "log_softmax.int": _softmax(torch._log_softmax),
+}

@@ -1,0 +1,144 @@
+"""Gloo on simulated CUDA tensors, under the rules of NCCL. It replaces `ProcessGroupNCCL`,
+and is the backend "nccl" of `init_process_group`.
+
+Tensors must be dense and on the rank's own GPU. All ranks must make the same calls in the same
+order, with sizes that match. An operation runs on a stream of its own, and `wait()` orders the
+caller's stream after it without blocking the host, so the simulator sees a missing wait as a race.
+"""
+
+import os
+import types
+
+import torch
+import torch.distributed as dist
+
+import simulated_gpu
+
+counts = {"collectives": 0, "received": 0}  # bytes, from other ranks in all-to-alls
+
+
+class Work(dist.Work):
+    def __init__(self, event, tensors):
+        super().__init__()
+        self.event, self.tensors = event, tensors
+
+    def wait(self, timeout=None):
+        torch.cuda.current_stream(self.tensors[0].device).wait_event(self.event)
+        return True
+
+
+class Strict(dist.ProcessGroup):
+    Options = types.SimpleNamespace
+    supports_splitting = False
+
+    def __init__(self, store, rank, size, options):
+        super().__init__(rank, size)
+        timeout = getattr(options, "_timeout", options)
+        self.gloo, self.stream, self.label = (
+            dist.ProcessGroupGloo(store, rank, size, timeout),
+            None,
+            "",
+        )
+
+    def everyone(self, *numbers):
+        rows = [
+            torch.zeros(len(numbers), dtype=torch.int64, device="cpu") for _ in range(self.size())
+        ]
+        self.gloo.allgather([rows], [torch.tensor(numbers, device="cpu")]).wait()
+        return torch.stack(rows)
+
+    def run(self, kind, output, source, function, send=None, receive=None):
+        for x in (output, source):
+            assert x.is_cuda and x.is_contiguous(), "NCCL takes dense CUDA tensors only"
+        assert source.dtype != torch.int16, "NCCL has no int16"
+        uneven, n = send is not None, self.size()
+        sizes = [*send, *receive] if uneven else [source.nbytes] * 2 * n
+        calls = self.everyone(source.device.index, kind, source.itemsize, *sizes)
+        assert len(calls[:, 0].unique()) == n, "two ranks use the same GPU"
+        assert (calls[:, 1:3] == calls[0, 1:3]).all(), (
+            "NCCL would hang: the ranks make different calls"
+        )
+        assert calls[:, 3 : 3 + n].equal(calls[:, 3 + n :].t()), "NCCL would hang: the sizes differ"
+        counts["collectives"] += 1
+        counts["received"] += sum(receive) - receive[self.rank()] if uneven else 0
+        self.stream = self.stream or torch.cuda.Stream(source.device)
+        self.stream.wait_stream(torch.cuda.current_stream(source.device))
+        with self.stream, simulated_gpu.hidden(), torch.no_grad():
+            output.copy_(function(source.cpu()).view(output.shape))
+            return Work(self.stream.record_event(), [output])
+
+    def summed(self, x, options):
+        wide, own = x.float() if x.itemsize == 2 else x, dist.AllreduceOptions()
+        if options and options.reduceOp != dist.ReduceOp.AVG:
+            own.reduceOp = options.reduceOp
+        self.gloo.allreduce([wide], own).wait()
+        return wide / self.size() if options and options.reduceOp == dist.ReduceOp.AVG else wide
+
+    def allreduce(self, tensors, options=None):
+        return self.run(1, tensors[0], tensors[0], lambda x: self.summed(x, options))
+
+    def broadcast(self, tensors, options):
+        def spread(x):
+            self.gloo.broadcast([x], options).wait()
+            return x
+
+        return self.run(5, tensors[0], tensors[0], spread)
+
+    def barrier(self, options=None):
+        return self.allreduce([torch.zeros(1, device="cuda")])
+
+    def reduce_scatter_single(self, output, x, options=None):
+        return self.run(
+            2, output, x, lambda x: self.summed(x, options).view(self.size(), -1)[self.rank()]
+        )
+
+    def exchanged(self, x, dtype, send, receive):
+        out = torch.empty(sum(receive), dtype=torch.uint8, device="cpu")
+        self.gloo.alltoall_base(
+            out, x.reshape(-1).view(torch.uint8), receive, send, dist.AllToAllOptions()
+        ).wait()
+        return out.view(dtype) if len(out) else out.to(dtype)
+
+    def all_gather_single(self, output, x, options=None):
+        sizes = [x.nbytes] * self.size()
+        return self.run(
+            3,
+            output,
+            x,
+            lambda x: self.exchanged(x.flatten().repeat(self.size()), x.dtype, sizes, sizes),
+        )
+
+    def all_gather_single_coalesced(self, outputs, inputs, options=None):
+        return [self.all_gather_single(*pair) for pair in zip(outputs, inputs, strict=True)][-1]
+
+    def all_to_all_single(self, output, x, receive, send, options=None):
+        row = x.shape[1:].numel() * x.itemsize
+        even = [len(x) // self.size()] * self.size()
+        send, receive = ([n * row for n in rows or even] for rows in (send, receive))
+        assert (sum(send), sum(receive)) == (x.nbytes, output.nbytes), "the splits do not add up"
+        return self.run(
+            4, output, x, lambda x: self.exchanged(x, x.dtype, send, receive), send, receive
+        )
+
+    _allgather_base, _reduce_scatter_base, alltoall_base = (
+        all_gather_single,
+        reduce_scatter_single,
+        all_to_all_single,
+    )
+
+    def getBackendName(self):
+        return "nccl"
+
+    def _get_backend(self, device):
+        return self
+
+    def getGroupName(self):
+        return self.label
+
+    def setGroupName(self, name):
+        self.label = name
+
+
+os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
+dist.ProcessGroupNCCL = Strict
+dist.Backend.register_backend("nccl", Strict, devices=["cuda"])
