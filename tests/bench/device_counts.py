@@ -32,6 +32,7 @@ BATCHES = {
     ),
     "few documents": ([200, 31, 1, 96, 17, 120, 47], Mask.causal()),
 }
+TRAFFIC = {"full": 1, "causal": 1, "packed": 0.5}  # what the last batch saves is only shown
 
 
 def row(name, value, unit, target=None):
@@ -79,9 +80,7 @@ def layer_rows():
             row(f"{name}: kernel launches", seen["kernels"], "launches", 60),
             row(f"{name}: host synchronizations", seen["syncs"], "waits", 0),
             row(f"{name}: bytes over PCIe", seen["h2d"] + seen["d2h"], "bytes", 0),
-            row(
-                f"{name}: bytes received / Ulysses", ratio, "ratio", 0.5 if name == "packed" else 1
-            ),
+            row(f"{name}: bytes received / Ulysses", ratio, "ratio", TRAFFIC.get(name)),
         ]
     return rows
 
@@ -138,12 +137,12 @@ def main():
             subprocess.run(command, check=True, timeout=900)
             rows += json.loads(Path(result.name).read_text())
     for each in rows:
-        verdict = "met" if each["ok"] else "MISSED"
-        print(f"{each['name']:56}{each['value']:10.3g}  target {each['target']:<8g}{verdict}")
+        verdict = f"  target {each['target']}, {'met' if each['ok'] else 'MISSED'}"
+        print(f"{each['name']:56}{each['value']:10.3g}{'' if each['ok'] is None else verdict}")
     if args.json:
         machine = {"system": platform.platform(), "torch": torch.__version__, "gpu": "simulated"}
         Path(args.json).write_text(json.dumps({"machine": machine, "rows": rows}, indent=1))
-    return 0 if all(each["ok"] for each in rows) else 1
+    return 1 if any(each["ok"] is False for each in rows) else 0
 
 
 if __name__ == "__main__":

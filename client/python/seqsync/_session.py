@@ -153,6 +153,8 @@ class Session:
         self.lost: Error | None = None
         self.refusal: str | None = None  # why no call may be made at present
         self.commit: Callable[[], None] | None = None  # ends the open step, see `finish`
+        # At exit, after the other sessions have left. It learns whether the script has succeeded.
+        self.on_exit: Callable[[bool], None] | None = None
         self._recovers = False
         self._is_backend = name.startswith("dist")  # which decides the calls that a remedy names
         self.lock = threading.RLock()
@@ -391,7 +393,9 @@ def _at_exit() -> None:
         cause = getattr(sys, "last_value", None)
     if isinstance(cause, SystemExit):
         cause = cause.__context__ if cause.code else None
-    for session in list(_open):
+    for session in sorted(_open, key=lambda session: session.on_exit is not None):
+        if session.on_exit:
+            session.on_exit(cause is None)
         if cause is None and session.lock.acquire(blocking=False):
             session.finish()
             session.lock.release()

@@ -16,6 +16,7 @@ from _models.test_scripts import gloo
 from _models.test_transformers import text, tiny
 from parity import assert_close, assert_same_gradients, pair
 from torch import nn
+from torch.nn import functional as F
 
 import seqsync.torch
 from seqsync.torch import Context, Mask, Speeds, rank, world_size
@@ -105,14 +106,16 @@ def test_random_layers_have_the_numbers_of_one_process(ranks, nodes, workers):
 
 
 def test_a_call_has_a_bounded_number_of_segments_and_of_copies_of_keys(monkeypatch):
-    def calls(*rectangles):
+    def calls(*rectangles, pads=False):
         tiles = [[*each, -segments.FAR, segments.FAR] for each in rectangles]
-        return segments.calls(torch.tensor(tiles), torch.arange(100), torch.arange(100), None)
+        return segments.calls(torch.tensor(tiles), torch.arange(100), torch.arange(100), None, pads)
 
     blocks = calls(*((i, i + 5, 0, i + 5) for i in range(0, 100, 5)))
     assert 1 < len(blocks) <= 6 and all(call.k_starts[-1] <= 300 for call in blocks)
     documents = [(i, i + 2, i, i + 2) for i in range(0, 100, 2)]
     assert [(call.rows, call.keys) for call in calls(*documents)] == [(None, None)]
+    uneven = calls((0, 60, 0, 60), *documents[30:], pads=True)
+    assert [(len(call.q_starts) - 1, call.q_longest) for call in uneven] == [(20, 2), (1, 60)]
     monkeypatch.setattr(segments, "SEGMENTS_MAX", 20)
     assert [len(call.q_starts) - 1 for call in calls(*documents)] == [20, 20, 10]
 
@@ -150,6 +153,28 @@ def models(folder):
 @pytest.mark.parametrize("nodes, workers", [(1, 3), (2, 4)])
 def test_models(ranks, tmp_path, nodes, workers):
     ranks(models, tmp_path, nodes=nodes, workers=workers)
+
+
+class Cross(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.q = nn.Linear(8, 8)
+
+    def forward(self, x, context):
+        x = self.q(x)[:, None]
+        x = F.scaled_dot_product_attention(x, x, x).float()
+        return F.scaled_dot_product_attention(x, context, context)
+
+
+def rank_without_tokens():
+    model, reference = pair(Cross(), transport="device", placement="whole")
+    inputs = torch.randn(2, 40, 8), torch.randn(2, 1, 5, 8)
+    with torch.autocast("cpu", torch.bfloat16):
+        assert_close(model(*inputs), reference(*inputs), 2e-2)
+
+
+def test_a_rank_without_tokens_has_the_dtype_of_autocast(ranks):
+    ranks(rank_without_tokens, workers=3)
 
 
 class Experts(nn.Module):

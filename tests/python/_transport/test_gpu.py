@@ -28,7 +28,9 @@ from torch import nn
 from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, fully_shard
 
 import seqsync.torch
+from seqsync import _session
 from seqsync.torch import Context, Mask, check, data_parallel_rank, rank
+from seqsync.torch._kernels import varlen
 from seqsync.torch._transport import communicator
 
 pytestmark = pytest.mark.slow
@@ -119,7 +121,9 @@ def kernels():
     for dtype, tolerance in ((torch.float32, 1e-5), (torch.bfloat16, 3e-2)):
         random_layers(28, "cuda", dtype, tolerance, "auto")
     gpu.CAPABILITY[:] = 7, 5  # which has no flash kernel
+    varlen.has_bfloat16.cache_clear(), varlen._has_flash.cache_clear()
     random_layers(8, "cuda", torch.float16, 4e-3, "auto")
+    random_layers(3, "cuda", torch.bfloat16, 3e-2, "auto")
     buckets_in_one_order("cuda")
 
 
@@ -313,6 +317,22 @@ def test_the_check_passes_and_times_its_peers(gpus, capfd):
     assert re.search(r"seqsync +[\d.]+ ms\nUlysses .*\nring ", capfd.readouterr().out)
 
 
+def leaving():
+    """The host is ahead of its GPU at the end of the script."""
+    context = Context(nn.Linear(2, 2).cuda())
+    context._group.sum(torch.ones(1, device="cuda"))
+    (link,), passed, calls = communicator._open.values(), threading.Event(), []
+    link._ended, link._end = 0, (link.started, mock.Mock(query=passed.is_set))
+    link.backend.shutdown = lambda: calls.append(passed.is_set())
+    threading.Timer(0.3, passed.set).start()
+    _session._at_exit()
+    return calls
+
+
+def test_a_rank_exits_only_after_its_collectives(gpus):
+    assert gpus(leaving) == [[True]] * 2
+
+
 def hung(said):
     """Rank 1's GPU never reaches a collective, and the others' hosts wait for their GPUs."""
     communicator.GRACE_SECONDS, communicator.POLL_SECONDS = 1, 0.001
@@ -336,7 +356,7 @@ def hung(said):
     while "rank 1" not in (status := seqctl("status", check=False)):
         assert time.monotonic() < deadline, status
         time.sleep(0.2)  # seqctl cannot wait for a finding
-    return status, [said.get(timeout=60) for _ in range(4)]
+    return status, [said.get(timeout=60) for _ in range(6)]
 
 
 def test_a_rank_whose_gpu_hangs_is_named(gpus):
@@ -344,4 +364,4 @@ def test_a_rank_whose_gpu_hangs_is_named(gpus):
     status, said = gpus(hung, said, nodes=2, workers=3, env={"SEQSYNC_STEP_TIMEOUT": "14s"})[1]
     assert "JOB_STALLED" in status, status
     errors = [each for each in said if each != 1]
-    assert len(errors) == 2 and all("TIMEOUT" in each and "rank 1" in each for each in errors)
+    assert len(errors) == 3 and all("TIMEOUT" in each and "rank 1" in each for each in errors)

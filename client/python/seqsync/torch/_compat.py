@@ -291,6 +291,10 @@ def nccl_group(store: Any, rank: int, size: int, timeout: Any) -> Any:
     return backend(store, rank, size, options)
 
 
+def shut_down(backend: Any) -> None:
+    (getattr(backend, "shutdown", None) or backend._shutdown)()
+
+
 def default_store() -> Any:
     return torch.distributed.distributed_c10d._get_default_store()
 

@@ -42,6 +42,13 @@ CASES = [
     Case("full", Mask.full(), lambda q, k: k >= 0),
     Case("causal", Mask.causal(), lambda q, k: k <= q),
     Case("window", Mask.window(200, 7), lambda q, k: (q - 200 <= k) & (k <= q + 7)),
+    Case("left window", Mask.window(70), lambda q, k: (q - 70 <= k) & (k <= q), (300, 9)),
+    Case(
+        "prompt",
+        Mask.shared_prompt(100, [50, 70]),
+        lambda q, k: (k <= q) & ((k < 100) | ((k < 150) == (q < 150))),
+        (220,),
+    ),
     Case("blocks", Mask.blocks(64, 10), lambda q, k: (k - 10) // 64 <= (q - 10) // 64),
     Case("frames", Mask.frames(100), lambda q, k: k // 100 == q // 100),
     Case(
@@ -177,7 +184,9 @@ def check(device: torch.device, transport: str = "auto") -> bool:
         exact = _run(whole, [x.double() for x in inputs])
         for dtype in dtypes:
             converted = [x.to(device, dtype) for x in inputs]
-            own = _error(_run(whole, converted), exact)
+            # Fused kernels differentiate from a rounded output. The device may not choose one.
+            places = converted, [x.cpu() for x in converted]
+            own = max(_error(_run(whole, each), exact) for each in places)
             for context in contexts:
                 error = _error(_run(functools.partial(_split, context, case), converted), exact)
                 passed &= _report(case.name, dtype, context.split, error, own)

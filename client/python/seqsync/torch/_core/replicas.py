@@ -51,6 +51,7 @@ def equalize_rng(group: Group, device: torch.device) -> None:
     if seed != torch.initial_seed():
         torch.manual_seed(seed)  # which also seeds accelerators that rank 0 has not used yet
     if on_gpu and group.rank:  # the script may not have chosen this rank's GPU yet
+        torch.cuda.init()  # or a deferred seed would come last
         state = torch.tensor(on_gpu, dtype=torch.uint8, device="cpu")
         torch.cuda.set_rng_state_all([state] * torch.cuda.device_count())
     state = torch.get_rng_state()

@@ -397,6 +397,8 @@ class Step:
         dtype = functools.reduce(torch.promote_types, (q.dtype, k.dtype, v.dtype))
         if torch.is_autocast_enabled(device):
             dtype = result = torch.get_autocast_dtype(device)
+        if dtype == torch.bfloat16 and q.is_cuda and not varlen.has_bfloat16(q.device):
+            dtype = torch.float32
         if options.scale <= 0:  # C takes 0 for the default, and PyTorch's kernels give NaN below it
             q = -q if options.scale else q * 0
             options = dataclasses.replace(options, scale=-options.scale or 1)
@@ -414,8 +416,8 @@ class Step:
             out: Tensor = Attention.apply(q, k, v, sinks, site)
             return out.to(result)
         if layer not in self._schedules:  # the backward pass needs no step of the daemon
-            job = self._resume(layer)
-            self._schedules[layer] = job.layout, job.schedule(layer, self._context.speeds)
+            job, pads = self._resume(layer), varlen.pads(q.device, dtype, layer.width)
+            self._schedules[layer] = job.layout, job.schedule(layer, self._context.speeds, pads)
         planned, schedule = self._schedules[layer]
         keys = (x if cross else self._layout.move(x, planned) for x in (k, v))
         inputs = self._layout.move(q, planned), *keys, sinks

@@ -46,6 +46,16 @@ def _has_flash(device: torch.device, dtype: torch.dtype, width: int) -> bool:
     return is_built and dtype != torch.float32 and capability >= (8, 0) and width <= widest
 
 
+@functools.cache
+def has_bfloat16(device: torch.device) -> bool:
+    return torch.cuda.get_device_capability(device) >= (8, 0)
+
+
+def pads(device: torch.device, dtype: torch.dtype, width: int) -> bool:
+    """Whether the kernel takes as much memory for every segment as for the longest."""
+    return device.type == "cuda" and not _has_flash(device, dtype, width + -width % 8)
+
+
 def _starts(call: Call, q: Tensor) -> list[Tensor]:
     return [upload(x, q.device) for x in (call.q_starts, call.k_starts)]
 

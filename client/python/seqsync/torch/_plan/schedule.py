@@ -103,7 +103,7 @@ def _team_sizes(plan: Plan, layer: Layer) -> list[int]:
 class Schedule:
     """All ranks choose the same teams, since they have the same arguments but for `rank`."""
 
-    def __init__(self, plan: Plan, layer: Layer, speeds: Speeds, rank: int) -> None:
+    def __init__(self, plan: Plan, layer: Layer, speeds: Speeds, rank: int, pads: bool) -> None:
         size, counts = len(plan.held), [*map(len, plan.held)]
         owner = torch.empty(sum(counts), dtype=torch.int64, device="cpu")
         owner[torch.cat([*plan.held])] = arange(size).repeat_interleave(owner.new_tensor(counts))
@@ -141,5 +141,5 @@ class Schedule:
         is_mine &= bool(self.heads[self.member][0])
         is_later = needs.is_remote | (not self.overlaps)
         later = received if self.overlaps else torch.cat([keys, received])
-        self.own = segments.calls(tiles[is_mine & ~is_later], queries, keys, None)
-        self.later = segments.calls(tiles[is_mine & is_later], queries, later, plan.windows)
+        self.own = segments.calls(tiles[is_mine & ~is_later], queries, keys, None, pads)
+        self.later = segments.calls(tiles[is_mine & is_later], queries, later, plan.windows, pads)

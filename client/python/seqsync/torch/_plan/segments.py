@@ -7,6 +7,7 @@ PyTorch's fused kernels have. Keys after the query in a window are causal in rev
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
@@ -18,6 +19,7 @@ from seqsync.torch._plan.mask import Mask, is_window
 
 FAR = 1 << 29  # more than any distance between two tokens
 SEGMENTS_MAX = 65535  # of a call: a dimension of CUDA's grid
+_PADDING = 4  # the most memory of a kernel that pads, against what its rows need
 _COPIES = 2  # segments cannot share keys; a call gets at most so many copies of them
 
 
@@ -53,16 +55,19 @@ def windows_of(lengths: Sequence[int], masks: Sequence[Mask]) -> Tensor | None:
     return torch.cat([ends[:, None], torch.tensor(sides, device="cpu")], 1)
 
 
-def calls(tiles: Tensor, queries: Tensor, keys: Tensor, windows: Tensor | None) -> list[Call]:
+def calls(
+    tiles: Tensor, queries: Tensor, keys: Tensor, windows: Tensor | None, pads: bool = False
+) -> list[Call]:
     """`tiles` has rows (first query, end, first key, end, lowest and highest key minus query).
 
     `queries` and `keys` are the global indices of the rows of Q and of K. `queries` ascend.
+    For a kernel that `pads` every segment to the longest, those of a call have similar lengths.
     """
     if not len(tiles):
         return []
     keys, order = keys.sort()
     q0, q1, k0, k1, low, high = tiles.t().contiguous()
-    width = torch.full_like(low, FAR)
+    width = torch.full_like(low, FAR - 1)
     sides = [(low, high, width, False)]
     if windows is not None:
         ends, lefts, rights = windows.t().contiguous()
@@ -92,7 +97,7 @@ def calls(tiles: Tensor, queries: Tensor, keys: Tensor, windows: Tensor | None) 
         level = arange(len(first)) - torch.searchsorted(ranges[0], ranges[0])
         for number in level.unique().tolist():
             own = ranges[:, level == number]
-            found += _calls(own, len(queries), order.flip(0) if is_reversed else order)
+            found += _calls(own, len(queries), order.flip(0) if is_reversed else order, pads)
     return found
 
 
@@ -105,7 +110,7 @@ def _joined(kind: Tensor, start: Tensor, end: Tensor) -> tuple[Tensor, Tensor]:
     return order[first], order[last]
 
 
-def _calls(ranges: Tensor, queries: int, order: Tensor) -> Iterator[Call]:
+def _calls(ranges: Tensor, queries: int, order: Tensor, pads: bool) -> Iterator[Call]:
     """Each of `ranges` is a query's row, its keys from and to a place in `order`, and a window."""
     row, start, end, width = ranges
     slides = start[1:] == torch.maximum(start[:-1], end[1:] - width[1:])
@@ -119,8 +124,10 @@ def _calls(ranges: Tensor, queries: int, order: Tensor) -> Iterator[Call]:
     causal = (step[first + 1] == 1) & (rows > 1)
     causal |= (rows == 1) & causal.any()  # one query fits either mask
     kinds = width[first] * causal
-    for kind in kinds.unique().tolist():
-        chosen = (kinds == kind).nonzero()[:, 0]
+    if pads and len(rows) * rows.max() > _PADDING * len(row):
+        kinds += FAR * (rows.double().log() / math.log(_PADDING)).long()
+    for each in kinds.unique().tolist():
+        chosen, kind = (kinds == each).nonzero()[:, 0], each % FAR
         number = (keys[chosen].cumsum(0) - 1) // (_COPIES * len(order))
         for group in chosen.split(number.unique_consecutive(return_counts=True)[1].tolist()):
             for own in group.split(SEGMENTS_MAX):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import logging
 import os
 import socket
@@ -43,17 +42,20 @@ class Communicator:
     rank that is missing.
     """
 
-    def __init__(self, backend: Any, device: torch.device, session: Session) -> None:
+    def __init__(self, backend: Any, device: torch.device, session: Session, is_own: bool) -> None:
         self.backend, self.device, self._session = backend, device, session
         self.started = 0  # collectives
         self.holder: object | None = None  # may start buckets without an agreement of all ranks
         self.failure: Error | None = None
-        self._marks: deque[tuple[int, Any]] = deque(maxlen=_MARKS_MAX)  # before each collective
+        # Collective n has the mark 2n once the device reaches it, and 2n + 1 once it is enqueued.
+        self._marks: deque[tuple[int, Any]] = deque(maxlen=_MARKS_MAX)
         self._end: tuple[int, Any] = 0, None  # after the latest that was waited for
+        self._ended = 0  # the latest whose end the device is known to have passed
+        self._is_own = is_own
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._watch, name="seqsync-watch", daemon=True)
         self._thread.start()
-        atexit.register(self._close)
+        session.on_exit = self._close
 
     def _mark(self) -> Any:
         is_cuda = self.device.type == "cuda"
@@ -64,8 +66,9 @@ class Communicator:
         caller. Until then, it holds the tensors."""
         self._check()
         self.started = number = self.started + 1
-        self._marks.append((number, self._mark()))
+        self._marks.append((2 * number, self._mark()))
         work = getattr(self.backend, name)(*arguments)
+        self._marks.append((2 * number + 1, None))
 
         def wait(_: Any = arguments) -> None:
             if self.device.type == "cpu":
@@ -93,6 +96,8 @@ class Communicator:
             raise Error(str(self.failure), self.failure.code)
 
     def _watch(self) -> None:
+        if self.device.type == "cuda":
+            torch.cuda.set_device(self.device)  # or a query would create a context on GPU 0
         group, reached, least = Group(HostTransport(Job(self._session))), 0, 0
         try:
             while not self._stop.wait(POLL_SECONDS):
@@ -106,23 +111,41 @@ class Communicator:
             advice = "; that rank or its device hangs, or needs a longer SEQSYNC_STEP_TIMEOUT"
             text = str(error).partition("; make the same")[0] + advice * (error.code == "TIMEOUT")
             self.failure = Error(f"in a device collective: {text}", error.code)
-        deadline = time.monotonic() + GRACE_SECONDS
-        while self.device.type == "cuda" and not (self._is_idle() or self._stop.wait(POLL_SECONDS)):
-            if time.monotonic() > deadline:  # no exception can reach a thread that waits for CUDA
-                logging.getLogger("seqsync").critical("seqsync: %s; exiting", self.failure)
+        if self.device.type == "cuda" and not self._drain(GRACE_SECONDS / 10):
+            logging.getLogger("seqsync").critical("seqsync: %s", self.failure)
+            if not self._drain(GRACE_SECONDS):  # no exception reaches a thread that waits for CUDA
                 os._exit(1)
 
     def _is_idle(self) -> bool:
-        return self._end[0] == self.started and _has_passed(self._end[1])
+        number, event = self._end
+        if number > self._ended and _has_passed(event):
+            self._ended = number
+        return self._ended == self.started
 
-    def _close(self) -> None:
+    def _drain(self, seconds: float) -> bool:
+        """Whether all collectives end within `seconds`, or this communicator is closed."""
+        deadline = time.monotonic() + seconds
+        while not (self._is_idle() or self._stop.wait(0.01)):
+            if time.monotonic() > deadline:
+                return False
+        return True
+
+    def _close(self, is_orderly: bool) -> None:
+        """At exit. The host may be ahead of its device, whose collectives other ranks need."""
+        if is_orderly and self._end[0] == self.started and not self.failure:
+            self._drain(self._session.step_timeout)
         self._stop.set()
         self._session.interrupt()
         self._thread.join(GRACE_SECONDS)
+        if self._is_own and self.device.type == "cuda" and is_orderly and self._is_idle():
+            _compat.shut_down(self.backend)
 
 
 def _has_passed(event: Any) -> bool:
-    return event is None or bool(event.query())
+    try:
+        return event is None or bool(event.query())
+    except RuntimeError:  # as while another thread captures a CUDA graph
+        return False
 
 
 def connect(group: Group, job: Job, device: torch.device, given: Any) -> Communicator | None:
@@ -140,7 +163,7 @@ def connect(group: Group, job: Job, device: torch.device, given: Any) -> Communi
             cp_size=job.session.cp_size,
         )
         session.ledger.close()  # its waits are no part of a deadlock of the script
-        _open[key] = Communicator(given or _backend(group, job, device), device, session)
+        _open[key] = Communicator(given or _backend(group, job, device), device, session, not given)
     return _open[key]
 
 

@@ -137,7 +137,7 @@ class Job:
 
     @unrecorded
     @torch.inference_mode(False)
-    def schedule(self, layer: Layer, speeds: Speeds) -> Schedule:
+    def schedule(self, layer: Layer, speeds: Speeds, pads: bool) -> Schedule:
         """For a layer on the device. Collective, unless the latest plans have been equal."""
         if layer not in self._schedules:
             batch, group = self.batch, self.layout.group
@@ -156,7 +156,7 @@ class Job:
                 None if layer.cross else windows_of(batch.lengths, masks),
                 sum(batch.context_lengths) if layer.cross else 0,
             )
-            self._schedules[layer] = Schedule(plan, layer, speeds, group.rank)
+            self._schedules[layer] = Schedule(plan, layer, speeds, group.rank, pads)
         return self._schedules[layer]
 
     def tiles(self, layer: Layer) -> list[Tile]:

@@ -192,14 +192,20 @@ def attention(op: Op) -> Any:
             own.update(
                 is_causal=False, attn_mask=positions >= torch.arange(k.shape[-2], device=q.device)
             )
-        if not parts[0].numel():  # fused kernels refuse it
-            return parts[0][..., :1].expand(*parts[0].shape[:-1], v.shape[-1]) + sum(
-                x.sum() * 0 for x in parts[1:] if x.is_floating_point()
-            )
+        if not parts[0].numel():
+            return _empty_result(*parts)
         return op.func(*parts, **own)
 
     with own_stream(call, q.device) if dropout else contextlib.nullcontext():
         return run_parts(call, run, tensors, labels, [rows], choice)
+
+
+def _empty_result(q: Tensor, *others: Tensor) -> Tensor:
+    """For a rank without queries, which fused kernels refuse. It stays in the graph."""
+    zero, kind = sum(x.sum() * 0 for x in others if x.is_floating_point()), q.device.type
+    casts = q.dtype != torch.float64 and torch.is_autocast_enabled(kind)
+    result = q[..., :1].expand(*q.shape[:-1], others[1].shape[-1]) + zero
+    return result.to(torch.get_autocast_dtype(kind) if casts else q.dtype)
 
 
 def _by_sample(op: Op, q: Tensor, k: Tensor, v: Tensor, mask: Any, options: Any) -> Tensor | None:
@@ -218,9 +224,7 @@ def _by_sample(op: Op, q: Tensor, k: Tensor, v: Tensor, mask: Any, options: Any)
         for i, part in enumerate(held.split(counts, 2))
         if counts[i]
     ]
-    if not parts:  # this rank stays in the graph
-        zero = sum(x.sum() * 0 for x in whole if x.is_floating_point())
-        parts = [held[..., :1].expand(*held.shape[:-1], v.shape[-1]) + zero]
+    parts = parts or [_empty_result(held, *whole)]
     return make(op.call, torch.cat(parts, 2), q.axes, q.owner)
 
 
