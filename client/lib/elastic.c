@@ -78,6 +78,10 @@ int seqsync_session_reopen(struct seqsync_session **session)
                              "reopened%s%s",
                              failed != 0 ? "; its error: " : "", failed != 0 ? why : "");
     }
+    /* A rolling restart may end many generations within one step. */
+    if (failed == SEQSYNC_ERR_SHUTDOWN && old->origin.barren > 0) {
+        old->origin.barren--;
+    }
     if (old->origin.barren >= BARREN_MAX) {
         (void)snprintf(why, sizeof(why), "%s", old->text);
         old->failed = 0;

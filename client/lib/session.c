@@ -474,6 +474,8 @@ void seqsync_session_leave(struct seqsync_session *session, const char *cause)
         char text[WIRE_TEXT_MAX];
         text_clean(text, sizeof(text), cause);
         session->failed = seqsync__fail(session, SEQSYNC_ERR_JOB_FAILED, "%s", text);
+    } else if (session->was_interrupted && session->origin.options.min_ranks != 0) {
+        session->failed = seqsync__fail(session, SEQSYNC_ERR_WORKER_LOST, "it was asked to exit");
     }
     if (session->pid == getpid()) {
         session_say_leave(session);

@@ -64,6 +64,12 @@ int main(int argc, char **argv)
             seqsync_session_leave(trainer.session, trainer.failure.what);
         }
     }
+    /* After an abandoned step, the others would wait for this worker. */
+    if (arg_options.min_ranks && stop_signal() &&
+        trainer.failure.status == SEQSYNC_ERR_JOB_FAILED &&
+        (stop_signal() == SIGINT || trainer.world_size <= arg_options.min_ranks)) {
+        seqsync_session_leave(trainer.session, "it was stopped by a signal");
+    }
     trainer_deinit(&trainer);
     /* A shell ends its loop or script only if Ctrl-C has killed the command. */
     if (r == 128 + SIGINT && stop_signal() == SIGINT) {

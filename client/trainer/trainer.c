@@ -310,8 +310,13 @@ int trainer_sum_and_agree(struct trainer *trainer, double *values, size_t count)
     memcpy(all + 2, values, count * sizeof(*values));
     r = trainer_sum(trainer, all, 2 + count);
     if (r == 0) {
+        const double min_ranks = (double)trainer->options->min_ranks;
+        const bool only_some =
+            min_ranks > 0 && all[1] == 0 && trainer->world_size - all[0] >= min_ranks;
+
         memcpy(values, all + 2, count * sizeof(*values));
-        trainer->stop = all[0] > 0 ? SIGTERM : all[1] > 0 ? SIGINT : 0;
+        trainer->is_preempted = only_some && caught;
+        trainer->stop = only_some ? caught : all[0] > 0 ? SIGTERM : all[1] > 0 ? SIGINT : 0;
     }
     return r;
 }
@@ -477,6 +482,11 @@ int trainer_run(struct trainer *trainer)
             break;
         }
         trainer->is_rejoining = false;
+    }
+    if (trainer->is_preempted && r > 128) {
+        progress_warn(&trainer->progress, "left on SIGTERM after step %zu; the job goes on",
+                      trainer->losses.count);
+        return r;
     }
     /* After a loss, the last step may not have been saved. */
     const bool is_saved =

@@ -89,7 +89,8 @@ struct trainer {
     int save_error;       /* of the last save: negative errno, or 0 */
     size_t steps_saved;   /* by the last save that succeeded, on rank 0 */
     json_t *settings;     /* trainer_settings(), on rank 0 if it saves or resumes */
-    int stop;             /* the signal that all ranks have agreed to stop for, or 0 */
+    int stop;             /* the signal that this rank has agreed to stop for, or 0 */
+    bool is_preempted;    /* it stops, while enough other ranks of an elastic job go on */
     bool files_are_open;  /* this worker has prepared the files of rank 0 */
     bool has_state;       /* parameters, optimizer and counters are those of a completed step */
     int64_t first_evaluations;  /* 1 after the evaluation before the training, else 0 */
@@ -139,7 +140,8 @@ json_t *trainer_settings(const struct trainer *trainer);
 /* Warns of each setting that differs from @saved, the metadata of a checkpoint. */
 void trainer_settings_compare(struct trainer *trainer, const json_t *saved);
 
-/* Sums values[count], at most 8, over all ranks. Sets @stop if any rank has caught a signal. */
+/* Sums values[count], at most 8, over all ranks. Sets @stop if any rank has caught a signal,
+ * unless an elastic job can go on without the ranks that have caught SIGTERM. */
 int trainer_sum_and_agree(struct trainer *trainer, double *values, size_t count);
 
 /* Gives all ranks the exit @code of rank 0; the others pass 0. Otherwise they would report a lost

@@ -154,7 +154,8 @@ int seqsync_session_reopen(struct seqsync_session **session);
  *
  * With a @cause, the job fails with JOB_FAILED and that text on all other ranks, unless it has
  * failed already. Control characters and invalid UTF-8 become blanks; the text is cut to fit a
- * message of 511 bytes. In a child after fork(), the call only closes the child's copy of the
+ * message of 511 bytes. Without one, an elastic job goes on without this worker, also after an
+ * interrupted wait. In a child after fork(), the call only closes the child's copy of the
  * connection.
  */
 void seqsync_session_leave(struct seqsync_session *session, const char *cause);

@@ -97,18 +97,25 @@ static bool restart_take(struct guard *guard, const struct error *error)
     return restarts->is_counted;
 }
 
+static uint32_t workers_left(const struct guard *guard)
+{
+    uint32_t left = 0;
+
+    for (uint32_t rank = 0; rank < guard->worker_count; rank++) {
+        left += child_is_running(&guard->workers[rank].child) &&
+                child_is_running(&guard->daemons[guard->workers[rank].node].child);
+    }
+    return left;
+}
+
 /* After a loss that no restart makes good: an elastic job goes on if it can form again. */
 static bool go_on_without(struct guard *guard, const struct error *error)
 {
-    uint32_t left = 0;
+    const uint32_t left = workers_left(guard);
 
     job_ask(guard);
     if (guard->restarts.min_ranks == 0) {
         return false;
-    }
-    for (uint32_t rank = 0; rank < guard->worker_count; rank++) {
-        left += child_is_running(&guard->workers[rank].child) &&
-                child_is_running(&guard->daemons[guard->workers[rank].node].child);
     }
     const bool has_coordinator = child_is_running(&guard->daemons[0].child);
     if (has_coordinator && left >= guard->restarts.min_ranks) {
@@ -187,6 +194,12 @@ bool guard_survive_worker(struct guard *guard, uint32_t rank, const struct error
         is_complete(guard)) {
         guard_say(guard, "%s after the job was complete", error->message);
         return true;
+    }
+    /* A preempted worker. If too few are left, they all stop. */
+    if (!crash && status == 128 + SIGTERM && job_ask(guard) >= 0 && restarts->min_ranks > 0 &&
+        workers_left(guard) >= restarts->min_ranks) {
+        loss_note(guard);
+        return go_on_without(guard, error);
     }
     if (crash && !restarts->success_ns) {
         if ((restart_take(guard, error) && worker_replace(guard, rank)) ||
