@@ -10,6 +10,7 @@
 #include "daemon/runtime/loop.h"
 #include "daemon/runtime/watchdog.h"
 #include "daemon/setup.h"
+#include "proto/wire.h"
 
 #include <errno.h>
 #include <fcntl.h>
@@ -22,6 +23,8 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/file.h>
+#include <sys/prctl.h>
 #include <sys/resource.h>
 #include <sys/stat.h>
 #include <sysexits.h>
@@ -33,6 +36,8 @@
 #define WHY_MAX 1280
 #define WAIT_RETRY_MS 250 /* while etcd keeps the daemon from starting */
 #define WAIT_TELL_NS (60000 * LOOP_NS_PER_MS)
+#define WAIT_READY_NS                                                                              \
+    (5000 * LOOP_NS_PER_MS) /* then systemctl returns; systemd would end us at 90 s */
 #define WAIT_SAME_BYTES 20
 #define TERM_DEADLINE_S 10 /* for libzmq to let go of its last bytes */
 
@@ -56,6 +61,7 @@ struct daemon {
 };
 
 static struct config config;
+static char waiting_path[CONFIG_TEXT_MAX + sizeof(WIRE_ADMIN_WAITING_SUFFIX)]; /* "" = none */
 
 static void print_help(FILE *out)
 {
@@ -299,6 +305,7 @@ static void daemon_on_restart(void *ctx)
 static void exit_at_once(int signum)
 {
     (void)signum;
+    (void)unlink(waiting_path);
     _exit(EX_OK);
 }
 
@@ -428,12 +435,30 @@ static void open_fail(int r, const char *why)
     start_fail_try(strerror(-r), why, hint, exit_status_of(r));
 }
 
+/* Leaves @why next to the admin socket, for seqctl. Returns the file, which is @fd unless that is
+ * -1. */
+static int write_reason(int fd, const char *why)
+{
+    if (fd < 0 && strncmp(config.admin_endpoint, "ipc://", 6) == 0) {
+        (void)snprintf(waiting_path, sizeof(waiting_path), "%.250s" WIRE_ADMIN_WAITING_SUFFIX,
+                       config.admin_endpoint + 6);
+        fd = open(waiting_path, O_WRONLY | O_CREAT | O_CLOEXEC | O_NOFOLLOW, 0644);
+    }
+    if (fd >= 0 && (fchmod(fd, 0644) != 0 || pwrite(fd, why, strlen(why) + 1, 0) < 0 ||
+                    flock(fd, LOCK_SH) != 0)) {
+        log_msg(LOG_LEVEL_NOTICE, "cannot write %s: %s", waiting_path, strerror(errno));
+    }
+    return fd;
+}
+
 /* Waits until etcd answers and lists this node. */
 static void join_cluster(void)
 {
     char why[WHY_MAX];
     char told[WHY_MAX] = "";
     uint64_t told_ns = 0;
+    uint64_t ready_ns = loop_now_ns() + WAIT_READY_NS;
+    int reason_fd = -1;
     int r;
 
     handle_signals_directly();
@@ -443,13 +468,22 @@ static void join_cluster(void)
         if (strncmp(why, told, WAIT_SAME_BYTES) != 0 || loop_now_ns() - told_ns > WAIT_TELL_NS) {
             log_msg(LOG_LEVEL_WARNING, "waiting to start: %s", why);
             (void)notify_status("waiting to start: %s", why);
+            reason_fd = write_reason(reason_fd, why);
             memcpy(told, why, sizeof(told));
             told_ns = loop_now_ns();
         }
+        if (loop_now_ns() >= ready_ns) {
+            ready_ns = UINT64_MAX;
+            (void)notify_ready();
+        }
         (void)notify_watchdog();
         if (poll(&parent, 1, WAIT_RETRY_MS) > 0) {
-            _exit(EX_OK);
+            exit_at_once(0);
         }
+    }
+    if (reason_fd >= 0) {
+        (void)unlink(waiting_path);
+        close(reason_fd);
     }
     if (r < 0) {
         char *remedy = strstr(why, "; try: ");
@@ -492,6 +526,12 @@ static void keep_freed_memory(void)
 {
     (void)mallopt(M_MMAP_THRESHOLD, 2 << 20);
     (void)mallopt(M_TRIM_THRESHOLD, 64 << 20);
+}
+
+static void keep_keys_out_of_core_dumps(void)
+{
+    (void)prctl(PR_SET_DUMPABLE, 0);
+    (void)setrlimit(RLIMIT_CORE, &(struct rlimit){0, 0});
 }
 
 static void daemon_open(struct daemon *daemon)
@@ -622,11 +662,15 @@ int main(int argc, char **argv)
         return status;
     }
     if (arg_command != 0) {
+        keep_keys_out_of_core_dumps();
         return run_command(argv + optind);
     }
     status = setup_load_config(&arg_setup, &config);
     if (status != EX_OK) {
         return status;
+    }
+    if (config.secret_key_file[0] != '\0' || config.etcd_key_file[0] != '\0') {
+        keep_keys_out_of_core_dumps();
     }
     umask(0077);
     raise_descriptor_limit();

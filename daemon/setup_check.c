@@ -8,6 +8,7 @@
 #include <fcntl.h>
 #include <grp.h>
 #include <limits.h>
+#include <openssl/pem.h>
 #include <pwd.h>
 #include <stdarg.h>
 #include <stdlib.h>
@@ -20,6 +21,7 @@
 #define SYSTEM_FILE "/etc/seqsync/seqsync.conf"
 #define AS_ROOT "run this command as root"
 #define MESSAGE_MAX 1280
+#define EXPIRY_WARNING_S (30L * 24 * 3600)
 
 void setup_print(FILE *out, const char *format, ...)
 {
@@ -209,7 +211,8 @@ struct check {
     const char *user;
     bool service; /* of the installed service, not of a file that may be meant for elsewhere */
     bool failed;
-    bool incomplete; /* the caller may not read what the service reads */
+    bool incomplete;                        /* the caller may not read what the service reads */
+    char expiry[2 * CONFIG_TEXT_MAX + 128]; /* of the certificates, for the summary */
 };
 
 static void fail(struct check *check, const char *why)
@@ -277,6 +280,34 @@ static void check_group(const struct check *check, const char *name, bool used, 
     }
 }
 
+/* A file with several certificates, as during a change of authority, is judged by its first. */
+static void check_expiry(struct check *check, const char *path)
+{
+    FILE *file = path[0] != '\0' ? fopen(path, "re") : NULL;
+    X509 *certificate = file != NULL ? PEM_read_X509(file, NULL, NULL, NULL) : NULL;
+    const size_t used = strlen(check->expiry);
+    struct tm end;
+    char date[32];
+
+    if (certificate != NULL && ASN1_TIME_to_tm(X509_get0_notAfter(certificate), &end) == 1 &&
+        strftime(date, sizeof(date), "%F", &end) > 0) {
+        const time_t left = timegm(&end) - time(NULL);
+        if (left < EXPIRY_WARNING_S) {
+            setup_print(stderr,
+                        "warning: the certificate %s %s on %s; try: renew it, then systemctl "
+                        "restart seqsyncd",
+                        path, left < 0 ? "expired" : "expires", date);
+        } else {
+            (void)snprintf(check->expiry + used, sizeof(check->expiry) - used, "; %s expires on %s",
+                           path, date);
+        }
+    }
+    X509_free(certificate);
+    if (file != NULL) {
+        (void)fclose(file);
+    }
+}
+
 static void check_daemon(struct check *check, bool as_user)
 {
     const struct config *config = check->config;
@@ -298,6 +329,10 @@ static void check_daemon(struct check *check, bool as_user)
     } else if (r != 0) {
         fail(check, why);
     }
+    if (config->etcd_url_count > 0) {
+        check_expiry(check, config->etcd_cert_file);
+        check_expiry(check, config->etcd_ca_file);
+    }
     if (check->service) {
         check_sources(check);
     }
@@ -308,16 +343,17 @@ static void check_daemon(struct check *check, bool as_user)
     }
 }
 
-static void print_summary(const struct setup_options *options, const struct config *config)
+static void print_summary(const struct setup_options *options, const struct check *check)
 {
+    const struct config *config = check->config;
     const char *file = options->config != NULL ? options->config : config_file_default;
 
     if (access(file, F_OK) != 0 && config->member_count == 1) {
         setup_print(stdout, "no configuration file; this node alone");
     } else {
-        setup_print(stdout, "%s: fine; %s, %u member%s, %s keys", file, config->node_name,
+        setup_print(stdout, "%s: fine; %s, %u member%s, %s keys%s", file, config->node_name,
                     config->member_count, config->member_count == 1 ? "" : "s",
-                    config->secret_key_file[0] != '\0' ? "with" : "without");
+                    config->secret_key_file[0] != '\0' ? "with" : "without", check->expiry);
     }
 }
 
@@ -360,6 +396,6 @@ int setup_check_config(const struct setup_options *options, struct config *confi
     if (status != EX_OK || check.failed || check.incomplete) {
         return EX_CONFIG;
     }
-    print_summary(options, config);
+    print_summary(options, &check);
     return EX_OK;
 }

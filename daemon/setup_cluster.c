@@ -9,6 +9,7 @@
 #include "daemon/net/zmq/curve.h"
 #include "daemon/setup.h"
 
+#include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <libgen.h>
@@ -152,6 +153,32 @@ static int find_key(const char *path, struct config_member *member, char secret[
     return r != 0 ? EX_CANTCREAT : EX_OK;
 }
 
+/* Whether @directory has the files of a cluster, and none of the nodes of @config has founded it.
+ */
+static bool is_addition(const char *directory, const struct config *config, uint32_t kept)
+{
+    char path[PATH_MAX];
+    uint32_t files = 0;
+    bool founds = false;
+    DIR *folder = opendir(directory);
+
+    for (const struct dirent *entry = NULL; folder != NULL && (entry = readdir(folder)) != NULL;) {
+        const char *suffix = strrchr(entry->d_name, '.');
+        files += suffix != NULL && strcmp(suffix, ".node") == 0;
+    }
+    if (folder != NULL) {
+        closedir(folder);
+    }
+    for (uint32_t i = 0; i < config->member_count && !founds; i++) {
+        struct config_file file;
+        founds = config_file_read(&file, node_path(directory, &config->members[i], path),
+                                  /* secret= */ false) == 0 &&
+                 strstr(file.text.bytes, "\nseed = no") == NULL;
+        free(file.text.bytes);
+    }
+    return files > kept && !founds;
+}
+
 static int write_node_file(const char *path, const struct config *config, const char *name,
                            const char *secret)
 {
@@ -214,6 +241,11 @@ int setup_init_cluster(const struct setup_options *options, const char *director
         struct config_member *member = &config->members[i];
         status = find_key(node_path(directory, member, path), member, secrets[i], &kept);
     }
+    if (config->etcd_url_count > 0 &&
+        config->origins[config_key_find("cluster", "seed")].source != CONFIG_FLAG &&
+        is_addition(directory, config, kept)) {
+        config_load_flag(config, "cluster.seed=no", &problems);
+    }
     for (uint32_t i = 0; i < config->member_count && status == EX_OK; i++) {
         const struct config_member *member = &config->members[i];
         status =
@@ -231,6 +263,10 @@ int setup_init_cluster(const struct setup_options *options, const char *director
                             "this on a member:");
         setup_print(stdout,
                     "  seqctl cluster add NAME=HOST --key \"$(seqsyncd --pubkey NAME.node)\"");
+        setup_print(stdout, config->etcd_seed
+                                ? "these nodes found a cluster if etcd has none; --set "
+                                  "cluster.seed=no prevents that"
+                                : "these nodes wait until they are added ([cluster] seed = no)");
     }
     return status;
 }

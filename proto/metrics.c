@@ -92,6 +92,13 @@ static void write_status(FILE *out, const Seqsync__Admin__Status *status)
         write_header(out, metrics[i].name, metrics[i].help);
         write_sample(out, metrics[i].name, NULL, metrics[i].value);
     }
+    for (size_t i = 0; i < status->n_problems; i++) {
+        if (strncmp(status->problems[i], "ETCD_FULL ", strlen("ETCD_FULL ")) == 0) {
+            write_header(out, "etcd_full", "1 while etcd refuses writes for lack of space.");
+            write_sample(out, "etcd_full",
+                         LABELS("message", status->problems[i] + strlen("ETCD_FULL ")), 1);
+        }
+    }
     write_header(out, "jobs", "Jobs known to this daemon, by state.");
     write_sample(out, "jobs", LABELS("state", "running"), status->jobs_running);
     write_sample(out, "jobs", LABELS("state", "forming"), status->jobs_forming);

@@ -31,6 +31,8 @@
 #define WIRE_ADMIN_ANSWER_MAX (4 * 1024 * 1024)
 /* Appended to the admin socket's path: the socket where users see only their own jobs. */
 #define WIRE_ADMIN_USER_SUFFIX ".user"
+/* Of a file that a daemon keeps locked, with the reason, while it waits to start. */
+#define WIRE_ADMIN_WAITING_SUFFIX ".waiting"
 #define WIRE_FDS_MAX (SEQSYNC_LOCAL_RANKS_MAX + 4) /* beside one message */
 #define WIRE_TEXT_MAX 512                          /* bytes of an error text or hint */
 #define WIRE_STRATEGY_MAX 64                       /* bytes of the words for what a plan does */

@@ -70,6 +70,15 @@ const struct option_entry command_global_options[] = {
 
 static const struct option_entry watch_options[] = {WATCH_OPTION, {0}};
 
+static const struct option_entry status_options[] = {
+    WATCH_OPTION,
+    {.name = "local",
+     .kind = OPTION_FLAG,
+     .help = "exit with 0 if this daemon answers, whatever its peers and jobs do",
+     .offset = AT(local)},
+    {0},
+};
+
 static const struct option_entry shards_options[] = {
     WATCH_OPTION,
     {.name = "heat",
@@ -172,9 +181,13 @@ const struct command_entry command_table[] = {
      .detail = "The \"conductor\" is the coordinator node.\n"
                "A \"forming\" job is waiting for its ranks to join.\n"
                "Exit status: 0 healthy, 1 degraded, 2 critical.\n",
-     .options = watch_options,
+     .options = status_options,
+     .finds_daemon = true,
      .run = status_run},
-    {.name = "nodes", .summary = "List the nodes of the cluster", .run = nodes_run},
+    {.name = "nodes",
+     .summary = "List the nodes of the cluster",
+     .finds_daemon = true,
+     .run = nodes_run},
     {.name = "cluster",
      .arguments = "members | add NAME[=HOST[:PORT]] | remove NAME",
      .summary = "List, add or remove the members of the cluster",
@@ -193,6 +206,7 @@ const struct command_entry command_table[] = {
      .summary = "List the jobs of the cluster",
      .detail = "Users outside the admin group see their own jobs.\n",
      .options = watch_options,
+     .finds_daemon = true,
      .run = jobs_run},
     {.name = "cancel",
      .arguments = "JOB",
@@ -203,6 +217,7 @@ const struct command_entry command_table[] = {
      .words_min = 1,
      .words_max = 1,
      .complete = COMPLETE_JOB,
+     .finds_daemon = true,
      .run = cancel_run},
     {.name = "shards",
      .arguments = "JOB",
@@ -211,6 +226,7 @@ const struct command_entry command_table[] = {
      .words_min = 1,
      .words_max = 1,
      .complete = COMPLETE_JOB,
+     .finds_daemon = true,
      .run = shards_run},
     {.name = "doctor",
      .arguments = "[CONFIG]",
@@ -222,9 +238,11 @@ const struct command_entry command_table[] = {
          "Exit status: 0 all checks passed, 1 warnings or checks that could not run, 2 critical.\n",
      .words_max = 1,
      .complete = COMPLETE_FILE,
+     .finds_daemon = true,
      .run = doctor_run},
     {.name = "metrics",
      .summary = "Print one daemon's metrics in Prometheus' text format",
+     .finds_daemon = true,
      .run = metrics_run},
     {.name = "bench",
      .arguments = "net|reduce|exchange|attention",

@@ -19,6 +19,7 @@ struct command_entry {
     int words_max; /* -1 = any number, and no option is looked for behind the first */
     enum complete_kind complete;
     const char *words;
+    bool finds_daemon; /* without the service or --admin, it asks a private daemon */
     /* Returns an exit status; on an error fills @error. */
     int (*run)(struct ctl *ctl, struct error *error);
 };

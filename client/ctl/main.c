@@ -1,6 +1,7 @@
 /* seqctl: asks seqsync daemons, and runs jobs with daemons of its own. See seqctl(1). */
 #include "client/ctl/command.h"
 #include "client/ctl/common/error.h"
+#include "client/ctl/common/find.h"
 #include "client/ctl/query/query.h"
 
 #include <errno.h>
@@ -10,6 +11,8 @@
 #include <string.h>
 #include <unistd.h>
 
+static const char default_admin[] = CTL_ADMIN_DEFAULT;
+
 static void ctl_init(struct ctl *ctl)
 {
     const char *admin = getenv("SEQSYNC_ADMIN");
@@ -17,7 +20,7 @@ static void ctl_init(struct ctl *ctl)
     *ctl = (struct ctl){
         .out = stdout,
         .err = stderr,
-        .admin = admin && admin[0] ? admin : CTL_ADMIN_DEFAULT,
+        .admin = admin && admin[0] ? admin : default_admin,
         .timeout_ns = 5000000000u,
         .run = {.nodes = 1, .workers = 1, .grace_ns = 10000000000u},
     };
@@ -36,6 +39,9 @@ static int ctl_run(struct ctl *ctl, int argc, char **argv, struct error *error)
     if (ctl->help) {
         command_help(ctl->out, command);
         return EX_OK;
+    }
+    if (command->finds_daemon && ctl->admin == default_admin) {
+        ctl->admin = find_daemon(ctl);
     }
     return ctl->watch ? watch_run(ctl, command->run, error) : command->run(ctl, error);
 }

@@ -164,6 +164,9 @@ static void answer_change(struct driver *driver, const Seqsync__Admin__MemberCha
         answer_error(driver, answer, SEQSYNC_ERR_TIMEOUT,
                      answer_text(driver, "etcd does not answer: %s", state->view.outage),
                      "repeat the command when etcd is back");
+    } else if (state->view.full[0] != '\0') {
+        answer_error(driver, answer, SEQSYNC_ERR_NO_CAPACITY,
+                     answer_text(driver, "etcd is full: %s", state->view.full), "seqctl doctor");
     } else if (state->revision != 0 && !driver->closing) {
         struct config *next = malloc(sizeof(*next));
         if (next == NULL || !change_members(driver, change, next, answer, why)) {

@@ -317,6 +317,9 @@ static void perform(struct driver *driver, const struct action *action)
     case ACTION_STORE:
         driver_store_request(driver, action);
         return;
+    case ACTION_FINISHED:
+        driver_finished_note(driver, action->store.record, action->store.op == STORE_WRITE);
+        return;
     case ACTION_TRACE:
         log_job(action->trace.level, action->trace.job, action->trace.rank, action->trace.text);
         return;

@@ -187,6 +187,11 @@ static void status_store(struct driver *driver, Seqsync__Admin__Status *status)
                                        "ETCD_DOWN etcd does not answer; running jobs continue, but "
                                        "elastic jobs cannot form: %s",
                                        state->view.outage));
+    } else if (state->view.full[0] != '\0') {
+        status_add_problem(driver, status,
+                           answer_text(driver,
+                                       "ETCD_FULL etcd is full, so elastic jobs cannot form: %s",
+                                       state->view.full));
     } else if (state->view.vacant && driver_now(driver) - state->held_ns > VACANT_NS) {
         status_add_problem(driver, status,
                            answer_text(driver,

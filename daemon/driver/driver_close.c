@@ -41,6 +41,7 @@ static void driver_on_drained(uv_timer_t *timer)
     store_stop(driver->store.client);
     peer_port_close(driver->peer_port);
     bulk_close(driver->bulk);
+    handshakes_close(driver->handshakes);
     metrics_port_close(driver->metrics_port);
     driver->metrics_port = NULL;
     driver->worker_port = NULL;

@@ -2,8 +2,10 @@
 #include "daemon/base/err.h"
 #include "daemon/core/engine/engine_api.h"
 #include "daemon/driver/driver_private.h"
+#include "daemon/host/config_key.h"
 #include "daemon/host/config_value.h"
 #include "daemon/host/log.h"
+#include "daemon/host/tcp.h"
 #include "daemon/net/zmq/endpoint.h"
 
 #include <seqsync/status.h>
@@ -13,11 +15,16 @@
 #include <sys/random.h>
 #include <unistd.h>
 
+/* After an outage of a minute, TCP may not try again before its own timeout. */
+#define OUTAGE_NS ((TCP_UNTAKEN_MS + 30000) * LOOP_NS_PER_MS)
+
 /* ---- life ---- */
 
 static int driver_open_engine(struct driver *driver)
 {
     const struct config *config = driver->config;
+    const bool is_set =
+        config->origins[config_key_find("timeouts", "peer-silence")].source != CONFIG_BUILT_IN;
     const struct engine_config engine = {.node = driver->node,
                                          .node_count = driver->node_count,
                                          .node_names = driver->names,
@@ -25,6 +32,7 @@ static int driver_open_engine(struct driver *driver)
                                          .step_timeout_ns = config->step_ns,
                                          .job_timeout_max_ns = config->job_max_ns,
                                          .peer_silence_ns = config->peer_silence_ns,
+                                         .outage_ns = is_set ? 0 : OUTAGE_NS,
                                          .ping_interval_ns = config->ping_ns,
                                          .regroup_ns = config->regroup_ns,
                                          .incarnation = driver->incarnation,
@@ -81,15 +89,23 @@ static int driver_open_curve(struct driver *driver, void *zmq, char *ret_text, s
     if (driver->node_count == 1) {
         return 0; /* alone: as driver_check_keys() has it */
     }
+    if (config->secret_key_file[0] != '\0') {
+        driver->handshakes = handshakes_new(driver->loop, zmq);
+        if (driver->handshakes == NULL) {
+            return err_origin(-ENOMEM);
+        }
+    }
     for (uint32_t i = 0; i < driver->node_count; i++) {
         driver->public_keys[i] = config->members[i].public_key;
+        handshakes_expect(driver->handshakes, config->members[i].endpoint);
     }
     const struct curve_config curve = {.zmq = zmq,
                                        .secret_key_file = config->secret_key_file,
                                        .node = driver->node,
                                        .node_count = driver->node_count,
                                        .names = driver->names,
-                                       .public_keys = driver->public_keys};
+                                       .public_keys = driver->public_keys,
+                                       .handshakes = driver->handshakes};
     return err_trace(curve_open(&curve, &driver->curve, ret_text, size));
 }
 
@@ -266,6 +282,7 @@ int driver_new(uv_loop_t *loop, void *zmq, const struct config *config, int list
     }
     if (r == 0) {
         driver_open_users(driver, zmq);
+        driver_finished_load(driver);
         driver_arm_timer(driver);
     }
     return err_trace(r);
@@ -289,6 +306,7 @@ void driver_free(struct driver *driver)
     driver->store.client = NULL;
     free(driver->store.stored);
     bulk_free(driver->bulk);
+    handshakes_free(driver->handshakes);
     driver_worker_close(driver);
     engine_free(driver->engine);
     driver_admin_close(driver);

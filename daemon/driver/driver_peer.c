@@ -122,13 +122,14 @@ const struct peer_port_ops driver_peer_ops = {.on_up = peer_on_up,
 
 /* ---- control log ---- */
 
-void driver_follow(struct driver *driver, uint32_t node, uint64_t term)
+void driver_follow(struct driver *driver, uint32_t node, uint64_t term, bool restored)
 {
     const bool changed = node != driver->log.conductor;
 
-    driver_feed(driver, &(struct event){.kind = EVENT_CONDUCTOR,
-                                        .now_ns = driver_now(driver),
-                                        .conductor = {.node = node, .term = term}});
+    driver_feed(driver,
+                &(struct event){.kind = EVENT_CONDUCTOR,
+                                .now_ns = driver_now(driver),
+                                .conductor = {.node = node, .term = term, .restored = restored}});
     control_log_follow(&driver->log, node);
     if (changed) {
         notes_follow(driver);

@@ -17,6 +17,7 @@
 #include "daemon/net/metrics/metrics_port.h"
 #include "daemon/net/worker/worker_port.h"
 #include "daemon/net/zmq/curve.h"
+#include "daemon/net/zmq/handshakes.h"
 #include "daemon/runtime/lanes.h"
 
 #define DRIVER_WORKERS_MAX WORKER_PORT_WORKERS_MAX
@@ -98,6 +99,7 @@ struct driver {
     struct lanes *lanes;
     struct bulk *bulk;
     struct curve *curve;
+    struct handshakes *handshakes; /* NULL without keys */
     struct worker_port *worker_port;
     struct peer_port *peer_port;
     struct admin_port *admin_port;
@@ -127,6 +129,7 @@ struct driver {
     uint32_t pending_first;
     uint32_t pending_count;
     bool performing;
+    bool loads_finished; /* see driver_finished_load() */
     bool closing;
     uint64_t drain_until_ns; /* closing: what is waited for has until then */
     char farewell[128];      /* closing: what workers and peers are told */
@@ -228,6 +231,14 @@ void driver_store_watch(struct driver *driver);
  */
 bool driver_check_members(struct config *config, const char *text, char *ret_why, size_t size);
 
+/* --- driver_finished.c --- */
+/* Tells a coordinator without etcd which elastic jobs had ended before its start. */
+void driver_finished_load(struct driver *driver);
+
+/* Performs ACTION_FINISHED. */
+void driver_finished_note(const struct driver *driver, const struct job_record *record,
+                          bool finished);
+
 /* --- driver_host.c --- */
 /* Valid until the next call. */
 Seqsync__Admin__Host *driver_host(const struct driver *driver);
@@ -237,7 +248,7 @@ extern const struct peer_port_ops driver_peer_ops;
 extern const struct control_log_ops driver_log_ops;
 
 /* The store names @node as the coordinator of @term. Not while actions are performed. */
-void driver_follow(struct driver *driver, uint32_t node, uint64_t term);
+void driver_follow(struct driver *driver, uint32_t node, uint64_t term, bool restored);
 
 static inline bool driver_conducts(const struct driver *driver)
 {

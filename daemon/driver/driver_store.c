@@ -77,8 +77,9 @@ void driver_store_watch(struct driver *driver)
         engine_peer(driver->engine, node, &peer);
     }
     state->connected |= peer.up;
-    const bool heard =
-        peer.up || (!state->connected && driver_now(driver) - driver->started_ns < CONNECT_NS);
+    /* Another coordinator would end the jobs that wait for this one. */
+    const bool heard = peer.up || peer.awaited ||
+                       (!state->connected && driver_now(driver) - driver->started_ns < CONNECT_NS);
     const uint32_t unheard = heard ? MEMBERS_NONE : node;
     if (unheard != state->unheard) {
         state->unheard = unheard;
@@ -102,6 +103,30 @@ static bool has_fixed_job(const struct driver *driver)
         found |= worker->used && !worker->elastic && !worker->failed;
     }
     return found;
+}
+
+/* The number of nodes that this one hears. A coordinator claims all of them while a job would be
+ * lost with it: one that waits for a silent node, or has re-formed without the others. */
+static uint32_t find_reach(const struct driver *driver)
+{
+    struct job_view views[ANSWER_JOBS_MAX];
+    struct peer_view peer;
+    uint32_t reach = 0;
+    bool holds = false;
+
+    for (uint32_t node = 0; node < driver->node_count; node++) {
+        engine_peer(driver->engine, node, &peer);
+        reach += peer.up;
+        holds |= peer.awaited;
+    }
+    if (!driver_conducts(driver) || reach == driver->node_count) {
+        return reach;
+    }
+    const uint32_t count = engine_jobs(driver->engine, views, ANSWER_JOBS_MAX);
+    for (uint32_t i = 0; i < count; i++) {
+        holds |= views[i].state == JOB_RUNNING && views[i].world_size < views[i].wanted_ranks;
+    }
+    return holds ? driver->node_count : reach;
 }
 
 static void apply_members(struct driver *driver)
@@ -154,7 +179,16 @@ static void on_view(void *ctx, const struct store_view *view)
     struct driver_store *state = &driver->store;
     const bool changed =
         view->coordinator != state->view.coordinator || view->term != state->view.term;
+    const bool restored = view->restores != state->view.restores;
 
+    if (restored) {
+        log_msg(LOG_LEVEL_WARNING, "etcd has gone back to an earlier state, as after a restore");
+    }
+    if (view->full[0] != '\0' && state->view.full[0] == '\0') {
+        log_msg(LOG_LEVEL_WARNING, "etcd is full: %s", view->full);
+    } else if (view->full[0] == '\0' && state->view.full[0] != '\0') {
+        log_msg(LOG_LEVEL_NOTICE, "etcd accepts writes again");
+    }
     if (view->outage[0] != '\0' && state->view.outage[0] == '\0') {
         log_msg(LOG_LEVEL_WARNING, "etcd does not answer: %s", view->outage);
     } else if (view->outage[0] == '\0' && state->view.outage[0] != '\0') {
@@ -168,9 +202,10 @@ static void on_view(void *ctx, const struct store_view *view)
         log_msg(LOG_LEVEL_INFO, "this node holds the coordinator's lease, term %llu",
                 (unsigned long long)view->term);
     }
-    if (changed) {
-        driver_follow(driver, view->coordinator, view->term);
+    if (changed || restored) {
+        driver_follow(driver, view->coordinator, view->term, restored);
     }
+    store_set_reach(state->client, find_reach(driver));
     driver_store_watch(driver);
     if (view->outage[0] == '\0') { /* no daemon could start again without etcd */
         apply_members(driver);

@@ -293,6 +293,8 @@ static void on_tick(uv_timer_t *timer)
         }
         watch_ports(driver, node);
         if (!peer_is_up(driver, node)) {
+            /* Its name may have been looked up meanwhile. */
+            handshakes_expect(driver->handshakes, peer_port_address(driver->peer_port, node));
             notes_forget(driver, node);
         }
     }

@@ -84,6 +84,7 @@ void config_init(struct config *config, const struct config_host *host)
     snprintf(config->arena_limit_text, sizeof(config->arena_limit_text), "80%%");
     snprintf(config->arena_user_limit_text, sizeof(config->arena_user_limit_text), "100%%");
     snprintf(config->etcd_prefix, sizeof(config->etcd_prefix), "/seqsync");
+    config->etcd_seed = true;
     config->workers_max = 1024;
     config->workers_per_user_max = 512;
     config->join_ns = 60 * SECOND;

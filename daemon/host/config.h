@@ -77,6 +77,7 @@ struct config {
     char etcd_ca_file[CONFIG_TEXT_MAX]; /* "" = the system's authorities */
     char etcd_cert_file[CONFIG_TEXT_MAX];
     char etcd_key_file[CONFIG_TEXT_MAX];
+    bool etcd_seed; /* may store its own members in an etcd that has none */
     /* [arena] */
     uint64_t arena_limit_bytes;      /* percentages are of config_host.memory_bytes ... */
     uint64_t arena_user_limit_bytes; /* ... and of arena_limit_bytes */

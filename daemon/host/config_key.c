@@ -56,6 +56,7 @@ const struct config_key config_keys[] = {
     {"cluster", "ca-file", CONFIG_KIND_PATH, true, AT(etcd_ca_file), 0, 0},
     {"cluster", "cert-file", CONFIG_KIND_PATH, true, AT(etcd_cert_file), 0, 0},
     {"cluster", "key-file", CONFIG_KIND_PATH, true, AT(etcd_key_file), 0, 0},
+    {"cluster", "seed", CONFIG_KIND_BOOL, false, AT(etcd_seed), 0, 0},
     {"log", "level", CONFIG_KIND_LEVEL, false, AT(log_level), 0, 0},
 };
 const size_t config_key_count = sizeof(config_keys) / sizeof(config_keys[0]);

@@ -9,6 +9,13 @@ groups:
         annotations:
           summary: "seqsyncd on {{ $labels.instance }} does not answer; run seqctl doctor there"
 
+      - alert: SeqsyncUnhealthy
+        expr: seqsync_health > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} reports a problem; run seqctl status there"
+
       # One alert for each peer, however many nodes miss it.
       - alert: SeqsyncPeerDown
         expr: min by (job, peer) (seqsync_peer_up) == 0
@@ -30,6 +37,19 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Job {{ $labels.job_name }} is stalled; seqctl jobs names the rank it waits for"
+
+      - alert: SeqsyncJobWaiting
+        expr: max by (job, job_name) (seqsync_job_info{state="forming"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Job {{ $labels.job_name }} waits to form; seqctl jobs names what it waits for"
+
+      - alert: SeqsyncRejectedFrames
+        expr: increase(seqsync_rejected_frames_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} rejected messages; compare the nodes' versions and member lists"
 
       - alert: SeqsyncArenaNearlyFull
         expr: seqsync_arena_used_bytes / seqsync_arena_limit_bytes > 0.9

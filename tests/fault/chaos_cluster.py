@@ -301,6 +301,9 @@ class Cluster:
         enter = ["nsenter", f"--net=/run/netns/{node}"]
         return run(*enter, self.seqctl, "--admin", admin, *arguments, check=check)
 
+    def followed_by(self, node: str) -> str:
+        return str(json.loads(self.ctl(node, "status", "--json", check=False))["conductor"])
+
     def coordinator(self) -> str:
         """Waits until all daemons are healthy and name the same coordinator."""
         names: dict[str, str] = {}

@@ -1,5 +1,6 @@
 #include "client/ctl/common/ask.h"
 
+#include "client/ctl/common/find.h"
 #include "client/exit_status.h"
 
 #include <errno.h>
@@ -44,11 +45,18 @@ static int ask_unreachable(struct error *error, const char *endpoint, const char
         error_cause(error, "%s: %s", call, strerror(number));
         return error_hint(error, "sudo seqctl ...");
     }
+    char reason[sizeof(error->cause)];
+    if (find_reason_to_wait(endpoint, reason, sizeof(reason))) {
+        error_set(error, EX_UNAVAILABLE, "UNREACHABLE", "the daemon at %s waits to start",
+                  endpoint);
+        error_cause(error, "%s", reason);
+        return error_hint(error, "remove that cause; the daemon then starts by itself");
+    }
     error_set(error, EX_UNAVAILABLE, "UNREACHABLE", "no daemon answers at %s", endpoint);
     error_cause(error, "%s: %s", call, strerror(number));
-    return error_hint(error,
-                      "for a job of seqctl run, the --admin that it printed; for the service, "
-                      "systemctl status seqsyncd");
+    return error_hint(
+        error, "for a private daemon, the job's user and TMPDIR, or --admin; for the service, "
+               "systemctl status seqsyncd");
 }
 
 static int ask_no_answer(struct error *error, const char *endpoint, const struct ctl *ctl,

@@ -99,6 +99,7 @@ struct ctl {
     bool heat;
     bool watch;
     bool force;
+    bool local;
     const char *key; /* of seqctl cluster add; NULL = none */
     bool colour;
     bool ascii;

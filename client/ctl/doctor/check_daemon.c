@@ -130,6 +130,11 @@ static void check_other_problems(struct doctor *doctor)
             doctor_add(doctor, "etcd", RESULT_WARN,
                        "run etcdctl endpoint health; check the URLs and certificates in [cluster]",
                        "%s", problem);
+        } else if (has_code(problem, "ETCD_FULL")) {
+            doctor_add(doctor, "etcd", RESULT_WARN,
+                       "run etcdctl compact, defrag and alarm disarm, or raise etcd's "
+                       "--quota-backend-bytes",
+                       "%s", problem);
         } else if (!has_code(problem, "PEER_DOWN") && !has_code(problem, "DATA_PORT_UNREACHABLE")) {
             doctor_add(doctor, "status", RESULT_WARN,
                        has_code(problem, "JOB_STALLED")

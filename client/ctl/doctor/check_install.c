@@ -179,6 +179,17 @@ static void take_warnings(struct doctor *doctor)
     }
 }
 
+/* The Python package starts such a daemon, with the environment of its job. */
+static bool is_private(const char *config_file)
+{
+    char path[PATH_MAX + 32];
+    const char *slash = strrchr(config_file, '/');
+
+    (void)snprintf(path, sizeof(path), "%.*s/supervisor.sock",
+                   slash ? (int)(slash - config_file) : 0, config_file);
+    return slash && access(path, F_OK) == 0;
+}
+
 void check_config_and_keys(struct doctor *doctor)
 {
     const char *file = doctor->ctl->word_count > 0 ? doctor->ctl->words[0] : NULL;
@@ -188,6 +199,12 @@ void check_config_and_keys(struct doctor *doctor)
         (void)snprintf(daemons_file, sizeof(daemons_file), "%.*s",
                        (int)doctor->host->config_file.len, doctor->host->config_file.data);
         file = daemons_file;
+    }
+    if (file == daemons_file && is_private(file)) {
+        doctor_add(doctor, "config", RESULT_OK, NULL, "%s: written for a private daemon", file);
+        doctor_add(doctor, "keys", RESULT_OK, NULL, "%s",
+                   doctor->nodes->n_nodes > 1 ? "made for this run" : "single node: none needed");
+        return;
     }
     const bool visible = file != daemons_file || access(file, F_OK) == 0 || errno != ENOENT;
     const bool compared = !visible || !doctor->host || compare_with_daemon(doctor, file);

@@ -111,7 +111,7 @@ int status_run(struct ctl *ctl, struct error *error)
     }
     if (exit_status == EX_OK) {
         const status_t *status = ask.answer->status;
-        exit_status = status_exit(status);
+        exit_status = ctl->local ? EX_OK : status_exit(status);
         if (ctl->json) {
             int r = show_json(ctl, status_json(status), error);
             exit_status = r ? r : exit_status;

@@ -126,7 +126,10 @@ static json_t *post(CURL *curl, const char *url, const char *body, long timeout_
     result = result != NULL ? result : answer;
     result = json_is_object(json_object_get(result, "header")) ? json_incref(result) : NULL;
     if (result == NULL && whole) {
-        (void)snprintf(why, CURL_ERROR_SIZE, "it answers: %.*s", (int)strcspn(text, "\r\n"), text);
+        const char *message = json_string_value(json_object_get(answer, "message"));
+        message = message != NULL ? message : text;
+        (void)snprintf(why, CURL_ERROR_SIZE, "it answers: %.*s", (int)strcspn(message, "\r\n"),
+                       message);
     } else if (result == NULL && why[0] == '\0') {
         (void)snprintf(why, CURL_ERROR_SIZE, "%s", easy.strerror(code));
     }

@@ -10,6 +10,8 @@
 #define COORDINATOR "coordinator"
 #define LAST_COORDINATOR "last-coordinator"
 #define MEMBERS "members"
+#define TAKEOVER "takeover"
+#define NO_SPACE "space exceeded" /* in etcd's message */
 
 #define LEASE_S 2
 #define RENEW_NS (250 * LOOP_NS_PER_MS) /* plus a write and a failed renewal: less than a lease */
@@ -17,6 +19,9 @@
 #define FAST_POLL_NS (100 * LOOP_NS_PER_MS)
 #define FAST_FOR_NS (5000 * LOOP_NS_PER_MS) /* after the coordinator was lost or came back */
 #define STOP_NS (1000 * LOOP_NS_PER_MS)     /* for the requests that wait at shutdown */
+#define HOLD_NS (5000 * LOOP_NS_PER_MS)     /* for other nodes to take a vacant lease */
+#define PROBE_NS (2000 * LOOP_NS_PER_MS)    /* between two tests whether etcd is full ... */
+#define PROBE_NODE_NS (20 * LOOP_NS_PER_MS) /* ... and so much more for each member */
 #define REQUESTS_MAX 256
 
 struct request {
@@ -47,12 +52,19 @@ struct store {
     bool competed; /* and has seen no holder since: the others may take it for the last one */
     bool refused;  /* the last change of a record was */
     uint64_t poll_ns;
+    uint64_t probe_ns;
+    int64_t revision_seen;
+    int64_t takeover_seen; /* revision */
+    uint64_t takeover_ns;  /* when to ask for it next; 0 = the coordinator is heard */
+    uint64_t yields_ns;    /* until then this node does not compete */
+    uint64_t outdated_ns;  /* since when the key has a holder of an earlier term; or 0 */
 
     uv_mutex_t mutex; /* for the rest */
     uv_cond_t wake;
     bool stopping;
     uint64_t stop_ns;
     uint32_t unheard; /* a coordinator, or MEMBERS_NONE */
+    uint32_t reach;
     uint64_t fast_until_ns;
     bool poll_now;
     struct store_view view;
@@ -119,7 +131,8 @@ int store_join(struct config *config, char ret_why[STORE_WHY_MAX])
     const bool open = read && config->etcd_cert_file[0] != '\0' &&
                       strncmp(config->etcd_urls[gateway.url], "https:", 6) == 0 &&
                       gateway_admits_anyone(&gateway);
-    if (read && !open && members.value == NULL && config->members[0].endpoint[0] != '\0') {
+    if (read && !open && members.value == NULL && config->etcd_seed &&
+        config->members[0].endpoint[0] != '\0') {
         seed(&gateway, config);
         read = read_start(&gateway, &members, &last);
     }
@@ -131,6 +144,12 @@ int store_join(struct config *config, char ret_why[STORE_WHY_MAX])
         r = -EINVAL;
     } else if (!read) {
         (void)snprintf(ret_why, STORE_WHY_MAX, "etcd does not answer: %s", gateway.why);
+    } else if (members.value == NULL && strstr(gateway.why, NO_SPACE) != NULL) {
+        (void)snprintf(ret_why, STORE_WHY_MAX, "cannot store the member list: %s", gateway.why);
+    } else if (members.value == NULL && !config->etcd_seed) {
+        (void)snprintf(ret_why, STORE_WHY_MAX,
+                       "etcd has no member list, and this node has [cluster] seed = no; start a "
+                       "founding node, and run seqctl cluster add there");
     } else if (members.value == NULL) {
         (void)snprintf(ret_why, STORE_WHY_MAX,
                        "etcd has no member list yet; the first daemon with [peers] stores its own");
@@ -211,10 +230,20 @@ static void follow(struct store *store, const struct gateway_entry *holder, uint
     const uint32_t self = store->config->node;
     const uint32_t node = members_find(store->config, holder->value);
     struct store_view *known = &store->known;
+    const uint64_t now_ns = loop_now_ns();
+    /* From a backup. That node revokes the lease or it expires, and the coordinator takes a new
+     * one. */
+    const bool outdated = holder->value != NULL && node != known->coordinator &&
+                          (uint64_t)holder->created < known->term;
 
+    if (outdated != (store->outdated_ns != 0)) {
+        store->outdated_ns = outdated ? now_ns : 0;
+        known->restores += outdated;
+    }
     known->vacant = holder->value == NULL;
     if (known->vacant) {
-        if (known->coordinator == self || known->coordinator == unheard || store->competed) {
+        if (now_ns >= store->yields_ns &&
+            (known->coordinator == self || known->coordinator == unheard || store->competed)) {
             store->competed = true;
             compete(store);
         }
@@ -223,7 +252,7 @@ static void follow(struct store *store, const struct gateway_entry *holder, uint
         json_t *answer = call_lease(store, "lease/revoke", holder->lease);
         store->poll_ns = answer != NULL ? 0 : store->poll_ns;
         json_decref(answer);
-    } else {
+    } else if (!outdated || now_ns - store->outdated_ns > HOLD_NS) {
         store->competed = false;
         store->lease = node == self ? store->lease : 0; /* an unused one expires */
         if (node != MEMBERS_NONE) {
@@ -233,21 +262,80 @@ static void follow(struct store *store, const struct gateway_entry *holder, uint
     }
 }
 
+/* Asks a coordinator that keeps its lease, but is not heard, to give way. */
+static void ask_for_takeover(struct store *store, bool unheard, uint32_t reach)
+{
+    const uint64_t now_ns = loop_now_ns();
+    char text[16];
+
+    if (!unheard || reach < 2) {
+        store->takeover_ns = 0;
+    } else if (store->takeover_ns == 0) {
+        store->takeover_ns = now_ns + HOLD_NS; /* the lease of a dead one has expired by then */
+    } else if (now_ns >= store->takeover_ns) {
+        store->takeover_ns = now_ns + POLL_NS;
+        (void)snprintf(text, sizeof(text), "%u", reach);
+        json_decref(gateway_call(
+            &store->gateway, "kv/txn",
+            json_pack("{s:[o]}", "success", gateway_put(&store->gateway, TAKEOVER, text, 0)),
+            GATEWAY_WRITE_MS));
+    }
+}
+
+static void give_way(struct store *store, const struct gateway_entry *takeover, uint32_t reach)
+{
+    const bool is_new = takeover->value != NULL && store->takeover_seen >= 0 &&
+                        takeover->modified > store->takeover_seen;
+
+    store->takeover_seen = takeover->modified;
+    if (is_new && store->lease != 0 && store->known.coordinator == store->config->node &&
+        strtoul(takeover->value, NULL, 10) > reach) {
+        log_msg(LOG_LEVEL_WARNING, "giving up the coordinator's lease: other nodes reach more "
+                                   "members than this one, and do not hear it");
+        json_decref(call_lease(store, "lease/revoke", store->lease));
+        store->lease = 0;
+        store->yields_ns = loop_now_ns() + HOLD_NS;
+    }
+}
+
+/* A full etcd refuses a transaction with a write, even if its condition never holds. */
+static void probe_space(struct store *store)
+{
+    struct gateway *gateway = &store->gateway;
+    json_t *answer = gateway_call(gateway, "kv/txn",
+                                  json_pack("{s:[o], s:[o]}", "compare",
+                                            gateway_equals(gateway, TAKEOVER, "MOD", -1), "success",
+                                            gateway_put(gateway, TAKEOVER, "0", 0)),
+                                  GATEWAY_READ_MS);
+
+    store->probe_ns = loop_now_ns() + PROBE_NS + store->config->member_count * PROBE_NODE_NS;
+    if (answer != NULL) {
+        store->known.full[0] = '\0';
+    } else if (strstr(gateway->why, NO_SPACE) != NULL) {
+        memcpy(store->known.full, gateway->why, sizeof(store->known.full));
+    }
+    json_decref(answer);
+}
+
 /* Reads the coordinator, and the members if they have changed. */
-static void poll_keys(struct store *store, uint32_t unheard, bool fast)
+static void poll_keys(struct store *store, uint32_t unheard, uint32_t reach, bool fast)
 {
     struct gateway *gateway = &store->gateway;
     struct gateway_entry holder;
+    struct gateway_entry takeover;
     struct gateway_entry members;
-    json_t *answer =
-        gateway_call(gateway, "kv/txn",
-                     json_pack("{s:[o], s:[o], s:[o,o]}", "compare",
-                               gateway_equals(gateway, MEMBERS, "MOD", store->members_seen),
-                               "success", gateway_get(gateway, COORDINATOR), "failure",
-                               gateway_get(gateway, COORDINATOR), gateway_get(gateway, MEMBERS)),
-                     GATEWAY_READ_MS);
+    json_t *answer = gateway_call(
+        gateway, "kv/txn",
+        json_pack("{s:[o], s:[o,o], s:[o,o,o]}", "compare",
+                  gateway_equals(gateway, MEMBERS, "MOD", store->members_seen), "success",
+                  gateway_get(gateway, COORDINATOR), gateway_get(gateway, TAKEOVER), "failure",
+                  gateway_get(gateway, COORDINATOR), gateway_get(gateway, TAKEOVER),
+                  gateway_get(gateway, MEMBERS)),
+        GATEWAY_READ_MS);
     const bool read = gateway_entry(answer, 0, &holder);
-    const bool changed = gateway_entry(answer, 1, &members);
+    const bool asked = gateway_entry(answer, 1, &takeover);
+    const bool changed = gateway_entry(answer, 2, &members);
+    const int64_t revision = gateway_number(json_object_get(answer, "header"), "revision");
 
     json_decref(answer);
     store->poll_ns = loop_now_ns() + (fast || holder.value == NULL ? FAST_POLL_NS : POLL_NS);
@@ -263,11 +351,21 @@ static void poll_keys(struct store *store, uint32_t unheard, bool fast)
     }
     if (read) {
         store->known.outage[0] = '\0';
+        store->known.restores += revision < store->revision_seen;
+        store->revision_seen = revision;
         follow(store, &holder, unheard);
+        ask_for_takeover(store, holder.value != NULL && store->known.coordinator == unheard, reach);
     } else if (gateway->failures > store->config->etcd_url_count) {
         memcpy(store->known.outage, gateway->why, sizeof(store->known.outage));
     }
+    if (asked) {
+        give_way(store, &takeover, reach);
+    }
+    if (read && loop_now_ns() >= store->probe_ns && keep_lease(store)) {
+        probe_space(store);
+    }
     free(holder.value);
+    free(takeover.value);
 }
 
 static bool read_record(struct store *store, const char *key, struct job_record *record)
@@ -326,6 +424,7 @@ static bool serve(struct store *store, struct request *request)
                 key);
     }
     store->refused = answer != NULL && !done;
+    store->revision_seen = done ? revision : store->revision_seen;
     record->revision = (uint64_t)revision;
     store->poll_ns = done ? store->poll_ns : 0; /* the term may be over */
     json_decref(answer);
@@ -351,6 +450,7 @@ static void work(struct store *store)
     const uint64_t now_ns = loop_now_ns();
     const uint64_t renew_ns = store->lease != 0 ? store->renew_ns : UINT64_MAX;
     const uint32_t unheard = store->unheard;
+    const uint32_t reach = store->reach;
     const bool fast = now_ns < store->fast_until_ns || unheard == store->known.coordinator;
     const bool polls = !store->stopping && (store->poll_now || now_ns >= store->poll_ns);
     const int64_t revision = store->change_revision;
@@ -368,7 +468,7 @@ static void work(struct store *store)
     uv_mutex_unlock(&store->mutex);
     if (polls) {
         (void)keep_lease(store);
-        poll_keys(store, unheard, fast);
+        poll_keys(store, unheard, reach, fast);
     }
     if (change != NULL && keep_lease(store)) {
         write_members(store, change, revision);
@@ -447,7 +547,8 @@ struct store *store_open(uv_loop_t *loop, const struct config *config, const str
     store->ctx = ctx;
     store->async.data = store;
     store->known.coordinator = store->view.coordinator = config->coordinator;
-    store->members_seen = -1;
+    store->members_seen = store->takeover_seen = -1;
+    store->probe_ns = loop_now_ns() + PROBE_NS;
     store->unheard = MEMBERS_NONE;
     store->fast_until_ns = loop_now_ns() + FAST_FOR_NS;
     if (gateway_open(&store->gateway, config) < 0 || uv_mutex_init(&store->mutex) != 0 ||
@@ -500,6 +601,13 @@ void store_set_heard(struct store *store, uint32_t coordinator, bool heard)
     store->fast_until_ns = loop_now_ns() + FAST_FOR_NS;
     store->poll_now = true;
     unlock_and_wake(store);
+}
+
+void store_set_reach(struct store *store, uint32_t nodes)
+{
+    uv_mutex_lock(&store->mutex);
+    store->reach = nodes;
+    uv_mutex_unlock(&store->mutex);
 }
 
 void store_stop(struct store *store)

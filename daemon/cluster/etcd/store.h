@@ -3,6 +3,7 @@
  *
  *     coordinator        a node's name, with its lease; the creation revision is the term
  *     last-coordinator   the same without a lease, for daemons that start during a vacancy
+ *     takeover           the number of nodes that a node hears, which does not hear the coordinator
  *     members            the [peers] section
  *     jobs/UID/NAME      the record of an elastic job
  *
@@ -25,7 +26,9 @@ struct store_view {
     uint32_t coordinator; /* the last one that is a member */
     uint64_t term; /* 0 until one is known; of this node only if its own lease held the key */
     bool vacant;
+    uint32_t restores;            /* how often etcd has gone back to an earlier state */
     char outage[GATEWAY_WHY_MAX]; /* why no URL answers; "" = one does */
+    char full[GATEWAY_WHY_MAX];   /* etcd's refusal of writes for lack of space; "" = none */
 };
 
 struct store_ops {
@@ -55,6 +58,10 @@ void store_write_members(struct store *store, char *text, int64_t revision);
 
 /* @coordinator was lost, or is heard again. Only a node that cannot hear it competes with it. */
 void store_set_heard(struct store *store, uint32_t coordinator, bool heard);
+
+/* This node hears so many @nodes, itself included. A coordinator gives way to a node that hears
+ * more, but not the coordinator. */
+void store_set_reach(struct store *store, uint32_t nodes);
 
 /* No callback follows. The thread finishes the requests and revokes its lease. Accepts NULL. */
 void store_stop(struct store *store);

@@ -276,16 +276,28 @@ static bool ends_a_job(const struct engine *engine, uint32_t node)
     return ends;
 }
 
+/* Whether @job needs @node and cannot form again without it. */
+static bool outlasts_silence(const struct engine *engine, const struct engine_job *job,
+                             uint32_t node)
+{
+    return job != NULL && job->min_ranks == 0 && engine_job_is_live(job) &&
+           (node == engine->conductor || rank_set_has(&job->nodes, node));
+}
+
 static void on_peer_lost(struct engine *engine, uint32_t node)
 {
     const char *how = engine->liveness.peers[node].reason;
+    const bool awaited = engine->liveness.peers[node].awaited_ns != 0;
     const bool ends = ends_a_job(engine, node);
 
     outbox_trace(&engine->out, ends ? TRACE_WARNING : TRACE_INFO, "node %s is lost: %s%s",
                  engine->config.node_names[node], how,
-                 ends ? "; ending the jobs it takes part in" : "");
+                 awaited ? "; jobs that are not elastic wait for it"
+                 : ends  ? "; ending the jobs it takes part in"
+                         : "");
     for (uint32_t i = 0; i < engine->slots; i++) {
-        if (engine->jobs[i] != NULL) {
+        if (engine->jobs[i] != NULL &&
+            !(awaited && outlasts_silence(engine, engine->jobs[i], node))) {
             engine_job_peer_lost(engine, engine->jobs[i], node, how);
         }
     }
@@ -349,7 +361,7 @@ static void leave_conductor(struct engine *engine)
     forget_jobs(engine);
 }
 
-static void on_conductor(struct engine *engine, uint32_t node, uint64_t term)
+static void on_conductor(struct engine *engine, uint32_t node, uint64_t term, bool restored)
 {
     assert(engine->config.has_store && node < engine->config.node_count);
     if (node != engine->conductor) {
@@ -362,7 +374,7 @@ static void on_conductor(struct engine *engine, uint32_t node, uint64_t term)
     }
     engine->conductor = node;
     engine->term = term;
-    records_invalidate(engine);
+    records_invalidate(engine, restored);
 }
 
 /* ---- messages and entries ---- */
@@ -620,13 +632,29 @@ static void on_answer(struct engine *engine, const struct event *event)
 
 /* ---- time ---- */
 
+static void on_peer_silent(struct engine *engine, uint32_t node)
+{
+    const uint64_t silent_ns = engine->now_ns - engine->liveness.peers[node].heard_ns;
+    bool awaited = false;
+
+    for (uint32_t i = 0; i < engine->slots && silent_ns < engine->config.outage_ns; i++) {
+        awaited |= outlasts_silence(engine, engine->jobs[i], node);
+    }
+    if (awaited) {
+        liveness_await(&engine->liveness, node, engine->config.outage_ns);
+    }
+    on_peer_lost(engine, node);
+    if (!awaited) {
+        outbox_action(&engine->out, ACTION_GIVE_UP)->ping.node = node;
+    }
+}
+
 static void on_tick(struct engine *engine)
 {
     const uint32_t lost = liveness_expire(&engine->liveness, engine->now_ns);
 
     if (lost != LIVENESS_NONE) {
-        on_peer_lost(engine, lost); /* one a tick: it may end every job */
-        outbox_action(&engine->out, ACTION_GIVE_UP)->ping.node = lost;
+        on_peer_silent(engine, lost); /* one a tick: it may end every job */
         return;
     }
     for (uint32_t node = liveness_ping(&engine->liveness, engine->now_ns); node != LIVENESS_NONE;
@@ -722,7 +750,8 @@ void engine_step(struct engine *engine, const struct event *event, struct action
         on_message(engine, event->message.node, event->message.message);
         break;
     case EVENT_CONDUCTOR:
-        on_conductor(engine, event->conductor.node, event->conductor.term);
+        on_conductor(engine, event->conductor.node, event->conductor.term,
+                     event->conductor.restored);
         break;
     case EVENT_FOLLOWER:
         if (engine_conducts(engine)) {

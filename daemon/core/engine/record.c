@@ -6,6 +6,7 @@
 #include <stdio.h>
 
 #define RETRY_NS (100 * ENGINE_MS)
+#define RESTORE_NS (30000 * ENGINE_MS)
 #define ANY_REVISION UINT64_MAX
 
 const struct record *record_find(const struct engine *engine, const char *name, uint32_t uid)
@@ -99,11 +100,22 @@ static void written(struct record *record, uint64_t revision)
     rank_set_clear(&record->lost);
 }
 
+static void tell_finished(struct engine *engine, const struct record *record, enum store_op op)
+{
+    struct action *action = outbox_action(&engine->out, ACTION_FINISHED);
+
+    action->store.op = op;
+    action->store.record = &record->stored;
+}
+
 void record_write(struct engine *engine, struct record *record)
 {
     if (engine->config.has_store) {
         ask(engine, record, STORE_WRITE);
     } else {
+        if (record->ended) {
+            tell_finished(engine, record, STORE_DELETE);
+        }
         record->ended = false;
         written(record, 0);
     }
@@ -126,6 +138,7 @@ static void end(struct engine *engine, struct record *record, uint64_t revision)
         (void)record_is_ready(engine, record);
     } else {
         forget(record);
+        tell_finished(engine, record, STORE_WRITE);
     }
 }
 
@@ -159,10 +172,12 @@ void record_cancel(struct engine *engine, const char *name, uint32_t uid)
     end(engine, record_get(engine, name, uid), ANY_REVISION);
 }
 
-/* Goes on with a deletion, or with the job that waits for the record. */
+/* Goes on with a deletion or a repair, or with the job that waits for the record. */
 static void resume(struct engine *engine, struct record *record)
 {
-    if (!record->ended || record_is_ready(engine, record)) {
+    const bool asks = record->ended || (record->trusted && record->stored.generation > 0);
+
+    if (!asks || record_is_ready(engine, record)) {
         forming_retry(engine, record->stored.name);
     }
 }
@@ -181,6 +196,8 @@ void records_stored(struct engine *engine, const struct event *event)
         engine_drop(engine, "an answer of the store that nobody waits for");
         return;
     }
+    const bool repairs = record->op == STORE_WRITE && record->repairs;
+    record->repairs = false;
     record->request = 0;
     record->known = answer != NULL;
     if (answer == NULL) {
@@ -188,7 +205,20 @@ void records_stored(struct engine *engine, const struct event *event)
         record->retry_ns = engine_after(engine->now_ns, RETRY_NS);
         return;
     }
-    if (record->op == STORE_WRITE) {
+    if (record->op == STORE_READ && record->trusted && !record->ended &&
+        answer->generation < record->stored.generation) {
+        outbox_trace(&engine->out, TRACE_NOTICE, "storing the record of job %s in etcd again",
+                     record->stored.name);
+        record->stored.revision = answer->revision;
+        record->next = record->stored;
+        record->repairs = true;
+        ask(engine, record, STORE_WRITE);
+        return;
+    }
+    record->trusted = true;
+    if (repairs) {
+        record->stored.revision = record->ended_revision = answer->revision;
+    } else if (record->op == STORE_WRITE) {
         written(record, answer->revision);
     } else if (record->op == STORE_DELETE || answer->revision == 0) {
         forget(record);
@@ -201,11 +231,16 @@ void records_stored(struct engine *engine, const struct event *event)
     resume(engine, record);
 }
 
-void records_invalidate(struct engine *engine)
+void records_invalidate(struct engine *engine, bool restored)
 {
+    if (restored) {
+        engine->records.restored_until_ns = engine_after(engine->now_ns, RESTORE_NS);
+    }
     for (uint32_t i = 0; i < engine->records.count; i++) {
         struct record *record = &engine->records.items[i];
         record->known = false;
+        record->trusted &= engine->now_ns < engine->records.restored_until_ns;
+        record->repairs = false;
         record->unannounced = false;
         record->request = 0;
         record->retry_ns = engine->now_ns + 1;

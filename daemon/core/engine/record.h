@@ -16,6 +16,8 @@ struct record {
     struct job_record stored; /* generation 0: there is none */
     struct job_record next;   /* being written */
     bool known;               /* stored is what the store has */
+    bool trusted;             /* no other coordinator has had a term since it was known */
+    bool repairs;             /* the write under way puts it back into a restored store */
     bool unannounced;         /* this coordinator has written it, and not yet formed it */
     bool ended;               /* the job is over: with a store, until the record is deleted */
     uint64_t ended_revision;  /* that is to be deleted; UINT64_MAX = any */
@@ -35,6 +37,7 @@ struct records {
     struct record items[RECORDS_MAX];
     uint32_t count;
     uint64_t last_request;
+    uint64_t restored_until_ns; /* a new term before this time is due to a restore of the store */
 };
 
 /* NULL if this coordinator has none. */
@@ -57,8 +60,8 @@ void record_cancel(struct engine *engine, const char *name, uint32_t uid);
 /* EVENT_STORED. */
 void records_stored(struct engine *engine, const struct event *event);
 
-/* The term has changed. */
-void records_invalidate(struct engine *engine);
+/* The term has changed, or the store has gone back to an earlier state. */
+void records_invalidate(struct engine *engine, bool restored);
 
 uint64_t records_deadline_ns(const struct engine *engine);
 void records_tick(struct engine *engine);

@@ -27,10 +27,17 @@ static bool peer_is_pinged(const struct liveness_peer *peer)
     return peer->up || peer->silent;
 }
 
+static uint64_t peer_expiry_ns(const struct liveness *liveness, const struct liveness_peer *peer)
+{
+    return peer->up                ? peer->heard_ns + liveness->silence_ns
+           : peer->awaited_ns != 0 ? peer->awaited_ns
+                                   : UINT64_MAX;
+}
+
 /* When the peer must be pinged, or is lost. */
 static uint64_t peer_due_ns(const struct liveness *liveness, const struct liveness_peer *peer)
 {
-    const uint64_t silent = peer->up ? peer->heard_ns + liveness->silence_ns : UINT64_MAX;
+    const uint64_t silent = peer_expiry_ns(liveness, peer);
 
     return silent < peer->ping_ns ? silent : peer->ping_ns;
 }
@@ -53,6 +60,7 @@ void liveness_up(struct liveness *liveness, uint32_t node, uint64_t now_ns)
     peer->up = true;
     peer->known = true;
     peer->silent = false;
+    peer->awaited_ns = 0;
     peer->heard_ns = now_ns;
     peer->ping_ns = now_ns + liveness->interval_ns;
     peer->reason[0] = '\0';
@@ -78,12 +86,13 @@ bool liveness_heard(struct liveness *liveness, uint32_t node, uint64_t now_ns)
 bool liveness_lost(struct liveness *liveness, uint32_t node, const char *how)
 {
     struct liveness_peer *peer = &liveness->peers[node];
-    const bool was_up = peer->up;
+    const bool was_up = peer->up || peer->awaited_ns != 0;
     struct text text;
 
     assert(node < liveness->node_count && node != liveness->node);
     peer->up = false;
     peer->silent = false;
+    peer->awaited_ns = 0;
     text_init(&text, peer->reason, sizeof(peer->reason));
     text_add(&text, "%s", how);
     return was_up;
@@ -93,18 +102,24 @@ uint32_t liveness_expire(struct liveness *liveness, uint64_t now_ns)
 {
     for (uint32_t node = 0; now_ns >= liveness->next_ns && node < liveness->node_count; node++) {
         struct liveness_peer *peer = &liveness->peers[node];
-        if (!peer->up || now_ns < peer->heard_ns ||
-            now_ns - peer->heard_ns < liveness->silence_ns) {
+        if (now_ns < peer_expiry_ns(liveness, peer)) {
             continue;
         }
         peer->up = false;
         peer->silent = true;
+        peer->awaited_ns = 0;
         snprintf(peer->reason, sizeof(peer->reason), "it has been silent for %.1f s",
                  (double)(now_ns - peer->heard_ns) * 1e-9);
         look_ahead(liveness);
         return node;
     }
     return LIVENESS_NONE;
+}
+
+void liveness_await(struct liveness *liveness, uint32_t node, uint64_t ns)
+{
+    liveness->peers[node].awaited_ns = liveness->peers[node].heard_ns + ns;
+    look_ahead(liveness);
 }
 
 uint32_t liveness_ping(struct liveness *liveness, uint64_t now_ns)

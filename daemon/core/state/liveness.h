@@ -16,7 +16,8 @@ struct liveness_peer {
     bool known;  /* has been up before */
     bool silent; /* it is down because it was silent; its connection may still be there */
     uint64_t heard_ns;
-    uint64_t ping_ns; /* when the next ping is due */
+    uint64_t awaited_ns; /* a silent one expires once more at this time; 0 = it does not */
+    uint64_t ping_ns;    /* when the next ping is due */
     char reason[LIVENESS_REASON_MAX];
 };
 
@@ -42,11 +43,14 @@ void liveness_up(struct liveness *liveness, uint32_t node, uint64_t now_ns);
 /* A message of @node arrived. True if that brings a silent peer back. */
 bool liveness_heard(struct liveness *liveness, uint32_t node, uint64_t now_ns);
 
-/* The peer is gone, or begins anew. True if it was up until now. Copies @how. */
+/* The peer is gone, or begins anew. True if it was up or awaited until now. Copies @how. */
 bool liveness_lost(struct liveness *liveness, uint32_t node, const char *how);
 
 /* Takes down one peer that has been silent for too long and returns it, or LIVENESS_NONE. */
 uint32_t liveness_expire(struct liveness *liveness, uint64_t now_ns);
+
+/* Lets a peer that has just expired do so again after a silence of @ns, unless it is heard. */
+void liveness_await(struct liveness *liveness, uint32_t node, uint64_t ns);
 
 /* A peer whose ping is due, once; or LIVENESS_NONE. */
 uint32_t liveness_ping(struct liveness *liveness, uint64_t now_ns);

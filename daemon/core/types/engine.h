@@ -73,6 +73,7 @@ struct engine_config {
     uint64_t step_timeout_ns;      /* of a gather, and from STEP_START to the agreed commit */
     uint64_t job_timeout_max_ns;   /* these two are defaults, which a job may raise to this */
     uint64_t peer_silence_ns;      /* a peer not heard for so long is lost */
+    uint64_t outage_ns;            /* jobs that are not elastic wait so long for it; or 0 */
     uint64_t ping_interval_ns;
     uint32_t direct_nodes; /* the conductor's holds: jobs and groups on more nodes exchange in
                               teams (teams.h); 0 = TEAMS_DIRECT_DEFAULT */
@@ -247,6 +248,7 @@ struct event {
         struct {
             uint32_t node;
             uint64_t term;
+            bool restored; /* the store has gone back to an earlier state */
         } conductor;
         struct {
             uint64_t request;
@@ -475,7 +477,8 @@ enum action_kind {
     ACTION_END,   /* the job is over here: cancel sums and transfers, free its memory when they are
                      done */
     ACTION_STORE, /* -> STORED */
-    ACTION_TRACE, /* one line for the log */
+    ACTION_FINISHED, /* without a store: an elastic job has ended for good, or its name is reused */
+    ACTION_TRACE,    /* one line for the log */
 };
 
 struct action {
@@ -533,7 +536,7 @@ struct action {
             uint64_t request;
             uint64_t term;
             const struct job_record *record; /* its revision: the one to compare */
-        } store;
+        } store; /* also FINISHED: STORE_WRITE or STORE_DELETE, and the record's name and user */
         struct send_order send;
         struct sum_order sum;
         struct {
@@ -626,6 +629,7 @@ struct stall_view {
 
 struct peer_view {
     bool up;
+    bool awaited;       /* it is silent, and a job that is not elastic waits for it */
     uint64_t silent_ns; /* since it was last heard, at the last event's time */
     const char *reason; /* why it is down, "" */
 };

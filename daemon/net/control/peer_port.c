@@ -2,6 +2,7 @@
 
 #include "daemon/base/err.h"
 #include "daemon/net/control/peer_private.h"
+#include "daemon/net/zmq/handshakes.h"
 
 #include <assert.h>
 #include <stdio.h>
@@ -162,6 +163,7 @@ void peer_port_close(struct peer_port *port)
         }
     }
     if (port->router.config.socket != NULL) {
+        handshakes_unwatch(port->router.config.socket);
         zsock_close(&port->router);
     }
     loop_handle_close((uv_handle_t *)&port->later);

@@ -4,6 +4,7 @@
 #include "daemon/base/err.h"
 #include "daemon/net/control/peer_seal.h"
 #include "daemon/net/zmq/curve.h"
+#include "daemon/net/zmq/handshakes.h"
 
 #include <stdio.h>
 #include <string.h>
@@ -134,6 +135,9 @@ static int router_bind(struct peer_port *port, void *socket, char *ret_text, siz
     r = peer_link_socket_options(socket, config->handshake_ms);
     if (r == 0) {
         r = curve_apply_server(config->curve, socket);
+    }
+    if (r == 0) {
+        r = handshakes_watch(curve_handshakes(config->curve), socket);
     }
     if (r == 0) {
         mode_t mask = umask(0177);

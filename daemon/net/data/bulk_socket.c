@@ -6,6 +6,7 @@
 #include "daemon/host/tcp.h"
 #include "daemon/net/data/bulk_private.h"
 #include "daemon/net/zmq/curve.h"
+#include "daemon/net/zmq/handshakes.h"
 #include "daemon/net/zmq/io_threads.h"
 #include "proto/wire.h"
 
@@ -118,6 +119,7 @@ int stripe_listen(struct stripe *stripe, char *ret_text, size_t size)
         return err_origin(-zmq_errno());
     }
     r = stripe->bulk->keys != NULL ? data_keys_apply_server(stripe->pull) : 0;
+    r = r < 0 ? r : handshakes_watch(curve_handshakes(config->curve), stripe->pull);
     if (r < 0) {
         return err_trace(r);
     }
@@ -142,6 +144,7 @@ static void close_socket(void **socket)
 
 void stripe_unlisten(struct stripe *stripe)
 {
+    handshakes_unwatch(stripe->pull);
     close_socket(&stripe->pull);
     if (strncmp(stripe->bound, "ipc://", 6) == 0) {
         unlink(stripe->bound + 6); /* libzmq leaves it */

@@ -159,7 +159,7 @@ int curve_open(const struct curve_config *config, struct curve **ret, char *ret_
         r = curve->data_keys == NULL
                 ? -ENOMEM
                 : zap_start(config->zmq, config->node_count, config->names, config->public_keys,
-                            curve->data_keys, &curve->zap);
+                            curve->data_keys, config->handshakes, &curve->zap);
         if (r < 0) {
             snprintf(ret_text, size, "cannot start the key check (ZAP): %s", strerror(-r));
         }
@@ -199,6 +199,11 @@ bool curve_enabled(const struct curve *curve)
 struct data_keys *curve_data_keys(const struct curve *curve)
 {
     return curve != NULL ? curve->data_keys : NULL;
+}
+
+struct handshakes *curve_handshakes(const struct curve *curve)
+{
+    return curve != NULL ? curve->config.handshakes : NULL;
 }
 
 static int set_text(void *socket, int option, const char *text)

@@ -21,6 +21,7 @@
 
 struct curve;
 struct data_keys;
+struct handshakes;
 
 struct curve_config {
     void *zmq;                   /* the one context */
@@ -30,6 +31,7 @@ struct curve_config {
     const char *const *names;       /* [node_count], borrowed for life */
     const char *const *public_keys; /* [node_count], Z85, borrowed for life; all needed when there
                                        is a secret key */
+    struct handshakes *handshakes;  /* learns of each admission; NULL = none */
 };
 
 /* Reads the key file and checks it against this node's public key, as curve_open() does first, and
@@ -51,6 +53,9 @@ bool curve_enabled(const struct curve *curve);
 
 /* The secrets of the data connections, which the ZAP handler admits too. NULL for NULL. */
 struct data_keys *curve_data_keys(const struct curve *curve);
+
+/* For the server sockets. NULL for NULL. */
+struct handshakes *curve_handshakes(const struct curve *curve);
 
 /* Before bind/connect, in the socket's thread. Accept NULL. Negative errno. */
 int curve_apply_server(const struct curve *curve, void *socket);

@@ -18,6 +18,7 @@ enum zap_part {
     ZAP_PART_VERSION = 0,
     ZAP_PART_REQUEST = 1,
     ZAP_PART_DOMAIN = 2,
+    ZAP_PART_ADDRESS = 3,
     ZAP_PART_MECHANISM = 5,
     ZAP_PART_CREDENTIALS = 6,
     ZAP_PART_PASSWORD = 7, /* of PLAIN only */
@@ -34,6 +35,7 @@ struct zap {
     const char *const *names;
     uint8_t (*keys)[KEY_BYTES]; /* [count] */
     struct data_keys *data_keys;
+    struct handshakes *handshakes;
     atomic_ullong admitted;
     atomic_ullong refused;
 };
@@ -117,7 +119,12 @@ static bool zap_serve(struct zap *zap)
         zmq_msg_t none;
         zmq_msg_init(&none);
         zmq_msg_t *request = count > ZAP_PART_REQUEST ? &parts[ZAP_PART_REQUEST] : &none;
-        zap_answer(zap, request, zap_judge(zap, parts, count));
+        const char *name = zap_judge(zap, parts, count);
+        if (name != NULL) {
+            handshakes_succeeded(zap->handshakes, zmq_msg_data(&parts[ZAP_PART_ADDRESS]),
+                                 zmq_msg_size(&parts[ZAP_PART_ADDRESS]));
+        }
+        zap_answer(zap, request, name);
         zmq_msg_close(&none);
     }
     for (uint32_t i = 0; i < count && i < ZAP_PARTS_N; i++) {
@@ -200,7 +207,7 @@ static int zap_open(struct zap *zap, void *zmq, const char *const *public_keys)
 }
 
 int zap_start(void *zmq, uint32_t count, const char *const *names, const char *const *public_keys,
-              struct data_keys *data_keys, struct zap **ret)
+              struct data_keys *data_keys, struct handshakes *handshakes, struct zap **ret)
 {
     struct zap *zap = calloc(1, sizeof(*zap));
     if (zap == NULL) {
@@ -209,6 +216,7 @@ int zap_start(void *zmq, uint32_t count, const char *const *names, const char *c
     zap->count = count;
     zap->names = names;
     zap->data_keys = data_keys;
+    zap->handshakes = handshakes;
     int r = zap_open(zap, zmq, public_keys);
     if (r < 0) {
         zap_free(zap, /* threaded= */ false);

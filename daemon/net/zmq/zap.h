@@ -6,6 +6,7 @@
 #define SEQSYNC_IO_ZAP_H
 
 #include "daemon/net/zmq/data_keys.h"
+#include "daemon/net/zmq/handshakes.h"
 
 #include <stdint.h>
 
@@ -20,7 +21,7 @@ struct zap;
  * one already.
  */
 int zap_start(void *zmq, uint32_t count, const char *const *names, const char *const *public_keys,
-              struct data_keys *data_keys, struct zap **ret);
+              struct data_keys *data_keys, struct handshakes *handshakes, struct zap **ret);
 
 /* Joins the thread. Accepts NULL. */
 void zap_stop(struct zap *zap);

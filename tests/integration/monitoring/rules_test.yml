@@ -21,6 +21,12 @@ tests:
       - {series: 'seqsync_arena_limit_bytes{instance="b"}', values: 100x10}
       - {series: 'seqsync_checksum_errors_total{instance="a"}', values: 7x10}
       - {series: 'seqsync_checksum_errors_total{instance="b"}', values: 0 0 1x8}
+      - {series: 'seqsync_health{instance="a"}', values: 0x10}
+      - {series: 'seqsync_health{instance="b"}', values: 0 0 1x8}
+      - {series: 'seqsync_job_info{instance="a",job_name="good",state="running"}', values: 1x10}
+      - {series: 'seqsync_job_info{instance="a",job_name="late",state="forming"}', values: _ _ 1x8}
+      - {series: 'seqsync_rejected_frames_total{instance="a"}', values: 7x10}
+      - {series: 'seqsync_rejected_frames_total{instance="b"}', values: 0 0 1x8}
     promql_expr_test:
       - {expr: ALERTS, eval_time: 1m, exp_samples: []}
       - expr: count by (alertname, instance, peer, job_name) (ALERTS{alertstate="firing"})
@@ -32,6 +38,9 @@ tests:
           - {labels: '{alertname="SeqsyncJobStalled",job_name="bad"}', value: 1}
           - {labels: '{alertname="SeqsyncArenaNearlyFull",instance="b"}', value: 1}
           - {labels: '{alertname="SeqsyncChecksumErrors",instance="b"}', value: 1}
+          - {labels: '{alertname="SeqsyncUnhealthy",instance="b"}', value: 1}
+          - {labels: '{alertname="SeqsyncJobWaiting",job_name="late"}', value: 1}
+          - {labels: '{alertname="SeqsyncRejectedFrames",instance="b"}', value: 1}
     alert_rule_test:
       - eval_time: 8m
         alertname: SeqsyncArenaNearlyFull

@@ -89,7 +89,7 @@ static int setup(void **state)
         f->public_keys[node] = f->keys[node];
         endpoints[node] = f->endpoints[node];
     }
-    const struct curve_config curve = {f->zmq, path, 0, NODES, names, f->public_keys};
+    const struct curve_config curve = {f->zmq, path, 0, NODES, names, f->public_keys, NULL};
     assert_int_equal(curve_open(&curve, &f->curve, why, sizeof(why)), 0);
     const struct bulk_config bulk = {.loop = &f->loop,
                                      .zmq = f->zmq,
