@@ -13,6 +13,8 @@ import textwrap
 import time
 from pathlib import Path
 
+import pytest
+
 import seqsync
 from seqsync._library import NATIVE
 
@@ -113,9 +115,12 @@ class Place:
         found = []
         for entry in Path("/proc").glob("[0-9]*"):
             with contextlib.suppress(OSError):
-                if f"TMPDIR={self.tmp}\0".encode() in (entry / "environ").read_bytes():
-                    if name.encode() in (entry / "cmdline").read_bytes():
-                        found.append(int(entry.name))
+                command = (entry / "cmdline").read_bytes()
+                if name.encode() in command and (
+                    f"{self.tmp}/".encode() in command  # Only root reads a daemon's environment.
+                    or f"TMPDIR={self.tmp}\0".encode() in (entry / "environ").read_bytes()
+                ):
+                    found.append(int(entry.name))
         return found
 
     def wait_for_end(self, name: str = "") -> None:
@@ -128,7 +133,7 @@ class Place:
         try:
             assert all(process.poll() is not None for process in self.started)
             self.wait_for_end()
-            assert not list(self.tmp.glob("seqsync*"))
+            assert all(path.suffix == ".log" for path in self.tmp.glob("seqsync*"))  # of failures
         finally:
             for pid in self.processes():
                 with contextlib.suppress(ProcessLookupError):
@@ -137,6 +142,39 @@ class Place:
                 with process:
                     process.kill()
             self._folder.cleanup()
+
+
+def ip(host: list[str], commands: str) -> None:
+    subprocess.run([*host, "ip", "-batch", "-"], input=commands.encode(), check=True)
+
+
+@contextlib.contextmanager
+def network(count: int):
+    """A switch, whose ports are port1 and so on, and hosts from 10.77.0.1 on. Each is a network
+    namespace, given as the command prefix that enters it."""
+    hold = ["unshare", "--net", "sh", "-c", "echo; exec cat"]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with contextlib.ExitStack() as stack:
+        holders = [stack.enter_context(subprocess.Popen(hold, **pipes)) for _ in range(count + 1)]
+        if not all(holder.stdout.readline() for holder in holders):
+            why = holders[0].stderr.read().decode().strip()
+            pytest.skip(f"cannot make network namespaces: {why}")
+        switch, *hosts = [["nsenter", "--net", "--target", str(x.pid)] for x in holders]
+        ip(switch, "link add hub type bridge\nlink set hub up\n")
+        for n, host in enumerate(hosts, 1):
+            link = f"link add port{n} type veth peer name wire netns {host[-1]}"
+            ip(switch, f"{link}\nlink set port{n} master hub up\n")
+            ip(host, f"addr add 10.77.0.{n}/24 dev wire\nlink set wire up\nlink set lo up\n")
+        yield switch, hosts
+
+
+def until(condition, what: str):
+    """Polls for a state that no descriptor signals."""
+    deadline = time.monotonic() + DEADLINE
+    while not (result := condition()):
+        assert time.monotonic() < deadline, f"waited in vain for {what}"
+        time.sleep(0.05)
+    return result
 
 
 def line(process: subprocess.Popen) -> str:

@@ -1,14 +1,14 @@
 """Launching by python, torchrun, plain variables and seqctl run, on one node and on several."""
 
+import json
 import os
 import signal
 import socket
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-from launch_support import SEQCTL, TORCHRUN, Place, finish, line
+from launch_support import SEQCTL, TORCHRUN, Place, finish, line, network, until
 
 from seqsync._launch import _join_timeout
 from seqsync._library import NATIVE
@@ -23,19 +23,8 @@ def place():
 
 @pytest.fixture
 def hosts():
-    """Two network namespaces, 10.77.0.1 and 10.77.0.2, as the command prefixes that enter them."""
-    hold = ["unshare", "--net", "sh", "-c", "echo; exec cat"]
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-    with subprocess.Popen(hold, **pipes) as first, subprocess.Popen(hold, **pipes) as second:
-        if not (first.stdout.readline() and second.stdout.readline()):
-            pytest.skip(f"cannot make network namespaces: {first.stderr.read().decode().strip()}")
-        enter = [["nsenter", "--net", "--target", str(p.pid)] for p in (first, second)]
-        link = f"ip link add wire type veth peer name wire netns {second.pid}"
-        subprocess.run([*enter[0], *link.split()], check=True)
-        for number, prefix in enumerate(enter, 1):
-            setup = f"addr add 10.77.0.{number}/24 dev wire\nlink set wire up\nlink set lo up\n"
-            subprocess.run([*prefix, "ip", "-batch", "-"], input=setup.encode(), check=True)
-        yield enter
+    with network(2) as (_, hosts):
+        yield hosts
 
 
 def free_port():
@@ -183,6 +172,56 @@ def test_nothing_is_left_after_sigkill_of_the_daemon_or_its_supervisor(place, na
     os.kill(*place.processes(name), signal.SIGKILL)
     place.wait_for_end("seqsyncd")
     assert "seqsync.errors.Error" in finish(run, 1)[1]
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1])
+def test_daemons_outlive_a_signal_to_all_processes(place, number):
+    script = f"""
+        signal.signal({int(number)}, lambda *_: None)
+        session = Session("a", store=Files())
+        say(total(session))
+        sys.stdin.readline()
+        threading.Event().wait(0.3)  # in which a daemon would end
+        say(large_total(session))
+    """
+    ranks = place.ranks(script, [0, 1])
+    assert [line(process) for process in ranks] == ["2", "2"]
+    for pid in place.processes():
+        os.kill(pid, number)
+    for process in ranks:
+        process.stdin.write(b"\n")
+    assert [finish(process) for process in ranks] == [("2\n", "")] * 2
+
+
+def test_seqctl_finds_private_daemons_and_their_log_survives_a_failure(place):
+    ranks = place.ranks(HOLD, [0, 1], SEQSYNC_PORT="tcp://10.96.0.7:7400", SEQSYNC_LANES_COUNT=1)
+    assert [line(process) for process in ranks] == ["2", "2"]
+    jobs, note = finish(place.start(SEQCTL, "jobs"))
+    assert "running" in jobs and "the newest of 2 private daemons" in note
+    doctor = place.start(SEQCTL, "doctor", "--json")
+    findings = json.loads(doctor.communicate(timeout=60)[0])["findings"]
+    results = {finding["check"]: finding["result"] for finding in findings}
+    assert results["config"] == results["keys"] == results["control-ports"] == "ok"
+    ranks[1].kill()
+    ranks[1].wait()
+    log = finish(ranks[0], 1)[1].partition("the daemon's log is in ")[2].strip()
+    assert "rank 1 on node-1" in Path(log).read_text()
+
+
+@pytest.mark.parametrize(("shared", "job"), [(0, ""), (0, "named"), (1, "named")])
+def test_a_node_without_its_service_is_named(place, shared, job):
+    (place.folder / "conf").touch()
+    command = NATIVE / "bin" / "seqsyncd", "--config", "conf", "--exit-with-fd", 0
+    daemon = place.start(*command, SEQSYNC_NODE_RUNTIME_DIR=place.folder)
+    until((place.folder / "seqsync.sock").exists, "the daemon")
+    script = f"""
+        if RANK == {shared}:
+            os.environ["SEQSYNC_SOCKET"] = str(HERE / "seqsync.sock")
+        Session("a", store=Files())
+    """
+    for process in place.ranks(script, [0, 1], SEQSYNC_JOB=job):
+        assert f"no daemon runs on {socket.gethostname()}," in finish(process, 1)[1]
+    finish(daemon)
 
 
 def test_hosts_find_each_other_when_the_master_sees_its_name_as_loopback(place, hosts):

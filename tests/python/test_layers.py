@@ -46,6 +46,7 @@ FOREIGN = {
     "torch._transport.job": "_fields",
     "torch._transport.communicator": "_exit",
     "_supervisor": "_exit",
+    "run": "_exit",
     "_waits": "_replace",
 }
 PRIVATE = re.compile(r"_[A-Za-z]\w*")

@@ -67,6 +67,7 @@ def test_the_wheel_has_what_it_needs_and_no_more():
 @installed
 def test_the_commands_are_on_the_path(place):
     scripts = Path(sysconfig.get_path("scripts"))
+    assert "--max-restarts" in finish(place.start(scripts / "seqsync-run", "--help"))[0]
     version = finish(place.start(scripts / "seqsyncd", "--version"))[0]
     assert version == f"seqsyncd {seqsync.__version__}\n"
     assert seqsync.__version__ == importlib.metadata.version("seqsync")

@@ -42,6 +42,9 @@ _SUPERVISOR_SECONDS = 120
 _EXIT_SECONDS = 10
 _STORE_SECONDS = 10
 _LOOPBACK = "127.0.0.1"
+_MIXED_SECONDS = 3  # for all ranks to read the error before the store's process exits
+# Keys: a host that waits for private daemons, and the same from a rank that has a shared daemon.
+_PRIVATE, _MIXED = "seqsync/private", "seqsync/mixed"
 
 _lock = threading.Lock()
 _daemon = (0, b"")  # The largest world that has private daemons, and this node's socket.
@@ -76,7 +79,7 @@ def private_daemon(rank: int, world_size: int, store: Any, timeout: float | None
         if world_size > _daemon[0]:
             before = len(_connections)
             try:
-                directory = _Rendezvous(rank, world_size, store, timeout).run()
+                directory = Rendezvous(rank, world_size, store, timeout).run()
             except BaseException as error:
                 release(keep=before)
                 if isinstance(error, Error) or not isinstance(error, OSError | RuntimeError):
@@ -102,7 +105,7 @@ def run_name(launcher: bytes, rank: int, size: int, store: Any, timeout: float |
             if store is None and not (needs_master and os.environ.get("MASTER_ADDR")):
                 return launcher + _run_ids.setdefault(size, b"")
             try:
-                _run_ids[size] = b"-" + _Rendezvous(rank, size, store, timeout).run_id().encode()
+                _run_ids[size] = b"-" + Rendezvous(rank, size, store, timeout).run_id().encode()
             except (OSError, RuntimeError) as error:
                 raise Error(
                     f"{error}; on shared daemons, ranks meet in a store unless each run has a "
@@ -110,6 +113,28 @@ def run_name(launcher: bytes, rank: int, size: int, store: Any, timeout: float |
                     error.code if isinstance(error, Error) else "UNREACHABLE",
                 ) from error
         return launcher + _run_ids[size]
+
+
+def _mixed(hosts: str) -> Error:
+    return Error(
+        f"CONFIG: no daemon runs on {hosts}, while other ranks of this run use their node's; "
+        "start seqsyncd there, or stop it on all nodes",
+        "CONFIG",
+    )
+
+
+def check_daemons(store: Any, seen: list[Any]) -> None:
+    """For a rank that waits at a shared daemon: raises if another one waits for private daemons.
+
+    `seen` is the caller's memory between calls. Only a value that changes is of this attempt.
+    """
+    if store.check([_PRIVATE]):
+        value = json.loads(store.get(_PRIVATE))
+        if seen and seen != value:
+            store.set(_MIXED, json.dumps(value))
+            time.sleep(_MIXED_SECONDS)
+            raise _mixed(value[0])
+        seen[:] = value
 
 
 class _Folder:
@@ -188,7 +213,7 @@ def release(keep: int = 0) -> None:
             shutil.rmtree(directory, ignore_errors=True)
 
 
-def _ask(supervisor: socket.socket, request: Any) -> Any:
+def ask(supervisor: socket.socket, request: Any) -> Any:
     """Sends one line of JSON and reads one. A failure is returned as {"error": text}."""
     try:
         supervisor.sendall(json.dumps(request).encode() + b"\n")
@@ -198,7 +223,7 @@ def _ask(supervisor: socket.socket, request: Any) -> Any:
         return {"error": f"its supervisor does not answer: {error}"}
 
 
-def _start_supervisor() -> socket.socket:
+def start_supervisor() -> socket.socket:
     ours, theirs = socket.socketpair()
     _connections.append(ours)
     ours.settimeout(_SUPERVISOR_SECONDS)
@@ -252,7 +277,7 @@ def _master(world_size: int) -> tuple[str, int]:
         raise Error(
             f"{world_size} ranks need MASTER_ADDR (the host of rank 0; now {host!r}) and "
             f"MASTER_PORT (now {port!r}) to find each other; set these, or launch with torchrun "
-            "or seqctl run",
+            f"or seqctl run; if the other nodes run seqsyncd, start it on {socket.gethostname()}",
             "CONFIG",
         )
     return host, int(port)
@@ -276,27 +301,32 @@ def _master_store(host: str, port: int, rank: int, timeout: float) -> Any:
     return TCPStore(host, port, None, serves, limit, wait_for_workers=False, multi_tenant=True)
 
 
-class _Rendezvous:
+class Rendezvous:
     """One meeting of the ranks in a store, as one rank takes part in it."""
+
+    noun = "rank"
 
     def __init__(self, rank: int, world_size: int, store: Any, timeout: float | None) -> None:
         self.rank, self.world_size, self.timeout = rank, world_size, timeout or _join_timeout()
         self.setting = TIMEOUT_SETTING if timeout else "SEQSYNC_JOIN_TIMEOUT"
         self.deadline = time.monotonic() + self.timeout
+        self.watch: Callable[[], None] = lambda: None  # runs twice a second in a long wait
         self.store = store if store is not None or world_size == 1 else self._default_store()
         self.prefix = ""
 
     def _until(self, ready: Callable[[], Any], what: Callable[[], str]) -> Any:
         """Polls, because a wait inside the store would not see Ctrl-C."""
         pause, start, due = 0.002, time.monotonic(), _waits.LOG_SECONDS
+        watched, me = 0.0, f"{self.noun} {self.rank}"
         while not (result := ready()):
             if (waited := time.monotonic() - start) >= due:
-                _waits.log.warning(
-                    "seqsync: rank %d has waited %.0f s for %s", self.rank, waited, what()
-                )
+                _waits.log.warning("seqsync: %s has waited %.0f s for %s", me, waited, what())
                 due = 2 * waited
+            if waited > watched + _waits.POLL_SECONDS:
+                watched = waited
+                self.watch()
             if time.monotonic() > self.deadline:
-                text = f"TIMEOUT: rank {self.rank} waited {self.timeout:g} s for {what()}"
+                text = f"TIMEOUT: {me} waited {self.timeout:g} s for {what()}"
                 raise Error(f"{text}; raise {self.setting} to wait longer", "TIMEOUT")
             time.sleep(pause := min(pause * 1.5, 0.1))
         return result
@@ -307,7 +337,7 @@ class _Rendezvous:
         host, port = _master(self.world_size)
         return self._until(
             lambda: _master_store(host, port, self.rank, self.timeout),
-            lambda: f"rank 0 to serve the store at MASTER_ADDR:MASTER_PORT, {host}:{port}",
+            lambda: f"{self.noun} 0 to serve the store at MASTER_ADDR:MASTER_PORT, {host}:{port}",
         )
 
     def _set(self, key: str, value: Any) -> None:
@@ -331,7 +361,9 @@ class _Rendezvous:
             )
             return len(values) == len(ranks)
 
-        self._until(complete, lambda: f"ranks {sorted({*ranks} - {*values})} to start seqsync")
+        self._until(
+            complete, lambda: f"{self.noun}s {sorted({*ranks} - {*values})} to start seqsync"
+        )
         return dict(sorted(values.items()))
 
     def _meet(self, me: dict[str, str]) -> list[dict[str, str]]:
@@ -372,6 +404,7 @@ class _Rendezvous:
         files = f"{os.readlink('/proc/self/ns/mnt')} {os.getuid()}"
         return {
             "nonce": os.urandom(8).hex(),
+            "host": socket.gethostname(),
             "network": network,
             "node": f"{network} {files} {os.environ.get('GROUP_RANK')}",
             "address": _address_towards(master or socket.gethostname()) if store else "",
@@ -396,26 +429,59 @@ class _Rendezvous:
     def run_id(self) -> str:
         """A random text that all ranks get."""
         ranks = self._meet({"nonce": os.urandom(6).hex()})
+        self._check_kinds(ranks)
         self._part()
         return ranks[0]["nonce"]
 
-    def run(self) -> str:
-        """Returns the directory of this node's daemon once all daemons are ready."""
-        ranks = self._meet(self._describe())
-        first = {r["node"]: i for i, r in reversed(list(enumerate(ranks)))}
-        leaders, leader = sorted(first.values()), first[ranks[self.rank]["node"]]
-        supervisor = _start_supervisor() if self.rank == leader else None
-        request = {
+    def _check_kinds(self, ranks: list[dict[str, str]]) -> None:
+        """Raises if only some of `ranks` have described a node for a private daemon."""
+        private = [rank for rank in ranks if "node" in rank]
+        if 0 < len(private) < len(ranks):
+            self._part()
+            raise _mixed(", ".join(sorted({rank.get("host", "a node") for rank in private})))
+
+    def _watch_for_shared(self) -> None:
+        """The counterpart of `check_daemons`, for ranks with shared daemons that do not meet."""
+        store = _innermost(self.store)
+
+        def read() -> Any:
+            return json.loads(store.get(_MIXED)) if store.check([_MIXED]) else None
+
+        def watch() -> None:
+            store.set(_PRIVATE, json.dumps([socket.gethostname(), os.urandom(6).hex()]))
+            if (value := read()) != before:
+                time.sleep(_MIXED_SECONDS)
+                raise _mixed(value[0])
+
+        if store is not None:
+            before, self.watch = read(), watch
+
+    def _settings(self, node: int, address: str | None) -> dict[str, Any]:
+        """The first request to a supervisor."""
+        return {
             "program": str(NATIVE / "bin" / "seqsyncd"),
-            "node": leaders.index(leader),
-            "address": self._address(ranks) if len(leaders) > 1 else None,
+            "node": node,
+            "address": address,
             "timeout": TIMEOUT,
             "launcher": os.getppid() if "TORCHELASTIC_RUN_ID" in os.environ else None,
+            "restarts": False,
         }
-        nodes = results = self._gather("node", supervisor and _ask(supervisor, request), leaders)
+
+    def run(self) -> str:
+        """Returns the directory of this node's daemon once all daemons are ready."""
+        self._watch_for_shared()
+        ranks = self._meet(self._describe())
+        self.watch = lambda: None
+        self._check_kinds(ranks)
+        first = {r["node"]: i for i, r in reversed(list(enumerate(ranks)))}
+        leaders, leader = sorted(first.values()), first[ranks[self.rank]["node"]]
+        supervisor = start_supervisor() if self.rank == leader else None
+        address = self._address(ranks) if len(leaders) > 1 else None
+        request = self._settings(leaders.index(leader), address)
+        nodes = results = self._gather("node", supervisor and ask(supervisor, request), leaders)
         if not any("error" in node for node in nodes.values()):
             members = list(nodes.values())
-            results = self._gather("ready", supervisor and _ask(supervisor, members), leaders)
+            results = self._gather("ready", supervisor and ask(supervisor, members), leaders)
         failures = [(r, result["error"]) for r, result in results.items() if "error" in result]
         if not failures and not supervisor:
             _connections.append(socket.socket(socket.AF_UNIX))

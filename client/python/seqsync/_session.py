@@ -168,13 +168,15 @@ class Session:
         next(self._waiting)
         self._callback = ctypes.CFUNCTYPE(ctypes.c_int)(functools.partial(next, self._waiting, 1))
 
+        self._elastic = bool(min_ranks)
         path, run, default_ms = defaults.socket_path, defaults.job, _launch.TIMEOUT * 1000
         if not os.environ.get("SEQSYNC_SOCKET") and not _launch.is_listening(path):
             if min_ranks and self.world_size > 1:
                 raise UnsupportedError(
                     f"no daemon listens at {os.fsdecode(path)}, and a job with min_ranks cannot "
-                    "use private daemons, which all workers start together; launch it with "
-                    "`seqctl run --restart N`, or start the seqsyncd service"
+                    "start its own, since a worker may start alone; launch it with `seqsync-run` "
+                    "in place of torchrun or with `seqctl run --restart N`, or start the seqsyncd "
+                    "service"
                 )
             if timeout is None and "SEQSYNC_TIMEOUT_MS" in os.environ:
                 timeout = defaults.timeout_ms / 1000
@@ -203,9 +205,12 @@ class Session:
         _open.append(self)
         try:
             handle = ctypes.byref(self._handle)
+            if default_ms:
+                self.ledger.check = functools.partial(_launch.check_daemons, seen=[])
             self.call(
                 "session_open_interruptible", ctypes.byref(options), self._callback, None, handle
             )
+            self.ledger.check = None
             self.step_timeout: float = self.query("session_step_timeout_ms", self) / 1000
             if min_ranks:
                 self._joined()
@@ -332,6 +337,8 @@ class Session:
 
     def _leave(self, cause: BaseException | None, lock_timeout: float = -1) -> None:
         """Leaves the job and interrupts a wait on another thread. Shared memory stays mapped."""
+        if self._elastic and isinstance(cause, SystemExit):  # The job goes on without this worker.
+            cause = None
         text = None if cause is None else _describe(cause, self.first_rank + self.rank)
         reason = "the seqsync session is closed" + (f" after {text}" if text else "")
         self._ended, self.lost = self._ended or Error(reason, "JOB_FAILED"), None

@@ -1,9 +1,16 @@
 """Owns one private daemon and its directory. A program that _launch.py starts.
 
-Standard input is a socket to the rank that started it. Two exchanges of one JSON line each come
-first: settings in, this node's address and public key out; all nodes in, ready out. After that,
-each local rank holds a connection. The daemon is stopped when the last one is closed and no job
-runs on any node, or when torchrun has died.
+Standard input is a socket to the process that started it. Two exchanges of one JSON line each come
+first: settings in, this node's address and public key out; all nodes in, ready out.
+
+If a rank is the starter, each local rank then holds a connection. The daemon is stopped when the
+last one is closed and no job runs on any node, or when torchrun has died.
+
+With the setting `restarts`, the starter is `seqsync-run`. Each further list of nodes restarts the
+daemon, its death is reported as a line, and it is stopped when the connection is closed.
+
+Schedulers signal all processes of a job, and its ranks need the daemon while they save. So this
+process and the daemon block those signals.
 """
 
 from __future__ import annotations
@@ -14,6 +21,7 @@ import json
 import os
 import resource
 import select
+import shutil
 import signal
 import socket
 import subprocess
@@ -26,6 +34,8 @@ from typing import Any
 START_SECONDS = 30
 STOP_SECONDS = 15
 SYS_PIDFD_OPEN = 434  # Some builds of Python lack os.pidfd_open().
+LOGS_KEPT = 20
+SIGNALS = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2}
 UNSET = ("SEQSYNC_NODE_", "SEQSYNC_PEERS_", "SEQSYNC_SECURITY_", "LISTEN_", "WATCHDOG_")
 
 
@@ -35,6 +45,8 @@ def reserve_ports(address: str, stack: contextlib.ExitStack) -> int:
         raise OSError("this node's address is unknown; set SEQSYNC_ADDRESS on every node")
     family = socket.getaddrinfo(address, None)[0][0]
     first = os.environ.get("SEQSYNC_PORT", "0")
+    if "://" in first:  # Kubernetes sets a URL for a Service that is named seqsync.
+        first = "0"
     if not first.isdecimal() or int(first) > 65534:
         raise OSError(f"SEQSYNC_PORT is {first!r}; it must be 0 to 65534")
     for _ in range(100):
@@ -81,52 +93,126 @@ def configuration(directory: str, settings: dict[str, Any], nodes: list[dict[str
     return text
 
 
-def stop(daemon: subprocess.Popen[bytes]) -> None:
-    daemon.terminate()
-    try:
-        daemon.wait(STOP_SECONDS)
-    except subprocess.TimeoutExpired:
-        daemon.kill()
-        daemon.wait()
+class Daemon:
+    """The daemon of this node. `lifeline` reads EOF once it has ended."""
+
+    def __init__(self, directory: str, settings: dict[str, Any]) -> None:
+        self.directory, self.settings, self.log = directory, settings, Path(directory, "log")
+        self.notify = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        self.notify.bind(f"{directory}/notify")
+        self.process: subprocess.Popen[bytes] | None = None
+        self.failed = False
+
+    def start(self, nodes: list[dict[str, Any]]) -> None:
+        self.stop()
+        Path(self.directory, "conf").write_text(configuration(self.directory, self.settings, nodes))
+        environment = {k: v for k, v in os.environ.items() if not k.startswith(UNSET)}
+        command = [self.settings["program"], "--config", f"{self.directory}/conf"]
+        self.lifeline, theirs = socket.socketpair()
+        with theirs, self.log.open("ab") as output:
+            self.process = subprocess.Popen(
+                [*command, "--exit-with-fd", "0"],
+                stdin=theirs.fileno(),
+                stderr=output,
+                env=environment | {"NOTIFY_SOCKET": f"{self.directory}/notify"},
+            )
+        while self.notify in select.select([self.notify, self.lifeline], [], [], START_SECONDS)[0]:
+            if self.notify.recv(4096).startswith(b"READY=1"):
+                return
+        raise OSError(self.tail() or "seqsyncd is not ready in time")
+
+    def tail(self) -> str:
+        return self.log.read_text(errors="replace")[-2000:]
+
+    def stop(self) -> None:
+        if process := self.process:
+            self.process = None
+            self.lifeline.close()
+            try:
+                process.wait(STOP_SECONDS)
+            except subprocess.TimeoutExpired:
+                process.kill()
+            self.failed |= process.wait() < 0
+
+    def close(self) -> None:
+        """Stops the daemon. After a failure, its log stays beside the directory."""
+        self.notify.close()
+        self.stop()
+        with contextlib.suppress(OSError):
+            with self.log.open("rb") as lines:
+                if not self.failed and not any(x.startswith(b"warning: job ") for x in lines):
+                    return
+            kept = Path(shutil.move(self.log, f"{self.directory}.log"))
+            kept.chmod(0o600)
+            print(f"seqsync: the daemon's log is in {kept}", file=sys.stderr, flush=True)
+            own = [
+                x
+                for x in kept.parent.glob("seqsync-????????.log")
+                if x.lstat().st_uid == os.getuid()
+            ]
+            for old in sorted(own, key=os.path.getmtime)[:-LOGS_KEPT]:
+                old.unlink()
+
+
+def answer(starter: socket.socket, value: dict[str, Any]) -> None:
+    starter.sendall(json.dumps(value).encode() + b"\n")
+
+
+def request(starter: socket.socket) -> Any:
+    """The next line, or None at the end. Unbuffered, since select() waits for further ones."""
+    with starter.makefile("rb", buffering=0) as lines:
+        return json.loads(lines.readline() or "null")
 
 
 def supervise(ranks: list[socket.socket], stack: contextlib.ExitStack) -> None:
     starter = ranks[0]
-    lines = starter.makefile("rb")
-    settings = json.loads(lines.readline())
+    if not (settings := request(starter)):
+        return
     program, address = settings["program"], settings["address"]
     # The path of a socket has at most 107 bytes.
     base = tempfile.gettempdir() if len(os.fsencode(tempfile.gettempdir())) <= 64 else "/tmp"
     directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="seqsync-", dir=base))
-    log = Path(directory, "log")
     node = {"directory": directory, "address": address}
     if address is not None:
         node["port"] = reserve_ports(address, stack)
         key = subprocess.check_output([program, "--genkey", f"{directory}/key"], timeout=30)
         node["key"] = key.decode().strip()
     listener = socket.create_server(f"{directory}/supervisor.sock", family=socket.AF_UNIX)
-    notify = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-    notify.bind(f"{directory}/notify")
-    starter.sendall(json.dumps(node).encode() + b"\n")
+    daemon = Daemon(directory, settings)
+    stack.callback(daemon.close)
+    answer(starter, node)
 
-    nodes = json.loads(lines.readline())
-    Path(directory, "conf").write_text(configuration(directory, settings, nodes))
-    environment = {k: v for k, v in os.environ.items() if not k.startswith(UNSET)}
-    lifeline, theirs = socket.socketpair()  # Either end reads EOF when the other's process dies.
-    with theirs, log.open("wb") as output:
-        daemon = subprocess.Popen(
-            [program, "--config", f"{directory}/conf", "--exit-with-fd", "0"],
-            stdin=theirs.fileno(),
-            stderr=output,
-            env=environment | {"NOTIFY_SOCKET": f"{directory}/notify"},
-        )
-    stack.callback(stop, daemon)
-    stack.callback(notify.close)
-    if notify not in select.select([notify, lifeline], [], [], START_SECONDS)[0]:
-        raise OSError(log.read_text(errors="replace")[-2000:] or "seqsyncd is not ready in time")
-    if len(nodes) > 1:
-        os.unlink(f"{directory}/key")
-        probe(nodes[settings["node"] - 1], starter)
+    if not (nodes := request(starter)):
+        return
+    daemon.start(nodes)
+    if len(nodes) > 1:  # Of a job with restarts, only the first node is sure to be there.
+        probe(nodes[0 if settings["restarts"] else settings["node"] - 1], starter)
+    if settings["restarts"]:
+        serve_launcher(daemon, starter)
+    else:
+        serve_ranks(daemon, ranks, listener, len(nodes) > 1)
+
+
+def serve_launcher(daemon: Daemon, starter: socket.socket) -> None:
+    answer(starter, {"ready": True})
+    while True:
+        running = [daemon.lifeline] if daemon.process else []
+        sources = select.select([starter, daemon.notify, *running], [], [])[0]
+        if daemon.notify in sources:
+            daemon.notify.recv(4096)
+        elif starter not in sources:
+            daemon.stop()
+            answer(starter, {"died": True})
+        elif nodes := request(starter):
+            daemon.start(nodes)
+        else:
+            return
+
+
+def serve_ranks(
+    daemon: Daemon, ranks: list[socket.socket], listener: socket.socket, has_peers: bool
+) -> None:
+    settings, lifeline, notify = daemon.settings, daemon.lifeline, daemon.notify
     fatal: list[Any] = [lifeline]
     polled = None  # Without pidfd_open(), torchrun is looked up at each status of the daemon.
     if settings["launcher"]:
@@ -135,15 +221,21 @@ def supervise(ranks: list[socket.socket], stack: contextlib.ExitStack) -> None:
             fatal.append(pidfd)
         else:
             polled = Path("/proc", str(settings["launcher"]))
-    starter.sendall(b'{"ready": true}\n')
+    answer(ranks[0], {"ready": True})
 
     alive = set(ranks)
-    while alive or len(nodes) > 1:
+    while alive or has_peers:
+        if signal.sigpending() & SIGNALS:  # The signal may end torchrun before the ranks.
+            fatal, polled = [lifeline], None
         for source in select.select([listener, notify, *fatal, *alive], [], [])[0]:
+            if source is lifeline:
+                print(f"seqsync: the daemon has ended\n{daemon.tail()}", end="", file=sys.stderr)
+                return
             if source in fatal or (polled and not polled.exists()):
-                cause = "torchrun has ended" if source is not lifeline else "the daemon has ended"
-                tail = log.read_text(errors="replace")[-2000:] if source is lifeline else ""
-                print(f"seqsync: {cause}\n{tail}", end="", file=sys.stderr)
+                time.sleep(0.5)  # A signal to all processes may not have come to this one yet.
+                if signal.sigpending() & SIGNALS:
+                    break
+                print("seqsync: torchrun has ended", file=sys.stderr)
                 return
             if source is listener:
                 ranks.append(listener.accept()[0])
@@ -158,8 +250,7 @@ def supervise(ranks: list[socket.socket], stack: contextlib.ExitStack) -> None:
 
 
 def main() -> None:
-    for number in signal.SIGTERM, signal.SIGINT, signal.SIGHUP:
-        signal.signal(number, lambda *_: sys.exit(1))
+    signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
     ranks = [socket.socket(fileno=0)]
     with contextlib.ExitStack() as stack:
         try:
@@ -168,7 +259,7 @@ def main() -> None:
             limit = resource.getrlimit(resource.RLIMIT_FSIZE)[0]
             text = f"{error} (ulimit -f allows {limit} bytes)" if 0 <= limit < 4096 else str(error)
             with contextlib.suppress(OSError):
-                ranks[0].sendall(json.dumps({"error": text}).encode() + b"\n")
+                answer(ranks[0], {"error": text})
     os._exit(0)  # The last rank takes the end of its connection for the end of this process.
 
 

@@ -103,6 +103,7 @@ class Ledger:
         self.members: list[int] | None = None  # of the job, unless it has all ranks
         self.counts: dict[str, int] = {}
         self.deadline: tuple[float, str] | None = None  # seconds for a wait, and the error's text
+        self.check: Callable[[Any], None] | None = None  # with the store; may raise `Error`
         _ledgers.add(self)
 
     def enter(self, kind: str) -> int:
@@ -204,6 +205,11 @@ class Wait:
     def _exchange(self, store: Any, rounds: deque[dict[int, State]]) -> None:
         ledger = self._ledger
         assert self._state
+        if ledger.check and not self._verdict:
+            try:
+                ledger.check(store)
+            except Error as error:
+                self._verdict = str(error), [self._state.wait]
         # While this thread waits, another one may be on its way to the operation that is missing.
         # Autograd's threads, which Python calls dummies, act for the thread that called backward().
         users = [t for t in threading.enumerate() if t in _users and not t.name.startswith("Dummy")]

@@ -208,7 +208,7 @@ class Elastic:
                 except Exception as error:
                     if not session.lost:
                         raise
-                    failures += session.lost.code != "REGROUP"
+                    failures += session.lost.code not in ("REGROUP", "SHUTDOWN")
                     if failures == _FAILURES_MAX:
                         text = f"step {self.step} failed {failures} times; last: {session.lost}"
                         raise Error(f"JOB_FAILED: {text}", "JOB_FAILED") from error

@@ -1,0 +1,141 @@
+"""The nodes of `seqsync-run`. They meet in a store that node 0 serves for the whole run.
+
+Each node stores the address and public key of its daemon. A node that returns has a new key, so
+all daemons restart with the new list. A thread uses the store, which can block in an outage.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import socket
+import threading
+import time
+from typing import Any
+
+from seqsync import _launch
+from seqsync.errors import Error
+
+POLL_SECONDS = 0.5
+
+
+class Nodes(_launch.Rendezvous):
+    """Starts this node's daemon once all nodes have come.
+
+    Attributes:
+        supervisor: The connection to the daemon's supervisor.
+        members: The newest description of each node.
+        returned: Whether the job had started before this node came.
+        state: What node 0 tells the others. It changes only by assignment.
+        problem: Why this node is no longer part of the run, or "".
+    """
+
+    noun = "node"
+
+    def __init__(self, rank: int, count: int, workers: int) -> None:
+        super().__init__(rank, count, None, None)
+        self.prefix, self._all = "run/", list(range(count))
+        self.state: dict[str, Any] = {}
+        self.problem = ""
+        self._beats: dict[int, tuple[Any, float]] = {}  # with the time of their last change
+        self._leaving, self._left = threading.Event(), threading.Event()
+        self.returned = count > 1 and self._peek("state") is not None
+        self._check(workers)
+        hosts = list(self._gather("host", self._describe(), self._all).values())
+        settings = self._settings(rank, self._address(hosts) if count > 1 else None)
+        self.supervisor = _launch.start_supervisor()
+        self.own = self._ask(settings | {"restarts": True}) | {"workers": workers}
+        self.members = list(self._gather("node", self.own, self._all).values())
+        if self.returned:
+            self.store.add("seqsync/run/returns", 1)
+        self._ask(self.members)
+        if count > 1:
+            threading.Thread(target=self._watch, daemon=True).start()
+
+    def _default_store(self) -> Any:
+        try:
+            return super()._default_store()
+        except Error:
+            raise
+        except RuntimeError as error:
+            place = f"{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}"
+            cause = str(error).partition("\n")[0]
+            raise Error(f"cannot use the store at {place}: {cause}", "UNREACHABLE") from error
+
+    def _check(self, workers: int) -> None:
+        if self.world_size == 1:
+            return
+        count = self._gather("count", self.world_size, [0])[0]
+        if count != self.world_size:
+            raise Error(f"--nnodes is {self.world_size} here and {count} on node 0", "CONFIG")
+        if self.returned and (before := self._peek(f"node/{self.rank}")["workers"]) != workers:
+            text = f"--nproc-per-node is {workers}, but node {self.rank} began with {before}"
+            raise Error(text, "CONFIG")
+
+    def _ask(self, request: Any) -> dict[str, Any]:
+        answer: dict[str, Any] = _launch.ask(self.supervisor, request)
+        if "error" in answer:
+            raise Error(f"the daemon cannot start: {answer['error']}", "UNREACHABLE")
+        return answer
+
+    def restart_daemon(self, members: list[dict[str, Any]]) -> None:
+        self.supervisor.sendall(json.dumps(members).encode() + b"\n")
+
+    def has_others(self, seconds: float) -> bool:
+        """On node 0: whether another node still takes part, and was heard within `seconds`."""
+        now = time.monotonic()
+        return any(beat != "left" and now < at + seconds for beat, at in [*self._beats.values()])
+
+    def leave(self) -> None:
+        """Tells node 0 not to wait for this node."""
+        self._leaving.set()
+        if self.world_size > 1 and not self.problem:
+            self._left.wait(4 * POLL_SECONDS)
+
+    def _watch(self) -> None:
+        returns = 0
+        while not self._left.is_set() and not self.problem:
+            leaving = self._leaving.is_set()
+            try:
+                self.store = self.store or self._reconnect()
+                if self.store:
+                    returns = self._exchange(returns, leaving)
+                    if leaving:
+                        self._left.set()
+            except RuntimeError:
+                self.store = None
+            if self._leaving.wait(POLL_SECONDS) and leaving:
+                self._left.set()
+
+    def _reconnect(self) -> Any:
+        place = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
+        try:
+            socket.create_connection(place, 5).close()
+        except ConnectionRefusedError:
+            self.problem = "the launcher of node 0 has ended"
+            return None
+        except OSError:
+            return None
+        with contextlib.suppress(Error):
+            return self._default_store()
+        return None
+
+    def _exchange(self, returns: int, leaving: bool) -> int:
+        """Returns how often a node has returned."""
+        if self._peek(f"node/{self.rank}") != self.own:
+            self.problem = f"node 0 has restarted, or another launcher is node {self.rank} now"
+            return returns
+        if self.rank == 0:
+            self._set("state", self.state)
+            for node in self._all[1:]:
+                beat = self._peek(f"beat/{node}")
+                if node not in self._beats or beat != self._beats[node][0]:
+                    self._beats[node] = beat, time.monotonic()
+        else:
+            self.state = self._peek("state") or {}
+            self._set(f"beat/{self.rank}", "left" if leaving else os.urandom(4).hex())
+        now: int = self.store.add("seqsync/run/returns", 0)
+        if now != returns:
+            self.members = [self._peek(f"node/{node}") for node in self._all]
+        return now

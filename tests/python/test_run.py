@@ -1,0 +1,150 @@
+"""`seqsync-run`: elastic jobs on several hosts without a service."""
+
+import contextlib
+import json
+import os
+import shutil
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+from launch_support import DEADLINE, SEQCTL, Place, finish, line, network, until
+
+EXAMPLE = Path(__file__).parents[2] / "client" / "python" / "examples" / "elastic.py"
+RUN = [sys.executable, "-m", "seqsync.run"]
+# Its first rank reports each generation, and collectives go on until the file `end` exists.
+WORKER = """
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+    (HERE / f"pid{RANK}").write_text(str(os.getpid()))
+    session, ranks, step = Session("a", min_ranks=2), 0, ctypes.c_void_p()
+    batch = _c.Batch(ctypes.sizeof(_c.Batch), ctypes.pointer(_c.Sequence(64, mask=1)), 1)
+    while True:
+        try:
+            session.register((), ())
+            ranks = 0
+            while not total(session, (HERE / "end").exists()):
+                if ranks != (ranks := large_total(session)) and RANK == 0:
+                    say("ranks", ranks)
+                session.call("step_begin", session, ctypes.byref(batch), ctypes.byref(step))
+                session.call("step_commit", step, None, None)
+                threading.Event().wait(0.02)
+            break
+        except seqsync.Error:
+            if not session.lost:
+                raise
+            session.reopen()
+"""
+
+
+@pytest.fixture
+def place():
+    place = Place()
+    yield place
+    place.close()
+
+
+def launch(place, hosts, node, *command, workers=1):
+    options = f"--nnodes {len(hosts)} --node-rank {node} --nproc-per-node {workers}"
+    options += " --master-addr 10.77.0.1 --max-restarts 3"
+    return place.start(*hosts[node], *RUN, *options.split(), *command)
+
+
+def expect(process, text):
+    while line(process) != text:
+        pass
+
+
+def kill_host(place, host):
+    """As a power failure, apart from the connections that are reset."""
+    net = os.readlink(f"/proc/{host[-1]}/ns/net")
+    pids = [pid for pid in place.processes() if os.readlink(f"/proc/{pid}/ns/net") == net]
+    conf = next(x for x in place.tmp.glob("*/conf") if "name = node-2" in x.read_text())
+    for number in signal.SIGSTOP, signal.SIGKILL:  # None gets to react.
+        for pid in pids:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, number)
+    shutil.rmtree(conf.parent)
+
+
+@pytest.mark.slow
+def test_only_the_process_that_died_is_restarted(place):
+    script = place.script(WORKER)
+    with network(2) as (_, hosts):
+        first, second = (launch(place, hosts, node, script, workers=1 + node) for node in (0, 1))
+        expect(first, "ranks 3")
+        pids = [(place.folder / f"pid{rank}").read_text() for rank in range(3)]
+        for number in signal.SIGKILL, signal.SIGTERM:
+            os.kill(int((place.folder / "pid1").read_text()), number)
+            until(lambda: (place.folder / "pid1").read_text() not in ("", *pids), "a replacement")
+            pids.append((place.folder / "pid1").read_text())
+            until(lambda: present(place) == 3, "its return")
+        conf = next(x for x in place.tmp.glob("*/conf") if "name = node-1" in x.read_text())
+        (daemon,) = place.processes(str(conf))
+        os.kill(daemon, signal.SIGKILL)
+        until(lambda: {*place.processes(str(conf))} - {daemon}, "a new daemon")
+        until(lambda: present(place) == 3, "the return of its ranks")
+        (place.folder / "end").touch()
+        notes = finish(second)[1]
+        assert finish(first)[1].count("seqsync-run") == 0
+    assert [(place.folder / f"pid{rank}").read_text() for rank in (0, 2)] == [pids[0], pids[2]]
+    assert "rank 1 was killed by signal 9; restarting it (1 of 3)" in notes
+    assert "rank 1 has exited with status 143; restarting it (2 of 3)" in notes
+    assert "the daemon has died; restarting it (3 of 3)" in notes
+
+
+def present(place):
+    """The ranks of the running job, as the newest daemon knows them."""
+    jobs = json.loads(place.start(SEQCTL, "jobs", "--json").communicate(timeout=DEADLINE)[0])
+    return sum(job["present_ranks"] for job in jobs.get("jobs", []) if job["state"] == "running")
+
+
+@pytest.mark.slow
+def test_the_example_survives_the_death_and_return_of_a_node(place):
+    """The job needs all its ranks, so the losses keep their bits."""
+    command = EXAMPLE, "--steps", 30, "--tokens", 256, "--min-ranks", 3
+    place.environment["OMP_NUM_THREADS"] = "1"
+    run = [SEQCTL, "run", "-q", "-n", 3, "-w", 3, "--prefix", "never", "--", sys.executable]
+    undisturbed = finish(place.start(*run, *command))[0].splitlines()
+    with network(3) as (_, hosts):
+        nodes = [launch(place, hosts, node, *command) for node in range(3)]
+        lines = [line(nodes[0]) for _ in range(3)]
+        kill_host(place, hosts[2])
+        nodes[2].wait()
+        nodes[2] = launch(place, hosts, 2, *command)
+        outputs = [finish(node) for node in nodes]
+    assert lines + outputs[0][0].splitlines() == undisturbed and len(undisturbed) == 30
+    assert "a node has returned" in outputs[0][1] and "regrouping at step" in outputs[0][1]
+
+
+def test_an_error_ends_the_run_with_its_status(place):
+    script = place.script("""
+        session = Session("a", min_ranks=1)
+        session.register((), ())
+        total(session, 1 // RANK)
+    """)
+    errors = finish(place.start(*RUN, "--nproc_per_node=2", "--max-restarts=3", script), 1)[1]
+    assert "rank 0: ZeroDivisionError" in errors and "restarting" not in errors
+
+
+def test_a_signal_reaches_the_workers_and_none_outlives_the_launcher(place):
+    script = place.script(WORKER)
+    for number, status in (signal.SIGTERM, 143), (signal.SIGKILL, -9):
+        run = place.start(*RUN, "--nproc-per-node=2", "--max-restarts=3", script)
+        expect(run, "ranks 2")
+        run.send_signal(number)
+        assert "restarting" not in finish(run, status)[1]
+        place.wait_for_end()
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("--nnodes 1:3 x.py", "--nnodes is 1:3; it must be one number"),
+        ("--nnodes 2 --node-rank 2 x.py", "it must be 0 to 1"),
+        ("--rdzv-backend=c10d x.py", "unrecognized arguments: --rdzv-backend"),
+        ("x.py", "cannot find x.py"),
+    ],
+)
+def test_bad_options_are_refused(place, words, message):
+    assert message in finish(place.start(*RUN, *words.split()), 2)[1]
