@@ -10,7 +10,6 @@
 #include "daemon/runtime/loop.h"
 #include "daemon/runtime/watchdog.h"
 #include "daemon/setup.h"
-#include "proto/wire.h"
 
 #include <errno.h>
 #include <fcntl.h>
@@ -23,7 +22,6 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/file.h>
 #include <sys/prctl.h>
 #include <sys/resource.h>
 #include <sys/stat.h>
@@ -61,7 +59,6 @@ struct daemon {
 };
 
 static struct config config;
-static char waiting_path[CONFIG_TEXT_MAX + sizeof(WIRE_ADMIN_WAITING_SUFFIX)]; /* "" = none */
 
 static void print_help(FILE *out)
 {
@@ -305,7 +302,7 @@ static void daemon_on_restart(void *ctx)
 static void exit_at_once(int signum)
 {
     (void)signum;
-    (void)unlink(waiting_path);
+    notify_waiting_end();
     _exit(EX_OK);
 }
 
@@ -435,22 +432,6 @@ static void open_fail(int r, const char *why)
     start_fail_try(strerror(-r), why, hint, exit_status_of(r));
 }
 
-/* Leaves @why next to the admin socket, for seqctl. Returns the file, which is @fd unless that is
- * -1. */
-static int write_reason(int fd, const char *why)
-{
-    if (fd < 0 && strncmp(config.admin_endpoint, "ipc://", 6) == 0) {
-        (void)snprintf(waiting_path, sizeof(waiting_path), "%.250s" WIRE_ADMIN_WAITING_SUFFIX,
-                       config.admin_endpoint + 6);
-        fd = open(waiting_path, O_WRONLY | O_CREAT | O_CLOEXEC | O_NOFOLLOW, 0644);
-    }
-    if (fd >= 0 && (fchmod(fd, 0644) != 0 || pwrite(fd, why, strlen(why) + 1, 0) < 0 ||
-                    flock(fd, LOCK_SH) != 0)) {
-        log_msg(LOG_LEVEL_NOTICE, "cannot write %s: %s", waiting_path, strerror(errno));
-    }
-    return fd;
-}
-
 /* Waits until etcd answers and lists this node. */
 static void join_cluster(void)
 {
@@ -458,7 +439,6 @@ static void join_cluster(void)
     char told[WHY_MAX] = "";
     uint64_t told_ns = 0;
     uint64_t ready_ns = loop_now_ns() + WAIT_READY_NS;
-    int reason_fd = -1;
     int r;
 
     handle_signals_directly();
@@ -468,7 +448,7 @@ static void join_cluster(void)
         if (strncmp(why, told, WAIT_SAME_BYTES) != 0 || loop_now_ns() - told_ns > WAIT_TELL_NS) {
             log_msg(LOG_LEVEL_WARNING, "waiting to start: %s", why);
             (void)notify_status("waiting to start: %s", why);
-            reason_fd = write_reason(reason_fd, why);
+            notify_waiting(config.admin_endpoint, why);
             memcpy(told, why, sizeof(told));
             told_ns = loop_now_ns();
         }
@@ -481,10 +461,7 @@ static void join_cluster(void)
             exit_at_once(0);
         }
     }
-    if (reason_fd >= 0) {
-        (void)unlink(waiting_path);
-        close(reason_fd);
-    }
+    notify_waiting_end();
     if (r < 0) {
         char *remedy = strstr(why, "; try: ");
         if (remedy != NULL) {

@@ -40,7 +40,7 @@ static int ctl_run(struct ctl *ctl, int argc, char **argv, struct error *error)
         command_help(ctl->out, command);
         return EX_OK;
     }
-    if (command->finds_daemon && ctl->admin == default_admin) {
+    if (command->finds_daemon && !ctl->local && ctl->admin == default_admin) {
         ctl->admin = find_daemon(ctl);
     }
     return ctl->watch ? watch_run(ctl, command->run, error) : command->run(ctl, error);

@@ -1,16 +1,26 @@
 #include "daemon/host/notify.h"
 
 #include "daemon/base/err.h"
+#include "daemon/host/log.h"
+#include "proto/wire.h"
 
+#include <fcntl.h>
+#include <limits.h>
 #include <stdarg.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
+#include <sys/file.h>
 #include <sys/socket.h>
+#include <sys/stat.h>
 #include <systemd/sd-daemon.h>
 #include <time.h>
 #include <unistd.h>
 
 #define STATUS_MAX 512
+
+static char waiting_path[PATH_MAX];
+static int waiting_fd = -1;
 
 static int notify_send(const char *state)
 {
@@ -69,6 +79,29 @@ int notify_extend_ns(uint64_t ns)
     char state[64];
     snprintf(state, sizeof(state), "EXTEND_TIMEOUT_USEC=%llu", (unsigned long long)(ns / 1000));
     return err_trace(notify_send(state));
+}
+
+void notify_waiting(const char *admin_endpoint, const char *why)
+{
+    if (waiting_fd < 0 && strncmp(admin_endpoint, "ipc://", 6) == 0) {
+        snprintf(waiting_path, sizeof(waiting_path), "%s" WIRE_ADMIN_WAITING_SUFFIX,
+                 admin_endpoint + 6);
+        waiting_fd = open(waiting_path, O_WRONLY | O_CREAT | O_CLOEXEC | O_NOFOLLOW, 0644);
+    }
+    if (waiting_fd >= 0 &&
+        (fchmod(waiting_fd, 0644) != 0 || pwrite(waiting_fd, why, strlen(why) + 1, 0) < 0 ||
+         flock(waiting_fd, LOCK_SH) != 0)) {
+        log_msg(LOG_LEVEL_NOTICE, "cannot write %s: %s", waiting_path, strerror(errno));
+    }
+}
+
+void notify_waiting_end(void)
+{
+    if (waiting_fd >= 0) {
+        (void)unlink(waiting_path);
+        close(waiting_fd);
+        waiting_fd = -1;
+    }
 }
 
 uint64_t notify_watchdog_interval_ns(void)

@@ -16,6 +16,10 @@ int notify_status(const char *format, ...)
 int notify_watchdog(void);                 /* the loop and the lanes made progress */
 int notify_extend_ns(uint64_t ns);         /* stopping takes so much longer */
 
+/* For seqctl: leaves @why the daemon waits to start in a locked file next to its admin socket. */
+void notify_waiting(const char *admin_endpoint, const char *why);
+void notify_waiting_end(void); /* also for a signal handler */
+
 /* How often notify_watchdog() is due at the latest: half of WatchdogSec. 0 = not wanted. */
 uint64_t notify_watchdog_interval_ns(void);
 

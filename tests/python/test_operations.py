@@ -226,24 +226,27 @@ def test_a_full_etcd_is_reported_in_its_own_words(cluster):
     cluster.expect("b", "health  OK")
 
 
-@pytest.mark.parametrize("new_coordinator", [False, True])
-def test_a_job_survives_a_restore_of_etcd(cluster, new_coordinator):
+@pytest.mark.parametrize("kind", ["backup", "backup of another coordinator", "deleted keys"])
+def test_a_job_survives_a_restore_of_etcd(cluster, kind):
     cluster.start_etcd()
     cluster.start("abc")
     until(lambda: any("holds the coordinator" in cluster.log(n) for n in NODES), "a lease")
     cluster.etcd.send_signal(signal.SIGSTOP)
     cluster.run("a", "cp", "-r", "etcd", "backup")
     cluster.etcd.send_signal(signal.SIGCONT)
-    if new_coordinator:
+    if kind == "backup of another coordinator":
         old = json.loads(cluster.ctl("a", "status", "--json"))["conductor"]
         finish(cluster.daemons[old])
         until(lambda: sum("holds the coordinator" in cluster.log(n) for n in NODES) > 1, "another")
         cluster.spawn(old)
         cluster.expect(old, "health  OK")
     workers = cluster.job("abc", min_ranks=2)
-    cluster.stop_etcd()
-    cluster.run("a", "sh", "-c", "rm -r etcd && mv backup etcd")
-    cluster.start_etcd()
+    if kind == "deleted keys":
+        assert "deleted" in cluster.ask_etcd("kv/deleterange", {"key": "AA==", "range_end": "AA=="})
+    else:
+        cluster.stop_etcd()
+        cluster.run("a", "sh", "-c", "rm -r etcd && mv backup etcd")
+        cluster.start_etcd()
     jobs = {"key": "L3NlcXN5bmMvam9icw==", "range_end": "L3NlcXN5bmMvaw=="}  # /seqsync/jobs to /k
     until(lambda: "kvs" in cluster.ask_etcd("kv/range", jobs), "the job's record")
     assert not select.select([worker.stdout for worker in workers], [], [], 0)[0]

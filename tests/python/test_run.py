@@ -117,6 +117,40 @@ def test_the_example_survives_the_death_and_return_of_a_node(place):
     assert "a node has returned" in outputs[0][1] and "regrouping at step" in outputs[0][1]
 
 
+def test_a_worker_that_is_restarted_too_late_is_ended(place):
+    script = place.script("""
+        session = Session("a", min_ranks=1)
+        session.register((), ())
+        total(session)
+        if RANK == 1:
+            os.kill(os.getpid(), signal.SIGKILL)
+    """)
+    errors = finish(place.start(*RUN, "--nproc-per-node=2", "--max-restarts=1", script))[1]
+    assert "ending rank 1, which came too late" in errors
+
+
+def test_a_signal_to_all_processes_is_not_repeated(place):
+    script = place.script("""
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+        try:
+            say("ready")
+            signal.pause()
+        finally:
+            threading.Event().wait(1.5)
+            say("saved")
+    """)
+    run = place.start(*RUN, script)
+    expect(run, "ready")
+    for pid in place.processes():
+        os.kill(pid, signal.SIGTERM)
+    assert finish(run, 143) == ("saved\n", "")
+
+
+def test_a_preempted_run_is_no_success(place):
+    script = place.script('Session("a", min_ranks=1); sys.exit(143)')
+    assert "no restart is left" in finish(place.start(*RUN, "--max-restarts=1", script), 143)[1]
+
+
 def test_an_error_ends_the_run_with_its_status(place):
     script = place.script("""
         session = Session("a", min_ranks=1)

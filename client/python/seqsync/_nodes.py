@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import os
 import socket
 import threading
@@ -28,6 +29,7 @@ class Nodes(_launch.Rendezvous):
         members: The newest description of each node.
         returned: Whether the job had started before this node came.
         state: What node 0 tells the others. It changes only by assignment.
+        report: What this node tells node 0. Likewise.
         problem: Why this node is no longer part of the run, or "".
     """
 
@@ -37,6 +39,7 @@ class Nodes(_launch.Rendezvous):
         super().__init__(rank, count, None, None)
         self.prefix, self._all = "run/", list(range(count))
         self.state: dict[str, Any] = {}
+        self.report: dict[str, Any] = {}
         self.problem = ""
         self._beats: dict[int, tuple[Any, float]] = {}  # with the time of their last change
         self._leaving, self._left = threading.Event(), threading.Event()
@@ -50,6 +53,8 @@ class Nodes(_launch.Rendezvous):
         if self.returned:
             self.store.add("seqsync/run/returns", 1)
         self._ask(self.members)
+        if rank == 0:
+            self._beats = dict.fromkeys(self._all[1:], (None, time.monotonic()))
         if count > 1:
             threading.Thread(target=self._watch, daemon=True).start()
 
@@ -82,10 +87,10 @@ class Nodes(_launch.Rendezvous):
     def restart_daemon(self, members: list[dict[str, Any]]) -> None:
         self.supervisor.sendall(json.dumps(members).encode() + b"\n")
 
-    def has_others(self, seconds: float) -> bool:
-        """On node 0: whether another node still takes part, and was heard within `seconds`."""
+    def reports(self, seconds: float = math.inf) -> list[dict[str, Any]]:
+        """On node 0: those of the other nodes that were heard within `seconds`."""
         now = time.monotonic()
-        return any(beat != "left" and now < at + seconds for beat, at in [*self._beats.values()])
+        return [beat or {} for beat, at in [*self._beats.values()] if now < at + seconds]
 
     def leave(self) -> None:
         """Tells node 0 not to wait for this node."""
@@ -130,11 +135,11 @@ class Nodes(_launch.Rendezvous):
             self._set("state", self.state)
             for node in self._all[1:]:
                 beat = self._peek(f"beat/{node}")
-                if node not in self._beats or beat != self._beats[node][0]:
+                if beat != self._beats[node][0]:
                     self._beats[node] = beat, time.monotonic()
         else:
             self.state = self._peek("state") or {}
-            self._set(f"beat/{self.rank}", "left" if leaving else os.urandom(4).hex())
+            self._set(f"beat/{self.rank}", self.report | {"left": leaving, "beat": time.time()})
         now: int = self.store.add("seqsync/run/returns", 0)
         if now != returns:
             self.members = [self._peek(f"node/{node}") for node in self._all]

@@ -7,7 +7,8 @@ If a rank is the starter, each local rank then holds a connection. The daemon is
 last one is closed and no job runs on any node, or when torchrun has died.
 
 With the setting `restarts`, the starter is `seqsync-run`. Each further list of nodes restarts the
-daemon, its death is reported as a line, and it is stopped when the connection is closed.
+daemon, its death and each signal are reported as a line, and it is stopped when the connection is
+closed.
 
 Schedulers signal all processes of a job, and its ranks need the daemon while they save. So this
 process and the daemon block those signals.
@@ -18,6 +19,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import json
+import math
 import os
 import resource
 import select
@@ -33,6 +35,7 @@ from typing import Any
 
 START_SECONDS = 30
 STOP_SECONDS = 15
+SIGNAL_SECONDS = 60
 SYS_PIDFD_OPEN = 434  # Some builds of Python lack os.pidfd_open().
 LOGS_KEPT = 20
 SIGNALS = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2}
@@ -197,8 +200,12 @@ def serve_launcher(daemon: Daemon, starter: socket.socket) -> None:
     answer(starter, {"ready": True})
     while True:
         running = [daemon.lifeline] if daemon.process else []
-        sources = select.select([starter, daemon.notify, *running], [], [])[0]
-        if daemon.notify in sources:
+        sources = select.select([starter, daemon.notify, *running], [], [], 0.1)[0]
+        if caught := signal.sigtimedwait(SIGNALS, 0):
+            answer(starter, {"signal": caught.si_signo})
+        elif not sources:
+            continue
+        elif daemon.notify in sources:
             daemon.notify.recv(4096)
         elif starter not in sources:
             daemon.stop()
@@ -223,17 +230,18 @@ def serve_ranks(
             polled = Path("/proc", str(settings["launcher"]))
     answer(ranks[0], {"ready": True})
 
-    alive = set(ranks)
+    alive, signalled = set(ranks), -math.inf
     while alive or has_peers:
-        if signal.sigpending() & SIGNALS:  # The signal may end torchrun before the ranks.
-            fatal, polled = [lifeline], None
+        if signal.sigtimedwait(SIGNALS, 0):
+            signalled = time.monotonic()
         for source in select.select([listener, notify, *fatal, *alive], [], [])[0]:
             if source is lifeline:
                 print(f"seqsync: the daemon has ended\n{daemon.tail()}", end="", file=sys.stderr)
                 return
             if source in fatal or (polled and not polled.exists()):
-                time.sleep(0.5)  # A signal to all processes may not have come to this one yet.
-                if signal.sigpending() & SIGNALS:
+                # A signal to all processes may end torchrun while the ranks save.
+                if time.monotonic() < signalled + SIGNAL_SECONDS or signal.sigtimedwait(SIGNALS, 1):
+                    fatal, polled = [lifeline], None
                     break
                 print("seqsync: torchrun has ended", file=sys.stderr)
                 return

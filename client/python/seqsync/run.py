@@ -10,6 +10,7 @@ import argparse
 import contextlib
 import ctypes
 import json
+import math
 import os
 import select
 import shutil
@@ -25,6 +26,7 @@ from seqsync._nodes import Nodes
 from seqsync.errors import Error
 
 _POLL_SECONDS = 0.1
+_FORWARD_SECONDS = 0.5  # to learn whether a signal has gone to all processes
 _GRACE_SECONDS = 5  # for workers to report an error before they get SIGTERM
 _KILL_SECONDS = 30  # from SIGTERM to SIGKILL, as in torchrun
 _OUTAGE_SECONDS = 120  # that node 0 waits for silent nodes when it has no workers left
@@ -103,7 +105,9 @@ class _Launcher:
         self.loss = 0  # the status of a worker that stays away
         self.succeeded = False  # a worker has
         self.signals: list[tuple[float, int]] = []  # to send to the workers, and when
-        self.asked = 0.0
+        self.delivered: dict[int, float] = {}  # when a signal last went to all processes
+        self.gone: set[int] = set()  # nodes whose failure has been reported
+        self.asked = self.busy = time.monotonic()  # the daemon; when the job last may have run
 
     def run(self) -> int:
         for number in *_ENDING, signal.SIGUSR1, signal.SIGUSR2:
@@ -115,16 +119,17 @@ class _Launcher:
             self._watch_daemon()
             self._watch_run()
             self._watch_workers()
-        self._watch_run(now=True)
+        self._watch_run()
         self.nodes.leave()
         if self.status is not None:
             return self.status
-        return 0 if self.succeeded or self.nodes.state.get("complete") else self.loss
+        return 0 if self.succeeded or self.nodes.state.get("succeeded") else self.loss
 
     def _is_needed(self) -> bool:
         """Whether other nodes still need this one's daemon as their coordinator."""
-        is_over = self.status is not None or self.nodes.state.get("complete")
-        return self.nodes.has_others(_GRACE_SECONDS if is_over else _OUTAGE_SECONDS)
+        is_over = self.status is not None or self.nodes.state.get("succeeded")
+        reports = self.nodes.reports(_GRACE_SECONDS if is_over else _OUTAGE_SECONDS)
+        return not all(report.get("left") for report in reports)
 
     def _start(self, rank: int, late: bool) -> None:
         options, prctl = self.options, ctypes.CDLL(None).prctl
@@ -144,9 +149,9 @@ class _Launcher:
 
     def _on_signal(self, number: int) -> None:
         if number in _ENDING and self.status is None:
-            self._end(128 + number, "", number, 0)
+            self._end(128 + number, "", number, _FORWARD_SECONDS)
         else:
-            self.signals.append((0, number))
+            self.signals.append((time.monotonic() + _FORWARD_SECONDS, number))
 
     def _end(
         self, status: int, why: str, number: int = signal.SIGTERM, grace: float = _GRACE_SECONDS
@@ -168,55 +173,81 @@ class _Launcher:
 
     def _watch_daemon(self) -> None:
         nodes = self.nodes
-        if self.status is not None:
-            time.sleep(_POLL_SECONDS)
-        elif select.select([nodes.supervisor], [], [], _POLL_SECONDS)[0]:
+        if select.select([nodes.supervisor], [], [], _POLL_SECONDS)[0]:
             with nodes.supervisor.makefile("rb", buffering=0) as lines:
                 news = json.loads(lines.readline() or '{"error": "its supervisor has died"}')
-            if "error" in news:
+            if "signal" in news:
+                self.delivered[news["signal"]] = time.monotonic()
+            elif self.status is not None:
+                time.sleep(_POLL_SECONDS)
+            elif "error" in news:
                 self._end(1, f"the daemon cannot run: {news['error']}")
             elif self._may_restart("the daemon has died"):
                 nodes.restart_daemon(self.members)
             else:
                 self._end(1, "this node leaves the job", grace=0)
-        elif nodes.members != self.members:
+        elif self.status is None and nodes.members != self.members:
             self.members = nodes.members
             _say("a node has returned; restarting the daemon with its new key")
             nodes.restart_daemon(self.members)
 
-    def _watch_run(self, now: bool = False) -> None:
-        """Node 0 tells when the job is complete, which ranks wait for it in vain, and its end."""
+    def _watch_run(self) -> None:
         nodes = self.nodes
+        nodes.report = {
+            "node": nodes.rank,
+            "status": self.status,
+            "succeeded": self.succeeded,
+            "early": len({*self.workers} - self.late),
+        }
         if nodes.rank == 0:
-            nodes.state = nodes.state | {"ending": self.status is not None}
-            has_exits = len(self.workers) < self.options.nproc_per_node or self.late
-            if has_exits and (now or time.monotonic() > self.asked + 1):
-                self.asked = time.monotonic()
-                nodes.state = nodes.state | self._ask_daemon()
-        if nodes.state.get("complete"):
-            for rank in self.late & {*self.workers} & {*nodes.state["waiting"]}:
-                _say(f"the job is complete; ending rank {rank}, which came too late")
-                self._send(worker := self.workers.pop(rank), signal.SIGKILL)
-                worker.wait()
-        elif self.workers and (nodes.problem or (nodes.rank and nodes.state.get("ending"))):
+            gone = {x["node"] for x in nodes.reports() if x.get("left") and x.get("status")}
+            for node in gone - self.gone if self.status is None else ():
+                _say(f"node {node} has left with an error; see its output, and start it again")
+            self.gone = gone
+            succeeded = any(report.get("succeeded") for report in [nodes.report, *nodes.reports()])
+            nodes.state = {
+                "ending": self.status is not None,
+                "succeeded": succeeded,
+                "in vain": self._in_vain(succeeded),
+            }
+        for rank in self.late & {*self.workers} & {*nodes.state.get("in vain", ())}:
+            _say(f"the job is complete; ending rank {rank}, which came too late")
+            self._send(worker := self.workers.pop(rank), signal.SIGKILL)
+            worker.wait()
+        if self.workers and (nodes.problem or (nodes.rank and nodes.state.get("ending"))):
             self._end(1, nodes.problem or "the launcher of node 0 is ending")
 
-    def _ask_daemon(self) -> dict[str, Any]:
+    def _in_vain(self, succeeded: bool) -> list[int]:
+        """The ranks that wait to join although a worker has succeeded, only restarted ones are
+        left, and no job has run for some seconds."""
+        nodes, now = self.nodes, time.monotonic()
+        if not succeeded or any(
+            x.get("early") for x in [nodes.report, *nodes.reports(_GRACE_SECONDS)]
+        ):
+            self.busy = now
+            return []
+        if now < self.asked + 1:
+            return list(nodes.state.get("in vain", ()))
+        self.asked = now
         command = [str(NATIVE / "bin" / "seqctl"), "--admin", self.admin, "-t", "1s", "jobs"]
         output = subprocess.run([*command, "--json"], capture_output=True).stdout
-        jobs = [job for job in json.loads(output or "{}").get("jobs", []) if job["min_ranks"]]
-        states = {job["state"] for job in jobs}
-        if "ended" not in states or "running" in states:
-            return {}
-        ranks = range(int(self.environment["WORLD_SIZE"]))
+        jobs = json.loads(output or "{}").get("jobs", [])
+        if any(job["state"] == "running" for job in jobs):
+            self.busy = now
+        ranks = range(
+            int(self.environment["WORLD_SIZE"]) if now > self.busy + _GRACE_SECONDS else 0
+        )
         forming = [job["missing_ranks"] for job in jobs if job["state"] == "forming"]
-        return {"complete": True, "waiting": [r for x in forming for r in ranks if r not in x]}
+        return [rank for missing in forming for rank in ranks if rank not in missing]
 
     def _watch_workers(self) -> None:
         for entry in [entry for entry in self.signals if entry[0] <= time.monotonic()]:
             self.signals.remove(entry)
-            for worker in self.workers.values():
-                self._send(worker, entry[1])
+            # The workers have it already, and a second one would interrupt their handler.
+            since = 4 * _FORWARD_SECONDS + (_GRACE_SECONDS if entry[1] in _ENDING else 0)
+            if entry[0] > self.delivered.get(entry[1], -math.inf) + since:
+                for worker in self.workers.values():
+                    self._send(worker, entry[1])
         for rank, worker in list(self.workers.items()):
             if (code := worker.poll()) is None:
                 continue

@@ -54,10 +54,11 @@ struct store {
     uint64_t poll_ns;
     uint64_t probe_ns;
     int64_t revision_seen;
-    int64_t takeover_seen; /* revision */
-    uint64_t takeover_ns;  /* when to ask for it next; 0 = the coordinator is heard */
-    uint64_t yields_ns;    /* until then this node does not compete */
-    uint64_t outdated_ns;  /* since when the key has a holder of an earlier term; or 0 */
+    int64_t members_created; /* revision; 0 = not known */
+    int64_t takeover_seen;   /* revision */
+    uint64_t takeover_ns;    /* when to ask for it next; 0 = the coordinator is heard */
+    uint64_t yields_ns;      /* until then this node does not compete */
+    uint64_t outdated_ns;    /* since when the key has a holder of an earlier term; or 0 */
 
     uv_mutex_t mutex; /* for the rest */
     uv_cond_t wake;
@@ -339,6 +340,11 @@ static void poll_keys(struct store *store, uint32_t unheard, uint32_t reach, boo
 
     json_decref(answer);
     store->poll_ns = loop_now_ns() + (fast || holder.value == NULL ? FAST_POLL_NS : POLL_NS);
+    if (changed) { /* a list that is gone or new tells that the keys were deleted */
+        store->known.restores +=
+            store->members_created != 0 && members.created != store->members_created;
+        store->members_created = members.created;
+    }
     if (members.value != NULL) {
         store->members_seen = members.modified;
         uv_mutex_lock(&store->mutex);

@@ -284,6 +284,16 @@ static bool outlasts_silence(const struct engine *engine, const struct engine_jo
            (node == engine->conductor || rank_set_has(&job->nodes, node));
 }
 
+bool engine_needs(const struct engine *engine, uint32_t node)
+{
+    bool needed = false;
+
+    for (uint32_t i = 0; i < engine->slots; i++) {
+        needed |= outlasts_silence(engine, engine->jobs[i], node);
+    }
+    return needed;
+}
+
 static void on_peer_lost(struct engine *engine, uint32_t node)
 {
     const char *how = engine->liveness.peers[node].reason;
@@ -635,11 +645,8 @@ static void on_answer(struct engine *engine, const struct event *event)
 static void on_peer_silent(struct engine *engine, uint32_t node)
 {
     const uint64_t silent_ns = engine->now_ns - engine->liveness.peers[node].heard_ns;
-    bool awaited = false;
+    const bool awaited = silent_ns < engine->config.outage_ns && engine_needs(engine, node);
 
-    for (uint32_t i = 0; i < engine->slots && silent_ns < engine->config.outage_ns; i++) {
-        awaited |= outlasts_silence(engine, engine->jobs[i], node);
-    }
     if (awaited) {
         liveness_await(&engine->liveness, node, engine->config.outage_ns);
     }

@@ -62,6 +62,9 @@ static inline uint64_t engine_grace_ns(const struct engine_job *job)
 /* Counts and traces what is dropped. */
 void engine_drop(struct engine *engine, const char *what);
 
+/* Whether a live job that is not elastic needs @node. */
+bool engine_needs(const struct engine *engine, uint32_t node);
+
 /* The running job of that name, or NULL. */
 struct engine_job *engine_running(const struct engine *engine, const char *name);
 

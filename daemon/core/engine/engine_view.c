@@ -138,7 +138,7 @@ void engine_peer(const struct engine *engine, uint32_t node, struct peer_view *r
     }
     *ret = (struct peer_view){
         .up = peer->up,
-        .awaited = peer->awaited_ns != 0,
+        .awaited = peer->awaited_ns != 0 && engine_needs(engine, node),
         .silent_ns = engine->now_ns > peer->heard_ns ? engine->now_ns - peer->heard_ns : 0,
         .reason = peer->up ? "" : peer->reason};
 }
