@@ -204,8 +204,9 @@ def test_seqctl_finds_private_daemons_and_their_log_survives_a_failure(place):
     assert results["config"] == results["keys"] == results["control-ports"] == "ok"
     ranks[1].kill()
     ranks[1].wait()
-    log = finish(ranks[0], 1)[1].partition("the daemon's log is in ")[2].strip()
-    assert "rank 1 on node-1" in Path(log).read_text()
+    finish(ranks[0], 1)
+    place.wait_for_end()
+    assert ["rank 1 on node-1" in log.read_text() for log in place.tmp.glob("*.log")] == [True] * 2
 
 
 @pytest.mark.parametrize(("shared", "job"), [(0, ""), (0, "named"), (1, "named")])

@@ -147,7 +147,8 @@ class Daemon:
                     return
             kept = Path(shutil.move(self.log, f"{self.directory}.log"))
             kept.chmod(0o600)
-            print(f"seqsync: the daemon's log is in {kept}", file=sys.stderr, flush=True)
+            if self.failed:  # Of any other failure, the ranks' error is the last word.
+                print(f"seqsync: the daemon's log is in {kept}", file=sys.stderr, flush=True)
             own = [
                 x
                 for x in kept.parent.glob("seqsync-????????.log")
