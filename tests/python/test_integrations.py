@@ -386,7 +386,8 @@ def streamed(_, added):
         optimizer, schedules.ChainedScheduler(chain), DataLoader(Shuffled(), 2)
     )
     optimizer.step(), scheduler.step()
-    if accelerator.num_processes < accelerator.state.num_processes:
+    # Older versions drop our slicing, and the model's call then finds that the batches differ.
+    if accelerator.num_processes < accelerator.state.num_processes and has("accelerate", "1.16"):
         with pytest.raises(seqsync.Error, match=r"call accelerator.skip_first_batches"):
             list(accelerate.skip_first_batches(loader, 1))
     random.seed(accelerator.process_index)

@@ -25,7 +25,7 @@ from _transport.test_device import buckets_in_one_order, random_layers
 from device_counts import layer_rows, model_rows
 from parity import assert_close, assert_same_gradients, gradient, pair
 from torch import nn
-from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, fully_shard
+from torch.distributed import fsdp
 
 import seqsync.torch
 from seqsync import _session
@@ -212,13 +212,13 @@ def sharded(folder):
         assert x.tolist() == [2, 2]
         for tolerance, options in (
             (1e-5, {}),
-            (5e-2, {"mp_policy": MixedPrecisionPolicy(torch.bfloat16, torch.float32)}),
-            (1e-5, {"offload_policy": CPUOffloadPolicy()}),
+            (5e-2, {"mp_policy": fsdp.MixedPrecisionPolicy(torch.bfloat16, torch.float32)}),
+            (1e-5, {"offload_policy": fsdp.CPUOffloadPolicy()}),
         ):
             transport = dist.group.WORLD if backend == "nccl" and not options else "auto"
             model, reference = pair(checkpointed(False).cuda(), transport=transport)
             for module in (*model.model.layers, model):
-                fully_shard(module, **options)
+                fsdp.fully_shard(module, **options)
             model(**batch).loss.backward(), reference(**batch).loss.backward()
             whole = [p.grad.cuda().full_tensor().flatten() for p in model.parameters()]
             assert_close(torch.cat(whole), gradient(reference), tolerance)

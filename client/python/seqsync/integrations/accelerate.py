@@ -199,6 +199,8 @@ def _cut(groups: Groups, cut: Any, batch: Any, rows: slice, **ranks: int) -> Any
 def skip_first_batches(dataloader: Any, num_batches: int = 0) -> Any:
     """As the function of accelerate, which would return a loader for processes."""
     rest = data_loader.skip_first_batches(dataloader, num_batches)
+    if isinstance(dataloader, _Dispatcher):  # accelerate 1.10 drops it
+        rest.slice_fn = dataloader.slice_fn
     return _for_groups(rest, dataloader.groups) if isinstance(dataloader, _Sharing) else rest
 
 
