@@ -251,8 +251,8 @@ static void cancel_ends_running_and_forming_jobs_from_any_node(void **state)
             expect_failure(job.workers[rank], "job run was cancelled with seqctl on node-");
         }
         free_job(&job);
+        wait_for(node, WORDS("cancel", "run"), "has ended"); /* the workers may hear it first */
         assert_int_equal(ctl(node, WORDS("cancel", "run")), 65);
-        expect(out, "has ended");
     }
     assert_int_equal(unsetenv("SLURM_JOB_NAME"), 0);
 
