@@ -146,6 +146,21 @@ def test_a_signal_to_all_processes_is_not_repeated(place):
     assert finish(run, 143) == ("saved\n", "")
 
 
+def test_a_killed_worker_fails_a_run_that_is_not_elastic(place):
+    script = place.script("""
+        session = Session("a")
+        total(session)
+        if RANK == 0:
+            sys.stdin.readline()
+            os.kill(os.getpid(), signal.SIGKILL)
+        say("done")
+    """)
+    run = place.start(*RUN, "--nproc-per-node=2", "--max-restarts=1", script)
+    expect(run, "done")  # Rank 1 has passed its last collective, so it succeeds.
+    errors = finish(run, 137)[1]
+    assert "rank 0 was killed by signal 9, and the job is not elastic" in errors
+
+
 def test_a_preempted_run_is_no_success(place):
     script = place.script('Session("a", min_ranks=1); sys.exit(143)')
     assert "no restart is left" in finish(place.start(*RUN, "--max-restarts=1", script), 143)[1]

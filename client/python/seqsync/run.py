@@ -217,6 +217,12 @@ class _Launcher:
         if self.workers and (nodes.problem or (nodes.rank and nodes.state.get("ending"))):
             self._end(1, nodes.problem or "the launcher of node 0 is ending")
 
+    def _jobs(self) -> list[dict[str, Any]]:
+        """The jobs that this node's daemon knows, ended ones too. Empty if it does not answer."""
+        command = [str(NATIVE / "bin" / "seqctl"), "--admin", self.admin, "-t", "1s", "jobs"]
+        output = subprocess.run([*command, "--json"], capture_output=True).stdout
+        return list(json.loads(output or "{}").get("jobs", []))
+
     def _in_vain(self, succeeded: bool) -> list[int]:
         """The ranks that wait to join although a worker has succeeded, only restarted ones are
         left, and no job has run for some seconds."""
@@ -229,9 +235,7 @@ class _Launcher:
         if now < self.asked + 1:
             return list(nodes.state.get("in vain", ()))
         self.asked = now
-        command = [str(NATIVE / "bin" / "seqctl"), "--admin", self.admin, "-t", "1s", "jobs"]
-        output = subprocess.run([*command, "--json"], capture_output=True).stdout
-        jobs = json.loads(output or "{}").get("jobs", [])
+        jobs = self._jobs()
         if any(job["state"] == "running" for job in jobs):
             self.busy = now
         ranks = range(
@@ -260,6 +264,8 @@ class _Launcher:
             how = f"was killed by signal {-code}" if code < 0 else f"has exited with status {code}"
             if not 128 < status < 128 + signal.NSIG or status == 128 + signal.SIGINT:
                 self._end(status, f"rank {rank} {how}")
+            elif any(not job["min_ranks"] for job in self._jobs()):
+                self._end(status, f"rank {rank} {how}, and the job is not elastic")
             elif self._may_restart(f"rank {rank} {how}"):
                 self._start(rank, late=True)
             else:
