@@ -51,9 +51,11 @@ int seqsync__short_wait(struct seqsync_step *step, uint32_t bucket, const void *
     struct seqsync_session *session = step->session;
     const struct seqsync__short_bucket own = bucket_open(session, bucket);
     const uint64_t start = seqsync__now_ns();
+
+    seqsync__tell_observer();
     const int r = seqsync__short_bucket_wait(&own, step->number, &session->shortway.patience);
     const uint64_t waited = seqsync__now_ns() - start;
-
+    seqsync__tell_observer();
     session->counters.wait_ns += waited;
     step->wait_ns += waited;
     step->waits_ns[SEQSYNC__WAIT_GRADIENT] += waited;

@@ -310,6 +310,9 @@ int seqsync__wait_word(struct seqsync_session *session, enum seqsync__wait kind,
                        uint32_t value, const char *format, ...)
     __attribute__((format(printf, 5, 6)));
 
+/* Before and after a wait; see seqsync_observe_waits(). */
+void seqsync__tell_observer(void);
+
 /* Asks the caller whether to go on waiting. 0, or the error that has ended the session. */
 int seqsync__poll_interrupt(struct seqsync_session *session);
 

@@ -113,6 +113,20 @@ static int wait_check(struct seqsync_session *session)
     return 0;
 }
 
+static _Thread_local void (*wait_observer)(void);
+
+void seqsync_observe_waits(void (*observer)(void))
+{
+    wait_observer = observer;
+}
+
+void seqsync__tell_observer(void)
+{
+    if (wait_observer != NULL) {
+        wait_observer();
+    }
+}
+
 int seqsync__wait_word(struct seqsync_session *session, enum seqsync__wait kind, const void *word,
                        uint32_t value, const char *format, ...)
 {
@@ -125,6 +139,7 @@ int seqsync__wait_word(struct seqsync_session *session, enum seqsync__wait kind,
         }
         spin_pause();
     }
+    seqsync__tell_observer();
     struct seqsync__limit limit = seqsync__limit(seqsync__limit_ms(session));
     const uint64_t start = limit.seen_ns;
     uint64_t slice_ns = WAIT_SLICE_NS;
@@ -162,5 +177,6 @@ int seqsync__wait_word(struct seqsync_session *session, enum seqsync__wait kind,
     session->counters.wait_ns += waited;
     session->step.wait_ns += waited;
     session->step.waits_ns[kind] += waited;
+    seqsync__tell_observer();
     return r;
 }

@@ -192,6 +192,7 @@ static void answer_plan(struct driver *driver, const struct job *job, const stru
     shards->query_moved_bytes = job->query_moved_bytes;
     shards_depth(job, shards);
     shards->sequence_count = plan->sequence_count;
+    shards->planned_link_rate = job->planned_link_rate;
     shards->by_speed = job->is_by_speed;
     shards->strategy = answer_text(driver, "%s", job->strategy);
     shards->predicted_step_seconds = job->last_forecast.step_ns * 1e-9;

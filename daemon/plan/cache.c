@@ -30,6 +30,7 @@ static void hash_model(struct hash *hash, const struct plan_model *model, uint32
     hash_u32(hash, model->head_dim);
     hash_u32(hash, model->element_bytes);
     hash_u32(hash, model->transient);
+    hash_u32(hash, model->waits_in_layers);
     hash_double(hash, model->pair_seconds);
     hash_double(hash, model->bandwidth);
     hash_double(hash, model->latency);

@@ -205,6 +205,13 @@ void seqsync_session_counters(const struct seqsync_session *session,
                               struct seqsync_session_counters *ret);
 
 /*
+ * For profilers: the calling thread calls @observer before and after each of its waits for K/V,
+ * dK/dV, a bucket or a collective of collective.h that has a group. NULL ends that. The observer
+ * must not call this library.
+ */
+void seqsync_observe_waits(void (*observer)(void));
+
+/*
  * Shared buffers: @bytes of zeroed memory in a sealed memfd that the daemon made and charges to
  * this user. 64-byte aligned. The session frees what the caller did not.
  *

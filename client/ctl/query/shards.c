@@ -120,10 +120,13 @@ static json_t *shards_json(const Seqsync__Admin__Shards *shards)
         json_array_append_new(list, shard_json(shards->shards[i]));
     }
     return json_pack(
-        "{s:s, s:o, s:b, s:o, s:I, s:I, s:I, s:I, s:I, s:I, s:I, s:I, s:I, s:o, s:o, s:o, s:o}",
+        "{s:s, s:o, s:b, s:o, s:o, s:I, s:I, s:I, s:I, s:I, s:I, s:I, s:I, s:I, s:o, s:o, s:o, "
+        "s:o}",
         "schema", "seqctl.shards/1", "strategy", text_json(shards->strategy), "by_speed",
-        shards->by_speed, "job", shards->job ? job_json(shards->job) : json_null(),
-        "sequence_count", (json_int_t)shards->sequence_count, "kv_planned_bytes",
+        shards->by_speed, "planned_link_bytes_per_second",
+        text_json_number((double)shards->planned_link_rate), "job",
+        shards->job ? job_json(shards->job) : json_null(), "sequence_count",
+        (json_int_t)shards->sequence_count, "kv_planned_bytes",
         (json_int_t)shards->kv_planned_bytes, "kv_moved_bytes", (json_int_t)shards->kv_moved_bytes,
         "kv_ranks", (json_int_t)shards->kv_ranks, "kv_ranks_at_once",
         (json_int_t)shards->kv_ranks_at_once, "kv_layers_apart",
@@ -203,6 +206,10 @@ static void links_title(const struct ctl *ctl, const Seqsync__Admin__Shards *sha
         title_line(ctl, "links between nodes: %s/s (%s to %s) to %s/s",
                    text_bytes(slow, sizeof(slow), (uint64_t)slowest->bytes_per_second),
                    slowest->from, slowest->to, text_bytes(fast, sizeof(fast), (uint64_t)most));
+    }
+    if (shards->planned_link_rate > 0) {
+        title_line(ctl, "the plan assumes %.10g Mbit/s between nodes",
+                   8e-6 * (double)shards->planned_link_rate);
     }
 }
 

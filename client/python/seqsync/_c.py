@@ -209,6 +209,7 @@ _SIGNATURES = {
     "session_generation": "l:p",
     "session_step_timeout_ms": "i:p",
     "session_counters": "v:pp",
+    "observe_waits": "v:p",
     "session_register": "i:ppipi",
     "session_add_layers": "i:ppip",
     "replica_sync": "i:pppi",

@@ -26,6 +26,10 @@
 #define MOVES_LEAST 100000
 #define MOVES_MOST 400000
 
+/* Times its share of the tokens that a rank may hold to save traffic. Sequences are also split
+ * because they do not fit, and the daemon does not know the memory of a rank's activations. */
+#define TOKENS_MOST 1.5
+
 /* Queries may travel if all layers of the space can do with that. */
 static void allow_loans(const struct job *job, struct plan_input *input)
 {
@@ -152,6 +156,18 @@ static int predict(const struct plan_order *order, struct cost *ret)
     return r;
 }
 
+static void limit_shares(struct plan_order *order)
+{
+    const struct plan_space *space = &order->plan->spaces[SEQSYNC_SPACE_TOKENS];
+    const int64_t most =
+        1 + (int64_t)(TOKENS_MOST * (double)space->total / order->input.rank_count);
+
+    for (uint32_t rank = 0; rank < order->input.rank_count; rank++) {
+        order->rank_tokens[rank] = space->parts[rank].rows > most ? space->parts[rank].rows : most;
+    }
+    order->input.rank_tokens = order->rank_tokens;
+}
+
 /*
  * The first plan is one of even work that reads little, found in some milliseconds. That is the
  * best where computing hides the traffic. Where it does not, plans for the shortest step are looked
@@ -178,8 +194,12 @@ static int order_improve(struct plan_order *order)
     }
     order->input.model = waits ? &order->model : NULL;
     order->input.moves = moves < MOVES_MOST ? (uint64_t)moves : MOVES_MOST;
+    if (waits && order->model.waits_in_layers) {
+        limit_shares(order);
+    }
     order->plan = NULL;
     r = plan_order_make(order);
+    order->input.rank_tokens = NULL;
     if (r == 0) {
         r = predict(order, &after);
     }

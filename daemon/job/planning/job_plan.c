@@ -225,6 +225,7 @@ static int take_plan(struct plan_job *work)
     work->old_key = job->plan_key;
     job->plan = work->order.plan;
     job->plan_key = work->order.key;
+    job->planned_link_rate = job->member_count > 1 ? (uint64_t)work->order.machine.link_rate : 0;
     job->is_by_speed = work->order.input.rank_speeds != NULL;
     work->order.plan = NULL;
     take_layouts(job, &work->layouts);

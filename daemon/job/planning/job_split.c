@@ -163,7 +163,12 @@ struct plan_model plan_order_model(const struct plan_order *order)
         model.heads_kv = model.heads;
     }
     if (model.layers > 0) {
+        const struct arena_format *format = &job->formats[first - job->exchanges];
         model.pair_seconds = operations / model.layers / order->machine.rank_rate;
+        if (format->transient && order->batch.workload.rank_rate > 0 && job->member_count > 1) {
+            model.transient = model.waits_in_layers = true;
+            model.element_bytes = format->dtype > SEQSYNC_F32 ? 2 : sizeof(float);
+        }
     }
     return model;
 }

@@ -253,6 +253,7 @@ struct job {
     struct links link_speeds;              /* as all nodes know them */
     uint32_t link_turn;                    /* member whose link a rank has told of last */
     char strategy[WIRE_STRATEGY_MAX];      /* what the plan does, in words */
+    uint64_t planned_link_rate;            /* bytes per second that the plan assumes */
     bool is_by_speed;                      /* the plan heeds how fast ranks were */
     uint64_t kv_planned_bytes;             /* into this node, per step */
     uint64_t kv_moved_bytes;               /* in the open or last step */

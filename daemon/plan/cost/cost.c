@@ -223,6 +223,19 @@ void cost_sum_up(const struct plan *plan, const struct plan_input *input,
     ret->remote_kv_ratio = ring > 0 ? rows / ring : 0;
 }
 
+/* The share of a rank's pairs that have its own keys. Drafts have no tiles to tell it. */
+#define OWN_KEYS 0.5
+
+static double overlapped(const struct cost_rank *rank, const struct plan_model *model,
+                         double slowness)
+{
+    const double own = OWN_KEYS * (double)rank->area * model->layers * model->pair_seconds;
+    const double hiding = model->waits_in_layers ? own * slowness : rank->compute_seconds;
+
+    return max_double(rank->compute_seconds,
+                      rank->compute_seconds - hiding + rank->traffic_seconds);
+}
+
 int cost_plan(const struct plan *plan, const struct plan_input *input, struct cost_rank *ret_ranks,
               struct cost *ret)
 {
@@ -256,7 +269,7 @@ int cost_plan(const struct plan *plan, const struct plan_input *input, struct co
             /* What comes in forward goes out backward, and the other way around. */
             rank->traffic_seconds =
                 cost_passes(model) * layers * max_double(receive[node], send[node]);
-            rank->seconds = max_double(rank->compute_seconds, rank->traffic_seconds) +
+            rank->seconds = overlapped(rank, model, cost_slowness(input, i)) +
                             (temporal > 0 ? temporal_seconds(plan, input, node) : 0);
         }
         cost_sum_up(plan, input, ret_ranks, ret);

@@ -2,7 +2,8 @@
  * How long a step takes according to the model, from a finished plan: every rank computes its pairs
  * and its tokens' other work, every node receives K/V in the forward pass and returns dK/dV in the
  * backward pass. Traffic goes on while ranks compute, so that a rank takes as long as the longer of
- * the two.
+ * the two. With plan_model.waits_in_layers, a layer's K/V leave only when its attention begins, so
+ * the rank waits for all traffic that outlasts the tiles of its own keys.
  */
 #ifndef SEQSYNC_PLAN_COST_H
 #define SEQSYNC_PLAN_COST_H

@@ -70,6 +70,7 @@ struct plan_model {
     uint32_t switches;      /* 0 .. layers: how often a forward pass changes between spatial and
                                temporal layers, see temporal.h; costs only */
     bool transient;         /* K/V are released after each pass (seqsync/layer.h); costs only */
+    bool waits_in_layers;   /* only attention to a rank's own keys hides traffic; see cost.h */
     double pair_seconds;    /* > 0: forward and backward, on the fastest rank */
     double bandwidth; /* bytes a second that a node takes from another, and sends to one at the
                          same time; 0: traffic takes no time */

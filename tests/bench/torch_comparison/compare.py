@@ -1,113 +1,49 @@
-"""Compares a training step of a Llama with seqsync, DeepSpeed Ulysses and one process."""
+"""Compares training steps with seqsync, DeepSpeed Ulysses, DDP and one process."""
 
 import argparse
 import contextlib
+import functools
 import importlib.metadata
 import json
-import math
 import os
 import re
-import socket
 import statistics
-import subprocess
 import sys
-import tempfile
 import warnings
-from multiprocessing.connection import Connection, wait
 from pathlib import Path
 
 TESTS = Path(__file__).resolve().parents[2]
 sys.path += [str(TESTS / "bench"), str(TESTS / "python")]
 
+from comparison import hosts  # noqa: E402
 from model_sweep import report, timing  # noqa: E402
-from torch_comparison import long_sequences  # noqa: E402
+from torch_comparison import long_sequences, plots, two_hosts  # noqa: E402
+from torch_comparison.contender import Contender  # noqa: E402
 
-STEP_TOKENS, MEMORY_TOKENS = 8192, 16384
-DEADLINE_SECONDS = 600
+STEP_TOKENS, ELASTIC_TOKENS, MEMORY_TOKENS = 8192, 6144, 16384
 # Freed tensors go back to the system, so that resident memory is what is allocated.
 EXACT_MEMORY = {"MALLOC_MMAP_THRESHOLD_": "65536", "MIMALLOC_PURGE_DELAY": "0"}
 
 
-class Contender:
-    """Worker processes that stay idle between the steps that they are asked for."""
-
-    def __init__(self, stack, name, workers, threads=1, env=()):
-        folder = stack.enter_context(tempfile.TemporaryDirectory())
-        listener = stack.enter_context(socket.socket(socket.AF_UNIX))
-        listener.bind(address := os.path.join(folder, "driver"))
-        listener.listen()
-        listener.settimeout(DEADLINE_SECONDS)
-        command = [sys.executable, Path(__file__).with_name("worker.py"), address, name, threads]
-        if name != "one":
-            torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
-            command = [*torchrun, "--nproc-per-node", workers, *command[1:]]
-        environment = {**os.environ, "OMP_NUM_THREADS": str(threads), "DS_ACCELERATOR": "cpu"}
-        self.process = subprocess.Popen(
-            list(map(str, command)), env=environment | dict(env), stdout=subprocess.DEVNULL
-        )
-        stack.callback(self.close)
-        self.ranks = []
-        while len(self.ranks) < workers:
-            while not wait([listener], 1):
-                if self.process.poll() is not None:
-                    sys.exit(f"error: the workers of {name} ended before their first step")
-            self.ranks.append(Connection(listener.accept()[0].detach()))
-        self.pids = [rank.recv() for rank in self.ranks]
-
-    def close(self):
-        with contextlib.suppress(OSError):
-            for rank in self.ranks:
-                rank.send(None)
-        try:
-            self.process.wait(60)
-        except subprocess.TimeoutExpired:
-            self.process.terminate()
-
-    def step(self, tokens, bf16=False, meanwhile=None):
-        """Seconds of the slowest rank, the gradient norm, and each rank's shared memory."""
-        for rank in self.ranks:
-            rank.send((tokens, bf16))
-        while meanwhile and not wait(self.ranks, 0.002):
-            meanwhile()
-        if not all(rank.poll(DEADLINE_SECONDS) for rank in self.ranks):
-            sys.exit(f"error: a step took more than {DEADLINE_SECONDS} s")
-        seconds, norms, shared = zip(*(rank.recv() for rank in self.ranks), strict=True)
-        return max(seconds), norms[0], shared
-
-    def private_bytes(self):
-        texts = (Path(f"/proc/{pid}/status").read_text() for pid in self.pids)
-        return [int(re.search(r"RssAnon:\s+(\d+)", text)[1]) * 1024 for text in texts]
-
-    def activation_bytes(self):
-        """The largest growth of a worker, private and shared, from a short step to a long one."""
-        self.step(64)
-        shared_before = self.step(64)[2]
-        before, samples = self.private_bytes(), []
-        shared = self.step(MEMORY_TOKENS, meanwhile=lambda: samples.append(self.private_bytes()))[2]
-        peaks = map(max, zip(*samples, strict=True))
-        growths = zip(peaks, before, shared, shared_before, strict=True)
-        return max(peak - base + mapped - earlier for peak, base, mapped, earlier in growths)
+def _in_turns(runs, tokens, rounds):
+    """The seconds of each of `runs`, a contender's name and whether it uses bf16, by round."""
+    with contextlib.ExitStack() as stack:
+        contenders = {name: Contender(stack, name) for name in {name for name, _ in runs} - {"one"}}
+        contenders["one"] = Contender(stack, "one", 1, threads=2)
+        seconds, expected = {run: [] for run in runs}, contenders["one"].step([tokens])
+        for number in range(-2, rounds):  # two rounds warm up
+            for name, bf16 in runs[:: 1 if number % 2 else -1]:
+                step = contenders[name].step([tokens], bf16)
+                step.check(name, expected, 2e-2 if bf16 else 1e-4)
+                seconds[name, bf16] += [step.seconds] if number >= 0 else []
+    for (name, bf16), times in seconds.items():
+        print(f"{name}, {'bf16' if bf16 else 'f32'}: {statistics.median(times):.3f} s")
+    return seconds
 
 
 def step_rows(rounds):
-    with contextlib.ExitStack() as stack:
-        contenders = {
-            "seqsync": Contender(stack, "seqsync", 2),
-            "ulysses": Contender(stack, "ulysses", 2),
-            "one": Contender(stack, "one", 1, threads=2),
-        }
-        runs = [(name, False) for name in contenders] + [("seqsync", True), ("ulysses", True)]
-        seconds, norms = {run: [] for run in runs}, {}
-        for number in range(-2, rounds):  # two rounds warm up
-            for name, bf16 in runs[:: 1 if number % 2 else -1]:
-                took, norms[name, bf16], _ = contenders[name].step(STEP_TOKENS, bf16)
-                seconds[name, bf16] += [took] if number >= 0 else []
-    for (name, bf16), norm in norms.items():
-        print(
-            f"{name}, {'bf16' if bf16 else 'f32'}: {statistics.median(seconds[name, bf16]):.3f} s"
-        )
-        if not math.isclose(norm, norms["one", False], rel_tol=2e-2 if bf16 else 1e-4):
-            sys.exit(f"error: {name} has gradient norm {norm}, one process {norms['one', False]}")
+    runs = [(name, False) for name in ("seqsync", "ulysses", "one")]
+    seconds = _in_turns([*runs, ("seqsync", True), ("ulysses", True)], STEP_TOKENS, rounds)
     for name, peer, bf16, target in (
         ("f32 step, speedup over DeepSpeed Ulysses", "ulysses", False, 1.25),
         ("f32 step, speedup over one process with 2 threads", "one", False, 1.1),
@@ -117,10 +53,32 @@ def step_rows(rounds):
         yield report.row(name, [theirs / ours for theirs, ours in pairs], "ratio", least=target)
 
 
+def elastic_rows(rounds):
+    seconds = _in_turns([("elastic", False), ("seqsync", False)], ELASTIC_TOKENS, rounds)
+    ratios = [elastic / plain for elastic, plain in zip(*seconds.values(), strict=True)]
+    yield report.row("step of an elastic job against another", ratios, "ratio", most=1.02)
+
+
+def _activation_bytes(contender):
+    """The largest growth of a worker, private and shared, from a short step to a long one."""
+
+    def private():
+        texts = (Path(f"/proc/{pid}/status").read_text() for pid in contender.pids)
+        return [int(re.search(r"RssAnon:\s+(\d+)", text)[1]) * 1024 for text in texts]
+
+    contender.step([64])
+    shared_before = contender.step([64]).shared_bytes
+    before, samples = private(), []
+    step = contender.step([MEMORY_TOKENS], meanwhile=lambda: samples.append(private()))
+    peaks = map(max, zip(*samples, strict=True))
+    growths = zip(peaks, before, step.shared_bytes, shared_before, strict=True)
+    return max(peak - base + mapped - earlier for peak, base, mapped, earlier in growths)
+
+
 def memory_row():
     with contextlib.ExitStack() as stack:
-        four = Contender(stack, "seqsync", 4, env=EXACT_MEMORY).activation_bytes()
-        one = Contender(stack, "one", 1, threads=2, env=EXACT_MEMORY).activation_bytes()
+        four = _activation_bytes(Contender(stack, "seqsync", 4, env=EXACT_MEMORY))
+        one = _activation_bytes(Contender(stack, "one", 1, threads=2, env=EXACT_MEMORY))
     print(f"activation memory: {four / 2**20:.0f} MiB of 4 workers each, {one / 2**20:.0f} of one")
     return report.row(
         "peak activation memory, 4 workers against 1", [four / one], "ratio", most=0.4
@@ -141,21 +99,35 @@ def machine():
 def main():
     parser = argparse.ArgumentParser(prog="tests/bench/compare-torch", description=__doc__)
     parser.add_argument("--json", type=Path, help="write machine and rows to this file")
-    parser.add_argument("--rounds", type=int, default=9, help="of each contender, in turns")
+    parser.add_argument("--rounds", type=int, help="of each contender; 3 on hosts, otherwise 9")
+    parser.add_argument("--layers", type=int, default=2, help="of the models on hosts")
+    parser.add_argument("--plots", type=Path, help="draw packs.png and memory.png in this folder")
     parser.add_argument("--base", type=Path, help=f"an environment with commit {timing.BASE}")
+
+    def plot(draw):
+        name = draw and args.plots and args.plots / f"{draw.__name__}.png"
+        return functools.partial(draw, name) if name else lambda *_: None
+
     parts = {
-        "ulysses": lambda: [*step_rows(args.rounds), memory_row()],
+        "packs": lambda: two_hosts.rows("Llama", args.layers, args.rounds or 3, plot(plots.packs)),
+        "clips": lambda: two_hosts.rows("Wan", args.layers, args.rounds or 3, plot(None)),
+        "ulysses": lambda: [*step_rows(rounds), memory_row()],
+        "elastic": lambda: elastic_rows(rounds),
+        "workers": lambda: long_sequences.worker_rows(plot(plots.memory)),
         "memory": long_sequences.memory_rows,
         "traffic": long_sequences.traffic_rows,
-        "speed": lambda: timing.speed_rows(args.rounds, args.base, ["narrow Llama"], 1.1),
+        "speed": lambda: timing.speed_rows(rounds, args.base, ["narrow Llama"], 1.1),
         "million": long_sequences.million_rows,
     }
     parser.add_argument("--part", choices=parts, action="append", help="the default is all")
     args = parser.parse_args()
     warnings.simplefilter("ignore", FutureWarning)
-    if args.rounds < 1:
-        parser.error("--rounds must be at least 1")
-    rows = [entry for part in args.part or parts for entry in parts[part]()]
+    if (rounds := 9 if args.rounds is None else args.rounds) < 1 or args.layers < 1:
+        parser.error("--rounds and --layers must be at least 1")
+    try:
+        rows = [entry for part in args.part or parts for entry in parts[part]()]
+    except hosts.Refused as error:
+        sys.exit(f"error: cannot make the hosts of the parts packs and clips: {error}")
     for entry in rows:
         print(report.line(entry))
     if args.json:

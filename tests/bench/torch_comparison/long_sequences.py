@@ -112,14 +112,18 @@ def formula(tokens, workers, layers, tiles_mlp):
     return 4 * per_token * tokens / workers
 
 
-def memory_rows():
-    for name, use, most in (
-        ("own loss from the logits", "own", 0.35),
-        ("built-in loss and argmax", "argmax", 0.35),
-        ("built-in loss", "built-in", 0.10),
-    ):
-        ratio = measure(4, use)[0] / measure(0, use)[0]
+def worker_rows(plot):
+    workers, mebibytes = (0, 2, 4, 8), {}
+    for name, use, most in (("built-in loss", "built-in", 0.10), ("own loss", "own", 0.35)):
+        peaks = mebibytes[name] = [measure(count, use)[0] / MIB for count in workers]
+        ratio = peaks[workers.index(4)] / peaks[0]
         yield row(f"memory, {name}, 4 workers against one process", [ratio], "ratio", most=most)
+    plot(TOKENS, workers, mebibytes)
+
+
+def memory_rows():
+    ratio = measure(4, "argmax")[0] / measure(0, "argmax")[0]
+    yield row("memory, loss and argmax, 4 workers against one process", [ratio], "ratio", most=0.35)
     for use in ("built-in", "own"):
         ratio = measure(8, use, 8 * TOKENS, "packed")[0] / measure(1, use, TOKENS, "packed")[0]
         yield row(f"memory, {use} loss, 8 times the ranks and tokens", [ratio], "ratio", most=1.3)

@@ -1,73 +1,17 @@
-"""One rank of a contender. It runs the steps that compare.py asks for over a socket."""
+"""One rank of a contender. It runs the steps that contender.py asks for over a socket."""
 
 import os
 import sys
 import time
 from multiprocessing.connection import Client
+from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from torch.nn import functional as F
-from transformers import AttentionInterface, LlamaConfig, LlamaForCausalLM
 
-CONFIG = LlamaConfig(
-    vocab_size=1024,
-    hidden_size=256,
-    intermediate_size=704,
-    num_hidden_layers=2,
-    num_attention_heads=4,
-    num_key_value_heads=4,
-    max_position_embeddings=16384,
-    use_cache=False,
-)
+sys.path.append(str(Path(__file__).resolve().parents[1]))
 
-
-def one_process(model):
-    return lambda ids: model(input_ids=ids, labels=ids).loss
-
-
-def with_seqsync(model):
-    import seqsync.torch
-
-    return one_process(seqsync.torch.parallelize(model))
-
-
-def ulysses(model):
-    """DeepSpeed's all-to-all around PyTorch's fused attention, and DDP, both over Gloo."""
-    import deepspeed.comm
-    from deepspeed.comm.torch import TorchBackend
-    from deepspeed.sequence.layer import DistributedAttention
-
-    dist.init_process_group("gloo")
-    deepspeed.comm.comm.cdb = TorchBackend("gloo", None, None)
-    rank, size = dist.get_rank(), dist.get_world_size()
-
-    def local(*qkv):
-        heads_first = (x.transpose(1, 2) for x in qkv)
-        return F.scaled_dot_product_attention(*heads_first, is_causal=True).transpose(1, 2)
-
-    distributed = DistributedAttention(local, dist.group.WORLD, scatter_idx=2, gather_idx=1)
-
-    def attention(module, q, k, v, *_, **__):
-        return distributed(*(x.to(v.dtype).transpose(1, 2) for x in (q, k, v)), 0), None
-
-    AttentionInterface.register("ulysses", attention)
-    model.set_attn_implementation("ulysses")
-    ddp = torch.nn.parallel.DistributedDataParallel(model)
-
-    def loss(ids):
-        tokens = ids.shape[1]
-        own = torch.arange(tokens).chunk(size)[rank]
-        labels = F.pad(ids, (0, 1), value=-100)[:, own + 1]
-        return ddp(
-            input_ids=ids[:, own],
-            position_ids=own[None],
-            labels=labels,
-            shift_labels=labels,
-            num_items_in_batch=(tokens - 1) / size,
-        ).loss
-
-    return loss
+from torch_comparison import steps  # noqa: E402
 
 
 def shared_bytes():
@@ -85,25 +29,43 @@ def shared_bytes():
     return total
 
 
-def main(address, contender, threads):
+def main(address, contender, threads, family, layers):
     torch.set_num_threads(int(threads))
     torch.manual_seed(0)
-    model = LlamaForCausalLM(CONFIG)
-    loss_of = {"one": one_process, "seqsync": with_seqsync, "ulysses": ulysses}[contender](model)
+    family = getattr(steps, family)
+    model = family.build(int(layers))
     optimizer = torch.optim.AdamW(model.parameters(), 0.0)  # every step sees the same weights
+    if contender in ("seqsync", "elastic"):
+        import seqsync.torch
+
+        seqsync.torch.parallelize(model, min_ranks=int(contender == "elastic"))
+    elif contender != "one":
+        dist.init_process_group("gloo")
+    losses = getattr(family, contender.replace("elastic", "seqsync"))(model)
+
+    def passes(_=None):
+        with torch.autocast("cpu", torch.bfloat16, enabled=bf16):
+            for loss in losses(samples):
+                with torch.autocast("cpu", enabled=False):
+                    loss.backward()
+
+    if contender == "elastic":
+        step = seqsync.torch.Elastic(model, optimizer=optimizer).steps(1 << 30, passes).__next__
+    else:
+        step = passes
     with Client(address) as driver:
         driver.send(os.getpid())
         while request := driver.recv():
-            tokens, bf16 = request
-            ids = torch.randint(1024, (1, tokens), generator=torch.Generator().manual_seed(1))
+            (lengths, bf16), generator = request, torch.Generator().manual_seed(1)
+            samples = [family.sample(tokens, generator) for tokens in lengths]
             start = time.perf_counter()
-            with torch.autocast("cpu", torch.bfloat16, enabled=bf16):
-                loss = loss_of(ids)
-            loss.backward()
-            norm = torch.nn.utils.clip_grad_norm_(model.parameters(), 1e9)
-            optimizer.step()
             optimizer.zero_grad()
-            driver.send((time.perf_counter() - start, norm.item(), shared_bytes()))
+            step()
+            torch.nn.utils.clip_grad_norm_(model.parameters(), 1e9)
+            optimizer.step()
+            driver.send((time.perf_counter() - start, shared_bytes()))
+            driver.recv()  # all ranks have finished
+            driver.send(torch.cat([p.grad.flatten() for p in model.parameters()]).numpy())
     if dist.is_initialized():
         dist.destroy_process_group()
 

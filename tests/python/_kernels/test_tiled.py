@@ -1,13 +1,17 @@
 """The staged path of accelerators, forced on the CPU. test_gpu.py runs it on CUDA's operators."""
 
+import os
 import random
+from unittest import mock
 
 import pytest
 import torch
+from parity import assert_close
 
 import seqsync
 from seqsync.torch import _kernels, check
 from seqsync.torch._kernels import tiled
+from seqsync.torch._transport import hardware
 
 NO_LIMIT = 1 << 63
 
@@ -75,3 +79,36 @@ def test_keys_are_streamed_only_to_a_kernel_that_can_take_them(ranks, monkeypatc
 def test_other_devices_are_refused():
     with pytest.raises(seqsync.UnsupportedError, match="'meta' is not supported: use"):
         _kernels.choose(torch.device("meta"), None)
+
+
+def kernels(flags):
+    """Only rank 1 has a CPU with `flags`."""
+    hardware._cpu_flags = lambda: frozenset(flags.split() if os.environ["RANK"] == "1" else ())
+    context, used = seqsync.torch.Context(torch.nn.Module()), []
+    q = torch.randn(300, 4, 16, requires_grad=True)
+    for dtype, options, asked in (
+        (torch.bfloat16, {}, ""),
+        (torch.bfloat16, {"softcap": 1e6}, ""),
+        (torch.float32, {}, ""),
+        (torch.bfloat16, {}, "avx2"),
+        (torch.float32, {}, "torch"),
+    ):
+        os.environ["SEQSYNC_KERNELS"], q.grad = asked, None
+        with mock.patch.object(tiled, "forward", wraps=tiled.forward) as forward:
+            with context.step(300, seqsync.torch.Mask.causal()) as step:
+                x = step.shard(q).to(dtype)
+                step.sum(step.attention(x, x, x, **options)).backward()
+        used.append(forward.called)
+        x = q.transpose(0, 1)
+        out = torch.nn.functional.scaled_dot_product_attention(x, x, x, is_causal=True)
+        bound = 1e-5 if dtype == torch.float32 else 1.6e-2
+        assert_close(q.grad, torch.autograd.grad(out.sum(), q)[0], bound)
+    return used
+
+
+@pytest.mark.parametrize(
+    "flags, takes_torch",
+    [("amx_bf16", True), ("avx512_bf16", True), ("AuthenticAMD avx512_bf16", False), ("", False)],
+)
+def test_bf16_takes_the_kernel_that_suits_the_cpu(ranks, flags, takes_torch):
+    assert ranks(kernels, flags) == [[takes_torch, False, False, False, True]] * 2

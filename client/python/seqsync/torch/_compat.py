@@ -47,6 +47,11 @@ from torch.utils._python_dispatch import _disable_current_modes  # noqa: E402
 tree_flatten, tree_unflatten = _pytree.tree_flatten, _pytree.tree_unflatten
 tree_leaves, tree_map_only = _pytree.tree_leaves, _pytree.tree_map_only
 
+# The profiler. Unlike record_function, these ranges are no operators that dispatch modes would see.
+
+is_profiling: Callable[[], bool] = torch._C._autograd._profiler_enabled
+profiler_range: Callable[[str], Any] = torch._C._profiler._RecordFunctionFast
+
 # Autograd
 
 

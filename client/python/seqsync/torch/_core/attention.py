@@ -1,8 +1,8 @@
 """Attention across the ranks as an autograd function.
 
 Autograd keeps K and V, as it does for PyTorch's own attention. Each pass publishes them to the
-other ranks, where they stay only until the next call. `no_grad` and activation checkpointing
-therefore free them without a word from the caller.
+other ranks, where they stay only until later calls need the room. `no_grad` and activation
+checkpointing therefore free them without a word from the caller.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from seqsync.torch._kernels.options import Options
 from seqsync.torch._plan.shapes import Layer
 from seqsync.torch._transport.base import Exchange
 from seqsync.torch._transport.layout import Layout
+from seqsync.torch._transport.ranges import ranged
 
 if TYPE_CHECKING:
     from seqsync.torch._core.step import Step
@@ -47,6 +48,7 @@ class Attention(torch.autograd.Function):
 
     @staticmethod
     @unrecorded
+    @ranged("attention")
     def forward(
         ctx: Any, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None, site: Site
     ) -> Tensor:
@@ -70,16 +72,16 @@ class _Gradients(torch.autograd.Function):
     would take the second derivative for zero."""
 
     @staticmethod
+    @ranged("attention")
     def forward(ctx: Any, site: Site, grad: Tensor, *saved: Tensor) -> tuple[Tensor | None, ...]:
         q, k, v, sinks, out, lse, number = saved
         planned, own = site.step._resume(site.layer).layout, site.step._layout
         transport = planned.group.transport
-        kv = transport.published
-        if kv is None or kv.number != int(number):
-            kv = site.publish(planned, k, v)
+        kept = (each for each in transport.published if each.number == int(number))
+        kv = next(kept, None) or site.publish(planned, k, v)
         rows = [own.move(x, planned) for x in (q, out, lse, grad)]
         dq, dk, dv, d_sinks = site.kernel.backward(kv, site.options, rows, sinks)
-        transport.release()
+        transport.release(kv)
         dk, dv = (x if site.layer.cross else planned.move(x, own) for x in (dk, dv))
         d_sinks = None if d_sinks is None else d_sinks.to(sinks)
         return planned.move(dq, own), dk, dv, d_sinks

@@ -26,7 +26,7 @@ from seqsync.torch._core.inputs import check_equal
 from seqsync.torch._core.step import Step
 from seqsync.torch._core.world import World
 from seqsync.torch._plan.mask import TOKENS_MAX, Mask, check_is_mask
-from seqsync.torch._plan.shapes import PLACEMENTS, SPLITS, Batch, Bucket, Layer
+from seqsync.torch._plan.shapes import PLACEMENTS, SPLITS, WIRE_FORMATS, Batch, Bucket, Layer
 from seqsync.torch._plan.workload import Speeds
 from seqsync.torch._transport.base import Transport
 from seqsync.torch._transport.device import DeviceTransport
@@ -111,12 +111,16 @@ class Context:
             "auto" takes the first for CUDA tensors and the second for others. A process group of
             all ranks is like "device", but replaces the one that seqsync would create.
         speeds: Those that the planner assumes, as a `Speeds`.
+        wire_format: How the daemons send gradients between nodes: "f32", or with a loss of
+            accuracy "bf16" (half the bytes) or "int8" (a quarter, with error feedback). float64
+            gradients stay exact.
 
     Raises:
         Error: An argument is invalid, the ranks have built different modules, or not all of them
             join the job in time.
         UnsupportedError: The parameters are sharded, but not by FSDP2, or `min_ranks` is combined
-            with `same_rng=False`, `cp_size`, a process group or another context.
+            with `same_rng=False`, `cp_size`, a process group or another context. A step raises it
+            if `wire_format` is set and NCCL, DDP, FSDP2 or an optimizer averages the gradients.
 
     Example:
         qkv = torch.nn.Linear(64, 3 * 64)
@@ -140,7 +144,9 @@ class Context:
         cp_size: int | None = None,
         transport: str | torch.distributed.ProcessGroup = "auto",
         speeds: Speeds | None = None,
+        wire_format: str = "f32",
     ) -> None:
+        _check_choice("wire_format", wire_format, WIRE_FORMATS)
         _check_choice("placement", placement, PLACEMENTS)
         _check_choice("split", split, SPLITS)
         self.__setstate__({"module": module, "placement": placement, "split": split})
@@ -151,7 +157,7 @@ class Context:
         if not isinstance(speeds, Speeds | None):
             raise Error(f"speeds is {speeds!r}; pass a seqsync.torch.Speeds")
         self.average_gradients, self.cp_size = average_gradients, cp_size
-        self.transport, self.speeds = transport, speeds or Speeds()
+        self.transport, self.speeds, self.wire_format = transport, speeds or Speeds(), wire_format
         if isinstance(min_ranks, bool) or not isinstance(min_ranks, int) or min_ranks < 0:
             raise Error(f"min_ranks is {min_ranks!r}; it must be an int from 0 to the world size")
         if min_ranks:
@@ -173,7 +179,15 @@ class Context:
 
     def __getstate__(self) -> dict[str, Any]:
         """A copy or a pickle keeps the options and opens its own sessions on first use."""
-        keys = "module", "placement", "split", "average_gradients", "cp_size", "speeds"
+        keys: tuple[str, ...] = (
+            "module",
+            "placement",
+            "split",
+            "average_gradients",
+            "cp_size",
+            "speeds",
+        )
+        keys += ("wire_format",)
         transport = self.transport if isinstance(self.transport, str) else "device"
         # Placements, and so the dropout masks of a resumed run, depend on the known layers.
         return {key: vars(self)[key] for key in keys} | {
@@ -189,6 +203,8 @@ class Context:
         self.cp_size = state.get("cp_size")
         self.transport = state.get("transport", "auto")
         self.speeds = state.get("speeds", Speeds())
+        self.wire_format = state.get("wire_format", "f32")
+        self._planned_for: Speeds | None = None  # of CPUs with a link between their nodes
         self._per_rank = False  # whether the ranks pass their own samples
         self._has_adapter = False
         self._passes = 0  # backward passes through unsplit calls, or all with several groups
@@ -263,6 +279,7 @@ class Context:
                 alive._compare(alive._passes, alive._parameters(), alive._all)
 
         gradients = Gradients(self._all, self._group, bool(self.average_gradients), without_step)
+        gradients.wire_format = self.wire_format
         return gradients
 
     @property
@@ -354,16 +371,25 @@ class Context:
         # The search needs to know the layers. It also trades tokens for attention work when it cuts
         # causal sequences, which makes ranks wait at every layer and use unequal memory.
         cuts_causal = len(sizes) < self._group.size and set(masks) == {Mask.causal()}
-        if placement == "auto" and (cuts_causal or not self._layers) and not self._spans_nodes():
+        searches = self._layers and (not cuts_causal or self._cpu_speeds())
+        if placement == "auto" and not (searches or self._devices_span_nodes()):
             placement = "zigzag" if len(sizes) <= ZIGZAG_SEQUENCES else "contiguous"
         return Batch(sizes, masks, contexts, placement)
 
-    def _spans_nodes(self) -> bool:
+    def _is_on_device(self) -> bool:
+        if not self._layers:
+            return self._group.transport.serves(self._device)
+        return any(layer.on_device for layer in self._layers)
+
+    def _devices_span_nodes(self) -> bool:
         """Whether the device transport has several nodes. Only the search keeps samples on one."""
-        on_device = any(layer.on_device for layer in self._layers)
-        if not self._layers and self._group.transport.serves(self._device):
-            on_device = True
-        return on_device and len({*self._job.nodes(self._group)}) > 1
+        return self._is_on_device() and len({*self._job.hardware(self._group).nodes}) > 1
+
+    def _cpu_speeds(self) -> Speeds | None:
+        """For ranks on CPUs with a link between their nodes. Collective."""
+        if self._is_on_device() or self._device.type != "cpu":
+            return None
+        return self._job.cpu_speeds(self._group, self.speeds)
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -459,7 +485,21 @@ class Context:
     def _track(self, parameters: list[nn.Parameter]) -> None:
         self._gradients.averages &= not owners.is_in_zero(parameters)
         self._stale_buckets |= self._gradients.track(parameters) and not self._world
-        self._gradients.delegate(owners.averaged_by_ddp(self._all.size), torch.is_grad_enabled())
+        by_ddp = owners.averaged_by_ddp(self._all.size)
+        self._gradients.delegate(by_ddp, torch.is_grad_enabled())
+        if self.wire_format != "f32" and (other := self._averager(bool(by_ddp))):
+            raise UnsupportedError(
+                f"wire_format applies to gradients that the daemons average, but here {other}"
+            )
+
+    def _averager(self, by_ddp: bool) -> str | None:
+        if by_ddp:
+            return "DDP does; remove wire_format, and register a compression hook with DDP"
+        if not self._gradients.averages or _compat.is_marked_by_fsdp(self.module.modules()):
+            return "FSDP or the optimizer does; remove wire_format, and set the dtype of its sums"
+        if self._wants(self._device) and not self._min_ranks:
+            return "the device transport does; remove wire_format, or pass transport='daemon'"
+        return None
 
     def _adopt(self, inputs: Any) -> None:
         """Takes on the parameters that `inputs` come from, if nothing else averages them."""
@@ -506,8 +546,10 @@ class Context:
                 self._note(layer, 1)
             for each, count in self._layers.items():
                 self._job.add(each, count)
-            assumed = _ASSUMED if not self._layers and self._spans_nodes() else None
-            self._job.begin(batch, self._group, self._weights, self.speeds, assumed)
+            assumed = _ASSUMED if not self._layers and self._devices_span_nodes() else None
+            self._planned_for = self._cpu_speeds()
+            speeds = self._planned_for or self.speeds
+            self._job.begin(batch, self._group, self._weights, speeds, assumed)
         except BaseException as error:
             if layer:
                 self._layers.pop(layer, None)

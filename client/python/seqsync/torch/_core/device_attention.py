@@ -20,6 +20,7 @@ from seqsync.torch._plan.schedule import Schedule
 from seqsync.torch._plan.segments import Call
 from seqsync.torch._transport.device import DeviceTransport
 from seqsync.torch._transport.memory import upload
+from seqsync.torch._transport.ranges import ranged
 
 if TYPE_CHECKING:
     from seqsync.torch._core.step import Step
@@ -157,6 +158,7 @@ class DeviceAttention(torch.autograd.Function):
 
     @staticmethod
     @unrecorded
+    @ranged("attention")
     def forward(
         ctx: Any, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None, site: DeviceSite
     ) -> Tensor:
@@ -191,6 +193,7 @@ class _Gradients(torch.autograd.Function):
     """The backward pass of `DeviceAttention`, as a function that refuses its own."""
 
     @staticmethod
+    @ranged("attention")
     def forward(
         ctx: Any, site: DeviceSite, shapes: list[torch.Size], _: Tensor, *tensors: Tensor
     ) -> tuple[Tensor | None, ...]:

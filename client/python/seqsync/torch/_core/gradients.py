@@ -16,6 +16,8 @@ from seqsync.torch._plan.shapes import BUCKETS_MAX, SUMMABLE, Bucket
 from seqsync.torch._transport.group import Group
 
 BUCKET_BYTES = 25 << 20  # larger where the model would need more buckets than the library has
+# A small model on a CPU gets this many buckets, so that most leave during the backward pass.
+_BUCKETS_LEAST, _BUCKET_BYTES_LEAST = 16, 1 << 19
 _NO_BUCKET = -1
 
 
@@ -45,6 +47,7 @@ class Gradients:
         self._by_ddp: set[int] = set()
         self._by_ddp_is_spent = False  # the next forward pass replaces it
         self.enabled = True
+        self.wire_format = "f32"
         self.buckets: list[Bucket] = []
         self._parameters: list[nn.Parameter] = []
         self._signature: list[tuple[Any, ...]] = []
@@ -96,12 +99,15 @@ class Gradients:
             for hook in self._hooks.pop(key):
                 hook.remove()
         total = sum(p.nbytes for p in trainable)
-        size = max(BUCKET_BYTES, total // (BUCKETS_MAX - len(SUMMABLE)))
+        size, small = BUCKET_BYTES, max(_BUCKET_BYTES_LEAST, total // _BUCKETS_LEAST)
+        size = min(size, small) if all(p.is_cpu for p in trainable) else size
+        size = max(size, total // (BUCKETS_MAX - len(SUMMABLE)))
         filling: dict[torch.dtype, tuple[int, int]] = {}  # a bucket and its bytes
         for p in trainable if self.averages else ():
             index, filled = filling.pop(p.dtype, (len(self.buckets), 0))
             if not filled:
-                self.buckets.append(Bucket(p.dtype, [], p.device))
+                wire_format = "f32" if p.dtype == torch.float64 else self.wire_format
+                self.buckets.append(Bucket(p.dtype, [], p.device, wire_format))
                 self._members.append([])
             self._bucket_of[id(p)] = index
             self._members[index].append(p)

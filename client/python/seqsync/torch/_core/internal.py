@@ -19,6 +19,7 @@ from seqsync.torch._core.context import ZIGZAG_SEQUENCES, Context
 from seqsync.torch._core.step import Step
 from seqsync.torch._plan.mask import Mask, is_window
 from seqsync.torch._plan.shapes import LAYER_MASKS_MAX, Layer
+from seqsync.torch._plan.workload import Speeds
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.layout import Layout
 from seqsync.torch._transport.memory import checksum
@@ -46,6 +47,16 @@ class Control:
     def groups(self) -> tuple[int, int]:
         """The number of this rank's group, and how many there are."""
         return self._context._groups
+
+    @property
+    def planned_for(self) -> Speeds | None:
+        """What the latest plan has assumed, if it was for CPUs with a link between their nodes."""
+        return self._context._planned_for
+
+    @property
+    def has_link(self) -> bool:
+        """Whether the next plan is such a one. Collective."""
+        return self._context._cpu_speeds() is not None
 
     @property
     def has_joined(self) -> bool:

@@ -402,8 +402,11 @@ class Step:
         if options.scale <= 0:  # C takes 0 for the default, and PyTorch's kernels give NaN below it
             q = -q if options.scale else q * 0
             options = dataclasses.replace(options, scale=-options.scale or 1)
-        kernel = _kernels.choose(q.device, self._group.transport)
         on_device, split = self._stays_on(q.device, options), self._context.split
+        is_plain = dtype == torch.bfloat16 and options.is_plain and split in ("auto", "keys")
+        job = self._context._job
+        torch_is_faster = is_plain and q.is_cpu and job.hardware(self._group).torch_bfloat16
+        kernel = _kernels.choose(q.device, self._group.transport, torch_is_faster)
         split = split if on_device or split in kernel.SPLITS else "keys"
         shape = q.shape[1], k.shape[1], q.shape[2], v.shape[2]
         layer = Layer(*shape, dtype, mask, cross, split, kernel.STREAMS, on_device)

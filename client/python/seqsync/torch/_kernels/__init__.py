@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import Protocol
 
 import torch
@@ -33,11 +34,11 @@ class Kernel(Protocol):
         """
 
 
-def choose(device: torch.device, transport: Transport) -> Kernel:
+def choose(device: torch.device, transport: Transport, torch_is_faster: bool) -> Kernel:
     if device.type not in ("cpu", "cuda"):
         raise UnsupportedError(
             f"attention on device '{device.type}' is not supported: use CUDA or the CPU"
         )
-    if native.serves(device, transport):
-        return native
-    return tiled
+    asked = "torch" if os.environ.get("SEQSYNC_STAGING") == "1" else os.getenv("SEQSYNC_KERNELS")
+    takes_torch = asked == "torch" if asked else torch_is_faster
+    return native if native.serves(device, transport) and not takes_torch else tiled

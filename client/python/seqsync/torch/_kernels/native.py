@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ctypes
-import os
 
 import torch
 from torch import Tensor
@@ -20,8 +19,7 @@ STREAMS = True
 
 
 def serves(device: torch.device, transport: Transport) -> bool:
-    declined = os.environ.get("SEQSYNC_STAGING") == "1"
-    return device.type == "cpu" and isinstance(transport, HostTransport) and not declined
+    return device.type == "cpu" and isinstance(transport, HostTransport)
 
 
 def forward(

@@ -12,7 +12,7 @@ from torch import nn
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._core.context import Context
 from seqsync.torch._models.adapter import Adapter
-from seqsync.torch._models.report import Report
+from seqsync.torch._models.report import Report, describe_link
 from seqsync.torch._plan.workload import Speeds
 
 M = TypeVar("M")
@@ -31,6 +31,7 @@ def parallelize(
     accelerator: Any = None,
     transport: Any = "auto",
     speeds: Speeds | None = None,
+    wire_format: str = "f32",
 ) -> M:
     """Splits the sequences of every call of a model over all ranks, or over groups of them.
 
@@ -52,6 +53,7 @@ def parallelize(
             then on it treats each group as one process.
         transport: See `Context`.
         speeds: See `Context`.
+        wire_format: See `Context`.
 
     Returns:
         `model`, changed in place. A module gains the method `no_sync` of `Context`. Its copies and
@@ -71,7 +73,7 @@ def parallelize(
     """
     options: dict[str, Any] = {"placement": placement, "split": split, "cp_size": cp_size}
     options |= {"min_ranks": min_ranks, "average_gradients": average_gradients}
-    options |= {"transport": transport, "speeds": speeds}
+    options |= {"transport": transport, "speeds": speeds, "wire_format": wire_format}
     is_trainer = isinstance(model, getattr(sys.modules.get("transformers.trainer"), "Trainer", ()))
     if per_rank_batches and (is_trainer or accelerator is not None):
         raise UnsupportedError(
@@ -124,7 +126,9 @@ def unsplit(model: nn.Module) -> contextlib.AbstractContextManager[None]:
 
 
 def explain(model: nn.Module) -> Report:
-    """Prints how the last call of a model was split. It needs no communication.
+    """Prints how the last call of a model was split, and for which link speed.
+
+    It needs no communication.
 
     Args:
         model: A model from `parallelize`.
@@ -146,4 +150,6 @@ def explain(model: nn.Module) -> Report:
     if (call := Adapter.needed(model).latest) is None:
         raise Error(f"{type(model).__name__} has had no split call yet")
     print(report := Report.of(call))
+    if speeds := call.control.planned_for:
+        print(describe_link(speeds, is_given=bool(call.context.speeds.bandwidth)))
     return report

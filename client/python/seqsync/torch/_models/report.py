@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from seqsync.torch._plan.workload import Speeds
 from seqsync.torch._sharded.call import SplitCall
 
 _LISTED = 5
@@ -35,6 +36,16 @@ class Report(NamedTuple):
         return "\n".join(
             lines + [f"{_size(x.bytes):>12}  {x.operator} at {x.source}" for x in listed]
         )
+
+
+def describe_link(speeds: Speeds, is_given: bool) -> str:
+    if not speeds.bandwidth:
+        return "planned for the daemons' own link speed, 10 Gbit/s or more (measured)"
+    source = "from" if is_given else "measured; fix it with"
+    return (
+        f"planned for {speeds.bandwidth * 8 / 1e6:,g} Mbit/s between nodes "
+        f"({source} Speeds(bandwidth={speeds.bandwidth:g}))"
+    )
 
 
 def _size(nbytes: int) -> str:

@@ -13,6 +13,7 @@ from seqsync.torch._plan.mask import Mask
 
 PLACEMENTS = {"auto": 0, "contiguous": 1, "zigzag": 2, "whole": 4, "measured": 5}
 SPLITS = {"auto": 0, "keys": 1, "heads": 2, "queries": 3}
+WIRE_FORMATS = {"f32": 0, "bf16": 1, "int8": 2}
 BUCKETS_MAX = _c.BUCKETS_MAX
 LAYER_MASKS_MAX = 2  # of a job, besides the masks of its batches
 SUMMABLE = {
@@ -59,6 +60,7 @@ class Bucket(NamedTuple):
     dtype: torch.dtype
     sizes: list[int]  # the elements of each
     device: torch.device
+    wire_format: str = "f32"  # between nodes
 
 
 class Tile(NamedTuple):

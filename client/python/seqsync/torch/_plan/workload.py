@@ -20,9 +20,11 @@ class Speeds:
 
     Args:
         flops: The floating-point operations per second that a rank reaches in attention. The
-            default is 3e14 with the device transport, and 5e10 without it.
+            default is 3e14 with the device transport. Without it, it is 5e10, and across a network
+            that much for each thread, or twice as much with AVX-512.
         bandwidth: The bytes per second that a node receives from other nodes. The default is 5e10
-            with the device transport, and the daemon's own estimate without it.
+            with the device transport. On CPUs it is measured once, and rounded to a power of ten
+            in bits per second.
         local_bandwidth: The bytes per second that a rank receives from others on its node, with
             the device transport. The default is 2e11.
 

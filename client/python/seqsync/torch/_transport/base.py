@@ -81,16 +81,15 @@ class Transport(abc.ABC):
 
     @abc.abstractmethod
     def publish(self, layer: Layer, call: int, k: Tensor, v: Tensor) -> Exchange:
-        """Replaces the published K and V. `call` counts the step's calls of `layer`."""
+        """May release earlier exchanges. `call` counts the step's calls of `layer`."""
 
     @property
     @abc.abstractmethod
-    def published(self) -> Exchange | None:
-        """The latest exchange, until it is released or its step ends."""
+    def published(self) -> Sequence[Exchange]:
+        """The exchanges of the open step that have not been released."""
 
     @abc.abstractmethod
-    def release(self) -> None:
-        """Ends the latest exchange."""
+    def release(self, exchange: Exchange) -> None: ...
 
     # Gradient buckets, within a planned step. Ranks may send them in different orders.
 

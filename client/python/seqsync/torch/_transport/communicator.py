@@ -24,6 +24,7 @@ from seqsync.torch import _compat
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.host import HostTransport
 from seqsync.torch._transport.job import Job
+from seqsync.torch._transport.ranges import ranged
 
 POLL_SECONDS = 0.25
 GRACE_SECONDS = 10  # for a collective to end, after the job has failed
@@ -61,6 +62,7 @@ class Communicator:
         is_cuda = self.device.type == "cuda"
         return torch.cuda.current_stream(self.device).record_event() if is_cuda else None
 
+    @ranged("exchange")
     def start(self, name: str, *arguments: Any) -> Callable[[], None]:
         """Starts a collective. The result makes the current stream wait for it, and on a CPU the
         caller. Until then, it holds the tensors."""
@@ -79,6 +81,7 @@ class Communicator:
 
         return wait
 
+    @ranged("wait")
     def _wait_on_host(self, work: Any) -> None:
         done = threading.Event()
         work.get_future().add_done_callback(lambda _: done.set())

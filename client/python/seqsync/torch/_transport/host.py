@@ -19,6 +19,7 @@ from seqsync.torch._plan.shapes import SUMMABLE, Bucket, Layer, Tile
 from seqsync.torch._transport.base import Exchange, Transport
 from seqsync.torch._transport.job import Job
 from seqsync.torch._transport.memory import borrow, on_host
+from seqsync.torch._transport.ranges import ranged
 
 
 class HostExchange(Exchange):
@@ -72,8 +73,9 @@ class HostTransport(Transport):
         self._job, self._session = job, job.session
         self.rank, self.size = job.session.rank, job.session.world_size
         self.first_rank = job.session.first_rank
-        self._latest: HostExchange | None = None
+        self._published: list[HostExchange] = []
 
+    @ranged("exchange")
     def _collective(self, name: str, *arguments: Any) -> None:
         addresses = (x.data_ptr() if isinstance(x, Tensor) else x for x in arguments)
         self._session.call(name, self._session, None, *addresses)
@@ -114,20 +116,27 @@ class HostTransport(Transport):
         self._collective("all_to_all", host, sent, result, received, _c.BF16)
         return result.to(x)
 
+    @ranged("exchange")
     def publish(self, layer: Layer, call: int, k: Tensor, v: Tensor) -> Exchange:
-        self.release()
-        self._latest = HostExchange(self._job, layer, call, k, v)
-        return self._latest
+        """Equal layers share two buffers. So their last two calls stay for the backward pass."""
+        indices = self._job.layers[layer]
+        kept = indices[-2:-1] if call == len(indices) - 1 else []
+        for each in self.published:
+            if each.index not in kept:
+                self.release(each)
+        self._published = [*self.published, HostExchange(self._job, layer, call, k, v)]
+        return self._published[-1]
 
     @property
-    def published(self) -> HostExchange | None:
-        return self._latest if self._latest and self._latest.step is self._job.step else None
+    def published(self) -> list[HostExchange]:
+        return [each for each in self._published if each.step is self._job.step]
 
-    def release(self) -> None:
-        published, self._latest = self.published, None
-        if published:
-            self._session.call("layer_release", published.step, published.index)
+    def release(self, exchange: Exchange) -> None:
+        assert isinstance(exchange, HostExchange)
+        self._published.remove(exchange)
+        self._session.call("layer_release", exchange.step, exchange.index)
 
+    @ranged("exchange")
     def send_bucket(self, index: int, bucket: Bucket, parts: Sequence[Tensor | None]) -> None:
         with self._session.lock:
             address = self._session.query("bucket_buffer", self._session, index)
@@ -138,6 +147,7 @@ class HostTransport(Transport):
                     view.copy_(part.detach())
             self._session.call("gradient_contribute", self._job.step, index, 1)
 
+    @ranged("exchange")
     def receive_bucket(self, index: int, bucket: Bucket, parts: Sequence[Tensor | None]) -> None:
         result = ctypes.c_void_p()
         with self._session.lock:

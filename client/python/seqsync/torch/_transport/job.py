@@ -24,14 +24,17 @@ from seqsync.torch._plan.shapes import (
     PLACEMENTS,
     SPLITS,
     SUMMABLE,
+    WIRE_FORMATS,
     Batch,
     Bucket,
     Layer,
     Tile,
 )
 from seqsync.torch._plan.workload import Speeds
+from seqsync.torch._transport import hardware
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.layout import Layout
+from seqsync.torch._transport.ranges import ranged
 
 _tile_fields = operator.attrgetter(*Tile._fields)
 
@@ -39,7 +42,7 @@ _tile_fields = operator.attrgetter(*Tile._fields)
 class Job:
     """Plans steps, whichever transport moves their tensors.
 
-    All layers are transient: K and V stay in shared memory until the next ones are published.
+    All layers are transient: K and V stay in shared memory until later ones are published.
     """
 
     layout: Layout  # of the open step
@@ -53,7 +56,8 @@ class Job:
         self._spaces: dict[Mask, int] = {}
         self._digest = 0  # of the latest plan
         self._schedules: dict[Layer, Schedule] = {}  # under that plan
-        self._nodes: list[int] = []
+        self._hardware: hardware.Hardware | None = None
+        self._bandwidth = 0
 
     @classmethod
     def open(cls, name: str, buckets: Sequence[Bucket], owner: str, cp_size: int = 0) -> Job:
@@ -66,10 +70,24 @@ class Job:
     def node(self) -> int:
         return int(self.session.query("session_node", self.session))
 
-    def nodes(self, group: Group) -> list[int]:
-        """That of each rank. Collective at first."""
-        self._nodes = self._nodes or [node for (node,) in group.numbers(self.node)]
-        return self._nodes
+    @unrecorded
+    def hardware(self, group: Group) -> hardware.Hardware:
+        """Collective at first."""
+        self._hardware = self._hardware or hardware.Hardware.of(group, self.node)
+        return self._hardware
+
+    def cpu_speeds(self, group: Group, given: Speeds) -> Speeds | None:
+        """`given`, completed for ranks that compute on CPUs. None without a link between nodes.
+
+        Collective at first.
+        """
+        found = self.hardware(group)
+        if not (len({*found.nodes}) > 1 if given.bandwidth else found.has_network):
+            return None
+        if not (given.bandwidth or self._bandwidth):
+            self._bandwidth = hardware.bandwidth(group, found.nodes)
+        measured = self._bandwidth if self._bandwidth < hardware.FAST else None
+        return Speeds(given.flops or found.flops, given.bandwidth or measured)
 
     def register(self, buckets: Sequence[Bucket]) -> None:
         """Collective, once in each generation of an elastic session."""
@@ -104,6 +122,7 @@ class Job:
         self.session.call("session_add_layers", self.session, *arguments)
         self.layers.setdefault(layer, []).extend(range(first.value, first.value + missing))
 
+    @ranged("plan")
     def begin(
         self,
         batch: Batch,
@@ -136,6 +155,7 @@ class Job:
             self._digest = digest
 
     @unrecorded
+    @ranged("plan")
     @torch.inference_mode(False)
     def schedule(self, layer: Layer, speeds: Speeds, pads: bool) -> Schedule:
         """For a layer on the device. Collective, unless the latest plans have been equal."""
@@ -151,7 +171,7 @@ class Job:
             masks = [layer.mask] * len(batch.lengths) if layer.mask else batch.masks
             plan = Plan(
                 self.layout.held,
-                self.nodes(group),
+                self.hardware(group).nodes,
                 group.gather(mine, group.lengths(mine)),
                 None if layer.cross else windows_of(batch.lengths, masks),
                 sum(batch.context_lengths) if layer.cross else 0,
@@ -172,6 +192,7 @@ class Job:
         self.session.call("places_chunks", self.step, *map(ctypes.byref, (address, count, rows)))
         return _indices(address.value, count.value)
 
+    @ranged("wait")
     def commit(self, loss: float) -> None:
         report = _c.Attestation(ctypes.sizeof(_c.Attestation), len(self.layout.mine), -1, loss=loss)
         step, self.step, self.batch = self.step, ctypes.c_void_p(), None
@@ -180,7 +201,10 @@ class Job:
 
 
 def _shapes(buckets: Sequence[Bucket]) -> list[_c.BucketShape]:
-    return [_c.BucketShape(sum(b.sizes), _c.PARTIAL, SUMMABLE[b.dtype]) for b in buckets]
+    return [
+        _c.BucketShape(sum(b.sizes), _c.PARTIAL, SUMMABLE[b.dtype], WIRE_FORMATS[b.wire_format])
+        for b in buckets
+    ]
 
 
 def _indices(address: int | None, count: int) -> Tensor:

@@ -76,7 +76,9 @@ def _route(call: SplitCall, keys: Keys, q: Sharded, any_order: bool) -> _Route |
     if (found := masks.sequences(keys, source != NOBODY)) is None:
         return None
     is_causal = any(mask == Mask.causal() or mask.causal_areas for mask in found.masks)
-    places_samples = shape[0] > 1 and call.group.transport.serves(q.device)
+    places_samples = shape[0] > 1 and (
+        call.group.transport.serves(q.device) or call.control.has_link
+    )
     if len(found.lengths) > shape[0] or places_samples:
         placement = "auto"
     else:
