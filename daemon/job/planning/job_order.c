@@ -196,6 +196,7 @@ static int order_improve(struct plan_order *order)
     order->input.moves = moves < MOVES_MOST ? (uint64_t)moves : MOVES_MOST;
     if (waits && order->model.waits_in_layers) {
         limit_shares(order);
+        order->input.moves = 0; /* no rank announces its batch, so the step waits for the search */
     }
     order->plan = NULL;
     r = plan_order_make(order);

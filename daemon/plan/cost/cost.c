@@ -223,17 +223,23 @@ void cost_sum_up(const struct plan *plan, const struct plan_input *input,
     ret->remote_kv_ratio = ring > 0 ? rows / ring : 0;
 }
 
-/* The share of a rank's pairs that have its own keys. Drafts have no tiles to tell it. */
+/* With waits_in_layers: the share of a rank's pairs that have its own keys, since drafts have no
+ * tiles to tell it; the share of traffic that is never hidden; and the share of its time that a
+ * rank loses because it meets another node in every layer. */
 #define OWN_KEYS 0.5
+#define NEVER_HIDDEN 0.25
+#define LOCKSTEP 0.03
 
 static double overlapped(const struct cost_rank *rank, const struct plan_model *model,
                          double slowness)
 {
+    const double compute = rank->compute_seconds, traffic = rank->traffic_seconds;
     const double own = OWN_KEYS * (double)rank->area * model->layers * model->pair_seconds;
-    const double hiding = model->waits_in_layers ? own * slowness : rank->compute_seconds;
 
-    return max_double(rank->compute_seconds,
-                      rank->compute_seconds - hiding + rank->traffic_seconds);
+    if (!model->waits_in_layers || !(traffic > 0)) {
+        return max_double(compute, traffic);
+    }
+    return (1 + LOCKSTEP) * compute + max_double(traffic - own * slowness, NEVER_HIDDEN * traffic);
 }
 
 int cost_plan(const struct plan *plan, const struct plan_input *input, struct cost_rank *ret_ranks,

@@ -80,10 +80,14 @@ static inline double cost_inbox_bytes(const struct plan_model *model, uint32_t n
     return cost_kv_bytes(model) + (node_ranks > 1 ? cost_gradient_bytes(model) : 0);
 }
 
-/* A layer's traffic in both passes, relative to its K/V. Transient K/V are sent in each pass. */
+/* A layer's traffic in both passes, relative to its K/V. Transient K/V are sent in each pass, but
+ * the PyTorch package keeps those of the last layers. */
 static inline double cost_passes(const struct plan_model *model)
 {
-    return (model->transient ? 2 : 1) + cost_gradient_bytes(model) / cost_kv_bytes(model);
+    const double kept = model->waits_in_layers ? cost_held_layers(model, model->layers) : 0;
+
+    return (model->transient ? 2 - kept / model->layers : 1) +
+           cost_gradient_bytes(model) / cost_kv_bytes(model);
 }
 
 /* How many times as long as the fastest a rank takes. */

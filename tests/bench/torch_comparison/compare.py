@@ -20,7 +20,7 @@ from model_sweep import report, timing  # noqa: E402
 from torch_comparison import long_sequences, plots, two_hosts  # noqa: E402
 from torch_comparison.contender import Contender  # noqa: E402
 
-STEP_TOKENS, ELASTIC_TOKENS, MEMORY_TOKENS = 8192, 6144, 16384
+STEP_TOKENS, ELASTIC_TOKENS, MEMORY_TOKENS = 8192, 4608, 16384
 # Freed tensors go back to the system, so that resident memory is what is allocated.
 EXACT_MEMORY = {"MALLOC_MMAP_THRESHOLD_": "65536", "MIMALLOC_PURGE_DELAY": "0"}
 
@@ -54,7 +54,8 @@ def step_rows(rounds):
 
 
 def elastic_rows(rounds):
-    seconds = _in_turns([("elastic", False), ("seqsync", False)], ELASTIC_TOKENS, rounds)
+    """The difference is small beside the noise, so it takes five times the rounds."""
+    seconds = _in_turns([("elastic", False), ("seqsync", False)], ELASTIC_TOKENS, 5 * rounds)
     ratios = [elastic / plain for elastic, plain in zip(*seconds.values(), strict=True)]
     yield report.row("step of an elastic job against another", ratios, "ratio", most=1.02)
 
@@ -124,12 +125,13 @@ def main():
     warnings.simplefilter("ignore", FutureWarning)
     if (rounds := 9 if args.rounds is None else args.rounds) < 1 or args.layers < 1:
         parser.error("--rounds and --layers must be at least 1")
+    rows = []
     try:
-        rows = [entry for part in args.part or parts for entry in parts[part]()]
+        for entry in (entry for part in args.part or parts for entry in parts[part]()):
+            rows.append(entry)
+            print(report.line(entry), flush=True)
     except hosts.Refused as error:
         sys.exit(f"error: cannot make the hosts of the parts packs and clips: {error}")
-    for entry in rows:
-        print(report.line(entry))
     if args.json:
         args.json.write_text(json.dumps({"machine": machine(), "rows": rows}, indent=1) + "\n")
     return 0 if all(entry["ok"] for entry in rows) else 1

@@ -26,7 +26,7 @@ def _measure(link, drawn, expected, rounds, **model):
         seconds = {name: [[] for _ in range(rounds)] for name in NAMES}
         sent, order = dict.fromkeys(NAMES, 0), [*NAMES]
         for contender in contenders.values():  # DDP rebuilds its buckets in the second step
-            for lengths in ([1024] * (sum(drawn[0]) // 1024),) * 2:
+            for lengths in [1024, 1024], max(drawn, key=max):
                 contender.step(lengths)
         for number in range(rounds):
             for lengths, reference in zip(drawn, expected, strict=True):
@@ -56,6 +56,8 @@ def rows(model, layers, rounds, plot):
         for i, lengths in enumerate(drawn):
             times = ", ".join(f"{NAMES[name]} {each[name][i]:.2f} s" for name in NAMES)
             print(f"{model}, {link}, {len(lengths):2} samples, longest {max(lengths):5}: {times}")
+        sizes = (f"{NAMES[name]} {sent[name] / len(drawn) / 1e6:.0f} MB" for name in NAMES)
+        print(f"{model}, {link}, sent in a mean step: {', '.join(sizes)}", flush=True)
         for peer in ("ulysses", "ddp"):
             pairs = zip(seconds[peer], seconds["seqsync"], strict=True)
             ratios = [sum(theirs) / sum(ours) for theirs, ours in pairs]

@@ -16,8 +16,6 @@ from torch_comparison import steps  # noqa: E402
 
 def shared_bytes():
     """The shared memory that the daemon has given to this worker's sessions."""
-    if "seqsync" not in sys.modules:
-        return 0
     import ctypes
 
     from seqsync import _c, _session
@@ -63,7 +61,9 @@ def main(address, contender, threads, family, layers):
             step()
             torch.nn.utils.clip_grad_norm_(model.parameters(), 1e9)
             optimizer.step()
-            driver.send((time.perf_counter() - start, shared_bytes()))
+            driver.send(
+                (time.perf_counter() - start, shared_bytes() if contender == "seqsync" else 0)
+            )
             driver.recv()  # all ranks have finished
             driver.send(torch.cat([p.grad.flatten() for p in model.parameters()]).numpy())
     if dist.is_initialized():

@@ -35,6 +35,7 @@ from seqsync.torch._transport.host import HostTransport
 from seqsync.torch._transport.job import Job
 
 _CALLS_COUNTED = 256  # of one shape: their number only weighs the layers in the planner
+_OUTPUT_WEIGHTS = 100  # on a CPU, the element-wise work on one output of a layer takes as long
 _CHECK_INTERVAL = 3  # steps between two comparisons of the ranks
 ZIGZAG_SEQUENCES = 2048  # beyond this, zigzag can make more tiles than a plan may have
 _ASSUMED = Layer(
@@ -294,9 +295,11 @@ class Context:
 
     @functools.cached_property
     def _weights(self) -> int:
-        """The number of parameters that a token is multiplied with."""
+        """The work of a token outside attention, as the parameters that it is multiplied with."""
         modules = (m for m in self.module.modules() if not isinstance(m, nn.Embedding))
-        return sum(p.numel() for m in modules for p in m.parameters(recurse=False))
+        used = [p for m in modules for p in m.parameters(recurse=False)]
+        outputs = sum(len(p) for p in used if p.ndim > 1 and p.is_cpu)
+        return sum(p.numel() for p in used) + _OUTPUT_WEIGHTS * outputs
 
     @property
     def _has_joined(self) -> bool:
