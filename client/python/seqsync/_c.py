@@ -216,6 +216,7 @@ _SIGNATURES = {
     "step_begin": "i:ppp",
     "step_commit": "i:ppp",
     "step_plan_digest": "l:p",
+    "step_berths": "i:pi",
     "step_rows": "l:pi",
     "step_chunks": "p:pip",
     "step_tiles": "p:pip",

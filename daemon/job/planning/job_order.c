@@ -10,6 +10,7 @@
 #include "daemon/plan/validate/validator.h"
 
 #include <assert.h>
+#include <math.h>
 #include <seqsync/status.h>
 #include <string.h>
 
@@ -168,6 +169,24 @@ static void limit_shares(struct plan_order *order)
     order->input.rank_tokens = order->rank_tokens;
 }
 
+/* Sets the order's model. On a known link it has all layers, since those that go by heads under an
+ * even plan may pass few K/V under another. Returns the seconds of the plan if there are such. */
+static double make_model(struct plan_order *order)
+{
+    order->model = plan_order_model(order);
+    if (order->batch.workload.rank_rate == 0 || order->job->member_count == 1) {
+        return INFINITY;
+    }
+    plan_order_split(order, ORDER_SPLIT_BY_KEYS);
+    const struct plan_model by_keys = plan_order_model(order);
+    plan_order_split(order, ORDER_SPLIT_BY_PRICE);
+    if (!by_keys.waits_in_layers || by_keys.layers == order->model.layers) {
+        return INFINITY;
+    }
+    order->model = by_keys;
+    return plan_order_seconds(order);
+}
+
 /*
  * The first plan is one of even work that reads little, found in some milliseconds. That is the
  * best where computing hides the traffic. Where it does not, plans for the shortest step are looked
@@ -176,9 +195,9 @@ static void limit_shares(struct plan_order *order)
 static int order_improve(struct plan_order *order)
 {
     struct plan *first = order->plan;
+    const double by_heads_seconds = make_model(order);
     struct cost before, after;
 
-    order->model = plan_order_model(order);
     if (!plan_may_choose(&order->batch) || order->model.layers == 0 || order->input.keeps_nodes) {
         return 0;
     }
@@ -204,7 +223,8 @@ static int order_improve(struct plan_order *order)
     if (r == 0) {
         r = predict(order, &after);
     }
-    if (r == 0 && after.step_seconds <= LONGER_MOST * before.step_seconds) {
+    if (r == 0 && after.step_seconds <= LONGER_MOST * before.step_seconds &&
+        (isinf(by_heads_seconds) || plan_order_seconds(order) <= by_heads_seconds)) {
         plan_free(first);
         return 0;
     }

@@ -71,21 +71,23 @@ def beyond_the_memory():
 
 def test_keys_are_streamed_only_to_a_kernel_that_can_take_them(ranks, monkeypatch):
     monkeypatch.setenv("SEQSYNC_ARENA_LIMIT", "80M")  # streamed K/V need 48M, all K/V 128M
-    assert ranks(beyond_the_memory, nodes=8, workers=8) == pytest.approx([1] * 8)
+    for env in {}, {"SEQSYNC_KERNELS": "torch"}:
+        assert ranks(beyond_the_memory, nodes=8, workers=8, env=env) == pytest.approx([1] * 8)
     staged = ranks(beyond_the_memory, nodes=8, workers=8, env={"SEQSYNC_STAGING": "1"})
     assert staged == ["NO_CAPACITY"] * 8
 
 
 def test_other_devices_are_refused():
     with pytest.raises(seqsync.UnsupportedError, match="'meta' is not supported: use"):
-        _kernels.choose(torch.device("meta"), None)
+        _kernels.choose(torch.device("meta"), None, False)
 
 
 def kernels(flags):
     """Only rank 1 has a CPU with `flags`."""
     hardware._cpu_flags = lambda: frozenset(flags.split() if os.environ["RANK"] == "1" else ())
     context, used = seqsync.torch.Context(torch.nn.Module()), []
-    q = torch.randn(300, 4, 16, requires_grad=True)
+    torch.manual_seed(0)
+    q = torch.randn(300, 4, 16).bfloat16().float().requires_grad_()  # exact in both types
     for dtype, options, asked in (
         (torch.bfloat16, {}, ""),
         (torch.bfloat16, {"softcap": 1e6}, ""),

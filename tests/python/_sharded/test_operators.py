@@ -14,6 +14,7 @@ def with_rules(share):
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 @pytest.mark.parametrize("share", [0, 1])
 def test_pytorchs_operator_samples(ranks, share):
     for counts, wrong in ranks(with_rules, share):

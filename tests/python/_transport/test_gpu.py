@@ -299,6 +299,7 @@ def test_an_elastic_job_is_staged(gpus):
     gpus(elastic)
 
 
+@pytest.mark.thorough
 def test_the_counts_of_a_layer_and_of_a_step(gpus):
     rows = gpus(lambda: layer_rows() + model_rows(), workers=4)[0]
     assert len(rows) > 15 and not [row for row in rows if row["ok"] is False]
@@ -310,6 +311,7 @@ def checked(port):
     return check.main(), gpu.counters()["collectives"] > 200
 
 
+@pytest.mark.thorough
 def test_the_check_passes_and_times_its_peers(gpus, capfd):
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]

@@ -95,6 +95,24 @@ def test_a_document_is_cut_only_where_that_pays(ranks):
     ranks(cuts, nodes=2)
 
 
+def four_nodes():
+    """An even plan of these documents would go by heads."""
+    context = Context(nn.Linear(256, 1024), speeds=Speeds(bandwidth=1.25e6))
+    lengths = [1100, 650, 650, 650]
+
+    def step():
+        with torch.no_grad(), context.step(lengths, Mask.causal()) as step:
+            x = torch.ones(len(step.indices), 4, 64)
+            step.attention(x, x, x)
+
+    assert sent_bytes(context, step) < 100_000
+    assert sorted(holders(context)) == [[0], [1], [2], [3]]
+
+
+def test_whole_documents_are_also_weighed_against_ulysses(ranks):
+    ranks(four_nodes, nodes=4, workers=4)
+
+
 def on_a_host(host):
     with open(f"/proc/{host[-1]}/ns/net") as file:
         assert ctypes.CDLL(None).setns(file.fileno(), CLONE_NEWNET) == 0

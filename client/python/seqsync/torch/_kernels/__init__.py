@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from seqsync.errors import UnsupportedError
-from seqsync.torch._kernels import native, tiled
+from seqsync.torch._kernels import mixed, native, tiled
 from seqsync.torch._kernels.options import Options
 from seqsync.torch._transport.base import Exchange, Transport
 
@@ -39,6 +39,7 @@ def choose(device: torch.device, transport: Transport, torch_is_faster: bool) ->
         raise UnsupportedError(
             f"attention on device '{device.type}' is not supported: use CUDA or the CPU"
         )
-    asked = "torch" if os.environ.get("SEQSYNC_STAGING") == "1" else os.getenv("SEQSYNC_KERNELS")
-    takes_torch = asked == "torch" if asked else torch_is_faster
-    return native if native.serves(device, transport) and not takes_torch else tiled
+    if not native.serves(device, transport) or os.environ.get("SEQSYNC_STAGING") == "1":
+        return tiled
+    asked = os.environ.get("SEQSYNC_KERNELS")
+    return mixed if (asked == "torch" if asked else torch_is_faster) else native

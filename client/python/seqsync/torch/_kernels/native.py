@@ -22,6 +22,11 @@ def serves(device: torch.device, transport: Transport) -> bool:
     return device.type == "cpu" and isinstance(transport, HostTransport)
 
 
+def is_streamed(kv: Exchange) -> bool:
+    assert isinstance(kv, HostExchange)
+    return bool(kv.job.session.query("step_berths", kv.step, kv.index))
+
+
 def forward(
     kv: Exchange, options: Options, q: Tensor, sinks: Tensor | None
 ) -> tuple[Tensor, Tensor]:

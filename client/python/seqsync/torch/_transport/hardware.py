@@ -52,8 +52,10 @@ def _cpu_flags() -> frozenset[str]:
 
 
 def _network_stack() -> int:
-    boot = Path("/proc/sys/kernel/random/boot_id").read_bytes()
-    return zlib.crc32(boot + os.readlink(b"/proc/self/ns/net"))
+    with contextlib.suppress(OSError):
+        boot = Path("/proc/sys/kernel/random/boot_id").read_bytes()
+        return zlib.crc32(boot + os.readlink(b"/proc/self/ns/net"))
+    return zlib.crc32(os.fsencode(os.uname().nodename))
 
 
 def bandwidth(group: Group, nodes: list[int]) -> int:
@@ -75,22 +77,27 @@ def coarsen(bytes_per_second: float) -> int:
 
 
 def _measure(group: Group, nodes: list[int]) -> float:
-    """The best of a few rounds in which each node sends to the next one."""
-    ring = [nodes.index(node) for node in dict.fromkeys(nodes)]
-    send, receive, best = [0] * group.size, [0] * group.size, 0.0
+    """From ever larger transfers, less the time of an almost empty one."""
+    latency = _transfer(group, nodes, 8)
     for size in _PROBE_BYTES:
-        if is_member := group.rank in ring:
-            at = ring.index(group.rank)
-            send[ring[(at + 1) % len(ring)]] = receive[ring[at - 1]] = size // 8
-        data = torch.zeros(is_member * size // 8, dtype=torch.int64, device="cpu")
-        times = []
-        for _ in range(_PROBES):
-            group.transport.barrier()
-            start = time.perf_counter_ns()
-            group.transport.all_to_all(data, send, receive)
-            times.append(time.perf_counter_ns() - start)
-        seconds = min(map(max, zip(*group.numbers(*times), strict=True))) * 1e-9
-        best = size / seconds
-        if seconds > _PROBE_SECONDS:
+        seconds = _transfer(group, nodes, size)
+        if seconds - latency > _PROBE_SECONDS:
             break
-    return best
+    return size / max(seconds - latency, seconds / 4)
+
+
+def _transfer(group: Group, nodes: list[int], size: int) -> float:
+    """The seconds of the best of a few rounds in which each node sends `size` bytes to the next."""
+    ring = [nodes.index(node) for node in dict.fromkeys(nodes)]
+    send, receive, times = [0] * group.size, [0] * group.size, []
+    if group.rank in ring:
+        at = ring.index(group.rank)
+        send[ring[(at + 1) % len(ring)]] = receive[ring[at - 1]] = size // 8
+    data = torch.zeros(sum(send), dtype=torch.int64, device="cpu")
+    for _ in range(_PROBES):
+        group.transport.barrier()
+        start = time.perf_counter_ns()
+        group.transport.all_to_all(data, send, receive)
+        times.append(time.perf_counter_ns() - start)
+    slowest: list[int] = [max(each) for each in zip(*group.numbers(*times), strict=True)]
+    return min(slowest) * 1e-9
