@@ -234,6 +234,7 @@ _SIGNATURES = {
     "bucket_buffer": "p:pi",
     "gradient_contribute": "i:pil",
     "bucket_wait": "i:pipp",
+    "residual_take": "i:pip",
     "all_reduce": "i:pplii",
     "all_reduce_among": "i:pppplii",
     "reduce_scatter": "i:pppppii",

@@ -208,6 +208,9 @@ def wire_formats():
             while len(seen) < 30:
                 step()
             assert error(torch.stack(seen).mean(0), reference[0].weight.grad) <= bound / 20
+            (1e4 * model(x).square().mean()).backward()
+            step()
+            assert error(seen[-1], reference[0].weight.grad) <= bound  # a spike leaves no trace
         assert Context.__getstate__(context)["wire_format"] == name
         context.close()
     assert counts["bf16"] < 0.55 * counts["f32"] and counts["int8"] < 0.32 * counts["f32"]

@@ -362,8 +362,10 @@ class Adapter:
                 )
         share = Report.of(call).split_share
         if share < 0.5 and torch.is_grad_enabled() and call.group.size > 1:
+            shape = tuple(max((x.shape for x in tensors), key=torch.Size.numel, default=()))
             self._warn(
-                f"splits only {share:.0%} of its FLOPs; seqsync.torch.explain(model) says why"
+                f"splits only {share:.0%} of its FLOPs, with an input of shape {shape}; "
+                "seqsync.torch.explain(model) says why, right after such a call"
             )
         return result
 

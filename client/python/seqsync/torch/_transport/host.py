@@ -155,6 +155,9 @@ class HostTransport(Transport):
             for view, part in _views(result.value, bucket, parts):
                 if part is not None:
                     part.copy_(view)
+            if bucket.wire_format == "int8":
+                mean = borrow(result.value, (sum(bucket.sizes),), bucket.dtype)
+                self._job.note_rounded(index, mean)
 
 
 def sync_replicas(session: Session, version: int, tensors: Sequence[Tensor]) -> int:

@@ -36,6 +36,8 @@ from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.layout import Layout
 from seqsync.torch._transport.ranges import ranged
 
+# A gradient is a spike at so many times its usual size, which may grow by this factor in a step.
+_SPIKE, _GROWTH = 4, 1.25
 _tile_fields = operator.attrgetter(*Tile._fields)
 
 
@@ -58,6 +60,8 @@ class Job:
         self._schedules: dict[Layer, Schedule] = {}  # under that plan
         self._hardware: hardware.Hardware | None = None
         self._bandwidth = 0
+        self._usual: dict[int, float] = {}  # the largest value of each int8 bucket
+        self._spikes: dict[int, int] = {}  # those buckets with their elements, since `begin`
 
     @classmethod
     def open(cls, name: str, buckets: Sequence[Bucket], owner: str, cp_size: int = 0) -> Job:
@@ -135,6 +139,7 @@ class Job:
 
         `assumed` stands in for layers that are not known yet.
         """
+        self._drop_residuals()
         layer_masks = {space: mask for mask, space in self._spaces.items()}
         described = describe(batch.lengths, batch.context_lengths, batch.masks, layer_masks)
         described.placement = PLACEMENTS[batch.placement]
@@ -153,6 +158,22 @@ class Job:
             with torch.inference_mode(False):
                 self.layout = Layout.of_ranks(group, _indices(at, count.value), sum(batch.lengths))
             self._digest = digest
+
+    def note_rounded(self, index: int, mean: Tensor) -> None:
+        """Error feedback would add the rounding error of a spike to the next, far smaller gradient,
+        past clipping. `mean` is that of an int8 bucket, and equal on all ranks."""
+        if 0 < (largest := float(mean.abs().max())) < math.inf:
+            usual = self._usual.get(index, largest)
+            self._usual[index] = min(largest, _GROWTH * usual)
+            if largest > _SPIKE * usual:
+                self._spikes[index] = len(mean)
+
+    @unrecorded
+    def _drop_residuals(self) -> None:
+        spikes, self._spikes = self._spikes, {}
+        for index, elements in sorted(spikes.items()):
+            residual = torch.empty(elements, dtype=torch.float32, device="cpu")
+            self.session.call("residual_take", self.session, index, residual.data_ptr())
 
     @unrecorded
     @ranged("plan")
