@@ -100,7 +100,7 @@ def machine():
 def main():
     parser = argparse.ArgumentParser(prog="tests/bench/compare-torch", description=__doc__)
     parser.add_argument("--json", type=Path, help="write machine and rows to this file")
-    parser.add_argument("--rounds", type=int, help="of each contender; 3 on hosts, otherwise 9")
+    parser.add_argument("--rounds", type=int, help="of each contender; 2 on hosts, otherwise 9")
     parser.add_argument("--layers", type=int, default=2, help="of the models on hosts")
     parser.add_argument("--plots", type=Path, help="draw packs.png and memory.png in this folder")
     parser.add_argument("--base", type=Path, help=f"an environment with commit {timing.BASE}")
@@ -110,8 +110,8 @@ def main():
         return functools.partial(draw, name) if name else lambda *_: None
 
     parts = {
-        "packs": lambda: two_hosts.rows("Llama", args.layers, args.rounds or 3, plot(plots.packs)),
-        "clips": lambda: two_hosts.rows("Wan", args.layers, args.rounds or 3, plot(None)),
+        "packs": lambda: two_hosts.rows("Llama", args.layers, args.rounds or 2, plot(plots.packs)),
+        "clips": lambda: two_hosts.rows("Wan", args.layers, args.rounds or 2, plot(None)),
         "ulysses": lambda: [*step_rows(rounds), memory_row()],
         "elastic": lambda: elastic_rows(rounds),
         "workers": lambda: long_sequences.worker_rows(plot(plots.memory)),

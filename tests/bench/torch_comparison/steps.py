@@ -181,7 +181,7 @@ class Wan:
 
     @classmethod
     def ddp(cls, model):
-        ddp = DistributedDataParallel(model, broadcast_buffers=False)
+        ddp = DistributedDataParallel(model, forward_sync_buffers=False)
 
         def losses(clips):
             own = _own(clips, [video.shape[1] * batches.FRAME_TOKENS for video, _ in clips])
