@@ -5,9 +5,11 @@
 #include <errno.h>
 #include <limits.h>
 #include <linux/futex.h>
+#include <pthread.h>
 #include <stdarg.h>
 #include <stdatomic.h>
 #include <stdio.h>
+#include <string.h>
 #include <sys/syscall.h>
 #include <time.h>
 #include <unistd.h>
@@ -113,17 +115,36 @@ static int wait_check(struct seqsync_session *session)
     return 0;
 }
 
-static _Thread_local void (*wait_observer)(void);
+typedef void observer_fn(void);
 
-void seqsync_observe_waits(void (*observer)(void))
+/* A key in place of _Thread_local, which would link the library to the dynamic loader. */
+static pthread_once_t observer_once = PTHREAD_ONCE_INIT;
+static pthread_key_t observer_key;
+static atomic_bool has_observer_key;
+
+static void make_observer_key(void)
 {
-    wait_observer = observer;
+    atomic_store(&has_observer_key, pthread_key_create(&observer_key, NULL) == 0);
+}
+
+void seqsync_observe_waits(observer_fn *observer)
+{
+    void *address;
+
+    memcpy(&address, &observer, sizeof(address));
+    if (pthread_once(&observer_once, make_observer_key) == 0 && atomic_load(&has_observer_key)) {
+        (void)pthread_setspecific(observer_key, address);
+    }
 }
 
 void seqsync__tell_observer(void)
 {
-    if (wait_observer != NULL) {
-        wait_observer();
+    void *address = atomic_load(&has_observer_key) ? pthread_getspecific(observer_key) : NULL;
+    observer_fn *observer;
+
+    if (address != NULL) {
+        memcpy(&observer, &address, sizeof(observer));
+        observer();
     }
 }
 

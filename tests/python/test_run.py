@@ -101,8 +101,8 @@ def present(place):
 
 @pytest.mark.slow
 def test_the_example_survives_the_death_and_return_of_a_node(place):
-    """The job needs all its ranks, so the losses keep their bits."""
-    command = EXAMPLE, "--steps", 30, "--tokens", 256, "--min-ranks", 3
+    """The job needs all its ranks, and both runs plan for one link speed, so the bits stay."""
+    command = EXAMPLE, "--steps", 30, "--tokens", 256, "--min-ranks", 3, "--bandwidth", 1e8
     place.environment["OMP_NUM_THREADS"] = "1"
     run = [SEQCTL, "run", "-q", "-n", 3, "-w", 3, "--prefix", "never", "--", sys.executable]
     undisturbed = finish(place.start(*run, *command))[0].splitlines()

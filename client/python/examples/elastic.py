@@ -21,6 +21,7 @@ parser = argparse.ArgumentParser(
 parser.add_argument("--min-ranks", type=int, default=1, help="train while so many workers are left")
 parser.add_argument("--steps", type=int, default=200)
 parser.add_argument("--tokens", type=int, default=1024, help="of a sequence")
+parser.add_argument("--bandwidth", type=float, help="bytes/s between nodes; else it is measured")
 parser.add_argument("--checkpoint", type=Path, help="a file, for when all workers die at once")
 args = parser.parse_args()
 
@@ -42,7 +43,8 @@ config = LlamaConfig(
     attention_dropout=0.1,
 )
 model = LlamaForCausalLM(config).to(device).train()
-model = seqsync.torch.parallelize(model, min_ranks=args.min_ranks)
+speeds = seqsync.torch.Speeds(bandwidth=args.bandwidth)  # equal speeds give equal bits
+model = seqsync.torch.parallelize(model, min_ranks=args.min_ranks, speeds=speeds)
 optimizer = torch.optim.AdamW(model.parameters(), 3e-3)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, args.steps)
 

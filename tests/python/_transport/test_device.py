@@ -334,7 +334,7 @@ def test_options_without_a_fused_kernel_are_staged_and_mistakes_are_errors(ranks
     ranks(options)
 
 
-def stopped(pids):
+def stopped(pids, failed):
     context = Context(nn.Module(), transport="device")
     with context.step(30) as step:
         step.gather(torch.zeros(len(step.indices)))
@@ -343,12 +343,15 @@ def stopped(pids):
         Communicator.start = lambda *x: (os.kill(os.getpid(), signal.SIGSTOP), start(*x))[1]
     with pytest.raises(seqsync.Error) as caught, context.step(30) as step:
         step.gather(torch.zeros(len(step.indices)))
+    if rank() != 1:  # or the woken rank could complete the collective of the slower one
+        failed.wait(60)
     os.kill(pids[1], signal.SIGCONT)
     return str(caught.value)
 
 
 def test_a_rank_that_stops_in_a_collective_is_named(ranks):
-    pids = torch.multiprocessing.get_context("fork").Array("i", 3)
-    results = ranks(stopped, pids, workers=3, env={"SEQSYNC_STEP_TIMEOUT": "4s"})
+    processes = torch.multiprocessing.get_context("fork")
+    shared = processes.Array("i", 3), processes.Barrier(2)
+    results = ranks(stopped, *shared, workers=3, env={"SEQSYNC_STEP_TIMEOUT": "4s"})
     for error in results[::2]:
         assert "rank 1" in error and "TIMEOUT" in error, error

@@ -127,6 +127,8 @@ def on_a_host(host):
                 seqsync.torch.explain(model)
             results.append((gradient(model), printed.getvalue().splitlines()[-1]))
             assert len(holders(model._seqsync.context)[0]) == 1
+    with Context(nn.Module(), placement="measured").step(64) as step:
+        assert step._context._planned_for is None
     assert measure.call_count == 1
     assert results[0][0].equal(results[1][0]) and results[0][0].equal(results[2][0])
     return [line for _, line in results]

@@ -77,8 +77,10 @@ class _Gradients(torch.autograd.Function):
         q, k, v, sinks, out, lse, number = saved
         planned, own = site.step._resume(site.layer).layout, site.step._layout
         transport = planned.group.transport
-        kept = (each for each in transport.published if each.number == int(number))
-        kv = next(kept, None) or site.publish(planned, k, v)
+        # Later calls go first, so that a rank that skips their backward pass causes an error.
+        while transport.published and transport.published[-1].number != int(number):
+            transport.release(transport.published[-1])
+        kv = transport.published[-1] if transport.published else site.publish(planned, k, v)
         rows = [own.move(x, planned) for x in (q, out, lse, grad)]
         dq, dk, dv, d_sinks = site.kernel.backward(kv, site.options, rows, sinks)
         transport.release(kv)

@@ -180,15 +180,7 @@ class Context:
 
     def __getstate__(self) -> dict[str, Any]:
         """A copy or a pickle keeps the options and opens its own sessions on first use."""
-        keys: tuple[str, ...] = (
-            "module",
-            "placement",
-            "split",
-            "average_gradients",
-            "cp_size",
-            "speeds",
-        )
-        keys += ("wire_format",)
+        keys = "module placement split average_gradients cp_size speeds wire_format".split()
         transport = self.transport if isinstance(self.transport, str) else "device"
         # Placements, and so the dropout masks of a resumed run, depend on the known layers.
         return {key: vars(self)[key] for key in keys} | {
@@ -550,7 +542,8 @@ class Context:
             for each, count in self._layers.items():
                 self._job.add(each, count)
             assumed = _ASSUMED if not self._layers and self._devices_span_nodes() else None
-            self._planned_for = self._cpu_speeds()
+            # With "measured", the daemons follow the speed of each rank and link themselves.
+            self._planned_for = None if batch.placement == "measured" else self._cpu_speeds()
             speeds = self._planned_for or self.speeds
             self._job.begin(batch, self._group, self._weights, speeds, assumed)
         except BaseException as error:
