@@ -410,8 +410,7 @@ int shards_run(struct ctl *ctl, struct error *error)
         ask_daemon(&ask, ctl, SEQSYNC__ADMIN__QUESTION__QUESTION_SHARDS, ctl->words[0], error);
     if (status == EX_OK && !ask.answer->shards) {
         status = error_set(error, EX_PROTOCOL, "PROTOCOL", "the answer holds no shards");
-    }
-    if (status == EX_OK && ctl->json) {
+    } else if (status == EX_OK && ctl->json) {
         status = show_json(ctl, shards_json(ask.answer->shards), error);
     } else if (status == EX_OK && !ctl->quiet) {
         status = shards_text(ctl, ask.answer->shards, error);
