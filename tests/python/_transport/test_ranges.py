@@ -10,7 +10,8 @@ from _models.test_transformers import compare, text, tiny
 from launch_support import until
 from parity import pair
 from torch.profiler import ProfilerActivity, profile
-from torch.utils.checkpoint import create_selective_checkpoint_contexts
+from torch.utils import checkpoint
+from versions import has
 
 import seqsync.torch
 from seqsync.torch import Context, Mask, _compat
@@ -20,8 +21,11 @@ NAMES = {f"seqsync::{name}" for name in ("plan", "exchange", "attention", "wait"
 
 def profiled(transport):
     model, reference = pair(tiny(), transport=transport)
-    contexts = functools.partial(create_selective_checkpoint_contexts, [torch.ops.aten.mm.default])
-    model.gradient_checkpointing_enable({"use_reentrant": False, "context_fn": contexts})
+    options = {"use_reentrant": False}
+    if has("torch", "2.5"):  # its selective checkpoints must not see the ranges
+        create = checkpoint.create_selective_checkpoint_contexts
+        options["context_fn"] = functools.partial(create, [torch.ops.aten.mm.default])
+    model.gradient_checkpointing_enable(options)
     with mock.patch.object(_compat, "profiler_range", side_effect=AssertionError):
         compare(model, reference, text(1, 64))
     with profile(activities=[ProfilerActivity.CPU]) as profiler:
