@@ -40,8 +40,8 @@ class Report(NamedTuple):
 
 def describe_link(speeds: Speeds, is_given: bool) -> str:
     if not speeds.bandwidth:
-        return "planned for the daemons' own link speed, 10 Gbit/s or more (measured)"
-    source = "from" if is_given else "measured; fix it with"
+        return "planned for the daemons' default link speed (measured at 2.5 Gbit/s or more)"
+    source = "from" if is_given else "measured; to set it, pass"
     return (
         f"planned for {speeds.bandwidth * 8 / 1e6:,g} Mbit/s between nodes "
         f"({source} Speeds(bandwidth={speeds.bandwidth:g}))"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import math
 import os
 import time
@@ -46,7 +47,8 @@ class Hardware(NamedTuple):
 def _cpu_flags() -> frozenset[str]:
     """Those of the first processor, and its vendor."""
     with contextlib.suppress(OSError), open("/proc/cpuinfo") as lines:
-        found = [line for line in iter(lines.readline, "\n") if line[:5] in ("flags", "vendo")]
+        first = itertools.takewhile(str.strip, lines)
+        found = [line for line in first if line.startswith(("flags", "vendor_id"))]
         return frozenset(" ".join(found).split())
     return frozenset()
 
