@@ -169,8 +169,9 @@ static void limit_shares(struct plan_order *order)
     order->input.rank_tokens = order->rank_tokens;
 }
 
-/* Sets the order's model. On a known link it has all layers, since those that go by heads under an
- * even plan may pass few K/V under another. Returns the seconds of the plan if there are such. */
+/* Sets the order's model. On a known link it includes the layers that use Ulysses under the first
+ * plan, since another plan may pass few K/V for them. Returns the first plan's seconds if there are
+ * such layers, and otherwise INFINITY. */
 static double make_model(struct plan_order *order)
 {
     order->model = plan_order_model(order);

@@ -96,7 +96,7 @@ def test_a_document_is_cut_only_where_that_pays(ranks):
 
 
 def four_nodes():
-    """An even plan of these documents would go by heads."""
+    """With equal shares of these documents, the planner would choose Ulysses."""
     context = Context(nn.Linear(256, 1024), speeds=Speeds(bandwidth=1.25e6))
     lengths = [1100, 650, 650, 650]
 

@@ -77,7 +77,7 @@ class _Gradients(torch.autograd.Function):
         q, k, v, sinks, out, lse, number = saved
         planned, own = site.step._resume(site.layer).layout, site.step._layout
         transport = planned.group.transport
-        # Later calls go first, so that a rank that skips their backward pass causes an error.
+        # Releasing later calls first turns a rank that skips their backward pass into an error.
         while transport.published and transport.published[-1].number != int(number):
             transport.release(transport.published[-1])
         kv = transport.published[-1] if transport.published else site.publish(planned, k, v)
