@@ -1,6 +1,6 @@
 """Sequence-parallel (context-parallel) training. The PyTorch interface is `seqsync.torch`."""
 
-from seqsync.errors import Error, UnsupportedError
+from seqsync.errors import Error, SeqsyncWarning, UnsupportedError
 
 __version__ = "0.1.0"
-__all__ = ["Error", "UnsupportedError"]
+__all__ = ["Error", "UnsupportedError", "SeqsyncWarning"]

@@ -1,6 +1,9 @@
-"""The exceptions of seqsync."""
+"""The exceptions and the warnings of seqsync."""
 
 from __future__ import annotations
+
+import functools
+import warnings
 
 
 class Error(RuntimeError):
@@ -47,3 +50,48 @@ class UnsupportedError(Error):
 
     def __init__(self, message: str, code: str = "UNSUPPORTED") -> None:
         super().__init__(message, code)
+
+
+class SeqsyncWarning(UserWarning):
+    """The category of seqsync's warnings.
+
+    They say that training is slower, or gives other values, than the script expects. So they are
+    shown even if the script ignores all warnings or every `UserWarning`. To silence them, use a
+    filter that names this category, the message or the module "seqsync".
+
+    Args:
+        message: The text of the warning.
+
+    Example:
+        import warnings
+
+        warnings.filterwarnings("ignore", category=seqsync.SeqsyncWarning)
+    """
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message)
+
+
+def warn(text: str) -> None:
+    """Issues a `SeqsyncWarning`, which only a filter that names it can silence."""
+    is_ignored = None  # by the first filter that matches, which is the one that Python obeys
+    for action, message, category, module, _ in warnings.filters:
+        names_module = "seqsync" in getattr(module, "pattern", module or "")
+        if not issubclass(SeqsyncWarning, category) or (module and not names_module):
+            continue
+        if message and not message.match(text):
+            continue
+        if is_ignored is None:
+            is_ignored = action == "ignore"
+        if action == "ignore" and (message or names_module or category is SeqsyncWarning):
+            is_ignored = False
+            break
+    if is_ignored:
+        _show_once(text)
+    else:
+        warnings.warn(text, SeqsyncWarning, stacklevel=2)
+
+
+@functools.lru_cache(maxsize=256)
+def _show_once(text: str) -> None:
+    warnings.showwarning(SeqsyncWarning(text), SeqsyncWarning, "seqsync", 0)

@@ -6,7 +6,6 @@ import functools
 import math
 import random
 import sys
-import warnings
 import weakref
 import zlib
 from collections.abc import Iterable, Mapping
@@ -15,7 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
-from seqsync.errors import Error
+from seqsync.errors import Error, warn
 from seqsync.torch._core import owners
 from seqsync.torch._core.inputs import check_equal
 from seqsync.torch._transport.group import Group
@@ -107,7 +106,7 @@ def check_outside(group: Group, own: Iterable[Tensor], per_rank: bool) -> None:
             text = f"{difference}; parallelize a module that contains it, so that it stays equal"
             if is_error:
                 raise Error(text, "PARAMETER_MISMATCH")
-            warnings.warn(text, stacklevel=1)
+            warn(text)
 
 
 @torch.no_grad()
@@ -164,9 +163,8 @@ def check_output_gradients(group: Group, mine: Tensor) -> None:
     limit = rows[:, 0].max() + 1e-3 * rows[0, 1:].abs()
     differs = ((rows[:, 1:] - rows[0, 1:]).abs() > limit).any(1)
     if differs.any():
-        warnings.warn(
+        warn(
             f"{_named(group, differs)} compute different losses from the same outputs, and the "
             "model gets the mean of their gradients; if a module beside it was built without a "
-            "seed, parallelize a module that contains both, or build it after parallelize",
-            stacklevel=1,
+            "seed, parallelize a module that contains both, or build it after parallelize"
         )

@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import functools
 import math
-import warnings
 import weakref
 from collections import Counter
 from collections.abc import Callable
@@ -16,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from seqsync.errors import Error, UnsupportedError
+from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch import _kernels
 from seqsync.torch._compat import unrecorded
 from seqsync.torch._core.attention import Attention, Site
@@ -437,10 +436,9 @@ class Step:
             return True
         if reason and reason not in _warned:
             _warned.add(reason)
-            warnings.warn(
+            warn(
                 f"with {reason}, attention stages K/V through the daemon's host memory, which on "
-                "GPUs is far slower than the device transport",
-                stacklevel=1,
+                "GPUs is far slower than the device transport"
             )
         return False
 

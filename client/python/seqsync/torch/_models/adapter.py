@@ -5,29 +5,27 @@ from __future__ import annotations
 import contextlib
 import functools
 import sys
-import warnings
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from seqsync.errors import Error, UnsupportedError
+from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch import _compat
-from seqsync.torch._core import streams
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.inputs import check_equal
 from seqsync.torch._core.internal import Control
 from seqsync.torch._models import frameworks, hooks, outputs
 from seqsync.torch._models.family import Family, Hints
+from seqsync.torch._models.padding import Padding
 from seqsync.torch._models.report import Report
 from seqsync.torch._models.structure import Inputs, as_arguments, by_name, map_tensors, tensors_of
 from seqsync.torch._models.wrap import Wrapping, is_wrapped, patched, wrap, wrapped
 from seqsync.torch._sharded import foreign, functions
 from seqsync.torch._sharded.call import (
     MIN_TOKENS,
-    NeedsPadding,
     SplitCall,
     is_bypassed,
     running,
@@ -38,7 +36,6 @@ from seqsync.torch._sharded.tensor import Sharded, form, is_split
 _LABELS = "labels", "shift_labels"
 _NOT_WRAPPED = nn.ModuleList, nn.ModuleDict, nn.ParameterList, torch.jit.ScriptModule
 _ANY_MODEL = Family()
-_SAVED_ELEMENTS = 1 << 16  # of a buffer; larger ones are mostly constant tables
 
 _adapters: weakref.WeakSet[Adapter] = weakref.WeakSet()
 
@@ -97,8 +94,6 @@ class Adapter:
 
     latest: SplitCall | None = None
     outer: Inputs | None = None  # the model's labels, during a call that splits only its backbone
-    need_padding: frozenset[Any] = frozenset()  # the kinds of call that have read padding
-    computes_padding = False  # in every call
     suspended = False
     is_passing = False  # an unsplit call is running
     has_warned = False  # of a training call that is split too little
@@ -160,6 +155,10 @@ class Adapter:
     def _differs(self) -> bool:
         """Whether ranks have different samples, so that even unsplit calls need averaging."""
         return self.per_rank or Control(self.context).groups[1] > 1
+
+    @functools.cached_property
+    def _padding(self) -> Padding:
+        return Padding()
 
     @property
     def is_busy(self) -> bool:
@@ -254,9 +253,7 @@ class Adapter:
     def _warn(self, text: str) -> None:
         if not self.has_warned and any(p.requires_grad for p in self.context.module.parameters()):
             self.has_warned = True
-            warnings.warn(
-                f"a training call of {type(self.roots[-1]).__name__} {text}", stacklevel=1
-            )
+            warn(f"a training call of {type(self.roots[-1]).__name__} {text}")
 
     # Split calls
 
@@ -305,51 +302,25 @@ class Adapter:
         labels = {name: inputs.pop(name) for name in labels}
         return inputs, Hints(samples, labels or None, is_part)
 
-    def _attempts(
-        self,
-        call: SplitCall,
-        module: nn.Module,
-        positional: int,
-        inputs: Inputs,
-        hints: Hints,
-        device: torch.device,
-    ) -> Wrapping:
-        """If an operator reads skipped padding, this call and all of its kind compute it."""
-        kind = type(module), module.training, *(k for k, x in inputs.items() if x is not None)
-        call.skips &= kind not in self.need_padding and any(
-            family_of(m) is not _ANY_MODEL for m in module.modules()
-        )
-        hooks.note(call, self.per_rank)
-        rewind = _snapshot(module, device) if call.skips else None
-        while True:
-            try:
-                with trusted(), functions.entered(call):
-                    marked = {name: _wrap_input(call, x) for name, x in inputs.items()}
-                    args, kwargs = as_arguments(marked, positional)
-                    return (yield from family_of(module).forward(module, args, kwargs, hints))
-            except NeedsPadding as reader:
-                if not (call.skips and rewind):
-                    raise Error(f"{reader} reads padding that another model has skipped") from None
-                call.skips, self.need_padding = False, self.need_padding | {kind}
-                call.flops.clear()
-                rewind()
-                if call.has_hooks or family_of(module) is _ANY_MODEL:
-                    warnings.warn(
-                        f"{reader} reads padded positions, so they are computed from now on; this "
-                        "one forward pass has started again, so some of its code has run twice",
-                        stacklevel=1,
-                    )
-
     def _split(self, module: nn.Module, positional: int, inputs: Inputs, hints: Hints) -> Wrapping:
         functions.install()
-        self.computes_padding |= bool(self.latest and self.latest.has_missed_padding)
+        previous = self.latest
         call = self.latest = SplitCall(self.context)
-        call.skips = not self.computes_padding
         tensors = list(tensors_of(inputs).values())
         devices = (x.device for x in (*tensors, *module.parameters()) if x.device.type != "cpu")
         device = next((x for x in devices if x.type != "meta"), torch.device("cpu"))
+
+        def forward() -> Wrapping:
+            with trusted(), functions.entered(call):
+                marked = {name: _wrap_input(call, x) for name, x in inputs.items()}
+                args, kwargs = as_arguments(marked, positional)
+                return (yield from family_of(module).forward(module, args, kwargs, hints))
+
         with call.running(device), functions.catching_assignments():
-            result = yield from self._attempts(call, module, positional, inputs, hints, device)
+            libraries = [m for m in module.modules() if family_of(m) is not _ANY_MODEL]
+            call.skips = self._padding.may_skip(module, libraries, inputs, previous)
+            hooks.note(call, self.per_rank)
+            result = yield from self._padding.run(call, module, libraries, inputs, device, forward)
             call.end(_loss_of(result))
             largest = max((x.nbytes for x in tensors if type(x) is not Sharded), default=0)
             result = outputs.complete(call, result, hints.samples, largest)
@@ -371,32 +342,6 @@ class Adapter:
 
 
 _STORED = "context", "per_rank", "has_warned", "was_asked", "roots", "members"
-
-
-def _snapshot(model: nn.Module, device: torch.device) -> Callable[[], None]:
-    """A function that undoes what a forward pass does to random streams and buffers."""
-    rewind_streams = streams.snapshot(device)
-    saved = [
-        (table, name, x, x.detach().clone() if x.numel() <= _SAVED_ELEMENTS else _compat.version(x))
-        for table in (_compat.buffers_of(module) for module in model.modules() if module.training)
-        for name, x in table.items()
-        if x is not None
-    ]
-
-    def rewind() -> None:
-        rewind_streams()
-        for table, name, x, before in saved:
-            table[name] = x
-            if isinstance(before, Tensor):
-                x.data = before
-            elif before != _compat.version(x):
-                raise UnsupportedError(
-                    "the forward pass reads padded positions after it has changed the buffer "
-                    f"{name!r} in place, so it cannot start again to compute them; assign a new "
-                    "tensor to the buffer, or change it at the end of the forward pass"
-                )
-
-    return rewind
 
 
 def _loss_of(outputs: Any) -> Tensor | None:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import warnings
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from seqsync.errors import warn
 from seqsync.torch._compat import buffers_of, parameters_of
 from seqsync.torch._models.family import Samples
 from seqsync.torch._models.structure import map_tensors
@@ -46,10 +46,9 @@ def complete(call: SplitCall, outputs: Any, samples: Samples | None, input_bytes
         if samples and x.shape[:1] == (sum(samples.counts),):
             return _own_samples(call, path, x, samples, is_large and path == "logits")
         if samples and is_split(x) and not path.startswith("router_logits"):
-            warnings.warn(
+            warn(
                 f"{call.operator} has shape {tuple(x.shape)}, whose first axis is not the "
-                f"{sum(samples.counts)} samples of all ranks; it holds them all, not this rank's",
-                stacklevel=1,
+                f"{sum(samples.counts)} samples of all ranks; it holds them all, not this rank's"
             )
         if is_large:
             vars(x)["is_output"] = True

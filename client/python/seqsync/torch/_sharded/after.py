@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import numbers
-import warnings
 import zlib
 from collections.abc import Iterator
 from typing import Any
 
 from torch import Tensor
 
+from seqsync.errors import warn
 from seqsync.torch._sharded import foreign
 from seqsync.torch._sharded.call import MIN_TOKENS, running, source_line
 from seqsync.torch._sharded.operators import Op
@@ -65,10 +65,9 @@ def with_padding(x: Sharded) -> Tensor:
     """The skipped padding of an output is zeros. A hook expects the values of one process."""
     if x.owner.has_gaps and not (x.is_output or x.call.has_missed_padding):
         x.call.has_missed_padding = True
-        warnings.warn(
+        warn(
             f"{x.call.operator} at {source_line()} reads a tensor from a hook, whose padded "
-            "positions were skipped and are zeros; later calls compute them",
-            stacklevel=1,
+            "positions were skipped and are zeros; later calls compute them"
         )
     result: Tensor = filled(x)
     return result

@@ -5,13 +5,13 @@ from __future__ import annotations
 import contextlib
 import functools
 import math
-import warnings
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from seqsync.errors import warn
 from seqsync.torch import _compat
 from seqsync.torch._sharded import foreign, geometry
 from seqsync.torch._sharded.call import NeedsPadding, SplitCall, running
@@ -82,7 +82,7 @@ def convert(
                 zeros is not None
                 and (grad.detach() != 0).logical_and_(upload(zeros, grad.device)).any()
             ):
-                warnings.warn(_PADDING, stacklevel=1)
+                warn(_PADDING)
             return back(grad).detach()
 
         is_local = target == (axes, without_gaps(call, owner))

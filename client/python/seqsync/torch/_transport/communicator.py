@@ -7,7 +7,6 @@ import os
 import socket
 import threading
 import time
-import warnings
 from collections import deque
 from collections.abc import Callable
 from datetime import timedelta
@@ -19,7 +18,7 @@ from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 from seqsync import _launch
 from seqsync._session import Session
-from seqsync.errors import Error
+from seqsync.errors import Error, warn
 from seqsync.torch import _compat
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.host import HostTransport
@@ -158,7 +157,7 @@ def connect(group: Group, job: Job, device: torch.device, given: Any) -> Communi
     if key not in _open:
         if reason := _why_not(group, job, device):
             _open[key] = None
-            warnings.warn(f"{reason}, so tensors are staged through host memory", stacklevel=1)
+            warn(f"{reason}, so tensors are staged through host memory")
             return None
         session = Session(
             f"{device.type}{len(_open) if given else ''}.ranks{first}-{first + group.size - 1}",
