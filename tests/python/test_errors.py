@@ -282,3 +282,12 @@ def test_the_step_timeout(place, flags, variables, seconds):
     run = [] if flags is None else [SEQCTL, "run", "-q", "-n", 1, "-w", 1, *flags.split(), "--"]
     out = finish(place.start(*run, sys.executable, script, **variables))[0]
     assert list(map(float, out.split())) == [seconds, 600 if seconds == 600 else 9000]
+
+
+@pytest.mark.parametrize(
+    "phrase", ["out of memory", "Out of memory", "DefaultCPUAllocator: can't allocate memory"]
+)
+def test_no_error_matches_a_handler_for_lack_of_memory(phrase):
+    text = str(seqsync.Error(f"rank 1: RuntimeError: CUDA {phrase}. Tried 2 GiB"))
+    assert phrase.lower() not in text.lower()
+    assert text.endswith("Tried 2 GiB")

@@ -541,3 +541,31 @@ def test_the_sft_example_has_the_losses_of_one_process(launch, tmp_path):
     for key in ("loss", "grad_norm"):
         actual, expected = ([x[key] for x in state["log_history"][:3]] for state in states)
         assert actual == pytest.approx(expected, rel=1e-4)
+
+
+def collectives_of_processes(_, added):
+    from accelerate import Accelerator
+
+    accelerator = Accelerator(cpu=True)
+    model = torch.nn.Linear(8, 8)
+    rank = seqsync.torch.rank()
+    model.register_buffer("sparse", (torch.eye(4) * (1 - rank)).to_sparse())
+    model.register_buffer("expanded", torch.full((1, 3), rank).expand(4, 3))
+    added(model, accelerator=accelerator)
+    assert model.sparse.to_dense().equal(torch.eye(4))
+    assert not model.expanded.any()
+
+    if rank == 1:
+        accelerator.set_trigger()
+    assert accelerator.check_trigger()
+    assert not accelerator.check_trigger()
+
+    x = torch.tensor(rank)
+    with pytest.raises(seqsync.UnsupportedError, match="a rank or a group"):
+        torch.distributed.broadcast(x, src=1)
+    torch.distributed.broadcast(x, src=1, group=torch.distributed.group.WORLD)
+    assert x == 1
+
+
+def test_buffers_triggers_and_broadcasts_with_groups(launch):
+    launch(collectives_of_processes, 4, 2)

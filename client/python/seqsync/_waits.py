@@ -323,7 +323,7 @@ def _explain(states: dict[int, State]) -> str:
     if 0 < len(others) < len(states):
         parts.append(
             f"{_ranks(others)} may have skipped a backward pass, or caught an exception in it such "
-            "as running out of memory"
+            "as a failed allocation"
         )
     parts.append("give all ranks as many batches, and make the same calls on each")
     if any(state.phase == _FORWARD for state in states.values()):

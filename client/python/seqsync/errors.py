@@ -3,7 +3,17 @@
 from __future__ import annotations
 
 import functools
+import re
 import warnings
+
+# Scripts, accelerate and Lightning skip or shrink a batch after a RuntimeError with such a phrase.
+# They would swallow an error that quotes one, and the ranks would go on out of step.
+_MEMORY_PHRASES = {
+    "out of memory": "memory exhausted",
+    "can't allocate memory": "allocation failed",
+    "CUDNN_STATUS_NOT_SUPPORTED": "status NOT_SUPPORTED",
+    "PT_DEVMEM Allocation failed": "PT_DEVMEM exhausted",
+}
 
 
 class Error(RuntimeError):
@@ -31,6 +41,8 @@ class Error(RuntimeError):
     """
 
     def __init__(self, message: str, code: str = "INVALID") -> None:
+        for phrase, replacement in _MEMORY_PHRASES.items():
+            message = re.sub(phrase, replacement, message, flags=re.IGNORECASE)
         super().__init__(message)
         self.code = code
 

@@ -31,8 +31,10 @@ class Strict(dist.ProcessGroup):
     Options = types.SimpleNamespace
     supports_splitting = False
 
-    def __init__(self, store, rank, size, options):
+    def __init__(self, store, rank, size, options, device_id=None):
         super().__init__(rank, size)
+        # PyTorch binds a group to `device_id`, or else to the GPU with the index of its rank.
+        self.gpu = device_id or torch.device("cuda", rank % torch.cuda.device_count())
         timeout = getattr(options, "_timeout", options)
         self.gloo, self.stream, self.label = (
             dist.ProcessGroupGloo(store, rank, size, timeout),
@@ -50,6 +52,7 @@ class Strict(dist.ProcessGroup):
     def run(self, kind, output, source, function, send=None, receive=None):
         for x in (output, source):
             assert x.is_cuda and x.is_contiguous(), "NCCL takes dense CUDA tensors only"
+        assert output.device == self.gpu, f"the group is bound to {self.gpu}"
         assert source.dtype != torch.int16, "NCCL has no int16"
         uneven, n = send is not None, self.size()
         sizes = [*send, *receive] if uneven else [source.nbytes] * 2 * n

@@ -6,14 +6,16 @@ import contextlib
 import copy
 import functools
 import gc
+import inspect
 import sys
 import traceback
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from accelerate import data_loader, utils
 from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 from accelerate.utils.deepspeed import DummyScheduler
@@ -22,10 +24,15 @@ from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 from torch.utils.data import IterableDataset
 
 import seqsync.torch
-from seqsync.errors import Error, UnsupportedError
+from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.integrations import require
 
 require("accelerate")
+
+# The functions of torch.distributed that take the number of a process.
+_ADDRESSED = (
+    "broadcast broadcast_object_list reduce gather gather_object scatter scatter_object_list"
+).split()
 
 
 def attach(accelerator: Any, model: nn.Module) -> None:
@@ -50,6 +57,32 @@ def attach(accelerator: Any, model: nn.Module) -> None:
     accelerator.earlier_schedulers = weakref.WeakSet(earlier)
     accelerator.cp_size, accelerator.parallelized = processes // groups, model
     accelerator.__class__ = type(type(accelerator).__name__, (Groups, type(accelerator)), {})
+    if 1 < groups < processes:
+        for name in _ADDRESSED:
+            setattr(dist, name, _refusing_group_numbers(getattr(dist, name), groups))
+
+
+def _refusing_group_numbers(collective: Callable[..., Any], groups: int) -> Callable[..., Any]:
+    """Scripts compute `src` from `num_processes`, which counts groups, but PyTorch takes a rank.
+
+    Both meanings agree for 0. Libraries that mean a rank pass their process group.
+    """
+    signature = inspect.signature(collective)
+
+    @functools.wraps(collective)
+    def checked(*args: Any, **kwargs: Any) -> Any:
+        given = signature.bind(*args, **kwargs).arguments
+        number = given.get("src") or given.get("dst") or 0
+        if given.get("group") is None and 0 < number < groups:
+            raise UnsupportedError(
+                f"torch.distributed.{collective.__name__}() got process {number}, which may mean "
+                "a rank or a group, since accelerator.num_processes and process_index count "
+                "groups; use those of accelerator.state, which count ranks, and pass "
+                "group=torch.distributed.group.WORLD"
+            )
+        return collective(*args, **kwargs)
+
+    return checked
 
 
 def _is_internal() -> bool:
@@ -102,6 +135,21 @@ class Groups:
             tensor = utils.recursively_apply(torch.zeros_like, tensor)
         tensor = utils.recursively_apply(seqsync.torch.whole, tensor)
         return super().reduce(tensor, reduction, scale)  # type: ignore[misc]
+
+    def check_trigger(self: Any) -> bool:
+        """Any rank may have set the trigger, but `reduce` reads only the first of each group."""
+        is_set = self.flag_tensor is not None and bool(self.flag_tensor)
+        self.flag_tensor = utils.reduce(torch.tensor(int(is_set), device=self.device), "sum")
+        return bool(super().check_trigger())  # type: ignore[misc]
+
+    def split_between_processes(self, inputs: Any, apply_padding: bool = False) -> Any:
+        if self.cp_size > 1:
+            warn(
+                "split_between_processes() gives each rank a share, but accelerator.gather(), "
+                "gather_for_metrics() and reduce() read one rank of each group; collect the "
+                "results with the functions of accelerate.utils"
+            )
+        return super().split_between_processes(inputs, apply_padding)  # type: ignore[misc]
 
     def prepare_data_loader(
         self: Any, data_loader: Any, device_placement: Any = None, slice_fn_for_dispatch: Any = None

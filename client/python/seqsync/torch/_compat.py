@@ -288,12 +288,15 @@ def reduced_parameters(ddp: Any) -> list[Tensor]:
     return [p for x in ddp.reducer._get_zeros_like_grad_buckets() for p in x.parameters()]
 
 
-def nccl_group(store: Any, rank: int, size: int, timeout: Any) -> Any:
-    """A backend outside the state of torch.distributed. It connects at its first collective."""
+def nccl_group(store: Any, rank: int, size: int, timeout: Any, device: torch.device) -> Any:
+    """A backend for the GPU `device`, outside the state of torch.distributed."""
     backend: Any = torch.distributed.ProcessGroupNCCL
     options = backend.Options()
     options._timeout, options.is_high_priority_stream = timeout, True
-    return backend(store, rank, size, options)
+    try:  # without `device_id`, it would be bound to the GPU whose index is `rank`
+        return backend(store, rank, size, options, device_id=device)
+    except TypeError:  # an older backend, which takes the GPU of its first collective
+        return backend(store, rank, size, options)
 
 
 def shut_down(backend: Any) -> None:

@@ -28,16 +28,29 @@ _optimizers: weakref.WeakKeyDictionary[Optimizer, None] = weakref.WeakKeyDiction
 
 
 def equalize(group: Group, tensors: Iterable[Tensor]) -> None:
-    """Gives every rank the values of rank 0."""
-    tensors = [x for x in tensors if not x.is_meta]
+    """Gives every rank the values of rank 0. A lazy tensor has none before its first call."""
+    tensors = [x for x in tensors if not (nn.parameter.is_lazy(x) or x.is_meta)]
     if not tensors:
         return
     shapes = {"the shapes of the model's parameters": repr([(x.shape, x.dtype) for x in tensors])}
     check_equal(group, shapes, "build the same model on every rank")
     for x in tensors:
-        group.transport.broadcast(x)
+        _broadcast(group, x)
         if isinstance(x, nn.Parameter):
             x._seqsync_equal = True  # type: ignore[attr-defined]
+
+
+def _broadcast(group: Group, x: Tensor) -> None:
+    if x.layout != torch.strided:  # ranks may have different numbers of elements
+        first = group.objects(x.detach().cpu() if group.rank == 0 else None)[0]
+        with torch.no_grad():
+            if x.layout != torch.sparse_coo:
+                x.resize_as_sparse_(first.to(x.device))
+            x.copy_(first)
+        return
+    if 0 in x.stride() and x.numel():  # an expanded tensor cannot be written as a whole
+        x = x.detach()[tuple(slice(None if stride else 1) for stride in x.stride())]
+    group.transport.broadcast(x)
 
 
 def equalize_rng(group: Group, device: torch.device) -> None:
@@ -119,6 +132,7 @@ def _difference(group: Group, parameters: Mapping[str, nn.Parameter]) -> str | N
         name: p
         for name, p in parameters.items()
         if type(p) is nn.Parameter and p.dtype in _ROUNDING and p.numel() and not p.is_meta
+        if p.layout == torch.strided
     }
     if group.size == 1:
         return None

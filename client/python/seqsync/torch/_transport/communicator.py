@@ -199,4 +199,4 @@ def _backend(group: Group, job: Job, device: torch.device) -> Any:
     if device.type == "cpu":
         return dist.ProcessGroupGloo(store, group.rank, group.size, timeout)
     with torch.cuda.device(device):
-        return _compat.nccl_group(store, group.rank, group.size, timeout)
+        return _compat.nccl_group(store, group.rank, group.size, timeout, device)
