@@ -88,7 +88,7 @@ def warn(text: str) -> None:
     """Issues a `SeqsyncWarning`, which only a filter that names it can silence."""
     is_ignored = None  # by the first filter that matches, which is the one that Python obeys
     for action, message, category, module, _ in warnings.filters:
-        names_module = "seqsync" in getattr(module, "pattern", module or "")
+        names_module = "seqsync" in str(getattr(module, "pattern", module))
         if not issubclass(SeqsyncWarning, category) or (module and not names_module):
             continue
         if message and not message.match(text):
