@@ -1,0 +1,347 @@
+"""Runs a training step split and unsplit from the same state, and compares the results."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import math
+import random
+import sys
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from seqsync.errors import Error, UnsupportedError, warn
+from seqsync.torch import _compat
+from seqsync.torch._core.context import Context
+from seqsync.torch._core.internal import Control
+from seqsync.torch._models.structure import map_tensors, tensors_of
+from seqsync.torch._sharded.custom import whole
+from seqsync.torch._transport.group import Group
+
+# The relative difference of a gradient that counts as rounding. The loss gets a tenth of it.
+_TOLERANCES = {torch.float64: 1e-5, torch.float32: 2e-4, torch.float16: 1e-2, torch.bfloat16: 6e-2}
+# A gradient that is zero in exact arithmetic, like that of a key's bias, is only rounding. So each
+# counts as at least this share of the root mean square of all.
+_LEAST_SHARE = 0.05
+
+
+@dataclasses.dataclass
+class _Result:
+    loss: float
+    gradients: dict[str, Tensor]
+    has_drawn: bool  # random numbers
+
+
+@dataclasses.dataclass
+class Comparison:
+    """`step` returns a loss of `model`, and runs unsplit inside `unsplit()`."""
+
+    model: nn.Module
+    step: Callable[[], Tensor]
+    unsplit: Callable[[], contextlib.AbstractContextManager[None]]
+    context: Context
+    per_rank: bool
+    latest_split: Callable[[], object]  # the latest split call
+    tolerance: float = 0.0
+
+    def check(self) -> str:
+        """Returns a summary, or raises on all ranks. Collective."""
+        Control(self.context).prepare()
+        if self._is_sharded:
+            warn("verify compares only the loss, since FSDP or the optimizer owns the gradients")
+        expected, difference = self._compare()
+        if difference is None:
+            return self._summary(expected)
+        if self._first(self._difference(self._run(split=False), expected)):
+            raise Error(
+                "verify cannot compare this step, since two unsplit runs of it differ; let it "
+                "use a fresh copy of one batch, and change no other state"
+            )
+        wide = dataclasses.replace(self)
+        if wide._agrees_in_f32():
+            warn(
+                f"verify has compared the model in f32, where the runs agree. In 16 bits "
+                f"{difference}, as happens if rounding makes a router pick other experts"
+            )
+            return wide._summary(expected)
+        if any(self._everyone.objects(expected.has_drawn)):
+            with _evaluating(self.model):
+                without_dropout, remaining = self._compare()
+            if remaining is None:
+                warn(
+                    "verify has compared the model in eval() mode only: in training mode the runs "
+                    "differ, as they do if dropout draws other masks; set it to 0 for a full check"
+                )
+                return self._summary(without_dropout)
+            with _evaluating(self.model):
+                raise self._mismatch(remaining)
+        raise self._mismatch(difference)
+
+    @property
+    def _everyone(self) -> Group:
+        return Control(self.context).everyone
+
+    @property
+    def _is_sharded(self) -> bool:
+        is_fsdp = _compat.is_marked_by_fsdp(self.model.modules())
+        return is_fsdp or not Control(self.context).averages
+
+    def _first(self, text: str | None) -> str | None:
+        """The first text that any rank has, so that all take the same branch."""
+        return next(filter(None, self._everyone.objects(text)), None)
+
+    def _summary(self, result: _Result) -> str:
+        return (
+            f"the loss and {len(result.gradients)} gradients of {type(self.model).__name__} are "
+            f"those of the unsplit model, within {self.tolerance:.0e}"
+        )
+
+    def _compare(self) -> tuple[_Result, str | None]:
+        dtypes = {p.dtype for p in self.model.parameters()}
+
+        def note_dtypes(_: str, output: Any) -> None:  # which autocast may lower
+            dtypes.update(x.dtype for x in tensors_of(output).values())
+
+        with _watching(self.model, note_dtypes):
+            expected = self._run(split=False)
+        has_tf32 = torch.get_float32_matmul_precision() != "highest"
+        has_convolution = any("Conv" in type(m).__name__ for m in self.model.modules())
+        if torch.cuda.is_initialized() and (has_tf32 or has_convolution):
+            dtypes.add(torch.float16)  # which is as precise as TF32
+        self.tolerance = max(_TOLERANCES.get(dtype, 0.0) for dtype in dtypes)
+        before = self.latest_split()
+        actual = self._run(split=True)
+        if any(self._everyone.objects(self.latest_split() is before)):
+            raise Error("verify has nothing to compare, since the step splits no call of the model")
+        return expected, self._first(self._difference(actual, expected))
+
+    def _agrees_in_f32(self) -> bool:
+        """Some models amplify rounding, as when a router picks another expert for a token."""
+        if self._is_sharded or all(p.itemsize > 2 for p in self.model.parameters()):
+            return False
+        is_ddp = isinstance(self.model, nn.parallel.DistributedDataParallel)
+        no_sync: Any = self.model.no_sync if is_ddp else contextlib.nullcontext
+        with _widened(self.model), no_sync():
+            try:
+                self._run(split=False)
+            except Error:
+                raise
+            except RuntimeError:  # the step passes inputs in 16 bits
+                return False
+            _, difference = self._compare()
+        return difference is None
+
+    @contextlib.contextmanager
+    def _trial(self, split: bool) -> Iterator[None]:
+        control = Control(self.context)
+        history = control.history
+        with _restoring(self.model, weights=not self._is_sharded), torch.enable_grad():
+            with contextlib.nullcontext() if split else self.unsplit():
+                yield
+        control.commit()
+        control.history = history  # later dropout masks depend on it
+
+    def _run(self, split: bool) -> _Result:
+        with self._trial(split), torch.set_grad_enabled(not self._is_sharded):
+            before = _random_states()
+            loss = self.step()
+            if not isinstance(loss, Tensor) or loss.numel() != 1:
+                raise Error("the step of verify must return the loss, a tensor of one element")
+            has_drawn = not all(map(torch.equal, before, _random_states()))
+            gradients = {} if self._is_sharded else self._gradients(loss)
+            value = whole(loss).item()
+        if self.per_rank:  # a split call may return the loss of all ranks' samples
+            value = sum(self._everyone.objects(value)) / self._everyone.size
+        return _Result(value, gradients, has_drawn)
+
+    def _gradients(self, loss: Tensor) -> dict[str, Tensor]:
+        """Their means over the ranks, which DDP or `no_sync` may have left for later."""
+        loss.backward()
+        gradients = {}
+        for name, p in self.model.named_parameters():
+            if p.requires_grad:
+                mine = torch.zeros_like(p) if p.grad is None else p.grad
+                gradients[name] = self._everyone.mean(mine).cpu()
+        return gradients
+
+    def _difference(self, actual: _Result, expected: _Result) -> str | None:
+        if not math.isfinite(expected.loss):
+            return f"the unsplit loss is {expected.loss}"
+        found = []
+        # A loss near 0 may be a sum of much larger terms.
+        if not abs(actual.loss - expected.loss) <= self.tolerance / 10 * max(abs(expected.loss), 1):
+            found.append(f"the loss is {actual.loss:.7g} split and {expected.loss:.7g} unsplit")
+        squares = sum(_norm(x) ** 2 for x in expected.gradients.values())
+        elements = sum(x.numel() for x in expected.gradients.values())
+        for name, gradient in reversed(expected.gradients.items()):  # as the backward pass goes
+            least = _LEAST_SHARE * math.sqrt(squares * gradient.numel() / max(elements, 1))
+            scale = max(_norm(gradient), least, sys.float_info.min)
+            error = _norm(actual.gradients[name] - gradient) / scale
+            if not error <= self.tolerance:
+                found.append(f"the gradient of {name} is off by {error:.2%}")
+                break
+        return ", and ".join(found) or None
+
+    def _mismatch(self, difference: str) -> Error:
+        module = self._first_different_module()
+        if module:
+            place = f"the first module whose output differs is {module}"
+        elif self.per_rank:
+            return UnsupportedError(
+                f"verify found that {difference}, though all modules give equal outputs. With "
+                "per_rank_batches, a split call weights the ranks by their numbers of labels; "
+                "verify with as many labels on each rank"
+            )
+        else:
+            place = "all modules give equal outputs, so look at the loss or the backward pass"
+        return Error(f"the split step differs from the unsplit one: {difference}; {place}")
+
+    def _first_different_module(self) -> str | None:
+        """Hooks may change the route of a split call, so they get runs of their own."""
+        expected = self._outputs(split=False)
+        actual = self._outputs(split=True)
+        found = []
+        for position, (key, reference) in enumerate(expected.items()):
+            x = actual.get(key)
+            if x is None or x.shape != reference.shape:
+                continue
+            is_computed = x.ne(0).any(-1, keepdim=True) if x.ndim > 1 else torch.tensor(True)
+            error = _norm((x - reference).where(is_computed, 0))  # skipped padding is zeros
+            if not error <= self.tolerance * _norm(reference):
+                name, _ = key
+                kind = type(self.model.get_submodule(name)).__name__
+                found.append((position, f"{name or 'the model itself'} ({kind})"))
+        found = [each for own in self._everyone.objects(found[:1]) for each in own]
+        return min(found)[1] if found else None
+
+    def _outputs(self, split: bool) -> dict[tuple[str, str], Tensor]:
+        """The outputs of the modules, in the order in which they return."""
+        outputs = {}
+
+        def record(name: str, output: Any) -> None:
+            for path, x in tensors_of(output).items():
+                if x.is_floating_point() and (x.ndim or not self.per_rank):
+                    outputs[name, path] = whole(x).detach().to("cpu", copy=True)
+
+        with self._trial(split), _watching(self.model, record):
+            self.step()
+        return outputs
+
+
+def step_of_call(module: nn.Module, args: Any, kwargs: Any, per_rank: bool) -> Callable[[], Tensor]:
+    """Repeats a call on copies of its inputs. If it returns no loss, its outputs give one."""
+
+    def step() -> Tensor:
+        own_args, own_kwargs = map_tensors((args, kwargs), _copy)
+        outputs = tensors_of(module.forward(*own_args, **own_kwargs))
+        outputs = {path: x for path, x in outputs.items() if x.is_floating_point()}
+        # The loss of a split call may cover all ranks' samples, and the other outputs do not.
+        if "loss" in outputs and not (per_rank and len(outputs) > 1):
+            return outputs["loss"].mean()
+        outputs.pop("loss", None)
+        if not outputs:
+            raise UnsupportedError(
+                f"SEQSYNC_VERIFY finds no tensor in the output of {type(module).__name__}; call "
+                "seqsync.torch.verify(model, step)"
+            )
+        mask = kwargs.get("attention_mask")
+        terms = []
+        for path, x in outputs.items():
+            x = whole(x).float()
+            if path == "logits" and isinstance(mask, Tensor) and x.shape[:-1] == mask.shape:
+                x = x[mask.bool()]  # those of padding may be zeros
+            target = torch.arange(x.numel(), device=x.device).cos().view(x.shape)
+            terms.append((x - target).square().mean())
+        return torch.stack(terms).sum()
+
+    return step
+
+
+def _copy(_: str, x: Tensor) -> Tensor:
+    return whole(x).detach().requires_grad_(x.requires_grad).clone()
+
+
+def _norm(x: Tensor) -> float:
+    return float(x.abs().double().norm())
+
+
+def _random_states() -> list[Tensor]:
+    on_gpu = [torch.cuda.get_rng_state()] if torch.cuda.is_initialized() else []
+    return [torch.get_rng_state(), *on_gpu]
+
+
+@contextlib.contextmanager
+def _watching(model: nn.Module, see: Callable[[str, Any], None]) -> Iterator[None]:
+    with contextlib.ExitStack() as stack:
+        for name, module in model.named_modules():
+
+            def hook(_: nn.Module, args: Any, output: Any, name: str = name) -> None:
+                see(name, output)
+
+            if not isinstance(module, torch.jit.ScriptModule):
+                stack.callback(module.register_forward_hook(hook).remove)
+        yield
+
+
+@contextlib.contextmanager
+def _widened(model: nn.Module) -> Iterator[None]:
+    """Replaces the parameters in 16 bits with copies in f32. DDP keeps its hooks on the former."""
+    copies = {
+        id(p): nn.Parameter(p.detach().float(), p.requires_grad)
+        for p in model.parameters()
+        if p.is_floating_point() and p.itemsize == 2
+    }
+    originals = {module: dict(_compat.parameters_of(module)) for module in model.modules()}
+    for module, own in originals.items():
+        _compat.parameters_of(module).update({k: copies.get(id(p), p) for k, p in own.items()})
+    try:
+        yield
+    finally:
+        for module, own in originals.items():
+            _compat.parameters_of(module).update(own)
+
+
+@contextlib.contextmanager
+def _evaluating(model: nn.Module) -> Iterator[None]:
+    modes = {module: module.training for module in model.modules()}
+    for module in modes:
+        module.training = False
+    try:
+        yield
+    finally:
+        for module, mode in modes.items():
+            module.training = mode
+
+
+@contextlib.contextmanager
+def _restoring(model: nn.Module, weights: bool) -> Iterator[None]:
+    """The block starts without gradients, and its changes to tensors and streams are undone."""
+    parameters = list(model.parameters()) if weights else []
+    gradients = [p.grad for p in parameters]
+    buffers = {module: dict(_compat.buffers_of(module)) for module in model.modules()}
+    tensors = [x for x in (*parameters, *model.buffers()) if x.layout == torch.strided]
+    values = [x.detach().to("cpu", copy=True) for x in tensors]
+    numpy = sys.modules.get("numpy")
+    numpy_state = numpy.random.get_state() if numpy else None
+    python_state = random.getstate()
+    gpus = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []
+    for p in parameters:
+        p.grad = None
+    try:
+        with torch.random.fork_rng(gpus):
+            yield
+    finally:
+        random.setstate(python_state)
+        if numpy:
+            numpy.random.set_state(numpy_state)
+        for module, own in buffers.items():
+            _compat.buffers_of(module).update(own)
+        for x, value in zip(tensors, values, strict=True):
+            if not torch.equal(x.detach().cpu(), value):
+                x.data.copy_(value)
+        for p, gradient in zip(parameters, gradients, strict=True):
+            p.grad = gradient
+        torch.clear_autocast_cache()
