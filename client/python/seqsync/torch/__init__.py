@@ -12,6 +12,7 @@ from seqsync.torch._models.data_parallel import (
 )
 from seqsync.torch._models.losses import token_log_probs
 from seqsync.torch._models.parallelize import explain, parallelize, unsplit
+from seqsync.torch._models.verify import verify
 from seqsync.torch._plan.mask import Mask
 from seqsync.torch._plan.workload import Speeds
 from seqsync.torch._sharded.custom import local_part, register_rule, whole
@@ -32,6 +33,7 @@ __all__ = [
     "share_random_state",
     "token_log_probs",
     "unsplit",
+    "verify",
     "whole",
     "world_size",
 ]

@@ -44,6 +44,16 @@ class Control:
         return self._context._group
 
     @property
+    def everyone(self) -> Group:
+        """The ranks of all groups."""
+        return self._context._all
+
+    @property
+    def averages(self) -> bool:
+        """False if the optimizer averages the gradients, as with ZeRO."""
+        return self._context._gradients.averages
+
+    @property
     def groups(self) -> tuple[int, int]:
         """The number of this rank's group, and how many there are."""
         return self._context._groups

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import os
 import sys
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
@@ -18,6 +19,7 @@ from seqsync.torch._core.context import Context
 from seqsync.torch._core.inputs import check_equal
 from seqsync.torch._core.internal import Control
 from seqsync.torch._models import frameworks, hooks, outputs
+from seqsync.torch._models.comparison import Comparison, step_of_call
 from seqsync.torch._models.family import Family, Hints
 from seqsync.torch._models.padding import Padding
 from seqsync.torch._models.report import Report
@@ -95,6 +97,7 @@ class Adapter:
     latest: SplitCall | None = None
     outer: Inputs | None = None  # the model's labels, during a call that splits only its backbone
     suspended = False
+    is_verified = False  # a comparison with the unsplit model has begun
     is_passing = False  # an unsplit call is running
     has_warned = False  # of a training call that is split too little
     was_asked = False  # for an unsplit one, with `unsplit`
@@ -169,6 +172,23 @@ class Adapter:
         with patched(self, "suspended", True), functions.entered(None):
             yield
 
+    def verify(self, model: nn.Module, step: Callable[[], Tensor]) -> str:
+        """Compares `step` split and unsplit. Collective."""
+        self.is_verified = True
+        comparison = Comparison(
+            model, step, self.unsplit, self.context, self.per_rank, lambda: self.latest
+        )
+        with patched(self, "was_asked", self.was_asked):
+            return comparison.check()
+
+    def _verify_first_call(self, module: nn.Module, args: Any, kwargs: Any) -> None:
+        if self.is_verified or os.environ.get("SEQSYNC_VERIFY") != "1":
+            return
+        if torch.is_grad_enabled() and any(p.requires_grad for p in module.parameters()):
+            summary = self.verify(module, step_of_call(module, args, kwargs, self.per_rank))
+            if Control(self.context).everyone.rank == 0:
+                print(f"seqsync: {summary}", file=sys.stderr)
+
     def _generate(self, model: nn.Module, args: Any, kwargs: Any) -> Wrapping:
         args, kwargs = map_tensors((args, kwargs), lambda _, x: form(x))
         with self.unsplit():
@@ -193,6 +213,7 @@ class Adapter:
         inputs = by_name(module.forward, args, kwargs)
         reason = None if self.suspended else self._why_unsplit(module, inputs)
         if reason is None and not self.suspended:
+            self._verify_first_call(module, args, kwargs)
             if self._splits_backbone(module, inputs):
                 with patched(self, "outer", {name: inputs.get(name) for name in _LABELS}):
                     return (yield args, kwargs)
@@ -207,6 +228,8 @@ class Adapter:
 
     def _why_unsplit(self, module: nn.Module, inputs: Inputs) -> str | None:
         """The reason is empty if it is not worth a warning."""
+        if any(map(nn.parameter.is_lazy, (*module.parameters(), *module.buffers()))):
+            return ""  # this call creates their values
         family, name = family_of(module), type(module).__name__
         inner = family_of(self.roots[-1]) if module in self.roots else family  # may get `inputs`
         if reason := inner.why_unsplit(inputs):

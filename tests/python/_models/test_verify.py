@@ -1,0 +1,130 @@
+"""`verify` and SEQSYNC_VERIFY accept right models and name the module of a wrong one."""
+
+import random
+
+import pytest
+import torch
+from parity import assert_same_gradients, pair
+from torch import nn
+
+import seqsync.torch
+from _models.test_scripts import gloo
+from _models.test_transformers import DECODERS, WITH_OPTIONS, text, tiny
+from seqsync.torch import parallelize, rank, verify
+
+
+class Applies(nn.Module):
+    def __init__(self, function):
+        super().__init__()
+        self.function = function
+
+    def forward(self, x):
+        return self.function(x)
+
+
+def around(middle, **options):
+    torch.manual_seed(0)
+    return parallelize(nn.Sequential(nn.Linear(16, 16), middle, nn.Linear(16, 16)), **options)
+
+
+def step(model):
+    x = torch.randn(1, 200, 16, dtype=next(model.parameters()).dtype)
+    return model(x).float().square().mean()
+
+
+def right_models(kinds):
+    for kind in kinds:
+        for dtype in (torch.float32, torch.bfloat16):
+            model = parallelize(tiny(kind).to(dtype))
+            batch = text(2, 70, right=(30, 0))
+            assert "gradients" in verify(model, lambda model, batch=batch: model(**batch).loss)
+
+
+def test_right_models_pass(ranks):
+    ranks(right_models, ["llama", "gpt2"])
+
+
+@pytest.mark.thorough
+def test_all_decoders_pass(ranks):
+    ranks(right_models, [*DECODERS, *WITH_OPTIONS])
+
+
+def wrong_models():
+    scan = seqsync.torch.register_rule(lambda x: x.cumsum(1), "bt* -> bt*")
+    for function in (scan, lambda x: x * (1 + rank())):
+        for dtype in (torch.float32, torch.bfloat16):
+            with pytest.raises(seqsync.Error, match=r"output differs is 1 \(Applies\)"):
+                verify(around(Applies(function)).to(dtype), step)
+    x = torch.randn(1, 200, 16)
+    with pytest.raises(seqsync.Error, match="two unsplit runs"):
+        verify(around(nn.Tanh()), lambda model: model(x.mul_(2)).square().mean())
+
+
+def test_wrong_models_are_named(ranks):
+    ranks(wrong_models)
+
+
+def keeps_state():
+    model = around(nn.Sequential(nn.BatchNorm1d(200), nn.Dropout(0.5)))
+    step(model).backward()
+
+    def state():
+        gradients = [p.grad for p in model.parameters()]
+        return [*model.state_dict().values(), *gradients, torch.get_rng_state()]
+
+    before = [x.clone() for x in state()]
+    python_state = random.getstate()
+    verify(model, lambda model: step(model) * random.random())
+    assert all(map(torch.equal, state(), before))
+    assert random.getstate() == python_state
+
+    model = parallelize(tiny(attention_dropout=0.5))
+    batch = text(1, 70)
+    with pytest.warns(seqsync.SeqsyncWarning, match="dropout"):
+        verify(model, lambda model: model(**batch).loss)
+    assert model.training
+
+
+def test_state_is_kept_and_dropout_is_reported(ranks):
+    ranks(keeps_state)
+
+
+def own_batches():
+    for options in ({"cp_size": 2}, {"per_rank_batches": True}):
+        model = parallelize(tiny(), **options)
+        torch.manual_seed(rank() // options.get("cp_size", 1))
+        batch = text(1, 70)
+        assert "gradients" in verify(model, lambda model, batch=batch: model(**batch).loss)
+
+
+def test_groups_and_batches_for_each_rank(ranks):
+    ranks(own_batches, workers=4)
+
+
+def first_calls(folder):
+    gloo(folder)
+    for wrapper in (lambda model: model, nn.parallel.DistributedDataParallel):
+        model, reference = pair(tiny())
+        wrapped = wrapper(model)
+        batch = text(1, 70)
+        for _ in range(2):
+            wrapped(**batch).loss.backward()
+            reference(**batch).loss.backward()
+        assert_same_gradients(model, reference)
+    step(around(nn.Tanh())).backward()
+    with pytest.raises(seqsync.Error, match=r"output differs is 1 \(Applies\)"):
+        step(around(Applies(lambda x: x * (1 + rank()))))
+
+
+def test_the_variable_checks_the_first_training_call(ranks, tmp_path):
+    ranks(first_calls, tmp_path, env={"SEQSYNC_VERIFY": "1"})
+
+
+def lazy_layers():
+    model = around(nn.Sequential(nn.LazyLinear(16), nn.LazyBatchNorm1d()))
+    step(model).backward()
+    assert "8 gradients" in verify(model, step)
+
+
+def test_lazy_layers_are_split_after_their_first_call(ranks):
+    ranks(lazy_layers)
