@@ -49,13 +49,8 @@ def with_cache(model, batch):
     return own_loss(model(batch["input_ids"], use_cache=True).logits, batch)
 
 
-def replaced(model, batch):
-    model.forward = lambda **inputs: through_backbone(model, inputs)
-    return model(**batch)
-
-
 def unsplit_calls():
-    for loss in through_backbone, through_layers, with_cache, replaced:
+    for loss in through_backbone, through_layers, with_cache:
         model, reference = pair(tiny(), per_rank_batches=True)
         batches = text(1, 24), text(2, 9)
         with warnings.catch_warnings(record=True) as caught:
@@ -66,7 +61,7 @@ def unsplit_calls():
                 loss(model, batches[rank()]).backward()
                 (sum(loss(reference, batch) for batch in batches) / 2).backward()
                 assert_same_gradients(model, reference)
-        is_split = loss in (through_backbone, replaced)
+        is_split = loss is through_backbone
         assert sum("unsplit" in str(warning.message) for warning in caught) == (not is_split)
         assert not is_split or seqsync.torch.explain(model).split_share > 0.99
     model, reference = pair(tiny(), per_rank_batches=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import importlib
 import zlib
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -21,8 +22,11 @@ def _describe(value: Any, checksum: Callable[[Tensor], int]) -> str:
         return repr({key: _describe(item, checksum) for key, item in value.items()})
     if dataclasses.is_dataclass(value) and hasattr(value, "__dict__"):
         return _describe({k: x for k, x in vars(value).items() if isinstance(x, Tensor)}, checksum)
-    if hasattr(value, "__array_interface__") and not value.dtype.hasobject:
-        return f"{value.dtype} {value.shape} with checksum {zlib.crc32(value.tobytes()):08x}"
+    if hasattr(value, "__array_interface__") and not isinstance(value, type):
+        array = importlib.import_module("numpy").asarray(value)  # it may be a PIL image
+        if array.dtype.hasobject:
+            return _describe(array.tolist(), checksum) if array.ndim else type(value).__name__
+        return f"{array.dtype} {array.shape} with checksum {zlib.crc32(array.tobytes()):08x}"
     if isinstance(value, list | tuple):
         return repr([_describe(item, checksum) for item in value])
     return repr(value) if isinstance(value, int | float | str | None) else type(value).__name__
@@ -59,6 +63,26 @@ def check_equal(
                     f"{other.get(name, 'missing'):.100}); {remedy}",
                     code,
                 )
+
+
+def differing_options(
+    group: Group, batch: Mapping[str, Any], remedy: Callable[[], str]
+) -> list[str]:
+    """The names of the flags, numbers and strings that differ between the ranks.
+
+    Raises on every rank if anything else in `batch` differs.
+    """
+    try:
+        check_equal(group, batch, remedy)
+        return []
+    except Error as error:
+        if error.code != "BATCH_MISMATCH":
+            raise
+    options = {k: repr(x) for k, x in batch.items() if isinstance(x, int | float | str | None)}
+    check_equal(group, {k: x for k, x in batch.items() if k not in options}, remedy)
+    of_ranks = group.objects(options)
+    names = sorted({name for each in of_ranks for name in each})
+    return [name for name in names if len({each.get(name) for each in of_ranks}) > 1]
 
 
 def concatenate(group: Group, inputs: dict[str, Any], names: list[str]) -> dict[str, Any]:

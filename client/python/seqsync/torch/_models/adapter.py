@@ -16,13 +16,13 @@ from torch import Tensor, nn
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch import _compat
 from seqsync.torch._core.context import Context
-from seqsync.torch._core.inputs import check_equal
+from seqsync.torch._core.inputs import check_equal, differing_options
 from seqsync.torch._core.internal import Control
 from seqsync.torch._models import frameworks, hooks, outputs
 from seqsync.torch._models.comparison import Comparison, step_of_call
 from seqsync.torch._models.family import Family, Hints
 from seqsync.torch._models.padding import Padding
-from seqsync.torch._models.report import Report
+from seqsync.torch._models.report import RecordedCall, StepRecord, largest_gather
 from seqsync.torch._models.structure import Inputs, as_arguments, by_name, map_tensors, tensors_of
 from seqsync.torch._models.wrap import Wrapping, is_wrapped, patched, wrap, wrapped
 from seqsync.torch._sharded import foreign, functions
@@ -135,8 +135,7 @@ class Adapter:
                 wrap(module, self._generate, "generate")
         for root in self.roots:
             vars(root)["_seqsync"] = self
-            if not self.per_rank:  # there, a replaced method keeps each rank's own loss
-                wrap(root, _keep_wrapped, _compat.CALL_METHOD)
+            wrap(root, _keep_wrapped, _compat.CALL_METHOD)
         _adapters.add(self)
         if self._differs:  # the script may never call the model itself
             Control(self.context).note_call(self.per_rank)
@@ -162,6 +161,10 @@ class Adapter:
     @functools.cached_property
     def _padding(self) -> Padding:
         return Padding()
+
+    @functools.cached_property
+    def record(self) -> StepRecord:
+        return StepRecord()
 
     @property
     def is_busy(self) -> bool:
@@ -205,9 +208,12 @@ class Adapter:
 
     def run(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Wrapping:
         """An outermost call of `module`."""
+        if self._is_around_root(module):  # PEFT calls the root's `forward`, and not the root
+            return (yield from _keep_wrapped(self.roots[0], args, kwargs))
         if _compat.in_transform() or _compat.in_forward_ad():
             if not self.suspended:
                 self._warn("runs unsplit: it is inside torch.func or forward-mode differentiation")
+            self.record.add_unsplit(module, "it is inside torch.func or forward-mode AD")
             with patched(self, "is_passing", True):
                 return (yield args, kwargs)
         inputs = by_name(module.forward, args, kwargs)
@@ -217,14 +223,51 @@ class Adapter:
             if self._splits_backbone(module, inputs):
                 with patched(self, "outer", {name: inputs.get(name) for name in _LABELS}):
                     return (yield args, kwargs)
+            with self._naming_lone_call(module):
+                options = self._compare(module, inputs)
+            if options:
+                return (yield from self._run_with_options(module, args, kwargs, options))
             if (joined := self._agree(module, inputs)) is not None:
                 return (yield from self._split(module, len(args), *joined))
             reason = f"the ranks call its {type(module).__name__} with inputs of different shapes"
         self._note_unsplit(reason, inputs)
-        with patched(self, "is_passing", True), functions.entered(None):
-            return (yield args, kwargs)
+        return (yield from self._run_unsplit(module, args, kwargs, reason))
+
+    def _is_around_root(self, module: nn.Module) -> bool:
+        """With per-rank batches, a wrapper of the library model keeps each rank's own samples."""
+        if not self.per_rank or module in self.roots:
+            return False
+        return any(inner is self.roots[0] for inner in module.modules())
 
     # Calls that are not split
+
+    def _run_unsplit(
+        self, module: nn.Module, args: Any, kwargs: Any, reason: str | None
+    ) -> Wrapping:
+        with patched(self, "is_passing", True), functions.entered(None):
+            result = yield args, kwargs
+        trained = [x for x in tensors_of(result).values() if type(x) is Tensor and x.grad_fn]
+        if reason is None:
+            self.record.add_unsplit(module, "it is inside unsplit() or generate()", trained)
+        else:
+            self.record.add_unsplit(module, reason or _why_not_worth(trained), trained)
+        # The trainable parameters may be outside the model, as in prefix tuning.
+        if reason and trained and not _compat.in_backward():
+            self._warn(f"runs unsplit and saves no memory or time: {reason}", trains=True)
+        return result
+
+    def _run_with_options(
+        self, module: nn.Module, args: Any, kwargs: Any, options: list[str]
+    ) -> Wrapping:
+        """The ranks differ in `options`, such as `verbose`. In a split call, nothing would show
+        whether these change the computation. The results of whole calls can be compared."""
+        names = ", ".join(options)
+        reason = f"the ranks differ in the argument {names}; pass the same value on every rank"
+        result = yield from self._run_unsplit(module, args, kwargs, reason)
+        results = map_tensors({"the result": result}, lambda _, x: form(x))
+        remedy = f"the ranks differ in {names}, and {frameworks.same_batch(self.context)}"
+        check_equal(Control(self.context).group, results, remedy)
+        return result
 
     def _why_unsplit(self, module: nn.Module, inputs: Inputs) -> str | None:
         """The reason is empty if it is not worth a warning."""
@@ -248,6 +291,8 @@ class Adapter:
             return reason
         if module in self.roots or (self.outer is not None and family is not _ANY_MODEL):
             return None
+        if not _needs_gradient(module, inputs) and not _compat.in_backward():
+            return ""
         if self.outer is not None or not torch.is_grad_enabled() or is_bypassed():
             return "" if not _compat.in_backward() else f"its {name} is checkpointed on its own"
         if _compat.in_backward() or _compat.in_checkpoint():
@@ -273,8 +318,10 @@ class Adapter:
         if reason:
             self._warn(f"runs unsplit and saves no memory or time: {reason}")
 
-    def _warn(self, text: str) -> None:
-        if not self.has_warned and any(p.requires_grad for p in self.context.module.parameters()):
+    def _warn(self, text: str, trains: bool = False) -> None:
+        if self.has_warned:
+            return
+        if trains or any(p.requires_grad for p in self.context.module.parameters()):
             self.has_warned = True
             warn(f"a training call of {type(self.roots[-1]).__name__} {text}")
 
@@ -297,16 +344,42 @@ class Adapter:
             )
         return True
 
+    @contextlib.contextmanager
+    def _naming_lone_call(self, module: nn.Module) -> Iterator[None]:
+        """A direct call of a submodule fails if the other ranks are doing something else."""
+        try:
+            yield
+        except Error as error:
+            if module in self.roots or Control(self.context).min_ranks:
+                raise
+            raise type(error)(
+                f"{error}; a call of {type(module).__name__} with gradients is split, so all ranks "
+                "must make it; on one rank alone, call it inside torch.no_grad() or "
+                "seqsync.torch.unsplit(model)",
+                error.code,
+            ) from None
+
+    def _compare(self, module: nn.Module, inputs: Inputs) -> list[str]:
+        """Begins a call on all ranks, and returns the names of the options that differ."""
+        control = Control(self.context)
+        control.note_call(self.per_rank, inputs)
+        control.prepare()
+        if self.per_rank:
+            return []
+        plain = map_tensors(inputs, lambda _, x: [repr(x.shape)] if is_split(x) else form(x))
+        # Inside a list, a value does not count as an option.
+        call = {
+            "the called module": [type(module).__name__],
+            "grad mode": [torch.is_grad_enabled()],
+        }
+        remedy = functools.partial(frameworks.same_batch, self.context)
+        return differing_options(control.group, {**plain, **call}, remedy)
+
     def _agree(self, module: nn.Module, inputs: Inputs) -> tuple[Inputs, Hints] | None:
         """The inputs that all ranks have alike, unless those of a direct call cannot be joined."""
         control, is_part = Control(self.context), module not in self.roots
-        control.note_call(self.per_rank, inputs)
-        control.prepare()
         group = control.group
         if not self.per_rank:
-            plain = map_tensors(inputs, lambda _, x: repr(x.shape) if is_split(x) else form(x))
-            remedy = functools.partial(frameworks.same_batch, self.context)
-            check_equal(group, {**plain, "grad mode": torch.is_grad_enabled()}, remedy)
             return {
                 name: group.replicate(x) if type(x) is Tensor else x for name, x in inputs.items()
             }, Hints(is_part=is_part)
@@ -328,7 +401,7 @@ class Adapter:
     def _split(self, module: nn.Module, positional: int, inputs: Inputs, hints: Hints) -> Wrapping:
         functions.install()
         previous = self.latest
-        call = self.latest = SplitCall(self.context)
+        call = self.latest = RecordedCall(self.context, self.record)
         tensors = list(tensors_of(inputs).values())
         devices = (x.device for x in (*tensors, *module.parameters()) if x.device.type != "cpu")
         device = next((x for x in devices if x.type != "meta"), torch.device("cpu"))
@@ -354,11 +427,13 @@ class Adapter:
                     "between the ranks; parallelize a module that contains it",
                     "PARAMETER_MISMATCH",
                 )
-        share = Report.of(call).split_share
+        self.record.add_split(module, call)
+        share = call.flops[True] / max(call.flops.total(), 1)
         if share < 0.5 and torch.is_grad_enabled() and call.group.size > 1:
             shape = tuple(max((x.shape for x in tensors), key=torch.Size.numel, default=()))
             self._warn(
                 f"splits only {share:.0%} of its FLOPs, with an input of shape {shape}; "
+                f"{largest_gather(call)}"
                 "seqsync.torch.explain(model) says why, right after such a call"
             )
         return result
@@ -370,6 +445,16 @@ _STORED = "context", "per_rank", "has_warned", "was_asked", "roots", "members"
 def _loss_of(outputs: Any) -> Tensor | None:
     loss = outputs.get("loss") if isinstance(outputs, dict) else outputs
     return loss if isinstance(loss, Tensor) and not loss.ndim and loss.is_floating_point() else None
+
+
+def _needs_gradient(module: nn.Module, inputs: Inputs) -> bool:
+    return any(x.requires_grad for x in (*tensors_of(inputs).values(), *module.parameters()))
+
+
+def _why_not_worth(trained: list[Tensor]) -> str:
+    if trained:
+        return "it is called directly, with short inputs or from code that needs whole tensors"
+    return "it is called directly and needs no gradient, so one rank may be alone"
 
 
 def _is_long(x: Tensor) -> bool:

@@ -126,7 +126,7 @@ def unsplit(model: nn.Module) -> contextlib.AbstractContextManager[None]:
 
 
 def explain(model: nn.Module) -> Report:
-    """Prints how the last call of a model was split, and for which link speed.
+    """Prints how the calls of a model's last step were split, and for which link speed.
 
     It needs no communication.
 
@@ -135,21 +135,24 @@ def explain(model: nn.Module) -> Report:
 
     Returns:
         A named tuple. `split_share` is the share of the FLOPs of matrix products, convolutions and
-        attention that ran on parts. `bytes_moved` is what this rank has received in the forward
-        pass, besides the K/V of attention. `gathers` lists the `operator`, `source` line and
-        `bytes` of every gather, the largest first.
+        attention that ran on parts, in the step's split calls. `bytes_moved` is what this rank has
+        received in the last of them, besides the K/V of attention. `gathers` lists the `operator`,
+        `source` line and `bytes` of every gather of that call, the largest first. The attribute
+        `unsplit` lists the `module`, `reason` and number of `calls` that ran unsplit.
 
     Raises:
-        Error: The model is not parallelized, or has had no split call.
+        Error: The model is not parallelized, or has not been called.
 
     Example:
         model = seqsync.torch.parallelize(model)
         model(**next(iter(loader)))
         seqsync.torch.explain(model)
     """
-    if (call := Adapter.needed(model).latest) is None:
+    adapter = Adapter.needed(model)
+    if adapter.record.is_empty:
         raise Error(f"{type(model).__name__} has had no split call yet")
-    print(report := Report.of(call))
-    if speeds := call.control.planned_for:
+    call = adapter.latest
+    print(report := adapter.record.report(call))
+    if call and (speeds := call.control.planned_for):
         print(describe_link(speeds, is_given=bool(call.context.speeds.bandwidth)))
     return report

@@ -1,0 +1,161 @@
+"""Wrappers around a parallelized model, and calls in which the ranks differ."""
+
+import types
+import warnings
+
+import pytest
+import torch
+import transformers
+from parity import assert_close, assert_same_gradients, pair
+from torch import nn
+from torch.nn import functional as F
+
+import seqsync.torch
+from _models.test_scripts import gloo
+from _models.test_transformers import text, tiny
+from seqsync.torch import explain, parallelize, rank
+
+
+def own_forward(self, input_ids=None, labels=None, **options):
+    logits = self.lm_head(self.model(input_ids=input_ids, **options).last_hidden_state)
+    loss = F.cross_entropy(logits[:, :-1].mT, labels[:, 1:])
+    return transformers.modeling_outputs.CausalLMOutputWithPast(loss=loss)
+
+
+def with_lora(model):
+    import peft
+
+    torch.manual_seed(1)
+    config = peft.LoraConfig(task_type="CAUSAL_LM", init_lora_weights=False)
+    return peft.get_peft_model(model, config)
+
+
+def replace_forward(model):
+    inner = model.get_base_model() if hasattr(model, "get_base_model") else model
+    inner.forward = types.MethodType(own_forward, inner)
+    return model
+
+
+def per_rank(model):
+    return parallelize(model, per_rank_batches=True)
+
+
+def wrappers():
+    for order in (
+        (with_lora, per_rank),
+        (per_rank, with_lora),
+        (per_rank, replace_forward),
+        (with_lora, per_rank, replace_forward),
+    ):
+        model, reference = tiny(), tiny()
+        for change in order:
+            model = change(model)
+            reference = reference if change is per_rank else change(reference)
+        batch = text(2, 60, right=(0, 40))
+        ids = batch["input_ids"][[rank()], : (60, 20)[rank()]]
+        loss, expected = model(input_ids=ids, labels=ids).loss, reference(**batch).loss
+        assert_close(loss, expected)
+        (loss + expected).backward()
+        assert_same_gradients(model, reference)
+        assert explain(model).split_share > 0.9
+
+    import peft
+
+    config = peft.PrefixTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=4)
+    model = peft.get_peft_model(parallelize(tiny()), config)
+    with pytest.warns(UserWarning, match="runs unsplit.*prefix tuning"):
+        model(**text(1, 40, right=(0,)))
+
+
+def test_wrappers_and_a_later_forward_get_the_global_batch(ranks):
+    pytest.importorskip("peft")
+    ranks(wrappers)
+
+
+class Task(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.net = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 4))
+        self.decoder = nn.Sequential(nn.Linear(4, 4), nn.Tanh()).requires_grad_(False)
+        self.reads = False
+
+    def forward(self, x, verbose=False, scale=1, image=None):
+        hidden = self.net(x)
+        if self.reads:
+            hidden.tolist()
+        return hidden.square().mean() * scale
+
+
+def differing_calls():
+    from PIL import Image
+
+    model, reference = pair(Task())
+    x = torch.randn(1, 64, 4)
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        for m in (model, reference):
+            m(x, image=Image.new("RGB", (8, 8))).backward()
+        if rank() == 0:
+            assert_close(model.decoder(x), reference.decoder(x))
+    with pytest.warns(UserWarning, match="unsplit.*differ in the argument verbose"):
+        model(x, verbose=rank() == 0).backward()
+    reference(x).backward()
+    assert_same_gradients(model, reference)
+    with pytest.raises(seqsync.Error, match="differ in scale"):
+        model(x, scale=1 + rank())
+    with pytest.raises(seqsync.Error, match="differ in image"):
+        model(x, image=Image.new("RGB", (8, 8), (rank(), 0, 0)))
+
+
+def test_ranks_may_differ_in_what_does_not_change_the_numbers(ranks):
+    pytest.importorskip("PIL")
+    ranks(differing_calls)
+
+
+def steps():
+    model, x = parallelize(Task()), torch.randn(1, 64, 4)
+    for _ in range(2):
+        (model(model.decoder(x)) + model(x)).backward()
+        report = explain(model)
+        assert report.split_calls == 2
+        assert [(each.module, each.calls) for each in report.unsplit] == [("Sequential", 1)]
+        assert "the step's share is lower" in str(report)
+    with seqsync.torch.unsplit(model):
+        model(x).backward()
+    assert tuple(explain(model)) == (0, 0, [])
+    model(x).backward()
+    assert explain(model).split_share == 1 and not explain(model).unsplit
+
+
+def test_explain_covers_all_calls_of_a_step(ranks):
+    ranks(steps)
+
+
+def alone(habit, then, folder):
+    if then == "barrier":
+        gloo(folder)
+    model, x = parallelize(Task()), torch.randn(1, 64, 4)
+    loss = model(x)
+    try:
+        if habit == "read":
+            model.reads = rank() == 0
+            loss = model(x)
+        elif rank() == 0:
+            model.net(x)
+        if then == "call":
+            model(x)
+        elif then == "backward":
+            loss.backward()
+        elif then == "barrier":
+            torch.distributed.barrier()
+    except (RuntimeError, seqsync.Error) as error:  # Gloo raises when rank 0 has gone
+        return str(error)
+
+
+@pytest.mark.parametrize(
+    ("habit", "then", "remedy"),
+    [("read", "call", "whole(x)")]
+    + [("backbone", then, "no_grad()") for then in ("call", "backward", "exit", "barrier")],
+)
+def test_a_rank_that_is_alone_gets_an_error_with_a_remedy(ranks, tmp_path, habit, then, remedy):
+    assert remedy in ranks(alone, habit, then, tmp_path)[0]
