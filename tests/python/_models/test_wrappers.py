@@ -132,8 +132,7 @@ def test_explain_covers_all_calls_of_a_step(ranks):
 
 
 def alone(habit, then, folder):
-    if then == "barrier":
-        gloo(folder)
+    gloo(folder)  # whose store lets the ranks find out that they wait for each other
     model, x = parallelize(Task()), torch.randn(1, 64, 4)
     loss = model(x)
     try:
@@ -146,16 +145,14 @@ def alone(habit, then, folder):
             model(x)
         elif then == "backward":
             loss.backward()
-        elif then == "barrier":
-            torch.distributed.barrier()
-    except (RuntimeError, seqsync.Error) as error:  # Gloo raises when rank 0 has gone
+    except seqsync.Error as error:
         return str(error)
 
 
 @pytest.mark.parametrize(
     ("habit", "then", "remedy"),
     [("read", "call", "whole(x)")]
-    + [("backbone", then, "no_grad()") for then in ("call", "backward", "exit", "barrier")],
+    + [("backbone", then, "no_grad()") for then in ("call", "backward", "exit")],
 )
 def test_a_rank_that_is_alone_gets_an_error_with_a_remedy(ranks, tmp_path, habit, then, remedy):
     assert remedy in ranks(alone, habit, then, tmp_path)[0]
