@@ -13,22 +13,41 @@ from seqsync.errors import UnsupportedError
 from seqsync.torch import _compat
 from seqsync.torch._sharded import views
 from seqsync.torch._sharded.operators import Op, each_tensor, tensors_in
-from seqsync.torch._sharded.tensor import Sharded, form
+from seqsync.torch._sharded.tensor import Sharded, form, is_tracked
 
 
 def run(op: Op, sharded: list[Sharded], targets: list[Tensor]) -> Any:
     """Inside `torch.vmap`, or in a custom autograd function that `functions.py` has not seen."""
     _check(op.name, sharded, targets)
     frame: Any = sys._getframe()
+    in_kernel = False
     while (frame := frame.f_back) and not _compat.in_backward():
         ctx = frame.f_locals.get("ctx") if frame.f_code.co_name == "forward" else None
         if isinstance(ctx, torch.autograd.function.BackwardCFunction):
+            in_kernel = True
             if any(map(_needs_gradient, sharded)) and not hasattr(ctx, "_seqsync_averages"):
                 mean = functools.partial(each_tensor, function=op.call.group.mean)
                 vars(ctx)["_seqsync_averages"] = ctx.register_prehook(mean)
             break
+    result = _on_whole(op)
+    # A kernel may write through a pointer, which must not lead to a gathered copy.
+    reached = [x for x in sharded if in_kernel and is_tracked(x) and _reaches(op, result, x)]
+    for x in reached:
+        views.make_whole(x)
+    return _on_whole(op) if reached else result
+
+
+def _on_whole(op: Op) -> Any:
     args, kwargs = each_tensor((op.args, op.kwargs), form)
     return op.func(*args, **kwargs)
+
+
+def _reaches(op: Op, result: Any, x: Sharded) -> bool:
+    """Whether the result of `op` gives access to the memory of `x`."""
+    if op.name in ("data_ptr", "untyped_storage", "storage", "numpy", "__dlpack__"):
+        return True
+    results = (y for y in tensors_in([result], []) if y.layout == torch.strided)
+    return any(_compat.is_alias(form(x), y) for y in results)
 
 
 def _needs_gradient(x: Sharded) -> bool:

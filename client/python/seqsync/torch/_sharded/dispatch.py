@@ -268,7 +268,9 @@ _SOURCE = torch.empty(0, device="meta")
 def mark(call: SplitCall, x: Tensor) -> Tensor:
     """While a call runs, whole values stay wrapped, so that a linear layer can split them."""
     wraps = running.call and x.ndim > 1 and x.layout == torch.strided and not x.is_nested
-    return make(call, x) if wraps and (x.is_floating_point() or x.is_complex()) else x
+    if wraps and (x.is_floating_point() or x.is_complex()):
+        return make(call, x)
+    return foreign.expose(x) if running.call else x
 
 
 def run_whole(op: Op, operands: list[Tensor]) -> tuple[Any, list[Tensor]]:
@@ -321,6 +323,9 @@ def _write(op: Op, rule: Rule | None, targets: list[Tensor]) -> Any:
     result = run_whole(op, operands)[0]
     for target in others:
         views.follow(target)
+    for target in targets:
+        if type(target) is Tensor:
+            foreign.expose(_compat.base_of(target))
     return result
 
 

@@ -2,11 +2,13 @@
 
 Each rank sees only the gradient of its own tokens. That is averaged for the model's parameters,
 but nothing would average it for a head beside the model or a tensor in a closure. A hook on a
-parameter runs before that averaging, so such a parameter counts as one from outside.
+parameter runs before that averaging, so such a parameter counts as one from outside. So does
+an activation that the model has as a plain tensor, whose hooks seqsync does not see.
 """
 
 from __future__ import annotations
 
+import weakref
 import zlib
 from typing import Any
 
@@ -14,18 +16,33 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.torch import _compat
-from seqsync.torch._sharded.call import SplitCall
+from seqsync.torch._sharded.call import SplitCall, running
+from seqsync.torch._transport.group import linear_map
 from seqsync.torch._transport.memory import checksum
 
 _COVERED = "seqsync"  # marks an autograd node whose gradient needs no further averaging
+_EXPOSED = "seqsync exposed"  # marks one whose gradient the script may read unseen
 _SAMPLE = 1 << 16  # elements
 
 
 def covered(x: Tensor) -> Tensor:
     node: Any = x.grad_fn
     if node is not None:
-        node.metadata[_COVERED] = True
+        node.metadata[_COVERED] = running.call and weakref.ref(running.call)
     return x
+
+
+def expose(x: Tensor) -> Tensor:
+    """The plain, whole `x` and what is computed from it will get the gradients of one process."""
+    node: Any = x.grad_fn if type(x) is Tensor else None
+    if node is not None:
+        node.metadata[_EXPOSED] = True
+    return x
+
+
+def _is_exposed(x: Tensor) -> bool:
+    node: Any = x.grad_fn
+    return node is not None and _EXPOSED in node.metadata
 
 
 def guard(call: SplitCall, x: Tensor, written: bool = False) -> Tensor:
@@ -35,9 +52,13 @@ def guard(call: SplitCall, x: Tensor, written: bool = False) -> Tensor:
     if call.in_forward and isinstance(x, nn.Parameter) and id(x) not in call.hooked:
         call.digest = digest(call.digest, x)
     if written:
-        call.group.average_gradient(x)
+        if not _is_exposed(_compat.base_of(x)):  # else its later uses average the gradient
+            call.group.average_gradient(x)
         return x
-    return covered(call.group.replicate(x))
+    # A hook, unlike the backward pass of `replicate`, also averages a second derivative.
+    copy = linear_map(x, torch.clone, torch.clone)
+    call.group.average_gradient(copy)
+    return covered(copy)
 
 
 @_compat.unrecorded
@@ -65,7 +86,13 @@ def _is_covered(call: SplitCall, x: Tensor) -> bool:
         if hasattr(node, "variable"):
             if not _is_covered(call, node.variable):
                 return False
-        elif node not in seen and _COVERED not in node.metadata:
+        elif _EXPOSED in node.metadata:
+            return False
+        elif _COVERED in node.metadata:
+            maker = node.metadata[_COVERED]
+            if running.call and not (maker and maker() is running.call):
+                return False  # the output of another call is an input like any other
+        elif node not in seen:
             seen.add(node)
             nodes += [earlier for earlier, _ in node.next_functions if earlier is not None]
     covered(x)

@@ -15,11 +15,12 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import CheckpointFunction
 
 from seqsync.torch import _compat
-from seqsync.torch._sharded import foreign
+from seqsync.torch._sharded import foreign, views
 from seqsync.torch._sharded.call import Scope, SplitCall, is_bypassed, running, trusted
 from seqsync.torch._sharded.dispatch import dispatch
 from seqsync.torch._sharded.operators import BY_TARGET, Op, each_tensor, tensors_in
-from seqsync.torch._sharded.tensor import Sharded, current, form, is_split, make
+from seqsync.torch._sharded.tensor import Sharded, current, form, is_split, is_tracked, make
+from seqsync.torch._transport.memory import checksums
 
 _WEIGHTED = nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d, nn.ConvTranspose1d, nn.ConvTranspose2d
 _CHECKPOINT = inspect.signature(CheckpointFunction.forward).parameters
@@ -119,6 +120,14 @@ def _dress(values: Sequence[Any], layouts: Sequence[Any]) -> list[Any]:
     return dressed
 
 
+def _snapshot(x: Tensor) -> Tensor:
+    """Keeps the present layout of `x`, which may become whole before a checkpoint recomputes."""
+    if not is_split(x) or x.head or x.compute:
+        return x
+    copy: Tensor = _dress(*_strip([x]))[0]
+    return copy
+
+
 class _Resumed:
     """A function that a checkpoint calls later, as a part of the call that is running now.
 
@@ -134,18 +143,18 @@ class _Resumed:
         # A mask that has not been built is no input to save, since a checkpoint would detach it.
         self.masks = {i: x for i, x in enumerate(args) if type(x) is Sharded and x.note is not None}
         parts, self.layouts = _strip([None if i in self.masks else x for i, x in enumerate(args)])
-        return parts
+        return [x if isinstance(x, Tensor) else each_tensor(x, _snapshot) for x in parts]
 
     @functools.partial(_compat.uncompiled, recursive=False)
-    def __call__(self, *args: Any) -> Any:
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
         run, call = self.function, self.state[0]
         args = tuple(self.masks.get(i, x) for i, x in enumerate(args))
         if not call and not any(self.layouts):
-            return run(*args)
+            return run(*args, **kwargs)
         if call:
             call.enter_backward()
         with trusted(), entered(*self.state):
-            return run(*_dress(args, self.layouts))
+            return run(*_dress(args, self.layouts), **kwargs)
 
 
 @functools.cache
@@ -202,22 +211,30 @@ def _apply(cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         return _reentrant(raw, *args)
     if not sharded:
         with entered(None) if name.partition(".")[0] != "seqsync" else contextlib.nullcontext():
-            return raw(*args, **kwargs)
+            result = raw(*args, **kwargs)
+        if name.partition(".")[0] not in ("seqsync", "torch"):
+            for y in tensors_in([result], []):
+                foreign.expose(y)  # its backward method may not be linear in the gradient
+        return result
     if name in _compat.IDENTITY_FUNCTIONS:
         return _identity(raw, *args)
     call, rule = running.call or sharded[0].call, BY_TARGET.get(cls) or BY_TARGET.get(name)
     bodies = (*_CALLABLES, nn.Module) if "checkpoint" in name.lower() else _CALLABLES
     if running.call and args and isinstance(args[0], bodies):
         # Another kind of checkpoint keeps whole inputs, but its body is split.
-        body = _Resumed(args[0])
-        args = (lambda *inner: each_tensor(body(*inner), form), *args[1:])
+        args = (_splitting(args[0]), *args[1:])
+    written: list[tuple[Sharded, Tensor]] = []  # operands, and their gathered copies
 
     def on_parts(*plain: Any, **options: Any) -> Any:
         with entered(None):
             return raw(*plain, **options)
 
     def on_whole(*plain: Any, **options: Any) -> Any:
+        copies = [(x, form(x)) for x in sharded if is_tracked(x) and x.filled is None]
+        before = _checksums([copy for _, copy in copies])
         result = on_parts(*plain, **options)
+        after = _checksums([copy for _, copy in copies])
+        written.extend(pair for pair, a, b in zip(copies, before, after, strict=True) if a != b)
         for y in tensors_in([result], []) if is_shared else ():
             if y.requires_grad:  # its backward method may not be linear in the gradient
                 call.group.average_gradient(y)
@@ -232,4 +249,28 @@ def _apply(cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
             op.func = on_whole
 
     is_shared = running.call is not None or any(map(is_split, sharded))
-    return dispatch(on_whole, args, kwargs, cls.__name__, rule and rule._replace(apply=by_rule))
+    result = dispatch(on_whole, args, kwargs, cls.__name__, rule and rule._replace(apply=by_rule))
+    for x, copy in written:
+        _keep_write(x, copy)
+    return result
+
+
+_checksums = _compat.unrecorded(checksums)
+
+
+def _keep_write(x: Sharded, copy: Tensor) -> None:
+    """A kernel has written through the pointer of the gathered `copy`, unseen by PyTorch."""
+    if (whole := views.make_whole(x)) is not copy:
+        whole.data.copy_(copy.detach())
+    views.follow(x)
+
+
+def _splitting(function: Callable[..., Any]) -> Callable[..., Any]:
+    """`function` as a part of the running call, with whole results."""
+    body = _Resumed(function)
+
+    @functools.wraps(function, updated=() if isinstance(function, nn.Module) else ("__dict__",))
+    def run(*args: Any, **kwargs: Any) -> Any:
+        return each_tensor(body(*args, **kwargs), form)
+
+    return run

@@ -16,7 +16,6 @@ from torch.utils.weak import WeakIdKeyDictionary
 from seqsync.torch import _compat
 from seqsync.torch._plan.mask import AREAS_MAX, Area, Mask
 
-MASKED = -1e4  # an additive mask at or below this gives a weight of exactly 0
 _BLOCK = 1 << 22  # elements of a mask that are read at once
 _IRREGULAR_MAX = 256  # sequences with a mask of their own, which keeps within the limit of areas
 # Before PyTorch 2.5, a query without keys gives NaN.
@@ -38,6 +37,10 @@ class Keys:
     def plain(tokens: int, causal: bool) -> Keys:
         ends = torch.arange(1, tokens + 1, device="cpu")[None]
         return Keys(ends * 0, ends if causal else ends * 0 + tokens, ends > 0)
+
+    def equals(self, other: Keys) -> bool:
+        pairs = (self.low, other.low), (self.high, other.high), (self.valid, other.valid)
+        return self.gives_zeros == other.gives_zeros and all(torch.equal(*pair) for pair in pairs)
 
 
 class Sequences(NamedTuple):
@@ -69,13 +72,21 @@ def of_tensor(mask: Tensor, tokens: int) -> Keys | None:
     """From the plain mask of `scaled_dot_product_attention`, unless it is a bias."""
     if mask.requires_grad or mask.ndim > 4 or mask.shape[-1:] != (tokens,):
         return None
-    key = mask.shape, mask.stride(), mask.storage_offset(), _compat.version(mask)
-    known = _recognized.setdefault(_compat.base_of(mask), {}) if key[-1] is not None else {}
-    if key not in known:  # the layers of a model share their mask
-        known.clear()
-        known[key] = _recognize(mask[(None,) * (4 - mask.ndim)], tokens)
-    keys: Keys | None = known[key]
+    # Nothing tells of a write through `.data` or NumPy, so each use reads the mask.
+    keys = _recognize(mask[(None,) * (4 - mask.ndim)], tokens)
+    if keys is None:
+        return None
+    base = _compat.base_of(mask)
+    known: Keys | None = _recognized.get(base)
+    if known is not None and known.equals(keys):  # layers that share a mask share their plan
+        return known
+    _recognized[base] = keys
     return keys
+
+
+def excludes(mask: Tensor) -> Tensor:
+    """Where an additive mask hides a key. A large score can outweigh any higher value."""
+    return mask <= torch.finfo(mask.dtype).min
 
 
 def _recognize(mask: Tensor, tokens: int) -> Keys | None:
@@ -84,11 +95,13 @@ def _recognize(mask: Tensor, tokens: int) -> Keys | None:
     if mask.shape[2] not in (1, tokens):
         return None
     is_bool = mask.dtype == torch.bool
+    if not (is_bool or mask.is_floating_point()):
+        return None
 
     def rows(first: int, end: int) -> Tensor:
         block = mask[:, :, first:end]
         sees = block if is_bool else block == 0
-        if not (is_bool or (sees | (block <= MASKED)).all()):
+        if not (is_bool or (sees | excludes(block)).all()):
             raise _Irregular
         if sees.shape[1] > 1 and not (sees == sees[:, :1]).all():
             raise _Irregular

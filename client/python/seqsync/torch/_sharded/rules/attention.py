@@ -237,7 +237,11 @@ def _without_hidden_gaps(call: SplitCall, x: Tensor, mask: Tensor | None) -> Ten
     if mask is None or mask.ndim != 4 or is_split(mask):
         return x
     whole = form(mask)
-    seen = (whole if whole.dtype == torch.bool else whole > masks.MASKED).any(2).any(1).cpu()
+    sees = whole
+    if whole.is_floating_point():
+        sees = ~masks.excludes(whole)
+        sees |= whole.isfinite() & ~sees.any(3, keepdim=True)  # such a row weighs its keys alike
+    seen = sees.any(2).any(1).cpu()
     if (seen & (moves.widen(call, (x.axes, x.owner), _TOKENS, x.shape).ranks == NOBODY)).any():
         return x
     result: Tensor = filled(x)

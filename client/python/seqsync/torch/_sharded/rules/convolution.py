@@ -9,7 +9,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from seqsync.torch import _compat
-from seqsync.torch._sharded import foreign, moves
+from seqsync.torch._sharded import foreign, geometry, moves
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.owner import Owner
@@ -38,7 +38,7 @@ class _Axis(NamedTuple):
         return (self.length - 1) * self.stride - 2 * self.padding + self.reach + 1 + self.extra
 
 
-@rule("conv1d conv2d conv3d conv_transpose1d conv_transpose2d conv_transpose3d")
+@rule("conv1d conv2d conv3d conv_transpose1d conv_transpose2d conv_transpose3d", "own")
 def convolution(op: Op) -> Any:
     call, n, names = op.call, int(op.name[-2]), _TRANSPOSED if "transpose" in op.name else _PLAIN
     options = dict(zip(names, op.args, strict=False)) | op.kwargs
@@ -61,7 +61,9 @@ def convolution(op: Op) -> Any:
     op.flops = 2 * len(x) * (outputs if names is _PLAIN else x.shape[2:]).numel() * weight.numel()
     weight, bias = form(weight), form(bias)
     if is_split(x) and x.axes == (0,):
-        return make(call, op.func(x.held, weight, bias, **options), (0,), x.owner)
+        result = make(call, op.func(x.held, weight, bias, **options), (0,), x.owner)
+        result.strides = _strides(op, x, weight, options, result.shape)
+        return result
     if type(x) is not Sharded or not outputs.numel():
         return NotImplemented
     if not is_split(x) and (not running.call or outputs.numel() < MIN_TOKENS):
@@ -78,6 +80,8 @@ def convolution(op: Op) -> Any:
     else:
         padded = F.pad(form(x).movedim(axis, -1), (0, 1)).movedim(-1, 0)
         rows = padded.index_select(0, upload(halos.mine, x.device))
+    channels = weight.shape[0] if names is _PLAIN else weight.shape[1] * options.get("groups", 1)
+    strides = _strides(op, x, weight, options, (len(x), channels, *outputs))
     for name in {"padding", "output_padding"} & options.keys():
         options[name][i] = 0
     y = op.func(rows.movedim(0, axis), weight, bias, **options)
@@ -86,7 +90,34 @@ def convolution(op: Op) -> Any:
         if isinstance(own, int)
         else y.index_select(axis, upload(own, y.device))
     )
-    return make(call, y, (axis,), owner)
+    result = make(call, y, (axis,), owner)
+    result.strides = strides
+    return result
+
+
+def _strides(
+    op: Op, x: Tensor, weight: Tensor, options: dict[str, Any], shape: tuple[int, ...]
+) -> geometry.Strides | None:
+    """Those of the result in one process. The backend decides whether it is channels-last, which
+    the meta device does not show, so the convolution runs on a few columns."""
+    if x.ndim == 3 or all(y.stride() == geometry.dense(y.shape) for y in (x, weight)):
+        return None
+
+    def probe() -> list[int]:
+        reach = options["dilation"][-1] * weight.shape[-1] + 2 * options["padding"][-1]
+        sizes = *x.shape[:-1], min(x.shape[-1], reach + 2 * options["stride"][-1])
+        strides = geometry.dense(sizes, _order(x))
+        columns = torch.empty_strided(sizes, strides, dtype=x.dtype, device=x.device).zero_()
+        return _order(op.func(columns, weight.detach(), None, **options))
+
+    key = op.name, x.shape, x.stride(), x.dtype, weight.shape, weight.stride(), repr(options)
+    strides = geometry.dense(shape, op.call.memo(key, probe))
+    return None if geometry.same_order(shape, strides, geometry.dense(shape)) else strides
+
+
+def _order(x: Tensor) -> list[int]:
+    """The axes in memory, outermost first."""
+    return sorted(range(x.ndim), key=lambda axis: (-x.stride(axis), x.shape[axis] == 1))
 
 
 def _fetch(call: SplitCall, rows: Tensor, source: Layout, halos: Layout) -> Tensor:

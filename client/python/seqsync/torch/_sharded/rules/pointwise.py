@@ -25,11 +25,12 @@ _UNTAGGED = set(
     special_expm1 special_xlogy resolve_conj nan_to_num""".split()
 )
 _MISTAGGED = "equal", "rrelu", "isin", "rrelu_with_noise", "native_dropout_backward"
+_TO_NUMBERS = "__bool__", "__int__", "__float__", "__complex__"
 
 
 def is_pointwise(name: str) -> bool:
     bare = name.strip("_")
-    if bare == "rand" and name != "__rand__" or bare in _MISTAGGED:
+    if bare == "rand" and name != "__rand__" or bare in _MISTAGGED or name in _TO_NUMBERS:
         return False
     packet = getattr(torch.ops.aten, bare, None)
     overloads = packet.overloads() if hasattr(packet, "overloads") else ()  # type: ignore[union-attr]
