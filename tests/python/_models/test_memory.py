@@ -267,10 +267,18 @@ def gradients_of_logits():
         token_log_probs(logits, batch["labels"]).sum().backward()
         grads.append(logits.grad)
     assert_close(*grads)
-    outputs = model(**batch)
-    for observe in (torch.Tensor.retain_grad, lambda x: torch.autograd.grad(outputs.loss, x)):
-        with pytest.raises(seqsync.UnsupportedError, match=r"retain_grad\(\) first"):
-            observe(outputs.logits)
+    grads = []
+    for m in (reference, model):  # after the model's own loss, and after other uses
+        outputs = m(**batch)
+        logits = outputs.logits
+        loss = outputs.loss + (logits[:, -1] / 2).square().mean() + logits.sin().mean()
+        grads += torch.autograd.grad(loss, logits, retain_graph=True)
+        logits.register_hook(lambda grad: 2 * grad)
+        logits.retain_grad()
+        loss.backward()
+        grads.append(logits.grad)
+    assert_close(grads[2], grads[0])
+    assert_close(grads[3], grads[1])
     for m in (model, reference):  # a checkpoint finds them in its closure
         logits = logits_of(m, batch)
         checkpoint(lambda x=logits: x.sin().mean(), use_reentrant=False).backward()
@@ -286,7 +294,7 @@ def gradients_of_logits():
         token_log_probs(outputs.logits, batch["labels"][:, 1:])
 
 
-def test_the_gradient_of_logits_is_right_or_refused(ranks):
+def test_logits_get_their_gradient_before_and_after_their_first_use(ranks):
     ranks(gradients_of_logits)
 
 

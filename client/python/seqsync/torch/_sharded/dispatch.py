@@ -86,6 +86,8 @@ def dispatch(
     writes: bool = False,
     query: Any = None,
 ) -> Any:
+    if views.rewinding.period:
+        args, kwargs = each_tensor((args, kwargs), views.as_before)
     operands = tensors_in(kwargs.values(), tensors_in(args, []))
     sharded = [x for x in operands if type(x) is Sharded]
     if not sharded:  # it is inside an argument of another type

@@ -31,7 +31,7 @@ _CALLABLES = types.FunctionType, types.MethodType, functools.partial
 def install() -> None:
     """Changes nothing for code that has no sharded tensor and runs outside a split call."""
     _compat.intercept_functions(apply)
-    _compat.intercept_checkpoints(_Resumed)
+    _compat.intercept_checkpoints(_Recomputed)
 
 
 @contextlib.contextmanager
@@ -120,14 +120,6 @@ def _dress(values: Sequence[Any], layouts: Sequence[Any]) -> list[Any]:
     return dressed
 
 
-def _snapshot(x: Tensor) -> Tensor:
-    """Keeps the present layout of `x`, which may become whole before a checkpoint recomputes."""
-    if not is_split(x) or x.head or x.compute:
-        return x
-    copy: Tensor = _dress(*_strip([x]))[0]
-    return copy
-
-
 class _Resumed:
     """A function that a checkpoint calls later, as a part of the call that is running now.
 
@@ -143,7 +135,7 @@ class _Resumed:
         # A mask that has not been built is no input to save, since a checkpoint would detach it.
         self.masks = {i: x for i, x in enumerate(args) if type(x) is Sharded and x.note is not None}
         parts, self.layouts = _strip([None if i in self.masks else x for i, x in enumerate(args)])
-        return [x if isinstance(x, Tensor) else each_tensor(x, _snapshot) for x in parts]
+        return parts
 
     @functools.partial(_compat.uncompiled, recursive=False)
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
@@ -155,6 +147,19 @@ class _Resumed:
             call.enter_backward()
         with trusted(), entered(*self.state):
             return run(*_dress(args, self.layouts), **kwargs)
+
+
+class _Recomputed(_Resumed):
+    """A non-reentrant checkpoint demands that operators save the shapes that they saved before."""
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        since = views.now()
+
+        def run(*args: Any) -> Any:
+            with views.rewound(since):
+                return function(*args)
+
+        super().__init__(run)
 
 
 @functools.cache

@@ -22,6 +22,7 @@ from seqsync.torch._sharded.operators import Op
 from seqsync.torch._sharded.owner import Owner
 from seqsync.torch._sharded.rules.indexing import items_of
 from seqsync.torch._sharded.tensor import Sharded, filled, form, is_split, make, relayout
+from seqsync.torch._sharded.trace import Trace, Use
 
 SMALL_BYTES = 256 << 10  # of logits that are computed at once, and gathered if they are an output
 _BLOCK = {"cpu": 1 << 18, "cuda": 1 << 26}  # elements
@@ -40,6 +41,7 @@ class Head(NamedTuple):
     hidden: Sharded
     weights: tuple[Tensor, ...]  # with the bias, if there is one
     steps: tuple[Step, ...] = ()
+    trace: Trace | None = None
 
     def tensors(self) -> list[Tensor]:
         return [self.hidden.held, *self.weights]
@@ -54,7 +56,8 @@ class Head(NamedTuple):
         hooks = torch.autograd.graph.saved_tensors_hooks(Tensor.detach, lambda x: x)
         with _compat.outside_transforms(), torch.inference_mode(False), torch.enable_grad():
             with hooks if hides else contextlib.nullcontext():
-                return self.finish(_linear(*self.tensors()))
+                part = self.finish(_linear(*self.tensors()))
+                return self.trace.follow(part) if self.trace else part
 
     def detached(self) -> Sharded:
         x = self.hidden
@@ -63,9 +66,8 @@ class Head(NamedTuple):
 
     def moved(self, axes: Axes, owner: Owner) -> Sharded:
         with torch.inference_mode(False), torch.enable_grad():
-            return _logits(
-                self._replace(hidden=relayout(self.hidden, self.hidden.call, axes, owner))
-            )
+            hidden = relayout(self.hidden, self.hidden.call, axes, owner)
+            return _logits(self._replace(hidden=hidden), _use(self.hidden, lambda y: y, hidden))
 
     def filled(self) -> Sharded | None:
         """These logits with zeros for skipped padding, unless a step changes zeros."""
@@ -76,7 +78,8 @@ class Head(NamedTuple):
             if len(weights) > 1:  # the bias becomes the weight of an input that is 0 in the padding
                 x = make(x.call, F.pad(x.held, (0, 1), value=1), x.axes, x.owner)
                 weights = (torch.cat([weights[0], weights[1][:, None]], 1),)
-            return _logits(Head(filled(x), weights, self.steps))
+            x = filled(x)
+            return _logits(Head(x, weights, self.steps, self.trace), _use(self.hidden, filled, x))
 
 
 def _apply(steps: Sequence[Step], logits: Tensor) -> Tensor:
@@ -115,11 +118,34 @@ def defer(hidden: Sharded, weights: Sequence[Tensor]) -> Sharded:
     return _logits(Head(hidden, tuple(w.to(hidden.dtype, copy=True) for w in weights)))
 
 
-def _logits(head: Head) -> Sharded:
-    x, tensors = head.hidden, head.tensors()
-    logits = make(x.call, _blocks(head, None, (), *tensors), x.axes, x.owner)
-    logits.head, logits.like = head, vars(logits).pop("held")
+def _logits(head: Head, use: Use | None = None) -> Sharded:
+    """If `head` has the trace of other logits, `use` makes these from them."""
+    x, tensors, trace = head.hidden, head.tensors(), None
+    like = _blocks(head, None, (), *tensors)
+    if like.requires_grad:
+        trace = Trace(x.call, _blocks(head, None, (), *tensors), head.trace, use)
+        trace.node.kept = None  # or a loss would keep them after its backward pass
+        like = trace.follow(like)
+    logits = make(x.call, like, x.axes, x.owner)
+    logits.head, logits.like = head._replace(trace=trace), vars(logits).pop("held")
+    logits.trace = trace
     return logits
+
+
+def _use(source: Sharded, function: Step, target: Tensor) -> Use:
+    """`function` on logits that are split like `source`. Its result is split like `target`."""
+    call, before = source.call, (source.axes, source.owner)
+    after = (target.axes, target.owner) if is_split(target) else ((), None)
+    return lambda part: form(function(make(call, part, *before)), *after)
+
+
+def observe(x: Sharded) -> Tensor:
+    """A tensor that gets the gradient from all uses of the logits `x`, also the earlier ones."""
+    trace: Trace = x.trace
+    tensors, finish = x.like.grad_fn.next_functions[0][0].kept, trace.node.finish
+    trace.node.kept = tensors
+    trace.compute = lambda: finish(_linear(*tensors))
+    return trace.anchor
 
 
 def apply(op: Op, x: Sharded) -> Any:
@@ -154,9 +180,14 @@ def apply(op: Op, x: Sharded) -> Any:
     else:
         return NotImplemented
     x.misses_gradient |= torch.is_grad_enabled()
+
+    def repeat(y: Tensor) -> Any:
+        return func(y, *rest, **kwargs)
+
     if is_split(head.hidden) and head.hidden.ndim - 1 not in head.hidden.axes:
-        return _logits(head)
-    return head.finish(_linear(form(head.hidden), *head.weights))
+        return _logits(head, _use(x, repeat, head.hidden))
+    whole = head.finish(_linear(form(head.hidden), *head.weights))
+    return head.trace.follow(whole, _use(x, repeat, whole)) if head.trace else whole
 
 
 def _keeps_classes(x: Sharded, index: Any) -> bool:
@@ -169,6 +200,9 @@ def reduce(x: Sharded, function: Step, *others: Tensor) -> Sharded:
     columns = [form(y, x.axes, x.owner).flatten() for y in others]
     result = _blocks(x.head, function, columns, *x.head.tensors())
     x.misses_gradient |= result.requires_grad
+    if x.trace:
+        shape = result.shape
+        result = x.trace.follow(result, lambda y: function(y.flatten(0, -2), *columns).view(shape))
     return make(x.call, result, x.axes, x.owner)
 
 
@@ -186,6 +220,7 @@ class _Blocks(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, head: Head, function: Step | None, columns: Any, *tensors: Tensor) -> Any:
         (hidden, *weights), finish = tensors, functools.partial(_apply, head.steps)
+        ctx.set_materialize_grads(False)
         ctx.autocast = _autocast(hidden.device.type)
         ctx.finish, ctx.last, ctx.count = finish, function, len(tensors)
         if function is None:  # hooks such as `save_on_cpu` would copy them
@@ -200,7 +235,9 @@ class _Blocks(torch.autograd.Function):
         return torch.cat(results).view(*hidden.shape[:-1], *results[0].shape[1:])
 
     @staticmethod
-    def backward(ctx: Any, grad: Tensor) -> Any:
+    def backward(ctx: Any, grad: Tensor | None) -> Any:
+        if grad is None:
+            return (None,) * (3 + ctx.count)
         saved = ctx.saved_tensors if ctx.last else ctx.kept
         (hidden, *weights), columns = saved[: ctx.count], saved[ctx.count :]
         rows, grad = hidden.flatten(0, -2), grad.flatten(0, hidden.ndim - 2)

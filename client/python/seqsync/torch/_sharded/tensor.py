@@ -65,7 +65,9 @@ class Sharded(Tensor):
     head: Any = None  # a `Head`
     like: Any = None  # if it has or had a head: stands for the part, but has no values
     misses_gradient = False  # an operator has used its head in its place
+    trace: Any = None  # a `Trace`, which collects the gradients of such operators
     origin: Origin | None = None
+    whole_since = 0  # see `views.now`
     filled: Sharded | None = None  # with zeros for skipped padding
     retains = False  # after `retain_grad`
     retained: Tensor | None = None  # its gradient then
@@ -223,7 +225,7 @@ def adopt(x: Sharded, value: Tensor) -> None:
         x.held, x.axes, x.owner = current(value).held, value.axes, value.owner
     else:
         x.held, x.axes, x.owner = value, (), None
-    x.forms = x.filled = x.compute = x.note = x.head = x.version = None
+    x.forms = x.filled = x.compute = x.note = x.head = x.trace = x.version = None
     x.is_stale = False
 
 

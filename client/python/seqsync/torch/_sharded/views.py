@@ -7,8 +7,11 @@ is gathered, so that all its views become true views.
 
 from __future__ import annotations
 
+import contextlib
+import itertools
+import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import torch
 from torch import Tensor
@@ -26,6 +29,40 @@ from seqsync.torch._sharded.tensor import (
     reattach,
     relayout,
 )
+
+now = itertools.count(1).__next__  # orders checkpoints, and the moments when tensors become whole
+
+
+class _Rewinding(threading.local):
+    period: range | None = None
+    copies: dict[int, tuple[Sharded, Sharded]]
+
+
+rewinding = _Rewinding()
+
+
+@contextlib.contextmanager
+def rewound(since: int) -> Iterator[None]:
+    """Operators get the tensors that have become whole after `since` as they were split."""
+    previous = dict(vars(rewinding))
+    rewinding.period, rewinding.copies = range(since, now()), {}
+    try:
+        yield
+    finally:
+        rewinding.period = None
+        vars(rewinding).update(previous)
+
+
+def as_before(x: Tensor) -> Tensor:
+    """`x` at the start of the period that is rewound, unless it has been written since."""
+    if type(x) is not Sharded or x.origin is None or x.whole_since not in (rewinding.period or ()):
+        return x
+    if id(x) not in rewinding.copies:
+        source = x.origin.source
+        copy = make(x.call, source.held, source.axes, source.owner)
+        copy.strides, copy.digest = x.strides, x.digest
+        rewinding.copies[id(x)] = x, copy
+    return rewinding.copies[id(x)][1]
 
 
 def link(view: Sharded, source: Sharded, step: Callable[[Tensor], Tensor], detaches: bool) -> None:
@@ -108,7 +145,7 @@ def can_write_parts(x: Tensor, adds_history: bool) -> bool:
 def written(x: Sharded) -> None:
     """`x.held` has changed in place."""
     for member in members(x):
-        member.forms = member.filled = member.origin = None
+        member.forms = member.filled = member.origin = member.trace = None
         member.is_stale = member is not x and bool(member.steps)
         member.is_attached = False
     if x.family and x.family.spare is not None:
@@ -123,7 +160,10 @@ def make_whole(x: Sharded) -> Tensor:
     values: dict[tuple[object, ...], Tensor] = {(): form(root)}  # views share their sources
     for member in (root, *views):
         if is_split(member) and not member.is_stale and member.origin is None:
-            member.origin = Origin(make(member.call, member.held, member.axes, member.owner))
+            source = make(member.call, member.held, member.axes, member.owner)
+            source.misses_gradient = member.misses_gradient
+            source.trace, source.like = member.trace, member.like
+            member.origin, member.whole_since = Origin(source), now()
         for i, step in enumerate(member.steps):
             if member.steps[: i + 1] not in values:
                 values[member.steps[: i + 1]] = step(values[member.steps[:i]])

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from seqsync.errors import UnsupportedError
 from seqsync.torch import _compat
-from seqsync.torch._sharded import views
+from seqsync.torch._sharded import head, views
 from seqsync.torch._sharded.call import running, trusted
 from seqsync.torch._sharded.operators import Op, query
 from seqsync.torch._sharded.tensor import (
@@ -37,15 +37,19 @@ def source_of(x: Sharded) -> Sharded:
     return current(x)
 
 
-def _observed(x: Sharded) -> Sharded:
-    if (source := source_of(x)).misses_gradient:
+def _observed(x: Sharded) -> Tensor:
+    """The plain tensor that gets the gradient of `source_of(x)`."""
+    source = source_of(x)
+    if source.misses_gradient and source.trace:
+        return head.observe(source)
+    if source.misses_gradient and like_part(source).requires_grad:
         raise UnsupportedError(
-            "these logits have been used without being computed whole, so autograd has no "
-            "gradient for them; call logits.retain_grad() first, before any other use, and compute "
-            "the loss from them in place of passing labels to the model"
+            "these logits have been used without being computed whole, and then changed in place, "
+            "so autograd has no gradient for them; call logits.retain_grad() first, before any "
+            "other use"
         )
     source.filled = None if source.head else source.filled
-    return source
+    return source.held
 
 
 def _reader(x: Sharded) -> Callable[[Tensor], Tensor]:
@@ -69,7 +73,7 @@ def _reader(x: Sharded) -> Callable[[Tensor], Tensor]:
 
 
 def _observe(x: Sharded, hook: Callable[[Tensor], Tensor | None], last: bool = False) -> Any:
-    source, read = _observed(x), _reader(x)
+    held, source, read = _observed(x), source_of(x), _reader(x)
     call, axes, owner, shape = source.call, source.axes, source.owner, source.shape
     is_adapted = x.origin is not None and x.origin.adapt is not None
 
@@ -89,9 +93,9 @@ def _observe(x: Sharded, hook: Callable[[Tensor], Tensor | None], last: bool = F
             return changed * call.group.size if owner else changed
 
     if last:  # after every other hook
-        node, number = source.held.grad_fn, source.held.output_nr
+        node, number = held.grad_fn, held.output_nr
         return node and node.register_prehook(lambda grads: observe(grads[number]))
-    return source.held.register_hook(observe)
+    return held.register_hook(observe)
 
 
 @query("register_hook")
@@ -167,14 +171,14 @@ def backward(op: Op) -> Any:
         kwargs["gradient"] = form(grad, x.axes, x.owner) * x.call.group.size
     args, kwargs = _compat.tree_map_only(Sharded, form, (args, kwargs))
     if inputs is not None:
-        kwargs["inputs"] = [source_of(x).held if type(x) is Sharded else x for x in listed]
+        kwargs["inputs"] = [_observed(x) if type(x) is Sharded else x for x in listed]
     return op.func(*args, **kwargs)
 
 
 def _grad(op: Op) -> Any:
     """`torch.autograd.grad`."""
     (outputs, inputs), kwargs = op.args, _compat.tree_map_only(Sharded, form, op.kwargs)
-    held = [_observed(x).held if type(x) is Sharded else x for x in inputs]
+    held = [_observed(x) if type(x) is Sharded else x for x in inputs]
     grads = op.func(tuple(map(form, outputs)), held, **kwargs)
     return tuple(
         _reader(x)(each) if type(x) is Sharded and each is not None else each
