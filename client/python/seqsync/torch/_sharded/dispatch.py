@@ -325,9 +325,9 @@ def _write(op: Op, rule: Rule | None, targets: list[Tensor]) -> Any:
     result = run_whole(op, operands)[0]
     for target in others:
         views.follow(target)
-    for target in targets:
-        if type(target) is Tensor:
-            foreign.expose(_compat.base_of(target))
+    for each in targets:
+        if type(each) is Tensor:
+            foreign.expose(_compat.base_of(each))
     return result
 
 

@@ -117,7 +117,7 @@ def _strides(
 
 def _order(x: Tensor) -> list[int]:
     """The axes in memory, outermost first."""
-    return sorted(range(x.ndim), key=lambda axis: (-x.stride(axis), x.shape[axis] == 1))
+    return sorted(range(x.ndim), key=lambda axis: (-x.stride()[axis], x.shape[axis] == 1))
 
 
 def _fetch(call: SplitCall, rows: Tensor, source: Layout, halos: Layout) -> Tensor:
