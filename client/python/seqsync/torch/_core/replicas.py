@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
-from seqsync.errors import Error, warn
+from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core import owners
 from seqsync.torch._core.inputs import check_equal
 from seqsync.torch._transport.group import Group
@@ -38,6 +38,15 @@ def equalize(group: Group, tensors: Iterable[Tensor]) -> None:
         _broadcast(group, x)
         if isinstance(x, nn.Parameter):
             x._seqsync_equal = True  # type: ignore[attr-defined]
+
+
+def check_not_lazy(module: nn.Module, user: str) -> None:
+    """Refuses lazy tensors, for a `user` that needs their values before the first call."""
+    for name, x in (*module.named_parameters(), *module.named_buffers()):
+        if nn.parameter.is_lazy(x):
+            raise UnsupportedError(
+                f"{name} is lazy, but its values must exist for {user}; call the model once first"
+            )
 
 
 def _broadcast(group: Group, x: Tensor) -> None:
@@ -112,8 +121,9 @@ def check_outside(group: Group, own: Iterable[Tensor], per_rank: bool) -> None:
     for optimizer in list(_optimizers):
         trained = [p for each in optimizer.param_groups for p in each["params"]]
         others = [p for p in trained if id(p) not in ids]
-        held[per_rank and len(others) < len(trained)] += others
-    for is_error in (True, False)[not per_rank :]:
+        is_shared = len(others) < len(trained)
+        held[per_rank and is_shared] += others
+    for is_error in (True, False) if per_rank else (False,):
         named = {outside(i, p): p for i, p in enumerate(owners.without_owner(held[is_error]))}
         if difference := _difference(group, named):
             text = f"{difference}; parallelize a module that contains it, so that it stays equal"
@@ -147,7 +157,8 @@ def _difference(group: Group, parameters: Mapping[str, nn.Parameter]) -> str | N
         return None
     columns = group.gather(mine[None], [1] * group.size).split([len(x) for x in parts], 1)
     for (name, p), sample, total in zip(named.items(), columns[::2], columns[1::2], strict=True):
-        step, largest = _ROUNDING[p.dtype], sample.abs().max()
+        step = _ROUNDING[p.dtype]
+        largest = sample.abs().max()
         differs = ((sample - sample[0]).abs() > step * largest).any(1)
         scale = largest * math.sqrt(p.numel()) + total.abs().max()
         differs |= (total - total[0]).abs()[:, 0] > step * scale
@@ -158,9 +169,8 @@ def _difference(group: Group, parameters: Mapping[str, nn.Parameter]) -> str | N
 
 def _named(group: Group, differs: Tensor) -> str:
     first = group.transport.first_rank
-    return (
-        f"rank {first} and rank {', '.join(map(str, (differs.nonzero()[:, 0] + first).tolist()))}"
-    )
+    others = (differs.nonzero()[:, 0] + first).tolist()
+    return f"rank {first} and rank {', '.join(map(str, others))}"
 
 
 def summary(grad: Tensor) -> Tensor:
