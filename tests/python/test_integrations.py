@@ -12,17 +12,20 @@ import os
 import random
 import sys
 import textwrap
+import warnings
 from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
+import torch.distributed as dist
 import transformers
 from _models.test_diffusion import attention_of_pytorch_2_4, wan  # noqa: F401
 from _models.test_scripts import gloo
 from _models.test_transformers import PACKS, text, tiny
 from launch_support import TORCHRUN, Place
 from parity import assert_close
+from torch.distributed import all_reduce
 from torch.nn import functional as F
 from torch.utils.data import DataLoader
 from versions import has, needs
@@ -525,6 +528,18 @@ def test_lightning(launch, groups, launcher):
         launch(forked(script, 2, -1), 2)
 
 
+@pytest.mark.thorough
+def test_seqsync_verify_leaves_the_training_of_frameworks_alone(launch, monkeypatch, capfd):
+    importlib.import_module("lightning")
+    script = textwrap.dedent(LIGHTNING)
+    monkeypatch.setenv("SEQSYNC_VERIFY", "1")
+    actual = launch(forked(script, 4, 2), 4)
+    assert "those of the unsplit model" in capfd.readouterr().err
+    assert_same({"Lightning": actual}, {"Lightning": launch(forked(script, 2, 0), 2)})
+    compare(launch, with_accelerate, groups=[2])
+    assert "those of the unsplit model" in capfd.readouterr().err
+
+
 def test_the_sft_example_has_the_losses_of_one_process(launch, tmp_path):
     script = (Path(__file__).parents[2] / "client/python/examples/sft.py").read_text()
     assert len(script.splitlines()) <= 50
@@ -543,8 +558,9 @@ def test_the_sft_example_has_the_losses_of_one_process(launch, tmp_path):
         assert actual == pytest.approx(expected, rel=1e-4)
 
 
-def collectives_of_processes(_, added):
-    from accelerate import Accelerator
+def collectives_of_processes(folder, added):
+    import torch.distributed.checkpoint as dcp
+    from accelerate import Accelerator, utils
 
     accelerator = Accelerator(cpu=True)
     model = torch.nn.Linear(8, 8)
@@ -561,11 +577,46 @@ def collectives_of_processes(_, added):
     assert not accelerator.check_trigger()
 
     x = torch.tensor(rank)
-    with pytest.raises(seqsync.UnsupportedError, match="a rank or a group"):
-        torch.distributed.broadcast(x, src=1)
-    torch.distributed.broadcast(x, src=1, group=torch.distributed.group.WORLD)
+    with pytest.warns(seqsync.SeqsyncWarning, match="takes 1 for a rank"):
+        dist.broadcast(x, src=1)
     assert x == 1
+    assert accelerator.process_index == rank // 2
+    for call in (dist.broadcast, dist.send, dist.recv, utils.broadcast):
+        with pytest.raises(seqsync.UnsupportedError, match="takes 1 for a rank"):
+            call(x, 1)
+
+    with warnings.catch_warnings():
+        warnings.simplefilter("error", seqsync.SeqsyncWarning)
+        dist.broadcast(x, src=1, group=dist.group.WORLD)
+        dist.broadcast(x, src=2)
+        dist.all_reduce(x, dist.ReduceOp.MAX)
+        dist.P2POp(dist.isend, x, 1)
+        assert utils.reduce(x.float(), "mean") == 1
+        assert accelerator.reduce(x) == 2
+        assert accelerator.gather_for_metrics([rank // 2]) == [0, 1]
+        torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))(torch.ones(2))
+        dcp.save({"x": x}, checkpoint_id=folder / "checkpoint")
+
+    from seqsync.integrations.collectives import script
+
+    for call in (all_reduce, utils.gather, lambda x: utils.reduce(x, "sum")):
+        script.warnings.clear()
+        with pytest.warns(seqsync.SeqsyncWarning, match="once for every rank") as caught:
+            call(x)
+            call(x)
+        assert len(caught) == 1
+
+    with pytest.warns(seqsync.SeqsyncWarning, match="gives each rank a share"):
+        with accelerator.split_between_processes([0, 1, 2, 3]) as share:
+            assert utils.gather_object(share) == [0, 1, 2, 3]
+    assert accelerator.gather(torch.tensor(rank)).tolist() == [0, 2]
+    for collect in (accelerator.gather, accelerator.gather_for_metrics, accelerator.reduce):
+        with accelerator.split_between_processes(torch.arange(4)) as share:
+            with pytest.raises(seqsync.UnsupportedError, match="different values"):
+                collect(share)
+    with accelerator.split_between_processes([0, 1, 2, 3]):
+        assert accelerator.gather(torch.tensor(rank // 2)).tolist() == [0, 1]
 
 
-def test_buffers_triggers_and_broadcasts_with_groups(launch):
+def test_buffers_triggers_and_raw_collectives_with_groups(launch):
     launch(collectives_of_processes, 4, 2)

@@ -12,11 +12,15 @@ from seqsync.errors import UnsupportedError
 OLDEST = {"accelerate": "1.10", "lightning": "2.5", "trl": "0.25"}
 
 
+def _major_and_minor(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", version)[:2]]
+
+
 def require(library: str) -> None:
     """Refuses a version that is older than the oldest tested one."""
-    installed, oldest = importlib.metadata.version(library), OLDEST[library]
-    have, need = ([*map(int, re.findall(r"\d+", text)[:2])] for text in (installed, oldest))
-    if have < need:
+    installed = importlib.metadata.version(library)
+    oldest = OLDEST[library]
+    if _major_and_minor(installed) < _major_and_minor(oldest):
         raise UnsupportedError(
             f"seqsync needs {library} {oldest} or later, but {installed} is installed; run "
             f"pip install '{library}>={oldest}'"

@@ -6,16 +6,14 @@ import contextlib
 import copy
 import functools
 import gc
-import inspect
-import sys
+import math
 import traceback
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator, Mapping
 from types import SimpleNamespace
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from accelerate import data_loader, utils
 from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 from accelerate.utils.deepspeed import DummyScheduler
@@ -24,20 +22,23 @@ from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 from torch.utils.data import IterableDataset
 
 import seqsync.torch
-from seqsync.errors import Error, UnsupportedError, warn
-from seqsync.integrations import require
+from seqsync.errors import Error, UnsupportedError
+from seqsync.integrations import collectives, require
+from seqsync.integrations.collectives import calling_package, script
 
 require("accelerate")
 
-# The functions of torch.distributed that take the number of a process.
-_ADDRESSED = (
-    "broadcast broadcast_object_list reduce gather gather_object scatter scatter_object_list"
-).split()
+_SHARES = (
+    "split_between_processes() gives each rank a share, but accelerator.gather(), "
+    "gather_for_metrics() and reduce() read one rank of each group; collect the results with the "
+    "functions of accelerate.utils"
+)
 
 
 def attach(accelerator: Any, model: nn.Module) -> None:
     """Changes `accelerator` in place for the groups of the parallelized `model`."""
-    groups, processes = seqsync.torch.data_parallel_size(model), accelerator.state.num_processes
+    groups = seqsync.torch.data_parallel_size(model)
+    processes = accelerator.state.num_processes
     if processes != seqsync.torch.world_size():
         raise Error(
             f"accelerate sees {processes} of {seqsync.torch.world_size()} processes; launch with "
@@ -49,45 +50,23 @@ def attach(accelerator: Any, model: nn.Module) -> None:
         if accelerator.cp_size != processes // groups:
             raise Error(f"another model has cp_size={accelerator.cp_size}; give all the same one")
         return
-    # A schedule whose length was multiplied by the number of processes cannot be told from others.
+    accelerator.earlier_schedulers = weakref.WeakSet()
+    accelerator.cp_size = processes // groups
+    accelerator.parallelized = model
+    accelerator.__class__ = type(type(accelerator).__name__, (Groups, type(accelerator)), {})
+    if groups < processes:
+        accelerator.earlier_schedulers.update(_schedulers_for_processes())
+        script.groups = groups
+        collectives.watch()
+
+
+def _schedulers_for_processes() -> list[LRScheduler]:
+    """The existing schedulers, if the script may have scaled their length by `num_processes`."""
     callers = (frame for frame, _ in traceback.walk_stack(None))
     scripts = (x for x in callers if not str(x.f_globals.get("__name__")).startswith("seqsync."))
-    counts = groups < processes and any("num_processes" in x.f_code.co_names for x in scripts)
-    earlier = (x for x in (gc.get_objects() if counts else ()) if issubclass(type(x), LRScheduler))
-    accelerator.earlier_schedulers = weakref.WeakSet(earlier)
-    accelerator.cp_size, accelerator.parallelized = processes // groups, model
-    accelerator.__class__ = type(type(accelerator).__name__, (Groups, type(accelerator)), {})
-    if 1 < groups < processes:
-        for name in _ADDRESSED:
-            setattr(dist, name, _refusing_group_numbers(getattr(dist, name), groups))
-
-
-def _refusing_group_numbers(collective: Callable[..., Any], groups: int) -> Callable[..., Any]:
-    """Scripts compute `src` from `num_processes`, which counts groups, but PyTorch takes a rank.
-
-    Both meanings agree for 0. Libraries that mean a rank pass their process group.
-    """
-    signature = inspect.signature(collective)
-
-    @functools.wraps(collective)
-    def checked(*args: Any, **kwargs: Any) -> Any:
-        given = signature.bind(*args, **kwargs).arguments
-        number = given.get("src") or given.get("dst") or 0
-        if given.get("group") is None and 0 < number < groups:
-            raise UnsupportedError(
-                f"torch.distributed.{collective.__name__}() got process {number}, which may mean "
-                "a rank or a group, since accelerator.num_processes and process_index count "
-                "groups; use those of accelerator.state, which count ranks, and pass "
-                "group=torch.distributed.group.WORLD"
-            )
-        return collective(*args, **kwargs)
-
-    return checked
-
-
-def _is_internal() -> bool:
-    """Whether accelerate itself reads a property, as for the files of FSDP or for DeepSpeed."""
-    return str(sys._getframe(2).f_globals.get("__name__")).partition(".")[0] == "accelerate"
+    if not any("num_processes" in x.f_code.co_names for x in scripts):
+        return []
+    return [x for x in gc.get_objects() if issubclass(type(x), LRScheduler)]
 
 
 class Groups:
@@ -100,13 +79,31 @@ class Groups:
 
     @property
     def num_processes(self) -> int:
-        return int(self.state.num_processes) // (1 if _is_internal() else self.cp_size)
+        if calling_package() == "accelerate":  # as for the files of FSDP, or for DeepSpeed
+            return int(self.state.num_processes)
+        return int(self.state.num_processes) // self.cp_size
 
     @property
     def process_index(self) -> int:
-        return int(self.state.process_index) // (1 if _is_internal() else self.cp_size)
+        package = calling_package()
+        if package == "accelerate":
+            return int(self.state.process_index)
+        script.knows_group |= collectives.is_script(package)
+        return int(self.state.process_index) // self.cp_size
+
+    def _check_shares(self, data: Any) -> None:
+        """Refuses to drop results of `split_between_processes`. Collective after that method."""
+        if not script.has_shares:
+            return
+        script.has_shares = False
+        ranks = utils.gather_object([_comparable(data)])
+        firsts = (ranks[rank - rank % self.cp_size] for rank in range(len(ranks)))
+        if not all(map(_is_close, ranks, firsts)):
+            raise UnsupportedError(f"the ranks of a group pass different values: {_SHARES}")
 
     def gather(self, tensor: Any) -> Any:
+        self._check_shares(tensor)
+
         def each(x: Tensor) -> Tensor:
             x = torch.atleast_1d(seqsync.torch.whole(x)).detach()
             if self.num_processes == 1:
@@ -118,10 +115,12 @@ class Groups:
 
     def gather_object(self, items: Any) -> list[Any]:
         """As `accelerate.utils.gather_object`."""
+        self._check_shares(items)
         is_first = self.state.process_index % self.cp_size == 0
         return list(utils.gather_object(items if is_first else []))
 
     def gather_for_metrics(self: Any, input_data: Any, use_gather_object: bool = False) -> Any:
+        self._check_shares(input_data)
         try:
             utils.recursively_apply(lambda x: x, input_data, error_on_other_type=True)
         except TypeError:
@@ -131,8 +130,10 @@ class Groups:
         return super().gather_for_metrics(input_data, use_gather_object)  # type: ignore[misc]
 
     def reduce(self: Any, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
-        if reduction not in ("mean", "max") and self.state.process_index % self.cp_size:
-            tensor = utils.recursively_apply(torch.zeros_like, tensor)
+        if reduction not in ("mean", "max"):
+            self._check_shares(tensor)
+            if self.state.process_index % self.cp_size:
+                tensor = utils.recursively_apply(torch.zeros_like, tensor)
         tensor = utils.recursively_apply(seqsync.torch.whole, tensor)
         return super().reduce(tensor, reduction, scale)  # type: ignore[misc]
 
@@ -144,11 +145,9 @@ class Groups:
 
     def split_between_processes(self, inputs: Any, apply_padding: bool = False) -> Any:
         if self.cp_size > 1:
-            warn(
-                "split_between_processes() gives each rank a share, but accelerator.gather(), "
-                "gather_for_metrics() and reduce() read one rank of each group; collect the "
-                "results with the functions of accelerate.utils"
-            )
+            script.has_split = True
+            script.has_shares = True
+            script.warn_once("shares", _SHARES)
         return super().split_between_processes(inputs, apply_padding)  # type: ignore[misc]
 
     def prepare_data_loader(
@@ -182,6 +181,30 @@ class Groups:
                 "pass a scheduler of PyTorch"
             )
         return super().prepare(*args, **kwargs)  # type: ignore[misc]
+
+
+def _comparable(data: Any) -> list[Any]:
+    """The texts and numbers in `data`. A tensor counts as its shape and its norm."""
+    if isinstance(data, Tensor):
+        return [*data.shape, seqsync.torch.whole(data).detach().abs().float().norm().item()]
+    if isinstance(data, Mapping):
+        data = list(data.values())
+    if isinstance(data, list | tuple):
+        return [len(data), *(leaf for each in data for leaf in _comparable(each))]
+    return [data] if isinstance(data, str | int | float) else []
+
+
+def _is_close(ours: list[Any], theirs: list[Any]) -> bool:
+    """GPUs may round the same computation differently."""
+    if len(ours) != len(theirs):
+        return False
+    for a, b in zip(ours, theirs, strict=True):
+        if isinstance(a, float) and isinstance(b, float):
+            if math.isfinite(a + b) and not math.isclose(a, b, rel_tol=1e-2):
+                return False
+        elif a != b:
+            return False
+    return True
 
 
 def _is_constant(scheduler: LRScheduler) -> bool:
@@ -229,9 +252,10 @@ def _for_groups(plain: Any, groups: Groups) -> Any:
     loader: Any = cls.__new__(cls)
     vars(loader).update(vars(plain), groups=groups, _is_accelerate_prepared=True)
     if cls is _Dispatcher:
-        rank, device = groups.state.process_index, groups.state.device
         loader.state = SimpleNamespace(
-            num_processes=groups.num_processes, process_index=rank, device=device
+            num_processes=groups.num_processes,
+            process_index=groups.state.process_index,
+            device=groups.state.device,
         )
     return loader
 
@@ -240,7 +264,8 @@ def _cut(groups: Groups, cut: Any, batch: Any, rows: slice, **ranks: int) -> Any
     if ranks["num_processes"] != groups.num_processes:
         raise Error("call accelerator.skip_first_batches(), not the function of that name")
     size = rows.stop - rows.start
-    start = size and rows.start // size // groups.cp_size * size
+    rank = rows.start // size if size else 0
+    start = rank // groups.cp_size * size
     return cut(batch, slice(start, start + size), **ranks | {"process_index": groups.process_index})
 
 
@@ -253,8 +278,10 @@ def skip_first_batches(dataloader: Any, num_batches: int = 0) -> Any:
 
 
 def _prepared(accelerator: Any, loader: Any, places: bool, cut: Any) -> Any:
-    config, groups = accelerator.dataloader_config, accelerator.num_processes
-    index, seeding = accelerator.process_index, loader.worker_init_fn
+    config = accelerator.dataloader_config
+    groups = accelerator.num_processes
+    index = accelerator.process_index
+    seeding = loader.worker_init_fn
     if isinstance(seeding, functools.partial) and "rank" in seeding.keywords:  # as under Trainer
         loader.worker_init_fn = functools.partial(seeding, rank=index)
     plain = data_loader.prepare_data_loader(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import inspect
 import sys
 from collections.abc import Callable
 from typing import Any
@@ -21,7 +22,8 @@ _MODELS = "model", "ref_model", "teacher_model"
 
 def attach(trainer: Any, **options: Any) -> None:
     """`options` are those of `parallelize`."""
-    args, accelerator = trainer.args, trainer.accelerator
+    args = trainer.args
+    accelerator = trainer.accelerator
     sources = [x.__module__ for x in type(trainer).__mro__ if x.__module__.startswith("trl.")]
     for is_used, option in (
         (trainer.model_init is not None, "model_init"),
@@ -38,7 +40,8 @@ def attach(trainer: Any, **options: Any) -> None:
             seqsync.torch.parallelize(model, accelerator=accelerator, **options)
     vars(transformers.trainer)["skip_first_batches"] = skip_first_batches  # for resuming
     size = accelerator.cp_size
-    total, flops = trainer.get_total_train_batch_size, trainer.floating_point_ops
+    total = trainer.get_total_train_batch_size
+    flops = trainer.floating_point_ops
     trainer.get_total_train_batch_size = lambda args: total(args) // size
     trainer.floating_point_ops = lambda inputs: flops(inputs) / size  # all processes add theirs
     first = trainer.gather_function  # is bound to the method of a plain accelerator
@@ -72,19 +75,20 @@ def _gathering_groups(method: Callable[..., Any], accelerator: Any, sources: lis
 
     @functools.wraps(method)
     def step(*args: Any, **kwargs: Any) -> Any:
-        found = [
-            (module, name)
+        found = {
+            (module, name): function
             for module in map(sys.modules.get, sources)
             for name in ("gather", "gather_object")
-            if getattr(module, name, None) is getattr(utils, name)
-        ]
+            if (function := getattr(module, name, None))
+            if inspect.unwrap(function) is inspect.unwrap(getattr(utils, name))
+        }
         for module, name in found:
             setattr(module, name, getattr(accelerator, name))
         try:
             return method(*args, **kwargs)
         finally:
-            for module, name in found:
-                setattr(module, name, getattr(utils, name))
+            for (module, name), function in found.items():
+                setattr(module, name, function)
 
     return step
 

@@ -1,0 +1,126 @@
+"""Notices collectives of the script that count processes, while its accelerator counts groups.
+
+    dist.all_reduce(loss)
+    loss /= accelerator.num_processes  # cp_size times too large
+
+The same calls are right with the numbers of `accelerator.state`, so most draw only a warning.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import inspect
+import sys
+import types
+from collections.abc import Callable
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from accelerate import utils
+
+from seqsync.errors import UnsupportedError, warn
+
+# These packages count processes throughout, or `trainer.py` adapts them.
+_LIBRARIES = {"accelerate", "deepspeed", "seqsync", "torch", "transformers", "trl"}
+
+# The functions that take the number of a process, or combine the values of all processes. `isend`
+# and `irecv` must stay as they are, since `P2POp` recognizes them by identity.
+_ADDRESSED = "broadcast broadcast_object_list scatter scatter_object_list send recv".split()
+_ADDRESSED += ["send_object_list", "recv_object_list"]
+_GATHERS = "gather gather_object all_gather all_gather_into_tensor all_gather_object".split()
+_SUMS = "reduce all_reduce reduce_scatter reduce_scatter_tensor".split()
+
+
+@dataclasses.dataclass
+class Script:
+    """What the script has done since the accelerator began to count groups."""
+
+    groups: int = 1
+    knows_group: bool = False  # it has read `process_index`
+    has_split: bool = False  # it has called `split_between_processes`
+    has_shares: bool = False  # and has not collected the results yet
+    warnings: set[str] = dataclasses.field(default_factory=set)
+
+    def warn_once(self, kind: str, text: str) -> None:
+        if kind not in self.warnings:
+            self.warnings.add(kind)
+            warn(text)
+
+
+script = Script()
+
+
+def calling_package() -> str:
+    """The package that has called the function that calls this one."""
+    return str(sys._getframe(2).f_globals.get("__name__")).partition(".")[0]
+
+
+def is_script(package: str) -> bool:
+    return package not in _LIBRARIES
+
+
+@functools.cache
+def watch() -> None:
+    """Wraps the collectives, also where the script has imported them by name."""
+    wrappers = {}
+    for module in (dist, utils):
+        for name in (*_ADDRESSED, *_GATHERS, *_SUMS):
+            if collective := getattr(module, name, None):
+                wrappers[id(collective)] = _watched(collective, module, name)
+    scripts = [x for name, x in sys.modules.copy().items() if is_script(name.partition(".")[0])]
+    for module in (dist, utils, *scripts):
+        if type(module) is not types.ModuleType:  # a lazy module would load itself
+            continue
+        for name, value in vars(module).copy().items():
+            if id(value) in wrappers:
+                setattr(module, name, wrappers[id(value)])
+
+
+def _watched(collective: Callable[..., Any], module: types.ModuleType, name: str) -> Any:
+    signature = inspect.signature(collective)
+
+    @functools.wraps(collective)
+    def watched(*args: Any, **kwargs: Any) -> Any:
+        if not torch.compiler.is_compiling() and is_script(calling_package()):
+            call = signature.bind(*args, **kwargs)
+            call.apply_defaults()
+            if call.arguments.get("group") is None:  # a process group says that ranks are meant
+                title = f"{module.__name__}.{name}()"
+                _check_address(title, call.arguments)
+                _check_combination(title, name, call.arguments)
+        if name in _GATHERS and is_script(calling_package()):
+            script.has_shares = False
+        return collective(*args, **kwargs)
+
+    return watched
+
+
+def _check_address(title: str, arguments: dict[str, Any]) -> None:
+    """Group 0 begins with rank 0, and a number beyond the groups can only be a rank."""
+    number = arguments.get("src") or arguments.get("dst") or arguments.get("from_process") or 0
+    if not 0 < number < script.groups:
+        return
+    text = (
+        f"{title} takes {number} for a rank, but accelerator.num_processes and process_index count "
+        "groups; use those of accelerator.state, which count ranks, and pass the function of "
+        "torch.distributed group=torch.distributed.group.WORLD"
+    )
+    if script.knows_group:  # and so may have produced the data on the ranks of that group
+        raise UnsupportedError(text)
+    script.warn_once("address", text)
+
+
+def _check_combination(title: str, name: str, arguments: dict[str, Any]) -> None:
+    """A mean, a minimum or a maximum over the processes is also that over the groups."""
+    is_sum = arguments.get("op") == dist.ReduceOp.SUM or arguments.get("reduction") == "sum"
+    is_gather = name in _GATHERS and not script.has_split  # which gives each rank its own share
+    if is_sum or is_gather:
+        script.warn_once(
+            "combination",
+            f"{title} counts each batch once for every rank of its group, but "
+            "accelerator.num_processes counts groups; use accelerator.gather() or reduce(). If all "
+            "ranks are meant, count them with accelerator.state.num_processes, and pass the "
+            "function of torch.distributed group=torch.distributed.group.WORLD",
+        )
