@@ -1,13 +1,20 @@
 """`verify` and SEQSYNC_VERIFY accept right models and name the module of a wrong one."""
 
+import contextlib
+import functools
+import io
 import random
 
 import pytest
 import torch
-from parity import assert_same_gradients, pair
+from model_sweep import catalogue, measure
+from parity import assert_close, assert_same_gradients, gradient, pair
 from torch import nn
+from torch.utils._pytree import tree_map_only
+from versions import needs
 
 import seqsync.torch
+from _models.test_catalogue import CASES
 from _models.test_scripts import gloo
 from _models.test_transformers import DECODERS, WITH_OPTIONS, text, tiny
 from seqsync.torch import parallelize, rank, verify
@@ -47,6 +54,48 @@ def test_right_models_pass(ranks):
 @pytest.mark.thorough
 def test_all_decoders_pass(ranks):
     ranks(right_models, [*DECODERS, *WITH_OPTIONS])
+
+
+def catalogue_step(inputs, dtype, model):
+    def copied(x):
+        return x.to(dtype if x.is_floating_point() else x.dtype, copy=True)
+
+    outputs = model(**tree_map_only(torch.Tensor, copied, inputs))
+    return measure.loss_of(dict(measure.tensors(outputs)))
+
+
+def catalogue_models(names):
+    problems = []
+    for name in names:
+        for dtype in (torch.float32, torch.bfloat16):
+            model, inputs = catalogue.instance(name)
+            parallelize(model.to(dtype))
+            try:
+                verify(model, functools.partial(catalogue_step, inputs, dtype))
+            except seqsync.Error as error:
+                problems.append(f"{name} in {dtype}: {error}")
+    return problems
+
+
+def first_calls_of_the_catalogue(names):
+    for name in names:
+        model, inputs = catalogue.instance(name)
+        model, reference = pair(model)
+        with contextlib.redirect_stderr(io.StringIO()) as printed:
+            for each in (model, reference):
+                catalogue.seed(1)
+                catalogue_step(inputs, torch.float32, each).backward()
+        assert rank() or "those of the unsplit model" in printed.getvalue(), name
+        assert_same_gradients(model, reference)
+
+
+@pytest.mark.thorough
+def test_the_models_of_the_catalogue_pass(ranks):
+    names = sorted({name for each in CASES.values() for name in each.split()})
+    assert set(names) <= set(catalogue.cases())  # This imports the libraries before the fork.
+    assert ranks(catalogue_models, names) == [[], []]
+    some = ["Wan", "Flux", "whisper:speech", "modernbert:masked", "t5:seq2seq", "plain:conformer"]
+    ranks(first_calls_of_the_catalogue, some, env={"SEQSYNC_VERIFY": "1"})
 
 
 def wrong_models():
@@ -93,8 +142,17 @@ def own_batches():
     for options in ({"cp_size": 2}, {"per_rank_batches": True}):
         model = parallelize(tiny(), **options)
         torch.manual_seed(rank() // options.get("cp_size", 1))
-        batch = text(1, 70)
+        batch = text(1, 70 + 20 * seqsync.torch.data_parallel_rank(model), right=(5,))
         assert "gradients" in verify(model, lambda model, batch=batch: model(**batch).loss)
+
+    def mixed(model):
+        outputs = model(**batch)
+        return outputs.loss.square() + outputs.logits[:, :60].square().mean()
+
+    assert "gradients" in verify(model, mixed)
+    model = around(Applies(lambda x: x * (1 + rank())), per_rank_batches=True)
+    with pytest.raises(seqsync.Error, match="differs from the unsplit"):
+        verify(model, step)
 
 
 def test_groups_and_batches_for_each_rank(ranks):
@@ -120,8 +178,38 @@ def test_the_variable_checks_the_first_training_call(ranks, tmp_path):
     ranks(first_calls, tmp_path, env={"SEQSYNC_VERIFY": "1"})
 
 
+def sharded(folder):
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
+
+    gloo(folder)
+    mesh = init_device_mesh("cpu", (2,))
+    batch = text(1, 70)
+    for is_explicit in (True, False):
+        model, reference = pair(tiny())
+        for module in (*model.model.layers, model):
+            fully_shard(module, mesh=mesh)
+        with pytest.warns(seqsync.SeqsyncWarning, match="only the loss"):
+            if is_explicit:
+                verify(model, lambda model: model(**batch).loss)
+            model(**batch).loss.backward()
+        reference(**batch).loss.backward()
+        whole = [p.grad.full_tensor().flatten() for p in model.parameters()]
+        assert_close(torch.cat(whole), gradient(reference))
+
+
+@needs("torch", "2.6", "fully_shard")
+def test_fsdp2_trains_as_before_after_its_loss_is_compared(ranks, tmp_path):
+    ranks(sharded, tmp_path, env={"SEQSYNC_VERIFY": "1"})
+
+
 def lazy_layers():
     model = around(nn.Sequential(nn.LazyLinear(16), nn.LazyBatchNorm1d()))
+    with pytest.raises(seqsync.UnsupportedError, match="call the model once"):
+        verify(model, step)
+    for options in ({"cp_size": 1}, {"per_rank_batches": True}):
+        with pytest.raises(seqsync.UnsupportedError, match="call the model once"):
+            around(nn.LazyLinear(16), **options)
     step(model).backward()
     assert "8 gradients" in verify(model, step)
 

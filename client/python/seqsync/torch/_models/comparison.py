@@ -15,9 +15,11 @@ from torch import Tensor, nn
 
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch import _compat
+from seqsync.torch._core import replicas
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.internal import Control
 from seqsync.torch._models.structure import map_tensors, tensors_of
+from seqsync.torch._models.wrap import Wrapping, patched, wrapped
 from seqsync.torch._sharded.custom import whole
 from seqsync.torch._transport.group import Group
 
@@ -49,6 +51,7 @@ class Comparison:
 
     def check(self) -> str:
         """Returns a summary, or raises on all ranks. Collective."""
+        replicas.check_not_lazy(self.model, "verify")
         Control(self.context).prepare()
         if self._is_sharded:
             warn("verify compares only the loss, since FSDP or the optimizer owns the gradients")
@@ -64,7 +67,7 @@ class Comparison:
         if wide._agrees_in_f32():
             warn(
                 f"verify has compared the model in f32, where the runs agree. In 16 bits "
-                f"{difference}, as happens if rounding makes a router pick other experts"
+                f"{difference}, as happens if a router or a norm amplifies rounding"
             )
             return wide._summary(expected)
         if any(self._everyone.objects(expected.has_drawn)):
@@ -129,7 +132,7 @@ class Comparison:
                 self._run(split=False)
             except Error:
                 raise
-            except RuntimeError:  # the step passes inputs in 16 bits
+            except RuntimeError:  # the step passes inputs in 16 bits to a submodule
                 return False
             _, difference = self._compare()
         return difference is None
@@ -189,12 +192,6 @@ class Comparison:
         module = self._first_different_module()
         if module:
             place = f"the first module whose output differs is {module}"
-        elif self.per_rank:
-            return UnsupportedError(
-                f"verify found that {difference}, though all modules give equal outputs. With "
-                "per_rank_batches, a split call weights the ranks by their numbers of labels; "
-                "verify with as many labels on each rank"
-            )
         else:
             place = "all modules give equal outputs, so look at the loss or the backward pass"
         return Error(f"the split step differs from the unsplit one: {difference}; {place}")
@@ -206,25 +203,26 @@ class Comparison:
         found = []
         for position, (key, reference) in enumerate(expected.items()):
             x = actual.get(key)
-            if x is None or x.shape != reference.shape:
+            if x is None:
                 continue
             is_computed = x.ne(0).any(-1, keepdim=True) if x.ndim > 1 else torch.tensor(True)
             error = _norm((x - reference).where(is_computed, 0))  # skipped padding is zeros
             if not error <= self.tolerance * _norm(reference):
-                name, _ = key
+                name, _, _ = key
                 kind = type(self.model.get_submodule(name)).__name__
                 found.append((position, f"{name or 'the model itself'} ({kind})"))
         found = [each for own in self._everyone.objects(found[:1]) for each in own]
-        return min(found)[1] if found else None
+        _, first = min(found, default=(0, None))
+        return first
 
-    def _outputs(self, split: bool) -> dict[tuple[str, str], Tensor]:
+    def _outputs(self, split: bool) -> dict[tuple[str, str, torch.Size], Tensor]:
         """The outputs of the modules, in the order in which they return."""
         outputs = {}
 
         def record(name: str, output: Any) -> None:
             for path, x in tensors_of(output).items():
                 if x.is_floating_point() and (x.ndim or not self.per_rank):
-                    outputs[name, path] = whole(x).detach().to("cpu", copy=True)
+                    outputs[name, path, x.shape] = whole(x).detach().to("cpu", copy=True)
 
         with self._trial(split), _watching(self.model, record):
             self.step()
@@ -288,20 +286,29 @@ def _watching(model: nn.Module, see: Callable[[str, Any], None]) -> Iterator[Non
 
 @contextlib.contextmanager
 def _widened(model: nn.Module) -> Iterator[None]:
-    """Replaces the parameters in 16 bits with copies in f32. DDP keeps its hooks on the former."""
-    copies = {
-        id(p): nn.Parameter(p.detach().float(), p.requires_grad)
-        for p in model.parameters()
-        if p.is_floating_point() and p.itemsize == 2
-    }
-    originals = {module: dict(_compat.parameters_of(module)) for module in model.modules()}
-    for module, own in originals.items():
-        _compat.parameters_of(module).update({k: copies.get(id(p), p) for k, p in own.items()})
-    try:
+    """Replaces parameters, buffers and inputs in 16 bits with copies in f32.
+
+    DDP keeps its hooks on the original parameters.
+    """
+    copies: dict[int, Tensor] = {id(x): x.float() for x in model.buffers() if _is_narrow(x)}
+    for p in filter(_is_narrow, model.parameters()):
+        copies[id(p)] = nn.Parameter(p.detach().float(), p.requires_grad)
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(patched(model, "forward", wrapped(model, _with_wide_inputs)))
+        for module in model.modules():
+            tables: list[Any] = [_compat.parameters_of(module), _compat.buffers_of(module)]
+            for table in tables:
+                stack.callback(table.update, dict(table))
+                table.update({name: copies.get(id(x), x) for name, x in table.items()})
         yield
-    finally:
-        for module, own in originals.items():
-            _compat.parameters_of(module).update(own)
+
+
+def _with_wide_inputs(_: nn.Module, args: Any, kwargs: Any) -> Wrapping:
+    return (yield map_tensors((args, kwargs), lambda _, x: x.float() if _is_narrow(x) else x))
+
+
+def _is_narrow(x: Tensor) -> bool:
+    return x.is_floating_point() and x.itemsize == 2
 
 
 @contextlib.contextmanager
