@@ -7,6 +7,7 @@ import copy
 import functools
 import gc
 import math
+import sys
 import traceback
 import weakref
 from collections.abc import Iterator, Mapping
@@ -24,7 +25,7 @@ from torch.utils.data import IterableDataset
 import seqsync.torch
 from seqsync.errors import Error, UnsupportedError
 from seqsync.integrations import collectives, require
-from seqsync.integrations.collectives import calling_package, script
+from seqsync.integrations.collectives import script
 
 require("accelerate")
 
@@ -57,7 +58,12 @@ def attach(accelerator: Any, model: nn.Module) -> None:
     if groups < processes:
         accelerator.earlier_schedulers.update(_schedulers_for_processes())
         script.groups = groups
-        collectives.watch()
+        collectives.watch(_calling_package)
+
+
+def _calling_package() -> str:
+    """The package that has called the function that calls this one."""
+    return str(sys._getframe(2).f_globals.get("__name__")).partition(".")[0]
 
 
 def _schedulers_for_processes() -> list[LRScheduler]:
@@ -79,13 +85,13 @@ class Groups:
 
     @property
     def num_processes(self) -> int:
-        if calling_package() == "accelerate":  # as for the files of FSDP, or for DeepSpeed
+        if _calling_package() == "accelerate":  # as for the files of FSDP, or for DeepSpeed
             return int(self.state.num_processes)
         return int(self.state.num_processes) // self.cp_size
 
     @property
     def process_index(self) -> int:
-        package = calling_package()
+        package = _calling_package()
         if package == "accelerate":
             return int(self.state.process_index)
         script.knows_group |= collectives.is_script(package)

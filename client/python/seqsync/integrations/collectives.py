@@ -52,23 +52,18 @@ class Script:
 script = Script()
 
 
-def calling_package() -> str:
-    """The package that has called the function that calls this one."""
-    return str(sys._getframe(2).f_globals.get("__name__")).partition(".")[0]
-
-
 def is_script(package: str) -> bool:
     return package not in _LIBRARIES
 
 
 @functools.cache
-def watch() -> None:
+def watch(calling_package: Callable[[], str]) -> None:
     """Wraps the collectives, also where the script has imported them by name."""
     wrappers = {}
     for module in (dist, utils):
         for name in (*_ADDRESSED, *_GATHERS, *_SUMS):
             if collective := getattr(module, name, None):
-                wrappers[id(collective)] = _watched(collective, module, name)
+                wrappers[id(collective)] = _watched(collective, module, name, calling_package)
     scripts = [x for name, x in sys.modules.copy().items() if is_script(name.partition(".")[0])]
     for module in (dist, utils, *scripts):
         if type(module) is not types.ModuleType:  # a lazy module would load itself
@@ -78,20 +73,25 @@ def watch() -> None:
                 setattr(module, name, wrappers[id(value)])
 
 
-def _watched(collective: Callable[..., Any], module: types.ModuleType, name: str) -> Any:
+def _watched(
+    collective: Callable[..., Any],
+    module: types.ModuleType,
+    name: str,
+    calling_package: Callable[[], str],
+) -> Any:
     signature = inspect.signature(collective)
 
     @functools.wraps(collective)
     def watched(*args: Any, **kwargs: Any) -> Any:
         if not torch.compiler.is_compiling() and is_script(calling_package()):
+            if name in _GATHERS:
+                script.has_shares = False
             call = signature.bind(*args, **kwargs)
             call.apply_defaults()
             if call.arguments.get("group") is None:  # a process group says that ranks are meant
                 title = f"{module.__name__}.{name}()"
                 _check_address(title, call.arguments)
                 _check_combination(title, name, call.arguments)
-        if name in _GATHERS and is_script(calling_package()):
-            script.has_shares = False
         return collective(*args, **kwargs)
 
     return watched
