@@ -142,8 +142,17 @@ def own_batches():
     for options in ({"cp_size": 2}, {"per_rank_batches": True}):
         model = parallelize(tiny(), **options)
         torch.manual_seed(rank() // options.get("cp_size", 1))
-        batch = text(1, 70)
+        batch = text(1, 70 + 20 * seqsync.torch.data_parallel_rank(model), right=(5,))
         assert "gradients" in verify(model, lambda model, batch=batch: model(**batch).loss)
+
+    def mixed(model):
+        outputs = model(**batch)
+        return outputs.loss.square() + outputs.logits[:, :60].square().mean()
+
+    assert "gradients" in verify(model, mixed)
+    model = around(Applies(lambda x: x * (1 + rank())), per_rank_batches=True)
+    with pytest.raises(seqsync.Error, match="differs from the unsplit"):
+        verify(model, step)
 
 
 def test_groups_and_batches_for_each_rank(ranks):
@@ -198,6 +207,9 @@ def lazy_layers():
     model = around(nn.Sequential(nn.LazyLinear(16), nn.LazyBatchNorm1d()))
     with pytest.raises(seqsync.UnsupportedError, match="call the model once"):
         verify(model, step)
+    for options in ({"cp_size": 1}, {"per_rank_batches": True}):
+        with pytest.raises(seqsync.UnsupportedError, match="call the model once"):
+            around(nn.LazyLinear(16), **options)
     step(model).backward()
     assert "8 gradients" in verify(model, step)
 

@@ -204,6 +204,24 @@ def test_both_paths_of_parallelize(gpus):
     gpus(models, nodes=2, workers=4)
 
 
+def verified():
+    batch = cuda(text(2, 60, right=(9,)))
+    for autocast in (False, True):
+        model = seqsync.torch.parallelize(tiny().cuda())
+        step = functools.partial(loss_of, batch=batch, autocast=autocast)
+        before = torch.cuda.get_rng_state()
+        assert "gradients" in seqsync.torch.verify(model, step)
+        assert torch.cuda.get_rng_state().equal(before)
+    model.model.norm.register_forward_hook(lambda _, args, output: output * (1 + rank()))
+    with pytest.raises(seqsync.Error, match="differs"):
+        seqsync.torch.verify(model, step)
+
+
+@pytest.mark.thorough
+def test_verify(gpus):
+    gpus(verified)
+
+
 def sharded(folder):
     batch, own = cuda(text(1, 60)), torch.device("cuda", torch.cuda.current_device())
     for backend in ("seqsync", "nccl"):

@@ -21,6 +21,7 @@ from seqsync.torch._core.internal import Control
 from seqsync.torch._models import frameworks, hooks, outputs
 from seqsync.torch._models.comparison import Comparison, step_of_call
 from seqsync.torch._models.family import Family, Hints
+from seqsync.torch._models.global_loss import with_global_loss
 from seqsync.torch._models.padding import Padding
 from seqsync.torch._models.report import RecordedCall, StepRecord, largest_gather
 from seqsync.torch._models.structure import Inputs, as_arguments, by_name, map_tensors, tensors_of
@@ -179,10 +180,19 @@ class Adapter:
         """Compares `step` split and unsplit. Collective."""
         self.is_verified = True
         comparison = Comparison(
-            model, step, self.unsplit, self.context, self.per_rank, lambda: self.latest
+            model, step, self._reference, self.context, self.per_rank, lambda: self.latest
         )
         with patched(self, "was_asked", self.was_asked):
             return comparison.check()
+
+    @contextlib.contextmanager
+    def _reference(self) -> Iterator[None]:
+        """Calls run unsplit, and return what split ones must."""
+        with self.unsplit(), contextlib.ExitStack() as stack:
+            for root in self.roots if self.per_rank else ():
+                wrapper = functools.partial(with_global_loss, self.context, family_of(root))
+                stack.enter_context(patched(root, "forward", wrapped(root, wrapper)))
+            yield
 
     def _verify_first_call(self, module: nn.Module, args: Any, kwargs: Any) -> None:
         if self.is_verified or os.environ.get("SEQSYNC_VERIFY") != "1":
@@ -464,6 +474,8 @@ def _is_long(x: Tensor) -> bool:
 
 def _wrap_input(call: SplitCall, x: Any) -> Any:
     if type(x) is not Tensor:
+        for inner in tensors_of(x).values():  # as in a dict, which the model gets as it is
+            foreign.expose(inner)
         return x
     foreign.covered(x)
     return functions.wrap_whole(call, x) if x.ndim > 1 and x.is_floating_point() else x

@@ -192,12 +192,6 @@ class Comparison:
         module = self._first_different_module()
         if module:
             place = f"the first module whose output differs is {module}"
-        elif self.per_rank:
-            return UnsupportedError(
-                f"verify found that {difference}, though all modules give equal outputs. With "
-                "per_rank_batches, a split call weights the ranks by their numbers of labels; "
-                "verify with as many labels on each rank"
-            )
         else:
             place = "all modules give equal outputs, so look at the loss or the backward pass"
         return Error(f"the split step differs from the unsplit one: {difference}; {place}")

@@ -10,7 +10,9 @@ from typing import Any, TypeVar
 from torch import nn
 
 from seqsync.errors import Error, UnsupportedError
+from seqsync.torch._core import replicas
 from seqsync.torch._core.context import Context
+from seqsync.torch._core.internal import Control
 from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._models.report import Report, describe_link
 from seqsync.torch._plan.workload import Speeds
@@ -96,6 +98,8 @@ def parallelize(
             "its samples with it; pass the whole batch on every rank"
         )
     context = Context(model, same_rng=not per_rank_batches, **options)
+    if per_rank_batches or Control(context).groups[1] > 1:
+        replicas.check_not_lazy(model, "ranks that have different samples")
     Adapter(context, per_rank_batches).install()
     if not hasattr(model, "no_sync"):
         vars(model)["no_sync"] = context.no_sync
