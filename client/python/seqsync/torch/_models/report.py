@@ -71,14 +71,18 @@ class StepRecord:
     """
 
     def __init__(self) -> None:
-        self._clear()
+        # Unsplit calls without gradients since the end of the step. They may be an evaluation after
+        # it or a frozen encoder before the next, so they are reported with both.
+        self._between: Counter[tuple[str, str]] = Counter()
+        self._begin()
 
-    def _clear(self) -> None:
+    def _begin(self) -> None:
         self._has_ended = False
         self._trains = False
         self._flops: Counter[bool] = Counter()  # by whether they were split
         self._split: Counter[int] = Counter()  # calls, by the id of the module
-        self._unsplit: Counter[tuple[str, str]] = Counter()  # calls, by module and reason
+        self._unsplit: Counter[tuple[str, str]] = self._between  # calls, by module and reason
+        self._between = Counter()
 
     @property
     def is_empty(self) -> bool:
@@ -91,7 +95,7 @@ class StepRecord:
         if _compat.in_backward():  # a checkpoint repeats a call that has been counted
             return
         if self._has_ended or (id(module) in self._split and not self._trains):
-            self._clear()
+            self._begin()
         self._trains |= torch.is_grad_enabled()
         self._split[id(module)] += 1
         self._flops.update(call.flops)
@@ -100,8 +104,11 @@ class StepRecord:
         """`trained` are the outputs through which a backward pass may enter the call."""
         if _compat.in_backward():
             return
+        if self._has_ended and not trained:
+            self._between[type(module).__name__, reason] += 1
+            return
         if self._has_ended:
-            self._clear()
+            self._begin()
         self._trains |= bool(trained)
         self._unsplit[type(module).__name__, reason] += 1
         for x in trained:
@@ -116,7 +123,8 @@ class StepRecord:
             gathers = [Gather(*where, nbytes) for where, nbytes in latest.gathers.most_common()]
             report = Report(share, latest.bytes_moved, gathers)
         report.split_calls = self._split.total()
-        report.unsplit = [Unsplit(*key, calls) for key, calls in self._unsplit.most_common()]
+        unsplit = self._unsplit + self._between
+        report.unsplit = [Unsplit(*key, calls) for key, calls in unsplit.most_common()]
         return report
 
 
@@ -139,8 +147,8 @@ def largest_gather(call: SplitCall) -> str:
         return ""
     (operator, source), nbytes = call.gathers.most_common(1)[0]
     return (
-        f"its largest gather is {_size(nbytes)} for {operator} at {source} (if that keeps tokens "
-        "apart, give it a rule with seqsync.torch.register_rule); "
+        f"its largest gather is {_size(nbytes)} for {operator} at {source}; if that operator "
+        "does not mix tokens, give it a rule with seqsync.torch.register_rule; "
     )
 
 
