@@ -282,7 +282,7 @@ class Adapter:
     def _why_unsplit(self, module: nn.Module, inputs: Inputs) -> str | None:
         """The reason is empty if it is not worth a warning."""
         if any(map(nn.parameter.is_lazy, (*module.parameters(), *module.buffers()))):
-            return ""  # this call creates their values
+            return "a lazy layer has not had its first call; call the model once before parallelize"
         family, name = family_of(module), type(module).__name__
         inner = family_of(self.roots[-1]) if module in self.roots else family  # may get `inputs`
         if reason := inner.why_unsplit(inputs):
@@ -302,6 +302,7 @@ class Adapter:
         if module in self.roots or (self.outer is not None and family is not _ANY_MODEL):
             return None
         if not _needs_gradient(module, inputs) and not _compat.in_backward():
+            self._warn_of_frozen(module, inputs)
             return ""
         if self.outer is not None or not torch.is_grad_enabled() or is_bypassed():
             return "" if not _compat.in_backward() else f"its {name} is checkpointed on its own"
@@ -311,6 +312,18 @@ class Adapter:
             has_stack = any(map(_is_stack, module.modules()))
             return None if has_stack else f"its {name} is called directly; call the model itself"
         return None if any(map(_is_long, tensors_of(inputs).values())) else ""
+
+    def _warn_of_frozen(self, module: nn.Module, inputs: Inputs) -> None:
+        """One rank may call a frozen submodule alone, so that call cannot be split."""
+        if self.per_rank or not torch.is_grad_enabled():
+            return
+        if any(map(_is_long, tensors_of(inputs).values())):
+            self._warn(
+                f"runs its frozen {type(module).__name__} unsplit, which saves no memory or time "
+                "there; call it inside the model's forward to split it, or inside torch.no_grad() "
+                "to silence this warning",
+                trains=True,
+            )
 
     def _note_unsplit(self, reason: str | None, inputs: Inputs) -> None:
         """Before a call that runs whole: for `reason`, or because the user has asked for it."""
@@ -464,7 +477,7 @@ def _needs_gradient(module: nn.Module, inputs: Inputs) -> bool:
 def _why_not_worth(trained: list[Tensor]) -> str:
     if trained:
         return "it is called directly, with short inputs or from code that needs whole tensors"
-    return "it is called directly and needs no gradient, so one rank may be alone"
+    return "it is called directly and needs no gradient"
 
 
 def _is_long(x: Tensor) -> bool:
