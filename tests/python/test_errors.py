@@ -291,3 +291,7 @@ def test_no_error_matches_a_handler_for_lack_of_memory(phrase):
     text = str(seqsync.Error(f"rank 1: RuntimeError: CUDA {phrase}. Tried 2 GiB"))
     assert phrase.lower() not in text.lower()
     assert text.endswith("Tried 2 GiB")
+
+
+def test_an_error_takes_another_exception_as_its_message():
+    assert str(seqsync.Error(ValueError("no batch"))) == "no batch"

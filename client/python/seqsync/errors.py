@@ -41,8 +41,9 @@ class Error(RuntimeError):
     """
 
     def __init__(self, message: str, code: str = "INVALID") -> None:
-        for phrase, replacement in _MEMORY_PHRASES.items():
-            message = re.sub(phrase, replacement, message, flags=re.IGNORECASE)
+        if isinstance(message, str):  # like any exception, it may be given another object
+            for phrase, replacement in _MEMORY_PHRASES.items():
+                message = re.sub(phrase, replacement, message, flags=re.IGNORECASE)
         super().__init__(message)
         self.code = code
 
