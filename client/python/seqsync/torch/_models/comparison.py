@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import math
-import random
 import sys
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -15,7 +14,7 @@ from torch import Tensor, nn
 
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch import _compat
-from seqsync.torch._core import replicas
+from seqsync.torch._core import replicas, streams
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.internal import Control
 from seqsync.torch._models.structure import map_tensors, tensors_of
@@ -331,19 +330,14 @@ def _restoring(model: nn.Module, weights: bool) -> Iterator[None]:
     buffers = {module: dict(_compat.buffers_of(module)) for module in model.modules()}
     tensors = [x for x in (*parameters, *model.buffers()) if x.layout == torch.strided]
     values = [x.detach().to("cpu", copy=True) for x in tensors]
-    numpy = sys.modules.get("numpy")
-    numpy_state = numpy.random.get_state() if numpy else None
-    python_state = random.getstate()
-    gpus = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []
+    device = torch.device("cuda" if torch.cuda.is_initialized() else "cpu")
+    rewind_streams = streams.snapshot(device)
     for p in parameters:
         p.grad = None
     try:
-        with torch.random.fork_rng(gpus):
-            yield
+        yield
     finally:
-        random.setstate(python_state)
-        if numpy:
-            numpy.random.set_state(numpy_state)
+        rewind_streams()
         for module, own in buffers.items():
             _compat.buffers_of(module).update(own)
         for x, value in zip(tensors, values, strict=True):
