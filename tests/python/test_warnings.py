@@ -8,7 +8,7 @@ from seqsync import SeqsyncWarning, errors
 
 
 def shown(text, *filters):
-    """The warnings that two calls give. The last of `filters` is the one that Python tries first."""
+    """The warnings that two calls give. Python tries the last of `filters` first."""
     with warnings.catch_warnings(record=True) as caught:
         warnings.resetwarnings()
         for arguments in filters:

@@ -72,6 +72,23 @@ def test_wrappers_and_a_later_forward_get_the_global_batch(ranks):
     ranks(wrappers)
 
 
+def unsplit_beside_a_step():
+    model = parallelize(tiny())
+    batch = text(1, 40, right=(0,))
+    model(**batch).loss.backward()
+    with torch.no_grad():
+        model.model(batch["input_ids"])
+    report = explain(model)
+    assert report.split_share > 0.9 and [each.calls for each in report.unsplit] == [1]
+    model.model.requires_grad_(False)
+    with pytest.warns(seqsync.SeqsyncWarning, match="runs its frozen LlamaModel unsplit"):
+        model.model(batch["input_ids"])
+
+
+def test_unsplit_calls_beside_a_step_are_reported(ranks):
+    ranks(unsplit_beside_a_step)
+
+
 class Task(nn.Module):
     def __init__(self):
         super().__init__()

@@ -314,10 +314,11 @@ class Adapter:
         return None if any(map(_is_long, tensors_of(inputs).values())) else ""
 
     def _warn_of_frozen(self, module: nn.Module, inputs: Inputs) -> None:
-        """One rank may call a frozen submodule alone, so that call cannot be split."""
+        """One rank may call a frozen submodule alone, so it is not split. A backbone is costly."""
         if self.per_rank or not torch.is_grad_enabled():
             return
-        if any(map(_is_long, tensors_of(inputs).values())):
+        has_layers = any(map(_is_stack, module.modules()))
+        if has_layers and any(map(_is_long, tensors_of(inputs).values())):
             self._warn(
                 f"runs its frozen {type(module).__name__} unsplit, which saves no memory or time "
                 "there; call it inside the model's forward to split it, or inside torch.no_grad() "
