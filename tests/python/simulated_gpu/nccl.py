@@ -52,12 +52,12 @@ class Strict(dist.ProcessGroup):
     def run(self, kind, output, source, function, send=None, receive=None):
         for x in (output, source):
             assert x.is_cuda and x.is_contiguous(), "NCCL takes dense CUDA tensors only"
-        assert output.device == self.gpu, f"the group is bound to {self.gpu}"
         assert source.dtype != torch.int16, "NCCL has no int16"
         uneven, n = send is not None, self.size()
         sizes = [*send, *receive] if uneven else [source.nbytes] * 2 * n
         calls = self.everyone(source.device.index, kind, source.itemsize, *sizes)
         assert len(calls[:, 0].unique()) == n, "two ranks use the same GPU"
+        assert output.device == self.gpu, f"the group is bound to {self.gpu}"
         assert (calls[:, 1:3] == calls[0, 1:3]).all(), (
             "NCCL would hang: the ranks make different calls"
         )
