@@ -50,8 +50,8 @@ class Report(_Figures):
         lines.append(f"{self.split_share:.1%} of the FLOPs were split")
         if self.unsplit:
             lines.append("  unsplit calls are not counted, so the step's share is lower")
-        if self.gathers:
-            lines.append("  the work inside a kernel that ran on gathered operands may be missing")
+        if any(not x.operator.startswith("the output") for x in self.gathers):
+            lines.append("  FLOPs inside a kernel that ran on gathered operands may not be counted")
         lines.append(
             f"{_size(self.bytes_moved)} came from other ranks in the last split call, besides the "
             "K/V of attention"
