@@ -11,6 +11,7 @@ import os
 import re
 import sys
 import threading
+import weakref
 from collections.abc import Callable, Generator, Sequence
 from types import TracebackType
 from typing import Any
@@ -26,6 +27,7 @@ _EXIT_COMMIT_SECONDS = 2
 # The message of an exception that has ended a job. See Session._leave().
 _REMOTE = r"rank \d+: (\w+)"
 
+after_exit: list[Callable[[], None]] = []  # run at exit, once all sessions have left
 _open: list[Session] = []
 _explicit: tuple[int, int] | None = None
 _elastic: bool | None = None  # whether this process's jobs are elastic, once it has one
@@ -153,6 +155,7 @@ class Session:
         self.lost: Error | None = None
         self.refusal: str | None = None  # why no call may be made at present
         self.commit: Callable[[], None] | None = None  # ends the open step, see `finish`
+        self.before_finish: weakref.WeakMethod[Callable[[], None]] | None = None
         # At exit, after the other sessions have left. It learns whether the script has succeeded.
         self.on_exit: Callable[[bool], None] | None = None
         self._recovers = False
@@ -356,15 +359,23 @@ class Session:
         self._leave(cause)
         self.close()
 
+    def fail(self, cause: BaseException) -> None:
+        """As `abort`, from a background thread: shared memory stays mapped."""
+        self._leave(cause)
+
     def interrupt(self) -> None:
         """Leaves the job, also while another thread waits in it."""
         self._leave(None, _EXIT_LOCK_SECONDS)
 
     def finish(self) -> None:
-        """At the end of a script whose last forward pass still awaits its backward pass.
+        """At the end of a script. Other ranks may still read this rank's shards, and the last
+        forward pass may await its backward pass.
 
         To leave in that step would fail the last collective of a slower rank.
         """
+        if self.before_finish and (serve := self.before_finish()):
+            with contextlib.suppress(Error):
+                serve()
         if self.commit and not (self.closed or self._recovers):
             self.ledger.deadline = _EXIT_COMMIT_SECONDS, "for the other ranks to end"
             with contextlib.suppress(Error):
@@ -407,6 +418,8 @@ def _at_exit() -> None:
             session.finish()
             session.lock.release()
         session._leave(cause, _EXIT_LOCK_SECONDS)
+    for callback in after_exit:
+        callback()
     _launch.release()
 
 

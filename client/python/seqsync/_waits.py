@@ -35,6 +35,8 @@ _KINDS_MAX = 1024
 _THREADS_MAX = 4
 _GROUPS_MAX = 8  # of ranks in one message
 
+SERVER = "seqsync-reads"  # the thread that serves a rank which reads a sharded tensor alone
+
 _OPEN = "session_open_interruptible"
 # The C calls that all ranks make equally often, and the kind that each counts as.
 _COUNTED = {"attention_backward_call": "return_publish"} | {
@@ -102,13 +104,16 @@ class Ledger:
         self.prefix, self.store = f"seqsync/waits/{run}/{size}/", store if size > 1 else None
         self.members: list[int] | None = None  # of the job, unless it has all ranks
         self.counts: dict[str, int] = {}
+        self.collectives = 0  # those operations in which all ranks of the job take part
         self.deadline: tuple[float, str] | None = None  # seconds for a wait, and the error's text
         self.check: Callable[[Any], None] | None = None  # with the store; may raise `Error`
+        self._has_posts = True
         _ledgers.add(self)
 
     def enter(self, kind: str) -> int:
-        if self.store or self in _ledgers:
-            _users.add(threading.current_thread())
+        thread = threading.current_thread()
+        if (self.store or self in _ledgers) and thread.name != SERVER:
+            _users.add(thread)
         number = self.counts[kind] = self.counts.get(kind, 0) + 1
         if len(self.counts) > _KINDS_MAX:  # Other ranks then take all its operations for entered.
             _ledgers.discard(self)
@@ -118,14 +123,36 @@ class Ledger:
     def enter_call(self, name: str) -> None:
         if kind := _COUNTED.get(name):
             self.enter(kind)
+            self.collectives += 1
 
     def need_of_call(self, name: str) -> Need | None:
         kind = _AWAITED.get(name)
         return Need(kind, self.counts.get(kind, 0), self.members) if kind else None
 
+    def post(self, key: str, text: str) -> None:
+        """Leaves `text` for the other ranks, if the launch has a store."""
+        with contextlib.suppress(OSError, RuntimeError):
+            if (find := self.store) and (store := find()) is not None:
+                store.set(self.prefix + key, text)
+
+    def read_post(self, key: str) -> bytes | None:
+        try:
+            if self._has_posts and (find := self.store) and (store := find()) is not None:
+                return store.get(self.prefix + key) if store.check([self.prefix + key]) else None
+        except Error:  # there is no store yet
+            pass
+        except (OSError, RuntimeError):  # PyTorch would log each further attempt
+            self._has_posts = False
+        return None
+
     def close(self) -> None:
         _ledgers.discard(self)
         self.store = None
+
+
+def collectives_begun(beside: Ledger) -> dict[str, int]:
+    """Their number in each other job of this process."""
+    return {each.job: each.collectives for each in list(_ledgers) if each is not beside}
 
 
 class Wait:

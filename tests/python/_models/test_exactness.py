@@ -1,9 +1,7 @@
 """Unusual models and inputs of transformers, and users' code inside and after a split call."""
 
-import contextlib
 import copy
 import random
-import time
 import types
 import warnings
 from unittest import mock
@@ -295,25 +293,6 @@ def test_losses_from_sharded_logits(ranks):
     ranks(with_sharded_outputs, own_losses)
 
 
-def accuracy_on_one_rank():
-    model, reference = pair(tiny())
-    ids = text(1, LONG)["input_ids"]
-    logits = [m(ids).logits for m in (model, reference)]
-    for x in logits:
-        F.cross_entropy(x[0], ids[0]).backward()
-    assert_same_gradients(model, reference)
-    best = [x.amax(-1) for x in logits]
-    if rank() == 0:
-        assert_close(*best)
-        model.lm_head.register_forward_hook(lambda *io: print(io[2].mean()))
-    with pytest.raises(seqsync.Error, match="all ranks must make the same uses"):
-        model(ids[:, :50], labels=ids[:, :50])
-
-
-def test_a_small_result_can_be_read_alone_but_not_the_logits_in_a_hook(ranks):
-    ranks(accuracy_on_one_rank)
-
-
 class Wrapper(nn.Module):
     def __init__(self, head):
         super().__init__()
@@ -437,16 +416,6 @@ def test_ranks_with_their_own_streams_draw_the_numbers_of_rank_0(ranks):
     ranks(streams_that_differ)
 
 
-def index_by_rank():
-    logits = seqsync.torch.parallelize(tiny())(text(1, LONG)["input_ids"]).logits
-    with pytest.raises(seqsync.Error, match="all ranks must make the same uses"):
-        logits[:, 100 * rank() : 100 * rank() + 50].sum().item()
-
-
-def test_slices_that_differ_between_ranks_raise(ranks):
-    ranks(with_sharded_outputs, index_by_rank)
-
-
 def activation_over_tokens():
     model, reference = pair(tiny())
     for m in (model, reference):
@@ -457,33 +426,6 @@ def activation_over_tokens():
 
 def test_an_activation_function_may_mix_tokens(ranks):
     ranks(activation_over_tokens)
-
-
-def lone_read(others_wait, barrier):
-    model = seqsync.torch.parallelize(tiny())
-    batch = text(1, 100)
-    outputs, start = model(**batch), time.monotonic()
-    with mock.patch("seqsync.torch._sharded.call.READ_SECONDS", 1):
-        with pytest.raises(seqsync.Error, match=r"all ranks must .*seqsync.torch.whole\(x\)"):
-            if rank() == 0:
-                try:
-                    print(outputs.logits.mean())
-                finally:
-                    barrier.wait(60)
-            elif others_wait:  # outside seqsync
-                barrier.wait(60)
-                outputs.loss.backward()
-            else:
-                with contextlib.ExitStack() as stack:
-                    stack.callback(barrier.wait, 60)
-                    print(outputs.logits.std())
-    return time.monotonic() - start
-
-
-@pytest.mark.parametrize("others_wait", [False, True])
-def test_one_rank_that_reads_a_large_output_alone_gets_the_remedy(ranks, others_wait):
-    barrier = torch.multiprocessing.get_context("fork").Barrier(2)
-    assert max(ranks(with_sharded_outputs, lone_read, others_wait, barrier)) < 30
 
 
 def in_chunks(self, input_ids, labels):

@@ -385,3 +385,22 @@ def test_a_rank_whose_gpu_hangs_is_named(gpus):
     assert "JOB_STALLED" in status, status
     errors = [each for each in said if each != 1]
     assert len(errors) == 3 and all("TIMEOUT" in each and "rank 1" in each for each in errors)
+
+
+def lone_reads():
+    model, reference = pair(tiny(vocab_size=4000).cuda())
+    ids = text(1, 100)["input_ids"].cuda()
+    for use in (lambda x: x, lambda x: x.log_softmax(-1)):
+        logits = [use(m(ids).logits) for m in (model, reference)]
+        if rank() == 0:
+            assert_close(*logits)
+        for x in logits:
+            x.square().mean().backward()
+    assert_same_gradients(model, reference)
+    on_host = model(ids).logits.detach().to("cpu")
+    assert type(on_host) is torch.Tensor
+    assert_close(on_host, reference(ids).logits.cpu())
+
+
+def test_one_rank_reads_logits_alone(gpus):
+    gpus(lone_reads)

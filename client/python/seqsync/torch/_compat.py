@@ -223,6 +223,19 @@ def hooks_of(x: nn.Module | Tensor) -> list[Any]:
     return [hook for name in names.split() for hook in (getattr(x, name) or {}).values()]
 
 
+def hook_tables(module: nn.Module | None) -> dict[str, Any]:
+    """The ordered tables of a module's hooks, or with None of those that every module has."""
+    if module is None:
+        kinds = "forward_pre", "forward", "backward_pre", "backward"
+        return {kind: getattr(nn.modules.module, f"_global_{kind}_hooks") for kind in kinds}
+    return {
+        "forward_pre": module._forward_pre_hooks,
+        "forward": module._forward_hooks,
+        "backward_pre": module._backward_pre_hooks,
+        "backward": module._backward_hooks if module._is_full_backward_hook else {},
+    }
+
+
 def parameters_of(module: nn.Module) -> dict[str, nn.Parameter | None]:
     """The module's own table of parameters."""
     return module._parameters
@@ -281,6 +294,17 @@ def is_marked_by_fsdp(modules: Iterable[nn.Module]) -> bool:
 def running_ddp() -> Any:
     """The DistributedDataParallel module whose forward pass is running, or None."""
     return nn.parallel.DistributedDataParallel._get_active_ddp_module()
+
+
+def collectives_begun() -> dict[str, int]:
+    """Their number in each process group of Gloo or NCCL that this rank is a member of."""
+    counts = {}
+    if torch.distributed.is_available():
+        for group, name in list(torch.distributed.distributed_c10d._world.pg_names.items()):
+            if type(group) is torch.distributed.ProcessGroup:
+                with contextlib.suppress(RuntimeError):  # another backend does not count
+                    counts[f"group {name}"] = cast(Any, group)._get_sequence_number_for_group()
+    return counts
 
 
 def reduced_parameters(ddp: Any) -> list[Tensor]:

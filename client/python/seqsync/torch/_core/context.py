@@ -23,6 +23,7 @@ from seqsync.torch import _compat
 from seqsync.torch._core import owners, replicas, streams
 from seqsync.torch._core.gradients import Gradients
 from seqsync.torch._core.inputs import check_equal
+from seqsync.torch._core.rounds import Rounds
 from seqsync.torch._core.step import Step
 from seqsync.torch._core.world import World
 from seqsync.torch._plan.mask import TOKENS_MAX, Mask, check_is_mask
@@ -200,6 +201,7 @@ class Context:
         self._planned_for: Speeds | None = None  # of CPUs with a link between their nodes
         self._per_rank = False  # whether the ranks pass their own samples
         self._has_adapter = False
+        self._rounds: Rounds | None = None  # of a parallelized model
         self._passes = 0  # backward passes through unsplit calls, or all with several groups
         self._trains = False  # whether the latest step has gradients
         self._upstream: list[nn.Parameter] = []  # outside the module, but averaged with it
@@ -425,6 +427,7 @@ class Context:
         """
         if self._min_ranks and not self._has_joined:
             return
+        self._serve_reads()
         self._commit()
         self._job.session.close()
         if self._world:
@@ -446,6 +449,7 @@ class Context:
         if _compat.in_non_reentrant_recomputation():
             # Its tensors would go to the graph of the first step, whose plan may differ.
             raise _around("needs use_reentrant=True")
+        self._serve_reads()
         self._commit()
         self._gradients.queued &= _compat.in_backward()  # a backward pass that raised leaves it set
         self._revive()
@@ -462,6 +466,11 @@ class Context:
                 "requires_grad and the dtype before Elastic.steps(), or go on from a checkpoint"
             )
         return parameters
+
+    def _serve_reads(self) -> None:
+        """Waits for the ranks that still read a sharded tensor, and sends them its shards."""
+        if self._rounds:
+            self._rounds.before_collective()
 
     def _revive(self) -> None:
         """Opens new jobs after an error or `close`. Collective."""
@@ -580,6 +589,7 @@ class Context:
     def _enter_backward(self, step: Step | None) -> None:
         backward = self._backward
         if backward is None:
+            self._serve_reads()
             if self._world:
                 self._begin_buckets(self._world)
             elif step and self._job.batch is None:  # for the gradient buckets

@@ -20,7 +20,7 @@ from seqsync.torch._core.step import Step
 from seqsync.torch._plan.mask import Mask, is_window
 from seqsync.torch._plan.shapes import LAYER_MASKS_MAX, Layer
 from seqsync.torch._plan.workload import Speeds
-from seqsync.torch._transport.group import Group
+from seqsync.torch._transport.group import Group, register_hook
 from seqsync.torch._transport.layout import Layout
 from seqsync.torch._transport.memory import checksum
 
@@ -94,6 +94,7 @@ class Control:
     def revive(self) -> None:
         """Precedes a collective outside a call. Collective."""
         if not self.min_ranks:
+            self._context._serve_reads()
             self._context._revive()
 
     def track(self, collective: bool) -> None:
@@ -212,15 +213,6 @@ class Call:
         for step in self._steps:
             step._loss = step._loss if loss is None else loss.item()
 
-    def all_pass(self, number: int, deadline: tuple[float, str] | None = None) -> bool:
-        """Whether all ranks pass the same `number`. `deadline` is as in `Ledger`."""
-        ledger = self.context._job.session.ledger
-        ledger.deadline = None if self.context._min_ranks else deadline
-        try:
-            return self.group.numbers(number) == [[number]] * self.group.size
-        finally:
-            ledger.deadline = None
-
     def abort(self, cause: BaseException) -> None:
         self.context._abort(cause)
 
@@ -229,7 +221,7 @@ class Call:
         if x.requires_grad:
             for step in self._steps:
                 step._awaits_backward = True
-            x.register_hook(lambda _: self.enter_backward())
+            register_hook(x, lambda _: self.enter_backward())
 
     def enter_backward(self) -> None:
         if self._grad_enabled and _compat.in_backward():

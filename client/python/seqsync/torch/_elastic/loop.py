@@ -80,6 +80,7 @@ class Elastic:
                 "Elastic needs parallelize(model, min_ranks=N) or Context(..., min_ranks=N)"
             )
         self._control = Control(context)
+        self._reads = adapter.reads if adapter else None
         self._model = root if context.module in root.modules() else context.module
         self._objects = objects
         for name, value in objects.items():
@@ -240,12 +241,16 @@ class Elastic:
         self._computing = True
         try:
             result = function(self.step)
+            if self._reads:  # the body cannot communicate, since it could not be repeated
+                self._reads.detach_all()
             control.commit()
             if control.history.steps == history.steps:  # no commit tells that all ranks got here
                 control.group.transport.barrier()
             session.check_usable()  # the function may have caught the error
             return result
         except BaseException:
+            if self._reads:
+                self._reads.reset()
             _clear_gradients(modules)
             for module, scalars in zip(modules, attributes, strict=True):
                 vars(module).update(scalars)

@@ -7,6 +7,7 @@ import functools
 import os
 import sys
 import weakref
+import zlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -18,6 +19,7 @@ from seqsync.torch import _compat
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.inputs import check_equal, differing_options
 from seqsync.torch._core.internal import Control
+from seqsync.torch._core.rounds import Intent
 from seqsync.torch._models import frameworks, hooks, outputs
 from seqsync.torch._models.comparison import Comparison, step_of_call
 from seqsync.torch._models.family import Family, Hints
@@ -34,6 +36,7 @@ from seqsync.torch._sharded.call import (
     running,
     trusted,
 )
+from seqsync.torch._sharded.reads import Reads, share
 from seqsync.torch._sharded.tensor import Sharded, form, is_split
 
 _LABELS = "labels", "shift_labels"
@@ -167,6 +170,10 @@ class Adapter:
     def record(self) -> StepRecord:
         return StepRecord()
 
+    @functools.cached_property
+    def reads(self) -> Reads:
+        return Reads(self.context)
+
     @property
     def is_busy(self) -> bool:
         return self.is_passing or bool(self.latest and self.latest.in_forward)
@@ -270,11 +277,18 @@ class Adapter:
         self, module: nn.Module, args: Any, kwargs: Any, options: list[str]
     ) -> Wrapping:
         """The ranks differ in `options`, such as `verbose`. In a split call, nothing would show
-        whether these change the computation. The results of whole calls can be compared."""
+        whether these change the computation. The results of whole calls can be compared.
+
+        A library model inside `module` compares its own arguments, and so is still split.
+        """
         names = ", ".join(options)
         reason = f"the ranks differ in the argument {names}; pass the same value on every rank"
-        result = yield from self._run_unsplit(module, args, kwargs, reason)
-        results = map_tensors({"the result": result}, lambda _, x: form(x))
+        if module in self.roots[:-1]:
+            result = yield args, kwargs
+        else:
+            result = yield from self._run_unsplit(module, args, kwargs, reason)
+        self.reads.before_collective()
+        results = map_tensors({"the result": result}, _comparable)
         remedy = f"the ranks differ in {names}, and {frameworks.same_batch(self.context)}"
         check_equal(Control(self.context).group, results, remedy)
         return result
@@ -387,10 +401,12 @@ class Adapter:
         """Begins a call on all ranks, and returns the names of the options that differ."""
         control = Control(self.context)
         control.note_call(self.per_rank, inputs)
+        if module not in self.roots and not control.min_ranks:
+            self.reads.before_collective(Intent.CALL)
         control.prepare()
         if self.per_rank:
             return []
-        plain = map_tensors(inputs, lambda _, x: [repr(x.shape)] if is_split(x) else form(x))
+        plain = map_tensors(inputs, _comparable)
         # Inside a list, a value does not count as an option.
         call = {
             "the called module": [type(module).__name__],
@@ -426,17 +442,18 @@ class Adapter:
         functions.install()
         previous = self.latest
         call = self.latest = RecordedCall(self.context, self.record)
+        call.reads = self.reads
         tensors = list(tensors_of(inputs).values())
         devices = (x.device for x in (*tensors, *module.parameters()) if x.device.type != "cpu")
         device = next((x for x in devices if x.type != "meta"), torch.device("cpu"))
 
         def forward() -> Wrapping:
-            with trusted(), functions.entered(call):
+            with trusted(), call.surrounding_hooks(), functions.entered(call):
                 marked = {name: _wrap_input(call, x) for name, x in inputs.items()}
                 args, kwargs = as_arguments(marked, positional)
                 return (yield from family_of(module).forward(module, args, kwargs, hints))
 
-        with call.running(device), functions.catching_assignments():
+        with call.running(device), functions.watching_plain_tensors():
             libraries = [m for m in module.modules() if family_of(m) is not _ANY_MODEL]
             call.skips = self._padding.may_skip(module, libraries, inputs, previous)
             hooks.note(call, self.per_rank)
@@ -445,12 +462,7 @@ class Adapter:
             largest = max((x.nbytes for x in tensors if type(x) is not Sharded), default=0)
             result = outputs.complete(call, result, hints.samples, largest)
             outputs.unwrap_state(module)
-            if not call.all_pass(call.digest):
-                raise Error(
-                    "the call has used a parameter outside the parallelized module that differs "
-                    "between the ranks; parallelize a module that contains it",
-                    "PARAMETER_MISMATCH",
-                )
+            _compare_at_end(call, module)
         self.record.add_split(module, call)
         share = call.flops[True] / max(call.flops.total(), 1)
         if share < 0.5 and torch.is_grad_enabled() and call.group.size > 1:
@@ -464,6 +476,23 @@ class Adapter:
 
 
 _STORED = "context", "per_rank", "has_warned", "was_asked", "roots", "members"
+
+
+def _comparable(_path: str, x: Tensor) -> Any:
+    return [repr(x.shape)] if is_split(x) else form(x)
+
+
+def _compare_at_end(call: SplitCall, module: nn.Module) -> None:
+    kept = outputs.kept_in_attributes(module)
+    rows = call.group.numbers(call.digest, zlib.crc32(repr(list(kept)).encode()))
+    if len({of_parameters for of_parameters, _ in rows}) > 1:
+        raise Error(
+            "the call has used a parameter outside the parallelized module that differs "
+            "between the ranks; parallelize a module that contains it",
+            "PARAMETER_MISMATCH",
+        )
+    if len({of_kept for _, of_kept in rows}) == 1:
+        share(kept.values())
 
 
 def _loss_of(outputs: Any) -> Tensor | None:

@@ -1,28 +1,135 @@
-"""Finds the hooks that the script has put on a model. All ranks compare them."""
+"""Finds the hooks that the script has put on a model, on this rank or on any other.
+
+A hook that reads a sharded tensor needs the shards of all ranks. So during a call, every rank has
+two hooks of seqsync wherever any rank has one of the script: one before it and one after it. They
+begin and end a `ScriptHook`.
+"""
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import zlib
+from collections.abc import Iterator
+from typing import Any, NamedTuple
 
-from torch import Tensor, nn
+from torch import nn
 
-from seqsync.torch._compat import hooks_of
-from seqsync.torch._sharded.call import SplitCall
+from seqsync.torch import _compat
+from seqsync.torch._models.structure import tensors_of
+from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
+from seqsync.torch._sharded.script_hook import ScriptHook
 
 # Their hooks are on all ranks, and need no whole gradient.
 _LIBRARIES = "seqsync", "torch", "transformers", "diffusers", "accelerate", "deepspeed", "peft"
+_EVERY_MODULE = "*"
 
 
-def _has_hooks(x: nn.Module | Tensor) -> bool:
-    sources = (getattr(getattr(hook, "func", hook), "__module__", None) for hook in hooks_of(x))
-    return any(str(source).partition(".")[0] not in _LIBRARIES for source in sources)
+class _Place(NamedTuple):
+    path: str  # of a module or a parameter
+    kind: str  # "parameter", or a key of `_compat.hook_tables`
+
+
+class _Hooked(NamedTuple):
+    module: nn.Module | None  # None for the hooks of every module
+    kind: str
+    is_common: bool  # all ranks have as many hooks there
 
 
 def note(call: SplitCall, per_rank: bool) -> None:
-    """A parameter's hooks get the whole gradient if all ranks have them and one batch."""
+    """Compares the hooks of the ranks at the start of `call`. Collective."""
     model = call.context.module
-    hooked = {name: p for name, p in model.named_parameters() if not per_rank and _has_hooks(p)}
-    mine = any(map(_has_hooks, model.modules())), zlib.crc32(repr([*hooked]).encode()), call.skips
-    on_modules, digests, skips = zip(*call.group.numbers(*mine), strict=True)
-    call.has_hooks, call.skips = any(on_modules), all(skips)
-    call.hooked = set(map(id, hooked.values())) if len(set(digests)) == 1 else set()
+    own = _count_hooks(model, with_parameters=not per_rank)
+    rows = call.group.numbers(zlib.crc32(repr(own).encode()), call.skips)
+    call.skips = all(skips for _, skips in rows)
+    is_equal = len({digest for digest, _ in rows}) == 1
+    of_ranks: list[dict[_Place, int]] = [own] if is_equal else call.group.objects(own)
+    hooked = []
+    for place in sorted({place for counts in of_ranks for place in counts}):
+        if place.kind == "parameter":
+            call.hooked.add(id(model.get_parameter(place.path)))
+            continue
+        module = None if place.path == _EVERY_MODULE else model.get_submodule(place.path)
+        is_common = len({counts.get(place) for counts in of_ranks}) == 1
+        hooked.append(_Hooked(module, place.kind, is_common))
+    call.has_hooks = bool(hooked)
+    if hooked:
+        call.surrounding_hooks = functools.partial(_surrounding, hooked)
+
+
+def _is_of_script(hook: Any) -> bool:
+    source = getattr(getattr(hook, "func", hook), "__module__", None)
+    return str(source).partition(".")[0] not in _LIBRARIES
+
+
+def _count_hooks(model: nn.Module, with_parameters: bool) -> dict[_Place, int]:
+    counts = {}
+    for path, module in [(_EVERY_MODULE, None), *model.named_modules()]:
+        for kind, table in _compat.hook_tables(module).items():
+            if table and (count := sum(map(_is_of_script, table.values()))):
+                counts[_Place(path, kind)] = count
+    for path, parameter in model.named_parameters() if with_parameters else ():
+        if any(map(_is_of_script, _compat.hooks_of(parameter))):
+            counts[_Place(path, "parameter")] = 1
+    return counts
+
+
+@contextlib.contextmanager
+def _surrounding(hooked: list[_Hooked]) -> Iterator[None]:
+    previous = running.script_hook
+    with contextlib.ExitStack() as handles:
+        for module, kind, is_common in hooked:
+            if kind in ("forward", "forward_pre"):
+                _Brackets(kind, is_common).register(module, handles)
+            elif not is_common:  # PyTorch adds autograd nodes for it, which gather on all ranks
+                handles.enter_context(_register(module, "backward_pre", _do_nothing))
+        try:
+            yield
+        finally:
+            if running.script_hook and running.script_hook is not previous:  # it has raised
+                running.script_hook.close()
+
+
+def _do_nothing(*_: Any) -> None:
+    pass
+
+
+def _register(module: nn.Module | None, kind: str, hook: Any) -> Any:
+    name = "full_backward_pre" if kind == "backward_pre" else kind
+    if module is None:
+        return getattr(nn.modules.module, f"register_module_{name}_hook")(hook)
+    options = {} if kind == "backward_pre" else {"with_kwargs": True}
+    return getattr(module, f"register_{name}_hook")(hook, **options)
+
+
+class _Brackets:
+    """The two hooks around those of the script on one module."""
+
+    def __init__(self, kind: str, is_common: bool) -> None:
+        self._kind = kind
+        self._is_common = is_common
+        self._begun: list[ScriptHook | None] = []  # a hook may call its own module
+
+    def register(self, module: nn.Module | None, handles: contextlib.ExitStack) -> None:
+        table = _compat.hook_tables(module)[self._kind]
+        earlier = list(table.items())
+        handles.enter_context(_register(module, self._kind, self._begin))
+        # Those of a library that come first stay outside, since FSDP replaces the arguments.
+        is_inside = False
+        for key, hook in earlier:
+            is_inside |= _is_of_script(hook)
+            if is_inside:
+                table.move_to_end(key)
+        handles.enter_context(_register(module, self._kind, self._end))
+
+    @_compat.uncompiled
+    def _begin(self, module: nn.Module, *values: Any) -> None:
+        hook = None
+        if running.call and not running.script_hook and not is_bypassed():
+            hook = ScriptHook(running.call, [*tensors_of(values).values()], self._is_common)
+        self._begun.append(hook)
+
+    @_compat.uncompiled
+    def _end(self, module: nn.Module, *values: Any) -> None:
+        if hook := self._begun.pop():
+            hook.end([*tensors_of(values).values()])

@@ -11,7 +11,7 @@ from seqsync.errors import warn
 from seqsync.torch._compat import buffers_of, parameters_of
 from seqsync.torch._models.family import Samples
 from seqsync.torch._models.structure import map_tensors
-from seqsync.torch._sharded import head, moves
+from seqsync.torch._sharded import head, moves, reads
 from seqsync.torch._sharded.after import has_few_values
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall
 from seqsync.torch._sharded.functions import entered
@@ -65,6 +65,7 @@ def complete(call: SplitCall, outputs: Any, samples: Samples | None, input_bytes
         return done[id(x)] if id(x) in done else done.setdefault(id(x), each(path, x))
 
     outputs = map_tensors(outputs, once)
+    reads.share(done.values())
     if samples is None:
         call.expect_equal_gradients(compared)
     return outputs
@@ -126,12 +127,25 @@ def _own_samples(call: SplitCall, path: str, x: Tensor, samples: Samples, waits:
         return moves.convert(call, part, whole, target(), split, may_fill=True)
 
     def redo(function: Any) -> Tensor:
+        if is_split(x) and call.ranks_may_differ:
+            call.reads.agree(~x.digest << 32, [x])
         with entered(call):
             return _own_samples(call, path, function(x), samples, waits)
 
+    call.reads.share(x)
     deferred = defer(call, like_part(x), shape, lambda: own(x), adjoint)
     deferred.origin = Origin(x, own, redo)
     return deferred
+
+
+def kept_in_attributes(model: nn.Module) -> dict[str, Tensor]:
+    """The sharded tensors that the forward pass has left in modules, as for logging."""
+    kept: dict[str, Tensor] = {}
+    for path, module in model.named_modules():
+        attributes = vars(module)
+        if Sharded in map(type, attributes.values()):
+            kept.update({f"{path}.{name}": x for name, x in attributes.items() if is_split(x)})
+    return kept
 
 
 def unwrap_state(model: nn.Module) -> None:

@@ -13,6 +13,7 @@ from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._core import replicas
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.internal import Control
+from seqsync.torch._core.rounds import Intent
 from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._models.report import Report, describe_link
 from seqsync.torch._plan.workload import Speeds
@@ -100,7 +101,10 @@ def parallelize(
     context = Context(model, same_rng=not per_rank_batches, **options)
     if per_rank_batches or Control(context).groups[1] > 1:
         replicas.check_not_lazy(model, "ranks that have different samples")
-    Adapter(context, per_rank_batches).install()
+    adapter = Adapter(context, per_rank_batches)
+    adapter.install()
+    if not min_ranks:  # a first round, after which a rank that calls a submodule alone is noticed
+        adapter.reads.serve(Intent.CONTINUE)
     if not hasattr(model, "no_sync"):
         vars(model)["no_sync"] = context.no_sync
     if accelerator is not None:

@@ -1,37 +1,52 @@
-"""Operators on sharded tensors after the end of their call, where one rank may be alone."""
+"""Operators on sharded tensors after their call or in a hook, where one rank may be alone."""
 
 from __future__ import annotations
 
-import contextlib
 import numbers
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from seqsync.errors import warn
-from seqsync.torch._sharded import foreign
-from seqsync.torch._sharded.call import MIN_TOKENS, running, source_line
-from seqsync.torch._sharded.operators import Op
+from seqsync.torch._sharded import foreign, reads, views
+from seqsync.torch._sharded.call import MIN_TOKENS, agreed, running, source_line
+from seqsync.torch._sharded.operators import Op, each_tensor, tensors_in
 from seqsync.torch._sharded.tensor import Sharded, filled, form, is_split
 
+GATHERED = object()
 
-@contextlib.contextmanager
-def comparing(op: Op, operands: list[Tensor]) -> Iterator[int]:
-    """The ranks compare a digest of the operator before they communicate for it."""
+
+def run_if_common(op: Op, operands: list[Tensor], run: Callable[[], Any]) -> Any:
+    """Returns `run()` if all ranks make `op`. Otherwise it gathers, and returns `GATHERED`."""
+    split = [x for x in operands if is_split(x)]
+    if not op.call.reads.agree(_digest(op, operands), split):
+        return GATHERED
+    with agreed():
+        result = run()
+        if not running.call:
+            result = each_tensor(result, lambda y: _for_the_script(op, y, split))
+        reads.share(filter(is_split, tensors_in([result], [*split])))
+    return result
+
+
+def _digest(op: Op, operands: list[Tensor]) -> int:
     scalars = _numbers((*op.args, *op.kwargs.values()))
     digest = zlib.crc32(repr((op.name, scalars, [tuple(x.shape) for x in operands])).encode())
     for x in operands:
         if is_split(x):
-            digest = zlib.crc32(repr(x.digest).encode(), digest)
-        elif not foreign.is_parameter(op.call, x) and getattr(x, "compute", None) is None:
+            digest = zlib.crc32(repr((x.call.reads.name, x.digest)).encode(), digest)
+        elif not _is_compared_elsewhere(op, x) and getattr(x, "compute", None) is None:
             digest = foreign.digest(digest, form(x))
-    previous, running.digest = running.digest, digest
-    try:
-        yield digest
-    finally:
-        running.digest = previous
+    return digest
+
+
+def _is_compared_elsewhere(op: Op, x: Tensor) -> bool:
+    """The model's parameters are, and so are others that a hook trains."""
+    is_trained = isinstance(x, torch.nn.Parameter) and x.requires_grad and torch.is_grad_enabled()
+    return (is_trained and op.call.in_forward) or foreign.is_parameter(op.call, x)
 
 
 def _numbers(value: Any) -> Any:
@@ -40,7 +55,7 @@ def _numbers(value: Any) -> Any:
         value = value.start, value.stop, value.step
     if isinstance(value, tuple | list | range):
         return [_numbers(each) for each in value]
-    return value if isinstance(value, numbers.Number) else None
+    return value if isinstance(value, numbers.Number | torch.dtype) else None
 
 
 def has_few_values(x: Sharded) -> bool:
@@ -50,12 +65,14 @@ def has_few_values(x: Sharded) -> bool:
     return bool(x.shape[:-1].numel() <= MIN_TOKENS or x.numel() <= MIN_TOKENS * tokens)
 
 
-def small_whole(y: Tensor, digest: int, operands: list[Sharded]) -> Tensor:
-    """Gathers a result with few rows or few columns, so that one rank can read it alone."""
-    if not is_split(y) or any(y is x for x in operands):
+def _for_the_script(op: Op, y: Tensor, operands: list[Sharded]) -> Tensor:
+    """Gathers a small result, and one that goes to the host to be read much later."""
+    if not is_split(y):
         return y
-    y.digest = digest
-    if y.steps or not has_few_values(y):
+    leaves_device = y.device.type == "cpu" and any(x.device != y.device for x in operands)
+    if (op.name == "cpu" or leaves_device) and not running.script_hook:
+        return views.make_whole(y)
+    if y.steps or any(y is x for x in operands) or not has_few_values(y):
         return y
     whole: Tensor = form(y)
     return whole

@@ -5,10 +5,9 @@ from __future__ import annotations
 import contextlib
 import sys
 import threading
-import zlib
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 from torch import Tensor
@@ -19,11 +18,14 @@ from seqsync.torch._core.context import Context
 from seqsync.torch._core.internal import Call
 from seqsync.torch._sharded.owner import Owner
 
+if TYPE_CHECKING:
+    from seqsync.torch._sharded.reads import Reads
+    from seqsync.torch._sharded.script_hook import ScriptHook
+
 T = TypeVar("T")
 
 MIN_TOKENS = 16  # a shorter axis is not worth splitting
 _LIBRARIES = "seqsync", "torch", "einops", "contextlib"
-READ_SECONDS = 30  # that a rank waits for the others to read a sharded tensor after its call
 READ_REMEDY = (
     "a sharded tensor is spread over the ranks, so all ranks must make the same uses of it, with "
     "equal operands; call seqsync.torch.whole(x) on every rank and use its result on one, or use "
@@ -55,13 +57,16 @@ class _Running(threading.local):
     scope: Scope | None = None
     node: Any = None  # of autograd, whose backward method `trusted` has entered
     hook: Any = None  # of every module, while there is a call
-    digest = 0  # of the operator that runs after the end of its call
+    script_hook: ScriptHook | None = None
+    is_agreed = False  # all ranks are known to run the present operator
 
 
 running = _Running()
 
 
 class SplitCall(Call):
+    reads: Reads  # of its model
+
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self.operator = ""  # the latest
@@ -72,6 +77,9 @@ class SplitCall(Call):
         self.parameters: set[int] = set()  # the ids of the model's
         self.hooked: set[int] = set()  # of those whose hooks need the whole gradient
         self.has_hooks = False  # of the script, on modules; they may differ between ranks
+        self.surrounding_hooks: Callable[[], contextlib.AbstractContextManager[None]] = (
+            contextlib.nullcontext
+        )
         self.vocabulary = self.samples = 0  # of the model and of its batch, if they are known
         self.skips = True  # whether it may skip padding
         self.has_missed_padding = False  # that a tensor from a hook should have had
@@ -82,6 +90,13 @@ class SplitCall(Call):
     def is_skipping(self) -> bool:
         """Whether the running code must not read this call's skipped padding."""
         return self.skips and running.call is self
+
+    @property
+    def ranks_may_differ(self) -> bool:
+        """Whether the running code is a hook or follows the call, so that a rank may be alone."""
+        if running.is_agreed:
+            return False
+        return running.script_hook is not None or not (running.call or self.in_forward)
 
     def memo(self, key: Hashable, compute: Callable[[], T]) -> T:
         """Computes indices once for the call, unseen by checkpoints."""
@@ -105,23 +120,32 @@ class SplitCall(Call):
         self.gathers[self.operator, source_line()] += nbytes
 
     @contextlib.contextmanager
-    def reading(self, digest: int = 0, what: Any = None) -> Iterator[None]:
-        """Around collectives on a tensor. One rank may be alone here, in a hook or after the call.
-
-        After the call, the ranks compare `digest`, and before that `what`.
-        """
-        is_after = not (running.call or self.in_forward)
-        digest = running.digest or digest if is_after else zlib.crc32(repr(what).encode())
-        deadline = (READ_SECONDS, f"for the other ranks; {READ_REMEDY}") if is_after else None
+    def reading(self) -> Iterator[None]:
+        """Around collectives on a tensor. They fail if a rank is alone, so add the remedy."""
         try:
-            if (is_after or self.has_hooks) and not self.all_pass(digest, deadline):
-                raise Error("the ranks use different tensors or operands")
             yield
         except Error as error:
             if READ_REMEDY in str(error) or self.control.min_ranks:
                 raise
             self.abort(named := type(error)(f"{error}; {READ_REMEDY}", error.code))
             raise named from None
+
+
+@contextlib.contextmanager
+def agreed() -> Iterator[None]:
+    """Code that all ranks are known to run, so that its operators need no comparison."""
+    previous = running.is_agreed
+    running.is_agreed = True
+    try:
+        yield
+    finally:
+        running.is_agreed = previous
+
+
+def may_split() -> bool:
+    """Whether an operator may begin to split a whole tensor, which no rank must do alone."""
+    hook = running.script_hook
+    return running.call is not None and (hook is None or hook.is_common)
 
 
 def source_line() -> str:

@@ -14,6 +14,7 @@ from torch.nn import functional as F
 from seqsync.errors import Error
 from seqsync.torch import _compat
 from seqsync.torch._sharded import after, functions
+from seqsync.torch._sharded.call import agreed
 from seqsync.torch._sharded.dispatch import dispatch
 from seqsync.torch._sharded.operators import BY_TARGET, Op, Rule, tensors_in
 from seqsync.torch._sharded.rules.gradients import source_of
@@ -70,6 +71,11 @@ def whole(x: Tensor) -> Tensor:
     if type(x) is not Sharded:
         return x
     x.call.operator, x.is_used = "whole", True
+    if is_split(x) and x.call.ranks_may_differ:
+        if not x.call.reads.agree(x.digest, [x]):
+            return cast(Tensor, form(x))
+        with agreed():
+            return whole(x)
     x = cast(Sharded, after.with_padding(x)) if is_split(x) and not x.call.is_skipping else x
     result: Tensor = form(x)
     if x.forms:  # the script may change it

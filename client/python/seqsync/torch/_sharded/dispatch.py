@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import numbers
 from collections.abc import Callable
@@ -14,7 +13,7 @@ from torch import Tensor, nn
 from seqsync.torch import _compat
 from seqsync.torch._sharded import after, bypass, foreign, geometry, head, views
 from seqsync.torch._sharded import rules as rules  # which fill the table
-from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
+from seqsync.torch._sharded.call import SplitCall, is_bypassed, may_split, running
 from seqsync.torch._sharded.operators import (
     BY_NAME,
     BY_TARGET,
@@ -31,6 +30,7 @@ from seqsync.torch._sharded.tensor import (
     current,
     filled,
     form,
+    gathered_copy,
     is_split,
     is_tracked,
     make,
@@ -96,6 +96,18 @@ def dispatch(
     op = Op(name, func, args, kwargs, running.call or sharded[0].call)
     if query and (result := query(op)) is not NotImplemented:
         return result
+    if op.call.ranks_may_differ and not is_bypassed():
+        if any(gathered_copy(x) is not x for x in sharded):
+            args, kwargs = each_tensor((args, kwargs), gathered_copy)
+            return dispatch(func, args, kwargs, name, rule, writes)
+        for x in sharded:
+            if x.is_stale:
+                current(x)
+        if any(map(is_split, sharded)):
+            run = functools.partial(dispatch, func, args, kwargs, name, rule, writes)
+            op.call.operator = name
+            result = after.run_if_common(op, operands, run)
+            return run() if result is after.GATHERED else result
     op.writes = writes or kwargs.get("inplace") is True
     targets = tensors_in([kwargs.get("out"), args[0] if op.writes and args else None], [])
     op.call.operator = name
@@ -123,15 +135,11 @@ def dispatch(
             if name in _EXPORTS and x.family and views.members(x)[0].held.requires_grad:
                 return op.run(form(x).clone())
             views.make_whole(x)
-    if kwargs.get("out") is not None or not (has_parts or running.call):
+    if kwargs.get("out") is not None or not (has_parts or may_split()):
         rule = None if rule is None or rule.kind != "view" else rule._replace(apply=_unknown)
     if targets:
         return _write(op, rule, targets)
-    if running.call or not has_parts:
-        return _compute(op, rule, operands)
-    with after.comparing(op, operands) as digest:
-        result = _compute(op, rule, operands)
-        return each_tensor(result, lambda y: after.small_whole(y, digest, sharded))
+    return _compute(op, rule, operands)
 
 
 def _unknown(op: Op) -> Any:
@@ -310,12 +318,9 @@ def _write(op: Op, rule: Rule | None, targets: list[Tensor]) -> Any:
     adds_history = torch.is_grad_enabled() and any(y.requires_grad for y in operands)
     by_rule = op.writes and len(targets) == 1
     if rule and by_rule and is_split(x) and views.can_write_parts(x, adds_history):
-        with contextlib.nullcontext(0) if running.call else after.comparing(op, operands) as digest:
-            result = rule.apply(op)
+        result = rule.apply(op)
         if result is not NotImplemented:
             views.written(x)
-            for member in views.members(x):
-                member.digest = digest
             return result
     others = [each for each in targets if type(each) is Sharded]
     for target in others:

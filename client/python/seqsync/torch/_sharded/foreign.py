@@ -18,11 +18,12 @@ from torch import Tensor, nn
 from seqsync.torch import _compat
 from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._transport.group import linear_map
-from seqsync.torch._transport.memory import checksum
+from seqsync.torch._transport.memory import checksums
 
 _COVERED = "seqsync"  # marks an autograd node whose gradient needs no further averaging
 _EXPOSED = "seqsync exposed"  # marks one whose gradient the script may read unseen
-_SAMPLE = 1 << 16  # elements
+_FROM_PARAMETERS = "seqsync whole"  # marks one that gets only the gradient of this rank's tokens
+_BLOCK = 1 << 22  # elements that a checksum copies at once
 
 
 def covered(x: Tensor) -> Tensor:
@@ -40,6 +41,17 @@ def expose(x: Tensor) -> Tensor:
     return x
 
 
+def before_hook(x: Tensor) -> None:
+    """The model is about to register a hook on the plain `x`, which may come from parameters."""
+    node: Any = x.grad_fn if type(x) is Tensor and running.call else None
+    if node is None or running.call is None or running.script_hook:
+        return
+    if _FROM_PARAMETERS in node.metadata:  # it has been used already
+        running.call.group.average_gradient(x)
+    else:
+        expose(x)
+
+
 def _is_exposed(x: Tensor) -> bool:
     node: Any = x.grad_fn
     return node is not None and _EXPOSED in node.metadata
@@ -49,7 +61,8 @@ def guard(call: SplitCall, x: Tensor, written: bool = False) -> Tensor:
     """The plain `x`, or a copy that passes the whole gradient back to it."""
     if not (x.requires_grad and torch.is_grad_enabled()) or _is_covered(call, x):
         return x
-    if call.in_forward and isinstance(x, nn.Parameter) and id(x) not in call.hooked:
+    is_common = running.script_hook is None or running.script_hook.is_common
+    if call.in_forward and is_common and isinstance(x, nn.Parameter) and id(x) not in call.hooked:
         call.digest = digest(call.digest, x)
     if written:
         if not _is_exposed(_compat.base_of(x)):  # else its later uses average the gradient
@@ -63,10 +76,12 @@ def guard(call: SplitCall, x: Tensor, written: bool = False) -> Tensor:
 
 @_compat.unrecorded
 def digest(previous: int, x: Tensor) -> int:
-    """Extends a checksum by a sample of the plain `x`."""
-    step = int((x.numel() / _SAMPLE) ** (1 / max(x.ndim, 1))) | 1
-    sample = x.detach()[(slice(None, None, step),) * x.ndim]
-    return zlib.crc32(repr((x.shape, checksum(sample))).encode(), previous)
+    """Extends a checksum by the values of the plain `x`."""
+    unexpanded = x.detach()[tuple(slice(None if stride else 1) for stride in x.stride())]
+    values = torch.atleast_1d(unexpanded)
+    longest = values.shape.index(max(values.shape))
+    blocks = values.chunk(1 + values.numel() // _BLOCK, longest)
+    return zlib.crc32(repr((x.shape, checksums(blocks))).encode(), previous)
 
 
 def is_parameter(call: SplitCall, x: Tensor) -> bool:
@@ -95,5 +110,7 @@ def _is_covered(call: SplitCall, x: Tensor) -> bool:
         elif node not in seen:
             seen.add(node)
             nodes += [earlier for earlier, _ in node.next_functions if earlier is not None]
+    for node in seen:
+        node.metadata[_FROM_PARAMETERS] = True
     covered(x)
     return True

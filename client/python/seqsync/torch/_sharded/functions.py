@@ -15,11 +15,12 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import CheckpointFunction
 
 from seqsync.torch import _compat
-from seqsync.torch._sharded import foreign, views
+from seqsync.torch._sharded import foreign, reads, views
 from seqsync.torch._sharded.call import Scope, SplitCall, is_bypassed, running, trusted
 from seqsync.torch._sharded.dispatch import dispatch
 from seqsync.torch._sharded.operators import BY_TARGET, Op, each_tensor, tensors_in
 from seqsync.torch._sharded.tensor import Sharded, current, form, is_split, is_tracked, make
+from seqsync.torch._transport import group
 from seqsync.torch._transport.memory import checksums
 
 _WEIGHTED = nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d, nn.ConvTranspose1d, nn.ConvTranspose2d
@@ -64,18 +65,41 @@ def _set_data(x: Tensor, value: Tensor) -> None:
 
 
 @contextlib.contextmanager
-def catching_assignments() -> Iterator[None]:
-    """`plain.data = sharded` consults no hook, and would leave `plain` without memory."""
-    is_outermost = "data" not in vars(Tensor)
-    if is_outermost:
-        Tensor.data = _CATCHING  # type: ignore[assignment]
+def watching_plain_tensors() -> Iterator[None]:
+    """Plain tensors consult no `__torch_function__`, so some of their methods are replaced.
+
+    `plain.data = sharded` would leave `plain` without memory, and a hook on a tensor that comes
+    from parameters would see the gradient of this rank's tokens only.
+    """
+    if "data" in vars(Tensor):
+        yield
+        return
+    tensor_class: Any = Tensor
+    tensor_class.data = _CATCHING
+    tensor_class.register_hook = register_hook
+    tensor_class.retain_grad = retain_grad
     try:
         yield
     finally:
-        if is_outermost:
-            del Tensor.data
+        tensor_class.register_hook = group.register_hook
+        del tensor_class.data, tensor_class.retain_grad
 
 
+@_compat.uncompiled
+def register_hook(x: Tensor, hook: Callable[..., Any]) -> Any:
+    foreign.before_hook(x)
+    return group.register_hook(x, hook)
+
+
+@_compat.uncompiled
+def retain_grad(x: Tensor) -> None:
+    foreign.before_hook(x)
+    _RETAIN_GRAD(x)
+
+
+# PyTorch passes these to `__torch_function__` in place of its own, so they need the same rules.
+register_hook.__module__ = retain_grad.__module__ = "torch"
+_RETAIN_GRAD = Tensor.retain_grad
 _DATA: Any = Tensor.data
 _CATCHING = property(data, _set_data)
 
@@ -143,9 +167,14 @@ class _Resumed:
         args = tuple(self.masks.get(i, x) for i, x in enumerate(args))
         if not call and not any(self.layouts):
             return run(*args, **kwargs)
-        if call:
-            call.enter_backward()
-        with trusted(), entered(*self.state):
+        with contextlib.ExitStack() as stack:
+            if call:
+                call.enter_backward()
+            if call and not running.call:
+                stack.enter_context(call.surrounding_hooks())
+                stack.enter_context(watching_plain_tensors())
+            stack.enter_context(trusted())
+            stack.enter_context(entered(*self.state))
             return run(*_dress(args, self.layouts), **kwargs)
 
 
@@ -195,7 +224,10 @@ def _identity(apply: Callable[..., Any], owner: Any, *args: Any) -> Any:
     waits = [is_optional and type(x) is Sharded and bool(x.head or x.compute) for x in args]
     passed = [x for x, is_waiting in zip(args, waits, strict=True) if not is_waiting]
     parts, layouts = _strip([current(x) if type(x) is Sharded else x for x in passed])
-    results = iter(_dress(apply(owner, *parts), layouts) if parts else ())
+    wrapped = _dress(apply(owner, *parts), layouts) if parts else []
+    if not running.call:  # they replace the outputs of a model
+        reads.share(wrapped)
+    results = iter(wrapped)
     return tuple(
         x if is_waiting else next(results) for x, is_waiting in zip(args, waits, strict=True)
     )
@@ -235,6 +267,7 @@ def _apply(cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
             return raw(*plain, **options)
 
     def on_whole(*plain: Any, **options: Any) -> Any:
+        is_shared = running.call is not None or any(map(is_split, sharded))
         copies = [(x, form(x)) for x in sharded if is_tracked(x) and x.filled is None]
         before = _checksums([copy for _, copy in copies])
         result = on_parts(*plain, **options)
@@ -253,7 +286,6 @@ def _apply(cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         finally:
             op.func = on_whole
 
-    is_shared = running.call is not None or any(map(is_split, sharded))
     result = dispatch(on_whole, args, kwargs, cls.__name__, rule and rule._replace(apply=by_rule))
     for x, copy in written:
         _keep_write(x, copy)

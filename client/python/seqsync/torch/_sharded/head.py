@@ -49,6 +49,9 @@ class Head(NamedTuple):
     def finish(self, logits: Tensor) -> Tensor:
         return _apply(self.steps, logits)
 
+    def logits_of(self, hidden: Tensor) -> Tensor:
+        return self.finish(_linear(hidden, *self.weights))
+
     @_compat.unrecorded
     def compute(self) -> Tensor:
         """The part. A checkpoint would not repeat this, and so must not see what it saves."""
@@ -186,7 +189,7 @@ def apply(op: Op, x: Sharded) -> Any:
 
     if is_split(head.hidden) and head.hidden.ndim - 1 not in head.hidden.axes:
         return _logits(head, _use(x, repeat, head.hidden))
-    whole = head.finish(_linear(form(head.hidden), *head.weights))
+    whole = head.logits_of(form(head.hidden))
     return head.trace.follow(whole, _use(x, repeat, whole)) if head.trace else whole
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import math
 from collections.abc import Callable, Sequence
@@ -34,7 +33,7 @@ def take(x: Tensor, axes: Axes, owner: Owner) -> Tensor:
         return x.narrow(axes[0], owner.first, owner.count)
     if len(axes) == 1:
         return x.index_select(axes[0], upload(owner.mine, x.device))
-    return _part(_rows(x, axes).index_select(0, upload(owner.mine, x.device)), axes, owner.sizes)
+    return _part(as_rows(x, axes).index_select(0, upload(owner.mine, x.device)), axes, owner.sizes)
 
 
 @_compat.unrecorded
@@ -44,13 +43,14 @@ def convert(
     shape: Sequence[int],
     source: Split,
     target: Split,
-    digest: int = 0,
     strides: Sequence[int] | None = None,
     may_fill: bool = False,
+    values: Tensor | None = None,
 ) -> Tensor:
     """The part `x` in the layout `target`. Collective.
 
-    Skipped padding reads as zeros after its call, and with `may_fill`.
+    Skipped padding reads as zeros after its call, and with `may_fill`. If the `values` of the
+    result are known, only its backward pass is collective.
 
     The result is one autograd node that saves nothing, and has a gradient in any grad mode. So it
     can be cached, and a checkpoint need not repeat it.
@@ -61,8 +61,8 @@ def convert(
         if len(axes) + len(target[0]) > 2 and _union(axes, target[0]) is None:
             between = axes[-1] if len(axes) == 2 else target[0][-1]
             middle = (between,), call.blocks(shape[between])
-            x = convert(origin, x, shape, source, middle, digest)
-            return convert(call, x, shape, middle, target, digest)
+            x = convert(origin, x, shape, source, middle)
+            return convert(call, x, shape, middle, target)
         zeros = _zeros(call, shape, source, target) if owner.has_gaps else None
         if zeros is not None and is_skipping:
             raise NeedsPadding(call.operator)
@@ -85,9 +85,13 @@ def convert(
                 warn(_PADDING)
             return back(grad).detach()
 
-        is_local = target == (axes, without_gaps(call, owner))
-        with contextlib.nullcontext() if is_local else call.reading(digest, tuple(shape)):
-            return foreign.covered(linear_map(x, lambda part: forward(part).detach(), adjoint))
+        known = [] if values is None else [values]
+
+        def apply(part: Tensor) -> Tensor:  # a second derivative calls it again
+            return (known.pop() if known else forward(part)).detach()
+
+        with call.reading():
+            return foreign.covered(linear_map(x, apply, adjoint))
 
 
 def add_up(call: SplitCall, x: Tensor) -> Tensor:
@@ -101,7 +105,7 @@ def add_up(call: SplitCall, x: Tensor) -> Tensor:
 
     wide = torch.promote_types(x.dtype, torch.float32) if x.is_floating_point() else torch.int64
     call.bytes_moved += x.nbytes * _counts(call)
-    with call.reading(0, (call.operator, x.shape)):
+    with call.reading():
         total = linear_map(x.to(wide), _compat.unrecorded(call.group.sum), adjoint)
     return foreign.covered(total).to(x.dtype)
 
@@ -112,7 +116,7 @@ def scatter_sum(x: Tensor, axes: Axes, owner: Owner) -> Tensor:
         part = scatter_sum(torch.view_as_real(x.resolve_conj()), axes, owner)
         return torch.view_as_complex(part.contiguous())
     layout = owner.layout
-    rows = _rows(x, axes).index_select(0, upload(layout.order, x.device))
+    rows = as_rows(x, axes).index_select(0, upload(layout.order, x.device))
     return _part(layout.group.scatter_sum(rows, layout.counts), axes, owner.sizes)
 
 
@@ -164,7 +168,7 @@ def _zeros(call: SplitCall, shape: Sequence[int], source: Split, target: Split) 
     return take(zeros.expand(sizes), *target)
 
 
-def _rows(x: Tensor, axes: Axes) -> Tensor:
+def as_rows(x: Tensor, axes: Axes) -> Tensor:
     return x.movedim(axes, (0, 1)[: len(axes)]).flatten(0, len(axes) - 1)
 
 
@@ -181,10 +185,32 @@ def _gather(
     call: SplitCall, shape: Sequence[int], strides: Sequence[int] | None, split: Split, x: Tensor
 ) -> Tensor:
     axes, owner = split
-    whole = _part(owner.layout.gather(_rows(_bytes(x), axes)), axes, owner.shape)
-    whole = whole if whole.dtype == x.dtype else whole.view(x.dtype)
+    ordered = owner.layout.gather(as_rows(_bytes(x), axes))
+    return _as_whole(call, ordered, x.dtype, shape, strides, split)
+
+
+def assemble(
+    call: SplitCall, rows: Tensor, shape: Sequence[int], strides: Sequence[int] | None, split: Split
+) -> Tensor:
+    """The whole tensor from the `rows` of all ranks, end to end."""
+    _, owner = split
+    return _as_whole(call, owner.layout.assemble(_bytes(rows)), rows.dtype, shape, strides, split)
+
+
+def _as_whole(
+    call: SplitCall,
+    rows: Tensor,
+    dtype: torch.dtype,
+    shape: Sequence[int],
+    strides: Sequence[int] | None,
+    split: Split,
+) -> Tensor:
+    axes, owner = split
+    whole = _part(rows, axes, owner.shape)
+    whole = whole if whole.dtype == dtype else whole.view(dtype)
+    own_bytes = owner.count * rows[:1].nbytes
     if _counts(call):
-        call.bytes_moved += whole.nbytes - x.nbytes
+        call.bytes_moved += whole.nbytes - own_bytes
         call.count_gather(whole.nbytes)
     strides = (strides and geometry.compact(shape, strides)) or geometry.dense(shape)
     if geometry.same_order(shape, strides, whole.stride()):
@@ -196,7 +222,7 @@ def _move(call: SplitCall, shape: Sequence[int], source: Split, target: Split, x
     """Between layouts along the same axes, or where one has a second axis."""
     axes = _union(source[0], target[0]) or ()
     before, after = (widen(call, split, axes, shape).layout for split in (source, target))
-    rows = before.move(_rows(_bytes(x), axes), after)
+    rows = before.move(as_rows(_bytes(x), axes), after)
     call.bytes_moved += before.received(after) * rows[:1].nbytes * _counts(call)
     own = dict(zip(target[0], target[1].sizes, strict=True))
     part = _part(rows, axes, [own.get(axis, shape[axis]) for axis in axes])

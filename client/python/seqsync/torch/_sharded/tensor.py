@@ -12,9 +12,12 @@ from torch import Tensor
 
 from seqsync.torch import _compat
 from seqsync.torch._sharded import geometry, moves
-from seqsync.torch._sharded.call import SplitCall
+from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._sharded.moves import Axes
 from seqsync.torch._sharded.owner import Owner, deciding_axis
+
+if TYPE_CHECKING:
+    from seqsync.torch._sharded.shards import Shard
 
 _NO_MEMORY = (
     "a sharded tensor has no memory that an extension or an assignment to .data could use; pass "
@@ -36,6 +39,7 @@ class ViewFamily:
     def __init__(self, root: Sharded) -> None:
         self._root = weakref.ref(root)
         self.spare: Any = None  # a detached root, for detached views that outlive it
+        self.shard: Shard | None = None  # if other ranks may ask for it
         self.views: list[weakref.ref[Sharded]] = []
 
     @property
@@ -71,7 +75,7 @@ class Sharded(Tensor):
     filled: Sharded | None = None  # with zeros for skipped padding
     retains = False  # after `retain_grad`
     retained: Tensor | None = None  # its gradient then
-    digest = 0  # of the operators and operands that have led to it since its call
+    digest = 0  # its number in `Reads`, which is equal on all ranks
     is_output = False  # of the model, or a gradient
     version: int | None = None  # of a whole `held`, when the wrapper was attached to it
     is_used = False  # by an operator, with gradients
@@ -252,14 +256,26 @@ def form(x: Any, axes: Axes = (), owner: Owner | None = None) -> Any:
         if current(x).owner is not None:
             if x.axes == axes and x.owner == owner:
                 return x.held
+            if (copy := gathered_copy(x)) is not x:
+                return form(copy, axes, owner)
             forms = x.forms = x.forms or {}
             if (axes, owner) not in forms:
+                if x.call.ranks_may_differ and not x.call.reads.agree(x.digest, [x]):
+                    return form(x, axes, owner)
                 source, target = (x.axes, x.owner), (axes, owner)
-                moved = moves.convert(x.call, x.held, x.shape, source, target, x.digest, x.strides)
+                moved = moves.convert(x.call, x.held, x.shape, source, target, x.strides)
                 forms[axes, owner] = moved
             return forms[axes, owner]
         x = x.held
     return x if owner is None else moves.take(x, axes, owner)
+
+
+def gathered_copy(x: Tensor) -> Tensor:
+    """What stands for `x` in a hook that the ranks have gathered it for, or else `x`."""
+    hook = running.script_hook
+    if hook is None or type(x) is not Sharded or x.family not in hook.copies:
+        return x
+    return functools.reduce(lambda y, step: step(y), x.steps, hook.copies[x.family].whole)
 
 
 def relayout(x: Tensor, call: SplitCall, axes: Axes, owner: Owner) -> Sharded:
@@ -283,7 +299,7 @@ def filled(x: Any) -> Any:
     if x.filled is None:
         owner = moves.without_gaps(x.call, x.owner)
         held = moves.convert(
-            x.call, x.held, x.shape, (x.axes, x.owner), (x.axes, owner), x.digest, may_fill=True
+            x.call, x.held, x.shape, (x.axes, x.owner), (x.axes, owner), may_fill=True
         )
         x.filled = make(x.call, held, x.axes, owner)
         x.filled.strides, x.filled.digest = geometry.compact(x.shape, x.stride()), x.digest

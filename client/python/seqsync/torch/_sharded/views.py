@@ -68,25 +68,38 @@ def as_before(x: Tensor) -> Tensor:
 def link(view: Sharded, source: Sharded, step: Callable[[Tensor], Tensor], detaches: bool) -> None:
     """`step` makes `view` from `source`. A detached view must not keep the root's graph alive."""
     unlink(view)  # a rule may have made it with other operators
-    family = view.family = source.family = source.family or ViewFamily(source)
+    family = view.family = family_of(source)
     view.steps = *source.steps, step
     if not detaches:
         view.kept = source.kept if source.steps else source
     elif family.spare is None:
-        _keep_spare(family)
+        keep_spare(family)
     if len(family.views) % 64 == 63:
         family.views = [each for each in family.views if each() is not None]
     family.views.append(weakref.ref(view))
 
 
+def family_of(x: Sharded) -> ViewFamily:
+    x.family = x.family or ViewFamily(x)
+    return x.family
+
+
+def root_of(x: Sharded) -> Sharded:
+    return x.family.root if x.family else x
+
+
 @_compat.unrecorded
-def _keep_spare(family: ViewFamily) -> None:
-    root = family.root
-    if root.head:
-        family.spare = root.head.detached()
-    else:
-        family.spare = make(root.call, root.held.detach(), root.axes, root.owner)
-    family.spare.strides = root.strides
+def detached(x: Sharded) -> Sharded:
+    """Shares the memory of `x`, but not its history and its views."""
+    copy: Sharded = x.head.detached() if x.head else make(x.call, x.held.detach(), x.axes, x.owner)
+    copy.strides = x.strides
+    return copy
+
+
+def keep_spare(family: ViewFamily) -> None:
+    family.spare = detached(family.root)
+    if family.shard:
+        family.shard.update(detached(family.spare))
 
 
 def unlink(x: Sharded) -> None:
@@ -122,7 +135,7 @@ def can_write_parts(x: Tensor, adds_history: bool) -> bool:
     root, call = x.family.root, x.call
 
     def is_alias() -> bool:
-        with call.reading(x.digest):
+        with call.reading():
             return is_split(x) and [0] not in call.group.numbers(
                 _compat.is_alias(x.held, root.held)
             )
@@ -149,14 +162,15 @@ def written(x: Sharded) -> None:
         member.is_stale = member is not x and bool(member.steps)
         member.is_attached = False
     if x.family and x.family.spare is not None:
-        _keep_spare(x.family)
+        keep_spare(x.family)
     if torch.is_grad_enabled() or not x.steps:  # autograd refuses a view that changed without it
         reattach(x)
 
 
 def make_whole(x: Sharded) -> Tensor:
     """Turns the family of `x` into whole tensors that share memory as in one process."""
-    root, *views = members(current(x))
+    form(root_of(current(x)))  # if a rank is alone here, this dissolves the family
+    root, *views = members(x)
     values: dict[tuple[object, ...], Tensor] = {(): form(root)}  # views share their sources
     for member in (root, *views):
         if is_split(member) and not member.is_stale and member.origin is None:

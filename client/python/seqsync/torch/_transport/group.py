@@ -18,6 +18,9 @@ from torch import Tensor
 from seqsync.torch._compat import raw_apply
 from seqsync.torch._transport.base import Transport
 
+# PyTorch's own method, which a split call replaces.
+register_hook: Callable[..., Any] = Tensor.register_hook
+
 
 class _Linear(torch.autograd.Function):
     """A linear map, given with its adjoint."""
@@ -90,7 +93,7 @@ class Group:
 
     def average_gradient(self, x: Tensor) -> None:
         """Like `replicate`, for `x` itself."""
-        x.register_hook(lambda grad: grad if grad is None else self.mean(grad))
+        register_hook(x, lambda grad: grad if grad is None else self.mean(grad))
 
     def gather(self, x: Tensor, counts: Sequence[int]) -> Tensor:
         """The rows of all ranks in rank order."""

@@ -67,8 +67,11 @@ class Layout:
 
     def gather(self, x: Tensor) -> Tensor:
         self.check(x)
-        rows = self.group.gather(x, self.counts)
-        order = upload(self.order, x.device)
+        return self.assemble(self.group.gather(x, self.counts))
+
+    def assemble(self, rows: Tensor) -> Tensor:
+        """The whole tensor from the `rows` of all ranks, end to end."""
+        order = upload(self.order, rows.device)
         # Unlike index_copy, index_put saves no values for the backward pass.
         return rows.new_zeros(self.total, *rows.shape[1:]).index_put_((order,), rows)
 

@@ -199,6 +199,8 @@ class Progress(Session):
         sender, receiver = (self.rank, peer) if slot == "send" else (peer, self.rank)
         kind = f"{tag}" if operation.members else f"{tag} {sender} {receiver}"
         need = _waits.Need(kind, self.ledger.enter(kind), operation.members or [peer])
+        if len(operation.members) == self.world_size:
+            self.ledger.collectives += 1
         return "recv" if slot == "receive" else operation.name, need
 
     def collectives(self, tag: int) -> list[Work]:

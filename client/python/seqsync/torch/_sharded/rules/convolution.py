@@ -121,7 +121,7 @@ def _order(x: Tensor) -> list[int]:
 
 
 def _fetch(call: SplitCall, rows: Tensor, source: Layout, halos: Layout) -> Tensor:
-    with call.reading(0, call.operator):
+    with call.reading():
         rows = source.move(rows, halos)
     if not _compat.in_backward():
         call.bytes_moved += source.received(halos) * rows[:1].nbytes

@@ -16,8 +16,10 @@ from torch import Tensor
 from seqsync.errors import UnsupportedError
 from seqsync.torch import _compat
 from seqsync.torch._sharded import head, views
-from seqsync.torch._sharded.call import running, trusted
+from seqsync.torch._sharded.call import SplitCall, agreed, running, trusted
 from seqsync.torch._sharded.operators import Op, query
+from seqsync.torch._sharded.reads import Reads
+from seqsync.torch._sharded.script_hook import ScriptHook
 from seqsync.torch._sharded.tensor import (
     Sharded,
     current,
@@ -28,6 +30,9 @@ from seqsync.torch._sharded.tensor import (
     make,
     reattach,
 )
+from seqsync.torch._transport import group
+
+Hook = Callable[[Tensor], Tensor | None]
 
 
 def source_of(x: Sharded) -> Sharded:
@@ -72,7 +77,36 @@ def _reader(x: Sharded) -> Callable[[Tensor], Tensor]:
     return read
 
 
-def _observe(x: Sharded, hook: Callable[[Tensor], Tensor | None], last: bool = False) -> Any:
+def _observe(x: Sharded, hook: Hook, last: bool = False) -> Any:
+    if not x.call.ranks_may_differ:
+        return _register(x, hook, last)
+    is_common = x.call.reads.agree_on_hook(x)
+    return _register(x, _of_script(x.call, hook, is_common), last)
+
+
+def _add_idle_hook(x: Sharded) -> None:
+    """Another rank has a hook on `x`, which may need this rank's shard of the gradient."""
+    _register(x, _of_script(x.call, lambda grad: None, is_common=False), last=False)
+
+
+Reads.add_idle_hook = _add_idle_hook
+
+
+def _of_script(call: SplitCall, hook: Hook, is_common: bool) -> Hook:
+    def run(grad: Tensor) -> Tensor:
+        script_hook = ScriptHook(call, [grad], is_common)
+        try:
+            returned = hook(grad)
+            result = grad if returned is None else returned
+            script_hook.end([result])
+        finally:
+            script_hook.close()
+        return result
+
+    return run
+
+
+def _register(x: Sharded, hook: Hook, last: bool) -> Any:
     held, source, read = _observed(x), source_of(x), _reader(x)
     call, axes, owner, shape = source.call, source.axes, source.owner, source.shape
     is_adapted = x.origin is not None and x.origin.adapt is not None
@@ -82,7 +116,8 @@ def _observe(x: Sharded, hook: Callable[[Tensor], Tensor | None], last: bool = F
             return None
         call.enter_backward()
         with trusted():
-            seen = read(grad)
+            with agreed():
+                seen = read(grad)
             version = _compat.version(getattr(seen, "held", seen))
             result = seen if (returned := hook(seen)) is None else returned
             if result is seen and version == _compat.version(getattr(seen, "held", seen)):
@@ -95,7 +130,7 @@ def _observe(x: Sharded, hook: Callable[[Tensor], Tensor | None], last: bool = F
     if last:  # after every other hook
         node, number = held.grad_fn, held.output_nr
         return node and node.register_prehook(lambda grads: observe(grads[number]))
-    return held.register_hook(observe)
+    return group.register_hook(held, observe)
 
 
 @query("register_hook")

@@ -1,0 +1,249 @@
+"""Lets the ranks find out whether they are at the same place in the script.
+
+Between two calls of a model, one rank may do what the others do not:
+
+    logits = model(ids).logits      # each rank has a shard
+    if rank() == 0:
+        print(logits.mean())        # needs the shards of all ranks
+    dist.barrier()
+
+So ranks say what they are about to do, in a *round*: an all-gather of a few numbers. A rank joins
+one before it uses a sharded tensor, and before a forward pass, a backward pass and its exit.
+
+Above, rank 1 is in the barrier and joins no round. Rank 0 then posts in the launcher's store how
+many collectives it has begun. A background thread of rank 1 sees that its own process has begun
+one more, and so has passed the line at which rank 0 waits. That thread joins the round instead.
+"""
+
+from __future__ import annotations
+
+import abc
+import contextlib
+import enum
+import json
+import os
+import threading
+import time
+import weakref
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+from torch import Tensor
+
+from seqsync import _session, _waits
+from seqsync.errors import Error
+from seqsync.torch import _compat
+from seqsync.torch._transport.host import HostTransport
+
+if TYPE_CHECKING:
+    from seqsync.torch._core.context import Context
+
+ABSENCE_SECONDS = 30.0  # after which a rank that has not joined a round counts as being elsewhere
+_POLL_SECONDS = 0.05
+_JOIN_SECONDS = 5.0
+_MARKER = 0x726F756E64  # tells a round from other all-gathers of as many numbers
+
+
+class Intent(enum.IntEnum):
+    """Why a rank joins a round."""
+
+    USE = 0  # it is about to use a sharded tensor
+    CONTINUE = 1  # it goes on with a pass of the model once no rank needs its shards
+    CALL = 2  # likewise, with a direct call of a submodule
+    EXIT = 3
+    AWAY = 4  # its script is elsewhere, and the background thread answers
+
+
+# How long a rank waits in a round before it asks the background threads of the others.
+_POST_AFTER_SECONDS = {Intent.USE: _POLL_SECONDS, Intent.EXIT: 2.0, Intent.CALL: 10.0}
+
+
+class Message(NamedTuple):
+    intent: Intent
+    digest: int  # of what the rank is about to do
+    inventory: int  # a checksum of the names of its sharded tensors
+
+
+class _Waiting(NamedTuple):
+    intent: Intent
+    round: int
+    since: float
+
+
+class Rounds(abc.ABC):
+    """The rounds of one context. A subclass knows the tensors, and settles a disagreement."""
+
+    def __init__(self, context: Context) -> None:
+        self.context = context
+        self.is_needed = False  # whether some rank may hold a sharded tensor; equal on all ranks
+        self._key = 0  # in the store. It is random, since a restarted run may find the old store.
+        self._count = 0
+        self._waiting: _Waiting | None = None
+        self._latest_time = time.monotonic()
+        self._polled_time = 0.0
+        self._begun_before: dict[str, int] = {}  # collectives, when all ranks last agreed
+        context._rounds = self
+
+    @abc.abstractmethod
+    def serve(self, intent: Intent) -> None:
+        """Sends this rank's shards to the ranks that read them, until none does. Collective."""
+
+    @abc.abstractmethod
+    def serve_in_background(self) -> None:
+        """Joins one round as `AWAY`. The script runs meanwhile, so no tensor may change."""
+
+    @property
+    def name(self) -> str:
+        return self.context._name
+
+    @property
+    def _session(self) -> _session.Session:
+        return self.context._job.session
+
+    @contextlib.contextmanager
+    def exclusive(self) -> Iterator[None]:
+        """Keeps the background thread out of a round and of the transfers that follow it."""
+        with self._session.lock:
+            yield
+
+    def before_collective(self, intent: Intent = Intent.CONTINUE) -> None:
+        """Precedes the first collective of a pass, which no rank that still reads could match."""
+        if self._session.closed:
+            self.is_needed = False
+        elif self.is_needed or intent == Intent.CALL:
+            self.serve(intent)
+
+    def require(self) -> None:
+        """Notes that the script has got a sharded tensor."""
+        self.is_needed = True
+        if not self.context._min_ranks:
+            self._session.before_finish = weakref.WeakMethod(self._before_exit)
+
+    def _before_exit(self) -> None:
+        self.before_collective(Intent.EXIT)
+
+    def exchange(self, message: Message) -> list[Message]:
+        """Runs a round, and returns the message of each rank."""
+        ledger = self._session.ledger
+        is_elastic = bool(self.context._min_ranks)
+        if message.intent in (Intent.USE, Intent.EXIT) and not is_elastic:
+            ledger.deadline = 2 * ABSENCE_SECONDS, "for the other ranks"
+        key = self._key or int.from_bytes(os.urandom(7), "little")
+        self._waiting = _Waiting(message.intent, self._count, time.monotonic())
+        try:
+            rows = self.context._group.numbers(_MARKER, key, self._count, *message)
+        finally:
+            self._waiting = None
+            ledger.deadline = None
+        markers, keys, counts, intents, digests, inventories = zip(*rows, strict=True)
+        if set(markers) != {_MARKER}:
+            raise Error("INVALID: the ranks made different calls")
+        self._key = keys[0]
+        self._count = max(counts) + 1  # they may differ after an error
+        self._latest_time = time.monotonic()
+        if len(set(intents)) == 1:
+            self._begun_before = self._collectives_begun()
+        if len(rows) > 1 and not is_elastic:  # an elastic job has nothing else to wait in
+            _background.add(self)
+        return list(map(Message, map(Intent, intents), digests, inventories))
+
+    def gather_on_host(self, rows: Tensor, counts: Sequence[int]) -> Tensor:
+        """An all-gather through the daemon, since a rank's GPU may be waiting in NCCL."""
+        return HostTransport(self.context._job).all_gather(rows, counts)
+
+    # The rest runs on the background thread.
+
+    def _collectives_begun(self) -> dict[str, int]:
+        """By process group and by job of seqsync, other than this one."""
+        return _compat.collectives_begun() | _waits.collectives_begun(self._session.ledger)
+
+    def _progress(self) -> dict[str, int]:
+        begun = self._collectives_begun()
+        return {name: count - self._begun_before.get(name, 0) for name, count in begun.items()}
+
+    def poll(self) -> None:
+        step = self.context._step
+        if self._session.closed or self.context._backward or (step and step._in_block):
+            return  # inside a pass, all ranks come to each round by themselves
+        now = time.monotonic()
+        if waiting := self._waiting:
+            self._post(waiting, now - waiting.since)
+            return
+        idle = now - self._latest_time
+        if idle < ABSENCE_SECONDS and not any(self._progress().values()):
+            return
+        # All ranks share one store, so it is asked less often if no read is likely.
+        interval = min(idle / 10, 1.0) if self.is_needed else 5.0
+        if now - max(self._polled_time, self._latest_time) >= interval:
+            self._polled_time = now
+            self._answer()
+
+    def _post(self, waiting: _Waiting, seconds: float) -> None:
+        if seconds < _POST_AFTER_SECONDS.get(waiting.intent, float("inf")):
+            return
+        if time.monotonic() - self._polled_time < min(seconds / 10, 1.0):
+            return
+        self._polled_time = time.monotonic()
+        post = {
+            "round": waiting.round,
+            "progress": self._progress(),
+            # A rank may take any time to reach a call, as when it loads data.
+            "is_overdue": seconds > ABSENCE_SECONDS and waiting.intent != Intent.CALL,
+        }
+        self._session.ledger.post(f"round/{self._key}", json.dumps(post))
+
+    def _answer(self) -> None:
+        text = self._session.ledger.read_post(f"round/{self._key}")
+        if text is None:
+            return
+        post = json.loads(text)
+        progress = self._progress()
+        is_ahead = any(progress.get(name, 0) > count for name, count in post["progress"].items())
+        lock = self._session.lock
+        if (is_ahead or post["is_overdue"]) and lock.acquire(blocking=False):
+            try:
+                if post["round"] == self._count:  # or the script has joined it meanwhile
+                    self.serve_in_background()
+            except Exception as error:
+                self._session.fail(error)
+            finally:
+                lock.release()
+
+
+class _Background:
+    """The one thread that polls for all contexts of the process."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        self._polled: weakref.WeakValueDictionary[int, Rounds] = weakref.WeakValueDictionary()
+        self._stopped = threading.Event()
+        self._thread: threading.Thread | None = None
+
+    def add(self, rounds: Rounds) -> None:
+        self._polled[id(rounds)] = rounds
+        if self._thread is None and threading.main_thread().is_alive():
+            self._thread = threading.Thread(target=self._run, name=_waits.SERVER, daemon=True)
+            self._thread.start()
+
+    def _run(self) -> None:
+        while not self._stopped.wait(_POLL_SECONDS):
+            self._poll_all()
+
+    def _poll_all(self) -> None:
+        for reference in self._polled.valuerefs():
+            if rounds := reference():
+                with contextlib.suppress(RuntimeError):  # the script has destroyed a process group
+                    rounds.poll()
+
+    def stop(self) -> None:
+        """A thread that is inside PyTorch when the interpreter ends would abort the process."""
+        self._stopped.set()
+        if self._thread:
+            self._thread.join(_JOIN_SECONDS)
+
+
+_background = _Background()
+_session.after_exit.append(_background.stop)
+os.register_at_fork(after_in_child=_background.reset)

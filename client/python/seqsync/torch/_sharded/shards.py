@@ -1,0 +1,124 @@
+"""This rank's shard of a tensor that another rank may ask for, and how that tensor becomes whole.
+
+The two steps are separate, because `fetch` may run on a background thread while the script uses
+the tensor. `reads.py` decides when they happen.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from seqsync.torch import _compat
+from seqsync.torch._sharded import moves, views
+from seqsync.torch._sharded.call import running
+from seqsync.torch._sharded.tensor import Origin, Sharded, ViewFamily, adopt, is_split, like_part
+from seqsync.torch._transport.memory import checksum
+
+
+class Name(NamedTuple):
+    model: str
+    number: int
+
+
+class State(NamedTuple):
+    """What the ranks compare before a transfer."""
+
+    layout: str
+    has_head: bool
+    is_fetched: bool
+
+
+class Shard:
+    """Serves a tensor and its views, and outlives them. It keeps no autograd graph alive."""
+
+    def __init__(self, name: Name, family: ViewFamily) -> None:
+        self.name = name
+        self._family = weakref.ref(family)
+        self._written: torch.cuda.Event | None = None
+        self._rows: Tensor | None = None  # of all ranks, on the host
+        self._from_head = False
+        self._is_fetched = False
+
+    def update(self, detached: Sharded) -> None:
+        """Takes the present values of the tensor."""
+        self._tensor = detached
+        if detached.device.type == "cuda":
+            self._written = torch.cuda.current_stream(detached.device).record_event()
+
+    @property
+    def is_held(self) -> bool:
+        """Whether this rank's script still has the tensor or a view of it."""
+        return self._family() is not None
+
+    def state(self) -> State:
+        x = self._tensor
+        layout = repr((x.shape, x.dtype, x.axes, checksum(x.owner.ranks)))
+        return State(layout, x.head is not None, self._is_fetched)
+
+    def fetch(self, gather: Callable[[Tensor, Sequence[int]], Tensor], from_head: bool) -> None:
+        """Receives the rows of all ranks. For logits, the far smaller input of the head will do."""
+        x = self._tensor
+        with self._beside_the_script():
+            own = moves.as_rows(x.head.hidden.held if from_head else x.held, x.axes).cpu()
+        self._rows = gather(own, x.owner.layout.counts)
+        self._from_head = from_head
+        self._is_fetched = True
+
+    @contextlib.contextmanager
+    def _beside_the_script(self) -> Iterator[None]:
+        """The script's CUDA stream may be stuck in a collective that waits for the reader."""
+        if self._written is None:
+            yield
+            return
+        stream = torch.cuda.Stream(self._tensor.device)
+        stream.wait_event(self._written)
+        with torch.cuda.stream(stream):
+            yield
+
+    @_compat.unrecorded
+    def _take_values(self) -> Tensor:
+        assert self._rows is not None
+        x = self._tensor
+        rows = self._rows.to(x.device)
+        self._rows = None
+        if self._from_head:
+            rows = x.head.logits_of(rows)
+        return moves.assemble(x.call, rows, x.shape, x.strides, (x.axes, x.owner))
+
+    def make_whole(self) -> None:
+        """Follows `fetch`. The gradient of the whole tensor goes back to the shards."""
+        family = self._family()
+        if family is None or not is_split(root := family.root):
+            self._rows = None
+            return
+        source = root.axes, root.owner
+        values = self._take_values()
+        whole = moves.convert(root.call, root.held, root.shape, source, ((), None), values=values)
+        if running.script_hook:  # the model goes on with its shards, so only the hook gets a copy
+            running.script_hook.add_copy(family, whole)
+            self._is_fetched = False
+        else:
+            root.forms = {((), None): whole}
+            views.make_whole(root)
+
+    def make_whole_lazily(self) -> None:
+        """Follows `fetch`, if no gradient is needed. Unread logits are never computed."""
+        family = self._family()
+        values = functools.cache(self._take_values)
+        for x in views.members(family.root) if family else ():
+            if is_split(x) and not x.is_stale:
+                x.origin = Origin(views.detached(x))  # for `local_part`
+            adopt(x, like_part(x).detach())
+            x.compute = functools.partial(_view_of, values, x.steps)
+            views.unlink(x)
+
+
+def _view_of(values: Callable[[], Tensor], steps: Sequence[Callable[[Tensor], Tensor]]) -> Tensor:
+    return functools.reduce(lambda x, step: step(x), steps, values())
