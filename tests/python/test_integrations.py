@@ -20,6 +20,7 @@ import pytest
 import torch
 import torch.distributed as dist
 import transformers
+import yaml
 from _models.test_diffusion import attention_of_pytorch_2_4, wan  # noqa: F401
 from _models.test_scripts import gloo
 from _models.test_transformers import PACKS, text, tiny
@@ -583,7 +584,15 @@ def collectives_of_processes(folder, added):
     assert accelerator.process_index == rank // 2
     for call in (dist.broadcast, dist.send, dist.recv, utils.broadcast):
         with pytest.raises(seqsync.UnsupportedError, match="takes 1 for a rank"):
-            call(x, 1)
+            call(x, 3 % accelerator.num_processes)
+    for source in (1, 5 % accelerator.state.num_processes, (accelerator.num_processes - 1) * 2):
+        sent = torch.tensor(rank)
+        dist.broadcast(sent, src=source)
+        assert sent == source
+    settings = {"groups": accelerator.num_processes}
+    assert yaml.safe_dump(settings) == "groups: 2\n"
+    torch.save(settings, folder / f"{rank}.pt")
+    assert torch.load(folder / f"{rank}.pt", weights_only=True) == {"groups": 2}
 
     with warnings.catch_warnings():
         warnings.simplefilter("error", seqsync.SeqsyncWarning)

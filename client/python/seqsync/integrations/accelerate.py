@@ -85,9 +85,10 @@ class Groups:
 
     @property
     def num_processes(self) -> int:
-        if _calling_package() == "accelerate":  # as for the files of FSDP, or for DeepSpeed
+        package = _calling_package()
+        if package == "accelerate":  # as for the files of FSDP, or for DeepSpeed
             return int(self.state.num_processes)
-        return int(self.state.num_processes) // self.cp_size
+        return self._in_groups(self.state.num_processes, package)
 
     @property
     def process_index(self) -> int:
@@ -95,7 +96,13 @@ class Groups:
         if package == "accelerate":
             return int(self.state.process_index)
         script.knows_group |= collectives.is_script(package)
-        return int(self.state.process_index) // self.cp_size
+        return self._in_groups(self.state.process_index, package)
+
+    def _in_groups(self, ranks: int, package: str) -> int:
+        number = ranks // self.cp_size
+        if 1 < self.cp_size < self.state.num_processes and collectives.is_script(package):
+            return collectives.GroupNumber(number)
+        return number
 
     def _check_shares(self, data: Any) -> None:
         """Refuses to drop results of `split_between_processes`. Collective after that method."""

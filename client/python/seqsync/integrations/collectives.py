@@ -8,6 +8,7 @@ The same calls are right with the numbers of `accelerator.state`, so most draw o
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import functools
 import inspect
@@ -31,6 +32,37 @@ _ADDRESSED = "broadcast broadcast_object_list scatter scatter_object_list send r
 _ADDRESSED += ["send_object_list", "recv_object_list"]
 _GATHERS = "gather gather_object all_gather all_gather_into_tensor all_gather_object".split()
 _SUMS = "reduce all_reduce reduce_scatter reduce_scatter_tensor".split()
+
+
+class _EqualToInt(type):
+    """YAML and OmegaConf look up the exact type of a value, and would refuse a subclass."""
+
+    def __eq__(cls, other: object) -> bool:
+        return other is cls or other is int
+
+    def __hash__(cls) -> int:
+        return hash(int)
+
+
+def _keeping_type(operator: Callable[[int, int], int]) -> Callable[[int, int], int]:
+    def apply(self: int, other: int) -> int:
+        result = operator(self, other)
+        return result if result is NotImplemented else GroupNumber(result)
+
+    return apply
+
+
+class GroupNumber(int, metaclass=_EqualToInt):
+    """Counts groups, as in `i % num_processes`. A product, as with `cp_size`, may be a rank."""
+
+    __add__ = _keeping_type(int.__add__)
+    __radd__ = _keeping_type(int.__radd__)
+    __sub__ = _keeping_type(int.__sub__)
+    __mod__ = _keeping_type(int.__mod__)
+    __rmod__ = _keeping_type(int.__rmod__)
+
+    def __reduce__(self) -> tuple[type[int], tuple[int]]:
+        return int, (int(self),)
 
 
 @dataclasses.dataclass
@@ -58,19 +90,46 @@ def is_script(package: str) -> bool:
 
 @functools.cache
 def watch(calling_package: Callable[[], str]) -> None:
-    """Wraps the collectives, also where the script has imported them by name."""
-    wrappers = {}
+    """Wraps the collectives and `torch.save`, also where the script has imported them by name."""
+    wrappers = {id(torch.save): _saving_plain_ints(torch.save)}
     for module in (dist, utils):
         for name in (*_ADDRESSED, *_GATHERS, *_SUMS):
             if collective := getattr(module, name, None):
                 wrappers[id(collective)] = _watched(collective, module, name, calling_package)
     scripts = [x for name, x in sys.modules.copy().items() if is_script(name.partition(".")[0])]
-    for module in (dist, utils, *scripts):
+    for module in (torch, dist, utils, *scripts):
         if type(module) is not types.ModuleType:  # a lazy module would load itself
             continue
         for name, value in vars(module).copy().items():
             if id(value) in wrappers:
                 setattr(module, name, wrappers[id(value)])
+
+
+def _saving_plain_ints(save: Callable[..., None]) -> Callable[..., None]:
+    """`torch.load` with `weights_only` would refuse the pickle of a `GroupNumber`."""
+
+    @functools.wraps(save)
+    def saving(obj: object, *args: Any, **kwargs: Any) -> None:
+        save(_with_plain_ints(obj), *args, **kwargs)
+
+    return saving
+
+
+def _with_plain_ints(value: Any, outer: tuple[int, ...] = ()) -> Any:
+    """Copies only containers that change. `outer` has the ids of those around `value`."""
+    if type(value) is GroupNumber:
+        return int(value)
+    is_tuple = type(value) is tuple
+    if id(value) in outer or not (is_tuple or isinstance(value, dict | list)):
+        return value
+    result = value
+    for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+        plain = _with_plain_ints(item, (*outer, id(value)))
+        if plain is not item:
+            if result is value:
+                result = list(value) if is_tuple else copy.copy(value)
+            result[key] = plain
+    return tuple(result) if is_tuple else result
 
 
 def _watched(
@@ -107,7 +166,8 @@ def _check_address(title: str, arguments: dict[str, Any]) -> None:
         "groups; use those of accelerator.state, which count ranks, and pass the function of "
         "torch.distributed group=torch.distributed.group.WORLD"
     )
-    if script.knows_group:  # and so may have produced the data on the ranks of that group
+    # A script that knows its group may have produced the data on the ranks of that group.
+    if type(number) is GroupNumber and script.knows_group:
         raise UnsupportedError(text)
     script.warn_once("address", text)
 
