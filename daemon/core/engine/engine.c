@@ -111,6 +111,12 @@ static struct engine_job *find_worker(const struct engine *engine, uint32_t work
 
 static void on_hello(struct engine *engine, const struct event *event)
 {
+    /* Handles count up, so most are known to be new without a search through all workers. */
+    if (event->hello.worker > engine->worker_max) {
+        engine->worker_max = event->hello.worker;
+        join_hello(engine, event);
+        return;
+    }
     uint32_t local;
     struct engine_job *job = find_worker(engine, event->hello.worker, &local);
     struct job_end end;

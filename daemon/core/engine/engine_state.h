@@ -24,6 +24,7 @@ struct engine {
     struct formings formings; /* at the conductor */
     struct engine_job *jobs[ENGINE_JOBS_MAX];
     uint32_t slots;         /* of these three tables, only so many have ever been used */
+    uint32_t worker_max;    /* the highest handle that has said hello */
     uint64_t dropped;       /* events and messages about what is no more */
     struct records records; /* at the conductor */
 };
