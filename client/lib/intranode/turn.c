@@ -33,9 +33,16 @@
  */
 #define TURN_SPINS 32
 #define TURN_YIELDS 100
-/* On a busy machine each offer costs a time slice. After this long, sleeping is cheaper, and the
- * caller can be interrupted in time. */
-#define TURN_YIELD_NS 10000000
+/*
+ * On a busy machine each offer costs a time slice, whereas a sleeper runs as soon as it is woken.
+ * So once the offers of a wait have taken TURN_YIELD_NS, the process makes none for
+ * TURN_BACKOFF_FACTOR times as long as they took. That bounds their share of its time.
+ */
+#define TURN_YIELD_NS 500000
+#define TURN_BACKOFF_FACTOR 16
+#define TURN_BACKOFF_MAX_NS 1000000000
+
+static _Atomic int64_t backoff_until_ns;
 
 _Static_assert(SEQSYNC_LOCAL_RANKS_MAX <= STATE_COUNT, "the count of ranks has its bits");
 /* A futex has 32 bits: it is the lower half of the state, where all that may change is. */
@@ -149,10 +156,35 @@ static int state_sleep(_Atomic uint64_t *state, uint64_t number, uint32_t patien
     return state_settle(state, number, STATE_DAEMON);
 }
 
+static int64_t monotonic_ns(void)
+{
+    struct timespec now;
+
+    clock_gettime(CLOCK_MONOTONIC, &now);
+    return (int64_t)now.tv_sec * 1000000000 + now.tv_nsec;
+}
+
+/* Offers the processor to others, in a wait whose offers began at @first_ns. Returns false without
+ * doing so if sleeping is cheaper. */
+static bool try_yield(int64_t first_ns)
+{
+    if (first_ns < atomic_load_explicit(&backoff_until_ns, memory_order_relaxed)) {
+        return false;
+    }
+    sched_yield();
+    const int64_t now_ns = monotonic_ns();
+    if (now_ns - first_ns > TURN_YIELD_NS) {
+        int64_t backoff_ns = TURN_BACKOFF_FACTOR * (now_ns - first_ns);
+        backoff_ns = backoff_ns < TURN_BACKOFF_MAX_NS ? backoff_ns : TURN_BACKOFF_MAX_NS;
+        atomic_store_explicit(&backoff_until_ns, now_ns + backoff_ns, memory_order_relaxed);
+    }
+    return true;
+}
+
 int seqsync__turn_wait(_Atomic uint64_t *state, uint64_t number,
                        const struct seqsync__patience *patience, bool help)
 {
-    struct timespec first = {0}, now;
+    int64_t first_ns = 0;
 
     for (uint32_t i = 0; i < patience->spins + patience->yields; i++) {
         const uint64_t seen = atomic_load_explicit(state, memory_order_acquire);
@@ -166,13 +198,10 @@ int seqsync__turn_wait(_Atomic uint64_t *state, uint64_t number,
             spin_pause();
             continue;
         }
-        clock_gettime(CLOCK_MONOTONIC, &now);
-        first = i == patience->spins ? now : first;
-        if ((now.tv_sec - first.tv_sec) * 1000000000 + now.tv_nsec - first.tv_nsec >
-            TURN_YIELD_NS) {
+        first_ns = i == patience->spins ? monotonic_ns() : first_ns;
+        if (!try_yield(first_ns)) {
             break;
         }
-        sched_yield();
     }
     return state_sleep(state, number, patience->ms, help);
 }
