@@ -1,6 +1,7 @@
 """`seqctl run --restart` and `seqsync-trainer --min-ranks` of build/release under kill -9."""
 
 import contextlib
+import fcntl
 import json
 import os
 import re
@@ -133,13 +134,19 @@ def test_an_elastic_job_has_the_bits_of_an_undisturbed_one(
 def test_a_failure_while_the_results_are_written(
     tmp_path: Path, undisturbed: Run, victim: int | str
 ) -> None:
-    with start(tmp_path, "-n 3 -w 5 --restart 1", *TRAINER, "--min-ranks", "5") as run:
-        run.expect("step 1/")
-        assert run.kill(victim, after="after the training") == 1
-        run.finish()
+    # Rank 0 prints its summary into a full pipe, so the job cannot end before the signal comes.
+    os.mkfifo(tmp_path / "printed")
+    command = "sh", "-c", 'exec stdbuf -o0 "$@" >printed', "sh", *TRAINER, "--json"
+    with open(tmp_path / "printed", "r+b", buffering=0) as pipe:
+        capacity = fcntl.fcntl(pipe, fcntl.F_GETPIPE_SZ)
+        pipe.write(bytes(capacity))
+        with start(tmp_path, "-n 3 -w 5 --restart 1", *command, "--min-ranks", "5") as run:
+            run.expect("step 1/")
+            assert run.kill(victim, after="after the training") == 1
+            run.expect(r"\(restart 1 of 1\)")
+            pipe.read(capacity)
+            run.finish()
     assert run.results() == undisturbed.results()
-    if "(restart 1 of 1)" not in run.said:
-        pytest.skip("the job ended before the signal came")
 
 
 def test_a_replacement_for_a_complete_job_is_ended(tmp_path: Path) -> None:
