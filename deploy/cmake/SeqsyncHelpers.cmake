@@ -60,19 +60,24 @@ function(seqsync_compares)
     endif()
 endfunction()
 
+# seqsync_test_cases(name program pattern ...): a test of those cases of a cmocka program that match.
+function(seqsync_test_cases name program)
+    # cmocka takes one pattern at a time, and passes if it matches nothing.
+    add_test(NAME ${name} COMMAND sh -ec [[for pattern; do "$0" "$pattern"; done]] $<TARGET_FILE:${program}> ${ARGN})
+    set_tests_properties(${name} PROPERTIES FAIL_REGULAR_EXPRESSION " 0 test\\(s\\) run")
+endfunction()
+
 # seqsync_test(name LABEL unit ... TIMEOUT 60 SOURCES test_x.c ... LINK lib ...): a cmocka program run by ctest.
 # docs/testing.md lists the labels. SANITIZED_CASES pattern ...: under a sanitizer, only the cases that match are run.
+# SAMPLE_CASES pattern ...: these cases of a thorough test are also the test name_sample, which is not thorough.
 function(seqsync_test name)
-    cmake_parse_arguments(ARG "" "TIMEOUT" "LABEL;SANITIZED_CASES;SOURCES;LINK" ${ARGN})
+    cmake_parse_arguments(ARG "" "TIMEOUT" "LABEL;SAMPLE_CASES;SANITIZED_CASES;SOURCES;LINK" ${ARGN})
     seqsync_program(${name} SOURCES ${ARG_SOURCES} LINK ${ARG_LINK} cmocka)
     # At -O3 the tests' own code takes longer to compile than the product. Sources of the product keep their flags.
     list(FILTER ARG_SOURCES INCLUDE REGEX "(^|/)test_[^/]*$")
     set_property(SOURCE ${ARG_SOURCES} APPEND PROPERTY COMPILE_OPTIONS $<$<CONFIG:Release>:-O1>)
     if(SEQSYNC_SANITIZE AND ARG_SANITIZED_CASES)
-        # cmocka takes one pattern at a time, and passes if it matches nothing.
-        add_test(NAME ${name} COMMAND sh -ec [[for pattern; do "$0" "$pattern"; done]] $<TARGET_FILE:${name}>
-            ${ARG_SANITIZED_CASES})
-        set_tests_properties(${name} PROPERTIES FAIL_REGULAR_EXPRESSION " 0 test\\(s\\) run")
+        seqsync_test_cases(${name} ${name} ${ARG_SANITIZED_CASES})
     else()
         add_test(NAME ${name} COMMAND ${name})
     endif()
@@ -87,4 +92,9 @@ function(seqsync_test name)
         math(EXPR cost "${cost} + 300")
     endif()
     set_tests_properties(${name} PROPERTIES LABELS "${ARG_LABEL}" TIMEOUT ${ARG_TIMEOUT} COST ${cost})
+    if(ARG_SAMPLE_CASES AND NOT SEQSYNC_SANITIZE)
+        seqsync_test_cases(${name}_sample ${name} ${ARG_SAMPLE_CASES})
+        list(REMOVE_ITEM ARG_LABEL slow thorough)
+        set_tests_properties(${name}_sample PROPERTIES LABELS "${ARG_LABEL}" TIMEOUT ${ARG_TIMEOUT})
+    endif()
 endfunction()

@@ -1,7 +1,8 @@
 set(here ${CMAKE_CURRENT_LIST_DIR})
 seqsync_compares(${here}/group_worker.c)
 seqsync_program(group_worker SOURCES ${here}/group_worker.c LINK seqsync)
-seqsync_test(test_groups LABEL integration slow TIMEOUT 900
+seqsync_test(test_groups LABEL integration slow thorough TIMEOUT 900
+    SAMPLE_CASES "all_kinds_*"
     SANITIZED_CASES "*_named*" "all_kinds_*" "a_group_*" "wrong_arguments_*"
     SOURCES ${here}/test_groups.c
     LINK seqsync_test_support PkgConfig::JANSSON)

@@ -9,5 +9,6 @@ foreach(name numerics numerics_table numerics_lengths)
         LINK test_numerics_jobs seqsync_test_support)
     add_dependencies(test_${name} numerics_worker seqsyncd seqctl)
 endforeach()
-# Minutes under a sanitizer; there test_numerics has as many rank counts, with fewer tokens.
-set_tests_properties(test_numerics_table test_numerics_lengths PROPERTIES LABELS "integration;slow;no-asan")
+# Minutes under a sanitizer; there test_scenarios and test_hosts run the same worker.
+set_tests_properties(test_numerics test_numerics_table test_numerics_lengths
+    PROPERTIES LABELS "integration;slow;thorough;no-asan")

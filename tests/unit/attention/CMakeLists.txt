@@ -56,3 +56,5 @@ foreach(kernels portable avx2)
             LABELS unit TIMEOUT 300 ENVIRONMENT SEQSYNC_KERNELS=${kernels})
     endforeach()
 endforeach()
+# Its vector kernels are not instrumented, so it would only repeat test_attention.
+set_property(TEST test_attention_avx2 APPEND PROPERTY LABELS no-asan)

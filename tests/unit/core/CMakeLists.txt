@@ -7,6 +7,7 @@ foreach(source ${core_tests})
     get_filename_component(name ${source} NAME_WE)
     seqsync_test(${name} LABEL unit TIMEOUT 60 SOURCES ${source} LINK seqsync_core m)
 endforeach()
+target_link_libraries(test_engine_hostile PRIVATE engine_memory)
 seqsync_test(test_quota LABEL unit SOURCES test_quota.c LINK seqsync_core)
 seqsync_test(test_control_log LABEL unit SOURCES test_control_log.c LINK seqsync_cluster)
 # Half a minute each under valgrind.

@@ -10,3 +10,4 @@ target_link_options(test_plan_memory PRIVATE -Wl,--wrap=calloc -Wl,--wrap=reallo
 seqsync_test(test_batch_plan LABEL unit SOURCES test_batch_plan.c LINK seqsync_proto test_plan_fixture)
 set_property(TEST test_plan APPEND PROPERTY LABELS valgrind)
 set_property(TEST test_plan_property APPEND PROPERTY LABELS slow)
+set_property(TEST test_plan_mutation test_plan_property APPEND PROPERTY LABELS thorough)
