@@ -81,6 +81,43 @@ def outside_custom_forward() -> contextlib.AbstractContextManager[Any]:
     return torch.autograd.forward_ad._set_fwd_grad_enabled(not torch.is_inference_mode_enabled())
 
 
+next_node_number: Callable[[], int] = torch._C._autograd._get_sequence_nr
+SHOWS_SAVED_TENSORS = hasattr(torch._C._autograd.SavedTensor, "unpack_hook")
+
+
+def node_number(node: Any) -> int:
+    """Each thread numbers its autograd nodes in the order of their creation."""
+    return int(node._sequence_nr())
+
+
+@functools.lru_cache(1024)
+def _saved_names(kind: type) -> list[str]:
+    return [name for name in dir(kind) if name.startswith("_raw_saved_")]
+
+
+def saved_by(node: Any) -> list[Tensor] | None:
+    """The tensors that `node` keeps, or None if a hook hides them. It runs no hook."""
+    tensors = []
+    for name in _saved_names(node.__class__):
+        try:
+            found = getattr(node, name)
+        except RuntimeError:  # a backward pass has freed them
+            continue
+        for saved in filter(None, found if isinstance(found, tuple) else [found]):
+            if getattr(saved.unpack_hook, "__module__", None) == checkpoint.__name__:
+                continue
+            if isinstance(saved.data, Tensor):
+                tensors.append(saved.data)
+            elif saved.unpack_hook is not None:
+                return None
+    return tensors
+
+
+def uses_compile() -> bool:
+    """Whether this process has called `torch.compile`."""
+    return any(torch._dynamo.eval_frame.cached_backends.values())
+
+
 def in_transform() -> bool:
     """Whether the caller runs under `torch.vmap` or another transform of `torch.func`."""
     return torch._C._are_functorch_transforms_active()
