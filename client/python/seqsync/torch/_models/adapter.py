@@ -27,6 +27,7 @@ from seqsync.torch._models.global_loss import with_global_loss
 from seqsync.torch._models.padding import Padding
 from seqsync.torch._models.report import RecordedCall, StepRecord, largest_gather
 from seqsync.torch._models.structure import Inputs, as_arguments, by_name, map_tensors, tensors_of
+from seqsync.torch._models.unsplit_flops import LayerFlops
 from seqsync.torch._models.wrap import Wrapping, is_wrapped, patched, wrap, wrapped
 from seqsync.torch._sharded import foreign, functions
 from seqsync.torch._sharded.call import (
@@ -36,6 +37,7 @@ from seqsync.torch._sharded.call import (
     running,
     trusted,
 )
+from seqsync.torch._sharded.observer import observing
 from seqsync.torch._sharded.reads import Reads, share
 from seqsync.torch._sharded.tensor import Sharded, form, is_split
 
@@ -104,6 +106,7 @@ class Adapter:
     is_verified = False  # a comparison with the unsplit model has begun
     is_passing = False  # an unsplit call is running
     has_warned = False  # of a training call that is split too little
+    has_warned_of_method = False  # that calls a submodule unsplit, without gradients
     was_asked = False  # for an unsplit one, with `unsplit`
     roots: tuple[nn.Module, ...] = ()  # whose calls are split also without gradients
     members: frozenset[nn.Module] | set[nn.Module] = frozenset()  # those that are wrapped
@@ -261,13 +264,22 @@ class Adapter:
     def _run_unsplit(
         self, module: nn.Module, args: Any, kwargs: Any, reason: str | None
     ) -> Wrapping:
-        with patched(self, "is_passing", True), functions.entered(None):
-            result = yield args, kwargs
+        flops = LayerFlops()
+        is_inference = reason is None and not torch.is_grad_enabled()  # such as generate()
+        measurement = self.record.measurement(module)
+        with patched(self, "is_passing", True), functions.entered(None), observing(measurement):
+            with contextlib.nullcontext() if is_inference else flops.counting():
+                result = yield args, kwargs
         trained = [x for x in tensors_of(result).values() if type(x) is Tensor and x.grad_fn]
-        if reason is None:
-            self.record.add_unsplit(module, "it is inside unsplit() or generate()", trained)
-        else:
-            self.record.add_unsplit(module, reason or _why_not_worth(trained), trained)
+        why = "it is inside unsplit() or generate()" if reason is None else reason
+        self.record.add_unsplit(module, why or _why_not_worth(trained), trained, flops.total)
+        if measurement and trained:
+            if _compat.in_checkpoint():  # which keeps the inputs
+                for x in tensors_of((args, kwargs)).values():
+                    measurement.keep(x)
+            self.record.add_activations(measurement, trained)
+        if reason == "":
+            self._warn_of_autoencoder(module, (args, kwargs))
         # The trainable parameters may be outside the model, as in prefix tuning.
         if reason and trained and not _compat.in_backward():
             self._warn(f"runs unsplit and saves no memory or time: {reason}", trains=True)
@@ -340,6 +352,19 @@ class Adapter:
                 trains=True,
             )
 
+    def _warn_of_autoencoder(self, module: nn.Module, inputs: object) -> None:
+        """Methods such as `vae.encode` bypass `forward`, so that nothing may ever be split."""
+        if self.latest or self.per_rank or self.has_warned_of_method or torch.is_grad_enabled():
+            return
+        has_images = any(x.ndim > 3 for x in tensors_of(inputs).values())
+        if has_images and any(map(_is_stack, module.modules())):
+            self.has_warned_of_method = True
+            warn(
+                f"{type(module).__name__} runs unsplit and saves no memory or time, since it is "
+                "called without gradients and outside the model's forward; parallelize that "
+                "module in place of the model, as in parallelize(vae.encoder)"
+            )
+
     def _note_unsplit(self, reason: str | None, inputs: Inputs) -> None:
         """Before a call that runs whole: for `reason`, or because the user has asked for it."""
         is_asked, control = reason is None, Control(self.context)
@@ -361,6 +386,7 @@ class Adapter:
             return
         if trains or any(p.requires_grad for p in self.context.module.parameters()):
             self.has_warned = True
+            self.record.has_warned = True
             warn(f"a training call of {type(self.roots[-1]).__name__} {text}")
 
     # Split calls
@@ -453,7 +479,8 @@ class Adapter:
                 args, kwargs = as_arguments(marked, positional)
                 return (yield from family_of(module).forward(module, args, kwargs, hints))
 
-        with call.running(device), functions.watching_plain_tensors():
+        measurement = self.record.measurement(module)
+        with call.running(device), functions.watching_plain_tensors(), observing(measurement):
             libraries = [m for m in module.modules() if family_of(m) is not _ANY_MODEL]
             call.skips = self._padding.may_skip(module, libraries, inputs, previous)
             hooks.note(call, self.per_rank)
@@ -464,6 +491,8 @@ class Adapter:
             outputs.unwrap_state(module)
             _compare_at_end(call, module)
         self.record.add_split(module, call)
+        if measurement:
+            self.record.add_activations(measurement, tensors_of(result).values())
         share = call.flops[True] / max(call.flops.total(), 1)
         if share < 0.5 and torch.is_grad_enabled() and call.group.size > 1:
             shape = tuple(max((x.shape for x in tensors), key=torch.Size.numel, default=()))

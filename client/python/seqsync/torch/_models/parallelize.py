@@ -143,10 +143,14 @@ def explain(model: nn.Module) -> Report:
 
     Returns:
         A named tuple. `split_share` is the share of the FLOPs of matrix products, convolutions and
-        attention that ran on parts, in the step's split calls. `bytes_moved` is what this rank has
-        received in the last of them, besides the K/V of attention. `gathers` lists the `operator`,
-        `source` line and `bytes` of every gather of that call, the largest first. The attribute
-        `unsplit` lists the `module`, `reason` and number of `calls` that ran unsplit.
+        attention that ran on parts, among those that the step has counted. `bytes_moved` is what
+        this rank has received in the last split call, besides the K/V of attention. `gathers` lists
+        the `operator`, `source` line and `bytes` of every gather of that call, the largest first.
+        It has further attributes. `unsplit` lists the `module`, `reason` and number of `calls` that
+        ran unsplit. `kernels` lists the gathers for kernels, whose FLOPs are unknown, and
+        `other_layers` the layers outside the step's calls. `activation_share` estimates what this
+        rank keeps for the backward pass over what one process keeps, or is None if that was not
+        counted. It is from training step `measured_step`, the latest power of two.
 
     Raises:
         Error: The model is not parallelized, or has not been called.
@@ -160,7 +164,7 @@ def explain(model: nn.Module) -> Report:
     if adapter.record.is_empty:
         raise Error(f"{type(model).__name__} has had no split call yet")
     call = adapter.latest
-    print(report := adapter.record.report(call))
+    print(report := adapter.record.report(adapter.context.module, call))
     if call and (speeds := call.control.planned_for):
         print(describe_link(speeds, is_given=bool(call.context.speeds.bandwidth)))
     return report

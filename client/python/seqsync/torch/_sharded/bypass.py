@@ -25,6 +25,7 @@ def run(op: Op, sharded: list[Sharded], targets: list[Tensor]) -> Any:
         ctx = frame.f_locals.get("ctx") if frame.f_code.co_name == "forward" else None
         if isinstance(ctx, torch.autograd.function.BackwardCFunction):
             in_kernel = True
+            op.call.operator = type(ctx).__name__.removesuffix("Backward")
             if any(map(_needs_gradient, sharded)) and not hasattr(ctx, "_seqsync_averages"):
                 mean = functools.partial(each_tensor, function=op.call.group.mean)
                 vars(ctx)["_seqsync_averages"] = ctx.register_prehook(mean)

@@ -15,7 +15,8 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import CheckpointFunction
 
 from seqsync.torch import _compat
-from seqsync.torch._sharded import foreign, reads, views
+from seqsync.torch._sharded import foreign, observer, reads, views
+from seqsync.torch._sharded.activations import measuring
 from seqsync.torch._sharded.call import Scope, SplitCall, is_bypassed, running, trusted
 from seqsync.torch._sharded.dispatch import dispatch
 from seqsync.torch._sharded.operators import BY_TARGET, Op, each_tensor, tensors_in
@@ -159,6 +160,9 @@ class _Resumed:
         # A mask that has not been built is no input to save, since a checkpoint would detach it.
         self.masks = {i: x for i, x in enumerate(args) if type(x) is Sharded and x.note is not None}
         parts, self.layouts = _strip([None if i in self.masks else x for i, x in enumerate(args)])
+        if measurement := measuring.current:
+            for part in tensors_in(parts, []):
+                measurement.keep(part)
         return parts
 
     @functools.partial(_compat.uncompiled, recursive=False)
@@ -268,6 +272,9 @@ def _apply(cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
 
     def on_whole(*plain: Any, **options: Any) -> Any:
         is_shared = running.call is not None or any(map(is_split, sharded))
+        if any(map(is_split, sharded)) and call.group.size > 1 and not _compat.in_backward():
+            call.operator = cls.__name__
+            call.count_gather(0)  # lists it even if an earlier operator has gathered its operands
         copies = [(x, form(x)) for x in sharded if is_tracked(x) and x.filled is None]
         before = _checksums([copy for _, copy in copies])
         result = on_parts(*plain, **options)
@@ -286,7 +293,9 @@ def _apply(cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         finally:
             op.func = on_whole
 
-    result = dispatch(on_whole, args, kwargs, cls.__name__, rule and rule._replace(apply=by_rule))
+    own_rule = rule and rule._replace(apply=by_rule)
+    run = functools.partial(dispatch, on_whole, args, kwargs, cls.__name__, own_rule)
+    result = observer.observe(cls.__name__, (args, kwargs), run)
     for x, copy in written:
         _keep_write(x, copy)
     return result

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from seqsync.torch import _compat
 from seqsync.torch._sharded import geometry, moves
+from seqsync.torch._sharded.activations import measuring
 from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._sharded.moves import Axes
 from seqsync.torch._sharded.owner import Owner, deciding_axis
@@ -182,7 +183,16 @@ def make(call: SplitCall, held: Tensor, axes: Axes = (), owner: Owner | None = N
             None if held.is_contiguous() else held.stride(),
             _compat.version(held),
         )
+    if (measurement := measuring.current) and not measurement.in_operator:
+        # Code that is no operator has computed it, such as a module that runs on plain parts.
+        measurement.note(held, scale_of(x))
+        measurement.end_span(scale_of(x))
     return x
+
+
+def scale_of(x: Tensor) -> float:
+    """The size of `x` over that of this rank's part."""
+    return x.owner.total / max(x.owner.count, 1) if is_split(x) else 1
 
 
 def make_simplest(call: SplitCall, held: Tensor, axes: Axes, owner: Owner) -> Sharded:

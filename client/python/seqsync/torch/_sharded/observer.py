@@ -1,0 +1,79 @@
+"""Tells a measurement of activations which operators ran on parts, and on which tensors."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import Any, TypeVar
+
+from torch import Tensor
+
+from seqsync.torch import _compat
+from seqsync.torch._sharded import dispatch
+from seqsync.torch._sharded.activations import WHOLE, Cause, Measurement, Value, measuring
+from seqsync.torch._sharded.call import source_line
+from seqsync.torch._sharded.operators import tensors_in
+from seqsync.torch._sharded.tensor import Sharded, is_split, scale_of
+
+T = TypeVar("T")
+
+RULE_REMEDY = "if it does not mix tokens, give it a rule with seqsync.torch.register_rule"
+_CHECKPOINT_REMEDY = "checkpoint the layers around it"
+
+
+@contextlib.contextmanager
+def observing(measurement: Measurement | None) -> Iterator[None]:
+    """Replaces the entry point of operators, so that calls without a measurement pay nothing."""
+    outer = measuring.current
+    entry = Sharded.on_function
+    measuring.current = measurement
+    if measurement:
+        Sharded.on_function = staticmethod(_on_function)
+    try:
+        yield
+    finally:
+        measuring.current = outer
+        if measurement:
+            Sharded.on_function = staticmethod(entry)
+
+
+@_compat.uncompiled
+def _on_function(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+    name = getattr(func, "__name__", "an operator")
+    return observe(name, (args, kwargs), lambda: dispatch.on_function(func, args, kwargs))
+
+
+def observe(name: str, arguments: object, run: Callable[[], T]) -> T:
+    """Runs an operator. Those that its rule calls count as a part of it."""
+    measurement = measuring.current
+    if measurement is None or measurement.in_operator:
+        return run()
+    operands = tensors_in([arguments], [])
+    values = [_note(measurement, x, WHOLE) for x in operands]
+    measurement.end_span()
+    measurement.in_operator = True
+    try:
+        result = run()
+    finally:
+        measurement.in_operator = False
+    results = tensors_in([result], [])
+    parts = list(filter(is_split, operands))
+    ungathered = [x for x in parts if ((), None) not in (x.forms or ())]
+    split = next(filter(is_split, (*results, *ungathered)), None)
+    remedy = RULE_REMEDY if split is None else _CHECKPOINT_REMEDY
+    cause = Cause(f"{name} at {source_line()}", remedy) if parts or split is not None else WHOLE
+    for x in (*operands, *results):
+        _note(measurement, x, cause)
+    if split is None:
+        measurement.end_span(1, cause)
+    else:
+        measurement.end_span(scale_of(split), cause, values)
+    return result
+
+
+def _note(measurement: Measurement, x: Tensor, cause: Cause) -> Value:
+    if type(x) is not Sharded:
+        return measurement.note(x, 1, cause)
+    if x.head or x.compute:  # it has no memory yet
+        return Value(x.numel() * x.dtype.itemsize, cause)
+    return measurement.note(x.held, scale_of(x), cause, (x.forms or {}).values())

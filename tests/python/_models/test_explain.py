@@ -1,0 +1,153 @@
+"""`explain` and the warning on small savings agree with what a step really keeps and computes."""
+
+import warnings
+
+import pytest
+import torch
+from parity import assert_same_gradients, pair
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+from _models.test_transformers import text, tiny
+from _models.test_verify import Applies
+from seqsync import SeqsyncWarning
+from seqsync.torch import _compat, explain, parallelize
+
+counts_activations = pytest.mark.skipif(
+    not _compat.SHOWS_SAVED_TENSORS, reason="this PyTorch does not show saved tensors"
+)
+
+
+def saved_bytes(model, step):
+    storages = {}
+
+    def keep(x):
+        storages[x.untyped_storage().data_ptr()] = x.untyped_storage()
+        return x.detach()
+
+    with torch.autograd.graph.saved_tensors_hooks(keep, lambda x: x):
+        step(model).backward()
+    for weight in model.parameters():
+        storages.pop(weight.data_ptr(), None)
+    return sum(storage.nbytes() for storage in storages.values())
+
+
+def check_share(model, step, cause=None):
+    model, reference = pair(model)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        for _ in range(2):
+            step(model).backward()
+    claimed = explain(model).activation_share
+    measured = saved_bytes(model, step) / saved_bytes(reference, step)
+    print(f"claimed {claimed:.3f}, measured {measured:.3f}")
+    assert measured - 0.02 <= claimed <= measured + 0.1
+    said = [str(x.message) for x in caught if x.category is SeqsyncWarning]
+    assert len(said) == bool(cause), said
+    assert all("saves little memory" in each and cause in each for each in said), said
+
+
+def well_split():
+    for kind in ("llama", "gpt2"):
+        for reentrant in (None, True, False):
+            model = tiny(kind)
+            if reentrant is not None:
+                model.gradient_checkpointing_enable({"use_reentrant": reentrant})
+            batch = text(4, 120)
+            check_share(model, lambda model, batch=batch: model(**batch).loss)
+
+
+@counts_activations
+def test_the_share_of_activations_is_the_measured_one(ranks):
+    ranks(well_split)
+
+
+def badly_split():
+    def convolutions(between):
+        blocks = [nn.Sequential(between(), nn.Conv1d(32, 32, 3, padding=1)) for _ in range(3)]
+        return nn.Sequential(nn.Conv1d(1, 32, 1), *blocks)
+
+    x = torch.linspace(0, 1, 8192).view(1, 1, -1)
+    check_share(convolutions(nn.PReLU), lambda model: model(x).sum(), "prelu at")
+    check_share(convolutions(nn.ReLU), lambda model: model(x).sum(), "conv1d at")
+    model = convolutions(lambda: nn.GroupNorm(8, 32)).bfloat16()
+    check_share(model, lambda model: model(x.bfloat16()).sum(), "group_norm at")
+
+    def block_by_block(model):
+        hidden = torch.ones(1, 4096, 64)
+        for block in model:
+            hidden = hidden + block(hidden)
+        return hidden.mean()
+
+    blocks = [nn.Sequential(nn.LayerNorm(64), nn.Linear(64, 64)) for _ in range(3)]
+    check_share(nn.Sequential(*blocks), block_by_block, "whole inputs")
+
+
+@counts_activations
+def test_a_step_that_saves_little_memory_warns_once(ranks):
+    ranks(badly_split)
+
+
+def undisturbed():
+    model, reference = pair(nn.Sequential(nn.Linear(8, 8), nn.Tanh()))
+    x = torch.randn(1, 64, 8)
+    for each in (model, reference):
+        with torch.autograd.graph.save_on_cpu():
+            each(x).sum().backward()
+    assert_same_gradients(model, reference)
+    assert explain(model).activation_share is None
+    model = parallelize(nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 8)))
+    loss = model(x).sum()
+    nn.init.zeros_(model[1].weight)
+    with pytest.raises(RuntimeError, match="modified by an inplace operation"):
+        loss.backward()
+
+
+def test_counting_leaves_offloading_and_version_checks_alone(ranks):
+    ranks(undisturbed)
+
+
+class Double(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x):
+        return 2 * x
+
+    @staticmethod
+    def backward(ctx, grad):
+        return 2 * grad
+
+
+def kernels():
+    for function in (Double.apply, lambda x: Double.apply(x)):
+        model = parallelize(nn.Sequential(nn.Linear(2, 64), Applies(function)))
+        with pytest.warns(SeqsyncWarning, match="saves no time in Double.*register_rule"):
+            model(torch.randn(1, 4096, 2)).sum().backward()
+        report = explain(model)
+        assert {x.operator for x in report.kernels} == {"Double"}
+        assert "of the FLOPs were split" not in str(report)
+
+
+def test_kernels_on_gathered_operands_are_listed(ranks):
+    ranks(kernels)
+
+
+def direct_calls():
+    torch.compiler.reset()
+    model = nn.Module()
+    model.encoder = nn.Sequential(nn.Sequential(nn.Conv2d(8, 8, 1)))
+    model.block = nn.Sequential(nn.Linear(8, 16))
+    model.head = nn.Sequential(nn.Linear(16, 4))
+    model.last = nn.Linear(4, 1)
+    parallelize(model)
+    with torch.no_grad(), pytest.warns(SeqsyncWarning, match="runs unsplit.*vae.encoder"):
+        x = model.encoder(torch.randn(1, 8, 8, 8)).flatten(2).mT
+    with pytest.warns(SeqsyncWarning, match="checkpointed on its own"):
+        x = checkpoint(model.block, x, use_reentrant=False)
+    model.last(model.head(x)).sum().backward()
+    report = explain(model)
+    assert report.split_share == 16 * 4 / (8 * 8 + 8 * 16 + 16 * 4)
+    assert report.other_layers == ["last"]
+
+
+def test_unsplit_calls_and_single_layers_are_in_the_report(ranks):
+    ranks(direct_calls)
