@@ -48,6 +48,22 @@ def rows_in(module):
     return rows
 
 
+@contextlib.contextmanager
+def rows_of_products():
+    """This rank's rows in each linear layer. A hook would make the model compute its padding."""
+    rows = []
+
+    class Recorder(torch.utils._python_dispatch.TorchDispatchMode):
+        def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+            result = func(*args, **(kwargs or {}))
+            if func.overloadpacket in (torch.ops.aten.mm, torch.ops.aten.addmm):
+                rows.append(len(result))
+            return result
+
+    with Recorder():
+        yield rows
+
+
 class Smooth(nn.Module):
     """Starts as the identity."""
 
@@ -153,9 +169,8 @@ def padding_is_skipped():
     counts = []
     for model in (tiny(), tiny("qwen2"), tiny("mixtral"), eager):
         model, reference = pair(model)
-        rows, largest = rows_in(model.model.layers[0].self_attn.q_proj), Largest()
         batch = text(3, 400, right=(0, 300, 390))
-        with largest:
+        with rows_of_products() as rows, (largest := Largest()):
             model(**batch)
         assert largest.elements < 400 * 400  # no mask and no scores
         compare(model, reference, batch)
@@ -183,14 +198,8 @@ def test_padding_is_not_computed_and_no_mask_is_built(ranks):
     assert [sum(each) for each in zip(*ranks(padding_is_skipped), strict=True)] == [510] * 4
 
 
-def flash_attention_forward(module, q, k, v, attention_mask, sliding_window=None, **options):
-    raise AssertionError("seqsync has not planned this call")
-
-
 def flash_attention():
     """CPUs have no FlashAttention, so its arguments are compared with those of sdpa."""
-    flash_attention_forward.__module__ = "transformers.integrations.flash_attention"
-    transformers.AttentionInterface.register("flash_attention_2", flash_attention_forward)
     model, reference = pair(tiny("qwen2"))
     model.config._attn_implementation_internal = "flash_attention_2"
     bounds = torch.tensor([0, 70, 71, 160], dtype=torch.int32)
@@ -285,8 +294,7 @@ def own_losses():
         hidden = m.model(batch["input_ids"][:, -730:], batch["attention_mask"][:, -730:])[0]
         return (hidden / hidden.norm(dim=-1, keepdim=True) * mask[:, -730:, None]).sum()
 
-    with pytest.warns(UserWarning, match="depends on outputs at padded positions"):
-        unit_vectors(model).backward()
+    both(model, reference, unit_vectors)
 
 
 def test_losses_from_sharded_logits(ranks):
@@ -317,28 +325,25 @@ def wrappers():
 
     batch = text(2, 60, right=(0, 25))
     del batch["labels"]
-    for head, computed in ((pooled, [95, 95]), (tagged, [95, 120, 120])):
-        model, reference = pair(Wrapper(head))
-        rows = rows_in(model.model.model.layers[0].mlp)
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
-            for _ in range(2):
-                both(model, reference, lambda m: m(**batch).square().mean())
-        texts = [str(each.message) for each in caught]
-        assert [text.startswith("gru at ") for text in texts] == [True] * (head is tagged), texts
-        assert [
-            sum(x) for x in zip(*model._seqsync.latest.group.objects(rows), strict=True)
-        ] == computed
+    with pytest.warns(UserWarning, match="depends on outputs at padded positions"):
+        seqsync.torch.parallelize(Wrapper(tagged))(**batch).square().mean().backward()
+    model, reference = pair(Wrapper(tagged))
+    both(model, reference, lambda m: m(**batch, output_hidden_states=True).square().mean())
+    model, reference = pair(Wrapper(pooled))
+    with warnings.catch_warnings(), rows_of_products() as rows:
+        warnings.simplefilter("error")
+        both(model, reference, lambda m: m(**batch).square().mean())
+    assert sum(model._seqsync.latest.group.objects(rows[0])) == 95
     if rank() == 0:
         with torch.no_grad():
             assert_close(model(**batch, use_cache=True), reference(**batch))
 
 
-def test_code_around_a_model_reads_the_padding_of_one_process(ranks):
+def test_a_wrapper_gets_the_logits_of_a_causal_model_without_padding(ranks):
     ranks(wrappers)
 
 
-def second_attempt():
+def hooks_read_padding():
     model = tiny()
     nn.utils.parametrizations.spectral_norm(model.model.layers[0].mlp.up_proj)
     model, reference = pair(model)
@@ -352,8 +357,7 @@ def second_attempt():
         random.seed(0), np.random.seed(0)
         return m(**batch).loss
 
-    with pytest.warns(UserWarning, match="mean at .*test_exactness.* reads padded positions"):
-        both(model, reference, seeded)
+    both(model, reference, seeded)
 
     def kept_by_a_hook(m):
         kept = []
@@ -361,13 +365,11 @@ def second_attempt():
             return m(**batch).loss + 1e3 * kept[0].square().mean()
 
     model, reference = pair(tiny())
-    with pytest.warns(UserWarning, match="square at .* reads a tensor from a hook"):
-        kept_by_a_hook(model)
     both(model, reference, kept_by_a_hook)
 
 
 def test_a_hook_that_reads_padding_gets_it(ranks):
-    ranks(second_attempt)
+    ranks(hooks_read_padding)
 
 
 class Queue(nn.Module):
@@ -384,13 +386,11 @@ class Queue(nn.Module):
 def large_buffers():
     batch = text(2, 60, right=(0, 25))
     del batch["labels"]
-    with pytest.warns(UserWarning, match="reads padded positions"):
-        both(*pair(Queue(in_place=False)), lambda m: m(**batch))
-    with pytest.raises(seqsync.UnsupportedError, match="changed the buffer 'queue' in place"):
-        seqsync.torch.parallelize(Queue(in_place=True))(**batch)
+    for in_place in (False, True):
+        both(*pair(Queue(in_place)), lambda m: m(**batch))
 
 
-def test_a_second_attempt_does_not_change_a_large_buffer_twice(ranks):
+def test_a_wrapper_that_reads_padding_changes_its_buffer_once(ranks):
     ranks(large_buffers)
 
 

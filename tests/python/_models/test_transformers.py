@@ -222,10 +222,8 @@ def encoders():
         model, reference = pair(tiny(kind, auto, **options))
         batch = {**text(3, 50, right=(0, 20, 45)), "labels": torch.tensor([0, 1, 1])}
         actual, expected = (m(**batch, output_hidden_states=True) for m in (model, reference))
-        real = batch["attention_mask"] > 0
         for ours, theirs in zip(actual.hidden_states, expected.hidden_states, strict=True):
-            assert_close(ours[real], theirs[real])
-        assert not actual.hidden_states[-1][~real].any()
+            assert_close(ours, theirs)
         assert_close(actual.logits, expected.logits)
         assert_close(actual.loss, expected.loss)
         actual.loss.backward()
@@ -577,6 +575,9 @@ def fsdp():
         for m in (model, reference):
             m(**batch).loss.backward()
             (m(**batch).loss - m(**other).loss).sigmoid().backward()
+        with torch.no_grad():
+            assert not model(**batch).logits[1, -1].any()  # padding is skipped
+        model.reshard()
         assert model.lm_head.weight.to_local().numel() < reference.lm_head.weight.numel()
         whole = torch.cat([p.grad.full_tensor().flatten() for p in model.parameters()])
         assert_close(whole, gradient(reference))

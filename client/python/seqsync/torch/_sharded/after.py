@@ -10,11 +10,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from seqsync.errors import warn
 from seqsync.torch._sharded import foreign, reads, views
-from seqsync.torch._sharded.call import MIN_TOKENS, agreed, running, source_line
+from seqsync.torch._sharded.call import MIN_TOKENS, agreed, running
 from seqsync.torch._sharded.operators import Op, each_tensor, tensors_in
-from seqsync.torch._sharded.tensor import Sharded, filled, form, is_split
+from seqsync.torch._sharded.tensor import Sharded, form, is_split
 
 GATHERED = object()
 
@@ -76,15 +75,3 @@ def _for_the_script(op: Op, y: Tensor, operands: list[Sharded]) -> Tensor:
         return y
     whole: Tensor = form(y)
     return whole
-
-
-def with_padding(x: Sharded) -> Tensor:
-    """The skipped padding of an output is zeros. A hook expects the values of one process."""
-    if x.owner.has_gaps and not (x.is_output or x.call.has_missed_padding):
-        x.call.has_missed_padding = True
-        warn(
-            f"{x.call.operator} at {source_line()} reads a tensor from a hook, whose padded "
-            "positions were skipped and are zeros; later calls compute them"
-        )
-    result: Tensor = filled(x)
-    return result

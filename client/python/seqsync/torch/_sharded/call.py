@@ -36,6 +36,8 @@ READ_REMEDY = (
 class Scope:
     """A part of a call in which a library's model runs."""
 
+    skips_padding = False
+
     def patches(self) -> contextlib.AbstractContextManager[Any]:
         """In force while the scope runs, and while a checkpoint recomputes a part of it."""
         raise NotImplementedError
@@ -46,10 +48,7 @@ class Scope:
 
 
 class NeedsPadding(BaseException):
-    """An operator reads padding that was skipped. The call starts again and computes it."""
-
-    def __init__(self, operator: str) -> None:
-        super().__init__(f"{operator} at {source_line()}")
+    """An operator reads padding that was skipped. The model starts again and computes it."""
 
 
 class _Running(threading.local):
@@ -82,14 +81,13 @@ class SplitCall(Call):
         )
         self.vocabulary = self.samples = 0  # of the model and of its batch, if they are known
         self.skips = True  # whether it may skip padding
-        self.has_missed_padding = False  # that a tensor from a hook should have had
         self._memo: dict[Hashable, Any] = {}
         self._owners: dict[Owner, Owner] = {}
 
     @property
     def is_skipping(self) -> bool:
         """Whether the running code must not read this call's skipped padding."""
-        return self.skips and running.call is self
+        return running.call is self and running.scope is not None and running.scope.skips_padding
 
     @property
     def ranks_may_differ(self) -> bool:

@@ -13,13 +13,13 @@ from torch.nn import functional as F
 
 from seqsync.errors import Error
 from seqsync.torch import _compat
-from seqsync.torch._sharded import after, functions
+from seqsync.torch._sharded import functions
 from seqsync.torch._sharded.call import agreed
 from seqsync.torch._sharded.dispatch import dispatch
 from seqsync.torch._sharded.operators import BY_TARGET, Op, Rule, tensors_in
 from seqsync.torch._sharded.rules.gradients import source_of
 from seqsync.torch._sharded.rules.spread import choose, parse_terms, run_parts, seed
-from seqsync.torch._sharded.tensor import Sharded, form, is_split
+from seqsync.torch._sharded.tensor import Sharded, filled, form, is_split
 
 T = TypeVar("T", bound=Callable[..., Any])
 
@@ -76,7 +76,7 @@ def whole(x: Tensor) -> Tensor:
             return cast(Tensor, form(x))
         with agreed():
             return whole(x)
-    x = cast(Sharded, after.with_padding(x)) if is_split(x) and not x.call.is_skipping else x
+    x = cast(Sharded, filled(x)) if is_split(x) and not x.call.is_skipping else x
     result: Tensor = form(x)
     if x.forms:  # the script may change it
         x.forms.pop(((), None), None)

@@ -24,7 +24,7 @@ from seqsync.torch._sharded.operators import (
     each_tensor,
     tensors_in,
 )
-from seqsync.torch._sharded.rules.pointwise import POINTWISE, hides_padding, is_pointwise
+from seqsync.torch._sharded.rules.pointwise import POINTWISE, is_pointwise, takes_zeros
 from seqsync.torch._sharded.tensor import (
     Sharded,
     current,
@@ -118,11 +118,8 @@ def dispatch(
         if x.is_stale:
             current(x)
         x.is_used |= trains
-        if x.owner is not None and x.owner.has_gaps:
-            if (not running.scope or x.numel() == x.owner.total) and hides_padding(op, x):
-                zeros[id(x)] = filled(x)
-            elif not x.call.is_skipping:
-                zeros[id(x)] = after.with_padding(x)
+        if x.owner is not None and x.owner.has_gaps and takes_zeros(op, x):
+            zeros[id(x)] = filled(x)
     if zeros:
         args, kwargs = each_tensor((args, kwargs), lambda x: zeros.get(id(x), x))
         return dispatch(func, args, kwargs, name, rule, writes)

@@ -7,21 +7,25 @@ from __future__ import annotations
 
 import functools
 import sys
-from typing import Any
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from seqsync.torch._compat import uncompiled
-from seqsync.torch._sharded.call import is_bypassed, running
+from seqsync.torch._compat import CALL_METHOD, hooks_of, uncompiled, unrecorded
+from seqsync.torch._models.transformers import patches, sources
+from seqsync.torch._models.wrap import patched
+from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
 from seqsync.torch._sharded.rules.attention import Described, attend
+from seqsync.torch._sharded.tensor import form
 
 
-def _bloom(attend: Any, module: Any, x: Tensor, residual: Tensor, **_: Any) -> Any:
+def _bloom(attend: Any, module: Any, qkv: Tensor, residual: Tensor, **_: Any) -> Any:
     source, heads = sys.modules[type(module).__module__], module.num_heads
     out = attend(
-        *module.query_key_value(x).unflatten(2, (heads, 3, -1)).transpose(1, 2).unbind(3),
+        *qkv.unflatten(2, (heads, 3, -1)).transpose(1, 2).unbind(3),
         scale=module.inv_norm_factor,
         dropout=module.attention_dropout.p if module.training else 0,
         alibi_slopes=source.build_alibi_tensor(torch.ones(1, 2), heads, torch.float32)[:, 0, 1],
@@ -35,8 +39,7 @@ def _bloom(attend: Any, module: Any, x: Tensor, residual: Tensor, **_: Any) -> A
     return residual + F.dropout(out, module.hidden_dropout, module.training), None
 
 
-def _mpt(attend: Any, module: Any, x: Tensor, *, position_bias: Tensor, **_: Any) -> Any:
-    qkv = module.Wqkv(x)
+def _mpt(attend: Any, module: Any, qkv: Tensor, *, position_bias: Tensor, **_: Any) -> Any:
     if module.clip_qkv:
         qkv = qkv.clamp(-module.clip_qkv, module.clip_qkv)
     out = attend(
@@ -48,19 +51,58 @@ def _mpt(attend: Any, module: Any, x: Tensor, *, position_bias: Tensor, **_: Any
     return None if out is None else (module.out_proj(out.transpose(1, 2).flatten(2)), None)
 
 
-_FORWARDS = {
-    "transformers.models.bloom.modeling_bloom.BloomAttention": _bloom,
-    "transformers.models.mpt.modeling_mpt.MptAttention": _mpt,
+@unrecorded
+def _fits_bloom(call: SplitCall, module: Any, valid: Tensor, options: dict[str, Any]) -> bool:
+    build = sys.modules[type(module).__module__].build_alibi_tensor
+    dropout = module.attention_dropout
+    if type(dropout) is not nn.Dropout or options.get("head_mask") is not None:
+        return False
+    if patches.in_forward(module, dropout) or patches.in_functions(build):
+        return False
+    if call.has_hooks:  # one on the dropout, on any rank, sees the attention weights
+        counts = call.memo(
+            ("hooks", id(dropout)), lambda: call.group.numbers(len(hooks_of(dropout)))
+        )
+        if any(count for (count,) in counts):
+            return False
+    bias = form(options.get("alibi"))
+    if bias is None or bias.requires_grad:
+        return False
+    return torch.equal(bias, build(valid.to(bias.device).long(), module.num_heads, bias.dtype))
+
+
+@unrecorded
+def _fits_mpt(call: SplitCall, module: Any, valid: Tensor, options: dict[str, Any]) -> bool:
+    bias = form(options.get("position_bias"))
+    if bias is None or bias.requires_grad or bias.shape[1] != 1 or patches.in_forward(module):
+        return False
+    distances = torch.arange(1 - bias.shape[2], 1, device=bias.device)
+    return torch.equal(bias, bias[..., -2:].diff() * distances)
+
+
+class _Replacement(NamedTuple):
+    model: str
+    projection: str  # the child that computes queries, keys and values
+    fits: Callable[..., bool]  # whether the module's code and its bias are the library's
+    forward: Callable[..., Any]  # from the result of the projection on
+
+
+_BLOOM = _Replacement("bloom", "query_key_value", _fits_bloom, _bloom)
+_MPT = _Replacement("mpt", "Wqkv", _fits_mpt, _mpt)
+_REPLACEMENTS = {
+    "transformers.models.bloom.modeling_bloom.BloomAttention": _BLOOM,
+    "transformers.models.mpt.modeling_mpt.MptAttention": _MPT,
 }
 
 
-def forward_of(module: nn.Module) -> Any:
+def forward_of(module: nn.Module) -> _Replacement | None:
     """The replacement for the forward of `module`, or None."""
-    return _FORWARDS.get(f"{type(module).__module__}.{type(module).__name__}")
+    return _REPLACEMENTS.get(f"{type(module).__module__}.{type(module).__name__}")
 
 
 def prepare(module: nn.Module) -> None:
     if forward_of(module) and "forward" not in vars(module):
+        patches.follow_class(module)
         module.forward = functools.partial(forward, module, module.forward)
 
 
@@ -68,14 +110,28 @@ def prepare(module: nn.Module) -> None:
 def forward(module: nn.Module, original: Any, /, *args: Any, **kwargs: Any) -> Any:
     call, note = running.call, getattr(kwargs.get("attention_mask"), "note", None)
     shared = getattr(running.scope, "shared", None)
-    if call and shared and not shared.needs_weights and isinstance(note, Described):
-        keys = None if is_bypassed() else note.keys()
-        # The models count padding between tokens as distance in their own ways.
-        if keys and call.memo(("one range", keys), lambda: _is_one_range(keys.valid)):
-            planned = functools.partial(attend, call, keys=keys)
-            if result := forward_of(module)(planned, module, *args, **kwargs):
-                return result
-    return original(*args, **kwargs)
+    if not (call and shared and args and isinstance(note, Described)) or shared.needs_weights:
+        return original(*args, **kwargs)
+    keys = None if is_bypassed() else note.keys()
+    # The models count padding between tokens as distance in their own ways.
+    if not (keys and call.memo(("one range", keys), lambda: _is_one_range(keys.valid))):
+        return original(*args, **kwargs)
+    kind = type(module)
+    replacement = forward_of(module)
+    if not (
+        replacement
+        and sources.is_copy(kind.forward, replacement.model, f"{kind.__name__}.forward")
+        and replacement.fits(call, module, keys.valid, kwargs)
+    ):
+        return original(*args, **kwargs)
+    hidden, *others = args
+    projection = getattr(module, replacement.projection)
+    qkv = projection(hidden)
+    planned = functools.partial(attend, call, keys=keys)
+    if result := replacement.forward(planned, module, qkv, *others, **kwargs):
+        return result
+    with patched(projection, CALL_METHOD, lambda _: qkv):  # it and its hooks must not run twice
+        return original(*args, **kwargs)
 
 
 def _is_one_range(valid: Tensor) -> bool:

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import functools
-import importlib
 import inspect
 from collections.abc import Callable
-from typing import Any
+from types import FunctionType
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from seqsync.torch import _compat
 from seqsync.torch._models.structure import by_name
+from seqsync.torch._models.transformers import patches, sources
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.functions import entered
 from seqsync.torch._sharded.masks import Keys
@@ -22,7 +23,7 @@ from seqsync.torch._sharded.tensor import defer, form
 # transformers copies the eager function of these models to most others.
 _EAGER = "llama gemma2 gpt_oss whisper gpt_neox opt".split()
 _EAGER += ["gpt2"] * _compat.has_version("transformers", "5.0")
-_SERVED = {"scaling", "dropout", "is_causal", "softcap"}
+_SERVED = {"scaling", "dropout", "is_causal", "module"}
 _SERVED_BY_KIND = {
     "flex": {"s_aux"},
     "flash": {"s_aux", "sliding_window", "position_ids", "deterministic"}
@@ -30,37 +31,44 @@ _SERVED_BY_KIND = {
 }
 
 
-def kind_of(function: Any) -> str | None:
-    function = getattr(function, "func", function)
+class _Known(NamedTuple):
+    """An attention function of transformers that planned attention can replace."""
+
+    parameters: frozenset[str]
+    unserved: frozenset[str]  # the options that its source names and planned attention lacks
+    has_sinks: bool
+
+
+def _plain(function: object) -> object:
+    """transformers binds the kernel of FlashAttention with a partial."""
+    if isinstance(function, functools.partial) and not function.args:
+        if function.keywords.keys() <= {"implementation"}:
+            function = function.func
+    return sources.undecorated(function)
+
+
+def kind_of(function: object) -> str | None:
+    function = _plain(function)
     kind = getattr(function, "__name__", "").removesuffix("_attention_forward")
-    is_own = str(getattr(function, "__module__", "")).startswith("transformers.integrations.")
-    return kind if is_own and kind in ("sdpa", "flash", "flex") else None
+    if sources.home(function) != f"transformers.integrations.{kind}_attention":
+        return None
+    if kind == "flex" and patches.in_functions(function):  # the patch expects a BlockMask
+        return None
+    return kind if kind in ("sdpa", "flash", "flex") else None
 
 
-def same_code(first: Any, second: Any) -> bool:
-    a, b = (getattr(each, "__code__", None) for each in (first, second))
-    if a is None or b is None:
-        return False
-    return (a.co_code, a.co_names, a.co_consts[1:]) == (b.co_code, b.co_names, b.co_consts[1:])
-
-
-@functools.cache
-def _is_known_eager(function: Any) -> bool:
-    for name in _EAGER:
-        source = importlib.import_module(f"transformers.models.{name}.modeling_{name}")
-        known = source.eager_attention_forward
-        if same_code(function, known.args[-1] if isinstance(known, functools.partial) else known):
-            return True
-    return False
-
-
-@functools.cache
-def _reads(function: Any) -> frozenset[Any]:
-    """The options that `function` may read. It ignores the others."""
-    code = inspect.unwrap(getattr(function, "func", function)).__code__
-    return frozenset(
-        (*code.co_varnames[: code.co_argcount + code.co_kwonlyargcount], *code.co_consts)
-    )
+@functools.lru_cache(64)
+def _recognize(kind: str, function: FunctionType) -> _Known | None:
+    model = None
+    if kind == "eager":
+        copied = (x for x in _EAGER if sources.is_copy(function, x, "eager_attention_forward"))
+        if (model := next(copied, None)) is None:
+            return None
+    if (definition := sources.definition_of(function)) is None:
+        return None
+    parameters = frozenset(inspect.signature(function).parameters)
+    served = _SERVED | _SERVED_BY_KIND.get(kind, set()) | (parameters & {"softcap"})
+    return _Known(parameters, (parameters | definition.strings) - served, model == "gpt_oss")
 
 
 def planned(
@@ -73,26 +81,25 @@ def planned(
     real: Callable[[tuple[int, int]], Tensor] | None,
 ) -> tuple[Tensor, Tensor | None] | None:
     """The output and the weights. `real` tells the tokens of joined per-rank batches."""
-    if kind == "eager" and not _is_known_eager(original):
+    function = _plain(original)
+    if not isinstance(function, FunctionType) or patches.in_functions(function):
         return None
-    reads = _reads(original)
+    if (known := _recognize(kind, function)) is None:
+        return None
     given = kwargs if len(args) == 4 else by_name(original, (module, *args), kwargs)
     options = {name: x for name, x in given.items() if x is not None and x is not False}
     names = "query", "key", "value", "attention_mask"
     q, k, v, mask = args if len(args) == 4 else (options.pop(name, None) for name in names)
-    served = _SERVED | _SERVED_BY_KIND.get(kind, set()) | {"module"}
-    if any(name in reads for name in options.keys() - served) or not can_plan(q, k, v):
-        return None
-    if kind == "sdpa" and "softcap" in options and "softcap" in reads:  # which it refuses
+    if options.keys() & known.unserved or not can_plan(q, k, v):
         return None
     causal = given.get("is_causal")
     causal = getattr(module, "is_causal", True) if causal is None else causal
-    has_sinks = kind == "eager" and "sinks" in original.__code__.co_names
+    sinks = options.get("s_aux") if kind in ("flash", "flex") else None
     if kind == "flash":
         keys = _flash_keys(call, mask, q.shape[0], q.shape[2], causal, options, real)
     else:
         keys = keys_of(call, mask, q.shape[2], kind == "sdpa" and mask is None and bool(causal))
-    if keys and has_sinks:  # a query without keys puts all its weight on the sink
+    if keys and known.has_sinks:  # a query without keys puts all its weight on the sink
         keys = call.memo(("sinks", keys), functools.partial(Keys, keys.low, keys.high, keys.valid))
     dropout = options.get("dropout", 0) if module.training or kind != "eager" else 0
     out = attend(
@@ -103,8 +110,8 @@ def planned(
         keys,
         scale=options.get("scaling"),
         dropout=dropout,
-        softcap=options.get("softcap") if "softcap" in reads else None,
-        sinks=module.sinks if has_sinks else options.get("s_aux") if "s_aux" in served else None,
+        softcap=options.get("softcap") if "softcap" in known.parameters else None,
+        sinks=module.sinks if known.has_sinks else sinks,
     )
     if out is None:
         return None
@@ -112,8 +119,9 @@ def planned(
     if kind == "eager" and not dropout:  # only a hook is likely to read them
 
         def compute() -> Tensor:
+            whole = [form(x) for x in args]
             with entered(None):
-                result: Tensor = original(module, *map(form, args), **kwargs)[1]
+                result: Tensor = original(module, *whole, **kwargs)[1]
             return result
 
         weights = defer(call, q.new_empty(0), (*q.shape[:3], q.shape[2]), compute)

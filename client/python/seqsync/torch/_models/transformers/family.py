@@ -1,12 +1,13 @@
 """What the sharded tensor cannot know of a transformers model: its padding, masks and batches.
 
 The first layer of a stack takes its tokens in the layout that the daemon has planned, without the
-padding. If an operator then reads padding, the call starts again and computes it.
+padding that the call skips.
 """
 
 from __future__ import annotations
 
 import inspect
+import weakref
 from typing import Any
 
 import torch
@@ -14,22 +15,24 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from transformers.utils import ModelOutput
 
-from seqsync.errors import Error, UnsupportedError
+from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core.inputs import concatenate
 from seqsync.torch._models.family import Family, Hints, Samples
 from seqsync.torch._models.structure import Inputs, by_name
-from seqsync.torch._models.transformers import alibi, tokenwise
+from seqsync.torch._models.transformers import alibi, padding, patches, tokenwise
 from seqsync.torch._models.transformers.scope import IGNORE, ModelScope, Pass
 from seqsync.torch._models.wrap import Wrapping, wrap
 from seqsync.torch._sharded.call import is_bypassed, running
 from seqsync.torch._sharded.functions import entered, wrap_whole
-from seqsync.torch._sharded.tensor import relayout
+from seqsync.torch._sharded.tensor import form, relayout
 from seqsync.torch._transport.group import Group
 
 CACHES = "cache", "past_key_values"
 FLASH_ARGUMENTS = "cu_seq_lens_q", "cu_seq_lens_k", "max_length_q", "max_length_k"
-_READ_PADDING = "output_attentions", "output_router_logits", "start_positions"
 _PER_IMAGE = "pixel_values", "image_grid_thw", "video_grid_thw", "image_sizes"
+_CONTAINERS = nn.ModuleList, nn.ModuleDict, nn.ParameterList, torch.jit.ScriptModule
+
+_warned_of_cache: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 
 
 class NoCache:
@@ -47,11 +50,15 @@ def _no_cache() -> UnsupportedError:
 
 class Transformers(Family):
     def prepare(self, model: nn.Module) -> None:
-        for name, module in model.named_modules():
+        for module in model.modules():
             tokenwise.prepare(module)
             alibi.prepare(module)
             if type(module).__name__.endswith("RotaryEmbedding"):
+                patches.follow_class(module)
                 wrap(module, _rotary)
+            elif list(module.children()) and not isinstance(module, _CONTAINERS):
+                patches.follow_class(module)  # the adapter may wrap it
+        for name, module in model.named_modules():
             if not isinstance(module, nn.ModuleList) or not any(map(_attends, module.modules())):
                 continue
             if any("_seqsync_layer" in vars(each) for each in _above(model, name, module)):
@@ -116,10 +123,6 @@ class Transformers(Family):
             with entered(call, ModelScope(running.scope.shared, model, inputs)):
                 return (yield args, kwargs)
         call.vocabulary = getattr(config.get_text_config(decoder=True), "vocab_size", 0)
-
-        def option(name: str) -> Any:
-            return getattr(config, name, None) if inputs.get(name) is None else inputs[name]
-
         caches = bool(getattr(config.get_text_config(decoder=True), "use_cache", False))
         accepted = inspect.signature(model.forward).parameters.values()  # a user's may lack it
         drops_cache = (
@@ -130,16 +133,23 @@ class Transformers(Family):
             and any(p.name == "use_cache" or p.kind == p.VAR_KEYWORD for p in accepted)
             and "use_cache" not in list(inputs)[: len(args)]
         )
-        is_tuple = drops_cache and option("return_dict") is False  # which has a slot for the cache
+        # A tuple has a slot for the cache.
+        is_tuple = drops_cache and padding.option(model, inputs, "return_dict") is False
         kwargs = kwargs | ({"use_cache": False} if drops_cache else {})
         kwargs = kwargs | ({"return_dict": True} if is_tuple else {})
-        skips = call.skips and all(x is None or x is False for x in map(option, _READ_PADDING))
-        shared = Pass(model, inputs, hints, skips, bool(option("output_attentions")))
-        try:
-            with entered(call, ModelScope(shared, model, inputs)):
-                outputs = yield args, kwargs
-        finally:
-            shared.end()
+
+        def attempt(treatment: padding.Treatment) -> Wrapping:
+            shared = Pass(model, inputs, hints, treatment)
+            try:
+                with entered(call, ModelScope(shared, model, inputs)):
+                    result = yield args, kwargs
+            finally:
+                shared.end()
+            if drops_cache and shared.separates_documents:
+                _warn_of_cache(model, shared, inputs.get("position_ids"))
+            return result
+
+        outputs = yield from padding.run(call, model, inputs, hints, attempt)
         if drops_cache and isinstance(outputs, ModelOutput):
             _mark_caches(outputs)
         return outputs.to_tuple() if is_tuple else outputs
@@ -153,6 +163,23 @@ def _main(model: Any, inputs: Inputs) -> Tensor:
         if isinstance(x := inputs.get(name), Tensor) and x.dim() > 1:
             return x
     raise Error("the model's inputs need the shape [batch, tokens, ...]")
+
+
+def _warn_of_cache(model: nn.Module, shared: Pass, positions: Tensor | None) -> None:
+    """transformers looks for packed documents only if it has no cache, as in a split call."""
+    if positions is None or model in _warned_of_cache:
+        return
+    if model.training and model.is_gradient_checkpointing:  # which turns the cache off as well
+        return
+    rows = form(positions).cpu()
+    rows = rows[0] if rows.ndim == 3 else rows  # the first axis has the positions in the text
+    if ((rows.diff() != 1) & shared.real(rows.shape)[:, 1:]).any():
+        _warned_of_cache.add(model)
+        warn(
+            "position_ids mark packed documents, which a split call keeps apart; without seqsync, "
+            f"{type(model).__name__} would build a KV cache and attend across them; pass "
+            "use_cache=False to get the same numbers from both"
+        )
 
 
 def _mark_caches(outputs: Any) -> None:
@@ -170,6 +197,7 @@ def _above(model: nn.Module, name: str, stack: nn.ModuleList) -> list[nn.Module]
 
 
 def _attends(module: nn.Module) -> bool:
+    """This only chooses the layout of a stack. Its operators are right in any layout."""
     code = getattr(inspect.unwrap(type(module).forward), "__code__", None)
     uses_interface = code is not None and "ALL_ATTENTION_FUNCTIONS" in code.co_names
     return uses_interface or bool(alibi.forward_of(module))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import FunctionType
 from typing import Any
 
 import torch
@@ -9,6 +10,7 @@ from torch import Tensor
 from transformers import masking_utils
 
 from seqsync.torch import _compat
+from seqsync.torch._models.transformers import patches, sources
 from seqsync.torch._sharded import masks
 from seqsync.torch._sharded.functions import entered
 from seqsync.torch._sharded.masks import Keys
@@ -65,15 +67,30 @@ def build(function: Any, options: Options) -> Tensor:
     return result
 
 
-def _is_range(function: Any) -> bool:
-    if isinstance(function, tuple | list):
-        return all(map(_is_range, function))
-    if not callable(function):
-        return True
-    if getattr(function, "__module__", None) != masking_utils.__name__:
-        return False
-    cells = (cell.cell_contents for cell in function.__closure__ or ())
-    return function.__qualname__.partition(".")[0] in _RANGES and all(map(_is_range, cells))
+def _name(function: object) -> str:
+    """The function of `masking_utils` that is or has made `function`, or ""."""
+    if not isinstance(function, FunctionType) or sources.home(function) != masking_utils.__name__:
+        return ""
+    return function.__qualname__.partition(".")[0]
+
+
+def is_known(kind: str, builder: object) -> bool:
+    """Whether `builder` is the library's own for this kind of attention, unchanged."""
+    is_own = _name(sources.undecorated(builder)) in (f"{kind}_mask", f"{kind}_attention_mask")
+    return is_own and not patches.in_functions(builder)
+
+
+def _terms(predicate: object) -> set[str]:
+    """The names of the functions that `predicate` combines. Each of the script's is ""."""
+    names = {_name(predicate)}
+    if isinstance(predicate, FunctionType) and _name(predicate):
+        for inner in filter(callable, patches.closure_of(predicate)):
+            names |= _terms(inner)
+    return names
+
+
+def is_packed(predicate: object) -> bool:
+    return "packed_sequence_mask_function" in _terms(predicate)
 
 
 @_compat.unrecorded
@@ -83,10 +100,10 @@ def describe(options: Options, real: Tensor, gives_zeros: bool) -> Keys | None:
     predicate, padding = options["mask_function"], options.get("attention_mask")
     (samples, tokens), device = real.shape, device_of(options)
     valid = real if padding is None else real & padding.bool().cpu()
-    if predicate is masking_utils.causal_mask_function:
+    if _name(predicate) == "causal_mask_function":
         plain = Keys.plain(tokens, causal=True)
         return Keys(plain.low, plain.high, valid, gives_zeros)
-    if not _is_range(predicate):
+    if not _terms(predicate).issubset(_RANGES):
         keys = masks.of_rows(
             lambda *ends: _rows(options, *ends), samples, tokens, tokens, gives_zeros
         )

@@ -18,6 +18,7 @@ from seqsync.torch import _compat
 from seqsync.torch._models.family import Hints
 from seqsync.torch._models.structure import Inputs
 from seqsync.torch._models.transformers import attention, mask
+from seqsync.torch._models.transformers.padding import Treatment, option
 from seqsync.torch._models.wrap import patched
 from seqsync.torch._plan.mask import is_window
 from seqsync.torch._sharded import masks
@@ -33,10 +34,11 @@ IGNORE = -100
 class Pass:
     """One call of an outermost transformers model."""
 
-    def __init__(
-        self, model: nn.Module, inputs: Inputs, hints: Hints, skips: bool, needs_weights: bool
-    ) -> None:
-        self.skips, self.needs_weights = skips, needs_weights  # padding; of attention
+    def __init__(self, model: nn.Module, inputs: Inputs, hints: Hints, padding: Treatment) -> None:
+        self.padding = padding
+        self.plans = padding is not Treatment.READ  # the layout of the hidden states
+        self.needs_weights = bool(option(model, inputs, "output_attentions"))
+        self.separates_documents = False  # with a mask that it has derived from the positions
         self.samples, self.is_part = hints.samples, hints.is_part
         given = hints.labels or inputs
         self.labels = {name: given.get(name) for name in ("labels", "shift_labels")}
@@ -57,7 +59,11 @@ class Pass:
         return torch.arange(shape[1], device="cpu") < torch.tensor(lengths, device="cpu")[:, None]
 
     def computed(self, keys: Keys, valid: Tensor) -> Tensor:
-        """The `valid` tokens, and padding that has or predicts a label."""
+        """The `valid` tokens, and the padding that may be read, or has or predicts a label."""
+        if self.padding < Treatment.SKIP_ADDED:
+            return torch.ones_like(valid)
+        if self.padding is Treatment.SKIP_ADDED:
+            return self.real(valid.shape)
         is_causal = bool((keys.high <= torch.arange(1, valid.shape[1] + 1, device="cpu")).all())
         labels, shifted = (form(self.labels.get(name)) for name in ("labels", "shift_labels"))
         if getattr(shifted, "shape", None) == valid.shape:
@@ -77,6 +83,7 @@ class ModelScope(Scope):
 
     def __init__(self, shared: Pass, model: nn.Module, inputs: Inputs) -> None:
         self.shared, self._model = shared, model
+        self.skips_padding = shared.padding >= Treatment.SKIP_ADDED
         self._layouts: dict[tuple[str | None, torch.Size], Any] = {}
         given = (inputs.get(name) for name in ("input_ids", "inputs_embeds"))
         self._tokens = next((x.shape[:2] for x in given if isinstance(x, Tensor)), None)
@@ -86,7 +93,7 @@ class ModelScope(Scope):
         """Embeddings precede the masks. After a wrong guess, the first layer moves them."""
         if shape != self._tokens or len(shape) != 2:
             return None
-        if (None, shape) not in self._layouts and self.shared.skips and call.in_forward:
+        if (None, shape) not in self._layouts and self.shared.plans and call.in_forward:
             keys = mask.guess(self._model, *self._inputs, self.shared.real(shape))
             self._layouts[None, shape] = keys and self._place(call, [keys], (shape[0], shape[1]))
         return self._layouts.get((None, shape))
@@ -101,7 +108,7 @@ class ModelScope(Scope):
     @torch.inference_mode(False)
     def _plan(self, call: SplitCall, samples: int, tokens: int) -> Any:
         shared, shape = self.shared, (samples, tokens)
-        described = [get for size, get in shared.masks if size == shape] if shared.skips else []
+        described = [get for size, get in shared.masks if size == shape] if shared.plans else []
         shared.masks = [each for each in shared.masks if each[0] != shape]
         keys = [each for get in described if (each := get())]
         return self._place(call, keys, shape) if keys else None
@@ -171,6 +178,9 @@ def _mask(kind: str, original: Any, *args: Any, **options: Any) -> Any:
     if args or not (found := active()) or not (shape := mask.square_shape(options)):
         return original(*args, **options)
     call, shared = found
+    shared.separates_documents |= kind != "flash" and mask.is_packed(options["mask_function"])
+    if not mask.is_known(kind, original):
+        return original(**options)
     options = {name: form(value) for name, value in options.items()}
     gives_zeros = kind in ("flash", "flex") or (kind == "sdpa" and masks.GIVES_ZEROS)
     keys = functools.cache(lambda: mask.describe(options, shared.real(shape), gives_zeros))

@@ -9,10 +9,9 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from transformers.models.llama.modeling_llama import LlamaMLP, LlamaRMSNorm
 
 from seqsync.torch import _compat
-from seqsync.torch._models.transformers.attention import same_code
+from seqsync.torch._models.transformers import patches, sources
 from seqsync.torch._models.wrap import Wrapping, wrap
 from seqsync.torch._sharded import foreign
 from seqsync.torch._sharded.call import is_bypassed, running
@@ -20,27 +19,38 @@ from seqsync.torch._sharded.functions import entered
 from seqsync.torch._sharded.tensor import current, form, is_split, make
 
 _PARTS = nn.Linear, nn.SiLU, nn.GELU, nn.ReLU
-_KNOWN = LlamaMLP.forward, LlamaRMSNorm.forward
+_ACTIVATIONS = nn.functional.silu, nn.functional.gelu, nn.functional.relu
+_KNOWN = "LlamaMLP.forward", "LlamaRMSNorm.forward"
 
 
 def _is_experts(kind: Any) -> bool:
     """Whether the class has the interface of `use_experts_implementation`."""
-    scope = getattr(kind.forward, "__globals__", {})
-    return bool(scope.get("__name__") == "transformers.integrations.moe")
+    return sources.home(kind.forward) == "transformers.integrations.moe"
 
 
 def _is_known(kind: Any) -> bool:
-    return _is_experts(kind) or any(same_code(kind.forward, known) for known in _KNOWN)
+    return _is_experts(kind) or any(sources.is_copy(kind.forward, "llama", name) for name in _KNOWN)
 
 
 def prepare(module: nn.Module) -> None:
     if _is_known(type(module)) and "forward" not in vars(module):
+        patches.follow_class(module)
         wrap(module, _on_parts)
 
 
 def _is_plain(part: nn.Module) -> bool:
     is_known = type(part) in _PARTS or type(part).__module__ == "transformers.activations"
     return is_known and "forward" not in vars(part) and not _compat.hooks_of(part)
+
+
+def _is_unchanged(module: nn.Module) -> bool:
+    children = list(module.children())
+    if not (_is_known(type(module)) and all(map(_is_plain, children))):
+        return False
+    functions = (value for name, value in vars(module).items() if name != "forward")
+    if any(callable(each) and each not in _ACTIVATIONS for each in functions):
+        return False
+    return not patches.in_forward(module, *children)
 
 
 def _on_parts(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Wrapping:
@@ -50,9 +60,7 @@ def _on_parts(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) 
         return (yield args, kwargs)
     others = [*args[1:], *kwargs.values()]
     fits = all(isinstance(y, Tensor) and y.shape[:-1] == x.shape[:-1] for y in others)
-    if not (fits and x.owner.balanced and all(map(_is_plain, module.children()))):
-        return (yield args, kwargs)
-    if "act_fn" in vars(module) and not is_experts:  # a function, whose code is not known
+    if not (fits and x.owner.balanced and _is_unchanged(module)):
         return (yield args, kwargs)
     if _compat.has_global_hooks() or call.hooked or (x.owner.has_gaps and not x.call.is_skipping):
         return (yield args, kwargs)

@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from seqsync.torch._sharded import geometry
+from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.operators import Op, Rule, query, rule
 from seqsync.torch._sharded.rules.spread import spread
 from seqsync.torch._sharded.tensor import Sharded, defer, form, is_split, make
@@ -64,8 +65,15 @@ def pointwise(op: Op) -> Any:
 POINTWISE = Rule(pointwise, "pointwise")
 
 
-def hides_padding(op: Op, x: Sharded) -> bool:
-    """Whether the operator masks the skipped padding of `x`, as before pooling."""
+def takes_zeros(op: Op, x: Sharded) -> bool:
+    """Whether the operator gets zeros for the skipped padding of `x`, or `x` as it is."""
+    if x.call.is_skipping:
+        return x.numel() == x.owner.total and _hides_padding(op, x)
+    return not (running.call and op.name == "float")  # accelerate converts every output
+
+
+def _hides_padding(op: Op, x: Sharded) -> bool:
+    """Whether the operator masks the skipped padding of `x`, as in a loss for each token."""
     name, tensors = op.name.strip("_"), op.tensors()
     if name in ("mul", "rmul", "masked_fill") and len(tensors) == 2 and not op.writes:
         mask = tensors[tensors[0] is x]

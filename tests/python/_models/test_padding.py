@@ -1,0 +1,151 @@
+"""Which padding a transformers model skips, and that all other padding has its values."""
+
+import warnings
+
+import peft
+import pytest
+import torch
+import transformers
+from accelerate.utils import convert_outputs_to_fp32
+from parity import assert_close, pair
+from torch import nn
+from versions import needs
+
+import seqsync.torch
+from _models.test_exactness import Largest, both, rows_of_products
+from _models.test_transformers import PACKS, compare, packed, text, tiny
+from seqsync.torch import rank, whole
+
+pytestmark = pytest.mark.oldest
+
+
+def unlabelled(*shape, **padding):
+    batch = text(*shape, **padding)
+    del batch["labels"]
+    return batch
+
+
+def outputs():
+    batch = unlabelled(3, 70, left=(0, 9), right=(30,))
+    models = [tiny(kind) for kind in ("llama", "qwen2", "gemma2", "bloom", "mpt")]
+    models.append(tiny("bert", transformers.AutoModelForMaskedLM).eval())
+    for each in models:
+        model, reference = pair(each)
+        for inputs in (batch, unlabelled(2, 70, right=(30,))):
+            actual, expected = (m(**inputs, output_hidden_states=True) for m in (model, reference))
+            assert_close(torch.stack(actual.hidden_states), torch.stack(expected.hidden_states))
+    assert_close(model(**batch).logits, reference(**batch).logits)
+    both(*pair(tiny().model), lambda m: m(**batch).last_hidden_state.exp().mean())
+
+
+def test_hidden_states_and_the_logits_of_an_encoder_have_their_padding(ranks):
+    ranks(outputs)
+
+
+def planned():
+    right = unlabelled(2, 400, right=(0, 300))
+    left = unlabelled(2, 400, left=(0, 300))
+    for kind, batch in (
+        ("llama", right),
+        ("llama", left),
+        ("bert", right),
+        ("bloom", right),
+        ("mpt", right),
+        ("qwen2", right),
+    ):
+        model, reference = pair(tiny(kind, transformers.AutoModel).eval())
+        with (largest := Largest()):
+            model(**batch)
+        assert largest.elements < 400 * 400, kind
+        both(model, reference, lambda m, batch=batch: m(**batch)[0].exp().mean())
+
+
+@needs("transformers", "5.2", "masks that are described")
+def test_computed_padding_needs_no_mask(ranks):
+    ranks(planned)
+
+
+class Offset(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.model = tiny().model
+
+    def forward(self, batch):
+        batch["input_ids"] //= 2
+        return self.model(**batch).last_hidden_state.cumsum(1).square().mean()
+
+
+def state():
+    batch = unlabelled(2, 60, right=(0, 25))
+    both(*pair(Offset()), lambda m: m({name: x.clone() for name, x in batch.items()}))
+
+    # All of this is library code, so the model starts again when the softmax reads padding.
+    rope = {"rope_type": "dynamic", "factor": 4.0}
+    model = tiny(rope_scaling=rope, max_position_embeddings=20, initializer_range=0.1)
+    nn.utils.parametrizations.spectral_norm(model.model.layers[0].mlp.up_proj)
+    model.model.layers[1].mlp.act_fn = nn.Sequential(nn.Dropout(), nn.Softmax(1))
+
+    def seeded(m):
+        torch.manual_seed(0)
+        return m(**batch).logits.square().mean()
+
+    both(*pair(model), seeded)
+
+
+def test_the_batch_buffers_and_random_streams_change_once(ranks):
+    ranks(state)
+
+
+def daily_paths():
+    batch = text(2, 60, right=(0, 25))
+    lora = peft.get_peft_model(tiny(), peft.LoraConfig(task_type="CAUSAL_LM"))
+    lora.enable_input_require_grads()
+    lora.gradient_checkpointing_enable()
+    compare(*pair(lora), batch)
+    model, reference = pair(tiny())
+    model.forward = convert_outputs_to_fp32(torch.autocast("cpu", enabled=False)(model.forward))
+    model.register_forward_hook(lambda *_: None)  # which sees only the outputs
+    compare(model, reference, batch)
+    classifier = seqsync.torch.parallelize(
+        tiny(auto=transformers.AutoModelForSequenceClassification)
+    )
+    with rows_of_products() as rows:
+        classifier(batch["input_ids"], batch["attention_mask"])
+    return rows[0]
+
+
+def test_library_code_around_a_model_keeps_its_padding_skipped(ranks):
+    assert sum(ranks(daily_paths)) == 95
+
+
+def hook_on_one_rank():
+    model, reference = pair(tiny())
+    batch = text(2, 60, right=(0, 50))
+    calls = []
+    if rank() == 0:
+        model.model.layers[0].register_forward_hook(lambda *_: calls.append(None))
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        for _ in range(2):
+            assert_close(whole(model(**batch).logits), reference(**batch).logits)
+    return len(calls), sum("computes its padding, 42%" in str(x.message) for x in caught)
+
+
+def test_a_hook_that_costs_much_padding_warns_once(ranks):
+    assert ranks(hook_on_one_rank) == [(2, 1), (0, 0)]
+
+
+def default_cache():
+    model = seqsync.torch.parallelize(tiny())
+    default = {"use_cache": None}
+    counts = []
+    for batch in (packed(30, 20), packed(50) | default, *[packed(30, 20) | default] * 2):
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            model(**batch)
+        counts.append(sum("use_cache" in str(each.message) for each in caught))
+    assert counts == [0, 0, int(PACKS), 0]
+
+
+def test_packed_documents_with_the_default_cache_warn_once(ranks):
+    ranks(default_cache)
