@@ -1,5 +1,6 @@
 """Unusual models and inputs of transformers, and users' code inside and after a split call."""
 
+import contextlib
 import copy
 import random
 import types

@@ -348,15 +348,19 @@ def nothing_moves():
         if kind != "llama" and not has("torch", "2.5"):
             continue
         model = seqsync.torch.parallelize(wide(kind, **options))
+        for batch in batches:
+            model(**batch).loss.backward()
+            assert seqsync.torch.explain(model).bytes_moved <= 4, kind  # the loss
+        if not PACKS:
+            continue
         rotary = []
         model.model.layers[0].register_forward_pre_hook(
             lambda _, args, kwargs, seen=rotary: seen.append(kwargs["position_embeddings"][0]),
             with_kwargs=True,
         )
-        for batch in batches + [packed(90, 200, 30, 400)] * PACKS:
-            model(**batch).loss.backward()
-            assert seqsync.torch.explain(model).bytes_moved <= 4, kind  # the loss
-        assert local_part(rotary[-1])[..., 0].numel() < 0.7 * 720 or not PACKS
+        model(**packed(90, 200, 30, 400)).loss.backward()
+        assert seqsync.torch.explain(model).bytes_moved <= 4, kind
+        assert local_part(rotary[-1])[..., 0].numel() < 0.7 * 720
 
 
 @pytest.mark.oldest
@@ -413,6 +417,7 @@ class Images(nn.Module):
         return (
             x.masked_scatter((ids < 200)[..., None].expand_as(x), self.patches(patches))
             .sin()
+            .square()  # the mean of the sines is near 0, where a relative error means nothing
             .mean()
         )
 

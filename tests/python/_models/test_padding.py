@@ -6,6 +6,8 @@ import peft
 import pytest
 import torch
 import transformers
+from _sharded.test_attention import RIGHT, host, split
+from _sharded.test_attention import compare as is_planned_and_right
 from accelerate.utils import convert_outputs_to_fp32
 from parity import assert_close, pair
 from torch import nn
@@ -65,6 +67,42 @@ def test_computed_padding_needs_no_mask(ranks):
     ranks(planned)
 
 
+def long_window():
+    model, reference = pair(tiny("qwen2", initializer_range=0.2).model)
+    model.gradient_checkpointing_enable()
+    batch = unlabelled(2, 1300, left=(0, 70), right=(100, 0))
+    with (largest := Largest()):
+        hidden = model(**batch).last_hidden_state
+    assert largest.elements < 1300 * 1300
+    assert_close(hidden, reference(**batch).last_hidden_state)
+    both(model, reference, lambda m: m(**batch)[0].exp().mean())
+
+
+@needs("torch", "2.5", "zeros for a query without keys")
+def test_a_long_window_with_computed_padding_needs_no_mask(ranks):
+    ranks(long_window)
+
+
+def finite_masks():
+    model = host()
+    mask = torch.where(RIGHT, 0, -1e4)
+    assert is_planned_and_right(model, mask, (2,))
+
+    # The hidden last key of the last sample outweighs its mask. Only one rank holds it.
+    q = torch.ones(2, 3, mask.shape[-1], 8)
+    k = torch.randn_like(q)
+    v = torch.randn_like(q)
+    k[-1, :, -1] = 1e4
+    assert mask[-1, ..., -1].all()
+    attention = nn.functional.scaled_dot_product_attention
+    actual = model(lambda: attention(*(split(x, (2,), 1) for x in (q, k, v)), mask))
+    assert_close(actual, attention(q, k, v, mask))
+
+
+def test_a_finite_mask_is_planned_unless_a_score_can_outweigh_it(ranks):
+    ranks(finite_masks)
+
+
 class Offset(nn.Module):
     def __init__(self):
         super().__init__()
@@ -94,6 +132,36 @@ def state():
 
 def test_the_batch_buffers_and_random_streams_change_once(ranks):
     ranks(state)
+
+
+class Thin(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.model = tiny()
+
+    def forward(self, writes=False, **batch):
+        outputs = self.model(**batch)
+        if writes:
+            outputs.logits[..., :5] = 0
+        return outputs
+
+
+def thin_wrapper():
+    for tokens in (60, 800):  # the logits of the second are computed on demand
+        model, reference = pair(Thin())
+        batch = text(2, tokens, right=(0, 25))
+        compare(model, reference, batch | {"writes": True})
+        grads = []
+        for m in (model, reference):
+            outputs = m(**batch)
+            outputs.logits.retain_grad()
+            (outputs.loss + outputs.logits[:, :30].square().mean()).backward()
+            grads.append(outputs.logits.grad)
+        assert_close(*grads)
+
+
+def test_a_wrapper_may_change_logits_whose_padding_is_skipped(ranks):
+    ranks(thin_wrapper)
 
 
 def daily_paths():

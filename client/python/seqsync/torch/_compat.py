@@ -278,13 +278,6 @@ def parameters_of(module: nn.Module) -> dict[str, nn.Parameter | None]:
     return module._parameters
 
 
-def global_hooks() -> list[Any]:
-    """The hooks that every module has."""
-    kinds = "forward", "forward_pre", "backward", "backward_pre"
-    tables = (getattr(nn.modules.module, f"_global_{kind}_hooks") for kind in kinds)
-    return [hook for table in tables for hook in table.values()]
-
-
 def has_global_hooks() -> bool:
     """Whether every module has a hook besides one forward pre-hook."""
     source = nn.modules.module

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import functools
 import itertools
+import math
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 import torch
@@ -18,6 +19,7 @@ from seqsync.torch._plan.mask import AREAS_MAX, Area, Mask
 
 _BLOCK = 1 << 22  # elements of a mask that are read at once
 _IRREGULAR_MAX = 256  # sequences with a mask of their own, which keeps within the limit of areas
+_MARGIN = 9000  # many models hide keys with -10,000, which bfloat16 rounds to -9,984
 # Before PyTorch 2.5, a query without keys gives NaN.
 GIVES_ZEROS = _compat.has_version("torch", "2.5")
 
@@ -32,6 +34,7 @@ class Keys:
     high: Tensor
     valid: Tensor
     gives_zeros: bool = True  # for a query without keys
+    margin: float = math.inf  # by which the mask lowers the scores of all other keys, at least
 
     @staticmethod
     def plain(tokens: int, causal: bool) -> Keys:
@@ -39,8 +42,16 @@ class Keys:
         return Keys(ends * 0, ends if causal else ends * 0 + tokens, ends > 0)
 
     def equals(self, other: Keys) -> bool:
+        if self.margin != other.margin:
+            return False
         pairs = (self.low, other.low), (self.high, other.high), (self.valid, other.valid)
         return self.gives_zeros == other.gives_zeros and all(torch.equal(*pair) for pair in pairs)
+
+    def has_any(self, samples: int) -> Tensor:
+        """Whether each query sees a key."""
+        seen = F.pad(self.valid.cumsum(1), (1, 0)).expand(samples, -1)
+        before = seen.gather(1, self.low.expand(samples, -1))
+        return seen.gather(1, self.high.expand(samples, -1)) > before
 
 
 class Sequences(NamedTuple):
@@ -97,21 +108,26 @@ def _recognize(mask: Tensor, tokens: int) -> Keys | None:
     is_bool = mask.dtype == torch.bool
     if not (is_bool or mask.is_floating_point()):
         return None
+    margin = math.inf
 
     def rows(first: int, end: int) -> Tensor:
+        nonlocal margin
         block = mask[:, :, first:end]
         sees = block if is_bool else block == 0
         if not (is_bool or (sees | excludes(block)).all()):
-            raise _Irregular
+            if not (sees | (block < -_MARGIN)).all():
+                raise _Irregular
+            margin = _MARGIN
         if sees.shape[1] > 1 and not (sees == sees[:, :1]).all():
             raise _Irregular
         return sees[:, 0]
 
     try:
         rows(mask.shape[2] - 1, mask.shape[2])  # most biases show at once
-        return of_rows(rows, len(mask), mask.shape[2], tokens, is_bool and GIVES_ZEROS)
+        keys = of_rows(rows, len(mask), mask.shape[2], tokens, is_bool and GIVES_ZEROS)
     except _Irregular:
         return None
+    return keys and replace(keys, margin=margin)
 
 
 class _Irregular(Exception):
@@ -152,6 +168,18 @@ def sequences(keys: Keys, computed: Tensor) -> Sequences | None:
     columns = (x.split(lengths.tolist()) for x in (low - start, high - start, valid))
     masks = list(itertools.takewhile(bool, map(_mask, *columns)))
     return Sequences(lengths.tolist(), masks, rows) if len(masks) == len(lengths) else None  # type: ignore[arg-type]
+
+
+def sequences_with_padding(keys: Keys, computed: Tensor) -> Sequences | None:
+    """The sequences if computed padding counts as keys, which attention must hide in another way.
+
+    The planner has no mask for a long window with padding, nor for very many padded samples.
+    """
+    if not (computed & ~keys.valid).any():
+        return None
+    if not keys.gives_zeros and (computed & ~keys.has_any(len(computed))).any():
+        return None
+    return sequences(replace(keys, valid=keys.valid | computed), computed)
 
 
 def _regular(token: Tensor, low: Tensor, high: Tensor, end: Tensor) -> Mask | None:

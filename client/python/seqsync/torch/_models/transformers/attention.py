@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import math
 from collections.abc import Callable
 from types import FunctionType
 from typing import Any, NamedTuple
@@ -99,7 +100,8 @@ def planned(
         keys = _flash_keys(call, mask, q.shape[0], q.shape[2], causal, options, real)
     else:
         keys = keys_of(call, mask, q.shape[2], kind == "sdpa" and mask is None and bool(causal))
-    if keys and known.has_sinks:  # a query without keys puts all its weight on the sink
+    # A query without keys puts all its weight on the sink.
+    if keys and known.has_sinks and math.isinf(keys.margin):
         keys = call.memo(("sinks", keys), functools.partial(Keys, keys.low, keys.high, keys.valid))
     dropout = options.get("dropout", 0) if module.training or kind != "eager" else 0
     out = attend(

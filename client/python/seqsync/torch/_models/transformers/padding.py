@@ -19,11 +19,11 @@ from seqsync.errors import UnsupportedError, warn
 from seqsync.torch import _compat
 from seqsync.torch._core import streams
 from seqsync.torch._models.family import Hints
-from seqsync.torch._models.structure import Inputs, tensors_of
+from seqsync.torch._models.structure import Inputs, map_tensors, tensors_of
 from seqsync.torch._models.transformers import patches
 from seqsync.torch._models.wrap import Wrapping
 from seqsync.torch._sharded.call import NeedsPadding, SplitCall
-from seqsync.torch._sharded.tensor import Sharded, form, is_split, like_part
+from seqsync.torch._sharded.tensor import Origin, Sharded, filled, form, is_split, like_part
 
 _READ_PADDING = "output_attentions", "output_router_logits", "start_positions"
 _MUCH_PADDING = 0.25  # of the positions of a batch
@@ -69,7 +69,7 @@ def run(
     try:
         outputs = yield from forward(treatment)
         if treatment is Treatment.SKIP_ADDED or hints.labels or not _has_gaps(model, outputs):
-            return outputs
+            return _for_caller(call, hints, outputs)
         del outputs
     except NeedsPadding:
         pass  # leaving this block frees the activations
@@ -77,6 +77,21 @@ def run(
     rewind()
     call.flops = flops
     return (yield from forward(Treatment.READ))
+
+
+def _for_caller(call: SplitCall, hints: Hints, outputs: object) -> object:
+    """A script's wrapper may write to the logits, so it gets them with zeros in the gaps."""
+    if hints.samples or not hints.is_part or not patches.in_model(call.context.module):
+        return outputs
+
+    def fill(_: str, x: Tensor) -> Tensor:
+        if not (is_split(x) and x.owner.has_gaps):
+            return x
+        logits: Sharded = filled(x)
+        logits.origin = logits.origin or Origin(x)  # which also has the model's own gradient
+        return logits
+
+    return map_tensors(outputs, fill)
 
 
 @_compat.unrecorded

@@ -85,7 +85,9 @@ def in_forward(module: nn.Module, *children: nn.Module) -> str | None:
 def in_model(model: nn.Module) -> str | None:
     """Likewise for all that `model.forward` runs. The model's own hooks run outside of it."""
     modules = list(model.modules())
-    functions = [*_code_of(modules), *_compat.global_hooks()]
+    functions = list(_code_of(modules))
+    for table in _compat.hook_tables(None).values():  # the hooks of every module
+        functions += table.values()
     for module in modules:
         if module is not model:
             functions += _compat.hooks_of(module)

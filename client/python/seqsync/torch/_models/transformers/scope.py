@@ -121,7 +121,10 @@ class ModelScope(Scope):
         keys = [each for each in keys if torch.equal(each.valid.expand(shape), valid)]
         computed = self.shared.computed(keys[0], valid)
         # Whether a query without keys gives zeros shows only in attention, which may have sinks.
-        found = [masks.sequences(Keys(x.low, x.high, x.valid), computed) for x in keys]
+        keys = [Keys(x.low, x.high, x.valid) for x in keys]
+        found = [
+            masks.sequences(x, computed) or masks.sequences_with_padding(x, computed) for x in keys
+        ]
         if not all(found) or (computed.all() and computed.numel() < MIN_TOKENS):
             return None
         main = min(filter(None, found), key=lambda each: is_window(each.masks[0]))

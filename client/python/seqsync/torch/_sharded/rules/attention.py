@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import functools
+import math
 import types
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -13,7 +15,7 @@ from torch.nn import functional as F
 
 from seqsync.torch._core.internal import Planned
 from seqsync.torch._plan.mask import Mask
-from seqsync.torch._sharded import masks, moves
+from seqsync.torch._sharded import masks, moves, scores
 from seqsync.torch._sharded.call import MIN_TOKENS, NeedsPadding, SplitCall, running
 from seqsync.torch._sharded.masks import Keys, Sequences
 from seqsync.torch._sharded.moves import Axes
@@ -28,6 +30,7 @@ from seqsync.torch._transport.memory import upload
 _NAMES = "query key value attn_mask dropout_p is_causal".split()
 _DTYPES = torch.float32, torch.bfloat16, torch.float16
 _HEAD_DIM_MAX = 1024
+_LOWERED_MAX = 1e8  # its root fits float16, and kernels still round such a product safely
 _TOKENS = 0, 2  # of [samples, heads, tokens, head_dim]
 
 
@@ -66,6 +69,7 @@ class _Route(NamedTuple):
     axes: Axes  # of the result
     owner: Owner
     pairs: int  # of a query and a key that it sees, roughly
+    padded: scores.PaddedRows | None  # if the planned mask does not hide the padding
 
 
 def _route(call: SplitCall, keys: Keys, q: Sharded, any_order: bool) -> _Route | None:
@@ -73,7 +77,8 @@ def _route(call: SplitCall, keys: Keys, q: Sharded, any_order: bool) -> _Route |
     source = moves.widen(call, (axes, owner), _TOKENS, q.shape).ranks
     if ((source == NOBODY) & keys.valid).any():
         raise NeedsPadding("attention")
-    if (found := masks.sequences(keys, source != NOBODY)) is None:
+    masked = masks.sequences(keys, source != NOBODY)
+    if (found := masked or masks.sequences_with_padding(keys, source != NOBODY)) is None:
         return None
     is_causal = any(mask == Mask.causal() or mask.causal_areas for mask in found.masks)
     places_samples = shape[0] > 1 and (
@@ -101,7 +106,39 @@ def _route(call: SplitCall, keys: Keys, q: Sharded, any_order: bool) -> _Route |
         index, single = simplest(call, call.owner(ranks, planned=True))
         axes, owner = ((2,), single) if index == 1 else (axes, owner)
     layout = Layout(call.group, [rows[held] for held in planned.layout.held], source.numel())
-    return _Route(planned, layout, axes, owner, int((keys.high - keys.low).expand(shape).sum()))
+    padded = None if masked else _padded_rows(keys, shape, layout.mine)
+    pairs = int((keys.high - keys.low).expand(shape).sum())
+    return _Route(planned, layout, axes, owner, pairs, padded)
+
+
+def _padded_rows(keys: Keys, shape: tuple[int, int], rows: Tensor) -> scores.PaddedRows:
+    is_padding = ~keys.valid.expand(shape).reshape(-1, 1, 1)
+    has_keys = keys.has_any(shape[0]).reshape(-1, 1, 1)
+    return scores.PaddedRows(is_padding[rows], has_keys[rows])
+
+
+def _run(
+    call: SplitCall, route: _Route, keys: Keys, rows: list[Tensor], options: dict[str, Any]
+) -> Tensor | None:
+    """Attention on the rows of a plan, unless a hidden key could have a weight."""
+    q, k, v = rows
+    run = functools.partial(route.planned.step.attention, mask=route.planned.mask, **options)
+    if math.isinf(keys.margin) and not route.padded:
+        return run(q, k, v)
+    if math.isfinite(keys.margin) and sum(route.layout.counts) < route.layout.total:
+        return None  # the bound would miss the keys outside the plan
+    scale = q.shape[-1] ** -0.5 if options.get("scale") is None else options["scale"]
+    margin = scores.needed_margin(call.group, q, k, scale)
+    if not margin < keys.margin:  # it may be NaN
+        return None
+    if not route.padded:
+        return run(q, k, v)
+    if options.get("softcap") or options.get("alibi_slopes") is not None:
+        return None
+    if margin > _LOWERED_MAX * scale or q.shape[-1] + scores.EXTRA_CHANNELS > _HEAD_DIM_MAX:
+        return None
+    q, k = scores.lower_padding(q, k, route.padded, margin / scale)
+    return run(q, k, v, scale=scale) * upload(route.padded.has_keys, q.device)
 
 
 def attend(
@@ -131,7 +168,8 @@ def attend(
     target = moves.widen(call, (route.axes, route.owner), _TOKENS, q.shape).layout
     parts = [form(x, q.axes, q.owner).transpose(1, 2).flatten(0, 1) for x in (q, k, v)]
     rows = [source.move(x, route.layout) for x in parts]
-    out = route.planned.step.attention(*rows, mask=route.planned.mask, **options)
+    if (out := _run(call, route, keys, rows, options)) is None:
+        return None
     call.watch(out)
     own = dict(zip(route.axes, route.owner.sizes, strict=True))
     held = route.layout.move(out, target).unflatten(0, (own.get(0, batch), own.get(2, tokens)))

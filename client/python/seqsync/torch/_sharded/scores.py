@@ -1,0 +1,52 @@
+"""Hides keys from attention by lowering their scores until their weights are exactly zero."""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from seqsync.torch import _compat
+from seqsync.torch._transport.group import Group
+from seqsync.torch._transport.memory import upload
+
+EXTRA_CHANNELS = 8  # fused kernels need a multiple of 8
+_UNDERFLOW = 110  # exp(-104) is 0 in float32
+_ROUNDING = 1.05  # covers that of bfloat16
+
+
+class PaddedRows(NamedTuple):
+    """This rank's tokens in a plan whose mask does not hide padding. Both are [tokens, 1, 1]."""
+
+    is_padding: Tensor
+    has_keys: Tensor
+
+
+@_compat.unrecorded
+def needed_margin(group: Group, q: Tensor, k: Tensor, scale: float) -> float:
+    """A key has no weight if its score is lowered by this much. Collective.
+
+    No score exceeds the product of the largest norms. `q` and `k` are this rank's parts.
+    """
+    own = torch.stack([_largest_norm(q), _largest_norm(k)]).cpu()
+    norms = group.gather(own[None], [1] * group.size).amax(0)
+    return _ROUNDING * (2 * abs(scale) * float(norms.prod()) + _UNDERFLOW)
+
+
+def _largest_norm(x: Tensor) -> Tensor:
+    norms = torch.linalg.vector_norm(x.detach(), dim=-1, dtype=torch.float32)
+    return norms.max() if norms.numel() else norms.new_zeros(())
+
+
+def lower_padding(q: Tensor, k: Tensor, rows: PaddedRows, amount: float) -> tuple[Tensor, Tensor]:
+    """Appends a channel whose product is `-amount` for padded keys, and 0 for all others."""
+    root = math.sqrt(amount)
+    return _with_channel(q, rows.has_keys, root), _with_channel(k, rows.is_padding, -root)
+
+
+def _with_channel(x: Tensor, where: Tensor, value: float) -> Tensor:
+    channels = F.pad(upload(where, x.device).to(x.dtype) * value, (0, EXTRA_CHANNELS - 1))
+    return torch.cat([x, channels.expand(-1, x.shape[1], -1)], -1)
