@@ -16,7 +16,6 @@ from versions import has, needs
 import seqsync.torch
 from seqsync.torch import local_part, rank, token_log_probs, world_size
 
-from .test_exactness import rows_of_products
 from .test_scripts import gloo
 from .test_transformers import PACKS, packed, text, tiny
 
@@ -323,12 +322,12 @@ def test_mixed_precision_leaves_the_logits_uncomputed(ranks, per_rank):
 def unequal_batches():
     model, reference = pair(wide(), per_rank_batches=True)
     torch.manual_seed(0)
-    batches = [text(1, n) for n in (1000, 100, 60)]
-    with rows_of_products() as rows:
-        outputs = model(**batches[rank()], output_hidden_states=True)
-    embedded = local_part(outputs.hidden_states[0].origin.source)
+    batches, rows = [text(1, n) for n in (1000, 100, 60)], []
+    for module in (model.model.embed_tokens, model.model.layers[0].self_attn.q_proj):
+        module.register_forward_hook(lambda *io: rows.append(local_part(io[2])[..., 0].numel()))
+    outputs = model(**batches[rank()], output_hidden_states=True)
     expected = [reference(**batch, output_hidden_states=True) for batch in batches]
-    assert embedded.shape[:-1].numel() == rows[0] < 1.2 * 1160 / 3
+    assert rows[0] == rows[1] < 1.2 * 1160 / 3
     own = outputs.hidden_states[1]
     assert_close(own, expected[rank()].hidden_states[1])
     assert seqsync.torch.whole(own).untyped_storage().nbytes() == own.numel() * 4

@@ -37,6 +37,7 @@ class Scope:
     """A part of a call in which a library's model runs."""
 
     skips_padding = False
+    can_restart = False  # if an operator reads skipped padding, which otherwise gives zeros
 
     def patches(self) -> contextlib.AbstractContextManager[Any]:
         """In force while the scope runs, and while a checkpoint recomputes a part of it."""
@@ -86,8 +87,13 @@ class SplitCall(Call):
 
     @property
     def is_skipping(self) -> bool:
-        """Whether the running code must not read this call's skipped padding."""
+        """Whether the running operators leave this call's skipped padding out."""
         return running.call is self and running.scope is not None and running.scope.skips_padding
+
+    @property
+    def can_restart(self) -> bool:
+        """Whether a read of skipped padding raises `NeedsPadding`."""
+        return running.call is self and running.scope is not None and running.scope.can_restart
 
     @property
     def ranks_may_differ(self) -> bool:

@@ -49,13 +49,14 @@ def convert(
 ) -> Tensor:
     """The part `x` in the layout `target`. Collective.
 
-    Skipped padding reads as zeros after its call, and with `may_fill`. If the `values` of the
+    Skipped padding reads as zeros if its model cannot start again, and with `may_fill`. If the `values` of the
     result are known, only its backward pass is collective.
 
     The result is one autograd node that saves nothing, and has a gradient in any grad mode. So it
     can be cached, and a checkpoint need not repeat it.
     """
-    is_skipping, (axes, owner) = call.is_skipping and not may_fill, source
+    restarts = call.can_restart and not may_fill
+    axes, owner = source
     call, origin = running.call or call, call
     with _compat.outside_transforms(), torch.inference_mode(False), torch.enable_grad():
         if len(axes) + len(target[0]) > 2 and _union(axes, target[0]) is None:
@@ -64,7 +65,7 @@ def convert(
             x = convert(origin, x, shape, source, middle)
             return convert(call, x, shape, middle, target)
         zeros = _zeros(call, shape, source, target) if owner.has_gaps else None
-        if zeros is not None and is_skipping:
+        if zeros is not None and restarts:
             raise NeedsPadding(call.operator)
         forward: Callable[[Tensor], Tensor]
         back: Callable[[Tensor], Tensor]

@@ -1,7 +1,8 @@
 """Decides which padding a call of a transformers model skips, before the model runs.
 
-Padding is skipped only while nothing but library code can see it. If that code reads it after all,
-the model starts again and computes it. The script's code therefore never runs twice.
+The batch's own padding is skipped only while nothing but library code can see it. If that code
+reads it after all, the model starts again and computes it. The script's code never runs twice.
+The padding that is added to give per-rank batches one length is never returned.
 """
 
 from __future__ import annotations
@@ -34,8 +35,8 @@ class Treatment(enum.IntEnum):
     """Of the padding in one call. If the ranks differ, the least holds."""
 
     READ = 0  # by the model's own code, which mixes tokens, so the layers get no planned layout
-    COMPUTE = 1
-    SKIP_ADDED = 2  # which gives per-rank batches one length, and is never returned
+    COMPUTE = 1  # all but the added padding, which reads as zeros
+    SKIP_ADDED = 2  # likewise, but a read starts the model again
     SKIP_ALL = 3
 
 
@@ -89,6 +90,7 @@ def _for_caller(call: SplitCall, hints: Hints, outputs: object) -> object:
             return x
         logits: Sharded = filled(x)
         logits.origin = logits.origin or Origin(x)  # which also has the model's own gradient
+        logits.is_used = x.is_used
         return logits
 
     return map_tensors(outputs, fill)
@@ -101,7 +103,7 @@ def _choose(call: SplitCall, model: nn.Module, inputs: Inputs, hints: Hints) -> 
         return Treatment.READ
     outer = _with_head(call, model) if hints.labels else model
     treatment = Treatment.SKIP_ADDED
-    share = _added_share(hints)
+    added = share = _added_share(hints)
     if _returns_only_logits(outer) and not option(model, inputs, "output_hidden_states"):
         treatment = Treatment.SKIP_ALL
         share = max(share, _masked_share(inputs))
@@ -112,12 +114,12 @@ def _choose(call: SplitCall, model: nn.Module, inputs: Inputs, hints: Hints) -> 
         treatment = Treatment.READ
     elif code := patches.in_model(outer) or patches.in_functions(*inputs.values()):
         treatment = Treatment.COMPUTE
-        if share >= _MUCH_PADDING and not history.has_warned:
+        if share - added >= _MUCH_PADDING and not history.has_warned:
             history.has_warned = True
             warn(
-                f"{type(outer).__name__} computes its padding, {share:.0%} of this batch, because "
-                f"{code} runs inside it and may read padded positions; to save that time and "
-                "memory, remove the hook or patch, or pack the documents"
+                f"{type(outer).__name__} computes its padding, {share - added:.0%} of this batch, "
+                f"because {code} runs inside it and may read padded positions; to save that "
+                "time and memory, remove the hook or patch, or pack the documents"
             )
     return Treatment(min(each for (each,) in call.group.numbers(int(treatment))))
 

@@ -60,9 +60,9 @@ class Pass:
 
     def computed(self, keys: Keys, valid: Tensor) -> Tensor:
         """The `valid` tokens, and the padding that may be read, or has or predicts a label."""
-        if self.padding < Treatment.SKIP_ADDED:
+        if self.padding is Treatment.READ:
             return torch.ones_like(valid)
-        if self.padding is Treatment.SKIP_ADDED:
+        if self.padding is not Treatment.SKIP_ALL:
             return self.real(valid.shape)
         is_causal = bool((keys.high <= torch.arange(1, valid.shape[1] + 1, device="cpu")).all())
         labels, shifted = (form(self.labels.get(name)) for name in ("labels", "shift_labels"))
@@ -83,7 +83,8 @@ class ModelScope(Scope):
 
     def __init__(self, shared: Pass, model: nn.Module, inputs: Inputs) -> None:
         self.shared, self._model = shared, model
-        self.skips_padding = shared.padding >= Treatment.SKIP_ADDED
+        self.skips_padding = shared.plans
+        self.can_restart = shared.padding >= Treatment.SKIP_ADDED
         self._layouts: dict[tuple[str | None, torch.Size], Any] = {}
         given = (inputs.get(name) for name in ("input_ids", "inputs_embeds"))
         self._tokens = next((x.shape[:2] for x in given if isinstance(x, Tensor)), None)

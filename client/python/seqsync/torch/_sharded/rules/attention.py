@@ -76,7 +76,9 @@ def _route(call: SplitCall, keys: Keys, q: Sharded, any_order: bool) -> _Route |
     axes, owner, shape = q.axes, q.owner, (q.shape[0], q.shape[2])
     source = moves.widen(call, (axes, owner), _TOKENS, q.shape).ranks
     if ((source == NOBODY) & keys.valid).any():
-        raise NeedsPadding("attention")
+        if call.can_restart:
+            raise NeedsPadding("attention")
+        return None
     masked = masks.sequences(keys, source != NOBODY)
     if (found := masked or masks.sequences_with_padding(keys, source != NOBODY)) is None:
         return None
