@@ -49,8 +49,8 @@ def convert(
 ) -> Tensor:
     """The part `x` in the layout `target`. Collective.
 
-    Skipped padding reads as zeros if its model cannot start again, and with `may_fill`. If the `values` of the
-    result are known, only its backward pass is collective.
+    Skipped padding reads as zeros if its model cannot start again, and with `may_fill`. If the
+    `values` of the result are known, only its backward pass is collective.
 
     The result is one autograd node that saves nothing, and has a gradient in any grad mode. So it
     can be cached, and a checkpoint need not repeat it.

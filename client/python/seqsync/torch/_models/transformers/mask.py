@@ -76,7 +76,8 @@ def _name(function: object) -> str:
 
 def is_known(kind: str, builder: object) -> bool:
     """Whether `builder` is the library's own for this kind of attention, unchanged."""
-    is_own = _name(sources.undecorated(builder)) in (f"{kind}_mask", f"{kind}_attention_mask")
+    name = _name(sources.undecorated(builder))  # such as sdpa_mask_older_torch
+    is_own = name.startswith((f"{kind}_mask", f"{kind}_attention_mask"))
     return is_own and not patches.in_functions(builder)
 
 

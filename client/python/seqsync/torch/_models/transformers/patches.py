@@ -19,7 +19,7 @@ from seqsync.torch._models.transformers import sources
 
 _LIBRARIES = {
     *"seqsync torch transformers accelerate peft trl deepspeed".split(),
-    *"bitsandbytes torchao kernels liger_kernel numpy".split(),
+    *"bitsandbytes torchao kernels liger_kernel numpy typing_extensions".split(),
     *(sys.stdlib_module_names - {"unittest"}),
 }
 # In these modules, the search also follows the global functions that a function names.
