@@ -37,7 +37,7 @@ def needed_margin(group: Group, q: Tensor, k: Tensor, scale: float) -> float:
 
 
 def _largest_norm(x: Tensor) -> Tensor:
-    norms = torch.linalg.vector_norm(x.detach(), dim=-1, dtype=torch.float32)
+    norms: Tensor = torch.linalg.vector_norm(x.detach(), dim=-1, dtype=torch.float32)
     return norms.max() if norms.numel() else norms.new_zeros(())
 
 

@@ -51,7 +51,7 @@ _REGISTRIES = (
 def in_functions(*functions: object) -> str | None:
     """The name of the script's code that `functions` are, wrap or call, if there is any."""
     pending = list(functions)
-    seen = {}  # keeps the objects alive, so that their ids stay unique
+    seen: dict[int, object] = {}  # keeps the objects alive, so that their ids stay unique
     while pending:
         function = pending.pop()
         if id(function) in seen or not callable(function):

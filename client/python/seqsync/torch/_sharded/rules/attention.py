@@ -124,7 +124,8 @@ def _run(
 ) -> Tensor | None:
     """Attention on the rows of a plan, unless a hidden key could have a weight."""
     q, k, v = rows
-    run = functools.partial(route.planned.step.attention, mask=route.planned.mask, **options)
+    kernel: Callable[..., Tensor] = route.planned.step.attention
+    run = functools.partial(kernel, mask=route.planned.mask, **options)
     if math.isinf(keys.margin) and not route.padded:
         return run(q, k, v)
     if math.isfinite(keys.margin) and sum(route.layout.counts) < route.layout.total:
