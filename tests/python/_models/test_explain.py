@@ -55,6 +55,9 @@ def well_split():
                 model.gradient_checkpointing_enable({"use_reentrant": reentrant})
             batch = text(4, 120)
             check_share(model, lambda model, batch=batch: model(**batch).loss)
+    layer = nn.TransformerEncoderLayer(32, 4, 64, batch_first=True)
+    layer.self_attn.dropout = 0.0  # with which one process would keep all scores
+    check_share(layer, lambda model: model(torch.ones(1, 1024, 32)).sum())
 
 
 @counts_activations

@@ -72,7 +72,7 @@ class Report(_Figures):
         return [
             *lines,
             f"this rank keeps about {self.activation_share:.0%} of the activations of one process "
-            f"(counted in training step {self.measured_step})",
+            f"for the backward pass (training step {self.measured_step})",
         ]
 
     def __str__(self) -> str:
@@ -136,7 +136,7 @@ class StepRecord:
         self._step += 1
         if self.has_warned or not (is_measured and self._split and self._ranks > 1):
             return
-        if text := self._lost_memory() or self._lost_time():
+        if text := self._lost_time() or self._lost_memory():
             self.has_warned = True
             warn(f"a training step {text}; seqsync.torch.explain(model) says why")
 

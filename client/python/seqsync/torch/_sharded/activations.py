@@ -119,6 +119,9 @@ class Measurement:
             saved = _compat.saved_by(node)
             if saved is None:
                 return None
+            # A custom function may also keep tensors as attributes of its context.
+            attributes = _compat.tree_leaves(getattr(node, "__dict__", {}))
+            saved += [x for x in attributes if isinstance(x, Tensor)]
             for x in saved:
                 self.keep(x, self._spans[bisect.bisect(ends, _compat.node_number(node))])
         totals = Totals()

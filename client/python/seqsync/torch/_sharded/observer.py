@@ -40,6 +40,8 @@ def observing(measurement: Measurement | None) -> Iterator[None]:
 @_compat.uncompiled
 def _on_function(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     name = getattr(func, "__name__", "an operator")
+    if name == "multi_head_attention_forward":  # it is several operators in one process too
+        return dispatch.on_function(func, args, kwargs)
     return observe(name, (args, kwargs), lambda: dispatch.on_function(func, args, kwargs))
 
 
@@ -66,6 +68,8 @@ def observe(name: str, arguments: object, run: Callable[[], T]) -> T:
         _note(measurement, x, cause)
     if split is None:
         measurement.end_span(1, cause)
+    elif name == "dropout":  # one process keeps a mask too, beside the operand
+        measurement.end_span(scale_of(split), cause)
     else:
         measurement.end_span(scale_of(split), cause, values)
     return result
