@@ -5,7 +5,7 @@ from unittest import mock
 
 import pytest
 import transformers
-from parity import pair
+from parity import assert_close, pair
 from torch import nn
 from torch.nn import functional as F
 from transformers import masking_utils
@@ -115,3 +115,17 @@ def instances():
 
 def test_patched_instances(ranks):
     ranks(instances)
+
+
+def patched_later():
+    class Block(torch.nn.Sequential):
+        pass
+
+    model, reference = pair(torch.nn.Sequential(Block(torch.nn.Linear(8, 8))))
+    Block.forward = lambda self, x: self[0](x).cumsum(1)
+    x = torch.randn(1, 64, 8)
+    assert_close(model(x), reference(x))
+
+
+def test_the_class_of_any_module_may_be_patched_after_parallelize(ranks):
+    ranks(patched_later)

@@ -24,7 +24,6 @@ from seqsync.torch._models import frameworks, hooks, outputs
 from seqsync.torch._models.comparison import Comparison, step_of_call
 from seqsync.torch._models.family import Family, Hints
 from seqsync.torch._models.global_loss import with_global_loss
-from seqsync.torch._models.padding import Padding
 from seqsync.torch._models.report import RecordedCall, StepRecord, largest_gather
 from seqsync.torch._models.structure import Inputs, as_arguments, by_name, map_tensors, tensors_of
 from seqsync.torch._models.unsplit_flops import LayerFlops
@@ -164,10 +163,6 @@ class Adapter:
     def _differs(self) -> bool:
         """Whether ranks have different samples, so that even unsplit calls need averaging."""
         return self.per_rank or Control(self.context).groups[1] > 1
-
-    @functools.cached_property
-    def _padding(self) -> Padding:
-        return Padding()
 
     @functools.cached_property
     def record(self) -> StepRecord:
@@ -466,25 +461,17 @@ class Adapter:
 
     def _split(self, module: nn.Module, positional: int, inputs: Inputs, hints: Hints) -> Wrapping:
         functions.install()
-        previous = self.latest
         call = self.latest = RecordedCall(self.context, self.record)
         call.reads = self.reads
         tensors = list(tensors_of(inputs).values())
         devices = (x.device for x in (*tensors, *module.parameters()) if x.device.type != "cpu")
         device = next((x for x in devices if x.type != "meta"), torch.device("cpu"))
 
-        def forward() -> Wrapping:
-            with trusted(), call.surrounding_hooks(), functions.entered(call):
-                marked = {name: _wrap_input(call, x) for name, x in inputs.items()}
-                args, kwargs = as_arguments(marked, positional)
-                return (yield from family_of(module).forward(module, args, kwargs, hints))
-
         measurement = self.record.measurement(module)
         with call.running(device), functions.watching_plain_tensors(), observing(measurement):
-            libraries = [m for m in module.modules() if family_of(m) is not _ANY_MODEL]
-            call.skips = self._padding.may_skip(module, libraries, inputs, previous)
             hooks.note(call, self.per_rank)
-            result = yield from self._padding.run(call, module, libraries, inputs, device, forward)
+            with trusted(), call.surrounding_hooks(), functions.entered(call):
+                result = yield from _forward(call, module, positional, inputs, hints)
             call.end(_loss_of(result))
             largest = max((x.nbytes for x in tensors if type(x) is not Sharded), default=0)
             result = outputs.complete(call, result, hints.samples, largest)
@@ -505,6 +492,14 @@ class Adapter:
 
 
 _STORED = "context", "per_rank", "has_warned", "was_asked", "roots", "members"
+
+
+def _forward(
+    call: SplitCall, module: nn.Module, positional: int, inputs: Inputs, hints: Hints
+) -> Wrapping:
+    marked = {name: _wrap_input(call, x) for name, x in inputs.items()}
+    args, kwargs = as_arguments(marked, positional)
+    return (yield from family_of(module).forward(module, args, kwargs, hints))
 
 
 def _comparable(_path: str, x: Tensor) -> Any:

@@ -40,9 +40,8 @@ def note(call: SplitCall, per_rank: bool) -> None:
     """Compares the hooks of the ranks at the start of `call`. Collective."""
     model = call.context.module
     own = _count_hooks(model, with_parameters=not per_rank)
-    rows = call.group.numbers(zlib.crc32(repr(own).encode()), call.skips)
-    call.skips = all(skips for _, skips in rows)
-    is_equal = len({digest for digest, _ in rows}) == 1
+    rows = call.group.numbers(zlib.crc32(repr(own).encode()))
+    is_equal = len({digest for (digest,) in rows}) == 1
     of_ranks: list[dict[_Place, int]] = [own] if is_equal else call.group.objects(own)
     hooked = []
     for place in sorted({place for counts in of_ranks for place in counts}):

@@ -51,7 +51,6 @@ def complete(call: SplitCall, outputs: Any, samples: Samples | None, input_bytes
                 f"{sum(samples.counts)} samples of all ranks; it holds them all, not this rank's"
             )
         if is_large:
-            vars(x)["is_output"] = True
             return x
         is_final = not x.forms if is_split(x) else not _feeds_model(x)
         value = form(x)

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import inspect
 from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
 from torch import nn
 
 from seqsync.torch._compat import uncompiled
+
+_COPIED = "__module__", "__name__", "__qualname__", "__doc__"  # attributes, all of which pickle
 
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
@@ -25,14 +28,27 @@ def wrap(module: nn.Module, wrapper: Wrapper, method: str = "forward") -> None:
     wrappers = module.__dict__.setdefault("_seqsync_wrappers", [])
     if (wrapper, method) not in wrappers:
         wrappers.append((wrapper, method))
+        if method == "forward":
+            follow_class(module)
         setattr(module, method, wrapped(module, wrapper, method))
 
 
 def wrapped(module: nn.Module, wrapper: Wrapper, method: str = "forward") -> Any:
     inner = getattr(module, method)
     outer = functools.partial(run, wrapper, module, inner)
-    names = "__module__", "__name__", "__qualname__", "__doc__"  # all of which pickle
-    return functools.update_wrapper(outer, inner, names, updated=())
+    return functools.update_wrapper(outer, inner, _COPIED, updated=())
+
+
+def follow_class(module: nn.Module) -> None:
+    """Precedes the wrapping of `forward`, which would otherwise hide later patches of the class."""
+    if "forward" not in vars(module) and inspect.ismethod(module.forward):
+        forward = functools.partial(class_forward, module)
+        module.forward = functools.update_wrapper(forward, module.forward, _COPIED, updated=())
+
+
+@functools.partial(uncompiled, recursive=False)
+def class_forward(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+    return type(module).forward(module, *args, **kwargs)
 
 
 def is_wrapped(module: nn.Module, wrapper: Wrapper) -> bool:

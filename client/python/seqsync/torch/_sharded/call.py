@@ -81,7 +81,6 @@ class SplitCall(Call):
             contextlib.nullcontext
         )
         self.vocabulary = self.samples = 0  # of the model and of its batch, if they are known
-        self.skips = True  # whether it may skip padding
         self._memo: dict[Hashable, Any] = {}
         self._owners: dict[Owner, Owner] = {}
 

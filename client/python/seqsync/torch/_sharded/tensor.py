@@ -77,7 +77,6 @@ class Sharded(Tensor):
     retains = False  # after `retain_grad`
     retained: Tensor | None = None  # its gradient then
     digest = 0  # its number in `Reads`, which is equal on all ranks
-    is_output = False  # of the model, or a gradient
     version: int | None = None  # of a whole `held`, when the wrapper was attached to it
     is_used = False  # by an operator, with gradients
     is_attached = True  # the gradient of the wrapper itself flows into the current `held`

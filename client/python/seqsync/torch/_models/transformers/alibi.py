@@ -16,7 +16,7 @@ from torch.nn import functional as F
 
 from seqsync.torch._compat import CALL_METHOD, hooks_of, uncompiled, unrecorded
 from seqsync.torch._models.transformers import patches, sources
-from seqsync.torch._models.wrap import patched
+from seqsync.torch._models.wrap import follow_class, patched
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
 from seqsync.torch._sharded.rules.attention import Described, attend
 from seqsync.torch._sharded.tensor import form
@@ -102,7 +102,7 @@ def forward_of(module: nn.Module) -> _Replacement | None:
 
 def prepare(module: nn.Module) -> None:
     if forward_of(module) and "forward" not in vars(module):
-        patches.follow_class(module)
+        follow_class(module)
         module.forward = functools.partial(forward, module, module.forward)
 
 

@@ -19,7 +19,7 @@ from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core.inputs import concatenate
 from seqsync.torch._models.family import Family, Hints, Samples
 from seqsync.torch._models.structure import Inputs, by_name
-from seqsync.torch._models.transformers import alibi, padding, patches, tokenwise
+from seqsync.torch._models.transformers import alibi, padding, tokenwise
 from seqsync.torch._models.transformers.scope import IGNORE, ModelScope, Pass
 from seqsync.torch._models.wrap import Wrapping, wrap
 from seqsync.torch._sharded.call import is_bypassed, running
@@ -54,10 +54,7 @@ class Transformers(Family):
             tokenwise.prepare(module)
             alibi.prepare(module)
             if type(module).__name__.endswith("RotaryEmbedding"):
-                patches.follow_class(module)
                 wrap(module, _rotary)
-            elif list(module.children()) and not isinstance(module, _CONTAINERS):
-                patches.follow_class(module)  # the adapter may wrap it
         for name, module in model.named_modules():
             if not isinstance(module, nn.ModuleList) or not any(map(_attends, module.modules())):
                 continue

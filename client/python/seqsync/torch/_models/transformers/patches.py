@@ -9,7 +9,6 @@ import functools
 import sys
 from collections.abc import Iterator
 from types import FunctionType, MethodType, ModuleType
-from typing import Any
 
 from torch import nn
 from transformers import GenerationMixin, PreTrainedModel
@@ -106,19 +105,6 @@ def closure_of(function: FunctionType) -> Iterator[object]:
         except ValueError:  # the variable is not assigned
             continue
         yield from value if isinstance(value, tuple | list) else [value]
-
-
-def follow_class(module: nn.Module) -> None:
-    """Before `forward` is wrapped, which would otherwise hide later patches of the class."""
-    if "forward" not in vars(module):
-        forward = functools.partial(class_forward, module)
-        names = "__module__", "__name__", "__qualname__", "__doc__"  # all of which pickle
-        module.forward = functools.update_wrapper(forward, module.forward, names, updated=())
-
-
-@functools.partial(_compat.uncompiled, recursive=False)
-def class_forward(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
-    return type(module).forward(module, *args, **kwargs)
 
 
 def _is_library(module_name: str) -> bool:

@@ -34,7 +34,6 @@ def _is_known(kind: Any) -> bool:
 
 def prepare(module: nn.Module) -> None:
     if _is_known(type(module)) and "forward" not in vars(module):
-        patches.follow_class(module)
         wrap(module, _on_parts)
 
 

@@ -67,8 +67,6 @@ def _reader(x: Sharded) -> Callable[[Tensor], Tensor]:
 
     def read(grad: Tensor) -> Tensor:
         grad = make(call, grad / call.group.size, axes, owner) if owner else call.group.mean(grad)
-        if type(grad) is Sharded:
-            grad.is_output = True
         for adapt in filter(None, adapters):
             grad = adapt(grad)
         result: Tensor = form(grad) if is_whole else grad
