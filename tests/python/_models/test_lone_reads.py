@@ -66,7 +66,7 @@ def test_rank_0_reads_256_mib_of_logits_after_a_common_loss(ranks):
 
 
 def lone_uses():
-    ids = text(2, 150)["input_ids"]
+    ids = text(2, 100)["input_ids"]
 
     def before_the_loss(outputs):
         seen = outputs.logits.softmax(-1).amax(-1) if rank() == 0 else None
@@ -90,6 +90,17 @@ def lone_uses():
     def other_tokens(outputs):
         return outputs.loss, outputs.logits[:, 40 * rank() : 40 * rank() + 50].sum(1)
 
+    def like_the_loss(outputs):
+        seen = (outputs.logits / 3).amax(-1) if rank() == 0 else None
+        return (outputs.logits / 3).square().mean(), seen
+
+    def other_keyword(outputs):
+        return outputs.loss, outputs.logits.clamp(**{"max" if rank() else "min": 0}).sum(1)
+
+    def from_autograd(outputs):
+        (grad,) = torch.autograd.grad(outputs.loss, outputs.logits, retain_graph=True)
+        return outputs.loss, grad.amax(1) if rank() == 0 else None
+
     def gathered_alone(outputs):
         return outputs.loss, seqsync.torch.whole(outputs.logits) if rank() == 0 else None
 
@@ -106,6 +117,9 @@ def lone_uses():
         in_place,
         other_samples,
         other_tokens,
+        like_the_loss,
+        other_keyword,
+        from_autograd,
         gathered_alone,
         gradient,
     ):
@@ -131,6 +145,12 @@ def own_losses():
     F.cross_entropy(model(ids).logits[rank()], ids[rank()]).backward()
     F.cross_entropy(reference(ids).logits.mT, ids).backward()
     assert_same_gradients(model, reference)
+    assert "24.4 MiB were gathered after the call" in str(explain(model))
+
+    logits = model(ids).logits
+    scaled = logits / 2, logits / 3
+    with pytest.raises(seqsync.Error, match="come from different sharded tensors"):
+        scaled[rank()].mean().backward()
 
     model, reference = bert(per_rank_batches=True)
     logits = model(ids[[rank()]]).logits.float()
@@ -209,6 +229,18 @@ def others_elsewhere(backend, folder):
                 assert_close(*best)
             with torch.no_grad():
                 go_on()
+
+        def hook(module, args, output):
+            if rank() == 0:
+                norms.append(output.norm(dim=1))
+            dist.barrier()
+
+        norms = []
+        for m in (model, reference):
+            with torch.no_grad(), m.model.norm.register_forward_hook(hook):
+                m(ids)
+        if rank() == 0:
+            assert_close(*norms)
     assert_same_gradients(model, reference)
 
 

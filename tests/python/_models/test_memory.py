@@ -450,3 +450,43 @@ def in_ddp(folder):
 @pytest.mark.oldest
 def test_ddp_that_looks_for_unused_parameters_leaves_the_logits_uncomputed(ranks, tmp_path):
     ranks(in_ddp, tmp_path)
+
+
+class WideLayer(torch.nn.Module):
+    """Its first layer has the proportions of a vocabulary head."""
+
+    def __init__(self, use):
+        super().__init__()
+        self.layer, self.use = torch.nn.Linear(4, 256), use
+
+    def forward(self, x):
+        return self.use(self.layer(x)).square().mean()
+
+
+def wide_layers():
+    def scaled_and_written(y):
+        scaled = y * 2
+        y.relu_().register_hook(lambda grad: 3 * grad)
+        return scaled + y
+
+    torch.manual_seed(0)
+    x = torch.randn(2, 400, 4)
+    for use in (
+        lambda y: y.relu_(),
+        lambda y: y[:, 1:].mul_(2) + y[:, :-1],
+        lambda y: y.view(2, 20, 20, 256).permute(0, 3, 1, 2).contiguous(),
+        lambda y: y[:, 0] + y[0, 5] + y[:, :0].sum(),
+        lambda y: y.unsqueeze(1).flatten(0, 1)[..., None, :].tanh(),
+        lambda y: y.detach().requires_grad_() * y,
+        lambda y: torch.utils.checkpoint.checkpoint(torch.tanh, y, use_reentrant=False),
+        lambda y: torch.autograd.grad(y.tanh().sum(), y, create_graph=True)[0],
+        scaled_and_written,
+    ):
+        model, reference = pair(WideLayer(use))
+        for m in (model, reference):
+            m(x).backward()
+        assert_same_gradients(model, reference)
+
+
+def test_a_wide_layer_that_is_no_head(ranks):
+    ranks(wide_layers)

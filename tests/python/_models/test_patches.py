@@ -4,6 +4,7 @@ import functools
 from unittest import mock
 
 import pytest
+import torch
 import transformers
 from parity import assert_close, pair
 from torch import nn

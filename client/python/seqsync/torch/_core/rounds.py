@@ -76,6 +76,7 @@ class Rounds(abc.ABC):
     def __init__(self, context: Context) -> None:
         self.context = context
         self.is_needed = False  # whether some rank may hold a sharded tensor; equal on all ranks
+        self.in_hook = False  # of the script, which may wait for other ranks in its own way
         self._key = 0  # in the store. It is random, since a restarted run may find the old store.
         self._count = 0
         self._waiting: _Waiting | None = None
@@ -163,8 +164,9 @@ class Rounds(abc.ABC):
 
     def poll(self) -> None:
         step = self.context._step
-        if self._session.closed or self.context._backward or (step and step._in_block):
-            return  # inside a pass, all ranks come to each round by themselves
+        in_pass = self.context._backward or (step and step._in_block)
+        if self._session.closed or (in_pass and not self.in_hook):
+            return  # there, all ranks come to each round by themselves
         now = time.monotonic()
         if waiting := self._waiting:
             self._post(waiting, now - waiting.since)

@@ -53,6 +53,7 @@ class Report(_Figures):
     other_layers: Sequence[str] = ()
     activation_share: float | None = None
     measured_step: int = 0
+    gathered_afterwards: int = 0
 
     def _shares(self) -> list[str]:
         if self.kernels or self.unsplit or self.other_layers:
@@ -82,6 +83,11 @@ class Report(_Figures):
         if not self.split_calls:
             return "\n".join(lines)
         lines += self._shares()
+        if self.gathered_afterwards >= _NOTABLE_BYTES:
+            lines.append(
+                f"the step saves less than that: {_size(self.gathered_afterwards)} were gathered "
+                "after the call, and the work on them is not counted"
+            )
         lines.append(
             f"{_size(self.bytes_moved)} came from other ranks in the last split call, besides the "
             "K/V of attention"
@@ -233,6 +239,7 @@ class StepRecord:
         else:
             gathers = [Gather(*where, nbytes) for where, nbytes in latest.gathers.most_common()]
             report = Report(share, latest.bytes_moved, gathers)
+            report.gathered_afterwards = latest.gathered_afterwards
         report.split_calls = self._split.total()
         unsplit = self._unsplit + self._between
         report.unsplit = [Unsplit(*key, calls) for key, calls in unsplit.most_common()]

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import numbers
+import re
 import zlib
 from collections.abc import Callable
 from typing import Any
 
+import numpy
 import torch
 from torch import Tensor
 
@@ -32,8 +34,12 @@ def run_if_common(op: Op, operands: list[Tensor], run: Callable[[], Any]) -> Any
 
 
 def _digest(op: Op, operands: list[Tensor]) -> int:
-    scalars = _numbers((*op.args, *op.kwargs.values()))
-    digest = zlib.crc32(repr((op.name, scalars, [tuple(x.shape) for x in operands])).encode())
+    kind = operands[0].device.type
+    is_autocast = kind in ("cpu", "cuda") and torch.is_autocast_enabled(kind)
+    arguments = _comparable((op.args, sorted(op.kwargs.items())))
+    if op.name in ("to", "cuda"):  # an int is the index of the rank's GPU
+        arguments = _comparable([x for x in (*op.args, *op.kwargs.values()) if type(x) is not int])
+    digest = zlib.crc32(repr((op.name, arguments, torch.is_grad_enabled(), is_autocast)).encode())
     for x in operands:
         if is_split(x):
             digest = zlib.crc32(repr((x.call.reads.name, x.digest)).encode(), digest)
@@ -48,13 +54,21 @@ def _is_compared_elsewhere(op: Op, x: Tensor) -> bool:
     return (is_trained and op.call.in_forward) or foreign.is_parameter(op.call, x)
 
 
-def _numbers(value: Any) -> Any:
-    """An argument without what may differ between ranks, such as tensors and devices."""
+def _comparable(value: Any) -> Any:
+    """An argument without the values of its tensors, and without the index of the rank's GPU."""
+    if isinstance(value, Tensor):
+        return value.shape, value.dtype
+    if isinstance(value, str | torch.device):
+        return re.sub(r"^cuda:\d+$", "cuda", str(value))
     if isinstance(value, slice):
-        value = value.start, value.stop, value.step
-    if isinstance(value, tuple | list | range):
-        return [_numbers(each) for each in value]
-    return value if isinstance(value, numbers.Number | torch.dtype) else None
+        return slice(*map(_comparable, (value.start, value.stop, value.step)))
+    if isinstance(value, tuple | list):
+        return [_comparable(each) for each in value]
+    if isinstance(value, numpy.ndarray):
+        return value.shape, zlib.crc32(value.tobytes())
+    if isinstance(value, numbers.Number | range | torch.dtype | torch.memory_format):
+        return value
+    return type(value).__name__
 
 
 def has_few_values(x: Sharded) -> bool:

@@ -7,6 +7,7 @@ import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator
+from types import FrameType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
@@ -81,6 +82,8 @@ class SplitCall(Call):
             contextlib.nullcontext
         )
         self.vocabulary = self.samples = 0  # of the model and of its batch, if they are known
+        self.script_stack = script_stack()
+        self.gathered_afterwards = 0  # bytes
         self._memo: dict[Hashable, Any] = {}
         self._owners: dict[Owner, Owner] = {}
 
@@ -100,6 +103,19 @@ class SplitCall(Call):
         if running.is_agreed:
             return False
         return running.script_hook is not None or not (running.call or self.in_forward)
+
+    def place_in_script(self) -> list[tuple[str, int]]:
+        """The frames of the running code, without those that also led to this call.
+
+        Two ranks may make equal operators for different purposes, one to log and one for the loss.
+        Their places tell them apart. A difference only ever leads to the exact route.
+        """
+        stack = script_stack()
+        for frame in self.script_stack:
+            if stack[:1] != [frame]:
+                break
+            del stack[0]
+        return stack
 
     def memo(self, key: Hashable, compute: Callable[[], T]) -> T:
         """Computes indices once for the call, unseen by checkpoints."""
@@ -121,6 +137,8 @@ class SplitCall(Call):
 
     def count_gather(self, nbytes: int) -> None:
         self.gathers[self.operator, source_line()] += nbytes
+        if not self.in_forward:
+            self.gathered_afterwards += nbytes
 
     @contextlib.contextmanager
     def reading(self) -> Iterator[None]:
@@ -149,6 +167,17 @@ def may_split() -> bool:
     """Whether an operator may begin to split a whole tensor, which no rank must do alone."""
     hook = running.script_hook
     return running.call is not None and (hook is None or hook.is_common)
+
+
+def script_stack() -> list[tuple[str, int]]:
+    """The function and the line of each caller outside PyTorch and seqsync, outermost first."""
+    stack = []
+    frame: FrameType | None = sys._getframe()
+    while frame:
+        if str(frame.f_globals.get("__name__")).partition(".")[0] not in _LIBRARIES:
+            stack.append((frame.f_code.co_name, frame.f_lineno))
+        frame = frame.f_back
+    return stack[::-1]
 
 
 def source_line() -> str:

@@ -13,7 +13,7 @@ from torch import Tensor
 from seqsync.errors import warn
 from seqsync.torch import _compat
 from seqsync.torch._sharded import foreign, geometry
-from seqsync.torch._sharded.call import NeedsPadding, SplitCall, running
+from seqsync.torch._sharded.call import NeedsPadding, SplitCall, running, source_line
 from seqsync.torch._sharded.owner import NOBODY, Owner
 from seqsync.torch._transport.group import linear_map
 from seqsync.torch._transport.memory import upload
@@ -21,6 +21,10 @@ from seqsync.torch._transport.memory import upload
 Axes = tuple[int, ...]
 Split = tuple[Axes, Any]  # with an Owner, or with None for a whole tensor
 
+_ADDED_PADDING = (
+    "reads the positions that per_rank_batches adds to give all samples one length, which are "
+    "zeros; mask them, or pad the batches of all ranks to one length"
+)
 _PADDING = (
     "the loss depends on outputs at padded positions, which seqsync leaves zero; mask them, before "
     "any division, to get the numbers of one process"
@@ -67,6 +71,8 @@ def convert(
         zeros = _zeros(call, shape, source, target) if owner.has_gaps else None
         if zeros is not None and restarts:
             raise NeedsPadding(call.operator)
+        if zeros is not None and origin.is_skipping and not may_fill:
+            warn(f"{call.operator} at {source_line()} {_ADDED_PADDING}")
         forward: Callable[[Tensor], Tensor]
         back: Callable[[Tensor], Tensor]
         if target[1] is None:

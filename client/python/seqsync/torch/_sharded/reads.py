@@ -99,6 +99,7 @@ class Reads(Rounds):
 
         If not, some of them have been gathered, and the caller starts again.
         """
+        digest = _checksum((digest, operands[0].call.place_in_script()))
         with operands[0].call.reading(), self._talking():
             while all(is_split(x) and gathered_copy(x) is x for x in operands):
                 request = _Request(shards=tuple(map(_shard_name, operands)))

@@ -39,6 +39,7 @@ class ScriptHook:
         reads.share(tensors)
         self._outer = running.script_hook  # a forward hook may start a backward pass
         running.script_hook = self
+        call.reads.in_hook = True
         if not is_common:
             self._diverge()
 
@@ -55,6 +56,7 @@ class ScriptHook:
 
     def close(self) -> None:
         running.script_hook = self._outer
+        self._call.reads.in_hook = self._outer is not None
         self._exit.close()
 
     def end(self, results: list[Tensor]) -> None:

@@ -15,9 +15,10 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from seqsync.errors import Error
 from seqsync.torch import _compat
 from seqsync.torch._sharded import moves, views
-from seqsync.torch._sharded.call import running
+from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._sharded.tensor import Origin, Sharded, ViewFamily, adopt, is_split, like_part
 from seqsync.torch._transport.memory import checksum
 
@@ -101,6 +102,8 @@ class Shard:
         source = root.axes, root.owner
         values = self._take_values()
         whole = moves.convert(root.call, root.held, root.shape, source, ((), None), values=values)
+        if whole.grad_fn:
+            whole.grad_fn.register_prehook(functools.partial(_check_common, root.call, self.name))
         if running.script_hook:  # the model goes on with its shards, so only the hook gets a copy
             running.script_hook.add_copy(family, whole)
             self._is_fetched = False
@@ -118,6 +121,14 @@ class Shard:
             adopt(x, like_part(x).detach())
             x.compute = functools.partial(_view_of, values, x.steps)
             views.unlink(x)
+
+
+def _check_common(call: SplitCall, name: Name, _gradients: object) -> None:
+    """The ranks must not add up the gradients of different tensors that have one shape."""
+    call.enter_backward()
+    with call.reading():
+        if len(set(call.group.objects(name))) > 1:
+            raise Error("the losses of the ranks come from different sharded tensors")
 
 
 def _view_of(values: Callable[[], Tensor], steps: Sequence[Callable[[Tensor], Tensor]]) -> Tensor:

@@ -30,7 +30,7 @@ from seqsync.torch._transport.group import Group
 CACHES = "cache", "past_key_values"
 FLASH_ARGUMENTS = "cu_seq_lens_q", "cu_seq_lens_k", "max_length_q", "max_length_k"
 _PER_IMAGE = "pixel_values", "image_grid_thw", "video_grid_thw", "image_sizes"
-_CONTAINERS = nn.ModuleList, nn.ModuleDict, nn.ParameterList, torch.jit.ScriptModule
+
 
 _warned_of_cache: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 

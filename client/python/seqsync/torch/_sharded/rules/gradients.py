@@ -18,7 +18,7 @@ from seqsync.torch import _compat
 from seqsync.torch._sharded import head, views
 from seqsync.torch._sharded.call import SplitCall, agreed, running, trusted
 from seqsync.torch._sharded.operators import Op, query
-from seqsync.torch._sharded.reads import Reads
+from seqsync.torch._sharded.reads import Reads, share
 from seqsync.torch._sharded.script_hook import ScriptHook
 from seqsync.torch._sharded.tensor import (
     Sharded,
@@ -213,7 +213,10 @@ def _grad(op: Op) -> Any:
     (outputs, inputs), kwargs = op.args, _compat.tree_map_only(Sharded, form, op.kwargs)
     held = [_observed(x) if type(x) is Sharded else x for x in inputs]
     grads = op.func(tuple(map(form, outputs)), held, **kwargs)
-    return tuple(
+    results = tuple(
         _reader(x)(each) if type(x) is Sharded and each is not None else each
         for x, each in zip(inputs, grads, strict=True)
     )
+    if not running.call:
+        share(results)
+    return results
