@@ -400,3 +400,15 @@ def derived_weights():
 
 def test_a_hook_on_a_tensor_that_comes_from_parameters_gets_the_whole_gradient(ranks):
     ranks(derived_weights)
+
+
+def own_collective(folder):
+    process_group("gloo", folder)
+    model, _ = llama()
+    model.model.norm.register_forward_hook(lambda *io: dist.all_reduce(io[2].detach().sum(1)))
+    with pytest.warns(UserWarning, match="all_reduce at .* counts it once for each"):
+        model(**text(1, 100))
+
+
+def test_a_hook_that_adds_up_shards_by_itself_draws_a_warning(ranks, tmp_path):
+    ranks(own_collective, tmp_path)

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
+from torch.utils.hooks import unserializable_hook
 
 from seqsync._session import Session
 from seqsync.torch import _compat
@@ -221,7 +222,7 @@ class Call:
         if x.requires_grad:
             for step in self._steps:
                 step._awaits_backward = True
-            register_hook(x, lambda _: self.enter_backward())
+            register_hook(x, unserializable_hook(lambda _: self.enter_backward()))
 
     def enter_backward(self) -> None:
         if self._grad_enabled and _compat.in_backward():
@@ -233,7 +234,7 @@ class Call:
         if self._compares:
             self._arrived = []
             for x in (x for x in outputs if x.requires_grad):
-                x.register_hook(functools.partial(_arrive, self._arrived))
+                register_hook(x, unserializable_hook(functools.partial(_arrive, self._arrived)))
 
     def after_backward(self) -> None:
         arrived, self._arrived = self._arrived, None

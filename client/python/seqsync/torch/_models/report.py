@@ -259,7 +259,9 @@ class StepRecord:
 
 def _is_kernel(operator: str) -> bool:
     """Whether the operator comes from outside PyTorch, so that its FLOPs are unknown."""
-    if operator == "whole" or operator.startswith(("the output", "aten.")):
+    if operator in ("whole", "BackwardHookFunction") or operator.startswith(
+        ("the output", "aten.")
+    ):
         return False
     namespaces = Tensor, torch, nn.functional, torch.distributed, torch.ops.aten
     return not any(hasattr(namespace, operator.rstrip("=")) for namespace in namespaces)

@@ -10,10 +10,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from seqsync.errors import warn
 from seqsync.torch import _compat
 from seqsync.torch._sharded import after, bypass, foreign, geometry, head, views
 from seqsync.torch._sharded import rules as rules  # which fill the table
-from seqsync.torch._sharded.call import SplitCall, is_bypassed, may_split, running
+from seqsync.torch._sharded.call import SplitCall, is_bypassed, may_split, running, source_line
 from seqsync.torch._sharded.operators import (
     BY_NAME,
     BY_TARGET,
@@ -126,7 +127,13 @@ def dispatch(
     has_parts = any(x.owner is not None for x in sharded)
     if trains and (has_parts or running.call) and len(sharded) < len(operands):
         _guard(op, operands, targets)
-    if name in _NEED_MEMORY or str(getattr(func, "__module__", "")).startswith("torch.distributed"):
+    is_collective = str(getattr(func, "__module__", "")).startswith("torch.distributed")
+    if is_collective and running.call and name.startswith(("all_", "reduce")):
+        warn(
+            f"{name} at {source_line()} gets the whole batch on every rank, so a sum or a gather "
+            "counts it once for each; switch off the model's own synchronization"
+        )
+    if name in _NEED_MEMORY or is_collective:
         for x in sharded:
             # Another layout would change what a checkpoint recomputes.
             if name in _EXPORTS and x.family and views.members(x)[0].held.requires_grad:

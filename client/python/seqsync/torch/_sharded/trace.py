@@ -13,7 +13,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from seqsync.errors import UnsupportedError
 from seqsync.torch import _compat
 from seqsync.torch._sharded.call import SplitCall, running, trusted
 
@@ -82,16 +81,13 @@ class _Switch(torch.autograd.Function):
             return None, None, grad, None
         if ctx.use is None:
             return None, None, None, grad
-        if torch.is_grad_enabled():
-            raise UnsupportedError(
-                "these logits have been used without being computed whole, so their gradient has "
-                "no graph; call logits.retain_grad() first, before any other use"
-            )
+        has_graph = torch.is_grad_enabled()  # for a second derivative
         with _repeating(ctx.trace.call):
-            part = ctx.trace.values().detach().requires_grad_()
+            values = ctx.trace.values()
+            part = ctx.trace.follow(values) if has_graph else values.detach().requires_grad_()
             with torch.enable_grad():
                 result = ctx.use(part)
-        return None, None, None, *torch.autograd.grad(result, part, grad)
+        return None, None, None, *torch.autograd.grad(result, part, grad, create_graph=has_graph)
 
 
 _switch: Callable[..., Tensor] = _compat.raw_apply(_Switch)

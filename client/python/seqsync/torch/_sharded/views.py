@@ -161,6 +161,7 @@ def written(x: Sharded) -> None:
         member.forms = member.filled = member.origin = member.trace = None
         member.is_stale = member is not x and bool(member.steps)
         member.is_attached = False
+        member.misses_gradient &= not torch.is_grad_enabled()  # earlier uses had other values
     if x.family and x.family.spare is not None:
         keep_spare(x.family)
     if torch.is_grad_enabled() or not x.steps:  # autograd refuses a view that changed without it
