@@ -7,7 +7,7 @@ from torch import nn
 
 import seqsync.torch
 from seqsync.torch._sharded.call import running
-from seqsync.torch._sharded.tensor import relayout
+from seqsync.torch._sharded.tensor import redistribute
 
 
 class Host(nn.Module):
@@ -26,4 +26,4 @@ def split(x, axes, variant=0):
     index, size = torch.arange(torch.Size(sizes).numel()), call.group.size
     ranks = [index * (size + 1) // len(index) % size, index * size // len(index), index % size]
     whole = seqsync.torch._sharded.functions.wrap_whole(call, x)
-    return relayout(whole, call, tuple(axes), call.owner(ranks[variant].view(sizes))).clone()
+    return redistribute(whole, call, tuple(axes), call.placement(ranks[variant].view(sizes))).clone()

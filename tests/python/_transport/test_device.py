@@ -264,7 +264,7 @@ def placed():
     model, inputs = wan()
     model = seqsync.torch.parallelize(model, transport="device")
     tokens = []
-    model.blocks[-1].ffn.register_forward_hook(lambda *x: tokens.append(x[2].owner.ranks))
+    model.blocks[-1].ffn.register_forward_hook(lambda *x: tokens.append(x[2].placement.ranks))
     for _ in range(2):
         model(**inputs(2, 5, 5)).sample.sum().backward()
     assert [(each // 2).unique(dim=1).flatten().tolist() for each in tokens] == [[0, 1], [0, 1]]

@@ -15,7 +15,7 @@ from torch.nn import functional as F
 
 from seqsync.torch._core.context import Context
 from seqsync.torch._kernels import tiled, varlen
-from seqsync.torch._plan.segments import Call
+from seqsync.torch._plan.segments import KernelCall
 from seqsync.torch._transport.group import linear_map
 
 _ROUNDS = 5
@@ -61,7 +61,7 @@ class Ring(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
         ends = torch.tensor([0, len(q)], dtype=torch.int32, device="cpu")
-        ctx.call = Call(None, None, ends, ends, len(q), len(q), False, None)
+        ctx.call = KernelCall(None, None, ends, ends, len(q), len(q), False, None)
         own = kv = torch.cat([k, v], 1)
         out, lse = tiled.nothing_seen(q)
         for left in reversed(range(dist.get_world_size())):

@@ -1,7 +1,7 @@
 """Attention whose tensors stay on the device, by the schedule of `_plan/schedule.py`.
 
-Autograd keeps this rank's heads of its team's Q, K and V. The backward pass fetches the K/V of
-other teams again. Either pass computes its own tiles while those are in transit.
+Autograd keeps this rank's heads of its head group's Q, K and V. The backward pass fetches the K/V of
+other head groups again. Either pass computes its own tiles while those are in transit.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from seqsync.torch._compat import unrecorded
 from seqsync.torch._core.attention import no_second_derivative
 from seqsync.torch._kernels import tiled, varlen
 from seqsync.torch._plan.schedule import Schedule
-from seqsync.torch._plan.segments import Call
+from seqsync.torch._plan.segments import KernelCall
 from seqsync.torch._transport.device import DeviceTransport
 from seqsync.torch._transport.memory import upload
 from seqsync.torch._transport.ranges import ranged
@@ -39,20 +39,20 @@ class DeviceSite(NamedTuple):
         return transport.start_all_to_all(x, send, receive)
 
     def _order(self, heads: int, device: torch.device) -> Tensor:
-        """Members send [heads, their tokens]. This picks [tokens of the team, heads] from that."""
+        """Members send [heads, their tokens]. This picks [tokens of the head group, heads] from that."""
         first, count, row = upload(self.schedule.places, device)[:, :, None].unbind(1)
         return (torch.arange(heads, device=device) * count + row.add(first, alpha=heads)).flatten()
 
     def _splits(self, heads: Sequence[int]) -> list[list[int]]:
         """What this rank holds for each rank, and what each holds for it."""
         plan = self.schedule
-        before, after = [0] * plan.team.start, [0] * (plan.size - plan.team.stop)
+        before, after = [0] * plan.head_group.start, [0] * (plan.size - plan.head_group.stop)
         mine = [each * plan.counts[plan.member] for each in heads]
         theirs = [heads[plan.member] * each for each in plan.counts]
         return [before + mine + after, before + theirs + after]
 
     def to_heads(self, x: Tensor, heads: Sequence[int]) -> Tensor:
-        """From [`heads` of each member, own tokens] to [tokens of the team, own heads]."""
+        """From [`heads` of each member, own tokens] to [tokens of the head group, own heads]."""
         own, tokens = heads[self.schedule.member], sum(self.schedule.counts)
         arriving = self.start(x.flatten(0, 1), *self._splits(heads))
         order = self._order(own, x.device)
@@ -121,7 +121,7 @@ def _gradients(site: DeviceSite, kv: Tensor, rows: list[Tensor]) -> tuple[Tensor
     """Those of q and `kv`. `rows` are as for `varlen.backward`."""
     plan, q, dq = site.schedule, rows[0], None
 
-    def run(calls: Sequence[Call], keys: Tensor) -> Tensor:
+    def run(calls: Sequence[KernelCall], keys: Tensor) -> Tensor:
         nonlocal dq
         total = None
         for call in calls:
@@ -166,7 +166,7 @@ class DeviceAttention(torch.autograd.Function):
         width = -(-max(q.shape[2], v.shape[2]) // 8) * 8
         inputs, (heads, all_heads) = [_padded(x, width) for x in (q, k, v)], site.head_counts()
         with torch.autocast(q.device.type, enabled=False):
-            if len(plan.team) > 1:
+            if len(plan.head_group) > 1:
                 x = _take(torch.cat([x.transpose(0, 1) for x in inputs]), plan.picked)
                 q, kv = site.to_heads(x, all_heads).tensor_split([heads[plan.member]], 1)
             else:
@@ -175,10 +175,10 @@ class DeviceAttention(torch.autograd.Function):
             if sinks is not None:
                 out, lse = tiled.with_sinks(out, lse, site.own_sinks(sinks))
             result = out = out.to(q.dtype)
-            if len(plan.team) > 1:
+            if len(plan.head_group) > 1:
                 result = site.to_tokens(out, heads).transpose(0, 1)
         ctx.save_for_backward(kv, sinks, q, out, lse)
-        if len(plan.team) == 1 and width == v.shape[2]:
+        if len(plan.head_group) == 1 and width == v.shape[2]:
             return result
         return result[:, :, : v.shape[2]].clone(memory_format=torch.contiguous_format)
 
@@ -201,13 +201,13 @@ class _Gradients(torch.autograd.Function):
         plan, (heads, all_heads), d_sinks = site.schedule, site.head_counts(), None
         sizes, grad = [shape[1] for shape in shapes], _padded(grad, q.shape[2])
         with torch.autocast(q.device.type, enabled=False):
-            grad = site.to_heads(grad.transpose(0, 1), heads) if len(plan.team) > 1 else grad
+            grad = site.to_heads(grad.transpose(0, 1), heads) if len(plan.head_group) > 1 else grad
             dq, dkv = _gradients(site, kv, [q, out, lse, _aligned(grad)])
             if sinks is not None:
                 d_sinks = torch.zeros_like(sinks)
                 own = tiled.sink_gradient(site.own_sinks(sinks), out, lse, grad)
                 site.own_sinks(d_sinks).copy_(own)
-            if len(plan.team) > 1:
+            if len(plan.head_group) > 1:
                 x = site.to_tokens(torch.cat([dq.to(q.dtype), dkv.to(q.dtype)], 1), all_heads)
                 total, picked = x.new_empty(sum(sizes), *x.shape[1:]), upload(plan.picked, x.device)
                 if len(x) == len(total):
@@ -217,7 +217,7 @@ class _Gradients(torch.autograd.Function):
                 parts = total.transpose(0, 1).split(sizes, 1)
             else:
                 parts = dq, *dkv.chunk(2, 1)
-        if len(plan.team) == 1 and not plan.passes:
+        if len(plan.head_group) == 1 and not plan.passes:
             site.step._group.transport.advance_buckets()
         return *(x[:, :, : shape[2]] for x, shape in zip(parts, shapes, strict=True)), d_sinks
 

@@ -18,7 +18,7 @@ from torch import Tensor
 from seqsync.torch import _compat
 from seqsync.torch._kernels import tiled
 from seqsync.torch._kernels.options import Options
-from seqsync.torch._plan.segments import FAR, Call
+from seqsync.torch._plan.segments import FAR, KernelCall
 from seqsync.torch._transport.memory import upload
 
 _BOTTOM_RIGHT = 2  # the memory-efficient kernel's number for that causal mask
@@ -56,11 +56,11 @@ def pads(device: torch.device, dtype: torch.dtype, width: int) -> bool:
     return device.type == "cuda" and not _has_flash(device, dtype, width + -width % 8)
 
 
-def _starts(call: Call, q: Tensor) -> list[Tensor]:
+def _starts(call: KernelCall, q: Tensor) -> list[Tensor]:
     return [upload(x, q.device) for x in (call.q_starts, call.k_starts)]
 
 
-def _flash(call: Call, q: Tensor, scale: float) -> tuple[list[Any], dict[str, Any]]:
+def _flash(call: KernelCall, q: Tensor, scale: float) -> tuple[list[Any], dict[str, Any]]:
     # For a longest segment of one query, it would take the path for decoding and drop the mask.
     sizes = [*_starts(call, q), max(call.q_longest, 2), call.k_longest, 0.0, call.causal]
     left = -1 if call.window is None else call.window - 1
@@ -79,7 +79,7 @@ def _groups(x: Tensor, k: Tensor) -> tuple[Tensor, ...]:
     return torch.unflatten(x, 1, (k.shape[1], -1)).unbind(2)
 
 
-def _blocks(call: Call) -> Iterator[tiled.Block]:
+def _blocks(call: KernelCall) -> Iterator[tiled.Block]:
     """The CPU has no variable-length kernel."""
     ends = (itertools.pairwise(x.tolist()) for x in (call.q_starts, call.k_starts))
     for (q0, q1), (k0, k1) in zip(*ends, strict=True):
@@ -88,7 +88,9 @@ def _blocks(call: Call) -> Iterator[tiled.Block]:
         yield from tiled.blocks(q0, q1, k0, k1, low, high)
 
 
-def forward(call: Call, q: Tensor, k: Tensor, v: Tensor, scale: float) -> tuple[Tensor, Tensor]:
+def forward(
+    call: KernelCall, q: Tensor, k: Tensor, v: Tensor, scale: float
+) -> tuple[Tensor, Tensor]:
     """The output and the log-sum-exp. Every query sees a key."""
     if q.device.type == "cpu":
         out, lse = tiled.nothing_seen(q, v.shape[2])
@@ -113,7 +115,9 @@ def forward(call: Call, q: Tensor, k: Tensor, v: Tensor, scale: float) -> tuple[
     return out, torch.stack([part[1][segment, :, place] for part in parts], 2).flatten(1)
 
 
-def backward(call: Call, rows: list[Tensor], k: Tensor, v: Tensor, scale: float) -> list[Tensor]:
+def backward(
+    call: KernelCall, rows: list[Tensor], k: Tensor, v: Tensor, scale: float
+) -> list[Tensor]:
     """The call's share of dq, dk and dv. `rows`: q, and over all keys out, lse, out's gradient."""
     q, out, lse, grad = rows
     if q.device.type == "cpu":

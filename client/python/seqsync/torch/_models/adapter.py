@@ -38,7 +38,7 @@ from seqsync.torch._sharded.call import (
 )
 from seqsync.torch._sharded.observer import observing
 from seqsync.torch._sharded.reads import Reads, share
-from seqsync.torch._sharded.tensor import Sharded, form, is_split
+from seqsync.torch._sharded.tensor import Sharded, full_tensor, is_split
 
 _LABELS = "labels", "shift_labels"
 _NOT_WRAPPED = nn.ModuleList, nn.ModuleDict, nn.ParameterList, torch.jit.ScriptModule
@@ -208,7 +208,7 @@ class Adapter:
                 print(f"seqsync: {summary}", file=sys.stderr)
 
     def _generate(self, model: nn.Module, args: Any, kwargs: Any) -> Wrapping:
-        args, kwargs = map_tensors((args, kwargs), lambda _, x: form(x))
+        args, kwargs = map_tensors((args, kwargs), lambda _, x: full_tensor(x))
         with self.unsplit():
             return (yield args, kwargs)
 
@@ -449,7 +449,7 @@ class Adapter:
         if is_part:  # each rank has its own count, which the backbone does not need
             inputs = {name: x for name, x in inputs.items() if name != "num_items_in_batch"}
         try:
-            plain = map_tensors(inputs | labels, lambda _, x: form(x))
+            plain = map_tensors(inputs | labels, lambda _, x: full_tensor(x))
             inputs, samples = family_of(module).join(group, module, plain)
         except Error as error:
             differs = isinstance(error, UnsupportedError) or error.code == "BATCH_MISMATCH"
@@ -469,7 +469,7 @@ class Adapter:
 
         measurement = self.record.measurement(module)
         with call.running(device), functions.watching_plain_tensors(), observing(measurement):
-            hooks.note(call, self.per_rank)
+            hooks.compare(call, self.per_rank)
             with trusted(), call.surrounding_hooks(), functions.entered(call):
                 result = yield from _forward(call, module, positional, inputs, hints)
             call.end(_loss_of(result))
@@ -503,7 +503,7 @@ def _forward(
 
 
 def _comparable(_path: str, x: Tensor) -> Any:
-    return [repr(x.shape)] if is_split(x) else form(x)
+    return [repr(x.shape)] if is_split(x) else full_tensor(x)
 
 
 def _compare_at_end(call: SplitCall, module: nn.Module) -> None:

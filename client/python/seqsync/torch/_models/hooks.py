@@ -36,7 +36,7 @@ class _Hooked(NamedTuple):
     is_common: bool  # all ranks have as many hooks there
 
 
-def note(call: SplitCall, per_rank: bool) -> None:
+def compare(call: SplitCall, per_rank: bool) -> None:
     """Compares the hooks of the ranks at the start of `call`. Collective."""
     model = call.context.module
     own = _count_hooks(model, with_parameters=not per_rank)

@@ -16,17 +16,18 @@ from seqsync.torch._sharded.after import has_few_values
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall
 from seqsync.torch._sharded.functions import entered
 from seqsync.torch._sharded.moves import Split
-from seqsync.torch._sharded.owner import NOBODY
+from seqsync.torch._sharded.placement import NOBODY
 from seqsync.torch._sharded.tensor import (
     Origin,
     Sharded,
     current,
     defer,
     entries,
-    form,
+    from_local,
+    full_tensor,
     is_split,
-    like_part,
-    make,
+    local_template,
+    to_local,
 )
 
 WHOLE_BYTES = 1 << 20  # an output up to this size is gathered, so that one rank can read it alone
@@ -52,8 +53,8 @@ def complete(call: SplitCall, outputs: Any, samples: Samples | None, input_bytes
             )
         if is_large:
             return x
-        is_final = not x.forms if is_split(x) else not _feeds_model(x)
-        value = form(x)
+        is_final = not x.cached_layouts if is_split(x) else not _feeds_model(x)
+        value = full_tensor(x)
         if is_final:
             compared.append(value)
         if _feeds_model(x) and not _has_token_axis(x):  # a plain tensor can afford the averaging
@@ -85,7 +86,7 @@ def _is_large(path: str, x: Sharded, input_bytes: int) -> bool:
 
 def _feeds_model(x: Tensor) -> bool:
     """Whether `x` is a hidden state, whose gradient also comes from later layers."""
-    return type(x) is Sharded and x.is_used and like_part(x).requires_grad
+    return type(x) is Sharded and x.is_used and local_template(x).requires_grad
 
 
 def _with_origin(x: Tensor, value: Tensor, adapt: Any = None) -> Tensor:
@@ -93,7 +94,7 @@ def _with_origin(x: Tensor, value: Tensor, adapt: Any = None) -> Tensor:
     if not (_feeds_model(x) and _has_token_axis(x)):
         return value
     assert type(x) is Sharded
-    copy = make(x.call, value)
+    copy = from_local(x.call, value)
     copy.origin = Origin(x, adapt)
     return copy
 
@@ -111,15 +112,15 @@ def _own_samples(call: SplitCall, path: str, x: Tensor, samples: Samples, waits:
         shape[1], axes = samples.tokens[rank] - less, (0, 1)
 
     def target() -> Split:
-        return axes, call.memo(("own", ranks.shape), lambda: call.owner(ranks))
+        return axes, call.memo(("own", ranks.shape), lambda: call.placement(ranks))
 
     def own(y: Tensor) -> Tensor:
-        part: Tensor = form(y, *target())
+        part: Tensor = to_local(y, *target())
         return part.reshape(shape) if len(axes) == 2 else part
 
     if not (waits and is_split(x)):
         return _with_origin(x, own(x), own)
-    whole, split = x.shape, (x.axes, x.owner)
+    whole, split = x.shape, (x.axes, x.placement)
 
     def adjoint(grad: Tensor) -> Tensor:
         part = grad.flatten(0, 1)[None] if len(axes) == 2 else grad
@@ -127,12 +128,12 @@ def _own_samples(call: SplitCall, path: str, x: Tensor, samples: Samples, waits:
 
     def redo(function: Any) -> Tensor:
         if is_split(x) and call.ranks_may_differ:
-            call.reads.agree(~x.digest << 32, [x])
+            call.reads.agree(~x.shared_id << 32, [x])
         with entered(call):
             return _own_samples(call, path, function(x), samples, waits)
 
     call.reads.share(x)
-    deferred = defer(call, like_part(x), shape, lambda: own(x), adjoint)
+    deferred = defer(call, local_template(x), shape, lambda: own(x), adjoint)
     deferred.origin = Origin(x, own, redo)
     return deferred
 
@@ -152,5 +153,5 @@ def unwrap_state(model: nn.Module) -> None:
     for module in model.modules():
         for table, is_buffer in ((buffers_of(module), True), (parameters_of(module), False)):
             for name, x in [(name, x) for name, x in table.items() if type(x) is Sharded]:
-                whole = form(x)
+                whole = full_tensor(x)
                 table[name] = whole if is_buffer else nn.Parameter(whole.detach(), x.requires_grad)

@@ -1,8 +1,8 @@
 """What a rank sends, receives and computes in a layer whose tensors stay on the device.
 
-Consecutive ranks form a team. An all-to-all gives each of them all tokens of the team for some of
+Consecutive ranks form a head group. An all-to-all gives each of them all tokens of the head group for some of
 the heads, as in Ulysses. Ranks with the same heads then pass the K/V that the plan's tiles need
-between the teams. Teams of one rank give plain K/V passing, and one team gives plain Ulysses.
+between the head groups. Teams of one rank give plain K/V passing, and one head group gives plain Ulysses.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class Plan(NamedTuple):
 
 
 def heads_of(layer: Layer, members: int) -> list[tuple[range, range]]:
-    """The query heads and the K/V heads of each member of a team. Both may be empty.
+    """The query heads and the K/V heads of each member of a head group. Both may be empty.
 
     A member has whole groups of query heads, or a part of one group.
     """
@@ -50,20 +50,22 @@ def heads_of(layer: Layer, members: int) -> list[tuple[range, range]]:
 
 
 class _Needs:
-    """The disjoint ranges of keys that each team of `members` ranks needs from other teams."""
+    """The disjoint ranges of keys that each head group of `members` ranks needs from other head groups."""
 
     def __init__(self, plan: Plan, owner: Tensor, members: int) -> None:
         _, _, k0, k1, _, _, rank = plan.tiles.t()
-        team = rank // members
-        source = team if plan.context_rows else owner[k0] // members
-        self.is_remote, self.teams = source != team, len(plan.held) // members
-        pair = (team * self.teams + source)[self.is_remote]
+        head_group = rank // members
+        source = head_group if plan.context_rows else owner[k0] // members
+        self.is_remote, self.head_groups = source != head_group, len(plan.held) // members
+        pair = (head_group * self.head_groups + source)[self.is_remote]
         start, order = (pair * FAR + k0[self.is_remote]).sort()
         end = (pair * FAR + k1[self.is_remote])[order].cummax(0).values
         start = torch.maximum(start, F.pad(end, (1, 0))[:-1])
         self.pair, self.start, self.count = pair[order], start % FAR, end - start
-        rows = pair.new_zeros(self.teams**2).index_add_(0, self.pair, self.count)
-        self.rows = rows.view(self.teams, -1)  # by the team that needs them, and their source
+        rows = pair.new_zeros(self.head_groups**2).index_add_(0, self.pair, self.count)
+        self.rows = rows.view(
+            self.head_groups, -1
+        )  # by the head group that needs them, and their source
 
     def indices(self, chosen: Tensor) -> Tensor:
         return expand(self.start[chosen], self.count[chosen])
@@ -72,7 +74,7 @@ class _Needs:
 def _seconds(plan: Plan, layer: Layer, speeds: Speeds, needs: _Needs) -> float:
     """What the slowest rank spends on receiving, in both passes, and on uneven heads."""
     flops, bandwidth, local_bandwidth = of_devices(speeds)
-    size, members = len(plan.held), len(plan.held) // needs.teams
+    size, members = len(plan.held), len(plan.held) // needs.head_groups
     sizes = [[*map(len, each)] for each in heads_of(layer, members)]
     q, kv = torch.tensor(sizes, dtype=torch.float64, device="cpu").t()
     own = q.new_tensor([*map(len, plan.held)]).view(-1, members)
@@ -90,7 +92,7 @@ def _seconds(plan: Plan, layer: Layer, speeds: Speeds, needs: _Needs) -> float:
     return layer.width * (units * layer.dtype.itemsize + waiting)
 
 
-def _team_sizes(plan: Plan, layer: Layer) -> list[int]:
+def _head_group_sizes(plan: Plan, layer: Layer) -> list[int]:
     """Those that come into question, the largest first."""
     on_node = math.gcd(*(len([*run]) for _, run in itertools.groupby(plan.nodes)))
     if layer.cross or layer.split in ("keys", "queries"):
@@ -101,43 +103,45 @@ def _team_sizes(plan: Plan, layer: Layer) -> list[int]:
 
 
 class Schedule:
-    """All ranks choose the same teams, since they have the same arguments but for `rank`."""
+    """All ranks choose the same head groups, since they have the same arguments but for `rank`."""
 
     def __init__(self, plan: Plan, layer: Layer, speeds: Speeds, rank: int, pads: bool) -> None:
         size, counts = len(plan.held), [*map(len, plan.held)]
         owner = torch.empty(sum(counts), dtype=torch.int64, device="cpu")
         owner[torch.cat([*plan.held])] = arange(size).repeat_interleave(owner.new_tensor(counts))
-        options = (_Needs(plan, owner, members) for members in _team_sizes(plan, layer))
+        options = (_Needs(plan, owner, members) for members in _head_group_sizes(plan, layer))
         needs = min(options, key=lambda each: _seconds(plan, layer, speeds, each))
-        self.size, members = size, size // needs.teams
-        team, self.member = divmod(rank, members)
-        self.team = range(team * members, (team + 1) * members)
+        self.size, members = size, size // needs.head_groups
+        head_group, self.member = divmod(rank, members)
+        self.head_group = range(head_group * members, (head_group + 1) * members)
 
-        # The all-to-all within the team
+        # The all-to-all within the head group
         self.heads = heads_of(layer, members)
-        self.counts = [counts[each] for each in self.team]
-        queries, order = torch.cat([plan.held[each] for each in self.team]).sort()
+        self.counts = [counts[each] for each in self.head_group]
+        queries, order = torch.cat([plan.held[each] for each in self.head_group]).sort()
         rows = order.new_tensor(self.counts)
-        source = owner[queries] - self.team.start
+        source = owner[queries] - self.head_group.start
         first = (rows.cumsum(0) - rows)[source]
-        # For each token of the team: the rows of earlier members and of its own, and its row there.
+        # For each token of the head group: the rows of earlier members and of its own, and its row there.
         self.places = torch.stack([first, rows[source], order - first], 1)
         offsets = layer.heads, layer.heads + layer.kv_heads
         picked = [[*q, *(i + at for at in offsets for i in kv)] for q, kv in self.heads]
         self.picked = order.new_tensor([*itertools.chain(*picked)])  # of Q, K and V, side by side
 
-        # K/V between the teams
+        # K/V between the head groups
         self.passes = bool(needs.rows.any())
         self.receive, self.send = [0] * size, [0] * size
-        self.receive[self.member :: members] = needs.rows[team].tolist()
-        self.send[self.member :: members] = needs.rows[:, team].tolist()
-        self.sent = torch.searchsorted(queries, needs.indices(needs.pair % needs.teams == team))
-        received = needs.indices(needs.pair // needs.teams == team)
+        self.receive[self.member :: members] = needs.rows[head_group].tolist()
+        self.send[self.member :: members] = needs.rows[:, head_group].tolist()
+        self.sent = torch.searchsorted(
+            queries, needs.indices(needs.pair % needs.head_groups == head_group)
+        )
+        received = needs.indices(needs.pair // needs.head_groups == head_group)
         keys = arange(plan.context_rows) if layer.cross else queries
 
         # A window that ends within other ranks' keys would need a call of its own.
         self.overlaps = plan.windows is None
-        is_mine, tiles = plan.tiles[:, 6] // members == team, plan.tiles[:, :6]
+        is_mine, tiles = plan.tiles[:, 6] // members == head_group, plan.tiles[:, :6]
         is_mine &= bool(self.heads[self.member][0])
         is_later = needs.is_remote | (not self.overlaps)
         later = received if self.overlaps else torch.cat([keys, received])

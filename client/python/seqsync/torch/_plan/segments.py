@@ -23,7 +23,7 @@ _PADDING = 4  # the most memory of a kernel that pads, against what its rows nee
 _COPIES = 2  # segments cannot share keys; a call gets at most so many copies of them
 
 
-class Call(NamedTuple):
+class KernelCall(NamedTuple):
     """Its tensors are on the host."""
 
     rows: Tensor | None  # of the queries, each at most once; None for all in order
@@ -57,7 +57,7 @@ def windows_of(lengths: Sequence[int], masks: Sequence[Mask]) -> Tensor | None:
 
 def calls(
     tiles: Tensor, queries: Tensor, keys: Tensor, windows: Tensor | None, pads: bool = False
-) -> list[Call]:
+) -> list[KernelCall]:
     """`tiles` has rows (first query, end, first key, end, lowest and highest key minus query).
 
     `queries` and `keys` are the global indices of the rows of Q and of K. `queries` ascend.
@@ -77,7 +77,7 @@ def calls(
             (low.where(plain, -left), high.where(plain, 0), width.where(plain, left + 1), False),
             (torch.ones_like(low), right, right, True),
         ]
-    found: list[Call] = []
+    found: list[KernelCall] = []
     for low, high, width, is_reversed in sides:
         # Tiles that differ only in their keys, with no other row of K between them, are one.
         kinds = torch.stack([q0, q1, low, high], 1).unique(dim=0, return_inverse=True)[1]
@@ -110,7 +110,7 @@ def _joined(kind: Tensor, start: Tensor, end: Tensor) -> tuple[Tensor, Tensor]:
     return order[first], order[last]
 
 
-def _calls(ranges: Tensor, queries: int, order: Tensor, pads: bool) -> Iterator[Call]:
+def _calls(ranges: Tensor, queries: int, order: Tensor, pads: bool) -> Iterator[KernelCall]:
     """Each of `ranges` is a query's row, its keys from and to a place in `order`, and a window."""
     row, start, end, width = ranges
     slides = start[1:] == torch.maximum(start[:-1], end[1:] - width[1:])
@@ -132,7 +132,7 @@ def _calls(ranges: Tensor, queries: int, order: Tensor, pads: bool) -> Iterator[
         for group in chosen.split(number.unique_consecutive(return_counts=True)[1].tolist()):
             for own in group.split(SEGMENTS_MAX):
                 longest = int(keys[own].max())
-                yield Call(
+                yield KernelCall(
                     _unless_all(row[expand(first[own], rows[own])].abs(), queries),
                     _unless_all(order[expand(start[first[own]], keys[own])], len(order)),
                     F.pad(rows[own].cumsum(0), (1, 0)).int(),

@@ -82,7 +82,7 @@ class Measurement:
         self._weights = {_storage(x) for x in (*model.parameters(), *model.buffers())}
         self._weight_shapes = {tuple(sorted(x.shape)) for x in model.parameters()}
 
-    def note(
+    def record(
         self, x: Tensor, scale: float = 1, cause: Cause = WHOLE, copies: Iterable[Tensor] = ()
     ) -> Value:
         """One process has `x` too, `scale` times as large, but not its `copies`."""

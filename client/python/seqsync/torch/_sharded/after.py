@@ -15,7 +15,7 @@ from torch import Tensor
 from seqsync.torch._sharded import foreign, reads, views
 from seqsync.torch._sharded.call import MIN_TOKENS, agreed, running
 from seqsync.torch._sharded.operators import Op, each_tensor, tensors_in
-from seqsync.torch._sharded.tensor import Sharded, form, is_split
+from seqsync.torch._sharded.tensor import Sharded, full_tensor, is_split
 
 GATHERED = object()
 
@@ -42,9 +42,9 @@ def _digest(op: Op, operands: list[Tensor]) -> int:
     digest = zlib.crc32(repr((op.name, arguments, torch.is_grad_enabled(), is_autocast)).encode())
     for x in operands:
         if is_split(x):
-            digest = zlib.crc32(repr((x.call.reads.name, x.digest)).encode(), digest)
+            digest = zlib.crc32(repr((x.call.reads.name, x.shared_id)).encode(), digest)
         elif not _is_compared_elsewhere(op, x) and getattr(x, "compute", None) is None:
-            digest = foreign.digest(digest, form(x))
+            digest = foreign.digest(digest, full_tensor(x))
     return digest
 
 
@@ -74,7 +74,7 @@ def _comparable(value: Any) -> Any:
 def has_few_values(x: Sharded) -> bool:
     """Whether the split `x` has few rows, or few values for each token."""
     by_samples = x.axes == (0,) and len(x) <= x.call.samples
-    tokens = x.shape[:2].numel() if by_samples else x.owner.total
+    tokens = x.shape[:2].numel() if by_samples else x.placement.total
     return bool(x.shape[:-1].numel() <= MIN_TOKENS or x.numel() <= MIN_TOKENS * tokens)
 
 
@@ -87,5 +87,5 @@ def _for_the_script(op: Op, y: Tensor, operands: list[Sharded]) -> Tensor:
         return views.make_whole(y)
     if y.steps or any(y is x for x in operands) or not has_few_values(y):
         return y
-    whole: Tensor = form(y)
+    whole: Tensor = full_tensor(y)
     return whole

@@ -13,7 +13,7 @@ from seqsync.errors import UnsupportedError
 from seqsync.torch import _compat
 from seqsync.torch._sharded import views
 from seqsync.torch._sharded.operators import Op, each_tensor, tensors_in
-from seqsync.torch._sharded.tensor import Sharded, form, is_tracked
+from seqsync.torch._sharded.tensor import Sharded, full_tensor, is_tracked
 
 
 def run(op: Op, sharded: list[Sharded], targets: list[Tensor]) -> Any:
@@ -39,7 +39,7 @@ def run(op: Op, sharded: list[Sharded], targets: list[Tensor]) -> Any:
 
 
 def _on_whole(op: Op) -> Any:
-    args, kwargs = each_tensor((op.args, op.kwargs), form)
+    args, kwargs = each_tensor((op.args, op.kwargs), full_tensor)
     return op.func(*args, **kwargs)
 
 
@@ -48,17 +48,17 @@ def _reaches(op: Op, result: Any, x: Sharded) -> bool:
     if op.name in ("data_ptr", "untyped_storage", "storage", "numpy", "__dlpack__"):
         return True
     results = (y for y in tensors_in([result], []) if y.layout == torch.strided)
-    return any(_compat.is_alias(form(x), y) for y in results)
+    return any(_compat.is_alias(full_tensor(x), y) for y in results)
 
 
 def _needs_gradient(x: Sharded) -> bool:
-    return x.held.requires_grad
+    return x.local.requires_grad
 
 
 def _check(name: str, sharded: list[Sharded], targets: list[Any]) -> None:
     for x in sharded:
         is_target = any(x is target for target in targets)
-        is_changed = not x.is_attached or x.version not in (None, _compat.version(x.held))
+        is_changed = not x.is_attached or x.version not in (None, _compat.version(x.local))
         if _needs_gradient(x) and (is_target or is_changed) and not _compat.in_backward():
             raise UnsupportedError(
                 f"{name} gets a sharded tensor in code that seqsync cannot follow, such as an "
@@ -77,6 +77,6 @@ def on_operator(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     if "_local_scalar_dense" not in str(func):
         targets = tensors_in(_compat.written_arguments(func, args, kwargs), [])
         _check(str(func), sharded, targets)
-    plain = {id(x): form(x).detach() for x in sharded}
+    plain = {id(x): full_tensor(x).detach() for x in sharded}
     args, kwargs = each_tensor((args, kwargs), lambda x: plain.get(id(x), x))
     return func(*args, **kwargs)

@@ -17,7 +17,7 @@ from seqsync.errors import Error
 from seqsync.torch import _compat
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.internal import Call
-from seqsync.torch._sharded.owner import Owner
+from seqsync.torch._sharded.placement import Placement
 
 if TYPE_CHECKING:
     from seqsync.torch._sharded.reads import Reads
@@ -85,7 +85,7 @@ class SplitCall(Call):
         self.script_stack = script_stack()
         self.gathered_afterwards = 0  # bytes
         self._memo: dict[Hashable, Any] = {}
-        self._owners: dict[Owner, Owner] = {}
+        self._placements: dict[Placement, Placement] = {}
 
     @property
     def is_skipping(self) -> bool:
@@ -124,15 +124,16 @@ class SplitCall(Call):
         result: T = self._memo[key]
         return result
 
-    def owner(self, ranks: Tensor, planned: bool = False) -> Owner:
-        owner = _planning(lambda: Owner(self.group, ranks, planned))
-        return self._owners.setdefault(owner, owner)
+    def placement(self, ranks: Tensor, planned: bool = False) -> Placement:
+        placement = _planning(lambda: Placement(self.group, ranks, planned))
+        return self._placements.setdefault(placement, placement)
 
-    def blocks(self, length: int) -> Owner:
+    def blocks(self, length: int) -> Placement:
         """Equal contiguous parts."""
         size = self.group.size
         return self.memo(
-            length, lambda: self.owner(torch.arange(length, device="cpu") * size // max(length, 1))
+            length,
+            lambda: self.placement(torch.arange(length, device="cpu") * size // max(length, 1)),
         )
 
     def count_gather(self, nbytes: int) -> None:

@@ -18,8 +18,8 @@ from seqsync.torch._sharded.call import agreed
 from seqsync.torch._sharded.dispatch import dispatch
 from seqsync.torch._sharded.operators import BY_TARGET, Op, Rule, tensors_in
 from seqsync.torch._sharded.rules.gradients import source_of
-from seqsync.torch._sharded.rules.spread import choose, parse_terms, run_parts, seed
-from seqsync.torch._sharded.tensor import Sharded, filled, form, is_split
+from seqsync.torch._sharded.rules.labels import choose, parse_terms, run_parts, start_split
+from seqsync.torch._sharded.tensor import Sharded, filled, full_tensor, is_split
 
 T = TypeVar("T", bound=Callable[..., Any])
 
@@ -50,7 +50,7 @@ def local_part(x: Tensor) -> Tensor:
     if (source := source_of(x)).head:  # which stays, because the other ranks may keep theirs
         source.misses_gradient |= torch.is_grad_enabled()
         return cast(Tensor, source.head.compute())
-    return source.held
+    return source.local
 
 
 def whole(x: Tensor) -> Tensor:
@@ -72,14 +72,14 @@ def whole(x: Tensor) -> Tensor:
         return x
     x.call.operator, x.is_used = "whole", True
     if is_split(x) and x.call.ranks_may_differ:
-        if not x.call.reads.agree(x.digest, [x]):
-            return cast(Tensor, form(x))
+        if not x.call.reads.agree(x.shared_id, [x]):
+            return cast(Tensor, full_tensor(x))
         with agreed():
             return whole(x)
     x = cast(Sharded, filled(x)) if is_split(x) and not x.call.is_skipping else x
-    result: Tensor = form(x)
-    if x.forms:  # the script may change it
-        x.forms.pop(((), None), None)
+    result: Tensor = full_tensor(x)
+    if x.cached_layouts:  # the script may change it
+        x.cached_layouts.pop(((), None), None)
     return result
 
 
@@ -158,7 +158,7 @@ def _by_pattern(pattern: str) -> Callable[[Op], Any]:
             raise Error(f"the pattern {pattern!r} of {op.name} does not fit the shapes {shapes}")
         labels = [[x if all(x in out for out in outs) else None for x in own] for own in labels]
         if not any(map(is_split, tensors)):
-            tensors[0] = seed(op.call, tensors[0], [a for a, x in enumerate(labels[0]) if x])
+            tensors[0] = start_split(op.call, tensors[0], [a for a, x in enumerate(labels[0]) if x])
         if (choice := choose(op.call, tensors, labels, outs[0], heavy=False)) is None:
             return NotImplemented
         weights = sum(x.numel() for x in tensors if isinstance(x, nn.Parameter) and x.ndim > 1)

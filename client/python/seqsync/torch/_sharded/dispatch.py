@@ -30,11 +30,11 @@ from seqsync.torch._sharded.tensor import (
     Sharded,
     current,
     filled,
-    form,
+    from_local,
+    full_tensor,
     gathered_copy,
     is_split,
     is_tracked,
-    make,
 )
 
 _SEQUENCES = tuple, list
@@ -119,12 +119,12 @@ def dispatch(
         if x.is_stale:
             current(x)
         x.is_used |= trains
-        if x.owner is not None and x.owner.has_gaps and takes_zeros(op, x):
+        if x.placement is not None and x.placement.skips_padding and takes_zeros(op, x):
             zeros[id(x)] = filled(x)
     if zeros:
         args, kwargs = each_tensor((args, kwargs), lambda x: zeros.get(id(x), x))
         return dispatch(func, args, kwargs, name, rule, writes)
-    has_parts = any(x.owner is not None for x in sharded)
+    has_parts = any(x.placement is not None for x in sharded)
     if trains and (has_parts or running.call) and len(sharded) < len(operands):
         _guard(op, operands, targets)
     is_collective = str(getattr(func, "__module__", "")).startswith("torch.distributed")
@@ -136,8 +136,8 @@ def dispatch(
     if name in _NEED_MEMORY or is_collective:
         for x in sharded:
             # Another layout would change what a checkpoint recomputes.
-            if name in _EXPORTS and x.family and views.members(x)[0].held.requires_grad:
-                return op.run(form(x).clone())
+            if name in _EXPORTS and x.family and views.members(x)[0].local.requires_grad:
+                return op.run(full_tensor(x).clone())
             views.make_whole(x)
     if kwargs.get("out") is not None or not (has_parts or may_split()):
         rule = None if rule is None or rule.kind != "view" else rule._replace(apply=_unknown)
@@ -249,8 +249,8 @@ def _finish(
                         twin = found[index or 0] if found else None
                     break
     if shared is not None and is_tracked(source := operands[shared]):
-        view = y if type(y) is Sharded else make(op.call, y)
-        view.strides, view.digest = twin.strides if twin else view.strides, source.digest
+        view = y if type(y) is Sharded else from_local(op.call, y)
+        view.strides, view.shared_id = twin.strides if twin else view.strides, source.shared_id
         detaches = op.name in ("detach", "data")
         views.link(view, source, _step(op, source, index), detaches)
         return view
@@ -283,15 +283,15 @@ def mark(call: SplitCall, x: Tensor) -> Tensor:
     """While a call runs, whole values stay wrapped, so that a linear layer can split them."""
     wraps = running.call and x.ndim > 1 and x.layout == torch.strided and not x.is_nested
     if wraps and (x.is_floating_point() or x.is_complex()):
-        return make(call, x)
+        return from_local(call, x)
     return foreign.expose(x) if running.call else x
 
 
 def run_whole(op: Op, operands: list[Tensor]) -> tuple[Any, list[Tensor]]:
     """The rule for every other operator."""
-    sources = [form(x) for x in operands]
+    sources = [full_tensor(x) for x in operands]
     versions = [_compat.version(x) for x in sources]
-    args, kwargs = each_tensor((op.args, op.kwargs), form)
+    args, kwargs = each_tensor((op.args, op.kwargs), full_tensor)
     result = op.func(*args, **kwargs)
     for x, source, version in zip(operands, sources, versions, strict=True):
         if type(x) is Sharded and _compat.version(source) != version:  # as a custom operator may

@@ -20,7 +20,15 @@ from seqsync.torch._sharded.activations import measuring
 from seqsync.torch._sharded.call import Scope, SplitCall, is_bypassed, running, trusted
 from seqsync.torch._sharded.dispatch import dispatch
 from seqsync.torch._sharded.operators import BY_TARGET, Op, each_tensor, tensors_in
-from seqsync.torch._sharded.tensor import Sharded, current, form, is_split, is_tracked, make
+from seqsync.torch._sharded.tensor import (
+    Sharded,
+    current,
+    from_local,
+    full_tensor,
+    is_split,
+    is_tracked,
+    to_local,
+)
 from seqsync.torch._transport import group
 from seqsync.torch._transport.memory import checksums
 
@@ -62,7 +70,7 @@ def data(x: Tensor) -> Tensor:
 
 
 def _set_data(x: Tensor, value: Tensor) -> None:
-    _DATA.__set__(x, form(value).detach().clone() if is_split(value) else form(value))
+    _DATA.__set__(x, full_tensor(value).detach().clone() if is_split(value) else full_tensor(value))
 
 
 @contextlib.contextmanager
@@ -108,7 +116,7 @@ _CATCHING = property(data, _set_data)
 def wrap_whole(call: SplitCall, x: Any) -> Any:
     """Lets operators split the plain `x`."""
     is_dense = type(x) is Tensor and x.layout == torch.strided and not x.is_nested
-    return make(call, foreign.guard(call, x)) if is_dense else x
+    return from_local(call, foreign.guard(call, x)) if is_dense else x
 
 
 @_compat.uncompiled
@@ -122,26 +130,26 @@ def _mark_input(module: nn.Module, args: tuple[Any, ...]) -> Any:
     return None
 
 
-def _strip(values: Sequence[Any]) -> tuple[list[Any], list[Any]]:
-    """The parts in place of sharded tensors, and what `_dress` needs to wrap them again."""
+def _unwrap(values: Sequence[Any]) -> tuple[list[Any], list[Any]]:
+    """The parts in place of sharded tensors, and what `_rewrap` needs to wrap them again."""
     for x in values:
         if type(x) is Sharded:
             x.is_used |= torch.is_grad_enabled()
     layouts = [
-        (x.call, x.axes, x.owner, x.strides, x.digest)
+        (x.call, x.axes, x.placement, x.strides, x.shared_id)
         if type(x) is Sharded and x.compute is None and current(x) is x
         else None
         for x in values
     ]
-    return [x.held if kind else x for x, kind in zip(values, layouts, strict=True)], layouts
+    return [x.local if kind else x for x, kind in zip(values, layouts, strict=True)], layouts
 
 
-def _dress(values: Sequence[Any], layouts: Sequence[Any]) -> list[Any]:
+def _rewrap(values: Sequence[Any], layouts: Sequence[Any]) -> list[Any]:
     dressed = list(values)
     for i, layout in enumerate(layouts):
         if layout:
-            dressed[i] = make(layout[0], values[i], *layout[1:3])
-            dressed[i].strides, dressed[i].digest = layout[3:]
+            dressed[i] = from_local(layout[0], values[i], *layout[1:3])
+            dressed[i].strides, dressed[i].shared_id = layout[3:]
     return dressed
 
 
@@ -158,8 +166,10 @@ class _Resumed:
 
     def strip(self, args: Sequence[Any]) -> list[Any]:
         # A mask that has not been built is no input to save, since a checkpoint would detach it.
-        self.masks = {i: x for i, x in enumerate(args) if type(x) is Sharded and x.note is not None}
-        parts, self.layouts = _strip([None if i in self.masks else x for i, x in enumerate(args)])
+        self.masks = {
+            i: x for i, x in enumerate(args) if type(x) is Sharded and x.mask_info is not None
+        }
+        parts, self.layouts = _unwrap([None if i in self.masks else x for i, x in enumerate(args)])
         if measurement := measuring.current:
             for part in tensors_in(parts, []):
                 measurement.keep(part)
@@ -179,7 +189,7 @@ class _Resumed:
                 stack.enter_context(watching_plain_tensors())
             stack.enter_context(trusted())
             stack.enter_context(entered(*self.state))
-            return run(*_dress(args, self.layouts), **kwargs)
+            return run(*_rewrap(args, self.layouts), **kwargs)
 
 
 class _Recomputed(_Resumed):
@@ -209,26 +219,28 @@ def _reentrant(apply: Callable[..., Any], function: Any, preserve: Any, *args: A
         result = resumed(*parts)
         values = list(result) if isinstance(result, tuple) else [result]
         if not outputs:
-            outputs.append(_strip(values)[1])
+            outputs.append(_unwrap(values)[1])
         for i, layout in enumerate(outputs[0]):  # a recomputation returns the same layouts
-            values[i] = form(values[i], *layout[1:3]) if layout else form(values[i])
+            values[i] = to_local(values[i], *layout[1:3]) if layout else full_tensor(values[i])
         return tuple(values) if isinstance(result, tuple) else values[0]
 
     call = running.call
     guarded = [foreign.guard(call, x) if call and type(x) is Tensor else x for x in args]
     result = apply(run, preserve, *resumed.strip(guarded))
     if isinstance(result, tuple):
-        return tuple(_dress(result, outputs[0]))
-    return _dress([result], outputs[0])[0]
+        return tuple(_rewrap(result, outputs[0]))
+    return _rewrap([result], outputs[0])[0]
 
 
-def _identity(apply: Callable[..., Any], owner: Any, *args: Any) -> Any:
+def _identity(apply: Callable[..., Any], placement: Any, *args: Any) -> Any:
     # DDP passes its outputs through such a function, but needs that only for a static graph.
-    is_optional = isinstance(owner, weakref.ref) and not getattr(owner(), "static_graph", True)
+    is_optional = isinstance(placement, weakref.ref) and not getattr(
+        placement(), "static_graph", True
+    )
     waits = [is_optional and type(x) is Sharded and bool(x.head or x.compute) for x in args]
     passed = [x for x, is_waiting in zip(args, waits, strict=True) if not is_waiting]
-    parts, layouts = _strip([current(x) if type(x) is Sharded else x for x in passed])
-    wrapped = _dress(apply(owner, *parts), layouts) if parts else []
+    parts, layouts = _unwrap([current(x) if type(x) is Sharded else x for x in passed])
+    wrapped = _rewrap(apply(placement, *parts), layouts) if parts else []
     if not running.call:  # they replace the outputs of a model
         reads.share(wrapped)
     results = iter(wrapped)
@@ -275,7 +287,7 @@ def _apply(cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if any(map(is_split, sharded)) and call.group.size > 1 and not _compat.in_backward():
             call.operator = cls.__name__
             call.count_gather(0)  # lists it even if an earlier operator has gathered its operands
-        copies = [(x, form(x)) for x in sharded if is_tracked(x) and x.filled is None]
+        copies = [(x, full_tensor(x)) for x in sharded if is_tracked(x) and x.filled is None]
         before = _checksums([copy for _, copy in copies])
         result = on_parts(*plain, **options)
         after = _checksums([copy for _, copy in copies])
@@ -317,6 +329,6 @@ def _splitting(function: Callable[..., Any]) -> Callable[..., Any]:
 
     @functools.wraps(function, updated=() if isinstance(function, nn.Module) else ("__dict__",))
     def run(*args: Any, **kwargs: Any) -> Any:
-        return each_tensor(body(*args, **kwargs), form)
+        return each_tensor(body(*args, **kwargs), full_tensor)
 
     return run

@@ -1,7 +1,7 @@
 """Logits that are computed at their first use. Cross-entropy and `argmax` run on blocks of them.
 
 Scaling, soft-capping, conversions and a selection of tokens give such logits again. Any other
-operator reads `held`, which computes the part. That needs no communication.
+operator reads `local`, which computes the part. That needs no communication.
 """
 
 from __future__ import annotations
@@ -19,9 +19,17 @@ from seqsync.torch import _compat
 from seqsync.torch._sharded import geometry
 from seqsync.torch._sharded.moves import Axes
 from seqsync.torch._sharded.operators import Op
-from seqsync.torch._sharded.owner import Owner
+from seqsync.torch._sharded.placement import Placement
 from seqsync.torch._sharded.rules.indexing import items_of
-from seqsync.torch._sharded.tensor import Sharded, filled, form, is_split, make, relayout
+from seqsync.torch._sharded.tensor import (
+    Sharded,
+    filled,
+    from_local,
+    full_tensor,
+    is_split,
+    redistribute,
+    to_local,
+)
 from seqsync.torch._sharded.trace import Trace, Use
 
 SMALL_BYTES = 256 << 10  # of logits that are computed at once, and gathered if they are an output
@@ -31,7 +39,7 @@ _STEPS = """float double half bfloat16 to mul __mul__ __rmul__ div __truediv__ t
     contiguous""".split()
 _RESHAPES = "view reshape flatten unflatten squeeze unsqueeze".split()
 
-Step = Callable[..., Tensor]
+Transform = Callable[..., Tensor]
 
 
 class Head(NamedTuple):
@@ -40,11 +48,11 @@ class Head(NamedTuple):
 
     hidden: Sharded
     weights: tuple[Tensor, ...]  # with the bias, if there is one
-    steps: tuple[Step, ...] = ()
+    steps: tuple[Transform, ...] = ()
     trace: Trace | None = None
 
     def tensors(self) -> list[Tensor]:
-        return [self.hidden.held, *self.weights]
+        return [self.hidden.local, *self.weights]
 
     def finish(self, logits: Tensor) -> Tensor:
         return _apply(self.steps, logits)
@@ -64,12 +72,12 @@ class Head(NamedTuple):
 
     def detached(self) -> Sharded:
         x = self.hidden
-        hidden = make(x.call, x.held.detach(), x.axes, x.owner)
+        hidden = from_local(x.call, x.local.detach(), x.axes, x.placement)
         return _logits(Head(hidden, tuple(w.detach() for w in self.weights), self.steps))
 
-    def moved(self, axes: Axes, owner: Owner) -> Sharded:
+    def moved(self, axes: Axes, placement: Placement) -> Sharded:
         with torch.inference_mode(False), torch.enable_grad():
-            hidden = relayout(self.hidden, self.hidden.call, axes, owner)
+            hidden = redistribute(self.hidden, self.hidden.call, axes, placement)
             return _logits(self._replace(hidden=hidden), _use(self.hidden, lambda y: y, hidden))
 
     def filled(self) -> Sharded | None:
@@ -79,13 +87,13 @@ class Head(NamedTuple):
             return None
         with torch.inference_mode(False), torch.enable_grad():
             if len(weights) > 1:  # the bias becomes the weight of an input that is 0 in the padding
-                x = make(x.call, F.pad(x.held, (0, 1), value=1), x.axes, x.owner)
+                x = from_local(x.call, F.pad(x.local, (0, 1), value=1), x.axes, x.placement)
                 weights = (torch.cat([weights[0], weights[1][:, None]], 1),)
             x = filled(x)
             return _logits(Head(x, weights, self.steps, self.trace), _use(self.hidden, filled, x))
 
 
-def _apply(steps: Sequence[Step], logits: Tensor) -> Tensor:
+def _apply(steps: Sequence[Transform], logits: Tensor) -> Tensor:
     return functools.reduce(lambda y, step: step(y), steps, logits)
 
 
@@ -124,28 +132,28 @@ def defer(hidden: Sharded, weights: Sequence[Tensor]) -> Sharded:
 def _logits(head: Head, use: Use | None = None) -> Sharded:
     """If `head` has the trace of other logits, `use` makes these from them."""
     x, tensors, trace = head.hidden, head.tensors(), None
-    like = _blocks(head, None, (), *tensors)
-    if like.requires_grad:
+    template = _blocks(head, None, (), *tensors)
+    if template.requires_grad:
         trace = Trace(x.call, _blocks(head, None, (), *tensors), head.trace, use)
         trace.node.kept = None  # or a loss would keep them after its backward pass
-        like = trace.follow(like)
-    logits = make(x.call, like, x.axes, x.owner)
-    logits.head, logits.like = head._replace(trace=trace), vars(logits).pop("held")
+        template = trace.follow(template)
+    logits = from_local(x.call, template, x.axes, x.placement)
+    logits.head, logits.template = head._replace(trace=trace), vars(logits).pop("local")
     logits.trace = trace
     return logits
 
 
-def _use(source: Sharded, function: Step, target: Tensor) -> Use:
+def _use(source: Sharded, function: Transform, target: Tensor) -> Use:
     """`function` on logits that are split like `source`. Its result is split like `target`."""
-    call, before = source.call, (source.axes, source.owner)
-    after = (target.axes, target.owner) if is_split(target) else ((), None)
-    return lambda part: form(function(make(call, part, *before)), *after)
+    call, before = source.call, (source.axes, source.placement)
+    after = (target.axes, target.placement) if is_split(target) else ((), None)
+    return lambda part: to_local(function(from_local(call, part, *before)), *after)
 
 
 def observe(x: Sharded) -> Tensor:
     """A tensor that gets the gradient from all uses of the logits `x`, also the earlier ones."""
     trace: Trace = x.trace
-    tensors, finish = x.like.grad_fn.next_functions[0][0].kept, trace.node.finish
+    tensors, finish = x.template.grad_fn.next_functions[0][0].kept, trace.node.finish
     trace.node.kept = tensors
     trace.compute = lambda: finish(_linear(*tensors))
     return trace.anchor
@@ -164,7 +172,7 @@ def apply(op: Op, x: Sharded) -> Any:
     if not torch.is_grad_enabled():
         head = head.detached().head
     if op.name in _STEPS and len(op.tensors()) == 1:
-        probe = x.like.new_empty(0)
+        probe = x.template.new_empty(0)
         if (result := op.run(probe)).device != probe.device or "memory_format" in kwargs:
             return NotImplemented
         if result is probe and op.name != "contiguous":
@@ -189,7 +197,7 @@ def apply(op: Op, x: Sharded) -> Any:
 
     if is_split(head.hidden) and head.hidden.ndim - 1 not in head.hidden.axes:
         return _logits(head, _use(x, repeat, head.hidden))
-    whole = head.logits_of(form(head.hidden))
+    whole = head.logits_of(full_tensor(head.hidden))
     return head.trace.follow(whole, _use(x, repeat, whole)) if head.trace else whole
 
 
@@ -198,15 +206,15 @@ def _keeps_classes(x: Sharded, index: Any) -> bool:
     return bool(items and type(items[-1]) is slice and items[-1] == slice(None))
 
 
-def reduce(x: Sharded, function: Step, *others: Tensor) -> Sharded:
+def reduce(x: Sharded, function: Transform, *others: Tensor) -> Sharded:
     """`function` on blocks of rows of `x`, and of `others`, which have one value for each row."""
-    columns = [form(y, x.axes, x.owner).flatten() for y in others]
+    columns = [to_local(y, x.axes, x.placement).flatten() for y in others]
     result = _blocks(x.head, function, columns, *x.head.tensors())
     x.misses_gradient |= result.requires_grad
     if x.trace:
         shape = result.shape
         result = x.trace.follow(result, lambda y: function(y.flatten(0, -2), *columns).view(shape))
-    return make(x.call, result, x.axes, x.owner)
+    return from_local(x.call, result, x.axes, x.placement)
 
 
 def _ranges(hidden: Tensor, weight: Tensor) -> list[slice]:
@@ -221,7 +229,9 @@ class _Blocks(torch.autograd.Function):
     logits themselves, and has no values."""
 
     @staticmethod
-    def forward(ctx: Any, head: Head, function: Step | None, columns: Any, *tensors: Tensor) -> Any:
+    def forward(
+        ctx: Any, head: Head, function: Transform | None, columns: Any, *tensors: Tensor
+    ) -> Any:
         (hidden, *weights), finish = tensors, functools.partial(_apply, head.steps)
         ctx.set_materialize_grads(False)
         ctx.autocast = _autocast(hidden.device.type)

@@ -14,7 +14,7 @@ from seqsync.errors import warn
 from seqsync.torch import _compat
 from seqsync.torch._sharded import foreign, geometry
 from seqsync.torch._sharded.call import NeedsPadding, SplitCall, running, source_line
-from seqsync.torch._sharded.owner import NOBODY, Owner
+from seqsync.torch._sharded.placement import NOBODY, Placement
 from seqsync.torch._transport.group import linear_map
 from seqsync.torch._transport.memory import upload
 
@@ -31,13 +31,15 @@ _PADDING = (
 )
 
 
-def take(x: Tensor, axes: Axes, owner: Owner) -> Tensor:
+def take(x: Tensor, axes: Axes, placement: Placement) -> Tensor:
     """This rank's part of the whole `x`."""
-    if len(axes) == 1 and owner.first is not None:
-        return x.narrow(axes[0], owner.first, owner.count)
+    if len(axes) == 1 and placement.first is not None:
+        return x.narrow(axes[0], placement.first, placement.count)
     if len(axes) == 1:
-        return x.index_select(axes[0], upload(owner.mine, x.device))
-    return _part(as_rows(x, axes).index_select(0, upload(owner.mine, x.device)), axes, owner.sizes)
+        return x.index_select(axes[0], upload(placement.mine, x.device))
+    return _part(
+        as_rows(x, axes).index_select(0, upload(placement.mine, x.device)), axes, placement.sizes
+    )
 
 
 @_compat.unrecorded
@@ -60,7 +62,7 @@ def convert(
     can be cached, and a checkpoint need not repeat it.
     """
     restarts = call.can_restart and not may_fill
-    axes, owner = source
+    axes, placement = source
     call, origin = running.call or call, call
     with _compat.outside_transforms(), torch.inference_mode(False), torch.enable_grad():
         if len(axes) + len(target[0]) > 2 and _union(axes, target[0]) is None:
@@ -68,7 +70,7 @@ def convert(
             middle = (between,), call.blocks(shape[between])
             x = convert(origin, x, shape, source, middle)
             return convert(call, x, shape, middle, target)
-        zeros = _zeros(call, shape, source, target) if owner.has_gaps else None
+        zeros = _zeros(call, shape, source, target) if placement.skips_padding else None
         if zeros is not None and restarts:
             raise NeedsPadding(call.operator)
         if zeros is not None and origin.is_skipping and not may_fill:
@@ -77,7 +79,7 @@ def convert(
         back: Callable[[Tensor], Tensor]
         if target[1] is None:
             forward = functools.partial(_gather, call, shape, strides, source)
-            back = functools.partial(scatter_sum, axes=axes, owner=owner)
+            back = functools.partial(scatter_sum, axes=axes, placement=placement)
         else:
             move = _move if _union(axes, target[0]) else _switch
             forward = functools.partial(move, call, shape, source, target)
@@ -117,38 +119,40 @@ def add_up(call: SplitCall, x: Tensor) -> Tensor:
     return foreign.covered(total).to(x.dtype)
 
 
-def scatter_sum(x: Tensor, axes: Axes, owner: Owner) -> Tensor:
+def scatter_sum(x: Tensor, axes: Axes, placement: Placement) -> Tensor:
     """The adjoint of a gather: this rank's part of the sum of every rank's whole `x`."""
     if x.is_complex():
-        part = scatter_sum(torch.view_as_real(x.resolve_conj()), axes, owner)
+        part = scatter_sum(torch.view_as_real(x.resolve_conj()), axes, placement)
         return torch.view_as_complex(part.contiguous())
-    layout = owner.layout
+    layout = placement.layout
     rows = as_rows(x, axes).index_select(0, upload(layout.order, x.device))
-    return _part(layout.group.scatter_sum(rows, layout.counts), axes, owner.sizes)
+    return _part(layout.group.scatter_sum(rows, layout.counts), axes, placement.sizes)
 
 
-def widen(call: SplitCall, split: Split, axes: Axes, shape: Sequence[int]) -> Owner:
+def widen(call: SplitCall, split: Split, axes: Axes, shape: Sequence[int]) -> Placement:
     """The owner of the same parts along `axes`, which include those of `split`."""
-    own, owner = split
+    own, placement = split
     if own == axes:
-        result: Owner = owner
+        result: Placement = placement
         return result
     sizes, index = tuple(shape[a] for a in axes), axes.index(own[0])
     return call.memo(
-        ("widen", owner, index, sizes),
-        lambda: call.owner(owner.ranks.unsqueeze(1 - index).expand(sizes), owner.planned),
+        ("widen", placement, index, sizes),
+        lambda: call.placement(
+            placement.ranks.unsqueeze(1 - index).expand(sizes), placement.planned
+        ),
     )
 
 
-def without_gaps(call: SplitCall, owner: Owner) -> Owner:
+def with_padding(call: SplitCall, placement: Placement) -> Placement:
     """Deals the skipped indices to the ranks. No other index changes rank."""
 
-    def deal() -> Owner:
-        ranks = owner.ranks.flatten().clone()
-        ranks[owner.skipped] = call.blocks(len(owner.skipped)).ranks
-        return call.owner(ranks.view(owner.shape), owner.planned)
+    def deal() -> Placement:
+        ranks = placement.ranks.flatten().clone()
+        ranks[placement.skipped] = call.blocks(len(placement.skipped)).ranks
+        return call.placement(ranks.view(placement.shape), placement.planned)
 
-    return call.memo(("filled", owner), deal) if owner.has_gaps else owner
+    return call.memo(("filled", placement), deal) if placement.skips_padding else placement
 
 
 def _counts(call: SplitCall) -> bool:
@@ -191,8 +195,8 @@ def _bytes(x: Tensor) -> Tensor:
 def _gather(
     call: SplitCall, shape: Sequence[int], strides: Sequence[int] | None, split: Split, x: Tensor
 ) -> Tensor:
-    axes, owner = split
-    ordered = owner.layout.gather(as_rows(_bytes(x), axes))
+    axes, placement = split
+    ordered = placement.layout.gather(as_rows(_bytes(x), axes))
     return _as_whole(call, ordered, x.dtype, shape, strides, split)
 
 
@@ -200,8 +204,10 @@ def assemble(
     call: SplitCall, rows: Tensor, shape: Sequence[int], strides: Sequence[int] | None, split: Split
 ) -> Tensor:
     """The whole tensor from the `rows` of all ranks, end to end."""
-    _, owner = split
-    return _as_whole(call, owner.layout.assemble(_bytes(rows)), rows.dtype, shape, strides, split)
+    _, placement = split
+    return _as_whole(
+        call, placement.layout.assemble(_bytes(rows)), rows.dtype, shape, strides, split
+    )
 
 
 def _as_whole(
@@ -212,10 +218,10 @@ def _as_whole(
     strides: Sequence[int] | None,
     split: Split,
 ) -> Tensor:
-    axes, owner = split
-    whole = _part(rows, axes, owner.shape)
+    axes, placement = split
+    whole = _part(rows, axes, placement.shape)
     whole = whole if whole.dtype == dtype else whole.view(dtype)
-    own_bytes = owner.count * rows[:1].nbytes
+    own_bytes = placement.count * rows[:1].nbytes
     if _counts(call):
         call.bytes_moved += whole.nbytes - own_bytes
         call.count_gather(whole.nbytes)
@@ -250,7 +256,7 @@ def _switch(
     ordered = rows if is_sorted else rows.index_select(0, upload(order, x.device))
     pieces = call.group.exchange(ordered.flatten(), send, receive).split(receive)
     call.bytes_moved += (sum(receive) - receive[call.group.rank]) * x.itemsize * _counts(call)
-    result = (rows.new_zeros if before.has_gaps else rows.new_empty)(
+    result = (rows.new_zeros if before.skips_padding else rows.new_empty)(
         after.count, before.total, *rest
     )
     for piece, held in zip(pieces, before.layout.held, strict=True):

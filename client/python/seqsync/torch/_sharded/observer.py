@@ -60,7 +60,7 @@ def observe(name: str, arguments: object, run: Callable[[], T]) -> T:
         measurement.in_operator = False
     results = tensors_in([result], [])
     parts = list(filter(is_split, operands))
-    ungathered = [x for x in parts if ((), None) not in (x.forms or ())]
+    ungathered = [x for x in parts if ((), None) not in (x.cached_layouts or ())]
     split = next(filter(is_split, (*results, *ungathered)), None)
     remedy = RULE_REMEDY if split is None else _CHECKPOINT_REMEDY
     cause = Cause(f"{name} at {source_line()}", remedy) if parts or split is not None else WHOLE
@@ -77,7 +77,7 @@ def observe(name: str, arguments: object, run: Callable[[], T]) -> T:
 
 def _note(measurement: Measurement, x: Tensor, cause: Cause) -> Value:
     if type(x) is not Sharded:
-        return measurement.note(x, 1, cause)
+        return measurement.record(x, 1, cause)
     if x.head or x.compute:  # it has no memory yet
         return Value(x.numel() * x.dtype.itemsize, cause)
-    return measurement.note(x.held, scale_of(x), cause, (x.forms or {}).values())
+    return measurement.record(x.local, scale_of(x), cause, (x.cached_layouts or {}).values())

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from seqsync.torch._sharded.call import SplitCall
-from seqsync.torch._sharded.tensor import form
+from seqsync.torch._sharded.tensor import full_tensor
 
 
 class Op:
@@ -32,7 +32,10 @@ class Op:
 
     def run(self, first: Tensor) -> Any:
         """The operator on `first`, with its other arguments whole."""
-        rest, kwargs = map(form, self.args[1:]), {k: form(x) for k, x in self.kwargs.items()}
+        rest, kwargs = (
+            map(full_tensor, self.args[1:]),
+            {k: full_tensor(x) for k, x in self.kwargs.items()},
+        )
         return self.func(first, *rest, **kwargs)
 
     def tensors(self) -> list[Tensor]:

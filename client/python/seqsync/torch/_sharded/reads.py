@@ -84,15 +84,15 @@ class Reads(Rounds):
             return
         _of_model[self.name] = self
         self.require()
-        if self._tensors.get(x.digest) is not x:
-            x.digest = next(self._numbers)
-            self._tensors[x.digest] = x
+        if self._tensors.get(x.shared_id) is not x:
+            x.shared_id = next(self._numbers)
+            self._tensors[x.shared_id] = x
         if is_split(root):
             family = views.family_of(x)
             if family.shard is None:
                 family.shard = Shard(Name(self.name, next(self._numbers)), family)
                 self._shards[family.shard.name.number] = family.shard
-            views.keep_spare(family)
+            views.keep_detached_base(family)
 
     def agree(self, digest: int, operands: list[Sharded]) -> bool:
         """Whether all ranks are about to do the same with `operands`.
@@ -114,10 +114,10 @@ class Reads(Rounds):
 
         If not, the others have registered one that only serves this rank's.
         """
-        is_named = self._tensors.get(x.digest) is x
-        request = _Request(hooked=Name(self.name, x.digest)) if is_named else _Request((None,))
+        is_named = self._tensors.get(x.shared_id) is x
+        request = _Request(hooked=Name(self.name, x.shared_id)) if is_named else _Request((None,))
         with x.call.reading(), self._talking():
-            while not _is_unanimous(self._round(Intent.USE, -1 - x.digest, request)):
+            while not _is_unanimous(self._round(Intent.USE, -1 - x.shared_id, request)):
                 _apply_pending()
                 if is_named:
                     return False

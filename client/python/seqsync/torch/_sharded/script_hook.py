@@ -18,7 +18,7 @@ from torch import Tensor
 from seqsync.torch import _compat
 from seqsync.torch._sharded import reads
 from seqsync.torch._sharded.call import SplitCall, running
-from seqsync.torch._sharded.tensor import Sharded, ViewFamily, like_part
+from seqsync.torch._sharded.tensor import Sharded, ViewFamily, local_template
 
 
 class Copy(NamedTuple):
@@ -78,4 +78,4 @@ class ScriptHook:
 
 
 def _version(x: Tensor) -> int | None:
-    return _compat.version(like_part(x) if type(x) is Sharded else x)
+    return _compat.version(local_template(x) if type(x) is Sharded else x)

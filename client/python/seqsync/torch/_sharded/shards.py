@@ -19,7 +19,14 @@ from seqsync.errors import Error
 from seqsync.torch import _compat
 from seqsync.torch._sharded import moves, views
 from seqsync.torch._sharded.call import SplitCall, running
-from seqsync.torch._sharded.tensor import Origin, Sharded, ViewFamily, adopt, is_split, like_part
+from seqsync.torch._sharded.tensor import (
+    Origin,
+    Sharded,
+    ViewFamily,
+    adopt,
+    is_split,
+    local_template,
+)
 from seqsync.torch._transport.memory import checksum
 
 
@@ -60,15 +67,15 @@ class Shard:
 
     def state(self) -> State:
         x = self._tensor
-        layout = repr((x.shape, x.dtype, x.axes, checksum(x.owner.ranks)))
+        layout = repr((x.shape, x.dtype, x.axes, checksum(x.placement.ranks)))
         return State(layout, x.head is not None, self._is_fetched)
 
     def fetch(self, gather: Callable[[Tensor, Sequence[int]], Tensor], from_head: bool) -> None:
         """Receives the rows of all ranks. For logits, the far smaller input of the head will do."""
         x = self._tensor
         with self._beside_the_script():
-            own = moves.as_rows(x.head.hidden.held if from_head else x.held, x.axes).cpu()
-        self._rows = gather(own, x.owner.layout.counts)
+            own = moves.as_rows(x.head.hidden.local if from_head else x.local, x.axes).cpu()
+        self._rows = gather(own, x.placement.layout.counts)
         self._from_head = from_head
         self._is_fetched = True
 
@@ -91,7 +98,7 @@ class Shard:
         self._rows = None
         if self._from_head:
             rows = x.head.logits_of(rows)
-        return moves.assemble(x.call, rows, x.shape, x.strides, (x.axes, x.owner))
+        return moves.assemble(x.call, rows, x.shape, x.strides, (x.axes, x.placement))
 
     def make_whole(self) -> None:
         """Follows `fetch`. The gradient of the whole tensor goes back to the shards."""
@@ -99,16 +106,16 @@ class Shard:
         if family is None or not is_split(root := family.root):
             self._rows = None
             return
-        source = root.axes, root.owner
+        source = root.axes, root.placement
         values = self._take_values()
-        whole = moves.convert(root.call, root.held, root.shape, source, ((), None), values=values)
+        whole = moves.convert(root.call, root.local, root.shape, source, ((), None), values=values)
         if whole.grad_fn:
             whole.grad_fn.register_prehook(functools.partial(_check_common, root.call, self.name))
         if running.script_hook:  # the model goes on with its shards, so only the hook gets a copy
             running.script_hook.add_copy(family, whole)
             self._is_fetched = False
         else:
-            root.forms = {((), None): whole}
+            root.cached_layouts = {((), None): whole}
             views.make_whole(root)
 
     def make_whole_lazily(self) -> None:
@@ -118,7 +125,7 @@ class Shard:
         for x in views.members(family.root) if family else ():
             if is_split(x) and not x.is_stale:
                 x.origin = Origin(views.detached(x))  # for `local_part`
-            adopt(x, like_part(x).detach())
+            adopt(x, local_template(x).detach())
             x.compute = functools.partial(_view_of, values, x.steps)
             views.unlink(x)
 

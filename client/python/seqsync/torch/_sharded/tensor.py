@@ -15,7 +15,7 @@ from seqsync.torch._sharded import geometry, moves
 from seqsync.torch._sharded.activations import measuring
 from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._sharded.moves import Axes
-from seqsync.torch._sharded.owner import Owner, deciding_axis
+from seqsync.torch._sharded.placement import Placement, deciding_axis
 
 if TYPE_CHECKING:
     from seqsync.torch._sharded.shards import Shard
@@ -39,36 +39,38 @@ class ViewFamily:
 
     def __init__(self, root: Sharded) -> None:
         self._root = weakref.ref(root)
-        self.spare: Any = None  # a detached root, for detached views that outlive it
+        self.detached_base: Any = None  # a detached root, for detached views that outlive it
         self.shard: Shard | None = None  # if other ranks may ask for it
         self.views: list[weakref.ref[Sharded]] = []
 
     @property
     def root(self) -> Sharded:
-        root: Sharded = self.spare if (alive := self._root()) is None else alive
+        root: Sharded = self.detached_base if (alive := self._root()) is None else alive
         return root
 
 
 class Sharded(Tensor):
     """Has the shape and strides of the tensor in one process.
 
-    It is *split* if `held` has only this rank's indices along `axes`. With two axes, they lie along
+    It is *split* if `local` has only this rank's indices along `axes`. With two axes, they lie along
     the second, and the first has size 1. It is *whole* if `axes` is empty. It is *deferred* while
     it has a `compute` function, which gives its whole value at the first use. A split one with a
-    `head` computes its part when `held` is first read.
+    `head` computes its part when `local` is first read.
 
-    Code that bypasses `__torch_function__` sees a tensor whose gradient flows into `held`.
+    Code that bypasses `__torch_function__` sees a tensor whose gradient flows into `local`.
     """
 
     call: SplitCall  # that made it
     axes: Axes = ()
-    owner: Any = None  # an Owner if it is split
+    placement: Any = None  # an Owner if it is split
     strides: tuple[int, ...] | None = None  # None if it is contiguous
-    forms: dict[tuple[Axes, Owner | None], Tensor] | None = None  # its values in other layouts
+    cached_layouts: dict[tuple[Axes, Placement | None], Tensor] | None = (
+        None  # its values in other layouts
+    )
     compute: Callable[[], Tensor] | None = None
-    note: Any = None  # what is known of a deferred value
+    mask_info: Any = None  # what is known of a deferred value
     head: Any = None  # a `Head`
-    like: Any = None  # if it has or had a head: stands for the part, but has no values
+    template: Any = None  # if it has or had a head: stands for the part, but has no values
     misses_gradient = False  # an operator has used its head in its place
     trace: Any = None  # a `Trace`, which collects the gradients of such operators
     origin: Origin | None = None
@@ -76,14 +78,14 @@ class Sharded(Tensor):
     filled: Sharded | None = None  # with zeros for skipped padding
     retains = False  # after `retain_grad`
     retained: Tensor | None = None  # its gradient then
-    digest = 0  # its number in `Reads`, which is equal on all ranks
-    version: int | None = None  # of a whole `held`, when the wrapper was attached to it
+    shared_id = 0  # its number in `Reads`, which is equal on all ranks
+    version: int | None = None  # of a whole `local`, when the wrapper was attached to it
     is_used = False  # by an operator, with gradients
-    is_attached = True  # the gradient of the wrapper itself flows into the current `held`
+    is_attached = True  # the gradient of the wrapper itself flows into the current `local`
     # A view is computed again after a write. See views.py.
     family: ViewFamily | None = None
     steps: tuple[Callable[[Tensor], Tensor], ...] = ()  # from the root to this view
-    kept: Sharded | None = None  # the root, unless this view is detached
+    base: Sharded | None = None  # the root, unless this view is detached
     is_stale = False
 
     # `dispatch.py` sets these two.
@@ -107,10 +109,10 @@ class Sharded(Tensor):
             return strides if dim is None else strides[dim]
 
     @functools.cached_property
-    def held(self) -> Tensor:
-        held: Tensor = self.head.compute()
+    def local(self) -> Tensor:
+        local: Tensor = self.head.compute()
         self.head = None
-        return held
+        return local
 
     def __len__(self) -> int:
         if not self.shape:
@@ -129,100 +131,108 @@ class Sharded(Tensor):
         return Sharded.on_operator(func, args, kwargs or {})
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        return form(self).__reduce_ex__(protocol)
+        return full_tensor(self).__reduce_ex__(protocol)
 
     def __deepcopy__(self, memo: Any) -> Any:
-        return form(self).__deepcopy__(memo)
+        return full_tensor(self).__deepcopy__(memo)
 
 
 def is_split(x: Any) -> TypeGuard[Sharded]:
-    return type(x) is Sharded and x.owner is not None
+    return type(x) is Sharded and x.placement is not None
 
 
 def is_tracked(x: Any) -> TypeGuard[Sharded]:
     """Whether writes to `x` need more than a write to the tensor that it holds."""
-    return type(x) is Sharded and (x.owner is not None or bool(x.steps))
+    return type(x) is Sharded and (x.placement is not None or bool(x.steps))
 
 
-def like_part(x: Sharded) -> Tensor:
+def local_template(x: Sharded) -> Tensor:
     """A tensor with the type and the history of the part. It may have no values."""
-    return cast(Tensor, x.like) if x.head else x.held
+    return cast(Tensor, x.template) if x.head else x.local
 
 
 def entries(x: Sharded) -> list[Tensor]:
     """The tensors through which the gradient of `x` enters its call."""
-    return [y for y in (x.head.tensors() if x.head else [x.held]) if y.requires_grad]
+    return [y for y in (x.head.tensors() if x.head else [x.local]) if y.requires_grad]
 
 
-def make(call: SplitCall, held: Tensor, axes: Axes = (), owner: Owner | None = None) -> Sharded:
+def from_local(
+    call: SplitCall, local: Tensor, axes: Axes = (), placement: Placement | None = None
+) -> Sharded:
     """Wraps a part, or a whole tensor."""
-    shape = held.shape
-    if owner is not None:
+    shape = local.shape
+    if placement is not None:
         sizes = list(shape)
-        for axis, part, size in zip(axes, owner.sizes, owner.shape, strict=True):
+        for axis, part, size in zip(axes, placement.sizes, placement.shape, strict=True):
             assert sizes[axis] == part, "a rule has lost track of the split axis"
             sizes[axis] = size
-        if owner.total:
+        if placement.total:
             shape = torch.Size(sizes)
         else:
-            held, axes, owner = held.reshape(sizes), (), None
-            shape = held.shape
-    if not held.requires_grad:
-        x = _wrapper(shape, held.dtype, held.device)
+            local, axes, placement = local.reshape(sizes), (), None
+            shape = local.shape
+    if not local.requires_grad:
+        x = _wrapper(shape, local.dtype, local.device)
     elif torch.is_grad_enabled():
-        x = _attach(None, held, shape, call, (axes, owner))
+        x = _attach(None, local, shape, call, (axes, placement))
     else:
         with torch.inference_mode(False), torch.enable_grad():
-            x = _attach(None, held, shape, call, (axes, owner))
-    x.held, x.call = held, call
-    if owner is not None:
-        x.axes, x.owner = axes, owner
+            x = _attach(None, local, shape, call, (axes, placement))
+    x.local, x.call = local, call
+    if placement is not None:
+        x.axes, x.placement = axes, placement
     else:
         x.strides, x.version = (
-            None if held.is_contiguous() else held.stride(),
-            _compat.version(held),
+            None if local.is_contiguous() else local.stride(),
+            _compat.version(local),
         )
     if (measurement := measuring.current) and not measurement.in_operator:
         # Code that is no operator has computed it, such as a module that runs on plain parts.
-        measurement.note(held, scale_of(x))
+        measurement.mask_info(local, scale_of(x))
         measurement.end_span(scale_of(x))
     return x
 
 
 def scale_of(x: Tensor) -> float:
     """The size of `x` over that of this rank's part."""
-    return x.owner.total / max(x.owner.count, 1) if is_split(x) else 1
+    return x.placement.total / max(x.placement.count, 1) if is_split(x) else 1
 
 
-def make_simplest(call: SplitCall, held: Tensor, axes: Axes, owner: Owner) -> Sharded:
-    """As `make`, but along one axis if that alone decides the rank."""
+def from_local_simplified(
+    call: SplitCall, local: Tensor, axes: Axes, placement: Placement
+) -> Sharded:
+    """As `from_local`, but along one axis if that alone decides the rank."""
     if len(axes) == 2:
-        index, single = call.memo(("simplest", owner), lambda: simplest(call, owner))
+        index, single = call.memo(("simplest", placement), lambda: simplest(call, placement))
         if index is not None:
-            sizes = [single.count if i == index else n for i, n in enumerate(owner.shape)]
-            held = held.movedim(axes, (0, 1))[0].unflatten(0, sizes).movedim((0, 1), axes)
-            axes, owner = (axes[index],), single
-    return make(call, held, axes, owner)
+            sizes = [single.count if i == index else n for i, n in enumerate(placement.shape)]
+            local = local.movedim(axes, (0, 1))[0].unflatten(0, sizes).movedim((0, 1), axes)
+            axes, placement = (axes[index],), single
+    return from_local(call, local, axes, placement)
 
 
-def simplest(call: SplitCall, owner: Owner) -> tuple[int | None, Owner]:
-    found = deciding_axis(owner.ranks) if owner.total else None
-    return (None, owner) if found is None else (found[0], call.owner(found[1], owner.planned))
+def simplest(call: SplitCall, placement: Placement) -> tuple[int | None, Placement]:
+    found = deciding_axis(placement.ranks) if placement.total else None
+    return (
+        (None, placement)
+        if found is None
+        else (found[0], call.placement(found[1], placement.planned))
+    )
 
 
 def defer(
     call: SplitCall,
-    like: Tensor,
+    template: Tensor,
     shape: Sequence[int],
     compute: Callable[[], Tensor],
     adjoint: Callable[[Tensor], Tensor] | None = None,
 ) -> Sharded:
-    """A tensor with the type of `like`. `adjoint` turns its gradient into that of `like`."""
-    if like.requires_grad and torch.is_grad_enabled():
-        x = _attach(None, like, torch.Size(shape), call, adjoint)
+    """A tensor with the type of `template`. `adjoint` turns its gradient into that of `template`."""
+    if template.requires_grad and torch.is_grad_enabled():
+        x = _attach(None, template, torch.Size(shape), call, adjoint)
     else:
-        x = _wrapper(torch.Size(shape), like.dtype, like.device)
-    x.held, x.call = like, call
+        x = _wrapper(torch.Size(shape), template.dtype, template.device)
+    x.local, x.call = template, call
     x.compute = functools.partial(_with_grad_mode, torch.is_grad_enabled(), compute)
     return x
 
@@ -235,19 +245,19 @@ def _with_grad_mode(enabled: bool, compute: Callable[[], Tensor]) -> Tensor:
 def adopt(x: Sharded, value: Tensor) -> None:
     """Gives `x` the layout and the memory of `value`."""
     if type(value) is Sharded:
-        x.held, x.axes, x.owner = current(value).held, value.axes, value.owner
+        x.local, x.axes, x.placement = current(value).local, value.axes, value.placement
     else:
-        x.held, x.axes, x.owner = value, (), None
-    x.forms = x.filled = x.compute = x.note = x.head = x.trace = x.version = None
+        x.local, x.axes, x.placement = value, (), None
+    x.cached_layouts = x.filled = x.compute = x.mask_info = x.head = x.trace = x.version = None
     x.is_stale = False
 
 
 def reattach(x: Sharded) -> None:
-    """After `x.held` has got another history."""
-    if x.held.requires_grad and not torch.is_inference_mode_enabled():
+    """After `x.local` has got another history."""
+    if x.local.requires_grad and not torch.is_inference_mode_enabled():
         with torch.enable_grad(), _compat.without_subclasses():
-            _attach(x, x.held, x.shape, x.call, (x.axes, x.owner))
-    x.is_attached, x.version = True, None if x.owner else _compat.version(x.held)
+            _attach(x, x.local, x.shape, x.call, (x.axes, x.placement))
+    x.is_attached, x.version = True, None if x.placement else _compat.version(x.local)
 
 
 def current(x: Sharded) -> Sharded:
@@ -259,24 +269,29 @@ def current(x: Sharded) -> Sharded:
     return x
 
 
-def form(x: Any, axes: Axes = (), owner: Owner | None = None) -> Any:
+def to_local(x: Any, axes: Axes = (), placement: Placement | None = None) -> Any:
     """This rank's plain part of `x` in the given layout, or all of `x`. It must not be written."""
     if type(x) is Sharded:
-        if current(x).owner is not None:
-            if x.axes == axes and x.owner == owner:
-                return x.held
+        if current(x).placement is not None:
+            if x.axes == axes and x.placement == placement:
+                return x.local
             if (copy := gathered_copy(x)) is not x:
-                return form(copy, axes, owner)
-            forms = x.forms = x.forms or {}
-            if (axes, owner) not in forms:
-                if x.call.ranks_may_differ and not x.call.reads.agree(x.digest, [x]):
-                    return form(x, axes, owner)
-                source, target = (x.axes, x.owner), (axes, owner)
-                moved = moves.convert(x.call, x.held, x.shape, source, target, x.strides)
-                forms[axes, owner] = moved
-            return forms[axes, owner]
-        x = x.held
-    return x if owner is None else moves.take(x, axes, owner)
+                return to_local(copy, axes, placement)
+            cached_layouts = x.cached_layouts = x.cached_layouts or {}
+            if (axes, placement) not in cached_layouts:
+                if x.call.ranks_may_differ and not x.call.reads.agree(x.shared_id, [x]):
+                    return to_local(x, axes, placement)
+                source, target = (x.axes, x.placement), (axes, placement)
+                moved = moves.convert(x.call, x.local, x.shape, source, target, x.strides)
+                cached_layouts[axes, placement] = moved
+            return cached_layouts[axes, placement]
+        x = x.local
+    return x if placement is None else moves.take(x, axes, placement)
+
+
+def full_tensor(x: Any) -> Any:
+    """All of `x` as a plain tensor, which must not be written. Other values pass through."""
+    return to_local(x) if type(x) is Sharded else x
 
 
 def gathered_copy(x: Tensor) -> Tensor:
@@ -287,33 +302,33 @@ def gathered_copy(x: Tensor) -> Tensor:
     return functools.reduce(lambda y, step: step(y), x.steps, hook.copies[x.family].whole)
 
 
-def relayout(x: Tensor, call: SplitCall, axes: Axes, owner: Owner) -> Sharded:
+def redistribute(x: Tensor, call: SplitCall, axes: Axes, placement: Placement) -> Sharded:
     """A copy of `x` in another layout."""
     if type(x) is Sharded:
         x.is_used |= torch.is_grad_enabled()
-    if is_split(x) and x.axes == axes and x.owner == owner:
+    if is_split(x) and x.axes == axes and x.placement == placement:
         return x
-    y = make(call, form(x, axes, owner), axes, owner)
-    y.strides, y.digest = geometry.compact(x.shape, x.stride()), getattr(x, "digest", 0)
+    y = from_local(call, to_local(x, axes, placement), axes, placement)
+    y.strides, y.shared_id = geometry.compact(x.shape, x.stride()), getattr(x, "shared_id", 0)
     return y
 
 
 def filled(x: Any) -> Any:
     """`x` with zeros for the padding that its call has skipped."""
-    if not (is_split(x) and x.owner.has_gaps):
+    if not (is_split(x) and x.placement.skips_padding):
         return x
     if x.filled is None and x.head and (logits := x.head.filled()) is not None:
         x.filled = logits
-        logits.strides, logits.digest = geometry.compact(x.shape, x.stride()), x.digest
+        logits.strides, logits.shared_id = geometry.compact(x.shape, x.stride()), x.shared_id
     if x.filled is None:
-        owner = moves.without_gaps(x.call, x.owner)
-        held = moves.convert(
-            x.call, x.held, x.shape, (x.axes, x.owner), (x.axes, owner), may_fill=True
+        placement = moves.with_padding(x.call, x.placement)
+        local = moves.convert(
+            x.call, x.local, x.shape, (x.axes, x.placement), (x.axes, placement), may_fill=True
         )
-        x.filled = make(x.call, held, x.axes, owner)
-        x.filled.strides, x.filled.digest = geometry.compact(x.shape, x.stride()), x.digest
-        x.filled.origin = Origin(make(x.call, x.held, x.axes, x.owner))
-    x.misses_gradient |= x.filled.like is not None and torch.is_grad_enabled()
+        x.filled = from_local(x.call, local, x.axes, placement)
+        x.filled.strides, x.filled.shared_id = geometry.compact(x.shape, x.stride()), x.shared_id
+        x.filled.origin = Origin(from_local(x.call, x.local, x.axes, x.placement))
+    x.misses_gradient |= x.filled.template is not None and torch.is_grad_enabled()
     return x.filled
 
 
@@ -328,16 +343,16 @@ class _Attach(torch.autograd.Function):
     """To autograd, a wrapper is the whole tensor. Operators with a rule skip this node."""
 
     @staticmethod
-    def forward(ctx: Any, x: Sharded | None, held: Tensor, shape: torch.Size, *state: Any) -> Any:
+    def forward(ctx: Any, x: Sharded | None, local: Tensor, shape: torch.Size, *state: Any) -> Any:
         ctx.state = state
         if x is None:
-            return _wrapper(shape, held.dtype, held.device)
+            return _wrapper(shape, local.dtype, local.device)
         ctx.mark_dirty(x)
         return x
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> Any:
-        (call, how), grad = ctx.state, form(grads[0])
+        (call, how), grad = ctx.state, full_tensor(grads[0])
         call.enter_backward()
         if callable(how):
             grad = how(grad)

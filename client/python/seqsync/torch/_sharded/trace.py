@@ -47,8 +47,8 @@ class Trace:
         return _switch(self, use and _in_present_mode(use, result), result, self.anchor)
 
 
-def _in_present_mode(use: Use, like: Tensor) -> Use:
-    kind = like.device.type
+def _in_present_mode(use: Use, template: Tensor) -> Use:
+    kind = template.device.type
     dtype, enabled = torch.get_autocast_dtype(kind), torch.is_autocast_enabled(kind)
 
     def run(part: Tensor) -> Tensor:

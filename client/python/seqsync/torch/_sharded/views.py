@@ -23,11 +23,11 @@ from seqsync.torch._sharded.tensor import (
     ViewFamily,
     adopt,
     current,
-    form,
+    from_local,
+    full_tensor,
     is_split,
-    make,
     reattach,
-    relayout,
+    redistribute,
 )
 
 now = itertools.count(1).__next__  # orders checkpoints, and the moments when tensors become whole
@@ -59,8 +59,8 @@ def as_before(x: Tensor) -> Tensor:
         return x
     if id(x) not in rewinding.copies:
         source = x.origin.source
-        copy = make(x.call, source.held, source.axes, source.owner)
-        copy.strides, copy.digest = x.strides, x.digest
+        copy = from_local(x.call, source.local, source.axes, source.placement)
+        copy.strides, copy.shared_id = x.strides, x.shared_id
         rewinding.copies[id(x)] = x, copy
     return rewinding.copies[id(x)][1]
 
@@ -71,9 +71,9 @@ def link(view: Sharded, source: Sharded, step: Callable[[Tensor], Tensor], detac
     family = view.family = family_of(source)
     view.steps = *source.steps, step
     if not detaches:
-        view.kept = source.kept if source.steps else source
-    elif family.spare is None:
-        keep_spare(family)
+        view.base = source.base if source.steps else source
+    elif family.detached_base is None:
+        keep_detached_base(family)
     if len(family.views) % 64 == 63:
         family.views = [each for each in family.views if each() is not None]
     family.views.append(weakref.ref(view))
@@ -91,21 +91,23 @@ def root_of(x: Sharded) -> Sharded:
 @_compat.unrecorded
 def detached(x: Sharded) -> Sharded:
     """Shares the memory of `x`, but not its history and its views."""
-    copy: Sharded = x.head.detached() if x.head else make(x.call, x.held.detach(), x.axes, x.owner)
+    copy: Sharded = (
+        x.head.detached() if x.head else from_local(x.call, x.local.detach(), x.axes, x.placement)
+    )
     copy.strides = x.strides
     return copy
 
 
-def keep_spare(family: ViewFamily) -> None:
-    family.spare = detached(family.root)
+def keep_detached_base(family: ViewFamily) -> None:
+    family.detached_base = detached(family.root)
     if family.shard:
-        family.shard.update(detached(family.spare))
+        family.shard.update(detached(family.detached_base))
 
 
 def unlink(x: Sharded) -> None:
     if x.family:
         x.family.views = [each for each in x.family.views if each() is not x]
-    x.family, x.steps, x.kept = None, (), None
+    x.family, x.steps, x.base = None, (), None
 
 
 def members(x: Sharded) -> list[Sharded]:
@@ -130,22 +132,22 @@ def can_write_parts(x: Tensor, adds_history: bool) -> bool:
         return False
     if not (x.family and x.steps):
         return True
-    if adds_history and x.kept is None:  # it is detached, and would lose that when it is stale
+    if adds_history and x.base is None:  # it is detached, and would lose that when it is stale
         return False
     root, call = x.family.root, x.call
 
     def is_alias() -> bool:
         with call.reading():
             return is_split(x) and [0] not in call.group.numbers(
-                _compat.is_alias(x.held, root.held)
+                _compat.is_alias(x.local, root.local)
             )
 
     def by_tokens() -> Sharded:
         """A range of the tokens of several samples is a copy, unless the tokens alone are split."""
         split = root.axes[1:], call.blocks(root.shape[root.axes[1]])
-        return root.head.moved(*split) if root.head else relayout(root, call, *split)
+        return root.head.moved(*split) if root.head else redistribute(root, call, *split)
 
-    if root.like is not None:  # the view may have come from its head
+    if root.template is not None:  # the view may have come from its head
         _renew(x, root, by_tokens() if root.head and len(root.axes) == 2 else root)
     if is_alias():
         return True
@@ -156,43 +158,43 @@ def can_write_parts(x: Tensor, adds_history: bool) -> bool:
 
 
 def written(x: Sharded) -> None:
-    """`x.held` has changed in place."""
+    """`x.local` has changed in place."""
     for member in members(x):
-        member.forms = member.filled = member.origin = member.trace = None
+        member.cached_layouts = member.filled = member.origin = member.trace = None
         member.is_stale = member is not x and bool(member.steps)
         member.is_attached = False
         member.misses_gradient &= not torch.is_grad_enabled()  # earlier uses had other values
-    if x.family and x.family.spare is not None:
-        keep_spare(x.family)
+    if x.family and x.family.detached_base is not None:
+        keep_detached_base(x.family)
     if torch.is_grad_enabled() or not x.steps:  # autograd refuses a view that changed without it
         reattach(x)
 
 
 def make_whole(x: Sharded) -> Tensor:
     """Turns the family of `x` into whole tensors that share memory as in one process."""
-    form(root_of(current(x)))  # if a rank is alone here, this dissolves the family
+    full_tensor(root_of(current(x)))  # if a rank is alone here, this dissolves the family
     root, *views = members(x)
-    values: dict[tuple[object, ...], Tensor] = {(): form(root)}  # views share their sources
+    values: dict[tuple[object, ...], Tensor] = {(): full_tensor(root)}  # views share their sources
     for member in (root, *views):
         if is_split(member) and not member.is_stale and member.origin is None:
-            source = make(member.call, member.held, member.axes, member.owner)
+            source = from_local(member.call, member.local, member.axes, member.placement)
             source.misses_gradient = member.misses_gradient
-            source.trace, source.like = member.trace, member.like
+            source.trace, source.template = member.trace, member.template
             member.origin, member.whole_since = Origin(source), now()
         for i, step in enumerate(member.steps):
             if member.steps[: i + 1] not in values:
                 values[member.steps[: i + 1]] = step(values[member.steps[:i]])
         adopt(member, values[member.steps])
-        member.family, member.steps, member.kept = None, (), None
-    return x.held
+        member.family, member.steps, member.base = None, (), None
+    return x.local
 
 
 def follow(x: Sharded) -> None:
     """After an in-place operator on the whole `x`, which may have changed its shape."""
-    held = x.held
-    x.origin, x.strides = None, None if held.is_contiguous() else held.stride()
-    if held.shape == x.shape and held.dtype == x.dtype:
+    local = x.local
+    x.origin, x.strides = None, None if local.is_contiguous() else local.stride()
+    if local.shape == x.shape and local.dtype == x.dtype:
         reattach(x)
     else:
-        vars(x).update(shape=held.shape, ndim=held.ndim, dtype=held.dtype)
+        vars(x).update(shape=local.shape, ndim=local.ndim, dtype=local.dtype)
         x.is_attached = False

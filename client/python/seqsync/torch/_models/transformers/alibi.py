@@ -18,8 +18,8 @@ from seqsync.torch._compat import CALL_METHOD, hooks_of, uncompiled, unrecorded
 from seqsync.torch._models.transformers import patches, sources
 from seqsync.torch._models.wrap import follow_class, patched
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
-from seqsync.torch._sharded.rules.attention import Described, attend
-from seqsync.torch._sharded.tensor import form
+from seqsync.torch._sharded.rules.attention import MaskInfo, attend
+from seqsync.torch._sharded.tensor import full_tensor
 
 
 def _bloom(attend: Any, module: Any, qkv: Tensor, residual: Tensor, **_: Any) -> Any:
@@ -65,7 +65,7 @@ def _fits_bloom(call: SplitCall, module: Any, valid: Tensor, options: dict[str, 
         )
         if any(count for (count,) in counts):
             return False
-    bias = form(options.get("alibi"))
+    bias = full_tensor(options.get("alibi"))
     if bias is None or bias.requires_grad:
         return False
     return torch.equal(bias, build(valid.to(bias.device).long(), module.num_heads, bias.dtype))
@@ -73,7 +73,7 @@ def _fits_bloom(call: SplitCall, module: Any, valid: Tensor, options: dict[str, 
 
 @unrecorded
 def _fits_mpt(call: SplitCall, module: Any, valid: Tensor, options: dict[str, Any]) -> bool:
-    bias = form(options.get("position_bias"))
+    bias = full_tensor(options.get("position_bias"))
     if bias is None or bias.requires_grad or bias.shape[1] != 1 or patches.in_forward(module):
         return False
     distances = torch.arange(1 - bias.shape[2], 1, device=bias.device)
@@ -108,11 +108,11 @@ def prepare(module: nn.Module) -> None:
 
 @uncompiled
 def forward(module: nn.Module, original: Any, /, *args: Any, **kwargs: Any) -> Any:
-    call, note = running.call, getattr(kwargs.get("attention_mask"), "note", None)
+    call, mask_info = running.call, getattr(kwargs.get("attention_mask"), "mask_info", None)
     shared = getattr(running.scope, "shared", None)
-    if not (call and shared and args and isinstance(note, Described)) or shared.needs_weights:
+    if not (call and shared and args and isinstance(mask_info, MaskInfo)) or shared.needs_weights:
         return original(*args, **kwargs)
-    keys = None if is_bypassed() else note.keys()
+    keys = None if is_bypassed() else mask_info.keys()
     # The models count padding between tokens as distance in their own ways.
     if not (keys and call.memo(("one range", keys), lambda: _is_one_range(keys.valid))):
         return original(*args, **kwargs)

@@ -19,7 +19,7 @@ from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.functions import entered
 from seqsync.torch._sharded.masks import Keys
 from seqsync.torch._sharded.rules.attention import attend, can_plan, keys_of
-from seqsync.torch._sharded.tensor import defer, form
+from seqsync.torch._sharded.tensor import defer, full_tensor
 
 # transformers copies the eager function of these models to most others.
 _EAGER = "llama gemma2 gpt_oss whisper gpt_neox opt".split()
@@ -121,7 +121,7 @@ def planned(
     if kind == "eager" and not dropout:  # only a hook is likely to read them
 
         def compute() -> Tensor:
-            whole = [form(x) for x in args]
+            whole = [full_tensor(x) for x in args]
             with entered(None):
                 result: Tensor = original(module, *whole, **kwargs)[1]
             return result
@@ -151,7 +151,7 @@ def _flash_keys(
         token = torch.arange(tokens, device="cpu").expand(samples, -1)
         valid, starts = real((samples, tokens)) if real else token >= 0, token == 0
         if mask is not None:
-            valid = valid & form(mask).bool().cpu()
+            valid = valid & full_tensor(mask).bool().cpu()
         elif bounds is not None:
             if not torch.equal(bounds, options.get("cu_seq_lens_k", bounds)):
                 return None

@@ -24,7 +24,7 @@ from seqsync.torch._models.transformers.scope import IGNORE, ModelScope, Pass
 from seqsync.torch._models.wrap import Wrapping, wrap
 from seqsync.torch._sharded.call import is_bypassed, running
 from seqsync.torch._sharded.functions import entered, wrap_whole
-from seqsync.torch._sharded.tensor import form, relayout
+from seqsync.torch._sharded.tensor import full_tensor, redistribute
 from seqsync.torch._transport.group import Group
 
 CACHES = "cache", "past_key_values"
@@ -168,7 +168,7 @@ def _warn_of_cache(model: nn.Module, shared: Pass, positions: Tensor | None) -> 
         return
     if model.training and model.is_gradient_checkpointing:  # which turns the cache off as well
         return
-    rows = form(positions).cpu()
+    rows = full_tensor(positions).cpu()
     rows = rows[0] if rows.ndim == 3 else rows  # the first axis has the positions in the text
     if ((rows.diff() != 1) & shared.real(rows.shape)[:, 1:]).any():
         _warned_of_cache.add(model)
@@ -208,7 +208,7 @@ def _layer(layer: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> W
     stack, index = vars(layer)["_seqsync_layer"]
     if stack is not None and (split := scope.layout(call, stack, hidden.shape)):
         call.operator = "the first layer"
-        hidden = relayout(wrap_whole(call, hidden), call, *split)
+        hidden = redistribute(wrap_whole(call, hidden), call, *split)
         args, kwargs = (
             ((hidden, *args[1:]), kwargs) if args else ((), kwargs | {"hidden_states": hidden})
         )
@@ -228,17 +228,19 @@ def _rotary(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) ->
     shape, first = x.shape[:2], positions.ndim - 2
     if first < 0 or positions.is_floating_point() or not (split := scope.expected(call, shape)):
         return (yield args, kwargs)
-    (axes, owner), kind = split, str(getattr(module, "rope_type", ""))
+    (axes, placement), kind = split, str(getattr(module, "rope_type", ""))
     if positions.shape[first:] not in (shape, (1, shape[1])):
         return (yield args, kwargs)
-    if owner.has_gaps and ("dynamic" in kind or "longrope" in kind):  # they read every position
+    if placement.skips_padding and (
+        "dynamic" in kind or "longrope" in kind
+    ):  # they read every position
         return (yield args, kwargs)
     if 0 in axes and positions.shape[first] != shape[0]:  # the samples share their positions
-        tokens = sum(owner.layout.counts) * shape.numel() // owner.total
+        tokens = sum(placement.layout.counts) * shape.numel() // placement.total
         if call.has_hooks or tokens >= call.group.size * shape[1]:
             return (yield args, kwargs)
         positions = positions.expand(*positions.shape[:first], *shape)
-    parts = relayout(positions, call, tuple(first + axis for axis in axes), owner)
+    parts = redistribute(positions, call, tuple(first + axis for axis in axes), placement)
     if len(args) > 1:
         return (yield (x, parts, *args[2:]), kwargs)
     return (yield args, kwargs | {"position_ids": parts})

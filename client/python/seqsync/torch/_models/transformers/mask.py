@@ -14,9 +14,9 @@ from seqsync.torch._models.transformers import patches, sources
 from seqsync.torch._sharded import masks
 from seqsync.torch._sharded.functions import entered
 from seqsync.torch._sharded.masks import Keys
-from seqsync.torch._sharded.tensor import form
+from seqsync.torch._sharded.tensor import full_tensor
 
-Options = dict[str, Any]
+MaskArguments = dict[str, Any]
 
 BUILDERS = {"flex": masking_utils.eager_mask}  # flex attention also takes an additive tensor
 # With these and their intersections, a query sees one range of keys around itself.
@@ -33,7 +33,7 @@ def _refuse(*_: Any) -> Any:
     raise _Needed
 
 
-def square_shape(options: Options) -> tuple[int, int] | None:
+def square_shape(options: MaskArguments) -> tuple[int, int] | None:
     """The samples and the tokens, if it is a mask of self-attention without a cache."""
     positions, padding = options.get("cache_position"), options.get("attention_mask")
     shape = options.get("batch_size", 0), options.get("kv_length", 0)
@@ -45,12 +45,12 @@ def square_shape(options: Options) -> tuple[int, int] | None:
     return shape if fits and "mask_function" in options else None
 
 
-def device_of(options: Options) -> Any:
+def device_of(options: MaskArguments) -> Any:
     return options.get("device") or getattr(options.get("cache_position"), "device", "cpu")
 
 
 @_compat.unrecorded
-def is_skipped(function: Any, options: Options) -> bool:
+def is_skipped(function: Any, options: MaskArguments) -> bool:
     """Whether `function` needs no tensor, as for causal attention without padding."""
     try:
         build(function, options | {"mask_function": _refuse, "use_vmap": False})
@@ -60,7 +60,7 @@ def is_skipped(function: Any, options: Options) -> bool:
 
 
 @_compat.unrecorded
-def build(function: Any, options: Options) -> Tensor:
+def build(function: Any, options: MaskArguments) -> Tensor:
     """Once, and so unseen by a checkpoint."""
     with entered(None), torch.no_grad():
         result: Tensor = function(**options)
@@ -96,7 +96,7 @@ def is_packed(predicate: object) -> bool:
 
 @_compat.unrecorded
 @torch.inference_mode(False)
-def describe(options: Options, real: Tensor, gives_zeros: bool) -> Keys | None:
+def describe(options: MaskArguments, real: Tensor, gives_zeros: bool) -> Keys | None:
     """None if the keys of some query are no range, apart from padding."""
     predicate, padding = options["mask_function"], options.get("attention_mask")
     (samples, tokens), device = real.shape, device_of(options)
@@ -140,7 +140,9 @@ def guess(model: Any, padding: Any, positions: Any, real: Tensor) -> Keys | None
     plain = Keys.plain(tokens, is_causal)
     low, high = plain.low, plain.high
     if is_causal and padding is None and getattr(positions, "shape", ())[1:] == (tokens,):
-        starts = form(positions).cpu().diff(prepend=low[:, :1].expand(len(positions), 1)) != 1
+        starts = (
+            full_tensor(positions).cpu().diff(prepend=low[:, :1].expand(len(positions), 1)) != 1
+        )
         low = (high - 1).where(starts, 0).cummax(1).values
     window = getattr(config, "sliding_window", None)
     if (
@@ -149,10 +151,10 @@ def guess(model: Any, padding: Any, positions: Any, real: Tensor) -> Keys | None
         and "full_attention" not in (getattr(config, "layer_types", None) or ())
     ):
         low = torch.maximum(low, high - window)
-    return Keys(low, high, real if padding is None else real & form(padding).bool().cpu())
+    return Keys(low, high, real if padding is None else real & full_tensor(padding).bool().cpu())
 
 
-def _rows(options: Options, first: int, end: int) -> Tensor:
+def _rows(options: MaskArguments, first: int, end: int) -> Tensor:
     """Some rows of the mask, as transformers computes them."""
     if options.get("cache_position") is None:
         queries = {"q_length": end - first, "q_offset": first}

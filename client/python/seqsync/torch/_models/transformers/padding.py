@@ -24,7 +24,14 @@ from seqsync.torch._models.structure import Inputs, map_tensors, tensors_of
 from seqsync.torch._models.transformers import patches
 from seqsync.torch._models.wrap import Wrapping
 from seqsync.torch._sharded.call import NeedsPadding, SplitCall
-from seqsync.torch._sharded.tensor import Origin, Sharded, filled, form, is_split, like_part
+from seqsync.torch._sharded.tensor import (
+    Origin,
+    Sharded,
+    filled,
+    full_tensor,
+    is_split,
+    local_template,
+)
 
 _READ_PADDING = "output_attentions", "output_router_logits", "start_positions"
 _MUCH_PADDING = 0.25  # of the positions of a batch
@@ -86,7 +93,7 @@ def _for_caller(call: SplitCall, hints: Hints, outputs: object) -> object:
         return outputs
 
     def fill(_: str, x: Tensor) -> Tensor:
-        if not (is_split(x) and x.owner.has_gaps):
+        if not (is_split(x) and x.placement.skips_padding):
             return x
         logits: Sharded = filled(x)
         logits.origin = logits.origin or Origin(x)  # which also has the model's own gradient
@@ -147,7 +154,7 @@ def _has_gaps(model: nn.Module, outputs: object) -> bool:
     if _is_causal_lm(model) and tensors:
         logits = outputs.get("logits") if isinstance(outputs, Mapping) else tensors[0]
         tensors = [x for x in tensors if x is not logits]
-    return any(is_split(x) and x.owner.has_gaps for x in tensors)
+    return any(is_split(x) and x.placement.skips_padding for x in tensors)
 
 
 def _added_share(hints: Hints) -> float:
@@ -163,7 +170,7 @@ def _masked_share(inputs: Inputs) -> float:
     mask = inputs.get("attention_mask")
     if not isinstance(mask, Tensor) or mask.ndim != 2 or not mask.numel():
         return 0
-    return 1 - int(form(mask).count_nonzero()) / mask.numel()
+    return 1 - int(full_tensor(mask).count_nonzero()) / mask.numel()
 
 
 def _kind(model: nn.Module, inputs: Inputs) -> Hashable:
@@ -176,7 +183,9 @@ def _snapshot(model: nn.Module, inputs: Inputs) -> Callable[[], None]:
     Spectral norms, batch norms and dynamic rotary embeddings change their buffers.
     """
     tensors = tensors_of(inputs)
-    watched = [(name, like_part(x) if type(x) is Sharded else x) for name, x in tensors.items()]
+    watched = [
+        (name, local_template(x) if type(x) is Sharded else x) for name, x in tensors.items()
+    ]
     devices = (x.device for x in (*tensors.values(), *model.parameters()))
     accelerators = (device for device in devices if device.type not in ("cpu", "meta"))
     rewind_streams = streams.snapshot(next(accelerators, torch.device("cpu")))

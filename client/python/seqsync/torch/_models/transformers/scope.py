@@ -24,9 +24,9 @@ from seqsync.torch._plan.mask import is_window
 from seqsync.torch._sharded import masks
 from seqsync.torch._sharded.call import MIN_TOKENS, Scope, SplitCall, is_bypassed, running
 from seqsync.torch._sharded.masks import Keys
-from seqsync.torch._sharded.owner import NOBODY
-from seqsync.torch._sharded.rules.attention import Described, plan
-from seqsync.torch._sharded.tensor import defer, form, simplest
+from seqsync.torch._sharded.placement import NOBODY
+from seqsync.torch._sharded.rules.attention import MaskInfo, plan
+from seqsync.torch._sharded.tensor import defer, full_tensor, simplest
 
 IGNORE = -100
 
@@ -65,7 +65,9 @@ class Pass:
         if self.padding is not Treatment.SKIP_ALL:
             return self.real(valid.shape)
         is_causal = bool((keys.high <= torch.arange(1, valid.shape[1] + 1, device="cpu")).all())
-        labels, shifted = (form(self.labels.get(name)) for name in ("labels", "shift_labels"))
+        labels, shifted = (
+            full_tensor(self.labels.get(name)) for name in ("labels", "shift_labels")
+        )
         if getattr(shifted, "shape", None) == valid.shape:
             needed = shifted.cpu() != IGNORE
         elif getattr(labels, "shape", None) == valid.shape:
@@ -133,8 +135,8 @@ class ModelScope(Scope):
         others = computed & (ranks == NOBODY)  # they see no key, and need no place in the plan
         ranks[others] = call.blocks(int(others.count_nonzero())).ranks
         call.samples = max(call.samples, shape[0])
-        index, owner = simplest(call, call.owner(ranks, planned=True))
-        return (0, 1) if index is None else (index,), owner
+        index, placement = simplest(call, call.placement(ranks, planned=True))
+        return (0, 1) if index is None else (index,), placement
 
     @contextlib.contextmanager
     def patches(self) -> Iterator[None]:
@@ -185,7 +187,7 @@ def _mask(kind: str, original: Any, *args: Any, **options: Any) -> Any:
     shared.separates_documents |= kind != "flash" and mask.is_packed(options["mask_function"])
     if not mask.is_known(kind, original):
         return original(**options)
-    options = {name: form(value) for name, value in options.items()}
+    options = {name: full_tensor(value) for name, value in options.items()}
     gives_zeros = kind in ("flash", "flex") or (kind == "sdpa" and masks.GIVES_ZEROS)
     keys = functools.cache(lambda: mask.describe(options, shared.real(shape), gives_zeros))
     shared.masks.append((shape, keys))
@@ -193,9 +195,9 @@ def _mask(kind: str, original: Any, *args: Any, **options: Any) -> Any:
     if kind == "flash" or mask.is_skipped(build, options):
         return build(**options)
     dtype = torch.bool if kind == "sdpa" else options.get("dtype") or torch.float32
-    like = torch.empty(0, dtype=dtype, device=mask.device_of(options))
+    template = torch.empty(0, dtype=dtype, device=mask.device_of(options))
     deferred = defer(
-        call, like, (shape[0], 1, shape[1], shape[1]), lambda: mask.build(build, options)
+        call, template, (shape[0], 1, shape[1], shape[1]), lambda: mask.build(build, options)
     )
-    deferred.note = Described(keys, kind == "sdpa")
+    deferred.mask_info = MaskInfo(keys, kind == "sdpa")
     return deferred

@@ -16,7 +16,7 @@ from seqsync.torch._models.wrap import Wrapping, wrap
 from seqsync.torch._sharded import foreign
 from seqsync.torch._sharded.call import is_bypassed, running
 from seqsync.torch._sharded.functions import entered
-from seqsync.torch._sharded.tensor import current, form, is_split, make
+from seqsync.torch._sharded.tensor import current, from_local, is_split, to_local
 
 _PARTS = nn.Linear, nn.SiLU, nn.GELU, nn.ReLU
 _ACTIVATIONS = nn.functional.silu, nn.functional.gelu, nn.functional.relu
@@ -59,18 +59,24 @@ def _on_parts(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) 
         return (yield args, kwargs)
     others = [*args[1:], *kwargs.values()]
     fits = all(isinstance(y, Tensor) and y.shape[:-1] == x.shape[:-1] for y in others)
-    if not (fits and x.owner.balanced and _is_unchanged(module)):
+    if not (fits and x.placement.balanced and _is_unchanged(module)):
         return (yield args, kwargs)
-    if _compat.has_global_hooks() or call.hooked or (x.owner.has_gaps and not x.call.is_skipping):
+    if (
+        _compat.has_global_hooks()
+        or call.hooked
+        or (x.placement.skips_padding and not x.call.is_skipping)
+    ):
         return (yield args, kwargs)
     if not all(isinstance(p, nn.Parameter) for p in module.parameters()):  # as in functional_call
         return (yield args, kwargs)
     x.is_used |= torch.is_grad_enabled()
-    is_empty = is_experts and not x.held.numel()  # they need a token to stay in the graph
+    is_empty = is_experts and not x.local.numel()  # they need a token to stay in the graph
 
     def part(y: Any) -> Tensor:
-        held: Tensor = form(y if type(y) is type(x) else foreign.guard(call, y), x.axes, x.owner)
-        return torch.cat([held, held.new_zeros(1, *held.shape[1:])]) if is_empty else held
+        local: Tensor = to_local(
+            y if type(y) is type(x) else foreign.guard(call, y), x.axes, x.placement
+        )
+        return torch.cat([local, local.new_zeros(1, *local.shape[1:])]) if is_empty else local
 
     parts = tuple(map(part, args)), {name: part(y) for name, y in kwargs.items()}
     with entered(None):
@@ -79,4 +85,4 @@ def _on_parts(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) 
         weights = sum(p.numel() for p in module.parameters() if p.ndim > 1)
         share = others[0].shape[-1] / getattr(module, "num_experts", 1) if others else 1
         call.flops[True] += int(2 * x.shape[:-1].numel() * weights * share)
-    return make(call, result[:0] if is_empty else result, x.axes, x.owner)
+    return from_local(call, result[:0] if is_empty else result, x.axes, x.placement)

@@ -20,10 +20,18 @@ from seqsync.torch._sharded.call import MIN_TOKENS, NeedsPadding, SplitCall, run
 from seqsync.torch._sharded.masks import Keys, Sequences
 from seqsync.torch._sharded.moves import Axes
 from seqsync.torch._sharded.operators import Op, rule
-from seqsync.torch._sharded.owner import NOBODY, Owner
+from seqsync.torch._sharded.placement import NOBODY, Placement
+from seqsync.torch._sharded.rules.labels import choose, run_parts, start_split
 from seqsync.torch._sharded.rules.random import own_stream
-from seqsync.torch._sharded.rules.spread import choose, run_parts, seed
-from seqsync.torch._sharded.tensor import Sharded, filled, form, is_split, make, simplest
+from seqsync.torch._sharded.tensor import (
+    Sharded,
+    filled,
+    from_local,
+    full_tensor,
+    is_split,
+    simplest,
+    to_local,
+)
 from seqsync.torch._transport.layout import Layout
 from seqsync.torch._transport.memory import upload
 
@@ -34,7 +42,7 @@ _LOWERED_MAX = 1e8  # its root fits float16, and kernels still round such a prod
 _TOKENS = 0, 2  # of [samples, heads, tokens, head_dim]
 
 
-class Described(NamedTuple):
+class MaskInfo(NamedTuple):
     """The note of a deferred mask."""
 
     keys: Callable[[], Keys | None]
@@ -46,35 +54,35 @@ def keys_of(call: SplitCall, mask: Tensor | None, tokens: int, causal: bool) -> 
         return call.memo(("keys", tokens, causal), lambda: Keys.plain(tokens, causal))
     if causal or is_split(mask):
         return None
-    if isinstance(note := getattr(mask, "note", None), Described):
-        same = note.is_bool == (mask.dtype == torch.bool) and mask.shape[-1] == tokens
-        return note.keys() if same else None
-    return masks.of_tensor(form(mask), tokens)
+    if isinstance(mask_info := getattr(mask, "mask_info", None), MaskInfo):
+        same = mask_info.is_bool == (mask.dtype == torch.bool) and mask.shape[-1] == tokens
+        return mask_info.keys() if same else None
+    return masks.of_tensor(full_tensor(mask), tokens)
 
 
 def plan(
-    call: SplitCall, found: Sequences, shape: tuple[int, int], placement: str
+    call: SplitCall, found: Sequences, shape: tuple[int, int], strategy: str
 ) -> tuple[Planned, Tensor]:
     """The step for `found`, and the rank of each token of the batch in it."""
-    planned = call.plan(found.lengths, found.masks, placement)
+    planned = call.plan(found.lengths, found.masks, strategy)
     ranks = torch.full((shape[0] * shape[1],), NOBODY, dtype=torch.int16, device="cpu")
     for rank, held in enumerate(planned.layout.held):
         ranks[found.rows[held]] = rank
     return planned, ranks.view(shape)
 
 
-class _Route(NamedTuple):
+class _PlannedAttention(NamedTuple):
     planned: Planned
     layout: Layout  # of the rows of the flattened batch, in the order of the step
     axes: Axes  # of the result
-    owner: Owner
+    placement: Placement
     pairs: int  # of a query and a key that it sees, roughly
     padded: scores.PaddedRows | None  # if the planned mask does not hide the padding
 
 
-def _route(call: SplitCall, keys: Keys, q: Sharded, any_order: bool) -> _Route | None:
-    axes, owner, shape = q.axes, q.owner, (q.shape[0], q.shape[2])
-    source = moves.widen(call, (axes, owner), _TOKENS, q.shape).ranks
+def _route(call: SplitCall, keys: Keys, q: Sharded, any_order: bool) -> _PlannedAttention | None:
+    axes, placement, shape = q.axes, q.placement, (q.shape[0], q.shape[2])
+    source = moves.widen(call, (axes, placement), _TOKENS, q.shape).ranks
     if ((source == NOBODY) & keys.valid).any():
         if call.can_restart:
             raise NeedsPadding("attention")
@@ -87,15 +95,17 @@ def _route(call: SplitCall, keys: Keys, q: Sharded, any_order: bool) -> _Route |
         call.group.transport.serves(q.device) or call.control.has_link
     )
     if len(found.lengths) > shape[0] or places_samples:
-        placement = "auto"
+        strategy = "auto"
     else:
-        placement = "zigzag" if is_causal or shape[0] > 1 else "contiguous"
-    planned, ranks = plan(call, found, shape, placement)
+        strategy = "zigzag" if is_causal or shape[0] > 1 else "contiguous"
+    planned, ranks = plan(call, found, shape, strategy)
     rows = found.rows
-    is_free = not owner.planned and not owner.has_gaps and bool((ranks != NOBODY).all())
+    is_free = (
+        not placement.planned and not placement.skips_padding and bool((ranks != NOBODY).all())
+    )
     if places_samples and is_free:
         # The result stays where the plan has it, and the rest of the model follows.
-        index, owner = simplest(call, call.owner(ranks, planned=True))
+        index, placement = simplest(call, call.placement(ranks, planned=True))
         axes = _TOKENS if index is None else (_TOKENS[index],)
     elif any_order and {planned.mask or mask for mask in found.masks} == {Mask.full()}:
         # Each sequence's tokens are numbered so that as few as possible change rank.
@@ -105,12 +115,12 @@ def _route(call: SplitCall, keys: Keys, q: Sharded, any_order: bool) -> _Route |
             (want.argsort(stable=True),), rows[have.argsort(stable=True)]
         )
     elif is_causal and is_free:
-        index, single = simplest(call, call.owner(ranks, planned=True))
-        axes, owner = ((2,), single) if index == 1 else (axes, owner)
+        index, single = simplest(call, call.placement(ranks, planned=True))
+        axes, placement = ((2,), single) if index == 1 else (axes, placement)
     layout = Layout(call.group, [rows[held] for held in planned.layout.held], source.numel())
     padded = None if masked else _padded_rows(keys, shape, layout.mine)
     pairs = int((keys.high - keys.low).expand(shape).sum())
-    return _Route(planned, layout, axes, owner, pairs, padded)
+    return _PlannedAttention(planned, layout, axes, placement, pairs, padded)
 
 
 def _padded_rows(keys: Keys, shape: tuple[int, int], rows: Tensor) -> scores.PaddedRows:
@@ -120,7 +130,11 @@ def _padded_rows(keys: Keys, shape: tuple[int, int], rows: Tensor) -> scores.Pad
 
 
 def _run(
-    call: SplitCall, route: _Route, keys: Keys, rows: list[Tensor], options: dict[str, Any]
+    call: SplitCall,
+    route: _PlannedAttention,
+    keys: Keys,
+    rows: list[Tensor],
+    options: dict[str, Any],
 ) -> Tensor | None:
     """Attention on the rows of a plan, unless a hidden key could have a weight."""
     q, k, v = rows
@@ -154,33 +168,36 @@ def attend(
     if keys is None or not running.call or not can_plan(q, k, v):
         return None
     batch, heads, tokens, _ = q.shape
-    if len({x.owner if is_split(x) and x.owner.has_gaps else None for x in (q, k, v)}) > 1:
+    if (
+        len({x.placement if is_split(x) and x.placement.skips_padding else None for x in (q, k, v)})
+        > 1
+    ):
         return None  # cross-attention, where each side has its own padding
     if not (is_split(q) and {*q.axes} <= {*_TOKENS}):
         axis = (2,), call.blocks(tokens)
-        q = make(call, form(q, *axis), *axis)
+        q = from_local(call, to_local(q, *axis), *axis)
     assert is_split(q)
     # Many short sequences, as in temporal attention, are better dealt to the ranks whole.
-    is_long = tokens > max(batch, MIN_TOKENS - 1) and 2 in q.axes and q.owner.balanced
-    if not (is_long or q.owner.planned) or len(keys.low) not in (1, batch):
+    is_long = tokens > max(batch, MIN_TOKENS - 1) and 2 in q.axes and q.placement.balanced
+    if not (is_long or q.placement.planned) or len(keys.low) not in (1, batch):
         return None
-    key = "route", keys, q.axes, q.owner, batch, tokens, not options.get("dropout")
+    key = "route", keys, q.axes, q.placement, batch, tokens, not options.get("dropout")
     if (route := call.memo(key, lambda: _route(call, keys, q, key[-1]))) is None:
         return None
-    source = moves.widen(call, (q.axes, q.owner), _TOKENS, q.shape).layout
-    target = moves.widen(call, (route.axes, route.owner), _TOKENS, q.shape).layout
-    parts = [form(x, q.axes, q.owner).transpose(1, 2).flatten(0, 1) for x in (q, k, v)]
+    source = moves.widen(call, (q.axes, q.placement), _TOKENS, q.shape).layout
+    target = moves.widen(call, (route.axes, route.placement), _TOKENS, q.shape).layout
+    parts = [to_local(x, q.axes, q.placement).transpose(1, 2).flatten(0, 1) for x in (q, k, v)]
     rows = [source.move(x, route.layout) for x in parts]
     if (out := _run(call, route, keys, rows, options)) is None:
         return None
     call.watch(out)
-    own = dict(zip(route.axes, route.owner.sizes, strict=True))
+    own = dict(zip(route.axes, route.placement.sizes, strict=True))
     held = route.layout.move(out, target).unflatten(0, (own.get(0, batch), own.get(2, tokens)))
     if call.in_forward:
         call.flops[True] += 2 * heads * route.pairs * (q.shape[3] + v.shape[3])
         call.bytes_moved += source.received(route.layout) * sum(x[:1].nbytes for x in rows)
         call.bytes_moved += route.layout.received(target) * out[:1].nbytes
-    result = make(call, held.transpose(1, 2), route.axes, route.owner)
+    result = from_local(call, held.transpose(1, 2), route.axes, route.placement)
     width = v.shape[3]
     result.strides = (tokens * heads * width, width, heads * width, 1) if heads > 1 else None
     return result
@@ -206,10 +223,10 @@ def attention(op: Op) -> Any:
     if not 3 <= q.ndim == k.ndim == v.ndim or type(mask) not in (Tensor, Sharded, type(None)):
         return NotImplemented
     causal, dropout = bool(options.get("is_causal")), options.get("dropout_p") or 0
-    q = q if is_split(k) else seed(call, q, range(q.ndim - 1))
+    q = q if is_split(k) else start_split(call, q, range(q.ndim - 1))
     known = options.keys() <= {"is_causal", "dropout_p", "scale", "enable_gqa"}
     if known and can_plan(q, k, v) and (options.get("enable_gqa") or k.shape[1] in (1, q.shape[1])):
-        if any(is_split(x) and (2 in x.axes or x.owner.planned) for x in (q, k, v)):
+        if any(is_split(x) and (2 in x.axes or x.placement.planned) for x in (q, k, v)):
             keys = keys_of(call, mask, q.shape[2], causal)
             out = attend(call, q, k, v, keys, scale=options.get("scale"), dropout=dropout)
             if out is not None:
@@ -253,37 +270,37 @@ def _empty_result(q: Tensor, *others: Tensor) -> Tensor:
 
 def _by_sample(op: Op, q: Tensor, k: Tensor, v: Tensor, mask: Any, options: Any) -> Tensor | None:
     """Cross-attention to a short context, where the plan has placed each sample's queries."""
-    if not (is_split(q) and q.ndim == 4 and q.axes == _TOKENS and q.owner.planned):
+    if not (is_split(q) and q.ndim == 4 and q.axes == _TOKENS and q.placement.planned):
         return None
-    if q.owner.has_gaps or not len(q) == len(k) == len(v) or k.shape[2] >= q.shape[2]:
+    if q.placement.skips_padding or not len(q) == len(k) == len(v) or k.shape[2] >= q.shape[2]:
         return None
     if mask is not None and (mask.ndim != 4 or mask.shape[2] != 1 or len(mask) not in (1, len(q))):
         return None
-    held = form(q, q.axes, q.owner)
-    whole = [form(x).expand(len(q), -1, -1, -1) for x in (k, v, mask) if x is not None]
-    counts = q.owner.coordinates[0].bincount(minlength=len(q)).tolist()
+    held = to_local(q, q.axes, q.placement)
+    whole = [to_local(x).expand(len(q), -1, -1, -1) for x in (k, v, mask) if x is not None]
+    counts = q.placement.coordinates[0].bincount(minlength=len(q)).tolist()
     parts = [
         op.func(part, *(x[i : i + 1] for x in whole), **options)
         for i, part in enumerate(held.split(counts, 2))
         if counts[i]
     ]
     parts = parts or [_empty_result(held, *whole)]
-    return make(op.call, torch.cat(parts, 2), q.axes, q.owner)
+    return from_local(op.call, torch.cat(parts, 2), q.axes, q.placement)
 
 
 def _without_hidden_gaps(call: SplitCall, x: Tensor, mask: Tensor | None) -> Tensor:
     """Keys that were skipped may be zeros if `mask` hides them, as in cross-attention."""
-    if not (is_split(x) and x.owner.has_gaps and x.ndim == 4 and {*x.axes} <= {*_TOKENS}):
+    if not (is_split(x) and x.placement.skips_padding and x.ndim == 4 and {*x.axes} <= {*_TOKENS}):
         return x
     if mask is None or mask.ndim != 4 or is_split(mask):
         return x
-    whole = form(mask)
+    whole = full_tensor(mask)
     sees = whole
     if whole.is_floating_point():
         sees = ~masks.excludes(whole)
         sees |= whole.isfinite() & ~sees.any(3, keepdim=True)  # such a row weighs its keys alike
     seen = sees.any(2).any(1).cpu()
-    if (seen & (moves.widen(call, (x.axes, x.owner), _TOKENS, x.shape).ranks == NOBODY)).any():
+    if (seen & (moves.widen(call, (x.axes, x.placement), _TOKENS, x.shape).ranks == NOBODY)).any():
         return x
     result: Tensor = filled(x)
     return result

@@ -12,8 +12,8 @@ from seqsync.torch import _compat
 from seqsync.torch._sharded import foreign, geometry, moves
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
 from seqsync.torch._sharded.operators import Op, rule
-from seqsync.torch._sharded.owner import Owner
-from seqsync.torch._sharded.tensor import Sharded, form, is_split, make
+from seqsync.torch._sharded.placement import Placement
+from seqsync.torch._sharded.tensor import Sharded, from_local, full_tensor, is_split, to_local
 from seqsync.torch._transport.layout import Layout
 from seqsync.torch._transport.memory import upload
 
@@ -59,9 +59,9 @@ def convolution(op: Op) -> Any:
     lines = list(map(_Axis, x.shape[2:], options["stride"], options["padding"], reach, extras))
     outputs = torch.Size(max(line.outputs, 0) for line in lines)
     op.flops = 2 * len(x) * (outputs if names is _PLAIN else x.shape[2:]).numel() * weight.numel()
-    weight, bias = form(weight), form(bias)
+    weight, bias = full_tensor(weight), full_tensor(bias)
     if is_split(x) and x.axes == (0,):
-        result = make(call, op.func(x.held, weight, bias, **options), (0,), x.owner)
+        result = from_local(call, op.func(x.local, weight, bias, **options), (0,), x.placement)
         result.strides = _strides(op, x, weight, options, result.shape)
         return result
     if type(x) is not Sharded or not outputs.numel():
@@ -73,12 +73,14 @@ def convolution(op: Op) -> Any:
     if is_split(x) and x.axes[-1] >= 2 and outputs[x.axes[-1] - 2] >= call.group.size:
         i = x.axes[-1] - 2
     axis, line = i + 2, lines[i]
-    source = moves.without_gaps(call, x.owner) if x.axes == (axis,) else call.blocks(line.length)
-    owner, halos, own = call.memo((source, line), lambda: _plan(call, source, line))
+    source = (
+        moves.with_padding(call, x.placement) if x.axes == (axis,) else call.blocks(line.length)
+    )
+    placement, halos, own = call.memo((source, line), lambda: _plan(call, source, line))
     if is_split(x):
-        rows = _fetch(call, form(x, (axis,), source).movedim(axis, 0), source.layout, halos)
+        rows = _fetch(call, to_local(x, (axis,), source).movedim(axis, 0), source.layout, halos)
     else:
-        padded = F.pad(form(x).movedim(axis, -1), (0, 1)).movedim(-1, 0)
+        padded = F.pad(to_local(x).movedim(axis, -1), (0, 1)).movedim(-1, 0)
         rows = padded.index_select(0, upload(halos.mine, x.device))
     channels = weight.shape[0] if names is _PLAIN else weight.shape[1] * options.get("groups", 1)
     strides = _strides(op, x, weight, options, (len(x), channels, *outputs))
@@ -86,11 +88,11 @@ def convolution(op: Op) -> Any:
         options[name][i] = 0
     y = op.func(rows.movedim(0, axis), weight, bias, **options)
     y = (
-        y.narrow(axis, own, owner.count)
+        y.narrow(axis, own, placement.count)
         if isinstance(own, int)
         else y.index_select(axis, upload(own, y.device))
     )
-    result = make(call, y, (axis,), owner)
+    result = from_local(call, y, (axis,), placement)
     result.strides = strides
     return result
 
@@ -128,7 +130,9 @@ def _fetch(call: SplitCall, rows: Tensor, source: Layout, halos: Layout) -> Tens
     return foreign.covered(rows)
 
 
-def _plan(call: SplitCall, source: Owner, line: _Axis) -> tuple[Owner, Layout, Tensor | int]:
+def _plan(
+    call: SplitCall, source: Placement, line: _Axis
+) -> tuple[Placement, Layout, Tensor | int]:
     """The owner of the outputs, the inputs that each rank needs, and this rank's outputs among
     those of an unpadded convolution over its inputs, or the first of them if they are a range."""
     length, stride, padding, reach, extra = line
@@ -140,12 +144,12 @@ def _plan(call: SplitCall, source: Owner, line: _Axis) -> tuple[Owner, Layout, T
     else:
         middle = (outputs + padding - reach // 2) // stride
     ranks = source.ranks[middle.clamp(0, length - 1)]
-    owner = source if torch.equal(ranks, source.ranks) else call.owner(ranks)
+    placement = source if torch.equal(ranks, source.ranks) else call.placement(ranks)
     ranges = int((ranks.diff() != 0).sum()) + 1
-    if not owner.balanced or (ranges - call.group.size) * reach > length // 4:
-        owner = call.blocks(len(outputs))
+    if not placement.balanced or (ranges - call.group.size) * reach > length // 4:
+        placement = call.blocks(len(outputs))
     held, own = [], outputs[:0]
-    for rank, rows in enumerate(owner.layout.held):
+    for rank, rows in enumerate(placement.layout.held):
         if not len(rows):  # a convolution refuses an input that is shorter than its kernel
             held.append(outputs.new_full((reach + 1,), length))
             continue
@@ -166,4 +170,4 @@ def _plan(call: SplitCall, source: Owner, line: _Axis) -> tuple[Owner, Layout, T
         elif rank == call.group.rank:
             own = rows + padding + (offsets - low)[each] * stride
     start = int(own[0]) if len(own) else 0
-    return owner, Layout(call.group, held, length), own if owner.first is None else start
+    return placement, Layout(call.group, held, length), own if placement.first is None else start

@@ -24,11 +24,12 @@ from seqsync.torch._sharded.tensor import (
     Sharded,
     current,
     entries,
-    form,
+    from_local,
+    full_tensor,
     is_split,
-    like_part,
-    make,
+    local_template,
     reattach,
+    to_local,
 )
 from seqsync.torch._transport import group
 
@@ -47,29 +48,33 @@ def _observed(x: Sharded) -> Tensor:
     source = source_of(x)
     if source.misses_gradient and source.trace:
         return head.observe(source)
-    if source.misses_gradient and like_part(source).requires_grad:
+    if source.misses_gradient and local_template(source).requires_grad:
         raise UnsupportedError(
             "these logits have been used without being computed whole, and then changed in place, "
             "so autograd has no gradient for them; call logits.retain_grad() first, before any "
             "other use"
         )
     source.filled = None if source.head else source.filled
-    return source.held
+    return source.local
 
 
 def _reader(x: Sharded) -> Callable[[Tensor], Tensor]:
-    """From the gradient of `source_of(x).held` to that of `x`. It refers to no graph."""
+    """From the gradient of `source_of(x).local` to that of `x`. It refers to no graph."""
     source = source_of(x)
     adapters: list[Any] = []
-    call, axes, owner, is_whole = source.call, source.axes, source.owner, not is_split(x)
+    call, axes, placement, is_whole = source.call, source.axes, source.placement, not is_split(x)
     while x.origin is not None:
         adapters, x = [x.origin.adapt, *adapters], x.origin.source
 
     def read(grad: Tensor) -> Tensor:
-        grad = make(call, grad / call.group.size, axes, owner) if owner else call.group.mean(grad)
+        grad = (
+            from_local(call, grad / call.group.size, axes, placement)
+            if placement
+            else call.group.mean(grad)
+        )
         for adapt in filter(None, adapters):
             grad = adapt(grad)
-        result: Tensor = form(grad) if is_whole else grad
+        result: Tensor = full_tensor(grad) if is_whole else grad
         return result
 
     return read
@@ -105,8 +110,8 @@ def _of_script(call: SplitCall, hook: Hook, is_common: bool) -> Hook:
 
 
 def _register(x: Sharded, hook: Hook, last: bool) -> Any:
-    held, source, read = _observed(x), source_of(x), _reader(x)
-    call, axes, owner, shape = source.call, source.axes, source.owner, source.shape
+    local, source, read = _observed(x), source_of(x), _reader(x)
+    call, axes, placement, shape = source.call, source.axes, source.placement, source.shape
     is_adapted = x.origin is not None and x.origin.adapt is not None
 
     def observe(grad: Tensor | None) -> Tensor | None:
@@ -116,19 +121,19 @@ def _register(x: Sharded, hook: Hook, last: bool) -> Any:
         with trusted():
             with agreed():
                 seen = read(grad)
-            version = _compat.version(getattr(seen, "held", seen))
+            version = _compat.version(getattr(seen, "local", seen))
             result = seen if (returned := hook(seen)) is None else returned
-            if result is seen and version == _compat.version(getattr(seen, "held", seen)):
+            if result is seen and version == _compat.version(getattr(seen, "local", seen)):
                 return None
             if is_adapted or result.shape != shape:
                 raise UnsupportedError("with per_rank_batches, a hook cannot change this gradient")
-            changed: Tensor = form(result, axes, owner)
-            return changed * call.group.size if owner else changed
+            changed: Tensor = to_local(result, axes, placement)
+            return changed * call.group.size if placement else changed
 
     if last:  # after every other hook
-        node, number = held.grad_fn, held.output_nr
+        node, number = local.grad_fn, local.output_nr
         return node and node.register_prehook(lambda grads: observe(grads[number]))
-    return group.register_hook(held, observe)
+    return group.register_hook(local, observe)
 
 
 @query("register_hook")
@@ -147,11 +152,11 @@ def retain_grad(op: Op) -> None:
         if (y := x()) is not None:
             y.retained = grad if y.retained is None else y.retained + grad
 
-    if not (held := source_of(op.args[0]).held).is_leaf and not op.args[0].retains:
+    if not (local := source_of(op.args[0]).local).is_leaf and not op.args[0].retains:
         op.args[0].retains = True
         _observe(op.args[0], retain, last=True)
-    elif not held.requires_grad:
-        held.retain_grad()  # raises
+    elif not local.requires_grad:
+        local.retain_grad()  # raises
 
 
 @query("grad retains_grad")
@@ -161,9 +166,9 @@ def gradient(op: Op) -> Any:
         return _grad(op)
     if op.name == "retains_grad":
         return x.retains
-    if not like_part(source := source_of(x)).is_leaf:
+    if not local_template(source := source_of(x)).is_leaf:
         return x.retained
-    grad = source.held.grad
+    grad = source.local.grad
     return grad if grad is None or not is_split(source) else _reader(x)(grad)
 
 
@@ -171,21 +176,23 @@ def gradient(op: Op) -> Any:
 def set_gradient(op: Op) -> None:
     x, grad = op.args
     x.retained = grad
-    if (source := source_of(x)).held.is_leaf:
+    if (source := source_of(x)).local.is_leaf:
         scale = source.call.group.size if is_split(source) else 1
-        source.held.grad = None if grad is None else form(grad, source.axes, source.owner) * scale
+        source.local.grad = (
+            None if grad is None else to_local(grad, source.axes, source.placement) * scale
+        )
 
 
 @query("requires_grad_ requires_grad=")
 def set_requires_grad(op: Op) -> Any:
     x, wanted = current(op.args[0]), op.get(1, "requires_grad", True)
-    if wanted != x.held.requires_grad:
-        x.held.requires_grad_(wanted)
-        x.forms = x.filled = x.origin = None
+    if wanted != x.local.requires_grad:
+        x.local.requires_grad_(wanted)
+        x.cached_layouts = x.filled = x.origin = None
         if x.steps:  # its views now pass their gradient to it
             views.unlink(x)
         if wanted and not is_split(x) and running.call:
-            op.call.group.average_gradient(x.held)
+            op.call.group.average_gradient(x.local)
         reattach(x)
     return x if op.name == "requires_grad_" else None
 
@@ -200,9 +207,9 @@ def backward(op: Op) -> Any:
     args, kwargs = op.args, {**op.kwargs, "inputs": None}
     x, grad = args[0], kwargs.get("gradient")
     if is_split(x) and is_split(grad) and x.shape == grad.shape:  # as after a head in chunks
-        args = (current(x).held,)
-        kwargs["gradient"] = form(grad, x.axes, x.owner) * x.call.group.size
-    args, kwargs = _compat.tree_map_only(Sharded, form, (args, kwargs))
+        args = (current(x).local,)
+        kwargs["gradient"] = to_local(grad, x.axes, x.placement) * x.call.group.size
+    args, kwargs = _compat.tree_map_only(Sharded, full_tensor, (args, kwargs))
     if inputs is not None:
         kwargs["inputs"] = [_observed(x) if type(x) is Sharded else x for x in listed]
     return op.func(*args, **kwargs)
@@ -210,9 +217,9 @@ def backward(op: Op) -> Any:
 
 def _grad(op: Op) -> Any:
     """`torch.autograd.grad`."""
-    (outputs, inputs), kwargs = op.args, _compat.tree_map_only(Sharded, form, op.kwargs)
-    held = [_observed(x) if type(x) is Sharded else x for x in inputs]
-    grads = op.func(tuple(map(form, outputs)), held, **kwargs)
+    (outputs, inputs), kwargs = op.args, _compat.tree_map_only(Sharded, full_tensor, op.kwargs)
+    local = [_observed(x) if type(x) is Sharded else x for x in inputs]
+    grads = op.func(tuple(map(full_tensor, outputs)), local, **kwargs)
     results = tuple(
         _reader(x)(each) if type(x) is Sharded and each is not None else each
         for x, each in zip(inputs, grads, strict=True)

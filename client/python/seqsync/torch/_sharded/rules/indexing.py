@@ -13,16 +13,24 @@ from seqsync.torch._sharded import geometry, views
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
 from seqsync.torch._sharded.moves import Axes
 from seqsync.torch._sharded.operators import Op, query, rule
-from seqsync.torch._sharded.owner import Owner
-from seqsync.torch._sharded.rules.spread import along, axes_of, choose, part, seed, spread
+from seqsync.torch._sharded.placement import Placement
+from seqsync.torch._sharded.rules.labels import (
+    along,
+    axes_of,
+    choose,
+    part,
+    run_on_shards,
+    start_split,
+)
 from seqsync.torch._sharded.tensor import (
     Sharded,
     adopt,
-    form,
+    from_local,
+    from_local_simplified,
+    full_tensor,
     is_split,
-    make,
-    make_simplest,
-    relayout,
+    redistribute,
+    to_local,
 )
 from seqsync.torch._transport.group import linear_map
 from seqsync.torch._transport.memory import upload
@@ -32,47 +40,47 @@ _ALL = slice(None)
 
 def pick(
     call: SplitCall,
-    held: Tensor,
+    local: Tensor,
     axes: Axes,
-    owner: Owner,
+    placement: Placement,
     key: Hashable,
     select: Callable[[Tensor], Tensor],
 ) -> Sharded:
     """Copies the indices that `select` picks from the grid of all. `key` names it, unless None."""
 
-    def plan() -> tuple[Owner, Tensor]:
-        ids = select(torch.arange(owner.total, device="cpu").view(owner.shape))
-        new = call.owner(owner.ranks.flatten()[ids])
-        return new, owner.rows[ids.flatten()[new.mine]]
+    def plan() -> tuple[Placement, Tensor]:
+        ids = select(torch.arange(placement.total, device="cpu").view(placement.shape))
+        new = call.placement(placement.ranks.flatten()[ids])
+        return new, placement.rows[ids.flatten()[new.mine]]
 
-    new, rows = plan() if key is None else call.memo(("pick", owner, key), plan)
-    axis, rows, shape = axes[-1], upload(rows, held.device), held.shape
-    if key is None or not (held.requires_grad and torch.is_grad_enabled()):
-        return make_simplest(call, held.index_select(axis, rows), axes, new)
+    new, rows = plan() if key is None else call.memo(("pick", placement, key), plan)
+    axis, rows, shape = axes[-1], upload(rows, local.device), local.shape
+    if key is None or not (local.requires_grad and torch.is_grad_enabled()):
+        return from_local_simplified(call, local.index_select(axis, rows), axes, new)
     # Like the view that it stands for, it saves nothing, and so serves several backward passes.
     picked = linear_map(
-        held,
+        local,
         lambda x: x.index_select(axis, rows),
         lambda grad: grad.new_zeros(shape).index_add_(axis, rows, grad),
     )
-    return make_simplest(call, picked, axes, new)
+    return from_local_simplified(call, picked, axes, new)
 
 
 def sliced(call: SplitCall, x: Sharded, axis: int, item: slice) -> Sharded:
     """A slice along a split axis. It is a view of the part if the step is 1 along a single axis."""
-    owner, (start, stop, step) = x.owner, item.indices(x.shape[axis])
+    placement, (start, stop, step) = x.placement, item.indices(x.shape[axis])
     if (start, stop, step) == (0, x.shape[axis], 1):
         return x
     if step != 1 or len(x.axes) == 2:
         index = (_ALL,) * x.axes.index(axis) + (item,)
         key = x.axes.index(axis), start, stop, step
-        return pick(call, x.held, x.axes, owner, key, lambda ids: ids[index])
+        return pick(call, x.local, x.axes, placement, key, lambda ids: ids[index])
 
-    def plan() -> tuple[Owner, int]:
-        return call.owner(owner.ranks[start:stop]), int((owner.mine < start).sum())
+    def plan() -> tuple[Placement, int]:
+        return call.placement(placement.ranks[start:stop]), int((placement.mine < start).sum())
 
-    new, first = call.memo((owner, start, stop), plan)
-    return make(call, x.held.narrow(axis, first, new.count), x.axes, new)
+    new, first = call.memo((placement, start, stop), plan)
+    return from_local(call, x.local.narrow(axis, first, new.count), x.axes, new)
 
 
 def items_of(x: Tensor, index: Any) -> list[Any] | None:
@@ -82,9 +90,11 @@ def items_of(x: Tensor, index: Any) -> list[Any] | None:
         if type(item) is list and item and all(type(i) is int for i in item):
             item = torch.tensor(item, device="cpu")
         if isinstance(item, Tensor) and item.dtype == torch.bool and item.ndim:
-            items += [(item.shape[i], y) for i, y in enumerate(form(item).nonzero(as_tuple=True))]
+            items += [
+                (item.shape[i], y) for i, y in enumerate(full_tensor(item).nonzero(as_tuple=True))
+            ]
         elif isinstance(item, Tensor) and item.dtype in (torch.int64, torch.int32):
-            items.append(form(item) if item.ndim else int(item))
+            items.append(full_tensor(item) if item.ndim else int(item))
         elif type(item) is slice:
             ends = (
                 i if i is None else operator.index(i) for i in (item.start, item.stop, item.step)
@@ -121,7 +131,7 @@ def _other_axis(call: SplitCall, x: Sharded, items: list[Any]) -> tuple[Axes, An
     kept = [type(items[i]) is slice for i in _places(items)]
     labels = [axis if kept[axis] and axis not in x.axes else None for axis in range(x.ndim)]
     choice: Any = call.memo(
-        ("loop", x.shape, x.axes, x.owner, *labels),
+        ("loop", x.shape, x.axes, x.placement, *labels),
         lambda: choose(call, [x], [labels], labels, False),
     )
     return choice and tuple(choice)
@@ -133,14 +143,14 @@ def _basic(call: SplitCall, x: Sharded, items: list[Any]) -> Tensor:
     token, length = items[places[x.axes[-1]]], x.shape[x.axes[-1]]
     # The first or last token of a hidden state is more likely pooled than the start of a loop.
     is_loop = type(token) is int and (0 < token < length - 1 or x.ndim > 3) and length > 1
-    if is_loop and running.call and not x.owner.has_gaps:
-        other = _other_axis(call, x, items) if x.numel() > MIN_TOKENS * x.owner.total else None
+    if is_loop and running.call and not x.placement.skips_padding:
+        other = _other_axis(call, x, items) if x.numel() > MIN_TOKENS * x.placement.total else None
         if other is None:
-            return form(x)[tuple(items)]  # type: ignore[no-any-return]
+            return full_tensor(x)[tuple(items)]  # type: ignore[no-any-return]
         if items[places[other[0][0]]] == _ALL:
             axis = sum(type(item) is not int for item in items[: places[other[0][0]]])
-            return make(call, form(x, *other)[tuple(items)], (axis,), other[1])
-        x = relayout(x, call, *other)
+            return from_local(call, to_local(x, *other)[tuple(items)], (axis,), other[1])
+        x = redistribute(x, call, *other)
     for axis in x.axes:
         if axis in x.axes:
             item, size = items[places[axis]], x.shape[axis]
@@ -148,17 +158,17 @@ def _basic(call: SplitCall, x: Sharded, items: list[Any]) -> Tensor:
             x = sliced(call, x, axis, slice(item % size, item % size + 1) if is_number else item)
             items[places[axis]] = 0 if is_number else _ALL
     if not is_split(x) or any(type(items[places[axis]]) is int for axis in x.axes):
-        whole: Tensor = form(x)[tuple(items)]
+        whole: Tensor = full_tensor(x)[tuple(items)]
         return whole
     axes = tuple(sum(type(item) is not int for item in items[: places[a]]) for a in x.axes)
-    return make(call, x.held[tuple(items)], axes, x.owner)
+    return from_local(call, x.local[tuple(items)], axes, x.placement)
 
 
 @query("__getitem__")
 def all_of_a_mask(op: Op) -> Any:
     """Models cut a mask to the length that it already has."""
     x, index = op.args
-    if type(x) is Sharded and x.note is not None and type(index) is tuple:
+    if type(x) is Sharded and x.mask_info is not None and type(index) is tuple:
         if all(item is ... or type(item) is slice for item in index):
             expected = geometry.results(op.func, op.args, {})
             return x if expected and expected[0].shape == x.shape else NotImplemented
@@ -170,7 +180,7 @@ def getitem(op: Op) -> Any:
     x, index = op.args
     if not is_split(x):
         if is_split(index) and index.dtype == torch.int64:  # a lookup in a table
-            return make(op.call, form(x)[index.held], index.axes, index.owner)
+            return from_local(op.call, full_tensor(x)[index.local], index.axes, index.placement)
         return NotImplemented
     if (items := items_of(x, index)) is None:
         return NotImplemented
@@ -185,7 +195,7 @@ def getitem(op: Op) -> Any:
     sizes = y.shape[axes[0] : axes[-1] + 1]
     if not indices[0].numel() or any(map(_is_outside, indices, sizes)):
         whole = (_ALL,) * axes[0] + tuple(indices)
-        return form(y)[whole] if indices[0].numel() else _none(y, axes, indices)
+        return full_tensor(y)[whole] if indices[0].numel() else _none(y, axes, indices)
     flat = [index.flatten().long() % size for index, size in zip(indices, sizes, strict=True)]
     result = _rows(y, axes[0], flat).unflatten(axes[0], indices[0].shape)
     if is_split(result):
@@ -245,7 +255,7 @@ def setitem(op: Op) -> Any:
     if any(type(items[_places(items)[axis]]) is int for axis in x.axes):
         if x.steps or (other := _other_axis(call, x, items)) is None:
             return NotImplemented
-        adopt(x, relayout(x, call, *other))
+        adopt(x, redistribute(x, call, *other))
         views.written(x)
     own = [items[_places(items)[axis]] for axis in x.axes]
     if any(item.step not in (None, 1) or (len(own) == 2 and item != _ALL) for item in own):
@@ -254,32 +264,32 @@ def setitem(op: Op) -> Any:
     if not is_split(target):  # it is empty
         return None
     if not is_tensor:
-        target.held.fill_(value)
+        target.local.fill_(value)
         return None
     while value.ndim > target.ndim and value.shape[0] == 1:
         value = value[0]
     pairs = zip(value.shape[::-1], target.shape[::-1], strict=False)
     if value.ndim > target.ndim or any(size not in (1, needed) for size, needed in pairs):
         return NotImplemented
-    choice = tuple(axis - target.ndim for axis in target.axes), target.owner
-    target.held.copy_(part(value, range(-value.ndim, 0), choice))
+    choice = tuple(axis - target.ndim for axis in target.axes), target.placement
+    target.local.copy_(part(value, range(-value.ndim, 0), choice))
     return None
 
 
 def _put_rows(op: Op, x: Sharded, items: list[Any], value: Tensor) -> Any:
     """`x[index] = value` along the split axis, as with the tokens of an expert."""
-    (axis, *others), owner = x.axes, x.owner
+    (axis, *others), placement = x.axes, x.placement
     if others or len(items) != x.ndim or not isinstance(index := items.pop(axis), Tensor):
         return NotImplemented
     if index.ndim != 1 or not all(type(item) is slice and item == _ALL for item in items):
         return NotImplemented
     if value.shape != (*x.shape[:axis], len(index), *x.shape[axis + 1 :]) or not len(index):
         return NotImplemented
-    if _is_outside(index := index.cpu().long(), owner.total):
+    if _is_outside(index := index.cpu().long(), placement.total):
         return NotImplemented
-    sources = op.call.owner(owner.ranks[index])
-    rows = upload(owner.rows[index[sources.mine]], x.device)
-    x.held[(_ALL,) * axis + (rows,)] = form(value, x.axes, sources)
+    sources = op.call.placement(placement.ranks[index])
+    rows = upload(placement.rows[index[sources.mine]], x.device)
+    x.local[(_ALL,) * axis + (rows,)] = to_local(value, x.axes, sources)
     return None
 
 
@@ -310,7 +320,9 @@ def pieces(op: Op) -> Any:
     results, start = [], 0
     for each in expected:
         piece = sliced(op.call, x, dim, slice(start, start := start + each.shape[dim]))
-        results.append(make(op.call, x.held[...], x.axes, x.owner) if piece is x else piece)
+        results.append(
+            from_local(op.call, x.local[...], x.axes, x.placement) if piece is x else piece
+        )
     return tuple(results)
 
 
@@ -321,11 +333,13 @@ def index_select(op: Op) -> Any:
         return NotImplemented
     if dims[0] not in x.axes:
         return along(op, dims)
-    index = form(index).cpu()
+    index = full_tensor(index).cpu()
     if index.dtype not in (torch.int64, torch.int32) or _is_outside(index, x.shape[dims[0]], 0):
         return NotImplemented
     at = x.axes.index(dims[0])
-    return pick(op.call, x.held, x.axes, x.owner, None, lambda ids: ids.index_select(at, index))
+    return pick(
+        op.call, x.local, x.axes, x.placement, None, lambda ids: ids.index_select(at, index)
+    )
 
 
 @rule("flip roll repeat_interleave")
@@ -349,26 +363,26 @@ def rearrange(op: Op) -> Any:
 
 @rule("index_add index_add_")
 def index_add(op: Op) -> Any:
-    x, index, source = op.args[0], form(op.get(2, "index")), op.get(3, "source")
+    x, index, source = op.args[0], full_tensor(op.get(2, "index")), op.get(3, "source")
     if not is_split(x) or x.axes != tuple(axes_of(x, op.get(1, "dim"))) or index.ndim != 1:
         return NotImplemented
-    (axis,), index, owner = x.axes, index.cpu().long(), x.owner
-    if source.shape[axis : axis + 1] != index.shape or _is_outside(index, owner.total, 0):
+    (axis,), index, placement = x.axes, index.cpu().long(), x.placement
+    if source.shape[axis : axis + 1] != index.shape or _is_outside(index, placement.total, 0):
         return NotImplemented
-    sources = op.call.owner(owner.ranks[index])
-    rows = upload(owner.rows[index[sources.mine]], x.device)
+    sources = op.call.placement(placement.ranks[index])
+    rows = upload(placement.rows[index[sources.mine]], x.device)
     alpha = op.kwargs.get("alpha", 1)
-    held = op.func(x.held, axis, rows, form(source, x.axes, sources), alpha=alpha)
-    return x if op.writes else make(op.call, held, x.axes, owner)
+    local = op.func(x.local, axis, rows, to_local(source, x.axes, sources), alpha=alpha)
+    return x if op.writes else from_local(op.call, local, x.axes, placement)
 
 
 @rule("index_copy_")
 def permute_rows(op: Op) -> Any:
     """If every row is replaced, as when the tokens of experts are sorted back, none moves."""
-    x, index, source = op.args[0], form(op.get(2, "index")), op.get(3, "source")
+    x, index, source = op.args[0], full_tensor(op.get(2, "index")), op.get(3, "source")
     if x.steps or not is_split(source) or (x.shape, x.dtype) != (source.shape, source.dtype):
         return NotImplemented
-    if source.axes != tuple(axes_of(x, op.get(1, "dim"))) or index.shape != source.owner.shape:
+    if source.axes != tuple(axes_of(x, op.get(1, "dim"))) or index.shape != source.placement.shape:
         return NotImplemented
     ordered, order = index.sort()
     if x.requires_grad or not torch.equal(ordered, torch.arange(len(index), device=index.device)):
@@ -387,18 +401,20 @@ def replace_rows(op: Op) -> Any:
         return NotImplemented
     if (mask.shape[-1] > 1 and mask.stride(-1)) or source.shape[-1:] != x.shape[-1:]:
         return NotImplemented
-    rows = form(mask)[..., :1]
+    rows = full_tensor(mask)[..., :1]
     if source.dtype != x.dtype or not 0 < rows.sum() <= source.shape[:-1].numel():
         return NotImplemented
-    source = seed(op.call, source.reshape(-1, x.shape[-1]), [0])
+    source = start_split(op.call, source.reshape(-1, x.shape[-1]), [0])
     if not is_split(source):  # it has few rows
-        index = form((rows.flatten().cumsum(0) - 1).view(x.shape[:-1]), x.axes, x.owner)
-        return torch.where(rows, make(op.call, form(source)[index], x.axes, x.owner), x)
+        index = to_local((rows.flatten().cumsum(0) - 1).view(x.shape[:-1]), x.axes, x.placement)
+        return torch.where(
+            rows, from_local(op.call, full_tensor(source)[index], x.axes, x.placement), x
+        )
     # Any row will do for a token that stays, so those are spread over the source.
     others = torch.arange(rows.numel(), device=rows.device) * len(source) // rows.numel()
     index = (rows.flatten().cumsum(0) - 1).where(rows.flatten(), others)
     picked = source.index_select(0, index).view(x.shape)
-    return torch.where(rows, relayout(picked, op.call, x.axes, x.owner), x)
+    return torch.where(rows, redistribute(picked, op.call, x.axes, x.placement), x)
 
 
 @rule("gather take_along_dim scatter scatter_ scatter_add scatter_add_")
@@ -410,4 +426,4 @@ def gather(op: Op) -> Any:
     mixed = axes_of(x, dim)
     same = [len({y.shape[axis] for y in tensors}) == 1 for axis in range(x.ndim)]
     labels = [axis if same[axis] and axis not in mixed else None for axis in range(x.ndim)]
-    return spread(op, op.run_on, tensors, [labels] * len(tensors), labels)
+    return run_on_shards(op, op.run_on, tensors, [labels] * len(tensors), labels)

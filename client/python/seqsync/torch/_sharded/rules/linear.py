@@ -13,8 +13,8 @@ from seqsync.torch._compat import GROUPED_MM
 from seqsync.torch._sharded import head
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.operators import Op, rule
-from seqsync.torch._sharded.rules.spread import Labels, parse_terms, seed, spread
-from seqsync.torch._sharded.tensor import form, is_split, make, relayout
+from seqsync.torch._sharded.rules.labels import Labels, parse_terms, run_on_shards, start_split
+from seqsync.torch._sharded.tensor import from_local, full_tensor, is_split, redistribute
 from seqsync.torch._transport.memory import upload
 
 
@@ -25,11 +25,11 @@ def linear(op: Op) -> Any:
     op.flops = 2 * x.shape[:-1].numel() * weight.numel()
     if x.ndim < 2 or weight.ndim != 2:
         return NotImplemented
-    x, labels, bias = seed(op.call, x, rows), [*rows, None], op.get(2, "bias")
+    x, labels, bias = start_split(op.call, x, rows), [*rows, None], op.get(2, "bias")
     weights = [weight] if bias is None else [weight, bias]
     if not (dtype := is_split(x) and head.compute_type(op, x, weights)):
-        return spread(op, op.run, [x], [labels], labels, heavy=True)
-    hidden = spread(op, lambda y: y.to(dtype, copy=True), [x], [labels], labels, heavy=True)
+        return run_on_shards(op, op.run, [x], [labels], labels, heavy=True)
+    hidden = run_on_shards(op, lambda y: y.to(dtype, copy=True), [x], [labels], labels, heavy=True)
     return head.defer(hidden, weights) if is_split(hidden) else NotImplemented
 
 
@@ -41,8 +41,8 @@ def embedding(op: Op) -> Any:
     rows = list(range(ids.ndim))
     if running.scope and not is_split(ids):
         split = running.scope.expected(op.call, ids.shape)
-        ids = relayout(ids, op.call, *split) if split else ids
-    return spread(op, op.run, [seed(op.call, ids, rows)], [rows], rows)
+        ids = redistribute(ids, op.call, *split) if split else ids
+    return run_on_shards(op, op.run, [start_split(op.call, ids, rows)], [rows], rows)
 
 
 def _product(
@@ -54,8 +54,8 @@ def _product(
     op.flops = 2 * math.prod(sizes.values()) * (len(tensors) > 1)
     if not any(map(is_split, tensors)) and len(tensors) > 1:
         kept = [axis for axis, label in enumerate(labels[0][:-1]) if label in out]
-        tensors = [seed(op.call, tensors[0], kept), *tensors[1:]]
-    return spread(op, run, tensors, labels, out, heavy=len(tensors) > 1)
+        tensors = [start_split(op.call, tensors[0], kept), *tensors[1:]]
+    return run_on_shards(op, run, tensors, labels, out, heavy=len(tensors) > 1)
 
 
 @rule("matmul __matmul__ __rmatmul__ linalg_matmul mm bmm mv", "own")
@@ -84,9 +84,9 @@ def add_product(op: Op) -> Any:
     if not a.ndim == b.ndim == 2 + len(batch) or a.shape[-1] != b.shape[-2] or bias.ndim > a.ndim:
         return NotImplemented
     op.flops, out = 2 * a.numel() * b.shape[-1], [*batch, "i", "j"]
-    a = a if is_split(b) else seed(op.call, a, range(a.ndim - 1))
+    a = a if is_split(b) else start_split(op.call, a, range(a.ndim - 1))
     labels: list[Labels] = [out[len(out) - bias.ndim :], [*batch, "i", None], [*batch, None, "j"]]
-    return spread(op, op.run_on, [bias, a, b], labels, out, heavy=True)
+    return run_on_shards(op, op.run_on, [bias, a, b], labels, out, heavy=True)
 
 
 @rule(f"grouped_mm {GROUPED_MM}", "own")
@@ -96,10 +96,17 @@ def grouped_mm(op: Op) -> Any:
     if len(op.args) != 2 or not is_split(x) or x.axes != (0,) or x.ndim != 2 or weights.ndim != 3:
         return NotImplemented
     op.flops = 2 * x.numel() * weights.shape[-1]
-    if ends is None or op.kwargs.get("bias") is not None or not min(x.owner.layout.counts):
+    if ends is None or op.kwargs.get("bias") is not None or not min(x.placement.layout.counts):
         return NotImplemented
-    own = torch.searchsorted(upload(x.owner.mine, x.device), form(ends).long()).to(ends.dtype)
-    return make(op.call, op.func(x.held, form(weights), **op.kwargs | {"offs": own}), (0,), x.owner)
+    own = torch.searchsorted(upload(x.placement.mine, x.device), full_tensor(ends).long()).to(
+        ends.dtype
+    )
+    return from_local(
+        op.call,
+        op.func(x.local, full_tensor(weights), **op.kwargs | {"offs": own}),
+        (0,),
+        x.placement,
+    )
 
 
 @rule("cdist", "own")
@@ -109,7 +116,7 @@ def distances(op: Op) -> Any:
         return NotImplemented
     labels: list[Labels] = [[*range(2 - x.ndim, 0), own, None] for x, own in ((a, "i"), (b, "j"))]
     out: Labels = [*range(2 - max(a.ndim, b.ndim), 0), "i", "j"]
-    return spread(op, op.run_on, [a, b], labels, out)
+    return run_on_shards(op, op.run_on, [a, b], labels, out)
 
 
 @rule("linalg_solve_triangular linalg_inv")
@@ -118,7 +125,7 @@ def solve(op: Op) -> Any:
     labels = [[*range(2 - x.ndim, 0), None, None] for x in tensors]
     if min(x.ndim for x in tensors) < 2:
         return NotImplemented
-    return spread(op, op.run_on, tensors, labels, max(labels, key=len))
+    return run_on_shards(op, op.run_on, tensors, labels, max(labels, key=len))
 
 
 @rule("einsum", "view")

@@ -10,9 +10,9 @@ from torch.nn import functional as F
 from seqsync.torch._compat import in_checkpoint
 from seqsync.torch._sharded import head
 from seqsync.torch._sharded.operators import Op, rule
+from seqsync.torch._sharded.rules.labels import run_on_shards
 from seqsync.torch._sharded.rules.reductions import total
-from seqsync.torch._sharded.rules.spread import spread
-from seqsync.torch._sharded.tensor import form, is_split
+from seqsync.torch._sharded.tensor import full_tensor, is_split
 from seqsync.torch._transport.memory import upload
 
 
@@ -39,7 +39,7 @@ def elementwise(op: Op) -> Any:
     if op.kwargs.get("weight") is not None and not op.name.startswith("binary"):
         return NotImplemented
     labels = [range(-x.ndim, 0) for x in tensors]
-    each = spread(op, inner.run_on, tensors, labels, max(labels, key=len))
+    each = run_on_shards(op, inner.run_on, tensors, labels, max(labels, key=len))
     if each is NotImplemented or how == "none":
         return each
     return each.mean() if how == "mean" else each.sum() / (1 if how == "sum" else len(each))
@@ -56,7 +56,7 @@ def cross_entropy(op: Op) -> Any:
     if not is_soft and target.shape != x.shape[:1] + x.shape[2:]:
         return NotImplemented
 
-    func, options = op.func, {name: form(value) for name, value in inner.kwargs.items()}
+    func, options = op.func, {name: full_tensor(value) for name, value in inner.kwargs.items()}
 
     def run(*parts: Tensor) -> Any:  # the backward kernel demands contiguous tensors
         return func(*(part.contiguous() for part in parts), **options)
@@ -64,22 +64,22 @@ def cross_entropy(op: Op) -> Any:
     if is_split(x) and x.head and x.ndim == 2 and not (is_soft or in_checkpoint()):
         each = head.reduce(x, run, target)
     else:
-        each = spread(op, run, [x, target], [classes, classes if is_soft else rows], rows)
+        each = run_on_shards(op, run, [x, target], [classes, classes if is_soft else rows], rows)
     if each is NotImplemented or how == "none":
         return each
     if is_soft:
         return each.mean() if how == "mean" else each.sum()
-    target = form(target)
+    target = full_tensor(target)
     counts = target != op.kwargs["ignore_index"]
     ignores_padding = is_split(each) and each.ndim == len(each.axes)
-    if ignores_padding and each.owner.has_gaps:
-        ignores_padding = not counts.flatten()[upload(each.owner.skipped, counts.device)].any()
+    if ignores_padding and each.placement.skips_padding:
+        ignores_padding = not counts.flatten()[upload(each.placement.skipped, counts.device)].any()
     if ignores_padding:
-        result = total(op.call, each.held, [*range(each.ndim)])
+        result = total(op.call, each.local, [*range(each.ndim)])
     else:
         result = each.sum()
     if how == "mean":
         result = result / (
-            counts.count_nonzero() if weight is None else form(weight)[target[counts]].sum()
+            counts.count_nonzero() if weight is None else full_tensor(weight)[target[counts]].sum()
         )
     return result.to(each.dtype)

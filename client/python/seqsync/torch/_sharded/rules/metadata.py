@@ -10,7 +10,7 @@ from seqsync.torch import _compat
 from seqsync.torch._sharded import geometry
 from seqsync.torch._sharded.call import is_bypassed, running
 from seqsync.torch._sharded.operators import Op, query
-from seqsync.torch._sharded.tensor import Sharded, current, is_split, like_part, make
+from seqsync.torch._sharded.tensor import Sharded, current, from_local, is_split, local_template
 
 _FILLED = "new_empty", "new_zeros", "new_ones", "new_full"
 
@@ -54,9 +54,11 @@ def of_part(op: Op) -> Any:
         )
         if len(sizes) == x.ndim and all(sizes[axis] == x.shape[axis] for axis in x.axes):
             # The model is likely to copy tokens of `x` into it.
-            own = [x.held.shape[axis] if axis in x.axes else n for axis, n in enumerate(sizes)]
-            return make(x.call, op.func(x.held, own, *rest, **op.kwargs), x.axes, x.owner)
-    return op.func(like_part(x), *op.args[1:], **op.kwargs)
+            own = [x.local.shape[axis] if axis in x.axes else n for axis, n in enumerate(sizes)]
+            return from_local(
+                x.call, op.func(x.local, own, *rest, **op.kwargs), x.axes, x.placement
+            )
+    return op.func(local_template(x), *op.args[1:], **op.kwargs)
 
 
 @query("type_as view_as reshape_as expand_as to")
@@ -73,4 +75,6 @@ def like_other(op: Op) -> Any:
 
 @query("type")
 def type_name(op: Op) -> Any:
-    return like_part(op.args[0]).type() if len(op.args) + len(op.kwargs) == 1 else NotImplemented
+    return (
+        local_template(op.args[0]).type() if len(op.args) + len(op.kwargs) == 1 else NotImplemented
+    )

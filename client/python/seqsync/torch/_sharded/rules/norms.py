@@ -9,8 +9,8 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from seqsync.torch._sharded.operators import Op, rule
-from seqsync.torch._sharded.rules.spread import along
-from seqsync.torch._sharded.tensor import form, is_split
+from seqsync.torch._sharded.rules.labels import along
+from seqsync.torch._sharded.tensor import full_tensor, is_split
 
 
 @rule("layer_norm rms_norm", "own")
@@ -68,5 +68,7 @@ def batch_norm(op: Op) -> Any:
     y, mean, variance = _standardize(_wide(x), [0, *range(2, x.ndim)], eps)
     for running, new in ((means, mean), (variances, variance * (count / (count - 1)))):
         if running is not None:  # PyTorch does not count this write either
-            running.data.lerp_(form(new).detach().flatten().to(running), op.kwargs["momentum"])
+            running.data.lerp_(
+                full_tensor(new).detach().flatten().to(running), op.kwargs["momentum"]
+            )
     return _affine(op, y)

@@ -10,8 +10,15 @@ from torch import Tensor
 from seqsync.torch._sharded import geometry
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.operators import Op, Rule, query, rule
-from seqsync.torch._sharded.rules.spread import spread
-from seqsync.torch._sharded.tensor import Sharded, defer, form, is_split, make
+from seqsync.torch._sharded.rules.labels import run_on_shards
+from seqsync.torch._sharded.tensor import (
+    Sharded,
+    defer,
+    from_local,
+    full_tensor,
+    is_split,
+    to_local,
+)
 from seqsync.torch._transport.memory import upload
 
 # Those that lack the tag in some version of PyTorch, or have no ATen operator of their name.
@@ -43,23 +50,25 @@ def pointwise(op: Op) -> Any:
     tensors = op.tensors()
     if op.name == "where" and len(op.args) + len(op.kwargs) == 1:
         return NotImplemented
-    if type(first := tensors[0]) is Sharded and first.owner is not None:
+    if type(first := tensors[0]) is Sharded and first.placement is not None:
         # Most calls have operands that are split alike, or that have no split axis.
-        axes, owner, trailing = first.axes, first.owner, first.ndim - first.axes[-1]
+        axes, placement, trailing = first.axes, first.placement, first.ndim - first.axes[-1]
         parts = []
         for x in tensors:
             if type(x) is not Sharded and x.ndim < trailing:
                 parts.append(x)
-            elif is_split(x) and x.owner is owner and x.axes == axes and x.ndim == first.ndim:
-                parts.append(x.held)
+            elif (
+                is_split(x) and x.placement is placement and x.axes == axes and x.ndim == first.ndim
+            ):
+                parts.append(x.local)
             else:
                 break
         else:
             y = op.run_on(*parts)
             if isinstance(y, Tensor):
-                return first if y is first.held else make(op.call, y, axes, owner)
+                return first if y is first.local else from_local(op.call, y, axes, placement)
     labels = [range(-x.ndim, 0) for x in tensors]
-    return spread(op, op.run_on, tensors, labels, max(labels, key=len))
+    return run_on_shards(op, op.run_on, tensors, labels, max(labels, key=len))
 
 
 POINTWISE = Rule(pointwise, "pointwise")
@@ -68,7 +77,7 @@ POINTWISE = Rule(pointwise, "pointwise")
 def takes_zeros(op: Op, x: Sharded) -> bool:
     """Whether the operator gets zeros for the skipped padding of `x`, or `x` as it is."""
     if x.call.is_skipping:
-        return x.numel() == x.owner.total and _hides_padding(op, x)
+        return x.numel() == x.placement.total and _hides_padding(op, x)
     return not (running.call and op.name == "float")  # accelerate converts every output
 
 
@@ -86,8 +95,8 @@ def _hides_padding(op: Op, x: Sharded) -> bool:
         return False
     if mask.ndim < x.ndim - x.axes[-1] or mask.requires_grad:
         return False
-    rows = form(mask).expand(x.shape).movedim(x.axes, (0, 1)[: len(x.axes)])
-    skipped = rows[torch.unravel_index(upload(x.owner.skipped, x.device), x.owner.shape)]
+    rows = to_local(mask).expand(x.shape).movedim(x.axes, (0, 1)[: len(x.axes)])
+    skipped = rows[torch.unravel_index(upload(x.placement.skipped, x.device), x.placement.shape)]
     return bool(skipped.all() if name == "masked_fill" else not skipped.any())
 
 
@@ -103,10 +112,14 @@ def to_float(op: Op) -> Any:
 @rule("to type", "pointwise")
 def convert(op: Op) -> Any:
     x = op.args[0]
-    if type(x) is Sharded and x.note is not None:  # a mask that has not been built
-        like = op.run(x.held)
-        y = x if like is x.held else defer(op.call, like, x.shape, lambda: op.run(form(x)))
-        y.note = x.note
+    if type(x) is Sharded and x.mask_info is not None:  # a mask that has not been built
+        template = op.run(x.local)
+        y = (
+            x
+            if template is x.local
+            else defer(op.call, template, x.shape, lambda: op.run(full_tensor(x)))
+        )
+        y.mask_info = x.mask_info
         return y
     if not is_split(x) or "memory_format" not in op.kwargs:
         return pointwise(op) if is_split(x) else NotImplemented
@@ -114,5 +127,5 @@ def convert(op: Op) -> Any:
         return NotImplemented
     if expected[0].is_operand:  # the strides of the part do not tell
         return x
-    held = op.run(x.held)
-    return make(op.call, held.clone() if held is x.held else held, x.axes, x.owner)
+    local = op.run(x.local)
+    return from_local(op.call, local.clone() if local is x.local else local, x.axes, x.placement)

@@ -13,7 +13,7 @@ from seqsync.torch._core import streams
 from seqsync.torch._sharded import geometry
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.operators import Op, rule
-from seqsync.torch._sharded.tensor import form, is_split, make
+from seqsync.torch._sharded.tensor import from_local, is_split, to_local
 
 DRAWN_MAX = 1 << 24  # elements of a dropout mask; of a larger one, each rank draws only its part
 
@@ -37,11 +37,11 @@ def dropout(op: Op) -> Any:
         return x
     if x.numel() > DRAWN_MAX:
         with own_stream(op.call, x.device):
-            held = F.dropout(x.held, p, inplace=op.writes)
+            local = F.dropout(x.local, p, inplace=op.writes)
     else:
-        keep = form(F.dropout(_like(x).fill_(1), p), x.axes, x.owner).clone()
-        held = x.held.mul_(keep) if op.writes else x.held * keep
-    return x if op.writes else make(op.call, held, x.axes, x.owner)
+        keep = to_local(F.dropout(_like(x).fill_(1), p), x.axes, x.placement).clone()
+        local = x.local.mul_(keep) if op.writes else x.local * keep
+    return x if op.writes else from_local(op.call, local, x.axes, x.placement)
 
 
 @rule("dropout1d dropout2d dropout3d", "pointwise")
@@ -49,7 +49,7 @@ def channel_dropout(op: Op) -> Any:
     x = op.args[0]
     if not is_split(x) or op.writes or x.ndim != int(op.name[-2]) + 2:
         return NotImplemented
-    ones = x.held.new_ones(*x.shape[:2], *[1] * (x.ndim - 2))
+    ones = x.local.new_ones(*x.shape[:2], *[1] * (x.ndim - 2))
     return x if (keep := op.run(ones)) is ones else x * keep
 
 
@@ -61,5 +61,5 @@ def noise(op: Op) -> Any:
 @rule("normal_ uniform_ exponential_ random_")
 def fill_with_noise(op: Op) -> Any:
     x = op.args[0]
-    x.held.copy_(form(op.run(geometry.stand_in(x)), x.axes, x.owner))
+    x.local.copy_(to_local(op.run(geometry.stand_in(x)), x.axes, x.placement))
     return x

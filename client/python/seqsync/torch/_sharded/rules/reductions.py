@@ -12,9 +12,15 @@ from torch import Tensor
 from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.operators import Op, rule
+from seqsync.torch._sharded.rules.labels import along, axes_of, run_on_shards
 from seqsync.torch._sharded.rules.pointwise import pointwise
-from seqsync.torch._sharded.rules.spread import along, axes_of, spread
-from seqsync.torch._sharded.tensor import Sharded, form, is_split, make, relayout
+from seqsync.torch._sharded.tensor import (
+    Sharded,
+    from_local,
+    full_tensor,
+    is_split,
+    redistribute,
+)
 
 # The position of the argument `dim`, and its default. Without one, the operator mixes all axes.
 _DIM: dict[str, tuple[int, int | None]] = {
@@ -64,15 +70,15 @@ def along_last(op: Op) -> Any:
 
     if not x.numel() or op.kwargs.get("return_indices") or "with_indices" in op.func.__name__:
         return NotImplemented
-    return spread(op, run, [x], [labels], labels)
+    return run_on_shards(op, run, [x], [labels], labels)
 
 
 def mixed_only(call: SplitCall, x: Sharded, mixed: Sequence[int]) -> Sharded:
     """`x`, split only along axes in `mixed`, and with all its padding."""
     axes = tuple(axis for axis in x.axes if axis in mixed)
     if axes != x.axes:
-        return relayout(x, call, axes, call.blocks(x.shape[axes[0]]))
-    return relayout(x, call, axes, moves.without_gaps(call, x.owner))
+        return redistribute(x, call, axes, call.blocks(x.shape[axes[0]]))
+    return redistribute(x, call, axes, moves.with_padding(call, x.placement))
 
 
 def total(call: SplitCall, part: Tensor, dims: list[int], keep: bool = False) -> Tensor:
@@ -102,7 +108,7 @@ def add(op: Op) -> Any:
     mixed = axes_of(x, dims)
     if not _crosses(x, dims):
         return along(op, mixed)
-    part = mixed_only(op.call, x, mixed).held
+    part = mixed_only(op.call, x, mixed).local
     dtype = op.func(part.new_zeros(1), dtype=dtype).dtype
     result = total(op.call, part.to(dtype), mixed, bool(op.get(2, "keepdim")))
     count = math.prod(x.shape[axis] for axis in mixed)
@@ -158,11 +164,11 @@ def in_two_stages(op: Op) -> Any:
     if reduce is None:
         return along(op, mixed)
     x = mixed_only(op.call, x, mixed)
-    if not min(x.owner.layout.counts):
+    if not min(x.placement.layout.counts):
         return along(op, mixed)
     size, axis = op.call.group.size, x.axes[-1]
-    partial = make(op.call, reduce(x.held, mixed, True), (axis,), op.call.blocks(size))
-    return reduce(form(partial), mixed, bool(op.get(position + 1, "keepdim")))
+    partial = from_local(op.call, reduce(x.local, mixed, True), (axis,), op.call.blocks(size))
+    return reduce(full_tensor(partial), mixed, bool(op.get(position + 1, "keepdim")))
 
 
 def _reduction(op: Op, dims: Any) -> Any:
@@ -192,4 +198,4 @@ def cosine_similarity(op: Op) -> Any:
         return NotImplemented
     mixed = axes_of(tensors[0], dim)
     labels = [None if axis in mixed else axis for axis in range(tensors[0].ndim)]
-    return spread(op, op.run_on, tensors, [labels] * 2, labels)
+    return run_on_shards(op, op.run_on, tensors, [labels] * 2, labels)

@@ -15,10 +15,16 @@ from seqsync.torch._sharded import geometry, moves
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.moves import Axes
 from seqsync.torch._sharded.operators import Op, rule
-from seqsync.torch._sharded.owner import Owner, deciding_axis
+from seqsync.torch._sharded.placement import Placement, deciding_axis
 from seqsync.torch._sharded.rules.indexing import pick, sliced
-from seqsync.torch._sharded.rules.spread import along, axes_of, spread
-from seqsync.torch._sharded.tensor import Sharded, form, is_split, make, relayout
+from seqsync.torch._sharded.rules.labels import along, axes_of, run_on_shards
+from seqsync.torch._sharded.tensor import (
+    Sharded,
+    from_local,
+    is_split,
+    redistribute,
+    to_local,
+)
 from seqsync.torch._transport.memory import upload
 
 _MERGED_MAX = 1 << 22  # indices of a split axis that has swallowed a wide one
@@ -27,7 +33,7 @@ _MERGED_MAX = 1 << 22  # indices of a split axis that has swallowed a wide one
 def one_axis(call: SplitCall, x: Sharded) -> Sharded:
     """`x`, split along its tokens alone."""
     axis = x.axes[-1]
-    return x if len(x.axes) == 1 else relayout(x, call, (axis,), call.blocks(x.shape[axis]))
+    return x if len(x.axes) == 1 else redistribute(x, call, (axis,), call.blocks(x.shape[axis]))
 
 
 def _expected(op: Op, func: Any = None) -> geometry.Result | None:
@@ -41,7 +47,7 @@ def elementwise_view(op: Op) -> Any:
     if op.name != "view_as_complex":
         return along(op, [])
     labels = [*range(x.ndim - 1), None]
-    return spread(op, lambda part: op.func(_pairs(part)), [x], [labels], labels)
+    return run_on_shards(op, lambda part: op.func(_pairs(part)), [x], [labels], labels)
 
 
 def _pairs(x: Tensor) -> Tensor:
@@ -56,7 +62,7 @@ def contiguous(op: Op) -> Any:
     if _expected(op) is None:
         return NotImplemented
     kind = op.get(1, "memory_format", torch.contiguous_format)
-    return make(op.call, x.held.clone(memory_format=kind), x.axes, x.owner)
+    return from_local(op.call, x.local.clone(memory_format=kind), x.axes, x.placement)
 
 
 @rule("transpose swapaxes swapdims permute movedim moveaxis t T mT", "view")
@@ -71,18 +77,18 @@ def reorder(op: Op) -> Any:
         return tuple(shape.index(2 + i) for i in range(len(x.axes)))
 
     axes = op.call.memo((op.func, x.ndim, x.axes, repr((op.args[1:], op.kwargs))), places)
-    held, owner = op.run(x.held), x.owner
+    local, placement = op.run(x.local), x.placement
     if axes[0] > axes[-1]:
-        held, axes = held.transpose(*axes), axes[::-1]
-        return pick(op.call, held, axes, owner, "transpose", lambda ids: ids.T)
-    return make(op.call, held, axes, owner)
+        local, axes = local.transpose(*axes), axes[::-1]
+        return pick(op.call, local, axes, placement, "transpose", lambda ids: ids.T)
+    return from_local(op.call, local, axes, placement)
 
 
 class _Reshape(NamedTuple):
     axes: Axes
-    owner: Owner
+    placement: Placement
     # If the parts are no slabs of the new axes: the merged shape, and its owner before and after.
-    move: tuple[tuple[int, int], Owner, Owner] | None = None
+    move: tuple[tuple[int, int], Placement, Placement] | None = None
 
 
 @rule("view reshape flatten unflatten ravel squeeze unsqueeze", "view")
@@ -98,66 +104,66 @@ def reshape(op: Op) -> Any:
         x = one_axis(call, x)
     if (plan := _planned(call, x, shape)) is None:
         return NotImplemented
-    held = x.held
+    local = x.local
     if plan.move:
         (before, after), source, target = plan.move
-        merged = make(call, held.reshape(before, source.count, after), (1,), source)
-        held = form(merged, (1,), target)
+        merged = from_local(call, local.reshape(before, source.count, after), (1,), source)
+        local = to_local(merged, (1,), target)
     elif expected.view_of is None and op.name != "view":
-        held = held.clone(memory_format=torch.contiguous_format)
+        local = local.clone(memory_format=torch.contiguous_format)
     sizes = list(shape)
-    for axis, size in zip(plan.axes, plan.owner.sizes, strict=True):
+    for axis, size in zip(plan.axes, plan.placement.sizes, strict=True):
         sizes[axis] = size
-    return make(call, held.reshape(sizes), plan.axes, plan.owner)
+    return from_local(call, local.reshape(sizes), plan.axes, plan.placement)
 
 
 def _planned(call: SplitCall, x: Sharded, shape: torch.Size) -> _Reshape | None:
-    key = "reshape", x.shape, x.axes, x.owner, shape
-    return call.memo(key, lambda: _plan(call, x.shape, x.axes, x.owner, shape))
+    key = "reshape", x.shape, x.axes, x.placement, shape
+    return call.memo(key, lambda: _plan(call, x.shape, x.axes, x.placement, shape))
 
 
 def _plan(
-    call: SplitCall, source: Sequence[int], axes: Axes, owner: Owner, shape: Sequence[int]
+    call: SplitCall, source: Sequence[int], axes: Axes, placement: Placement, shape: Sequence[int]
 ) -> _Reshape | None:
     old, new = ([1, *itertools.accumulate(sizes, operator.mul)] for sizes in (source, shape))
     spans = [(new[axis], new[axis + 1]) for axis in range(len(shape))]
-    if owner.total > 1 and all((old[axis], old[axis + 1]) in spans for axis in axes):
+    if placement.total > 1 and all((old[axis], old[axis + 1]) in spans for axis in axes):
         kept = tuple(spans.index((old[axis], old[axis + 1])) for axis in axes)
-        return _Reshape(kept, owner) if len(set(kept)) == len(kept) else None
+        return _Reshape(kept, placement) if len(set(kept)) == len(kept) else None
     start, end = old[axes[0]], old[axes[-1] + 1]
-    if end != start * owner.total:  # another axis lies between the two
+    if end != start * placement.total:  # another axis lies between the two
         return None
     low = max(p for p in old if p <= start and p in new)
     high = min(p for p in old if p >= end and p in new)
     group = [a for a, (first, last) in enumerate(spans) if low <= first < last <= high]
-    if not group or high // low > max(_MERGED_MAX, 64 * owner.total):
+    if not group or high // low > max(_MERGED_MAX, 64 * placement.total):
         return None
-    ranks = owner.ranks.reshape(1, -1, 1).expand(start // low, -1, high // end)
+    ranks = placement.ranks.reshape(1, -1, 1).expand(start // low, -1, high // end)
     grid = ranks.reshape([shape[axis] for axis in group])
     if found := deciding_axis(grid):
-        return _Reshape((group[found[0]],), call.owner(found[1], owner.planned))
+        return _Reshape((group[found[0]],), call.placement(found[1], placement.planned))
     for i in range(len(group) - 1):
         pairs = grid.flatten(i, i + 1)
         if (found := deciding_axis(pairs)) and found[0] == i:
             both = found[1].view(grid.shape[i : i + 2])
-            return _Reshape((group[i], group[i + 1]), call.owner(both, owner.planned))
+            return _Reshape((group[i], group[i + 1]), call.placement(both, placement.planned))
     axis = max(group, key=lambda axis: (call.blocks(shape[axis]).balanced, -axis))
     axis = axis if call.blocks(shape[axis]).balanced else max(group, key=shape.__getitem__)
     line = call.blocks(shape[axis]).ranks.view([-1 if a == axis else 1 for a in group])
-    flat = call.owner(grid.flatten()), call.owner(line.expand_as(grid).flatten())
+    flat = call.placement(grid.flatten()), call.placement(line.expand_as(grid).flatten())
     return _Reshape((axis,), call.blocks(shape[axis]), ((low, old[-1] // high), *flat))
 
 
 @rule("expand broadcast_to", "view")
 def expand(op: Op) -> Any:
     x, expected = op.args[0], _expected(op)
-    if expected is None or 1 in x.owner.shape:
+    if expected is None or 1 in x.placement.shape:
         return NotImplemented
     sizes = list(expected.shape)
     axes = tuple(axis + len(sizes) - x.ndim for axis in x.axes)
-    for axis, size in zip(axes, x.owner.sizes, strict=True):
+    for axis, size in zip(axes, x.placement.sizes, strict=True):
         sizes[axis] = size
-    return make(op.call, x.held.expand(sizes), axes, x.owner)
+    return from_local(op.call, x.local.expand(sizes), axes, x.placement)
 
 
 @rule("broadcast_tensors", "own")
@@ -175,11 +181,11 @@ def repeat(op: Op) -> Any:
     if not is_split(x):
         return NotImplemented
     times = [new // old for new, old in zip(expected.shape, x.shape, strict=True)]
-    held = x.held.repeat([1 if axis in x.axes else n for axis, n in enumerate(times)])
+    local = x.local.repeat([1 if axis in x.axes else n for axis, n in enumerate(times)])
     own = tuple(times[axis] for axis in x.axes)
     if max(own) == 1:
-        return make(op.call, held, x.axes, x.owner)
-    return pick(op.call, held, x.axes, x.owner, ("repeat", own), lambda ids: ids.repeat(own))
+        return from_local(op.call, local, x.axes, x.placement)
+    return pick(op.call, local, x.axes, x.placement, ("repeat", own), lambda ids: ids.repeat(own))
 
 
 @rule("cat concat concatenate stack", "copy")
@@ -199,18 +205,23 @@ def cat(op: Op) -> Any:
         return NotImplemented
     if dim not in x.axes:
         labels = [None if axis == dim else axis for axis in range(x.ndim)]
-        return spread(op, lambda *y: torch.cat(y, dim), tensors, [labels] * len(tensors), labels)
-    if x.axes[1:] == (dim,) and not any(is_split(y) and y.owner.has_gaps for y in tensors):
+        return run_on_shards(
+            op, lambda *y: torch.cat(y, dim), tensors, [labels] * len(tensors), labels
+        )
+    if x.axes[1:] == (dim,) and not any(is_split(y) and y.placement.skips_padding for y in tensors):
         return _cat_by_sample(call, tensors, x)
-    owners = tuple(
-        y.owner if is_split(y) and y.axes == (dim,) else call.blocks(y.shape[dim]) for y in tensors
+    placements = tuple(
+        y.placement if is_split(y) and y.axes == (dim,) else call.blocks(y.shape[dim])
+        for y in tensors
     )
-    if len(owners) == 1:
-        owner = owners[0]
+    if len(placements) == 1:
+        placement = placements[0]
     else:
-        owner = call.memo(owners, lambda: call.owner(torch.cat([each.ranks for each in owners])))
-    parts = [form(y, (dim,), each) for y, each in zip(tensors, owners, strict=True)]
-    return make(call, torch.cat(parts, dim), (dim,), owner)
+        placement = call.memo(
+            placements, lambda: call.placement(torch.cat([each.ranks for each in placements]))
+        )
+    parts = [to_local(y, (dim,), each) for y, each in zip(tensors, placements, strict=True)]
+    return from_local(call, torch.cat(parts, dim), (dim,), placement)
 
 
 def _cat_by_sample(call: SplitCall, tensors: list[Tensor], x: Sharded) -> Sharded:
@@ -218,22 +229,24 @@ def _cat_by_sample(call: SplitCall, tensors: list[Tensor], x: Sharded) -> Sharde
     and those of other operands go where their sample begins."""
     axes, dim = x.axes, x.axes[1]
 
-    def owner_of(y: Tensor) -> Owner:
+    def placement_of(y: Tensor) -> Placement:
         if is_split(y) and y.axes in (axes, axes[:1]):
-            return moves.widen(call, (y.axes, y.owner), axes, y.shape)
-        first = x.owner.ranks[:, :1].expand(-1, y.shape[dim])
-        return call.memo(("beside", x.owner, y.shape[dim]), lambda: call.owner(first))
+            return moves.widen(call, (y.axes, y.placement), axes, y.shape)
+        first = x.placement.ranks[:, :1].expand(-1, y.shape[dim])
+        return call.memo(("beside", x.placement, y.shape[dim]), lambda: call.placement(first))
 
-    def plan() -> tuple[Owner, Tensor]:
-        samples = torch.cat([each.coordinates[0] for each in owners])
-        ranks = torch.cat([each.ranks for each in owners], 1)
-        return call.owner(ranks), samples.argsort(stable=True)
+    def plan() -> tuple[Placement, Tensor]:
+        samples = torch.cat([each.coordinates[0] for each in placements])
+        ranks = torch.cat([each.ranks for each in placements], 1)
+        return call.placement(ranks), samples.argsort(stable=True)
 
     tensors = [y for y in tensors if y.shape[dim]]
-    owners = tuple(map(owner_of, tensors))
-    owner, order = call.memo(("by sample", owners), plan)
-    parts = [form(y, axes, each) for y, each in zip(tensors, owners, strict=True)]
-    return make(call, torch.cat(parts, dim).index_select(dim, upload(order, x.device)), axes, owner)
+    placements = tuple(map(placement_of, tensors))
+    placement, order = call.memo(("by sample", placements), plan)
+    parts = [to_local(y, axes, each) for y, each in zip(tensors, placements, strict=True)]
+    return from_local(
+        call, torch.cat(parts, dim).index_select(dim, upload(order, x.device)), axes, placement
+    )
 
 
 @rule("pad constant_pad_nd", "copy")
@@ -244,9 +257,9 @@ def pad(op: Op) -> Any:
     if not is_split(x) or len(widths) % 2 or len(widths) > 2 * x.ndim:
         return NotImplemented
     at = {x.ndim - 1 - i // 2: i for i in range(0, len(widths), 2) if any(widths[i : i + 2])}
-    if not at.keys() & x.axes and (mode == "constant" or min(x.owner.layout.counts)):
+    if not at.keys() & x.axes and (mode == "constant" or min(x.placement.layout.counts)):
         if mode == "constant" or x.axes[-1] < x.ndim - len(widths) // 2:
-            return make(call, op.run(x.held), x.axes, x.owner)
+            return from_local(call, op.run(x.local), x.axes, x.placement)
     if mode != "constant":
         return _pad_with_values(op, x, widths, mode)
     x = one_axis(call, x)
@@ -255,16 +268,16 @@ def pad(op: Op) -> Any:
     if x.shape[axis] + min(left, 0) + min(right, 0) <= 0:
         return NotImplemented
     x = sliced(call, x, axis, slice(max(-left, 0), x.shape[axis] + min(right, 0)))
-    left, right, ranks = max(left, 0), max(right, 0), x.owner.ranks
+    left, right, ranks = max(left, 0), max(right, 0), x.placement.ranks
 
-    def padded() -> tuple[Owner, list[bool]]:
+    def padded() -> tuple[Placement, list[bool]]:
         first, last = ranks[:1].clamp(min=0), ranks[-1:].clamp(min=0)
-        owner = call.owner(torch.cat([first.expand(left), ranks, last.expand(right)]))
-        return owner, [int(end) == call.group.rank for end in (first, last)]
+        placement = call.placement(torch.cat([first.expand(left), ranks, last.expand(right)]))
+        return placement, [int(end) == call.group.rank for end in (first, last)]
 
-    owner, (is_first, is_last) = call.memo(("pad", x.owner, left, right), padded)
+    placement, (is_first, is_last) = call.memo(("pad", x.placement, left, right), padded)
     widths[i : i + 2] = [left * is_first, right * is_last][: len(widths) - i]
-    return make(call, F.pad(x.held, widths, value=value), x.axes, owner)
+    return from_local(call, F.pad(x.local, widths, value=value), x.axes, placement)
 
 
 def _pad_with_values(op: Op, x: Tensor, widths: list[int], mode: str) -> Any:

@@ -16,12 +16,19 @@ from torch import Tensor
 from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
 from seqsync.torch._sharded.operators import Op
-from seqsync.torch._sharded.owner import Owner
-from seqsync.torch._sharded.tensor import Sharded, form, is_split, make, relayout
+from seqsync.torch._sharded.placement import Placement
+from seqsync.torch._sharded.tensor import (
+    Sharded,
+    from_local,
+    full_tensor,
+    is_split,
+    redistribute,
+    to_local,
+)
 from seqsync.torch._transport.memory import upload
 
 Labels = Sequence[Hashable]
-Choice = tuple[tuple[Hashable, ...], Owner]
+Choice = tuple[tuple[Hashable, ...], Placement]
 
 
 def parse_terms(
@@ -54,18 +61,18 @@ def choose(
         if is_split(x)
     ]
 
-    def fits(names: tuple[Hashable, ...], owner: Owner) -> bool:
-        if None in names or tuple(sizes.get(name, 1) for name in names) != owner.shape:
+    def fits(names: tuple[Hashable, ...], placement: Placement) -> bool:
+        if None in names or tuple(sizes.get(name, 1) for name in names) != placement.shape:
             return False
         if len(names) == 1:
             return True
         ordered = [label for label in out if label in names] == list(names)
         return ordered and all(names[1] in own for own in labels if names[0] in own)
 
-    def is_slow(owner: Owner) -> bool:
-        return heavy and not owner.balanced and owner.total >= MIN_TOKENS
+    def is_slow(placement: Placement) -> bool:
+        return heavy and not placement.balanced and placement.total >= MIN_TOKENS
 
-    options = [(names, x.owner) for x, _, names in parts if fits(names, x.owner)]
+    options = [(names, x.placement) for x, _, names in parts if fits(names, x.placement)]
     if not parts:
         return None
     if options and options[:1] * len(parts) == options:
@@ -74,21 +81,21 @@ def choose(
     options += [((name,), call.blocks(n)) for name, n in sizes.items() if n >= call.group.size]
 
     def cost(option: Choice) -> tuple[float, ...]:
-        names, owner = option
+        names, placement = option
         moved = 0.0 if names[0] in out else 2.0 * math.prod(sizes.get(x, 1) for x in out)
-        for x, own, held in parts:
+        for x, own, local in parts:
             has = all(name in own and x.shape[own.index(name)] > 1 for name in names)
-            if held != names or x.owner != owner:
+            if local != names or x.placement != placement:
                 moved += x.numel() / (call.group.size if has else 1)
-        fills = any(x.owner.has_gaps for x, _, _ in parts) and not owner.has_gaps
-        longest = -owner.total if heavy else 0
+        fills = any(x.placement.skips_padding for x, _, _ in parts) and not placement.skips_padding
+        longest = -placement.total if heavy else 0
         return (
             fills,
-            is_slow(owner),
+            is_slow(placement),
             moved,
-            not owner.planned,
+            not placement.planned,
             -len(names),
-            not owner.balanced,
+            not placement.balanced,
             longest,
         )
 
@@ -97,19 +104,19 @@ def choose(
 
 def part(x: Tensor, own: Labels, choice: Choice) -> Tensor:
     """What this rank needs of the operand `x`."""
-    names, owner = choice
+    names, placement = choice
     axes = {
         i: own.index(name)
         for i, name in enumerate(names)
-        if name in own and x.shape[own.index(name)] == owner.shape[i]
+        if name in own and x.shape[own.index(name)] == placement.shape[i]
     }
     if len(axes) == len(names):
-        result: Tensor = form(x, tuple(axes.values()), owner)
+        result: Tensor = to_local(x, tuple(axes.values()), placement)
     elif not axes:
-        result = form(x)
+        result = full_tensor(x)
     else:  # it is broadcast along one of two axes
         ((i, axis),) = axes.items()
-        rows = torch.index_select(form(x), axis, upload(owner.coordinates[i], x.device))
+        rows = torch.index_select(full_tensor(x), axis, upload(placement.coordinates[i], x.device))
         result = rows.transpose(axis, own.index(names[1]))
     return result
 
@@ -123,7 +130,7 @@ def run_parts(
     choice: Choice,
 ) -> Any:
     """The last of `outs` also holds for further results. A result may lack the axes of None."""
-    names, owner = choice
+    names, placement = choice
     result = run(*(part(x, own, choice) for x, own in zip(tensors, labels, strict=True)))
     if names[0] not in outs[0]:
         return moves.add_up(call, result)
@@ -131,17 +138,17 @@ def run_parts(
     def wrap(y: Any, out: Labels) -> Any:
         if not isinstance(y, Tensor):
             return y
-        if type(x := tensors[0]) is Sharded and y is x.held:
+        if type(x := tensors[0]) is Sharded and y is x.local:
             return x
         out = [label for label in out if label is not None] if y.ndim < len(out) else out
-        return make(call, y, tuple(map(out.index, names)), owner)
+        return from_local(call, y, tuple(map(out.index, names)), placement)
 
     if not isinstance(result, tuple | list):
         return wrap(result, outs[0])
     return type(result)([wrap(y, outs[min(i, len(outs) - 1)]) for i, y in enumerate(result)])
 
 
-def spread(
+def run_on_shards(
     op: Op,
     run: Callable[..., Any],
     tensors: Sequence[Tensor],
@@ -154,9 +161,9 @@ def spread(
         x = tensors[0]
         assert is_split(x)
         names = tuple(labels[0][axis] for axis in x.axes)
-        choice = None if None in names or 1 in x.owner.shape else (names, x.owner)
+        choice = None if None in names or 1 in x.placement.shape else (names, x.placement)
     elif choice is not None and choice[0][0] not in out:  # zeros may not be what padding adds
-        choice = choice[0], moves.without_gaps(op.call, choice[1])
+        choice = choice[0], moves.with_padding(op.call, choice[1])
     if choice is None:
         return NotImplemented
     return run_parts(op.call, run, tensors, labels, [out], choice)
@@ -169,7 +176,7 @@ def along(op: Op, mixed: Iterable[int]) -> Any:
         return NotImplemented
     hidden = set(mixed)
     labels = [None if axis in hidden else axis for axis in range(x.ndim)]
-    return spread(op, op.run, [x], [labels], labels)
+    return run_on_shards(op, op.run, [x], [labels], labels)
 
 
 def axes_of(x: Tensor, dims: Any) -> list[int]:
@@ -182,11 +189,11 @@ def axes_of(x: Tensor, dims: Any) -> list[int]:
     return [dim % x.ndim for dim in listed]
 
 
-def seed(call: SplitCall, x: Tensor, axes: Iterable[int]) -> Tensor:
+def start_split(call: SplitCall, x: Tensor, axes: Iterable[int]) -> Tensor:
     """Begins to split a whole tensor along the longest of `axes`. That needs no communication."""
-    if type(x) is not Sharded or x.owner is not None or not running.call:
+    if type(x) is not Sharded or x.placement is not None or not running.call:
         return x
     axis = max(axes, key=lambda axis: (x.shape[axis], axis), default=None)
     if axis is None or x.shape[axis] < max(MIN_TOKENS, call.group.size):
         return x
-    return relayout(x, call, (axis,), call.blocks(x.shape[axis]))
+    return redistribute(x, call, (axis,), call.blocks(x.shape[axis]))

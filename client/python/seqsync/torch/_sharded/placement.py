@@ -16,7 +16,7 @@ NOBODY = -1  # holds padding, which is not computed
 _IMBALANCE = 1.25  # the largest part over the mean part
 
 
-class Owner:
+class Placement:
     """`ranks` has one axis, or two that are split together, such as samples and tokens.
 
     An index is a position in the flattened `ranks`. A rank keeps its indices in ascending order.
@@ -34,7 +34,7 @@ class Owner:
         held = kept[flat[kept].argsort(stable=True)].split(counts)
         self.layout = Layout(group, held, self.total)
         self.mine, self.count = self.layout.mine, len(self.layout.mine)
-        self.has_gaps = len(kept) < self.total
+        self.skips_padding = len(kept) < self.total
         self.balanced = planned or max(counts) * group.size <= _IMBALANCE * sum(counts)
         self.sizes = (1, self.count)[-len(self.shape) :]  # of a part, along the split axes
         # The first index of this rank, if each rank has one range.
@@ -45,7 +45,7 @@ class Owner:
         return hash(self._key)
 
     def __eq__(self, other: object) -> bool:
-        return self is other or (isinstance(other, Owner) and self._key == other._key)
+        return self is other or (isinstance(other, Placement) and self._key == other._key)
 
     @functools.cached_property
     @unrecorded
