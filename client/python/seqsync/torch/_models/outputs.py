@@ -15,8 +15,7 @@ from seqsync.torch._sharded import head, moves, reads
 from seqsync.torch._sharded.after import has_few_values
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall
 from seqsync.torch._sharded.functions import entered
-from seqsync.torch._sharded.moves import Split
-from seqsync.torch._sharded.placement import NOBODY
+from seqsync.torch._sharded.placement import NOBODY, Split
 from seqsync.torch._sharded.tensor import (
     Origin,
     Sharded,
@@ -112,7 +111,7 @@ def _own_samples(call: SplitCall, path: str, x: Tensor, samples: Samples, waits:
         shape[1], axes = samples.tokens[rank] - less, (0, 1)
 
     def target() -> Split:
-        return axes, call.memo(("own", ranks.shape), lambda: call.placement(ranks))
+        return Split(axes, call.memo(("own", ranks.shape), lambda: call.placement(ranks)))
 
     def own(y: Tensor) -> Tensor:
         part: Tensor = to_local(y, *target())
@@ -120,7 +119,7 @@ def _own_samples(call: SplitCall, path: str, x: Tensor, samples: Samples, waits:
 
     if not (waits and is_split(x)):
         return _with_origin(x, own(x), own)
-    whole, split = x.shape, (x.axes, x.placement)
+    whole, split = x.shape, Split(x.axes, x.placement)
 
     def adjoint(grad: Tensor) -> Tensor:
         part = grad.flatten(0, 1)[None] if len(axes) == 2 else grad

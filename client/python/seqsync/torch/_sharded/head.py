@@ -17,9 +17,8 @@ from torch.nn import functional as F
 
 from seqsync.torch import _compat
 from seqsync.torch._sharded import geometry
-from seqsync.torch._sharded.moves import Axes
 from seqsync.torch._sharded.operators import Op
-from seqsync.torch._sharded.placement import Placement
+from seqsync.torch._sharded.placement import Axes, Placement
 from seqsync.torch._sharded.rules.indexing import items_of
 from seqsync.torch._sharded.tensor import (
     Sharded,

@@ -54,6 +54,13 @@ class Keys:
         return seen.gather(1, self.high.expand(samples, -1)) > before
 
 
+class MaskInfo(NamedTuple):
+    """What is known of a mask that has not been built."""
+
+    keys: Callable[[], Keys | None]
+    is_bool: bool  # after a conversion between bool and float, it means something else
+
+
 class Sequences(NamedTuple):
     lengths: list[int]
     masks: list[Mask]

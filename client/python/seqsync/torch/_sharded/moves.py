@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Callable, Sequence
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -14,12 +13,9 @@ from seqsync.errors import warn
 from seqsync.torch import _compat
 from seqsync.torch._sharded import foreign, geometry
 from seqsync.torch._sharded.call import NeedsPadding, SplitCall, running, source_line
-from seqsync.torch._sharded.placement import NOBODY, Placement
+from seqsync.torch._sharded.placement import NOBODY, Axes, Placement, Split
 from seqsync.torch._transport.group import linear_map
 from seqsync.torch._transport.memory import upload
-
-Axes = tuple[int, ...]
-Split = tuple[Axes, Any]  # with an Owner, or with None for a whole tensor
 
 _ADDED_PADDING = (
     "reads the positions that per_rank_batches adds to give all samples one length, which are "
@@ -67,7 +63,7 @@ def convert(
     with _compat.outside_transforms(), torch.inference_mode(False), torch.enable_grad():
         if len(axes) + len(target[0]) > 2 and _union(axes, target[0]) is None:
             between = axes[-1] if len(axes) == 2 else target[0][-1]
-            middle = (between,), call.blocks(shape[between])
+            middle = Split((between,), call.blocks(shape[between]))
             x = convert(origin, x, shape, source, middle)
             return convert(call, x, shape, middle, target)
         zeros = _zeros(call, shape, source, target) if placement.skips_padding else None

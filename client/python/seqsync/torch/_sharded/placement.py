@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import functools
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -11,6 +12,8 @@ from torch import Tensor
 from seqsync.torch._compat import unrecorded
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.layout import Layout
+
+Axes = tuple[int, ...]
 
 NOBODY = -1  # holds padding, which is not computed
 _IMBALANCE = 1.25  # the largest part over the mean part
@@ -68,6 +71,13 @@ class Placement:
     def coordinates(self) -> tuple[Tensor, Tensor]:
         """Of this rank's indices, along each of two axes."""
         return self.mine // self.shape[-1], self.mine % self.shape[-1]
+
+
+class Split(NamedTuple):
+    """How a tensor is sharded: along which of its axes, and which rank has each index there."""
+
+    axes: Axes
+    placement: Placement
 
 
 def deciding_axis(ranks: Tensor) -> tuple[int, Tensor] | None:

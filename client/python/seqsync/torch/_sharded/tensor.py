@@ -14,11 +14,13 @@ from seqsync.torch import _compat
 from seqsync.torch._sharded import geometry, moves
 from seqsync.torch._sharded.activations import measuring
 from seqsync.torch._sharded.call import SplitCall, running
-from seqsync.torch._sharded.moves import Axes
-from seqsync.torch._sharded.placement import Placement, deciding_axis
+from seqsync.torch._sharded.placement import Axes, Placement, Split, deciding_axis
 
 if TYPE_CHECKING:
+    from seqsync.torch._sharded.head import Head
+    from seqsync.torch._sharded.masks import MaskInfo
     from seqsync.torch._sharded.shards import Shard
+    from seqsync.torch._sharded.trace import Trace
 
 _NO_MEMORY = (
     "a sharded tensor has no memory that an extension or an assignment to .data could use; pass "
@@ -62,17 +64,17 @@ class Sharded(Tensor):
 
     call: SplitCall  # that made it
     axes: Axes = ()
-    placement: Any = None  # an Owner if it is split
+    placement: Placement | None = None
     strides: tuple[int, ...] | None = None  # None if it is contiguous
     cached_layouts: dict[tuple[Axes, Placement | None], Tensor] | None = (
         None  # its values in other layouts
     )
     compute: Callable[[], Tensor] | None = None
-    mask_info: Any = None  # what is known of a deferred value
-    head: Any = None  # a `Head`
+    mask_info: MaskInfo | None = None  # what is known of a deferred value
+    head: Head | None = None
     template: Any = None  # if it has or had a head: stands for the part, but has no values
     misses_gradient = False  # an operator has used its head in its place
-    trace: Any = None  # a `Trace`, which collects the gradients of such operators
+    trace: Trace | None = None  # a `Trace`, which collects the gradients of such operators
     origin: Origin | None = None
     whole_since = 0  # see `views.now`
     filled: Sharded | None = None  # with zeros for skipped padding
@@ -137,7 +139,21 @@ class Sharded(Tensor):
         return full_tensor(self).__deepcopy__(memo)
 
 
-def is_split(x: Any) -> TypeGuard[Sharded]:
+if TYPE_CHECKING:
+
+    class SplitTensor(Sharded):
+        """Tells the type checker that a `Sharded` is split, and so has a placement."""
+
+        placement: Placement
+else:
+    SplitTensor = Sharded
+
+
+def split_of(x: SplitTensor) -> Split:
+    return Split(x.axes, x.placement)
+
+
+def is_split(x: object) -> TypeGuard[SplitTensor]:
     return type(x) is Sharded and x.placement is not None
 
 

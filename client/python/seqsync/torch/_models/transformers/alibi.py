@@ -18,7 +18,8 @@ from seqsync.torch._compat import CALL_METHOD, hooks_of, uncompiled, unrecorded
 from seqsync.torch._models.transformers import patches, sources
 from seqsync.torch._models.wrap import follow_class, patched
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
-from seqsync.torch._sharded.rules.attention import MaskInfo, attend
+from seqsync.torch._sharded.masks import MaskInfo
+from seqsync.torch._sharded.rules.attention import attend
 from seqsync.torch._sharded.tensor import full_tensor
 
 

@@ -23,9 +23,9 @@ from seqsync.torch._models.wrap import patched
 from seqsync.torch._plan.mask import is_window
 from seqsync.torch._sharded import masks
 from seqsync.torch._sharded.call import MIN_TOKENS, Scope, SplitCall, is_bypassed, running
-from seqsync.torch._sharded.masks import Keys
+from seqsync.torch._sharded.masks import Keys, MaskInfo
 from seqsync.torch._sharded.placement import NOBODY
-from seqsync.torch._sharded.rules.attention import MaskInfo, plan
+from seqsync.torch._sharded.rules.attention import plan
 from seqsync.torch._sharded.tensor import defer, full_tensor, simplest
 
 IGNORE = -100

@@ -17,10 +17,9 @@ from seqsync.torch._core.internal import Planned
 from seqsync.torch._plan.mask import Mask
 from seqsync.torch._sharded import masks, moves, scores
 from seqsync.torch._sharded.call import MIN_TOKENS, NeedsPadding, SplitCall, running
-from seqsync.torch._sharded.masks import Keys, Sequences
-from seqsync.torch._sharded.moves import Axes
+from seqsync.torch._sharded.masks import Keys, MaskInfo, Sequences
 from seqsync.torch._sharded.operators import Op, rule
-from seqsync.torch._sharded.placement import NOBODY, Placement
+from seqsync.torch._sharded.placement import NOBODY, Axes, Placement, Split
 from seqsync.torch._sharded.rules.labels import choose, run_parts, start_split
 from seqsync.torch._sharded.rules.random import own_stream
 from seqsync.torch._sharded.tensor import (
@@ -40,13 +39,6 @@ _DTYPES = torch.float32, torch.bfloat16, torch.float16
 _HEAD_DIM_MAX = 1024
 _LOWERED_MAX = 1e8  # its root fits float16, and kernels still round such a product safely
 _TOKENS = 0, 2  # of [samples, heads, tokens, head_dim]
-
-
-class MaskInfo(NamedTuple):
-    """The note of a deferred mask."""
-
-    keys: Callable[[], Keys | None]
-    is_bool: bool  # after a conversion between bool and float, it means something else
 
 
 def keys_of(call: SplitCall, mask: Tensor | None, tokens: int, causal: bool) -> Keys | None:
@@ -82,7 +74,7 @@ class _PlannedAttention(NamedTuple):
 
 def _route(call: SplitCall, keys: Keys, q: Sharded, any_order: bool) -> _PlannedAttention | None:
     axes, placement, shape = q.axes, q.placement, (q.shape[0], q.shape[2])
-    source = moves.widen(call, (axes, placement), _TOKENS, q.shape).ranks
+    source = moves.widen(call, Split(axes, placement), _TOKENS, q.shape).ranks
     if ((source == NOBODY) & keys.valid).any():
         if call.can_restart:
             raise NeedsPadding("attention")
@@ -184,8 +176,8 @@ def attend(
     key = "route", keys, q.axes, q.placement, batch, tokens, not options.get("dropout")
     if (route := call.memo(key, lambda: _route(call, keys, q, key[-1]))) is None:
         return None
-    source = moves.widen(call, (q.axes, q.placement), _TOKENS, q.shape).layout
-    target = moves.widen(call, (route.axes, route.placement), _TOKENS, q.shape).layout
+    source = moves.widen(call, Split(q.axes, q.placement), _TOKENS, q.shape).layout
+    target = moves.widen(call, Split(route.axes, route.placement), _TOKENS, q.shape).layout
     parts = [to_local(x, q.axes, q.placement).transpose(1, 2).flatten(0, 1) for x in (q, k, v)]
     rows = [source.move(x, route.layout) for x in parts]
     if (out := _run(call, route, keys, rows, options)) is None:
@@ -300,7 +292,9 @@ def _without_hidden_gaps(call: SplitCall, x: Tensor, mask: Tensor | None) -> Ten
         sees = ~masks.excludes(whole)
         sees |= whole.isfinite() & ~sees.any(3, keepdim=True)  # such a row weighs its keys alike
     seen = sees.any(2).any(1).cpu()
-    if (seen & (moves.widen(call, (x.axes, x.placement), _TOKENS, x.shape).ranks == NOBODY)).any():
+    if (
+        seen & (moves.widen(call, Split(x.axes, x.placement), _TOKENS, x.shape).ranks == NOBODY)
+    ).any():
         return x
     result: Tensor = filled(x)
     return result

@@ -11,9 +11,8 @@ from torch import Tensor
 
 from seqsync.torch._sharded import geometry, views
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
-from seqsync.torch._sharded.moves import Axes
 from seqsync.torch._sharded.operators import Op, query, rule
-from seqsync.torch._sharded.placement import Placement
+from seqsync.torch._sharded.placement import Axes, Placement
 from seqsync.torch._sharded.rules.labels import (
     along,
     axes_of,

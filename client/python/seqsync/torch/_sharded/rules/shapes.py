@@ -13,9 +13,8 @@ from torch.nn import functional as F
 
 from seqsync.torch._sharded import geometry, moves
 from seqsync.torch._sharded.call import SplitCall
-from seqsync.torch._sharded.moves import Axes
 from seqsync.torch._sharded.operators import Op, rule
-from seqsync.torch._sharded.placement import Placement, deciding_axis
+from seqsync.torch._sharded.placement import Axes, Placement, Split, deciding_axis
 from seqsync.torch._sharded.rules.indexing import pick, sliced
 from seqsync.torch._sharded.rules.labels import along, axes_of, run_on_shards
 from seqsync.torch._sharded.tensor import (
@@ -231,7 +230,7 @@ def _cat_by_sample(call: SplitCall, tensors: list[Tensor], x: Sharded) -> Sharde
 
     def placement_of(y: Tensor) -> Placement:
         if is_split(y) and y.axes in (axes, axes[:1]):
-            return moves.widen(call, (y.axes, y.placement), axes, y.shape)
+            return moves.widen(call, Split(y.axes, y.placement), axes, y.shape)
         first = x.placement.ranks[:, :1].expand(-1, y.shape[dim])
         return call.memo(("beside", x.placement, y.shape[dim]), lambda: call.placement(first))
 
