@@ -204,7 +204,7 @@ def from_local(
         )
     if (measurement := measuring.current) and not measurement.in_operator:
         # Code that is no operator has computed it, such as a module that runs on plain parts.
-        measurement.mask_info(local, scale_of(x))
+        measurement.record(local, scale_of(x))
         measurement.end_span(scale_of(x))
     return x
 
