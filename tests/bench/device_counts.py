@@ -15,8 +15,8 @@ import simulated_gpu as gpu
 import torch
 import torch.distributed as dist
 from _models.test_diffusion import wan
-from _models.test_transformers import text, tiny
 from _transport.test_device import random_layers
+from tiny_models import text, tiny
 
 import seqsync.torch
 from seqsync import _library

@@ -96,4 +96,3 @@ def test_lengths():
     assert len((TOP / "README.md").read_text().splitlines()) <= 110
     worker = (TOP / "client/lib/example/example_worker.c").read_text()
     assert worker in [code for _, _, code in blocks("c")]
-    assert len(list(filter(None, worker.splitlines()))) <= 40

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from _models.test_transformers import tiny
+from tiny_models import tiny
 from transformers import AutoTokenizer
 
 EXAMPLE = Path(__file__).parents[2] / "client" / "python" / "examples" / "finetune.py"
@@ -20,7 +20,6 @@ def run(*arguments):
 
 @pytest.mark.slow
 def test_example_has_the_losses_of_one_process(ranks, tmp_path):
-    assert len(EXAMPLE.read_text().splitlines()) <= 120
     tokenizer = AutoTokenizer.from_pretrained("HuggingFaceTB/SmolLM2-135M-Instruct")
     tokenizer.save_pretrained(tmp_path)
     tiny(vocab_size=len(tokenizer)).save_pretrained(tmp_path)

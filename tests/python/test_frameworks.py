@@ -12,9 +12,9 @@ import pytest
 import torch
 import transformers
 from _models.test_scripts import gloo
-from _models.test_transformers import text, tiny
 from launch_support import Place
 from parity import assert_close, assert_same_gradients, pair
+from tiny_models import text, tiny
 
 import seqsync.torch
 from seqsync.torch import rank

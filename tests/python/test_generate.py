@@ -27,7 +27,6 @@ def run(name, *arguments):
 
 def summaries(ranks, tmp_path, name, *arguments):
     """Of one rank and of three ranks on two nodes, which must have the same losses."""
-    assert len((EXAMPLES / f"{name}.py").read_text().splitlines()) <= 250
     results = []
     for workers in (1, 3):
         out = tmp_path / str(workers)

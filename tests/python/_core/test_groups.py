@@ -14,8 +14,8 @@ import torch
 import torch.distributed as dist
 import torch.distributed.fsdp
 from _models.test_scripts import gloo
-from _models.test_transformers import text, tiny
 from parity import assert_close, assert_same_gradients, pair
+from tiny_models import text, tiny
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.utils.checkpoint import checkpoint

@@ -11,8 +11,8 @@ import weakref
 
 import pytest
 import torch
-from _models.test_transformers import compare, text, tiny
 from parity import assert_close, assert_same_gradients, gradient, pair
+from tiny_models import compare, text, tiny
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 from versions import has

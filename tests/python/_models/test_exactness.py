@@ -12,13 +12,13 @@ import pytest
 import torch
 import transformers
 from parity import assert_close, assert_same_gradients, pair
+from tiny_models import TINY, compare, labelled_padding, packed, text, tiny
 from torch import nn
 from torch.nn import functional as F
 from versions import needs
 
 import seqsync.torch
 from _models.test_scripts import through_backbone, through_layers
-from _models.test_transformers import TINY, compare, labelled_padding, packed, text, tiny
 from seqsync.torch import explain, local_part, rank, whole, world_size
 
 LONG = 3000  # tokens whose logits are not gathered at once

@@ -5,10 +5,10 @@ import warnings
 import pytest
 import torch
 from parity import assert_same_gradients, pair
+from tiny_models import text, tiny
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from _models.test_transformers import text, tiny
 from _models.test_verify import Applies
 from seqsync import SeqsyncWarning
 from seqsync.torch import _compat, explain, parallelize

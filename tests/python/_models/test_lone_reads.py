@@ -11,11 +11,11 @@ import torch
 import torch.distributed as dist
 import transformers
 from parity import assert_close, assert_same_gradients, pair
+from tiny_models import text, tiny
 from torch import nn
 from torch.nn import functional as F
 
 import seqsync.torch
-from _models.test_transformers import text, tiny
 from seqsync.torch import explain, local_part, rank, world_size
 
 VOCABULARY = 32000

@@ -8,6 +8,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.fsdp
 from parity import assert_close, assert_same_gradients, gradient, pair
+from tiny_models import PACKS, packed, text, tiny
 from torch import nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
@@ -17,7 +18,6 @@ import seqsync.torch
 from seqsync.torch import local_part, rank, token_log_probs, world_size
 
 from .test_scripts import gloo
-from .test_transformers import PACKS, packed, text, tiny
 
 WIDTH, CLASSES, SAMPLES, TOKENS = 32, 400, 30, 300
 ROWS = SAMPLES * TOKENS

@@ -10,12 +10,12 @@ from _sharded.test_attention import RIGHT, host, split
 from _sharded.test_attention import compare as is_planned_and_right
 from accelerate.utils import convert_outputs_to_fp32
 from parity import assert_close, assert_same_gradients, pair
+from tiny_models import PACKS, compare, packed, text, tiny
 from torch import nn
 from versions import needs
 
 import seqsync.torch
 from _models.test_exactness import Largest, both, rows_of_products
-from _models.test_transformers import PACKS, compare, packed, text, tiny
 from seqsync.torch import rank, whole
 
 pytestmark = pytest.mark.oldest

@@ -7,6 +7,7 @@ import pytest
 import torch
 import transformers
 from parity import assert_close, pair
+from tiny_models import compare, text, tiny
 from torch import nn
 from torch.nn import functional as F
 from transformers import masking_utils
@@ -15,8 +16,6 @@ from transformers.models.llama import modeling_llama as llama
 from transformers.models.mixtral import modeling_mixtral as mixtral
 from transformers.models.mpt import modeling_mpt as mpt
 from versions import has
-
-from _models.test_transformers import compare, text, tiny
 
 pytestmark = pytest.mark.oldest
 

@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 import transformers
 from parity import assert_close, assert_same_gradients, pair
+from tiny_models import packed, text, tiny
 from torch import nn
 from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
@@ -20,7 +21,6 @@ from torch.nn.parallel import DistributedDataParallel
 
 import seqsync.torch
 from _models.test_diffusion import flux, predict
-from _models.test_transformers import packed, text, tiny
 from seqsync.torch import Context, rank
 
 

@@ -9,6 +9,7 @@ import pytest
 import torch
 from model_sweep import catalogue, measure
 from parity import assert_close, assert_same_gradients, gradient, pair
+from tiny_models import DECODERS, WITH_OPTIONS, text, tiny
 from torch import nn
 from torch.utils._pytree import tree_map_only
 from versions import needs
@@ -16,7 +17,6 @@ from versions import needs
 import seqsync.torch
 from _models.test_catalogue import CASES
 from _models.test_scripts import gloo
-from _models.test_transformers import DECODERS, WITH_OPTIONS, text, tiny
 from seqsync.torch import parallelize, rank, verify
 
 

@@ -7,12 +7,12 @@ import pytest
 import torch
 import transformers
 from parity import assert_close, assert_same_gradients, pair
+from tiny_models import text, tiny
 from torch import nn
 from torch.nn import functional as F
 
 import seqsync.torch
 from _models.test_scripts import gloo
-from _models.test_transformers import text, tiny
 from seqsync.torch import explain, parallelize, rank
 
 

@@ -13,8 +13,8 @@ import torch
 from _core.test_groups import backward
 from _models.test_diffusion import attention_of_pytorch_2_4, flux, wan  # noqa: F401
 from _models.test_scripts import gloo
-from _models.test_transformers import text, tiny
 from parity import assert_close, assert_same_gradients, pair
+from tiny_models import text, tiny
 from torch import nn
 from torch.nn import functional as F
 

@@ -20,10 +20,10 @@ import torch
 import torch.distributed as dist
 from _core.test_groups import batches, seqctl
 from _models.test_diffusion import wan
-from _models.test_transformers import text, tiny
 from _transport.test_device import buckets_in_one_order, random_layers
 from device_counts import layer_rows, model_rows
 from parity import assert_close, assert_same_gradients, gradient, pair
+from tiny_models import text, tiny
 from torch import nn
 from torch.distributed import fsdp
 

@@ -15,10 +15,10 @@ import torch
 from _core.test_passes import rows, stacks
 from _models.test_diffusion import attention_of_pytorch_2_4, wan  # noqa: F401
 from _models.test_scripts import gloo
-from _models.test_transformers import compare, text, tiny
 from conftest import DEADLINE_SECONDS, _rank_main, fork
 from launch_support import SEQCTL, network
 from parity import assert_same_gradients, error, gradient, pair
+from tiny_models import compare, text, tiny
 from torch import nn
 
 import seqsync.torch

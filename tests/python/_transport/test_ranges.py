@@ -6,9 +6,9 @@ from unittest import mock
 
 import pytest
 import torch
-from _models.test_transformers import compare, text, tiny
 from launch_support import until
 from parity import pair
+from tiny_models import compare, text, tiny
 from torch.profiler import ProfilerActivity, profile
 from torch.utils import checkpoint
 from versions import has
