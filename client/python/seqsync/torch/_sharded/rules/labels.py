@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -28,7 +28,13 @@ from seqsync.torch._sharded.tensor import (
 from seqsync.torch._transport.memory import upload
 
 Labels = Sequence[Hashable]
-Choice = tuple[tuple[Hashable, ...], Placement]
+
+
+class Choice(NamedTuple):
+    """How an operator is split: the labels of the split axes, and which rank computes what."""
+
+    labels: tuple[Hashable, ...]
+    placement: Placement
 
 
 def parse_terms(
@@ -72,13 +78,15 @@ def choose(
     def is_slow(placement: Placement) -> bool:
         return heavy and not placement.balanced and placement.total >= MIN_TOKENS
 
-    options = [(names, x.placement) for x, _, names in parts if fits(names, x.placement)]
+    options = [Choice(names, x.placement) for x, _, names in parts if fits(names, x.placement)]
     if not parts:
         return None
     if options and options[:1] * len(parts) == options:
         if options[0][0][0] in out and not is_slow(options[0][1]):
             return options[0]
-    options += [((name,), call.blocks(n)) for name, n in sizes.items() if n >= call.group.size]
+    options += [
+        Choice((name,), call.blocks(n)) for name, n in sizes.items() if n >= call.group.size
+    ]
 
     def cost(option: Choice) -> tuple[float, ...]:
         names, placement = option
@@ -102,7 +110,7 @@ def choose(
     return min(options, key=cost, default=None)
 
 
-def part(x: Tensor, own: Labels, choice: Choice) -> Tensor:
+def part(x: Tensor, own: Labels, choice: tuple[tuple[Hashable, ...], Placement]) -> Tensor:
     """What this rank needs of the operand `x`."""
     names, placement = choice
     axes = {
@@ -161,9 +169,9 @@ def run_on_shards(
         x = tensors[0]
         assert is_split(x)
         names = tuple(labels[0][axis] for axis in x.axes)
-        choice = None if None in names or 1 in x.placement.shape else (names, x.placement)
+        choice = None if None in names or 1 in x.placement.shape else Choice(names, x.placement)
     elif choice is not None and choice[0][0] not in out:  # zeros may not be what padding adds
-        choice = choice[0], moves.with_padding(op.call, choice[1])
+        choice = Choice(choice.labels, moves.with_padding(op.call, choice.placement))
     if choice is None:
         return NotImplemented
     return run_parts(op.call, run, tensors, labels, [out], choice)
