@@ -21,7 +21,7 @@ from seqsync.errors import Error
 POLL_SECONDS = 0.5
 
 
-class Nodes(_launch.Rendezvous):
+class Nodes(_launch.DaemonLaunch):
     """Starts this node's daemon once all nodes have come.
 
     Attributes:

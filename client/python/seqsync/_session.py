@@ -16,7 +16,7 @@ from collections.abc import Callable, Generator, Sequence
 from types import TracebackType
 from typing import Any
 
-from seqsync import _c, _launch, _messages, _waits
+from seqsync import _c, _launch, _messages, _rendezvous, _waits
 from seqsync.errors import Error, UnsupportedError
 
 _NAME_MAX = 63
@@ -172,7 +172,7 @@ class Session:
         self._callback = ctypes.CFUNCTYPE(ctypes.c_int)(functools.partial(next, self._waiting, 1))
 
         self._elastic = bool(min_ranks)
-        path, run, default_ms = defaults.socket_path, defaults.job, _launch.TIMEOUT * 1000
+        path, run, default_ms = defaults.socket_path, defaults.job, _rendezvous.TIMEOUT * 1000
         if not os.environ.get("SEQSYNC_SOCKET") and not _launch.is_listening(path):
             if min_ranks and self.world_size > 1:
                 raise UnsupportedError(
@@ -209,7 +209,7 @@ class Session:
         try:
             handle = ctypes.byref(self._handle)
             if default_ms:
-                self.ledger.check = functools.partial(_launch.check_daemons, seen=[])
+                self.ledger.check = functools.partial(_rendezvous.check_daemons, seen=[])
             self.call(
                 "session_open_interruptible", ctypes.byref(options), self._callback, None, handle
             )

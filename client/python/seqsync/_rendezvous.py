@@ -1,0 +1,251 @@
+"""Lets the ranks of a launch find each other in a torch.distributed store.
+
+The store is the caller's, that of the default process group, or the one at MASTER_ADDR. It may
+still have the keys of an earlier attempt, and some ranks may never come.
+
+    run_id = Rendezvous(rank, world_size, store=None, timeout=60).run_id()  # equal on all ranks
+"""
+
+from __future__ import annotations
+
+import datetime
+import json
+import os
+import re
+import socket
+import sys
+import time
+from collections.abc import Callable
+from typing import Any
+
+from seqsync import _waits
+from seqsync._messages import TIMEOUT_SETTING
+from seqsync.errors import Error
+
+TIMEOUT = 30 * 60
+_UNITS = {  # As in proto/duration.h.
+    "ns nsec": 1e-9,
+    "us usec \u00b5s \u03bcs": 1e-6,
+    "ms msec": 1e-3,
+    "s sec second seconds": 1,
+    "min m minute minutes": 60,
+    "h hr hour hours": 3600,
+    "d day days": 86400,
+}
+STORE_SECONDS = 10
+LOOPBACK = "127.0.0.1"
+_MIXED_SECONDS = 3  # for all ranks to read the error before the store's process exits
+# Keys: a host that waits for private daemons, and the same from a rank that has a shared daemon.
+_PRIVATE, _MIXED = "seqsync/private", "seqsync/mixed"
+
+
+def distributed() -> Any:
+    """torch.distributed if it is initialized, else None."""
+    dist = sys.modules.get("torch.distributed")
+    return dist if dist and dist.is_available() and dist.is_initialized() else None
+
+
+def _mixed(hosts: str) -> Error:
+    return Error(
+        f"CONFIG: no daemon runs on {hosts}, while other ranks of this run use their node's; "
+        "start seqsyncd there, or stop it on all nodes",
+        "CONFIG",
+    )
+
+
+def check_daemons(store: Any, seen: list[Any]) -> None:
+    """For a rank that waits at a shared daemon: raises if another one waits for private daemons.
+
+    `seen` is the caller's memory between calls. Only a value that changes is of this attempt.
+    """
+    if store.check([_PRIVATE]):
+        value = json.loads(store.get(_PRIVATE))
+        if seen and seen != value:
+            store.set(_MIXED, json.dumps(value))
+            time.sleep(_MIXED_SECONDS)
+            raise _mixed(value[0])
+        seen[:] = value
+
+
+def innermost(store: Any) -> Any:
+    """`store` without the prefixes of process groups."""
+    while hasattr(store, "underlying_store"):
+        store = store.underlying_store
+    return store
+
+
+def group_store(world_size: int) -> Any:
+    """The store of the default process group, if that has `world_size` ranks."""
+    if (dist := distributed()) and dist.get_world_size() == world_size:
+        from seqsync.torch._compat import default_store
+
+        return default_store()
+    return None
+
+
+def _join_timeout() -> float:
+    """SEQSYNC_JOIN_TIMEOUT in seconds. The library reports an invalid value."""
+    terms = re.findall(r"(\d*\.?\d+)\s*([^\d.\s]+)", os.environ.get("SEQSYNC_JOIN_TIMEOUT", ""))
+    units = {name: factor for names, factor in _UNITS.items() for name in names.split()}
+    return sum(float(number) * units.get(unit.lower(), 0) for number, unit in terms) or TIMEOUT
+
+
+def master_address(world_size: int) -> tuple[str, int]:
+    host, port = os.environ.get("MASTER_ADDR"), os.environ.get("MASTER_PORT", "29500")
+    if not host or not port.isdecimal() or not 0 < int(port) < 65536:
+        raise Error(
+            f"{world_size} ranks need MASTER_ADDR (the host of rank 0; now {host!r}) and "
+            f"MASTER_PORT (now {port!r}) to find each other; set these, or launch with torchrun "
+            f"or seqctl run; if the other nodes run seqsyncd, start it on {socket.gethostname()}",
+            "CONFIG",
+        )
+    return host, int(port)
+
+
+def master_store(host: str, port: int, rank: int, timeout: float) -> Any:
+    """The store that torchrun or else rank 0 serves, or None while it is not up."""
+    try:
+        from torch.distributed import TCPStore  # type: ignore[attr-defined]
+    except ImportError as error:
+        raise Error(f"several ranks need PyTorch or seqctl run: {error}", "CONFIG") from error
+    serves = rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
+    if serves:
+        host = LOOPBACK  # With a name that does not resolve, TCPStore would block.
+    else:
+        try:
+            socket.create_connection((host, port), 1).close()
+        except OSError:
+            return None
+    limit = datetime.timedelta(seconds=min(max(timeout, STORE_SECONDS), TIMEOUT))
+    return TCPStore(host, port, None, serves, limit, wait_for_workers=False, multi_tenant=True)
+
+
+class Rendezvous:
+    """One meeting of the ranks in a store, as one rank takes part in it."""
+
+    noun = "rank"
+
+    def __init__(self, rank: int, world_size: int, store: Any, timeout: float | None) -> None:
+        self.rank, self.world_size, self.timeout = rank, world_size, timeout or _join_timeout()
+        self.setting = TIMEOUT_SETTING if timeout else "SEQSYNC_JOIN_TIMEOUT"
+        self.deadline = time.monotonic() + self.timeout
+        self.watch: Callable[[], None] = lambda: None  # runs twice a second in a long wait
+        self.store = store if store is not None or world_size == 1 else self._default_store()
+        self.prefix = ""
+
+    def _until(self, ready: Callable[[], Any], what: Callable[[], str]) -> Any:
+        """Polls, because a wait inside the store would not see Ctrl-C."""
+        pause, start, due = 0.002, time.monotonic(), _waits.LOG_SECONDS
+        watched, me = 0.0, f"{self.noun} {self.rank}"
+        while not (result := ready()):
+            if (waited := time.monotonic() - start) >= due:
+                _waits.log.warning("seqsync: %s has waited %.0f s for %s", me, waited, what())
+                due = 2 * waited
+            if waited > watched + _waits.POLL_SECONDS:
+                watched = waited
+                self.watch()
+            if time.monotonic() > self.deadline:
+                text = f"TIMEOUT: {me} waited {self.timeout:g} s for {what()}"
+                raise Error(f"{text}; raise {self.setting} to wait longer", "TIMEOUT")
+            time.sleep(pause := min(pause * 1.5, 0.1))
+        return result
+
+    def _default_store(self) -> Any:
+        if (store := group_store(self.world_size)) is not None:
+            return store
+        host, port = master_address(self.world_size)
+        return self._until(
+            lambda: master_store(host, port, self.rank, self.timeout),
+            lambda: f"{self.noun} 0 to serve the store at MASTER_ADDR:MASTER_PORT, {host}:{port}",
+        )
+
+    def _set(self, key: str, value: Any) -> None:
+        self.store.set(f"seqsync/{self.prefix}{key}", json.dumps(value))
+
+    def _peek(self, key: str) -> Any:
+        key = f"seqsync/{self.prefix}{key}"
+        return json.loads(self.store.get(key)) if self.store.check([key]) else None
+
+    def _gather(self, key: str, value: Any, ranks: list[int]) -> dict[int, Any]:
+        """The `value` of each of `ranks`."""
+        if self.world_size == 1:
+            return {0: value}
+        if self.rank in ranks:
+            self._set(f"{key}/{self.rank}", value)
+        values: dict[int, Any] = {}
+
+        def complete() -> bool:
+            values.update(
+                (r, v) for r in ranks if r not in values and (v := self._peek(f"{key}/{r}"))
+            )
+            return len(values) == len(ranks)
+
+        self._until(
+            complete, lambda: f"{self.noun}s {sorted({*ranks} - {*values})} to start seqsync"
+        )
+        return dict(sorted(values.items()))
+
+    def _meet(self, me: dict[str, str]) -> list[dict[str, str]]:
+        """Every rank's `me`. Sets a key prefix that no earlier attempt has used.
+
+        torchrun keeps its store over restarts, and its restart count can differ between nodes. So
+        rank 0 draws the prefix, and a rank accepts a list only if that has the rank's own nonce.
+        """
+        if self.rank == 0:
+            if self.world_size == 1:
+                return [me]
+            self._set("attempt", me["nonce"])
+            self.prefix = f"{me['nonce']}/"
+            ranks = list(self._gather("rank", me, list(range(self.world_size))).values())
+            self._set("ranks", ranks)
+            return ranks
+
+        def accepted() -> Any:
+            self.prefix = ""
+            self.prefix = f"{self._peek('attempt')}/"
+            self._set(f"rank/{self.rank}", me)
+            ranks = self._peek("ranks")
+            return ranks if ranks and me in ranks else None
+
+        def missing() -> str:
+            absent = [r for r in range(self.world_size) if not self._peek(f"rank/{r}")]
+            # The keys of an earlier attempt mean that rank 0 has not begun this one.
+            return f"ranks {absent or [0]} to start seqsync"
+
+        return list(self._until(accepted, missing))
+
+    def _part(self) -> None:
+        if self.rank == 0:  # Its process may serve the store.
+            self._gather("done", True, list(range(self.world_size)))
+        else:
+            self._set(f"done/{self.rank}", True)
+
+    def run_id(self) -> str:
+        """A random text that all ranks get."""
+        ranks = self._meet({"nonce": os.urandom(6).hex()})
+        self._check_kinds(ranks)
+        self._part()
+        return ranks[0]["nonce"]
+
+    def _check_kinds(self, ranks: list[dict[str, str]]) -> None:
+        """Raises if only some of `ranks` have described a node for a private daemon."""
+        private = [rank for rank in ranks if "node" in rank]
+        if 0 < len(private) < len(ranks):
+            self._part()
+            raise _mixed(", ".join(sorted({rank.get("host", "a node") for rank in private})))
+
+    def _watch_for_shared(self) -> None:
+        """The counterpart of `check_daemons`, for ranks with shared daemons that do not meet."""
+        store = innermost(self.store)
+
+        def read() -> Any:
+            return json.loads(store.get(_MIXED)) if store.check([_MIXED]) else None
+
+        def watch() -> None:
+            store.set(_PRIVATE, json.dumps([socket.gethostname(), os.urandom(6).hex()]))
+            if (value := read()) != before:
+                time.sleep(_MIXED_SECONDS)
+                raise _mixed(value[0])
+
+        if store is not None:
+            before, self.watch = read(), watch
