@@ -363,9 +363,15 @@ class Session:
         """As `abort`, from a background thread: shared memory stays mapped."""
         self._leave(cause)
 
-    def interrupt(self) -> None:
-        """Leaves the job, also while another thread waits in it."""
-        self._leave(None, _EXIT_LOCK_SECONDS)
+    def interrupt(self, cause: BaseException | None = None) -> None:
+        """Leaves the job, also while another thread waits in it. The other ranks learn `cause`."""
+        self._leave(cause, _EXIT_LOCK_SECONDS)
+
+    def disconnect_after_fork(self) -> None:
+        """Closes a forked child's copy of the connection. The parent stays in the job."""
+        self.lock = threading.RLock()  # A thread that the child lacks may hold the old one.
+        self._ended = Error("a forked child cannot use the seqsync session of its parent")
+        self._leave(None)
 
     def finish(self) -> None:
         """At the end of a script. Other ranks may still read this rank's shards, and the last
@@ -417,7 +423,7 @@ def _at_exit() -> None:
         if cause is None and session.lock.acquire(blocking=False):
             session.finish()
             session.lock.release()
-        session._leave(cause, _EXIT_LOCK_SECONDS)
+        session.interrupt(cause)
     for callback in after_exit:
         callback()
     _launch.release()
@@ -434,7 +440,7 @@ def _install_hooks(pid: int) -> None:
         finally:
             if not hasattr(sys, "ps1"):  # An interactive interpreter goes on.
                 for session in list(_open):
-                    session._leave(error, _EXIT_LOCK_SECONDS)
+                    session.interrupt(error)
 
     sys.excepthook = hook
     util = sys.modules.get("multiprocessing.util")
@@ -447,10 +453,7 @@ def _after_fork() -> None:
     global _explicit, _elastic
     _explicit = _elastic = None
     while _open:
-        session = _open.pop()
-        session.lock = threading.RLock()
-        session._ended = Error("a forked child cannot use the seqsync session of its parent")
-        session._leave(None)
+        _open.pop().disconnect_after_fork()
 
 
 os.register_at_fork(after_in_child=_after_fork)

@@ -296,6 +296,13 @@ class Progress(Session):
             with self.lock, self._sleeping:
                 super().close()
 
+    def join_threads(self) -> None:
+        """At exit: fails all operations and waits for the threads. A forked child has none."""
+        if os.getpid() == self._pid:
+            self._cancel(Error("the process is exiting", "JOB_FAILED"))
+            for thread in self._threads:
+                thread.join(5)
+
 
 _all: weakref.WeakSet[Progress] = weakref.WeakSet()
 
@@ -304,7 +311,4 @@ _all: weakref.WeakSet[Progress] = weakref.WeakSet()
 def _join_threads() -> None:
     """A thread that is inside PyTorch when the interpreter ends would abort the process."""
     for progress in list(_all):
-        if os.getpid() == progress._pid:
-            progress._cancel(Error("the process is exiting", "JOB_FAILED"))
-            for thread in progress._threads:
-                thread.join(5)
+        progress.join_threads()
