@@ -14,7 +14,7 @@ import threading
 import weakref
 from collections.abc import Callable, Generator, Sequence
 from types import TracebackType
-from typing import Any
+from typing import Any, NamedTuple
 
 from seqsync import _c, _launch, _messages, _rendezvous, _waits
 from seqsync.errors import Error, UnsupportedError
@@ -102,6 +102,29 @@ def _valid(name: bytes, limit: int) -> bytes:
     return valid[: limit - 13] + b"." + hashlib.sha256(name).hexdigest()[:12].encode()
 
 
+class _Daemon(NamedTuple):
+    """The daemon that a session connects to, and the settings that depend on its kind."""
+
+    socket_path: bytes
+    run_name: bytes
+    timeout: float | None  # in seconds
+    is_shared: bool
+
+    @property
+    def timeout_ms(self) -> int:
+        """The timeout as the library takes it, where 0 means that none is given."""
+        if self.timeout is None:
+            return 0
+        return max(1, int(min(self.timeout * 1000, _TIMEOUT_MAX_MS)))
+
+    @property
+    def default_timeout_ms(self) -> int:
+        """The default to ask a shared daemon for, or 0. A private daemon has it already."""
+        if self.is_shared and self.timeout is None:
+            return _rendezvous.TIMEOUT * 1000
+        return 0
+
+
 class Session:
     """Joins a job with all ranks and registers its attention layers and gradient buckets.
 
@@ -145,10 +168,10 @@ class Session:
         if timeout is not None and not timeout > 0:
             raise Error(f"timeout is {timeout}; it must be greater than 0 seconds")
         defaults = _defaults()
-        launch = _ranks(rank, world_size, defaults)
-        self.cp_size, self.world_size = cp_size, cp_size or launch[1]
-        self.rank = launch[0] % self.world_size
-        self.first_rank = launch[0] - self.rank
+        launch_rank, launch_size = _ranks(rank, world_size, defaults)
+        self.cp_size, self.world_size = cp_size, cp_size or launch_size
+        self.rank = launch_rank % self.world_size
+        self.first_rank = launch_rank - self.rank
         if min_ranks > self.world_size:
             text = f"min_ranks is {min_ranks}; it must be 1 to the world size, {self.world_size}"
             raise Error(text)
@@ -172,48 +195,28 @@ class Session:
         self._callback = ctypes.CFUNCTYPE(ctypes.c_int)(functools.partial(next, self._waiting, 1))
 
         self._elastic = bool(min_ranks)
-        path, run, default_ms = defaults.socket_path, defaults.job, _rendezvous.TIMEOUT * 1000
-        if not os.environ.get("SEQSYNC_SOCKET") and not _launch.is_listening(path):
-            if min_ranks and self.world_size > 1:
-                raise UnsupportedError(
-                    f"no daemon listens at {os.fsdecode(path)}, and a job with min_ranks cannot "
-                    "start its own, since a worker may start alone; launch it with `seqsync-run` "
-                    "in place of torchrun or with `seqctl run --restart N`, or start the seqsyncd "
-                    "service"
-                )
-            if timeout is None and "SEQSYNC_TIMEOUT_MS" in os.environ:
-                timeout = defaults.timeout_ms / 1000
-            path = _launch.private_daemon(*launch, store, timeout)
-            default_ms = 0  # It is that daemon's own default.
-        elif not min_ranks:  # A replacement of an elastic job starts alone.
-            run = _launch.run_name(run, *launch, store, timeout)
+        daemon = self._find_daemon(defaults, launch_rank, launch_size, store, timeout)
         options = _c.SessionOptions(
             ctypes.sizeof(_c.SessionOptions),
-            path,
-            _job(run, name, launch[1], bool(defaults.launched), bool(cp_size)),
+            daemon.socket_path,
+            _job(daemon.run_name, name, launch_size, bool(defaults.launched), bool(cp_size)),
             self.rank,
             self.world_size,
-            0 if timeout is None else max(1, int(min(timeout * 1000, _TIMEOUT_MAX_MS))),
+            daemon.timeout_ms,
             _c.NONFINITE_PASS,
-            default_timeout_ms=default_ms if timeout is None else 0,
+            default_timeout_ms=daemon.default_timeout_ms,
             min_ranks=min_ranks,
         )
-        shared = functools.partial(_launch.wait_store, *launch, store, False)
+        shared = functools.partial(_launch.wait_store, launch_rank, launch_size, store, False)
         self.ledger = _waits.Ledger(
-            name, owner, *launch, self._run_name, None if min_ranks else shared
+            name, owner, launch_rank, launch_size, self._run_name, None if min_ranks else shared
         )
-        if self.world_size < launch[1]:
+        if self.world_size < launch_size:
             self.ledger.members = [*range(self.first_rank, self.first_rank + self.world_size)]
         _install_hooks(os.getpid())
         _open.append(self)
         try:
-            handle = ctypes.byref(self._handle)
-            if default_ms:
-                self.ledger.check = functools.partial(_rendezvous.check_daemons, seen=[])
-            self.call(
-                "session_open_interruptible", ctypes.byref(options), self._callback, None, handle
-            )
-            self.ledger.check = None
+            self._connect(options, daemon.is_shared)
             self.step_timeout: float = self.query("session_step_timeout_ms", self) / 1000
             if min_ranks:
                 self._joined()
@@ -224,6 +227,41 @@ class Session:
             raise
         if rank is not None and all((s.rank, s.world_size) != _explicit for s in _open):
             _explicit = self.rank, self.world_size
+
+    def _find_daemon(
+        self,
+        defaults: _c.SessionDefaults,
+        launch_rank: int,
+        launch_size: int,
+        store: Any,
+        timeout: float | None,
+    ) -> _Daemon:
+        """Returns the node's shared daemon, or else starts a private one. Collective."""
+        path = defaults.socket_path
+        run_name = defaults.job
+        if os.environ.get("SEQSYNC_SOCKET") or _launch.is_listening(path):
+            if not self._elastic:  # A replacement of an elastic job starts alone.
+                run_name = _launch.run_name(run_name, launch_rank, launch_size, store, timeout)
+            return _Daemon(path, run_name, timeout, is_shared=True)
+        if self._elastic and self.world_size > 1:
+            raise UnsupportedError(
+                f"no daemon listens at {os.fsdecode(path)}, and a job with min_ranks cannot "
+                "start its own, since a worker may start alone; launch it with `seqsync-run` "
+                "in place of torchrun or with `seqctl run --restart N`, or start the seqsyncd "
+                "service"
+            )
+        if timeout is None and "SEQSYNC_TIMEOUT_MS" in os.environ:
+            timeout = defaults.timeout_ms / 1000
+        path = _launch.private_daemon(launch_rank, launch_size, store, timeout)
+        return _Daemon(path, run_name, timeout, is_shared=False)
+
+    def _connect(self, options: _c.SessionOptions, is_shared: bool) -> None:
+        """Opens the C session, which waits for the other ranks."""
+        if is_shared:  # A rank that has found no daemon would never come.
+            self.ledger.check = functools.partial(_rendezvous.check_daemons, seen=[])
+        handle = ctypes.byref(self._handle)
+        self.call("session_open_interruptible", ctypes.byref(options), self._callback, None, handle)
+        self.ledger.check = None
 
     def register(
         self, exchanges: Sequence[_c.ExchangeShape], buckets: Sequence[_c.BucketShape]

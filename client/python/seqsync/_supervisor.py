@@ -217,25 +217,35 @@ def serve_launcher(daemon: Daemon, starter: socket.socket) -> None:
             return
 
 
+def watch_launcher(pid: int | None) -> tuple[list[int], Path | None]:
+    """Returns the descriptors that become readable when torchrun ends, and a path to poll.
+
+    Only without pidfd_open() is there a path. It is looked up at each status of the daemon.
+    """
+    if not pid:
+        return [], None
+    pidfd = ctypes.CDLL(None).syscall(SYS_PIDFD_OPEN, pid, 0)
+    if pidfd >= 0:
+        return [pidfd], None
+    return [], Path("/proc", str(pid))
+
+
 def serve_ranks(
     daemon: Daemon, ranks: list[socket.socket], listener: socket.socket, has_peers: bool
 ) -> None:
-    settings, lifeline, notify = daemon.settings, daemon.lifeline, daemon.notify
-    fatal: list[Any] = [lifeline]
-    polled = None  # Without pidfd_open(), torchrun is looked up at each status of the daemon.
-    if settings["launcher"]:
-        pidfd = ctypes.CDLL(None).syscall(SYS_PIDFD_OPEN, settings["launcher"], 0)
-        if pidfd >= 0:
-            fatal.append(pidfd)
-        else:
-            polled = Path("/proc", str(settings["launcher"]))
+    """Returns once the daemon or torchrun has ended, or no rank of any node needs the daemon."""
+    lifeline = daemon.lifeline
+    notify = daemon.notify
+    pidfds, polled = watch_launcher(daemon.settings["launcher"])
+    fatal: list[Any] = [lifeline, *pidfds]
     answer(ranks[0], {"ready": True})
 
     alive, signalled = set(ranks), -math.inf
     while alive or has_peers:
         if signal.sigtimedwait(SIGNALS, 0):
             signalled = time.monotonic()
-        for source in select.select([listener, notify, *fatal, *alive], [], [])[0]:
+        readable, _, _ = select.select([listener, notify, *fatal, *alive], [], [])
+        for source in readable:
             if source is lifeline:
                 print(f"seqsync: the daemon has ended\n{daemon.tail()}", end="", file=sys.stderr)
                 return

@@ -90,6 +90,15 @@ class State(NamedTuple):
     beat: int = 0  # grows while the rank waits
     verdict: tuple[str, list[str]] | None = None  # an error, and the IDs of the waits that it ends
 
+    def has_advanced(self, earlier: State) -> bool:
+        """Whether the rank is in another wait than `earlier`, or has entered more operations."""
+        return (
+            self.wait != earlier.wait
+            or self.job != earlier.job
+            or self.need != earlier.need
+            or self.counts != earlier.counts
+        )
+
 
 class Ledger:
     """The operations that this rank has entered in one job, which belongs to the module `owner`.
@@ -230,6 +239,32 @@ class Wait:
         self._over.set()
 
     def _exchange(self, store: Any, rounds: deque[dict[int, State]]) -> None:
+        """Shares this rank's state and reads the others'. `rounds` has the last few readings."""
+        ledger = self._ledger
+        state = self._share_state(store)
+        # Rank 0 looks for a deadlock. The others read only its verdict until a message is due.
+        reads_all = ledger.rank == 0 or self._ticked - self._start >= self._due
+        states = _read(store, ledger.prefix, range(ledger.size if reads_all else 1))
+        if reads_all:
+            rounds.append(states)
+            waiting = _still_waiting(rounds[0], states)
+        else:
+            rounds.clear()
+            waiting = {}
+        self._waiting = waiting if len(rounds) == rounds.maxlen else None
+
+        verdict = states[0].verdict if 0 in states else None
+        all_wait = len(waiting) == ledger.size
+        if ledger.rank == 0 and all_wait and _is_deadlock(rounds[0], waiting):
+            verdict = _explain(waiting), [now.wait for now in waiting.values()]
+        if verdict and not self._verdict:
+            _, ended_waits = verdict
+            if state.wait in ended_waits:
+                self._found = time.monotonic()
+                self._verdict = verdict
+
+    def _share_state(self, store: Any) -> State:
+        """Writes this rank's present state to the store, and returns it."""
         ledger = self._ledger
         assert self._state
         if ledger.check and not self._verdict:
@@ -246,27 +281,7 @@ class Wait:
             verdict=self._verdict,
         )
         store.set(f"{ledger.prefix}{ledger.rank}", json.dumps(state))
-        surveys = ledger.rank == 0 or self._ticked - self._start >= self._due
-        states = _read(store, ledger.prefix, range(ledger.size if surveys else 1))
-        verdict = states[0].verdict if 0 in states else None
-        if surveys:
-            rounds.append(states)
-        else:
-            rounds.clear()
-        # An ended wait, a stopped rank and an earlier attempt of the run leave a constant state.
-        waiting = {
-            rank: now
-            for rank, now in states.items()
-            if rounds and rank in rounds[0] and now.beat != rounds[0][rank].beat
-        }
-        self._waiting = waiting if len(rounds) == rounds.maxlen else None
-        if ledger.rank == 0 and len(waiting) == ledger.size:
-            same = all(now[:4] == rounds[0][rank][:4] for rank, now in waiting.items())
-            if same and all(_absent(now, waiting) for now in waiting.values()):
-                verdict = _explain(waiting), [now.wait for now in waiting.values()]
-        if verdict and state.wait in verdict[1] and not self._verdict:
-            self._found = time.monotonic()
-            self._verdict = verdict
+        return state
 
     def _missing(self, state: State) -> str:
         waiting, ledger = self._waiting, self._ledger
@@ -285,6 +300,25 @@ class Wait:
 def _read(store: Any, prefix: str, ranks: Iterable[int]) -> dict[int, State]:
     keys = {rank: f"{prefix}{rank}" for rank in ranks}
     return {r: State(*json.loads(store.get(key))) for r, key in keys.items() if store.check([key])}
+
+
+def _still_waiting(earlier: dict[int, State], states: dict[int, State]) -> dict[int, State]:
+    """Returns the states whose beat has changed since `earlier`.
+
+    An ended wait, a stopped rank and an earlier attempt of the run leave a constant state.
+    """
+    return {
+        rank: now
+        for rank, now in states.items()
+        if rank in earlier and now.beat != earlier[rank].beat
+    }
+
+
+def _is_deadlock(earlier: dict[int, State], waiting: dict[int, State]) -> bool:
+    """Whether no rank has advanced since `earlier`, and each waits for one that waits elsewhere."""
+    if any(now.has_advanced(earlier[rank]) for rank, now in waiting.items()):
+        return False
+    return all(_absent(now, waiting) for now in waiting.values())
 
 
 def _absent(state: State, states: dict[int, State]) -> list[int]:

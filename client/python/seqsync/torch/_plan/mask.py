@@ -202,17 +202,9 @@ def describe(
     layer_masks: Mapping[int, Mask],
 ) -> _c.Batch:
     """Builds the C batch. `layer_masks` has one mask for all sequences in each spare space."""
-    for i, (length, own) in enumerate(zip(lengths, masks, strict=True)):
-        for mask in (own, *layer_masks.values()):
-            if mask.tokens not in (0, length):
-                raise Error(
-                    f"the mask's prompt and answers have {mask.tokens} tokens, but sequence {i} "
-                    f"has {length}"
-                )
-            if mask.areas and (end := max(max(area) for area in mask.areas)) > length:
-                raise Error(
-                    f"an area of Mask.rectangles ends at token {end}, but sequence {i} has {length}"
-                )
+    for index, (length, sequence_mask) in enumerate(zip(lengths, masks, strict=True)):
+        for mask in (sequence_mask, *layer_masks.values()):
+            _check_fits(mask, index, length)
     rectangles = array("q")
     first_area: dict[Mask, int] = {}
 
@@ -242,12 +234,36 @@ def describe(
         batch.rectangles = _structs(_c.Rectangle, rectangles)
         batch.rectangle_count = len(rectangles) // 4
     if any(mask.causal_areas for mask in first_area):
-        bands = array("q", [_c.BAND_NONE_LOW, _c.BAND_NONE_HIGH]) * batch.rectangle_count
-        for mask, first in first_area.items():
-            for area_index in mask.causal_areas:
-                bands[2 * (first + area_index) + 1] = 0
-        batch.bands = _structs(_c.Band, bands)
+        batch.bands = _structs(_c.Band, _bands(first_area, batch.rectangle_count))
     return batch
+
+
+def _check_fits(mask: Mask, index: int, length: int) -> None:
+    """Raises unless `mask` fits sequence `index`, which has `length` tokens."""
+    if mask.tokens not in (0, length):
+        raise Error(
+            f"the mask's prompt and answers have {mask.tokens} tokens, but sequence {index} "
+            f"has {length}"
+        )
+    if not mask.areas:
+        return
+    end = max(max(area) for area in mask.areas)
+    if end > length:
+        raise Error(
+            f"an area of Mask.rectangles ends at token {end}, but sequence {index} has {length}"
+        )
+
+
+def _bands(first_area: Mapping[Mask, int], count: int) -> array[int]:
+    """Returns the lowest and the highest diagonal of each of `count` rectangles.
+
+    A causal one ends at diagonal 0. `first_area` has the index of each mask's first rectangle.
+    """
+    bands = array("q", [_c.BAND_NONE_LOW, _c.BAND_NONE_HIGH]) * count
+    for mask, first in first_area.items():
+        for area_index in mask.causal_areas:
+            bands[2 * (first + area_index) + 1] = 0
+    return bands
 
 
 def _structs(kind: Any, words: array[int]) -> Any:
