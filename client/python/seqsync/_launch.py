@@ -256,7 +256,8 @@ class DaemonLaunch(Rendezvous):
         self.watch = lambda: None
         self._check_kinds(ranks)
         first = {r["node"]: i for i, r in reversed(list(enumerate(ranks)))}
-        leaders, leader = sorted(first.values()), first[ranks[self.rank]["node"]]
+        leaders = sorted(first.values())
+        leader = first[ranks[self.rank]["node"]]
         supervisor = start_supervisor() if self.rank == leader else None
         address = self._address(ranks) if len(leaders) > 1 else None
         request = self._settings(leaders.index(leader), address)
@@ -276,7 +277,8 @@ class DaemonLaunch(Rendezvous):
 
 def _after_fork() -> None:
     global _daemon, _lock
-    _daemon, _lock = (0, b""), threading.Lock()
+    _daemon = (0, b"")
+    _lock = threading.Lock()
     _run_ids.clear()
     while _masters:  # Its destructor would stop the parent's server.
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(_masters.pop()))

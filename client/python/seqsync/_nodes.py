@@ -37,12 +37,14 @@ class Nodes(_launch.DaemonLaunch):
 
     def __init__(self, rank: int, count: int, workers: int) -> None:
         super().__init__(rank, count, None, None)
-        self.prefix, self._all = "run/", list(range(count))
+        self.prefix = "run/"
+        self._all = list(range(count))
         self.state: dict[str, Any] = {}
         self.report: dict[str, Any] = {}
         self.problem = ""
         self._beats: dict[int, tuple[Any, float]] = {}  # with the time of their last change
-        self._leaving, self._left = threading.Event(), threading.Event()
+        self._leaving = threading.Event()
+        self._left = threading.Event()
         self.returned = count > 1 and self._peek("state") is not None
         self._check(workers)
         hosts = list(self._gather("host", self._describe(), self._all).values())

@@ -36,7 +36,8 @@ STORE_SECONDS = 10
 LOOPBACK = "127.0.0.1"
 _MIXED_SECONDS = 3  # for all ranks to read the error before the store's process exits
 # Keys: a host that waits for private daemons, and the same from a rank that has a shared daemon.
-_PRIVATE, _MIXED = "seqsync/private", "seqsync/mixed"
+_PRIVATE = "seqsync/private"
+_MIXED = "seqsync/mixed"
 
 
 def distributed() -> Any:
@@ -91,7 +92,8 @@ def _join_timeout() -> float:
 
 
 def master_address(world_size: int) -> tuple[str, int]:
-    host, port = os.environ.get("MASTER_ADDR"), os.environ.get("MASTER_PORT", "29500")
+    host = os.environ.get("MASTER_ADDR")
+    port = os.environ.get("MASTER_PORT", "29500")
     if not host or not port.isdecimal() or not 0 < int(port) < 65536:
         raise Error(
             f"{world_size} ranks need MASTER_ADDR (the host of rank 0; now {host!r}) and "
@@ -126,7 +128,9 @@ class Rendezvous:
     noun = "rank"
 
     def __init__(self, rank: int, world_size: int, store: Any, timeout: float | None) -> None:
-        self.rank, self.world_size, self.timeout = rank, world_size, timeout or _join_timeout()
+        self.rank = rank
+        self.world_size = world_size
+        self.timeout = timeout or _join_timeout()
         self.setting = TIMEOUT_SETTING if timeout else "SEQSYNC_JOIN_TIMEOUT"
         self.deadline = time.monotonic() + self.timeout
         self.watch: Callable[[], None] = lambda: None  # runs twice a second in a long wait
@@ -135,8 +139,11 @@ class Rendezvous:
 
     def _until(self, ready: Callable[[], Any], what: Callable[[], str]) -> Any:
         """Polls, because a wait inside the store would not see Ctrl-C."""
-        pause, start, due = 0.002, time.monotonic(), _waits.LOG_SECONDS
-        watched, me = 0.0, f"{self.noun} {self.rank}"
+        pause = 0.002
+        start = time.monotonic()
+        due = _waits.LOG_SECONDS
+        watched = 0.0
+        me = f"{self.noun} {self.rank}"
         while not (result := ready()):
             if (waited := time.monotonic() - start) >= due:
                 _waits.log.warning("seqsync: %s has waited %.0f s for %s", me, waited, what())
@@ -248,4 +255,5 @@ class Rendezvous:
                 raise _mixed(value[0])
 
         if store is not None:
-            before, self.watch = read(), watch
+            before = read()
+            self.watch = watch

@@ -75,7 +75,8 @@ def launched_ranks() -> tuple[int, int]:
 
 def launched_world_size() -> int | None:
     """The world size that a new session would have, if anything states it."""
-    defaults, dist = _defaults(), _launch.distributed()
+    defaults = _defaults()
+    dist = _launch.distributed()
     if _explicit or (defaults.launched and not defaults.problem):
         return _ranks(None, None, defaults)[1]
     return dist.get_world_size() if dist else None
@@ -169,7 +170,8 @@ class Session:
             raise Error(f"timeout is {timeout}; it must be greater than 0 seconds")
         defaults = _defaults()
         launch_rank, launch_size = _ranks(rank, world_size, defaults)
-        self.cp_size, self.world_size = cp_size, cp_size or launch_size
+        self.cp_size = cp_size
+        self.world_size = cp_size or launch_size
         self.rank = launch_rank % self.world_size
         self.first_rank = launch_rank - self.rank
         if min_ranks > self.world_size:
@@ -342,12 +344,14 @@ class Session:
             try:
                 result = _c.function(name)(*arguments)
             finally:
-                wait, self._wait = self._wait, None
+                wait = self._wait
+                self._wait = None
                 verdict = wait and wait.end()
             if verdict and result < 0:
                 self._raised = self._raised or verdict
             if self._raised:
-                error, self._raised = self._raised, None
+                error = self._raised
+                self._raised = None
                 self._leave(error)
                 raise error
             return result
@@ -364,7 +368,8 @@ class Session:
             raise type(self._ended)(str(self._ended), self._ended.code)
         raw = _c.function("session_error")(self._handle) or _c.function("strerror")(status)
         raw = _c.function("attention_error")() if of_attention else raw
-        text, code = raw.decode(errors="replace"), _c.function("status_name")(status).decode()
+        text = raw.decode(errors="replace")
+        code = _c.function("status_name")(status).decode()
         remote = re.match(rf"rank \d+ on \S+ gave up: ({_REMOTE}.*)", text)
         text = text if remote else _messages.reword(text, self._is_backend)
         text = text if remote else _messages.renumber(text, self.first_rank)
@@ -382,7 +387,8 @@ class Session:
             cause = None
         text = None if cause is None else _describe(cause, self.first_rank + self.rank)
         reason = "the seqsync session is closed" + (f" after {text}" if text else "")
-        self._ended, self.lost = self._ended or Error(reason, "JOB_FAILED"), None
+        self._ended = self._ended or Error(reason, "JOB_FAILED")
+        self.lost = None
         self.ledger.close()
         if self.lock.acquire(timeout=lock_timeout):
             try:
@@ -431,7 +437,8 @@ class Session:
             self._leave(None)
             if self in _open and not self._in_handler:
                 _open.remove(self)
-                handle, self._handle = self._handle, ctypes.c_void_p()
+                handle = self._handle
+                self._handle = ctypes.c_void_p()
                 _c.function("session_close")(handle)
 
 

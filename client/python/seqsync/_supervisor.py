@@ -100,7 +100,9 @@ class Daemon:
     """The daemon of this node. `lifeline` reads EOF once it has ended."""
 
     def __init__(self, directory: str, settings: dict[str, Any]) -> None:
-        self.directory, self.settings, self.log = directory, settings, Path(directory, "log")
+        self.directory = directory
+        self.settings = settings
+        self.log = Path(directory, "log")
         self.notify = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self.notify.bind(f"{directory}/notify")
         self.process: subprocess.Popen[bytes] | None = None
@@ -172,7 +174,8 @@ def supervise(ranks: list[socket.socket], stack: contextlib.ExitStack) -> None:
     starter = ranks[0]
     if not (settings := request(starter)):
         return
-    program, address = settings["program"], settings["address"]
+    program = settings["program"]
+    address = settings["address"]
     # The path of a socket has at most 107 bytes.
     base = tempfile.gettempdir() if len(os.fsencode(tempfile.gettempdir())) <= 64 else "/tmp"
     directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="seqsync-", dir=base))
@@ -240,7 +243,8 @@ def serve_ranks(
     fatal: list[Any] = [lifeline, *pidfds]
     answer(ranks[0], {"ready": True})
 
-    alive, signalled = set(ranks), -math.inf
+    alive = set(ranks)
+    signalled = -math.inf
     while alive or has_peers:
         if signal.sigtimedwait(SIGNALS, 0):
             signalled = time.monotonic()
@@ -252,7 +256,8 @@ def serve_ranks(
             if source in fatal or (polled and not polled.exists()):
                 # A signal to all processes may end torchrun while the ranks save.
                 if time.monotonic() < signalled + SIGNAL_SECONDS or signal.sigtimedwait(SIGNALS, 1):
-                    fatal, polled = [lifeline], None
+                    fatal = [lifeline]
+                    polled = None
                     break
                 print("seqsync: torchrun has ended", file=sys.stderr)
                 return

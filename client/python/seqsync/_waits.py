@@ -52,7 +52,8 @@ _AWAITED = _COUNTED | {
     "return_wait": "return_publish",
     "bucket_wait": "gradient_contribute",
 }
-_BACKWARD, _FORWARD = "backward()", "a forward call"
+_BACKWARD = "backward()"
+_FORWARD = "a forward call"
 _ENTRIES = {
     "__init__": "Context()",
     "__exit__": "the end of a step",
@@ -109,8 +110,12 @@ class Ledger:
     def __init__(
         self, job: str, owner: str, rank: int, size: int, run: str, store: Callable[[], Any] | None
     ) -> None:
-        self.job, self.owner, self.rank, self.size = job, owner, rank, size
-        self.prefix, self.store = f"seqsync/waits/{run}/{size}/", store if size > 1 else None
+        self.job = job
+        self.owner = owner
+        self.rank = rank
+        self.size = size
+        self.prefix = f"seqsync/waits/{run}/{size}/"
+        self.store = store if size > 1 else None
         self.members: list[int] | None = None  # of the job, unless it has all ranks
         self.counts: dict[str, int] = {}
         self.collectives = 0  # those operations in which all ranks of the job take part
@@ -168,7 +173,9 @@ class Wait:
     """One wait. Its thread calls `tick` several times per second, and then `end`."""
 
     def __init__(self, ledger: Ledger, need: Need | None, operation: str = "") -> None:
-        self._ledger, self._need, self._operation = ledger, need, operation
+        self._ledger = ledger
+        self._need = need
+        self._operation = operation
         self._start = self._ticked = time.monotonic()
         self._due = LOG_SECONDS
         self._over = threading.Event()
@@ -284,7 +291,8 @@ class Wait:
         return state
 
     def _missing(self, state: State) -> str:
-        waiting, ledger = self._waiting, self._ledger
+        waiting = self._waiting
+        ledger = self._ledger
         if waiting is None:
             return f"{self._unknown}`seqctl jobs` shows whom the job waits for"
         members = (state.need and state.need.ranks) or range(ledger.size)
@@ -340,7 +348,8 @@ def _activity(owner: str, operation: str) -> tuple[str, str]:
     phase = _BACKWARD if threading.current_thread().name.startswith("Dummy") else ""
     entry = place = ""
     for frame, line in traceback.walk_stack(None):
-        module, code = str(frame.f_globals.get("__name__")), frame.f_code
+        module = str(frame.f_globals.get("__name__"))
+        code = frame.f_code
         package = module.partition(".")[0]
         if module == "torch.autograd" and code.co_name in ("backward", "grad"):
             phase = _BACKWARD
@@ -374,7 +383,8 @@ def _doings(states: dict[int, State]) -> list[str]:
     several = len({state.job for state in states.values()}) > 1
     groups: dict[str, list[int]] = {}
     for rank, state in states.items():
-        groups.setdefault(state.text + f" (job {state.job})" * several, []).append(rank)
+        text = f"{state.text} (job {state.job})" if several else state.text
+        groups.setdefault(text, []).append(rank)
     return [f"{_subject(ranks)} in {text}" for text, ranks in groups.items()][:_GROUPS_MAX]
 
 

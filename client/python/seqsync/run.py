@@ -83,7 +83,8 @@ class _Launcher:
     """The workers of this node. `status` is the exit status, once the run is ending."""
 
     def __init__(self, options: argparse.Namespace, environment: dict[str, str]) -> None:
-        self.options, self.restarts = options, 0
+        self.options = options
+        self.restarts = 0
         self.nodes = nodes = Nodes(options.node_rank, options.nnodes, options.nproc_per_node)
         self.members = nodes.members  # that the daemon has
         self.first = sum(node["workers"] for node in self.members[: nodes.rank])
@@ -132,8 +133,13 @@ class _Launcher:
         return not all(report.get("left") for report in reports)
 
     def _start(self, rank: int, late: bool) -> None:
-        options, prctl = self.options, ctypes.CDLL(None).prctl
-        python = [] if options.no_python else [sys.executable, "-u", *["-m"] * options.module]
+        options = self.options
+        prctl = ctypes.CDLL(None).prctl
+        python = []
+        if not options.no_python:
+            python = [sys.executable, "-u"]
+            if options.module:
+                python.append("-m")
         self.late |= {rank} if late else set()
         self.workers[rank] = subprocess.Popen(
             [*python, options.script, *options.arguments],
@@ -157,7 +163,8 @@ class _Launcher:
         self, status: int, why: str, number: int = signal.SIGTERM, grace: float = _GRACE_SECONDS
     ) -> None:
         if self.status is None:
-            self.status, at = status, time.monotonic() + grace
+            self.status = status
+            at = time.monotonic() + grace
             self.signals += [(at, number), (at + _KILL_SECONDS, signal.SIGKILL)]
             if why:
                 _say(why)
@@ -226,7 +233,8 @@ class _Launcher:
     def _in_vain(self, succeeded: bool) -> list[int]:
         """The ranks that wait to join although a worker has succeeded, only restarted ones are
         left, and no job has run for some seconds."""
-        nodes, now = self.nodes, time.monotonic()
+        nodes = self.nodes
+        now = time.monotonic()
         if not succeeded or any(
             x.get("early") for x in [nodes.report, *nodes.reports(_GRACE_SECONDS)]
         ):

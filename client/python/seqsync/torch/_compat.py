@@ -44,8 +44,10 @@ require("torch")  # before the names below, which older versions lack
 from torch.utils import _pytree, checkpoint  # noqa: E402
 from torch.utils._python_dispatch import _disable_current_modes  # noqa: E402
 
-tree_flatten, tree_unflatten = _pytree.tree_flatten, _pytree.tree_unflatten
-tree_leaves, tree_map_only = _pytree.tree_leaves, _pytree.tree_map_only
+tree_flatten = _pytree.tree_flatten
+tree_unflatten = _pytree.tree_unflatten
+tree_leaves = _pytree.tree_leaves
+tree_map_only = _pytree.tree_map_only
 
 # The profiler. Unlike record_function, these ranges are no operators that dispatch modes would see.
 
@@ -157,7 +159,8 @@ def intercept_checkpoints(make: Callable[[Any], Any]) -> None:
     """Passes the function that a non-reentrant checkpoint recomputes through `make`, and the
     inputs that it saves through the method `strip` of the result."""
     source: Any = checkpoint
-    frame, latest = source._CheckpointFrame, threading.local()
+    frame = source._CheckpointFrame
+    latest = threading.local()
     initialize = frame.__init__
 
     def init(self: Any, recompute: Any, *args: Any, **kwargs: Any) -> None:
@@ -165,7 +168,8 @@ def intercept_checkpoints(make: Callable[[Any], Any]) -> None:
         latest.made = made if hasattr(source, "_NoopSaveInputs") else None
 
     def apply(dummy: Tensor, *args: Any) -> Any:
-        made, latest.made = latest.made, None
+        made = latest.made
+        latest.made = None
         return raw_apply(source._NoopSaveInputs)(dummy, *made.strip(args))
 
     frame.__init__ = init
@@ -353,7 +357,8 @@ def nccl_group(store: Any, rank: int, size: int, timeout: Any, device: torch.dev
     """A backend for the GPU `device`, outside the state of torch.distributed."""
     backend: Any = torch.distributed.ProcessGroupNCCL
     options = backend.Options()
-    options._timeout, options.is_high_priority_stream = timeout, True
+    options._timeout = timeout
+    options.is_high_priority_stream = True
     try:  # without `device_id`, it would be bound to the GPU whose index is `rank`
         return backend(store, rank, size, options, device_id=device)
     except TypeError:  # an older backend, which takes the GPU of its first collective

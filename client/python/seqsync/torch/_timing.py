@@ -44,9 +44,14 @@ def ulysses(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
 
 def _pass_on(x: Tensor) -> Callable[[], Tensor]:
     """Starts to send `x` to the next rank. The result waits for that of the previous one."""
-    rank, size, result = dist.get_rank(), dist.get_world_size(), torch.empty_like(x)
-    splits = [[len(x) * (r == (rank + hop) % size) for r in range(size)] for hop in (-1, 1)]
-    work: Any = dist.all_to_all_single(result, x, splits[0], splits[1], async_op=True)
+    rank = dist.get_rank()
+    size = dist.get_world_size()
+    result = torch.empty_like(x)
+    receive = [0] * size
+    receive[(rank - 1) % size] = len(x)
+    send = [0] * size
+    send[(rank + 1) % size] = len(x)
+    work: Any = dist.all_to_all_single(result, x, receive, send, async_op=True)
 
     def wait() -> Tensor:
         work.wait()
@@ -75,7 +80,8 @@ class Ring(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor, ...]:
         kv, q, *rest = ctx.saved_tensors
-        rows, dq = [q, *rest, grads[0].contiguous()], torch.zeros_like(q, dtype=torch.float32)
+        rows = [q, *rest, grads[0].contiguous()]
+        dq = torch.zeros_like(q, dtype=torch.float32)
         earlier: Callable[[], Any] = int
         for left in reversed(range(dist.get_world_size())):
             following = _pass_on(kv) if left else None
@@ -90,10 +96,13 @@ class Ring(torch.autograd.Function):
 def compare(device: torch.device, tokens: int, transport: str) -> bool:
     """Prints the times on rank 0, and returns whether all contenders agree. Collective."""
     dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
-    rank, size = dist.get_rank(), dist.get_world_size()
+    rank = dist.get_rank()
+    size = dist.get_world_size()
     is_half = device.type == "cuda" and torch.cuda.get_device_capability(device) >= (8, 0)
-    dtype, heads = torch.bfloat16 if is_half else torch.float32, math.lcm(8, size)
-    shape, seed = (max(1, tokens // size), heads, 128), torch.Generator().manual_seed(rank)
+    dtype = torch.bfloat16 if is_half else torch.float32
+    heads = math.lcm(8, size)
+    shape = (max(1, tokens // size), heads, 128)
+    seed = torch.Generator().manual_seed(rank)
     *inputs, weights = (torch.randn(shape, generator=seed).to(device, dtype) for _ in range(4))
     context = Context(torch.nn.Module(), placement="contiguous", transport=transport)
 
@@ -126,7 +135,8 @@ def compare(device: torch.device, tokens: int, transport: str) -> bool:
             f"one layer of full attention, forward and backward: {shape[0] * size} tokens, {heads} "
             f"heads of 128, {dtype}; median of {_ROUNDS} interleaved rounds"
         )
-    exact, passed = gradients["Ulysses"].float(), True
+    exact = gradients["Ulysses"].float()
+    passed = True
     for name, seconds in times.items():
         error = float((gradients[name] - exact).norm() / exact.norm())
         passed &= (right := error < (2e-2 if is_half else 1e-5))

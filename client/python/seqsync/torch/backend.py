@@ -213,7 +213,7 @@ class ProcessGroup(dist.ProcessGroup):
     def _all_reduce(self, tensor: Tensor, options: Any) -> Operation:
         source, dtype, op = _reduction("all_reduce", [tensor], options)
         target, finish = _target([tensor], source.dtype)
-        count = source.numel() * (1 + source.is_complex())
+        count = 2 * source.numel() if source.is_complex() else source.numel()
         return self._collective("all_reduce", finish, source, target, count, dtype, op)
 
     def _reduce_scatter(
@@ -269,7 +269,8 @@ class ProcessGroup(dist.ProcessGroup):
         if rank == self.rank():
             raise UnsupportedError(f"{kind}: the peer is this rank, {peer}; use Tensor.copy_()")
         if kind == "send":
-            data, finish = _source(tensors, tensor.dtype), None
+            data = _source(tensors, tensor.dtype)
+            finish = None
         else:
             data, finish = _target(tensors, tensor.dtype)
         tag = _tag(self._name, tag)
@@ -321,7 +322,8 @@ class ProcessGroup(dist.ProcessGroup):
     def reduce_scatter(
         self, outputs: list[Tensor], inputs: list[list[Tensor]], opts: Any = None
     ) -> Work:
-        output, parts = _only("reduce_scatter", outputs), _only("reduce_scatter", inputs)
+        output = _only("reduce_scatter", outputs)
+        parts = _only("reduce_scatter", inputs)
         operation = self._reduce_scatter(output, parts, _sizes(parts), opts)
         return self._submit([operation], outputs, opts)
 
@@ -341,7 +343,8 @@ class ProcessGroup(dist.ProcessGroup):
         self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any = None
     ) -> Work:
         if isinstance(inputs, Tensor):
-            outputs, inputs = [outputs], [inputs]
+            outputs = [outputs]
+            inputs = [inputs]
         operations = [
             self._all_gather(parts, _sizes(parts), tensor)
             for parts, tensor in zip(outputs, inputs, strict=True)
@@ -411,7 +414,8 @@ class ProcessGroup(dist.ProcessGroup):
         tensor = _only("broadcast", tensors)
         root = self._member("broadcast", opts.rootRank)
         if self.rank() == opts.rootRank:
-            data, finish = _source(tensors, tensor.dtype), None
+            data = _source(tensors, tensor.dtype)
+            finish = None
         else:
             data, finish = _target(tensors, tensor.dtype)
         operation = self._collective("broadcast", finish, root, data, data.nbytes, _c.U8)

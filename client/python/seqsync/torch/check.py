@@ -24,9 +24,13 @@ from torch import Tensor
 from seqsync.torch import Context, Mask, _timing, parallelize, rank, world_size
 from seqsync.torch._kernels.options import Options
 
-HEADS, KV_HEADS, HEAD_DIM = 4, 2, 20
-DROPOUT, SOFTCAP = 0.25, 2.0
-SLOPES, SINKS = torch.linspace(0, 0.1, HEADS), torch.linspace(-1, 3, HEADS)
+HEADS = 4
+KV_HEADS = 2
+HEAD_DIM = 20
+DROPOUT = 0.25
+SOFTCAP = 2.0
+SLOPES = torch.linspace(0, 0.1, HEADS)
+SINKS = torch.linspace(-1, 3, HEADS)
 
 
 class Case(NamedTuple):
@@ -77,7 +81,8 @@ def _with_options(case: Case, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
 
 def _whole(case: Case, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
     """PyTorch's attention in this process, sequence by sequence."""
-    keys, results = case.context_lengths or case.lengths, []
+    keys = case.context_lengths or case.lengths
+    results = []
     k, v = (x.repeat_interleave(HEADS // KV_HEADS, 1) for x in (k, v))
     if case.options:
         return _with_options(case, q, k, v)
@@ -139,7 +144,8 @@ class _Model(torch.nn.Module):
 def _model_errors(device: torch.device, transport: str) -> list[float]:
     """Of `parallelize` and of one process, in the loss and the averaged gradients."""
     torch.manual_seed(0)
-    model, ids = _Model(), torch.randint(50, (3, 200))
+    model = _Model()
+    ids = torch.randint(50, (3, 200))
 
     def run(own: _Model, steps: int) -> list[Tensor]:
         for _ in range(steps):
@@ -148,7 +154,8 @@ def _model_errors(device: torch.device, transport: str) -> list[float]:
         grads = torch.cat([p.grad.flatten() for p in own.parameters() if p.grad is not None])
         return [x.detach().cpu().double() for x in (loss, grads)]
 
-    exact, own = run(copy.deepcopy(model).double(), 1), run(copy.deepcopy(model).to(device), 1)
+    exact = run(copy.deepcopy(model).double(), 1)
+    own = run(copy.deepcopy(model).to(device), 1)
     split = run(parallelize(model.to(device), transport=transport), 2)
     return [_error(split, exact), _error(own, exact)]
 
@@ -171,7 +178,8 @@ def check(device: torch.device, transport: str = "auto") -> bool:
         Context(torch.nn.Module(), placement="zigzag", split=split, transport=transport)
         for split in (("keys", "heads") if on_device else ("auto",))
     ]
-    generator, passed = torch.Generator().manual_seed(0), True
+    generator = torch.Generator().manual_seed(0)
+    passed = True
     if rank() == 0:
         print(f"{world_size()} ranks on {device.type}, relative error against float64")
         print(f"{'mask':12}{'dtype':16}{'split':7}{'seqsync':10}one process")

@@ -30,7 +30,8 @@ def is_streamed(kv: Exchange) -> bool:
 def forward(
     kv: Exchange, options: Options, q: Tensor, sinks: Tensor | None
 ) -> tuple[Tensor, Tensor]:
-    q, sinks = on_host(q), None if sinks is None else on_host(sinks, torch.float32)
+    q = on_host(q)
+    sinks = None if sinks is None else on_host(sinks, torch.float32)
     out = q.new_empty(*q.shape[:2], kv.layer.value_dim)
     lse = q.new_empty(q.shape[:2], dtype=torch.float32)
     _run("attention_forward_call", kv, options, q=q, o=out, lse=lse, sinks=sinks)
@@ -40,7 +41,8 @@ def forward(
 def backward(
     kv: Exchange, options: Options, rows: list[Tensor], sinks: Tensor | None
 ) -> tuple[Tensor, Tensor, Tensor, Tensor | None]:
-    layer, (q, out, lse, grad) = kv.layer, map(on_host, rows)
+    layer = kv.layer
+    q, out, lse, grad = map(on_host, rows)
     dq = lse.new_empty(q.shape)
     dk, dv = (lse.new_empty(kv.rows, layer.kv_heads, dim) for dim in (layer.dim, layer.value_dim))
     sinks = None if sinks is None else on_host(sinks, torch.float32)
@@ -54,7 +56,8 @@ def backward(
 def _run(name: str, kv: Exchange, options: Options, **tensors: Tensor | None) -> None:
     """One pass. `tensors` are fields of struct seqsync_attention_call."""
     assert isinstance(kv, HostExchange)
-    layer, slopes = kv.layer, options.alibi_slopes
+    layer = kv.layer
+    slopes = options.alibi_slopes
     shape = _c.AttentionShape(
         *(ctypes.sizeof(_c.AttentionShape), layer.heads, layer.kv_heads, layer.dim, options.scale),
         *(layer.value_dim, shapes.SUMMABLE[layer.dtype], torch.get_num_threads(), options.softcap),

@@ -35,7 +35,8 @@ class Options:
         slope: Tensor | float = self.scale
         if self.softcap:
             capped = torch.tanh(logits / self.softcap)
-            logits, slope = capped * self.softcap, (1 - capped * capped) * self.scale
+            logits = capped * self.softcap
+            slope = (1 - capped * capped) * self.scale
         if self.alibi_slopes is not None:
             distance = (queries[:, None] - keys).abs()
             logits = logits - self.alibi_slopes.to(logits)[:, None, None] * distance

@@ -39,15 +39,18 @@ class Block(NamedTuple):
 
 def blocks(q0: int, q1: int, k0: int, k1: int, low: int, high: int) -> Iterator[Block]:
     """Covers each pair of queries [q0, q1) and keys [k0, k1) with low <= k - q <= high once."""
-    q0, q1 = max(q0, k0 - high), min(q1, k1 - low)
-    k0, k1 = max(k0, q0 + low), min(k1, q1 + high)
+    q0 = max(q0, k0 - high)
+    q1 = min(q1, k1 - low)
+    k0 = max(k0, q0 + low)
+    k1 = min(k1, q1 + high)
     if q0 >= q1 or k0 >= k1:
         return
     if k0 - (q1 - 1) >= low:
         if (k1 - 1) - q0 <= high:
             yield Block(slice(q0, q1), slice(k0, k1))
             return
-        diagonal, end = q0 + high, k1 - high
+        diagonal = q0 + high
+        end = k1 - high
         yield from blocks(q0, end, k0, diagonal, low, high)
         yield Block(slice(q0, end), slice(diagonal, k1), causal=True)
         yield from blocks(end, q1, k0, k1, low, high)
@@ -66,7 +69,8 @@ def _bias(block: Block, q: Tensor, k: Tensor) -> Tensor | None:
     """The additive mask for kernel inputs `q` and `k`. CUDA needs its rows aligned to 16."""
     if block.band is None:
         return None
-    (_, heads, queries, _), keys = q.shape, k.shape[2]
+    _, heads, queries, _ = q.shape
+    keys = k.shape[2]
     offset = torch.arange(keys + -keys % 16, device=q.device)
     offset = offset - torch.arange(queries, device=q.device).unsqueeze(1)
     hidden = (offset < block.band[0]) | (offset > block.band[1])
@@ -134,7 +138,8 @@ def block_backward(
     width = max(q.shape[2], v.shape[2])
     inputs = [_to_kernel(rows, q, width) for rows in (grad_out, q, k, v)]
     bias = _bias(block, inputs[1], inputs[2])
-    out, lse = _to_kernel(out, q, width), lse.t().unsqueeze(0)
+    out = _to_kernel(out, q, width)
+    lse = lse.t().unsqueeze(0)
     rng = torch.zeros((), dtype=torch.int64, device="cpu")  # not read without dropout
     if q.device.type == "cpu":
         dq, dk, dv = _compat.cpu_attention_backward(
@@ -164,7 +169,8 @@ class _Dense:
         queries += tile.q_first - tile.q_row
         keys = torch.arange(block.keys.start, block.keys.stop, device=q.device) + tile.k_first
         self.heads = q.shape[1]
-        self.q, self.k = self.by_head(q), self.by_head(k)
+        self.q = self.by_head(q)
+        self.k = self.by_head(k)
         logits, self.slope = options.logits(self.q @ self.k.mT, queries, keys)
         offset = keys - queries[:, None]
         hidden = (offset < tile.band_low) | (offset > tile.band_high)
@@ -184,10 +190,12 @@ class _Dense:
     def backward(
         self, k: Tensor, v: Tensor, out: Tensor, lse: Tensor, grad_out: Tensor
     ) -> tuple[Tensor, Tensor, Tensor]:
-        weights, grad = self.weights(lse.t()), self.by_head(grad_out)
+        weights = self.weights(lse.t())
+        grad = self.by_head(grad_out)
         delta = (grad * self.by_head(out)).sum(2, keepdim=True)
         scores = weights * ((grad @ self.by_head(v).mT) * self.keep - delta) * self.slope
-        dk, dv = scores.mT @ self.q, (weights * self.keep).mT @ grad
+        dk = scores.mT @ self.q
+        dv = (weights * self.keep).mT @ grad
         dq = (scores @ self.k).transpose(0, 1)
         return dq, _from_kernel(dk.unsqueeze(0), k), _from_kernel(dv.unsqueeze(0), v)
 
@@ -195,7 +203,8 @@ class _Dense:
 def _tile_blocks(tile: Tile, options: Options) -> Iterator[Block]:
     """Queries are rows of the rank's shard; keys count from the tile's first."""
     shift = tile.k_first - tile.q_first + tile.q_row
-    low, high = tile.band_low - shift, tile.band_high - shift
+    low = tile.band_low - shift
+    high = tile.band_high - shift
     end = tile.q_row + tile.q_count
     if options.is_plain:
         yield from blocks(tile.q_row, end, 0, tile.k_count, low, high)
@@ -239,7 +248,8 @@ def forward(
         for tile in sorted(kv.tiles(), key=lambda tile: tile.is_remote):
             k, v = kv.fetch(tile, q.device)
             for block in _tile_blocks(tile, options):
-                rows, keys = block.queries, block.keys
+                rows = block.queries
+                keys = block.keys
                 part, part_lse = (
                     block_forward(block, q[rows], k[keys], v[keys], options.scale)
                     if options.is_plain
@@ -254,16 +264,19 @@ def forward(
 def backward(
     kv: Exchange, options: Options, rows: list[Tensor], sinks: Tensor | None
 ) -> tuple[Tensor, Tensor, Tensor, Tensor | None]:
-    layer, (q, out, lse, grad) = kv.layer, rows
+    layer = kv.layer
+    q, out, lse, grad = rows
     dq = q.new_zeros(q.shape, dtype=torch.float32)
     own = [dq.new_zeros(kv.rows, layer.kv_heads, dim) for dim in (layer.dim, layer.value_dim)]
 
     def gradients(tile: Tile) -> tuple[Tensor, Tensor]:
         """Adds the tile's share to dq, and returns its dK and dV."""
         k, v = kv.fetch(tile, q.device)
-        dk, dv = dq.new_zeros(k.shape), dq.new_zeros(v.shape)
+        dk = dq.new_zeros(k.shape)
+        dv = dq.new_zeros(v.shape)
         for block in _tile_blocks(tile, options):
-            queries, keys = block.queries, block.keys
+            queries = block.queries
+            keys = block.keys
             inputs = k[keys], v[keys], out[queries], lse[queries], grad[queries]
             parts = (
                 block_backward(block, q[queries], *inputs, options.scale)

@@ -95,7 +95,8 @@ def forward(
     if q.device.type == "cpu":
         out, lse = tiled.nothing_seen(q, v.shape[2])
         for block in _blocks(call):
-            rows, keys = block.queries, block.keys
+            rows = block.queries
+            keys = block.keys
             part = tiled.block_forward(block, q[rows], k[keys], v[keys], scale)
             tiled.merge(out[rows], lse[rows], *part)
         return out, lse
@@ -123,7 +124,8 @@ def backward(
     if q.device.type == "cpu":
         totals = [torch.zeros_like(x, dtype=torch.float32) for x in (q, k, v)]
         for block in _blocks(call):
-            at, keys = block.queries, block.keys
+            at = block.queries
+            keys = block.keys
             inputs = q[at], k[keys], v[keys], out[at], lse[at], grad[at]
             parts = tiled.block_backward(block, *inputs, scale)
             for total, index, part in zip(totals, (at, keys, keys), parts, strict=True):
@@ -131,13 +133,16 @@ def backward(
         return totals
     if _has_flash(q.device, q.dtype, q.shape[2]):
         sizes, options = _flash(call, q, scale)
-        state, lse = q.new_empty(2, dtype=torch.uint64), lse.t().contiguous()  # for no dropout
+        state = q.new_empty(2, dtype=torch.uint64)  # for no dropout
+        lse = lse.t().contiguous()
         inputs = grad, q, k, v, out, lse
         return [*_compat.flash_varlen_backward(*inputs, *sizes, state, state, **options)]
-    starts, seed = _starts(call, q), torch.zeros((), dtype=torch.int64, device="cpu")
+    starts = _starts(call, q)
+    seed = torch.zeros((), dtype=torch.int64, device="cpu")
     segment, place = _places(starts[0], len(q))
     shape = len(call.q_starts) - 1, k.shape[1], call.q_longest + -call.q_longest % 32
-    dq, dk, dv = [], *(torch.zeros_like(x, dtype=torch.float32) for x in (k, v))
+    dq = []
+    dk, dv = (torch.zeros_like(x, dtype=torch.float32) for x in (k, v))
     for x, y, own_lse, dy in zip(*(_groups(each, k) for each in rows), strict=True):
         padded = lse.new_full(shape, math.inf)  # as the forward kernel leaves it
         padded[segment, :, place] = own_lse

@@ -78,7 +78,8 @@ class Mask:
         Raises:
             Error: `size` is less than 1, or `prefix` is negative.
         """
-        prefix, size = _count("blocks", "prefix", prefix, 0), _count("blocks", "size", size, 1)
+        prefix = _count("blocks", "prefix", prefix, 0)
+        size = _count("blocks", "size", size, 1)
         return cls(_c.MASK_BLOCKS, prefix, size)
 
     @classmethod
@@ -129,7 +130,8 @@ class Mask:
         Raises:
             Error: A length is less than 1, or there are more than 1,022 answers.
         """
-        prompt, answers = _count("shared_prompt", "prompt", prompt, 1), list(answers)
+        prompt = _count("shared_prompt", "prompt", prompt, 1)
+        answers = list(answers)
         if len(answers) > AREAS_MAX - 2:
             raise Error(
                 f"Mask.shared_prompt: {len(answers)} answers, but it takes at most {AREAS_MAX - 2}"

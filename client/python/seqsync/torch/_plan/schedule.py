@@ -1,8 +1,9 @@
 """What a rank sends, receives and computes in a layer whose tensors stay on the device.
 
-Consecutive ranks form a head group. An all-to-all gives each of them all tokens of the head group for some of
-the heads, as in Ulysses. Ranks with the same heads then pass the K/V that the plan's tiles need
-between the head groups. Teams of one rank give plain K/V passing, and one head group gives plain Ulysses.
+Consecutive ranks form a head group. An all-to-all gives each of them all tokens of the head group
+for some of the heads, as in Ulysses. Ranks with the same heads then pass the K/V that the plan's
+tiles need between the head groups. Head groups of one rank give plain K/V passing, and one head
+group gives plain Ulysses.
 """
 
 from __future__ import annotations
@@ -37,7 +38,8 @@ def heads_of(layer: Layer, members: int) -> list[tuple[range, range]]:
 
     A member has whole groups of query heads, or a part of one group.
     """
-    kv, group = layer.kv_heads, layer.heads // layer.kv_heads
+    kv = layer.kv_heads
+    group = layer.heads // layer.kv_heads
     if kv >= members:
         cuts = itertools.pairwise(kv * i // members for i in range(members + 1))
         return [(range(a * group, b * group), range(a, b)) for a, b in cuts]
@@ -50,18 +52,21 @@ def heads_of(layer: Layer, members: int) -> list[tuple[range, range]]:
 
 
 class _Needs:
-    """The disjoint ranges of keys that each head group of `members` ranks needs from other head groups."""
+    """The disjoint ranges of keys that each head group of `members` ranks needs from others."""
 
     def __init__(self, plan: Plan, owner: Tensor, members: int) -> None:
         _, _, k0, k1, _, _, rank = plan.tiles.t()
         head_group = rank // members
         source = head_group if plan.context_rows else owner[k0] // members
-        self.is_remote, self.head_groups = source != head_group, len(plan.held) // members
+        self.is_remote = source != head_group
+        self.head_groups = len(plan.held) // members
         pair = (head_group * self.head_groups + source)[self.is_remote]
         start, order = (pair * FAR + k0[self.is_remote]).sort()
         end = (pair * FAR + k1[self.is_remote])[order].cummax(0).values
         start = torch.maximum(start, F.pad(end, (1, 0))[:-1])
-        self.pair, self.start, self.count = pair[order], start % FAR, end - start
+        self.pair = pair[order]
+        self.start = start % FAR
+        self.count = end - start
         rows = pair.new_zeros(self.head_groups**2).index_add_(0, self.pair, self.count)
         self.rows = rows.view(
             self.head_groups, -1
@@ -74,7 +79,8 @@ class _Needs:
 def _seconds(plan: Plan, layer: Layer, speeds: Speeds, needs: _Needs) -> float:
     """What the slowest rank spends on receiving, in both passes, and on uneven heads."""
     flops, bandwidth, local_bandwidth = of_devices(speeds)
-    size, members = len(plan.held), len(plan.held) // needs.head_groups
+    size = len(plan.held)
+    members = len(plan.held) // needs.head_groups
     sizes = [[*map(len, each)] for each in heads_of(layer, members)]
     q, kv = torch.tensor(sizes, dtype=torch.float64, device="cpu").t()
     own = q.new_tensor([*map(len, plan.held)]).view(-1, members)
@@ -106,12 +112,14 @@ class Schedule:
     """All ranks choose the same head groups, since they have the same arguments but for `rank`."""
 
     def __init__(self, plan: Plan, layer: Layer, speeds: Speeds, rank: int, pads: bool) -> None:
-        size, counts = len(plan.held), [*map(len, plan.held)]
+        size = len(plan.held)
+        counts = [*map(len, plan.held)]
         owner = torch.empty(sum(counts), dtype=torch.int64, device="cpu")
         owner[torch.cat([*plan.held])] = arange(size).repeat_interleave(owner.new_tensor(counts))
         options = (_Needs(plan, owner, members) for members in _head_group_sizes(plan, layer))
         needs = min(options, key=lambda each: _seconds(plan, layer, speeds, each))
-        self.size, members = size, size // needs.head_groups
+        self.size = size
+        members = size // needs.head_groups
         head_group, self.member = divmod(rank, members)
         self.head_group = range(head_group * members, (head_group + 1) * members)
 
@@ -122,7 +130,8 @@ class Schedule:
         rows = order.new_tensor(self.counts)
         source = owner[queries] - self.head_group.start
         first = (rows.cumsum(0) - rows)[source]
-        # For each token of the head group: the rows of earlier members and of its own, and its row there.
+        # For each token of the head group: the rows of earlier members and of its own, and its row
+        # there.
         self.places = torch.stack([first, rows[source], order - first], 1)
         offsets = layer.heads, layer.heads + layer.kv_heads
         picked = [[*q, *(i + at for at in offsets for i in kv)] for q, kv in self.heads]
@@ -130,7 +139,8 @@ class Schedule:
 
         # K/V between the head groups
         self.passes = bool(needs.rows.any())
-        self.receive, self.send = [0] * size, [0] * size
+        self.receive = [0] * size
+        self.send = [0] * size
         self.receive[self.member :: members] = needs.rows[head_group].tolist()
         self.send[self.member :: members] = needs.rows[:, head_group].tolist()
         self.sent = torch.searchsorted(
@@ -141,7 +151,8 @@ class Schedule:
 
         # A window that ends within other ranks' keys would need a call of its own.
         self.overlaps = plan.windows is None
-        is_mine, tiles = plan.tiles[:, 6] // members == head_group, plan.tiles[:, :6]
+        is_mine = plan.tiles[:, 6] // members == head_group
+        tiles = plan.tiles[:, :6]
         is_mine &= bool(self.heads[self.member][0])
         is_later = needs.is_remote | (not self.overlaps)
         later = received if self.overlaps else torch.cat([keys, received])

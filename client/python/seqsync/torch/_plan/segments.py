@@ -85,12 +85,17 @@ def calls(
         begin = torch.maximum(q0[first], k0[first] - high[first])
         count = (torch.minimum(q1[first], k1[last] - low[first]) - begin).clamp(min=0)
         count *= low[first] <= high[first]
-        query, each = expand(begin, count), first.repeat_interleave(count)
+        query = expand(begin, count)
+        each = first.repeat_interleave(count)
         start = torch.searchsorted(keys, torch.maximum(k0[each], query + low[each]))
         end = torch.minimum(k1[last].repeat_interleave(count), query + high[each] + 1)
-        row, end = torch.searchsorted(queries, query), torch.searchsorted(keys, end)
+        row = torch.searchsorted(queries, query)
+        end = torch.searchsorted(keys, end)
         if is_reversed:
-            row, start, end = -row, len(keys) - end, len(keys) - start
+            row = -row
+            reversed_start = len(keys) - end
+            end = len(keys) - start
+            start = reversed_start
         first, last = _joined(row, start, end)
         ranges = torch.stack([row[first], start[first], end[last], width[each[first]]])
         # A query with several ranges of keys is in several calls.
@@ -104,7 +109,9 @@ def calls(
 def _joined(kind: Tensor, start: Tensor, end: Tensor) -> tuple[Tensor, Tensor]:
     """The first and the last of each run of adjacent ranges of one `kind`, in ascending order."""
     order = (kind * FAR + start).argsort()
-    kind, start, end = kind[order], start[order], end[order]
+    kind = kind[order]
+    start = start[order]
+    end = end[order]
     breaks = (kind[1:] != kind[:-1]) | (start[1:] != end[:-1])
     first, last = (F.pad(breaks, ends, value=True)[: len(order)] for ends in ((1, 0), (0, 1)))
     return order[first], order[last]
@@ -127,7 +134,8 @@ def _calls(ranges: Tensor, queries: int, order: Tensor, pads: bool) -> Iterator[
     if pads and len(rows) * rows.max() > _PADDING * len(row):
         kinds += FAR * (rows.double().log() / math.log(_PADDING)).long()
     for each in kinds.unique().tolist():
-        chosen, kind = (kinds == each).nonzero()[:, 0], each % FAR
+        chosen = (kinds == each).nonzero()[:, 0]
+        kind = each % FAR
         number = (keys[chosen].cumsum(0) - 1) // (_COPIES * len(order))
         for group in chosen.split(number.unique_consecutive(return_counts=True)[1].tolist()):
             for own in group.split(SEGMENTS_MAX):

@@ -54,7 +54,8 @@ def describe(
     layers: Sequence[tuple[Layer, int, int]], parameters: int, speeds: Speeds
 ) -> _c.Workload:
     """`layers` has each shape with its count and its space. A token meets `parameters` weights."""
-    workload, rates = _c.Workload(), (speeds.flops or 0, speeds.bandwidth or 0)
+    workload = _c.Workload()
+    rates = (speeds.flops or 0, speeds.bandwidth or 0)
     if widths := sum(n * x.heads * x.width for x, n, _ in layers if not x.cross):
         work = _PARAMETER_FLOPS * parameters / (PAIR_FLOPS * widths)
         workload.token_work = min(math.ceil(work), _c.TOKEN_WORK_MAX)
@@ -64,6 +65,7 @@ def describe(
         main = max(on_device, key=lambda each: (not each[0].cross, each[1]))[0]
         sizes = (min(x, _c.WORKLOAD_SIZE_MAX) for x in (main.heads, main.kv_heads, main.width))
         workload.heads, workload.heads_kv, workload.head_dim = sizes
-        workload.element_bytes, rates = main.dtype.itemsize, of_devices(speeds)[:2]
+        workload.element_bytes = main.dtype.itemsize
+        rates = of_devices(speeds)[:2]
     workload.rank_rate, workload.link_rate = map(int, rates)
     return workload

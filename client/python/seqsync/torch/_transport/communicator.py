@@ -43,7 +43,9 @@ class Communicator:
     """
 
     def __init__(self, backend: Any, device: torch.device, session: Session, is_own: bool) -> None:
-        self.backend, self.device, self._session = backend, device, session
+        self.backend = backend
+        self.device = device
+        self._session = session
         self.started = 0  # collectives
         self.holder: object | None = None  # may start buckets without an agreement of all ranks
         self.failure: Error | None = None
@@ -100,7 +102,9 @@ class Communicator:
     def _watch(self) -> None:
         if self.device.type == "cuda":
             torch.cuda.set_device(self.device)  # or a query would create a context on GPU 0
-        group, reached, least = Group(HostTransport(Job(self._session))), 0, 0
+        group = Group(HostTransport(Job(self._session)))
+        reached = 0
+        least = 0
         try:
             while not self._stop.wait(POLL_SECONDS):
                 while self._marks and _has_passed(self._marks[0][1]):
@@ -110,8 +114,9 @@ class Communicator:
                 elif not self._is_idle():
                     self._session.call("collective_check", self._session)
         except Error as error:
-            advice = "; that rank or its device hangs, or needs a longer SEQSYNC_STEP_TIMEOUT"
-            text = str(error).partition("; make the same")[0] + advice * (error.code == "TIMEOUT")
+            text = str(error).partition("; make the same")[0]
+            if error.code == "TIMEOUT":
+                text += "; that rank or its device hangs, or needs a longer SEQSYNC_STEP_TIMEOUT"
             self.failure = Error(f"in a device collective: {text}", error.code)
         if self.device.type == "cuda" and not self._drain(GRACE_SECONDS / 10):
             logging.getLogger("seqsync").critical("seqsync: %s", self.failure)
@@ -175,7 +180,8 @@ def _why_not(group: Group, job: Job, device: torch.device) -> str | None:
     visible = os.environ.get("CUDA_VISIBLE_DEVICES")  # for PyTorch 2.4, which has no UUID
     properties = torch.cuda.get_device_properties(device)
     mine = str(getattr(properties, "uuid", (job.node, visible, device.index)))
-    gpus, first = group.objects(mine), group.transport.first_rank
+    gpus = group.objects(mine)
+    first = group.transport.first_rank
     for rank, gpu in enumerate(gpus):
         if (other := gpus.index(gpu)) < rank:
             return (
@@ -189,7 +195,8 @@ def _why_not(group: Group, job: Job, device: torch.device) -> str | None:
 def _backend(group: Group, job: Job, device: torch.device) -> Any:
     """It is unknown to torch.distributed, whose state the script and its framework own."""
     timeout = timedelta(seconds=job.session.step_timeout + 6 * GRACE_SECONDS)  # ours comes first
-    store, mine = None, None
+    store = None
+    mine = None
     if group.rank == 0:
         store = TCPStore(_LOOPBACK, 0, None, True, timeout, wait_for_workers=False)
         mine = job.node, socket.gethostname(), _launch.own_address(), store.port

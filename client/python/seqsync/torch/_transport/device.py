@@ -33,7 +33,9 @@ class DeviceTransport(HostTransport):
 
     def __init__(self, job: Job, choice: Any, world: Group | None = None, is_world: bool = False):
         super().__init__(job)
-        self._choice, self._world, self._is_world = choice, world, is_world
+        self._choice = choice
+        self._world = world
+        self._is_world = is_world
         self._host = Group(HostTransport(job))
         self._count = 0  # of the buckets that are averaged on the device in this step
         self._flats: dict[int, tuple[Tensor, Any]] = {}  # sent buckets, each with its stream
@@ -66,7 +68,8 @@ class DeviceTransport(HostTransport):
         Then it starts the buckets that are complete on all of them.
         """
         owner = self._owner
-        started, ready = link.started % _PRIME if link else 0, owner._ready() if owner else 0
+        started = link.started % _PRIME if link else 0
+        ready = owner._ready() if owner else 0
         mine = [zlib.crc32(repr(what).encode()) % _PRIME, balance % _PRIME, started, ready, 0]
         row = torch.tensor([mine], dtype=torch.int32, device="cpu")
         digests, balances, counts, readies, _ = (
@@ -96,7 +99,8 @@ class DeviceTransport(HostTransport):
         if self.size == 1:
             self._agree(None, None)
             return x.detach().clone
-        link, width = self._communicator(x.device), math.prod(x.shape[1:]) * x.itemsize
+        link = self._communicator(x.device)
+        width = math.prod(x.shape[1:]) * x.itemsize
         source = _dense(x, link.device)
         result = source.new_empty(sum(receive), *x.shape[1:])
         sizes = [[rows * width for rows in each] for each in (receive, send)]
@@ -138,7 +142,8 @@ class DeviceTransport(HostTransport):
             return super().all_reduce(x, op)
         if self.size == 1 or not x.numel():
             return x.detach().clone()
-        link, options = self._communicator(x.device), dist.AllreduceOptions()
+        link = self._communicator(x.device)
+        options = dist.AllreduceOptions()
         options.reduceOp = dist.ReduceOp.SUM if op == "sum" else dist.ReduceOp.MAX
         result = torch.empty(x.shape, dtype=_wide(x.dtype), device=link.device).copy_(x.detach())
         self._agree(link, f"a {op} of {x.numel()} values of {x.dtype}")
@@ -162,7 +167,9 @@ class DeviceTransport(HostTransport):
     def expect_buckets(self, buckets: Sequence[Bucket]) -> None:
         if self._averaging and self._averaging.holder is self:
             self._averaging.holder = None
-        self._flats, self._waits, self._averaging = {}, [], None
+        self._flats = {}
+        self._waits = []
+        self._averaging = None
         self._count = 0 if self._job.has_buckets else len(buckets)
         if self._count and self.size > 1:
             self._averaging = link = self._communicator(buckets[0].device)
@@ -220,7 +227,8 @@ class DeviceTransport(HostTransport):
             super().receive_bucket(index, bucket, parts)
         elif self._averaging:
             position = self._count - 1 - index
-            wait, self._waits[position] = self._waits[position], lambda: None
+            wait = self._waits[position]
+            self._waits[position] = lambda: None
             wait()
             means = self._flats.pop(index)[0].div_(self.size).split(bucket.sizes)
             for mean, part in zip(means, parts, strict=True):
@@ -230,7 +238,8 @@ class DeviceTransport(HostTransport):
 
 def _has(group: Any, device: torch.device) -> bool:
     """Whether the process group has NCCL or Gloo for `device`."""
-    name, config = "nccl" if device.type == "cuda" else "gloo", dist.get_backend_config(group)
+    name = "nccl" if device.type == "cuda" else "gloo"
+    config = dist.get_backend_config(group)
     return f"{device.type}:{name}" in config
 
 

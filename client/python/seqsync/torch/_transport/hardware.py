@@ -17,7 +17,9 @@ import torch
 from seqsync.torch._transport.group import Group
 
 FAST = 10e9 / 8  # bytes per second. From here on, a daemon's own estimate applies.
-_PROBE_BYTES, _PROBE_SECONDS, _PROBES = (1 << 16, 1 << 18, 1 << 20, 1 << 22), 0.05, 3
+_PROBE_BYTES = (1 << 16, 1 << 18, 1 << 20, 1 << 22)
+_PROBE_SECONDS = 0.05
+_PROBES = 3
 # A link never exceeds its nominal speed, but may stay far below it.
 _ROUNDS_UP_FROM = 0.25
 
@@ -91,7 +93,9 @@ def _measure(group: Group, nodes: list[int]) -> float:
 def _transfer(group: Group, nodes: list[int], size: int) -> float:
     """The seconds of the best of a few rounds in which each node sends `size` bytes to the next."""
     ring = [nodes.index(node) for node in dict.fromkeys(nodes)]
-    send, receive, times = [0] * group.size, [0] * group.size, []
+    send = [0] * group.size
+    receive = [0] * group.size
+    times = []
     if group.rank in ring:
         at = ring.index(group.rank)
         send[ring[(at + 1) % len(ring)]] = receive[ring[at - 1]] = size // 8

@@ -27,7 +27,8 @@ class HostExchange(Exchange):
 
     def __init__(self, job: Job, layer: Layer, call: int, k: Tensor, v: Tensor) -> None:
         super().__init__(layer, len(k))
-        self.job, self.step = job, job.step
+        self.job = job
+        self.step = job.step
         self.index = job.layers[layer][call % len(job.layers[layer])]
         with self.reading():
             planes = self._planes("layer_buffer", self.rows, layer.dtype)
@@ -37,7 +38,8 @@ class HostExchange(Exchange):
 
     def _planes(self, name: str, rows: int, dtype: torch.dtype, *arguments: int) -> list[Tensor]:
         """The first `rows` rows of the K and V planes that the C function `name` gives."""
-        k, v = ctypes.c_void_p(), ctypes.c_void_p()
+        k = ctypes.c_void_p()
+        v = ctypes.c_void_p()
         self.job.session.call(name, self.step, self.index, *arguments, *map(ctypes.byref, (k, v)))
         return [
             borrow(plane.value, (rows, self.layer.kv_heads, dim), dtype)
@@ -70,8 +72,10 @@ class HostExchange(Exchange):
 
 class HostTransport(Transport):
     def __init__(self, job: Job) -> None:
-        self._job, self._session = job, job.session
-        self.rank, self.size = job.session.rank, job.session.world_size
+        self._job = job
+        self._session = job.session
+        self.rank = job.session.rank
+        self.size = job.session.world_size
         self.first_rank = job.session.first_rank
         self._published: list[HostExchange] = []
 
@@ -90,7 +94,8 @@ class HostTransport(Transport):
             x.detach().copy_(host[0])
 
     def all_reduce(self, x: Tensor, op: Literal["sum", "max"] = "sum") -> Tensor:
-        host, code = on_host(x), _c.SUM if op == "sum" else _c.MAX
+        host = on_host(x)
+        code = _c.SUM if op == "sum" else _c.MAX
         result = torch.empty_like(host)
         self._collective("all_reduce_among", host, result, x.numel(), summable(x.dtype), code)
         return result.to(x.device)
@@ -103,7 +108,8 @@ class HostTransport(Transport):
         return result.to(x)
 
     def reduce_scatter(self, x: Tensor, counts: Sequence[int]) -> Tensor:
-        host, sizes = on_host(x), _counts(counts, math.prod(x.shape[1:]))
+        host = on_host(x)
+        sizes = _counts(counts, math.prod(x.shape[1:]))
         result = host.new_empty(counts[self.rank], *x.shape[1:])
         self._collective("reduce_scatter", host, result, sizes, summable(x.dtype), _c.SUM)
         return result.to(x)
@@ -112,7 +118,8 @@ class HostTransport(Transport):
         host, width = _movable(x)
         assert len(host) == sum(send)
         result = host.new_empty(sum(receive), *x.shape[1:])
-        sent, received = _ranges(send, width), _ranges(receive, width)
+        sent = _ranges(send, width)
+        received = _ranges(receive, width)
         self._collective("all_to_all", host, sent, result, received, _c.BF16)
         return result.to(x)
 

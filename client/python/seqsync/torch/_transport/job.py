@@ -37,7 +37,8 @@ from seqsync.torch._transport.layout import Layout
 from seqsync.torch._transport.ranges import ranged
 
 # A gradient is a spike at so many times its usual size, which may grow by this factor in a step.
-_SPIKE, _GROWTH = 4, 1.25
+_SPIKE = 4
+_GROWTH = 1.25
 _tile_fields = operator.attrgetter(*Tile._fields)
 
 
@@ -110,7 +111,8 @@ class Job:
 
     def add(self, layer: Layer, count: int) -> None:
         """Registers `layer` until there are `count` of it. Collective, between steps."""
-        missing, first = count - len(self.layers.get(layer, ())), ctypes.c_uint32()
+        missing = count - len(self.layers.get(layer, ()))
+        first = ctypes.c_uint32()
         if missing <= 0:
             return
         shape = _c.ExchangeShape(self.space(layer), layer.kv_heads, layer.dim)
@@ -118,7 +120,8 @@ class Job:
             self.layers[layer] = [-1] * count
             return
         if shape.space == _c.SPACE_TOKENS and layer.streams:  # else the plan passes K/V whole
-            shape.heads, shape.split = layer.heads, SPLITS[layer.split]
+            shape.heads = layer.heads
+            shape.split = SPLITS[layer.split]
         described = _c.Layer(
             ctypes.sizeof(_c.Layer), shape, SUMMABLE[layer.dtype], layer.value_dim, 1
         )
@@ -149,11 +152,13 @@ class Job:
         self.session.call(
             "step_begin", self.session, ctypes.byref(described), ctypes.byref(self.step)
         )
-        self.batch, count = batch, ctypes.c_uint32()
+        self.batch = batch
+        count = ctypes.c_uint32()
         self.session.commit = functools.partial(self.commit, math.nan)
         digest = self.session.query("step_plan_digest", self.step)
         if digest != self._digest:  # which is equal on all ranks
-            self._digest, self._schedules = 0, {}
+            self._digest = 0
+            self._schedules = {}
             at = self.session.query("step_chunks", self.step, _c.SPACE_TOKENS, ctypes.byref(count))
             with torch.inference_mode(False):
                 self.layout = Layout.of_ranks(group, _indices(at, count.value), sum(batch.lengths))
@@ -170,7 +175,8 @@ class Job:
 
     @unrecorded
     def _drop_residuals(self) -> None:
-        spikes, self._spikes = self._spikes, {}
+        spikes = self._spikes
+        self._spikes = {}
         for index, elements in sorted(spikes.items()):
             residual = torch.empty(elements, dtype=torch.float32, device="cpu")
             self.session.call("residual_take", self.session, index, residual.data_ptr())
@@ -181,7 +187,8 @@ class Job:
     def schedule(self, layer: Layer, speeds: Speeds, pads: bool) -> Schedule:
         """For a layer on the device. Collective, unless the latest plans have been equal."""
         if layer not in self._schedules:
-            batch, group = self.batch, self.layout.group
+            batch = self.batch
+            group = self.layout.group
             assert batch
             rows = [
                 [t.q_first, t.q_first + t.q_count, t.k_first, t.k_first + t.k_count]
@@ -209,14 +216,18 @@ class Job:
 
     def temporal_indices(self) -> Tensor:
         """The tokens of this rank in the temporal layout. Collective."""
-        address, count, rows = ctypes.c_void_p(), ctypes.c_uint32(), ctypes.c_int64()
+        address = ctypes.c_void_p()
+        count = ctypes.c_uint32()
+        rows = ctypes.c_int64()
         self.session.call("places_chunks", self.step, *map(ctypes.byref, (address, count, rows)))
         return _indices(address.value, count.value)
 
     @ranged("wait")
     def commit(self, loss: float) -> None:
         report = _c.Attestation(ctypes.sizeof(_c.Attestation), len(self.layout.mine), -1, loss=loss)
-        step, self.step, self.batch = self.step, ctypes.c_void_p(), None
+        step = self.step
+        self.step = ctypes.c_void_p()
+        self.batch = None
         self.session.commit = None
         self.session.call("step_commit", step, ctypes.byref(report), None)
 

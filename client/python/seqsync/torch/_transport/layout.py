@@ -101,7 +101,8 @@ class Layout:
     def _route(self, target: Layout) -> _Route | None:
         if target is self or all(map(torch.equal, self.held, target.held)):
             return None
-        rank, size = self.group.rank, self.group.size
+        rank = self.group.rank
+        size = self.group.size
         owner = torch.full((self.total + 1,), -1, device="cpu")
         for holder, rows in enumerate(self.held):
             owner[rows] = holder
@@ -112,7 +113,8 @@ class Layout:
         send = [row[rows[x == rank]] for rows, x in zip(target.held, sources, strict=True)]
         receive = [(sources[rank] == holder).nonzero()[:, 0] for holder in range(size)]
         send[rank] = receive[rank] = row[:0]
-        arriving, order = torch.cat(receive), row[target.mine]
+        arriving = torch.cat(receive)
+        order = row[target.mine]
         end = len(self.mine) + len(arriving)
         order[arriving] = torch.arange(len(self.mine), end, device="cpu")
         order[zeros := sources[rank] < 0] = end
@@ -126,7 +128,8 @@ class Layout:
         `starts` are the first rows of the sequences, and the end. Rows beyond the ends of a
         sequence have the index `total`, which no rank holds.
         """
-        held, own = [], self.mine
+        held = []
+        own = self.mine
         for rank, rows in enumerate(self.held):
             sequence = torch.searchsorted(starts, rows, right=True) - 1
             begins = (rows.diff(prepend=rows[:1] - 2) != 1) | (rows == starts[sequence])
@@ -134,7 +137,8 @@ class Layout:
             sizes = first.diff(append=first.new_tensor([len(rows)])) + left + right
             each = torch.repeat_interleave(sizes)
             offsets = torch.arange(len(each), device="cpu") - (sizes.cumsum(0) - sizes)[each]
-            padded, sequence = rows[first][each] - left + offsets, sequence[first][each]
+            padded = rows[first][each] - left + offsets
+            sequence = sequence[first][each]
             inside = (padded >= starts[sequence]) & (padded < starts[sequence + 1])
             held.append(padded.masked_fill(~inside, self.total))
             if rank == self.group.rank:

@@ -36,7 +36,8 @@ def upload(index: torch.Tensor, device: torch.device) -> torch.Tensor:
     """
     if device.type != "cuda" or index.is_cuda:
         return index.to(device)
-    copies, stream = vars(index).setdefault("uploads", {}), torch.cuda.current_stream(device)
+    copies = vars(index).setdefault("uploads", {})
+    stream = torch.cuda.current_stream(device)
     if (key := (stream.device, stream.stream_id)) not in copies:
         copies[key] = _upload(index, device)
     result: torch.Tensor = copies[key]

@@ -264,7 +264,8 @@ class Progress(Session):
                 with self._sleeping:
                     if self._failure:
                         return
-                    before, seen = seen, _c.function("collective_sleep")(self, seen, _SLEEP_MS)
+                    before = seen
+                    seen = _c.function("collective_sleep")(self, seen, _SLEEP_MS)
                 with self.lock:
                     if not self._failure:
                         self._advance(idle=seen == before)
