@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from launch_support import SEQCTL, TORCHRUN, Place, finish, line, network, until
 
-from seqsync._rendezvous import _join_timeout
 from seqsync._library import NATIVE
+from seqsync._rendezvous import _join_timeout
 
 
 @pytest.fixture
