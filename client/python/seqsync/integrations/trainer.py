@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 import inspect
+import math
 import sys
 from collections.abc import Callable
+from importlib.metadata import version
 from typing import Any
 
+import torch
 import transformers.trainer
 from accelerate import utils
 from torch import Tensor, nn
+from transformers import Trainer, TrainerCallback
 
 import seqsync.torch
 from seqsync.errors import UnsupportedError
 from seqsync.integrations import require
 from seqsync.integrations.accelerate import skip_first_batches
+from seqsync.integrations.collectives import script
 
 _MODELS = "model", "ref_model", "teacher_model"
 
@@ -52,6 +58,56 @@ def attach(trainer: Any, **options: Any) -> None:
         _count_generations(args, size, accelerator.num_processes)
     for name in ("training_step", "prediction_step") if sources else ():
         setattr(trainer, name, _gathering_groups(getattr(trainer, name), accelerator, sources))
+    if size > 1:
+        trainer.add_callback(_LossScaleCheck(trainer))
+
+
+class _LossScaleCheck(TrainerCallback):  # type: ignore[misc]
+    """Refuses to train if Trainer would scale the loss wrongly.
+
+    Trainer divides the loss by the gathered number of tokens, and multiplies it by
+    `accelerator.num_processes`. Both must count groups. That attribute counts processes when
+    accelerate itself reads it, so code that moves between the two libraries can change the scale.
+    """
+
+    def __init__(self, trainer: Trainer) -> None:
+        self._trainer = trainer
+
+    def on_train_begin(self, *args: object, **kwargs: object) -> None:
+        has_shares = script.has_shares
+        scale = _loss_scale(self._trainer)
+        script.has_shares = has_shares  # The script's next gather is still to be checked.
+        if not math.isclose(scale, 1, rel_tol=1e-2):
+            raise UnsupportedError(
+                f"with transformers {version('transformers')} and accelerate "
+                f"{version('accelerate')}, Trainer would multiply the loss and the gradients by "
+                f"{scale:g}; upgrade seqsync, or install earlier versions of these"
+            )
+
+
+def _loss_scale(trainer: Trainer) -> float:
+    """Returns Trainer's loss for one token in each group whose loss is 1. Collective.
+
+    It runs on a plain Trainer with the same settings, since the script's model and overridden
+    methods need real batches.
+    """
+    plain: Any = object.__new__(Trainer)
+    for name, value in vars(trainer).items():
+        if not callable(getattr(Trainer, name, None)):
+            vars(plain)[name] = value
+    plain.model_accepts_loss_kwargs = True
+    plain.compute_loss_func = None
+    plain.label_smoother = None
+    plain.args = copy.copy(trainer.args)
+    plain.args.past_index = -1  # Otherwise transformers 4 reads a second output.
+    device = trainer.args.device
+
+    def model(num_items_in_batch: Tensor, **inputs: Tensor) -> dict[str, Tensor]:
+        return {"loss": torch.ones((), device=device) / num_items_in_batch}
+
+    batch = {"labels": torch.tensor([[-100, 0]], device=device)}  # one token, shifted or not
+    _, tokens = plain.get_batch_samples(iter([batch]), 1, device)
+    return float(plain.compute_loss(model, batch, num_items_in_batch=tokens))
 
 
 def _count_generations(args: Any, size: int, groups: int) -> None:
