@@ -11,6 +11,7 @@ from typing import Any
 from torch import nn
 
 from seqsync.torch._compat import uncompiled
+from seqsync.torch._models import tracebacks
 
 _COPIED = "__module__", "__name__", "__qualname__", "__doc__"  # attributes, all of which pickle
 
@@ -59,16 +60,18 @@ def is_wrapped(module: nn.Module, wrapper: Wrapper) -> bool:
 @functools.partial(uncompiled, recursive=False)
 def run(wrapper: Wrapper, module: nn.Module, inner: Any, /, *args: Any, **kwargs: Any) -> Any:
     wrapping = _start(wrapper, module, args, kwargs)
-    is_done, value = _resume(wrapping.send, [None])
-    while not is_done:
-        try:
-            result = [inner(*value[0], **value[1])]
-        except BaseException as error:
-            # As a plain argument, the error would form a cycle with its traceback. That would keep
-            # the activations of every checkpoint, which ends its recomputation with an exception.
-            is_done, value = _resume(wrapping.throw, [error])
-        else:
-            is_done, value = _resume(wrapping.send, result)
+    try:
+        is_done, value = _resume(wrapping.send, [None])
+        while not is_done:
+            try:
+                result = [inner(*value[0], **value[1])]
+            except BaseException as error:
+                is_done, value = _resume(wrapping.throw, [error])
+            else:
+                is_done, value = _resume(wrapping.send, result)
+    except Exception as error:
+        tracebacks.shorten(error)
+        raise
     return value
 
 
@@ -79,6 +82,12 @@ def _start(wrapper: Wrapper, module: nn.Module, args: Any, kwargs: Any) -> Wrapp
 
 @uncompiled
 def _resume(resume: Callable[[Any], Any], value: list[Any]) -> tuple[bool, Any]:
+    """Returns whether the wrapper has ended, and what it has returned or yielded.
+
+    It takes the value for the wrapper out of a list. As a plain argument, an exception would form a
+    cycle with its traceback. That would keep the activations of every checkpoint, which ends its
+    recomputation with an exception.
+    """
     try:
         return False, resume(value.pop())
     except StopIteration as stop:
