@@ -1,9 +1,14 @@
-"""Keeps the names that pickles of released versions contain importable."""
+"""Lets the pickled models of released versions load and train.
+
+A pickle names the classes of its objects, and the functions and methods that wrap its modules.
+This module provides the names that the rest of the package no longer has.
+"""
 
 from __future__ import annotations
 
 import importlib
 import sys
+from collections.abc import Generator
 from types import ModuleType
 from typing import Any
 
@@ -20,6 +25,9 @@ _MOVED = {
     },
 }
 
+# The methods with which an adapter of commit a3e76d3 has wrapped a model and its modules.
+_ADAPTER_METHODS = "_root", "_layer", "_switch", "_split_point", "_norm", "_head"
+
 
 class Retired:
     """An object that today's adapter drops."""
@@ -28,13 +36,36 @@ class Retired:
 class _Moved(ModuleType):
     """Imports today's module only when a pickle asks, since that may import transformers."""
 
-    def __getattr__(self, name: str) -> Any:
-        if not (path := _MOVED[self.__name__.rpartition(".")[2]].get(name)):
+    def __getattr__(self, name: str) -> object:
+        paths = _MOVED[self.__name__.removeprefix("seqsync.torch.")]
+        if name not in paths:
             raise AttributeError(name)
-        module, _, name = path.rpartition(".")
-        return getattr(importlib.import_module(f"seqsync.torch.{module}"), name)
+        return _resolve(paths[name])
+
+
+def _resolve(path: str) -> Any:
+    module, _, name = path.rpartition(".")
+    return getattr(importlib.import_module(f"seqsync.torch.{module}"), name)
+
+
+def _root(
+    adapter: Any, module: object, args: object, kwargs: object
+) -> Generator[object, object, object]:
+    """Stands for all `_ADAPTER_METHODS`. Its first call gives the model today's wrappers.
+
+    A model that is pickled again looks this function up on the adapter, by its name.
+    """
+    if adapter.roots:
+        return (yield args, kwargs)
+    adapter.install()
+    enter = _resolve("_models.adapter.enter")
+    return (yield from enter(module, args, kwargs))
 
 
 def install() -> None:
     for name in _MOVED:
         sys.modules[f"seqsync.torch.{name}"] = _Moved(f"seqsync.torch.{name}")
+    # A subclass would not do: commit 5f1cce2 stores such a model again with `Adapter` itself.
+    adapter_class = _resolve("_models.adapter.Adapter")
+    for name in _ADAPTER_METHODS:
+        setattr(adapter_class, name, _root)

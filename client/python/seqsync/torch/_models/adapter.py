@@ -212,15 +212,6 @@ class Adapter:
         with self.unsplit():
             return (yield args, kwargs)
 
-    def _root(self, module: nn.Module, args: Any, kwargs: Any) -> Wrapping:
-        """In pickles of commit a3e76d3, this wraps the model, and the methods below its modules."""
-        if self.roots:
-            return (yield args, kwargs)
-        self.install()
-        return (yield from enter(module, args, kwargs))
-
-    _layer = _switch = _split_point = _norm = _head = _root
-
     def run(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Wrapping:
         """An outermost call of `module`."""
         if self._is_around_root(module):  # PEFT calls the root's `forward`, and not the root
