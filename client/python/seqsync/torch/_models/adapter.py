@@ -24,7 +24,8 @@ from seqsync.torch._models import frameworks, hooks, outputs
 from seqsync.torch._models.comparison import Comparison, step_of_call
 from seqsync.torch._models.family import Family, Hints
 from seqsync.torch._models.global_loss import with_global_loss
-from seqsync.torch._models.report import RecordedCall, StepRecord, largest_gather
+from seqsync.torch._models.record import RecordedCall, StepRecord
+from seqsync.torch._models.report import largest_gather
 from seqsync.torch._models.structure import Inputs, as_arguments, by_name, map_tensors, tensors_of
 from seqsync.torch._models.unsplit_flops import LayerFlops
 from seqsync.torch._models.wrap import Wrapping, is_wrapped, patched, wrap, wrapped

@@ -14,11 +14,11 @@ from torch import Tensor, nn
 
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch import _compat
-from seqsync.torch._core import replicas, streams
+from seqsync.torch._core import replicas
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.internal import Control
+from seqsync.torch._models import model_state
 from seqsync.torch._models.structure import map_tensors, tensors_of
-from seqsync.torch._models.wrap import Wrapping, patched, wrapped
 from seqsync.torch._sharded.custom import whole
 from seqsync.torch._transport.group import Group
 
@@ -70,7 +70,7 @@ class Comparison:
             )
             return wide._summary(expected)
         if any(self._everyone.objects(expected.has_drawn)):
-            with _evaluating(self.model):
+            with model_state.evaluating(self.model):
                 without_dropout, remaining = self._compare()
             if remaining is None:
                 warn(
@@ -78,7 +78,7 @@ class Comparison:
                     "differ, as they do if dropout draws other masks; set it to 0 for a full check"
                 )
                 return self._summary(without_dropout)
-            with _evaluating(self.model):
+            with model_state.evaluating(self.model):
                 raise self._mismatch(remaining)
         raise self._mismatch(difference)
 
@@ -107,7 +107,7 @@ class Comparison:
         def note_dtypes(_: str, output: Any) -> None:  # which autocast may lower
             dtypes.update(x.dtype for x in tensors_of(output).values())
 
-        with _watching(self.model, note_dtypes):
+        with model_state.watching(self.model, note_dtypes):
             expected = self._run(split=False)
         has_tf32 = torch.get_float32_matmul_precision() != "highest"
         has_convolution = any("Conv" in type(m).__name__ for m in self.model.modules())
@@ -126,7 +126,7 @@ class Comparison:
             return False
         is_ddp = isinstance(self.model, nn.parallel.DistributedDataParallel)
         no_sync: Any = self.model.no_sync if is_ddp else contextlib.nullcontext
-        with _widened(self.model), no_sync():
+        with model_state.widened(self.model), no_sync():
             try:
                 self._run(split=False)
             except Error:
@@ -140,7 +140,7 @@ class Comparison:
     def _trial(self, split: bool) -> Iterator[None]:
         control = Control(self.context)
         history = control.history
-        with _restoring(self.model, weights=not self._is_sharded), torch.enable_grad():
+        with model_state.restoring(self.model, weights=not self._is_sharded), torch.enable_grad():
             with contextlib.nullcontext() if split else self.unsplit():
                 yield
         control.commit()
@@ -223,7 +223,7 @@ class Comparison:
                 if x.is_floating_point() and (x.ndim or not self.per_rank):
                     outputs[name, path, x.shape] = whole(x).detach().to("cpu", copy=True)
 
-        with self._trial(split), _watching(self.model, record):
+        with self._trial(split), model_state.watching(self.model, record):
             self.step()
         return outputs
 
@@ -268,81 +268,3 @@ def _norm(x: Tensor) -> float:
 def _random_states() -> list[Tensor]:
     on_gpu = [torch.cuda.get_rng_state()] if torch.cuda.is_initialized() else []
     return [torch.get_rng_state(), *on_gpu]
-
-
-@contextlib.contextmanager
-def _watching(model: nn.Module, see: Callable[[str, Any], None]) -> Iterator[None]:
-    with contextlib.ExitStack() as stack:
-        for name, module in model.named_modules():
-
-            def hook(_: nn.Module, args: Any, output: Any, name: str = name) -> None:
-                see(name, output)
-
-            if not isinstance(module, torch.jit.ScriptModule):
-                stack.callback(module.register_forward_hook(hook).remove)
-        yield
-
-
-@contextlib.contextmanager
-def _widened(model: nn.Module) -> Iterator[None]:
-    """Replaces parameters, buffers and inputs in 16 bits with copies in f32.
-
-    DDP keeps its hooks on the original parameters.
-    """
-    copies: dict[int, Tensor] = {id(x): x.float() for x in model.buffers() if _is_narrow(x)}
-    for p in filter(_is_narrow, model.parameters()):
-        copies[id(p)] = nn.Parameter(p.detach().float(), p.requires_grad)
-    with contextlib.ExitStack() as stack:
-        stack.enter_context(patched(model, "forward", wrapped(model, _with_wide_inputs)))
-        for module in model.modules():
-            tables: list[Any] = [_compat.parameters_of(module), _compat.buffers_of(module)]
-            for table in tables:
-                stack.callback(table.update, dict(table))
-                table.update({name: copies.get(id(x), x) for name, x in table.items()})
-        yield
-
-
-def _with_wide_inputs(_: nn.Module, args: Any, kwargs: Any) -> Wrapping:
-    return (yield map_tensors((args, kwargs), lambda _, x: x.float() if _is_narrow(x) else x))
-
-
-def _is_narrow(x: Tensor) -> bool:
-    return x.is_floating_point() and x.itemsize == 2
-
-
-@contextlib.contextmanager
-def _evaluating(model: nn.Module) -> Iterator[None]:
-    modes = {module: module.training for module in model.modules()}
-    for module in modes:
-        module.training = False
-    try:
-        yield
-    finally:
-        for module, mode in modes.items():
-            module.training = mode
-
-
-@contextlib.contextmanager
-def _restoring(model: nn.Module, weights: bool) -> Iterator[None]:
-    """The block starts without gradients, and its changes to tensors and streams are undone."""
-    parameters = list(model.parameters()) if weights else []
-    gradients = [p.grad for p in parameters]
-    buffers = {module: dict(_compat.buffers_of(module)) for module in model.modules()}
-    tensors = [x for x in (*parameters, *model.buffers()) if x.layout == torch.strided]
-    values = [x.detach().to("cpu", copy=True) for x in tensors]
-    device = torch.device("cuda" if torch.cuda.is_initialized() else "cpu")
-    rewind_streams = streams.snapshot(device)
-    for p in parameters:
-        p.grad = None
-    try:
-        yield
-    finally:
-        rewind_streams()
-        for module, own in buffers.items():
-            _compat.buffers_of(module).update(own)
-        for x, value in zip(tensors, values, strict=True):
-            if not torch.equal(x.detach().cpu(), value):
-                x.data.copy_(value)
-        for p, gradient in zip(parameters, gradients, strict=True):
-            p.grad = gradient
-        torch.clear_autocast_cache()

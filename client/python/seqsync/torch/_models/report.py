@@ -2,28 +2,14 @@
 
 from __future__ import annotations
 
-import weakref
-from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
-import torch
-from torch import Tensor, nn
-
-from seqsync.errors import warn
-from seqsync.torch import _compat
-from seqsync.torch._core.context import Context
-from seqsync.torch._models.unsplit_flops import LAYERS
 from seqsync.torch._plan.workload import Speeds
-from seqsync.torch._sharded.activations import Measurement, Totals
 from seqsync.torch._sharded.call import SplitCall
-from seqsync.torch._sharded.observer import RULE_REMEDY
-from seqsync.torch._sharded.tensor import Sharded, entries
 
 _LISTED = 5
-_MEASURED_CALLS = 1024  # of one step, which never ends if the script runs no backward pass
-_NOTABLE_BYTES = 512 << 10  # fewer are not worth a warning
-_LOST_SHARE = 0.4  # of the memory that splitting could save; losing more draws a warning
+NOTABLE_BYTES = 512 << 10  # fewer are not worth a warning
 
 
 class Gather(NamedTuple):
@@ -83,201 +69,21 @@ class Report(_Figures):
         if not self.split_calls:
             return "\n".join(lines)
         lines += self._shares()
-        if self.gathered_afterwards >= _NOTABLE_BYTES:
+        if self.gathered_afterwards >= NOTABLE_BYTES:
             lines.append(
-                f"the step saves less than that: {_size(self.gathered_afterwards)} were gathered "
+                f"the step saves less than that: {format_size(self.gathered_afterwards)} were gathered "
                 "after the call, and the work on them is not counted"
             )
         lines.append(
-            f"{_size(self.bytes_moved)} came from other ranks in the last split call, besides the "
+            f"{format_size(self.bytes_moved)} came from other ranks in the last split call, besides the "
             "K/V of attention"
         )
         lines.append("largest gathers:" if self.gathers else "nothing was gathered")
         listed = self.gathers[:_LISTED]
-        lines += [f"{_size(x.bytes):>12}  {x.operator} at {x.source}" for x in listed]
+        lines += [f"{format_size(x.bytes):>12}  {x.operator} at {x.source}" for x in listed]
         if others := {x.operator for x in self.gathers} - {x.operator for x in listed}:
             lines.append(f"also on gathered operands: {', '.join(sorted(others))}")
         return "\n".join(lines)
-
-
-class StepRecord:
-    """The outermost calls of the latest step, which ends with a backward pass.
-
-    Without gradients, as in evaluation, it ends when a module is split for the second time.
-    """
-
-    def __init__(self) -> None:
-        self.has_warned = False
-        self._ranks = 1
-        self._step = 1  # counts training steps
-        self._measured_step = 0
-        self._activations: Totals | None = None  # of that step
-        self._flops_between = 0
-        # Unsplit calls without gradients since the end of the step. They may be an evaluation after
-        # it or a frozen encoder before the next, so they are reported with both.
-        self._between: Counter[tuple[str, str]] = Counter()
-        self._begin()
-
-    def _begin(self) -> None:
-        self._has_ended = False
-        self._trains = False
-        self._flops: Counter[bool] = Counter()  # by whether they were split
-        self._flops[False] = self._flops_between
-        self._flops_between = 0
-        self._gathers: Counter[tuple[str, str]] = Counter()  # bytes, by operator and source line
-        self._called: weakref.WeakSet[nn.Module] = weakref.WeakSet()
-        self._split: Counter[int] = Counter()  # calls, by the id of the module
-        self._unsplit: Counter[tuple[str, str]] = self._between  # calls, by module and reason
-        self._between = Counter()
-
-    @property
-    def is_empty(self) -> bool:
-        return not (self._split or self._unsplit)
-
-    def end(self, _grad: Tensor | None = None) -> None:
-        if self._has_ended:
-            return
-        self._has_ended = True
-        is_measured = self._step.bit_count() == 1
-        self._step += 1
-        if self.has_warned or not (is_measured and self._split and self._ranks > 1):
-            return
-        if text := self._lost_time() or self._lost_memory():
-            self.has_warned = True
-            warn(f"a training step {text}; seqsync.torch.explain(model) says why")
-
-    def _lost_memory(self) -> str | None:
-        totals = self._activations
-        if totals is None or totals.in_one_process < _NOTABLE_BYTES:
-            return None
-        share = totals.kept / totals.in_one_process
-        best = 1 / self._ranks
-        if share - best < _LOST_SHARE * (1 - best):
-            return None
-        if totals.unsplit.total() < _LOST_SHARE * totals.kept:  # the plan gave it more tokens
-            return None
-        ((cause, nbytes),) = totals.unsplit.most_common(1)
-        return (
-            f"saves little memory: this rank of {self._ranks} keeps about {share:.0%} of the "
-            f"activations of one process; the largest cause is {_size(nbytes)} for {cause.name}; "
-            f"{cause.remedy}"
-        )
-
-    def _lost_time(self) -> str | None:
-        kernel = next(iter(self._kernels()), None)
-        if kernel is None or kernel.bytes < _NOTABLE_BYTES:
-            return None
-        return (
-            f"saves no time in {kernel.operator} at {kernel.source}, which every rank runs on "
-            f"{_size(kernel.bytes)} of gathered operands; {RULE_REMEDY}, which also takes an "
-            "equal function of PyTorch's operators"
-        )
-
-    def _kernels(self) -> list[Gather]:
-        gathers = (Gather(*where, nbytes) for where, nbytes in self._gathers.most_common())
-        return [x for x in gathers if _is_kernel(x.operator)]
-
-    def measurement(self, module: nn.Module) -> Measurement | None:
-        """Measuring slows the host down, so only training steps 1, 2, 4, 8 and so on have one."""
-        if self._step.bit_count() > 1 or not torch.is_grad_enabled() or _compat.in_backward():
-            return None
-        is_long = (
-            not self._has_ended and self._split.total() + self._unsplit.total() > _MEASURED_CALLS
-        )
-        is_lazy = any(map(nn.parameter.is_lazy, module.parameters()))
-        if self._measured_step != self._step:
-            self._measured_step = self._step
-            self._activations = Totals()
-        if is_long or is_lazy or not _compat.SHOWS_SAVED_TENSORS:
-            self._activations = None
-        return Measurement(module) if self._activations else None
-
-    def add_activations(self, measurement: Measurement, outputs: Iterable[Tensor]) -> None:
-        plain = [y for x in outputs for y in (entries(x) if type(x) is Sharded else [x])]
-        totals = measurement.finish(plain)
-        if totals and self._activations:
-            self._activations.add(totals)
-        else:
-            self._activations = None
-
-    def add_split(self, module: nn.Module, call: SplitCall) -> None:
-        if _compat.in_backward():  # a checkpoint repeats a call that has been counted
-            return
-        if self._has_ended or (id(module) in self._split and not self._trains):
-            self._begin()
-        self._trains |= torch.is_grad_enabled()
-        self._split[id(module)] += 1
-        self._flops.update(call.flops)
-        self._gathers.update(call.gathers)
-        self._called.add(module)
-        self._ranks = call.group.size
-
-    def add_unsplit(
-        self, module: nn.Module, reason: str, trained: Sequence[Tensor] = (), flops: int = 0
-    ) -> None:
-        """`trained` are the outputs through which a backward pass may enter the call."""
-        if _compat.in_backward():
-            return
-        if self._has_ended and not trained:
-            self._between[type(module).__name__, reason] += 1
-            self._flops_between += flops
-            return
-        if self._has_ended:
-            self._begin()
-        self._trains |= bool(trained)
-        self._unsplit[type(module).__name__, reason] += 1
-        self._flops[False] += flops
-        self._called.add(module)
-        for x in trained:
-            x.register_hook(self.end)
-
-    def report(self, model: nn.Module, latest: SplitCall | None) -> Report:
-        """Traffic and gathers are those of the `latest` split call, with later reads of it."""
-        share = self._flops[True] / max(self._flops.total(), 1)
-        if latest is None or not self._split:
-            report = Report(share, 0, [])
-        else:
-            gathers = [Gather(*where, nbytes) for where, nbytes in latest.gathers.most_common()]
-            report = Report(share, latest.bytes_moved, gathers)
-            report.gathered_afterwards = latest.gathered_afterwards
-        report.split_calls = self._split.total()
-        unsplit = self._unsplit + self._between
-        report.unsplit = [Unsplit(*key, calls) for key, calls in unsplit.most_common()]
-        report.kernels = self._kernels()
-        report.other_layers = self._other_layers(model)
-        if self._trains and self._activations and self._activations.in_one_process:
-            report.activation_share = self._activations.kept / self._activations.in_one_process
-            report.measured_step = self._measured_step
-        return report
-
-    def _other_layers(self, model: nn.Module) -> list[str]:
-        """Those outside the step's calls. Calls of a single layer go unseen."""
-        inside = {layer for module in self._called for layer in module.modules()}
-        layers = model.named_modules()
-        return [name for name, x in layers if isinstance(x, LAYERS) and x not in inside]
-
-
-def _is_kernel(operator: str) -> bool:
-    """Whether the operator comes from outside PyTorch, so that its FLOPs are unknown."""
-    if operator in ("whole", "BackwardHookFunction") or operator.startswith(
-        ("the output", "aten.")
-    ):
-        return False
-    namespaces = Tensor, torch, nn.functional, torch.distributed, torch.ops.aten
-    return not any(hasattr(namespace, operator.rstrip("=")) for namespace in namespaces)
-
-
-class RecordedCall(SplitCall):
-    """A split call whose backward pass ends the step of `record`."""
-
-    def __init__(self, context: Context, record: StepRecord) -> None:
-        super().__init__(context)
-        self._record = record
-
-    def enter_backward(self) -> None:
-        super().enter_backward()
-        if _compat.in_backward():
-            self._record.end()
 
 
 def largest_gather(call: SplitCall) -> str:
@@ -286,7 +92,7 @@ def largest_gather(call: SplitCall) -> str:
         return ""
     (operator, source), nbytes = call.gathers.most_common(1)[0]
     return (
-        f"its largest gather is {_size(nbytes)} for {operator} at {source}; if that operator "
+        f"its largest gather is {format_size(nbytes)} for {operator} at {source}; if that operator "
         "does not mix tokens, give it a rule with seqsync.torch.register_rule; "
     )
 
@@ -301,5 +107,5 @@ def describe_link(speeds: Speeds, is_given: bool) -> str:
     )
 
 
-def _size(nbytes: int) -> str:
+def format_size(nbytes: int) -> str:
     return f"{nbytes / (1 << 20):.1f} MiB" if nbytes >= 1 << 20 else f"{nbytes / 1024:.1f} KiB"
