@@ -1,4 +1,4 @@
-"""Writes the files of this folder. Run it with the wheel of commit a3e76d3, never a later one:
+"""Writes the files of commit a3e76d3. Run it with the wheel of that commit, never a later one:
 
     for part in pickles elastic interface; do
         seqctl run -n 1 -w 2 -- python tests/python/release/store.py $part

@@ -1,7 +1,9 @@
-"""Jobs that the first release stored load, are split, and go on with that release's numbers."""
+"""Jobs that a release stored load, are split, and go on with that release's numbers."""
 
 import importlib.metadata
+import io
 import pickle
+import zlib
 
 import pytest
 import torch
@@ -28,15 +30,25 @@ SHARDED = {
     "wan": "blocks.0.attn1.to_q",
     "mmdit": "img_in",
     "explicit": "",
+    "plain": "0",
 }
+JOBS = [
+    *(("a3e76d3", name) for name in ("llama", "bloom", "wan", "mmdit", "explicit")),
+    *(("5f1cce2", name) for name in ("llama", "bloom", "plain", "mmdit")),
+]
+# For each release, the file that says how its jobs went on.
+CONTINUED = {"a3e76d3": "continued.pt", "5f1cce2": "5f1cce2.pt"}
 
 
 def numbers(name):
     return torch.load(FOLDER / name, weights_only=True)
 
 
-def unpickled(name):
-    return torch.load(FOLDER / f"{name}.pt", weights_only=False)
+def unpickled(release, name):
+    if release == "a3e76d3":
+        return torch.load(FOLDER / f"{name}.pt", weights_only=False)
+    compressed = bytes(numbers(CONTINUED[release])[name]["pickle"].tolist())
+    return torch.load(io.BytesIO(zlib.decompress(compressed)), weights_only=False)
 
 
 def count_rows(module):
@@ -57,9 +69,12 @@ def assert_split(rows):
     assert sum(rows) == TOKENS and min(rows) >= TOKENS // 4, rows
 
 
-def go_on(name):
-    job, expected = unpickled(name), numbers("continued.pt")[name]
-    model, batches, first = job["model"], expected["batches"], expected["batches"][0]
+def go_on(release, name):
+    job = unpickled(release, name)
+    expected = numbers(CONTINUED[release])[name]
+    model = job["model"]
+    batches = expected["batches"]
+    first = batches[0]
     rows = count_rows(model.get_submodule(SHARDED[name]))
     assert_continues(model, train(job, batches), expected)
     own = rows[-1]
@@ -80,17 +95,17 @@ def go_on(name):
     if name == "llama" and seqsync.torch.rank() == 0:  # one rank alone can generate
         ids = model.generate(first["input_ids"], max_new_tokens=1, do_sample=False)
         assert ids.shape == (1, TOKENS + 1)
-    job = pickle.loads(pickle.dumps(unpickled(name)))  # this version can store it again
+    job = pickle.loads(pickle.dumps(unpickled(release, name)))  # this version can store it again
     assert_continues(job["model"], train(job, batches), expected)
     return own
 
 
-@pytest.mark.parametrize("name", SHARDED)
-def test_a_pickled_job_goes_on(ranks, name):
-    for library, version in numbers("continued.pt")["versions"].items():
+@pytest.mark.parametrize(("release", "name"), JOBS)
+def test_a_pickled_job_goes_on(ranks, release, name):
+    for library, version in numbers(CONTINUED[release])["versions"].items():
         if Version(importlib.metadata.version(library)) < Version(version):
             pytest.skip(f"the pickles hold objects of {library} {version}; this one is older")
-    assert_split(ranks(go_on, name))
+    assert_split(ranks(go_on, release, name))
 
 
 def resume():
