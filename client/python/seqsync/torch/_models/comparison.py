@@ -1,13 +1,21 @@
-"""Runs a training step split and unsplit from the same state, and compares the results."""
+"""Runs a training step split and unsplit from the same state, and compares the results.
+
+A difference need not be a fault. Before it reports one, `Comparison.check` rules out other causes:
+
+    two unsplit runs differ too    the step cannot be repeated
+    the runs agree in f32          the model amplifies the rounding of 16 bits
+    the runs agree in eval mode    dropout draws other masks
+"""
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
+import itertools
 import math
 import sys
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -19,6 +27,7 @@ from seqsync.torch._core.context import Context
 from seqsync.torch._core.internal import Control
 from seqsync.torch._models import model_state
 from seqsync.torch._models.structure import map_tensors, tensors_of
+from seqsync.torch._models.wrap import Args, Kwargs
 from seqsync.torch._sharded.custom import whole
 from seqsync.torch._transport.group import Group
 
@@ -34,6 +43,12 @@ class _Result:
     loss: float
     gradients: dict[str, Tensor]
     has_drawn: bool  # random numbers
+
+
+class _OutputKey(NamedTuple):
+    module: str
+    path: str  # of the tensor in the output of the module
+    shape: torch.Size
 
 
 @dataclasses.dataclass
@@ -52,12 +67,13 @@ class Comparison:
         """Returns a summary, or raises on all ranks. Collective."""
         replicas.check_not_lazy(self.model, "verify")
         Control(self.context).prepare()
-        if self._is_sharded:
+        if self._compares_only_loss:
             warn("verify compares only the loss, since FSDP or the optimizer owns the gradients")
         expected, difference = self._compare()
         if difference is None:
             return self._summary(expected)
-        if self._first(self._difference(self._run(split=False), expected)):
+        between_unsplit_runs = self._difference(self._run(split=False), expected)
+        if self._of_any_rank(between_unsplit_runs):
             raise Error(
                 "verify cannot compare this step, since two unsplit runs of it differ; let it "
                 "use a fresh copy of one batch, and change no other state"
@@ -70,29 +86,33 @@ class Comparison:
             )
             return wide._summary(expected)
         if any(self._everyone.objects(expected.has_drawn)):
-            with model_state.evaluating(self.model):
-                without_dropout, remaining = self._compare()
-            if remaining is None:
-                warn(
-                    "verify has compared the model in eval() mode only: in training mode the runs "
-                    "differ, as they do if dropout draws other masks; set it to 0 for a full check"
-                )
-                return self._summary(without_dropout)
-            with model_state.evaluating(self.model):
-                raise self._mismatch(remaining)
+            return self._check_without_dropout()
         raise self._mismatch(difference)
+
+    def _check_without_dropout(self) -> str:
+        with model_state.evaluating(self.model):
+            expected, difference = self._compare()
+        if difference is not None:
+            with model_state.evaluating(self.model):
+                raise self._mismatch(difference)
+        warn(
+            "verify has compared the model in eval() mode only: in training mode the runs "
+            "differ, as they do if dropout draws other masks; set it to 0 for a full check"
+        )
+        return self._summary(expected)
 
     @property
     def _everyone(self) -> Group:
         return Control(self.context).everyone
 
     @property
-    def _is_sharded(self) -> bool:
+    def _compares_only_loss(self) -> bool:
+        """Whether FSDP or the optimizer owns the gradients."""
         is_fsdp = _compat.is_marked_by_fsdp(self.model.modules())
         return is_fsdp or not Control(self.context).averages
 
-    def _first(self, text: str | None) -> str | None:
-        """The first text that any rank has, so that all take the same branch."""
+    def _of_any_rank(self, text: str | None) -> str | None:
+        """Returns the first text that any rank has, so that all take the same branch."""
         return next(filter(None, self._everyone.objects(text)), None)
 
     def _summary(self, result: _Result) -> str:
@@ -102,27 +122,26 @@ class Comparison:
         )
 
     def _compare(self) -> tuple[_Result, str | None]:
+        """Sets the tolerance, and returns the unsplit result and how the split one differs."""
         dtypes = {p.dtype for p in self.model.parameters()}
 
-        def note_dtypes(_: str, output: Any) -> None:  # which autocast may lower
+        def add_dtypes(_: str, output: object) -> None:  # which autocast may lower
             dtypes.update(x.dtype for x in tensors_of(output).values())
 
-        with model_state.watching(self.model, note_dtypes):
+        with model_state.watching(self.model, add_dtypes):
             expected = self._run(split=False)
-        has_tf32 = torch.get_float32_matmul_precision() != "highest"
-        has_convolution = any("Conv" in type(m).__name__ for m in self.model.modules())
-        if torch.cuda.is_initialized() and (has_tf32 or has_convolution):
+        if _may_use_tf32(self.model):
             dtypes.add(torch.float16)  # which is as precise as TF32
         self.tolerance = max(_TOLERANCES.get(dtype, 0.0) for dtype in dtypes)
         before = self.latest_split()
         actual = self._run(split=True)
         if any(self._everyone.objects(self.latest_split() is before)):
             raise Error("verify has nothing to compare, since the step splits no call of the model")
-        return expected, self._first(self._difference(actual, expected))
+        return expected, self._of_any_rank(self._difference(actual, expected))
 
     def _agrees_in_f32(self) -> bool:
         """Some models amplify rounding, as when a router picks another expert for a token."""
-        if self._is_sharded or all(p.itemsize > 2 for p in self.model.parameters()):
+        if self._compares_only_loss or all(p.itemsize > 2 for p in self.model.parameters()):
             return False
         is_ddp = isinstance(self.model, nn.parallel.DistributedDataParallel)
         no_sync: Any = self.model.no_sync if is_ddp else contextlib.nullcontext
@@ -138,44 +157,56 @@ class Comparison:
 
     @contextlib.contextmanager
     def _trial(self, split: bool) -> Iterator[None]:
+        """Surrounds one run of the step, which must not change later training."""
         control = Control(self.context)
         history = control.history
-        with model_state.restoring(self.model, weights=not self._is_sharded), torch.enable_grad():
+        with (
+            model_state.restoring(self.model, weights=not self._compares_only_loss),
+            torch.enable_grad(),
+        ):
             with contextlib.nullcontext() if split else self.unsplit():
                 yield
         control.commit()
         control.history = history  # later dropout masks depend on it
 
     def _run(self, split: bool) -> _Result:
-        with self._trial(split), torch.set_grad_enabled(not self._is_sharded):
+        with self._trial(split), torch.set_grad_enabled(not self._compares_only_loss):
             before = _random_states()
             loss = self.step()
             if not isinstance(loss, Tensor) or loss.numel() != 1:
                 raise Error("the step of verify must return the loss, a tensor of one element")
             has_drawn = not all(map(torch.equal, before, _random_states()))
-            gradients = {} if self._is_sharded else self._gradients(loss)
+            gradients = {} if self._compares_only_loss else self._gradients(loss)
             value = whole(loss).item()
         if self.per_rank:  # a split call may return the loss of all ranks' samples
             value = sum(self._everyone.objects(value)) / self._everyone.size
         return _Result(value, gradients, has_drawn)
 
     def _gradients(self, loss: Tensor) -> dict[str, Tensor]:
-        """Their means over the ranks, which DDP or `no_sync` may have left for later."""
+        """Returns the gradients' means over the ranks, which DDP or `no_sync` may put off."""
         loss.backward()
         gradients = {}
         for name, p in self.model.named_parameters():
             if p.requires_grad:
-                mine = torch.zeros_like(p) if p.grad is None else p.grad
-                gradients[name] = self._everyone.mean(mine).cpu()
+                local = torch.zeros_like(p) if p.grad is None else p.grad
+                gradients[name] = self._everyone.mean(local).cpu()
         return gradients
 
     def _difference(self, actual: _Result, expected: _Result) -> str | None:
+        """Describes how the results differ, or returns None if it is only by rounding."""
         if not math.isfinite(expected.loss):
             return f"the unsplit loss is {expected.loss}"
         found = []
         # A loss near 0 may be a sum of much larger terms.
-        if not abs(actual.loss - expected.loss) <= self.tolerance / 10 * max(abs(expected.loss), 1):
+        allowed = self.tolerance / 10 * max(abs(expected.loss), 1)
+        if not abs(actual.loss - expected.loss) <= allowed:  # which a NaN fails too
             found.append(f"the loss is {actual.loss:.7g} split and {expected.loss:.7g} unsplit")
+        if of_gradient := self._gradient_difference(actual, expected):
+            found.append(of_gradient)
+        return ", and ".join(found) or None
+
+    def _gradient_difference(self, actual: _Result, expected: _Result) -> str | None:
+        """Describes the first gradient that differs, which is the nearest to the cause."""
         squares = sum(_norm(x) ** 2 for x in expected.gradients.values())
         elements = sum(x.numel() for x in expected.gradients.values())
         for name, gradient in reversed(expected.gradients.items()):  # as the backward pass goes
@@ -183,11 +214,11 @@ class Comparison:
             scale = max(_norm(gradient), least, sys.float_info.min)
             error = _norm(actual.gradients[name] - gradient) / scale
             if not error <= self.tolerance:
-                found.append(f"the gradient of {name} is off by {error:.2%}")
-                break
-        return ", and ".join(found) or None
+                return f"the gradient of {name} is off by {error:.2%}"
+        return None
 
     def _mismatch(self, difference: str) -> Error:
+        """Returns the error for a real difference, with the module where it begins."""
         module = self._first_different_module()
         if module:
             place = f"the first module whose output differs is {module}"
@@ -207,33 +238,36 @@ class Comparison:
             is_computed = x.ne(0).any(-1, keepdim=True) if x.ndim > 1 else torch.tensor(True)
             error = _norm((x - reference).where(is_computed, 0))  # skipped padding is zeros
             if not error <= self.tolerance * _norm(reference):
-                name, _, _ = key
+                name = key.module
                 kind = type(self.model.get_submodule(name)).__name__
                 found.append((position, f"{name or 'the model itself'} ({kind})"))
-        found = [each for own in self._everyone.objects(found[:1]) for each in own]
-        _, first = min(found, default=(0, None))
+        first_by_rank = self._everyone.objects(found[:1])
+        _, first = min(itertools.chain(*first_by_rank), default=(0, None))
         return first
 
-    def _outputs(self, split: bool) -> dict[tuple[str, str, torch.Size], Tensor]:
-        """The outputs of the modules, in the order in which they return."""
+    def _outputs(self, split: bool) -> dict[_OutputKey, Tensor]:
+        """Returns the outputs of the modules, in the order in which they return."""
         outputs = {}
 
-        def record(name: str, output: Any) -> None:
+        def record(name: str, output: object) -> None:
             for path, x in tensors_of(output).items():
                 if x.is_floating_point() and (x.ndim or not self.per_rank):
-                    outputs[name, path, x.shape] = whole(x).detach().to("cpu", copy=True)
+                    key = _OutputKey(name, path, x.shape)
+                    outputs[key] = whole(x).detach().to("cpu", copy=True)
 
         with self._trial(split), model_state.watching(self.model, record):
             self.step()
         return outputs
 
 
-def step_of_call(module: nn.Module, args: Any, kwargs: Any, per_rank: bool) -> Callable[[], Tensor]:
+def step_of_call(
+    module: nn.Module, args: Args, kwargs: Kwargs, per_rank: bool
+) -> Callable[[], Tensor]:
     """Repeats a call on copies of its inputs. If it returns no loss, its outputs give one."""
 
     def step() -> Tensor:
-        own_args, own_kwargs = map_tensors((args, kwargs), _copy)
-        outputs = tensors_of(module.forward(*own_args, **own_kwargs))
+        copied_args, copied_kwargs = map_tensors((args, kwargs), _copy)
+        outputs = tensors_of(module.forward(*copied_args, **copied_kwargs))
         outputs = {path: x for path, x in outputs.items() if x.is_floating_point()}
         # The loss of a split call may cover all ranks' samples, and the other outputs do not.
         if "loss" in outputs and not (per_rank and len(outputs) > 1):
@@ -244,17 +278,27 @@ def step_of_call(module: nn.Module, args: Any, kwargs: Any, per_rank: bool) -> C
                 f"SEQSYNC_VERIFY finds no tensor in the output of {type(module).__name__}; call "
                 "seqsync.torch.verify(model, step)"
             )
-        mask = kwargs.get("attention_mask")
-        terms = []
-        for path, x in outputs.items():
-            x = whole(x).float()
-            if path == "logits" and isinstance(mask, Tensor) and x.shape[:-1] == mask.shape:
-                x = x[mask.bool()]  # those of padding may be zeros
-            target = torch.arange(x.numel(), device=x.device).cos().view(x.shape)
-            terms.append((x - target).square().mean())
-        return torch.stack(terms).sum()
+        return _loss_of_outputs(outputs, kwargs.get("attention_mask"))
 
     return step
+
+
+def _loss_of_outputs(outputs: dict[str, Tensor], mask: object) -> Tensor:
+    """Returns a loss whose target varies by position, so that misplaced tokens show."""
+    terms = []
+    for path, x in outputs.items():
+        x = whole(x).float()
+        if path == "logits" and isinstance(mask, Tensor) and x.shape[:-1] == mask.shape:
+            x = x[mask.bool()]  # those of padding may be zeros
+        target = torch.arange(x.numel(), device=x.device).cos().view(x.shape)
+        terms.append((x - target).square().mean())
+    return torch.stack(terms).sum()
+
+
+def _may_use_tf32(model: nn.Module) -> bool:
+    in_products = torch.get_float32_matmul_precision() != "highest"
+    has_convolution = any("Conv" in type(module).__name__ for module in model.modules())
+    return bool(torch.cuda.is_initialized()) and (in_products or has_convolution)
 
 
 def _copy(_: str, x: Tensor) -> Tensor:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import torch
 from torch import nn
 
@@ -11,13 +13,24 @@ from seqsync.torch._core.internal import Control
 from seqsync.torch._models.adapter import Adapter
 
 
-def _place(model: nn.Module | Context) -> tuple[int, int]:
-    adapter = None if isinstance(model, Context) else Adapter.needed(model)
-    control = Control(adapter.context if adapter else model)  # type: ignore[arg-type]
-    (index, count), group = control.groups, control.group
-    if adapter and adapter.per_rank:
-        return index * group.size + group.rank, count * group.size
-    return index, count
+class _DataParallel(NamedTuple):
+    rank: int
+    size: int
+
+
+def _data_parallel(model: nn.Module | Context) -> _DataParallel:
+    if isinstance(model, Context):
+        control = Control(model)
+        per_rank = False
+    else:
+        adapter = Adapter.needed(model)
+        control = Control(adapter.context)
+        per_rank = adapter.per_rank
+    group_index, group_count = control.groups
+    group = control.group
+    if per_rank:
+        return _DataParallel(group_index * group.size + group.rank, group_count * group.size)
+    return _DataParallel(group_index, group_count)
 
 
 def data_parallel_rank(model: nn.Module | Context) -> int:
@@ -38,7 +51,7 @@ def data_parallel_rank(model: nn.Module | Context) -> int:
         rank = seqsync.torch.data_parallel_rank(model)
         sampler = torch.utils.data.DistributedSampler(dataset, size, rank)
     """
-    return _place(model)[0]
+    return _data_parallel(model).rank
 
 
 def data_parallel_size(model: nn.Module | Context) -> int:
@@ -53,7 +66,7 @@ def data_parallel_size(model: nn.Module | Context) -> int:
     Raises:
         Error: The model is not parallelized.
     """
-    return _place(model)[1]
+    return _data_parallel(model).size
 
 
 def share_random_state(model: nn.Module) -> None:
@@ -70,8 +83,9 @@ def share_random_state(model: nn.Module) -> None:
         Error: The model is not parallelized.
     """
     adapter = Adapter.needed(model)
-    if not (adapter.suspended or adapter.per_rank):
-        devices = (p.device for p in adapter.context.module.parameters() if not p.is_meta)
-        control = Control(adapter.context)
-        control.revive()
-        streams.lend(control.group, next(devices, torch.device("cpu")))
+    if adapter.suspended or adapter.per_rank:
+        return
+    devices = (p.device for p in adapter.context.module.parameters() if not p.is_meta)
+    control = Control(adapter.context)
+    control.revive()
+    streams.lend(control.group, next(devices, torch.device("cpu")))

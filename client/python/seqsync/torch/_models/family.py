@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from torch import nn
+from torch import Tensor, nn
 
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core.inputs import concatenate
 from seqsync.torch._models.structure import Inputs, map_tensors, tensors_of
-from seqsync.torch._models.wrap import Wrapping
+from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
 from seqsync.torch._transport.group import Group
 
 
@@ -29,39 +29,60 @@ class Hints(NamedTuple):
 
 
 class Family:
+    """Serves any module. A subclass adds what is known of the models of one library."""
+
     def prepare(self, model: nn.Module) -> None:
-        """Before the first call."""
+        """Adds the family's wrappers to `model`, before its first call."""
 
     def why_unsplit(self, inputs: Inputs) -> str | None:
-        """The reason, if a call with `inputs` cannot be split."""
+        """Returns the reason if a call with `inputs` cannot be split."""
         return None
 
     def join(self, group: Group, model: nn.Module, inputs: Inputs) -> tuple[Inputs, Samples]:
-        """The global batch from each rank's `inputs`."""
+        """Returns the global batch that the `inputs` of all ranks form. Collective."""
         tensors = tensors_of(inputs)
-        ordered = sorted(tensors.values(), key=lambda x: -min(x.ndim, 2))
-        main = tensors.get("hidden_states", tensors.get("img", ordered[0] if ordered else None))
-        if main is None or not main.ndim:
+        main = _main_input(tensors)
+        if main is None or main.ndim == 0:
             raise UnsupportedError("per_rank_batches needs an input with one row for each sample")
-        if any(getattr(module, "batch_first", True) is False for module in model.modules()):
-            if main.ndim > 1 and len(main) > main.shape[1]:
-                raise UnsupportedError(
-                    f"per_rank_batches joins inputs along their first axis, but shape "
-                    f"{tuple(main.shape)} and batch_first=False suggest that it has the tokens; "
-                    "put the samples first"
-                )
-        # diffusers shares a table of positions between the samples.
-        shared = [n for n, x in tensors.items() if n in ("img_ids", "txt_ids") and x.ndim == 2]
-        own = {n for n, x in tensors.items() if x.shape[:1] == main.shape[:1]} - {*shared}
-        counts, names = zip(*group.objects((len(main), own)), strict=True)
-        rest = {
-            name: x for name, x in map_tensors(inputs, lambda *_: None).items() if x is not None
-        }
-        joined = concatenate(group, rest | tensors, sorted(set.intersection(*names)))
-        return map_tensors(inputs, lambda name, _: joined[name]), Samples(list(counts))
+        _check_batch_first(model, main)
 
-    def forward(
-        self, model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], hints: Hints
-    ) -> Wrapping:
+        local_names = {name for name, x in tensors.items() if _is_per_sample(name, x, main)}
+        counts, names_by_rank = zip(*group.objects((len(main), local_names)), strict=True)
+        # On one rank, a tensor may have as many rows as there are samples by chance.
+        per_sample = sorted(set.intersection(*names_by_rank))
+
+        without_tensors = map_tensors(inputs, lambda *_: None)
+        options = {name: x for name, x in without_tensors.items() if x is not None}
+        joined = concatenate(group, options | tensors, per_sample)
+        return map_tensors(inputs, lambda path, _: joined[path]), Samples(list(counts))
+
+    def forward(self, model: nn.Module, args: Args, kwargs: Kwargs, hints: Hints) -> Wrapping:
         """Runs the model inside a split call."""
         return (yield args, kwargs)
+
+
+def _main_input(tensors: dict[str, Tensor]) -> Tensor | None:
+    """Returns the input whose first axis gives the number of samples."""
+    for name in ("hidden_states", "img"):  # as diffusers and Open-Sora call it
+        if name in tensors:
+            return tensors[name]
+    # This is the first tensor with several axes, or else the first with one.
+    return max(tensors.values(), key=lambda x: min(x.ndim, 2), default=None)
+
+
+def _check_batch_first(model: nn.Module, main: Tensor) -> None:
+    if all(getattr(module, "batch_first", True) is not False for module in model.modules()):
+        return
+    if main.ndim > 1 and len(main) > main.shape[1]:
+        raise UnsupportedError(
+            f"per_rank_batches joins inputs along their first axis, but shape "
+            f"{tuple(main.shape)} and batch_first=False suggest that it has the tokens; "
+            "put the samples first"
+        )
+
+
+def _is_per_sample(name: str, x: Tensor, main: Tensor) -> bool:
+    # diffusers shares a table of positions between the samples.
+    if name in ("img_ids", "txt_ids") and x.ndim == 2:
+        return False
+    return x.shape[:1] == main.shape[:1]

@@ -11,7 +11,8 @@ from seqsync.torch import _compat
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.internal import Control
 
-_CALLS = {
+# How to give the ranks one batch, by the module that calls the model. The first match counts.
+_REMEDIES = {
     "transformers.trainer": "under Trainer or TRL, call seqsync.torch.parallelize(trainer) before "
     "train(), in place of parallelize(model)",
     "lightning.fabric": "under Fabric, pass use_distributed_sampler=False to setup_dataloaders()",
@@ -25,11 +26,12 @@ _CALLS = {
 
 
 def _callers() -> list[str]:
+    """Returns the names of the Python modules on the call stack."""
     return [str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(None)]
 
 
 def scales_own_loss(*models: nn.Module) -> bool:
-    """Whether the caller is Trainer, accelerate or DDP, which expect each rank's own loss."""
+    """Returns whether Trainer, accelerate or DDP is calling. They expect each rank's loss."""
     sources = "transformers.trainer", "trl.", "accelerate.", "deepspeed.runtime"
     return bool(
         _compat.running_ddp()
@@ -38,25 +40,35 @@ def scales_own_loss(*models: nn.Module) -> bool:
     )
 
 
-def same_batch(context: Context) -> str:
-    """The remedy for batches that differ."""
-    state, has_groups = sys.modules.get("accelerate.state"), Control(context).groups[1] > 1
-    callers = _callers() + ["accelerate"] * bool(state and state.is_initialized())
-    who = "the ranks of a group" if has_groups else "every rank"
-    alone = "put calls of one rank alone inside `with seqsync.torch.unsplit(model)`"
+def _remedy_in_framework() -> str | None:
+    callers = _callers()
+    state = sys.modules.get("accelerate.state")
+    if state and state.is_initialized():  # the script calls the model itself
+        callers.append("accelerate")
     if any(name.startswith("lightning.pytorch") for name in callers):  # which is built on Fabric
-        callers = ["lightning"]
-    for source, call in _CALLS.items():
+        return _REMEDIES["lightning"]
+    for source, remedy in _REMEDIES.items():
         if any(name.startswith(source) for name in callers):
-            return (
-                f"{who} must pass the same whole batch: {call}; with that, seed the loading of "
-                f"data by seqsync.torch.data_parallel_rank(model) and not by the rank, and {alone}"
-            )
-    how = (
-        "give the sampler seqsync.torch.data_parallel_rank(model) and data_parallel_size(model)"
-        if has_groups
-        else "pass it per_rank_batches=True if each rank loads its own samples"
-    )
+            return remedy
+    return None
+
+
+def same_batch(context: Context) -> str:
+    """Returns the remedy for batches that differ, in the terms of the script's framework."""
+    _, group_count = Control(context).groups
+    who = "the ranks of a group" if group_count > 1 else "every rank"
+    alone = "put calls of one rank alone inside `with seqsync.torch.unsplit(model)`"
+    if remedy := _remedy_in_framework():
+        return (
+            f"{who} must pass the same whole batch: {remedy}; with that, seed the loading of "
+            f"data by seqsync.torch.data_parallel_rank(model) and not by the rank, and {alone}"
+        )
+    if group_count > 1:
+        how = (
+            "give the sampler seqsync.torch.data_parallel_rank(model) and data_parallel_size(model)"
+        )
+    else:
+        how = "pass it per_rank_batches=True if each rank loads its own samples"
     return (
         f"{who} must pass the same whole batch: call parallelize before drawing data, {how}, "
         f"and {alone}"

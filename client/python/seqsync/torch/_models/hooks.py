@@ -3,6 +3,9 @@
 A hook that reads a sharded tensor needs the shards of all ranks. So during a call, every rank has
 two hooks of seqsync wherever any rank has one of the script: one before it and one after it. They
 begin and end a `ScriptHook`.
+
+    rank 0:  begin, the hook of the script, end
+    rank 1:  begin, end
 """
 
 from __future__ import annotations
@@ -10,10 +13,11 @@ from __future__ import annotations
 import contextlib
 import functools
 import zlib
-from collections.abc import Iterator
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
 from torch import nn
+from torch.utils.hooks import RemovableHandle
 
 from seqsync.torch import _compat
 from seqsync.torch._models.structure import tensors_of
@@ -39,35 +43,47 @@ class _Hooked(NamedTuple):
 def compare(call: SplitCall, per_rank: bool) -> None:
     """Compares the hooks of the ranks at the start of `call`. Collective."""
     model = call.context.module
-    own = _count_hooks(model, with_parameters=not per_rank)
-    rows = call.group.numbers(zlib.crc32(repr(own).encode()))
-    is_equal = len({digest for (digest,) in rows}) == 1
-    of_ranks: list[dict[_Place, int]] = [own] if is_equal else call.group.objects(own)
+    counts_by_rank = _exchange_counts(call, _count_hooks(model, with_parameters=not per_rank))
     hooked = []
-    for place in sorted({place for counts in of_ranks for place in counts}):
+    for place in sorted({place for counts in counts_by_rank for place in counts}):
         if place.kind == "parameter":
             call.hooked.add(id(model.get_parameter(place.path)))
             continue
         module = None if place.path == _EVERY_MODULE else model.get_submodule(place.path)
-        is_common = len({counts.get(place) for counts in of_ranks}) == 1
+        is_common = len({counts.get(place) for counts in counts_by_rank}) == 1
         hooked.append(_Hooked(module, place.kind, is_common))
     call.has_hooks = bool(hooked)
     if hooked:
         call.surrounding_hooks = functools.partial(_surrounding, hooked)
 
 
-def _is_of_script(hook: Any) -> bool:
-    source = getattr(getattr(hook, "func", hook), "__module__", None)
-    return str(source).partition(".")[0] not in _LIBRARIES
+def _exchange_counts(call: SplitCall, counts: dict[_Place, int]) -> list[dict[_Place, int]]:
+    """Returns the counts of all ranks, or only these if a digest shows that all are equal."""
+    rows = call.group.numbers(zlib.crc32(repr(counts).encode()))
+    digests = {digest for (digest,) in rows}
+    if len(digests) == 1:
+        return [counts]
+    return call.group.objects(counts)
+
+
+def _is_of_script(hook: object) -> bool:
+    function = getattr(hook, "func", hook)  # it may be a partial
+    package, _, _ = str(getattr(function, "__module__", None)).partition(".")
+    return package not in _LIBRARIES
 
 
 def _count_hooks(model: nn.Module, with_parameters: bool) -> dict[_Place, int]:
+    """Returns the number of the script's hooks at each place where this rank has any."""
     counts = {}
     for path, module in [(_EVERY_MODULE, None), *model.named_modules()]:
         for kind, table in _compat.hook_tables(module).items():
-            if table and (count := sum(map(_is_of_script, table.values()))):
+            if not table:
+                continue
+            if count := sum(map(_is_of_script, table.values())):
                 counts[_Place(path, kind)] = count
-    for path, parameter in model.named_parameters() if with_parameters else ():
+    if not with_parameters:
+        return counts
+    for path, parameter in model.named_parameters():
         if any(map(_is_of_script, _compat.hooks_of(parameter))):
             counts[_Place(path, "parameter")] = 1
     return counts
@@ -75,6 +91,7 @@ def _count_hooks(model: nn.Module, with_parameters: bool) -> dict[_Place, int]:
 
 @contextlib.contextmanager
 def _surrounding(hooked: list[_Hooked]) -> Iterator[None]:
+    """Puts the hooks of seqsync around those of the script, for the duration of a call."""
     previous = running.script_hook
     with contextlib.ExitStack() as handles:
         for module, kind, is_common in hooked:
@@ -89,16 +106,20 @@ def _surrounding(hooked: list[_Hooked]) -> Iterator[None]:
                 running.script_hook.close()
 
 
-def _do_nothing(*_: Any) -> None:
+def _do_nothing(*_: object) -> None:
     pass
 
 
-def _register(module: nn.Module | None, kind: str, hook: Any) -> Any:
+def _register(module: nn.Module | None, kind: str, hook: Callable[..., None]) -> RemovableHandle:
+    """Registers `hook` on `module`, or with None on every module."""
     name = "full_backward_pre" if kind == "backward_pre" else kind
     if module is None:
-        return getattr(nn.modules.module, f"register_module_{name}_hook")(hook)
-    options = {} if kind == "backward_pre" else {"with_kwargs": True}
-    return getattr(module, f"register_{name}_hook")(hook, **options)
+        register = getattr(nn.modules.module, f"register_module_{name}_hook")
+    else:
+        register = getattr(module, f"register_{name}_hook")
+    takes_kwargs = module is not None and kind != "backward_pre"
+    handle: RemovableHandle = register(hook, with_kwargs=True) if takes_kwargs else register(hook)
+    return handle
 
 
 class _Brackets:
@@ -122,13 +143,13 @@ class _Brackets:
         handles.enter_context(_register(module, self._kind, self._end))
 
     @_compat.uncompiled
-    def _begin(self, module: nn.Module, *values: Any) -> None:
+    def _begin(self, module: nn.Module, *values: object) -> None:
         hook = None
         if running.call and not running.script_hook and not is_bypassed():
             hook = ScriptHook(running.call, [*tensors_of(values).values()], self._is_common)
         self._begun.append(hook)
 
     @_compat.uncompiled
-    def _end(self, module: nn.Module, *values: Any) -> None:
+    def _end(self, module: nn.Module, *values: object) -> None:
         if hook := self._begun.pop():
             hook.end([*tensors_of(values).values()])

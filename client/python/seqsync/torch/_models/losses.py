@@ -37,5 +37,6 @@ def token_log_probs(logits: Tensor, labels: Tensor) -> Tensor:
             f"{tuple(labels.shape)} and {tuple(logits.shape)}; to predict each next token, pass "
             "logits[:, :-1] and labels[:, 1:]"
         )
-    rows = logits.to(torch.promote_types(logits.dtype, torch.float32)).reshape(-1, logits.shape[-1])
+    dtype = torch.promote_types(logits.dtype, torch.float32)
+    rows = logits.to(dtype).reshape(-1, logits.shape[-1])
     return -F.cross_entropy(rows, labels.flatten(), reduction="none").view(labels.shape)

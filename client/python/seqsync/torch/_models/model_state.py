@@ -12,16 +12,17 @@ from torch import Tensor, nn
 from seqsync.torch import _compat
 from seqsync.torch._core import streams
 from seqsync.torch._models.structure import map_tensors
-from seqsync.torch._models.wrap import Wrapping, patched, wrapped
+from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, patched, wrapped
 
 
 @contextlib.contextmanager
-def watching(model: nn.Module, see: Callable[[str, Any], None]) -> Iterator[None]:
+def watching(model: nn.Module, on_output: Callable[[str, object], None]) -> Iterator[None]:
+    """Passes the name and the output of every module that returns to `on_output`."""
     with contextlib.ExitStack() as stack:
         for name, module in model.named_modules():
 
-            def hook(_: nn.Module, args: Any, output: Any, name: str = name) -> None:
-                see(name, output)
+            def hook(_: nn.Module, args: Args, output: object, name: str = name) -> None:
+                on_output(name, output)
 
             if not isinstance(module, torch.jit.ScriptModule):
                 stack.callback(module.register_forward_hook(hook).remove)
@@ -47,7 +48,7 @@ def widened(model: nn.Module) -> Iterator[None]:
         yield
 
 
-def _with_wide_inputs(_: nn.Module, args: Any, kwargs: Any) -> Wrapping:
+def _with_wide_inputs(_: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
     return (yield map_tensors((args, kwargs), lambda _, x: x.float() if _is_narrow(x) else x))
 
 
@@ -57,6 +58,7 @@ def _is_narrow(x: Tensor) -> bool:
 
 @contextlib.contextmanager
 def evaluating(model: nn.Module) -> Iterator[None]:
+    """Puts all modules into eval mode, without running a `train` method of the script."""
     modes = {module: module.training for module in model.modules()}
     for module in modes:
         module.training = False
@@ -83,8 +85,8 @@ def restoring(model: nn.Module, weights: bool) -> Iterator[None]:
         yield
     finally:
         rewind_streams()
-        for module, own in buffers.items():
-            _compat.buffers_of(module).update(own)
+        for module, table in buffers.items():
+            _compat.buffers_of(module).update(table)
         for x, value in zip(tensors, values, strict=True):
             if not torch.equal(x.detach().cpu(), value):
                 x.data.copy_(value)

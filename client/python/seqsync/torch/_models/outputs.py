@@ -1,8 +1,18 @@
-"""Gives the outputs of a split call the form in which the script gets them."""
+"""Turns the outputs of a split call into what the script gets.
+
+The script expects the tensors of one process, but to gather large ones would undo the saving:
+
+    outputs = model(**batch)
+    outputs.loss    # small, so a plain tensor
+    outputs.logits  # large, so it stays sharded
+
+With per-rank batches, each rank gets back only the samples that it has passed.
+"""
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Callable
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -26,48 +36,76 @@ from seqsync.torch._sharded.tensor import (
     full_tensor,
     is_split,
     local_template,
+    split_of,
     to_local,
 )
 
 WHOLE_BYTES = 1 << 20  # an output up to this size is gathered, so that one rank can read it alone
 
 
-def complete(call: SplitCall, outputs: Any, samples: Samples | None, input_bytes: int) -> Any:
-    done: dict[int, Tensor] = {}
-    compared: list[Tensor] = []  # only the script's loss passes them a gradient
+def complete(call: SplitCall, outputs: object, samples: Samples | None, input_bytes: int) -> object:
+    """Returns `outputs` for the script. The largest input had `input_bytes`. Collective."""
+    converter = _Converter(call, samples, input_bytes)
+    outputs = map_tensors(outputs, converter.convert)
+    reads.share(converter.converted.values())
+    if samples is None:
+        call.expect_equal_gradients(converter.final_outputs)
+    return outputs
 
-    def each(path: str, x: Tensor) -> Tensor:
+
+class _Converter:
+    """Converts the output tensors of one call."""
+
+    def __init__(self, call: SplitCall, samples: Samples | None, input_bytes: int) -> None:
+        self._call = call
+        self._samples = samples
+        self._input_bytes = input_bytes
+        self.converted: dict[int, Tensor] = {}  # by the id of the model's tensor
+        self.final_outputs: list[Tensor] = []  # only the script's loss passes them a gradient
+
+    def convert(self, path: str, x: Tensor) -> Tensor:
+        """Returns the script's tensor for `x`, and the same one if `x` is returned twice."""
+        if id(x) not in self.converted:
+            self.converted[id(x)] = self._convert_new(path, x)
+        return self.converted[id(x)]
+
+    def _convert_new(self, path: str, x: Tensor) -> Tensor:
         if type(x) is not Sharded and x.is_leaf and x.requires_grad:  # such as a parameter
             return x
+        call = self._call
         call.operator = f"the output {path}".strip()
-        for entry in entries(current(x)) if type(x) is Sharded else [x]:
-            call.watch(entry)
-        is_large = is_split(x) and _is_large(path, x, input_bytes)
-        if samples and x.shape[:1] == (sum(samples.counts),):
-            return _own_samples(call, path, x, samples, is_large and path == "logits")
-        if samples and is_split(x) and not path.startswith("router_logits"):
-            warn(
-                f"{call.operator} has shape {tuple(x.shape)}, whose first axis is not the "
-                f"{sum(samples.counts)} samples of all ranks; it holds them all, not this rank's"
-            )
+        self._watch_for_backward(x)
+        is_large = is_split(x) and _is_large(path, x, self._input_bytes)
+        if self._samples is not None:
+            total = sum(self._samples.counts)
+            if x.shape[:1] == (total,):
+                may_defer = is_large and path == "logits"
+                return _local_samples(call, path, x, self._samples, may_defer)
+            if is_split(x) and not path.startswith("router_logits"):
+                warn(
+                    f"{call.operator} has shape {tuple(x.shape)}, whose first axis is not the "
+                    f"{total} samples of all ranks; it holds them all, not this rank's"
+                )
         if is_large:
             return x
-        is_final = not x.cached_layouts if is_split(x) else not _feeds_model(x)
-        value = full_tensor(x)
-        if is_final:
-            compared.append(value)
+        return self._gather(x)
+
+    def _watch_for_backward(self, x: Tensor) -> None:
+        if type(x) is not Sharded:
+            self._call.watch(x)
+            return
+        for entry in entries(current(x)):
+            self._call.watch(entry)
+
+    def _gather(self, x: Tensor) -> Tensor:
+        # The model may have used the very tensor that `full_tensor` returns.
+        may_be_used = bool(x.cached_layouts) if is_split(x) else _feeds_model(x)
+        full = full_tensor(x)
+        if not may_be_used:
+            self.final_outputs.append(full)
         if _feeds_model(x) and not _has_token_axis(x):  # a plain tensor can afford the averaging
-            call.group.average_gradient(value)
-        return _with_origin(x, value)
-
-    def once(path: str, x: Tensor) -> Tensor:
-        return done[id(x)] if id(x) in done else done.setdefault(id(x), each(path, x))
-
-    outputs = map_tensors(outputs, once)
-    reads.share(done.values())
-    if samples is None:
-        call.expect_equal_gradients(compared)
-    return outputs
+            self._call.group.average_gradient(full)
+        return _with_origin(x, full)
 
 
 def _has_token_axis(x: Tensor) -> bool:
@@ -75,21 +113,25 @@ def _has_token_axis(x: Tensor) -> bool:
 
 
 def _is_large(path: str, x: Sharded, input_bytes: int) -> bool:
-    """A prediction of the size of an input, as that of a diffusion model, counts as small."""
+    """Returns whether the output `x` is worth leaving sharded."""
     if path == "logits":
         bound = head.SMALL_BYTES
-    else:
-        bound = max(WHOLE_BYTES, 0 if "hidden_state" in path else 2 * input_bytes)
+    elif "hidden_state" in path:
+        bound = WHOLE_BYTES
+    else:  # a prediction of the size of an input, as that of a diffusion model, counts as small
+        bound = max(WHOLE_BYTES, 2 * input_bytes)
     return x.numel() * x.itemsize > bound and not has_few_values(x)
 
 
 def _feeds_model(x: Tensor) -> bool:
-    """Whether `x` is a hidden state, whose gradient also comes from later layers."""
+    """Returns whether `x` is a hidden state, whose gradient also comes from later layers."""
     return type(x) is Sharded and x.is_used and local_template(x).requires_grad
 
 
-def _with_origin(x: Tensor, value: Tensor, adapt: Any = None) -> Tensor:
-    """The plain `value`, unless its gradient would miss a part of that of `x`."""
+def _with_origin(
+    x: Tensor, value: Tensor, adapt: Callable[[Tensor], Tensor] | None = None
+) -> Tensor:
+    """Returns the plain `value`, unless its gradient would miss a part of that of `x`."""
     if not (_feeds_model(x) and _has_token_axis(x)):
         return value
     assert type(x) is Sharded
@@ -98,47 +140,74 @@ def _with_origin(x: Tensor, value: Tensor, adapt: Any = None) -> Tensor:
     return copy
 
 
-def _own_samples(call: SplitCall, path: str, x: Tensor, samples: Samples, waits: bool) -> Tensor:
-    rank, counts = call.group.rank, samples.counts
-    ranks = torch.repeat_interleave(torch.tensor(counts, device="cpu")).to(torch.int16)
-    shape = [counts[rank], *x.shape[1:]]
-    axes: tuple[int, ...] = (0,)
+class _SampleLayout(NamedTuple):
+    """Says which rank gets which elements of an output of the global batch."""
+
+    axes: tuple[int, ...]  # the samples, and the tokens too if the ranks' lengths differ
+    ranks: Tensor  # the receiver of each index along `axes`
+    local_shape: list[int]
+
+
+def _sample_layout(rank: int, path: str, x: Tensor, samples: Samples) -> _SampleLayout:
+    counts = torch.tensor(samples.counts, device="cpu")
+    ranks = torch.repeat_interleave(counts).to(torch.int16)
+    by_sample = _SampleLayout((0,), ranks, [samples.counts[rank], *x.shape[1:]])
     is_pooled = x.ndim == 1 or (x.ndim == 2 and path in ("logits", "pooler_output"))
-    if samples.tokens and not is_pooled and max(samples.tokens) - x.shape[1] in (0, 1):
-        less = max(samples.tokens) - x.shape[1]  # predictions have 1 less
-        lengths = torch.tensor(samples.tokens, device="cpu")[ranks.long(), None] - less
-        ranks = ranks[:, None].where(torch.arange(x.shape[1], device="cpu") < lengths, NOBODY)
-        shape[1], axes = samples.tokens[rank] - less, (0, 1)
+    if not samples.tokens or is_pooled:
+        return by_sample
+    dropped = max(samples.tokens) - x.shape[1]  # predictions have one token less
+    if dropped not in (0, 1):
+        return by_sample
+
+    # The samples were padded to the longest of all ranks. Nobody gets that padding back.
+    lengths = torch.tensor(samples.tokens, device="cpu")[ranks.long(), None] - dropped
+    is_token = torch.arange(x.shape[1], device="cpu") < lengths
+    local_shape = [samples.counts[rank], samples.tokens[rank] - dropped, *x.shape[2:]]
+    return _SampleLayout((0, 1), ranks[:, None].where(is_token, NOBODY), local_shape)
+
+
+def _local_samples(
+    call: SplitCall, path: str, x: Tensor, samples: Samples, may_defer: bool
+) -> Tensor:
+    """Returns the samples of `x` that this rank has passed.
+
+    With `may_defer`, they move at their first use, since most scripts never read the logits.
+    """
+    axes, ranks, local_shape = _sample_layout(call.group.rank, path, x, samples)
+    is_flattened = len(axes) == 2  # a shard along two axes has all its tokens in one row
 
     def target() -> Split:
-        return Split(axes, call.memo(("own", ranks.shape), lambda: call.placement(ranks)))
+        placement = call.memo(("local samples", ranks.shape), lambda: call.placement(ranks))
+        return Split(axes, placement)
 
-    def own(y: Tensor) -> Tensor:
-        part: Tensor = to_local(y, *target())
-        return part.reshape(shape) if len(axes) == 2 else part
+    def select(tensor: Tensor) -> Tensor:
+        shard: Tensor = to_local(tensor, *target())
+        return shard.reshape(local_shape) if is_flattened else shard
 
-    if not (waits and is_split(x)):
-        return _with_origin(x, own(x), own)
-    whole, split = x.shape, Split(x.axes, x.placement)
+    if not (may_defer and is_split(x)):
+        return _with_origin(x, select(x), select)
+    full_shape = x.shape
+    source = split_of(x)
 
     def adjoint(grad: Tensor) -> Tensor:
-        part = grad.flatten(0, 1)[None] if len(axes) == 2 else grad
-        return moves.convert(call, part, whole, target(), split, may_fill=True)
+        shard = grad.flatten(0, 1)[None] if is_flattened else grad
+        return moves.convert(call, shard, full_shape, target(), source, may_fill=True)
 
-    def redo(function: Any) -> Tensor:
+    def redo(function: Callable[[Tensor], Tensor]) -> Tensor:
+        """Applies `function` before the move, so that the logits can stay sharded."""
         if is_split(x) and call.ranks_may_differ:
             call.reads.agree(~x.shared_id << 32, [x])
         with entered(call):
-            return _own_samples(call, path, function(x), samples, waits)
+            return _local_samples(call, path, function(x), samples, may_defer)
 
     call.reads.share(x)
-    deferred = defer(call, local_template(x), shape, lambda: own(x), adjoint)
-    deferred.origin = Origin(x, own, redo)
+    deferred = defer(call, local_template(x), local_shape, lambda: select(x), adjoint)
+    deferred.origin = Origin(x, select, redo)
     return deferred
 
 
 def kept_in_attributes(model: nn.Module) -> dict[str, Tensor]:
-    """The sharded tensors that the forward pass has left in modules, as for logging."""
+    """Returns the sharded tensors that the forward pass has left in modules, as for logging."""
     kept: dict[str, Tensor] = {}
     for path, module in model.named_modules():
         attributes = vars(module)
@@ -150,7 +219,12 @@ def kept_in_attributes(model: nn.Module) -> dict[str, Tensor]:
 def unwrap_state(model: nn.Module) -> None:
     """A buffer or parameter that the call has replaced must be whole, for one rank to save."""
     for module in model.modules():
-        for table, is_buffer in ((buffers_of(module), True), (parameters_of(module), False)):
-            for name, x in [(name, x) for name, x in table.items() if type(x) is Sharded]:
-                whole = full_tensor(x)
-                table[name] = whole if is_buffer else nn.Parameter(whole.detach(), x.requires_grad)
+        buffers = buffers_of(module)
+        for name, buffer in list(buffers.items()):
+            if type(buffer) is Sharded:
+                buffers[name] = full_tensor(buffer)
+        parameters = parameters_of(module)
+        values: dict[str, Tensor | None] = dict(parameters)
+        for name, x in values.items():
+            if type(x) is Sharded:
+                parameters[name] = nn.Parameter(full_tensor(x).detach(), x.requires_grad)

@@ -12,7 +12,6 @@ from torch import nn
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._core import replicas
 from seqsync.torch._core.context import Context
-from seqsync.torch._core.internal import Control
 from seqsync.torch._core.rounds import Intent
 from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._models.report import Report, describe_link
@@ -74,10 +73,17 @@ def parallelize(
             optimizer.step()
             optimizer.zero_grad()
     """
-    options: dict[str, Any] = {"placement": placement, "split": split, "cp_size": cp_size}
-    options |= {"min_ranks": min_ranks, "average_gradients": average_gradients}
-    options |= {"transport": transport, "speeds": speeds, "wire_format": wire_format}
-    is_trainer = isinstance(model, getattr(sys.modules.get("transformers.trainer"), "Trainer", ()))
+    options: dict[str, Any] = {
+        "placement": placement,
+        "split": split,
+        "cp_size": cp_size,
+        "min_ranks": min_ranks,
+        "average_gradients": average_gradients,
+        "transport": transport,
+        "speeds": speeds,
+        "wire_format": wire_format,
+    }
+    is_trainer = _is_trainer(model)
     if per_rank_batches and (is_trainer or accelerator is not None):
         raise UnsupportedError(
             "with a trainer or an accelerator, the ranks of a group share a batch; for "
@@ -99,17 +105,28 @@ def parallelize(
             "its samples with it; pass the whole batch on every rank"
         )
     context = Context(model, same_rng=not per_rank_batches, **options)
-    if per_rank_batches or Control(context).groups[1] > 1:
-        replicas.check_not_lazy(model, "ranks that have different samples")
-    adapter = Adapter(context, per_rank_batches)
-    adapter.install()
-    if not min_ranks:  # a first round, after which a rank that calls a submodule alone is noticed
-        adapter.reads.serve(Intent.CONTINUE)
-    if not hasattr(model, "no_sync"):
-        vars(model)["no_sync"] = context.no_sync
+    _install_adapter(context, per_rank_batches, is_elastic=bool(min_ranks))
     if accelerator is not None:
         importlib.import_module("seqsync.integrations.accelerate").attach(accelerator, model)
     return model
+
+
+def _is_trainer(value: object) -> bool:
+    """Returns whether `value` is a Trainer of transformers, without importing that library."""
+    trainer_class = getattr(sys.modules.get("transformers.trainer"), "Trainer", None)
+    return trainer_class is not None and isinstance(value, trainer_class)
+
+
+def _install_adapter(context: Context, per_rank: bool, is_elastic: bool) -> None:
+    model = context.module
+    adapter = Adapter(context, per_rank)
+    if adapter.samples_differ:
+        replicas.check_not_lazy(model, "ranks that have different samples")
+    adapter.install()
+    if not is_elastic:  # a first round, after which a rank that calls a submodule alone is noticed
+        adapter.reads.serve(Intent.CONTINUE)
+    if not hasattr(model, "no_sync"):
+        vars(model)["no_sync"] = context.no_sync
 
 
 def unsplit(model: nn.Module) -> contextlib.AbstractContextManager[None]:
@@ -164,7 +181,8 @@ def explain(model: nn.Module) -> Report:
     if adapter.record.is_empty:
         raise Error(f"{type(model).__name__} has had no split call yet")
     call = adapter.latest
-    print(report := adapter.record.report(adapter.context.module, call))
+    report = adapter.record.report(adapter.context.module, call)
+    print(report)
     if call and (speeds := call.control.planned_for):
         print(describe_link(speeds, is_given=bool(call.context.speeds.bandwidth)))
     return report

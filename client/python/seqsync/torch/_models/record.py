@@ -1,4 +1,11 @@
-"""Counts how well the calls of a step are split, for `explain` and for warnings."""
+"""Counts how well the calls of a step are split, for `explain` and for warnings.
+
+One call says too little, since a step may have several, and the script does not mark its steps:
+
+    hidden = model.encoder(x)     # frozen, and so unsplit
+    loss = model.decoder(hidden)  # split
+    loss.backward()               # ends the step, and warns if it has saved little
+"""
 
 from __future__ import annotations
 
@@ -57,19 +64,27 @@ class StepRecord:
     def is_empty(self) -> bool:
         return not (self._split or self._unsplit)
 
+    @property
+    def _is_measured_step(self) -> bool:
+        """Measuring slows the host down, so only training steps 1, 2, 4, 8 and so on do it."""
+        return self._step.bit_count() == 1
+
     def end(self, _grad: Tensor | None = None) -> None:
+        """Ends the step, and warns if it has saved little. It also serves as a tensor's hook."""
         if self._has_ended:
             return
         self._has_ended = True
-        is_measured = self._step.bit_count() == 1
+        was_measured = self._is_measured_step
         self._step += 1
-        if self.has_warned or not (is_measured and self._split and self._ranks > 1):
+        was_split = bool(self._split) and self._ranks > 1
+        if self.has_warned or not was_measured or not was_split:
             return
         if text := self._lost_time() or self._lost_memory():
             self.has_warned = True
             warn(f"a training step {text}; seqsync.torch.explain(model) says why")
 
     def _lost_memory(self) -> str | None:
+        """Returns a warning if this rank keeps far more activations than its share."""
         totals = self._activations
         if totals is None or totals.in_one_process < NOTABLE_BYTES:
             return None
@@ -82,11 +97,12 @@ class StepRecord:
         ((cause, nbytes),) = totals.unsplit.most_common(1)
         return (
             f"saves little memory: this rank of {self._ranks} keeps about {share:.0%} of the "
-            f"activations of one process; the largest cause is {format_size(nbytes)} for {cause.name}; "
-            f"{cause.remedy}"
+            f"activations of one process; the largest cause is {format_size(nbytes)} for "
+            f"{cause.name}; {cause.remedy}"
         )
 
     def _lost_time(self) -> str | None:
+        """Returns a warning if all ranks have run a kernel on large gathered operands."""
         kernel = next(iter(self._kernels()), None)
         if kernel is None or kernel.bytes < NOTABLE_BYTES:
             return None
@@ -97,16 +113,16 @@ class StepRecord:
         )
 
     def _kernels(self) -> list[Gather]:
+        """Returns the gathers for operators from outside PyTorch, the largest first."""
         gathers = (Gather(*where, nbytes) for where, nbytes in self._gathers.most_common())
         return [x for x in gathers if _is_kernel(x.operator)]
 
     def measurement(self, module: nn.Module) -> Measurement | None:
-        """Measuring slows the host down, so only training steps 1, 2, 4, 8 and so on have one."""
-        if self._step.bit_count() > 1 or not torch.is_grad_enabled() or _compat.in_backward():
+        """Returns a measurement for the activations of a call, if this step is measured."""
+        if not self._is_measured_step or not torch.is_grad_enabled() or _compat.in_backward():
             return None
-        is_long = (
-            not self._has_ended and self._split.total() + self._unsplit.total() > _MEASURED_CALLS
-        )
+        calls = self._split.total() + self._unsplit.total()
+        is_long = not self._has_ended and calls > _MEASURED_CALLS
         is_lazy = any(map(nn.parameter.is_lazy, module.parameters()))
         if self._measured_step != self._step:
             self._measured_step = self._step
@@ -116,7 +132,13 @@ class StepRecord:
         return Measurement(module) if self._activations else None
 
     def add_activations(self, measurement: Measurement, outputs: Iterable[Tensor]) -> None:
-        plain = [y for x in outputs for y in (entries(x) if type(x) is Sharded else [x])]
+        """Adds a call's activations. If they cannot be counted, the step has no figure."""
+        plain: list[Tensor] = []
+        for x in outputs:
+            if type(x) is Sharded:
+                plain.extend(entries(x))
+            else:
+                plain.append(x)
         totals = measurement.finish(plain)
         if totals and self._activations:
             self._activations.add(totals)
@@ -126,7 +148,8 @@ class StepRecord:
     def add_split(self, module: nn.Module, call: SplitCall) -> None:
         if _compat.in_backward():  # a checkpoint repeats a call that has been counted
             return
-        if self._has_ended or (id(module) in self._split and not self._trains):
+        is_next_evaluation = id(module) in self._split and not self._trains
+        if self._has_ended or is_next_evaluation:
             self._begin()
         self._trains |= torch.is_grad_enabled()
         self._split[id(module)] += 1
@@ -174,17 +197,17 @@ class StepRecord:
         return report
 
     def _other_layers(self, model: nn.Module) -> list[str]:
-        """Those outside the step's calls. Calls of a single layer go unseen."""
+        """Returns the layers outside the step's calls, since calls of one layer go unseen."""
         inside = {layer for module in self._called for layer in module.modules()}
         layers = model.named_modules()
         return [name for name, x in layers if isinstance(x, LAYERS) and x not in inside]
 
 
 def _is_kernel(operator: str) -> bool:
-    """Whether the operator comes from outside PyTorch, so that its FLOPs are unknown."""
-    if operator in ("whole", "BackwardHookFunction") or operator.startswith(
-        ("the output", "aten.")
-    ):
+    """Returns whether the operator comes from outside PyTorch, so that its FLOPs are unknown."""
+    if operator in ("whole", "BackwardHookFunction"):
+        return False
+    if operator.startswith(("the output", "aten.")):
         return False
     namespaces = Tensor, torch, nn.functional, torch.distributed, torch.ops.aten
     return not any(hasattr(namespace, operator.rstrip("=")) for namespace in namespaces)

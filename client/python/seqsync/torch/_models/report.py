@@ -1,4 +1,4 @@
-"""How well the calls of a step were split."""
+"""The report of `explain` on how well the calls of a step were split, and its text."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import NamedTuple
 from seqsync.torch._plan.workload import Speeds
 from seqsync.torch._sharded.call import SplitCall
 
-_LISTED = 5
+_LISTED = 5  # the text names so many gathers and layers
 NOTABLE_BYTES = 512 << 10  # fewer are not worth a warning
 
 
@@ -31,7 +31,7 @@ class _Figures(NamedTuple):
 
 
 class Report(_Figures):
-    """It unpacks into three values, and has the others as attributes."""
+    """What `explain` returns. It unpacks into three values, and has the others as attributes."""
 
     split_calls: int = 0
     unsplit: Sequence[Unsplit] = ()
@@ -41,7 +41,7 @@ class Report(_Figures):
     measured_step: int = 0
     gathered_afterwards: int = 0
 
-    def _shares(self) -> list[str]:
+    def _share_lines(self) -> list[str]:
         if self.kernels or self.unsplit or self.other_layers:
             lines = [f"{self.split_share:.1%} of the counted FLOPs were split; not counted are:"]
         else:
@@ -63,31 +63,38 @@ class Report(_Figures):
         ]
 
     def __str__(self) -> str:
-        unsplit_calls = sum(each.calls for each in self.unsplit)
+        unsplit_calls = sum(entry.calls for entry in self.unsplit)
         lines = [f"calls in this step: {self.split_calls} split, {unsplit_calls} unsplit"]
         lines += [f"  {x.calls} x {x.module} ran unsplit: {x.reason}" for x in self.unsplit]
         if not self.split_calls:
             return "\n".join(lines)
-        lines += self._shares()
+        lines += self._share_lines()
         if self.gathered_afterwards >= NOTABLE_BYTES:
             lines.append(
-                f"the step saves less than that: {format_size(self.gathered_afterwards)} were gathered "
-                "after the call, and the work on them is not counted"
+                f"the step saves less than that: {format_size(self.gathered_afterwards)} were "
+                "gathered after the call, and the work on them is not counted"
             )
         lines.append(
-            f"{format_size(self.bytes_moved)} came from other ranks in the last split call, besides the "
-            "K/V of attention"
+            f"{format_size(self.bytes_moved)} came from other ranks in the last split call, "
+            "besides the K/V of attention"
         )
-        lines.append("largest gathers:" if self.gathers else "nothing was gathered")
+        lines += self._gather_lines()
+        return "\n".join(lines)
+
+    def _gather_lines(self) -> list[str]:
+        if not self.gathers:
+            return ["nothing was gathered"]
+        lines = ["largest gathers:"]
         listed = self.gathers[:_LISTED]
         lines += [f"{format_size(x.bytes):>12}  {x.operator} at {x.source}" for x in listed]
-        if others := {x.operator for x in self.gathers} - {x.operator for x in listed}:
+        others = {x.operator for x in self.gathers} - {x.operator for x in listed}
+        if others:
             lines.append(f"also on gathered operands: {', '.join(sorted(others))}")
-        return "\n".join(lines)
+        return lines
 
 
 def largest_gather(call: SplitCall) -> str:
-    """The part of a warning that names the largest gather and its remedy, if there is one."""
+    """Returns the clause of a warning that names the largest gather, if any, and its remedy."""
     if not call.gathers:
         return ""
     (operator, source), nbytes = call.gathers.most_common(1)[0]
@@ -98,6 +105,7 @@ def largest_gather(call: SplitCall) -> str:
 
 
 def describe_link(speeds: Speeds, is_given: bool) -> str:
+    """Returns the line that says for which link speed a call was planned."""
     if not speeds.bandwidth:
         return "planned for the daemons' default link speed (measured at 2.5 Gbit/s or more)"
     source = "from" if is_given else "measured; to set it, pass"
@@ -108,4 +116,6 @@ def describe_link(speeds: Speeds, is_given: bool) -> str:
 
 
 def format_size(nbytes: int) -> str:
-    return f"{nbytes / (1 << 20):.1f} MiB" if nbytes >= 1 << 20 else f"{nbytes / 1024:.1f} KiB"
+    if nbytes >= 1 << 20:
+        return f"{nbytes / (1 << 20):.1f} MiB"
+    return f"{nbytes / 1024:.1f} KiB"

@@ -1,4 +1,9 @@
-"""Reaches the tensors in a model's arguments and outputs."""
+"""Reaches the tensors in a model's arguments and outputs.
+
+They may lie in mappings, sequences and dataclasses. Each has a path, by which messages name it:
+
+    tensors_of({"loss": a, "hidden_states": (b,)})  # {"loss": a, "hidden_states.0": b}
+"""
 
 from __future__ import annotations
 
@@ -10,56 +15,77 @@ from typing import Any
 
 from torch import Tensor
 
-Inputs = dict[str, Any]
+from seqsync.torch._models.wrap import Args, Arguments, Kwargs, Method
+
+Inputs = dict[str, Any]  # the arguments of a call, by name
+_Items = Mapping[Any, object]
 
 
-def by_name(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Inputs:
-    """The arguments of a call. The positional ones come first, and get a name if they have none."""
+def by_name(function: Method, args: Args, kwargs: Kwargs) -> Inputs:
+    """Returns a call's arguments, the positional ones first. Those without a name get one."""
     parameters = inspect.signature(function).parameters.values()
     names = [p.name for p in parameters if p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)]
     names += [f"argument {i}" for i in range(len(names), len(args))]
     return dict(**dict(zip(names, args, strict=False)), **kwargs)
 
 
-def as_arguments(inputs: Inputs, positional: int) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """The inverse of `by_name`."""
+def as_arguments(inputs: Inputs, positional: int) -> Arguments:
+    """Undoes `by_name` for a call with so many `positional` arguments."""
     items = list(inputs.items())
-    return tuple(value for _, value in items[:positional]), dict(items[positional:])
+    args = tuple(value for _, value in items[:positional])
+    kwargs = dict(items[positional:])
+    return args, kwargs
 
 
-def map_tensors(value: Any, function: Callable[[str, Tensor], Any], path: str = "") -> Any:
-    """A copy of `value` with `function(path, tensor)` in place of each tensor."""
+def map_tensors(value: object, function: Callable[[str, Tensor], object], path: str = "") -> Any:
+    """Returns `value` with `function(path, tensor)` in place of each tensor.
+
+    Only the containers in which something changes are copied.
+    """
     if isinstance(value, Tensor):
         return function(path, value)
-    items: Mapping[Any, Any]
-    if isinstance(value, MutableMapping):
-        items = value
-    elif isinstance(value, tuple | list):
-        items = dict(zip(getattr(value, "_fields", range(len(value))), value, strict=True))
-    elif dataclasses.is_dataclass(value) and not isinstance(value, type):
-        items = {each.name: getattr(value, each.name, None) for each in dataclasses.fields(value)}
-    else:
+    items = _items_of(value)
+    if items is None:
         return value
-    new = {key: map_tensors(x, function, f"{path}.{key}".lstrip(".")) for key, x in items.items()}
-    changed = {key: x for key, x in new.items() if x is not items[key]}
+    changed = {}
+    for key, item in items.items():
+        mapped = map_tensors(item, function, f"{path}.{key}".lstrip("."))
+        if mapped is not items[key]:
+            changed[key] = mapped
     if not changed:
         return value
+    return _copy_with(value, items, changed)
+
+
+def _items_of(value: object) -> _Items | None:
+    """Returns the contents of a container by key, field or index, or None for any other value."""
+    if isinstance(value, MutableMapping):
+        return value
     if isinstance(value, tuple | list):
-        return (
-            type(value)(*new.values())
-            if hasattr(value, "_fields")
-            else type(value)([*new.values()])
-        )
-    value = copy.copy(value)
-    for key, x in changed.items():
-        if isinstance(value, MutableMapping):
-            value[key] = x
+        keys = getattr(value, "_fields", range(len(value)))
+        return dict(zip(keys, value, strict=True))
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
+    return None
+
+
+def _copy_with(container: object, items: _Items, changed: _Items) -> object:
+    if isinstance(container, tuple | list):
+        values = list({**items, **changed}.values())
+        construct: Callable[..., object] = type(container)
+        is_named_tuple = hasattr(container, "_fields")
+        return construct(*values) if is_named_tuple else construct(values)
+    container = copy.copy(container)
+    for key, item in changed.items():
+        if isinstance(container, MutableMapping):
+            container[key] = item
         else:
-            object.__setattr__(value, key, x)
-    return value
+            object.__setattr__(container, key, item)  # the dataclass may be frozen
+    return container
 
 
-def tensors_of(value: Any) -> dict[str, Tensor]:
+def tensors_of(value: object) -> dict[str, Tensor]:
+    """Returns the tensors in `value` by their paths."""
     found: dict[str, Tensor] = {}
     map_tensors(value, found.setdefault)
     return found

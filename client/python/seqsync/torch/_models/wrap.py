@@ -1,4 +1,17 @@
-"""Wraps the forward method of a module in place."""
+"""Wraps a method of a module in place.
+
+The module must keep its class, stay picklable, and still compile. For the last, a wrapper is a
+generator: torch.compile then sees none of the wrapper's code, and still compiles the method.
+
+    def doubled(module, args, kwargs):
+        result = yield args, kwargs  # calls the method, and raises if that does
+        return 2 * result
+
+    wrap(module, doubled)
+
+A wrapper may yield again to repeat the call. Pickled models contain its name, and the names `run`
+and `class_forward`.
+"""
 
 from __future__ import annotations
 
@@ -15,26 +28,27 @@ from seqsync.torch._models import tracebacks
 
 _COPIED = "__module__", "__name__", "__qualname__", "__doc__"  # attributes, all of which pickle
 
-Arguments = tuple[tuple[Any, ...], dict[str, Any]]
-
-# A wrapper is a generator: it yields the arguments for the wrapped method, receives the method's
-# result or exception, and returns the result or yields again. In this form torch.compile sees none
-# of the wrapper's code and still compiles the method.
-Wrapping = Generator[Arguments, Any, Any]
-Wrapper = Callable[[nn.Module, tuple[Any, ...], dict[str, Any]], Wrapping]
+Args = tuple[Any, ...]
+Kwargs = dict[str, Any]
+Arguments = tuple[Args, Kwargs]
+Wrapping = Generator[Arguments, Any, Any]  # one run of a wrapper
+Wrapper = Callable[[nn.Module, Args, Kwargs], Wrapping]
+Method = Callable[..., object]
 
 
 def wrap(module: nn.Module, wrapper: Wrapper, method: str = "forward") -> None:
-    """Leaves the module's class, attributes and signature as they are. Wraps only once."""
+    """Wraps `method` once. The module's class, attributes and signature stay as they are."""
     wrappers = module.__dict__.setdefault("_seqsync_wrappers", [])
-    if (wrapper, method) not in wrappers:
-        wrappers.append((wrapper, method))
-        if method == "forward":
-            follow_class(module)
-        setattr(module, method, wrapped(module, wrapper, method))
+    if (wrapper, method) in wrappers:
+        return
+    wrappers.append((wrapper, method))
+    if method == "forward":
+        follow_class(module)
+    setattr(module, method, wrapped(module, wrapper, method))
 
 
-def wrapped(module: nn.Module, wrapper: Wrapper, method: str = "forward") -> Any:
+def wrapped(module: nn.Module, wrapper: Wrapper, method: str = "forward") -> Method:
+    """Returns `method` inside `wrapper`, as a partial, since a closure would not pickle."""
     inner = getattr(module, method)
     outer = functools.partial(run, wrapper, module, inner)
     return functools.update_wrapper(outer, inner, _COPIED, updated=())
@@ -48,23 +62,29 @@ def follow_class(module: nn.Module) -> None:
 
 
 @functools.partial(uncompiled, recursive=False)
-def class_forward(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+def class_forward(module: nn.Module, /, *args: object, **kwargs: object) -> object:
+    """Calls the `forward` that the module's class has now."""
     return type(module).forward(module, *args, **kwargs)
 
 
 def is_wrapped(module: nn.Module, wrapper: Wrapper) -> bool:
-    """Whether `wrapper` is the outermost one of `forward`."""
-    return getattr(module.forward, "args", (None,))[:1] == (wrapper,)
+    """Returns whether `wrapper` is the outermost wrapper of `forward`."""
+    bound_arguments: Args = getattr(module.forward, "args", ())
+    return bound_arguments[:1] == (wrapper,)
 
 
 @functools.partial(uncompiled, recursive=False)
-def run(wrapper: Wrapper, module: nn.Module, inner: Any, /, *args: Any, **kwargs: Any) -> Any:
+def run(
+    wrapper: Wrapper, module: nn.Module, inner: Method, /, *args: object, **kwargs: object
+) -> object:
+    """Calls `inner` whenever `wrapper` yields, and returns what `wrapper` returns."""
     wrapping = _start(wrapper, module, args, kwargs)
     try:
         is_done, value = _resume(wrapping.send, [None])
         while not is_done:
+            inner_args, inner_kwargs = value
             try:
-                result = [inner(*value[0], **value[1])]
+                result = [inner(*inner_args, **inner_kwargs)]
             except BaseException as error:
                 is_done, value = _resume(wrapping.throw, [error])
             else:
@@ -76,12 +96,12 @@ def run(wrapper: Wrapper, module: nn.Module, inner: Any, /, *args: Any, **kwargs
 
 
 @uncompiled
-def _start(wrapper: Wrapper, module: nn.Module, args: Any, kwargs: Any) -> Wrapping:
+def _start(wrapper: Wrapper, module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
     return wrapper(module, args, kwargs)
 
 
 @uncompiled
-def _resume(resume: Callable[[Any], Any], value: list[Any]) -> tuple[bool, Any]:
+def _resume(resume: Callable[[Any], Arguments], value: list[object]) -> tuple[bool, Any]:
     """Returns whether the wrapper has ended, and what it has returned or yielded.
 
     It takes the value for the wrapper out of a list. As a plain argument, an exception would form a

@@ -1,0 +1,51 @@
+"""Questions about the tree of a model's modules."""
+
+from __future__ import annotations
+
+import torch
+from torch import nn
+
+_NOT_WRAPPED = nn.ModuleList, nn.ModuleDict, nn.ParameterList, torch.jit.ScriptModule
+
+
+def has_stack(module: nn.Module) -> bool:
+    """Returns whether `module` contains a stack of layers, as a backbone does."""
+    return any(map(_is_stack, module.modules()))
+
+
+def is_trainable(module: nn.Module) -> bool:
+    return any(parameter.requires_grad for parameter in module.parameters())
+
+
+def submodules_to_wrap(model: nn.Module, per_rank: bool) -> set[nn.Module]:
+    """Returns the submodules whose direct calls the adapter must see.
+
+    A script may call them in place of the model, as in `model.model(ids)`. With per-rank batches,
+    they are only the backbones and their layers.
+    """
+    stacks = filter(_is_stack, model.modules())
+    layers = {layer for stack in stacks for layer in stack.children()}
+    found = set()
+    for module in model.modules():
+        if module is model or isinstance(module, _NOT_WRAPPED):
+            continue
+        if not _has_children(module) or not _has_parameters(module):
+            continue
+        if not per_rank or module in layers or has_stack(module):
+            found.add(module)
+    return found
+
+
+def _is_stack(module: nn.Module) -> bool:
+    """A stack is a list of layers that all have submodules, like the blocks of a transformer."""
+    if not isinstance(module, nn.ModuleList | nn.Sequential):
+        return False
+    return _has_children(module) and all(map(_has_children, module.children()))
+
+
+def _has_children(module: nn.Module) -> bool:
+    return next(module.children(), None) is not None
+
+
+def _has_parameters(module: nn.Module) -> bool:
+    return next(module.parameters(), None) is not None

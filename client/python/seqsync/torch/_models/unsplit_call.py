@@ -1,0 +1,170 @@
+"""Runs a call whole on each rank, and tells the user if that loses the gain of splitting.
+
+Such a call is exact, but saves neither memory nor time. Its `reason` is of one of three kinds:
+
+    with unsplit(model): model(ids)     # None: the script has asked for it
+    with no_grad(): model.encoder(ids)  # NO_WARNING: one rank may be alone, or little is lost
+    model(ids, use_cache=True)          # a text, which a training call shows in a warning
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor, nn
+
+from seqsync.errors import warn
+from seqsync.torch import _compat
+from seqsync.torch._core.internal import Control
+from seqsync.torch._models.module_tree import has_stack, is_trainable
+from seqsync.torch._models.structure import Inputs, tensors_of
+from seqsync.torch._models.unsplit_flops import LayerFlops
+from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, patched
+from seqsync.torch._sharded import functions
+from seqsync.torch._sharded.call import MIN_TOKENS, is_bypassed
+from seqsync.torch._sharded.observer import observing
+
+if TYPE_CHECKING:
+    from seqsync.torch._models.adapter import Adapter
+
+NO_WARNING = ""
+_WAVEFORM_LENGTH = 1 << 13  # rows of at least this length are taken for audio, not for features
+
+
+def reason_for_submodule(adapter: Adapter, module: nn.Module, inputs: Inputs) -> str | None:
+    """Returns the reason to run a direct call of a submodule whole, or None to split it."""
+    name = type(module).__name__
+    is_recomputed = _compat.in_backward()
+    if not _needs_gradient(module, inputs) and not is_recomputed:
+        _warn_of_frozen(adapter, module, inputs)
+        return NO_WARNING
+    is_beside_backbone = adapter.outer_labels is not None
+    if is_beside_backbone or not torch.is_grad_enabled() or is_bypassed():
+        return f"its {name} is checkpointed on its own" if is_recomputed else NO_WARNING
+    if is_recomputed or _compat.in_checkpoint():
+        return f"its {name} is checkpointed on its own; checkpoint it inside the model's call"
+    if not adapter.per_rank:
+        return None if _has_long_input(inputs) else NO_WARNING
+    if has_stack(module):
+        return None
+    return f"its {name} is called directly; call the model itself"
+
+
+def prepare(adapter: Adapter, inputs: Inputs, reason: str | None) -> None:
+    """Arranges for the gradients of the coming call to be averaged, if the ranks need that."""
+    control = Control(adapter.context)
+    is_asked = reason is None
+    if not torch.is_grad_enabled():
+        if adapter.samples_differ and not is_asked:  # a head may be trained on the outputs
+            control.track(collective=False)
+        return
+    adapter.was_asked |= is_asked
+    if _compat.in_backward():  # a reentrant checkpoint had no gradients in the forward pass
+        if adapter.was_asked:
+            return
+    elif adapter.samples_differ or _compat.running_ddp():
+        control.note_call(adapter.per_rank, None if is_asked else inputs)
+        control.track(collective=adapter.samples_differ and bool(reason))
+    if reason:
+        adapter.warn_once(f"runs unsplit and saves no memory or time: {reason}")
+
+
+def run(
+    adapter: Adapter, module: nn.Module, args: Args, kwargs: Kwargs, reason: str | None
+) -> Wrapping:
+    """Calls `module` as one process would, and records the cost for `explain`."""
+    record = adapter.record
+    flops = LayerFlops()
+    is_inference = reason is None and not torch.is_grad_enabled()  # such as generate()
+    measurement = record.measurement(module)
+    with patched(adapter, "in_unsplit_call", True), functions.entered(None), observing(measurement):
+        with contextlib.nullcontext() if is_inference else flops.counting():
+            result = yield args, kwargs
+
+    trained = _outputs_with_graph(result)
+    record.add_unsplit(module, _describe(reason, trains=bool(trained)), trained, flops.total)
+    if measurement and trained:
+        if _compat.in_checkpoint():  # which keeps the inputs
+            for x in tensors_of((args, kwargs)).values():
+                measurement.keep(x)
+        record.add_activations(measurement, trained)
+
+    if reason == NO_WARNING:
+        _warn_of_autoencoder(adapter, module, (args, kwargs))
+    # The trainable parameters may be outside the model, as in prefix tuning.
+    if reason and trained and not _compat.in_backward():
+        adapter.warn_once(f"runs unsplit and saves no memory or time: {reason}", trains=True)
+    return result
+
+
+def run_in_transform(adapter: Adapter, module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
+    """Calls `module` inside `torch.func` or forward-mode AD, which need whole tensors."""
+    if not adapter.suspended:
+        adapter.warn_once("runs unsplit: it is inside torch.func or forward-mode differentiation")
+    adapter.record.add_unsplit(module, "it is inside torch.func or forward-mode AD")
+    with patched(adapter, "in_unsplit_call", True):
+        return (yield args, kwargs)
+
+
+def _outputs_with_graph(result: object) -> list[Tensor]:
+    return [x for x in tensors_of(result).values() if type(x) is Tensor and x.grad_fn]
+
+
+def _describe(reason: str | None, trains: bool) -> str:
+    """Returns the text that `explain` shows for a reason of any kind."""
+    if reason is None:
+        return "it is inside unsplit() or generate()"
+    if reason != NO_WARNING:
+        return reason
+    if trains:
+        return "it is called directly, with short inputs or from code that needs whole tensors"
+    return "it is called directly and needs no gradient"
+
+
+def _needs_gradient(module: nn.Module, inputs: Inputs) -> bool:
+    return any(x.requires_grad for x in tensors_of(inputs).values()) or is_trainable(module)
+
+
+def _has_long_input(inputs: Inputs) -> bool:
+    return any(map(_is_long, tensors_of(inputs).values()))
+
+
+def _is_long(x: Tensor) -> bool:
+    """Returns whether an axis of `x` may have enough tokens to be worth splitting."""
+    if x.ndim < 2:
+        return False
+    has_feature_rows = x.ndim == 2 and x.is_floating_point() and x.shape[1] < _WAVEFORM_LENGTH
+    tokens = x.shape[0] if has_feature_rows else max(x.shape)
+    return tokens >= MIN_TOKENS
+
+
+def _warn_of_frozen(adapter: Adapter, module: nn.Module, inputs: Inputs) -> None:
+    """One rank may call a frozen submodule alone, so it is not split. A backbone is costly."""
+    if adapter.per_rank or not torch.is_grad_enabled():
+        return
+    if has_stack(module) and _has_long_input(inputs):
+        adapter.warn_once(
+            f"runs its frozen {type(module).__name__} unsplit, which saves no memory or time "
+            "there; call it inside the model's forward to split it, or inside torch.no_grad() "
+            "to silence this warning",
+            trains=True,
+        )
+
+
+def _warn_of_autoencoder(adapter: Adapter, module: nn.Module, inputs: object) -> None:
+    """Methods such as `vae.encode` bypass `forward`, so that nothing may ever be split."""
+    has_split_a_call = adapter.latest is not None
+    if has_split_a_call or adapter.has_warned_of_method:
+        return
+    if adapter.per_rank or torch.is_grad_enabled():
+        return
+    has_images = any(x.ndim > 3 for x in tensors_of(inputs).values())
+    if has_images and has_stack(module):
+        adapter.has_warned_of_method = True
+        warn(
+            f"{type(module).__name__} runs unsplit and saves no memory or time, since it is "
+            "called without gradients and outside the model's forward; parallelize that "
+            "module in place of the model, as in parallelize(vae.encoder)"
+        )
