@@ -71,7 +71,7 @@ class Span(NamedTuple):
 
 
 class Measurement:
-    """Of one outermost call. It keeps no tensor alive."""
+    """Measures the activations of one outermost call. It keeps no tensor alive."""
 
     def __init__(self, model: nn.Module) -> None:
         self.in_operator = False
@@ -104,6 +104,7 @@ class Measurement:
         self._spans.append(Span(_compat.next_node_number(), scale, cause, operands))
 
     def keep(self, x: Tensor, span: Span | None = None) -> None:
+        """Counts `x` as kept for the backward pass, unless it is a weight."""
         storage = _storage(x)
         if storage is None or storage in self._weights:
             return
@@ -112,7 +113,7 @@ class Measurement:
             self._kept.setdefault(storage, (x.untyped_storage().nbytes(), span or Span(0)))
 
     def finish(self, outputs: Iterable[Tensor]) -> Totals | None:
-        """None if the saved tensors cannot be read."""
+        """Counts what the graph of `outputs` keeps. Returns None if that cannot be read."""
         self.end_span()
         ends = [span.end for span in self._spans]
         for node in _nodes(outputs, range(self._start, ends[-1])):
@@ -124,6 +125,9 @@ class Measurement:
             saved += [x for x in attributes if isinstance(x, Tensor)]
             for x in saved:
                 self.keep(x, self._spans[bisect.bisect(ends, _compat.node_number(node))])
+        return self._totals()
+
+    def _totals(self) -> Totals:
         totals = Totals()
         # Known values come first, so that a rule's copy of one does not count it again.
         for storage in sorted(self._kept, key=lambda storage: storage not in self._values):
@@ -145,7 +149,7 @@ measuring = _Measuring()
 
 
 def _count_internal(nbytes: int, span: Span) -> float:
-    """What one process keeps in place of a tensor that never leaves its operator."""
+    """Returns what one process keeps in place of a tensor that never leaves its operator."""
     whole = nbytes * span.scale
     if span.operands is None:
         return whole
@@ -165,6 +169,7 @@ def _storage(x: Tensor) -> StorageWeakRef | None:
 
 
 def _nodes(outputs: Iterable[Tensor], numbers: range) -> Iterator[Node]:
+    """Yields the autograd nodes behind `outputs` whose sequence numbers are in `numbers`."""
     pending = [x.grad_fn for x in outputs]
     seen = set()
     while pending:

@@ -1,4 +1,11 @@
-"""Operators on sharded tensors after their call or in a hook, where one rank may be alone."""
+"""Operators on sharded tensors after their call or in a hook, where one rank may be alone.
+
+    logits.argmax(-1)  # equal on all ranks: runs on shards
+    logits[:, rank()]  # differs between the ranks: the logits are gathered
+
+Rules assume that all ranks make the same operator with the same operands. This file reduces both
+to a checksum, which `reads.py` compares between the ranks.
+"""
 
 from __future__ import annotations
 
@@ -20,9 +27,9 @@ from seqsync.torch._sharded.tensor import Sharded, full_tensor, is_split
 GATHERED = object()
 
 
-def run_if_common(op: Op, operands: list[Tensor], run: Callable[[], Any]) -> Any:
+def run_if_common(op: Op, operands: list[Tensor], run: Callable[[], object]) -> Any:
     """Returns `run()` if all ranks make `op`. Otherwise it gathers, and returns `GATHERED`."""
-    split = [x for x in operands if is_split(x)]
+    split: list[Sharded] = [x for x in operands if is_split(x)]
     if not op.call.reads.agree(_digest(op, operands), split):
         return GATHERED
     with agreed():
@@ -34,28 +41,36 @@ def run_if_common(op: Op, operands: list[Tensor], run: Callable[[], Any]) -> Any
 
 
 def _digest(op: Op, operands: list[Tensor]) -> int:
-    kind = operands[0].device.type
-    is_autocast = kind in ("cpu", "cuda") and torch.is_autocast_enabled(kind)
-    arguments = _comparable((op.args, sorted(op.kwargs.items())))
-    if op.name in ("to", "cuda"):  # an int is the index of the rank's GPU
-        arguments = _comparable([x for x in (*op.args, *op.kwargs.values()) if type(x) is not int])
-    digest = zlib.crc32(repr((op.name, arguments, torch.is_grad_enabled(), is_autocast)).encode())
+    """Returns a checksum of all that decides the result of `op`."""
+    device_type = operands[0].device.type
+    is_autocast = device_type in ("cpu", "cuda") and torch.is_autocast_enabled(device_type)
+    description = op.name, _comparable_arguments(op), torch.is_grad_enabled(), is_autocast
+    digest = zlib.crc32(repr(description).encode())
     for x in operands:
-        if is_split(x):
-            digest = zlib.crc32(repr((x.call.reads.name, x.shared_id)).encode(), digest)
-        elif not _is_compared_elsewhere(op, x) and getattr(x, "compute", None) is None:
+        if is_split(x):  # its shards differ, but its name is equal on all ranks
+            name = x.call.reads.name, x.shared_id
+            digest = zlib.crc32(repr(name).encode(), digest)
+            continue
+        is_deferred = getattr(x, "compute", None) is not None
+        if not _is_compared_elsewhere(op, x) and not is_deferred:
             digest = foreign.digest(digest, full_tensor(x))
     return digest
 
 
+def _comparable_arguments(op: Op) -> object:
+    if op.name in ("to", "cuda"):  # an int is the index of the rank's GPU
+        return _comparable([x for x in (*op.args, *op.kwargs.values()) if type(x) is not int])
+    return _comparable((op.args, sorted(op.kwargs.items())))
+
+
 def _is_compared_elsewhere(op: Op, x: Tensor) -> bool:
-    """The model's parameters are, and so are others that a hook trains."""
+    """Whether `x` is a parameter of the model, or another one that a hook trains."""
     is_trained = isinstance(x, torch.nn.Parameter) and x.requires_grad and torch.is_grad_enabled()
     return (is_trained and op.call.in_forward) or foreign.is_parameter(op.call, x)
 
 
-def _comparable(value: Any) -> Any:
-    """An argument without the values of its tensors, and without the index of the rank's GPU."""
+def _comparable(value: object) -> object:
+    """Returns an argument without the values of its tensors or the index of the rank's GPU."""
     if isinstance(value, Tensor):
         return value.shape, value.dtype
     if isinstance(value, str | torch.device):
@@ -63,7 +78,7 @@ def _comparable(value: Any) -> Any:
     if isinstance(value, slice):
         return slice(*map(_comparable, (value.start, value.stop, value.step)))
     if isinstance(value, tuple | list):
-        return [_comparable(each) for each in value]
+        return [_comparable(item) for item in value]
     if isinstance(value, numpy.ndarray):
         return value.shape, zlib.crc32(value.tobytes())
     if isinstance(value, numbers.Number | range | torch.dtype | torch.memory_format):
@@ -73,9 +88,11 @@ def _comparable(value: Any) -> Any:
 
 def has_few_values(x: Sharded) -> bool:
     """Whether the split `x` has few rows, or few values for each token."""
+    assert x.placement is not None
     by_samples = x.axes == (0,) and len(x) <= x.call.samples
     tokens = x.shape[:2].numel() if by_samples else x.placement.total
-    return bool(x.shape[:-1].numel() <= MIN_TOKENS or x.numel() <= MIN_TOKENS * tokens)
+    rows = x.shape[:-1].numel()
+    return rows <= MIN_TOKENS or x.numel() <= MIN_TOKENS * tokens
 
 
 def _for_the_script(op: Op, y: Tensor, operands: list[Sharded]) -> Tensor:
@@ -85,7 +102,8 @@ def _for_the_script(op: Op, y: Tensor, operands: list[Sharded]) -> Tensor:
     leaves_device = y.device.type == "cpu" and any(x.device != y.device for x in operands)
     if (op.name == "cpu" or leaves_device) and not running.script_hook:
         return views.make_whole(y)
-    if y.steps or any(y is x for x in operands) or not has_few_values(y):
+    shares_memory = bool(y.steps) or any(y is x for x in operands)
+    if shares_memory or not has_few_values(y):
         return y
     whole: Tensor = full_tensor(y)
     return whole

@@ -1,4 +1,13 @@
-"""Follows a call into modules, custom autograd functions and checkpoints."""
+"""Makes activation checkpoints recompute their function as a part of its split call.
+
+    y = checkpoint(layer, x)  # `x` is sharded
+    ...
+    loss.backward()           # runs `layer(x)` again, after the call has ended
+
+The second run must make the same splits and collectives as the first, so it enters the call
+again. The checkpoint saves plain shards, so that hooks such as `save_on_cpu` gather nothing, and
+they are wrapped again before the function sees them.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +15,7 @@ import contextlib
 import functools
 import inspect
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -15,9 +24,10 @@ from torch.utils.checkpoint import CheckpointFunction
 from seqsync.torch import _compat
 from seqsync.torch._sharded import foreign, views
 from seqsync.torch._sharded.activations import measuring
-from seqsync.torch._sharded.call import running, trusted
+from seqsync.torch._sharded.call import SplitCall, running, trusted
 from seqsync.torch._sharded.entry import entered
 from seqsync.torch._sharded.operators import each_tensor, tensors_in
+from seqsync.torch._sharded.placement import Axes, Placement
 from seqsync.torch._sharded.plain import watching_plain_tensors
 from seqsync.torch._sharded.tensor import (
     Sharded,
@@ -27,117 +37,156 @@ from seqsync.torch._sharded.tensor import (
     to_local,
 )
 
-_CHECKPOINT = inspect.signature(CheckpointFunction.forward).parameters
+_CHECKPOINT_PARAMETERS = inspect.signature(CheckpointFunction.forward).parameters
 
 
-def unwrap(values: Sequence[Any]) -> tuple[list[Any], list[Any]]:
-    """The parts in place of sharded tensors, and what `rewrap` needs to wrap them again."""
+class Spec(NamedTuple):
+    """All that is needed to make a `Sharded` from its local tensor again."""
+
+    call: SplitCall
+    axes: Axes
+    placement: Placement | None
+    strides: tuple[int, ...] | None
+    shared_id: int
+
+    def wrap(self, local: Tensor) -> Sharded:
+        x = from_local(self.call, local, self.axes, self.placement)
+        x.strides = self.strides
+        x.shared_id = self.shared_id
+        return x
+
+
+def _spec_of(value: object) -> Spec | None:
+    """Returns None for a value that has no local tensor, which includes a deferred one."""
+    if type(value) is not Sharded or value.compute is not None:
+        return None
+    x = current(value)
+    return Spec(x.call, x.axes, x.placement, x.strides, x.shared_id)
+
+
+def unwrap(values: Sequence[Any]) -> tuple[list[object], list[Spec | None]]:
+    """Returns `values` with local tensors in place of sharded ones, and the specs for `rewrap`."""
     for x in values:
         if type(x) is Sharded:
             x.is_used |= torch.is_grad_enabled()
-    layouts = [
-        (x.call, x.axes, x.placement, x.strides, x.shared_id)
-        if type(x) is Sharded and x.compute is None and current(x) is x
-        else None
-        for x in values
-    ]
-    return [x.local if kind else x for x, kind in zip(values, layouts, strict=True)], layouts
+    specs = [_spec_of(x) for x in values]
+    unwrapped = [x.local if spec else x for x, spec in zip(values, specs, strict=True)]
+    return unwrapped, specs
 
 
-def rewrap(values: Sequence[Any], layouts: Sequence[Any]) -> list[Any]:
-    dressed = list(values)
-    for i, layout in enumerate(layouts):
-        if layout:
-            dressed[i] = from_local(layout[0], values[i], *layout[1:3])
-            dressed[i].strides, dressed[i].shared_id = layout[3:]
-    return dressed
+def rewrap(values: Sequence[Any], specs: Sequence[Spec | None]) -> list[Any]:
+    """Undoes `unwrap`. Values without a spec stay as they are."""
+    wrapped = list(values)
+    for position, spec in enumerate(specs):
+        if spec:
+            wrapped[position] = spec.wrap(values[position])
+    return wrapped
 
 
 class _Resumed:
-    """A function that a checkpoint calls later, as a part of the call that is running now.
+    """A function that a checkpoint calls later, as a part of the call that is running now."""
 
-    The checkpoint saves plain parts, so that hooks such as `save_on_cpu` gather nothing.
-    """
+    def __init__(self, function: Callable[..., object]) -> None:
+        self._function = function
+        self._call = running.call
+        self._scope = running.scope
+        self._specs: list[Spec | None] = []
+        self._masks: dict[int, Sharded] = {}  # by their position in the arguments
 
-    def __init__(self, function: Callable[..., Any]) -> None:
-        self.function, self.layouts = function, []  # type: ignore[var-annotated]
-        self.state = running.call, running.scope
-        self.masks: dict[int, Sharded] = {}
-
-    def strip(self, args: Sequence[Any]) -> list[Any]:
+    def strip(self, args: Sequence[object]) -> list[object]:
+        """Returns the plain arguments that the checkpoint saves, and later passes to `__call__`."""
         # A mask that has not been built is no input to save, since a checkpoint would detach it.
-        self.masks = {
-            i: x for i, x in enumerate(args) if type(x) is Sharded and x.mask_info is not None
-        }
-        parts, self.layouts = unwrap([None if i in self.masks else x for i, x in enumerate(args)])
+        self._masks = {}
+        inputs = list(args)
+        for position, x in enumerate(args):
+            if type(x) is Sharded and x.mask_info is not None:
+                self._masks[position] = x
+                inputs[position] = None
+        saved, self._specs = unwrap(inputs)
         if measurement := measuring.current:
-            for part in tensors_in(parts, []):
-                measurement.keep(part)
-        return parts
+            for local in tensors_in(saved, []):
+                measurement.keep(local)
+        return saved
 
     @functools.partial(_compat.uncompiled, recursive=False)
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        run, call = self.function, self.state[0]
-        args = tuple(self.masks.get(i, x) for i, x in enumerate(args))
-        if not call and not any(self.layouts):
-            return run(*args, **kwargs)
+    def __call__(self, *args: object, **kwargs: object) -> object:
+        call = self._call
+        args = tuple(self._masks.get(position, x) for position, x in enumerate(args))
+        if not call and not any(self._specs):  # the checkpoint has nothing to do with seqsync
+            return self._function(*args, **kwargs)
         with contextlib.ExitStack() as stack:
             if call:
                 call.enter_backward()
-            if call and not running.call:
-                stack.enter_context(call.surrounding_hooks())
-                stack.enter_context(watching_plain_tensors())
+                if not running.call:
+                    stack.enter_context(call.surrounding_hooks())
+                    stack.enter_context(watching_plain_tensors())
             stack.enter_context(trusted())
-            stack.enter_context(entered(*self.state))
-            return run(*rewrap(args, self.layouts), **kwargs)
+            stack.enter_context(entered(call, self._scope))
+            return self._function(*rewrap(args, self._specs), **kwargs)
 
 
 class Recomputed(_Resumed):
-    """A non-reentrant checkpoint demands that operators save the shapes that they saved before."""
+    """The function of a non-reentrant checkpoint.
 
-    def __init__(self, function: Callable[..., Any]) -> None:
-        since = views.now()
+    Such a checkpoint demands that operators save the shapes that they saved before. So tensors
+    that have become whole since the first run are split again for the second.
+    """
 
-        def run(*args: Any) -> Any:
-            with views.rewound(since):
+    def __init__(self, function: Callable[..., object]) -> None:
+        first_run = views.now()
+
+        def run(*args: object) -> object:
+            with views.rewound(first_run):
                 return function(*args)
 
         super().__init__(run)
 
 
 @functools.cache
-def is_reentrant(cls: Any) -> bool:
-    """Whether it is PyTorch's reentrant checkpoint or a copy of it, such as that of Open-Sora."""
-    return inspect.signature(cls.forward).parameters.keys() == _CHECKPOINT.keys()
+def is_reentrant(cls: type[torch.autograd.Function]) -> bool:
+    """Whether `cls` is PyTorch's reentrant checkpoint or a copy, such as that of Open-Sora."""
+    return inspect.signature(cls.forward).parameters.keys() == _CHECKPOINT_PARAMETERS.keys()
 
 
-def run_reentrant(apply: Callable[..., Any], function: Any, preserve: Any, *args: Any) -> Any:
+def run_reentrant(
+    apply: Callable[..., object],
+    function: Callable[..., object],
+    preserve_rng_state: bool,
+    *args: object,
+) -> object:
+    """Runs a reentrant checkpoint, whose `apply` sees only plain inputs and outputs."""
     resumed = _Resumed(function)
-    outputs: list[list[Any]] = []  # their layouts, after the first run
+    output_specs: list[Spec | None] | None = None
 
-    def run(*parts: Any) -> Any:
-        result = resumed(*parts)
-        values = list(result) if isinstance(result, tuple) else [result]
-        if not outputs:
-            outputs.append(unwrap(values)[1])
-        for i, layout in enumerate(outputs[0]):  # a recomputation returns the same layouts
-            values[i] = to_local(values[i], *layout[1:3]) if layout else full_tensor(values[i])
-        return tuple(values) if isinstance(result, tuple) else values[0]
+    def run(*saved: object) -> object:
+        nonlocal output_specs
+        result = resumed(*saved)
+        outputs = list(result) if isinstance(result, tuple) else [result]
+        if output_specs is None:
+            _, output_specs = unwrap(outputs)
+        # A recomputation returns the layouts of the first run, which the gradients have.
+        for position, spec in enumerate(output_specs):
+            if spec:
+                outputs[position] = to_local(outputs[position], spec.axes, spec.placement)
+            else:
+                outputs[position] = full_tensor(outputs[position])
+        return tuple(outputs) if isinstance(result, tuple) else outputs[0]
 
-    call = running.call
-    guarded = [foreign.guard(call, x) if call and type(x) is Tensor else x for x in args]
-    result = apply(run, preserve, *resumed.strip(guarded))
+    if call := running.call:
+        args = tuple(foreign.guard(call, x) if type(x) is Tensor else x for x in args)
+    result = apply(run, preserve_rng_state, *resumed.strip(args))
+    assert output_specs is not None
     if isinstance(result, tuple):
-        return tuple(rewrap(result, outputs[0]))
-    return rewrap([result], outputs[0])[0]
+        return tuple(rewrap(result, output_specs))
+    return rewrap([result], output_specs)[0]
 
 
-def with_whole_results(function: Callable[..., Any]) -> Callable[..., Any]:
-    """`function` as a part of the running call, with whole results."""
-    body = _Resumed(function)
+def with_whole_results(function: Callable[..., object]) -> Callable[..., object]:
+    """Wraps the body of an unknown checkpoint. It runs split, but its results are gathered."""
+    resumed = _Resumed(function)
 
     @functools.wraps(function, updated=() if isinstance(function, nn.Module) else ("__dict__",))
-    def run(*args: Any, **kwargs: Any) -> Any:
-        return each_tensor(body(*args, **kwargs), full_tensor)
+    def run(*args: object, **kwargs: object) -> object:
+        return each_tensor(resumed(*args, **kwargs), full_tensor)
 
     return run

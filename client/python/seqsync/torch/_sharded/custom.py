@@ -16,9 +16,10 @@ from seqsync.torch import _compat
 from seqsync.torch._sharded import functions
 from seqsync.torch._sharded.call import agreed
 from seqsync.torch._sharded.dispatch import dispatch
+from seqsync.torch._sharded.entry import entered
 from seqsync.torch._sharded.operators import BY_TARGET, Op, Rule, tensors_in
 from seqsync.torch._sharded.rules.gradients import source_of
-from seqsync.torch._sharded.rules.labels import choose, parse_terms, run_parts, start_split
+from seqsync.torch._sharded.rules.labels import Labels, choose, parse_terms, run_parts, start_split
 from seqsync.torch._sharded.tensor import Sharded, filled, full_tensor, is_split
 
 T = TypeVar("T", bound=Callable[..., Any])
@@ -47,9 +48,10 @@ def local_part(x: Tensor) -> Tensor:
     """
     if type(x) is not Sharded:
         return x
-    if (source := source_of(x)).head:  # which stays, because the other ranks may keep theirs
+    source = source_of(x)
+    if source.head:  # the logits stay deferred, because those of the other ranks may stay so
         source.misses_gradient |= torch.is_grad_enabled()
-        return cast(Tensor, source.head.compute())
+        return source.head.compute()
     return source.local
 
 
@@ -70,15 +72,17 @@ def whole(x: Tensor) -> Tensor:
     """
     if type(x) is not Sharded:
         return x
-    x.call.operator, x.is_used = "whole", True
+    x.call.operator = "whole"
+    x.is_used = True
     if is_split(x) and x.call.ranks_may_differ:
-        if not x.call.reads.agree(x.shared_id, [x]):
+        if not x.call.reads.agree(x.shared_id, [x]):  # which has gathered it then
             return cast(Tensor, full_tensor(x))
         with agreed():
             return whole(x)
-    x = cast(Sharded, filled(x)) if is_split(x) and not x.call.is_skipping else x
+    if is_split(x) and not x.call.is_skipping:
+        x = cast(Sharded, filled(x))
     result: Tensor = full_tensor(x)
-    if x.cached_layouts:  # the script may change it
+    if x.cached_layouts:  # the script may change the result, so it must not stay cached
         x.cached_layouts.pop(((), None), None)
     return result
 
@@ -116,74 +120,98 @@ def register_rule(function: T, rule: str | Callable[..., Any]) -> T:
         seqsync.torch.register_rule(Scale, "...*, * -> ...*")
         scan = seqsync.torch.register_rule(lambda x: x.cumsum(-1), "bc* -> bc*")
     """
-    made = Rule(_by_pattern(rule) if isinstance(rule, str) else _by_function(rule), "own")
+    apply = _by_pattern(rule) if isinstance(rule, str) else _by_function(rule)
+    registered = Rule(apply, "own")
     functions.install()
     if isinstance(function, type):
         if not issubclass(function, torch.autograd.Function):
             raise Error(f"{function.__name__} is no torch.autograd.Function; pass a function")
-        BY_TARGET[function] = made
+        BY_TARGET[function] = registered
         return cast(T, function)
     if type(function).__module__.startswith("torch."):
-        BY_TARGET.update(dict.fromkeys(_compat.overloads_of(function), made))
+        BY_TARGET.update(dict.fromkeys(_compat.overloads_of(function), registered))
         return function
+    return cast(T, _dispatching(function, registered))
 
-    def plain(*args: Any, **kwargs: Any) -> Any:
-        with functions.entered(None):
+
+def _dispatching(function: Callable[..., object], rule: Rule) -> Callable[..., object]:
+    """Wraps a Python function, so that it is dispatched as one operator with `rule`."""
+
+    def plain(*args: object, **kwargs: object) -> object:
+        with entered(None):
             return function(*args, **kwargs)
 
     @functools.wraps(function)
-    def wrapper(*args: Any, **kwargs: Any) -> Any:
+    def wrapper(*args: object, **kwargs: object) -> object:
         if Sharded not in map(type, tensors_in((args, kwargs), [])):
             return function(*args, **kwargs)
-        return dispatch(plain, args, kwargs, getattr(function, "__name__", "function"), made)
+        return dispatch(plain, args, kwargs, getattr(function, "__name__", "function"), rule)
 
-    return cast(T, wrapper)
+    return wrapper
 
 
-def _by_function(function: Callable[..., Any]) -> Callable[[Op], Any]:
+def _by_function(function: Callable[..., object]) -> Callable[[Op], object]:
+    """Returns a rule that calls `function` on the sharded tensors, in place of the operator."""
     return lambda op: function(*op.args, **op.kwargs)
 
 
-def _by_pattern(pattern: str) -> Callable[[Op], Any]:
+def _by_pattern(pattern: str) -> Callable[[Op], object]:
+    """Returns a rule that runs the operator on shards along an axis that `pattern` names."""
     text = pattern.replace(" ", "")
     if not _PATTERN.fullmatch(text):
         raise Error(f"the pattern {pattern!r} is not of the form '...*, * -> ...*'")
-    inputs, results = (side.split(",") for side in text.split("->"))
-
-    def apply(op: Op) -> Any:
-        tensors = op.tensors()
-        labels, outs = parse_terms(inputs, tensors, results)
-        if [len(own) for own in labels] != [x.ndim for x in tensors]:
-            shapes = ", ".join(str(tuple(x.shape)) for x in tensors)
-            raise Error(f"the pattern {pattern!r} of {op.name} does not fit the shapes {shapes}")
-        labels = [[x if all(x in out for out in outs) else None for x in own] for own in labels]
-        if not any(map(is_split, tensors)):
-            tensors[0] = start_split(op.call, tensors[0], [a for a, x in enumerate(labels[0]) if x])
-        if (choice := choose(op.call, tensors, labels, outs[0], heavy=False)) is None:
-            return NotImplemented
-        weights = sum(x.numel() for x in tensors if isinstance(x, nn.Parameter) and x.ndim > 1)
-        op.flops = 2 * tensors[0].shape[:-1].numel() * weights
-        return run_parts(op.call, op.run_on, tensors, labels, outs, choice)
-
-    return apply
+    inputs, results = text.split("->")
+    return functools.partial(_run_pattern, pattern, inputs.split(","), results.split(","))
 
 
-def _flash_attention(op: Op) -> Any:
-    """FlashAttention 2, on [samples, tokens, heads, head_dim]."""
+def _run_pattern(pattern: str, input_terms: list[str], result_terms: list[str], op: Op) -> object:
+    tensors = op.tensors()
+    labels, result_labels = parse_terms(input_terms, tensors, result_terms)
+    if list(map(len, labels)) != [x.ndim for x in tensors]:
+        shapes = ", ".join(str(tuple(x.shape)) for x in tensors)
+        raise Error(f"the pattern {pattern!r} of {op.name} does not fit the shapes {shapes}")
+    labels = [_splittable(operand, result_labels) for operand in labels]
+    if not any(map(is_split, tensors)):
+        axes = [axis for axis, label in enumerate(labels[0]) if label]
+        tensors[0] = start_split(op.call, tensors[0], axes)
+    choice = choose(op.call, tensors, labels, result_labels[0], heavy=False)
+    if choice is None:
+        return NotImplemented
+    op.flops = _estimate_flops(tensors)
+    return run_parts(op.call, op.run_on, tensors, labels, result_labels, choice)
+
+
+def _splittable(labels: Labels, results: list[Labels]) -> Labels:
+    """Keeps the labels that all results have. Nothing says how to reduce over another axis."""
+    return [label if all(label in result for result in results) else None for label in labels]
+
+
+def _estimate_flops(tensors: list[Tensor]) -> int:
+    """Counts each weight matrix as a linear layer on the rows of the first operand."""
+    weights = sum(x.numel() for x in tensors if isinstance(x, nn.Parameter) and x.ndim > 1)
+    return 2 * tensors[0].shape[:-1].numel() * weights
+
+
+def _flash_attention(op: Op) -> object:
+    """Runs FlashAttention 2, on [samples, tokens, heads, head_dim], as PyTorch's attention."""
     if len(op.args) < 11 or op.kwargs:
         return NotImplemented
     q, k, v, dropout, scale, causal, window, softcap, slopes, _, returns_weights = op.args[:11]
-    if tuple(window) != (-1, -1) or softcap or slopes is not None or returns_weights:
+    changes_scores = tuple(window) != (-1, -1) or softcap or slopes is not None
+    if changes_scores or returns_weights:
         return NotImplemented
     if causal and q.shape[1] != k.shape[1]:  # it aligns the mask with the last query
         return NotImplemented
-    if (groups := q.shape[2] // k.shape[2]) > 1:
-        k, v = (x.repeat_interleave(groups, 2) for x in (k, v))
+    groups = q.shape[2] // k.shape[2]
+    if groups > 1:
+        k = k.repeat_interleave(groups, 2)
+        v = v.repeat_interleave(groups, 2)
     q, k, v = (x.transpose(1, 2) for x in (q, k, v))
     out = F.scaled_dot_product_attention(q, k, v, None, dropout, causal, scale=scale)
     return out.transpose(1, 2).contiguous()
 
 
+# The kernels of other libraries go by name, so that seqsync need not import them.
 _PER_TOKEN = "...*, *, * -> ...*"
 _KERNELS = {
     "liger_kernel.ops.rms_norm.LigerRMSNormFunction": _PER_TOKEN,

@@ -1,9 +1,15 @@
 """Completes the gradients of tensors from outside the model that meet a sharded tensor.
 
+    probe = nn.Linear(width, 2)  # no part of the parallelized model
+    probe(model(ids).last_hidden_state).sum().backward()
+
 Each rank sees only the gradient of its own tokens. That is averaged for the model's parameters,
 but nothing would average it for a head beside the model or a tensor in a closure. A hook on a
 parameter runs before that averaging, so such a parameter counts as one from outside. So does
 an activation that the model has as a plain tensor, whose hooks seqsync does not see.
+
+`guard` averages the gradient of such an operand. To tell whether it must, it searches the autograd
+graph behind the operand, and leaves marks on the nodes so that later searches end early.
 """
 
 from __future__ import annotations
@@ -14,6 +20,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.autograd.graph import Node
 
 from seqsync.torch import _compat
 from seqsync.torch._sharded.call import SplitCall, running
@@ -26,44 +33,55 @@ _FROM_PARAMETERS = "seqsync whole"  # marks one that gets only the gradient of t
 _BLOCK = 1 << 22  # elements that a checksum copies at once
 
 
+def _marks(node: Any) -> dict[str, Any]:
+    """Returns the metadata of an autograd node, which PyTorch's types declare as a method."""
+    metadata: dict[str, Any] = node.metadata
+    return metadata
+
+
 def covered(x: Tensor) -> Tensor:
-    node: Any = x.grad_fn
+    """Marks `x` as a tensor whose gradient needs no further averaging, and returns it."""
+    node = x.grad_fn
     if node is not None:
-        node.metadata[_COVERED] = running.call and weakref.ref(running.call)
+        _marks(node)[_COVERED] = weakref.ref(running.call) if running.call else None
     return x
 
 
 def expose(x: Tensor) -> Tensor:
-    """The plain, whole `x` and what is computed from it will get the gradients of one process."""
-    node: Any = x.grad_fn if type(x) is Tensor else None
-    if node is not None:
-        node.metadata[_EXPOSED] = True
+    """Marks the plain, whole `x`, so that it and its results get the gradients of one process."""
+    if type(x) is Tensor and x.grad_fn is not None:
+        _marks(x.grad_fn)[_EXPOSED] = True
     return x
 
 
 def before_hook(x: Tensor) -> None:
-    """The model is about to register a hook on the plain `x`, which may come from parameters."""
-    node: Any = x.grad_fn if type(x) is Tensor and running.call else None
-    if node is None or running.call is None or running.script_hook:
+    """Prepares for a hook of the model on the plain `x`, which may come from parameters."""
+    if running.call is None or running.script_hook:
         return
-    if _FROM_PARAMETERS in node.metadata:  # it has been used already
+    if type(x) is not Tensor or x.grad_fn is None:
+        return
+    if _FROM_PARAMETERS in _marks(x.grad_fn):  # it has been used already
         running.call.group.average_gradient(x)
     else:
         expose(x)
 
 
 def _is_exposed(x: Tensor) -> bool:
-    node: Any = x.grad_fn
-    return node is not None and _EXPOSED in node.metadata
+    return x.grad_fn is not None and _EXPOSED in _marks(x.grad_fn)
 
 
 def guard(call: SplitCall, x: Tensor, written: bool = False) -> Tensor:
-    """The plain `x`, or a copy that passes the whole gradient back to it."""
-    if not (x.requires_grad and torch.is_grad_enabled()) or _is_covered(call, x):
+    """Returns the plain `x`, or a copy that passes the whole gradient back to it.
+
+    An operand that is `written` cannot be replaced by a copy, so it gets the hook itself.
+    """
+    gets_gradient = x.requires_grad and torch.is_grad_enabled()
+    if not gets_gradient or _is_covered(call, x):
         return x
-    is_common = running.script_hook is None or running.script_hook.is_common
-    if call.in_forward and is_common and isinstance(x, nn.Parameter) and id(x) not in call.hooked:
-        call.digest = digest(call.digest, x)
+    on_all_ranks = running.script_hook is None or running.script_hook.is_common
+    is_outside_parameter = isinstance(x, nn.Parameter) and id(x) not in call.hooked
+    if call.in_forward and on_all_ranks and is_outside_parameter:
+        call.digest = digest(call.digest, x)  # lets the ranks check that their values are equal
     if written:
         if not _is_exposed(_compat.base_of(x)):  # else its later uses average the gradient
             call.group.average_gradient(x)
@@ -77,8 +95,9 @@ def guard(call: SplitCall, x: Tensor, written: bool = False) -> Tensor:
 @_compat.unrecorded
 def digest(previous: int, x: Tensor) -> int:
     """Extends a checksum by the values of the plain `x`."""
-    unexpanded = x.detach()[tuple(slice(None if stride else 1) for stride in x.stride())]
-    values = torch.atleast_1d(unexpanded)
+    # An expanded axis only repeats its first index.
+    unexpanded = tuple(slice(None) if stride else slice(1) for stride in x.stride())
+    values = torch.atleast_1d(x.detach()[unexpanded])
     longest = values.shape.index(max(values.shape))
     blocks = values.chunk(1 + values.numel() // _BLOCK, longest)
     return zlib.crc32(repr((x.shape, checksums(blocks))).encode(), previous)
@@ -92,25 +111,36 @@ def is_parameter(call: SplitCall, x: Tensor) -> bool:
 
 
 def _is_covered(call: SplitCall, x: Tensor) -> bool:
+    """Whether each path back from `x` ends at a parameter of the model or at a covered node."""
     if x.grad_fn is None:
         return is_parameter(call, x) and id(x) not in call.hooked
-    nodes: list[Any] = [x.grad_fn]
+    pending = [x.grad_fn]
     seen = set()
-    while nodes:
-        node = nodes.pop()
-        if hasattr(node, "variable"):
-            if not _is_covered(call, node.variable):
-                return False
-        elif _EXPOSED in node.metadata:
+    while pending:
+        node = pending.pop()
+        is_covered = _is_node_covered(call, node)
+        if is_covered is False:
             return False
-        elif _COVERED in node.metadata:
-            maker = node.metadata[_COVERED]
-            if running.call and not (maker and maker() is running.call):
-                return False  # the output of another call is an input like any other
-        elif node not in seen:
+        if is_covered is None and node not in seen:
             seen.add(node)
-            nodes += [earlier for earlier, _ in node.next_functions if earlier is not None]
+            pending += [earlier for earlier, _ in node.next_functions if earlier is not None]
     for node in seen:
-        node.metadata[_FROM_PARAMETERS] = True
+        _marks(node)[_FROM_PARAMETERS] = True
     covered(x)
     return True
+
+
+def _is_node_covered(call: SplitCall, node: Node) -> bool | None:
+    """Answers for a leaf or a marked node. Returns None if the nodes before it decide."""
+    if hasattr(node, "variable"):
+        return _is_covered(call, node.variable)
+    marks = _marks(node)
+    if _EXPOSED in marks:
+        return False
+    if _COVERED not in marks:
+        return None
+    if not running.call:
+        return True
+    # The output of another call is an input like any other.
+    marking_call = marks[_COVERED]
+    return marking_call is not None and marking_call() is running.call

@@ -1,30 +1,29 @@
-"""Follows a call into modules, custom autograd functions and checkpoints."""
+"""Follows a split call into custom autograd functions.
+
+    y = FusedNorm.apply(x, weight)  # `x` is sharded
+
+PyTorch does not consult `__torch_function__` here, and a kernel would get a wrapper without
+memory. So `Function.apply` is replaced. A function that has a rule (see `custom.py`) runs on
+shards, as do checkpoints and the identity functions of DDP and FSDP. Any other runs on gathered
+tensors.
+"""
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import types
 import weakref
-from collections.abc import Callable
 from typing import Any
 
 from torch import Tensor, nn
+from torch.autograd import Function
 
 from seqsync.torch import _compat
-from seqsync.torch._sharded import foreign, observer, reads, views
+from seqsync.torch._sharded import checkpoints, foreign, observer, reads, views
 from seqsync.torch._sharded.call import is_bypassed, running
-from seqsync.torch._sharded.checkpoints import (
-    Recomputed,
-    is_reentrant,
-    rewrap,
-    run_reentrant,
-    unwrap,
-    with_whole_results,
-)
 from seqsync.torch._sharded.dispatch import dispatch
 from seqsync.torch._sharded.entry import entered, wrap_whole
-from seqsync.torch._sharded.operators import BY_TARGET, Op, tensors_in
+from seqsync.torch._sharded.operators import BY_TARGET, Op, Rule, tensors_in
 from seqsync.torch._sharded.plain import watching_plain_tensors
 from seqsync.torch._sharded.tensor import (
     Sharded,
@@ -42,29 +41,15 @@ _CALLABLES = types.FunctionType, types.MethodType, functools.partial
 
 @functools.cache
 def install() -> None:
-    """Changes nothing for code that has no sharded tensor and runs outside a split call."""
+    """Intercepts custom autograd functions and checkpoints in the whole process.
+
+    This changes nothing for code that has no sharded tensor and runs outside a split call.
+    """
     _compat.intercept_functions(apply)
-    _compat.intercept_checkpoints(Recomputed)
+    _compat.intercept_checkpoints(checkpoints.Recomputed)
 
 
-def _identity(apply: Callable[..., Any], placement: Any, *args: Any) -> Any:
-    # DDP passes its outputs through such a function, but needs that only for a static graph.
-    is_optional = isinstance(placement, weakref.ref) and not getattr(
-        placement(), "static_graph", True
-    )
-    waits = [is_optional and type(x) is Sharded and bool(x.head or x.compute) for x in args]
-    passed = [x for x, is_waiting in zip(args, waits, strict=True) if not is_waiting]
-    parts, layouts = unwrap([current(x) if type(x) is Sharded else x for x in passed])
-    wrapped = rewrap(apply(placement, *parts), layouts) if parts else []
-    if not running.call:  # they replace the outputs of a model
-        reads.share(wrapped)
-    results = iter(wrapped)
-    return tuple(
-        x if is_waiting else next(results) for x, is_waiting in zip(args, waits, strict=True)
-    )
-
-
-def apply(cls: Any, *args: Any, **kwargs: Any) -> Any:
+def apply(cls: type[Function], *args: object, **kwargs: object) -> object:
     """Replaces `torch.autograd.Function.apply`."""
     if running.call is None and Sharded not in map(type, args):
         return _compat.raw_apply(cls)(*args, **kwargs)
@@ -72,67 +57,131 @@ def apply(cls: Any, *args: Any, **kwargs: Any) -> Any:
 
 
 @_compat.uncompiled
-def _apply(cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    raw, name = _compat.raw_apply(cls), f"{cls.__module__}.{cls.__qualname__}"
-    sharded = [x for x in tensors_in((args, kwargs), []) if type(x) is Sharded]
-    if is_reentrant(cls) and not is_bypassed():
-        return run_reentrant(raw, *args)
-    if not sharded:
-        with entered(None) if name.partition(".")[0] != "seqsync" else contextlib.nullcontext():
-            result = raw(*args, **kwargs)
-        if name.partition(".")[0] not in ("seqsync", "torch"):
-            for y in tensors_in([result], []):
-                foreign.expose(y)  # its backward method may not be linear in the gradient
-        return result
+def _apply(cls: type[Function], args: tuple[Any, ...], kwargs: dict[str, object]) -> object:
+    if checkpoints.is_reentrant(cls) and not is_bypassed():
+        return checkpoints.run_reentrant(_compat.raw_apply(cls), *args)
+    operands = [x for x in tensors_in((args, kwargs), []) if type(x) is Sharded]
+    if not operands:
+        return _apply_to_plain(cls, args, kwargs)
+    name = f"{cls.__module__}.{cls.__qualname__}"
     if name in _compat.IDENTITY_FUNCTIONS:
-        return _identity(raw, *args)
-    call, rule = running.call or sharded[0].call, BY_TARGET.get(cls) or BY_TARGET.get(name)
-    bodies = (*_CALLABLES, nn.Module) if "checkpoint" in name.lower() else _CALLABLES
-    if running.call and args and isinstance(args[0], bodies):
+        return _apply_identity(cls, *args)
+    if running.call and args and _is_body(args[0], name):
         # Another kind of checkpoint keeps whole inputs, but its body is split.
-        args = (with_whole_results(args[0]), *args[1:])
-    written: list[tuple[Sharded, Tensor]] = []  # operands, and their gathered copies
+        args = (checkpoints.with_whole_results(args[0]), *args[1:])
+    rule = BY_TARGET.get(cls) or BY_TARGET.get(name)
+    return _FunctionCall(cls, operands).run(args, kwargs, rule)
 
-    def on_parts(*plain: Any, **options: Any) -> Any:
-        with entered(None):
-            return raw(*plain, **options)
 
-    def on_whole(*plain: Any, **options: Any) -> Any:
-        is_shared = running.call is not None or any(map(is_split, sharded))
-        if any(map(is_split, sharded)) and call.group.size > 1 and not _compat.in_backward():
-            call.operator = cls.__name__
-            call.count_gather(0)  # lists it even if an earlier operator has gathered its operands
-        copies = [(x, full_tensor(x)) for x in sharded if is_tracked(x) and x.filled is None]
-        before = _checksums([copy for _, copy in copies])
-        result = on_parts(*plain, **options)
-        after = _checksums([copy for _, copy in copies])
-        written.extend(pair for pair, a, b in zip(copies, before, after, strict=True) if a != b)
-        for y in tensors_in([result], []) if is_shared else ():
-            if y.requires_grad:  # its backward method may not be linear in the gradient
-                call.group.average_gradient(y)
+def _is_body(argument: object, function_name: str) -> bool:
+    """Whether the first argument of a custom function is code that the function will call."""
+    if isinstance(argument, nn.Module):
+        return "checkpoint" in function_name.lower()
+    return isinstance(argument, _CALLABLES)
+
+
+def _apply_to_plain(
+    cls: type[Function], args: tuple[object, ...], kwargs: dict[str, object]
+) -> object:
+    """Runs a function that has no sharded operand. Layers inside it do not begin a split."""
+    raw_apply = _compat.raw_apply(cls)
+    package, _, _ = str(cls.__module__).partition(".")
+    if package == "seqsync":
+        return raw_apply(*args, **kwargs)
+    with entered(None):
+        result = raw_apply(*args, **kwargs)
+    if package != "torch":
+        for y in tensors_in([result], []):
+            foreign.expose(y)  # its backward method may not be linear in the gradient
+    return result
+
+
+def _apply_identity(cls: type[Function], state: object, *args: object) -> tuple[object, ...]:
+    """Runs a function of DDP or FSDP that returns its `args`, so that shards will do."""
+    # DDP passes its outputs through such a function, but needs that only for a static graph.
+    # Otherwise tensors that have not been computed go around it, and stay so.
+    is_optional = isinstance(state, weakref.ref) and not getattr(state(), "static_graph", True)
+    passed = {i: x for i, x in enumerate(args) if not (is_optional and _is_deferred(x))}
+    if not passed:
+        return args
+    inputs, specs = checkpoints.unwrap(
+        [current(x) if type(x) is Sharded else x for x in passed.values()]
+    )
+    outputs = checkpoints.rewrap(_compat.raw_apply(cls)(state, *inputs), specs)
+    if not running.call:  # they replace the outputs of a model
+        reads.share(outputs)
+    results = list(args)
+    for position, output in zip(passed, outputs, strict=True):
+        results[position] = output
+    return tuple(results)
+
+
+def _is_deferred(x: object) -> bool:
+    return type(x) is Sharded and bool(x.head or x.compute)
+
+
+class _FunctionCall:
+    """One call of a custom function on sharded operands, which is dispatched like an operator."""
+
+    def __init__(self, cls: type[Function], operands: list[Sharded]) -> None:
+        self._name = cls.__name__
+        self._raw_apply = _compat.raw_apply(cls)
+        self._operands = operands
+        self._call = running.call or operands[0].call
+        self._written: list[tuple[Sharded, Tensor]] = []  # operands, and their gathered copies
+
+    def run(self, args: tuple[object, ...], kwargs: dict[str, object], rule: Rule | None) -> object:
+        if rule:
+            rule = rule._replace(apply=functools.partial(self._try_rule, rule))
+        run = functools.partial(dispatch, self._run_whole, args, kwargs, self._name, rule)
+        result = observer.observe(self._name, (args, kwargs), run)
+        for x, copy in self._written:
+            _keep_write(x, copy)
         return result
 
-    def by_rule(op: Op) -> Any:
-        assert rule
-        op.func = on_parts
+    def _try_rule(self, rule: Rule, op: Op) -> object:
+        """The rule calls `op.func` on shards. If it declines, `op.func` gets whole tensors."""
+        op.func = self._run_local
         try:
             return rule.apply(op)
         finally:
-            op.func = on_whole
+            op.func = self._run_whole
 
-    own_rule = rule and rule._replace(apply=by_rule)
-    run = functools.partial(dispatch, on_whole, args, kwargs, cls.__name__, own_rule)
-    result = observer.observe(cls.__name__, (args, kwargs), run)
-    for x, copy in written:
-        _keep_write(x, copy)
-    return result
+    def _run_local(self, /, *args: object, **kwargs: object) -> object:
+        with entered(None):
+            return self._raw_apply(*args, **kwargs)
+
+    def _run_whole(self, /, *args: object, **kwargs: object) -> object:
+        call = self._call
+        has_gathered = any(map(is_split, self._operands))
+        runs_on_all_ranks = running.call is not None or has_gathered
+        if has_gathered and call.group.size > 1 and not _compat.in_backward():
+            call.operator = self._name
+            call.count_gather(0)  # lists it even if an earlier operator has gathered its operands
+
+        # A kernel may write through a pointer. No version counter shows that, but a checksum does.
+        tracked = [x for x in self._operands if is_tracked(x) and x.filled is None]
+        copies = [full_tensor(x) for x in tracked]
+        before = _checksums(copies)
+        result = self._run_local(*args, **kwargs)
+        after = _checksums(copies)
+        for x, copy, old, new in zip(tracked, copies, before, after, strict=True):
+            if old != new:
+                self._written.append((x, copy))
+
+        if runs_on_all_ranks:
+            for y in tensors_in([result], []):
+                if y.requires_grad:  # its backward method may not be linear in the gradient
+                    call.group.average_gradient(y)
+        return result
 
 
 _checksums = _compat.unrecorded(checksums)
 
 
 def _keep_write(x: Sharded, copy: Tensor) -> None:
-    """A kernel has written through the pointer of the gathered `copy`, unseen by PyTorch."""
-    if (whole := views.make_whole(x)) is not copy:
+    """Gives `x` and its views the values that a kernel has written to its gathered `copy`."""
+    whole = views.make_whole(x)
+    if whole is not copy:
         whole.data.copy_(copy.detach())
     views.follow(x)

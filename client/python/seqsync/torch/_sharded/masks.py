@@ -1,4 +1,16 @@
-"""Recognizes the attention masks that the planner knows in a description or a tensor."""
+"""Recognizes the attention masks that the planner knows in a description or a tensor.
+
+Models pass a tokens-by-tokens mask, but the planner needs sequences, each with a kind of mask.
+`of_tensor` finds the range of keys of each query, and `sequences` cuts the batch where no range
+crosses:
+
+    1 0 0 0      low 0, high 1
+    1 1 0 0  ->  low 0, high 2  ->  two causal sequences of 2 tokens
+    0 0 1 0      low 2, high 3
+    0 0 1 1      low 2, high 4
+
+Both steps are exact. They return None for a mask that they cannot express.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +35,7 @@ _MARGIN = 9000  # many models hide keys with -10,000, which bfloat16 rounds to -
 # Before PyTorch 2.5, a query without keys gives NaN.
 GIVES_ZEROS = _compat.has_version("torch", "2.5")
 
-_recognized = WeakIdKeyDictionary()
+_recognized = WeakIdKeyDictionary()  # the latest `Keys` of each living mask
 
 
 @dataclass(frozen=True, eq=False)
@@ -38,20 +50,30 @@ class Keys:
 
     @staticmethod
     def plain(tokens: int, causal: bool) -> Keys:
+        """Returns the keys of full or causal attention without padding."""
         ends = torch.arange(1, tokens + 1, device="cpu")[None]
-        return Keys(ends * 0, ends if causal else ends * 0 + tokens, ends > 0)
+        high = ends if causal else torch.full_like(ends, tokens)
+        return Keys(torch.zeros_like(ends), high, torch.ones_like(ends, dtype=torch.bool))
 
     def equals(self, other: Keys) -> bool:
-        if self.margin != other.margin:
-            return False
-        pairs = (self.low, other.low), (self.high, other.high), (self.valid, other.valid)
-        return self.gives_zeros == other.gives_zeros and all(torch.equal(*pair) for pair in pairs)
+        return (
+            self.margin == other.margin
+            and self.gives_zeros == other.gives_zeros
+            and torch.equal(self.low, other.low)
+            and torch.equal(self.high, other.high)
+            and torch.equal(self.valid, other.valid)
+        )
+
+    def count(self, samples: int) -> Tensor:
+        """Returns how many keys each query sees."""
+        valid_before = F.pad(self.valid.cumsum(1), (1, 0)).expand(samples, -1)
+        before_low = valid_before.gather(1, self.low.expand(samples, -1))
+        before_high = valid_before.gather(1, self.high.expand(samples, -1))
+        return before_high - before_low
 
     def has_any(self, samples: int) -> Tensor:
         """Whether each query sees a key."""
-        seen = F.pad(self.valid.cumsum(1), (1, 0)).expand(samples, -1)
-        before = seen.gather(1, self.low.expand(samples, -1))
-        return seen.gather(1, self.high.expand(samples, -1)) > before
+        return self.count(samples) > 0
 
 
 class MaskInfo(NamedTuple):
@@ -62,6 +84,8 @@ class MaskInfo(NamedTuple):
 
 
 class Sequences(NamedTuple):
+    """A batch as the planner takes it: sequences that do not see each other."""
+
     lengths: list[int]
     masks: list[Mask]
     rows: Tensor  # the index in the flattened batch of each of their tokens
@@ -70,24 +94,31 @@ class Sequences(NamedTuple):
 def of_rows(
     rows: Callable[[int, int], Tensor], samples: int, queries: int, tokens: int, gives_zeros: bool
 ) -> Keys | None:
-    """From a boolean mask. `rows(first, end)` gives [samples, queries, keys] of it."""
-    step, found, valid = max(1, _BLOCK // (samples * tokens)), [], None
+    """Returns the keys of a boolean mask, which is read in blocks.
+
+    `rows(first, end)` gives [samples, queries, keys] of it for a range of queries.
+    """
+    step = max(1, _BLOCK // (samples * tokens))
+    ranges = []
+    valid = None  # whether any query sees a key
     for first in range(0, queries, step):
         block = rows(first, min(first + step, queries)).view(torch.uint8)
         count = block.sum(-1, dtype=torch.int32)
-        found.append(torch.stack([block.argmax(-1), tokens - block.flip(-1).argmax(-1), count]))
+        low = block.argmax(-1)
+        high = tokens - block.flip(-1).argmax(-1)
+        ranges.append(torch.stack([low, high, count]))
         valid = block.amax(1) if valid is None else valid | block.amax(1)
     assert valid is not None
-    low, high, count = torch.cat(found, -1).cpu().expand(-1, -1, tokens)
-    high, valid = high.where(count > 0, low), valid.cpu().bool()
-    seen = F.pad(valid.cumsum(1), (1, 0))
-    is_exact = torch.equal(seen.gather(1, high) - seen.gather(1, low), count)
-    return Keys(low, high, valid, gives_zeros) if is_exact else None
+    low, high, count = torch.cat(ranges, -1).cpu().expand(-1, -1, tokens)
+    high = high.where(count > 0, low)
+    keys = Keys(low, high, valid.cpu().bool(), gives_zeros)
+    # The counts differ if the mask hides a valid key inside the range of some query.
+    return keys if torch.equal(keys.count(len(count)), count) else None
 
 
 @_compat.unrecorded
 def of_tensor(mask: Tensor, tokens: int) -> Keys | None:
-    """From the plain mask of `scaled_dot_product_attention`, unless it is a bias."""
+    """Returns the keys of a plain mask of `scaled_dot_product_attention`, unless it is a bias."""
     if mask.requires_grad or mask.ndim > 4 or mask.shape[-1:] != (tokens,):
         return None
     # Nothing tells of a write through `.data` or NumPy, so each use reads the mask.
@@ -103,14 +134,17 @@ def of_tensor(mask: Tensor, tokens: int) -> Keys | None:
 
 
 def excludes(mask: Tensor) -> Tensor:
-    """Where an additive mask hides a key. A large score can outweigh any higher value."""
+    """Returns where an additive mask hides a key. A large score can outweigh any higher value."""
     return mask <= torch.finfo(mask.dtype).min
 
 
 def _recognize(mask: Tensor, tokens: int) -> Keys | None:
+    """Returns the keys of a mask of [samples, heads, queries, keys]."""
     for axis in (0, 1, 2):
-        mask = mask.narrow(axis, 0, 1) if mask.stride(axis) == 0 else mask
-    if mask.shape[2] not in (1, tokens):
+        if mask.stride(axis) == 0:  # an expanded axis repeats its first index
+            mask = mask.narrow(axis, 0, 1)
+    samples, heads, queries, _ = mask.shape
+    if queries not in (1, tokens):
         return None
     is_bool = mask.dtype == torch.bool
     if not (is_bool or mask.is_floating_point()):
@@ -121,24 +155,25 @@ def _recognize(mask: Tensor, tokens: int) -> Keys | None:
         nonlocal margin
         block = mask[:, :, first:end]
         sees = block if is_bool else block == 0
-        if not (is_bool or (sees | excludes(block)).all()):
+        hides_exactly = is_bool or (sees | excludes(block)).all()
+        if not hides_exactly:
             if not (sees | (block < -_MARGIN)).all():
                 raise _Irregular
             margin = _MARGIN
-        if sees.shape[1] > 1 and not (sees == sees[:, :1]).all():
+        if heads > 1 and not (sees == sees[:, :1]).all():
             raise _Irregular
         return sees[:, 0]
 
     try:
-        rows(mask.shape[2] - 1, mask.shape[2])  # most biases show at once
-        keys = of_rows(rows, len(mask), mask.shape[2], tokens, is_bool and GIVES_ZEROS)
+        rows(queries - 1, queries)  # most biases show at once
+        keys = of_rows(rows, samples, queries, tokens, is_bool and GIVES_ZEROS)
     except _Irregular:
         return None
-    return keys and replace(keys, margin=margin)
+    return None if keys is None else replace(keys, margin=margin)
 
 
 class _Irregular(Exception):
-    pass
+    """The mask is a bias, or differs between the heads."""
 
 
 def sequences(keys: Keys, computed: Tensor) -> Sequences | None:
@@ -147,38 +182,79 @@ def sequences(keys: Keys, computed: Tensor) -> Sequences | None:
     `computed` is [samples, tokens]. Other tokens are left out unless a query sees them, and so
     are tokens that neither see nor are seen.
     """
+    planned = _planned_tokens(keys, computed)
+    if planned is None:
+        return None
+    ends = _sequence_ends(planned.low, planned.high)
+    lengths = ends.diff(prepend=ends.new_zeros(1))
+    sizes = lengths.tolist()
+
+    # From here on, positions count from the start of each token's sequence.
+    length = lengths.repeat_interleave(lengths)
+    start = ends.repeat_interleave(lengths) - length
+    position = torch.arange(len(start), device="cpu") - start
+    low = planned.low - start
+    high = planned.high - start
+    if planned.valid.all():
+        common = _regular_mask(position, low, high, length)
+        if common:
+            return Sequences(sizes, [common] * len(sizes), planned.rows)
+
+    if len(sizes) > _IRREGULAR_MAX:
+        return None
+    masks = []
+    for mask in map(_mask_of, low.split(sizes), high.split(sizes), planned.valid.split(sizes)):
+        if not mask:
+            return None
+        masks.append(mask)
+    return Sequences(sizes, masks, planned.rows)
+
+
+class _PlannedTokens(NamedTuple):
+    """The tokens of a batch that take part in attention, end to end."""
+
+    rows: Tensor  # their indices in the flattened batch
+    low: Tensor  # as in `Keys`, but as positions among these tokens
+    high: Tensor
+    valid: Tensor
+
+
+def _planned_tokens(keys: Keys, computed: Tensor) -> _PlannedTokens | None:
+    """Returns None if there are none, or if a query without keys cannot be left out."""
     samples, tokens = computed.shape
     # Most of a batch may be padding, so the tables below have no rows for it.
     valid = keys.valid.expand(samples, -1)
-    at = sample, column = (valid | computed).nonzero(as_tuple=True)
-    rows, valid, computed = sample * tokens + column, valid[at], computed[at]
-    low, high = (x.expand(samples, -1)[at] + sample * tokens for x in (keys.low, keys.high))
-    sees = torch.searchsorted(rows[valid], high) > torch.searchsorted(rows[valid], low)
-    planned = valid | (computed & sees)
-    if not planned.any() or (not keys.gives_zeros and (computed & ~sees).any()):
+    sample, column = (valid | computed).nonzero(as_tuple=True)
+    valid = valid[sample, column]
+    computed = computed[sample, column]
+    offset = sample * tokens
+    rows = offset + column
+    low = offset + keys.low.expand(samples, -1)[sample, column]
+    high = offset + keys.high.expand(samples, -1)[sample, column]
+
+    has_keys = torch.searchsorted(rows[valid], high) > torch.searchsorted(rows[valid], low)
+    planned = valid | (computed & has_keys)
+    if not planned.any() or not has_keys[planned].all():
         return None
-    if not sees[planned].all():
+    if not keys.gives_zeros and (computed & ~has_keys).any():
         return None
-    rows, valid = rows[planned], valid[planned]
-    low, high = (torch.searchsorted(rows, x[planned]) for x in (low, high))
-    token = torch.arange(len(rows), device="cpu")
-    after = high.cummax(0).values <= token + 1
-    before = F.pad(low.flip(0).cummin(0).values.flip(0)[1:], (0, 1), value=len(rows)) > token
-    ends = (after & before).nonzero()[:, 0] + 1
-    lengths = ends.diff(prepend=ends.new_zeros(1))
-    end = ends.repeat_interleave(lengths)
-    start = end - lengths.repeat_interleave(lengths)
-    if valid.all() and (mask := _regular(token - start, low - start, high - start, end - start)):
-        return Sequences(lengths.tolist(), [mask] * len(lengths), rows)
-    if len(lengths) > _IRREGULAR_MAX:
-        return None
-    columns = (x.split(lengths.tolist()) for x in (low - start, high - start, valid))
-    masks = list(itertools.takewhile(bool, map(_mask, *columns)))
-    return Sequences(lengths.tolist(), masks, rows) if len(masks) == len(lengths) else None  # type: ignore[arg-type]
+    rows = rows[planned]
+    low = torch.searchsorted(rows, low[planned])
+    high = torch.searchsorted(rows, high[planned])
+    return _PlannedTokens(rows, low, high, valid[planned])
+
+
+def _sequence_ends(low: Tensor, high: Tensor) -> Tensor:
+    """Returns the boundaries between tokens across which no query sees a key."""
+    boundary = torch.arange(1, len(low) + 1, device="cpu")  # after each token
+    highest_before = high.cummax(0).values
+    lowest_from = low.flip(0).cummin(0).values.flip(0)
+    lowest_after = F.pad(lowest_from[1:], (0, 1), value=len(low))
+    return boundary[(highest_before <= boundary) & (lowest_after >= boundary)]
 
 
 def sequences_with_padding(keys: Keys, computed: Tensor) -> Sequences | None:
-    """The sequences if computed padding counts as keys, which attention must hide in another way.
+    """Returns the sequences if computed padding counts as keys, which `scores.py` then hides.
 
     The planner has no mask for a long window with padding, nor for very many padded samples.
     """
@@ -189,50 +265,80 @@ def sequences_with_padding(keys: Keys, computed: Tensor) -> Sequences | None:
     return sequences(replace(keys, valid=keys.valid | computed), computed)
 
 
-def _regular(token: Tensor, low: Tensor, high: Tensor, end: Tensor) -> Mask | None:
-    """The one mask of all sequences, if it is full, causal or a window."""
-    if not low.any() and torch.equal(high, token + 1):
-        return Mask.causal()
-    if not low.any() and torch.equal(high, end):
-        return Mask.full()
-    left, right = int((token - low).max()), int((high - 1 - token).max())
-    if min(left, right) >= 0 and torch.equal(low, (token - left).clamp(min=0)):
-        if torch.equal(high, torch.minimum(token + right + 1, end)):
-            return Mask.window(left, right)
-    return None
+def _regular_mask(position: Tensor, low: Tensor, high: Tensor, length: Tensor) -> Mask | None:
+    """Returns the one mask of all sequences, if it is full, causal or a window.
+
+    Each token has its `position` in a sequence of `length` tokens.
+    """
+    if not low.any():
+        if torch.equal(high, position + 1):
+            return Mask.causal()
+        if torch.equal(high, length):
+            return Mask.full()
+    left = int((position - low).max())
+    right = int((high - 1 - position).max())
+    is_window = (
+        min(left, right) >= 0
+        and torch.equal(low, (position - left).clamp(min=0))
+        and torch.equal(high, torch.minimum(position + right + 1, length))
+    )
+    return Mask.window(left, right) if is_window else None
 
 
-def _mask(low: Tensor, high: Tensor, valid: Tensor) -> Mask | None:
-    """The mask of one sequence."""
-    length = len(low)
-    token = torch.arange(length, device="cpu")
-    if valid.all() and (mask := _regular(token, low, high, token * 0 + length)):
-        return mask
+def _mask_of(low: Tensor, high: Tensor, valid: Tensor) -> Mask | None:
+    """Returns the simplest mask that describes one sequence."""
+    position = torch.arange(len(low), device="cpu")
+    if valid.all():
+        length = torch.full_like(position, len(low))
+        mask = _regular_mask(position, low, high, length) or _block_mask(position, low, high)
+        if mask:
+            return mask
+    return _rectangle_mask(position, low, high, valid)
+
+
+def _block_mask(position: Tensor, low: Tensor, high: Tensor) -> Mask | None:
+    """Recognizes a prefix and then equal blocks, each of which sees itself and all before it."""
+    length = len(position)
     prefix = int(high[0])
-    if (
-        valid.all()
-        and not low.any()
-        and prefix < length
-        and (size := int(high[prefix]) - prefix) > 0
-    ):
-        blocks = prefix + ((token - prefix) // size + 1) * size
-        if torch.equal(high, blocks.clamp(prefix, length).where(token >= prefix, prefix)):
-            return Mask.blocks(size, prefix)
-    # A range of queries sees the same keys, or the same keys up to each query itself.
-    diagonal, ahead = high == token + 1, high > token + 1
-    joins = (high.diff() == 0) | (diagonal[1:] & diagonal[:-1])
-    joins &= (low.diff() == 0) & (ahead[1:] == ahead[:-1])
-    bounds = [0, *((~joins).nonzero()[:, 0] + 1).tolist(), length]
-    runs = F.pad(valid.int(), (1, 1)).diff().nonzero().view(-1, 2).tolist()
-    if len(bounds) > AREAS_MAX or len(runs) > AREAS_MAX:
+    if low.any() or prefix >= length:
+        return None
+    size = int(high[prefix]) - prefix
+    if size <= 0:
+        return None
+    block_end = prefix + ((position - prefix) // size + 1) * size
+    expected = block_end.clamp(prefix, length).where(position >= prefix, prefix)
+    return Mask.blocks(size, prefix) if torch.equal(high, expected) else None
+
+
+def _rectangle_mask(position: Tensor, low: Tensor, high: Tensor, valid: Tensor) -> Mask | None:
+    """Describes a mask by an area for each range of similar queries and each run of valid keys."""
+    bounds = _query_bounds(position, low, high)
+    valid_runs = F.pad(valid.int(), (1, 1)).diff().nonzero().view(-1, 2).tolist()
+    if len(bounds) > AREAS_MAX or len(valid_runs) > AREAS_MAX:
         return None
     areas: list[Area] = []
     for first, end in itertools.pairwise(bounds):
-        least, most, is_causal = int(low[first]), int(high[end - 1]), high[first] < high[end - 1]
-        for k0, k1 in ((max(a, least), min(b, most)) for a, b in runs):
-            if k0 < k1:
-                areas.append((first, end, k0, k1, "causal") if is_causal else (first, end, k0, k1))
+        lowest = int(low[first])
+        highest = int(high[end - 1])
+        is_causal = int(high[first]) < highest
+        for run_first, run_end in valid_runs:
+            key_first = max(run_first, lowest)
+            key_end = min(run_end, highest)
+            if key_first < key_end:
+                area = first, end, key_first, key_end
+                areas.append((*area, "causal") if is_causal else area)
     return _rectangles(tuple(areas)) if 0 < len(areas) <= AREAS_MAX else None
+
+
+def _query_bounds(position: Tensor, low: Tensor, high: Tensor) -> list[int]:
+    """Cuts the queries into ranges that see the same keys, or the same up to each query itself."""
+    on_diagonal = high == position + 1
+    sees_ahead = high > position + 1
+    joins_next = (high.diff() == 0) | (on_diagonal[1:] & on_diagonal[:-1])
+    joins_next &= low.diff() == 0
+    joins_next &= sees_ahead[1:] == sees_ahead[:-1]
+    cuts = (~joins_next).nonzero()[:, 0] + 1
+    return [0, *cuts.tolist(), len(position)]
 
 
 _rectangles = functools.lru_cache(64)(Mask.rectangles)

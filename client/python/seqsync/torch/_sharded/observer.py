@@ -1,4 +1,4 @@
-"""Tells a measurement of activations which operators ran on parts, and on which tensors."""
+"""Tells a measurement of activations which operators ran on shards, and on which tensors."""
 
 from __future__ import annotations
 
@@ -51,31 +51,45 @@ def observe(name: str, arguments: object, run: Callable[[], T]) -> T:
     if measurement is None or measurement.in_operator:
         return run()
     operands = tensors_in([arguments], [])
-    values = [_note(measurement, x, WHOLE) for x in operands]
+    values = [_record(measurement, x, WHOLE) for x in operands]
     measurement.end_span()
     measurement.in_operator = True
     try:
         result = run()
     finally:
         measurement.in_operator = False
-    results = tensors_in([result], [])
-    parts = list(filter(is_split, operands))
-    ungathered = [x for x in parts if ((), None) not in (x.cached_layouts or ())]
+    _end_operator(measurement, name, operands, values, tensors_in([result], []))
+    return result
+
+
+def _end_operator(
+    measurement: Measurement,
+    name: str,
+    operands: list[Tensor],
+    values: list[Value],
+    results: list[Tensor],
+) -> None:
+    """Records whether an operator ran on shards. `values` are the memory of its `operands`."""
+    split_operands = list(filter(is_split, operands))
+    ungathered = [x for x in split_operands if ((), None) not in (x.cached_layouts or ())]
     split = next(filter(is_split, (*results, *ungathered)), None)
-    remedy = RULE_REMEDY if split is None else _CHECKPOINT_REMEDY
-    cause = Cause(f"{name} at {source_line()}", remedy) if parts or split is not None else WHOLE
+    if split is not None:
+        cause = Cause(f"{name} at {source_line()}", _CHECKPOINT_REMEDY)
+    elif split_operands:  # all of them were gathered
+        cause = Cause(f"{name} at {source_line()}", RULE_REMEDY)
+    else:
+        cause = WHOLE
     for x in (*operands, *results):
-        _note(measurement, x, cause)
+        _record(measurement, x, cause)
     if split is None:
         measurement.end_span(1, cause)
     elif name == "dropout":  # one process keeps a mask too, beside the operand
         measurement.end_span(scale_of(split), cause)
     else:
         measurement.end_span(scale_of(split), cause, values)
-    return result
 
 
-def _note(measurement: Measurement, x: Tensor, cause: Cause) -> Value:
+def _record(measurement: Measurement, x: Tensor, cause: Cause) -> Value:
     if type(x) is not Sharded:
         return measurement.record(x, 1, cause)
     if x.head or x.compute:  # it has no memory yet

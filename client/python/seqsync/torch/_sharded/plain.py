@@ -1,4 +1,10 @@
-"""Follows a call into modules, custom autograd functions and checkpoints."""
+"""Watches the methods of plain tensors that would go wrong unseen in a split call.
+
+    plain.data = sharded              # would leave `plain` without memory
+    (weight * 2).register_hook(hook)  # would see the gradient of this rank's tokens only
+
+Plain tensors consult no `__torch_function__`, so these methods are replaced while a call runs.
+"""
 
 from __future__ import annotations
 
@@ -23,21 +29,20 @@ def data(x: Tensor) -> Tensor:
 
 
 def _set_data(x: Tensor, value: Tensor) -> None:
-    _DATA.__set__(x, full_tensor(value).detach().clone() if is_split(value) else full_tensor(value))
+    if is_split(value):  # the gathered tensor is cached, so `x` must not share its memory
+        _DATA.__set__(x, full_tensor(value).detach().clone())
+    else:
+        _DATA.__set__(x, full_tensor(value))
 
 
 @contextlib.contextmanager
 def watching_plain_tensors() -> Iterator[None]:
-    """Plain tensors consult no `__torch_function__`, so some of their methods are replaced.
-
-    `plain.data = sharded` would leave `plain` without memory, and a hook on a tensor that comes
-    from parameters would see the gradient of this rank's tokens only.
-    """
-    if "data" in vars(Tensor):
+    """Replaces `Tensor.data`, `Tensor.register_hook` and `Tensor.retain_grad`."""
+    if "data" in vars(Tensor):  # an outer call has replaced them
         yield
         return
     tensor_class: Any = Tensor
-    tensor_class.data = _CATCHING
+    tensor_class.data = _WATCHED_DATA
     tensor_class.register_hook = register_hook
     tensor_class.retain_grad = retain_grad
     try:
@@ -48,7 +53,7 @@ def watching_plain_tensors() -> Iterator[None]:
 
 
 @_compat.uncompiled
-def register_hook(x: Tensor, hook: Callable[..., Any]) -> Any:
+def register_hook(x: Tensor, hook: Callable[[Tensor], Tensor | None]) -> object:
     foreign.before_hook(x)
     return group.register_hook(x, hook)
 
@@ -63,4 +68,4 @@ def retain_grad(x: Tensor) -> None:
 register_hook.__module__ = retain_grad.__module__ = "torch"
 _RETAIN_GRAD = Tensor.retain_grad
 _DATA: Any = Tensor.data
-_CATCHING = property(data, _set_data)
+_WATCHED_DATA = property(data, _set_data)

@@ -126,14 +126,14 @@ class Reads(Rounds):
     def serve(self, intent: Intent) -> None:
         if running.call:  # the ranks have met at its start
             return
-        intents = {each.intent for each in self._serve_all(intent)}
+        intents = {message.intent for message in self._serve_all(intent)}
         if Intent.EXIT in intents:
             self.is_needed = False
         if intent == Intent.CALL and Intent.AWAY in intents:
             raise Error("INVALID: other ranks have gone on to a collective without this call")
 
     def serve_in_background(self) -> None:
-        if any(each.intent == Intent.EXIT for each in self._round(Intent.AWAY)):
+        if any(message.intent == Intent.EXIT for message in self._round(Intent.AWAY)):
             self.is_needed = False
 
     def end_hook(self, changes: object) -> None:
@@ -145,7 +145,7 @@ class Reads(Rounds):
         """Gathers what any rank still holds, for code that cannot communicate. Collective."""
         self.before_collective()
         if self.is_needed:
-            for name in sorted(self._held_by_any() - {Name(self.name, 0)}):
+            for name in sorted(self._alive_anywhere() - {Name(self.name, 0)}):
                 if shard := self._fetch(name):
                     shard.make_whole_lazily()
         self.reset()
@@ -156,7 +156,7 @@ class Reads(Rounds):
             while True:
                 messages = self._round(intent, digest)
                 _apply_pending()
-                intents = {each.intent for each in messages}
+                intents = {message.intent for message in messages}
                 # A rank that is away has still to come, unless it was asked to say just that.
                 is_awaited = Intent.AWAY in intents and not intents & {Intent.CALL, Intent.EXIT}
                 if Intent.USE not in intents and not is_awaited:
@@ -172,68 +172,73 @@ class Reads(Rounds):
     def _round(
         self, intent: Intent, digest: int = 0, request: _Request = _NOTHING
     ) -> list[Message]:
-        held = self._held()
-        messages = self.exchange(Message(intent, digest, _checksum(sorted(held))))
+        """Exchanges a message with all ranks. If they differ, their requests are granted."""
+        alive = self._alive_here()
+        messages = self.exchange(Message(intent, digest, _checksum(sorted(alive))))
         if _is_unanimous(messages):
-            if len({each.inventory for each in messages}) > 1:
-                held = self._held_by_any()
-            self._keep_only(held)
-        elif any(each.intent == Intent.USE for each in messages):
+            if len({message.inventory for message in messages}) > 1:
+                alive = self._alive_anywhere()
+            self._keep_only(alive)
+        elif any(message.intent == Intent.USE for message in messages):
             self._grant(self._control.group.objects(request), request)
         return messages
 
-    def _grant(self, requests: list[_Request], own: _Request) -> None:
+    def _grant(self, requests: list[_Request], local: _Request) -> None:
         """Hooks come first, so that all ranks register them on a tensor in the same state."""
-        if hooked := {each.hooked for each in requests if each.hooked}:
+        if hooked := {request.hooked for request in requests if request.hooked}:
             for name in sorted(hooked):
-                self._match_hook(name, is_own=name == own.hooked)
+                self._match_hook(name, has_hook=name == local.hooked)
             return
-        names = {name for each in requests for name in each.shards if name}
+        names = {name for request in requests for name in request.shards if name}
         if not names:
             raise _unavailable()
         for name in sorted(names):
             if shard := self._fetch(name):
                 _pending.append(shard.make_whole)
 
-    def _match_hook(self, name: Name, is_own: bool) -> None:
+    def _match_hook(self, name: Name, has_hook: bool) -> None:
         x = self._tensors.get(name.number)
         if not all(self._control.group.objects(x is not None)):
             raise _unavailable()
-        if x is not None and not is_own:
+        if x is not None and not has_hook:
             _pending.append(functools.partial(Reads.add_idle_hook, x))
 
     def _fetch(self, name: Name) -> Shard | None:
         """Gives every rank the shards of all, unless a round of another model has just done so."""
         reads = _of_model.get(name.model)
-        shard = reads._shards.get(name.number) if reads in self._of_same_ranks() and reads else None
-        states = self._control.group.objects(shard and shard.state())
-        if any(each and each.is_fetched for each in states):
+        shard = None
+        if reads is not None and reads in self._of_same_ranks():
+            shard = reads._shards.get(name.number)
+        states = self._control.group.objects(shard.state() if shard else None)
+        if any(state and state.is_fetched for state in states):
             return None
-        if shard is None or None in states or len({each.layout for each in states}) > 1:
+        if shard is None or None in states or len({state.layout for state in states}) > 1:
             raise _unavailable()
-        shard.fetch(self.gather_on_host, from_head=all(each.has_head for each in states))
+        shard.fetch(self.gather_on_host, from_head=all(state.has_head for state in states))
         return shard
 
     def _of_same_ranks(self) -> list[Reads]:
         groups = self._control.groups
-        return [each for each in list(_of_model.values()) if each._control.groups == groups]
+        return [reads for reads in list(_of_model.values()) if reads._control.groups == groups]
 
-    def _held(self) -> set[Name]:
-        """The names of what this rank's script still has."""
+    def _alive_here(self) -> set[Name]:
+        """Returns the names of what this rank's script still has."""
         names: set[Name] = set()
         for reads in self._of_same_ranks():
-            names.update(shard.name for shard in list(reads._shards.values()) if shard.is_held)
+            names.update(shard.name for shard in list(reads._shards.values()) if shard.is_alive)
             if reads._tensors:
                 names.add(Name(reads.name, 0))  # even a whole tensor may get a hook
         return names
 
-    def _held_by_any(self) -> set[Name]:
-        return set().union(*self._control.group.objects(self._held()))
+    def _alive_anywhere(self) -> set[Name]:
+        return set().union(*self._control.group.objects(self._alive_here()))
 
-    def _keep_only(self, held: set[Name]) -> None:
+    def _keep_only(self, alive: set[Name]) -> None:
         for reads in self._of_same_ranks():
-            reads._shards = {key: each for key, each in reads._shards.items() if each.name in held}
-        self.is_needed = any(name.model == self.name for name in held)
+            reads._shards = {
+                key: shard for key, shard in reads._shards.items() if shard.name in alive
+            }
+        self.is_needed = any(name.model == self.name for name in alive)
 
     def _warn_of_gather(self, x: Sharded) -> None:
         if not self._has_warned:
@@ -265,7 +270,7 @@ def _shard_name(x: Sharded) -> Name | None:
 
 
 def _is_unanimous(messages: list[Message]) -> bool:
-    return len({(each.intent, each.digest) for each in messages}) == 1
+    return len({(message.intent, message.digest) for message in messages}) == 1
 
 
 def _checksum(value: object) -> int:

@@ -1,4 +1,11 @@
-"""Hides keys from attention by lowering their scores until their weights are exactly zero."""
+"""Hides keys from attention by lowering their scores until their weights are exactly zero.
+
+The planner cannot express every mask with padding. One more channel in the queries and keys hides
+the padding without a mask:
+
+    [q, r] . [k, -r] = q . k - r * r  # a padded key
+    [q, r] . [k,  0] = q . k          # any other key
+"""
 
 from __future__ import annotations
 
@@ -27,13 +34,14 @@ class PaddedRows(NamedTuple):
 
 @_compat.unrecorded
 def needed_margin(group: Group, q: Tensor, k: Tensor, scale: float) -> float:
-    """A key has no weight if its score is lowered by this much. Collective.
+    """Returns by how much a score must be lowered to leave its key no weight. Collective.
 
-    No score exceeds the product of the largest norms. `q` and `k` are this rank's parts.
+    No score exceeds the product of the largest norms. `q` and `k` are this rank's shards.
     """
-    own = torch.stack([_largest_norm(q), _largest_norm(k)]).cpu()
-    norms = group.gather(own[None], [1] * group.size).amax(0)
-    return _ROUNDING * (2 * abs(scale) * float(norms.prod()) + _UNDERFLOW)
+    local_norms = torch.stack([_largest_norm(q), _largest_norm(k)]).cpu()
+    norms = group.gather(local_norms[None], [1] * group.size).amax(0)
+    score_range = 2 * abs(scale) * float(norms.prod())
+    return _ROUNDING * (score_range + _UNDERFLOW)
 
 
 def _largest_norm(x: Tensor) -> Tensor:
@@ -48,5 +56,7 @@ def lower_padding(q: Tensor, k: Tensor, rows: PaddedRows, amount: float) -> tupl
 
 
 def _with_channel(x: Tensor, where: Tensor, value: float) -> Tensor:
-    channels = F.pad(upload(where, x.device).to(x.dtype) * value, (0, EXTRA_CHANNELS - 1))
+    """Appends to each head a channel that has `value` at `where`, and channels of zeros."""
+    channel = upload(where, x.device).to(x.dtype) * value
+    channels = F.pad(channel, (0, EXTRA_CHANNELS - 1))
     return torch.cat([x, channels.expand(-1, x.shape[1], -1)], -1)

@@ -48,9 +48,10 @@ class ScriptHook:
         self._diverge()
 
     def _diverge(self) -> None:
-        """A checkpoint recomputes up to the last tensor that it has seen saved. All ranks must stop
-        at the same operator, so it must not see those of this hook."""
+        """Notes that the ranks make different operators from here on."""
         self.is_common = False
+        # A checkpoint recomputes up to the last tensor that it has seen saved. All ranks must stop
+        # at the same operator, so it must not see those of this hook.
         hooks = torch.autograd.graph.saved_tensors_hooks(Tensor.detach, lambda x: x)
         self._exit.enter_context(hooks)
 
@@ -60,7 +61,7 @@ class ScriptHook:
         self._exit.close()
 
     def end(self, results: list[Tensor]) -> None:
-        """`results` are the tensors with which the model goes on. Collective."""
+        """Checks that all ranks change the same. The model goes on with `results`. Collective."""
         written = {
             family: copy.whole
             for family, copy in self.copies.items()

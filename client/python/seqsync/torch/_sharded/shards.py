@@ -10,7 +10,7 @@ import contextlib
 import functools
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import torch
 from torch import Tensor
@@ -22,15 +22,19 @@ from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._sharded.tensor import (
     Origin,
     Sharded,
+    SplitTensor,
     ViewFamily,
     adopt,
     is_split,
     local_template,
+    split_of,
 )
 from seqsync.torch._transport.memory import checksum
 
 
 class Name(NamedTuple):
+    """Identifies a tensor on all ranks."""
+
     model: str
     number: int
 
@@ -56,12 +60,12 @@ class Shard:
 
     def update(self, detached: Sharded) -> None:
         """Takes the present values of the tensor."""
-        self._tensor = detached
+        self._tensor = cast(SplitTensor, detached)
         if detached.device.type == "cuda":
             self._written = torch.cuda.current_stream(detached.device).record_event()
 
     @property
-    def is_held(self) -> bool:
+    def is_alive(self) -> bool:
         """Whether this rank's script still has the tensor or a view of it."""
         return self._family() is not None
 
@@ -74,8 +78,13 @@ class Shard:
         """Receives the rows of all ranks. For logits, the far smaller input of the head will do."""
         x = self._tensor
         with self._beside_the_script():
-            own = moves.as_rows(x.head.hidden.local if from_head else x.local, x.axes).cpu()
-        self._rows = gather(own, x.placement.layout.counts)
+            if from_head:
+                assert x.head is not None
+                local = x.head.hidden.local
+            else:
+                local = x.local
+            rows = moves.as_rows(local, x.axes).cpu()
+        self._rows = gather(rows, x.placement.layout.counts)
         self._from_head = from_head
         self._is_fetched = True
 
@@ -97,16 +106,18 @@ class Shard:
         rows = self._rows.to(x.device)
         self._rows = None
         if self._from_head:
+            assert x.head is not None
             rows = x.head.logits_of(rows)
-        return moves.assemble(x.call, rows, x.shape, x.strides, (x.axes, x.placement))
+        return moves.assemble(x.call, rows, x.shape, x.strides, split_of(x))
 
     def make_whole(self) -> None:
         """Follows `fetch`. The gradient of the whole tensor goes back to the shards."""
         family = self._family()
-        if family is None or not is_split(root := family.root):
+        root = family.root if family else None
+        if family is None or not is_split(root):
             self._rows = None
             return
-        source = root.axes, root.placement
+        source = split_of(root)
         values = self._take_values()
         whole = moves.convert(root.call, root.local, root.shape, source, ((), None), values=values)
         if whole.grad_fn:

@@ -1,13 +1,16 @@
 """Shows users' code the gradients of one process.
 
-Inside the graph, a part has world_size times its gradient, and the gradient of a whole tensor is
-the mean over the ranks.
+    hidden.register_hook(lambda grad: print(grad.norm()))  # `hidden` is sharded
+
+Autograd runs on local tensors, whose gradients are not what such code expects. A shard has
+world_size times its gradient, and the gradient of a whole tensor is the mean over the ranks. The
+rules here convert a gradient whenever the script reads one, and back when it supplies one.
 """
 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
@@ -37,14 +40,14 @@ Hook = Callable[[Tensor], Tensor | None]
 
 
 def source_of(x: Sharded) -> Sharded:
-    """The tensor that all uses of `x` pass their gradient to."""
+    """Returns the tensor that all uses of `x` pass their gradient to."""
     while x.origin is not None:
         x = x.origin.source
     return current(x)
 
 
-def _observed(x: Sharded) -> Tensor:
-    """The plain tensor that gets the gradient of `source_of(x)`."""
+def _gradient_target(x: Sharded) -> Tensor:
+    """Returns the plain tensor that gets the gradient of `source_of(x)`."""
     source = source_of(x)
     if source.misses_gradient and source.trace:
         return head.observe(source)
@@ -54,25 +57,33 @@ def _observed(x: Sharded) -> Tensor:
             "so autograd has no gradient for them; call logits.retain_grad() first, before any "
             "other use"
         )
-    source.filled = None if source.head else source.filled
+    if source.head:  # the gradient of a deferred copy would go around the shard
+        source.filled = None
     return source.local
 
 
 def _reader(x: Sharded) -> Callable[[Tensor], Tensor]:
-    """From the gradient of `source_of(x).local` to that of `x`. It refers to no graph."""
+    """Returns a function from the gradient of `source_of(x).local` to that of `x`.
+
+    The function refers to no graph, so a hook may keep it.
+    """
     source = source_of(x)
-    adapters: list[Any] = []
-    call, axes, placement, is_whole = source.call, source.axes, source.placement, not is_split(x)
+    call = source.call
+    axes = source.axes
+    placement = source.placement
+    is_whole = not is_split(x)
+    adapters = []
     while x.origin is not None:
-        adapters, x = [x.origin.adapt, *adapters], x.origin.source
+        if x.origin.adapt is not None:
+            adapters.append(x.origin.adapt)
+        x = x.origin.source
 
     def read(grad: Tensor) -> Tensor:
-        grad = (
-            from_local(call, grad / call.group.size, axes, placement)
-            if placement
-            else call.group.mean(grad)
-        )
-        for adapt in filter(None, adapters):
+        if placement:
+            grad = from_local(call, grad / call.group.size, axes, placement)
+        else:
+            grad = call.group.mean(grad)
+        for adapt in reversed(adapters):
             grad = adapt(grad)
         result: Tensor = full_tensor(grad) if is_whole else grad
         return result
@@ -80,22 +91,25 @@ def _reader(x: Sharded) -> Callable[[Tensor], Tensor]:
     return read
 
 
-def _observe(x: Sharded, hook: Hook, last: bool = False) -> Any:
+def _add_hook(x: Sharded, hook: Hook, last: bool = False) -> object:
+    """Registers `hook` on `x`, and returns its handle. This rank may be the only one to do so."""
     if not x.call.ranks_may_differ:
         return _register(x, hook, last)
     is_common = x.call.reads.agree_on_hook(x)
-    return _register(x, _of_script(x.call, hook, is_common), last)
+    return _register(x, _as_script_hook(x.call, hook, is_common), last)
 
 
 def _add_idle_hook(x: Sharded) -> None:
     """Another rank has a hook on `x`, which may need this rank's shard of the gradient."""
-    _register(x, _of_script(x.call, lambda grad: None, is_common=False), last=False)
+    _register(x, _as_script_hook(x.call, lambda grad: None, is_common=False), last=False)
 
 
 Reads.add_idle_hook = _add_idle_hook
 
 
-def _of_script(call: SplitCall, hook: Hook, is_common: bool) -> Hook:
+def _as_script_hook(call: SplitCall, hook: Hook, is_common: bool) -> Hook:
+    """Wraps `hook`, so that the ranks compare their operators while it runs."""
+
     def run(grad: Tensor) -> Tensor:
         script_hook = ScriptHook(call, [grad], is_common)
         try:
@@ -109,121 +123,172 @@ def _of_script(call: SplitCall, hook: Hook, is_common: bool) -> Hook:
     return run
 
 
-def _register(x: Sharded, hook: Hook, last: bool) -> Any:
-    local, source, read = _observed(x), source_of(x), _reader(x)
-    call, axes, placement, shape = source.call, source.axes, source.placement, source.shape
+def _register(x: Sharded, hook: Hook, last: bool) -> object:
+    """Registers `hook` on the local tensor. With `last`, it runs after every other hook."""
+    local = _gradient_target(x)
+    local_hook = _as_local_hook(x, hook)
+    if not last:
+        return group.register_hook(local, local_hook)
+    node: Any = local.grad_fn
+    if node is None:
+        return None
+    output_nr = local.output_nr
+    return node.register_prehook(lambda grads: local_hook(grads[output_nr]))
+
+
+def _as_local_hook(x: Sharded, hook: Hook) -> Hook:
+    """Turns a hook on `x` into one on its local tensor, which must not keep `x` alive."""
+    source = source_of(x)
+    read = _reader(x)
+    call = source.call
+    axes = source.axes
+    placement = source.placement
+    shape = source.shape
     is_adapted = x.origin is not None and x.origin.adapt is not None
 
-    def observe(grad: Tensor | None) -> Tensor | None:
-        if grad is None:
+    def local_hook(local_grad: Tensor | None) -> Tensor | None:
+        if local_grad is None:
             return None
         call.enter_backward()
         with trusted():
             with agreed():
-                seen = read(grad)
-            version = _compat.version(getattr(seen, "local", seen))
-            result = seen if (returned := hook(seen)) is None else returned
-            if result is seen and version == _compat.version(getattr(seen, "local", seen)):
+                grad = read(local_grad)
+            version = _version(grad)
+            result = hook(grad)
+            if result is None:
+                result = grad
+            if result is grad and _version(grad) == version:  # the hook has only read it
                 return None
             if is_adapted or result.shape != shape:
                 raise UnsupportedError("with per_rank_batches, a hook cannot change this gradient")
             changed: Tensor = to_local(result, axes, placement)
             return changed * call.group.size if placement else changed
 
-    if last:  # after every other hook
-        node, number = local.grad_fn, local.output_nr
-        return node and node.register_prehook(lambda grads: observe(grads[number]))
-    return group.register_hook(local, observe)
+    return local_hook
+
+
+def _version(x: Tensor) -> int | None:
+    return _compat.version(x.local if type(x) is Sharded else x)
 
 
 @query("register_hook")
-def register_hook(op: Op) -> Any:
-    x, hook = op.args[0], op.get(1, "hook")
-    if str(getattr(hook, "__module__", "")).startswith("torch.distributed."):  # it only waits
-        return [each.register_hook(hook) for each in entries(source_of(x))][0]
-    return _observe(x, hook)
+def register_hook(op: Op) -> object:
+    x = op.args[0]
+    hook = op.get(1, "hook")
+    if str(getattr(hook, "__module__", "")).startswith("torch.distributed."):
+        # Such a hook only waits for the backward pass, and does not read the gradient.
+        handles = [entry.register_hook(hook) for entry in entries(source_of(x))]
+        return handles[0]
+    return _add_hook(x, hook)
 
 
 @query("retain_grad")
 def retain_grad(op: Op) -> None:
-    x = weakref.ref(op.args[0])
+    x = op.args[0]
+    reference = weakref.ref(x)
 
     def retain(grad: Tensor) -> None:
-        if (y := x()) is not None:
-            y.retained = grad if y.retained is None else y.retained + grad
+        alive = reference()
+        if alive is not None:
+            alive.retained = grad if alive.retained is None else alive.retained + grad
 
-    if not (local := source_of(op.args[0]).local).is_leaf and not op.args[0].retains:
-        op.args[0].retains = True
-        _observe(op.args[0], retain, last=True)
+    local = source_of(x).local
+    if not local.is_leaf and not x.retains:
+        x.retains = True
+        _add_hook(x, retain, last=True)
     elif not local.requires_grad:
-        local.retain_grad()  # raises
+        local.retain_grad()  # raises PyTorch's own error
 
 
-@query("grad retains_grad")
-def gradient(op: Op) -> Any:
-    x = op.args[0]
+@query("retains_grad")
+def retains_grad(op: Op) -> bool:
+    x: Sharded = op.args[0]
+    return x.retains
+
+
+@query("grad")
+def gradient(op: Op) -> object:
+    """Serves `Tensor.grad` and `torch.autograd.grad`, which have the same name."""
     if op.func is torch.autograd.grad:
-        return _grad(op)
-    if op.name == "retains_grad":
-        return x.retains
-    if not local_template(source := source_of(x)).is_leaf:
+        return _autograd_grad(op)
+    x = op.args[0]
+    source = source_of(x)
+    if not local_template(source).is_leaf:
         return x.retained
     grad = source.local.grad
-    return grad if grad is None or not is_split(source) else _reader(x)(grad)
+    if grad is None or not is_split(source):
+        return grad
+    return _reader(x)(grad)
 
 
 @query("grad=")
 def set_gradient(op: Op) -> None:
     x, grad = op.args
     x.retained = grad
-    if (source := source_of(x)).local.is_leaf:
+    source = source_of(x)
+    if not source.local.is_leaf:
+        return
+    if grad is not None:
         scale = source.call.group.size if is_split(source) else 1
-        source.local.grad = (
-            None if grad is None else to_local(grad, source.axes, source.placement) * scale
-        )
+        grad = to_local(grad, source.axes, source.placement) * scale
+    source.local.grad = grad
 
 
 @query("requires_grad_ requires_grad=")
-def set_requires_grad(op: Op) -> Any:
-    x, wanted = current(op.args[0]), op.get(1, "requires_grad", True)
-    if wanted != x.local.requires_grad:
-        x.local.requires_grad_(wanted)
-        x.cached_layouts = x.filled = x.origin = None
+def set_requires_grad(op: Op) -> Sharded | None:
+    x = current(op.args[0])
+    requires_grad = op.get(1, "requires_grad", True)
+    if requires_grad != x.local.requires_grad:
+        x.local.requires_grad_(requires_grad)
+        # Its copies and its origin belong to the history that it had before.
+        x.cached_layouts = None
+        x.filled = None
+        x.origin = None
         if x.steps:  # its views now pass their gradient to it
             views.unlink(x)
-        if wanted and not is_split(x) and running.call:
+        if requires_grad and not is_split(x) and running.call:
             op.call.group.average_gradient(x.local)
         reattach(x)
     return x if op.name == "requires_grad_" else None
 
 
 @query("backward")
-def backward(op: Op) -> Any:
-    """`Tensor.backward` and `torch.autograd.backward`."""
+def backward(op: Op) -> object:
+    """Serves `Tensor.backward` and `torch.autograd.backward`."""
     inputs = op.kwargs.get("inputs")
-    listed = [inputs] if isinstance(inputs, Tensor) else inputs or ()
-    for x in (x for x in listed if type(x) is Sharded):
-        x.retain_grad()
-    args, kwargs = op.args, {**op.kwargs, "inputs": None}
-    x, grad = args[0], kwargs.get("gradient")
-    if is_split(x) and is_split(grad) and x.shape == grad.shape:  # as after a head in chunks
-        args = (current(x).local,)
-        kwargs["gradient"] = to_local(grad, x.axes, x.placement) * x.call.group.size
+    if isinstance(inputs, Tensor):
+        inputs = [inputs]
+    for x in inputs or ():
+        if type(x) is Sharded:
+            x.retain_grad()
+
+    args = op.args
+    kwargs = {**op.kwargs, "inputs": None}  # the inputs must not be gathered
+    output = args[0]
+    grad = kwargs.get("gradient")
+    if is_split(output) and is_split(grad) and output.shape == grad.shape:
+        # Each rank starts from its shard, as after a head that the script runs in chunks.
+        args = (current(output).local,)
+        kwargs["gradient"] = to_local(grad, output.axes, output.placement) * output.call.group.size
     args, kwargs = _compat.tree_map_only(Sharded, full_tensor, (args, kwargs))
     if inputs is not None:
-        kwargs["inputs"] = [_observed(x) if type(x) is Sharded else x for x in listed]
+        kwargs["inputs"] = _plain_inputs(inputs)
     return op.func(*args, **kwargs)
 
 
-def _grad(op: Op) -> Any:
-    """`torch.autograd.grad`."""
-    (outputs, inputs), kwargs = op.args, _compat.tree_map_only(Sharded, full_tensor, op.kwargs)
-    local = [_observed(x) if type(x) is Sharded else x for x in inputs]
-    grads = op.func(tuple(map(full_tensor, outputs)), local, **kwargs)
-    results = tuple(
-        _reader(x)(each) if type(x) is Sharded and each is not None else each
-        for x, each in zip(inputs, grads, strict=True)
-    )
+def _autograd_grad(op: Op) -> tuple[Tensor | None, ...]:
+    outputs, inputs = op.args
+    kwargs = _compat.tree_map_only(Sharded, full_tensor, op.kwargs)
+    plain_inputs = _plain_inputs(inputs)
+    grads = list(op.func(tuple(map(full_tensor, outputs)), plain_inputs, **kwargs))
+    for position, x in enumerate(inputs):
+        if type(x) is Sharded and grads[position] is not None:
+            grads[position] = _reader(x)(grads[position])
     if not running.call:
-        share(results)
-    return results
+        share(grads)
+    return tuple(grads)
+
+
+def _plain_inputs(inputs: Iterable[Tensor]) -> list[Tensor]:
+    """Returns the tensors in the autograd graph that stand for `inputs`."""
+    return [_gradient_target(x) if type(x) is Sharded else x for x in inputs]
