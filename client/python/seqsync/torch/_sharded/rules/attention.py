@@ -1,4 +1,12 @@
-"""Attention: through the daemon's plan if its mask is known, and else by heads or queries."""
+"""The rules for PyTorch's attention operators.
+
+A query needs keys that other ranks have. `scaled_dot_product_attention` takes the first of three
+routes that applies:
+
+    sdpa(q, k, v, is_causal=True)  # a known mask: through the plan, see planned_attention.py
+    sdpa(q, text_k, text_v)        # planned queries and a short context: sample by sample
+    sdpa(q, k, v, attn_mask=bias)  # all else: split by samples, heads (Ulysses) or queries
+"""
 
 from __future__ import annotations
 
@@ -10,132 +18,215 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from seqsync.torch._sharded import masks, moves
+from seqsync.torch._sharded import masks
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.operators import Op, rule
-from seqsync.torch._sharded.placement import NOBODY, Split
-from seqsync.torch._sharded.rules.labels import choose, run_parts, start_split
+from seqsync.torch._sharded.placement import NOBODY
+from seqsync.torch._sharded.rules.labels import Labels, choose, run_parts, start_split
 from seqsync.torch._sharded.rules.planned_attention import (
+    HEADS,
     TOKEN_AXES,
+    TOKENS,
     attend,
     can_plan,
     keys_of,
     plan,
+    token_placement,
 )
 from seqsync.torch._sharded.rules.random import own_stream
 from seqsync.torch._sharded.tensor import (
     Sharded,
+    SplitTensor,
     filled,
     from_local,
     full_tensor,
     is_split,
+    split_of,
     to_local,
 )
 from seqsync.torch._transport.memory import upload
 
 __all__ = ["attend", "can_plan", "keys_of", "plan"]
 
-_NAMES = "query key value attn_mask dropout_p is_causal".split()
+_Options = dict[str, Any]  # the operator's arguments other than its tensors, by name
+
+_POSITIONAL_ARGUMENTS = "query", "key", "value", "attn_mask", "dropout_p", "is_causal"
+_PLANNED_OPTIONS = {"is_causal", "dropout_p", "scale", "enable_gqa"}
 
 
 @rule("scaled_dot_product_attention", "own")
-def attention(op: Op) -> Any:
-    call, options = op.call, dict(zip(_NAMES, op.args, strict=False)) | op.kwargs
-    q, k, v, mask = (options.pop(name, None) for name in _NAMES[:4])
-    if not 3 <= q.ndim == k.ndim == v.ndim or type(mask) not in (Tensor, Sharded, type(None)):
+def attention(op: Op) -> object:
+    options = dict(zip(_POSITIONAL_ARGUMENTS, op.args, strict=False)) | op.kwargs
+    q = options.pop("query", None)
+    k = options.pop("key", None)
+    v = options.pop("value", None)
+    mask = options.pop("attn_mask", None)
+    if not 3 <= q.ndim == k.ndim == v.ndim:
         return NotImplemented
-    causal, dropout = bool(options.get("is_causal")), options.get("dropout_p") or 0
-    q = q if is_split(k) else start_split(call, q, range(q.ndim - 1))
-    known = options.keys() <= {"is_causal", "dropout_p", "scale", "enable_gqa"}
-    if known and can_plan(q, k, v) and (options.get("enable_gqa") or k.shape[1] in (1, q.shape[1])):
-        if any(is_split(x) and (2 in x.axes or x.placement.planned) for x in (q, k, v)):
-            keys = keys_of(call, mask, q.shape[2], causal)
-            out = attend(call, q, k, v, keys, scale=options.get("scale"), dropout=dropout)
-            if out is not None:
-                return out
-    op.flops = 2 * q.shape[:-1].numel() * k.shape[-2] * (q.shape[-1] + v.shape[-1])
-    k, v = (_without_hidden_gaps(call, x, mask) for x in (k, v))
-    if not (causal or dropout) and (out := _by_sample(op, q, k, v, mask, options)) is not None:
+    if mask is not None and type(mask) not in (Tensor, Sharded):
+        return NotImplemented
+    if not is_split(k):
+        q = start_split(op.call, q, range(q.ndim - 1))
+
+    out = _by_plan(op.call, q, k, v, mask, options)
+    if out is not None:
         return out
-    leading = [*range(-q.ndim, -3), "heads" if q.shape[-3] == k.shape[-3] else None]
-    rows = [*leading, "queries", None]
-    tensors, labels = [q, k, v], [rows, [*leading, None, None], [*leading, None, None]]
+
+    pairs = q.shape[:-1].numel() * k.shape[-2]
+    op.flops = 2 * pairs * (q.shape[-1] + v.shape[-1])
+    k = _fill_hidden_padding(op.call, k, mask)
+    v = _fill_hidden_padding(op.call, v, mask)
+    uses_positions = options.get("is_causal") or options.get("dropout_p")
+    if not uses_positions and is_split(q) and _can_run_by_sample(q, k, v, mask):
+        return _by_sample(op, q, k, v, mask, options)
+    return _by_labels(op, q, k, v, mask, options)
+
+
+def _by_plan(
+    call: SplitCall, q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None, options: _Options
+) -> Tensor | None:
+    """Returns attention through the daemon's plan, or None if that does not apply."""
+    if not _PLANNED_OPTIONS.issuperset(options) or not can_plan(q, k, v):
+        return None
+    heads_broadcast = k.shape[HEADS] in (1, q.shape[HEADS])
+    if not heads_broadcast and not options.get("enable_gqa"):
+        return None
+    if not any(map(_asks_for_plan, (q, k, v))):
+        return None
+    keys = keys_of(call, mask, q.shape[TOKENS], causal=bool(options.get("is_causal")))
+    dropout = options.get("dropout_p") or 0
+    return attend(call, q, k, v, keys, scale=options.get("scale"), dropout=dropout)
+
+
+def _asks_for_plan(x: Tensor) -> bool:
+    """Returns whether `x` is split within its sequences, or follows a plan already."""
+    if not is_split(x):
+        return False
+    return TOKENS in x.axes or x.placement.planned
+
+
+def _can_run_by_sample(q: SplitTensor, k: Tensor, v: Tensor, mask: Tensor | None) -> bool:
+    """Returns whether queries that a plan has placed attend to a shorter context."""
+    if q.ndim != 4 or q.axes != TOKEN_AXES:
+        return False
+    if not q.placement.planned or q.placement.skips_padding:
+        return False
+    if not len(q) == len(k) == len(v) or k.shape[TOKENS] >= q.shape[TOKENS]:
+        return False
+    if mask is None:
+        return True
+    # All queries of a sample must share their row of the mask.
+    return mask.ndim == 4 and mask.shape[TOKENS] == 1 and len(mask) in (1, len(q))
+
+
+def _by_sample(
+    op: Op, q: SplitTensor, k: Tensor, v: Tensor, mask: Tensor | None, options: _Options
+) -> Tensor:
+    """Returns cross-attention for which the queries stay in place, and the context is gathered.
+
+    The shard has the queries of several samples end to end, so each sample gets a call of its own.
+    """
+    samples = len(q)
+    local = to_local(q, q.axes, q.placement)
+    context = [full_tensor(x).expand(samples, -1, -1, -1) for x in (k, v, mask) if x is not None]
+    sample_of_query, _ = q.placement.coordinates
+    counts = sample_of_query.bincount(minlength=samples).tolist()
+
+    results = []
+    for sample, queries in enumerate(local.split(counts, TOKENS)):
+        if counts[sample]:
+            sample_context = [x[sample : sample + 1] for x in context]
+            results.append(op.func(queries, *sample_context, **options))
+    if not results:
+        results.append(_empty_result(local, *context))
+    return from_local(op.call, torch.cat(results, TOKENS), q.axes, q.placement)
+
+
+def _by_labels(
+    op: Op, q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None, options: _Options
+) -> object:
+    """Runs PyTorch's kernel on a share of the samples, heads or queries, with all their keys."""
+    is_causal = bool(options.get("is_causal"))
+    batch = range(-q.ndim, -3)
+    heads = "heads" if q.shape[-3] == k.shape[-3] else None
+    query_labels: Labels = [*batch, heads, "queries", None]
+    key_labels: Labels = [*batch, heads, None, None]
+    tensors = [q, k, v]
+    labels = [query_labels, key_labels, key_labels]
     if mask is not None:
-        if causal or not 2 <= mask.ndim <= q.ndim:
+        if is_causal or not 2 <= mask.ndim <= q.ndim:
             return NotImplemented
-        tensors, labels = [*tensors, mask], [*labels, rows[q.ndim - mask.ndim :]]
-    if (choice := choose(call, tensors, labels, rows, heavy=True)) is None:
+        tensors.append(mask)
+        labels.append(query_labels[-mask.ndim :])
+    choice = choose(op.call, tensors, labels, query_labels, heavy=True)
+    if choice is None:
         return NotImplemented
 
-    def run(*parts: Tensor) -> Any:
-        own = dict(options)
-        if causal and "queries" in choice[0]:
-            positions = upload(choice[1].coordinates[1], q.device)[:, None]
-            own.update(
-                is_causal=False, attn_mask=positions >= torch.arange(k.shape[-2], device=q.device)
-            )
-        if not parts[0].numel():
-            return _empty_result(*parts)
-        return op.func(*parts, **own)
+    def run(queries: Tensor, *context: Tensor) -> object:
+        local_options = dict(options)
+        if is_causal and "queries" in choice.labels:
+            # The kernel would take the local queries for the first ones of the sequence.
+            _, positions = choice.placement.coordinates
+            query_positions = upload(positions, q.device)[:, None]
+            key_positions = torch.arange(k.shape[-2], device=q.device)
+            local_options.update(is_causal=False, attn_mask=query_positions >= key_positions)
+        if queries.numel() == 0:
+            return _empty_result(queries, *context)
+        return op.func(queries, *context, **local_options)
 
-    with own_stream(call, q.device) if dropout else contextlib.nullcontext():
-        return run_parts(call, run, tensors, labels, [rows], choice)
-
-
-def _empty_result(q: Tensor, *others: Tensor) -> Tensor:
-    """For a rank without queries, which fused kernels refuse. It stays in the graph."""
-    zero, kind = sum(x.sum() * 0 for x in others if x.is_floating_point()), q.device.type
-    casts = q.dtype != torch.float64 and torch.is_autocast_enabled(kind)
-    result = q[..., :1].expand(*q.shape[:-1], others[1].shape[-1]) + zero
-    return result.to(torch.get_autocast_dtype(kind) if casts else q.dtype)
+    with own_stream(op.call, q.device) if options.get("dropout_p") else contextlib.nullcontext():
+        return run_parts(op.call, run, tensors, labels, [query_labels], choice)
 
 
-def _by_sample(op: Op, q: Tensor, k: Tensor, v: Tensor, mask: Any, options: Any) -> Tensor | None:
-    """Cross-attention to a short context, where the plan has placed each sample's queries."""
-    if not (is_split(q) and q.ndim == 4 and q.axes == TOKEN_AXES and q.placement.planned):
-        return None
-    if q.placement.skips_padding or not len(q) == len(k) == len(v) or k.shape[2] >= q.shape[2]:
-        return None
-    if mask is not None and (mask.ndim != 4 or mask.shape[2] != 1 or len(mask) not in (1, len(q))):
-        return None
-    held = to_local(q, q.axes, q.placement)
-    whole = [to_local(x).expand(len(q), -1, -1, -1) for x in (k, v, mask) if x is not None]
-    counts = q.placement.coordinates[0].bincount(minlength=len(q)).tolist()
-    parts = [
-        op.func(part, *(x[i : i + 1] for x in whole), **options)
-        for i, part in enumerate(held.split(counts, 2))
-        if counts[i]
-    ]
-    parts = parts or [_empty_result(held, *whole)]
-    return from_local(op.call, torch.cat(parts, 2), q.axes, q.placement)
+def _empty_result(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None = None) -> Tensor:
+    """Returns the result of a rank without queries, which fused kernels refuse.
+
+    It depends on all operands, so that this rank joins the collectives of the backward pass.
+    """
+    zero = sum(x.sum() * 0 for x in (k, v, mask) if x is not None and x.is_floating_point())
+    result = q[..., :1].expand(*q.shape[:-1], v.shape[-1]) + zero
+    if q.dtype != torch.float64 and torch.is_autocast_enabled(q.device.type):
+        return result.to(torch.get_autocast_dtype(q.device.type))
+    return result.to(q.dtype)
 
 
-def _without_hidden_gaps(call: SplitCall, x: Tensor, mask: Tensor | None) -> Tensor:
-    """Keys that were skipped may be zeros if `mask` hides them, as in cross-attention."""
-    if not (
-        is_split(x) and x.placement.skips_padding and x.ndim == 4 and {*x.axes} <= {*TOKEN_AXES}
-    ):
+def _fill_hidden_padding(call: SplitCall, x: Tensor, mask: Tensor | None) -> Tensor:
+    """Returns keys or values with zeros for skipped padding if `mask` hides it, and else `x`.
+
+    Cross-attention thus does not force an encoder to compute its padding.
+    """
+    if not is_split(x) or not x.placement.skips_padding:
+        return x
+    if x.ndim != 4 or not set(x.axes).issubset(TOKEN_AXES):
         return x
     if mask is None or mask.ndim != 4 or is_split(mask):
         return x
-    whole = full_tensor(mask)
-    sees = whole
-    if whole.is_floating_point():
-        sees = ~masks.excludes(whole)
-        sees |= whole.isfinite() & ~sees.any(3, keepdim=True)  # such a row weighs its keys alike
-    seen = sees.any(2).any(1).cpu()
-    if (
-        seen & (moves.widen(call, Split(x.axes, x.placement), TOKEN_AXES, x.shape).ranks == NOBODY)
-    ).any():
+    is_seen = _seen_keys(full_tensor(mask))
+    is_skipped = token_placement(call, split_of(x), x.shape).ranks == NOBODY
+    if (is_seen & is_skipped).any():
         return x
     result: Tensor = filled(x)
     return result
 
 
+def _seen_keys(mask: Tensor) -> Tensor:
+    """Returns for each of [samples, keys] whether it has a weight for any query in any head."""
+    sees = mask
+    if mask.is_floating_point():
+        sees = ~masks.excludes(mask)
+        # A query whose keys are all lowered by a finite amount weighs them alike.
+        sees |= mask.isfinite() & ~sees.any(-1, keepdim=True)
+    return sees.any(TOKENS).any(HEADS).cpu()
+
+
 @rule("multi_head_attention_forward", "own")
-def multi_head_attention(op: Op) -> Any:
-    """Runs the body of PyTorch's function, whose operators have rules."""
-    source = F.multi_head_attention_forward
-    scope = {**source.__globals__, "has_torch_function": lambda _: False}
-    body = types.FunctionType(source.__code__, scope, op.name, source.__defaults__)
+def multi_head_attention(op: Op) -> object:
+    """Runs the body of PyTorch's function, whose operators have rules.
+
+    The function itself would hand sharded arguments straight back to this rule. So a copy runs, in
+    which the test for tensor subclasses finds none.
+    """
+    original = F.multi_head_attention_forward
+    namespace = {**original.__globals__, "has_torch_function": lambda _: False}
+    body = types.FunctionType(original.__code__, namespace, op.name, original.__defaults__)
     return body(*op.args, **op.kwargs)

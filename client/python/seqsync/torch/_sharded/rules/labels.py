@@ -1,13 +1,29 @@
-"""Runs an operator on parts, given a label for each axis of its operands and results.
+"""Runs an operator on shards, given a label for each axis of its operands and results.
 
-Axes with the same label are split alike. The label None marks an axis that the operator mixes.
-A label that the result lacks is summed over.
+Most rules face the same questions: along which axis can the operator be split, which operands must
+move for that, and how is the result sharded? A rule answers them all by labelling the axes, as
+`einsum` does:
+
+- Axes with the same label are split alike. Any hashable value is a label.
+- The label None marks an axis that the operator mixes, so every rank needs all of it.
+- A label that the result lacks is summed over.
+
+For example, this is a rule for the product of two matrices:
+
+    @rule("mm")
+    def mm(op):
+        labels = [["i", "k"], ["k", "j"]]
+        return run_on_shards(op, op.run_on, op.tensors(), labels, ["i", "j"])
+
+If the split is along "i", each rank multiplies its rows by the whole second matrix, and the result
+is sharded by rows. If it is along "k", the ranks add up their products. Axes that broadcast are
+labelled from the end, as -2 and -1, so that they match between operands with different `ndim`.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Container, Hashable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -19,6 +35,7 @@ from seqsync.torch._sharded.operators import Op
 from seqsync.torch._sharded.placement import Placement
 from seqsync.torch._sharded.tensor import (
     Sharded,
+    SplitTensor,
     from_local,
     full_tensor,
     is_split,
@@ -27,7 +44,10 @@ from seqsync.torch._sharded.tensor import (
 )
 from seqsync.torch._transport.memory import upload
 
-Labels = Sequence[Hashable]
+Labels = Sequence[Hashable]  # one for each axis of a tensor
+_Sizes = dict[Hashable, int]  # the length of the axes with each label, unless it is 1
+
+_ELLIPSIS = "..."
 
 
 class Choice(NamedTuple):
@@ -37,96 +57,263 @@ class Choice(NamedTuple):
     placement: Placement
 
 
+class _SplitOperand(NamedTuple):
+    """An operand that is split already, and so costs communication if it has to move."""
+
+    tensor: SplitTensor
+    labels: Labels
+    choice: Choice  # with which it stays where it is
+
+
+class _Cost(NamedTuple):
+    """The drawbacks of a choice. Tuples compare in order, so the gravest comes first."""
+
+    computes_skipped_padding: bool
+    is_slow: bool
+    elements_moved: float
+    is_unplanned: bool
+    has_one_axis: bool
+    is_unbalanced: bool
+    negative_length: int  # a heavy operator prefers the longest axis
+
+
+def run_on_shards(
+    op: Op,
+    run: Callable[..., object],
+    tensors: Sequence[Tensor],
+    labels: Sequence[Labels],
+    out: Labels,
+    heavy: bool = False,
+) -> Any:
+    """Returns the result of `op` from a run on shards, or `NotImplemented` if no split fits.
+
+    `run` computes the operator on plain tensors, one for each of `tensors`. `labels` labels the
+    axes of each of those, and `out` the axes of the result. A `heavy` operator computes so much
+    that it pays to balance the shards first.
+    """
+    choice = choose(op.call, tensors, labels, out, heavy)
+    if choice is None:
+        return NotImplemented
+
+    if op.writes:
+        # The tensor that is written must stay where it is.
+        target = tensors[0]
+        assert is_split(target)
+        choice = _present_choice(target, labels[0])
+        if None in choice.labels or 1 in choice.placement.shape:
+            return NotImplemented
+    elif _is_summed(choice, out):
+        # Skipped padding cannot be left out of a sum, since it may add something other than zeros.
+        choice = Choice(choice.labels, moves.with_padding(op.call, choice.placement))
+    return run_parts(op.call, run, tensors, labels, [out], choice)
+
+
+def along(op: Op, mixed: Iterable[int]) -> Any:
+    """Runs an operator that mixes the axes `mixed` of its first argument, as softmax does.
+
+    The operator gets its other arguments whole.
+    """
+    x = op.args[0]
+    if not is_split(x):
+        return NotImplemented
+    labels = label_axes(x, set(mixed))
+    return run_on_shards(op, op.run, [x], [labels], labels)
+
+
+def start_split(call: SplitCall, x: Tensor, axes: Iterable[int]) -> Tensor:
+    """Begins to split a whole tensor along the longest of `axes`. That needs no communication.
+
+    Returns `x` itself if it is plain, split already or too short, or if no model is running.
+    """
+    is_whole = type(x) is Sharded and x.placement is None
+    if not is_whole or not running.call:
+        return x
+    longest = max(axes, key=lambda axis: (x.shape[axis], axis), default=None)
+    if longest is None or x.shape[longest] < max(MIN_TOKENS, call.group.size):
+        return x
+    return redistribute(x, call, (longest,), call.blocks(x.shape[longest]))
+
+
+# Making labels
+
+
+def label_axes(x: Tensor, mixed: Container[int]) -> Labels:
+    """Returns None for each axis of `x` in `mixed`, and the axis's number for the others."""
+    return [None if axis in mixed else axis for axis in range(x.ndim)]
+
+
+def axes_of(x: Tensor, dims: object) -> list[int]:
+    """Returns the axes of `x` that an operator's argument `dim` names, counted from 0.
+
+    An invalid argument names all axes. The operator then runs on whole tensors, and PyTorch raises.
+    """
+    listed = [dims] if isinstance(dims, int) else dims
+    if not isinstance(listed, tuple | list) or not listed:
+        return list(range(x.ndim))
+    axes = []
+    for dim in listed:
+        if not isinstance(dim, int) or not -x.ndim <= dim < x.ndim:
+            return list(range(x.ndim))
+        axes.append(dim % x.ndim)
+    return axes
+
+
 def parse_terms(
     terms: Iterable[str], tensors: Sequence[Tensor], results: Iterable[str]
 ) -> tuple[list[Labels], list[Labels]]:
-    """The labels of the operands and of the results, from terms as in `einsum`. `*` is None."""
+    """Returns the labels of the operands and of the results, from terms as in `einsum`.
 
-    def labels(term: str, ndim: int) -> Labels:
-        before, dots, after = term.partition("...")
-        own = [*before, *(range(len(term) - 3 - ndim, 0) if dots else ()), *after]
-        return [None if label == "*" else label for label in own]
+    `*` marks a mixed axis. For a tensor with four axes, "...t*" gives [-2, -1, "t", None].
+    """
+    operands = []
+    widest_ellipsis = 0
+    for term, x in zip(terms, tensors, strict=False):
+        ellipsis_ndim = 0
+        if _ELLIPSIS in term:
+            letters = len(term) - len(_ELLIPSIS)
+            ellipsis_ndim = x.ndim - letters
+        operands.append(_parse_term(term, ellipsis_ndim))
+        widest_ellipsis = max(widest_ellipsis, ellipsis_ndim)
+    return operands, [_parse_term(term, widest_ellipsis) for term in results]
 
-    inputs = [labels(term, x.ndim) for term, x in zip(terms, tensors, strict=False)]
-    dots = len({label for own in inputs for label in own if isinstance(label, int)})
-    return inputs, [labels(term, len(term) - 3 + dots) for term in results]
+
+def _parse_term(term: str, ellipsis_ndim: int) -> Labels:
+    before, ellipsis, after = term.partition(_ELLIPSIS)
+    broadcast = range(-ellipsis_ndim, 0) if ellipsis else ()
+    return [None if label == "*" else label for label in (*before, *broadcast, *after)]
+
+
+# Choosing the split
 
 
 def choose(
     call: SplitCall, tensors: Sequence[Tensor], labels: Sequence[Labels], out: Labels, heavy: bool
 ) -> Choice | None:
-    """The labels to split by, which moves the least. A `heavy` operator needs balanced parts."""
-    sizes: dict[Hashable, int] = {}
-    for x, own in zip(tensors, labels, strict=True):
-        for label, size in zip(own, x.shape, strict=True):
-            if size != 1 and label is not None and sizes.setdefault(label, size) != size:
-                return None
-    parts = [
-        (x, own, tuple(own[axis] for axis in x.axes))
-        for x, own in zip(tensors, labels, strict=True)
-        if is_split(x)
-    ]
+    """Returns the cheapest way to split an operator. The arguments are as in `run_on_shards`.
 
-    def fits(names: tuple[Hashable, ...], placement: Placement) -> bool:
-        if None in names or tuple(sizes.get(name, 1) for name in names) != placement.shape:
-            return False
-        if len(names) == 1:
-            return True
-        ordered = [label for label in out if label in names] == list(names)
-        return ordered and all(names[1] in own for own in labels if names[0] in own)
-
-    def is_slow(placement: Placement) -> bool:
-        return heavy and not placement.balanced and placement.total >= MIN_TOKENS
-
-    options = [Choice(names, x.placement) for x, _, names in parts if fits(names, x.placement)]
-    if not parts:
+    Returns None if no operand is split, if the shapes do not match, or if no axis can be split.
+    Only whole shapes and placements count, so all ranks choose alike without communication.
+    """
+    sizes = _label_sizes(tensors, labels)
+    if sizes is None:
         return None
-    if options and options[:1] * len(parts) == options:
-        if options[0][0][0] in out and not is_slow(options[0][1]):
-            return options[0]
-    options += [
-        Choice((name,), call.blocks(n)) for name, n in sizes.items() if n >= call.group.size
-    ]
 
-    def cost(option: Choice) -> tuple[float, ...]:
-        names, placement = option
-        moved = 0.0 if names[0] in out else 2.0 * math.prod(sizes.get(x, 1) for x in out)
-        for x, own, local in parts:
-            has = all(name in own and x.shape[own.index(name)] > 1 for name in names)
-            if local != names or x.placement != placement:
-                moved += x.numel() / (call.group.size if has else 1)
-        fills = any(x.placement.skips_padding for x, _, _ in parts) and not placement.skips_padding
-        longest = -placement.total if heavy else 0
-        return (
-            fills,
-            is_slow(placement),
-            moved,
-            not placement.planned,
-            -len(names),
-            not placement.balanced,
-            longest,
-        )
+    # The first candidates are the splits that the operands have.
+    operands = []
+    candidates = []
+    for x, x_labels in zip(tensors, labels, strict=True):
+        if is_split(x):
+            choice = _present_choice(x, x_labels)
+            operands.append(_SplitOperand(x, x_labels, choice))
+            if _fits(choice, sizes, labels, out):
+                candidates.append(choice)
+    if not operands:
+        return None
 
-    return min(options, key=cost, default=None)
+    # Usually they are all the same, and nothing has to move.
+    first = operands[0].choice
+    all_agree = candidates.count(first) == len(operands)
+    if all_agree and not _is_summed(first, out) and not _is_slow(first.placement, heavy):
+        return first
+
+    # Otherwise, equal blocks along each axis that is long enough compete with them.
+    for label, size in sizes.items():
+        if size >= call.group.size:
+            candidates.append(Choice((label,), call.blocks(size)))
+    return min(
+        candidates,
+        key=lambda choice: _cost(call, choice, operands, sizes, out, heavy),
+        default=None,
+    )
 
 
-def part(x: Tensor, own: Labels, choice: tuple[tuple[Hashable, ...], Placement]) -> Tensor:
-    """What this rank needs of the operand `x`."""
-    names, placement = choice
-    axes = {
-        i: own.index(name)
-        for i, name in enumerate(names)
-        if name in own and x.shape[own.index(name)] == placement.shape[i]
-    }
-    if len(axes) == len(names):
-        result: Tensor = to_local(x, tuple(axes.values()), placement)
-    elif not axes:
-        result = full_tensor(x)
-    else:  # it is broadcast along one of two axes
-        ((i, axis),) = axes.items()
-        rows = torch.index_select(full_tensor(x), axis, upload(placement.coordinates[i], x.device))
-        result = rows.transpose(axis, own.index(names[1]))
-    return result
+def _label_sizes(tensors: Sequence[Tensor], labels: Sequence[Labels]) -> _Sizes | None:
+    """Returns the length that belongs to each label, or None if two operands disagree on one."""
+    sizes: _Sizes = {}
+    for x, x_labels in zip(tensors, labels, strict=True):
+        for label, size in zip(x_labels, x.shape, strict=True):
+            if size == 1 or label is None:
+                continue
+            if sizes.setdefault(label, size) != size:
+                return None
+    return sizes
+
+
+def _present_choice(x: SplitTensor, labels: Labels) -> Choice:
+    """Returns the choice with which `x` need not move."""
+    split_labels = [labels[axis] for axis in x.axes]
+    return Choice(tuple(split_labels), x.placement)
+
+
+def _fits(choice: Choice, sizes: _Sizes, labels: Sequence[Labels], out: Labels) -> bool:
+    """Returns whether the whole operator can be split as one of its operands is."""
+    if None in choice.labels:
+        return False
+    lengths = [sizes.get(label, 1) for label in choice.labels]
+    if tuple(lengths) != choice.placement.shape:  # the operand is broadcast along a split axis
+        return False
+    if len(choice.labels) == 1:
+        return True
+
+    # With two split axes, a shard's elements lie along the inner one. So the result must have both
+    # in the same order, and each operand with the outer axis needs the inner one too.
+    outer, inner = choice.labels
+    in_result = [label for label in out if label in choice.labels]
+    if in_result != [outer, inner]:
+        return False
+    return all(inner in x_labels for x_labels in labels if outer in x_labels)
+
+
+def _is_summed(choice: Choice, out: Labels) -> bool:
+    """Returns whether the result lacks the split axis, so that each rank has a partial sum."""
+    return choice.labels[0] not in out
+
+
+def _is_slow(placement: Placement, heavy: bool) -> bool:
+    """Returns whether the other ranks would wait long for the one with the largest shard."""
+    return heavy and not placement.balanced and placement.total >= MIN_TOKENS
+
+
+def _cost(
+    call: SplitCall,
+    choice: Choice,
+    operands: Sequence[_SplitOperand],
+    sizes: _Sizes,
+    out: Labels,
+    heavy: bool,
+) -> _Cost:
+    moved = 0.0
+    if _is_summed(choice, out):  # an all-reduce moves the result twice
+        moved += 2.0 * math.prod(sizes.get(label, 1) for label in out)
+    for operand in operands:
+        moved += _elements_moved(call, operand, choice)
+
+    placement = choice.placement
+    has_skipped_padding = any(operand.choice.placement.skips_padding for operand in operands)
+    return _Cost(
+        computes_skipped_padding=has_skipped_padding and not placement.skips_padding,
+        is_slow=_is_slow(placement, heavy),
+        elements_moved=moved,
+        is_unplanned=not placement.planned,
+        has_one_axis=len(choice.labels) == 1,
+        is_unbalanced=not placement.balanced,
+        negative_length=-placement.total if heavy else 0,
+    )
+
+
+def _elements_moved(call: SplitCall, operand: _SplitOperand, choice: Choice) -> float:
+    """Estimates how many elements of `operand` a rank receives for `choice`."""
+    if operand.choice == choice:
+        return 0
+    x = operand.tensor
+    for label in choice.labels:
+        has_axis = label in operand.labels and x.shape[operand.labels.index(label)] > 1
+        if not has_axis:
+            return x.numel()  # an all-gather
+    return x.numel() / call.group.size  # an all-to-all
+
+
+# Running the operator
 
 
 def run_parts(
@@ -137,71 +324,58 @@ def run_parts(
     outs: Sequence[Labels],
     choice: Choice,
 ) -> Any:
-    """The last of `outs` also holds for further results. A result may lack the axes of None."""
-    names, placement = choice
-    result = run(*(part(x, own, choice) for x, own in zip(tensors, labels, strict=True)))
-    if names[0] not in outs[0]:
+    """Moves the operands as `choice` demands, calls `run` on the shards, and wraps its results.
+
+    `outs` has the labels of each result. Its last entry also holds for any further results.
+    """
+    result = run(*[part(x, x_labels, choice) for x, x_labels in zip(tensors, labels, strict=True)])
+    if _is_summed(choice, outs[0]):
         return moves.add_up(call, result)
-
-    def wrap(y: Any, out: Labels) -> Any:
-        if not isinstance(y, Tensor):
-            return y
-        if type(x := tensors[0]) is Sharded and y is x.local:
-            return x
-        out = [label for label in out if label is not None] if y.ndim < len(out) else out
-        return from_local(call, y, tuple(map(out.index, names)), placement)
-
     if not isinstance(result, tuple | list):
-        return wrap(result, outs[0])
-    return type(result)([wrap(y, outs[min(i, len(outs) - 1)]) for i, y in enumerate(result)])
+        return _wrap_result(call, result, outs[0], choice, tensors[0])
+
+    wrapped = []
+    for index, local in enumerate(result):
+        out = outs[min(index, len(outs) - 1)]
+        wrapped.append(_wrap_result(call, local, out, choice, tensors[0]))
+    return type(result)(wrapped)
 
 
-def run_on_shards(
-    op: Op,
-    run: Callable[..., Any],
-    tensors: Sequence[Tensor],
-    labels: Sequence[Labels],
-    out: Labels,
-    heavy: bool = False,
-) -> Any:
-    choice = choose(op.call, tensors, labels, out, heavy)
-    if op.writes and choice is not None:
-        x = tensors[0]
-        assert is_split(x)
-        names = tuple(labels[0][axis] for axis in x.axes)
-        choice = None if None in names or 1 in x.placement.shape else Choice(names, x.placement)
-    elif choice is not None and choice[0][0] not in out:  # zeros may not be what padding adds
-        choice = Choice(choice.labels, moves.with_padding(op.call, choice.placement))
-    if choice is None:
-        return NotImplemented
-    return run_parts(op.call, run, tensors, labels, [out], choice)
+def part(x: Tensor, labels: Labels, choice: tuple[tuple[Hashable, ...], Placement]) -> Tensor:
+    """Returns the plain tensor that this rank needs of the operand `x`. It may communicate."""
+    split_labels, placement = choice
+    # The split axes that `x` has at full length, by their position in the choice.
+    axes = {}
+    for position, label in enumerate(split_labels):
+        if label in labels:
+            axis = labels.index(label)
+            if x.shape[axis] == placement.shape[position]:
+                axes[position] = axis
+
+    if len(axes) == len(split_labels):
+        shard: Tensor = to_local(x, tuple(axes.values()), placement)
+        return shard
+    whole: Tensor = full_tensor(x)
+    if not axes:
+        return whole
+
+    # `x` is broadcast along one of two split axes, such as a scale for each sample. Each local
+    # token looks up its value, and the values go along the inner axis, as those of a shard do.
+    position, axis = axes.popitem()
+    _, inner = split_labels
+    rows = torch.index_select(whole, axis, upload(placement.coordinates[position], x.device))
+    return rows.transpose(axis, labels.index(inner))
 
 
-def along(op: Op, mixed: Iterable[int]) -> Any:
-    """An operator that mixes the axes `mixed` of its first argument, and needs the others whole."""
-    x = op.args[0]
-    if not is_split(x):
-        return NotImplemented
-    hidden = set(mixed)
-    labels = [None if axis in hidden else axis for axis in range(x.ndim)]
-    return run_on_shards(op, op.run, [x], [labels], labels)
-
-
-def axes_of(x: Tensor, dims: Any) -> list[int]:
-    """The axes that an argument `dim` names. An invalid one names all, so that PyTorch raises."""
-    listed = [dims] if isinstance(dims, int) else dims
-    if not isinstance(listed, tuple | list) or not listed:
-        return list(range(x.ndim))
-    if not all(isinstance(dim, int) and -x.ndim <= dim < x.ndim for dim in listed):
-        return list(range(x.ndim))
-    return [dim % x.ndim for dim in listed]
-
-
-def start_split(call: SplitCall, x: Tensor, axes: Iterable[int]) -> Tensor:
-    """Begins to split a whole tensor along the longest of `axes`. That needs no communication."""
-    if type(x) is not Sharded or x.placement is not None or not running.call:
-        return x
-    axis = max(axes, key=lambda axis: (x.shape[axis], axis), default=None)
-    if axis is None or x.shape[axis] < max(MIN_TOKENS, call.group.size):
-        return x
-    return redistribute(x, call, (axis,), call.blocks(x.shape[axis]))
+def _wrap_result(
+    call: SplitCall, local: object, out: Labels, choice: Choice, first_operand: Tensor
+) -> object:
+    """Returns the sharded tensor whose shard is `local`. Other values pass through."""
+    if not isinstance(local, Tensor):
+        return local
+    if type(first_operand) is Sharded and local is first_operand.local:
+        return first_operand  # the operator works in place, or had nothing to do
+    if local.ndim < len(out):  # a reduction has dropped the axes that it mixes
+        out = [label for label in out if label is not None]
+    axes = tuple(map(out.index, choice.labels))
+    return from_local(call, local, axes, choice.placement)

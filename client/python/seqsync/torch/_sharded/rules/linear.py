@@ -1,10 +1,18 @@
-"""Products of matrices. A linear layer is where a whole tensor begins to be split."""
+"""Products of matrices. A linear layer is where a whole tensor begins to be split.
+
+A model's inputs are whole on every rank. Its first costly operator takes a share of the rows, which
+needs no communication, and later operators follow that split:
+
+    h = F.linear(x, weight)  # x is whole, [2, 4096, 64]; each of 4 ranks computes 1,024 tokens
+
+In the labels (see labels.py), "i" stands for the rows of a product, "j" for its columns, and "k"
+for the axis that is summed over.
+"""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Hashable, Sequence
-from typing import Any
+from collections.abc import Callable, Hashable, Sequence
 
 import torch
 from torch import Tensor
@@ -19,123 +27,203 @@ from seqsync.torch._transport.memory import upload
 
 
 @rule("linear", "own")
-def linear(op: Op) -> Any:
-    x, weight = op.args[0], op.get(1, "weight")
-    rows = list(range(x.ndim - 1))
+def linear(op: Op) -> object:
+    """Splits the rows of the input. Every rank uses the whole weights."""
+    x = op.args[0]
+    weight = op.get(1, "weight")
+    bias = op.get(2, "bias")
     op.flops = 2 * x.shape[:-1].numel() * weight.numel()
     if x.ndim < 2 or weight.ndim != 2:
         return NotImplemented
-    x, labels, bias = start_split(op.call, x, rows), [*rows, None], op.get(2, "bias")
+
+    row_axes = range(x.ndim - 1)
+    x = start_split(op.call, x, row_axes)
+    labels = [*row_axes, None]
     weights = [weight] if bias is None else [weight, bias]
-    if not (dtype := is_split(x) and head.compute_type(op, x, weights)):
+    logits_dtype = head.compute_type(op, x, weights) if is_split(x) else None
+    if logits_dtype is None:
         return run_on_shards(op, op.run, [x], [labels], labels, heavy=True)
-    hidden = run_on_shards(op, lambda y: y.to(dtype, copy=True), [x], [labels], labels, heavy=True)
-    return head.defer(hidden, weights) if is_split(hidden) else NotImplemented
+
+    # The large logits of an output head are deferred (see head.py). They keep a copy of the input,
+    # which the model may overwrite in the meantime.
+    def copy(shard: Tensor) -> Tensor:
+        return shard.to(logits_dtype, copy=True)
+
+    hidden = run_on_shards(op, copy, [x], [labels], labels, heavy=True)
+    if not is_split(hidden):
+        return NotImplemented
+    return head.defer(hidden, weights)
 
 
 @rule("embedding", "own")
-def embedding(op: Op) -> Any:
-    ids = op.args[0]
-    if op.func is torch.embedding or op.kwargs.get("max_norm") or op.kwargs["scale_grad_by_freq"]:
+def embedding(op: Op) -> object:
+    """Splits the ids. Every rank looks up its share in the whole table."""
+    if op.func is torch.embedding:  # it takes the table first
         return NotImplemented
-    rows = list(range(ids.ndim))
+    if op.kwargs.get("max_norm") or op.kwargs["scale_grad_by_freq"]:  # both depend on all ids
+        return NotImplemented
+
+    ids = op.args[0]
     if running.scope and not is_split(ids):
+        # Beginning with the split that the layers will have saves a move.
         split = running.scope.expected(op.call, ids.shape)
-        ids = redistribute(ids, op.call, *split) if split else ids
-    return run_on_shards(op, op.run, [start_split(op.call, ids, rows)], [rows], rows)
+        if split:
+            ids = redistribute(ids, op.call, *split)
+    axes = list(range(ids.ndim))
+    ids = start_split(op.call, ids, axes)
+    return run_on_shards(op, op.run, [ids], [axes], axes)
+
+
+def _batch_labels(ndim: int) -> range:
+    """Returns labels for the axes before the last two. They count from the end, to broadcast."""
+    return range(2 - ndim, 0)
 
 
 def _product(
-    op: Op, run: Any, tensors: Sequence[Tensor], labels: Sequence[Labels], out: Labels
-) -> Any:
+    op: Op,
+    run: Callable[..., object],
+    tensors: Sequence[Tensor],
+    labels: Sequence[Labels],
+    out: Labels,
+) -> object:
+    """Runs a product on shards, and counts its FLOPs. It begins a split if no factor has one."""
     sizes: dict[Hashable, int] = {}
-    for x, own in zip(tensors, labels, strict=True):
-        sizes.update((label, n) for label, n in zip(own, x.shape, strict=True) if n != 1)
-    op.flops = 2 * math.prod(sizes.values()) * (len(tensors) > 1)
-    if not any(map(is_split, tensors)) and len(tensors) > 1:
-        kept = [axis for axis, label in enumerate(labels[0][:-1]) if label in out]
-        tensors = [start_split(op.call, tensors[0], kept), *tensors[1:]]
-    return run_on_shards(op, run, tensors, labels, out, heavy=len(tensors) > 1)
+    for x, x_labels in zip(tensors, labels, strict=True):
+        for label, size in zip(x_labels, x.shape, strict=True):
+            if size != 1:
+                sizes[label] = size
+    multiplies = len(tensors) > 1  # `einsum` with one operand only permutes and sums
+    op.flops = 2 * math.prod(sizes.values()) if multiplies else 0
+
+    if multiplies and not any(map(is_split, tensors)):
+        first, *others = tensors
+        row_axes = [axis for axis, label in enumerate(labels[0][:-1]) if label in out]
+        tensors = [start_split(op.call, first, row_axes), *others]
+    return run_on_shards(op, run, tensors, labels, out, heavy=multiplies)
 
 
 @rule("matmul __matmul__ __rmatmul__ linalg_matmul mm bmm mv", "own")
-def matmul(op: Op) -> Any:
-    tensors = op.tensors()[:: -1 if op.name == "__rmatmul__" else 1]
-    if len(tensors) != 2 or len(op.args) + len(op.kwargs) != 2 or not all(x.ndim for x in tensors):
+def matmul(op: Op) -> object:
+    tensors = op.tensors()
+    if len(tensors) != 2 or len(op.args) + len(op.kwargs) != 2:
         return NotImplemented
+    if op.name == "__rmatmul__":
+        tensors.reverse()
     a, b = tensors
-    if a.shape[-1] != b.shape[max(-2, -b.ndim)]:
+    if not _can_multiply(a, b):
         return NotImplemented
-    if "matmul" in op.name and a.ndim == b.ndim == 3 and is_split(b) and type(a) is Tensor:
-        # As in rotary embeddings, `a` may repeat one matrix for all samples.
-        if len(a) == len(b) and not (a.stride(0) or a.requires_grad):
-            tensors[0] = a = a[0]
-    rows, columns = ["i"] * (a.ndim > 1), ["j"] * (b.ndim > 1)
-    labels = [[*range(2 - a.ndim, 0), *rows, "k"], [*range(2 - b.ndim, 0), "k", *columns]]
-    out = [*range(2 - max(a.ndim, b.ndim), 0), *rows, *columns]
-    return _product(op, torch.matmul if "matmul" in op.name else op.func, tensors, labels, out)
+
+    broadcasts = "matmul" in op.name
+    if broadcasts and _repeats_one_matrix(a, b):
+        a = a[0]
+    rows = ["i"] if a.ndim > 1 else []
+    columns = ["j"] if b.ndim > 1 else []
+    a_labels = [*_batch_labels(a.ndim), *rows, "k"]
+    b_labels = [*_batch_labels(b.ndim), "k", *columns]
+    out = [*_batch_labels(max(a.ndim, b.ndim)), *rows, *columns]
+    run = torch.matmul if broadcasts else op.func
+    return _product(op, run, [a, b], [a_labels, b_labels], out)
+
+
+def _can_multiply(a: Tensor, b: Tensor) -> bool:
+    if a.ndim == 0 or b.ndim == 0:
+        return False
+    summed_axis = -2 if b.ndim > 1 else -1
+    return a.shape[-1] == b.shape[summed_axis]
+
+
+def _repeats_one_matrix(a: Tensor, b: Tensor) -> bool:
+    """Returns whether `a` is a constant matrix, expanded to the samples of the split `b`.
+
+    Rotary embeddings do that. Without its axis of samples, `a` fits a split of samples and tokens.
+    """
+    if not a.ndim == b.ndim == 3 or type(a) is not Tensor or not is_split(b):
+        return False
+    return len(a) == len(b) and a.stride(0) == 0 and not a.requires_grad
 
 
 @rule("addmm baddbmm", "own")
-def add_product(op: Op) -> Any:
+def add_product(op: Op) -> object:
+    """The summed axis is never split here, since each rank would add the bias."""
     if len(op.args) != 3 or not op.kwargs.keys() <= {"alpha", "beta"}:
         return NotImplemented
-    (bias, a, b), batch = op.args, ["b"] * (op.name == "baddbmm")
-    if not a.ndim == b.ndim == 2 + len(batch) or a.shape[-1] != b.shape[-2] or bias.ndim > a.ndim:
+    bias, a, b = op.args
+    batch = ["b"] if op.name == "baddbmm" else []
+    out = [*batch, "i", "j"]
+    if not a.ndim == b.ndim == len(out) or not _can_multiply(a, b) or bias.ndim > len(out):
         return NotImplemented
-    op.flops, out = 2 * a.numel() * b.shape[-1], [*batch, "i", "j"]
-    a = a if is_split(b) else start_split(op.call, a, range(a.ndim - 1))
-    labels: list[Labels] = [out[len(out) - bias.ndim :], [*batch, "i", None], [*batch, None, "j"]]
+
+    op.flops = 2 * a.numel() * b.shape[-1]
+    if not is_split(b):
+        a = start_split(op.call, a, range(a.ndim - 1))
+    bias_labels = out[len(out) - bias.ndim :]
+    labels: list[Labels] = [bias_labels, [*batch, "i", None], [*batch, None, "j"]]
     return run_on_shards(op, op.run_on, [bias, a, b], labels, out, heavy=True)
 
 
 @rule(f"grouped_mm {GROUPED_MM}", "own")
-def grouped_mm(op: Op) -> Any:
-    """The rows of each expert lie together, and `offs` has their ends."""
-    x, weights, ends = op.args[0], op.get(1, "mat_b"), op.kwargs.get("offs")
-    if len(op.args) != 2 or not is_split(x) or x.axes != (0,) or x.ndim != 2 or weights.ndim != 3:
+def grouped_mm(op: Op) -> object:
+    """Multiplies each local row by the weights of its expert.
+
+    The rows of each expert lie together, and `offs` has their ends. A shard keeps its rows in
+    order, so only these ends change.
+    """
+    x = op.args[0]
+    weights = op.get(1, "mat_b")
+    ends = op.kwargs.get("offs")
+    if len(op.args) != 2 or not is_split(x):
+        return NotImplemented
+    if x.axes != (0,) or x.ndim != 2 or weights.ndim != 3:
         return NotImplemented
     op.flops = 2 * x.numel() * weights.shape[-1]
-    if ends is None or op.kwargs.get("bias") is not None or not min(x.placement.layout.counts):
+    has_empty_shard = 0 in x.placement.layout.counts
+    if ends is None or op.kwargs.get("bias") is not None or has_empty_shard:
         return NotImplemented
-    own = torch.searchsorted(upload(x.placement.mine, x.device), full_tensor(ends).long()).to(
-        ends.dtype
-    )
-    return from_local(
-        op.call,
-        op.func(x.local, full_tensor(weights), **op.kwargs | {"offs": own}),
-        (0,),
-        x.placement,
-    )
+
+    local_rows = upload(x.placement.mine, x.device)
+    local_ends = torch.searchsorted(local_rows, full_tensor(ends).long()).to(ends.dtype)
+    options = op.kwargs | {"offs": local_ends}
+    local = op.func(x.local, full_tensor(weights), **options)
+    return from_local(op.call, local, (0,), x.placement)
 
 
 @rule("cdist", "own")
-def distances(op: Op) -> Any:
-    a, b = op.args[:2] if len(op.args) > 1 else (None, None)
+def distances(op: Op) -> object:
+    """Splits the batch or either set of points, but never the coordinates of a point."""
+    if len(op.args) < 2:
+        return NotImplemented
+    a, b, *_ = op.args
     if a is None or b is None or min(a.ndim, b.ndim) < 2:
         return NotImplemented
-    labels: list[Labels] = [[*range(2 - x.ndim, 0), own, None] for x, own in ((a, "i"), (b, "j"))]
-    out: Labels = [*range(2 - max(a.ndim, b.ndim), 0), "i", "j"]
-    return run_on_shards(op, op.run_on, [a, b], labels, out)
+    a_labels: Labels = [*_batch_labels(a.ndim), "i", None]
+    b_labels: Labels = [*_batch_labels(b.ndim), "j", None]
+    out: Labels = [*_batch_labels(max(a.ndim, b.ndim)), "i", "j"]
+    return run_on_shards(op, op.run_on, [a, b], [a_labels, b_labels], out)
 
 
 @rule("linalg_solve_triangular linalg_inv")
-def solve(op: Op) -> Any:
+def solve(op: Op) -> object:
+    """Splits only the batch, since these operators need whole matrices."""
     tensors = op.tensors()
-    labels = [[*range(2 - x.ndim, 0), None, None] for x in tensors]
-    if min(x.ndim for x in tensors) < 2:
+    if any(x.ndim < 2 for x in tensors):
         return NotImplemented
+    labels = [[*_batch_labels(x.ndim), None, None] for x in tensors]
     return run_on_shards(op, op.run_on, tensors, labels, max(labels, key=len))
 
 
 @rule("einsum", "view")
-def einsum(op: Op) -> Any:
-    text, *tensors = op.args
-    tensors = tensors[0] if len(tensors) == 1 and isinstance(tensors[0], list | tuple) else tensors
-    if not isinstance(text, str) or text.count("->") != 1:
+def einsum(op: Op) -> object:
+    """Takes the labels from the equation, which must name the axes of its result."""
+    equation, *tensors = op.args
+    if len(tensors) == 1 and isinstance(tensors[0], list | tuple):
+        tensors = list(tensors[0])
+    if not isinstance(equation, str) or equation.count("->") != 1:
         return NotImplemented
-    terms, result = text.replace(" ", "").split("->")
+    terms, result = equation.replace(" ", "").split("->")
     labels, (out,) = parse_terms(terms.split(","), tensors, [result])
-    if [len(set(own)) for own in labels] != [x.ndim for x in tensors]:
+
+    # Each axis needs a label of its own. A repeated one, as in "ii->i", takes a diagonal.
+    distinct_labels = [len(set(x_labels)) for x_labels in labels]
+    if distinct_labels != [x.ndim for x in tensors]:
         return NotImplemented
-    return _product(op, lambda *parts: op.func(text, *parts), tensors, labels, out)
+    return _product(op, lambda *shards: op.func(equation, *shards), tensors, labels, out)

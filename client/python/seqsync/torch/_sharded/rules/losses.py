@@ -1,4 +1,11 @@
-"""Loss functions: each rank computes the terms of its tokens, and the ranks add them up."""
+"""Loss functions: each rank computes the terms of its tokens, and the ranks add them up.
+
+The mean of the ranks' means would be wrong, since shards differ in their numbers of targets. So a
+loss runs in two steps:
+
+    terms = F.cross_entropy(logits, target, reduction="none")  # on each shard
+    loss = terms.sum() / (target != ignore_index).sum()        # over all ranks
+"""
 
 from __future__ import annotations
 
@@ -12,74 +19,122 @@ from seqsync.torch._sharded import head
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.rules.labels import run_on_shards
 from seqsync.torch._sharded.rules.reductions import total
-from seqsync.torch._sharded.tensor import full_tensor, is_split
+from seqsync.torch._sharded.tensor import SplitTensor, full_tensor, is_split
 from seqsync.torch._transport.memory import upload
 
 
-def _unreduced(op: Op) -> tuple[Op, str] | None:
-    """The same call with reduction="none", and its own reduction."""
-    how, kwargs = op.kwargs.get("reduction"), op.kwargs
+def _has_known_arguments(op: Op) -> bool:
+    """Returns whether this is a call of `torch.nn.functional` that `reduction` alone reduces."""
     if op.func is not getattr(F, op.name) or len(op.args) != 2:
-        return None
-    if kwargs.get("size_average") is not None or kwargs.get("reduce") is not None:
-        return None
-    if how not in ("none", "sum", "mean", *["batchmean"] * (op.name == "kl_div")):
-        return None
-    return Op(op.name, op.func, op.args, {**kwargs, "reduction": "none"}, op.call), how
+        return False
+    # These deprecated arguments override `reduction`.
+    if op.kwargs.get("size_average") is not None or op.kwargs.get("reduce") is not None:
+        return False
+    reduction = op.kwargs.get("reduction")
+    if reduction == "batchmean":
+        return op.name == "kl_div"
+    return reduction in ("none", "sum", "mean")
+
+
+def _unreduced(op: Op) -> Op:
+    """Returns the same call with reduction="none"."""
+    return Op(op.name, op.func, op.args, {**op.kwargs, "reduction": "none"}, op.call)
 
 
 @rule(
     """mse_loss l1_loss smooth_l1_loss huber_loss kl_div binary_cross_entropy
     binary_cross_entropy_with_logits"""
 )
-def elementwise(op: Op) -> Any:
-    if (found := _unreduced(op)) is None or op.args[0].shape != op.args[1].shape:
+def elementwise(op: Op) -> object:
+    """Computes a loss that has one term for each element of its input."""
+    if not _has_known_arguments(op):
         return NotImplemented
-    (inner, how), tensors = found, op.tensors()
+    prediction, target = op.args
+    if prediction.shape != target.shape:
+        return NotImplemented
+    # Except in binary cross-entropy, a weight may also change the divisor of the mean.
     if op.kwargs.get("weight") is not None and not op.name.startswith("binary"):
         return NotImplemented
+
+    tensors = op.tensors()
     labels = [range(-x.ndim, 0) for x in tensors]
-    each = run_on_shards(op, inner.run_on, tensors, labels, max(labels, key=len))
-    if each is NotImplemented or how == "none":
-        return each
-    return each.mean() if how == "mean" else each.sum() / (1 if how == "sum" else len(each))
+    terms = run_on_shards(op, _unreduced(op).run_on, tensors, labels, max(labels, key=len))
+    reduction = op.kwargs["reduction"]
+    if terms is NotImplemented or reduction == "none":
+        return terms
+    if reduction == "mean":
+        return terms.mean()
+    divisor = len(terms) if reduction == "batchmean" else 1
+    return terms.sum() / divisor
 
 
 @rule("cross_entropy nll_loss")
-def cross_entropy(op: Op) -> Any:
-    if (found := _unreduced(op)) is None or op.args[0].ndim < 2:
+def cross_entropy(op: Op) -> object:
+    """Computes a loss over [rows, classes, ...]. One rank needs all classes of a row."""
+    if not _has_known_arguments(op):
         return NotImplemented
-    (inner, how), (x, target), weight = found, op.args, op.kwargs.get("weight")
-    classes = [0, None, *range(2, x.ndim)]
-    rows = [label for label in classes if label is not None]
-    is_soft = target.shape == x.shape
-    if not is_soft and target.shape != x.shape[:1] + x.shape[2:]:
+    logits, target = op.args
+    if logits.ndim < 2:
+        return NotImplemented
+    has_probabilities = target.shape == logits.shape
+    has_class_indices = target.shape == logits.shape[:1] + logits.shape[2:]
+    if not has_probabilities and not has_class_indices:
         return NotImplemented
 
-    func, options = op.func, {name: full_tensor(value) for name, value in inner.kwargs.items()}
+    terms = _cross_entropy_terms(op, logits, target, has_probabilities)
+    reduction = op.kwargs["reduction"]
+    if terms is NotImplemented or reduction == "none":
+        return terms
+    if has_probabilities:
+        return terms.mean() if reduction == "mean" else terms.sum()
+    return _reduce_counted_terms(op, terms, full_tensor(target))
 
-    def run(*parts: Tensor) -> Any:  # the backward kernel demands contiguous tensors
-        return func(*(part.contiguous() for part in parts), **options)
 
-    if is_split(x) and x.head and x.ndim == 2 and not (is_soft or in_checkpoint()):
-        each = head.reduce(x, run, target)
+def _cross_entropy_terms(op: Op, logits: Tensor, target: Tensor, has_probabilities: bool) -> Any:
+    """Returns the sharded loss of each row, or `NotImplemented`."""
+    # Deferred logits keep `run` for the backward pass, so it must not refer to `op`'s operands.
+    func = op.func
+    options = {name: full_tensor(value) for name, value in _unreduced(op).kwargs.items()}
+
+    def run(*shards: Tensor) -> Tensor:
+        # The backward kernel demands contiguous tensors.
+        terms: Tensor = func(*(shard.contiguous() for shard in shards), **options)
+        return terms
+
+    if is_split(logits) and logits.head:
+        # Deferred logits are computed block by block, so that they never exist all at once.
+        if logits.ndim == 2 and not has_probabilities and not in_checkpoint():
+            return head.reduce(logits, run, target)
+
+    logits_labels = [0, None, *range(2, logits.ndim)]
+    row_labels = [0, *range(2, logits.ndim)]
+    target_labels = logits_labels if has_probabilities else row_labels
+    return run_on_shards(op, run, [logits, target], [logits_labels, target_labels], row_labels)
+
+
+def _reduce_counted_terms(op: Op, terms: Tensor, target: Tensor) -> Tensor:
+    """Returns the sum or the mean of the terms whose class in the whole `target` is not ignored."""
+    is_counted = target != op.kwargs["ignore_index"]
+    if is_split(terms) and _shards_have_all_terms(terms, is_counted):
+        # `terms.sum()` would ask for the skipped padding, which the loss ignores.
+        loss = total(op.call, terms.local, list(range(terms.ndim)))
     else:
-        each = run_on_shards(op, run, [x, target], [classes, classes if is_soft else rows], rows)
-    if each is NotImplemented or how == "none":
-        return each
-    if is_soft:
-        return each.mean() if how == "mean" else each.sum()
-    target = full_tensor(target)
-    counts = target != op.kwargs["ignore_index"]
-    ignores_padding = is_split(each) and each.ndim == len(each.axes)
-    if ignores_padding and each.placement.skips_padding:
-        ignores_padding = not counts.flatten()[upload(each.placement.skipped, counts.device)].any()
-    if ignores_padding:
-        result = total(op.call, each.local, [*range(each.ndim)])
-    else:
-        result = each.sum()
-    if how == "mean":
-        result = result / (
-            counts.count_nonzero() if weight is None else full_tensor(weight)[target[counts]].sum()
-        )
-    return result.to(each.dtype)
+        loss = terms.sum()
+
+    if op.kwargs["reduction"] == "mean":
+        class_weights = op.kwargs.get("weight")
+        if class_weights is None:
+            loss = loss / is_counted.count_nonzero()
+        else:
+            loss = loss / full_tensor(class_weights)[target[is_counted]].sum()
+    return loss.to(terms.dtype)
+
+
+def _shards_have_all_terms(terms: SplitTensor, is_counted: Tensor) -> bool:
+    """Returns whether it is certain that no term that counts is skipped padding."""
+    if terms.ndim != len(terms.axes):  # the placement's indices are not those of `is_counted`
+        return False
+    if not terms.placement.skips_padding:
+        return True
+    skipped = upload(terms.placement.skipped, is_counted.device)
+    return not is_counted.flatten()[skipped].any()

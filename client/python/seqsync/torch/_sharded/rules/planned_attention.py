@@ -1,4 +1,16 @@
-"""Self-attention through the daemon's plan."""
+"""Self-attention through the daemon's plan, so that no rank gathers the whole batch.
+
+A model has tensors of [samples, heads, tokens, head_dim] and a dense mask. The planner takes
+sequences, each with a `Mask`, and decides which rank computes each of their tokens. This file
+translates between the two:
+
+    keys = keys_of(call, mask, tokens, causal=False)  # which keys does each query see?
+    out = attend(call, q, k, v, keys)                 # None if no plan gives the exact result
+
+`attend` flattens the shards to rows of [heads, head_dim], one for each token. It moves the rows to
+the ranks that the plan names, runs `Step.attention`, and moves the result to its placement. Layers
+with the same mask and placement share one plan.
+"""
 
 from __future__ import annotations
 
@@ -15,186 +27,345 @@ from seqsync.torch._plan.mask import Mask
 from seqsync.torch._sharded import masks, moves, scores
 from seqsync.torch._sharded.call import MIN_TOKENS, NeedsPadding, SplitCall, running
 from seqsync.torch._sharded.masks import Keys, MaskInfo, Sequences
-from seqsync.torch._sharded.placement import NOBODY, Axes, Placement, Split
+from seqsync.torch._sharded.placement import NOBODY, Placement, Split
 from seqsync.torch._sharded.tensor import (
-    Sharded,
+    SplitTensor,
     from_local,
     full_tensor,
     is_split,
     simplest,
+    split_of,
     to_local,
 )
 from seqsync.torch._transport.layout import Layout
 from seqsync.torch._transport.memory import upload
 
+# Axes of [samples, heads, tokens, head_dim].
+SAMPLES = 0
+HEADS = 1
+TOKENS = 2
+HEAD_DIM = 3
+TOKEN_AXES = SAMPLES, TOKENS  # together they number the tokens of the batch
+
 _DTYPES = torch.float32, torch.bfloat16, torch.float16
 _HEAD_DIM_MAX = 1024
 _LOWERED_MAX = 1e8  # its root fits float16, and kernels still round such a product safely
-TOKEN_AXES = 0, 2  # of [samples, heads, tokens, head_dim]
-
-
-def keys_of(call: SplitCall, mask: Tensor | None, tokens: int, causal: bool) -> Keys | None:
-    if mask is None:
-        return call.memo(("keys", tokens, causal), lambda: Keys.plain(tokens, causal))
-    if causal or is_split(mask):
-        return None
-    if isinstance(mask_info := getattr(mask, "mask_info", None), MaskInfo):
-        same = mask_info.is_bool == (mask.dtype == torch.bool) and mask.shape[-1] == tokens
-        return mask_info.keys() if same else None
-    return masks.of_tensor(full_tensor(mask), tokens)
-
-
-def plan(
-    call: SplitCall, found: Sequences, shape: tuple[int, int], strategy: str
-) -> tuple[Planned, Tensor]:
-    """The step for `found`, and the rank of each token of the batch in it."""
-    planned = call.plan(found.lengths, found.masks, strategy)
-    ranks = torch.full((shape[0] * shape[1],), NOBODY, dtype=torch.int16, device="cpu")
-    for rank, held in enumerate(planned.layout.held):
-        ranks[found.rows[held]] = rank
-    return planned, ranks.view(shape)
 
 
 class _PlannedAttention(NamedTuple):
+    """A plan, and how the tokens of a batch get there and back."""
+
     planned: Planned
     layout: Layout  # of the rows of the flattened batch, in the order of the step
-    axes: Axes  # of the result
-    placement: Placement
+    result_split: Split
     pairs: int  # of a query and a key that it sees, roughly
     padded: scores.PaddedRows | None  # if the planned mask does not hide the padding
 
 
-def _route(call: SplitCall, keys: Keys, q: Sharded, any_order: bool) -> _PlannedAttention | None:
-    axes, placement, shape = q.axes, q.placement, (q.shape[0], q.shape[2])
-    source = moves.widen(call, Split(axes, placement), TOKEN_AXES, q.shape).ranks
-    if ((source == NOBODY) & keys.valid).any():
+def keys_of(call: SplitCall, mask: Tensor | None, tokens: int, causal: bool) -> Keys | None:
+    """Returns the keys that each query sees, or None if `Keys` cannot describe the mask."""
+    if mask is None:
+        return call.memo(("keys", tokens, causal), lambda: Keys.plain(tokens, causal))
+    if causal or is_split(mask):
+        return None
+    mask_info = getattr(mask, "mask_info", None)
+    if not isinstance(mask_info, MaskInfo):
+        return masks.of_tensor(full_tensor(mask), tokens)
+
+    # The mask has not been built, and need not be as long as its description holds.
+    was_converted = mask_info.is_bool != (mask.dtype == torch.bool)
+    if was_converted or mask.shape[-1] != tokens:
+        return None
+    return mask_info.keys()
+
+
+def can_plan(q: Tensor, k: Tensor, v: Tensor) -> bool:
+    """Returns whether `Step.attention` supports these shapes, types and this device."""
+    for x in (q, k, v):
+        if x.ndim != 4 or x.numel() == 0 or x.dtype not in _DTYPES:
+            return False
+    samples, heads, tokens, head_dim = q.shape
+    kv_heads = k.shape[HEADS]
+    value_dim = v.shape[HEAD_DIM]
+    return (
+        k.shape == (samples, kv_heads, tokens, head_dim)
+        and v.shape == (samples, kv_heads, tokens, value_dim)
+        and heads % kv_heads == 0
+        and max(head_dim, value_dim) <= _HEAD_DIM_MAX
+        and q.device.type in ("cpu", "cuda")
+    )
+
+
+def attend(
+    call: SplitCall, q: Tensor, k: Tensor, v: Tensor, keys: Keys | None, **options: Any
+) -> Tensor | None:
+    """Returns self-attention on [samples, heads, tokens, head_dim], or None if no plan applies.
+
+    `options` are those of `Step.attention`.
+    """
+    if keys is None or not running.call or not can_plan(q, k, v):
+        return None
+    if len({_placement_if_skipping(x) for x in (q, k, v)}) > 1:
+        return None  # cross-attention, where each side has its own padding
+
+    samples, _, tokens, _ = q.shape
+    queries = _split_by_tokens(call, q)
+    if not _is_worth_planning(queries) or len(keys.low) not in (1, samples):
+        return None
+
+    any_order = not options.get("dropout")  # dropout depends on the position of a token
+    memo_key = "route", keys, queries.axes, queries.placement, samples, tokens, any_order
+    route = call.memo(memo_key, lambda: _route(call, keys, queries, any_order))
+    if route is None:
+        return None
+    return _attend_shards(call, route, keys, queries, k, v, options)
+
+
+def token_placement(call: SplitCall, split: Split, shape: torch.Size) -> Placement:
+    """Returns the placement over [samples, tokens] for a split along one or both of these axes."""
+    return moves.widen(call, split, TOKEN_AXES, shape)
+
+
+def _placement_if_skipping(x: Tensor) -> Placement | None:
+    if is_split(x) and x.placement.skips_padding:
+        return x.placement
+    return None
+
+
+def _split_by_tokens(call: SplitCall, q: Tensor) -> SplitTensor:
+    """Returns `q` split so that one rank has all heads and channels of a token."""
+    if is_split(q) and set(q.axes).issubset(TOKEN_AXES):
+        return q
+    split = Split((TOKENS,), call.blocks(q.shape[TOKENS]))
+    moved = from_local(call, to_local(q, *split), *split)
+    assert is_split(moved)
+    return moved
+
+
+def _is_worth_planning(q: SplitTensor) -> bool:
+    """Many short sequences, as in temporal attention, are better dealt to the ranks whole."""
+    if q.placement.planned:
+        return True
+    samples, _, tokens, _ = q.shape
+    is_long = tokens > samples and tokens >= MIN_TOKENS
+    return is_long and TOKENS in q.axes and q.placement.balanced
+
+
+# Making the plan
+
+
+def plan(
+    call: SplitCall, sequences: Sequences, shape: tuple[int, int], strategy: str
+) -> tuple[Planned, Tensor]:
+    """Returns the step for `sequences`, and the rank in it of each of [samples, tokens]."""
+    planned = call.plan(sequences.lengths, sequences.masks, strategy)
+    ranks = torch.full((math.prod(shape),), NOBODY, dtype=torch.int16, device="cpu")
+    for rank, indices in enumerate(planned.layout.held):
+        ranks[sequences.rows[indices]] = rank
+    return planned, ranks.view(shape)
+
+
+def _route(
+    call: SplitCall, keys: Keys, q: SplitTensor, any_order: bool
+) -> _PlannedAttention | None:
+    """Plans attention for queries that are split as `q` is, or returns None if it cannot.
+
+    With `any_order`, nothing but the mask depends on the order of a sequence's tokens.
+    """
+    samples, _, tokens, _ = q.shape
+    shape = samples, tokens
+    source_ranks = token_placement(call, split_of(q), q.shape).ranks
+    sequences, hides_padding = _find_sequences(call, keys, computed=source_ranks != NOBODY)
+    if sequences is None:
+        return None
+
+    places_samples = _places_samples(call, q)
+    is_causal = _is_causal(sequences)
+    strategy = _strategy(sequences, samples, places_samples, is_causal)
+    planned, planned_ranks = plan(call, sequences, shape, strategy)
+
+    # By default, the rows move to the plan and back in every layer. Three cases move less.
+    rows = sequences.rows
+    result_split = split_of(q)
+    may_follow_plan = _may_follow_plan(q.placement, planned_ranks)
+    if places_samples and may_follow_plan:
+        # The result stays where the plan has it, and the rest of the model follows.
+        result_split = _planned_split(call, planned_ranks)
+    elif any_order and _is_unmasked(planned, sequences):
+        rows = _renumber_rows(call, sequences, source_ranks, planned_ranks)
+    elif is_causal and may_follow_plan:
+        # The model follows a causal plan too, provided that it splits all samples alike.
+        planned_split = _planned_split(call, planned_ranks)
+        if planned_split.axes == (TOKENS,):
+            result_split = planned_split
+
+    rows_by_rank = [rows[indices] for indices in planned.layout.held]
+    layout = Layout(call.group, rows_by_rank, source_ranks.numel())
+    padded = None if hides_padding else _padded_rows(keys, shape, layout.mine)
+    pairs = int((keys.high - keys.low).expand(shape).sum())
+    return _PlannedAttention(planned, layout, result_split, pairs, padded)
+
+
+def _find_sequences(call: SplitCall, keys: Keys, computed: Tensor) -> tuple[Sequences | None, bool]:
+    """Returns the sequences of the batch, if there are any, and whether their masks hide padding.
+
+    `computed` is [samples, tokens], and false for skipped padding.
+    """
+    sees_skipped_padding = (~computed & keys.valid).any()
+    if sees_skipped_padding:
         if call.can_restart:
             raise NeedsPadding("attention")
-        return None
-    masked = masks.sequences(keys, source != NOBODY)
-    if (found := masked or masks.sequences_with_padding(keys, source != NOBODY)) is None:
-        return None
-    is_causal = any(mask == Mask.causal() or mask.causal_areas for mask in found.masks)
-    places_samples = shape[0] > 1 and (
-        call.group.transport.serves(q.device) or call.control.has_link
-    )
-    if len(found.lengths) > shape[0] or places_samples:
-        strategy = "auto"
-    else:
-        strategy = "zigzag" if is_causal or shape[0] > 1 else "contiguous"
-    planned, ranks = plan(call, found, shape, strategy)
-    rows = found.rows
-    is_free = (
-        not placement.planned and not placement.skips_padding and bool((ranks != NOBODY).all())
-    )
-    if places_samples and is_free:
-        # The result stays where the plan has it, and the rest of the model follows.
-        index, placement = simplest(call, call.placement(ranks, planned=True))
-        axes = TOKEN_AXES if index is None else (TOKEN_AXES[index],)
-    elif any_order and {planned.mask or mask for mask in found.masks} == {Mask.full()}:
-        # Each sequence's tokens are numbered so that as few as possible change rank.
-        sequence = torch.repeat_interleave(torch.tensor(found.lengths, device="cpu"))
-        have, want = (sequence * call.group.size + x.flatten()[rows] for x in (source, ranks))
-        rows = torch.empty_like(rows).index_put_(
-            (want.argsort(stable=True),), rows[have.argsort(stable=True)]
-        )
-    elif is_causal and is_free:
-        index, single = simplest(call, call.placement(ranks, planned=True))
-        axes, placement = ((2,), single) if index == 1 else (axes, placement)
-    layout = Layout(call.group, [rows[held] for held in planned.layout.held], source.numel())
-    padded = None if masked else _padded_rows(keys, shape, layout.mine)
-    pairs = int((keys.high - keys.low).expand(shape).sum())
-    return _PlannedAttention(planned, layout, axes, placement, pairs, padded)
+        return None, False
+    sequences = masks.sequences(keys, computed)
+    if sequences is not None:
+        return sequences, True
+    return masks.sequences_with_padding(keys, computed), False
 
 
-def _padded_rows(keys: Keys, shape: tuple[int, int], rows: Tensor) -> scores.PaddedRows:
+def _places_samples(call: SplitCall, q: Tensor) -> bool:
+    """Returns whether the planner places each sample freely, as on GPUs or across a network."""
+    if q.shape[SAMPLES] <= 1:
+        return False
+    return call.group.transport.serves(q.device) or call.control.has_link
+
+
+def _is_causal(sequences: Sequences) -> bool:
+    return any(mask == Mask.causal() or mask.causal_areas for mask in sequences.masks)
+
+
+def _is_unmasked(planned: Planned, sequences: Sequences) -> bool:
+    """Returns whether every query sees all keys of its sequence."""
+    return {planned.mask or mask for mask in sequences.masks} == {Mask.full()}
+
+
+def _strategy(sequences: Sequences, samples: int, places_samples: bool, is_causal: bool) -> str:
+    """Returns the name of the strategy by which the planner deals the tokens to the ranks."""
+    is_packed = len(sequences.lengths) > samples
+    if is_packed or places_samples:
+        return "auto"
+    if is_causal or samples > 1:
+        return "zigzag"
+    return "contiguous"
+
+
+def _may_follow_plan(placement: Placement, planned_ranks: Tensor) -> bool:
+    """Returns whether the result may have the plan's placement instead of that of the queries."""
+    if placement.planned or placement.skips_padding:
+        return False
+    return bool((planned_ranks != NOBODY).all())
+
+
+def _planned_split(call: SplitCall, planned_ranks: Tensor) -> Split:
+    """Returns the plan's placement as a split, along one axis if that alone decides the rank."""
+    deciding, placement = simplest(call, call.placement(planned_ranks, planned=True))
+    if deciding is None:
+        return Split(TOKEN_AXES, placement)
+    return Split((TOKEN_AXES[deciding],), placement)
+
+
+def _renumber_rows(
+    call: SplitCall, sequences: Sequences, source_ranks: Tensor, planned_ranks: Tensor
+) -> Tensor:
+    """Returns `sequences.rows`, reordered in each sequence so that the fewest change rank."""
+    rows = sequences.rows
+    sequence_of_row = torch.repeat_interleave(torch.tensor(sequences.lengths, device="cpu"))
+
+    def by_sequence_and_rank(ranks: Tensor) -> Tensor:
+        sort_key = sequence_of_row * call.group.size + ranks.flatten()[rows]
+        return sort_key.argsort(stable=True)
+
+    source_order = by_sequence_and_rank(source_ranks)
+    planned_order = by_sequence_and_rank(planned_ranks)
+    return torch.empty_like(rows).index_put_((planned_order,), rows[source_order])
+
+
+def _padded_rows(keys: Keys, shape: tuple[int, int], local_rows: Tensor) -> scores.PaddedRows:
+    samples, _ = shape
     is_padding = ~keys.valid.expand(shape).reshape(-1, 1, 1)
-    has_keys = keys.has_any(shape[0]).reshape(-1, 1, 1)
-    return scores.PaddedRows(is_padding[rows], has_keys[rows])
+    has_keys = keys.has_any(samples).reshape(-1, 1, 1)
+    return scores.PaddedRows(is_padding[local_rows], has_keys[local_rows])
 
 
-def _run(
+# Running the plan
+
+
+def _attend_shards(
+    call: SplitCall,
+    route: _PlannedAttention,
+    keys: Keys,
+    q: SplitTensor,
+    k: Tensor,
+    v: Tensor,
+    options: dict[str, Any],
+) -> Tensor | None:
+    """Moves the shards to the plan's ranks, attends there, and returns the sharded result."""
+    samples, heads, tokens, head_dim = q.shape
+    value_dim = v.shape[HEAD_DIM]
+    source = token_placement(call, split_of(q), q.shape).layout
+    target = token_placement(call, route.result_split, q.shape).layout
+
+    local_rows = [_as_rows(to_local(x, q.axes, q.placement)) for x in (q, k, v)]
+    planned_rows = [source.move(rows, route.layout) for rows in local_rows]
+    out = _attend_rows(call, route, keys, planned_rows, options)
+    if out is None:
+        return None
+    call.watch(out)
+
+    axes, placement = route.result_split
+    local_sizes = dict(zip(axes, placement.sizes, strict=True))
+    local_shape = local_sizes.get(SAMPLES, samples), local_sizes.get(TOKENS, tokens)
+    local = route.layout.move(out, target).unflatten(0, local_shape)
+
+    if call.in_forward:
+        call.flops[True] += 2 * heads * route.pairs * (head_dim + value_dim)
+        bytes_per_token = sum(rows[:1].nbytes for rows in planned_rows)
+        call.bytes_moved += source.received(route.layout) * bytes_per_token
+        call.bytes_moved += route.layout.received(target) * out[:1].nbytes
+
+    result = from_local(call, local.transpose(HEADS, TOKENS), axes, placement)
+    if heads > 1:  # the heads of a token lie together, as after PyTorch's fused kernels
+        result.strides = tokens * heads * value_dim, value_dim, heads * value_dim, 1
+    return result
+
+
+def _as_rows(shard: Tensor) -> Tensor:
+    """Returns a shard as [samples * tokens, heads, head_dim]."""
+    return shard.transpose(HEADS, TOKENS).flatten(0, 1)
+
+
+def _attend_rows(
     call: SplitCall,
     route: _PlannedAttention,
     keys: Keys,
     rows: list[Tensor],
     options: dict[str, Any],
 ) -> Tensor | None:
-    """Attention on the rows of a plan, unless a hidden key could have a weight."""
+    """Returns attention on the rows of a plan, or None if a hidden key could have a weight."""
     q, k, v = rows
     kernel: Callable[..., Tensor] = route.planned.step.attention
     run = functools.partial(kernel, mask=route.planned.mask, **options)
-    if math.isinf(keys.margin) and not route.padded:
+    if math.isinf(keys.margin) and route.padded is None:
         return run(q, k, v)
-    if math.isfinite(keys.margin) and sum(route.layout.counts) < route.layout.total:
+
+    # Some keys are hidden only by a lowered score, so the result is exact only if the scores are
+    # bounded well enough.
+    omits_tokens = sum(route.layout.counts) < route.layout.total
+    if math.isfinite(keys.margin) and omits_tokens:
         return None  # the bound would miss the keys outside the plan
-    scale = q.shape[-1] ** -0.5 if options.get("scale") is None else options["scale"]
+    head_dim = q.shape[-1]
+    scale = options.get("scale")
+    if scale is None:
+        scale = head_dim**-0.5
     margin = scores.needed_margin(call.group, q, k, scale)
-    if not margin < keys.margin:  # it may be NaN
+    if math.isnan(margin) or margin >= keys.margin:
         return None
-    if not route.padded:
+    if route.padded is None:
         return run(q, k, v)
-    if options.get("softcap") or options.get("alibi_slopes") is not None:
-        return None
-    if margin > _LOWERED_MAX * scale or q.shape[-1] + scores.EXTRA_CHANNELS > _HEAD_DIM_MAX:
+
+    # The planned mask shows the padding, so an extra channel lowers its scores.
+    changes_scores = options.get("softcap") or options.get("alibi_slopes") is not None
+    is_too_wide = head_dim + scores.EXTRA_CHANNELS > _HEAD_DIM_MAX
+    if changes_scores or is_too_wide or margin > _LOWERED_MAX * scale:
         return None
     q, k = scores.lower_padding(q, k, route.padded, margin / scale)
     return run(q, k, v, scale=scale) * upload(route.padded.has_keys, q.device)
-
-
-def attend(
-    call: SplitCall, q: Tensor, k: Tensor, v: Tensor, keys: Keys | None, **options: Any
-) -> Tensor | None:
-    """Planned self-attention on [samples, heads, tokens, head_dim], or None if it does not apply.
-
-    `options` are those of `Step.attention`.
-    """
-    if keys is None or not running.call or not can_plan(q, k, v):
-        return None
-    batch, heads, tokens, _ = q.shape
-    if (
-        len({x.placement if is_split(x) and x.placement.skips_padding else None for x in (q, k, v)})
-        > 1
-    ):
-        return None  # cross-attention, where each side has its own padding
-    if not (is_split(q) and {*q.axes} <= {*TOKEN_AXES}):
-        axis = (2,), call.blocks(tokens)
-        q = from_local(call, to_local(q, *axis), *axis)
-    assert is_split(q)
-    # Many short sequences, as in temporal attention, are better dealt to the ranks whole.
-    is_long = tokens > max(batch, MIN_TOKENS - 1) and 2 in q.axes and q.placement.balanced
-    if not (is_long or q.placement.planned) or len(keys.low) not in (1, batch):
-        return None
-    key = "route", keys, q.axes, q.placement, batch, tokens, not options.get("dropout")
-    if (route := call.memo(key, lambda: _route(call, keys, q, key[-1]))) is None:
-        return None
-    source = moves.widen(call, Split(q.axes, q.placement), TOKEN_AXES, q.shape).layout
-    target = moves.widen(call, Split(route.axes, route.placement), TOKEN_AXES, q.shape).layout
-    parts = [to_local(x, q.axes, q.placement).transpose(1, 2).flatten(0, 1) for x in (q, k, v)]
-    rows = [source.move(x, route.layout) for x in parts]
-    if (out := _run(call, route, keys, rows, options)) is None:
-        return None
-    call.watch(out)
-    own = dict(zip(route.axes, route.placement.sizes, strict=True))
-    held = route.layout.move(out, target).unflatten(0, (own.get(0, batch), own.get(2, tokens)))
-    if call.in_forward:
-        call.flops[True] += 2 * heads * route.pairs * (q.shape[3] + v.shape[3])
-        call.bytes_moved += source.received(route.layout) * sum(x[:1].nbytes for x in rows)
-        call.bytes_moved += route.layout.received(target) * out[:1].nbytes
-    result = from_local(call, held.transpose(1, 2), route.axes, route.placement)
-    width = v.shape[3]
-    result.strides = (tokens * heads * width, width, heads * width, 1) if heads > 1 else None
-    return result
-
-
-def can_plan(q: Tensor, k: Tensor, v: Tensor) -> bool:
-    if not q.ndim == k.ndim == v.ndim == 4 or not (q.numel() and k.numel() and v.numel()):
-        return False
-    return (
-        (len(q), q.shape[2], q.shape[3]) == (len(k), k.shape[2], k.shape[3])
-        and k.shape[:3] == v.shape[:3]
-        and q.shape[1] % k.shape[1] == 0
-        and max(q.shape[3], v.shape[3]) <= _HEAD_DIM_MAX
-        and all(x.dtype in _DTYPES for x in (q, k, v))
-        and q.device.type in ("cpu", "cuda")
-    )

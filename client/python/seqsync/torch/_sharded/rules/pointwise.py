@@ -1,8 +1,14 @@
-"""Operators that compute each element from the same element of their operands."""
+"""Operators that compute each element from the same element of their operands.
+
+Hundreds of operators share one rule. They are recognized by PyTorch's tag `pointwise`, and run on
+the shards as they are. Only their operands may have to be aligned first:
+
+    x * weight     # [channels] has no split axis, so it is used whole
+    x + positions  # [tokens, channels] is whole, so each rank takes its tokens
+    x + y          # if the two are split differently, one of them moves
+"""
 
 from __future__ import annotations
-
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -13,15 +19,15 @@ from seqsync.torch._sharded.operators import Op, Rule, query, rule
 from seqsync.torch._sharded.rules.labels import run_on_shards
 from seqsync.torch._sharded.tensor import (
     Sharded,
+    SplitTensor,
     defer,
     from_local,
     full_tensor,
     is_split,
-    to_local,
 )
 from seqsync.torch._transport.memory import upload
 
-# Those that lack the tag in some version of PyTorch, or have no ATen operator of their name.
+# These lack the tag in some version of PyTorch, or have no ATen operator of their name.
 _UNTAGGED = set(
     """float double half bfloat16 long int short bool byte char cfloat cdouble cpu cuda clone copy
     fill zero zeros_like ones_like empty_like full_like gelu silu relu relu6 leaky_relu elu selu
@@ -32,41 +38,44 @@ _UNTAGGED = set(
     itruediv ifloordiv imod iand ior ixor special_expit special_erf special_logit special_log1p
     special_expm1 special_xlogy resolve_conj nan_to_num""".split()
 )
+# These may have the tag, but look at other elements or belong to random operators.
 _MISTAGGED = "equal", "rrelu", "isin", "rrelu_with_noise", "native_dropout_backward"
 _TO_NUMBERS = "__bool__", "__int__", "__float__", "__complex__"
 
 
 def is_pointwise(name: str) -> bool:
+    """Returns whether the operator with a name such as "add", "add_" or "__add__" is pointwise."""
     bare = name.strip("_")
-    if bare == "rand" and name != "__rand__" or bare in _MISTAGGED or name in _TO_NUMBERS:
+    if bare == "rand":
+        return name == "__rand__"  # the reflected `&`, unlike `torch.rand`
+    if bare in _MISTAGGED or name in _TO_NUMBERS:
         return False
-    packet = getattr(torch.ops.aten, bare, None)
-    overloads = packet.overloads() if hasattr(packet, "overloads") else ()  # type: ignore[union-attr]
-    tagged = any(torch.Tag.pointwise in getattr(packet, each).tags for each in overloads)
-    return tagged or bare in _UNTAGGED
+    return _has_pointwise_tag(bare) or bare in _UNTAGGED
 
 
-def pointwise(op: Op) -> Any:
-    tensors = op.tensors()
-    if op.name == "where" and len(op.args) + len(op.kwargs) == 1:
+def _has_pointwise_tag(name: str) -> bool:
+    packet = getattr(torch.ops.aten, name, None)
+    if packet is None or not hasattr(packet, "overloads"):
+        return False
+    overloads = (getattr(packet, overload) for overload in packet.overloads())
+    return any(torch.Tag.pointwise in overload.tags for overload in overloads)
+
+
+def pointwise(op: Op) -> object:
+    """Runs a pointwise operator on shards. Most calls need no move, and skip the labels."""
+    if op.name == "where" and len(op.args) + len(op.kwargs) == 1:  # this is `nonzero`
         return NotImplemented
-    if type(first := tensors[0]) is Sharded and first.placement is not None:
-        # Most calls have operands that are split alike, or that have no split axis.
-        axes, placement, trailing = first.axes, first.placement, first.ndim - first.axes[-1]
-        parts = []
-        for x in tensors:
-            if type(x) is not Sharded and x.ndim < trailing:
-                parts.append(x)
-            elif (
-                is_split(x) and x.placement is placement and x.axes == axes and x.ndim == first.ndim
-            ):
-                parts.append(x.local)
-            else:
-                break
-        else:
-            y = op.run_on(*parts)
-            if isinstance(y, Tensor):
-                return first if y is first.local else from_local(op.call, y, axes, placement)
+    tensors = op.tensors()
+    first = tensors[0]
+    if is_split(first):
+        operands = _aligned_operands(first, tensors)
+        if operands is not None:
+            local = op.run_on(*operands)
+            if local is first.local:  # the operator works in place, or had nothing to do
+                return first
+            if isinstance(local, Tensor):
+                return from_local(op.call, local, first.axes, first.placement)
+
     labels = [range(-x.ndim, 0) for x in tensors]
     return run_on_shards(op, op.run_on, tensors, labels, max(labels, key=len))
 
@@ -74,58 +83,111 @@ def pointwise(op: Op) -> Any:
 POINTWISE = Rule(pointwise, "pointwise")
 
 
+def _aligned_operands(first: SplitTensor, tensors: list[Tensor]) -> list[Tensor] | None:
+    """Returns the plain operands if each is split as `first` is or has no split axis, else None."""
+    ndim_after_split = first.ndim - first.axes[-1] - 1
+    operands = []
+    for x in tensors:
+        if type(x) is not Sharded:
+            if x.ndim > ndim_after_split:
+                return None
+            operands.append(x)
+        elif x.placement is first.placement and x.axes == first.axes and x.ndim == first.ndim:
+            operands.append(x.local)
+        else:
+            return None
+    return operands
+
+
 def takes_zeros(op: Op, x: Sharded) -> bool:
-    """Whether the operator gets zeros for the skipped padding of `x`, or `x` as it is."""
+    """Returns whether the operator gets zeros for the skipped padding of `x`, or `x` as it is.
+
+    While the model skips padding, zeros are given only to an operator that masks them anyway.
+    """
+    assert is_split(x)
     if x.call.is_skipping:
-        return x.numel() == x.placement.total and _hides_padding(op, x)
+        has_one_value_per_token = x.numel() == x.placement.total
+        return has_one_value_per_token and _hides_padding(op, x)
     return not (running.call and op.name == "float")  # accelerate converts every output
 
 
-def _hides_padding(op: Op, x: Sharded) -> bool:
-    """Whether the operator masks the skipped padding of `x`, as in a loss for each token."""
-    name, tensors = op.name.strip("_"), op.tensors()
+def _hides_padding(op: Op, x: SplitTensor) -> bool:
+    """Returns whether the operator masks the skipped padding of `x`, as in a per-token loss."""
+    mask = _mask_operand(op, x)
+    if mask is None or is_split(mask) or not _broadcasts_to(mask, x):
+        return False
+    reaches_split_axis = mask.ndim >= x.ndim - x.axes[-1]
+    if not reaches_split_axis or mask.requires_grad:
+        return False
+
+    leading_axes = tuple(range(len(x.axes)))
+    by_token = full_tensor(mask).expand(x.shape).movedim(x.axes, leading_axes)
+    skipped = torch.unravel_index(upload(x.placement.skipped, x.device), x.placement.shape)
+    at_padding = by_token[skipped]
+    if op.name.strip("_") == "masked_fill":  # it hides where its mask is true, unlike the others
+        return bool(at_padding.all())
+    return not at_padding.any()
+
+
+def _mask_operand(op: Op, x: Tensor) -> Tensor | None:
+    """Returns the mask of `x * mask`, `x.masked_fill(mask, c)` or `torch.where(mask, x, c)`."""
+    name = op.name.strip("_")
+    tensors = op.tensors()
     if name in ("mul", "rmul", "masked_fill") and len(tensors) == 2 and not op.writes:
-        mask = tensors[tensors[0] is x]
-    elif name == "where" and op.func is torch.where and op.get(1, "input") is x:
-        mask = tensors[0]
-    else:
+        left, right = tensors
+        return right if left is x else left
+    if name == "where" and op.func is torch.where and op.get(1, "input") is x:
+        return tensors[0]
+    return None
+
+
+def _broadcasts_to(mask: Tensor, x: Tensor) -> bool:
+    if mask.ndim > x.ndim:
         return False
-    pairs = zip(mask.shape[::-1], x.shape[::-1], strict=False)
-    if is_split(mask) or mask.ndim > x.ndim or any(n not in (1, size) for n, size in pairs):
-        return False
-    if mask.ndim < x.ndim - x.axes[-1] or mask.requires_grad:
-        return False
-    rows = to_local(mask).expand(x.shape).movedim(x.axes, (0, 1)[: len(x.axes)])
-    skipped = rows[torch.unravel_index(upload(x.placement.skipped, x.device), x.placement.shape)]
-    return bool(skipped.all() if name == "masked_fill" else not skipped.any())
+    return all(mask.shape[axis] in (1, x.shape[axis]) for axis in range(-mask.ndim, 0))
 
 
 @query("float")
-def to_float(op: Op) -> Any:
-    """accelerate converts every output. One that is deferred stays so."""
+def to_float(op: Op) -> object:
+    """Converts a deferred output without computing it, since accelerate converts every output."""
     x = op.args[0]
-    if type(x) is Sharded and x.compute and x.origin and x.origin.redo:
-        return x if x.dtype == torch.float32 else x.origin.redo(op.func)
-    return NotImplemented
+    if type(x) is not Sharded or not x.compute:
+        return NotImplemented
+    if x.origin is None or x.origin.redo is None:
+        return NotImplemented
+    if x.dtype == torch.float32:
+        return x
+    return x.origin.redo(op.func)
 
 
 @rule("to type", "pointwise")
-def convert(op: Op) -> Any:
+def convert(op: Op) -> object:
+    """Changes the type, the device or the memory format, and copies only if one process would."""
     x = op.args[0]
-    if type(x) is Sharded and x.mask_info is not None:  # a mask that has not been built
-        template = op.run(x.local)
-        y = (
-            x
-            if template is x.local
-            else defer(op.call, template, x.shape, lambda: op.run(full_tensor(x)))
-        )
-        y.mask_info = x.mask_info
-        return y
-    if not is_split(x) or "memory_format" not in op.kwargs:
-        return pointwise(op) if is_split(x) else NotImplemented
-    if not (expected := geometry.results(op.func, op.args, op.kwargs)):
+    if type(x) is Sharded and x.mask_info is not None:
+        return _convert_deferred_mask(op, x)
+    if not is_split(x):
         return NotImplemented
-    if expected[0].is_operand:  # the strides of the part do not tell
+    if "memory_format" not in op.kwargs:
+        return pointwise(op)
+
+    # The strides of the shard do not tell whether the whole tensor has that format already.
+    expected = geometry.results(op.func, op.args, op.kwargs)
+    if not expected:
+        return NotImplemented
+    if expected[0].is_operand:
         return x
     local = op.run(x.local)
-    return from_local(op.call, local.clone() if local is x.local else local, x.axes, x.placement)
+    if local is x.local:
+        local = local.clone()
+    return from_local(op.call, local, x.axes, x.placement)
+
+
+def _convert_deferred_mask(op: Op, mask: Sharded) -> Sharded:
+    """Converts a mask without building it, and keeps its description for attention."""
+    template = op.run(mask.local)
+    if template is mask.local:
+        return mask
+    converted = defer(op.call, template, mask.shape, lambda: op.run(full_tensor(mask)))
+    converted.mask_info = mask.mask_info
+    return converted

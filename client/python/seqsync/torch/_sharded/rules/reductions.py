@@ -1,10 +1,20 @@
-"""Reductions, and other operators that mix some axes and keep the rest apart."""
+"""Reductions, and other operators that mix some axes and keep the rest apart.
+
+The cost depends on whether the operator mixes a split axis. For an `x` of [tokens, channels] that
+is split by tokens:
+
+    x.sum(1)     # runs on each shard, and the result is sharded
+    x.sum(0)     # each rank reduces its shard, and the ranks combine these small results
+    x.median(0)  # cannot be combined, so `x` moves to a split by channels first
+
+`along` in labels.py serves the first and the last case. This file adds the second.
+"""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -12,190 +22,305 @@ from torch import Tensor
 from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.operators import Op, rule
-from seqsync.torch._sharded.rules.labels import along, axes_of, run_on_shards
+from seqsync.torch._sharded.rules.labels import along, axes_of, label_axes, run_on_shards
 from seqsync.torch._sharded.rules.pointwise import pointwise
 from seqsync.torch._sharded.tensor import (
-    Sharded,
+    SplitTensor,
     from_local,
     full_tensor,
     is_split,
     redistribute,
 )
 
-# The position of the argument `dim`, and its default. Without one, the operator mixes all axes.
-_DIM: dict[str, tuple[int, int | None]] = {
-    **dict.fromkeys("softmax log_softmax softmin cumsum cumprod cummax cummin".split(), (1, None)),
-    **dict.fromkeys("logcumsumexp argmax argmin prod median".split(), (1, None)),
-    **dict.fromkeys("special_softmax special_log_softmax count_nonzero".split(), (1, None)),
-    **dict.fromkeys("sort argsort glu".split(), (1, -1)),
-    **dict.fromkeys("topk kthvalue".split(), (2, -1)),
-    **dict.fromkeys("fft_fft fft_ifft fft_rfft fft_irfft".split(), (2, -1)),
-    "normalize": (2, 1),
+_Reduction = Callable[[Tensor, list[int], bool], Tensor]  # takes a tensor, `dim` and `keepdim`
+
+
+class _DimArgument(NamedTuple):
+    """Where an operator takes its argument `dim`."""
+
+    position: int
+    default: int | None = None  # None stands for all axes
+
+
+_DIM_ARGUMENTS = {
+    **dict.fromkeys("softmax log_softmax softmin".split(), _DimArgument(1)),
+    **dict.fromkeys("special_softmax special_log_softmax".split(), _DimArgument(1)),
+    **dict.fromkeys("cumsum cumprod cummax cummin logcumsumexp".split(), _DimArgument(1)),
+    **dict.fromkeys("argmax argmin prod median count_nonzero".split(), _DimArgument(1)),
+    **dict.fromkeys("sort argsort glu".split(), _DimArgument(1, default=-1)),
+    **dict.fromkeys("topk kthvalue".split(), _DimArgument(2, default=-1)),
+    **dict.fromkeys("fft_fft fft_ifft fft_rfft fft_irfft".split(), _DimArgument(2, default=-1)),
+    "normalize": _DimArgument(2, default=1),
 }
-# The number of last axes that the operator mixes.
-_LAST = {
+# The number of last axes that each operator mixes.
+_MIXED_NDIM = {
     **dict.fromkeys("avg_pool1d max_pool1d adaptive_avg_pool1d".split(), 1),
-    **dict.fromkeys("tril triu tril_ triu_ avg_pool2d max_pool2d adaptive_avg_pool2d".split(), 2),
+    **dict.fromkeys("avg_pool2d max_pool2d adaptive_avg_pool2d".split(), 2),
     **dict.fromkeys("avg_pool3d max_pool3d adaptive_avg_pool3d".split(), 3),
     **dict.fromkeys("pixel_shuffle pixel_unshuffle".split(), 3),
 }
 
 
-@rule(" ".join(_DIM))
-def along_dim(op: Op) -> Any:
-    position, default = _DIM[op.name]
-    dims = op.get(position, "dim", default)
-    if not is_split(op.args[0]) or isinstance(dims, bool):
-        return NotImplemented
-    return along(op, axes_of(op.args[0], dims))
+# Operators that need their mixed axes on one rank
 
 
-@rule(" ".join(_LAST) + " interpolate one_hot")
-def along_last(op: Op) -> Any:
+@rule(" ".join(_DIM_ARGUMENTS))
+def along_dim(op: Op) -> object:
+    """Runs an operator that mixes the axes in its argument `dim`."""
     x = op.args[0]
-    if op.name == "one_hot":  # without a number of classes, it looks at all values
-        known = op.get(1, "num_classes", -1) > 0 and is_split(x)
-        return along(op, []) if known else NotImplemented
-    if op.name.startswith("tri") or not is_split(x):
-        return along(op, range(x.ndim - 2, x.ndim))
-    mixed = range(x.ndim - _LAST.get(op.name, x.ndim - 2), x.ndim)
-    labels = [None if axis in mixed else axis for axis in range(x.ndim)]
-
-    def run(part: Tensor) -> Any:  # these operators refuse an empty part
-        empty = [axis for axis in range(x.ndim) if not part.shape[axis] and axis not in mixed]
-        if not empty:
-            return op.run(part)
-        sizes = [size or 1 for size in part.shape]
-        return op.run(torch.cat([part, part.new_zeros(sizes)], empty[0])).narrow(empty[0], 0, 0)
-
-    if not x.numel() or op.kwargs.get("return_indices") or "with_indices" in op.func.__name__:
+    argument = _DIM_ARGUMENTS[op.name]
+    dims = op.get(argument.position, "dim", argument.default)
+    if not is_split(x) or isinstance(dims, bool):
         return NotImplemented
+    return along(op, axes_of(x, dims))
+
+
+@rule("one_hot")
+def one_hot(op: Op) -> object:
+    if op.get(1, "num_classes", -1) <= 0:  # it would look at all values to count the classes
+        return NotImplemented
+    return along(op, [])
+
+
+@rule("tril triu tril_ triu_")
+def triangle(op: Op) -> object:
+    """Needs whole matrices, since the position of an element decides whether it is kept."""
+    x = op.args[0]
+    return along(op, range(x.ndim - 2, x.ndim))
+
+
+@rule(" ".join(_MIXED_NDIM) + " interpolate")
+def resample(op: Op) -> object:
+    """Runs pooling and resizing, which mix the last axes of their input."""
+    x = op.args[0]
+    if not is_split(x) or x.numel() == 0:
+        return NotImplemented
+    if op.kwargs.get("return_indices") or "with_indices" in op.func.__name__:
+        return NotImplemented
+    first_mixed = 2 if op.name == "interpolate" else x.ndim - _MIXED_NDIM[op.name]
+    mixed = range(first_mixed, x.ndim)
+    labels = label_axes(x, mixed)
+
+    def run(shard: Tensor) -> object:
+        for axis, size in enumerate(shard.shape):
+            if size == 0 and axis not in mixed:
+                return _run_on_empty_shard(op, shard, axis)
+        return op.run(shard)
+
     return run_on_shards(op, run, [x], [labels], labels)
 
 
-def mixed_only(call: SplitCall, x: Sharded, mixed: Sequence[int]) -> Sharded:
-    """`x`, split only along axes in `mixed`, and with all its padding."""
-    axes = tuple(axis for axis in x.axes if axis in mixed)
-    if axes != x.axes:
-        return redistribute(x, call, axes, call.blocks(x.shape[axes[0]]))
-    return redistribute(x, call, axes, moves.with_padding(call, x.placement))
-
-
-def total(call: SplitCall, part: Tensor, dims: list[int], keep: bool = False) -> Tensor:
-    """The sum over `dims` and the ranks, in float32 or wider."""
-    is_narrow = part.is_floating_point() and part.itemsize < 4
-    return moves.add_up(call, part.sum(dims, keep, dtype=torch.float32 if is_narrow else None))
-
-
-def _crosses(x: Any, dims: Any) -> bool:
-    """Whether a reduction mixes the parts of different ranks."""
-    return is_split(x) and bool({*axes_of(x, dims)} & {*x.axes})
-
-
-def _is_valid(x: Tensor, dims: Any) -> bool:
-    listed = [dims] if isinstance(dims, int) else dims
-    if dims is None or isinstance(dims, bool) or not isinstance(listed, tuple | list):
-        return dims is None
-    inside = all(type(dim) is int and -x.ndim <= dim < x.ndim for dim in listed)
-    return inside and 0 < len(listed) == len({dim % x.ndim for dim in listed})
-
-
-@rule("sum mean")
-def add(op: Op) -> Any:
-    x, dims, dtype = op.args[0], op.get(1, "dim"), op.kwargs.get("dtype")
-    if not is_split(x) or not _is_valid(x, dims):
-        return NotImplemented
-    mixed = axes_of(x, dims)
-    if not _crosses(x, dims):
-        return along(op, mixed)
-    part = mixed_only(op.call, x, mixed).local
-    dtype = op.func(part.new_zeros(1), dtype=dtype).dtype
-    result = total(op.call, part.to(dtype), mixed, bool(op.get(2, "keepdim")))
-    count = math.prod(x.shape[axis] for axis in mixed)
-    return (result / count if op.name == "mean" else result).to(dtype)
-
-
-@rule("nansum nanmean")
-def add_numbers(op: Op) -> Any:
-    x, dims, keep = op.args[0], op.get(1, "dim"), bool(op.get(2, "keepdim"))
-    if not is_split(x) or not _is_valid(x, dims):
-        return NotImplemented
-    mixed = axes_of(x, dims)
-    if not (_crosses(x, dims) and x.dtype == torch.float32 and op.kwargs.get("dtype") is None):
-        return along(op, mixed)
-    result = x.masked_fill(missing := x.isnan(), 0).sum(mixed, keep)
-    return result if op.name == "nansum" else result / (~missing).float().sum(mixed, keep)
-
-
-@rule("var std var_mean std_mean")
-def variance(op: Op) -> Any:
-    x, dims, unbiased = op.args[0], op.get(1, "dim"), op.get(2, "unbiased", True)
-    dims, unbiased = (None, dims) if isinstance(dims, bool) else (dims, unbiased)
-    if not is_split(x) or not _is_valid(x, dims) or not x.is_floating_point():
-        return NotImplemented
-    mixed, keep = axes_of(x, dims), bool(op.get(3, "keepdim"))
-    if not _crosses(x, dims):
-        return along(op, mixed)
-    correction = op.kwargs.get("correction")
-    count = math.prod(x.shape[a] for a in mixed) - (unbiased if correction is None else correction)
-    if count <= 0:
-        return NotImplemented
-    wide = x.to(torch.promote_types(x.dtype, torch.float32))
-    mean = wide.mean(mixed, keepdim=True)
-    if op.name.startswith("std"):  # the norm has PyTorch's gradient at zero
-        spread_ = torch.linalg.vector_norm(wide - mean, 2, mixed, keep) / math.sqrt(count)
-    else:
-        spread_ = (wide - mean).square().sum(mixed, keep) / count
-    both = spread_.to(x.dtype), (mean if keep else mean.squeeze(mixed)).to(x.dtype)
-    return both if op.name.endswith("_mean") else both[0]
-
-
-@rule("amax amin max min any all logsumexp norm linalg_vector_norm linalg_norm")
-def in_two_stages(op: Op) -> Any:
-    """Reduces each part, and then the results of all ranks."""
-    x, position = op.args[0], 2 if "norm" in op.name else 1
-    dims = op.get(position, "dim")
-    if isinstance(dims, Tensor) or "other" in op.kwargs:
-        return pointwise(op)
-    if not is_split(x) or not _is_valid(x, dims):
-        return NotImplemented
-    mixed = axes_of(x, dims)
-    reduce = _reduction(op, dims) if _crosses(x, dims) else None
-    if reduce is None:
-        return along(op, mixed)
-    x = mixed_only(op.call, x, mixed)
-    if not min(x.placement.layout.counts):
-        return along(op, mixed)
-    size, axis = op.call.group.size, x.axes[-1]
-    partial = from_local(op.call, reduce(x.local, mixed, True), (axis,), op.call.blocks(size))
-    return reduce(full_tensor(partial), mixed, bool(op.get(position + 1, "keepdim")))
-
-
-def _reduction(op: Op, dims: Any) -> Any:
-    """A function of a tensor, dims and keepdim that can be applied twice, if there is one."""
-    x, name = op.args[0], op.name
-    if "norm" in name:
-        order = op.get(1, "p" if name == "norm" else "ord")
-        is_matrix = name == "linalg_norm" and len(axes_of(x, dims)) > 1 and order is not None
-        order = 2 if order in (None, "fro") else order
-        if is_matrix or isinstance(order, str) or not 1 <= order < math.inf:
-            return None
-        if op.get(5 if name == "norm" else 4, "dtype") or x.itemsize < 4:
-            return None
-        return lambda y, *rest: torch.linalg.vector_norm(y, order, *rest)
-    if name in ("any", "all", "logsumexp"):
-        return getattr(torch, name) if name != "logsumexp" or not x.requires_grad else None
-    # Equal extremes share their gradient, so they must meet on one rank.
-    if (x.requires_grad and torch.is_grad_enabled()) or (name[0] == "m" and dims is not None):
-        return None
-    return torch.amax if "max" in name else torch.amin
+def _run_on_empty_shard(op: Op, shard: Tensor, empty_axis: int) -> object:
+    """These operators refuse an empty shard, so it gets a slice of zeros that the result drops."""
+    sizes = [max(size, 1) for size in shard.shape]
+    padded = torch.cat([shard, shard.new_zeros(sizes)], empty_axis)
+    return op.run(padded).narrow(empty_axis, 0, 0)
 
 
 @rule("cosine_similarity")
-def cosine_similarity(op: Op) -> Any:
-    tensors, dim = op.tensors(), op.get(2, "dim", 1)
-    if len(tensors) != 2 or tensors[0].ndim != tensors[1].ndim:
+def cosine_similarity(op: Op) -> object:
+    tensors = op.tensors()
+    if len(tensors) != 2:
         return NotImplemented
-    mixed = axes_of(tensors[0], dim)
-    labels = [None if axis in mixed else axis for axis in range(tensors[0].ndim)]
-    return run_on_shards(op, op.run_on, tensors, [labels] * 2, labels)
+    a, b = tensors
+    if a.ndim != b.ndim:
+        return NotImplemented
+    labels = label_axes(a, mixed=axes_of(a, op.get(2, "dim", 1)))
+    return run_on_shards(op, op.run_on, tensors, [labels, labels], labels)
+
+
+# Reductions that combine the results of the ranks
+
+
+def total(call: SplitCall, shard: Tensor, dims: list[int], keepdim: bool = False) -> Tensor:
+    """Returns the sum over `dims` and the ranks, in float32 or wider. Collective."""
+    is_low_precision = shard.is_floating_point() and shard.itemsize < 4
+    dtype = torch.float32 if is_low_precision else None
+    return moves.add_up(call, shard.sum(dims, keepdim, dtype=dtype))
+
+
+def _split_for_reduction(call: SplitCall, x: SplitTensor, mixed: Sequence[int]) -> SplitTensor:
+    """Returns `x` with all its padding, and split only along axes in `mixed`.
+
+    The reduced shards of all ranks then have the same shape.
+    """
+    axes = tuple(axis for axis in x.axes if axis in mixed)
+    if axes == x.axes:
+        placement = moves.with_padding(call, x.placement)
+    else:
+        (axis,) = axes
+        placement = call.blocks(x.shape[axis])
+    moved = redistribute(x, call, axes, placement)
+    assert is_split(moved)
+    return moved
+
+
+def _crosses_ranks(x: SplitTensor, mixed: Sequence[int]) -> bool:
+    """Returns whether a reduction over `mixed` combines the shards of different ranks."""
+    return not set(mixed).isdisjoint(x.axes)
+
+
+def _reduced_count(x: Tensor, mixed: Sequence[int]) -> int:
+    """Returns how many elements of `x` go into each element of the result."""
+    return math.prod(x.shape[axis] for axis in mixed)
+
+
+def _are_valid_dims(x: Tensor, dims: object) -> bool:
+    """Returns whether `dims` is None or names distinct axes. PyTorch judges any other value."""
+    if dims is None:
+        return True
+    listed = [dims] if isinstance(dims, int) else dims
+    if not isinstance(listed, tuple | list) or not listed:
+        return False
+    axes = set()
+    for dim in listed:
+        if type(dim) is not int or not -x.ndim <= dim < x.ndim:
+            return False
+        axes.add(dim % x.ndim)
+    return len(axes) == len(listed)
+
+
+@rule("sum mean")
+def sum_or_mean(op: Op) -> object:
+    x = op.args[0]
+    dims = op.get(1, "dim")
+    if not is_split(x) or not _are_valid_dims(x, dims):
+        return NotImplemented
+    mixed = axes_of(x, dims)
+    if not _crosses_ranks(x, mixed):
+        return along(op, mixed)
+
+    shard = _split_for_reduction(op.call, x, mixed).local
+    # A run on one element gives the type of the result, or PyTorch's error for this type.
+    dtype = op.func(shard.new_zeros(1), dtype=op.kwargs.get("dtype")).dtype
+    result = total(op.call, shard.to(dtype), mixed, keepdim=bool(op.get(2, "keepdim")))
+    if op.name == "mean":
+        result = result / _reduced_count(x, mixed)
+    return result.to(dtype)
+
+
+@rule("nansum nanmean")
+def nansum_or_nanmean(op: Op) -> object:
+    x = op.args[0]
+    dims = op.get(1, "dim")
+    keepdim = bool(op.get(2, "keepdim"))
+    if not is_split(x) or not _are_valid_dims(x, dims):
+        return NotImplemented
+    mixed = axes_of(x, dims)
+    is_float32 = x.dtype == torch.float32 and op.kwargs.get("dtype") is None
+    if not _crosses_ranks(x, mixed) or not is_float32:
+        return along(op, mixed)
+
+    is_nan = x.isnan()
+    result = x.masked_fill(is_nan, 0).sum(mixed, keepdim)
+    if op.name == "nansum":
+        return result
+    return result / (~is_nan).float().sum(mixed, keepdim)
+
+
+@rule("var std var_mean std_mean")
+def variance(op: Op) -> object:
+    x = op.args[0]
+    dims = op.get(1, "dim")
+    unbiased = op.get(2, "unbiased", True)
+    if isinstance(dims, bool):  # the overload `var(x, unbiased)`
+        unbiased = dims
+        dims = None
+    if not is_split(x) or not _are_valid_dims(x, dims) or not x.is_floating_point():
+        return NotImplemented
+    mixed = axes_of(x, dims)
+    if not _crosses_ranks(x, mixed):
+        return along(op, mixed)
+
+    correction = op.kwargs.get("correction")
+    if correction is None:
+        correction = unbiased
+    degrees_of_freedom = _reduced_count(x, mixed) - correction
+    if degrees_of_freedom <= 0:
+        return NotImplemented
+    result, mean = _variance_and_mean(op, x, mixed, degrees_of_freedom)
+    if op.name.endswith("_mean"):
+        return result, mean
+    return result
+
+
+def _variance_and_mean(
+    op: Op, x: Tensor, mixed: list[int], degrees_of_freedom: float
+) -> tuple[Tensor, Tensor]:
+    """Returns the variance (its root for `std`) and the mean. Two passes avoid cancellation."""
+    keepdim = bool(op.get(3, "keepdim"))
+    upcast = x.to(torch.promote_types(x.dtype, torch.float32))
+    mean = upcast.mean(mixed, keepdim=True)
+    if op.name.startswith("std"):
+        # Unlike the root of the variance, the norm has PyTorch's gradient at zero.
+        result = torch.linalg.vector_norm(upcast - mean, 2, mixed, keepdim)
+        result = result / math.sqrt(degrees_of_freedom)
+    else:
+        result = (upcast - mean).square().sum(mixed, keepdim) / degrees_of_freedom
+    result = result.to(x.dtype)
+    if not keepdim:
+        mean = mean.squeeze(mixed)
+    return result, mean.to(x.dtype)
+
+
+@rule("amax amin max min any all logsumexp norm linalg_vector_norm linalg_norm")
+def in_two_stages(op: Op) -> object:
+    """Reduces each shard, and then the gathered results of all ranks."""
+    x = op.args[0]
+    dim_position = 2 if "norm" in op.name else 1
+    dims = op.get(dim_position, "dim")
+    if isinstance(dims, Tensor) or "other" in op.kwargs:  # the overload `max(x, other)`
+        return pointwise(op)
+    if not is_split(x) or not _are_valid_dims(x, dims):
+        return NotImplemented
+    mixed = axes_of(x, dims)
+    if not _crosses_ranks(x, mixed):
+        return along(op, mixed)
+    reduce = _repeatable_reduction(op, x, dims)
+    if reduce is None:
+        return along(op, mixed)
+    x = _split_for_reduction(op.call, x, mixed)
+    if 0 in x.placement.layout.counts:  # an empty shard has no maximum
+        return along(op, mixed)
+
+    one_per_rank = op.call.blocks(op.call.group.size)
+    partial = from_local(op.call, reduce(x.local, mixed, True), (x.axes[-1],), one_per_rank)
+    keepdim = bool(op.get(dim_position + 1, "keepdim"))
+    return reduce(full_tensor(partial), mixed, keepdim)
+
+
+def _repeatable_reduction(op: Op, x: Tensor, dims: object) -> _Reduction | None:
+    """Returns a function that computes `op` when applied in two stages, if there is one."""
+    if "norm" in op.name:
+        return _repeatable_norm(op, x, dims)
+    if op.name == "logsumexp" and x.requires_grad:
+        return None
+    if op.name in ("any", "all", "logsumexp"):
+        reduction: _Reduction = getattr(torch, op.name)
+        return reduction
+
+    # Equal extremes share their gradient, so they must meet on one rank.
+    if x.requires_grad and torch.is_grad_enabled():
+        return None
+    returns_indices = op.name in ("max", "min") and dims is not None
+    if returns_indices:
+        return None
+    return torch.amax if "max" in op.name else torch.amin
+
+
+def _repeatable_norm(op: Op, x: Tensor, dims: object) -> _Reduction | None:
+    """Returns the p-norm that `op` computes, if any. It is the p-norm of the shards' p-norms."""
+    if op.name == "norm":
+        order = op.get(1, "p")
+        dtype = op.get(5, "dtype")
+    else:
+        order = op.get(1, "ord")
+        dtype = op.get(4, "dtype")
+    is_matrix_norm = op.name == "linalg_norm" and len(axes_of(x, dims)) > 1 and order is not None
+    if order in (None, "fro"):
+        order = 2
+    if is_matrix_norm or isinstance(order, str) or not 1 <= order < math.inf:
+        return None
+    if dtype is not None or x.itemsize < 4:  # half precision would be rounded twice
+        return None
+    return lambda y, axes, keepdim: torch.linalg.vector_norm(y, order, axes, keepdim)
