@@ -2,6 +2,7 @@
 
 from seqsync.torch._sharded.rules import (  # noqa: F401
     attention,
+    concatenation,
     convolution,
     gradients,
     indexing,
@@ -12,5 +13,6 @@ from seqsync.torch._sharded.rules import (  # noqa: F401
     pointwise,
     random,
     reductions,
+    rows,
     shapes,
 )
