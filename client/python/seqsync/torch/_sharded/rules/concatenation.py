@@ -1,8 +1,15 @@
-"""Concatenation and padding."""
+"""Operators that lengthen an axis: concatenation and padding.
+
+Along a split axis, rows stay on their ranks, and the placements are joined like the tensors. If `x`
+is on the ranks 0 0 1 1 and `y` on the ranks 0 1:
+
+    torch.cat([x, y])    is on the ranks 0 0 1 1 0 1
+    F.pad(x, (1, 2))     is on the ranks 0 0 0 1 1 1 1
+"""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import cast
 
 import torch
 from torch import Tensor
@@ -11,117 +18,203 @@ from torch.nn import functional as F
 from seqsync.torch._sharded import geometry, moves
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.operators import Op, rule
-from seqsync.torch._sharded.placement import Placement, Split
+from seqsync.torch._sharded.placement import Placement
 from seqsync.torch._sharded.rules.labels import axes_of, run_on_shards
 from seqsync.torch._sharded.rules.rows import sliced
 from seqsync.torch._sharded.rules.shapes import one_axis
 from seqsync.torch._sharded.tensor import (
     Sharded,
+    SplitTensor,
     from_local,
     is_split,
+    split_of,
     to_local,
 )
 from seqsync.torch._transport.memory import upload
 
 
-@rule("cat concat concatenate stack", "copy")
-def cat(op: Op) -> Any:
-    tensors, dim, call = list(op.args[0]), op.get(1, "dim", 0), op.call
-    if op.name == "stack":
-        if len({x.shape for x in tensors}) > 1 or not any(map(is_split, tensors)):
-            return NotImplemented
-        tensors = [x.unsqueeze(dim) for x in tensors]
-    x = max(filter(is_split, tensors), key=lambda x: x.numel(), default=None)
-    if x is None or len(axes := axes_of(x, dim)) > 1 or not -x.ndim <= dim < x.ndim:
+@rule("stack", "copy")
+def stack(op: Op) -> object:
+    """Concatenates the operands along a new axis."""
+    tensors = list(op.args[0])
+    dim = op.get(1, "dim", 0)
+    if len({x.shape for x in tensors}) > 1 or not any(map(is_split, tensors)):
         return NotImplemented
-    # PyTorch skips an empty tensor with one axis, such as a new cache.
-    tensors = [y for y in tensors if y.shape != (0,) or y.dtype != x.dtype or x.ndim == 1]
+    return _concatenate(op, [x.unsqueeze(dim) for x in tensors], dim)
+
+
+@rule("cat concat concatenate", "copy")
+def cat(op: Op) -> object:
+    return _concatenate(op, list(op.args[0]), op.get(1, "dim", 0))
+
+
+def _concatenate(op: Op, tensors: list[Tensor], dim: int) -> object:
+    """Joins `tensors` in the way that suits the largest split one, or declines."""
+    split_tensors = filter(is_split, tensors)
+    largest = max(split_tensors, key=lambda x: x.numel(), default=None)
+    if largest is None:
+        return NotImplemented
+    axes = axes_of(largest, dim)
+    if len(axes) > 1 or not -largest.ndim <= dim < largest.ndim:
+        return NotImplemented
     (dim,) = axes
-    if len({(y.ndim, y.shape[:dim], y.shape[dim + 1 :]) for y in tensors}) > 1:
+    if largest.ndim != 1:
+        # PyTorch skips an empty tensor with one axis, such as a new cache.
+        tensors = [x for x in tensors if x.shape != (0,) or x.dtype != largest.dtype]
+    other_sizes = {(x.ndim, x.shape[:dim], x.shape[dim + 1 :]) for x in tensors}
+    if len(other_sizes) > 1:
         return NotImplemented
-    if dim not in x.axes:
-        labels = [None if axis == dim else axis for axis in range(x.ndim)]
-        return run_on_shards(
-            op, lambda *y: torch.cat(y, dim), tensors, [labels] * len(tensors), labels
-        )
-    if x.axes[1:] == (dim,) and not any(is_split(y) and y.placement.skips_padding for y in tensors):
-        return _cat_by_sample(call, tensors, x)
-    placements = tuple(
-        y.placement if is_split(y) and y.axes == (dim,) else call.blocks(y.shape[dim])
-        for y in tensors
+
+    if dim not in largest.axes:
+        return _cat_along_whole_axis(op, tensors, dim)
+    is_second_split_axis = largest.axes[1:] == (dim,)
+    if is_second_split_axis and not any(map(_skips_padding, tensors)):
+        return _cat_by_sample(op.call, tensors, largest)
+    return _cat_along_split_axis(op.call, tensors, dim)
+
+
+def _skips_padding(x: Tensor) -> bool:
+    return is_split(x) and x.placement.skips_padding
+
+
+def _cat_along_whole_axis(op: Op, tensors: list[Tensor], dim: int) -> object:
+    """Splits all operands alike along other axes than `dim`, and joins their shards."""
+    labels = [None if axis == dim else axis for axis in range(tensors[0].ndim)]
+    return run_on_shards(
+        op, lambda *shards: torch.cat(shards, dim), tensors, [labels] * len(tensors), labels
     )
-    if len(placements) == 1:
-        placement = placements[0]
-    else:
-        placement = call.memo(
-            placements, lambda: call.placement(torch.cat([each.ranks for each in placements]))
-        )
-    parts = [to_local(y, (dim,), each) for y, each in zip(tensors, placements, strict=True)]
-    return from_local(call, torch.cat(parts, dim), (dim,), placement)
 
 
-def _cat_by_sample(call: SplitCall, tensors: list[Tensor], x: Sharded) -> Sharded:
-    """Along the tokens, where `x` has samples and tokens split together. Tokens keep their rank,
-    and those of other operands go where their sample begins."""
-    axes, dim = x.axes, x.axes[1]
+def _cat_along_split_axis(call: SplitCall, tensors: list[Tensor], dim: int) -> Sharded:
+    """Operands that are split along `dim` keep their placement. Others are cut into blocks."""
+    axes = (dim,)
 
-    def placement_of(y: Tensor) -> Placement:
-        if is_split(y) and y.axes in (axes, axes[:1]):
-            return moves.widen(call, Split(y.axes, y.placement), axes, y.shape)
-        first = x.placement.ranks[:, :1].expand(-1, y.shape[dim])
-        return call.memo(("beside", x.placement, y.shape[dim]), lambda: call.placement(first))
+    def placement_of(x: Tensor) -> Placement:
+        return x.placement if is_split(x) and x.axes == axes else call.blocks(x.shape[dim])
+
+    placements = tuple(map(placement_of, tensors))
+
+    def plan() -> Placement:
+        return call.placement(torch.cat([placement.ranks for placement in placements]))
+
+    joined = placements[0] if len(placements) == 1 else call.memo(placements, plan)
+    shards = [
+        to_local(x, axes, placement) for x, placement in zip(tensors, placements, strict=True)
+    ]
+    return from_local(call, torch.cat(shards, dim), axes, joined)
+
+
+def _cat_by_sample(call: SplitCall, tensors: list[Tensor], largest: SplitTensor) -> Sharded:
+    """Joins along the tokens, where `largest` has its samples and tokens split together.
+
+    Tokens keep their rank. Those of operands with another split go where their sample begins.
+    """
+    axes = largest.axes
+    sample_axis, token_axis = axes
+
+    def placement_of(x: Tensor) -> Placement:
+        if is_split(x) and x.axes in (axes, (sample_axis,)):
+            return moves.widen(call, split_of(x), axes, x.shape)
+        length = x.shape[token_axis]
+        ranks = largest.placement.ranks[:, :1].expand(-1, length)
+        return call.memo(("beside", largest.placement, length), lambda: call.placement(ranks))
+
+    tensors = [x for x in tensors if x.shape[token_axis]]
+    placements = tuple(map(placement_of, tensors))
 
     def plan() -> tuple[Placement, Tensor]:
-        samples = torch.cat([each.coordinates[0] for each in placements])
-        ranks = torch.cat([each.ranks for each in placements], 1)
+        coordinates = [placement.coordinates for placement in placements]
+        samples = torch.cat([sample for sample, _token in coordinates])
+        ranks = torch.cat([placement.ranks for placement in placements], 1)
         return call.placement(ranks), samples.argsort(stable=True)
 
-    tensors = [y for y in tensors if y.shape[dim]]
-    placements = tuple(map(placement_of, tensors))
-    placement, order = call.memo(("by sample", placements), plan)
-    parts = [to_local(y, axes, each) for y, each in zip(tensors, placements, strict=True)]
-    return from_local(
-        call, torch.cat(parts, dim).index_select(dim, upload(order, x.device)), axes, placement
-    )
+    joined, order = call.memo(("by sample", placements), plan)
+    shards = [
+        to_local(x, axes, placement) for x, placement in zip(tensors, placements, strict=True)
+    ]
+    # The joined rows are ordered by operand, but a shard keeps its rows ordered by sample.
+    local = torch.cat(shards, token_axis).index_select(token_axis, upload(order, largest.device))
+    return from_local(call, local, axes, joined)
 
 
 @rule("pad constant_pad_nd", "copy")
-def pad(op: Op) -> Any:
-    x, call, widths = op.args[0], op.call, [int(width) for width in op.get(1, "pad")]
-    mode = op.get(2, "mode", "constant") if op.name == "pad" else "constant"
-    value = op.get(2 + (op.name == "pad"), "value")
+def pad(op: Op) -> object:
+    """The widths come in pairs (left, right), from the last axis backwards. Negative ones cut."""
+    x = op.args[0]
+    widths = [int(width) for width in op.get(1, "pad")]
+    if op.name == "pad":
+        mode = op.get(2, "mode", "constant")
+        value = op.get(3, "value")
+    else:
+        mode = "constant"
+        value = op.get(2, "value")
     if not is_split(x) or len(widths) % 2 or len(widths) > 2 * x.ndim:
         return NotImplemented
-    at = {x.ndim - 1 - i // 2: i for i in range(0, len(widths), 2) if any(widths[i : i + 2])}
-    if not at.keys() & x.axes and (mode == "constant" or min(x.placement.layout.counts)):
-        if mode == "constant" or x.axes[-1] < x.ndim - len(widths) // 2:
-            return from_local(call, op.run(x.local), x.axes, x.placement)
-    if mode != "constant":
-        return _pad_with_values(op, x, widths, mode)
+
+    if _pads_locally(x, widths, mode):
+        return from_local(op.call, op.run(x.local), x.axes, x.placement)
+    if mode == "constant":
+        return _pad_with_constant(op.call, x, widths, value)
+    return _pad_with_rows(x, widths, mode)
+
+
+def _pair_of(x: Tensor, axis: int) -> slice:
+    """Returns where the widths have the pair for `axis`. They may end before it."""
+    start = 2 * (x.ndim - 1 - axis)
+    return slice(start, start + 2)
+
+
+def _pads_locally(x: SplitTensor, widths: list[int], mode: str) -> bool:
+    """Returns whether every rank can pad its shard with the operator's own arguments."""
+    if mode == "constant":
+        return not any(any(widths[_pair_of(x, axis)]) for axis in x.axes)
+    # The other modes may refuse an empty shard.
+    first_padded_axis = x.ndim - len(widths) // 2
+    return x.axes[-1] < first_padded_axis and min(x.placement.layout.counts) > 0
+
+
+def _pad_with_constant(
+    call: SplitCall, x: SplitTensor, widths: list[int], value: float | None
+) -> object:
+    """Along the split axis, the ranks with the first and the last row add the padding."""
     x = one_axis(call, x)
-    (axis,), i = x.axes, at.get(x.axes[0], len(widths))
-    left, right = widths[i : i + 2] or (0, 0)
-    if x.shape[axis] + min(left, 0) + min(right, 0) <= 0:
+    (axis,) = x.axes
+    pair = _pair_of(x, axis)
+    left, right = widths[pair]
+    start = max(-left, 0)
+    stop = x.shape[axis] + min(right, 0)
+    if stop <= start:
         return NotImplemented
-    x = sliced(call, x, axis, slice(max(-left, 0), x.shape[axis] + min(right, 0)))
-    left, right, ranks = max(left, 0), max(right, 0), x.placement.ranks
+    x = cast(SplitTensor, sliced(call, x, axis, slice(start, stop)))
+    left = max(left, 0)
+    right = max(right, 0)
+    ranks = x.placement.ranks
 
-    def padded() -> tuple[Placement, list[bool]]:
-        first, last = ranks[:1].clamp(min=0), ranks[-1:].clamp(min=0)
+    def plan() -> tuple[Placement, tuple[int, int]]:
+        # If the row at an end is skipped padding, it has no rank, and rank 0 stands in.
+        first = ranks[:1].clamp(min=0)
+        last = ranks[-1:].clamp(min=0)
         placement = call.placement(torch.cat([first.expand(left), ranks, last.expand(right)]))
-        return placement, [int(end) == call.group.rank for end in (first, last)]
+        local_left = left if int(first) == call.group.rank else 0
+        local_right = right if int(last) == call.group.rank else 0
+        return placement, (local_left, local_right)
 
-    placement, (is_first, is_last) = call.memo(("pad", x.placement, left, right), padded)
-    widths[i : i + 2] = [left * is_first, right * is_last][: len(widths) - i]
-    return from_local(call, F.pad(x.local, widths, value=value), x.axes, placement)
+    placement, local_pair = call.memo(("pad", x.placement, left, right), plan)
+    local_widths = list(widths)
+    local_widths[pair] = local_pair
+    return from_local(call, F.pad(x.local, local_widths, value=value), x.axes, placement)
 
 
-def _pad_with_values(op: Op, x: Tensor, widths: list[int], mode: str) -> Any:
-    """Reflection, replication and wrapping around repeat rows, which stay on their ranks."""
+def _pad_with_rows(x: Tensor, widths: list[int], mode: str) -> object:
+    """Reflection, replication and wrapping around repeat rows, which stay on their ranks.
+
+    Padding the row numbers in the same mode tells which rows to select.
+    """
     if min(widths) < 0 or not geometry.results(F.pad, (x, widths, mode), {}):
         return NotImplemented
-    for i in range(0, len(widths), 2):
-        axis = x.ndim - 1 - i // 2
-        line = torch.arange(x.shape[axis], dtype=torch.float64, device="cpu")[None, None]
-        x = x.index_select(axis, F.pad(line, widths[i : i + 2], mode)[0, 0].long().to(x.device))
+    first_padded_axis = x.ndim - len(widths) // 2
+    for axis in reversed(range(first_padded_axis, x.ndim)):
+        row_numbers = torch.arange(x.shape[axis], dtype=torch.float64, device="cpu")
+        index = F.pad(row_numbers[None, None], widths[_pair_of(x, axis)], mode)[0, 0]
+        x = x.index_select(axis, index.long().to(x.device))
     return x

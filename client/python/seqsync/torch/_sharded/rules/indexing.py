@@ -1,9 +1,23 @@
-"""Operators that select, repeat or overwrite rows. A selected row stays on its rank."""
+"""`x[index]`, `x[index] = value`, and the operators that slice, such as `narrow` and `split`.
+
+An index refers to the whole tensor, so along a split axis it cannot be applied to the shard as it
+is. `items_of` first spells it out, with an item for each axis. If `x` has axes (samples, tokens,
+channels) and is split along its tokens:
+
+    x[..., :8]    slices each shard
+    x[:, 1:]      drops a row on one rank, and gets a new placement
+    x[:, 0]       gathers that one row, and is whole
+    x[:, ids]     becomes `index_select`; see rows.py
+
+As in NumPy, numbers, slices and None are *basic* indices, and tensors are *advanced* ones.
+"""
 
 from __future__ import annotations
 
 import operator
-from typing import Any
+from collections.abc import Sequence
+from types import EllipsisType
+from typing import NamedTuple, cast
 
 import torch
 from torch import Tensor
@@ -11,15 +25,24 @@ from torch import Tensor
 from seqsync.torch._sharded import geometry, views
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
 from seqsync.torch._sharded.operators import Op, query, rule
-from seqsync.torch._sharded.placement import Axes
+from seqsync.torch._sharded.placement import Axes, Split
 from seqsync.torch._sharded.rules.labels import (
+    Choice,
     along,
     choose,
     part,
 )
-from seqsync.torch._sharded.rules.rows import ALL, is_outside, sliced
+from seqsync.torch._sharded.rules.rows import (
+    ALL,
+    INDEX_DTYPES,
+    is_outside,
+    locate_rows,
+    sliced,
+    view_along,
+)
 from seqsync.torch._sharded.tensor import (
     Sharded,
+    SplitTensor,
     adopt,
     from_local,
     full_tensor,
@@ -27,243 +50,422 @@ from seqsync.torch._sharded.tensor import (
     redistribute,
     to_local,
 )
-from seqsync.torch._transport.memory import upload
+
+Item = int | slice | Tensor | None  # indexes one axis; None adds a new one
 
 
-def items_of(x: Tensor, index: Any) -> list[Any] | None:
-    """One item for each axis, and None for each new one. A mask becomes its indices."""
-    items: list[Any] = []
-    for item in index if type(index) is tuple else (index,):
-        if type(item) is list and item and all(type(i) is int for i in item):
-            item = torch.tensor(item, device="cpu")
-        if isinstance(item, Tensor) and item.dtype == torch.bool and item.ndim:
-            items += [
-                (item.shape[i], y) for i, y in enumerate(full_tensor(item).nonzero(as_tuple=True))
-            ]
-        elif isinstance(item, Tensor) and item.dtype in (torch.int64, torch.int32):
-            items.append(full_tensor(item) if item.ndim else int(item))
-        elif type(item) is slice:
-            ends = (
-                i if i is None else operator.index(i) for i in (item.start, item.stop, item.step)
-            )
-            items.append(slice(*ends))
-        elif item is None or item is ... or type(item) is int:
-            items.append(item)
-        else:
+class _MaskAxis(NamedTuple):
+    """One axis of a boolean mask, with the indices of the true entries along it."""
+
+    size: int
+    indices: Tensor
+
+
+_ParsedItem = Item | _MaskAxis | EllipsisType
+
+
+def items_of(x: Tensor, index: object) -> list[Item] | None:
+    """Returns an item for each axis of `x`, and None for each new axis.
+
+    A mask becomes its indices. The result is None if `index` is invalid or of an unknown type.
+    """
+    parsed: list[_ParsedItem] = []
+    for entry in index if type(index) is tuple else (index,):
+        entry_items = _parse(entry)
+        if entry_items is None:
             return None
-    dots = [i for i, item in enumerate(items) if item is ...] or [len(items)]
-    missing = x.ndim - sum(item is not None and item is not ... for item in items)
-    if missing < 0 or len(dots) > 1:
+        parsed += entry_items
+    expanded = _expand_ellipsis(parsed, x.ndim)
+    if expanded is None:
         return None
-    items[dots[0] : dots[0] + 1] = [ALL] * missing
-    for size, i in zip(x.shape, _places(items), strict=True):
-        item = items[i]
-        if type(item) is tuple:
-            items[i] = item[1]
-        if (
-            (type(item) is tuple and item[0] != size)
-            or (type(item) is int and not -size <= item < size)
-            or (type(item) is slice and item.step is not None and item.step < 1)
-        ):
+
+    for size, position in zip(x.shape, _positions(expanded), strict=True):
+        item = expanded[position]
+        if item is not ALL and not _is_valid(item, size):
             return None
-    return items
+        if type(item) is _MaskAxis:
+            expanded[position] = item.indices
+    return cast("list[Item]", expanded)
 
 
-def _places(items: list[Any]) -> list[int]:
-    return [i for i, item in enumerate(items) if item is not None]
+def _parse(entry: object) -> Sequence[_ParsedItem] | None:
+    """Returns the items for one entry of an index, or None if its type is unknown."""
+    if entry is None or entry is ... or type(entry) is int:
+        return [entry]
+    if type(entry) is slice:
+        bounds = entry.start, entry.stop, entry.step
+        return [slice(*[None if bound is None else operator.index(bound) for bound in bounds])]
+    if isinstance(entry, Tensor):
+        return _parse_tensor(entry)
+    if type(entry) is list and set(map(type, entry)) == {int}:
+        return _parse_tensor(torch.tensor(entry, device="cpu"))
+    return None
 
 
-def _other_axis(call: SplitCall, x: Sharded, items: list[Any]) -> tuple[Axes, Any] | None:
-    """A loop over tokens, such as a scan, runs on parts of another axis."""
-    kept = [type(items[i]) is slice for i in _places(items)]
-    labels = [axis if kept[axis] and axis not in x.axes else None for axis in range(x.ndim)]
-    choice: Any = call.memo(
-        ("loop", x.shape, x.axes, x.placement, *labels),
-        lambda: choose(call, [x], [labels], labels, False),
-    )
-    return choice and tuple(choice)
+def _parse_tensor(entry: Tensor) -> Sequence[_ParsedItem] | None:
+    """Returns an item for each axis of a mask, or a single one for a tensor of indices."""
+    if entry.dtype == torch.bool and entry.ndim:
+        return list(map(_MaskAxis, entry.shape, full_tensor(entry).nonzero(as_tuple=True)))
+    if entry.dtype in INDEX_DTYPES:
+        return [full_tensor(entry) if entry.ndim else int(entry)]
+    return None
 
 
-def _basic(call: SplitCall, x: Sharded, items: list[Any]) -> Tensor:
-    """Applies numbers, slices and new axes."""
-    items, places = list(items), _places(items)
-    token, length = items[places[x.axes[-1]]], x.shape[x.axes[-1]]
+def _expand_ellipsis(items: list[_ParsedItem], ndim: int) -> list[_ParsedItem] | None:
+    """Returns `items` with a full slice for each omitted axis, or None if they are invalid."""
+    ellipses = [position for position, item in enumerate(items) if item is ...]
+    indexed_axes = len(_positions(items)) - len(ellipses)
+    if indexed_axes > ndim or len(ellipses) > 1:
+        return None
+    position = ellipses[0] if ellipses else len(items)
+    omitted = [ALL] * (ndim - indexed_axes)
+    return [*items[:position], *omitted, *items[position + 1 :]]
+
+
+def _is_valid(item: _ParsedItem, size: int) -> bool:
+    """Returns whether `item` fits an axis of length `size`. Tensors are checked at their use."""
+    if type(item) is slice:
+        return item.step is None or item.step >= 1
+    if type(item) is int:
+        return -size <= item < size
+    if type(item) is _MaskAxis:
+        return item.size == size
+    return True
+
+
+def _positions(items: Sequence[_ParsedItem]) -> list[int]:
+    """Returns, for each axis of the indexed tensor, the position of its item in `items`."""
+    return [position for position, item in enumerate(items) if item is not None]
+
+
+def _result_axis(items: list[Item], position: int) -> int:
+    """Returns the result's axis for the item at `position`. Each number before it drops an axis."""
+    return sum(type(item) is not int for item in items[:position])
+
+
+def _drops_split_axis(x: Sharded, items: list[Item], positions: list[int]) -> bool:
+    """Returns whether a number indexes one of the split axes of `x`."""
+    return any(type(items[positions[axis]]) is int for axis in x.axes)
+
+
+def _is_token_loop(x: SplitTensor, token: Item) -> bool:
+    """Returns whether the index `token` is likely a step of a loop over tokens, such as a scan."""
+    length = x.shape[x.axes[-1]]
+    if type(token) is not int or length <= 1:
+        return False
     # The first or last token of a hidden state is more likely pooled than the start of a loop.
-    is_loop = type(token) is int and (0 < token < length - 1 or x.ndim > 3) and length > 1
-    if is_loop and running.call and not x.placement.skips_padding:
-        other = _other_axis(call, x, items) if x.numel() > MIN_TOKENS * x.placement.total else None
-        if other is None:
-            return full_tensor(x)[tuple(items)]  # type: ignore[no-any-return]
-        if items[places[other[0][0]]] == ALL:
-            axis = sum(type(item) is not int for item in items[: places[other[0][0]]])
-            return from_local(call, to_local(x, *other)[tuple(items)], (axis,), other[1])
-        x = redistribute(x, call, *other)
+    return 0 < token < length - 1 or x.ndim > 3
+
+
+def _split_for_loop(call: SplitCall, x: SplitTensor, items: list[Item]) -> Split | None:
+    """Returns a split along another axis that `items` keep, if one is long enough.
+
+    A loop over tokens then runs on shards of that axis, and does not gather each token.
+    """
+    labels = []
+    for axis, position in enumerate(_positions(items)):
+        can_split = type(items[position]) is slice and axis not in x.axes
+        labels.append(axis if can_split else None)
+    key = "loop", x.shape, x.axes, x.placement, *labels
+    choice = call.memo(key, lambda: choose(call, [x], [labels], labels, False))
+    if choice is None:
+        return None
+    return Split(cast(Axes, choice.labels), choice.placement)
+
+
+def _basic_index(call: SplitCall, x: SplitTensor, items: list[Item]) -> Tensor:
+    """Returns `x[items]`, where the items are numbers, slices and new axes."""
+    positions = _positions(items)
+    token = items[positions[x.axes[-1]]]
+    if not _is_token_loop(x, token) or not running.call or x.placement.skips_padding:
+        return _index_shards(call, x, items, positions)
+
+    has_wide_rows = x.numel() > MIN_TOKENS * x.placement.total
+    split = _split_for_loop(call, x, items) if has_wide_rows else None
+    if split is None:
+        return _index_whole(x, items)
+    position = positions[split.axes[0]]
+    if items[position] == ALL:
+        local = to_local(x, split.axes, split.placement)[tuple(items)]
+        return from_local(call, local, (_result_axis(items, position),), split.placement)
+    return _index_shards(call, redistribute(x, call, split.axes, split.placement), items, positions)
+
+
+def _index_shards(call: SplitCall, x: Sharded, items: list[Item], positions: list[int]) -> Tensor:
+    """Slices `x` along its split axes, and then applies the remaining basic items to the shard."""
+    remaining = list(items)
     for axis in x.axes:
-        if axis in x.axes:
-            item, size = items[places[axis]], x.shape[axis]
-            is_number = type(item) is int
-            x = sliced(call, x, axis, slice(item % size, item % size + 1) if is_number else item)
-            items[places[axis]] = 0 if is_number else ALL
-    if not is_split(x) or any(type(items[places[axis]]) is int for axis in x.axes):
-        whole: Tensor = full_tensor(x)[tuple(items)]
-        return whole
-    axes = tuple(sum(type(item) is not int for item in items[: places[a]]) for a in x.axes)
-    return from_local(call, x.local[tuple(items)], axes, x.placement)
+        if not is_split(x) or axis not in x.axes:  # the previous slice has changed the split
+            continue
+        position = positions[axis]
+        item = items[position]
+        if type(item) is int:
+            row = item % x.shape[axis]
+            x = sliced(call, x, axis, slice(row, row + 1))
+            remaining[position] = 0
+        else:
+            x = sliced(call, x, axis, cast(slice, item))
+            remaining[position] = ALL
+
+    if not is_split(x) or _drops_split_axis(x, remaining, positions):
+        return _index_whole(x, remaining)
+    axes = tuple(_result_axis(remaining, positions[axis]) for axis in x.axes)
+    return from_local(call, x.local[tuple(remaining)], axes, x.placement)
+
+
+def _index_whole(x: Tensor, items: Sequence[Item]) -> Tensor:
+    """Gathers `x`, and returns `x[items]` as a plain tensor."""
+    whole: Tensor = full_tensor(x)
+    return whole[tuple(items)]
 
 
 @query("__getitem__")
-def all_of_a_mask(op: Op) -> Any:
-    """Models cut a mask to the length that it already has."""
+def all_of_a_mask(op: Op) -> object:
+    """Keeps a mask deferred when a model cuts it to the length that it already has."""
     x, index = op.args
-    if type(x) is Sharded and x.mask_info is not None and type(index) is tuple:
-        if all(item is ... or type(item) is slice for item in index):
-            expected = geometry.results(op.func, op.args, {})
-            return x if expected and expected[0].shape == x.shape else NotImplemented
-    return NotImplemented
+    if type(x) is not Sharded or x.mask_info is None or type(index) is not tuple:
+        return NotImplemented
+    if not all(item is ... or type(item) is slice for item in index):
+        return NotImplemented
+    expected = geometry.results(op.func, op.args, {})
+    return x if expected and expected[0].shape == x.shape else NotImplemented
 
 
 @rule("__getitem__", "view")
-def getitem(op: Op) -> Any:
+def getitem(op: Op) -> object:
+    """Returns `x[index]`, where either of the two may be split."""
     x, index = op.args
     if not is_split(x):
         if is_split(index) and index.dtype == torch.int64:  # a lookup in a table
             return from_local(op.call, full_tensor(x)[index.local], index.axes, index.placement)
         return NotImplemented
-    if (items := items_of(x, index)) is None:
-        return NotImplemented
-    kept = [item for item in items if type(item) is not int]
-    axes = [axis for axis, item in enumerate(kept) if isinstance(item, Tensor)]
-    if axes and axes[-1] - axes[0] >= len(axes):  # their result would move to the front
-        return NotImplemented
-    y = _basic(op.call, x, [ALL if isinstance(item, Tensor) else item for item in items])
-    if not axes:
-        return y
-    indices = torch.broadcast_tensors(*(kept[axis].to(x.device) for axis in axes))
-    sizes = y.shape[axes[0] : axes[-1] + 1]
-    if not indices[0].numel() or any(map(is_outside, indices, sizes)):
-        whole = (ALL,) * axes[0] + tuple(indices)
-        return full_tensor(y)[whole] if indices[0].numel() else _none(y, axes, indices)
-    flat = [index.flatten().long() % size for index, size in zip(indices, sizes, strict=True)]
-    result = _rows(y, axes[0], flat).unflatten(axes[0], indices[0].shape)
-    if is_split(result):
-        views.unlink(result)
-        # PyTorch iterates over `x` with a stride of 0 along the indexed axes, and over the indices.
-        own = iter(x.stride())
-        steps = [0 if item is None else next(own) for item in items]
-        steps = [step for step, item in zip(steps, items, strict=True) if type(item) is not int]
-        before, after, shape = steps[: axes[0]], steps[axes[-1] + 1 :], tuple(result.shape)
-        source = shape, (*before, *[0] * indices[0].ndim, *after)
-        index = shape, (*[0] * len(before), *indices[0].stride(), *[0] * len(after))
-        result.strides = geometry.elementwise(shape, (source, index))
-    return result
-
-
-def _none(x: Tensor, axes: list[int], indices: Any) -> Tensor:
-    """No rows, but with the history of `x`."""
-    empty = x.flatten(axes[0], axes[-1]).narrow(axes[0], 0, 0)
-    return empty.reshape(*x.shape[: axes[0]], *indices[0].shape, *x.shape[axes[-1] + 1 :]).clone()
-
-
-def _rows(x: Tensor, axis: int, indices: list[Tensor]) -> Tensor:
-    """Indexes adjacent axes from `axis` on."""
-    last = axis + len(indices) - 1
-    if len(indices) > 1 and is_split(x) and last > x.axes[-1]:  # one column of each row
-        if len(indices[0]) <= 2 * x.shape[axis:last].numel():
-            rows = _rows(x, axis, indices[:-1])
-            sizes = [1 if a == axis + 1 else size for a, size in enumerate(rows.shape)]
-            column = indices[-1].view([-1 if a == axis else 1 for a in range(rows.ndim)])
-            return rows.gather(axis + 1, column.expand(sizes)).squeeze(axis + 1)
-    flat = indices[0]
-    for index, size in zip(indices[1:], x.shape[axis + 1 :], strict=False):
-        flat = flat * size + index
-    return x.flatten(axis, last).index_select(axis, flat)
-
-
-@rule("__setitem__", "own")
-def setitem(op: Op) -> Any:
-    (x, index, value), call = op.args, op.call
-    is_tensor = isinstance(value, Tensor)
-    if not (is_tensor or isinstance(value, int | float)):
-        return NotImplemented
-    if isinstance(index, Tensor) and index.dtype == torch.bool and not is_tensor:
-        if index.ndim == 0 or index.shape != x.shape[: index.ndim]:
-            return NotImplemented
-        x.masked_fill_(index[(..., *[None] * (x.ndim - index.ndim))], value)
-        return None
     items = items_of(x, index)
     if items is None:
         return NotImplemented
     if any(isinstance(item, Tensor) for item in items):
-        return _put_rows(op, x, items, value) if is_tensor else NotImplemented
-    if any(type(items[_places(items)[axis]]) is int for axis in x.axes):
-        if x.steps or (other := _other_axis(call, x, items)) is None:
-            return NotImplemented
-        adopt(x, redistribute(x, call, *other))
-        views.written(x)
-    own = [items[_places(items)[axis]] for axis in x.axes]
-    if any(item.step not in (None, 1) or (len(own) == 2 and item != ALL) for item in own):
+        return _advanced_index(op.call, x, items)
+    return _basic_index(op.call, x, items)
+
+
+def _advanced_index(call: SplitCall, x: SplitTensor, items: list[Item]) -> object:
+    """Applies the basic items, and then the tensors. Declines unless the tensors are adjacent."""
+    basic_items = list(items)
+    tensors = {}  # by their axis after basic indexing
+    for position, item in enumerate(items):
+        if isinstance(item, Tensor):
+            tensors[_result_axis(items, position)] = item
+            basic_items[position] = ALL
+    first = min(tensors)
+    last = max(tensors)
+    if last - first >= len(tensors):  # their result would move to the front
         return NotImplemented
-    target = _basic(call, x, items)
+
+    y = _basic_index(call, x, basic_items)
+    indices = torch.broadcast_tensors(*(index.to(x.device) for index in tensors.values()))
+    index_shape = indices[0].shape
+    if not index_shape.numel():
+        return _select_nothing(y, first, last, index_shape)
+    sizes = y.shape[first : last + 1]
+    if any(map(is_outside, indices, sizes)):  # PyTorch reports it
+        return _index_whole(y, (ALL,) * first + tuple(indices))
+
+    flat = [index.flatten().long() % size for index, size in zip(indices, sizes, strict=True)]
+    result = _select_rows(y, first, flat).unflatten(first, index_shape)
+    if is_split(result):
+        views.unlink(result)  # advanced indexing gives a copy
+        strides = _kept_strides(x, items)
+        result.strides = _advanced_strides(
+            tuple(result.shape), strides[:first], indices[0], strides[last + 1 :]
+        )
+    return result
+
+
+def _kept_strides(x: Tensor, items: list[Item]) -> list[int]:
+    """Returns the strides of the axes of `x` that no number drops, with 0 for each new axis."""
+    strides = iter(x.stride())
+    kept = []
+    for item in items:
+        stride = 0 if item is None else next(strides)
+        if type(item) is not int:
+            kept.append(stride)
+    return kept
+
+
+def _advanced_strides(
+    shape: tuple[int, ...], before: list[int], index: Tensor, after: list[int]
+) -> geometry.Strides | None:
+    """Returns the strides that the result of advanced indexing has in one process.
+
+    PyTorch iterates over the index, and over the source with a stride of 0 along the indexed axes.
+    `before` and `after` are the source's strides on either side of those axes.
+    """
+    source_strides = tuple(before + [0] * index.ndim + after)
+    index_strides = (0,) * len(before) + index.stride() + (0,) * len(after)
+    return geometry.elementwise(shape, ((shape, source_strides), (shape, index_strides)))
+
+
+def _select_nothing(x: Tensor, first: int, last: int, index_shape: torch.Size) -> Tensor:
+    """Returns an empty selection from the axes `first` to `last`, with the history of `x`."""
+    empty = x.flatten(first, last).narrow(first, 0, 0)
+    return empty.reshape(*x.shape[:first], *index_shape, *x.shape[last + 1 :]).clone()
+
+
+def _select_rows(x: Tensor, axis: int, indices: list[Tensor]) -> Tensor:
+    """Indexes adjacent axes from `axis` on, each with a vector of non-negative indices."""
+    last = axis + len(indices) - 1
+    picks_columns = len(indices) > 1 and is_split(x) and last > x.axes[-1]
+    if picks_columns and len(indices[0]) <= 2 * x.shape[axis:last].numel():
+        # As in `logits[tokens, labels]`: select the rows, and then one column of each.
+        rows = _select_rows(x, axis, indices[:-1])
+        sizes = list(rows.shape)
+        sizes[axis + 1] = 1
+        columns = view_along(indices[-1], axis, rows.ndim).expand(sizes)
+        return rows.gather(axis + 1, columns).squeeze(axis + 1)
+
+    flat_index = indices[0]
+    for index, size in zip(indices[1:], x.shape[axis + 1 :], strict=False):
+        flat_index = flat_index * size + index
+    return x.flatten(axis, last).index_select(axis, flat_index)
+
+
+@rule("__setitem__", "own")
+def setitem(op: Op) -> object:
+    """Runs `x[index] = value` on the shards. Like its helpers, it returns None on success."""
+    x, index, value = op.args
+    is_tensor = isinstance(value, Tensor)
+    if not (is_tensor or isinstance(value, int | float)):
+        return NotImplemented
+    is_mask = isinstance(index, Tensor) and index.dtype == torch.bool
+    if is_mask and not is_tensor:
+        return _fill_masked(x, index, value)
+    items = items_of(x, index)
+    if items is None:
+        return NotImplemented
+    if any(isinstance(item, Tensor) for item in items):
+        return _put_rows(op.call, x, items, value) if is_tensor else NotImplemented
+    return _put_slice(op.call, x, items, value)
+
+
+def _fill_masked(x: Tensor, mask: Tensor, value: float) -> object:
+    """Runs `x[mask] = value`, where the mask covers the leading axes of `x`."""
+    if mask.ndim == 0 or mask.shape != x.shape[: mask.ndim]:
+        return NotImplemented
+    new_axes = (None,) * (x.ndim - mask.ndim)
+    x.masked_fill_(mask[(..., *new_axes)], value)
+    return None
+
+
+def _put_slice(call: SplitCall, x: SplitTensor, items: list[Item], value: Tensor | float) -> object:
+    """Runs `x[items] = value` for basic items, by writing to a view of the shard."""
+    positions = _positions(items)
+    if _drops_split_axis(x, items, positions):
+        # A loop fills `x` token by token. Unless it is a view, it can change its split axis.
+        split = None if x.steps else _split_for_loop(call, x, items)
+        if split is None:
+            return NotImplemented
+        adopt(x, redistribute(x, call, split.axes, split.placement))
+        views.written(x)
+
+    for axis in x.axes:
+        item = cast(slice, items[positions[axis]])
+        shares_memory = item == ALL if len(x.axes) == 2 else item.step in (None, 1)
+        if not shares_memory:
+            return NotImplemented
+    target = _basic_index(call, x, items)
     if not is_split(target):  # it is empty
         return None
-    if not is_tensor:
-        target.local.fill_(value)
-        return None
+    if isinstance(value, Tensor):
+        return _copy_broadcast(target, value)
+    target.local.fill_(value)
+    return None
+
+
+def _copy_broadcast(target: SplitTensor, value: Tensor) -> object:
+    """Copies `value` to `target`. An assignment also allows extra leading axes of size 1."""
     while value.ndim > target.ndim and value.shape[0] == 1:
         value = value[0]
-    pairs = zip(value.shape[::-1], target.shape[::-1], strict=False)
+    pairs = zip(reversed(value.shape), reversed(target.shape), strict=False)
     if value.ndim > target.ndim or any(size not in (1, needed) for size, needed in pairs):
         return NotImplemented
-    choice = tuple(axis - target.ndim for axis in target.axes), target.placement
+    # Broadcasting aligns the last axes, so the labels count from the end.
+    choice = Choice(tuple(axis - target.ndim for axis in target.axes), target.placement)
     target.local.copy_(part(value, range(-value.ndim, 0), choice))
     return None
 
 
-def _put_rows(op: Op, x: Sharded, items: list[Any], value: Tensor) -> Any:
-    """`x[index] = value` along the split axis, as with the tokens of an expert."""
-    (axis, *others), placement = x.axes, x.placement
-    if others or len(items) != x.ndim or not isinstance(index := items.pop(axis), Tensor):
+def _put_rows(call: SplitCall, x: SplitTensor, items: list[Item], value: Tensor) -> object:
+    """Runs `x[index] = value` along the split axis, as with the tokens of an expert."""
+    if len(x.axes) > 1 or len(items) != x.ndim:
         return NotImplemented
-    if index.ndim != 1 or not all(type(item) is slice and item == ALL for item in items):
+    (axis,) = x.axes
+    index = items[axis]
+    if not isinstance(index, Tensor) or index.ndim != 1:
         return NotImplemented
-    if value.shape != (*x.shape[:axis], len(index), *x.shape[axis + 1 :]) or not len(index):
+    other_items = items[:axis] + items[axis + 1 :]
+    if not all(type(item) is slice and item == ALL for item in other_items):
         return NotImplemented
-    if is_outside(index := index.cpu().long(), placement.total):
+    selected_shape = *x.shape[:axis], len(index), *x.shape[axis + 1 :]
+    if value.shape != selected_shape or not len(index):
         return NotImplemented
-    sources = op.call.placement(placement.ranks[index])
-    rows = upload(placement.rows[index[sources.mine]], x.device)
-    x.local[(ALL,) * axis + (rows,)] = to_local(value, x.axes, sources)
+    index = index.cpu().long()
+    if is_outside(index, x.placement.total):
+        return NotImplemented
+
+    value_placement, rows = locate_rows(call, x, index)
+    x.local[(ALL,) * axis + (rows,)] = to_local(value, x.axes, value_placement)
     return None
 
 
 @rule("select narrow", "view")
-def select(op: Op) -> Any:
-    x, dim, expected = op.args[0], op.get(1, "dim"), geometry.results(op.func, op.args, op.kwargs)
+def select(op: Op) -> object:
+    """Both operators are basic indexing along one axis."""
+    x = op.args[0]
+    expected = geometry.results(op.func, op.args, op.kwargs)
     if not is_split(x) or expected is None:
         return NotImplemented
-    dim, items = dim % x.ndim, [ALL] * x.ndim
+    dim = op.get(1, "dim") % x.ndim
     first = op.get(2, "index" if op.name == "select" else "start")
-    first += x.shape[dim] * (first < 0)
+    if first < 0:
+        first += x.shape[dim]
+    items: list[Item] = [ALL] * x.ndim
     items[dim] = first if op.name == "select" else slice(first, first + expected[0].shape[dim])
-    return _basic(op.call, x, items)
+    return _basic_index(op.call, x, items)
 
 
-@rule("split chunk split_with_sizes tensor_split unbind", "view")
-def pieces(op: Op) -> Any:
-    x, expected = op.args[0], geometry.results(op.func, op.args, op.kwargs)
+@rule("unbind", "view")
+def unbind(op: Op) -> object:
+    """Unbinding the tokens starts a loop over them, so the split moves to another axis."""
+    x = op.args[0]
+    expected = geometry.results(op.func, op.args, op.kwargs)
     if not is_split(x) or expected is None:
         return NotImplemented
-    dim = op.get(1 if op.name == "unbind" else 2, "dim", 0) % x.ndim
-    if dim not in x.axes or (op.name == "unbind" and dim == x.axes[-1] and x.shape[dim] > 2):
+    dim = op.get(1, "dim", 0) % x.ndim
+    is_token_loop = dim == x.axes[-1] and x.shape[dim] > 2
+    if dim not in x.axes or is_token_loop:
         return along(op, [dim])
-    if op.name == "unbind":
-        return tuple(x.select(dim, i) for i in range(x.shape[dim]))
-    if sum(each.shape[dim] for each in expected) != x.shape[dim]:  # they overlap
+    return tuple(x.select(dim, i) for i in range(x.shape[dim]))
+
+
+@rule("split chunk split_with_sizes tensor_split", "view")
+def pieces(op: Op) -> object:
+    """Along a split axis, each piece is a slice whose length comes from the meta device."""
+    x = op.args[0]
+    expected = geometry.results(op.func, op.args, op.kwargs)
+    if not is_split(x) or expected is None:
         return NotImplemented
-    results, start = [], 0
-    for each in expected:
-        piece = sliced(op.call, x, dim, slice(start, start := start + each.shape[dim]))
-        results.append(
-            from_local(op.call, x.local[...], x.axes, x.placement) if piece is x else piece
-        )
+    dim = op.get(2, "dim", 0) % x.ndim
+    if dim not in x.axes:
+        return along(op, [dim])
+    lengths = [result.shape[dim] for result in expected]
+    if sum(lengths) != x.shape[dim]:  # the pieces overlap
+        return NotImplemented
+
+    results = []
+    start = 0
+    for length in lengths:
+        piece = sliced(op.call, x, dim, slice(start, start + length))
+        if piece is x:  # PyTorch returns a new view even then
+            piece = from_local(op.call, x.local[...], x.axes, x.placement)
+        results.append(piece)
+        start += length
     return tuple(results)

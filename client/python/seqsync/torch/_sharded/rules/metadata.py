@@ -1,8 +1,10 @@
-"""Operators that read only the shape, the strides or the type of a sharded tensor."""
+"""Operators that read only the shape, the strides or the type of a sharded tensor.
+
+They need no communication. The wrapper has the whole shape, `Sharded.strides` the strides of one
+process, and the local shard the autograd history.
+"""
 
 from __future__ import annotations
-
-from typing import Any
 
 from torch import Tensor
 
@@ -10,9 +12,16 @@ from seqsync.torch import _compat
 from seqsync.torch._sharded import geometry
 from seqsync.torch._sharded.call import is_bypassed, running
 from seqsync.torch._sharded.operators import Op, query
-from seqsync.torch._sharded.tensor import Sharded, current, from_local, is_split, local_template
+from seqsync.torch._sharded.tensor import (
+    Sharded,
+    SplitTensor,
+    current,
+    from_local,
+    is_split,
+    local_template,
+)
 
-_FILLED = "new_empty", "new_zeros", "new_ones", "new_full"
+_FACTORIES = "new_empty", "new_zeros", "new_ones", "new_full"
 
 
 @query(
@@ -21,13 +30,15 @@ _FILLED = "new_empty", "new_zeros", "new_ones", "new_full"
     is_mtia is_nested is_sparse is_sparse_csr is_quantized is_mkldnn get_device result_type names
     is_same_size has_names __hash__ __dir__ __dlpack_device__"""
 )
-def of_wrapper(op: Op) -> Any:
+def of_wrapper(op: Op) -> object:
+    """The wrapper answers as a plain tensor would, since it has the whole shape and the type."""
     with _compat.without_subclasses():
         return op.func(*op.args, **op.kwargs)
 
 
 @query("is_contiguous stride dim_order")
-def of_strides(op: Op) -> Any:
+def of_strides(op: Op) -> object:
+    """Answers with the strides of one process, which may differ from those of the shard."""
     x = op.args[0]
     if op.name == "is_contiguous" and len(op.args) + len(op.kwargs) == 1:
         return x.strides is None
@@ -43,38 +54,60 @@ def _meta(x: Tensor) -> Tensor:
     f"""requires_grad is_leaf grad_fn output_nr is_inference is_conj is_neg is_pinned new new_zeros
     new_ones new_empty new_full new_tensor new_empty_strided {_compat.PART_PROPERTIES}"""
 )
-def of_part(op: Op) -> Any:
+def of_shard(op: Op) -> object:
+    """The local shard answers questions about autograd, and creates tensors of its type."""
     x, *rest = op.args
     if type(x) is not Sharded or any(isinstance(y, Tensor) and y.ndim for y in rest):
         return NotImplemented
-    x = current(x) if x.is_stale else x
-    if op.name in _FILLED and is_split(x) and running.call is x.call and not is_bypassed():
-        sizes, rest = (
-            (rest[0], rest[1:]) if rest and isinstance(rest[0], tuple | list) else (rest, [])
-        )
-        if len(sizes) == x.ndim and all(sizes[axis] == x.shape[axis] for axis in x.axes):
-            # The model is likely to copy tokens of `x` into it.
-            own = [x.local.shape[axis] if axis in x.axes else n for axis, n in enumerate(sizes)]
-            return from_local(
-                x.call, op.func(x.local, own, *rest, **op.kwargs), x.axes, x.placement
-            )
-    return op.func(local_template(x), *op.args[1:], **op.kwargs)
+    if x.is_stale:
+        x = current(x)
+    if op.name in _FACTORIES and is_split(x):
+        result = _new_split_tensor(op, x)
+        if result is not None:
+            return result
+    return op.func(local_template(x), *rest, **op.kwargs)
+
+
+def _new_split_tensor(op: Op, x: SplitTensor) -> Sharded | None:
+    """Returns the result of `x.new_zeros` or the like, split as `x` is, or None if it stays whole.
+
+    If it has the sizes of `x` along the split axes, the model is likely to copy tokens into it.
+    """
+    if running.call is not x.call or is_bypassed():
+        return None
+    arguments = op.args[1:]
+    if arguments and isinstance(arguments[0], tuple | list):
+        sizes, *rest = arguments
+    else:
+        sizes = arguments
+        rest = []
+    if len(sizes) != x.ndim or not all(sizes[axis] == x.shape[axis] for axis in x.axes):
+        return None
+
+    local_sizes = list(sizes)
+    for axis in x.axes:
+        local_sizes[axis] = x.local.shape[axis]
+    local = op.func(x.local, local_sizes, *rest, **op.kwargs)
+    return from_local(x.call, local, x.axes, x.placement)
 
 
 @query("type_as view_as reshape_as expand_as to")
-def like_other(op: Op) -> Any:
-    """Only the type or the shape of the second argument counts."""
-    x, other = op.args[0], op.get(1, "other", op.kwargs.get("tensor"))
-    rest = {k: value for k, value in op.kwargs.items() if value is not other}
+def like_other(op: Op) -> object:
+    """Passes on only the type or the shape of the second argument, so that it is not gathered."""
+    x = op.args[0]
+    other = op.get(1, "other", op.kwargs.get("tensor"))
     if not isinstance(other, Tensor):
         return NotImplemented
     if op.name in ("to", "type_as"):
-        return x.to(other.device, other.dtype, *op.args[2:], **rest)
-    return getattr(x, op.name.removesuffix("_as"))(other.shape)
+        options = {name: value for name, value in op.kwargs.items() if value is not other}
+        return x.to(other.device, other.dtype, *op.args[2:], **options)
+    method = getattr(x, op.name.removesuffix("_as"))
+    return method(other.shape)
 
 
 @query("type")
-def type_name(op: Op) -> Any:
-    return (
-        local_template(op.args[0]).type() if len(op.args) + len(op.kwargs) == 1 else NotImplemented
-    )
+def type_name(op: Op) -> object:
+    """`x.type()` returns the name of the type. With an argument it converts, and is no query."""
+    if len(op.args) + len(op.kwargs) != 1:
+        return NotImplemented
+    return local_template(op.args[0]).type()

@@ -1,9 +1,12 @@
-"""Random operators. Every rank draws the numbers of one process, and keeps its part of them."""
+"""Random operators. Every rank draws the numbers of one process, and keeps its shard of them.
+
+The generators of all ranks so stay in step. The exception is a dropout mask that is too large to
+draw whole: its numbers differ from those of one process.
+"""
 
 from __future__ import annotations
 
 import contextlib
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -15,51 +18,69 @@ from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.tensor import from_local, is_split, to_local
 
-DRAWN_MAX = 1 << 24  # elements of a dropout mask; of a larger one, each rank draws only its part
+DRAWN_MAX = 1 << 24  # elements of a dropout mask; of a larger one, each rank draws only its shard
 
 
-def own_stream(call: SplitCall, device: torch.device) -> contextlib.AbstractContextManager[Any]:
-    """A stream for this rank alone. The common one advances by one number on every rank."""
-    return streams.seeded(device, int(torch.randint(1 << 62, (), device="cpu")), call.group.rank)
+def own_stream(call: SplitCall, device: torch.device) -> contextlib.AbstractContextManager[object]:
+    """Returns a context in which each rank draws different random numbers.
+
+    Its seed comes from the common generator, which advances by one number on every rank.
+    """
+    seed = int(torch.randint(1 << 62, (), device="cpu"))
+    return streams.seeded(device, seed, call.group.rank)
 
 
-def _like(x: Tensor) -> Tensor:
+def _empty_whole(x: Tensor) -> Tensor:
+    """Returns `empty_like(x)` as in one process, whose strides decide the order of the numbers."""
     strides = geometry.compact(x.shape, x.stride()) or geometry.dense(x.shape)
     return torch.empty_strided(x.shape, strides, dtype=x.dtype, device=x.device)
 
 
 @rule("dropout dropout_", "pointwise")
-def dropout(op: Op) -> Any:
-    x, p = op.args[0], op.get(1, "p", 0.5)
+def dropout(op: Op) -> object:
+    """Multiplies the shard by its rows of the whole mask, which is the dropout of ones."""
+    x = op.args[0]
+    p = op.get(1, "p", 0.5)
     if not is_split(x) or not 0 <= p <= 1:
         return NotImplemented
-    if not (p and op.get(2, "training", op.kwargs.get("train", True))):
+    is_training = op.get(2, "training", op.kwargs.get("train", True))
+    if not p or not is_training:
         return x
     if x.numel() > DRAWN_MAX:
         with own_stream(op.call, x.device):
             local = F.dropout(x.local, p, inplace=op.writes)
     else:
-        keep = to_local(F.dropout(_like(x).fill_(1), p), x.axes, x.placement).clone()
-        local = x.local.mul_(keep) if op.writes else x.local * keep
+        mask = F.dropout(_empty_whole(x).fill_(1), p)
+        # A view would keep the whole mask alive until the backward pass.
+        mask = to_local(mask, x.axes, x.placement).clone()
+        local = x.local.mul_(mask) if op.writes else x.local * mask
     return x if op.writes else from_local(op.call, local, x.axes, x.placement)
 
 
 @rule("dropout1d dropout2d dropout3d", "pointwise")
-def channel_dropout(op: Op) -> Any:
+def channel_dropout(op: Op) -> object:
+    """The mask has one number for each sample and channel, so every rank draws all of it."""
     x = op.args[0]
-    if not is_split(x) or op.writes or x.ndim != int(op.name[-2]) + 2:
+    spatial_ndim = int(op.name[-2])
+    if not is_split(x) or op.writes or x.ndim != spatial_ndim + 2:
         return NotImplemented
-    ones = x.local.new_ones(*x.shape[:2], *[1] * (x.ndim - 2))
-    return x if (keep := op.run(ones)) is ones else x * keep
+    ones = x.local.new_ones(x.shape[:2] + (1,) * spatial_ndim)
+    mask = op.run(ones)
+    if mask is ones:  # dropout is off
+        return x
+    return x * mask
 
 
 @rule("rand_like randn_like randint_like", "own")
-def noise(op: Op) -> Any:
-    return op.run(_like(op.args[0])) if is_split(op.args[0]) else NotImplemented
+def noise(op: Op) -> object:
+    """Returns whole noise without gathering the operand, whose values do not matter."""
+    x = op.args[0]
+    return op.run(_empty_whole(x)) if is_split(x) else NotImplemented
 
 
 @rule("normal_ uniform_ exponential_ random_")
-def fill_with_noise(op: Op) -> Any:
+def fill_with_noise(op: Op) -> object:
+    """Fills a whole tensor that has the strides of the operand, and copies this rank's rows."""
     x = op.args[0]
     x.local.copy_(to_local(op.run(geometry.stand_in(x)), x.axes, x.placement))
     return x

@@ -1,9 +1,15 @@
-"""Operators that select, repeat or overwrite rows. A selected row stays on its rank."""
+"""Operators that select, reorder or overwrite rows, such as `index_select` and `index_add`.
+
+A row is what a tensor has at one index of its split axes. Selecting rows needs no communication,
+because each row stays on its rank and the result gets a placement that says so:
+
+    x                                  rows a b c d  on ranks 0 0 1 1
+    x.index_select(0, [3, 0, 3])       rows d a d    on ranks 1 0 1
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -19,6 +25,7 @@ from seqsync.torch._sharded.rules.labels import (
 )
 from seqsync.torch._sharded.tensor import (
     Sharded,
+    SplitTensor,
     adopt,
     from_local,
     from_local_simplified,
@@ -31,6 +38,7 @@ from seqsync.torch._transport.group import linear_map
 from seqsync.torch._transport.memory import upload
 
 ALL = slice(None)
+INDEX_DTYPES = torch.int64, torch.int32
 
 
 def pick(
@@ -41,65 +49,111 @@ def pick(
     key: Hashable,
     select: Callable[[Tensor], Tensor],
 ) -> Sharded:
-    """Copies the indices that `select` picks from the grid of all. `key` names it, unless None."""
+    """Returns a copy of some rows of the tensor whose shard is `local`.
+
+    `select` gets the numbers of all rows, in the shape of the split axes, and returns those of the
+    result. The selection is cached under `key`, which is None if it depends on a tensor's values.
+    """
 
     def plan() -> tuple[Placement, Tensor]:
         ids = select(torch.arange(placement.total, device="cpu").view(placement.shape))
-        new = call.placement(placement.ranks.flatten()[ids])
-        return new, placement.rows[ids.flatten()[new.mine]]
+        target = call.placement(placement.ranks.flatten()[ids])
+        return target, placement.rows[ids.flatten()[target.mine]]
 
-    new, rows = plan() if key is None else call.memo(("pick", placement, key), plan)
-    axis, rows, shape = axes[-1], upload(rows, local.device), local.shape
-    if key is None or not (local.requires_grad and torch.is_grad_enabled()):
-        return from_local_simplified(call, local.index_select(axis, rows), axes, new)
+    target, rows = plan() if key is None else call.memo(("pick", placement, key), plan)
+    rows = upload(rows, local.device)
+    axis = axes[-1]
+    needs_grad = local.requires_grad and torch.is_grad_enabled()
+    if key is None or not needs_grad:
+        return from_local_simplified(call, local.index_select(axis, rows), axes, target)
+
     # Like the view that it stands for, it saves nothing, and so serves several backward passes.
+    local_shape = local.shape
     picked = linear_map(
         local,
         lambda x: x.index_select(axis, rows),
-        lambda grad: grad.new_zeros(shape).index_add_(axis, rows, grad),
+        lambda grad: grad.new_zeros(local_shape).index_add_(axis, rows, grad),
     )
-    return from_local_simplified(call, picked, axes, new)
+    return from_local_simplified(call, picked, axes, target)
 
 
-def sliced(call: SplitCall, x: Sharded, axis: int, item: slice) -> Sharded:
-    """A slice along a split axis. It is a view of the part if the step is 1 along a single axis."""
-    placement, (start, stop, step) = x.placement, item.indices(x.shape[axis])
+def sliced(call: SplitCall, x: SplitTensor, axis: int, item: slice) -> Sharded:
+    """Returns a slice of `x` along a split axis, or `x` itself if the slice covers that axis.
+
+    The result shares memory with the shard if the step is 1 and `x` has a single split axis.
+    """
+    placement = x.placement
+    start, stop, step = item.indices(x.shape[axis])
     if (start, stop, step) == (0, x.shape[axis], 1):
         return x
     if step != 1 or len(x.axes) == 2:
-        index = (ALL,) * x.axes.index(axis) + (item,)
-        key = x.axes.index(axis), start, stop, step
+        placement_axis = x.axes.index(axis)
+        index = (ALL,) * placement_axis + (item,)
+        key = placement_axis, start, stop, step
         return pick(call, x.local, x.axes, placement, key, lambda ids: ids[index])
 
     def plan() -> tuple[Placement, int]:
         return call.placement(placement.ranks[start:stop]), int((placement.mine < start).sum())
 
-    new, first = call.memo((placement, start, stop), plan)
-    return from_local(call, x.local.narrow(axis, first, new.count), x.axes, new)
+    target, first_row = call.memo((placement, start, stop), plan)
+    return from_local(call, x.local.narrow(axis, first_row, target.count), x.axes, target)
 
 
-def is_outside(index: Tensor, size: int, least: int | None = None) -> bool:
-    return bool(((index < (-size if least is None else least)) | (index >= size)).any())
+def is_outside(index: Tensor, size: int, allow_negative: bool = True) -> bool:
+    """Returns whether any entry of `index` is out of range for an axis of length `size`."""
+    least = -size if allow_negative else 0
+    return bool(((index < least) | (index >= size)).any())
+
+
+def locate_rows(call: SplitCall, x: SplitTensor, index: Tensor) -> tuple[Placement, Tensor]:
+    """Prepares a write to the rows `index` of `x`, which has a single split axis.
+
+    Returns the placement that brings each new value to the rank of its row, and the rows of the
+    local shard that this rank's values go to.
+    """
+    placement = call.placement(x.placement.ranks[index])
+    local_rows = x.placement.rows[index[placement.mine]]
+    return placement, upload(local_rows, x.device)
+
+
+def view_along(vector: Tensor, axis: int, ndim: int) -> Tensor:
+    """Returns a view of `vector` with `ndim` axes, of which all but `axis` have size 1."""
+    sizes = [1] * ndim
+    sizes[axis] = -1
+    return vector.view(sizes)
 
 
 @rule("index_select")
-def index_select(op: Op) -> Any:
-    x, index = op.args[0], op.get(2, "index")
-    if not is_split(x) or len(dims := axes_of(x, op.get(1, "dim"))) > 1 or index.ndim != 1:
+def index_select(op: Op) -> object:
+    """Each rank selects the rows that it has, so all ranks need the whole index."""
+    x = op.args[0]
+    index = op.get(2, "index")
+    if not is_split(x):
         return NotImplemented
-    if dims[0] not in x.axes:
-        return along(op, dims)
+    axes = axes_of(x, op.get(1, "dim"))
+    if len(axes) > 1 or index.ndim != 1:
+        return NotImplemented
+    (axis,) = axes
+    if axis not in x.axes:
+        return along(op, axes)
+
     index = full_tensor(index).cpu()
-    if index.dtype not in (torch.int64, torch.int32) or is_outside(index, x.shape[dims[0]], 0):
+    if index.dtype not in INDEX_DTYPES or is_outside(index, x.shape[axis], allow_negative=False):
         return NotImplemented
-    at = x.axes.index(dims[0])
+    placement_axis = x.axes.index(axis)
     return pick(
-        op.call, x.local, x.axes, x.placement, None, lambda ids: ids.index_select(at, index)
+        op.call,
+        x.local,
+        x.axes,
+        x.placement,
+        None,
+        lambda ids: ids.index_select(placement_axis, index),
     )
 
 
 @rule("flip roll repeat_interleave")
-def rearrange(op: Op) -> Any:
+def rearrange(op: Op) -> object:
+    """Along a split axis, the operator rearranges the row numbers, which then select the rows."""
     x = op.args[0]
     if op.name == "flip":
         dims = op.args[1:] if len(op.args) > 2 else op.get(1, "dims")
@@ -108,78 +162,117 @@ def rearrange(op: Op) -> Any:
     if not is_split(x) or dims in (None, (), []):
         return NotImplemented
     axes = axes_of(x, dims)
-    if not {*axes} & {*x.axes}:
+    if len(axes) > 1 or set(axes).isdisjoint(x.axes):
         return along(op, axes)
-    if len(axes) > 1 or len({dims} if isinstance(dims, int) else dims) > 1:
+    if not isinstance(dims, int) and len(dims) > 1:
         return along(op, axes)
-    sizes = [-1 if axis == axes[0] else 1 for axis in range(x.ndim)]
-    index = op.run(torch.arange(x.shape[axes[0]], device=x.device).view(sizes))
-    return x.index_select(axes[0], index.flatten())
+
+    (axis,) = axes
+    row_numbers = torch.arange(x.shape[axis], device=x.device)
+    index = op.run(view_along(row_numbers, axis, x.ndim))
+    return x.index_select(axis, index.flatten())
 
 
 @rule("index_add index_add_")
-def index_add(op: Op) -> Any:
-    x, index, source = op.args[0], full_tensor(op.get(2, "index")), op.get(3, "source")
+def index_add(op: Op) -> object:
+    """Each row of the source moves to the rank of the row that it is added to."""
+    x = op.args[0]
+    index = full_tensor(op.get(2, "index"))
+    source = op.get(3, "source")
     if not is_split(x) or x.axes != tuple(axes_of(x, op.get(1, "dim"))) or index.ndim != 1:
         return NotImplemented
-    (axis,), index, placement = x.axes, index.cpu().long(), x.placement
-    if source.shape[axis : axis + 1] != index.shape or is_outside(index, placement.total, 0):
+    (axis,) = x.axes
+    index = index.cpu().long()
+    placement = x.placement
+    if source.shape[axis : axis + 1] != index.shape:
         return NotImplemented
-    sources = op.call.placement(placement.ranks[index])
-    rows = upload(placement.rows[index[sources.mine]], x.device)
+    if is_outside(index, placement.total, allow_negative=False):
+        return NotImplemented
+
+    source_placement, rows = locate_rows(op.call, x, index)
     alpha = op.kwargs.get("alpha", 1)
-    local = op.func(x.local, axis, rows, to_local(source, x.axes, sources), alpha=alpha)
+    local = op.func(x.local, axis, rows, to_local(source, x.axes, source_placement), alpha=alpha)
     return x if op.writes else from_local(op.call, local, x.axes, placement)
 
 
 @rule("index_copy_")
-def permute_rows(op: Op) -> Any:
-    """If every row is replaced, as when the tokens of experts are sorted back, none moves."""
-    x, index, source = op.args[0], full_tensor(op.get(2, "index")), op.get(3, "source")
-    if x.steps or not is_split(source) or (x.shape, x.dtype) != (source.shape, source.dtype):
+def permute_rows(op: Op) -> object:
+    """If every row is replaced, as when the tokens of experts are sorted back, none moves.
+
+    The target takes over the placement of the reordered source, which a view cannot do.
+    """
+    x = op.args[0]
+    index = full_tensor(op.get(2, "index"))
+    source = op.get(3, "source")
+    is_view = bool(x.steps)
+    if is_view or not is_split(source):
+        return NotImplemented
+    if x.shape != source.shape or x.dtype != source.dtype:
         return NotImplemented
     if source.axes != tuple(axes_of(x, op.get(1, "dim"))) or index.shape != source.placement.shape:
         return NotImplemented
-    ordered, order = index.sort()
-    if x.requires_grad or not torch.equal(ordered, torch.arange(len(index), device=index.device)):
+
+    sorted_index, order = index.sort()
+    if x.requires_grad:
+        return NotImplemented
+    is_permutation = torch.equal(sorted_index, torch.arange(len(index), device=index.device))
+    if not is_permutation:
         return NotImplemented
     adopt(x, source.index_select(source.axes[0], order))
     return x
 
 
 @rule("masked_scatter")
-def replace_rows(op: Op) -> Any:
-    """Whole rows, as when the features of images replace their placeholders in a text."""
-    x, mask, source = op.args[0], op.get(1, "mask"), op.get(2, "source")
-    if not is_split(x) or is_split(mask) or x.ndim - 1 in x.axes or mask.dtype != torch.bool:
+def replace_rows(op: Op) -> object:
+    """Replaces whole rows, as when the features of images replace their placeholders in a text."""
+    x = op.args[0]
+    mask = op.get(1, "mask")
+    source = op.get(2, "source")
+    if not is_split(x) or x.ndim - 1 in x.axes or is_split(mask):
         return NotImplemented
-    if mask.shape[:-1] != x.shape[:-1] or mask.shape[-1] not in (1, x.shape[-1]):
+    if not _masks_whole_rows(mask, x.shape) or source.shape[-1:] != x.shape[-1:]:
         return NotImplemented
-    if (mask.shape[-1] > 1 and mask.stride(-1)) or source.shape[-1:] != x.shape[-1:]:
+    is_replaced = full_tensor(mask)[..., :1]
+    if source.dtype != x.dtype or not 0 < is_replaced.sum() <= source.shape[:-1].numel():
         return NotImplemented
-    rows = full_tensor(mask)[..., :1]
-    if source.dtype != x.dtype or not 0 < rows.sum() <= source.shape[:-1].numel():
-        return NotImplemented
+
     source = start_split(op.call, source.reshape(-1, x.shape[-1]), [0])
+    source_rows = is_replaced.flatten().cumsum(0) - 1
     if not is_split(source):  # it has few rows
-        index = to_local((rows.flatten().cumsum(0) - 1).view(x.shape[:-1]), x.axes, x.placement)
-        return torch.where(
-            rows, from_local(op.call, full_tensor(source)[index], x.axes, x.placement), x
-        )
+        index = to_local(source_rows.view(x.shape[:-1]), x.axes, x.placement)
+        replacements = from_local(op.call, full_tensor(source)[index], x.axes, x.placement)
+        return torch.where(is_replaced, replacements, x)
+
     # Any row will do for a token that stays, so those are spread over the source.
-    others = torch.arange(rows.numel(), device=rows.device) * len(source) // rows.numel()
-    index = (rows.flatten().cumsum(0) - 1).where(rows.flatten(), others)
+    tokens = is_replaced.numel()
+    spread_rows = torch.arange(tokens, device=is_replaced.device) * len(source) // tokens
+    index = source_rows.where(is_replaced.flatten(), spread_rows)
     picked = source.index_select(0, index).view(x.shape)
-    return torch.where(rows, redistribute(picked, op.call, x.axes, x.placement), x)
+    return torch.where(is_replaced, redistribute(picked, op.call, x.axes, x.placement), x)
+
+
+def _masks_whole_rows(mask: Tensor, shape: torch.Size) -> bool:
+    """Returns whether `mask` fits `shape`, and is broadcast or expanded along the last axis."""
+    if mask.dtype != torch.bool or mask.shape[:-1] != shape[:-1]:
+        return False
+    width = mask.shape[-1]
+    if width not in (1, shape[-1]):
+        return False
+    return width <= 1 or mask.stride(-1) == 0
 
 
 @rule("gather take_along_dim scatter scatter_ scatter_add scatter_add_")
-def gather(op: Op) -> Any:
+def gather(op: Op) -> object:
+    """Any axis but `dim` may be split, if all operands have the same size along it."""
     tensors = op.tensors()
-    x, dim = tensors[0], op.get(1 + (op.name == "take_along_dim"), "dim")
+    x = tensors[0]
+    dim = op.get(2 if op.name == "take_along_dim" else 1, "dim")
     if any(y.ndim != x.ndim for y in tensors) or not isinstance(dim, int):
         return NotImplemented
     mixed = axes_of(x, dim)
-    same = [len({y.shape[axis] for y in tensors}) == 1 for axis in range(x.ndim)]
-    labels = [axis if same[axis] and axis not in mixed else None for axis in range(x.ndim)]
+    labels = []
+    for axis in range(x.ndim):
+        sizes = {y.shape[axis] for y in tensors}
+        can_split = len(sizes) == 1 and axis not in mixed
+        labels.append(axis if can_split else None)
     return run_on_shards(op, op.run_on, tensors, [labels] * len(tensors), labels)

@@ -1,11 +1,21 @@
-"""Operators that reorder, merge, repeat or join axes. They move no data if they can avoid it."""
+"""Operators that reorder, merge or repeat axes. They move no data if they can avoid it.
+
+The hard one is `reshape`, which may merge a split axis with others or cut it into several. The rule
+reshapes the ranks of the indices in the same way, and looks for the new axes that decide the rank.
+For 8 tokens on the ranks 0 0 0 0 1 1 1 1:
+
+    (3, 8) -> (24,)    split along axis 0, where each rank has three ranges
+    (8,)   -> (4, 2)   split along axis 0, on the ranks 0 0 1 1
+
+Data moves only if neither one axis nor two adjacent ones decide the rank.
+"""
 
 from __future__ import annotations
 
 import itertools
 import operator
-from collections.abc import Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Sequence
+from typing import NamedTuple, cast
 
 import torch
 from torch import Tensor
@@ -15,171 +25,263 @@ from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.placement import Axes, Placement, deciding_axis
 from seqsync.torch._sharded.rules.labels import along, run_on_shards
-from seqsync.torch._sharded.rules.rows import pick
+from seqsync.torch._sharded.rules.rows import pick, view_along
 from seqsync.torch._sharded.tensor import (
-    Sharded,
+    SplitTensor,
     from_local,
     is_split,
     redistribute,
     to_local,
 )
 
-_MERGED_MAX = 1 << 22  # indices of a split axis that has swallowed a wide one
+# A placement stores a rank for each index. A split axis may merge with others if the result has at
+# most this many indices, or grows by at most this factor.
+_MERGED_MAX = 1 << 22
+_GROWTH_MAX = 64
 
 
-def one_axis(call: SplitCall, x: Sharded) -> Sharded:
-    """`x`, split along its tokens alone."""
+def one_axis(call: SplitCall, x: SplitTensor) -> SplitTensor:
+    """Returns `x` split along its tokens alone, which moves data if it has two split axes."""
+    if len(x.axes) == 1:
+        return x
     axis = x.axes[-1]
-    return x if len(x.axes) == 1 else redistribute(x, call, (axis,), call.blocks(x.shape[axis]))
+    return cast(SplitTensor, redistribute(x, call, (axis,), call.blocks(x.shape[axis])))
 
 
-def _expected(op: Op, func: Any = None) -> geometry.Result | None:
+def _expected(op: Op, func: Callable[..., Tensor] | None = None) -> geometry.Result | None:
+    """Describes the result in one process of the operator, or of `func` on its arguments.
+
+    Returns None if the arguments are invalid or the first is not split, so that the rule declines.
+    """
     results = geometry.results(func or op.func, op.args, op.kwargs)
     return results[0] if results and is_split(op.args[0]) else None
 
 
-@rule("detach data real imag conj view_as_real view_as_complex", "view")
-def elementwise_view(op: Op) -> Any:
+def _local_shape(shape: Sequence[int], axes: Axes, placement: Placement) -> list[int]:
+    """Returns the shape of this rank's shard of a tensor with the whole `shape`."""
+    sizes = list(shape)
+    for axis, size in zip(axes, placement.sizes, strict=True):
+        sizes[axis] = size
+    return sizes
+
+
+@rule("detach data real imag conj view_as_real", "view")
+def elementwise_view(op: Op) -> object:
+    """These views mix no axes, so they apply to the shard as it is."""
+    return along(op, [])
+
+
+@rule("view_as_complex", "view")
+def view_as_complex(op: Op) -> object:
+    """The last axis has the real and imaginary parts, and must not be split."""
     x = op.args[0]
-    if op.name != "view_as_complex":
-        return along(op, [])
     labels = [*range(x.ndim - 1), None]
-    return run_on_shards(op, lambda part: op.func(_pairs(part)), [x], [labels], labels)
+    return run_on_shards(op, lambda local: op.func(_aligned_pairs(local)), [x], [labels], labels)
 
 
-def _pairs(x: Tensor) -> Tensor:
-    aligned = x.stride(-1) == 1 and not any(n % 2 for n in (x.storage_offset(), *x.stride()[:-1]))
-    return x if aligned else x.clone(memory_format=torch.contiguous_format)
+def _aligned_pairs(x: Tensor) -> Tensor:
+    """Returns `x`, or a copy if its memory cannot be read as complex numbers."""
+    offsets = x.storage_offset(), *x.stride()[:-1]
+    is_aligned = x.stride(-1) == 1 and all(offset % 2 == 0 for offset in offsets)
+    return x if is_aligned else x.clone(memory_format=torch.contiguous_format)
 
 
 @rule("contiguous", "view")
-def contiguous(op: Op) -> Any:
-    """`dispatch` has returned the tensor itself if one process would."""
+def contiguous(op: Op) -> object:
+    """Always copies, because `dispatch` has returned the tensor itself if one process would."""
     x = op.args[0]
     if _expected(op) is None:
         return NotImplemented
-    kind = op.get(1, "memory_format", torch.contiguous_format)
-    return from_local(op.call, x.local.clone(memory_format=kind), x.axes, x.placement)
+    memory_format = op.get(1, "memory_format", torch.contiguous_format)
+    return from_local(op.call, x.local.clone(memory_format=memory_format), x.axes, x.placement)
 
 
 @rule("transpose swapaxes swapdims permute movedim moveaxis t T mT", "view")
-def reorder(op: Op) -> Any:
+def reorder(op: Op) -> object:
+    """Reorders the axes of the shard, and follows the split axes to their new positions."""
     x = op.args[0]
     if _expected(op) is None:
         return NotImplemented
+    key = op.func, x.ndim, x.axes, repr((op.args[1:], op.kwargs))
+    axes = op.call.memo(key, lambda: _reordered_axes(op, x))
+    local = op.run(x.local)
+    if axes[0] <= axes[-1]:
+        return from_local(op.call, local, axes, x.placement)
+    # Two split axes have swapped. The local rows must again lie along the second, in its order.
+    local = local.transpose(*axes)
+    return pick(op.call, local, axes[::-1], x.placement, "transpose", lambda ids: ids.T)
 
-    def places() -> Axes:  # where the sizes 2 and 3 of a probe go
-        sizes = [2 + x.axes.index(axis) if axis in x.axes else 1 for axis in range(x.ndim)]
-        shape = op.run(torch.empty(sizes, device="meta")).shape
-        return tuple(shape.index(2 + i) for i in range(len(x.axes)))
 
-    axes = op.call.memo((op.func, x.ndim, x.axes, repr((op.args[1:], op.kwargs))), places)
-    local, placement = op.run(x.local), x.placement
-    if axes[0] > axes[-1]:
-        local, axes = local.transpose(*axes), axes[::-1]
-        return pick(op.call, local, axes, placement, "transpose", lambda ids: ids.T)
-    return from_local(op.call, local, axes, placement)
+def _reordered_axes(op: Op, x: SplitTensor) -> Axes:
+    """Returns where the split axes go, from a run on a tensor that marks them by sizes 2 and 3."""
+    markers = dict(zip(x.axes, (2, 3), strict=False))
+    sizes = [markers.get(axis, 1) for axis in range(x.ndim)]
+    shape = op.run(torch.empty(sizes, device="meta")).shape
+    return tuple(shape.index(marker) for marker in markers.values())
+
+
+class _Move(NamedTuple):
+    """A redistribution along the middle axis of a tensor that is viewed as (outer, -1, inner)."""
+
+    outer: int
+    inner: int
+    source: Placement
+    target: Placement
 
 
 class _Reshape(NamedTuple):
+    """How the result of a reshape is split, and the move that must come first, if any."""
+
     axes: Axes
     placement: Placement
-    # If the parts are no slabs of the new axes: the merged shape, and its owner before and after.
-    move: tuple[tuple[int, int], Placement, Placement] | None = None
+    move: _Move | None = None
 
 
 @rule("view reshape flatten unflatten ravel squeeze unsqueeze", "view")
-def reshape(op: Op) -> Any:
-    x, call = op.args[0], op.call
+def reshape(op: Op) -> object:
+    """All of these are a reshape to the shape that they give on the meta device."""
+    x = op.args[0]
+    call = op.call
     if any(isinstance(value, torch.dtype) for value in (*op.args, *op.kwargs.values())):
         return NotImplemented
     expected = _expected(op, Tensor.reshape if op.name == "view" else None)
     if expected is None or x.numel() == 0:
         return NotImplemented
-    shape = expected.shape
-    if len(x.axes) == 2 and _planned(call, x, shape) is None:
+    plan = _cached_plan(call, x, expected.shape)
+    if plan is None and len(x.axes) == 2:
         x = one_axis(call, x)
-    if (plan := _planned(call, x, shape)) is None:
+        plan = _cached_plan(call, x, expected.shape)
+    if plan is None:
         return NotImplemented
+
     local = x.local
     if plan.move:
-        (before, after), source, target = plan.move
-        merged = from_local(call, local.reshape(before, source.count, after), (1,), source)
+        outer, inner, source, target = plan.move
+        merged = from_local(call, local.reshape(outer, source.count, inner), (1,), source)
         local = to_local(merged, (1,), target)
     elif expected.view_of is None and op.name != "view":
+        # One process copies here, so a write to the result must not reach `x`.
         local = local.clone(memory_format=torch.contiguous_format)
-    sizes = list(shape)
-    for axis, size in zip(plan.axes, plan.placement.sizes, strict=True):
-        sizes[axis] = size
+    sizes = _local_shape(expected.shape, plan.axes, plan.placement)
     return from_local(call, local.reshape(sizes), plan.axes, plan.placement)
 
 
-def _planned(call: SplitCall, x: Sharded, shape: torch.Size) -> _Reshape | None:
+def _cached_plan(call: SplitCall, x: SplitTensor, shape: torch.Size) -> _Reshape | None:
     key = "reshape", x.shape, x.axes, x.placement, shape
-    return call.memo(key, lambda: _plan(call, x.shape, x.axes, x.placement, shape))
+    return call.memo(key, lambda: _plan_reshape(call, x, shape))
 
 
-def _plan(
-    call: SplitCall, source: Sequence[int], axes: Axes, placement: Placement, shape: Sequence[int]
-) -> _Reshape | None:
-    old, new = ([1, *itertools.accumulate(sizes, operator.mul)] for sizes in (source, shape))
-    spans = [(new[axis], new[axis + 1]) for axis in range(len(shape))]
-    if placement.total > 1 and all((old[axis], old[axis + 1]) in spans for axis in axes):
-        kept = tuple(spans.index((old[axis], old[axis + 1])) for axis in axes)
-        return _Reshape(kept, placement) if len(set(kept)) == len(kept) else None
-    start, end = old[axes[0]], old[axes[-1] + 1]
-    if end != start * placement.total:  # another axis lies between the two
+def _boundaries(shape: Sequence[int]) -> list[int]:
+    """Returns the products of the leading sizes, such as [1, 2, 6, 24] for the shape (2, 3, 4).
+
+    Axis `i` spans the boundaries `i` and `i + 1`. A reshape does not mix the axes on the two sides
+    of a boundary that both shapes have.
+    """
+    return [1, *itertools.accumulate(shape, operator.mul)]
+
+
+def _plan_reshape(call: SplitCall, x: SplitTensor, shape: torch.Size) -> _Reshape | None:
+    """Returns how to reshape `x` to `shape`, or None if its split does not allow that."""
+    placement = x.placement
+    old = _boundaries(x.shape)
+    new = _boundaries(shape)
+    new_spans = list(itertools.pairwise(new))
+    split_spans = [(old[axis], old[axis + 1]) for axis in x.axes]
+    keeps_split_axes = placement.total > 1 and set(split_spans) <= set(new_spans)
+    if keeps_split_axes:
+        axes = tuple(map(new_spans.index, split_spans))
+        return _Reshape(axes, placement) if len(set(axes)) == len(axes) else None
+
+    start = old[x.axes[0]]
+    end = old[x.axes[-1] + 1]
+    if end != start * placement.total:  # another axis lies between the two split axes
         return None
-    low = max(p for p in old if p <= start and p in new)
-    high = min(p for p in old if p >= end and p in new)
-    group = [a for a, (first, last) in enumerate(spans) if low <= first < last <= high]
-    if not group or high // low > max(_MERGED_MAX, 64 * placement.total):
+
+    # The split axes mix with everything up to the nearest boundaries that both shapes have.
+    common = set(old) & set(new)
+    low = max(boundary for boundary in common if boundary <= start)
+    high = min(boundary for boundary in common if boundary >= end)
+    mixed = [axis for axis, (first, last) in enumerate(new_spans) if low <= first < last <= high]
+    if not mixed or high // low > max(_MERGED_MAX, _GROWTH_MAX * placement.total):
         return None
     ranks = placement.ranks.reshape(1, -1, 1).expand(start // low, -1, high // end)
-    grid = ranks.reshape([shape[axis] for axis in group])
-    if found := deciding_axis(grid):
-        return _Reshape((group[found[0]],), call.placement(found[1], placement.planned))
-    for i in range(len(group) - 1):
-        pairs = grid.flatten(i, i + 1)
-        if (found := deciding_axis(pairs)) and found[0] == i:
-            both = found[1].view(grid.shape[i : i + 2])
-            return _Reshape((group[i], group[i + 1]), call.placement(both, placement.planned))
-    axis = max(group, key=lambda axis: (call.blocks(shape[axis]).balanced, -axis))
-    axis = axis if call.blocks(shape[axis]).balanced else max(group, key=shape.__getitem__)
-    line = call.blocks(shape[axis]).ranks.view([-1 if a == axis else 1 for a in group])
-    flat = call.placement(grid.flatten()), call.placement(line.expand_as(grid).flatten())
-    return _Reshape((axis,), call.blocks(shape[axis]), ((low, old[-1] // high), *flat))
+    ranks = ranks.reshape([shape[axis] for axis in mixed])
+
+    plan = _plan_without_move(call, ranks, mixed, placement.planned)
+    return plan or _plan_with_move(call, ranks, mixed, outer=low, inner=x.numel() // high)
+
+
+def _plan_without_move(
+    call: SplitCall, ranks: Tensor, axes: list[int], planned: bool
+) -> _Reshape | None:
+    """Returns a split along one of the new `axes`, or two adjacent ones, if they decide the rank.
+
+    `ranks` has the present rank of each index along `axes`.
+    """
+    if found := deciding_axis(ranks):
+        deciding, axis_ranks = found
+        return _Reshape((axes[deciding],), call.placement(axis_ranks, planned))
+    for i, pair in enumerate(itertools.pairwise(axes)):
+        found = deciding_axis(ranks.flatten(i, i + 1))
+        if found is None:
+            continue
+        deciding, axis_ranks = found
+        if deciding == i:
+            pair_ranks = axis_ranks.view(ranks.shape[i : i + 2])
+            return _Reshape(pair, call.placement(pair_ranks, planned))
+    return None
+
+
+def _plan_with_move(
+    call: SplitCall, ranks: Tensor, axes: list[int], outer: int, inner: int
+) -> _Reshape:
+    """Returns a split into blocks along the first balanced one of `axes`, or else the longest."""
+    sizes = ranks.shape
+    balanced = [i for i, size in enumerate(sizes) if call.blocks(size).balanced]
+    chosen = balanced[0] if balanced else sizes.index(max(sizes))
+    blocks = call.blocks(sizes[chosen])
+    target_ranks = view_along(blocks.ranks, chosen, ranks.ndim).expand_as(ranks)
+    source = call.placement(ranks.flatten())
+    target = call.placement(target_ranks.flatten())
+    return _Reshape((axes[chosen],), blocks, _Move(outer, inner, source, target))
 
 
 @rule("expand broadcast_to", "view")
-def expand(op: Op) -> Any:
-    x, expected = op.args[0], _expected(op)
+def expand(op: Op) -> object:
+    """Expands the shard, unless a split axis has size 1 and so might be expanded itself."""
+    x = op.args[0]
+    expected = _expected(op)
     if expected is None or 1 in x.placement.shape:
         return NotImplemented
-    sizes = list(expected.shape)
-    axes = tuple(axis + len(sizes) - x.ndim for axis in x.axes)
-    for axis, size in zip(axes, x.placement.sizes, strict=True):
-        sizes[axis] = size
+    added_axes = len(expected.shape) - x.ndim
+    axes = tuple(axis + added_axes for axis in x.axes)
+    sizes = _local_shape(expected.shape, axes, x.placement)
     return from_local(op.call, x.local.expand(sizes), axes, x.placement)
 
 
 @rule("broadcast_tensors", "own")
-def broadcast(op: Op) -> Any:
+def broadcast(op: Op) -> tuple[Tensor, ...]:
+    """Expands the operands one by one, so that they need no common split."""
     shape = torch.broadcast_shapes(*(x.shape for x in op.args))
     return tuple(x if x.shape == shape else x.expand(shape) for x in op.args)
 
 
 @rule("repeat tile", "own")
-def repeat(op: Op) -> Any:
-    x, expected = op.args[0], _expected(op)
+def repeat(op: Op) -> object:
+    """Along a split axis, the copies of a row stay on the rank of that row."""
+    x = op.args[0]
+    expected = _expected(op)
     if expected is None or not expected.shape.numel():
         return NotImplemented
-    x = x[(None,) * (len(expected.shape) - x.ndim)]
+    added_axes = len(expected.shape) - x.ndim
+    x = x[(None,) * added_axes]
     if not is_split(x):
         return NotImplemented
-    times = [new // old for new, old in zip(expected.shape, x.shape, strict=True)]
-    local = x.local.repeat([1 if axis in x.axes else n for axis, n in enumerate(times)])
-    own = tuple(times[axis] for axis in x.axes)
-    if max(own) == 1:
+
+    repeats = [new // old for new, old in zip(expected.shape, x.shape, strict=True)]
+    local = x.local.repeat([1 if axis in x.axes else n for axis, n in enumerate(repeats)])
+    split_repeats = tuple(repeats[axis] for axis in x.axes)
+    if max(split_repeats) == 1:
         return from_local(op.call, local, x.axes, x.placement)
-    return pick(op.call, local, x.axes, x.placement, ("repeat", own), lambda ids: ids.repeat(own))
+    key = "repeat", split_repeats
+    return pick(op.call, local, x.axes, x.placement, key, lambda ids: ids.repeat(split_repeats))
