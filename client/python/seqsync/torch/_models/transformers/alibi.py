@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from seqsync.torch._compat import CALL_METHOD, hooks_of, uncompiled, unrecorded
-from seqsync.torch._models.transformers import patches, sources
+from seqsync.torch._models.transformers import script_code, sources
 from seqsync.torch._models.wrap import follow_class, patched
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
 from seqsync.torch._sharded.masks import MaskInfo
@@ -58,7 +58,7 @@ def _fits_bloom(call: SplitCall, module: Any, valid: Tensor, options: dict[str, 
     dropout = module.attention_dropout
     if type(dropout) is not nn.Dropout or options.get("head_mask") is not None:
         return False
-    if patches.in_forward(module, dropout) or patches.in_functions(build):
+    if script_code.in_forward(module, dropout) or script_code.in_functions(build):
         return False
     if call.has_hooks:  # one on the dropout, on any rank, sees the attention weights
         counts = call.memo(
@@ -75,7 +75,7 @@ def _fits_bloom(call: SplitCall, module: Any, valid: Tensor, options: dict[str, 
 @unrecorded
 def _fits_mpt(call: SplitCall, module: Any, valid: Tensor, options: dict[str, Any]) -> bool:
     bias = full_tensor(options.get("position_bias"))
-    if bias is None or bias.requires_grad or bias.shape[1] != 1 or patches.in_forward(module):
+    if bias is None or bias.requires_grad or bias.shape[1] != 1 or script_code.in_forward(module):
         return False
     distances = torch.arange(1 - bias.shape[2], 1, device=bias.device)
     return torch.equal(bias, bias[..., -2:].diff() * distances)

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from seqsync.torch import _compat
 from seqsync.torch._models.structure import by_name
-from seqsync.torch._models.transformers import patches, sources
+from seqsync.torch._models.transformers import script_code, sources
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.functions import entered
 from seqsync.torch._sharded.masks import Keys
@@ -53,7 +53,7 @@ def kind_of(function: object) -> str | None:
     kind = getattr(function, "__name__", "").removesuffix("_attention_forward")
     if sources.home(function) != f"transformers.integrations.{kind}_attention":
         return None
-    if kind == "flex" and patches.in_functions(function):  # the patch expects a BlockMask
+    if kind == "flex" and script_code.in_functions(function):  # the patch expects a BlockMask
         return None
     return kind if kind in ("sdpa", "flash", "flex") else None
 
@@ -83,7 +83,7 @@ def planned(
 ) -> tuple[Tensor, Tensor | None] | None:
     """The output and the weights. `real` tells the tokens of joined per-rank batches."""
     function = _plain(original)
-    if not isinstance(function, FunctionType) or patches.in_functions(function):
+    if not isinstance(function, FunctionType) or script_code.in_functions(function):
         return None
     if (known := _recognize(kind, function)) is None:
         return None

@@ -10,7 +10,7 @@ from torch import Tensor
 from transformers import masking_utils
 
 from seqsync.torch import _compat
-from seqsync.torch._models.transformers import patches, sources
+from seqsync.torch._models.transformers import script_code, sources
 from seqsync.torch._sharded import masks
 from seqsync.torch._sharded.functions import entered
 from seqsync.torch._sharded.masks import Keys
@@ -78,14 +78,14 @@ def is_known(kind: str, builder: object) -> bool:
     """Whether `builder` is the library's own for this kind of attention, unchanged."""
     name = _name(sources.undecorated(builder))  # such as sdpa_mask_older_torch
     is_own = name.startswith((f"{kind}_mask", f"{kind}_attention_mask"))
-    return is_own and not patches.in_functions(builder)
+    return is_own and not script_code.in_functions(builder)
 
 
 def _terms(predicate: object) -> set[str]:
     """The names of the functions that `predicate` combines. Each of the script's is ""."""
     names = {_name(predicate)}
     if isinstance(predicate, FunctionType) and _name(predicate):
-        for inner in filter(callable, patches.closure_of(predicate)):
+        for inner in filter(callable, script_code.closure_of(predicate)):
             names |= _terms(inner)
     return names
 

@@ -21,7 +21,7 @@ from seqsync.torch import _compat
 from seqsync.torch._core import streams
 from seqsync.torch._models.family import Hints
 from seqsync.torch._models.structure import Inputs, map_tensors, tensors_of
-from seqsync.torch._models.transformers import patches
+from seqsync.torch._models.transformers import script_code
 from seqsync.torch._models.wrap import Wrapping
 from seqsync.torch._sharded.call import NeedsPadding, SplitCall
 from seqsync.torch._sharded.tensor import (
@@ -89,7 +89,7 @@ def run(
 
 def _for_caller(call: SplitCall, hints: Hints, outputs: object) -> object:
     """A script's wrapper may write to the logits, so it gets them with zeros in the gaps."""
-    if hints.samples or not hints.is_part or not patches.in_model(call.context.module):
+    if hints.samples or not hints.is_part or not script_code.in_model(call.context.module):
         return outputs
 
     def fill(_: str, x: Tensor) -> Tensor:
@@ -119,7 +119,7 @@ def _choose(call: SplitCall, model: nn.Module, inputs: Inputs, hints: Hints) -> 
     history = _histories.setdefault(model, _History())
     if _kind(model, inputs) in history.readers:
         treatment = Treatment.READ
-    elif code := patches.in_model(outer) or patches.in_functions(*inputs.values()):
+    elif code := script_code.in_model(outer) or script_code.in_functions(*inputs.values()):
         treatment = Treatment.COMPUTE
         if share - added >= _MUCH_PADDING and not history.has_warned:
             history.has_warned = True

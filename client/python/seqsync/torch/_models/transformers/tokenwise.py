@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.torch import _compat
-from seqsync.torch._models.transformers import patches, sources
+from seqsync.torch._models.transformers import script_code, sources
 from seqsync.torch._models.wrap import Wrapping, wrap
 from seqsync.torch._sharded import foreign
 from seqsync.torch._sharded.call import is_bypassed, running
@@ -49,7 +49,7 @@ def _is_unchanged(module: nn.Module) -> bool:
     functions = (value for name, value in vars(module).items() if name != "forward")
     if any(callable(each) and each not in _ACTIVATIONS for each in functions):
         return False
-    return not patches.in_forward(module, *children)
+    return not script_code.in_forward(module, *children)
 
 
 def _on_parts(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Wrapping:
