@@ -10,17 +10,14 @@ import inspect
 import weakref
 from typing import Any
 
-import torch
 from torch import Tensor, nn
-from torch.nn import functional as F
 from transformers.utils import ModelOutput
 
-from seqsync.errors import Error, UnsupportedError, warn
-from seqsync.torch._core.inputs import concatenate
+from seqsync.errors import UnsupportedError, warn
 from seqsync.torch._models.family import Family, Hints, Samples
 from seqsync.torch._models.structure import Inputs, by_name
-from seqsync.torch._models.transformers import alibi, padding, tokenwise
-from seqsync.torch._models.transformers.scope import IGNORE, ModelScope, Pass
+from seqsync.torch._models.transformers import alibi, batches, padding, tokenwise
+from seqsync.torch._models.transformers.scope import ModelScope, Pass
 from seqsync.torch._models.wrap import Wrapping, wrap
 from seqsync.torch._sharded.call import is_bypassed, running
 from seqsync.torch._sharded.functions import entered, wrap_whole
@@ -28,8 +25,6 @@ from seqsync.torch._sharded.tensor import full_tensor, redistribute
 from seqsync.torch._transport.group import Group
 
 CACHES = "cache", "past_key_values"
-FLASH_ARGUMENTS = "cu_seq_lens_q", "cu_seq_lens_k", "max_length_q", "max_length_k"
-_PER_IMAGE = "pixel_values", "image_grid_thw", "video_grid_thw", "image_sizes"
 
 
 _warned_of_cache: weakref.WeakSet[nn.Module] = weakref.WeakSet()
@@ -75,40 +70,7 @@ class Transformers(Family):
         return None if inputs.get("encoder_outputs") is None else "it gets encoder_outputs"
 
     def join(self, group: Group, model: Any, inputs: Inputs) -> tuple[Inputs, Samples]:
-        main = _main(model, inputs)
-        counts, tokens = map(list, zip(*group.numbers(*main.shape[:2]), strict=True))
-        is_text = any(inputs.get(name) is not None for name in ("input_ids", "inputs_embeds"))
-        pads = is_text and min(tokens) < max(tokens)
-        inputs = {k: None if k in FLASH_ARGUMENTS else x for k, x in inputs.items()}
-        if pads and inputs.get("attention_mask") is None and inputs.get("position_ids") is None:
-            inputs["attention_mask"] = main.new_ones(main.shape[:2], dtype=torch.int64)
-        has_axes = getattr(inputs.get("position_ids"), "ndim", 0) == 3  # [axes, samples, tokens]
-        if has_axes:
-            inputs["position_ids"] = inputs["position_ids"].permute(1, 2, 0)
-        pad_token = getattr(model.config, "pad_token_id", None) or 0
-        fills = {"input_ids": pad_token, "labels": IGNORE, "shift_labels": IGNORE}
-        names = []
-        for name, x in inputs.items():
-            if isinstance(x, Tensor) and name.startswith(_PER_IMAGE):
-                names.append(name)
-            elif isinstance(x, Tensor) and x.dim() > 0 and name != "logits_to_keep":
-                x = x.expand(len(main), *x.shape[1:]) if len(x) == 1 else x
-                if pads and x.shape[:2] == main.shape[:2]:
-                    widths = (0, 0) * (x.dim() - 2) + (0, max(tokens) - x.shape[1])
-                    x = F.pad(x, widths, value=fills.get(name, 0))
-                if len(x) == len(main):
-                    names.append(name)
-                    inputs[name] = x
-        if pads and inputs.get("logits_to_keep", 0) != 0:
-            raise UnsupportedError("logits_to_keep needs one sequence length on all ranks; pad")
-        pools = type(model).__name__.endswith("SequenceClassification")
-        if pads and pools and inputs.get("input_ids") is None:
-            raise UnsupportedError("a classifier needs inputs_embeds of one length on all ranks")
-        inputs = concatenate(group, inputs, names)
-        if has_axes:
-            inputs["position_ids"] = inputs["position_ids"].permute(2, 0, 1).contiguous()
-        inputs = {name: x for name, x in inputs.items() if name not in FLASH_ARGUMENTS}
-        return inputs, Samples(counts, tokens if pads else None)
+        return batches.join(group, model, inputs)
 
     def forward(
         self, model: Any, args: tuple[Any, ...], kwargs: dict[str, Any], hints: Hints
@@ -153,13 +115,6 @@ class Transformers(Family):
 
 
 TRANSFORMERS = Transformers()
-
-
-def _main(model: Any, inputs: Inputs) -> Tensor:
-    for name in (model.main_input_name, "input_ids", "inputs_embeds", *inputs):
-        if isinstance(x := inputs.get(name), Tensor) and x.dim() > 1:
-            return x
-    raise Error("the model's inputs need the shape [batch, tokens, ...]")
 
 
 def _warn_of_cache(model: nn.Module, shared: Pass, positions: Tensor | None) -> None:
