@@ -1,6 +1,13 @@
 """The attention modules of BLOOM and MPT, which use ALiBi and not the AttentionInterface.
 
-Each function replaces a module's forward in a split call, or returns None if it cannot.
+They compute their tokens-by-tokens scores inline, so there is no attention function to replace.
+In a split call, `forward` stands for the whole method:
+
+    qkv = module.query_key_value(hidden)
+    output = attend(query, key, value, alibi_slopes=slopes)    # in place of scores + bias
+    return residual + module.dense(output)
+
+The module's method runs instead if its code or its bias is not the library's.
 """
 
 from __future__ import annotations
@@ -8,84 +15,124 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
 from seqsync.torch._compat import CALL_METHOD, hooks_of, uncompiled, unrecorded
+from seqsync.torch._models.structure import Inputs
 from seqsync.torch._models.transformers import script_code, sources
+from seqsync.torch._models.transformers.scope import ModelScope
 from seqsync.torch._models.wrap import follow_class, patched
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
-from seqsync.torch._sharded.masks import MaskInfo
+from seqsync.torch._sharded.masks import Keys, MaskInfo
 from seqsync.torch._sharded.rules.attention import attend
 from seqsync.torch._sharded.tensor import full_tensor
 
+if TYPE_CHECKING:
+    from transformers.models.bloom.modeling_bloom import BloomAttention
+    from transformers.models.mpt.modeling_mpt import MptAttention
 
-def _bloom(attend: Any, module: Any, qkv: Tensor, residual: Tensor, **_: Any) -> Any:
-    source, heads = sys.modules[type(module).__module__], module.num_heads
-    out = attend(
+_Attend = Callable[..., Tensor | None]  # `attend`, bound to a call and to the keys
+_Result = tuple[Tensor, None]  # the output, and no attention weights
+
+
+def _merge_heads(output: Tensor) -> Tensor:
+    return output.transpose(1, 2).flatten(2)
+
+
+def _bloom_bias_builder(module: BloomAttention) -> Callable[..., Tensor]:
+    """Returns the present `build_alibi_tensor`, which the script may have patched."""
+    builder: Callable[..., Tensor] = sys.modules[type(module).__module__].build_alibi_tensor
+    return builder
+
+
+def _bloom(
+    attend: _Attend, module: BloomAttention, qkv: Tensor, residual: Tensor, **_: object
+) -> _Result | None:
+    heads = module.num_heads
+    build_bias = _bloom_bias_builder(module)
+    output = attend(
         *qkv.unflatten(2, (heads, 3, -1)).transpose(1, 2).unbind(3),
         scale=module.inv_norm_factor,
         dropout=module.attention_dropout.p if module.training else 0,
-        alibi_slopes=source.build_alibi_tensor(torch.ones(1, 2), heads, torch.float32)[:, 0, 1],
+        # The bias at position 1 is the slope.
+        alibi_slopes=build_bias(torch.ones(1, 2), heads, torch.float32)[:, 0, 1],
     )
-    if out is None:
+    if output is None:
         return None
     if module.pretraining_tp > 1 and module.slow_but_exact:  # which leaves out the bias
-        out = F.linear(out.transpose(1, 2).flatten(2), module.dense.weight)
+        output = F.linear(_merge_heads(output), module.dense.weight)
     else:
-        out = module.dense(out.transpose(1, 2).flatten(2))
-    return residual + F.dropout(out, module.hidden_dropout, module.training), None
+        output = cast(Tensor, module.dense(_merge_heads(output)))
+    return residual + F.dropout(output, module.hidden_dropout, module.training), None
 
 
-def _mpt(attend: Any, module: Any, qkv: Tensor, *, position_bias: Tensor, **_: Any) -> Any:
+def _mpt(
+    attend: _Attend, module: MptAttention, qkv: Tensor, *, position_bias: Tensor, **_: object
+) -> _Result | None:
     if module.clip_qkv:
         qkv = qkv.clamp(-module.clip_qkv, module.clip_qkv)
-    out = attend(
+    output = attend(
         *qkv.unflatten(2, (3, module.n_heads, -1)).permute(2, 0, 3, 1, 4),
         scale=module.softmax_scale,
         dropout=module.attn_dropout_p if module.training else 0,
+        # The biases of neighbouring positions differ by the slope.
         alibi_slopes=position_bias[:, 0, -2:].diff()[:, 0].expand(module.n_heads),
     )
-    return None if out is None else (module.out_proj(out.transpose(1, 2).flatten(2)), None)
+    if output is None:
+        return None
+    return module.out_proj(_merge_heads(output)), None
 
 
 @unrecorded
-def _fits_bloom(call: SplitCall, module: Any, valid: Tensor, options: dict[str, Any]) -> bool:
-    build = sys.modules[type(module).__module__].build_alibi_tensor
+def _fits_bloom(call: SplitCall, module: BloomAttention, valid: Tensor, options: Inputs) -> bool:
+    """Returns whether the code and the bias are BLOOM's, and nothing else sees the weights."""
+    build_bias = _bloom_bias_builder(module)
     dropout = module.attention_dropout
     if type(dropout) is not nn.Dropout or options.get("head_mask") is not None:
         return False
-    if script_code.in_forward(module, dropout) or script_code.in_functions(build):
+    if script_code.in_forward(call, module, dropout):
         return False
-    if call.has_hooks:  # one on the dropout, on any rank, sees the attention weights
-        counts = call.memo(
-            ("hooks", id(dropout)), lambda: call.group.numbers(len(hooks_of(dropout)))
-        )
-        if any(count for (count,) in counts):
-            return False
+    if script_code.in_shared_functions(call, build_bias):
+        return False
+    if call.has_hooks and _is_hooked_on_any_rank(call, dropout):  # it sees the attention weights
+        return False
     bias = full_tensor(options.get("alibi"))
     if bias is None or bias.requires_grad:
         return False
-    return torch.equal(bias, build(valid.to(bias.device).long(), module.num_heads, bias.dtype))
+    expected = build_bias(valid.to(bias.device).long(), module.num_heads, bias.dtype)
+    return torch.equal(bias, expected)
+
+
+def _is_hooked_on_any_rank(call: SplitCall, module: nn.Module) -> bool:
+    """Returns the same answer on all ranks. Collective, once for each call and module."""
+    counts = call.memo(("hooks", id(module)), lambda: call.group.numbers(len(hooks_of(module))))
+    return any(count for (count,) in counts)
 
 
 @unrecorded
-def _fits_mpt(call: SplitCall, module: Any, valid: Tensor, options: dict[str, Any]) -> bool:
+def _fits_mpt(call: SplitCall, module: MptAttention, valid: Tensor, options: Inputs) -> bool:
+    """Returns whether the code is MPT's, and the bias is a fixed slope times the distance."""
     bias = full_tensor(options.get("position_bias"))
-    if bias is None or bias.requires_grad or bias.shape[1] != 1 or script_code.in_forward(module):
+    if bias is None or bias.requires_grad or bias.shape[1] != 1:
+        return False
+    if script_code.in_forward(call, module):
         return False
     distances = torch.arange(1 - bias.shape[2], 1, device=bias.device)
-    return torch.equal(bias, bias[..., -2:].diff() * distances)
+    slopes = bias[..., -2:].diff()
+    return torch.equal(bias, slopes * distances)
 
 
 class _Replacement(NamedTuple):
+    """How planned attention replaces the forward method of one class."""
+
     model: str
     projection: str  # the child that computes queries, keys and values
     fits: Callable[..., bool]  # whether the module's code and its bias are the library's
-    forward: Callable[..., Any]  # from the result of the projection on
+    forward: Callable[..., _Result | None]  # what follows the projection; None if it has no plan
 
 
 _BLOOM = _Replacement("bloom", "query_key_value", _fits_bloom, _bloom)
@@ -96,35 +143,35 @@ _REPLACEMENTS = {
 }
 
 
-def forward_of(module: nn.Module) -> _Replacement | None:
-    """The replacement for the forward of `module`, or None."""
+def replacement_for(module: nn.Module) -> _Replacement | None:
+    """Returns the replacement for the forward method of `module`, if there is one."""
     return _REPLACEMENTS.get(f"{type(module).__module__}.{type(module).__name__}")
 
 
 def prepare(module: nn.Module) -> None:
-    if forward_of(module) and "forward" not in vars(module):
+    """Installs `forward` on such a module, unless its method is already replaced."""
+    if replacement_for(module) and "forward" not in vars(module):
         follow_class(module)
         module.forward = functools.partial(forward, module, module.forward)
 
 
 @uncompiled
-def forward(module: nn.Module, original: Any, /, *args: Any, **kwargs: Any) -> Any:
-    call, mask_info = running.call, getattr(kwargs.get("attention_mask"), "mask_info", None)
-    shared = getattr(running.scope, "shared", None)
-    if not (call and shared and args and isinstance(mask_info, MaskInfo)) or shared.needs_weights:
+def forward(
+    module: nn.Module, original: Callable[..., object], /, *args: object, **kwargs: object
+) -> object:
+    """Runs `module` with planned attention, or else `original`. Pickled models name this."""
+    call = running.call
+    if call is None or not args:
         return original(*args, **kwargs)
-    keys = None if is_bypassed() else mask_info.keys()
-    # The models count padding between tokens as distance in their own ways.
-    if not (keys and call.memo(("one range", keys), lambda: _is_one_range(keys.valid))):
+    keys = _keys(call, kwargs.get("attention_mask"))
+    replacement = replacement_for(module)
+    if keys is None or replacement is None:
         return original(*args, **kwargs)
-    kind = type(module)
-    replacement = forward_of(module)
-    if not (
-        replacement
-        and sources.is_copy(kind.forward, replacement.model, f"{kind.__name__}.forward")
-        and replacement.fits(call, module, keys.valid, kwargs)
-    ):
+    cls = type(module)
+    has_known_source = sources.is_copy(cls.forward, replacement.model, f"{cls.__name__}.forward")
+    if not has_known_source or not replacement.fits(call, module, keys.valid, kwargs):
         return original(*args, **kwargs)
+
     hidden, *others = args
     projection = getattr(module, replacement.projection)
     qkv = projection(hidden)
@@ -135,5 +182,24 @@ def forward(module: nn.Module, original: Any, /, *args: Any, **kwargs: Any) -> A
         return original(*args, **kwargs)
 
 
+def _keys(call: SplitCall, mask: object) -> Keys | None:
+    """Returns the keys of each query, if the running model and its mask allow planning."""
+    scope = running.scope
+    if not isinstance(scope, ModelScope) or scope.shared.needs_weights:
+        return None
+    mask_info = getattr(mask, "mask_info", None)
+    if not isinstance(mask_info, MaskInfo) or is_bypassed():
+        return None
+    keys = mask_info.keys()
+    if keys is None:
+        return None
+    # The models count padding between tokens as distance in their own ways.
+    if not call.memo(("one range", keys), lambda: _is_one_range(keys.valid)):
+        return None
+    return keys
+
+
 def _is_one_range(valid: Tensor) -> bool:
-    return bool((F.pad(valid.int(), (1, 1)).diff().abs().sum(1) <= 2).all())
+    """Returns whether the samples have padding only at their ends."""
+    edges = F.pad(valid.int(), (1, 1)).diff().abs().sum(1)
+    return bool((edges <= 2).all())

@@ -1,4 +1,12 @@
-"""Plans the attention functions of transformers. Any other call runs the function itself."""
+"""Plans the attention functions of transformers. Any other call runs the function itself.
+
+A model calls a function of one of four kinds ("eager", "sdpa", "flash" or "flex") like this:
+
+    output, weights = function(module, query, key, value, mask, scaling=0.125, softcap=50.0)
+
+`planned` gives the same result from sharded tensors. It applies only if the function has the
+library's source, and if planned attention supports each given option that this source reads.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +18,7 @@ from types import FunctionType
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from seqsync.torch import _compat
 from seqsync.torch._models.structure import by_name
@@ -21,27 +29,43 @@ from seqsync.torch._sharded.masks import Keys
 from seqsync.torch._sharded.rules.attention import attend, can_plan, keys_of
 from seqsync.torch._sharded.tensor import defer, full_tensor
 
+Result = tuple[Tensor, Tensor | None]  # the output and the attention weights
+Function = Callable[..., Result]
+_Options = dict[str, Any]
+_OriginalTokens = Callable[[tuple[int, int]], Tensor]  # see `Pass.original_tokens`
+
 # transformers copies the eager function of these models to most others.
-_EAGER = "llama gemma2 gpt_oss whisper gpt_neox opt".split()
-_EAGER += ["gpt2"] * _compat.has_version("transformers", "5.0")
-_SERVED = {"scaling", "dropout", "is_causal", "module"}
-_SERVED_BY_KIND = {
+_EAGER_MODELS = ["llama", "gemma2", "gpt_oss", "whisper", "gpt_neox", "opt"]
+if _compat.has_version("transformers", "5.0"):
+    _EAGER_MODELS.append("gpt2")
+
+_OPERANDS = "query", "key", "value", "attention_mask"
+_SUPPORTED = {"scaling", "dropout", "is_causal", "module"}
+_SUPPORTED_BY_KIND = {
     "flex": {"s_aux"},
-    "flash": {"s_aux", "sliding_window", "position_ids", "deterministic"}
-    | {"cu_seq_lens_q", "cu_seq_lens_k", "max_length_q", "max_length_k"},
+    "flash": {
+        "s_aux",
+        "sliding_window",
+        "position_ids",
+        "deterministic",
+        "cu_seq_lens_q",
+        "cu_seq_lens_k",
+        "max_length_q",
+        "max_length_k",
+    },
 }
 
 
 class _Known(NamedTuple):
     """An attention function of transformers that planned attention can replace."""
 
-    parameters: frozenset[str]
-    unserved: frozenset[str]  # the options that its source names and planned attention lacks
-    has_sinks: bool
+    unsupported: frozenset[str]  # the options that its source names and planned attention lacks
+    has_softcap: bool
+    has_sinks: bool  # which it reads from the module
 
 
-def _plain(function: object) -> object:
-    """transformers binds the kernel of FlashAttention with a partial."""
+def _unwrapped(function: object) -> object:
+    """Returns `function` without decorators, and without the partial that binds a flash kernel."""
     if isinstance(function, functools.partial) and not function.args:
         if function.keywords.keys() <= {"implementation"}:
             function = function.func
@@ -49,7 +73,8 @@ def _plain(function: object) -> object:
 
 
 def kind_of(function: object) -> str | None:
-    function = _plain(function)
+    """Returns "sdpa", "flash" or "flex" for these functions of transformers, and else None."""
+    function = _unwrapped(function)
     kind = getattr(function, "__name__", "").removesuffix("_attention_forward")
     if sources.home(function) != f"transformers.integrations.{kind}_attention":
         return None
@@ -58,118 +83,199 @@ def kind_of(function: object) -> str | None:
     return kind if kind in ("sdpa", "flash", "flex") else None
 
 
+def _eager_model(function: FunctionType) -> str | None:
+    """Returns the model from which transformers has copied this eager function, if it is known."""
+    for model in _EAGER_MODELS:
+        if sources.is_copy(function, model, "eager_attention_forward"):
+            return model
+    return None
+
+
 @functools.lru_cache(64)
 def _recognize(kind: str, function: FunctionType) -> _Known | None:
+    """Returns what the source of `function` reads, or None if that source is unknown."""
     model = None
     if kind == "eager":
-        copied = (x for x in _EAGER if sources.is_copy(function, x, "eager_attention_forward"))
-        if (model := next(copied, None)) is None:
+        model = _eager_model(function)
+        if model is None:
             return None
-    if (definition := sources.definition_of(function)) is None:
+    definition = sources.definition_of(function)
+    if definition is None:
         return None
     parameters = frozenset(inspect.signature(function).parameters)
-    served = _SERVED | _SERVED_BY_KIND.get(kind, set()) | (parameters & {"softcap"})
-    return _Known(parameters, (parameters | definition.strings) - served, model == "gpt_oss")
+    named = parameters | definition.strings  # as in kwargs.get("head_mask")
+    supported = _SUPPORTED | _SUPPORTED_BY_KIND.get(kind, set())
+    has_softcap = "softcap" in parameters
+    if has_softcap:
+        supported.add("softcap")
+    return _Known(named - supported, has_softcap, has_sinks=model == "gpt_oss")
+
+
+class _Arguments(NamedTuple):
+    """The arguments of an attention function. Operands are [samples, heads, tokens, head_dim]."""
+
+    query: Tensor
+    key: Tensor
+    value: Tensor
+    mask: Tensor | None
+    is_causal: bool
+    options: _Options  # all others, unless they are None or False
+
+
+def _bind(
+    function: Function, module: nn.Module, args: tuple[Any, ...], kwargs: _Options
+) -> _Arguments:
+    """Returns the arguments by name. The usual call needs no look at the signature."""
+    is_usual = len(args) == len(_OPERANDS)
+    given = kwargs if is_usual else by_name(function, (module, *args), kwargs)
+    options = {name: x for name, x in given.items() if x is not None and x is not False}
+    if not is_usual:
+        args = tuple(options.pop(name, None) for name in _OPERANDS)
+    query, key, value, mask = args
+    is_causal = given.get("is_causal")
+    if is_causal is None:
+        is_causal = getattr(module, "is_causal", True)
+    return _Arguments(query, key, value, mask, bool(is_causal), options)
 
 
 def planned(
     call: SplitCall,
     kind: str,
-    original: Any,
-    module: Any,
+    original: Function,
+    module: nn.Module,
     args: tuple[Any, ...],
-    kwargs: dict[str, Any],
-    real: Callable[[tuple[int, int]], Tensor] | None,
-) -> tuple[Tensor, Tensor | None] | None:
-    """The output and the weights. `real` tells the tokens of joined per-rank batches."""
-    function = _plain(original)
-    if not isinstance(function, FunctionType) or script_code.in_functions(function):
+    kwargs: _Options,
+    original_tokens: _OriginalTokens | None,
+) -> Result | None:
+    """Returns the result of `original` from planned attention, or None if that does not apply.
+
+    `original_tokens` is given if the batch was joined from per-rank batches.
+    """
+    function = _unwrapped(original)
+    if not isinstance(function, FunctionType) or script_code.in_shared_functions(call, function):
         return None
-    if (known := _recognize(kind, function)) is None:
+    known = _recognize(kind, function)
+    if known is None:
         return None
-    given = kwargs if len(args) == 4 else by_name(original, (module, *args), kwargs)
-    options = {name: x for name, x in given.items() if x is not None and x is not False}
-    names = "query", "key", "value", "attention_mask"
-    q, k, v, mask = args if len(args) == 4 else (options.pop(name, None) for name in names)
-    if options.keys() & known.unserved or not can_plan(q, k, v):
+    arguments = _bind(original, module, args, kwargs)
+    operands = (arguments.query, arguments.key, arguments.value)
+    if arguments.options.keys() & known.unsupported or not can_plan(*operands):
         return None
-    causal = given.get("is_causal")
-    causal = getattr(module, "is_causal", True) if causal is None else causal
-    sinks = options.get("s_aux") if kind in ("flash", "flex") else None
-    if kind == "flash":
-        keys = _flash_keys(call, mask, q.shape[0], q.shape[2], causal, options, real)
-    else:
-        keys = keys_of(call, mask, q.shape[2], kind == "sdpa" and mask is None and bool(causal))
-    # A query without keys puts all its weight on the sink.
+
+    keys = _keys(call, kind, arguments, original_tokens)
     if keys and known.has_sinks and math.isinf(keys.margin):
+        # A query without keys puts all its weight on the sink, and so gives zeros.
         keys = call.memo(("sinks", keys), functools.partial(Keys, keys.low, keys.high, keys.valid))
-    dropout = options.get("dropout", 0) if module.training or kind != "eager" else 0
-    out = attend(
-        call,
-        q,
-        k,
-        v,
-        keys,
-        scale=options.get("scaling"),
-        dropout=dropout,
-        softcap=options.get("softcap") if "softcap" in known.parameters else None,
-        sinks=module.sinks if known.has_sinks else sinks,
-    )
-    if out is None:
+    options = _planned_options(kind, known, module, arguments.options)
+    output = attend(call, *operands, keys, **options)
+    if output is None:
         return None
+
+    def compute_weights() -> Tensor:
+        whole = [full_tensor(x) for x in args]
+        with entered(None):
+            _, weights = original(module, *whole, **kwargs)
+        assert weights is not None
+        return weights
+
     weights = None
-    if kind == "eager" and not dropout:  # only a hook is likely to read them
+    if kind == "eager" and not options["dropout"]:  # only a hook is likely to read them
+        samples, heads, tokens, _ = arguments.query.shape
+        template = arguments.query.new_empty(0)
+        weights = defer(call, template, (samples, heads, tokens, tokens), compute_weights)
+    return output.transpose(1, 2), weights
 
-        def compute() -> Tensor:
-            whole = [full_tensor(x) for x in args]
-            with entered(None):
-                result: Tensor = original(module, *whole, **kwargs)[1]
-            return result
 
-        weights = defer(call, q.new_empty(0), (*q.shape[:3], q.shape[2]), compute)
-    return out.transpose(1, 2), weights
+def _planned_options(kind: str, known: _Known, module: nn.Module, options: _Options) -> _Options:
+    """Translates the options of transformers to those of `attend`."""
+    dropout = options.get("dropout", 0)
+    if kind == "eager" and not module.training:  # the other kinds leave this to their caller
+        dropout = 0
+    sinks = None
+    if known.has_sinks:
+        sinks = module.sinks
+    elif kind in ("flash", "flex"):
+        sinks = options.get("s_aux")
+    return {
+        "scale": options.get("scaling"),
+        "dropout": dropout,
+        "softcap": options.get("softcap") if known.has_softcap else None,
+        "sinks": sinks,
+    }
+
+
+def _keys(
+    call: SplitCall, kind: str, arguments: _Arguments, original_tokens: _OriginalTokens | None
+) -> Keys | None:
+    """Returns the keys that each query sees, or None if they are not known as ranges."""
+    if kind == "flash":
+        return _flash_keys(call, arguments, original_tokens)
+    _, _, tokens, _ = arguments.query.shape
+    # Eager and flex attention are causal only through their mask.
+    is_causal = kind == "sdpa" and arguments.mask is None and arguments.is_causal
+    return keys_of(call, arguments.mask, tokens, is_causal)
 
 
 @_compat.unrecorded
 @torch.inference_mode(False)
 def _flash_keys(
-    call: SplitCall,
-    mask: Tensor | None,
-    samples: int,
-    tokens: int,
-    causal: bool,
-    options: dict[str, Any],
-    real: Callable[[tuple[int, int]], Tensor] | None,
+    call: SplitCall, arguments: _Arguments, original_tokens: _OriginalTokens | None
 ) -> Keys | None:
-    """FlashAttention gets padding, documents and the window as separate arguments."""
-    bounds, positions = options.get("cu_seq_lens_q"), options.get("position_ids")
+    """Returns the keys of FlashAttention, which gets padding, documents and window separately."""
+    samples, _, tokens, _ = arguments.query.shape
+    padding = arguments.mask
+    options = arguments.options
     window = options.get("sliding_window", tokens)
-    if mask is not None and mask.shape != (samples, tokens):
+    if padding is not None and padding.shape != (samples, tokens):
         return None
 
     def describe() -> Keys | None:
         token = torch.arange(tokens, device="cpu").expand(samples, -1)
-        valid, starts = real((samples, tokens)) if real else token >= 0, token == 0
-        if mask is not None:
-            valid = valid & full_tensor(mask).bool().cpu()
-        elif bounds is not None:
-            if not torch.equal(bounds, options.get("cu_seq_lens_k", bounds)):
-                return None
-            starts = starts | torch.isin(
-                token + tokens * torch.arange(samples, device="cpu")[:, None], bounds.cpu()
-            )
-        elif (
-            positions is not None
-            and positions.shape == (samples, tokens)
-            and (samples == 1 or real)
-        ):
-            starts = starts | (positions == positions.min()).cpu()
-        ends = starts.roll(-1, 1)
-        low = token.where(starts, 0).cummax(1).values.maximum(token - window + 1)
-        last = token.where(ends, tokens).flip(1).cummin(1).values.flip(1)
-        high = (token if causal else last.minimum(token + window - 1)) + 1
-        return Keys(low, high.where(valid, low), valid)
+        valid = original_tokens((samples, tokens)) if original_tokens else token >= 0
+        if padding is not None:  # transformers then ignores documents
+            valid = valid & full_tensor(padding).bool().cpu()
+            return _keys_in_documents(token, token == 0, valid, window, arguments.is_causal)
+        is_start = _flash_starts(token, options, is_joined=original_tokens is not None)
+        if is_start is None:
+            return None
+        return _keys_in_documents(token, is_start, valid, window, arguments.is_causal)
 
     # The tensors stay alive with the result, and so keep their ids.
-    key = "flash", samples, tokens, causal, window, *map(id, (mask, bounds, positions))
-    return call.memo(key, lambda: (describe(), mask, bounds, positions))[0]
+    tensors = (padding, options.get("cu_seq_lens_q"), options.get("position_ids"))
+    memo_key = ("flash", samples, tokens, arguments.is_causal, window, *map(id, tensors))
+    keys, _ = call.memo(memo_key, lambda: (describe(), tensors))
+    return keys
+
+
+def _flash_starts(token: Tensor, options: _Options, is_joined: bool) -> Tensor | None:
+    """Returns a mask of the documents' first tokens, or None if queries and keys differ in them."""
+    samples, tokens = token.shape
+    is_start = token == 0
+    bounds = options.get("cu_seq_lens_q")
+    if bounds is not None:
+        if "cu_seq_lens_k" in options and not torch.equal(bounds, options["cu_seq_lens_k"]):
+            return None
+        flat_index = token + tokens * torch.arange(samples, device="cpu")[:, None]
+        return is_start | torch.isin(flat_index, bounds.cpu())
+
+    positions: Tensor | None = options.get("position_ids")
+    may_be_packed = samples == 1 or is_joined  # transformers packs batches of one row only
+    if may_be_packed and positions is not None and positions.shape == token.shape:
+        return is_start | (positions == positions.min()).cpu()
+    return is_start
+
+
+def _keys_in_documents(
+    token: Tensor, is_start: Tensor, valid: Tensor, window: int, is_causal: bool
+) -> Keys:
+    """Returns the keys within each token's document and window. Padded queries see none."""
+    _, tokens = token.shape
+    document_start = token.where(is_start, 0).cummax(1).values
+    low = document_start.maximum(token - window + 1)
+    if is_causal:
+        high = token + 1
+    else:
+        is_last = is_start.roll(-1, 1)
+        document_last = token.where(is_last, tokens).flip(1).cummin(1).values.flip(1)
+        high = document_last.minimum(token + window - 1) + 1
+    return Keys(low, high.where(valid, low), valid)

@@ -1,16 +1,27 @@
 """What the sharded tensor cannot know of a transformers model: its padding, masks and batches.
 
-The first layer of a stack takes its tokens in the layout that the daemon has planned, without the
-padding that the call skips.
+Operators alone would build a tokens-by-tokens mask and compute all padding. So a call goes through
+these steps:
+
+    Transformers.forward    turns the default KV cache off
+      padding.run           decides which padding to skip
+        ModelScope          describes the masks, and plans attention
+          _rotary           shards the positions
+          _layer            shards the hidden states as the daemon has planned
+
+A stack is the `nn.ModuleList` of a model's layers. Pickled models name `_layer`, `_rotary` and
+`NoCache`, so these must stay importable from here.
 """
 
 from __future__ import annotations
 
 import inspect
 import weakref
-from typing import Any
+from typing import Any, NoReturn
 
+import torch
 from torch import Tensor, nn
+from transformers import PreTrainedModel
 from transformers.utils import ModelOutput
 
 from seqsync.errors import UnsupportedError, warn
@@ -19,24 +30,23 @@ from seqsync.torch._models.structure import Inputs, by_name
 from seqsync.torch._models.transformers import alibi, batches, padding, tokenwise
 from seqsync.torch._models.transformers.scope import ModelScope, Pass
 from seqsync.torch._models.wrap import Wrapping, wrap
-from seqsync.torch._sharded.call import is_bypassed, running
+from seqsync.torch._sharded.call import Scope, SplitCall, is_bypassed, running
 from seqsync.torch._sharded.functions import entered, wrap_whole
 from seqsync.torch._sharded.tensor import full_tensor, redistribute
 from seqsync.torch._transport.group import Group
 
 CACHES = "cache", "past_key_values"
 
-
 _warned_of_cache: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 
 
 class NoCache:
-    """Stands where a split call would return its KV cache."""
+    """Stands where a split call would return its KV cache, so that a use gives a clear error."""
 
-    def __getattr__(self, name: str) -> Any:
-        if name.startswith("_") or name not in ("update", "get_seq_length", "layers"):
-            raise AttributeError(name)
-        raise _no_cache()
+    def __getattr__(self, name: str) -> NoReturn:
+        if name in ("update", "get_seq_length", "layers"):
+            raise _no_cache()
+        raise AttributeError(name)
 
 
 def _no_cache() -> UnsupportedError:
@@ -44,6 +54,8 @@ def _no_cache() -> UnsupportedError:
 
 
 class Transformers(Family):
+    """The family of all subclasses of `PreTrainedModel`."""
+
     def prepare(self, model: nn.Module) -> None:
         for module in model.modules():
             tokenwise.prepare(module)
@@ -51,15 +63,8 @@ class Transformers(Family):
             if type(module).__name__.endswith("RotaryEmbedding"):
                 wrap(module, _rotary)
         for name, module in model.named_modules():
-            if not isinstance(module, nn.ModuleList) or not any(map(_attends, module.modules())):
-                continue
-            if any("_seqsync_layer" in vars(each) for each in _above(model, name, module)):
-                continue
-            packs = all(any(map(_attends, layer.modules())) for layer in module)
-            packs &= not any(isinstance(each, nn.Conv1d) for each in module.modules())
-            for index, layer in enumerate(module):
-                vars(layer)["_seqsync_layer"] = name if packs else None, index
-                wrap(layer, _layer)
+            if isinstance(module, nn.ModuleList) and _is_new_stack(model, name, module):
+                _prepare_stack(name, module)
 
     def why_unsplit(self, inputs: Inputs) -> str | None:
         caches = [inputs[name] for name in CACHES if inputs.get(name) is not None]
@@ -67,35 +72,31 @@ class Transformers(Family):
             raise _no_cache()
         if caches or inputs.get("use_cache"):
             return "it has a KV cache, as with use_cache=True or prefix tuning"
-        return None if inputs.get("encoder_outputs") is None else "it gets encoder_outputs"
+        if inputs.get("encoder_outputs") is not None:
+            return "it gets encoder_outputs"
+        return None
 
-    def join(self, group: Group, model: Any, inputs: Inputs) -> tuple[Inputs, Samples]:
+    def join(self, group: Group, model: PreTrainedModel, inputs: Inputs) -> tuple[Inputs, Samples]:
         return batches.join(group, model, inputs)
 
     def forward(
-        self, model: Any, args: tuple[Any, ...], kwargs: dict[str, Any], hints: Hints
+        self, model: PreTrainedModel, args: tuple[Any, ...], kwargs: dict[str, Any], hints: Hints
     ) -> Wrapping:
         call = running.call
         assert call
-        inputs, config = by_name(model.forward, args, kwargs), model.config
-        if isinstance(running.scope, ModelScope):
+        inputs = by_name(model.forward, args, kwargs)
+        if isinstance(running.scope, ModelScope):  # an outer model has made the decisions below
             with entered(call, ModelScope(running.scope.shared, model, inputs)):
                 return (yield args, kwargs)
-        call.vocabulary = getattr(config.get_text_config(decoder=True), "vocab_size", 0)
-        caches = bool(getattr(config.get_text_config(decoder=True), "use_cache", False))
-        accepted = inspect.signature(model.forward).parameters.values()  # a user's may lack it
-        drops_cache = (
-            caches
-            and not getattr(config, "is_encoder_decoder", False)
-            and not self.why_unsplit(inputs)
-            and inputs.get("use_cache") is None
-            and any(p.name == "use_cache" or p.kind == p.VAR_KEYWORD for p in accepted)
-            and "use_cache" not in list(inputs)[: len(args)]
-        )
-        # A tuple has a slot for the cache.
-        is_tuple = drops_cache and padding.option(model, inputs, "return_dict") is False
-        kwargs = kwargs | ({"use_cache": False} if drops_cache else {})
-        kwargs = kwargs | ({"return_dict": True} if is_tuple else {})
+
+        call.vocabulary = getattr(model.config.get_text_config(decoder=True), "vocab_size", 0)
+        drops_cache = self._can_drop_cache(model, inputs, positional=len(args))
+        if drops_cache:
+            kwargs = kwargs | {"use_cache": False}
+        # The caller's tuple has a slot for the cache, which only a ModelOutput lets us fill.
+        wants_tuple = drops_cache and padding.option(model, inputs, "return_dict") is False
+        if wants_tuple:
+            kwargs = kwargs | {"return_dict": True}
 
         def attempt(treatment: padding.Treatment) -> Wrapping:
             shared = Pass(model, inputs, hints, treatment)
@@ -111,21 +112,40 @@ class Transformers(Family):
         outputs = yield from padding.run(call, model, inputs, hints, attempt)
         if drops_cache and isinstance(outputs, ModelOutput):
             _mark_caches(outputs)
-        return outputs.to_tuple() if is_tuple else outputs
+        return outputs.to_tuple() if wants_tuple else outputs
+
+    def _can_drop_cache(self, model: PreTrainedModel, inputs: Inputs, positional: int) -> bool:
+        """Returns whether only the configuration asks for a cache, and a keyword can decline it."""
+        if not getattr(model.config.get_text_config(decoder=True), "use_cache", False):
+            return False
+        if getattr(model.config, "is_encoder_decoder", False):
+            return False
+        if self.why_unsplit(inputs) or inputs.get("use_cache") is not None:
+            return False
+        if "use_cache" in list(inputs)[:positional]:
+            return False
+        # The forward method of a user's subclass may lack the argument.
+        parameters = inspect.signature(model.forward).parameters.values()
+        return any(p.name == "use_cache" or p.kind == p.VAR_KEYWORD for p in parameters)
 
 
 TRANSFORMERS = Transformers()
 
 
 def _warn_of_cache(model: nn.Module, shared: Pass, positions: Tensor | None) -> None:
-    """transformers looks for packed documents only if it has no cache, as in a split call."""
+    """Warns once if dropping the cache has changed the mask.
+
+    transformers looks for packed documents only if it has no cache, as in a split call.
+    """
     if positions is None or model in _warned_of_cache:
         return
     if model.training and model.is_gradient_checkpointing:  # which turns the cache off as well
         return
     rows = full_tensor(positions).cpu()
-    rows = rows[0] if rows.ndim == 3 else rows  # the first axis has the positions in the text
-    if ((rows.diff() != 1) & shared.real(rows.shape)[:, 1:]).any():
+    if rows.ndim == 3:
+        rows = rows[0]  # the first axis has the positions in the text
+    starts_document = (rows.diff() != 1) & shared.original_tokens(rows.shape)[:, 1:]
+    if starts_document.any():
         _warned_of_cache.add(model)
         warn(
             "position_ids mark packed documents, which a split call keeps apart; without seqsync, "
@@ -134,68 +154,127 @@ def _warn_of_cache(model: nn.Module, shared: Pass, positions: Tensor | None) -> 
         )
 
 
-def _mark_caches(outputs: Any) -> None:
-    values = dict(outputs) | {name: NoCache() for name in CACHES if name in vars(outputs)}
+def _mark_caches(outputs: ModelOutput) -> None:
+    """Puts a `NoCache` wherever `outputs` would have a cache."""
+    values = dict(outputs)
+    for name in CACHES:
+        if name in vars(outputs):
+            values[name] = NoCache()
+    # `to_tuple` follows the order of insertion, so all fields are inserted again.
     outputs.clear()
-    for name in dict.fromkeys([*outputs.__dataclass_fields__, *values]):  # tuples keep this order
+    for name in dict.fromkeys([*outputs.__dataclass_fields__, *values]):
         if name in values:
             outputs[name] = values[name]
 
 
-def _above(model: nn.Module, name: str, stack: nn.ModuleList) -> list[nn.Module]:
-    """The modules around a stack, and its first layer."""
+def _is_new_stack(model: nn.Module, name: str, layers: nn.ModuleList) -> bool:
+    """Returns whether `layers` attend, and are neither prepared nor inside a prepared layer."""
+    if not _contains_attention(layers):
+        return False
     path = name.split(".")
-    return [stack[0], *(model.get_submodule(".".join(path[:i])) for i in range(1, len(path)))]
+    ancestors = [model.get_submodule(".".join(path[:depth])) for depth in range(1, len(path))]
+    return not any("_seqsync_layer" in vars(module) for module in (layers[0], *ancestors))
 
 
-def _attends(module: nn.Module) -> bool:
-    """This only chooses the layout of a stack. Its operators are right in any layout."""
+def _prepare_stack(name: str, layers: nn.ModuleList) -> None:
+    """Wraps the layers. They get the stack's name only if the daemon is to plan their layout."""
+    all_attend = all(map(_contains_attention, layers))
+    has_convolution = any(isinstance(module, nn.Conv1d) for module in layers.modules())
+    planned_stack = name if all_attend and not has_convolution else None
+    for index, layer in enumerate(layers):
+        vars(layer)["_seqsync_layer"] = (planned_stack, index)  # a plain pair, as in old pickles
+        wrap(layer, _layer)
+
+
+def _contains_attention(module: nn.Module) -> bool:
+    return any(map(_is_attention, module.modules()))
+
+
+def _is_attention(module: nn.Module) -> bool:
+    """Returns whether `module` seems to call an attention function that can be planned.
+
+    This only chooses the layout of a stack. Its operators are right in any layout.
+    """
     code = getattr(inspect.unwrap(type(module).forward), "__code__", None)
     uses_interface = code is not None and "ALL_ATTENTION_FUNCTIONS" in code.co_names
-    return uses_interface or bool(alibi.forward_of(module))
+    return uses_interface or alibi.replacement_for(module) is not None
 
 
 def _layer(layer: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Wrapping:
-    call, scope = running.call, running.scope
-    hidden = args[0] if args else kwargs.get("hidden_states")
-    if not (call and isinstance(scope, ModelScope) and isinstance(hidden, Tensor)) or is_bypassed():
+    """Gives a layer its hidden states in the planned layout, without the skipped padding.
+
+    The layers keep that layout, so usually only the first one has to move tokens.
+    """
+    call = running.call
+    scope = running.scope
+    if call is None or not isinstance(scope, ModelScope):
         return (yield args, kwargs)
+    hidden = args[0] if args else kwargs.get("hidden_states")
+    if not isinstance(hidden, Tensor) or is_bypassed():
+        return (yield args, kwargs)
+
     stack, index = vars(layer)["_seqsync_layer"]
-    if stack is not None and (split := scope.layout(call, stack, hidden.shape)):
+    split = None if stack is None else scope.layout(call, stack, hidden.shape)
+    if split is not None:
         call.operator = "the first layer"
-        hidden = redistribute(wrap_whole(call, hidden), call, *split)
-        args, kwargs = (
-            ((hidden, *args[1:]), kwargs) if args else ((), kwargs | {"hidden_states": hidden})
-        )
+        hidden = redistribute(wrap_whole(call, hidden), call, split.axes, split.placement)
+        if args:
+            args = (hidden, *args[1:])
+        else:
+            kwargs = kwargs | {"hidden_states": hidden}
     with call.layer_stream(hidden.device, index):
         return (yield args, kwargs)
 
 
 def _rotary(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Wrapping:
-    """Splits the positions, so that a rank computes the sines and cosines of its tokens only."""
-    call, scope = running.call, running.scope
-    x, positions = (*args, kwargs.get("position_ids"), None)[:2] if args else (None, None)
-    if (
-        not (call and scope and isinstance(x, Tensor) and type(positions) is Tensor)
-        or is_bypassed()
-    ):
+    """Shards the positions, so that a rank computes the sines and cosines of its tokens only."""
+    call = running.call
+    scope = running.scope
+    if call is None or scope is None or not args:
         return (yield args, kwargs)
-    shape, first = x.shape[:2], positions.ndim - 2
-    if first < 0 or positions.is_floating_point() or not (split := scope.expected(call, shape)):
+    hidden = args[0]
+    is_positional = len(args) > 1
+    positions = args[1] if is_positional else kwargs.get("position_ids")
+    if not isinstance(hidden, Tensor) or type(positions) is not Tensor or is_bypassed():
         return (yield args, kwargs)
-    (axes, placement), kind = split, str(getattr(module, "rope_type", ""))
-    if positions.shape[first:] not in (shape, (1, shape[1])):
+
+    sharded = _shard_positions(call, scope, module, positions, hidden.shape[:2])
+    if sharded is None:
         return (yield args, kwargs)
-    if placement.skips_padding and (
-        "dynamic" in kind or "longrope" in kind
-    ):  # they read every position
-        return (yield args, kwargs)
-    if 0 in axes and positions.shape[first] != shape[0]:  # the samples share their positions
-        tokens = sum(placement.layout.counts) * shape.numel() // placement.total
-        if call.has_hooks or tokens >= call.group.size * shape[1]:
-            return (yield args, kwargs)
-        positions = positions.expand(*positions.shape[:first], *shape)
-    parts = redistribute(positions, call, tuple(first + axis for axis in axes), placement)
-    if len(args) > 1:
-        return (yield (x, parts, *args[2:]), kwargs)
-    return (yield args, kwargs | {"position_ids": parts})
+    if is_positional:
+        return (yield (hidden, sharded, *args[2:]), kwargs)
+    return (yield args, kwargs | {"position_ids": sharded})
+
+
+def _shard_positions(
+    call: SplitCall, scope: Scope, rotary: nn.Module, positions: Tensor, shape: torch.Size
+) -> Tensor | None:
+    """Returns `positions` sharded like the tokens of a batch of `shape`, or None to leave them."""
+    sample_axis = positions.ndim - 2
+    if sample_axis < 0 or positions.is_floating_point():
+        return None
+    split = scope.expected(call, shape)
+    if split is None:
+        return None
+    samples, tokens = shape
+    if positions.shape[sample_axis:] not in (shape, (1, tokens)):
+        return None
+    placement = split.placement
+    if placement.skips_padding and _reads_every_position(rotary):
+        return None
+
+    if 0 in split.axes and positions.shape[sample_axis] != samples:
+        # The samples share one row of positions. Sharding repeats it for each sample, which pays
+        # only if a shard is shorter than that row.
+        computed_tokens = sum(placement.layout.counts) * shape.numel() // placement.total
+        if call.has_hooks or computed_tokens >= call.group.size * tokens:
+            return None
+        positions = positions.expand(*positions.shape[:sample_axis], *shape)
+    axes = tuple(sample_axis + axis for axis in split.axes)
+    return redistribute(positions, call, axes, placement)
+
+
+def _reads_every_position(rotary: nn.Module) -> bool:
+    """Returns whether the frequencies depend on the largest position, which may be padding."""
+    rope_type = str(getattr(rotary, "rope_type", ""))
+    return "dynamic" in rope_type or "longrope" in rope_type

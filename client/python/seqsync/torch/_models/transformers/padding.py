@@ -3,6 +3,10 @@
 The batch's own padding is skipped only while nothing but library code can see it. If that code
 reads it after all, the model starts again and computes it. The script's code never runs twice.
 The padding that is added to give per-rank batches one length is never returned.
+
+    model(ids, attention_mask=mask)                               # SKIP_ALL
+    model(ids, attention_mask=mask, output_hidden_states=True)    # COMPUTE
+    model(ids, attention_mask=mask, output_attentions=True)       # READ
 """
 
 from __future__ import annotations
@@ -11,6 +15,7 @@ import enum
 import weakref
 from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass, field
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -33,22 +38,29 @@ from seqsync.torch._sharded.tensor import (
     local_template,
 )
 
+# With these options, a model reads its padded positions.
 _READ_PADDING = "output_attentions", "output_router_logits", "start_positions"
 _MUCH_PADDING = 0.25  # of the positions of a batch
 _SAVED_ELEMENTS = 1 << 16  # of a buffer; larger ones are mostly constant tables
 
 
 class Treatment(enum.IntEnum):
-    """Of the padding in one call. If the ranks differ, the least holds."""
+    """What one call does with its padding. If the ranks differ, the least holds."""
 
-    READ = 0  # by the model's own code, which mixes tokens, so the layers get no planned layout
-    COMPUTE = 1  # all but the added padding, which reads as zeros
-    SKIP_ADDED = 2  # likewise, but a read starts the model again
+    # The model's code reads the padding and mixes tokens, so the layers get no planned layout.
+    READ = 0
+    # The batch's padding is computed. The added padding is skipped, and reads as zeros.
+    COMPUTE = 1
+    # Likewise, but a read of the added padding starts the model again.
+    SKIP_ADDED = 2
+    # All padding that no loss needs is skipped, and a read of it starts the model again.
     SKIP_ALL = 3
 
 
 @dataclass
 class _History:
+    """What earlier calls of a model have shown, so that it restarts and warns only once."""
+
     readers: set[Hashable] = field(default_factory=set)  # the kinds of call that have read padding
     has_warned: bool = False
 
@@ -57,8 +69,10 @@ _histories: weakref.WeakKeyDictionary[nn.Module, _History] = weakref.WeakKeyDict
 
 
 def option(model: nn.Module, inputs: Inputs, name: str) -> object:
-    """An argument of the call, or its default in the model's configuration."""
-    return getattr(model.config, name, None) if inputs.get(name) is None else inputs[name]
+    """Returns an argument of the call, or its default in the model's configuration."""
+    if inputs.get(name) is not None:
+        return inputs[name]
+    return getattr(model.config, name, None)
 
 
 def run(
@@ -68,27 +82,28 @@ def run(
     hints: Hints,
     forward: Callable[[Treatment], Wrapping],
 ) -> Wrapping:
-    """Runs an outermost transformers model. Collective."""
+    """Runs an outermost transformers model, twice if it reads skipped padding. Collective."""
     treatment = _choose(call, model, inputs, hints)
     if treatment < Treatment.SKIP_ADDED:
         return (yield from forward(treatment))
-    rewind = _snapshot(model, inputs)
+    snapshot = _Snapshot(model, inputs)
     flops = call.flops.copy()
     try:
         outputs = yield from forward(treatment)
-        if treatment is Treatment.SKIP_ADDED or hints.labels or not _has_gaps(model, outputs):
+        caller_may_read = treatment is Treatment.SKIP_ALL and not hints.labels
+        if not (caller_may_read and _lacks_padding(model, outputs)):
             return _for_caller(call, hints, outputs)
         del outputs
     except NeedsPadding:
         pass  # leaving this block frees the activations
-    _histories[model].readers.add(_kind(model, inputs))
-    rewind()
+    _histories[model].readers.add(_kind_of_call(model, inputs))
+    snapshot.restore()
     call.flops = flops
     return (yield from forward(Treatment.READ))
 
 
 def _for_caller(call: SplitCall, hints: Hints, outputs: object) -> object:
-    """A script's wrapper may write to the logits, so it gets them with zeros in the gaps."""
+    """Returns `outputs`, with zeros for skipped padding if a script's wrapper may write to them."""
     if hints.samples or not hints.is_part or not script_code.in_model(call.context.module):
         return outputs
 
@@ -105,36 +120,57 @@ def _for_caller(call: SplitCall, hints: Hints, outputs: object) -> object:
 
 @_compat.unrecorded
 def _choose(call: SplitCall, model: nn.Module, inputs: Inputs, hints: Hints) -> Treatment:
-    options = (option(model, inputs, name) for name in _READ_PADDING)
-    if any(value is not None and value is not False for value in options):
-        return Treatment.READ
+    """Returns the treatment that skips the most padding and is safe on all ranks. Collective."""
+    for name in _READ_PADDING:
+        value = option(model, inputs, name)
+        if value is not None and value is not False:
+            return Treatment.READ
+
     outer = _with_head(call, model) if hints.labels else model
-    treatment = Treatment.SKIP_ADDED
-    added = share = _added_share(hints)
+    added_share = _added_share(hints)
     if _returns_only_logits(outer) and not option(model, inputs, "output_hidden_states"):
         treatment = Treatment.SKIP_ALL
-        share = max(share, _masked_share(inputs))
-    if not share or _compat.in_checkpoint():  # which could not recompute a second start
+        skipped_share = max(added_share, _masked_share(inputs))
+    else:
+        treatment = Treatment.SKIP_ADDED
+        skipped_share = added_share
+    if not skipped_share or _compat.in_checkpoint():  # which could not recompute a second start
         return Treatment.COMPUTE
+
     history = _histories.setdefault(model, _History())
-    if _kind(model, inputs) in history.readers:
+    if _kind_of_call(model, inputs) in history.readers:
         treatment = Treatment.READ
-    elif code := script_code.in_model(outer) or script_code.in_functions(*inputs.values()):
+    elif code := _script_code(outer, inputs):
         treatment = Treatment.COMPUTE
-        if share - added >= _MUCH_PADDING and not history.has_warned:
-            history.has_warned = True
-            warn(
-                f"{type(outer).__name__} computes its padding, {share - added:.0%} of this batch, "
-                f"because {code} runs inside it and may read padded positions; to save that "
-                "time and memory, remove the hook or patch, or pack the documents"
-            )
-    return Treatment(min(each for (each,) in call.group.numbers(int(treatment))))
+        _warn_of_cost(history, outer, code, skipped_share - added_share)
+    # A hook may exist on one rank only.
+    choices = call.group.numbers(int(treatment))
+    return Treatment(min(choice for (choice,) in choices))
+
+
+def _script_code(model: nn.Module, inputs: Inputs) -> str | None:
+    """Returns the name of the script's code in the model or among its arguments, if any."""
+    return script_code.in_model(model) or script_code.in_functions(*inputs.values())
+
+
+def _warn_of_cost(history: _History, model: nn.Module, code: str, share: float) -> None:
+    """Warns once if the script's `code` makes the model compute much padding."""
+    if share < _MUCH_PADDING or history.has_warned:
+        return
+    history.has_warned = True
+    warn(
+        f"{type(model).__name__} computes its padding, {share:.0%} of this batch, "
+        f"because {code} runs inside it and may read padded positions; to save that "
+        "time and memory, remove the hook or patch, or pack the documents"
+    )
 
 
 def _with_head(call: SplitCall, backbone: nn.Module) -> nn.Module:
-    """The language model whose call splits only `backbone`, as under a trainer."""
-    models = filter(_is_causal_lm, call.context.module.modules())
-    return next((model for model in models if backbone in model.modules()), backbone)
+    """Returns the language model whose call splits only `backbone`, as under a trainer."""
+    for model in call.context.module.modules():
+        if _is_causal_lm(model) and backbone in model.modules():
+            return model
+    return backbone
 
 
 def _is_causal_lm(model: nn.Module) -> bool:
@@ -148,8 +184,8 @@ def _returns_only_logits(model: nn.Module) -> bool:
     return _is_causal_lm(model) or type(model).__name__.endswith("ForSequenceClassification")
 
 
-def _has_gaps(model: nn.Module, outputs: object) -> bool:
-    """Whether an output lacks its padding, besides the logits of a causal language model."""
+def _lacks_padding(model: nn.Module, outputs: object) -> bool:
+    """Returns whether an output skips padding, besides the logits of a causal language model."""
     tensors = [x for x in tensors_of(outputs).values() if x.ndim]
     if _is_causal_lm(model) and tensors:
         logits = outputs.get("logits") if isinstance(outputs, Mapping) else tensors[0]
@@ -158,62 +194,83 @@ def _has_gaps(model: nn.Module, outputs: object) -> bool:
 
 
 def _added_share(hints: Hints) -> float:
+    """Returns the share of the positions that were added to give all batches one length."""
     if hints.samples is None or hints.samples.tokens is None:
         return 0
     counts = hints.samples.counts
     lengths = hints.samples.tokens
-    real = sum(count * length for count, length in zip(counts, lengths, strict=True))
-    return 1 - real / (sum(counts) * max(lengths))
+    original = sum(count * length for count, length in zip(counts, lengths, strict=True))
+    return 1 - original / (sum(counts) * max(lengths))
 
 
 def _masked_share(inputs: Inputs) -> float:
+    """Returns the share of the positions that the attention mask marks as padding."""
     mask = inputs.get("attention_mask")
     if not isinstance(mask, Tensor) or mask.ndim != 2 or not mask.numel():
         return 0
     return 1 - int(full_tensor(mask).count_nonzero()) / mask.numel()
 
 
-def _kind(model: nn.Module, inputs: Inputs) -> Hashable:
-    return model.training, *(name for name, value in inputs.items() if value is not None)
+def _kind_of_call(model: nn.Module, inputs: Inputs) -> Hashable:
+    """Returns a key that is equal for calls that likely take the same path through the model."""
+    given = [name for name, value in inputs.items() if value is not None]
+    return model.training, *given
 
 
-def _snapshot(model: nn.Module, inputs: Inputs) -> Callable[[], None]:
-    """A function that undoes what library code does to random streams and buffers.
+class _Snapshot:
+    """The random streams and the buffers before a model runs, so that it can start again.
 
-    Spectral norms, batch norms and dynamic rotary embeddings change their buffers.
+    Spectral norms, batch norms and dynamic rotary embeddings change their buffers. Only small
+    buffers in training are copied. A write to another one, or to an input, makes `restore` fail.
     """
-    tensors = tensors_of(inputs)
-    watched = [
-        (name, local_template(x) if type(x) is Sharded else x) for name, x in tensors.items()
-    ]
-    devices = (x.device for x in (*tensors.values(), *model.parameters()))
-    accelerators = (device for device in devices if device.type not in ("cpu", "meta"))
-    rewind_streams = streams.snapshot(next(accelerators, torch.device("cpu")))
-    tables = []
-    copies = []
-    for module in model.modules():
-        if not (buffers := _compat.buffers_of(module)):
-            continue
-        tables += [(buffers, dict(buffers)), (vars(module), dict(vars(module)))]
-        for name, x in module.named_buffers(recurse=False):
-            if module.training and x.numel() <= _SAVED_ELEMENTS:
-                copies.append((x, x.detach().clone()))
-            else:
-                watched.append((name, x))
-    versions = [_compat.version(x) for _, x in watched]
 
-    def rewind() -> None:
-        for (name, x), version in zip(watched, versions, strict=True):
+    def __init__(self, model: nn.Module, inputs: Inputs) -> None:
+        self._model_name = type(model).__name__
+        self._tables: list[tuple[dict[str, Any], dict[str, Any]]] = []  # each with its copy
+        self._buffers: list[tuple[Tensor, Tensor]] = []  # likewise
+        self._watched: list[tuple[str, Tensor, object]] = []  # name, tensor and version
+
+        tensors = tensors_of(inputs)
+        for name, x in tensors.items():
+            self._watch(name, local_template(x) if type(x) is Sharded else x)
+        device = _compute_device([*tensors.values(), *model.parameters()])
+        self._restore_streams = streams.snapshot(device)
+        for module in model.modules():
+            if _compat.buffers_of(module):
+                self._save(module)
+
+    def _watch(self, name: str, x: Tensor) -> None:
+        self._watched.append((name, x, _compat.version(x)))
+
+    def _save(self, module: nn.Module) -> None:
+        # A module may also replace a buffer, and attributes such as its cached length.
+        for table in (_compat.buffers_of(module), vars(module)):
+            self._tables.append((table, dict(table)))
+        for name, buffer in module.named_buffers(recurse=False):
+            if module.training and buffer.numel() <= _SAVED_ELEMENTS:
+                self._buffers.append((buffer, buffer.detach().clone()))
+            else:
+                self._watch(name, buffer)
+
+    def restore(self) -> None:
+        """Undoes what library code has done since the snapshot."""
+        for name, x, version in self._watched:
             if _compat.version(x) != version:
                 raise UnsupportedError(
-                    f"{type(model).__name__} reads skipped padding after it has changed {name!r} "
+                    f"{self._model_name} reads skipped padding after it has changed {name!r} "
                     "in place; pass output_hidden_states=True and batches of one length, so that "
                     "it computes the padding"
                 )
-        rewind_streams()
-        for table, entries in tables:
+        self._restore_streams()
+        for table, entries in self._tables:
             table.update(entries)
-        for x, value in copies:
-            x.data = value
+        for buffer, value in self._buffers:
+            buffer.data = value
 
-    return rewind
+
+def _compute_device(tensors: list[Tensor]) -> torch.device:
+    """Returns the first accelerator that has one of `tensors`, or else the CPU."""
+    for x in tensors:
+        if x.device.type not in ("cpu", "meta"):
+            return x.device
+    return torch.device("cpu")

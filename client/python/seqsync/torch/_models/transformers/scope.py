@@ -1,4 +1,15 @@
-"""While a transformers model runs split, its masks are described and not built."""
+"""While a transformers model runs split, its masks are described and not built.
+
+A mask has tokens-by-tokens elements, but planning needs only the range of keys of each query. So a
+scope replaces the library's mask and attention functions:
+
+    mask = create_causal_mask(...)     # `_mask` defers the tensor and records its description
+    for layer in self.layers:
+        hidden = layer(hidden, mask)   # `ModelScope.layout` plans from that description,
+                                       # and `_attention` follows the plan
+
+Any other code that reads the mask gets the tensor, which is built at that moment.
+"""
 
 from __future__ import annotations
 
@@ -24,180 +35,266 @@ from seqsync.torch._plan.mask import is_window
 from seqsync.torch._sharded import masks
 from seqsync.torch._sharded.call import MIN_TOKENS, Scope, SplitCall, is_bypassed, running
 from seqsync.torch._sharded.masks import Keys, MaskInfo
-from seqsync.torch._sharded.placement import NOBODY
+from seqsync.torch._sharded.placement import NOBODY, Split
 from seqsync.torch._sharded.rules.attention import plan
 from seqsync.torch._sharded.tensor import defer, full_tensor, simplest
 
-IGNORE = -100
+IGNORE = -100  # the label of a token that has no loss
+
+_Describe = Callable[[], Keys | None]
 
 
 class Pass:
-    """One call of an outermost transformers model."""
+    """One call of an outermost transformers model. The models inside it share this state."""
 
     def __init__(self, model: nn.Module, inputs: Inputs, hints: Hints, padding: Treatment) -> None:
         self.padding = padding
-        self.plans = padding is not Treatment.READ  # the layout of the hidden states
+        self.plans_layout = padding is not Treatment.READ  # of the hidden states
         self.needs_weights = bool(option(model, inputs, "output_attentions"))
         self.separates_documents = False  # with a mask that it has derived from the positions
-        self.samples, self.is_part = hints.samples, hints.is_part
-        given = hints.labels or inputs
-        self.labels = {name: given.get(name) for name in ("labels", "shift_labels")}
-        self.sources = {sys.modules.get(type(module).__module__) for module in model.modules()}
-        self.masks: list[tuple[tuple[int, int], Callable[[], Keys | None]]] = []  # not yet planned
+        self.samples = hints.samples
+        self.python_modules = {
+            sys.modules.get(type(module).__module__) for module in model.modules()
+        }
+        # The masks that no stack has planned yet, by their numbers of samples and tokens.
+        self.pending_masks: dict[tuple[int, int], list[_Describe]] = {}
+        self._is_submodel = hints.is_part
+        loss_inputs = hints.labels or inputs
+        self._labels = loss_inputs.get("labels")
+        self._shift_labels = loss_inputs.get("shift_labels")
 
     def end(self) -> None:
-        self.labels, self.masks = {}, []
+        """Releases the batch's tensors, since checkpoints keep this object until the backward."""
+        self._labels = None
+        self._shift_labels = None
+        self.pending_masks = {}
 
-    def real(self, shape: tuple[int, ...]) -> Tensor:
-        """The tokens that were not added to give the ranks' batches one length."""
-        counts, tokens = self.samples or ([], None)
-        if not tokens or tuple(shape) != (sum(counts), max(tokens)):
+    def original_tokens(self, shape: tuple[int, ...]) -> Tensor:
+        """Returns a mask of the tokens that were not added to give all batches one length."""
+        counts, lengths = self.samples or ([], None)
+        if not lengths or tuple(shape) != (sum(counts), max(lengths)):
             return torch.ones(shape, dtype=torch.bool, device="cpu")
-        lengths = [
-            length for count, length in zip(counts, tokens, strict=True) for _ in range(count)
-        ]
-        return torch.arange(shape[1], device="cpu") < torch.tensor(lengths, device="cpu")[:, None]
+        sample_lengths = []
+        for count, length in zip(counts, lengths, strict=True):
+            sample_lengths += [length] * count
+        token = torch.arange(max(lengths), device="cpu")
+        return token < torch.tensor(sample_lengths, device="cpu")[:, None]
 
-    def computed(self, keys: Keys, valid: Tensor) -> Tensor:
-        """The `valid` tokens, and the padding that may be read, or has or predicts a label."""
+    def computed_tokens(self, keys: Keys, valid: Tensor) -> Tensor:
+        """Returns a mask of the `valid` tokens and of the padding that may be read."""
         if self.padding is Treatment.READ:
             return torch.ones_like(valid)
         if self.padding is not Treatment.SKIP_ALL:
-            return self.real(valid.shape)
-        is_causal = bool((keys.high <= torch.arange(1, valid.shape[1] + 1, device="cpu")).all())
-        labels, shifted = (
-            full_tensor(self.labels.get(name)) for name in ("labels", "shift_labels")
-        )
-        if getattr(shifted, "shape", None) == valid.shape:
-            needed = shifted.cpu() != IGNORE
-        elif getattr(labels, "shape", None) == valid.shape:
-            needed = labels.cpu() != IGNORE
-            needed = F.pad(needed[:, 1:], (0, 1)) if is_causal else needed
-        elif self.is_part and is_causal:  # a loss outside may predict each first token
-            needed = F.pad(valid[:, 1:], (0, 1)) & (valid.cumsum(1) == 0)
-        else:
+            return self.original_tokens(valid.shape)
+        in_loss = self._tokens_in_loss(keys, valid)
+        if in_loss is None:
             return valid
-        return valid | self.real(valid.shape).logical_and(needed)
+        return valid | self.original_tokens(valid.shape).logical_and(in_loss)
+
+    def _tokens_in_loss(self, keys: Keys, valid: Tensor) -> Tensor | None:
+        """Returns a mask of the tokens that have or predict a label, or None without a loss."""
+        causal_ends = torch.arange(1, valid.shape[1] + 1, device="cpu")
+        is_causal = bool((keys.high <= causal_ends).all())
+        labels = full_tensor(self._labels)
+        shift_labels = full_tensor(self._shift_labels)
+        if mask.has_shape(shift_labels, valid.shape):
+            return shift_labels.cpu() != IGNORE
+        if mask.has_shape(labels, valid.shape):
+            has_label = labels.cpu() != IGNORE
+            return _shift_left(has_label) if is_causal else has_label
+        if self._is_submodel and is_causal:
+            # A loss outside the model may predict each first token from the padding before it.
+            return _shift_left(valid) & (valid.cumsum(1) == 0)
+        return None
+
+
+def _shift_left(flags: Tensor) -> Tensor:
+    """Returns for each token the flag of the next one."""
+    return F.pad(flags[:, 1:], (0, 1))
+
+
+def _batch_shape(inputs: Inputs) -> torch.Size | None:
+    """Returns the numbers of samples and tokens, if the inputs are text."""
+    for name in ("input_ids", "inputs_embeds"):
+        x = inputs.get(name)
+        if isinstance(x, Tensor):
+            return x.shape[:2]
+    return None
 
 
 class ModelScope(Scope):
     """One call of a transformers model, which may be inside another."""
 
     def __init__(self, shared: Pass, model: nn.Module, inputs: Inputs) -> None:
-        self.shared, self._model = shared, model
-        self.skips_padding = shared.plans
+        self.shared = shared
+        self.skips_padding = shared.plans_layout
         self.can_restart = shared.padding >= Treatment.SKIP_ADDED
-        self._layouts: dict[tuple[str | None, torch.Size], Any] = {}
-        given = (inputs.get(name) for name in ("input_ids", "inputs_embeds"))
-        self._tokens = next((x.shape[:2] for x in given if isinstance(x, Tensor)), None)
-        self._inputs = inputs.get("attention_mask"), inputs.get("position_ids")
+        self._model = model
+        self._batch_shape = _batch_shape(inputs)
+        self._attention_mask = inputs.get("attention_mask")
+        self._position_ids = inputs.get("position_ids")
+        # Both are kept, so that a checkpoint recomputes in the layouts of the forward pass.
+        self._expected: dict[torch.Size, Split | None] = {}
+        self._layouts: dict[tuple[str, torch.Size], Split | None] = {}
 
-    def expected(self, call: SplitCall, shape: torch.Size) -> Any:
-        """Embeddings precede the masks. After a wrong guess, the first layer moves them."""
-        if shape != self._tokens or len(shape) != 2:
+    def expected(self, call: SplitCall, shape: torch.Size) -> Split | None:
+        """Returns the split that the layers will likely have, if `shape` is that of their tokens.
+
+        Embeddings precede the masks. After a wrong guess, the first layer moves them.
+        """
+        if shape != self._batch_shape or len(shape) != 2:
             return None
-        if (None, shape) not in self._layouts and self.shared.plans and call.in_forward:
-            keys = mask.guess(self._model, *self._inputs, self.shared.real(shape))
-            self._layouts[None, shape] = keys and self._place(call, [keys], (shape[0], shape[1]))
-        return self._layouts.get((None, shape))
+        if shape not in self._expected and self.shared.plans_layout and call.in_forward:
+            samples, tokens = shape
+            original = self.shared.original_tokens(shape)
+            keys = mask.guess(self._model, self._attention_mask, self._position_ids, original)
+            self._expected[shape] = self._place(call, [keys], (samples, tokens)) if keys else None
+        return self._expected.get(shape)
 
-    def layout(self, call: SplitCall, stack: str, shape: torch.Size) -> Any:
-        """The axes and the owner of the hidden states of a stack, if the daemon plans them."""
+    def layout(self, call: SplitCall, stack: str, shape: torch.Size) -> Split | None:
+        """Returns the split of the hidden states of a stack, if the daemon plans it."""
+        if len(shape) <= 2:
+            return None
         if (stack, shape) not in self._layouts:
-            self._layouts[stack, shape] = len(shape) > 2 and self._plan(call, shape[0], shape[1])
+            samples, tokens = shape[:2]
+            self._layouts[stack, shape] = self._plan(call, (samples, tokens))
         return self._layouts[stack, shape]
 
     @_compat.unrecorded
     @torch.inference_mode(False)
-    def _plan(self, call: SplitCall, samples: int, tokens: int) -> Any:
-        shared, shape = self.shared, (samples, tokens)
-        described = [get for size, get in shared.masks if size == shape] if shared.plans else []
-        shared.masks = [each for each in shared.masks if each[0] != shape]
-        keys = [each for get in described if (each := get())]
-        return self._place(call, keys, shape) if keys else None
+    def _plan(self, call: SplitCall, shape: tuple[int, int]) -> Split | None:
+        """Takes the pending masks for a batch of `shape`, and returns the split for them."""
+        pending = self.shared.pending_masks.pop(shape, [])
+        if not self.shared.plans_layout:
+            return None
+        described = [describe() for describe in pending]
+        known = [keys for keys in described if keys is not None]
+        return self._place(call, known, shape) if known else None
 
     @_compat.unrecorded
     @torch.inference_mode(False)
-    def _place(self, call: SplitCall, keys: list[Keys], shape: tuple[int, int]) -> Any:
+    def _place(self, call: SplitCall, known: list[Keys], shape: tuple[int, int]) -> Split | None:
+        """Returns the daemon's split for a stack with the `known` masks, if it can plan them."""
+        valid = known[0].valid.expand(shape)
         # Further masks with other padding are those of cross-attention.
-        valid = keys[0].valid.expand(shape)
-        keys = [each for each in keys if torch.equal(each.valid.expand(shape), valid)]
-        computed = self.shared.computed(keys[0], valid)
-        # Whether a query without keys gives zeros shows only in attention, which may have sinks.
-        keys = [Keys(x.low, x.high, x.valid) for x in keys]
-        found = [
-            masks.sequences(x, computed) or masks.sequences_with_padding(x, computed) for x in keys
-        ]
-        if not all(found) or (computed.all() and computed.numel() < MIN_TOKENS):
+        known = [keys for keys in known if torch.equal(keys.valid.expand(shape), valid)]
+        computed = self.shared.computed_tokens(known[0], valid)
+        candidates = [_sequences(keys, computed) for keys in known]
+        if not all(candidates):
             return None
-        main = min(filter(None, found), key=lambda each: is_window(each.masks[0]))
-        ranks = plan(call, main, shape, "auto")[1]
-        others = computed & (ranks == NOBODY)  # they see no key, and need no place in the plan
-        ranks[others] = call.blocks(int(others.count_nonzero())).ranks
-        call.samples = max(call.samples, shape[0])
-        index, placement = simplest(call, call.placement(ranks, planned=True))
-        return (0, 1) if index is None else (index,), placement
+        if computed.all() and computed.numel() < MIN_TOKENS:
+            return None
+
+        # Full attention costs more than a sliding window, so it decides the layout.
+        main = min(filter(None, candidates), key=lambda sequences: is_window(sequences.masks[0]))
+        _, ranks = plan(call, main, shape, "auto")
+        unplanned = computed & (ranks == NOBODY)  # they see no key, and need no place in the plan
+        ranks[unplanned] = call.blocks(int(unplanned.count_nonzero())).ranks
+        call.samples = max(call.samples, len(valid))
+        axis, placement = simplest(call, call.placement(ranks, planned=True))
+        return Split((0, 1) if axis is None else (axis,), placement)
 
     @contextlib.contextmanager
     def patches(self) -> Iterator[None]:
         with contextlib.ExitStack() as stack:
-            if not isinstance(running.scope, ModelScope):
-                kinds = {"eager": "eager"}
-                for name, function in list(ALL_ATTENTION_FUNCTIONS.items()):
-                    if kind := attention.kind_of(function):
-                        kinds[name] = kind
-                        new = functools.partial(_attention, kind, function)
-                        stack.enter_context(_replaced(ALL_ATTENTION_FUNCTIONS, name, new))
-                for name in kinds.keys() & ALL_MASK_ATTENTION_FUNCTIONS.keys():
-                    new = functools.partial(_mask, kinds[name], ALL_MASK_ATTENTION_FUNCTIONS[name])
-                    stack.enter_context(_replaced(ALL_MASK_ATTENTION_FUNCTIONS, name, new))
-                for source in self.shared.sources:
-                    if function := vars(source).get("eager_attention_forward") if source else None:
-                        new = functools.partial(_attention, "eager", function)
-                        stack.enter_context(patched(source, "eager_attention_forward", new))
+            if not isinstance(running.scope, ModelScope):  # or the outer scope has done it
+                _patch_registries(stack)
+                _patch_eager_attention(stack, self.shared)
             yield
 
 
-def _replaced(interface: Any, name: str, function: Any) -> contextlib.AbstractContextManager[None]:
-    return patched(interface, "_local_mapping", {**interface._local_mapping, name: function})
+def _sequences(keys: Keys, computed: Tensor) -> masks.Sequences | None:
+    """Returns the independent sequences of a batch, if the planner has masks for them."""
+    # Whether a query without keys gives zeros shows only in attention, which may have sinks.
+    keys = Keys(keys.low, keys.high, keys.valid)
+    return masks.sequences(keys, computed) or masks.sequences_with_padding(keys, computed)
 
 
-def active() -> tuple[SplitCall, Pass] | None:
-    """Other threads and unsplit code also reach the replaced functions."""
+def _patch_registries(stack: contextlib.ExitStack) -> None:
+    """Replaces the known attention functions and their mask functions until `stack` closes."""
+    kinds = {"eager": "eager"}
+    for name, function in list(ALL_ATTENTION_FUNCTIONS.items()):
+        if kind := attention.kind_of(function):
+            kinds[name] = kind
+            attend = functools.partial(_attention, kind, function)
+            stack.enter_context(_replaced(ALL_ATTENTION_FUNCTIONS, name, attend))
+    for name in kinds.keys() & ALL_MASK_ATTENTION_FUNCTIONS.keys():
+        build = functools.partial(_mask, kinds[name], ALL_MASK_ATTENTION_FUNCTIONS[name])
+        stack.enter_context(_replaced(ALL_MASK_ATTENTION_FUNCTIONS, name, build))
+
+
+def _patch_eager_attention(stack: contextlib.ExitStack, shared: Pass) -> None:
+    """Replaces eager attention, which is in no registry but in the file of each model."""
+    for python_module in filter(None, shared.python_modules):
+        if function := vars(python_module).get("eager_attention_forward"):
+            attend = functools.partial(_attention, "eager", function)
+            stack.enter_context(patched(python_module, "eager_attention_forward", attend))
+
+
+def _replaced(
+    registry: Any, name: str, function: Callable[..., object]
+) -> contextlib.AbstractContextManager[None]:
+    return patched(registry, "_local_mapping", {**registry._local_mapping, name: function})
+
+
+def _active() -> tuple[SplitCall, Pass] | None:
+    """Returns the running call and pass, if any.
+
+    Other threads and unsplit code also reach the replaced functions.
+    """
     if running.call and isinstance(running.scope, ModelScope) and not is_bypassed():
         return running.call, running.scope.shared
     return None
 
 
 @_compat.uncompiled
-def _attention(kind: str, original: Any, module: nn.Module, *args: Any, **kwargs: Any) -> Any:
-    if (found := active()) and not found[1].needs_weights:
-        call, shared = found
-        real = shared.real if shared.samples else None
-        if result := attention.planned(call, kind, original, module, args, kwargs, real):
-            return result
-    return original(module, *args, **kwargs)
+def _attention(
+    kind: str, original: attention.Function, module: nn.Module, *args: Any, **kwargs: Any
+) -> attention.Result:
+    """Stands for the attention function `original`, which runs if the call cannot be planned."""
+    active = _active()
+    if active is None:
+        return original(module, *args, **kwargs)
+    call, shared = active
+    if shared.needs_weights:
+        return original(module, *args, **kwargs)
+    original_tokens = shared.original_tokens if shared.samples else None
+    result = attention.planned(call, kind, original, module, args, kwargs, original_tokens)
+    return result or original(module, *args, **kwargs)
 
 
 @_compat.uncompiled
-def _mask(kind: str, original: Any, *args: Any, **options: Any) -> Any:
-    if args or not (found := active()) or not (shape := mask.square_shape(options)):
+def _mask(kind: str, original: mask.Builder, *args: object, **options: Any) -> Tensor | None:
+    """Stands for the mask function `original`, and returns a deferred mask where it can."""
+    active = _active()
+    if args or active is None:
         return original(*args, **options)
-    call, shared = found
-    shared.separates_documents |= kind != "flash" and mask.is_packed(options["mask_function"])
+    shape = mask.square_shape(options)
+    if shape is None:
+        return original(**options)
+    call, shared = active
+    if kind != "flash" and mask.is_packed(options["mask_function"]):
+        shared.separates_documents = True
     if not mask.is_known(kind, original):
         return original(**options)
+
     options = {name: full_tensor(value) for name, value in options.items()}
-    gives_zeros = kind in ("flash", "flex") or (kind == "sdpa" and masks.GIVES_ZEROS)
-    keys = functools.cache(lambda: mask.describe(options, shared.real(shape), gives_zeros))
-    shared.masks.append((shape, keys))
-    build = mask.BUILDERS.get(kind, original)
-    if kind == "flash" or mask.is_skipped(build, options):
-        return build(**options)
-    dtype = torch.bool if kind == "sdpa" else options.get("dtype") or torch.float32
+    gives_zeros = masks.GIVES_ZEROS if kind == "sdpa" else kind in ("flash", "flex")
+
+    @functools.cache
+    def describe() -> Keys | None:
+        return mask.describe(options, shared.original_tokens(shape), gives_zeros)
+
+    shared.pending_masks.setdefault(shape, []).append(describe)
+    builder = mask.BUILDERS.get(kind, original)
+    if kind == "flash" or mask.is_skipped(builder, options):  # no tokens-by-tokens tensor arises
+        return builder(**options)
+
+    is_bool = kind == "sdpa"
+    dtype = torch.bool if is_bool else (options.get("dtype") or torch.float32)
     template = torch.empty(0, dtype=dtype, device=mask.device_of(options))
-    deferred = defer(
-        call, template, (shape[0], 1, shape[1], shape[1]), lambda: mask.build(build, options)
-    )
-    deferred.mask_info = MaskInfo(keys, kind == "sdpa")
+    samples, tokens = shape
+    mask_shape = (samples, 1, tokens, tokens)
+    deferred = defer(call, template, mask_shape, lambda: mask.build(builder, options))
+    deferred.mask_info = MaskInfo(describe, is_bool)
     return deferred

@@ -1,20 +1,29 @@
 """Finds the script's code in a transformers model: its hooks, patches and own modules.
 
-Such code may mix tokens, keep tensors or change state, so no shortcut applies to it.
+Such code may mix tokens, keep tensors or change state, so no shortcut applies to it. It can be
+several calls away from the function that a shortcut replaces:
+
+    modeling_llama.repeat_kv = my_repeat
+    in_functions(modeling_llama.eager_attention_forward)    # "my_repeat at train.py:12"
+
+So the search follows wrappers, closures, and the global names in the source of model code.
 """
 
 from __future__ import annotations
 
 import functools
+import itertools
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence, Set
 from types import FunctionType, MethodType, ModuleType
+from typing import NamedTuple
 
 from torch import nn
 from transformers import GenerationMixin, PreTrainedModel
 
 from seqsync.torch import _compat
 from seqsync.torch._models.transformers import sources
+from seqsync.torch._sharded.call import SplitCall
 
 _LIBRARIES = {
     *"seqsync torch transformers accelerate peft trl deepspeed".split(),
@@ -47,101 +56,176 @@ _REGISTRIES = (
 )
 
 
+class _Binding(NamedTuple):
+    """The value that a name had in a Python module or a class when a search read it."""
+
+    namespace: Mapping[str, object]
+    name: str
+    value: object
+
+
+class _Search:
+    """One walk through all that some functions are, wrap or call."""
+
+    def __init__(self, functions: Sequence[object]) -> None:
+        self._bindings: list[_Binding] = []
+        self._seen: dict[int, object] = {}  # keeps the objects alive, so that their ids stay unique
+        self.found = self._walk(list(functions))  # the name of the script's code, if there is any
+
+    def is_current(self) -> bool:
+        """Returns whether all names that the walk has followed still have the same values."""
+        for namespace, name, value in self._bindings:
+            if namespace.get(name) is not value:
+                return False
+        return True
+
+    def _walk(self, pending: list[object]) -> str | None:
+        while pending:
+            function = pending.pop()
+            if not callable(function) or id(function) in self._seen:
+                continue
+            self._seen[id(function)] = function
+            if isinstance(function, functools.partial):
+                pending += [function.func, *function.args, *function.keywords.values()]
+            elif isinstance(function, MethodType | staticmethod):
+                pending.append(function.__func__)
+            elif isinstance(function, FunctionType):
+                home = sources.home(function)
+                if not _is_library(home):
+                    code = function.__code__
+                    return f"{code.co_name} at {code.co_filename}:{code.co_firstlineno}"
+                pending += closure_of(function)
+                if home.startswith(_MODEL_CODE):
+                    pending += self._read_globals(function)
+            elif not isinstance(function, type | nn.Module):
+                if not _is_library(type(function).__module__):
+                    return type(function).__name__
+                pending.append(getattr(function, "__dict__", {}).get("__wrapped__"))
+        return None
+
+    def _read_globals(self, function: FunctionType) -> Iterator[object]:
+        """Yields the present values of the global names in `function`, such as `F.softmax`."""
+        definition = sources.definition_of(function)
+        if definition is None:
+            return
+        for *path, name in definition.references:
+            namespace = _namespace(function, path) if path else function.__globals__
+            if namespace is None:
+                continue
+            value = namespace.get(name)
+            self._bindings.append(_Binding(namespace, name, value))
+            if value is not None:
+                yield value
+
+
+def _namespace(function: FunctionType, path: list[str]) -> Mapping[str, object] | None:
+    """Returns the attributes of the Python module or class that `path` names in `function`."""
+    namespace: Mapping[str, object] = function.__globals__
+    for name in path:
+        value = namespace.get(name)
+        if not isinstance(value, ModuleType | type):
+            return None
+        namespace = vars(value)
+    return namespace
+
+
 def in_functions(*functions: object) -> str | None:
-    """The name of the script's code that `functions` are, wrap or call, if there is any."""
-    pending = list(functions)
-    seen: dict[int, object] = {}  # keeps the objects alive, so that their ids stay unique
-    while pending:
-        function = pending.pop()
-        if id(function) in seen or not callable(function):
-            continue
-        seen[id(function)] = function
-        if isinstance(function, functools.partial):
-            pending += [function.func, *function.args, *function.keywords.values()]
-        elif isinstance(function, MethodType | staticmethod):
-            pending.append(function.__func__)
-        elif isinstance(function, FunctionType):
-            if not _is_library(sources.home(function)):
-                code = function.__code__
-                return f"{code.co_name} at {code.co_filename}:{code.co_firstlineno}"
-            pending += closure_of(function)
-            pending += _helpers(function)
-        elif not isinstance(function, type | nn.Module):
-            if not _is_library(type(function).__module__):
-                return type(function).__name__
-            pending.append(getattr(function, "__dict__", {}).get("__wrapped__"))
-    return None
+    """Returns the name of the script's code that `functions` are, wrap or call, if there is any."""
+    return _Search(functions).found
 
 
-def in_forward(module: nn.Module, *children: nn.Module) -> str | None:
-    """Likewise for the forward method of the class of `module`, and for all of `children`."""
-    functions = [value for name, value in _attributes(module) if name != "forward"]
-    functions += _methods(type(module))
-    functions += _registered(vars(module).get("config"), "_experts_implementation")
-    return in_functions(*functions, *_code_of(list(children)))
+def in_shared_functions(call: SplitCall, *functions: object) -> str | None:
+    """Does the same for functions that many layers share, with one search for each split call.
+
+    The script may patch a function between two layers, so each use checks that the search holds.
+    """
+
+    def search_once() -> _Search | None:
+        search = _Search(functions)
+        # The call must not keep the script's code, which may hold tensors of the call's graph.
+        return None if search.found else search
+
+    clean = call.memo(("script code", *map(id, functions)), search_once)
+    if clean is not None and clean.is_current():
+        return None
+    return in_functions(*functions)
+
+
+def in_forward(call: SplitCall, module: nn.Module, *children: nn.Module) -> str | None:
+    """Returns the script's code in the forward method of the class of `module` or in `children`."""
+    shared = _methods([module, *children])
+    shared += _registered(vars(module).get("config"), "_experts_implementation")
+    if found := in_shared_functions(call, *shared):
+        return found
+    # The `forward` attribute of `module` is the wrapper that asks.
+    attributes = _attributes(module, ignored=_OUTSIDE_FORWARD | {"forward"})
+    for child in children:
+        attributes += _attributes(child)
+    return in_functions(*attributes)
 
 
 def in_model(model: nn.Module) -> str | None:
-    """Likewise for all that `model.forward` runs. The model's own hooks run outside of it."""
+    """Returns the script's code in all that `model.forward` runs, if there is any."""
     modules = list(model.modules())
-    functions = list(_code_of(modules))
+    functions = _methods(modules)
+    for module in modules:
+        functions += _attributes(module)
     for table in _compat.hook_tables(None).values():  # the hooks of every module
         functions += table.values()
     for module in modules:
-        if module is not model:
+        if module is not model:  # whose hooks run outside of its forward method
             functions += _compat.hooks_of(module)
         if isinstance(module, PreTrainedModel):
             functions += _registered(module.config, "_attn_implementation")
             functions += _registered(module.config, "_experts_implementation")
     losses = sys.modules["transformers.loss.loss_utils"].LOSS_MAPPING
-    functions.append(losses.get(getattr(model, "loss_type", None) or "ForCausalLM"))
+    loss_type = getattr(model, "loss_type", None) or "ForCausalLM"
+    functions.append(losses.get(loss_type))
     return in_functions(*functions)
 
 
 def closure_of(function: FunctionType) -> Iterator[object]:
+    """Yields the values that `function` has captured, with tuples and lists unpacked."""
     for cell in function.__closure__ or ():
         try:
             value = cell.cell_contents
         except ValueError:  # the variable is not assigned
             continue
-        yield from value if isinstance(value, tuple | list) else [value]
-
-
-def _is_library(module_name: str) -> bool:
-    return module_name.partition(".")[0] in _LIBRARIES
-
-
-def _helpers(function: FunctionType) -> Iterator[object]:
-    """The present values of the global names in `function`."""
-    if not sources.home(function).startswith(_MODEL_CODE):
-        return
-    definition = sources.definition_of(function)
-    for first, *attributes in definition.references if definition else ():
-        value = function.__globals__.get(first)
-        for name in attributes:
-            value = vars(value).get(name) if isinstance(value, ModuleType | type) else None
-        if value is not None:
+        if isinstance(value, tuple | list):
+            yield from value
+        else:
             yield value
 
 
-def _attributes(owner: object) -> Iterator[tuple[str, object]]:
-    for name, value in vars(owner).items():
-        if callable(value) and name not in _OUTSIDE_FORWARD:
-            yield name, value
+def callables_of(owner: object) -> dict[str, object]:
+    """Returns the callable attributes that an instance or a class has itself, by name."""
+    attributes = vars(owner)
+    # This runs for most modules in every step, so the loop is left to itertools.
+    return dict(itertools.compress(attributes.items(), map(callable, attributes.values())))
 
 
-def _methods(kind: type) -> list[object]:
-    return [value for base in kind.__mro__ if base not in _BASES for _, value in _attributes(base)]
+def _is_library(module_name: str) -> bool:
+    package, _, _ = module_name.partition(".")
+    return package in _LIBRARIES
 
 
-def _code_of(modules: list[nn.Module]) -> Iterator[object]:
-    for kind in dict.fromkeys(map(type, modules)):
-        yield from _methods(kind)
-    for module in modules:
-        yield from (value for _, value in _attributes(module))
+def _attributes(owner: object, ignored: Set[str] = _OUTSIDE_FORWARD) -> list[object]:
+    """Returns the attributes of an instance or a class that a forward pass may call."""
+    return [value for name, value in callables_of(owner).items() if name not in ignored]
+
+
+def _methods(modules: list[nn.Module]) -> list[object]:
+    """Returns the methods of the classes of `modules`, without those that all models inherit."""
+    methods = []
+    for cls in dict.fromkeys(map(type, modules)):
+        for base in cls.__mro__:
+            if base not in _BASES:
+                methods += _attributes(base)
+    return methods
 
 
 def _registered(config: object, option: str) -> Iterator[object]:
+    """Yields the functions that an option of `config` chooses from the registries."""
     for module_name, table_name, table_option in _REGISTRIES:
         if table_option == option:
             table = getattr(sys.modules.get(module_name), table_name, {})

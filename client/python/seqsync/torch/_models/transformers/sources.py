@@ -1,4 +1,10 @@
-"""Reads the definitions of library functions from their source files."""
+"""Reads the definitions of library functions from their source files.
+
+transformers copies code between its models instead of sharing it. Comparing sources lets a shortcut
+that is right for one model serve all copies, and no function that differs:
+
+    is_copy(MistralMLP.forward, "llama", "LlamaMLP.forward")    # True
+"""
 
 from __future__ import annotations
 
@@ -12,14 +18,16 @@ import transformers
 
 
 class Definition(NamedTuple):
+    """What the source of a function says."""
+
     name: str  # with that of its class, if it is a method
     text: str  # equal for copies that differ only in comments and annotations
     references: frozenset[tuple[str, ...]]  # such as ("nn", "functional", "softmax")
-    strings: frozenset[str]
+    strings: frozenset[str]  # its string literals
 
 
 def home(function: object) -> str:
-    """The Python module whose file defines `function`, or "".
+    """Returns the name of the Python module whose file defines `function`, or "".
 
     `functools.wraps` copies `__module__`, but neither the globals nor the file name.
     """
@@ -32,20 +40,22 @@ def home(function: object) -> str:
 
 
 def undecorated(function: object) -> object:
-    """`function` without the decorators that transformers has put on it."""
+    """Returns `function` without the decorators that transformers has put on it."""
     while home(function).startswith("transformers.utils.") and hasattr(function, "__wrapped__"):
         function = function.__wrapped__
     return function
 
 
 def definition_of(function: object) -> Definition | None:
+    """Returns the definition of `function`, or None if its source cannot be read."""
     if not isinstance(function, FunctionType):
         return None
-    return _definitions(function.__code__.co_filename).get(function.__code__.co_firstlineno)
+    code = function.__code__
+    return _definitions(code.co_filename).get(code.co_firstlineno)
 
 
 def is_copy(function: object, model: str, name: str) -> bool:
-    """Whether transformers defines `function` with the same source as `name` of `model`."""
+    """Returns whether transformers defines `function` with the source of `name` of `model`."""
     function = undecorated(function)
     if not home(function).startswith("transformers.models."):
         return False
@@ -55,13 +65,17 @@ def is_copy(function: object, model: str, name: str) -> bool:
 
 @functools.lru_cache(32)
 def _text_of(model: str, name: str) -> str | None:
+    """Returns the text of a function of `model`, without importing that model."""
     path = Path(transformers.__file__).parent / "models" / model / f"modeling_{model}.py"
-    return next((each.text for each in _definitions(str(path)).values() if each.name == name), None)
+    for definition in _definitions(str(path)).values():
+        if definition.name == name:
+            return definition.text
+    return None
 
 
 @functools.lru_cache(128)
 def _definitions(path: str) -> dict[int, Definition]:
-    """The functions of a file, by their first line."""
+    """Returns the functions of a file by their first line, which may be that of a decorator."""
     try:
         tree = ast.parse(Path(path).read_bytes())
     except OSError:
@@ -92,6 +106,7 @@ def _describe(name: str, function: ast.FunctionDef) -> Definition:
 
 
 def _dotted_name(node: ast.AST) -> tuple[str, ...]:
+    """Returns ("a", "b") for the expression `a.b`, and () for anything but a dotted name."""
     if isinstance(node, ast.Name):
         return (node.id,)
     if isinstance(node, ast.Attribute) and (parent := _dotted_name(node.value)):

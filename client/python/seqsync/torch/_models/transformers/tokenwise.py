@@ -1,6 +1,11 @@
-"""Modules whose code is known to treat each token alone run on plain parts.
+"""Modules whose code is known to treat each token alone run on plain local shards.
 
-torch.compile can then fuse them, and experts neither read padding nor move tokens.
+torch.compile can then fuse them, and experts neither read padding nor move tokens. For Llama's MLP
+and RMSNorm, their copies in other models, and experts, `mlp(x)` amounts to:
+
+    from_local(call, mlp(x.local), x.axes, x.placement)
+
+If the script has changed such a module in any way, its operators run on the sharded tensor.
 """
 
 from __future__ import annotations
@@ -14,75 +19,117 @@ from seqsync.torch import _compat
 from seqsync.torch._models.transformers import script_code, sources
 from seqsync.torch._models.wrap import Wrapping, wrap
 from seqsync.torch._sharded import foreign
-from seqsync.torch._sharded.call import is_bypassed, running
+from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
 from seqsync.torch._sharded.functions import entered
-from seqsync.torch._sharded.tensor import current, from_local, is_split, to_local
+from seqsync.torch._sharded.tensor import SplitTensor, current, from_local, is_split, to_local
 
-_PARTS = nn.Linear, nn.SiLU, nn.GELU, nn.ReLU
+_TOKENWISE_CHILDREN = nn.Linear, nn.SiLU, nn.GELU, nn.ReLU
 _ACTIVATIONS = nn.functional.silu, nn.functional.gelu, nn.functional.relu
-_KNOWN = "LlamaMLP.forward", "LlamaRMSNorm.forward"
+_LLAMA_METHODS = "LlamaMLP.forward", "LlamaRMSNorm.forward"
 
 
-def _is_experts(kind: Any) -> bool:
-    """Whether the class has the interface of `use_experts_implementation`."""
-    return sources.home(kind.forward) == "transformers.integrations.moe"
+def _is_experts(forward: object) -> bool:
+    """Returns whether a forward method has the interface of `use_experts_implementation`."""
+    return sources.home(forward) == "transformers.integrations.moe"
 
 
-def _is_known(kind: Any) -> bool:
-    return _is_experts(kind) or any(sources.is_copy(kind.forward, "llama", name) for name in _KNOWN)
+def _is_tokenwise(forward: object) -> bool:
+    """Returns whether the source of a forward method is known to treat each token alone."""
+    if _is_experts(forward):
+        return True
+    return any(sources.is_copy(forward, "llama", name) for name in _LLAMA_METHODS)
 
 
 def prepare(module: nn.Module) -> None:
-    if _is_known(type(module)) and "forward" not in vars(module):
+    """Wraps a known module, unless its forward method is already replaced."""
+    if _is_tokenwise(type(module).forward) and "forward" not in vars(module):
         wrap(module, _on_parts)
 
 
-def _is_plain(part: nn.Module) -> bool:
-    is_known = type(part) in _PARTS or type(part).__module__ == "transformers.activations"
-    return is_known and "forward" not in vars(part) and not _compat.hooks_of(part)
+def _is_plain_child(child: nn.Module) -> bool:
+    """Returns whether `child` is a linear layer or an activation, without a patch or a hook."""
+    cls = type(child)
+    if cls not in _TOKENWISE_CHILDREN and cls.__module__ != "transformers.activations":
+        return False
+    return "forward" not in vars(child) and not _compat.hooks_of(child)
 
 
-def _is_unchanged(module: nn.Module) -> bool:
+def _is_unchanged(call: SplitCall, module: nn.Module) -> bool:
+    """Returns whether `module` still runs only known code. A script may patch it at any time."""
     children = list(module.children())
-    if not (_is_known(type(module)) and all(map(_is_plain, children))):
+    if not all(map(_is_plain_child, children)):
         return False
-    functions = (value for name, value in vars(module).items() if name != "forward")
-    if any(callable(each) and each not in _ACTIVATIONS for each in functions):
+    for name, function in script_code.callables_of(module).items():
+        if name != "forward" and function not in _ACTIVATIONS:
+            return False
+    if script_code.in_forward(call, module, *children):
         return False
-    return not script_code.in_forward(module, *children)
+    forward = type(module).forward
+    return call.memo(("tokenwise", forward), lambda: _is_tokenwise(forward))
+
+
+def _has_whole_tokens(x: SplitTensor, others: list[Tensor]) -> bool:
+    """Returns whether the ranks have even shares of whole tokens, for which `others` have rows."""
+    feature_axis = x.ndim - 1
+    if feature_axis in x.axes or not x.placement.balanced:
+        return False
+    if x.placement.skips_padding and not x.call.is_skipping:
+        return False
+    return all(isinstance(y, Tensor) and y.shape[:-1] == x.shape[:-1] for y in others)
+
+
+def _can_run_locally(call: SplitCall, module: nn.Module) -> bool:
+    """Returns whether nothing in `module` needs whole tensors or whole gradients."""
+    if is_bypassed() or _compat.has_global_hooks() or call.hooked:
+        return False
+    if not _is_unchanged(call, module):
+        return False
+    # functional_call puts other tensors in place of the parameters.
+    return all(isinstance(p, nn.Parameter) for p in module.parameters())
 
 
 def _on_parts(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Wrapping:
-    call, x = running.call, args[0] if args else None
-    is_experts = _is_experts(type(module))
-    if not (call and is_split(x) and is_split(current(x))) or x.ndim - 1 in x.axes or is_bypassed():
+    """Runs `module` on the local shards of its inputs, if it can. Pickled models name this."""
+    call = running.call
+    if call is None or not args:
         return (yield args, kwargs)
-    others = [*args[1:], *kwargs.values()]
-    fits = all(isinstance(y, Tensor) and y.shape[:-1] == x.shape[:-1] for y in others)
-    if not (fits and x.placement.balanced and _is_unchanged(module)):
+    x = args[0]
+    if not is_split(x) or not is_split(current(x)):
         return (yield args, kwargs)
-    if (
-        _compat.has_global_hooks()
-        or call.hooked
-        or (x.placement.skips_padding and not x.call.is_skipping)
-    ):
+    routing = [*args[1:], *kwargs.values()]  # for experts: each token's choices and their weights
+    if not _has_whole_tokens(x, routing) or not _can_run_locally(call, module):
         return (yield args, kwargs)
-    if not all(isinstance(p, nn.Parameter) for p in module.parameters()):  # as in functional_call
-        return (yield args, kwargs)
+
     x.is_used |= torch.is_grad_enabled()
-    is_empty = is_experts and not x.local.numel()  # they need a token to stay in the graph
-
-    def part(y: Any) -> Tensor:
-        local: Tensor = to_local(
-            y if type(y) is type(x) else foreign.guard(call, y), x.axes, x.placement
-        )
-        return torch.cat([local, local.new_zeros(1, *local.shape[1:])]) if is_empty else local
-
-    parts = tuple(map(part, args)), {name: part(y) for name, y in kwargs.items()}
+    # Experts need a token to stay in the autograd graph.
+    adds_token = _is_experts(type(module).forward) and not x.local.numel()
+    local_args = tuple(_local_input(call, y, x, adds_token) for y in args)
+    local_kwargs = {name: _local_input(call, y, x, adds_token) for name, y in kwargs.items()}
     with entered(None):
-        result = yield parts
+        result = yield local_args, local_kwargs
     if call.in_forward:
-        weights = sum(p.numel() for p in module.parameters() if p.ndim > 1)
-        share = others[0].shape[-1] / getattr(module, "num_experts", 1) if others else 1
-        call.flops[True] += int(2 * x.shape[:-1].numel() * weights * share)
-    return from_local(call, result[:0] if is_empty else result, x.axes, x.placement)
+        call.flops[True] += _flops(module, x, routing)
+    if adds_token:
+        result = result[:0]
+    return from_local(call, result, x.axes, x.placement)
+
+
+def _local_input(call: SplitCall, value: Tensor, hidden: SplitTensor, adds_token: bool) -> Tensor:
+    """Returns the rows of `value` for this rank's tokens of `hidden`."""
+    if type(value) is not type(hidden):
+        value = foreign.guard(call, value)
+    local: Tensor = to_local(value, hidden.axes, hidden.placement)
+    if adds_token:
+        return torch.cat([local, local.new_zeros(1, *local.shape[1:])])
+    return local
+
+
+def _flops(module: nn.Module, hidden: Tensor, routing: list[Tensor]) -> int:
+    """Returns the work of the module's matrix products, which no rule has seen and counted."""
+    weights = sum(p.numel() for p in module.parameters() if p.ndim > 1)
+    flops = 2 * hidden.shape[:-1].numel() * weights
+    if not routing:
+        return flops
+    experts_per_token = routing[0].shape[-1]
+    active_share = experts_per_token / getattr(module, "num_experts", 1)
+    return int(flops * active_share)
