@@ -41,7 +41,7 @@ def row(name, value, unit, target=None):
 
 
 def largest(context, counts):
-    every = context._group.objects(counts)
+    every = context.runtime.group.objects(counts)
     return {name: max(each[name] for each in every) for name in counts}
 
 
@@ -65,7 +65,7 @@ def layer(context, lengths, mask):
 
 def layer_rows():
     context, rows = Context(torch.nn.Module()), []
-    folder = Path(context._group.objects(tempfile.gettempdir() + f"/counts{os.getpid()}")[0])
+    folder = Path(context.runtime.group.objects(tempfile.gettempdir() + f"/counts{os.getpid()}")[0])
     store = dist.FileStore(str(folder), RANKS)  # which removes its file
     dist.init_process_group("nccl", store=store, rank=seqsync.torch.rank(), world_size=RANKS)
     inputs = shards(512 // RANKS)

@@ -175,7 +175,9 @@ def changing_graphs():
                     y = checkpoint(block, y, step.attention, use_reentrant=reentrant)
                 expected = reference(expected, lambda *qkv: dense_attention(*qkv, matrix))
             step.mean(y.square()).backward()
-            assert step._used.total() == repeats  # recomputation takes no more shared memory
+            assert (
+                step.state.layer_calls.total() == repeats
+            )  # recomputation takes no more shared memory
         expected.square().mean().backward()
         assert_same_gradients(block, reference)
     with context.step(300, mask) as step:
@@ -198,7 +200,7 @@ def overlapping_buckets():
     context, sent = Context(model), []
     with context.step(20) as step:
         x = model[0](step.shard(torch.randn(20, WIDTH)))
-        x.register_hook(lambda _: sent.extend(context._gradients._sent))
+        x.register_hook(lambda _: sent.extend(context.runtime.backward.gradients._sent))
         step.sum(model[1:](x)).backward()
     assert len(sent) >= 2
 

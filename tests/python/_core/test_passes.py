@@ -21,10 +21,10 @@ import seqsync.torch
 from _core.test_context import WIDTH, Block, dense_attention
 from seqsync import _c
 from seqsync.torch import Context, Mask
-from seqsync.torch._core import attention as _attention
 from seqsync.torch._core import gradients as _gradients
+from seqsync.torch._core import host_attention
 from seqsync.torch._core.internal import Call
-from seqsync.torch._core.step import Step
+from seqsync.torch._core.step_state import StepState
 
 CHECKPOINTS = (None, True, False)  # none, or use_reentrant
 
@@ -198,11 +198,13 @@ def changes_between_passes():
     def other_layout(m):
         loss = m(*a, False, "zigzag")
         if m.context:
-            step = m.context._step
-            step._batch = type(step._batch)(**vars(step._batch) | {"placement": "contiguous"})
+            step = m.context.runtime.latest_step
+            step.state.batch = type(step.state.batch)(
+                **vars(step.state.batch) | {"placement": "contiguous"}
+            )
         loss.backward()
         assert not m.context or not all(
-            map(torch.equal, step._layout.held, m.context._job.layout.held)
+            map(torch.equal, step.state.layout.held, m.context.runtime.jobs.current.layout.held)
         )
 
     same(model, reference, other_layout)
@@ -315,7 +317,7 @@ def test_more_calls_in_a_step_than_a_job_has_layers(ranks):
 
 
 def shared_bytes(context):
-    counters, session = _c.SessionCounters(), context._job.session
+    counters, session = _c.SessionCounters(), context.runtime.jobs.current.session
     session.query("session_counters", session, ctypes.byref(counters))
     return counters.shared_bytes
 
@@ -323,7 +325,9 @@ def shared_bytes(context):
 def live():
     """The numbers of tensors, steps and calls, including those in uncollected cycles."""
     kinds = [type(x) for x in gc.get_objects()]
-    return [sum(issubclass(kind, base) for kind in kinds) for base in (torch.Tensor, Step, Call)]
+    return [
+        sum(issubclass(kind, base) for kind in kinds) for base in (torch.Tensor, StepState, Call)
+    ]
 
 
 def memory():
@@ -337,13 +341,17 @@ def memory():
         model.context.close()
     assert 0 < sizes[1] <= 1.25 * sizes[0], sizes
 
-    model, keys, forward = seqsync.torch.parallelize(tiny()), [], _attention.Attention.forward
+    model, keys, forward = (
+        seqsync.torch.parallelize(tiny()),
+        [],
+        host_attention.HostAttention.forward,
+    )
 
     def recording(ctx, q, k, v, *rest):
         keys.extend(weakref.ref(x.untyped_storage()) for x in (k, v))
         return forward(ctx, q, k, v, *rest)
 
-    _attention.Attention.forward = staticmethod(recording)
+    host_attention.HostAttention.forward = staticmethod(recording)
     a, b = text(2, 30, right=(4,)), text(1, 20)
     model(**a).loss.backward()
     gc.collect()

@@ -9,7 +9,8 @@ import torch
 from parity import assert_close
 
 import seqsync
-from seqsync.torch import _kernels, check
+from seqsync.torch import check
+from seqsync.torch._core.host_attention import HostKernels
 from seqsync.torch._kernels import tiled
 from seqsync.torch._transport import hardware
 
@@ -79,7 +80,7 @@ def test_keys_are_streamed_only_to_a_kernel_that_can_take_them(ranks, monkeypatc
 
 def test_other_devices_are_refused():
     with pytest.raises(seqsync.UnsupportedError, match="'meta' is not supported: use"):
-        _kernels.choose(torch.device("meta"), None, False)
+        HostKernels.choose(torch.device("meta"), None, False)
 
 
 def kernels(flags):

@@ -135,7 +135,9 @@ def training(build):
         m.zero_grad()
         math.prod(predict(m, batch).square().mean() for batch in batches).backward()
     assert_same_gradients(model, reference)
-    assert model._seqsync.context._layers.total() >= 2  # attention went through the daemons
+    assert (
+        model._seqsync.context.runtime.jobs.layers.total() >= 2
+    )  # attention went through the daemons
     with torch.no_grad():
         for _ in range(2):
             assert_close(predict(model, batch), predict(reference, batch))

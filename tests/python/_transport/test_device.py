@@ -95,7 +95,7 @@ def random_layers(count, device="cpu", dtype=torch.float32, tolerance=1e-5, tran
         for x, y in zip(actual, expected, strict=True):
             worst = max(worst, float((x.cpu().double() - y).detach().abs().max()) / scale)
             assert x.isfinite().all() and worst <= tolerance, (case, lengths, masks, worst)
-    assert all(layer.on_device for context in contexts for layer in context._layers)
+    assert all(layer.on_device for context in contexts for layer in context.runtime.jobs.layers)
     return worst
 
 

@@ -249,7 +249,7 @@ def test_fsdp2_on_the_backend_and_on_nccl(gpus, tmp_path):
 
 def first_steps():
     def draws(context):
-        return context._group.objects(torch.rand(3, device="cuda").tolist())
+        return context.runtime.group.objects(torch.rand(3, device="cuda").tolist())
 
     if os.environ["RANK"] == "0":
         torch.randn(4, device="cuda")
@@ -272,7 +272,7 @@ def first_steps():
         y = step.to_spatial(step.temporal_attention(y, y, y))
         loss = step.mean(step.cross_attention(y, *[torch.randn(5, 2, 8)] * 2))
     loss.backward()
-    first, second = context._group.objects(gradient(context.module).tolist())
+    first, second = context.runtime.group.objects(gradient(context.module).tolist())
     assert first == second and any(first)
     compare(tiny(), text(2, 40, right=(5,)))
     model, inputs = wan()
@@ -340,7 +340,7 @@ def test_the_check_passes_and_times_its_peers(gpus, capfd):
 def leaving():
     """The host is ahead of its GPU at the end of the script."""
     context = Context(nn.Linear(2, 2).cuda())
-    context._group.sum(torch.ones(1, device="cuda"))
+    context.runtime.group.sum(torch.ones(1, device="cuda"))
     (link,), passed, calls = communicator._open.values(), threading.Event(), []
     link._ended, link._end = 0, (link.started, mock.Mock(query=passed.is_set))
     link.backend.shutdown = lambda: calls.append(passed.is_set())
@@ -358,7 +358,7 @@ def hung(said):
     communicator.GRACE_SECONDS, communicator.POLL_SECONDS = 1, 0.001
     context = Context(nn.Linear(2, 2).cuda())
     for _ in range(200):  # the daemon gives a job that has just begun a minute
-        context._group.sum(torch.ones(1, device="cuda"))
+        context.runtime.group.sum(torch.ones(1, device="cuda"))
     logging.getLogger("seqsync").addFilter(lambda record: said.put(record.getMessage()))
     communicator.os = mock.Mock(wraps=os, _exit=lambda code: (said.put(code), sys.exit()))
 
@@ -366,7 +366,7 @@ def hung(said):
         if rank() == 1:
             gpu.hang()
             mock.patch("simulated_gpu.nccl.Strict.allreduce", lambda *_: time.sleep(600)).start()
-        context._group.sum(torch.ones(1, device="cuda:" + os.environ["RANK"]))
+        context.runtime.group.sum(torch.ones(1, device="cuda:" + os.environ["RANK"]))
 
     threading.Thread(target=enqueue, daemon=True).start()
     if rank() != 1:

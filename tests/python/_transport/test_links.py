@@ -38,9 +38,9 @@ def sent_bytes(context, step):
     counts = []
     for each in (step, step, step):  # the first two learn the layers
         each()
-        context._group.transport.barrier()
+        context.runtime.group.transport.barrier()
         own = int(re.search(r"^seqsync_sent_bytes_total (\d+)", seqctl("metrics"), re.M)[1])
-        counts.append(sum(count for (count,) in context._group.numbers(own)))
+        counts.append(sum(count for (count,) in context.runtime.group.numbers(own)))
     return counts[2] - counts[1]
 
 
@@ -51,10 +51,11 @@ def packed(*lengths):
 
 def holders(context):
     """The ranks of each sequence in the latest step."""
-    step = context._step
-    ids = step._group.objects(set(step.sequence_ids.tolist()))
+    step = context.runtime.latest_step
+    ids = step.state.group.objects(set(step.sequence_ids.tolist()))
     return [
-        [rank for rank, own in enumerate(ids) if i in own] for i in range(len(step._starts) - 1)
+        [rank for rank, own in enumerate(ids) if i in own]
+        for i in range(len(step.state.batch.lengths))
     ]
 
 
@@ -72,8 +73,11 @@ def cuts():
         context = model._seqsync.context
         for lengths in [(420, 120, 60)] * 2 + [(590, 10), (600,)]:
             compare(model, reference, packed(*lengths), skips=False)
-            found[bandwidth, lengths] = len(holders(context)[0]), max(context._step._layout.counts)
-        shown = json.loads(seqctl("shards", "--json", f"test.{context._name}.1"))
+            found[bandwidth, lengths] = (
+                len(holders(context)[0]),
+                max(context.runtime.latest_step.state.layout.counts),
+            )
+        shown = json.loads(seqctl("shards", "--json", f"test.{context.runtime.jobs.name}.1"))
         assert shown["planned_link_bytes_per_second"] == bandwidth
         context.close()
     assert found[1e5, (420, 120, 60)] == (1, 420) and found[1e11, (420, 120, 60)][0] == 2
@@ -128,7 +132,7 @@ def on_a_host(host):
             results.append((gradient(model), printed.getvalue().splitlines()[-1]))
             assert len(holders(model._seqsync.context)[0]) == 1
     with Context(nn.Module(), placement="measured").step(64) as step:
-        assert step._context._planned_for is None
+        assert step.state.runtime.jobs.planned_for is None
     assert measure.call_count == 1
     assert results[0][0].equal(results[1][0]) and results[0][0].equal(results[2][0])
     return [line for _, line in results]
@@ -156,7 +160,7 @@ def test_a_link_is_measured_once_and_gives_the_bits_of_the_set_speed(tmp_path_fa
 def regrouped():
     """A rank that joins later takes the speed of those that know it."""
     context = Context(nn.Module())
-    group = context._group
+    group = context.runtime.group
     hardware._bandwidth = 125_000 * group.rank
     assert hardware.bandwidth(group, [0, 1]) == hardware._bandwidth == 125_000
 
@@ -205,7 +209,7 @@ def wire_formats():
         errors = [error(each, reference[0].weight.grad) for each in seen]
         assert max(errors) <= bound and (name == "f32" or min(errors) > 1e-4), errors
         assert error(model[1].weight.grad, reference[1].weight.grad) <= 1e-6
-        assert context._group.gather(seen[-1][None], [1, 1]).diff(dim=0).count_nonzero() == 0
+        assert context.runtime.group.gather(seen[-1][None], [1, 1]).diff(dim=0).count_nonzero() == 0
         if name == "int8":  # error feedback: only the last step's error remains
             while len(seen) < 30:
                 step()
@@ -247,7 +251,7 @@ def buckets_in_flight():
     x = torch.randn(32, 512, requires_grad=True)
     with context.step(32, Mask.full()) as step:
         y = model[0](step.shard(x))
-        y.register_hook(lambda _: sent.append(len(context._gradients._sent)))
+        y.register_hook(lambda _: sent.append(len(context.runtime.backward.gradients._sent)))
         loss = step.mean(model[1:](y))
     loss.backward()
     assert sent[0] >= 3

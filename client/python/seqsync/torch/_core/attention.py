@@ -1,97 +1,191 @@
-"""Attention across the ranks as an autograd function.
+"""Checks the arguments of an attention call, and chooses how it runs across the ranks.
 
-Autograd keeps K and V, as it does for PyTorch's own attention. Each pass publishes them to the
-other ranks, where they stay only until later calls need the room. `no_grad` and activation
-checkpointing therefore free them without a word from the caller.
+There are two implementations of `AttentionSite`:
+
+    HostSite      K/V go through the daemon's shared memory. It serves every option.
+    DeviceSite    Tensors stay on the device, and go through torch.distributed.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NamedTuple
+import dataclasses
+import functools
+from typing import Protocol
 
 import torch
 from torch import Tensor
 
-from seqsync.errors import UnsupportedError
-from seqsync.torch._compat import unrecorded
-from seqsync.torch._kernels import Kernel
+from seqsync.errors import Error, UnsupportedError, warn
+from seqsync.torch._core import streams
+from seqsync.torch._core.device_attention import DeviceSite
+from seqsync.torch._core.host_attention import HostKernels, HostSite
+from seqsync.torch._core.step_state import StepState
+from seqsync.torch._kernels import varlen
 from seqsync.torch._kernels.options import Options
+from seqsync.torch._plan.mask import Mask
 from seqsync.torch._plan.shapes import Layer
-from seqsync.torch._transport.base import Exchange
-from seqsync.torch._transport.layout import Layout
-from seqsync.torch._transport.ranges import ranged
+from seqsync.torch._transport.memory import on_host
 
-if TYPE_CHECKING:
-    from seqsync.torch._core.step import Step
+_warned: set[str] = set()
 
 
-class Site(NamedTuple):
-    """One attention call of a step."""
+class AttentionSite(Protocol):
+    """One attention call of a step. Its autograd node keeps it for the backward pass."""
 
-    step: Step
-    layer: Layer
-    number: int  # among the step's calls of `layer`
-    kernel: Kernel
-    options: Options
+    def run(self, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None) -> Tensor:
+        """Returns the output, with a backward pass that needs all ranks. Collective.
 
-    def publish(self, planned: Layout, k: Tensor, v: Tensor) -> Exchange:
-        keys = (x if self.layer.cross else self.step._layout.move(x, planned) for x in (k, v))
-        return planned.group.transport.publish(self.layer, self.number, *keys)
+        The output, `q`, `k` and `v` are shards in the layout of the step and the dtype of the
+        layer. In cross-attention, `k` and `v` are whole.
+        """
 
 
-class Attention(torch.autograd.Function):
-    """Takes and returns shards of the site's step.
+def attend(
+    step: StepState,
+    q: Tensor,
+    k: Tensor,
+    v: Tensor,
+    sinks: Tensor | None,
+    options: Options,
+    *,
+    mask: Mask | None,
+    cross: bool,
+) -> Tensor:
+    """Returns this rank's shard of the output. `mask` replaces those of the batch. Collective."""
+    step.layout.check(q, "q")
+    if sinks is not None:
+        _check_per_head("sinks", sinks, q)
+    dtype, output_dtype = _dtypes(q, k, v)
+    q, options = _with_positive_scale(q, options)
 
-    Each pass runs under whichever plan the step's batch has then. Its layout rarely differs from
-    that of the step, and the rows are moved if it does.
+    on_device = _stays_on_device(step, q.device, options)
+    kernels = HostKernels.for_call(step, q.device, dtype, options)
+    split = step.runtime.context.split
+    if not on_device and split not in kernels.splits:
+        split = "keys"
+    layer = Layer(
+        heads=q.shape[1],
+        kv_heads=k.shape[1],
+        dim=q.shape[2],
+        value_dim=v.shape[2],
+        dtype=dtype,
+        mask=mask,
+        cross=cross,
+        split=split,
+        streams=kernels.can_stream,
+        on_device=on_device,
+    )
+    step.count_call(layer)
+
+    site: AttentionSite
+    if on_device:
+        site = DeviceSite.plan(step, layer, q.device, options)
+    else:
+        site = HostSite(step, layer, step.layer_calls[layer] - 1, kernels, options)
+    return site.run(q.to(dtype), k.to(dtype), v.to(dtype), sinks).to(output_dtype)
+
+
+def _dtypes(q: Tensor, k: Tensor, v: Tensor) -> tuple[torch.dtype, torch.dtype]:
+    """Returns the dtype that the kernels get, and that of the output."""
+    dtype = functools.reduce(torch.promote_types, (q.dtype, k.dtype, v.dtype))
+    output_dtype = q.dtype
+    if torch.is_autocast_enabled(q.device.type):
+        dtype = torch.get_autocast_dtype(q.device.type)
+        output_dtype = dtype
+    if dtype == torch.bfloat16 and q.is_cuda and not varlen.has_bfloat16(q.device):
+        dtype = torch.float32
+    return dtype, output_dtype
+
+
+def _with_positive_scale(q: Tensor, options: Options) -> tuple[Tensor, Options]:
+    """Moves the sign of the scale into `q`.
+
+    The C library takes 0 for the default, and PyTorch's kernels give NaN below it.
     """
-
-    @staticmethod
-    @unrecorded
-    @ranged("attention")
-    def forward(
-        ctx: Any, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None, site: Site
-    ) -> Tensor:
-        planned, own = site.step._resume(site.layer).layout, site.step._layout
-        kv = site.publish(planned, k, v)
-        results = site.kernel.forward(kv, site.options, own.move(q, planned), sinks)
-        out, lse = (planned.move(x, own) for x in results)
-        # As a saved tensor, the number is replaced by that of a checkpoint's recomputation.
-        ctx.save_for_backward(q, k, v, sinks, out, lse, torch.tensor(kv.number, device="cpu"))
-        ctx.site = site
-        return out
-
-    @staticmethod
-    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
-        ctx.site.step._check_backward()
-        return *_Gradients.apply(ctx.site, *grads, *ctx.saved_tensors), None
+    if options.scale < 0:
+        return -q, dataclasses.replace(options, scale=-options.scale)
+    if options.scale == 0:
+        return q * 0, dataclasses.replace(options, scale=1)
+    return q, options
 
 
-class _Gradients(torch.autograd.Function):
-    """The backward pass of `Attention`. With once_differentiable in its place, `autograd.grad`
-    would take the second derivative for zero."""
-
-    @staticmethod
-    @ranged("attention")
-    def forward(ctx: Any, site: Site, grad: Tensor, *saved: Tensor) -> tuple[Tensor | None, ...]:
-        q, k, v, sinks, out, lse, number = saved
-        planned, own = site.step._resume(site.layer).layout, site.step._layout
-        transport = planned.group.transport
-        # Releasing later calls first turns a rank that skips their backward pass into an error.
-        while transport.published and transport.published[-1].number != int(number):
-            transport.release(transport.published[-1])
-        kv = transport.published[-1] if transport.published else site.publish(planned, k, v)
-        rows = [own.move(x, planned) for x in (q, out, lse, grad)]
-        dq, dk, dv, d_sinks = site.kernel.backward(kv, site.options, rows, sinks)
-        transport.release(kv)
-        dk, dv = (x if site.layer.cross else planned.move(x, own) for x in (dk, dv))
-        d_sinks = None if d_sinks is None else d_sinks.to(sinks)
-        return planned.move(dq, own), dk, dv, d_sinks
-
-    @staticmethod
-    def backward(ctx: Any, *grads: Tensor) -> None:
-        raise no_second_derivative()
+def _stays_on_device(step: StepState, device: torch.device, options: Options) -> bool:
+    """Returns whether attention takes the device transport. Says once why it cannot."""
+    if step.runtime.min_ranks:
+        if step.runtime.jobs.wants_device_transport(device):
+            _warn_of_staging("an elastic job")
+        return False
+    if not step.group.transport.serves(device):
+        return False
+    if reason := varlen.why_not(options, device):
+        _warn_of_staging(reason)
+        return False
+    return True
 
 
-def no_second_derivative() -> UnsupportedError:
-    return UnsupportedError("attention has no second derivative; do not use create_graph=True")
+def _warn_of_staging(reason: str) -> None:
+    if reason not in _warned:
+        _warned.add(reason)
+        warn(
+            f"with {reason}, attention stages K/V through the daemon's host memory, which on "
+            "GPUs is far slower than the device transport"
+        )
+
+
+def checked_options(
+    step: StepState,
+    q: Tensor,
+    k: Tensor,
+    v: Tensor,
+    scale: float | None,
+    dropout: float,
+    softcap: float | None,
+    slopes: Tensor | None,
+) -> Options:
+    """Checks the arguments, and returns the kernels' options. With dropout, it is collective."""
+    check_heads(q, k, v)
+    step.check_open()
+    if not 0 <= dropout <= 1:
+        raise Error(f"dropout is {dropout}; it must be 0 to 1")
+    if softcap is not None and not 1e-10 <= softcap <= 1e10:
+        raise Error(f"softcap is {softcap}; it must be 1e-10 to 1e10, or None")
+    if slopes is not None:
+        _check_per_head("alibi_slopes", slopes, q)
+        if slopes.requires_grad and torch.is_grad_enabled():
+            raise UnsupportedError("alibi_slopes get no gradient; detach them")
+        slopes = on_host(slopes, torch.float32).clone()
+    seed = 0
+    if dropout:
+        # A checkpoint restores the random state, so its recomputation draws the same seed.
+        seeds_by_rank = step.group.numbers(streams.draw_seed())
+        (seed,) = seeds_by_rank[0]
+    if scale is None:
+        scale = q.shape[2] ** -0.5
+    return Options(scale, dropout, seed, softcap or 0, slopes)
+
+
+def _check_per_head(name: str, x: Tensor, q: Tensor) -> None:
+    if x.shape != q.shape[1:2]:
+        raise Error(f"{name} has shape {tuple(x.shape)}; it must be ({q.shape[1]},), one per head")
+
+
+def _check_dtype(x: Tensor) -> None:
+    if x.dtype not in (torch.float32, torch.bfloat16, torch.float16):
+        raise UnsupportedError(
+            f"attention accumulates in float32 and cannot serve {x.dtype}; "
+            "use float32, bfloat16 or float16"
+        )
+
+
+def check_heads(q: Tensor, k: Tensor, v: Tensor) -> None:
+    """Raises unless the shapes fit together and the kernels serve the dtypes."""
+    shapes = ", ".join(str(tuple(x.shape)) for x in (q, k, v))
+    if any(x.dim() != 3 or 0 in x.shape[1:] for x in (q, k, v)):
+        raise Error(f"q, k and v must be [tokens, heads, head_dim], but their shapes are {shapes}")
+    if k.shape[:2] != v.shape[:2] or q.shape[2] != k.shape[2] or q.shape[1] % k.shape[1]:
+        raise Error(
+            "k and v need the same tokens and heads, q a multiple of those heads and the "
+            f"head_dim of k, but their shapes are {shapes}"
+        )
+    for x in (q, k, v):
+        _check_dtype(x)

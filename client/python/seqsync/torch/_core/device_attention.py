@@ -1,5 +1,12 @@
 """Attention whose tensors stay on the device, by the schedule of `_plan/schedule.py`.
 
+The ranks form head groups. Within one they trade tokens for heads (Ulysses), and between them they
+pass K/V:
+
+    qkv = site.to_heads(qkv, counts)     # all tokens of the head group, this rank's heads
+    out, lse = _attend(site, q, kv)      # fetches the K/V of other head groups
+    out = site.to_tokens(out, counts)    # this rank's tokens, all heads
+
 Autograd keeps this rank's heads of its head group's Q, K and V. The backward pass fetches the K/V of
 other head groups again. Either pass computes its own tiles while those are in transit.
 """
@@ -7,138 +14,232 @@ other head groups again. Either pass computes its own tiles while those are in t
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.nn import functional as F
 
 from seqsync.torch._compat import unrecorded
-from seqsync.torch._core.attention import no_second_derivative
+from seqsync.torch._core.gradients import no_second_derivative
+from seqsync.torch._core.step_state import StepState
 from seqsync.torch._kernels import tiled, varlen
+from seqsync.torch._kernels.options import Options
 from seqsync.torch._plan.schedule import Schedule
 from seqsync.torch._plan.segments import KernelCall
+from seqsync.torch._plan.shapes import Layer
 from seqsync.torch._transport.device import DeviceTransport
+from seqsync.torch._transport.layout import Layout
 from seqsync.torch._transport.memory import upload
 from seqsync.torch._transport.ranges import ranged
 
-if TYPE_CHECKING:
-    from seqsync.torch._core.step import Step
-
 
 class DeviceSite(NamedTuple):
-    """One attention call of a step."""
+    """The `AttentionSite` of the device transport."""
 
-    step: Step
+    step: StepState
+    layer: Layer
+    planned: Layout  # of the plan from which the schedule was made
     schedule: Schedule
     scale: float
 
+    @classmethod
+    def plan(
+        cls, step: StepState, layer: Layer, device: torch.device, options: Options
+    ) -> DeviceSite:
+        """Returns the site of a call. The first one of `layer` in a step is collective.
+
+        The step keeps the schedule, so that the backward pass needs no step of the daemon.
+        """
+        if layer not in step.schedules:
+            job = step.resume(layer)
+            pads = varlen.pads(device, layer.dtype, layer.width)
+            schedule = job.schedule(layer, step.runtime.context.speeds, pads)
+            step.schedules[layer] = (job.layout, schedule)
+        planned, schedule = step.schedules[layer]
+        return cls(step, layer, planned, schedule, options.scale)
+
+    def run(self, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None) -> Tensor:
+        layout = self.step.layout
+        q = layout.move(q, self.planned)
+        if not self.layer.cross:
+            k = layout.move(k, self.planned)
+            v = layout.move(v, self.planned)
+        out = DeviceAttention.apply(q, k, v, sinks, self)
+        return self.planned.move(out, layout)
+
+    @property
+    def splits_heads(self) -> bool:
+        return len(self.schedule.head_group) > 1
+
     def start(self, x: Tensor, send: Sequence[int], receive: Sequence[int]) -> Callable[[], Tensor]:
-        transport = self.step._group.transport
+        """Starts an all-to-all, and returns a function that waits for its result."""
+        transport = self.step.group.transport
         assert isinstance(transport, DeviceTransport)
         return transport.start_all_to_all(x, send, receive)
 
     def _order(self, heads: int, device: torch.device) -> Tensor:
-        """Members send [heads, their tokens]. This picks [tokens of the head group, heads] from that."""
+        """Returns the index that picks [tokens of the head group, heads] from what arrives.
+
+        Each member sends [heads, its tokens].
+        """
         first, count, row = upload(self.schedule.places, device)[:, :, None].unbind(1)
         return (torch.arange(heads, device=device) * count + row.add(first, alpha=heads)).flatten()
 
-    def _splits(self, heads: Sequence[int]) -> list[list[int]]:
-        """What this rank holds for each rank, and what each holds for it."""
+    def _split_sizes(self, heads: Sequence[int]) -> tuple[list[int], list[int]]:
+        """Returns the rows that `to_heads` sends to each rank, and receives from each."""
         plan = self.schedule
-        before, after = [0] * plan.head_group.start, [0] * (plan.size - plan.head_group.stop)
-        mine = [each * plan.counts[plan.member] for each in heads]
-        theirs = [heads[plan.member] * each for each in plan.counts]
-        return [before + mine + after, before + theirs + after]
+        before = [0] * plan.head_group.start
+        after = [0] * (plan.size - plan.head_group.stop)
+        send = [member_heads * plan.counts[plan.member] for member_heads in heads]
+        receive = [heads[plan.member] * member_tokens for member_tokens in plan.counts]
+        return before + send + after, before + receive + after
 
     def to_heads(self, x: Tensor, heads: Sequence[int]) -> Tensor:
-        """From [`heads` of each member, own tokens] to [tokens of the head group, own heads]."""
-        own, tokens = heads[self.schedule.member], sum(self.schedule.counts)
-        arriving = self.start(x.flatten(0, 1), *self._splits(heads))
-        order = self._order(own, x.device)
-        return arriving().index_select(0, order).view(tokens, own, x.shape[2])
+        """Turns [`heads` of each member, local tokens] into [the group's tokens, local heads]."""
+        local_heads = heads[self.schedule.member]
+        tokens = sum(self.schedule.counts)
+        wait = self.start(x.flatten(0, 1), *self._split_sizes(heads))
+        order = self._order(local_heads, x.device)
+        return wait().index_select(0, order).view(tokens, local_heads, x.shape[2])
 
     def to_tokens(self, x: Tensor, heads: Sequence[int]) -> Tensor:
         """The inverse of `to_heads`."""
-        rows, tokens = x.flatten(0, 1), self.schedule.counts[self.schedule.member]
+        rows = x.flatten(0, 1)
+        tokens = self.schedule.counts[self.schedule.member]
         leaving = rows.new_empty(rows.shape).index_copy_(0, self._order(x.shape[1], x.device), rows)
-        arrived = self.start(leaving, *reversed(self._splits(heads)))()
-        return arrived.view(sum(heads), tokens, x.shape[2])
+        receive, send = self._split_sizes(heads)
+        wait = self.start(leaving, send, receive)
+        return wait().view(sum(heads), tokens, x.shape[2])
 
     def fetch(self, kv: Tensor) -> Callable[[], Tensor]:
-        """Starts to fetch the K/V for the calls `later`."""
+        """Starts to fetch the K/V for `schedule.later`, and returns a function that waits."""
         plan = self.schedule
         if not plan.passes:
             return lambda: kv[:0] if plan.overlaps else kv
-        arriving = self.start(_take(kv, plan.sent), plan.send, plan.receive)
-        return arriving if plan.overlaps else lambda: torch.cat([kv, arriving()])
+        wait = self.start(_take(kv, plan.sent), plan.send, plan.receive)
+        if plan.overlaps:
+            return wait
+        return lambda: torch.cat([kv, wait()])
 
-    def head_counts(self) -> tuple[list[int], list[int]]:
-        """Those of each member: of Q, and of Q, K and V together."""
-        heads = self.schedule.heads
-        return [len(q) for q, _ in heads], [len(q) + 2 * len(kv) for q, kv in heads]
+    def query_heads(self) -> list[int]:
+        """Returns each member's number of query heads."""
+        return [len(q) for q, _ in self.schedule.heads]
 
-    def own_sinks(self, sinks: Tensor) -> Tensor:
-        heads = self.schedule.heads[self.schedule.member][0]
+    def qkv_heads(self) -> list[int]:
+        """Returns each member's number of heads of Q, K and V together."""
+        return [len(q) + 2 * len(kv) for q, kv in self.schedule.heads]
+
+    def local_sinks(self, sinks: Tensor) -> Tensor:
+        """Returns a view of the sinks of this rank's query heads."""
+        heads, _ = self.schedule.heads[self.schedule.member]
         return sinks[heads.start : heads.stop]
 
 
 def _take(x: Tensor, index: Tensor | None) -> Tensor:
+    """Returns the rows `index` of `x`. None stands for all rows."""
     return x if index is None else x.index_select(0, upload(index, x.device))
 
 
-def _add(total: Tensor | None, like: Tensor, index: Tensor | None, part: Tensor) -> Tensor:
-    """Adds `part` to the rows `index` of `total`, which is None for zeros. Sums are in float32."""
-    if total is None and index is None:
-        return part
-    total = like.new_zeros(like.shape, dtype=torch.float32) if total is None else total.float()
+def _add(total: Tensor | None, template: Tensor, index: Tensor | None, term: Tensor) -> Tensor:
+    """Adds `term` to the rows `index` of `total`, and returns the result. Sums are in float32.
+
+    A `total` of None stands for zeros in the shape of `template`.
+    """
+    if total is None:
+        if index is None:
+            return term
+        total = template.new_zeros(template.shape, dtype=torch.float32)
+    else:
+        total = total.float()
     if index is None:
-        return total.add_(part)
-    return total.index_add_(0, upload(index, part.device), part.float())
+        return total.add_(term)
+    return total.index_add_(0, upload(index, term.device), term.float())
 
 
 def _attend(site: DeviceSite, q: Tensor, kv: Tensor) -> tuple[Tensor, Tensor]:
-    result: tuple[Tensor, Tensor] | None = None
-    arriving = site.fetch(kv)
+    """Returns the output and the log-sum-exp, merged over all kernel calls of the schedule."""
+    out: Tensor | None = None
+    lse: Tensor | None = None
+    wait_for_keys = site.fetch(kv)
     for calls in (site.schedule.own, site.schedule.later):
-        keys = kv if calls is site.schedule.own else arriving()
+        keys = kv if calls is site.schedule.own else wait_for_keys()
         for call in calls:
             k, v = _take(keys, call.keys).chunk(2, 1)
-            part = varlen.forward(call, _take(q, call.rows), k, v, site.scale)
-            if result is None and call.rows is None:
-                result = part
+            partial = varlen.forward(call, _take(q, call.rows), k, v, site.scale)
+            if out is not None and lse is not None:
+                out = out.float()
+            elif call.rows is None:  # the first call covers all rows, and needs no merge
+                out, lse = partial
                 continue
-            out, lse = result = (result[0].float(), result[1]) if result else tiled.nothing_seen(q)
-            rows = _take(out, call.rows), _take(lse, call.rows)
-            tiled.merge(*rows, *part)
-            if call.rows is not None:
-                out.index_copy_(0, upload(call.rows, q.device), rows[0])
-                lse.index_copy_(0, upload(call.rows, q.device), rows[1])
-    return result or tiled.nothing_seen(q)
+            else:
+                out, lse = tiled.nothing_seen(q)
+            _merge_rows(out, lse, call.rows, partial)
+    if out is None or lse is None:
+        return tiled.nothing_seen(q)
+    return out, lse
+
+
+def _merge_rows(
+    out: Tensor, lse: Tensor, rows: Tensor | None, partial: tuple[Tensor, Tensor]
+) -> None:
+    """Merges the result of one kernel call into the `rows` of `out` and `lse`, in place."""
+    out_rows = _take(out, rows)
+    lse_rows = _take(lse, rows)
+    tiled.merge(out_rows, lse_rows, *partial)
+    if rows is not None:
+        out.index_copy_(0, upload(rows, out.device), out_rows)
+        lse.index_copy_(0, upload(rows, out.device), lse_rows)
 
 
 def _gradients(site: DeviceSite, kv: Tensor, rows: list[Tensor]) -> tuple[Tensor, Tensor]:
-    """Those of q and `kv`. `rows` are as for `varlen.backward`."""
-    plan, q, dq = site.schedule, rows[0], None
+    """Returns the gradients of q and `kv`. `rows` are as for `varlen.backward`."""
+    plan = site.schedule
+    q, *_ = rows
+    dq: Tensor | None = None
 
     def run(calls: Sequence[KernelCall], keys: Tensor) -> Tensor:
+        """Adds to `dq`, and returns the gradient of `keys`."""
         nonlocal dq
         total = None
         for call in calls:
             k, v = _take(keys, call.keys).chunk(2, 1)
-            parts = varlen.backward(call, [_take(x, call.rows) for x in rows], k, v, site.scale)
-            dq = _add(dq, q, call.rows, parts[0])
-            total = _add(total, keys, call.keys, torch.cat(parts[1:], 1))
+            call_dq, *call_dkv = varlen.backward(
+                call, [_take(x, call.rows) for x in rows], k, v, site.scale
+            )
+            dq = _add(dq, q, call.rows, call_dq)
+            total = _add(total, keys, call.keys, torch.cat(call_dkv, 1))
         return keys.new_zeros(keys.shape) if total is None else total
 
-    arriving = site.fetch(kv)
-    dkv = run(plan.own, kv) if plan.overlaps else None
-    others = run(plan.later, arriving())
-    if dkv is None:
-        dkv, others = others[: len(kv)], others[len(kv) :]
-    if plan.passes:
-        dkv = _add(dkv, kv, plan.sent, site.start(others.to(kv.dtype), plan.receive, plan.send)())
-    return torch.zeros_like(q) if dq is None else dq, dkv
+    wait_for_keys = site.fetch(kv)
+    if plan.overlaps:
+        dkv = run(plan.own, kv)
+        remote_dkv = run(plan.later, wait_for_keys())
+    else:
+        joined = run(plan.later, wait_for_keys())
+        dkv = joined[: len(kv)]
+        remote_dkv = joined[len(kv) :]
+    if plan.passes:  # the gradients of fetched K/V go back the way that those came
+        returned = site.start(remote_dkv.to(kv.dtype), plan.receive, plan.send)()
+        dkv = _add(dkv, kv, plan.sent, returned)
+    if dq is None:
+        dq = torch.zeros_like(q)
+    return dq, dkv
+
+
+def _gradients_to_tokens(
+    site: DeviceSite, dq: Tensor, dkv: Tensor, heads: list[int]
+) -> Sequence[Tensor]:
+    """Returns the gradients of the shards of Q, K and V, which have so many `heads`."""
+    dtype = site.layer.dtype
+    arrived = site.to_tokens(torch.cat([dq.to(dtype), dkv.to(dtype)], 1), site.qkv_heads())
+    total = arrived.new_empty(sum(heads), *arrived.shape[1:])
+    picked = upload(site.schedule.picked, arrived.device)
+    if len(arrived) == len(total):
+        total.index_copy_(0, picked, arrived)
+    else:  # several members have the same K/V head
+        total = _add(None, total, site.schedule.picked, arrived)
+    return torch.split(total.transpose(0, 1), heads, 1)
 
 
 def _padded(x: Tensor, width: int) -> Tensor:
@@ -162,29 +263,35 @@ class DeviceAttention(torch.autograd.Function):
     def forward(
         ctx: Any, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None, site: DeviceSite
     ) -> Tensor:
-        ctx.site, ctx.shapes, plan = site, [x.shape for x in (q, k, v)], site.schedule
-        width = -(-max(q.shape[2], v.shape[2]) // 8) * 8
-        inputs, (heads, all_heads) = [_padded(x, width) for x in (q, k, v)], site.head_counts()
+        ctx.site = site
+        ctx.shapes = [q.shape, k.shape, v.shape]
+        value_dim = v.shape[2]
+        width = (max(q.shape[2], value_dim) + 7) // 8 * 8
+        q, k, v = (_padded(x, width) for x in (q, k, v))
+        heads = site.query_heads()
+
         with torch.autocast(q.device.type, enabled=False):
-            if len(plan.head_group) > 1:
-                x = _take(torch.cat([x.transpose(0, 1) for x in inputs]), plan.picked)
-                q, kv = site.to_heads(x, all_heads).tensor_split([heads[plan.member]], 1)
+            if site.splits_heads:
+                qkv = _take(torch.cat([x.transpose(0, 1) for x in (q, k, v)]), site.schedule.picked)
+                local_heads = heads[site.schedule.member]
+                q, kv = site.to_heads(qkv, site.qkv_heads()).tensor_split([local_heads], 1)
             else:
-                q, kv = _aligned(inputs[0]), _aligned(torch.cat(inputs[1:], 1))
+                q = _aligned(q)
+                kv = _aligned(torch.cat([k, v], 1))
             out, lse = _attend(site, q, kv)
             if sinks is not None:
-                out, lse = tiled.with_sinks(out, lse, site.own_sinks(sinks))
-            result = out = out.to(q.dtype)
-            if len(plan.head_group) > 1:
-                result = site.to_tokens(out, heads).transpose(0, 1)
+                out, lse = tiled.with_sinks(out, lse, site.local_sinks(sinks))
+            out = out.to(q.dtype)
+            result = site.to_tokens(out, heads).transpose(0, 1) if site.splits_heads else out
+
         ctx.save_for_backward(kv, sinks, q, out, lse)
-        if len(plan.head_group) == 1 and width == v.shape[2]:
+        if not site.splits_heads and width == value_dim:
             return result
-        return result[:, :, : v.shape[2]].clone(memory_format=torch.contiguous_format)
+        return result[:, :, :value_dim].clone(memory_format=torch.contiguous_format)
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
-        ctx.site.step._check_backward()
+        ctx.site.step.check_in_backward()
         anchor = grads[0].new_empty(0).requires_grad_()  # the saved tensors have no graph
         return *_Gradients.apply(ctx.site, ctx.shapes, anchor, *grads, *ctx.saved_tensors), None
 
@@ -198,28 +305,26 @@ class _Gradients(torch.autograd.Function):
         ctx: Any, site: DeviceSite, shapes: list[torch.Size], _: Tensor, *tensors: Tensor
     ) -> tuple[Tensor | None, ...]:
         grad, kv, sinks, q, out, lse = tensors
-        plan, (heads, all_heads), d_sinks = site.schedule, site.head_counts(), None
-        sizes, grad = [shape[1] for shape in shapes], _padded(grad, q.shape[2])
+        grad = _padded(grad, q.shape[2])
+        d_sinks = None
         with torch.autocast(q.device.type, enabled=False):
-            grad = site.to_heads(grad.transpose(0, 1), heads) if len(plan.head_group) > 1 else grad
+            if site.splits_heads:
+                grad = site.to_heads(grad.transpose(0, 1), site.query_heads())
             dq, dkv = _gradients(site, kv, [q, out, lse, _aligned(grad)])
             if sinks is not None:
                 d_sinks = torch.zeros_like(sinks)
-                own = tiled.sink_gradient(site.own_sinks(sinks), out, lse, grad)
-                site.own_sinks(d_sinks).copy_(own)
-            if len(plan.head_group) > 1:
-                x = site.to_tokens(torch.cat([dq.to(q.dtype), dkv.to(q.dtype)], 1), all_heads)
-                total, picked = x.new_empty(sum(sizes), *x.shape[1:]), upload(plan.picked, x.device)
-                if len(x) == len(total):
-                    total.index_copy_(0, picked, x)
-                else:  # several members have the same K/V head
-                    total = _add(None, total, plan.picked, x)
-                parts = total.transpose(0, 1).split(sizes, 1)
+                local_d_sinks = tiled.sink_gradient(site.local_sinks(sinks), out, lse, grad)
+                site.local_sinks(d_sinks).copy_(local_d_sinks)
+            if site.splits_heads:
+                padded = _gradients_to_tokens(site, dq, dkv, [shape[1] for shape in shapes])
             else:
-                parts = dq, *dkv.chunk(2, 1)
-        if len(plan.head_group) == 1 and not plan.passes:
-            site.step._group.transport.advance_buckets()
-        return *(x[:, :, : shape[2]] for x, shape in zip(parts, shapes, strict=True)), d_sinks
+                padded = (dq, *dkv.chunk(2, 1))
+
+        has_communicated = site.splits_heads or site.schedule.passes
+        if not has_communicated:
+            site.step.group.transport.advance_buckets()
+        dq, dk, dv = (x[:, :, : shape[2]] for x, shape in zip(padded, shapes, strict=True))
+        return dq, dk, dv, d_sinks
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> None:

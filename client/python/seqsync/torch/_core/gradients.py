@@ -1,9 +1,17 @@
-"""Averages parameter gradients over the ranks, in buckets that overlap with the backward pass."""
+"""Averages parameter gradients over the ranks, in buckets that overlap with the backward pass.
+
+As in DDP, a bucket leaves when all its gradients have arrived. But a rank may leave a parameter
+unused, or add to a gradient whose bucket has left. So the ranks agree at the end on what remains:
+
+    gradients.track(parameters)         # forms the buckets, and registers the hooks
+    gradients.rewind(in_step=True)      # each bucket may now be sent once
+    loss.backward()                     # the hooks send the full buckets
+    gradients.finish()                  # sends the rest, and writes the means to `.grad`
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -17,8 +25,17 @@ from seqsync.torch._transport.group import Group
 
 BUCKET_BYTES = 25 << 20  # larger where the model would need more buckets than the library has
 # A small model on a CPU gets this many buckets, so that most leave during the backward pass.
-_BUCKETS_LEAST, _BUCKET_BYTES_LEAST = 16, 1 << 19
+_BUCKETS_LEAST = 16
+_BUCKET_BYTES_LEAST = 1 << 19
 _NO_BUCKET = -1
+
+# How a gradient is averaged at the end of a pass. The highest value of any rank applies.
+_UNUSED = 0  # not at all
+_BUCKETED = 1  # by its bucket
+_LATE = 2  # by an all-reduce of its own
+
+# The id, dtype, size and device of each trainable parameter. It is only compared.
+_Signature = list[tuple[int, torch.dtype, int, torch.device]]
 
 
 def from_shard() -> Error:
@@ -28,6 +45,10 @@ def from_shard() -> Error:
     )
 
 
+def no_second_derivative() -> UnsupportedError:
+    return UnsupportedError("attention has no second derivative; do not use create_graph=True")
+
+
 class Gradients:
     """Keeps `.grad` equal to the mean over the ranks.
 
@@ -35,6 +56,7 @@ class Gradients:
     its bucket has left, or while no step is open, is averaged by an all-reduce of its own.
 
     Where DDP averages a gradient, or without `averages`, `.grad` is left alone.
+    Sets and dicts name a parameter by its `id`, and a bucket by its index.
     """
 
     def __init__(
@@ -46,11 +68,11 @@ class Gradients:
         self._without_step = without_step  # at the first gradient of a pass outside any step
         self._by_ddp: set[int] = set()
         self._by_ddp_is_spent = False  # the next forward pass replaces it
-        self.enabled = True
+        self.enabled = True  # False inside `no_sync`
         self.wire_format = "f32"
         self.buckets: list[Bucket] = []
         self._parameters: list[nn.Parameter] = []
-        self._signature: list[tuple[Any, ...]] = []
+        self._signature: _Signature = []
         self._members: list[list[nn.Parameter]] = []  # of each bucket
         self._bucket_of: dict[int, int] = {}
         self._hooks: dict[int, list[RemovableHandle]] = {}
@@ -58,7 +80,7 @@ class Gradients:
         self._late: set[int] = set()  # those of them that their bucket does not carry
         self._waiting: dict[int, set[int]] = {}  # unsent buckets and what they wait for
         self._sent: list[int] = []
-        self.queued = False
+        self.queued = False  # whether autograd will call `finish` at the end of the running pass
         self.after_call = False  # whether a forward pass has begun since the last `finish`
         self.sharded = False  # the last step has shards, and no backward pass has entered it
 
@@ -78,6 +100,7 @@ class Gradients:
         return self.enabled and self.averages and not self._bucket_of.keys() <= self._by_ddp
 
     def tracks(self, parameters: list[nn.Parameter]) -> bool:
+        """Returns whether the buckets are already those for `parameters`."""
         return _signature(parameters) == self._signature
 
     def track(self, parameters: list[nn.Parameter]) -> bool:
@@ -88,22 +111,29 @@ class Gradients:
         """
         if self.tracks(parameters):
             return False
-        trainable = [p for p in parameters if p.requires_grad and p.numel() > 0]
+        trainable = _trainable(parameters)
         for p in trainable:
             if p.dtype not in SUMMABLE:
                 raise UnsupportedError(f"cannot average gradients of {p.dtype}; use a real type")
         frozen = [p for p in parameters if not p.requires_grad and id(p) in self._hooks]
-        self.buckets, self._members = [], []
+        self.buckets = []
+        self._members = []
         self._bucket_of = {id(p): _NO_BUCKET for p in frozen + trainable}
-        for key in self._hooks.keys() - set(map(id, frozen)):
-            for hook in self._hooks.pop(key):
-                hook.remove()
-        total = sum(p.nbytes for p in trainable)
-        size, small = BUCKET_BYTES, max(_BUCKET_BYTES_LEAST, total // _BUCKETS_LEAST)
-        size = min(size, small) if all(p.is_cpu for p in trainable) else size
-        size = max(size, total // (BUCKETS_MAX - len(SUMMABLE)))
+        self._remove_hooks(keep=frozen)
+        if self.averages:
+            self._fill_buckets(trainable)
+        self._register_hooks(trainable)
+        self._parameters = trainable + frozen
+        self._signature = _signature(parameters)
+        self.rewind(in_step=False)
+        owners.claim(trainable)
+        return self.averages
+
+    def _fill_buckets(self, trainable: list[nn.Parameter]) -> None:
+        """Puts the parameters into buckets in their order, with one dtype to a bucket."""
+        size = _bucket_bytes(trainable)
         filling: dict[torch.dtype, tuple[int, int]] = {}  # a bucket and its bytes
-        for p in trainable if self.averages else ():
+        for p in trainable:
             index, filled = filling.pop(p.dtype, (len(self.buckets), 0))
             if not filled:
                 wire_format = "f32" if p.dtype == torch.float64 else self.wire_format
@@ -114,6 +144,13 @@ class Gradients:
             self.buckets[index].sizes.append(p.numel())
             if filled + p.nbytes < size:
                 filling[p.dtype] = index, filled + p.nbytes
+
+    def _remove_hooks(self, keep: list[nn.Parameter]) -> None:
+        for key in self._hooks.keys() - set(map(id, keep)):
+            for hook in self._hooks.pop(key):
+                hook.remove()
+
+    def _register_hooks(self, trainable: list[nn.Parameter]) -> None:
         for p in trainable:
             self._hooks[id(p)] = [
                 p.register_hook(self._interceptor(p)),
@@ -121,14 +158,11 @@ class Gradients:
             ]
             if p.grad is not None and _compat.in_backward():
                 self._local.add(id(p))  # it may have arrived before the hooks
-        self._parameters, self._signature = trainable + frozen, _signature(parameters)
-        self.rewind(in_step=False)
-        owners.claim(trainable)
-        return self.averages
 
     def rewind(self, in_step: bool) -> None:
         """Follows the daemon's steps, in each of which every bucket can be sent once."""
-        self._sent, self._late = [], set()
+        self._sent = []
+        self._late = set()
         buckets = enumerate(self._members if in_step else ())
         self._waiting = {i: set(map(id, members)) for i, members in buckets}
         self.group.transport.expect_buckets(self.buckets if in_step else ())
@@ -137,7 +171,9 @@ class Gradients:
         """Forgets a backward pass that has failed."""
         self.rewind(in_step=False)
         self._local = set()
-        self.queued = self.sharded = self.after_call = False
+        self.queued = False
+        self.sharded = False
+        self.after_call = False
 
     def withdraw(self) -> None:
         """Lets the step end within a backward pass. Collective.
@@ -145,25 +181,30 @@ class Gradients:
         A bucket that one rank has sent needs all ranks. Its mean is not used: `finish` averages
         `.grad` again.
         """
-        if self.enabled and self.buckets:
-            sent = self._highest([i not in self._waiting for i in range(len(self.buckets))])
-            for index in [i for i in self._waiting if sent[i]]:
+        if not (self.enabled and self.buckets):
+            return
+        sent_here = [index not in self._waiting for index in range(len(self.buckets))]
+        sent_anywhere = self._highest(sent_here)
+        for index in list(self._waiting):
+            if sent_anywhere[index]:
                 self._send(index)
 
     def _highest(self, values: Sequence[int]) -> list[int]:
-        """The element-wise maximum over the ranks."""
-        mine = torch.tensor(values, dtype=torch.int64, device="cpu")
-        return self.group.transport.all_reduce(mine, "max").tolist()
+        """Returns the element-wise maximum over the ranks. Collective."""
+        local = torch.tensor(values, dtype=torch.int64, device="cpu")
+        return self.group.transport.all_reduce(local, "max").tolist()
 
     def _interceptor(self, leaf: nn.Parameter) -> Callable[[Tensor], Tensor | None]:
         """A hook that averages what `torch.autograd.grad` returns, since it bypasses `.grad`."""
         return lambda grad: self._sharing.mean(grad) if _compat.is_returned_by_grad(leaf) else None
 
     def _accumulated(self, parameter: Tensor) -> None:
+        """Runs when autograd has added to `.grad`, and sends the bucket if that completes it."""
         key = id(parameter)
         if key in self._by_ddp:
             self._by_ddp_is_spent = True
-        if key in self._by_ddp or not self.averages:
+            return
+        if not self.averages:
             return
         self._local.add(key)
         if not self.enabled:
@@ -195,42 +236,57 @@ class Gradients:
         if not self.is_due:
             return
         self._local -= self._by_ddp
+        self._check_not_consumed()
+        local_routes = [self._route(p) for p in self._parameters]
+        if self.group.transport.orders_buckets:  # before any wait for a group that has begun one
+            for index in list(self._waiting):
+                self._send(index)
+            self.group.transport.flush_buckets()
+        self._average(self._agree(local_routes))
+        self._local = set()
+        self._late = set()
+        self._sent = []
+        if self.group.transport.orders_buckets:
+            self.rewind(in_step=False)
+
+    def _check_not_consumed(self) -> None:
         if any(p.grad is None and self._has_left(p) for p in self._parameters):
             raise UnsupportedError(
                 "a hook consumed .grad during the backward pass, before it was averaged over the "
                 "ranks; step the optimizer after backward(), or, if it averages over all ranks "
                 "itself, as ZeRO-2 does, pass average_gradients=False"
             )
-        unused, bucketed, late = range(3)
-        mine = [
-            unused if p.grad is None or id(p) not in self._local else bucketed + self._is_late(p)
-            for p in self._parameters
-        ]
-        if self.group.transport.orders_buckets:  # before any wait for a group that has begun one
-            for index in list(self._waiting):
-                self._send(index)
-            self.group.transport.flush_buckets()
-        *agreed, some, not_all = self._highest([*mine, self.after_call, not self.after_call])
-        if some and not_all:
+
+    def _route(self, p: nn.Parameter) -> int:
+        """Returns how the gradient of `p` must be averaged, as far as this rank knows."""
+        if p.grad is None or id(p) not in self._local:
+            return _UNUSED
+        return _LATE if self._is_late(p) else _BUCKETED
+
+    def _agree(self, local_routes: list[int]) -> dict[int, int]:
+        """Returns the route that all ranks take for each parameter. Collective."""
+        flags = [self.after_call, not self.after_call]
+        *routes, some_have_called, some_have_not = self._highest([*local_routes, *flags])
+        if some_have_called and some_have_not:
             raise Error(
                 "the ranks call backward() different numbers of times for one forward pass; make "
                 "as many calls on each, counting each reentrant checkpoint around the model, or "
                 "put all but the last inside `with model.no_sync()`"
             )
         self.after_call = False
-        state = dict(zip(map(id, self._parameters), agreed, strict=True))
+        return dict(zip(map(id, self._parameters), routes, strict=True))
+
+    def _average(self, routes: dict[int, int]) -> None:
+        """Sends the remaining buckets that any rank needs, and writes the means. Collective."""
         for index in list(self._waiting):
-            if any(state[id(p)] != unused for p in self._members[index]):
+            if any(routes[id(p)] != _UNUSED for p in self._members[index]):
                 self._send(index)
         for index in self._sent:
-            grads = [_grad(p) if state[id(p)] == bucketed else None for p in self._members[index]]
+            grads = [_grad(p) if routes[id(p)] == _BUCKETED else None for p in self._members[index]]
             self.group.transport.receive_bucket(index, self.buckets[index], grads)
         for p in self._parameters:
-            if state[id(p)] == late:
+            if routes[id(p)] == _LATE:
                 _grad(p).copy_(self.group.mean(_grad(p)))
-        self._local, self._late, self._sent = set(), set(), []
-        if self.group.transport.orders_buckets:
-            self.rewind(in_step=False)
 
     def end_delegation(self) -> None:
         """DDP averages only the first backward pass after a forward pass that fills `.grad`."""
@@ -244,16 +300,31 @@ class Gradients:
         return id(p) in self._late or index in self._sent
 
     def _is_late(self, p: nn.Parameter) -> bool:
+        """Whether the gradient of `p` has missed its bucket, or has no bucket in this pass."""
         index = self._bucket_of[id(p)]
         return id(p) in self._late or (index not in self._waiting and index not in self._sent)
 
 
-def _signature(parameters: list[nn.Parameter]) -> list[tuple[Any, ...]]:
-    trainable = (p for p in parameters if p.requires_grad and p.numel() > 0)
-    return [(id(p), p.dtype, p.numel(), p.device) for p in trainable]
+def _trainable(parameters: list[nn.Parameter]) -> list[nn.Parameter]:
+    return [p for p in parameters if p.requires_grad and p.numel() > 0]
+
+
+def _signature(parameters: list[nn.Parameter]) -> _Signature:
+    return [(id(p), p.dtype, p.numel(), p.device) for p in _trainable(parameters)]
+
+
+def _bucket_bytes(trainable: list[nn.Parameter]) -> int:
+    """Returns the size at which a bucket is full."""
+    total = sum(p.nbytes for p in trainable)
+    size = BUCKET_BYTES
+    if all(p.is_cpu for p in trainable):
+        size = min(size, max(_BUCKET_BYTES_LEAST, total // _BUCKETS_LEAST))
+    # Each dtype may leave one bucket partly filled.
+    return max(size, total // (BUCKETS_MAX - len(SUMMABLE)))
 
 
 def _grad(p: nn.Parameter) -> Tensor:
+    """Returns `.grad` for writing. It is created if only other ranks have used `p`."""
     if p.grad is None:
         p.grad = torch.zeros_like(p)
     return p.grad.detach()

@@ -19,7 +19,7 @@ _reduced: weakref.WeakKeyDictionary[nn.Module, set[int]] = weakref.WeakKeyDictio
 _has_owner = WeakIdKeyDictionary()  # by parameter
 
 
-def own_parameters(module: nn.Module, world_size: int) -> dict[str, nn.Parameter]:
+def replicated_parameters(module: nn.Module, world_size: int) -> dict[str, nn.Parameter]:
     """The parameters of `module` that every rank holds whole, by name."""
     managed: set[int] = set()
     for child, ranks, tensors in _compat.fsdp_parameters(module):

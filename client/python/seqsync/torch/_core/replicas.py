@@ -37,7 +37,12 @@ def equalize(group: Group, tensors: Iterable[Tensor]) -> None:
     for x in tensors:
         _broadcast(group, x)
         if isinstance(x, nn.Parameter):
-            x._seqsync_equal = True  # type: ignore[attr-defined]
+            mark_equal(x)
+
+
+def mark_equal(parameter: nn.Parameter) -> None:
+    """Keeps later steps from overwriting `parameter` with the values of rank 0."""
+    parameter._seqsync_equal = True  # type: ignore[attr-defined]
 
 
 def check_not_lazy(module: nn.Module, user: str) -> None:

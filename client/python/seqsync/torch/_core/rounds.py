@@ -83,7 +83,7 @@ class Rounds(abc.ABC):
         self._latest_time = time.monotonic()
         self._polled_time = 0.0
         self._begun_before: dict[str, int] = {}  # collectives, when all ranks last agreed
-        context._rounds = self
+        context.runtime.rounds = self
 
     @abc.abstractmethod
     def serve(self, intent: Intent) -> None:
@@ -95,11 +95,11 @@ class Rounds(abc.ABC):
 
     @property
     def name(self) -> str:
-        return self.context._name
+        return self.context.runtime.jobs.name
 
     @property
     def _session(self) -> _session.Session:
-        return self.context._job.session
+        return self.context.runtime.jobs.current.session
 
     @contextlib.contextmanager
     def exclusive(self) -> Iterator[None]:
@@ -117,7 +117,7 @@ class Rounds(abc.ABC):
     def require(self) -> None:
         """Notes that the script has got a sharded tensor."""
         self.is_needed = True
-        if not self.context._min_ranks:
+        if not self.context.runtime.min_ranks:
             self._session.before_finish = weakref.WeakMethod(self._before_exit)
 
     def _before_exit(self) -> None:
@@ -126,13 +126,13 @@ class Rounds(abc.ABC):
     def exchange(self, message: Message) -> list[Message]:
         """Runs a round, and returns the message of each rank."""
         ledger = self._session.ledger
-        is_elastic = bool(self.context._min_ranks)
+        is_elastic = bool(self.context.runtime.min_ranks)
         if message.intent in (Intent.USE, Intent.EXIT) and not is_elastic:
             ledger.deadline = 2 * ABSENCE_SECONDS, "for the other ranks"
         key = self._key or int.from_bytes(os.urandom(7), "little")
         self._waiting = _Waiting(message.intent, self._count, time.monotonic())
         try:
-            rows = self.context._group.numbers(_MARKER, key, self._count, *message)
+            rows = self.context.runtime.group.numbers(_MARKER, key, self._count, *message)
         finally:
             self._waiting = None
             ledger.deadline = None
@@ -150,21 +150,23 @@ class Rounds(abc.ABC):
 
     def gather_on_host(self, rows: Tensor, counts: Sequence[int]) -> Tensor:
         """An all-gather through the daemon, since a rank's GPU may be waiting in NCCL."""
-        return HostTransport(self.context._job).all_gather(rows, counts)
+        return HostTransport(self.context.runtime.jobs.current).all_gather(rows, counts)
 
     # The rest runs on the background thread.
 
     def _collectives_begun(self) -> dict[str, int]:
-        """By process group and by job of seqsync, other than this one."""
+        """Counts the collectives of each process group, and of each other job of seqsync."""
         return _compat.collectives_begun() | _waits.collectives_begun(self._session.ledger)
 
     def _progress(self) -> dict[str, int]:
+        """Counts the collectives that have begun since all ranks last agreed."""
         begun = self._collectives_begun()
         return {name: count - self._begun_before.get(name, 0) for name, count in begun.items()}
 
     def poll(self) -> None:
-        step = self.context._step
-        in_pass = self.context._backward or (step and step._in_block)
+        """Asks the other ranks to join the round in which this one waits, or joins theirs."""
+        runtime = self.context.runtime
+        in_pass = runtime.backward.is_running or runtime.in_step_block
         if self._session.closed or (in_pass and not self.in_hook):
             return  # there, all ranks come to each round by themselves
         now = time.monotonic()
@@ -181,6 +183,7 @@ class Rounds(abc.ABC):
             self._answer()
 
     def _post(self, waiting: _Waiting, seconds: float) -> None:
+        """Tells the other ranks, through the store, where this one has waited for `seconds`."""
         if seconds < _POST_AFTER_SECONDS.get(waiting.intent, float("inf")):
             return
         if time.monotonic() - self._polled_time < min(seconds / 10, 1.0):
@@ -195,6 +198,7 @@ class Rounds(abc.ABC):
         self._session.ledger.post(f"round/{self._key}", json.dumps(post))
 
     def _answer(self) -> None:
+        """Joins a posted round, if the script has passed it or has stayed away for too long."""
         text = self._session.ledger.read_post(f"round/{self._key}")
         if text is None:
             return

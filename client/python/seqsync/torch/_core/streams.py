@@ -1,8 +1,17 @@
-"""Random streams that replace the global ones for the duration of a block."""
+"""Random streams that replace the global ones for the duration of a block.
+
+Whole tensors need the same random numbers on all ranks, and shards need different ones:
+
+    with common(group, device):
+        noise = torch.randn_like(whole)
+        with seeded(device, draw_seed(), group.rank):
+            shard = F.dropout(shard)
+"""
 
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import pickle
 import random
 import sys
@@ -17,26 +26,49 @@ from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.memory import checksum
 
 
+def draw_seed() -> int:
+    """Returns one number from the global stream of the CPU."""
+    return int(torch.randint(1 << 62, (), device="cpu"))
+
+
 def _states(device: torch.device) -> list[Tensor]:
-    """Those of the generators of the CPU and of `device`."""
+    """Returns the states of the generators of the CPU and of `device`."""
     others = [] if device.type == "cpu" else [torch.get_device_module(device).get_rng_state(device)]
     return [torch.get_rng_state(), *others]
 
 
 def _restore(device: torch.device, saved: list[Tensor]) -> None:
-    torch.set_rng_state(saved[0])
-    for state in saved[1:]:
+    cpu_state, *device_states = saved
+    torch.set_rng_state(cpu_state)
+    for state in device_states:
         torch.get_device_module(device).set_rng_state(state, device)
 
 
 class _Stream(NamedTuple):
-    get: Callable[[], Any]
-    put: Callable[[Any], Any]
-    advance: Callable[[], Any]
+    """The global generator of one library."""
+
+    get: Callable[[], object]
+    put: Callable[[Any], object]
+    advance: Callable[[], object]
+
+
+class _Replaced(NamedTuple):
+    """A stream that has got the state of rank 0."""
+
+    stream: _Stream
+    earlier_state: object
+    digest: int  # of the new state
+
+
+@dataclasses.dataclass
+class Usage:
+    """Tells after a `seeded` block whether it has drawn a number."""
+
+    was_used: bool = False
 
 
 def _streams(device: torch.device) -> list[_Stream]:
-    """Those of torch on the CPU and on `device`, of `random`, and of NumPy if it is loaded."""
+    """Returns the streams of torch on the CPU and on `device`, of `random`, and of NumPy."""
     found = [_Stream(torch.get_rng_state, torch.set_rng_state, lambda: torch.rand(1, device="cpu"))]
     if device.type != "cpu":
         module = torch.get_device_module(device)
@@ -50,17 +82,18 @@ def _streams(device: torch.device) -> list[_Stream]:
     found.append(_Stream(random.getstate, random.setstate, random.random))
     if numpy := sys.modules.get("numpy.random"):
         return [*found, _Stream(numpy.get_state, numpy.set_state, numpy.random)]
+    # Another rank may have loaded NumPy, and all must have as many streams.
     return [*found, _Stream(lambda: None, lambda _: None, lambda: None)]
 
 
-def _digest(state: Any) -> int:
+def _digest(state: object) -> int:
     if isinstance(state, Tensor):
         return checksum(state)
     return zlib.crc32(pickle.dumps(state))
 
 
 def snapshot(device: torch.device) -> Callable[[], None]:
-    """A function that puts the streams of torch, `random` and NumPy back."""
+    """Returns a function that puts the streams of torch, `random` and NumPy back."""
     saved = [(stream, stream.get()) for stream in _streams(device)]
 
     def rewind() -> None:
@@ -71,34 +104,43 @@ def snapshot(device: torch.device) -> Callable[[], None]:
 
 
 @contextlib.contextmanager
-def seeded(device: torch.device, *numbers: int) -> Iterator[list[bool]]:
-    """A stream that follows from `numbers`. After the block, the list tells if it was used."""
-    seed, saved, drew = zlib.crc32(repr(numbers).encode()), _states(device), [False]
-    kinds = [torch.device("cpu"), device][: len(saved)]
-    _restore(device, first := [torch.Generator(x).manual_seed(seed).get_state() for x in kinds])
+def seeded(device: torch.device, *numbers: int) -> Iterator[Usage]:
+    """Makes torch draw from a stream that follows from `numbers`, on the CPU and on `device`."""
+    seed = zlib.crc32(repr(numbers).encode())
+    saved = _states(device)
+    devices = [torch.device("cpu")]
+    if device.type != "cpu":
+        devices.append(device)
+    initial = [torch.Generator(x).manual_seed(seed).get_state() for x in devices]
+    _restore(device, initial)
+    usage = Usage()
     try:
-        yield drew
-        drew[0] = not all(map(torch.equal, first, _states(device)))
+        yield usage
+        usage.was_used = not all(map(torch.equal, initial, _states(device)))
     finally:
         _restore(device, saved)
 
 
-def lend(group: Group, device: torch.device) -> list[tuple[_Stream, Any, int]]:
+def lend(group: Group, device: torch.device) -> list[_Replaced]:
     """Gives all ranks rank 0's streams of torch, `random` and NumPy. Collective.
 
-    Returns those that have changed here, each with its earlier state and the digest of the new one.
+    Returns the streams that have changed on this rank.
     """
     streams = _streams(device)
-    mine = [stream.get() for stream in streams]
-    digests = group.numbers(*map(_digest, mine))
-    lent = []
-    if any(each != digests[0] for each in digests):
-        first = group.objects(None if group.rank else mine)[0]
-        for i, (stream, digest) in enumerate(zip(streams, digests[0], strict=True)):
-            if digest != digests[group.rank][i] and first[i] is not None:
-                stream.put(first[i])
-                lent.append((stream, mine[i], digest))
-    return lent
+    local_states = [stream.get() for stream in streams]
+    digests_by_rank = group.numbers(*map(_digest, local_states))
+    first_digests = digests_by_rank[0]
+    if all(digests == first_digests for digests in digests_by_rank):
+        return []
+
+    first_states = group.objects(local_states if group.rank == 0 else None)[0]
+    local_digests = digests_by_rank[group.rank]
+    replaced = []
+    for i, stream in enumerate(streams):
+        if first_digests[i] != local_digests[i] and first_states[i] is not None:
+            stream.put(first_states[i])
+            replaced.append(_Replaced(stream, local_states[i], first_digests[i]))
+    return replaced
 
 
 @contextlib.contextmanager
@@ -112,8 +154,8 @@ def common(group: Group, device: torch.device) -> Iterator[None]:
     try:
         yield
     finally:
-        for stream, own, digest in lent:
-            drew = _digest(stream.get()) != digest
-            stream.put(own)
-            if drew:
+        for stream, earlier_state, digest in lent:
+            was_used = _digest(stream.get()) != digest
+            stream.put(earlier_state)
+            if was_used:
                 stream.advance()

@@ -23,16 +23,21 @@ class World:
     def __init__(
         self, name: str, owner: str, size: int, transport: Callable[[Job], Transport]
     ) -> None:
-        self._name, self._owner, self._size, self._transport = name, owner, size, transport
+        self._name = name
+        self._owner = owner
+        self._size = size
+        self._make_transport = transport
         self._sessions = itertools.count()
         self.group = Group(self._open(()))
 
     def _open(self, buckets: Sequence[Bucket]) -> Transport:
+        """Opens a job with `buckets`, and returns its transport. Collective."""
         name = f"{self._name}.{next(self._sessions)}"
-        self._job, self._buckets = Job.open(name, buckets, self._owner, self._size), [*buckets]
+        self._job = Job.open(name, buckets, self._owner, self._size)
+        self._buckets = list(buckets)
         self._closer = weakref.finalize(self, self._job.session.close)
         self._closer.atexit = False
-        return self._transport(self._job)
+        return self._make_transport(self._job)
 
     def revive(self) -> None:
         """Opens a new job if this one has been closed. Collective."""
@@ -41,13 +46,14 @@ class World:
             self.group.transport = self._open(self._buckets)
 
     def begin(self, buckets: Sequence[Bucket]) -> None:
-        """Collective."""
+        """Opens a step in which `buckets` can be sent, in a new job if they differ. Collective."""
         self.commit()
         buckets = self.group.transport.staged(buckets)
         if buckets != self._buckets:
             self.group.transport.barrier()
             self.close()
             self.group.transport = self._open(buckets)
+        # A step needs a batch. This one has a token for each rank.
         self._job.begin(Batch([self._size], [Mask.full()], [0], "contiguous"), self.group)
 
     def commit(self) -> None:

@@ -22,8 +22,9 @@ from torch.optim import Optimizer
 from seqsync._session import Session
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._compat import buffers_of, tree_leaves, tree_map_only
-from seqsync.torch._core.context import OUTSIDE, Context, check_no_process_group
-from seqsync.torch._core.internal import Control, History
+from seqsync.torch._core.context import Context, check_no_process_group
+from seqsync.torch._core.jobs import OUTSIDE
+from seqsync.torch._core.runtime import History
 from seqsync.torch._elastic import replica
 from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._plan.mask import Mask
@@ -75,11 +76,11 @@ class Elastic:
         root = model.module if isinstance(model, Context) else model
         adapter = Adapter.of(root)
         context = model if isinstance(model, Context) else adapter and adapter.context
-        if not context or not Control(context).min_ranks:
+        if not context or not context.runtime.min_ranks:
             raise Error(
                 "Elastic needs parallelize(model, min_ranks=N) or Context(..., min_ranks=N)"
             )
-        self._control = Control(context)
+        self._runtime = context.runtime
         self._reads = adapter.reads if adapter else None
         self._model = root if context.module in root.modules() else context.module
         self._objects = objects
@@ -133,7 +134,7 @@ class Elastic:
         """
         if operator.index(total) < 0:
             raise Error(f"total is {total}; it must be 0 or more")
-        if self._computing or (self._session is None and self._control.has_joined):
+        if self._computing or (self._session is None and self._runtime.jobs.has_joined):
             raise Error("the model is already in use by Elastic.steps(); use one Elastic, unnested")
         check_no_process_group()
         if self._ahead:
@@ -155,7 +156,7 @@ class Elastic:
         """
         model, numpy = self._model.state_dict(), sys.modules.get("numpy")
         buffers = self._model.named_buffers(remove_duplicate=False)
-        history = self._control.history
+        history = self._runtime.history
         state = {
             "step": self.step,
             "model": model,
@@ -189,21 +190,21 @@ class Elastic:
         """Computes the next step, in as many generations as it takes. None after the last step."""
         joined, failures = self._session is not None, 0
         session = self._session = self._session or Session(
-            "elastic", min_ranks=self._control.min_ranks, owner=type(self._model).__name__
+            "elastic", min_ranks=self._runtime.min_ranks, owner=type(self._model).__name__
         )
         session.refusal = None
         try:
             while True:
                 try:
                     if not joined:
-                        self._control.join(session)
+                        self._runtime.join(session)
                         self._synchronize(session, total)
                     if self.step < total:
                         step, result = self.step, self._attempt(session, function)
                         self._version = 2 * (step + 1)
                         return step, result
                     if self._version == 2 * total:  # a rank may have missed the last commit
-                        self._control.group.transport.barrier()
+                        self._runtime.group.transport.barrier()
                         self._version += 1
                     return None
                 except Exception as error:
@@ -226,7 +227,7 @@ class Elastic:
 
     def _attempt(self, session: Session, function: Callable[[int], T]) -> T:
         """Runs `function` up to a commit, or leaves no trace of it."""
-        control = self._control
+        runtime = self._runtime
         modules = [module for root in self._modules for module in root.modules()]
         attributes = [_scalars(module) for module in modules]
         buffers = [
@@ -234,7 +235,7 @@ class Elastic:
             for module in modules
             for name, x in buffers_of(module).items()
         ]
-        streams, history = self._random(), control.history
+        streams, history = self._random(), runtime.history
         others = [x for x in self._objects.values() if not isinstance(x, nn.Module | Optimizer)]
         states = [_snapshot(x.state_dict()) for x in others]
         _clear_gradients(modules)
@@ -243,9 +244,9 @@ class Elastic:
             result = function(self.step)
             if self._reads:  # the body cannot communicate, since it could not be repeated
                 self._reads.detach_all()
-            control.commit()
-            if control.history.steps == history.steps:  # no commit tells that all ranks got here
-                control.group.transport.barrier()
+            runtime.jobs.commit()
+            if runtime.history.steps == history.steps:  # no commit tells that all ranks got here
+                runtime.group.transport.barrier()
             session.check_usable()  # the function may have caught the error
             return result
         except BaseException:
@@ -259,7 +260,7 @@ class Elastic:
             for value, state in zip(others, states, strict=True):
                 value.load_state_dict(state)
             self._set_random(streams)
-            control.history = history
+            runtime.history = history
             raise
         finally:
             self._computing = False
@@ -300,7 +301,7 @@ class Elastic:
         layers: Counter[Layer] = Counter()
         for fields, count in state["layers"]:
             layers[_layer(**fields)] += count
-        self._control.history = History(state["calls"], layers)
+        self._runtime.history = History(state["calls"], layers)
 
     def _attributes(self) -> dict[str, Any]:
         return {

@@ -1,0 +1,178 @@
+"""Finds the beginning and the end of each backward pass, to average its gradients.
+
+A script calls plain `loss.backward()`, so a context learns of the pass only from hooks:
+
+    a hook on an output of a step      enter(step): opens a step of the daemon for the buckets
+    a hook on each parameter           `Gradients` sends each bucket that is full
+    autograd's callback at the end     _leave(): completes `.grad`, and commits
+
+The pass of an unsplit call meets no step. Its first parameter gradient announces it instead.
+"""
+
+from __future__ import annotations
+
+import functools
+import weakref
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import torch
+from torch import nn
+
+from seqsync.errors import UnsupportedError
+from seqsync.torch import _compat
+from seqsync.torch._core import owners, replicas
+from seqsync.torch._core.gradients import Gradients
+from seqsync.torch._core.world import World
+
+if TYPE_CHECKING:
+    from seqsync.torch._core.runtime import Runtime
+    from seqsync.torch._core.step_state import StepState
+
+
+class _Pass:
+    """A backward pass that has entered steps. Only autograd refers to it, as the callback at the
+    end of the pass, so it also goes away if the pass raises."""
+
+    def __init__(self, leave: Callable[[], None]) -> None:
+        self.leave = leave
+        self.steps: dict[StepState, None] = {}  # a set in the order of entry
+
+    def __call__(self) -> None:
+        self.leave()
+
+
+class BackwardPasses:
+    """The backward passes through one context, of which one runs at a time."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
+        self._context = runtime.context
+        self._jobs = runtime.jobs
+        self._pass_ref: weakref.ref[_Pass] | None = None
+        self._count = 0  # of passes through unsplit calls, or of all with several groups
+
+    @functools.cached_property
+    def gradients(self) -> Gradients:
+        """The hooks and buckets of the parameters. The first use opens the jobs."""
+        self_ref = weakref.ref(self)  # the hooks on the parameters may outlive the context
+
+        def without_step() -> None:
+            passes = self_ref()
+            if passes and passes._jobs.world:  # another group may have split its call
+                passes.enter(None)
+            else:
+                _compat.after_backward(gradients.finish)
+                _compat.after_backward(compare)
+
+        def compare() -> None:
+            if passes := self_ref():
+                passes._compare_after_unsplit_pass()
+
+        averages = bool(self._context.average_gradients)
+        gradients = Gradients(self._runtime.everyone, self._runtime.group, averages, without_step)
+        gradients.wire_format = self._context.wire_format
+        return gradients
+
+    def _compare_after_unsplit_pass(self) -> None:
+        runtime = self._runtime
+        if runtime.per_rank and not self.is_running:
+            self._count += 1
+            runtime.compare_replicas(self._count, runtime.parameters(), runtime.everyone)
+
+    def track(self, parameters: list[nn.Parameter]) -> None:
+        """Decides, at a forward pass, who will average the gradient of each parameter."""
+        gradients = self.gradients
+        if owners.is_in_zero(parameters):
+            gradients.averages = False
+        buckets_changed = gradients.track(parameters)
+        if buckets_changed and not self._jobs.world:
+            self._jobs.has_stale_buckets = True
+        by_ddp = owners.averaged_by_ddp(self._runtime.everyone.size)
+        gradients.delegate(by_ddp, torch.is_grad_enabled())
+
+        if self._context.wire_format == "f32":
+            return
+        if other := self._other_averager(bool(by_ddp)):
+            raise UnsupportedError(
+                f"wire_format applies to gradients that the daemons average, but here {other}"
+            )
+
+    def _other_averager(self, by_ddp: bool) -> str | None:
+        """Returns who averages in place of the daemons, and the remedy, for an error message."""
+        if by_ddp:
+            return "DDP does; remove wire_format, and register a compression hook with DDP"
+        if not self.gradients.averages or _compat.is_marked_by_fsdp(self._context.module.modules()):
+            return "FSDP or the optimizer does; remove wire_format, and set the dtype of its sums"
+        if self._jobs.wants_device_transport(self._runtime.device) and not self._runtime.min_ranks:
+            return "the device transport does; remove wire_format, or pass transport='daemon'"
+        return None
+
+    def _running_pass(self) -> _Pass | None:
+        return self._pass_ref() if self._pass_ref else None
+
+    @property
+    def is_running(self) -> bool:
+        return self._running_pass() is not None
+
+    def has_entered(self, step: StepState) -> bool:
+        """Returns whether a running pass has reached an output of `step`."""
+        running = self._running_pass()
+        return running is not None and step in running.steps
+
+    def abandon(self) -> None:
+        """Forgets the running pass, whose job has ended."""
+        self._pass_ref = None
+
+    def enter(self, step: StepState | None) -> None:
+        """Records that autograd has reached `step`. The first call of a pass is collective."""
+        running = self._running_pass() or self._begin(step)
+        self.gradients.queued = True
+        if step:
+            running.steps[step] = None
+            self.gradients.sharded = False
+
+    def _begin(self, step: StepState | None) -> _Pass:
+        self._runtime.serve_reads()
+        # Buckets can only be sent within a step of the daemon.
+        if self._jobs.world:
+            self._begin_world_step(self._jobs.world)
+        elif step and self._jobs.current.batch is None:
+            self._jobs.plan(step.batch)
+        running = _Pass(self._leave)
+        self._pass_ref = weakref.ref(running)
+        _compat.after_backward(running)
+        return running
+
+    def _begin_world_step(self, world: World) -> None:
+        if not self.gradients.is_due:
+            return
+        try:
+            parameters = self._runtime.parameters()
+            replicas.check_trainable(world.group, parameters)
+            self._runtime.compare_replicas(self._count, parameters, world.group)
+            world.begin(self.gradients.buckets)
+        except BaseException as error:
+            self._jobs.abort(error)
+            raise
+        self._count += 1
+        self.gradients.rewind(in_step=True)
+
+    def _leave(self) -> None:
+        """Completes the gradients, and ends the steps of the daemon. Collective."""
+        running = self._running_pass()
+        steps = list(running.steps) if running else []
+        self._pass_ref = None
+        try:
+            for step in steps:
+                step.leave_backward()
+            self.gradients.finish()
+            self.gradients.end_delegation()
+            if self._jobs.world:
+                self.gradients.rewind(in_step=False)
+                self._jobs.world.commit()
+        except BaseException as error:
+            self._jobs.abort(error)
+            raise
+        if not self._runtime.in_step_block:
+            self._jobs.commit()

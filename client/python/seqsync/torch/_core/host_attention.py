@@ -1,0 +1,164 @@
+"""Attention whose K/V reach the other ranks through the daemon's host memory.
+
+Autograd keeps K and V, as it does for PyTorch's own attention. Each pass publishes them to the
+other ranks, where they stay only until later calls need the room. `no_grad` and activation
+checkpointing therefore free them without a word from the caller.
+
+    kv = transport.publish(layer, number, k, v)
+    out, lse = kernel.forward(kv, options, q, sinks)    # reads the K/V of all ranks
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from seqsync.errors import UnsupportedError
+from seqsync.torch._compat import unrecorded
+from seqsync.torch._core.gradients import no_second_derivative
+from seqsync.torch._core.step_state import StepState
+from seqsync.torch._kernels import Kernel, native, tiled
+from seqsync.torch._kernels.options import Options
+from seqsync.torch._plan.shapes import Layer
+from seqsync.torch._transport.base import Exchange, Transport
+from seqsync.torch._transport.layout import Layout
+from seqsync.torch._transport.ranges import ranged
+
+
+class HostKernels(NamedTuple):
+    """The kernels of a call. Only the plan of each pass tells whether its K/V are streamed."""
+
+    default: Kernel
+    streamed: Kernel | None = None  # replaces a default that cannot take streamed K/V
+
+    @classmethod
+    def for_call(
+        cls, step: StepState, device: torch.device, dtype: torch.dtype, options: Options
+    ) -> HostKernels:
+        """Returns the fastest kernels for a call. It may ask all ranks for their hardware."""
+        is_cpu_bfloat16 = device.type == "cpu" and dtype == torch.bfloat16
+        may_pass_keys = step.runtime.context.split in ("auto", "keys")
+        torch_is_faster = False
+        if is_cpu_bfloat16 and options.is_plain and may_pass_keys:
+            torch_is_faster = step.runtime.jobs.current.hardware(step.group).torch_bfloat16
+        return cls.choose(device, step.group.transport, torch_is_faster)
+
+    @classmethod
+    def choose(
+        cls, device: torch.device, transport: Transport, torch_is_faster: bool
+    ) -> HostKernels:
+        """Returns PyTorch's kernels (`tiled`), the C library's (`native`), or both."""
+        if device.type not in ("cpu", "cuda"):
+            raise UnsupportedError(
+                f"attention on device '{device.type}' is not supported: use CUDA or the CPU"
+            )
+        if not native.serves(device, transport) or os.environ.get("SEQSYNC_STAGING") == "1":
+            return cls(tiled)
+        requested = os.environ.get("SEQSYNC_KERNELS")
+        prefers_torch = requested == "torch" if requested else torch_is_faster
+        if prefers_torch:
+            return cls(tiled, streamed=native)
+        return cls(native)
+
+    @property
+    def splits(self) -> tuple[str, ...]:
+        return self.default.SPLITS
+
+    @property
+    def can_stream(self) -> bool:
+        return self.default.STREAMS or self.streamed is not None
+
+    def serving(self, kv: Exchange) -> Kernel:
+        """Returns the kernel for the pass that reads `kv`."""
+        if self.streamed is not None and native.is_streamed(kv):
+            return self.streamed
+        return self.default
+
+
+class HostSite(NamedTuple):
+    """The `AttentionSite` of the daemon's transport."""
+
+    step: StepState
+    layer: Layer
+    number: int  # among the step's calls of `layer`
+    kernels: HostKernels
+    options: Options
+
+    def run(self, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None) -> Tensor:
+        out: Tensor = HostAttention.apply(q, k, v, sinks, self)
+        return out
+
+    def publish(self, planned: Layout, k: Tensor, v: Tensor) -> Exchange:
+        """Offers `k` and `v` to the other ranks, in the layout of the current plan."""
+        if not self.layer.cross:
+            k = self.step.layout.move(k, planned)
+            v = self.step.layout.move(v, planned)
+        return planned.group.transport.publish(self.layer, self.number, k, v)
+
+
+class HostAttention(torch.autograd.Function):
+    """Takes and returns shards of the site's step.
+
+    Each pass runs under whichever plan the step's batch has then. Its layout rarely differs from
+    that of the step, and the rows are moved if it does.
+    """
+
+    @staticmethod
+    @unrecorded
+    @ranged("attention")
+    def forward(
+        ctx: Any, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None, site: HostSite
+    ) -> Tensor:
+        layout = site.step.layout
+        planned = site.step.resume(site.layer).layout
+        kv = site.publish(planned, k, v)
+        kernel = site.kernels.serving(kv)
+        out, lse = kernel.forward(kv, site.options, layout.move(q, planned), sinks)
+        out = planned.move(out, layout)
+        lse = planned.move(lse, layout)
+        # As a saved tensor, the number is replaced by that of a checkpoint's recomputation.
+        ctx.save_for_backward(q, k, v, sinks, out, lse, torch.tensor(kv.number, device="cpu"))
+        ctx.site = site
+        return out
+
+    @staticmethod
+    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
+        ctx.site.step.check_in_backward()
+        return *_Gradients.apply(ctx.site, *grads, *ctx.saved_tensors), None
+
+
+class _Gradients(torch.autograd.Function):
+    """The backward pass of `HostAttention`. With once_differentiable in its place, `autograd.grad`
+    would take the second derivative for zero."""
+
+    @staticmethod
+    @ranged("attention")
+    def forward(
+        ctx: Any, site: HostSite, grad: Tensor, *saved: Tensor
+    ) -> tuple[Tensor | None, ...]:
+        q, k, v, sinks, out, lse, number = saved
+        layout = site.step.layout
+        planned = site.step.resume(site.layer).layout
+        transport = planned.group.transport
+        # Releasing later calls first turns a rank that skips their backward pass into an error.
+        while transport.published and transport.published[-1].number != int(number):
+            transport.release(transport.published[-1])
+        kv = transport.published[-1] if transport.published else site.publish(planned, k, v)
+
+        rows = [layout.move(x, planned) for x in (q, out, lse, grad)]
+        dq, dk, dv, d_sinks = site.kernels.serving(kv).backward(kv, site.options, rows, sinks)
+        transport.release(kv)
+
+        if not site.layer.cross:
+            dk = planned.move(dk, layout)
+            dv = planned.move(dv, layout)
+        if d_sinks is not None:
+            d_sinks = d_sinks.to(sinks)
+        return planned.move(dq, layout), dk, dv, d_sinks
+
+    @staticmethod
+    def backward(ctx: Any, *grads: Tensor) -> None:
+        raise no_second_derivative()

@@ -1,0 +1,274 @@
+"""The state behind a `Context`, and what must happen between two of its steps.
+
+A script may do anything between steps: add or freeze parameters, catch an error, or read an output
+on one rank. So each step first catches up with it:
+
+    runtime.prepare()                   # ends the previous step, and follows the parameters
+    step = runtime.begin_step(batch)    # `runtime.jobs` has the daemon plan the batch
+    loss.backward()                     # `runtime.backward` averages the gradients
+"""
+
+from __future__ import annotations
+
+import functools
+from collections import Counter
+from typing import TYPE_CHECKING, NamedTuple
+
+import torch
+from torch import nn
+
+from seqsync._session import Session, launched_world_size
+from seqsync.errors import Error, UnsupportedError
+from seqsync.torch import _compat
+from seqsync.torch._core import owners, replicas
+from seqsync.torch._core.backward import BackwardPasses
+from seqsync.torch._core.jobs import Groups, Jobs
+from seqsync.torch._core.rounds import Rounds
+from seqsync.torch._core.step import Step
+from seqsync.torch._plan.shapes import Batch, Layer
+from seqsync.torch._plan.workload import Speeds
+from seqsync.torch._transport.group import Group
+
+if TYPE_CHECKING:
+    from seqsync.torch._core.context import Context
+
+_CHECK_INTERVAL = 3  # steps between two comparisons of the ranks
+
+
+class History(NamedTuple):
+    """The steps so far. Dropout seeds, plans and checks depend on them."""
+
+    steps: int
+    layers: Counter[Layer]
+
+
+class Runtime:
+    """Counts the steps of a context, and keeps its parameters equal on all ranks.
+
+    Creating it is local. The first use of `group` opens a job, and is collective.
+    """
+
+    def __init__(self, context: Context, layers: Counter[Layer]) -> None:
+        self.context = context
+        self.jobs: Jobs = Jobs(self, layers)
+        self.backward: BackwardPasses = BackwardPasses(self)
+        self.rounds: Rounds | None = None  # of a parallelized model
+        self.min_ranks = 0  # not 0 in an elastic job
+        self.per_rank = False  # whether the ranks pass their own samples
+        self.step_count = 0
+        self.latest_step: Step | None = None
+        self.is_training = False  # whether the latest step has gradients
+        self.used_local_rng = False  # in the latest forward pass
+        self._has_adapter = False
+        self._upstream: list[nn.Parameter] = []  # outside the module, but averaged with it
+
+    @property
+    def group(self) -> Group:
+        """The ranks that share this rank's batch."""
+        return self.jobs.group
+
+    @property
+    def everyone(self) -> Group:
+        """The ranks of all groups."""
+        group = self.jobs.group  # all ranks open the jobs of both at the same point
+        return self.jobs.world.group if self.jobs.world else group
+
+    @functools.cached_property
+    def groups(self) -> Groups:
+        """The number of this rank's group, and how many there are."""
+        return Groups.of_size(self.context.cp_size)
+
+    @property
+    def device(self) -> torch.device:
+        """The module's accelerator, or else the CPU."""
+        for parameter in self.context.module.parameters():
+            if not (parameter.is_cpu or parameter.is_meta):
+                return parameter.device
+        return torch.device("cpu")
+
+    @property
+    def in_step_block(self) -> bool:
+        """Whether the `with` block of the latest step is running."""
+        return self.latest_step is not None and self.latest_step.state.in_block
+
+    @property
+    def history(self) -> History:
+        """A copy of the history. Assigning it back undoes the steps since."""
+        return History(self.step_count, self.jobs.layers.copy())
+
+    @history.setter
+    def history(self, history: History) -> None:
+        self.step_count = history.steps
+        self.jobs.layers = history.layers
+
+    @property
+    def _samples_differ(self) -> bool:
+        """Whether ranks have different samples, so that even unsplit calls need averaging."""
+        return self.per_rank or self.groups.total > 1
+
+    def parameters(self) -> dict[str, nn.Parameter]:
+        """Returns the parameters that this context keeps equal on all ranks, by name."""
+        upstream = {replicas.outside(i, p): p for i, p in enumerate(self._upstream)}
+        return owners.replicated_parameters(self.context.module, self.everyone.size) | upstream
+
+    def prepare(self) -> dict[str, nn.Parameter]:
+        """Ends the previous step, follows what has changed since, and returns `parameters()`.
+
+        It precedes all other collectives of a step or of a split call. Collective.
+        """
+        self._check_can_begin()
+        self.serve_reads()
+        self.jobs.commit()
+        gradients = self.backward.gradients
+        gradients.queued &= _compat.in_backward()  # a backward pass that raised leaves it set
+        self.jobs.reopen_if_closed()
+
+        parameters = self.parameters()
+        new = (p for p in parameters.values() if not hasattr(p, "_seqsync_equal"))
+        replicas.equalize(self.everyone, new)
+
+        self.is_training = torch.is_grad_enabled()
+        gradients.after_call |= not _compat.in_backward()
+        # A head may be trained on outputs without gradients.
+        if self.is_training or self._samples_differ:
+            self.backward.track(list(parameters.values()))
+        if self.min_ranks and self.jobs.has_stale_buckets:
+            raise UnsupportedError(
+                "the trainable parameters of a job with min_ranks cannot change; set "
+                "requires_grad and the dtype before Elastic.steps(), or go on from a checkpoint"
+            )
+        return parameters
+
+    def _check_can_begin(self) -> None:
+        if self.min_ranks:
+            self.jobs.current.session.check_usable()
+        else:
+            self._check_world_size()
+        if self.in_step_block and not self.jobs.current.session.closed:
+            raise Error("the previous step is still open; steps of one context cannot be nested")
+        if _compat.in_non_reentrant_recomputation():
+            # Its tensors would go to the graph of the first step, whose plan may differ.
+            raise _outer_checkpoint_error("needs use_reentrant=True")
+
+    def _check_world_size(self) -> None:
+        size = launched_world_size()
+        if size not in (None, self.everyone.size):
+            raise Error(
+                f"seqsync was set up with a world size of {self.everyone.size}, but the launch now "
+                f"has {size}; start the processes with torchrun or srun, or call parallelize after "
+                "they have started, or in Lightning use SeqSyncStrategy",
+                "CONFIG",
+            )
+
+    def begin_step(self, batch: Batch) -> Step:
+        """Plans `batch` after `prepare`, and returns its step. Collective."""
+        self.latest_step = Step(self.context, batch)
+        self.step_count += 1
+        self.backward.gradients.sharded = False
+        self.used_local_rng = False
+        return self.latest_step
+
+    def serve_reads(self) -> None:
+        """Waits for the ranks that still read a sharded tensor, and sends them its shards."""
+        if self.rounds:
+            self.rounds.before_collective()
+
+    def revive(self) -> None:
+        """Makes the groups ready for a collective outside a call. Collective."""
+        if not self.min_ranks:
+            self.serve_reads()
+            self.jobs.reopen_if_closed()
+
+    def note_call(self, per_rank: bool, inputs: object = None) -> None:
+        """Precedes each call of a model. With `per_rank`, each rank passes its own `inputs`."""
+        replicas.watch_optimizers()
+        self._has_adapter = True
+        self.per_rank = per_rank
+        if self._samples_differ and self.context.average_gradients:
+            self._adopt_upstream(inputs)
+
+    def _adopt_upstream(self, inputs: object) -> None:
+        """Takes on the parameters that `inputs` come from, if nothing else averages them."""
+        unclaimed = owners.without_owner(owners.upstream(inputs))
+        if not unclaimed:
+            return
+        inside = set(map(id, self.context.module.parameters()))
+        for parameter in unclaimed:
+            if id(parameter) not in inside:
+                replicas.mark_equal(parameter)  # it is too late to overwrite it
+                self._upstream.append(parameter)
+        owners.claim(unclaimed)
+
+    def track(self, collective: bool) -> None:
+        """Has the gradients of an unsplit call averaged.
+
+        With `collective`, all ranks are known to make this call, and so they also get rank 0's
+        values of new parameters.
+        """
+        trains = self._upstream or any(p.requires_grad for p in self.context.module.parameters())
+        if not trains or not (collective or self.jobs.has_joined):
+            return
+        parameters = list(self.parameters().values())
+        gradients = self.backward.gradients
+        if collective and not gradients.tracks(parameters):
+            self.prepare()
+        self.backward.track(parameters)
+        gradients.after_call |= collective or self.groups.total > 1
+
+    def compare_replicas(
+        self, number: int, parameters: dict[str, nn.Parameter], group: Group
+    ) -> None:
+        """Compares the ranks' parameters, if that is due at the step with `number`. Collective."""
+        if number % _CHECK_INTERVAL != 0:
+            return
+        replicas.check_parameters(group, parameters)
+        if self._has_adapter and self.backward.gradients.averages:
+            samples_differ = self.per_rank or group is not self.group
+            replicas.check_outside(group, parameters.values(), samples_differ)
+
+    def check_repeatable(self) -> None:
+        """Raises if the forward pass that ends here is a recomputation with other dropout."""
+        if self.used_local_rng and _compat.in_backward():
+            error = _outer_checkpoint_error("cannot repeat its dropout")
+            self.jobs.abort(error)  # a rank without tokens has drawn nothing
+            raise error
+
+    def join(self, session: Session) -> None:
+        """Starts afresh in the generation of an elastic job that `session` has joined."""
+        if self.latest_step:
+            self.latest_step.state.aborted = True
+        self.latest_step = None
+        self.backward.abandon()
+        self.jobs.join(session)
+
+        gradients = self.backward.gradients
+        gradients.reset()
+        parameters = list(self.parameters().values())
+        gradients.track(parameters)
+        for parameter in parameters:
+            replicas.mark_equal(parameter)  # `Elastic` synchronizes them
+        self.jobs.current.register(gradients.buckets)
+
+    # For the users of `Control`.
+
+    @property
+    def averages(self) -> bool:
+        return self.backward.gradients.averages
+
+    @property
+    def planned_for(self) -> Speeds | None:
+        return self.jobs.planned_for
+
+    @property
+    def has_link(self) -> bool:
+        return self.jobs.has_link
+
+    def commit(self) -> None:
+        self.jobs.commit()
+
+
+def _outer_checkpoint_error(problem: str) -> UnsupportedError:
+    return UnsupportedError(
+        f"a checkpoint around the whole model or step {problem}; checkpoint its layers, for "
+        "example with gradient_checkpointing_enable()"
+    )

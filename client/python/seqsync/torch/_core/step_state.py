@@ -1,0 +1,102 @@
+"""The state behind a `Step`, which its autograd graph keeps after the `with` block.
+
+    with context.step(lengths) as step:     # in_block
+        loss = step.mean(y)                 # awaits_backward
+    loss.backward()                         # in_backward
+
+In any of the three, the step may communicate: a checkpoint repeats its attention in the last.
+"""
+
+from __future__ import annotations
+
+import math
+import weakref
+from collections import Counter
+from typing import TYPE_CHECKING
+
+from torch import Tensor
+
+from seqsync.errors import Error
+from seqsync.torch._core.gradients import from_shard
+from seqsync.torch._plan.schedule import Schedule
+from seqsync.torch._plan.shapes import Batch, Layer
+from seqsync.torch._transport.job import Job
+from seqsync.torch._transport.layout import Layout
+
+if TYPE_CHECKING:
+    from seqsync.torch._core.internal import Call
+    from seqsync.torch._core.runtime import Runtime
+
+
+class StepState:
+    """A batch, its layout, and how far its passes have come. Creating it is collective."""
+
+    def __init__(self, runtime: Runtime, batch: Batch) -> None:
+        self.runtime = runtime
+        self.group = runtime.group
+        self.batch = batch
+        # Shards keep the layout of the first plan, even if a later plan has another.
+        self.layout = runtime.jobs.plan(batch).layout
+        self.layer_calls: Counter[Layer] = Counter()  # of the forward pass
+        self.schedules: dict[Layer, tuple[Layout, Schedule]] = {}  # of attention on the device
+        self.loss = math.nan  # for `seqctl`
+        self.in_block = True
+        self.awaits_backward = False
+        self.aborted = False
+        self.call_ref: weakref.ref[Call] | None = None  # of a parallelized model
+
+    def resume(self, layer: Layer | None = None) -> Job:
+        """Returns the job, with this step's batch planned and `layer` registered. Collective."""
+        job = self.runtime.jobs.current
+        is_new_layer = layer is not None and layer not in job.layers
+        if job.batch != self.batch or is_new_layer:
+            return self.runtime.jobs.plan(self.batch, layer)
+        return job
+
+    def count_call(self, layer: Layer) -> None:
+        """Counts an attention call, unless it is a recomputation, which needs no more memory."""
+        if not self.in_backward:
+            self.layer_calls[layer] += 1
+            self.runtime.jobs.record_layer(layer, self.layer_calls[layer])
+
+    def check_open(self) -> None:
+        if self.aborted or not (self.in_block or self.awaits_backward or self.in_backward):
+            raise Error("the step has ended; begin another with Context.step")
+
+    def leave_block(self, error: BaseException | None) -> None:
+        """Ends the forward pass. The daemon's step stays open if a backward pass may follow."""
+        self.in_block = False
+        if error is not None:
+            self.aborted = True
+            self.runtime.jobs.abort(error)
+            return
+        if not self.awaits_backward:
+            self.runtime.jobs.commit()
+        self.runtime.check_repeatable()
+
+    @property
+    def in_backward(self) -> bool:
+        return self.runtime.backward.has_entered(self)
+
+    def check_in_backward(self) -> None:
+        """Raises if autograd has got inside the step without passing one of its outputs."""
+        if not self.in_backward:
+            raise from_shard()
+
+    def watch(self, output: Tensor) -> Tensor:
+        """Returns `output`, with a hook through which a backward pass enters this step."""
+        if output.requires_grad:
+            self.awaits_backward = True
+            output.register_hook(self.enter_backward)
+        return output
+
+    def enter_backward(self, _: Tensor | None = None) -> None:
+        if self.aborted or self.runtime.jobs.current.session.closed:
+            raise Error("backward() reached a step that has failed, or whose context was closed")
+        self.runtime.backward.enter(self)
+
+    def leave_backward(self) -> None:
+        self.awaits_backward = False
+        call = self.call_ref() if self.call_ref else None
+        if call:
+            call.after_backward()
