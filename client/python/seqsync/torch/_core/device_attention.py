@@ -7,8 +7,8 @@ pass K/V:
     out, lse = _attend(site, q, kv)      # fetches the K/V of other head groups
     out = site.to_tokens(out, counts)    # this rank's tokens, all heads
 
-Autograd keeps this rank's heads of its head group's Q, K and V. The backward pass fetches the K/V of
-other head groups again. Either pass computes its own tiles while those are in transit.
+Autograd keeps this rank's heads of its head group's Q, K and V. The backward pass fetches the K/V
+of other head groups again. Either pass computes its own tiles while those are in transit.
 """
 
 from __future__ import annotations

@@ -15,7 +15,8 @@ from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.memory import checksums
 
 
-def _describe(value: Any, checksum: Callable[[Tensor], int]) -> str:
+def _describe(value: object, checksum: Callable[[Tensor], int]) -> str:
+    """Returns a text that is equal for equal values, and that an error message can show."""
     if isinstance(value, Tensor):
         return f"{value.dtype} {tuple(value.shape)} with checksum {checksum(value):08x}"
     if isinstance(value, Mapping):
@@ -23,37 +24,52 @@ def _describe(value: Any, checksum: Callable[[Tensor], int]) -> str:
     if dataclasses.is_dataclass(value) and hasattr(value, "__dict__"):
         return _describe({k: x for k, x in vars(value).items() if isinstance(x, Tensor)}, checksum)
     if hasattr(value, "__array_interface__") and not isinstance(value, type):
-        array = importlib.import_module("numpy").asarray(value)  # it may be a PIL image
-        if array.dtype.hasobject:
-            return _describe(array.tolist(), checksum) if array.ndim else type(value).__name__
-        return f"{array.dtype} {array.shape} with checksum {zlib.crc32(array.tobytes()):08x}"
+        return _describe_array(value, checksum)
     if isinstance(value, list | tuple):
         return repr([_describe(item, checksum) for item in value])
-    return repr(value) if isinstance(value, int | float | str | None) else type(value).__name__
+    if isinstance(value, int | float | str | None):
+        return repr(value)
+    return type(value).__name__
 
 
-def _described(items: list[tuple[Any, Any]]) -> dict[str, str]:
+def _describe_array(value: object, checksum: Callable[[Tensor], int]) -> str:
+    array = importlib.import_module("numpy").asarray(value)  # it may be a PIL image
+    if array.dtype.hasobject:
+        return _describe(array.tolist(), checksum) if array.ndim else type(value).__name__
+    return f"{array.dtype} {array.shape} with checksum {zlib.crc32(array.tobytes()):08x}"
+
+
+def _describe_batch(batch: object) -> dict[str, str]:
+    """Returns the description of each input, by name.
+
+    A first pass only collects the tensors, so that all checksums are computed together.
+    """
+    items = list(batch.items()) if isinstance(batch, Mapping) else [("the batch", batch)]
     tensors: list[Tensor] = []
 
-    def note(x: Tensor) -> int:
+    def collect(x: Tensor) -> int:
         tensors.append(x)
         return 0
 
-    _describe([value for _, value in items], note)
+    _describe([value for _, value in items], collect)
     sums = iter(checksums(tensors))
     return {str(name): _describe(value, lambda _: next(sums)) for name, value in items}
 
 
 def check_equal(
-    group: Group, batch: Any, remedy: str | Callable[[], str], code: str = "BATCH_MISMATCH"
+    group: Group, batch: object, remedy: str | Callable[[], str], code: str = "BATCH_MISMATCH"
 ) -> None:
     """Raises on every rank unless all pass equal values."""
-    mine = _described([*batch.items()] if isinstance(batch, Mapping) else [("the batch", batch)])
-    digests = group.numbers(zlib.crc32(repr(sorted(mine.items())).encode()))
+    local = _describe_batch(batch)
+    digests = group.numbers(zlib.crc32(repr(sorted(local.items())).encode()))
     if all(digest == digests[0] for digest in digests):
         return
-    first, *others = group.objects(mine)
-    base, remedy = group.transport.first_rank, remedy() if callable(remedy) else remedy
+
+    # Only now do the ranks exchange the descriptions, to name the input that differs.
+    first, *others = group.objects(local)
+    base = group.transport.first_rank
+    if callable(remedy):
+        remedy = remedy()
     for rank, other in enumerate(others, base + 1):
         for name in first | other:
             if first.get(name) != other.get(name):
@@ -66,9 +82,9 @@ def check_equal(
 
 
 def differing_options(
-    group: Group, batch: Mapping[str, Any], remedy: Callable[[], str]
+    group: Group, batch: Mapping[str, object], remedy: Callable[[], str]
 ) -> list[str]:
-    """The names of the flags, numbers and strings that differ between the ranks.
+    """Returns the names of the flags, numbers and strings that differ between the ranks.
 
     Raises on every rank if anything else in `batch` differs.
     """
@@ -80,9 +96,17 @@ def differing_options(
             raise
     options = {k: repr(x) for k, x in batch.items() if isinstance(x, int | float | str | None)}
     check_equal(group, {k: x for k, x in batch.items() if k not in options}, remedy)
-    of_ranks = group.objects(options)
-    names = sorted({name for each in of_ranks for name in each})
-    return [name for name in names if len({each.get(name) for each in of_ranks}) > 1]
+    return _differing_keys(group.objects(options))
+
+
+def _differing_keys(options_by_rank: list[dict[str, str]]) -> list[str]:
+    names = {name for options in options_by_rank for name in options}
+    differing = []
+    for name in sorted(names):
+        values = {options.get(name) for options in options_by_rank}
+        if len(values) > 1:
+            differing.append(name)
+    return differing
 
 
 def concatenate(group: Group, inputs: dict[str, Any], names: list[str]) -> dict[str, Any]:
@@ -91,14 +115,16 @@ def concatenate(group: Group, inputs: dict[str, Any], names: list[str]) -> dict[
     common["the names of the per-sample inputs"] = sorted(names)
     check_equal(group, common, "only tensors with one row per sample may differ between ranks")
     joined = dict(inputs)
-    shapes = group.objects({name: (*inputs[name].shape, inputs[name].dtype) for name in names})
+    local_shapes = {name: (*inputs[name].shape, inputs[name].dtype) for name in names}
+    shapes_by_rank = group.objects(local_shapes)
     for name in sorted(names):
-        if len({shape[name][1:] for shape in shapes}) > 1:
+        shapes = [rank_shapes[name] for rank_shapes in shapes_by_rank]
+        if len({shape[1:] for shape in shapes}) > 1:
             raise UnsupportedError(
                 f"per_rank_batches needs samples of one shape and type, but {name} is "
-                f"{[shape[name] for shape in shapes]} on the ranks; draw each step's samples "
+                f"{shapes} on the ranks; draw each step's samples "
                 "from one size bucket, or pass the same batch on every rank"
             )
-        counts = [shape[name][0] for shape in shapes]
+        counts = [shape[0] for shape in shapes]
         joined[name] = group.gather(inputs[name], counts)
     return joined

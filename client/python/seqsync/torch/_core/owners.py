@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import weakref
 from collections.abc import Iterable, Iterator
-from typing import Any
 
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
@@ -20,7 +19,19 @@ _has_owner = WeakIdKeyDictionary()  # by parameter
 
 
 def replicated_parameters(module: nn.Module, world_size: int) -> dict[str, nn.Parameter]:
-    """The parameters of `module` that every rank holds whole, by name."""
+    """Returns the parameters of `module` that every rank holds whole, by name."""
+    managed = _managed_by_fsdp(module, world_size)
+    replicated = {}
+    for name, parameter in module.named_parameters():
+        # `torch.func.functional_call` puts other tensors in the place of parameters.
+        if id(parameter) not in managed and parameter.is_leaf:
+            _check_not_sharded(name, parameter)
+            replicated[name] = parameter
+    return replicated
+
+
+def _managed_by_fsdp(module: nn.Module, world_size: int) -> set[int]:
+    """Returns the ids of the parameters that FSDP2 averages. Other uses of FSDP are refused."""
     managed: set[int] = set()
     for child, ranks, tensors in _compat.fsdp_parameters(module):
         if ranks != world_size:
@@ -35,24 +46,24 @@ def replicated_parameters(module: nn.Module, world_size: int) -> dict[str, nn.Pa
             "module around it; use fully_shard (FSDP2), and pass seqsync the outermost module "
             "that it was given"
         )
-    # `torch.func.functional_call` puts other tensors in the place of parameters.
-    own = {name: p for name, p in module.named_parameters() if id(p) not in managed and p.is_leaf}
-    for name, parameter in own.items():
-        if hasattr(parameter, "ds_id"):
-            raise UnsupportedError(
-                f"parameter {name} is sharded by DeepSpeed ZeRO-3; use fully_shard (FSDP2), or "
-                "ZeRO-2 with average_gradients=False"
-            )
-        if hasattr(parameter, "device_mesh"):
-            raise UnsupportedError(
-                f"parameter {name} is a DTensor that no FSDP module inside the model manages; "
-                "remove tensor parallelism, or pass seqsync the module that fully_shard was given"
-            )
-    return own
+    return managed
+
+
+def _check_not_sharded(name: str, parameter: nn.Parameter) -> None:
+    if hasattr(parameter, "ds_id"):
+        raise UnsupportedError(
+            f"parameter {name} is sharded by DeepSpeed ZeRO-3; use fully_shard (FSDP2), or "
+            "ZeRO-2 with average_gradients=False"
+        )
+    if hasattr(parameter, "device_mesh"):
+        raise UnsupportedError(
+            f"parameter {name} is a DTensor that no FSDP module inside the model manages; "
+            "remove tensor parallelism, or pass seqsync the module that fully_shard was given"
+        )
 
 
 def averaged_by_ddp(world_size: int) -> set[int]:
-    """The ids of the parameters of the DDP module whose forward pass is running, if any."""
+    """Returns the ids of the parameters of the DDP module whose forward pass is running, if any."""
     ddp = _compat.running_ddp()
     if ddp is None:
         return set()
@@ -71,8 +82,8 @@ def is_in_zero(parameters: list[nn.Parameter]) -> bool:
     return any(hasattr(p, "param_idx_in_group") for p in parameters)
 
 
-def _tensors(value: Any, depth: int = 2) -> Iterator[Tensor]:
-    """Also those in the attributes of objects, such as the layers of a KV cache."""
+def _tensors(value: object, depth: int = 2) -> Iterator[Tensor]:
+    """Yields the tensors in `value`, also in attributes, such as the layers of a KV cache."""
     for leaf in _compat.tree_leaves(value):
         if isinstance(leaf, Tensor):
             yield leaf
@@ -80,17 +91,20 @@ def _tensors(value: Any, depth: int = 2) -> Iterator[Tensor]:
             yield from _tensors(dict(getattr(leaf, "__dict__", {})), depth - 1)
 
 
-def upstream(inputs: Any) -> list[Tensor]:
-    """The leaves of the graphs that led to the tensors in `inputs`."""
-    tensors = list(_tensors(inputs))
-    leaves, nodes, seen = list(tensors), [x.grad_fn for x in tensors], set()
+def upstream(inputs: object) -> list[Tensor]:
+    """Returns the tensors in `inputs`, and the leaves of the graphs that led to them."""
+    found = list(_tensors(inputs))
+    nodes = [x.grad_fn for x in found]
+    seen = set()
     while nodes:
         node = nodes.pop()
-        if node is not None and node not in seen:
-            seen.add(node)
-            leaves += [node.variable] if hasattr(node, "variable") else []
-            nodes += [earlier for earlier, _ in node.next_functions]
-    return leaves
+        if node is None or node in seen:
+            continue
+        seen.add(node)
+        if hasattr(node, "variable"):  # the node accumulates the gradient of a leaf
+            found.append(node.variable)
+        nodes += [earlier for earlier, _ in node.next_functions]
+    return found
 
 
 def claim(parameters: Iterable[Tensor]) -> None:
@@ -100,16 +114,30 @@ def claim(parameters: Iterable[Tensor]) -> None:
 
 
 def without_owner(parameters: Iterable[Tensor]) -> list[nn.Parameter]:
-    """The trainable ones that no context, DDP module or FSDP module in this process has."""
+    """Returns the trainable `parameters` that no context, DDP module or FSDP module has."""
     plain = {id(p): p for p in parameters if type(p) is nn.Parameter and p.requires_grad}
-    if new := [p for p in plain.values() if p not in _has_owner]:
-        wrapped: set[int] = set()
-        for x in gc.get_objects() if _launch.distributed() else ():  # slow, but rare
-            if issubclass(type(x), DistributedDataParallel) or (
-                issubclass(type(x), nn.Module) and _compat.is_marked_by_fsdp([x])
-            ):
-                wrapped.update(map(id, x.parameters()))
-                wrapped.update(*(tensors for _, _, tensors in _compat.fsdp_parameters(x)))
-        for p in new:
+    unknown = [p for p in plain.values() if p not in _has_owner]
+    if unknown:
+        wrapped = _wrapped_parameters()
+        for p in unknown:
             _has_owner[p] = id(p) in wrapped
     return [p for p in plain.values() if not _has_owner[p]]
+
+
+def _wrapped_parameters() -> set[int]:
+    """Returns the ids of the parameters of all DDP and FSDP modules in this process.
+
+    Scanning all objects is slow, but happens at most once for a parameter.
+    """
+    wrapped: set[int] = set()
+    if not _launch.distributed():
+        return wrapped
+    for candidate in gc.get_objects():
+        kind = type(candidate)  # `isinstance` would run the code of proxies
+        if not issubclass(kind, nn.Module):
+            continue
+        if issubclass(kind, DistributedDataParallel) or _compat.is_marked_by_fsdp([candidate]):
+            wrapped.update(map(id, candidate.parameters()))
+            for _, _, managed in _compat.fsdp_parameters(candidate):
+                wrapped.update(managed)
+    return wrapped

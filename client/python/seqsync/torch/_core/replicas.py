@@ -1,4 +1,13 @@
-"""Makes what all ranks hold whole equal, and checks that it stays so."""
+"""Makes what all ranks hold whole equal, and checks that it stays so.
+
+Ranks that compute parts of one sequence with different weights give wrong numbers and no error.
+A script gets there easily:
+
+    if rank() == 0:
+        model.load_state_dict(checkpoint)
+
+Comparing all elements would be slow, so the ranks compare a sample and the sum of each parameter.
+"""
 
 from __future__ import annotations
 
@@ -55,6 +64,7 @@ def check_not_lazy(module: nn.Module, user: str) -> None:
 
 
 def _broadcast(group: Group, x: Tensor) -> None:
+    """Overwrites `x` with the values of rank 0. Collective."""
     if x.layout != torch.strided:  # ranks may have different numbers of elements
         first = group.objects(x.detach().cpu() if group.rank == 0 else None)[0]
         with torch.no_grad():
@@ -70,19 +80,12 @@ def _broadcast(group: Group, x: Tensor) -> None:
 def equalize_rng(group: Group, device: torch.device) -> None:
     """Gives every rank the random state of rank 0, whose module is on `device`."""
     numpy = sys.modules.get("numpy")
-    gpu = device if device.type == "cuda" else None
-    has_gpu = group.rank == 0 and torch.cuda.is_initialized()
-    on_gpu = torch.cuda.get_rng_state(gpu or "cuda").tolist() if has_gpu else None
-    seed, on_gpu = group.objects((torch.initial_seed(), on_gpu))[0]
-    if seed != torch.initial_seed():
-        torch.manual_seed(seed)  # which also seeds accelerators that rank 0 has not used yet
-    if on_gpu and group.rank:  # the script may not have chosen this rank's GPU yet
-        torch.cuda.init()  # or a deferred seed would come last
-        state = torch.tensor(on_gpu, dtype=torch.uint8, device="cpu")
-        torch.cuda.set_rng_state_all([state] * torch.cuda.device_count())
+    _equalize_seed_and_gpu_rng(group, device)
+
     state = torch.get_rng_state()
     group.transport.broadcast(state)
     torch.set_rng_state(state)
+
     states = random.getstate(), numpy.random.get_state() if numpy else None
     python_state, numpy_state = group.objects(states if group.rank == 0 else None)[0]
     random.setstate(python_state)
@@ -90,18 +93,36 @@ def equalize_rng(group: Group, device: torch.device) -> None:
         numpy.random.set_state(numpy_state)
 
 
+def _equalize_seed_and_gpu_rng(group: Group, device: torch.device) -> None:
+    gpu_state = None
+    if group.rank == 0 and torch.cuda.is_initialized():
+        gpu_state = torch.cuda.get_rng_state(device if device.type == "cuda" else "cuda").tolist()
+    seed, gpu_state = group.objects((torch.initial_seed(), gpu_state))[0]
+    if seed != torch.initial_seed():
+        torch.manual_seed(seed)  # which also seeds accelerators that rank 0 has not used yet
+    if gpu_state and group.rank != 0:
+        torch.cuda.init()  # or a deferred seed would come last
+        state = torch.tensor(gpu_state, dtype=torch.uint8, device="cpu")
+        # The script may not have chosen this rank's GPU yet.
+        torch.cuda.set_rng_state_all([state] * torch.cuda.device_count())
+
+
 @functools.cache
 def watch_optimizers() -> None:
+    """Has every optimizer that steps recorded, for `check_outside`."""
     register_optimizer_step_post_hook(lambda optimizer, *_: _optimizers.setdefault(optimizer))
 
 
 def outside(number: int, p: Tensor) -> str:
-    """A name for a parameter that has none here."""
+    """Returns a name for a parameter that has none in the parallelized module."""
     return f"number {number} outside the parallelized module, of shape {tuple(p.shape)},"
 
 
 def check_trainable(group: Group, parameters: Mapping[str, nn.Parameter]) -> None:
-    """Or the gradients of different parameters of one size would be averaged."""
+    """Raises on every rank unless all train the same parameters.
+
+    Otherwise the gradients of different parameters of one size would be averaged.
+    """
     digests = group.numbers(zlib.crc32(bytes(p.requires_grad for p in parameters.values())))
     if any(digest != digests[0] for digest in digests):
         flags = {f"requires_grad of {name}": p.requires_grad for name, p in parameters.items()}
@@ -115,26 +136,37 @@ def check_parameters(group: Group, parameters: Mapping[str, nn.Parameter]) -> No
         raise Error(f"{difference}; {remedy}", "PARAMETER_MISMATCH")
 
 
-def check_outside(group: Group, own: Iterable[Tensor], per_rank: bool) -> None:
+def check_outside(group: Group, inside: Iterable[Tensor], per_rank: bool) -> None:
     """Looks for trained parameters that differ between ranks and that nothing averages.
 
-    They are an error if one optimizer has them and some of `own`, and ranks have their own samples.
-    Otherwise they may be meant to differ, and draw a warning.
+    They are an error if one optimizer has them and some of `inside`, and ranks have their own
+    samples. Otherwise they may be meant to differ, and draw a warning.
     """
-    ids = set(map(id, own))
-    held: dict[bool, list[Tensor]] = {True: [], False: []}
+    inside_ids = set(map(id, inside))
+    must_agree: list[Tensor] = []
+    may_differ: list[Tensor] = []
     for optimizer in list(_optimizers):
-        trained = [p for each in optimizer.param_groups for p in each["params"]]
-        others = [p for p in trained if id(p) not in ids]
+        trained = [p for param_group in optimizer.param_groups for p in param_group["params"]]
+        others = [p for p in trained if id(p) not in inside_ids]
         is_shared = len(others) < len(trained)
-        held[per_rank and is_shared] += others
-    for is_error in (True, False) if per_rank else (False,):
-        named = {outside(i, p): p for i, p in enumerate(owners.without_owner(held[is_error]))}
-        if difference := _difference(group, named):
-            text = f"{difference}; parallelize a module that contains it, so that it stays equal"
-            if is_error:
-                raise Error(text, "PARAMETER_MISMATCH")
-            warn(text)
+        if per_rank and is_shared:
+            must_agree += others
+        else:
+            may_differ += others
+
+    if per_rank:
+        if message := _outside_difference(group, must_agree):
+            raise Error(message, "PARAMETER_MISMATCH")
+    if message := _outside_difference(group, may_differ):
+        warn(message)
+
+
+def _outside_difference(group: Group, parameters: list[Tensor]) -> str | None:
+    """Returns a message if one of `parameters` differs and nothing averages it. Collective."""
+    named = {outside(i, p): p for i, p in enumerate(owners.without_owner(parameters))}
+    if difference := _difference(group, named):
+        return f"{difference}; parallelize a module that contains it, so that it stays equal"
+    return None
 
 
 @torch.no_grad()
@@ -143,57 +175,79 @@ def _difference(group: Group, parameters: Mapping[str, nn.Parameter]) -> str | N
 
     The sample shows a small change to many elements, and the sum a large change to few.
     """
-    named = {
-        name: p
-        for name, p in parameters.items()
-        if type(p) is nn.Parameter and p.dtype in _ROUNDING and p.numel() and not p.is_meta
-        if p.layout == torch.strided
-    }
+    named = {name: p for name, p in parameters.items() if _is_comparable(p)}
     if group.size == 1:
         return None
-    parts = []
+    probes = []  # the sample and the sum of each parameter, in turn
     for p in named.values():
-        parts += [p.flatten()[:: p.numel() // _SAMPLE | 1], p.sum().view(1)]
-    mine = torch.cat([x.to(parts[0].device) for x in parts] or [torch.zeros(0, device="cpu")])
-    mine = mine.cpu().double().nan_to_num(0, 0, 0)
+        odd_stride = (p.numel() // _SAMPLE) | 1
+        probes.append(p.flatten()[::odd_stride])
+        probes.append(p.sum().view(1))
+    local = _join_on_host(probes)
+
+    # Usually the ranks agree bit for bit, and two numbers from each show that.
     sizes = zlib.crc32(repr([p.numel() for p in named.values()]).encode())
-    lists, digests = map(set, zip(*group.numbers(sizes, checksum(mine)), strict=True))
-    if len(lists) > 1 or len(digests) == 1:
+    all_sizes, all_checksums = zip(*group.numbers(sizes, checksum(local)), strict=True)
+    if len(set(all_sizes)) > 1 or len(set(all_checksums)) == 1:
         return None
-    columns = group.gather(mine[None], [1] * group.size).split([len(x) for x in parts], 1)
-    for (name, p), sample, total in zip(named.items(), columns[::2], columns[1::2], strict=True):
-        step = _ROUNDING[p.dtype]
-        largest = sample.abs().max()
-        differs = ((sample - sample[0]).abs() > step * largest).any(1)
-        scale = largest * math.sqrt(p.numel()) + total.abs().max()
-        differs |= (total - total[0]).abs()[:, 0] > step * scale
+
+    columns = group.gather(local[None], [1] * group.size).split([len(x) for x in probes], 1)
+    for (name, p), samples, sums in zip(named.items(), columns[::2], columns[1::2], strict=True):
+        differs = _exceeds_rounding(p, samples, sums)
         if differs.any():
-            return f"parameter {name} differs between {_named(group, differs)}"
+            return f"parameter {name} differs between {_name_ranks(group, differs)}"
     return None
 
 
-def _named(group: Group, differs: Tensor) -> str:
+def _is_comparable(p: nn.Parameter) -> bool:
+    if type(p) is not nn.Parameter or p.dtype not in _ROUNDING:
+        return False
+    return p.numel() > 0 and not p.is_meta and p.layout == torch.strided
+
+
+def _join_on_host(probes: list[Tensor]) -> Tensor:
+    """Returns `probes` end to end as finite float64 values, with one copy to the CPU."""
+    if not probes:
+        return torch.zeros(0, dtype=torch.float64, device="cpu")
+    device = probes[0].device
+    return torch.cat([x.to(device) for x in probes]).cpu().double().nan_to_num(0, 0, 0)
+
+
+def _exceeds_rounding(p: nn.Parameter, samples: Tensor, sums: Tensor) -> Tensor:
+    """Returns for each rank whether its row of `samples` or `sums` differs from that of rank 0."""
+    rounding = _ROUNDING[p.dtype]
+    largest = samples.abs().max()
+    sample_differs = ((samples - samples[0]).abs() > rounding * largest).any(1)
+    sum_scale = largest * math.sqrt(p.numel()) + sums.abs().max()
+    sum_differs = (sums - sums[0]).abs()[:, 0] > rounding * sum_scale
+    return sample_differs | sum_differs
+
+
+def _name_ranks(group: Group, differs: Tensor) -> str:
+    """Returns words such as "rank 0 and rank 2, 3" for the ranks that `differs` marks."""
     first = group.transport.first_rank
     others = (differs.nonzero()[:, 0] + first).tolist()
     return f"rank {first} and rank {', '.join(map(str, others))}"
 
 
 def summary(grad: Tensor) -> Tensor:
-    """The norm of `grad` and three sums of its elements, relative to their rounding."""
+    """Returns four numbers: how far rounding may change a sum over `grad`, and three such sums."""
     flat = grad.detach().flatten().to(torch.float32 if grad.itemsize > 4 else grad.dtype)
     sums = [flat[::stride].sum(dtype=torch.float32) for stride in (1, 3, 7)]
     rounding = 1e-3 if grad.itemsize >= 4 else 5e-2
     return torch.stack([flat.norm(dtype=torch.float32) * rounding, *sums]).cpu()
 
 
-def check_output_gradients(group: Group, mine: Tensor) -> None:
+def check_output_gradients(group: Group, local: Tensor) -> None:
     """Warns if ranks that share a batch have different `summary`s of its outputs' gradients."""
-    rows = group.gather(mine[None], [1] * group.size)
-    limit = rows[:, 0].max() + 1e-3 * rows[0, 1:].abs()
-    differs = ((rows[:, 1:] - rows[0, 1:]).abs() > limit).any(1)
+    rows = group.gather(local[None], [1] * group.size)
+    roundings = rows[:, 0]
+    sums = rows[:, 1:]
+    limit = roundings.max() + 1e-3 * sums[0].abs()
+    differs = ((sums - sums[0]).abs() > limit).any(1)
     if differs.any():
         warn(
-            f"{_named(group, differs)} compute different losses from the same outputs, and the "
-            "model gets the mean of their gradients; if a module beside it was built without a "
+            f"{_name_ranks(group, differs)} compute different losses from the same outputs, and "
+            "the model gets the mean of their gradients; if a module beside it was built without a "
             "seed, parallelize a module that contains both, or build it after parallelize"
         )

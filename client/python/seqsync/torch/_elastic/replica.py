@@ -15,9 +15,13 @@ from seqsync.torch._compat import tree_flatten, tree_leaves, tree_map_only, tree
 from seqsync.torch._transport.host import sync_replicas
 from seqsync.torch._transport.memory import on_host
 
+_NO_VERSION = -1  # below every version, so a rank that passes it only receives
 
-def synchronize(session: Session, state: Any, version: int, live: bool) -> tuple[Any, int]:
-    """The state with the highest version, then of the lowest rank, and that version. Collective.
+
+def synchronize(session: Session, state: object, version: int, live: bool) -> tuple[Any, int]:
+    """Returns the state with the highest version, and that version. Collective.
+
+    Among equal versions, the lowest rank wins.
 
     A state that is not `live` counts only if none is. The tensors of `state` may be overwritten,
     but after an error they are unchanged.
@@ -27,31 +31,46 @@ def synchronize(session: Session, state: Any, version: int, live: bool) -> tuple
     """
     header = _header(state)
     size = torch.tensor([len(header)], device="cpu")
-    newest = sync_replicas(session, version if live else -1, [size])
-    if newest < 0:
-        newest, live = sync_replicas(session, version, [size]), True
-    current = live and version == newest
-    if not current or len(header) != int(size):
-        header, version = bytearray(int(size)), -1
+    newest = sync_replicas(session, version if live else _NO_VERSION, [size])
+    if newest < 0:  # no rank is live
+        newest = sync_replicas(session, version, [size])
+        live = True
+    is_current = live and version == newest
+    if not is_current or len(header) != int(size):
+        header = bytearray(int(size))
+        version = _NO_VERSION
     sync_replicas(session, version, [torch.frombuffer(header, dtype=torch.uint8)])
 
-    leaves, structure = tree_flatten(_parse(header))
+    return _fill(session, _parse(header), state, newest if is_current else _NO_VERSION), newest
+
+
+def _fill(session: Session, skeleton: object, state: object, version: int) -> Any:
+    """Returns `skeleton` with the winner's tensors in place of its meta tensors. Collective.
+
+    This rank offers the tensors of `state`, if it has a `version` and they fit.
+    """
+    leaves, structure = tree_flatten(skeleton)
     wanted = [x for x in leaves if isinstance(x, Tensor)]
-    own = [x for x in tree_leaves(state) if isinstance(x, Tensor)]
-    current &= [(x.shape, x.dtype) for x in own] == [(x.shape, x.dtype) for x in wanted]
-    tensors = [on_host(x) for x in own] if current else [_empty(x, "cpu") for x in wanted]
-    sync_replicas(session, newest if current else -1, tensors)
+    local = [x for x in tree_leaves(state) if isinstance(x, Tensor)]
+    if version != _NO_VERSION and _shapes_and_dtypes(local) == _shapes_and_dtypes(wanted):
+        tensors = [on_host(x) for x in local]
+    else:
+        tensors = [_empty(x, "cpu") for x in wanted]
+        version = _NO_VERSION
+    sync_replicas(session, version, tensors)
     filled = iter(tensors)
     leaves = [next(filled) if isinstance(x, Tensor) else x for x in leaves]
-    return tree_unflatten(leaves, structure), newest
+    return tree_unflatten(leaves, structure)
 
 
-def check(name: str, state: Any) -> None:
+def _shapes_and_dtypes(tensors: list[Tensor]) -> list[tuple[torch.Size, torch.dtype]]:
+    return [(x.shape, x.dtype) for x in tensors]
+
+
+def check(name: str, state: object) -> None:
     """Raises unless `synchronize` can copy `state`."""
     for x in tree_leaves(state):
-        if isinstance(x, Tensor) and (
-            type(x) not in (Tensor, nn.Parameter) or x.layout != torch.strided or x.is_meta
-        ):
+        if isinstance(x, Tensor) and not _is_dense_and_whole(x):
             raise UnsupportedError(
                 f"the state of {name} has a {type(x).__name__} ({x.layout}, on {x.device}), but "
                 "every rank must hold dense, whole tensors; FSDP jobs recover from checkpoints"
@@ -65,15 +84,20 @@ def check(name: str, state: Any) -> None:
         ) from error
 
 
+def _is_dense_and_whole(x: Tensor) -> bool:
+    return type(x) in (Tensor, nn.Parameter) and x.layout == torch.strided and not x.is_meta
+
+
 def _empty(x: Tensor, device: str) -> Tensor:
     return torch.empty(x.shape, dtype=x.dtype, device=device)
 
 
-def _header(state: Any) -> bytearray:
+def _header(state: object) -> bytearray:
+    """Returns `state` serialized, with meta tensors in place of its tensors."""
     file = io.BytesIO()
     torch.save(tree_map_only(Tensor, lambda x: _empty(x, "meta"), state), file)
     return bytearray(file.getbuffer())
 
 
-def _parse(header: bytearray) -> Any:
+def _parse(header: bytearray) -> object:
     return torch.load(io.BytesIO(header), weights_only=True)
