@@ -1,9 +1,20 @@
-"""Code that has got a sharded tensor without `__torch_function__` gets the whole tensor."""
+"""Gives the whole tensor to code in which rules cannot run.
+
+Rules rely on autograd to record what they do to a shard. That fails in code that tracks gradients
+itself, and in C++, which does not consult `__torch_function__`:
+
+    torch.vmap(f)(x)  # the operators in `f` come to `run`
+    extension.f(x)    # its ATen operators come to `on_operator`
+
+Gradients are still right, because autograd takes the wrapper for the whole tensor.
+"""
 
 from __future__ import annotations
 
 import functools
 import sys
+from collections.abc import Sequence
+from types import FrameType
 from typing import Any
 
 import torch
@@ -12,38 +23,57 @@ from torch import Tensor
 from seqsync.errors import UnsupportedError
 from seqsync.torch import _compat
 from seqsync.torch._sharded import views
-from seqsync.torch._sharded.operators import Op, each_tensor, tensors_in
+from seqsync.torch._sharded.operators import (
+    Function,
+    Kwargs,
+    Op,
+    each_tensor,
+    replace_tensors,
+    tensors_in,
+)
 from seqsync.torch._sharded.tensor import Sharded, full_tensor, is_tracked
 
 
-def run(op: Op, sharded: list[Sharded], targets: list[Tensor]) -> Any:
-    """Inside `torch.vmap`, or in a custom autograd function that `functions.py` has not seen."""
-    _check(op.name, sharded, targets)
-    frame: Any = sys._getframe()
-    in_kernel = False
-    while (frame := frame.f_back) and not _compat.in_backward():
-        ctx = frame.f_locals.get("ctx") if frame.f_code.co_name == "forward" else None
-        if isinstance(ctx, torch.autograd.function.BackwardCFunction):
-            in_kernel = True
-            op.call.operator = type(ctx).__name__.removesuffix("Backward")
-            if any(map(_needs_gradient, sharded)) and not hasattr(ctx, "_seqsync_averages"):
-                mean = functools.partial(each_tensor, function=op.call.group.mean)
-                vars(ctx)["_seqsync_averages"] = ctx.register_prehook(mean)
-            break
-    result = _on_whole(op)
+def run(op: Op, sharded: list[Sharded], targets: list[Tensor]) -> object:
+    """Runs `op` in `torch.vmap`, or in a custom function that functions.py has not seen."""
+    _prepare_writes(op.name, sharded, targets)
+    ctx = _running_custom_forward()
+    if ctx is None:
+        return _run_whole(op)
+
+    op.call.operator = type(ctx).__name__.removesuffix("Backward")
+    if any(map(_needs_gradient, sharded)) and not hasattr(ctx, "_seqsync_averages"):
+        mean = functools.partial(each_tensor, function=op.call.group.mean)
+        vars(ctx)["_seqsync_averages"] = ctx.register_prehook(mean)
+    result = _run_whole(op)
+
     # A kernel may write through a pointer, which must not lead to a gathered copy.
-    reached = [x for x in sharded if in_kernel and is_tracked(x) and _reaches(op, result, x)]
-    for x in reached:
+    exposed = [x for x in sharded if is_tracked(x) and _exposes_memory(op, result, x)]
+    for x in exposed:
         views.make_whole(x)
-    return _on_whole(op) if reached else result
+    return _run_whole(op) if exposed else result
 
 
-def _on_whole(op: Op) -> Any:
+def _running_custom_forward() -> Any:
+    """Returns the `ctx` of the innermost custom function that is in its forward pass, or None."""
+    if _compat.in_backward():
+        return None
+    frame: FrameType | None = sys._getframe(1)
+    while frame:
+        if frame.f_code.co_name == "forward":
+            ctx = frame.f_locals.get("ctx")
+            if isinstance(ctx, torch.autograd.function.BackwardCFunction):
+                return ctx
+        frame = frame.f_back
+    return None
+
+
+def _run_whole(op: Op) -> object:
     args, kwargs = each_tensor((op.args, op.kwargs), full_tensor)
     return op.func(*args, **kwargs)
 
 
-def _reaches(op: Op, result: Any, x: Sharded) -> bool:
+def _exposes_memory(op: Op, result: object, x: Sharded) -> bool:
     """Whether the result of `op` gives access to the memory of `x`."""
     if op.name in ("data_ptr", "untyped_storage", "storage", "numpy", "__dlpack__"):
         return True
@@ -55,7 +85,8 @@ def _needs_gradient(x: Sharded) -> bool:
     return x.local.requires_grad
 
 
-def _check(name: str, sharded: list[Sharded], targets: list[Any]) -> None:
+def _prepare_writes(name: str, sharded: list[Sharded], targets: list[Tensor]) -> None:
+    """Makes the targets whole, and refuses a write that would give a wrong gradient."""
     for x in sharded:
         is_target = any(x is target for target in targets)
         is_changed = not x.is_attached or x.version not in (None, _compat.version(x.local))
@@ -70,13 +101,13 @@ def _check(name: str, sharded: list[Sharded], targets: list[Any]) -> None:
 
 
 @_compat.uncompiled
-def on_operator(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
-    """An operator has reached a wrapper from C++, below autograd."""
+def on_operator(func: Function, args: Sequence[object], kwargs: Kwargs) -> object:
+    """Runs an ATen operator that has reached a wrapper from C++, below autograd."""
     sharded = [x for x in tensors_in((args, kwargs), []) if type(x) is Sharded]
     sharded[0].call.operator = str(func)
     if "_local_scalar_dense" not in str(func):
         targets = tensors_in(_compat.written_arguments(func, args, kwargs), [])
-        _check(str(func), sharded, targets)
+        _prepare_writes(str(func), sharded, targets)
     plain = {id(x): full_tensor(x).detach() for x in sharded}
-    args, kwargs = each_tensor((args, kwargs), lambda x: plain.get(id(x), x))
+    args, kwargs = replace_tensors((args, kwargs), plain)
     return func(*args, **kwargs)

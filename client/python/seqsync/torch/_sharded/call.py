@@ -1,4 +1,11 @@
-"""The state that the sharded tensors of one model call share, and which call is running."""
+"""The state that the sharded tensors of one model call share, and which call is running.
+
+    output = model(**batch)  # in here, `running.call` is a new `SplitCall`
+    output.logits.sum()      # now it is None, but the logits still have their `call`
+
+Inside the call, all ranks run the same operators. Afterwards, and in the script's hooks, one rank
+may be alone, so the ranks must compare before they communicate. See `ranks_may_differ`.
+"""
 
 from __future__ import annotations
 
@@ -41,11 +48,11 @@ class Scope:
     can_restart = False  # if an operator reads skipped padding, which otherwise gives zeros
 
     def patches(self) -> contextlib.AbstractContextManager[Any]:
-        """In force while the scope runs, and while a checkpoint recomputes a part of it."""
+        """Returns the patches that apply while the scope runs, or a checkpoint recomputes it."""
         raise NotImplementedError
 
     def expected(self, call: SplitCall, shape: torch.Size) -> Any:
-        """The axes and the owner that its layers will likely have, if `shape` is their tokens."""
+        """Returns the split that its layers will likely have, if `shape` is their tokens."""
         raise NotImplementedError
 
 
@@ -54,9 +61,11 @@ class NeedsPadding(BaseException):
 
 
 class _Running(threading.local):
+    """What this thread is in the middle of."""
+
     call: SplitCall | None = None
     scope: Scope | None = None
-    node: Any = None  # of autograd, whose backward method `trusted` has entered
+    node: object = None  # of autograd, whose backward method `trusted` has entered
     hook: Any = None  # of every module, while there is a call
     script_hook: ScriptHook | None = None
     is_agreed = False  # all ranks are known to run the present operator
@@ -66,11 +75,13 @@ running = _Running()
 
 
 class SplitCall(Call):
+    """One call of a parallelized model, with its placements and the counts for its report."""
+
     reads: Reads  # of its model
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self.operator = ""  # the latest
+        self.operator = ""  # the name of the latest one, for messages
         self.flops: Counter[bool] = Counter()  # by whether they were split
         self.bytes_moved = 0
         self.gathers: Counter[tuple[str, str]] = Counter()  # bytes, by operator and source line
@@ -81,7 +92,8 @@ class SplitCall(Call):
         self.surrounding_hooks: Callable[[], contextlib.AbstractContextManager[None]] = (
             contextlib.nullcontext
         )
-        self.vocabulary = self.samples = 0  # of the model and of its batch, if they are known
+        self.vocabulary = 0  # of the model, if it is known
+        self.samples = 0  # in the batch, if that is known
         self.script_stack = script_stack()
         self.gathered_afterwards = 0  # bytes
         self._memo: dict[Hashable, Any] = {}
@@ -105,7 +117,7 @@ class SplitCall(Call):
         return running.script_hook is not None or not (running.call or self.in_forward)
 
     def place_in_script(self) -> list[tuple[str, int]]:
-        """The frames of the running code, without those that also led to this call.
+        """Returns the frames of the running code, without those that also led to this call.
 
         Two ranks may make equal operators for different purposes, one to log and one for the loss.
         Their places tell them apart. A difference only ever leads to the exact route.
@@ -125,11 +137,12 @@ class SplitCall(Call):
         return result
 
     def placement(self, ranks: Tensor, planned: bool = False) -> Placement:
+        """Returns the placement with these `ranks`. Equal ones are one object, with one cache."""
         placement = _planning(lambda: Placement(self.group, ranks, planned))
         return self._placements.setdefault(placement, placement)
 
     def blocks(self, length: int) -> Placement:
-        """Equal contiguous parts."""
+        """Returns the placement that gives each rank an equal range of `length` indices."""
         size = self.group.size
         return self.memo(
             length,
@@ -137,25 +150,27 @@ class SplitCall(Call):
         )
 
     def count_gather(self, nbytes: int) -> None:
+        """Records a gather under the operator and the line of the script that caused it."""
         self.gathers[self.operator, source_line()] += nbytes
         if not self.in_forward:
             self.gathered_afterwards += nbytes
 
     @contextlib.contextmanager
     def reading(self) -> Iterator[None]:
-        """Around collectives on a tensor. They fail if a rank is alone, so add the remedy."""
+        """Adds the remedy to the error of a collective, which fails if a rank is alone."""
         try:
             yield
         except Error as error:
             if READ_REMEDY in str(error) or self.control.min_ranks:
                 raise
-            self.abort(named := type(error)(f"{error}; {READ_REMEDY}", error.code))
-            raise named from None
+            with_remedy = type(error)(f"{error}; {READ_REMEDY}", error.code)
+            self.abort(with_remedy)
+            raise with_remedy from None
 
 
 @contextlib.contextmanager
 def agreed() -> Iterator[None]:
-    """Code that all ranks are known to run, so that its operators need no comparison."""
+    """Marks code that all ranks are known to run, so that its operators need no comparison."""
     previous = running.is_agreed
     running.is_agreed = True
     try:
@@ -171,26 +186,32 @@ def may_split() -> bool:
 
 
 def script_stack() -> list[tuple[str, int]]:
-    """The function and the line of each caller outside PyTorch and seqsync, outermost first."""
+    """Returns the function and line of each caller outside PyTorch and seqsync, outermost first."""
     stack = []
     frame: FrameType | None = sys._getframe()
     while frame:
-        if str(frame.f_globals.get("__name__")).partition(".")[0] not in _LIBRARIES:
+        if not _in_library(frame):
             stack.append((frame.f_code.co_name, frame.f_lineno))
         frame = frame.f_back
     return stack[::-1]
 
 
 def source_line() -> str:
-    """Of the innermost caller outside PyTorch and seqsync."""
-    frame: Any = sys._getframe()
-    while frame.f_back and str(frame.f_globals.get("__name__")).partition(".")[0] in _LIBRARIES:
+    """Returns the file and the line of the innermost caller outside PyTorch and seqsync."""
+    frame = sys._getframe()
+    while frame.f_back and _in_library(frame):
         frame = frame.f_back
     return f"{frame.f_code.co_filename}:{frame.f_lineno}"
 
 
+def _in_library(frame: FrameType) -> bool:
+    package, _, _ = str(frame.f_globals.get("__name__")).partition(".")
+    return package in _LIBRARIES
+
+
 @_compat.unrecorded
 def _planning(compute: Callable[[], T]) -> T:
+    """Computes indices that are cached, and so must also be usable outside inference mode."""
     with torch.inference_mode(False):
         return compute()
 
@@ -202,8 +223,9 @@ def is_bypassed() -> bool:
 
 @contextlib.contextmanager
 def trusted() -> Iterator[None]:
-    """Code that may split even inside a custom autograd function, such as a checkpoint."""
-    previous, running.node = running.node, _compat.running_node()
+    """Marks code that may split even inside a custom autograd function, such as a checkpoint."""
+    previous = running.node
+    running.node = _compat.running_node()
     try:
         with _compat.outside_custom_forward():
             yield

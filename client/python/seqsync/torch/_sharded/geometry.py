@@ -1,6 +1,11 @@
 """The strides that a result has in one process, and whether it is a view there.
 
 They decide what `contiguous` and `reshape` copy, and the order in which random numbers are drawn.
+A shard cannot tell, so the operator runs on meta tensors with the whole shapes:
+
+    (y,) = results(Tensor.transpose, (x, 0, 1), {})  # `x` has the shape (8, 4)
+    y.strides  # (1, 4)
+    y.view_of  # 0, which is `x`
 """
 
 from __future__ import annotations
@@ -8,8 +13,8 @@ from __future__ import annotations
 import functools
 import numbers
 import operator
-from collections.abc import Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -19,10 +24,12 @@ from seqsync.torch import _compat
 Strides = tuple[int, ...]
 
 _CACHED = 4096
-_results: dict[Any, list[Result] | None] = {}
+_results: dict[Hashable, list[Result] | None] = {}
 
 
 class Result(NamedTuple):
+    """Describes a tensor that an operator returns in one process."""
+
     shape: torch.Size
     strides: Strides | None  # None if it is contiguous
     view_of: int | None  # the number of the tensor operand whose memory it shares
@@ -30,45 +37,57 @@ class Result(NamedTuple):
 
 
 def dense(shape: Sequence[int], order: Sequence[int] | None = None) -> Strides:
-    """The strides without gaps for axes in `order`, outermost first."""
-    strides, step = [0] * len(shape), 1
+    """Returns the strides of a dense tensor whose axes lie in `order`, outermost first."""
+    strides = [0] * len(shape)
+    step = 1
     for axis in reversed(range(len(shape)) if order is None else order):
-        strides[axis], step = step, step * max(shape[axis], 1)
+        strides[axis] = step
+        step *= max(shape[axis], 1)
     return tuple(strides)
 
 
 def same_order(shape: Sequence[int], first: Sequence[int], second: Sequence[int]) -> bool:
+    """Whether two sets of strides put each element of `shape` at the same offset."""
     return all(n < 2 or a == b for n, a, b in zip(shape, first, second, strict=True))
 
 
 def compact(shape: Sequence[int], strides: Sequence[int]) -> Strides | None:
-    """The strides of a clone."""
+    """Returns the strides of a clone, or None if it is contiguous."""
     return elementwise(tuple(shape), ((tuple(shape), tuple(strides)),))
 
 
 @functools.lru_cache(_CACHED)
 @_compat.unrecorded
 def elementwise(shape: Strides, operands: tuple[tuple[Strides, Strides], ...]) -> Strides | None:
-    """The strides of a pointwise result, from a run on tensors with at most 2 indices per axis."""
-    tiny = []
-    for sizes, strides in operands:
-        levels = sorted({0, *strides})
-        steps = [2 ** levels.index(stride) // 2 for stride in strides]
-        small = [min(size, 2) for size in sizes]
-        tiny.append(torch.empty_strided(small, steps, dtype=torch.uint8, device="cpu"))
-    probe = functools.reduce(operator.add, tiny[1:], tiny[0]) if tiny[1:] else tiny[0].clone()
+    """Returns the strides of a pointwise result, or None if it is contiguous.
+
+    `operands` has the shape and the strides of each operand. PyTorch itself orders the axes, in a
+    run on small tensors.
+    """
+    first, *others = (_miniature(sizes, strides) for sizes, strides in operands)
+    probe = functools.reduce(operator.add, others, first) if others else first.clone()
     order = probe.stride()
     result = dense(shape, sorted(range(len(shape)), key=lambda axis: -order[axis]))
     return None if same_order(shape, result, dense(shape)) else result
 
 
+def _miniature(shape: Sequence[int], strides: Strides) -> Tensor:
+    """Returns a tensor with at most 2 indices per axis, whose strides compare as `strides` do."""
+    levels = sorted({0, *strides})
+    small_strides = [2 ** levels.index(stride) // 2 for stride in strides]  # 0, 1, 2, 4, ...
+    small_shape = [min(size, 2) for size in shape]
+    return torch.empty_strided(small_shape, small_strides, dtype=torch.uint8, device="cpu")
+
+
 def stand_in(x: Tensor, device: torch.device | str | None = None) -> Tensor:
-    """An uninitialized tensor with the shape, the strides and the type of `x`."""
+    """Returns an uninitialized tensor with the shape, the strides and the type of `x`."""
     return torch.empty_strided(x.shape, x.stride(), dtype=x.dtype, device=device or x.device)
 
 
-def results(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> list[Result] | None:
-    """Those of a call on the meta device, or None if it cannot run there."""
+def results(
+    func: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]
+) -> list[Result] | None:
+    """Describes the results of a call, or returns None if it cannot run on the meta device."""
     key = func, _key(args), _key(list(kwargs.items())) if kwargs else None
     if key not in _results:
         if len(_results) >= _CACHED:
@@ -77,7 +96,8 @@ def results(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> list[Resu
     return _results[key]
 
 
-def _key(value: Any) -> Any:
+def _key(value: object) -> Hashable:
+    """Returns the properties of an argument that can affect the strides of a result."""
     kind = type(value)
     if kind is int or value is None:
         return value
@@ -85,16 +105,20 @@ def _key(value: Any) -> Any:
         return value.shape, value.stride(), value.dtype
     if isinstance(value, tuple | list):
         return kind, *map(_key, value)
-    if kind is slice:
+    if isinstance(value, slice):
         return kind, _key(value.start), _key(value.stop), _key(value.step)
-    return kind, value if isinstance(value, _SCALARS) else object()  # which equals no other key
+    if isinstance(value, _SCALARS):
+        return kind, value
+    return kind, object()  # which equals no other key
 
 
 _SCALARS = numbers.Number, str, torch.dtype, torch.memory_format, torch.device, type(...)
 
 
 @_compat.unrecorded
-def _run(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> list[Result] | None:
+def _run(
+    func: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]
+) -> list[Result] | None:
     operands: list[Tensor] = []
 
     def meta(x: Tensor) -> Tensor:
@@ -111,7 +135,13 @@ def _run(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> list[Result]
     for y in value if isinstance(value, tuple | list) else [value]:
         if not isinstance(y, Tensor) or y.device.type != "meta":
             return None
-        shared = next((i for i, x in enumerate(operands) if _compat.is_alias(x, y)), None)
-        same = shared is not None and y is operands[shared]
-        found.append(Result(y.shape, None if y.is_contiguous() else y.stride(), shared, same))
+        found.append(_describe(y, operands))
     return found
+
+
+def _describe(y: Tensor, operands: list[Tensor]) -> Result:
+    strides = None if y.is_contiguous() else y.stride()
+    for i, x in enumerate(operands):
+        if _compat.is_alias(x, y):
+            return Result(y.shape, strides, view_of=i, is_operand=y is x)
+    return Result(y.shape, strides, view_of=None, is_operand=False)

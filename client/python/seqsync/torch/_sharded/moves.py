@@ -1,4 +1,18 @@
-"""Moves the parts of a tensor from one layout to another."""
+"""Moves the shards of a tensor from one layout to another.
+
+This file works on plain tensors; `to_local` in tensor.py calls it and caches the results. For a
+tensor with the axes (samples, heads, tokens):
+
+    from               to                     by         communication
+    whole              tokens                 `take`     none
+    tokens             whole                  `_gather`  all-gather
+    tokens             tokens on other ranks  `_move`    only the rows that change rank
+    (samples, tokens)  tokens                 `_move`    likewise
+    tokens             heads                  `_switch`  all-to-all
+    (samples, tokens)  heads                  both       through a split of the tokens alone
+
+Collectives work on *rows*: the tensor with its split axes in front, flattened into one.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +27,7 @@ from seqsync.errors import warn
 from seqsync.torch import _compat
 from seqsync.torch._sharded import foreign, geometry
 from seqsync.torch._sharded.call import NeedsPadding, SplitCall, running, source_line
-from seqsync.torch._sharded.placement import NOBODY, Axes, Placement, Split
+from seqsync.torch._sharded.placement import NOBODY, Axes, Placement, Split, SplitOrWhole
 from seqsync.torch._transport.group import linear_map
 from seqsync.torch._transport.memory import upload
 
@@ -28,14 +42,13 @@ _PADDING = (
 
 
 def take(x: Tensor, axes: Axes, placement: Placement) -> Tensor:
-    """This rank's part of the whole `x`."""
+    """Returns this rank's shard of the whole `x`."""
     if len(axes) == 1 and placement.first is not None:
         return x.narrow(axes[0], placement.first, placement.count)
     if len(axes) == 1:
         return x.index_select(axes[0], upload(placement.mine, x.device))
-    return _part(
-        as_rows(x, axes).index_select(0, upload(placement.mine, x.device)), axes, placement.sizes
-    )
+    rows = as_rows(x, axes).index_select(0, upload(placement.mine, x.device))
+    return _from_rows(rows, axes, placement.sizes)
 
 
 @_compat.unrecorded
@@ -43,13 +56,13 @@ def convert(
     call: SplitCall,
     x: Tensor,
     shape: Sequence[int],
-    source: Split,
-    target: Split,
+    source: SplitOrWhole,
+    target: SplitOrWhole,
     strides: Sequence[int] | None = None,
     may_fill: bool = False,
     values: Tensor | None = None,
 ) -> Tensor:
-    """The part `x` in the layout `target`. Collective.
+    """Returns the shard `x` of a tensor of the whole `shape` in the layout `target`. Collective.
 
     Skipped padding reads as zeros if its model cannot start again, and with `may_fill`. If the
     `values` of the result are known, only its backward pass is collective.
@@ -57,50 +70,70 @@ def convert(
     The result is one autograd node that saves nothing, and has a gradient in any grad mode. So it
     can be cached, and a checkpoint need not repeat it.
     """
-    restarts = call.can_restart and not may_fill
     axes, placement = source
-    call, origin = running.call or call, call
+    target_axes, target_placement = target
+    assert placement is not None, "a whole tensor needs only `take`"
+    before = Split(axes, placement)
+    after = None if target_placement is None else Split(target_axes, target_placement)
+    source_call = call  # made `x`, and may have ended
+    call = running.call or call
+
     with _compat.outside_transforms(), torch.inference_mode(False), torch.enable_grad():
-        if len(axes) + len(target[0]) > 2 and _union(axes, target[0]) is None:
-            between = axes[-1] if len(axes) == 2 else target[0][-1]
+        needs_two_moves = len(axes) + len(target_axes) > 2 and _union(axes, target_axes) is None
+        if needs_two_moves:
+            between = axes[-1] if len(axes) == 2 else target_axes[-1]
             middle = Split((between,), call.blocks(shape[between]))
-            x = convert(origin, x, shape, source, middle)
+            x = convert(source_call, x, shape, source, middle)
             return convert(call, x, shape, middle, target)
-        zeros = _zeros(call, shape, source, target) if placement.skips_padding else None
-        if zeros is not None and restarts:
-            raise NeedsPadding(call.operator)
-        if zeros is not None and origin.is_skipping and not may_fill:
-            warn(f"{call.operator} at {source_line()} {_ADDED_PADDING}")
-        forward: Callable[[Tensor], Tensor]
-        back: Callable[[Tensor], Tensor]
-        if target[1] is None:
-            forward = functools.partial(_gather, call, shape, strides, source)
-            back = functools.partial(scatter_sum, axes=axes, placement=placement)
+
+        padding = _padding_mask(call, shape, before, after)
+        if padding is not None and not may_fill:
+            if source_call.can_restart:
+                raise NeedsPadding(call.operator)
+            if source_call.is_skipping:
+                warn(f"{call.operator} at {source_line()} {_ADDED_PADDING}")
+
+        if after is None:
+            forward = functools.partial(_gather, call, shape, strides, before)
+            backward = functools.partial(scatter_sum, axes=axes, placement=placement)
         else:
-            move = _move if _union(axes, target[0]) else _switch
-            forward = functools.partial(move, call, shape, source, target)
-            back = functools.partial(move, call, shape, target, source)
+            move = _move if _union(axes, target_axes) else _switch
+            forward = functools.partial(move, call, shape, before, after)
+            backward = functools.partial(move, call, shape, after, before)
+        return _as_one_node(call, x, forward, backward, padding, values)
 
-        def adjoint(grad: Tensor) -> Tensor:
-            call.enter_backward()
-            if (
-                zeros is not None
-                and (grad.detach() != 0).logical_and_(upload(zeros, grad.device)).any()
-            ):
-                warn(_PADDING)
-            return back(grad).detach()
 
-        known = [] if values is None else [values]
+def _as_one_node(
+    call: SplitCall,
+    x: Tensor,
+    forward: Callable[[Tensor], Tensor],
+    backward: Callable[[Tensor], Tensor],
+    padding: Tensor | None,
+    values: Tensor | None,
+) -> Tensor:
+    """Returns `forward(x)`, or its known `values`, with `backward` for its gradient."""
+    known = [] if values is None else [values]  # emptied, so that the node does not keep them
 
-        def apply(part: Tensor) -> Tensor:  # a second derivative calls it again
-            return (known.pop() if known else forward(part)).detach()
+    def apply(shard: Tensor) -> Tensor:  # a second derivative calls it again
+        result = known.pop() if known else forward(shard)
+        return result.detach()
 
-        with call.reading():
-            return foreign.covered(linear_map(x, apply, adjoint))
+    def adjoint(grad: Tensor) -> Tensor:
+        call.enter_backward()
+        if padding is not None and _is_nonzero_at(grad, padding):
+            warn(_PADDING)
+        return backward(grad).detach()
+
+    with call.reading():
+        return foreign.covered(linear_map(x, apply, adjoint))
+
+
+def _is_nonzero_at(x: Tensor, mask: Tensor) -> bool:
+    return bool((x.detach() != 0).logical_and_(upload(mask, x.device)).any())
 
 
 def add_up(call: SplitCall, x: Tensor) -> Tensor:
-    """The sum of `x` over the ranks. Collective."""
+    """Returns the sum of `x` over the ranks. Collective."""
     if x.is_complex():
         return torch.view_as_complex(add_up(call, torch.view_as_real(x.resolve_conj())))
 
@@ -109,35 +142,35 @@ def add_up(call: SplitCall, x: Tensor) -> Tensor:
         return call.group.sum(grad)
 
     wide = torch.promote_types(x.dtype, torch.float32) if x.is_floating_point() else torch.int64
-    call.bytes_moved += x.nbytes * _counts(call)
+    _count_bytes(call, x.nbytes)
     with call.reading():
         total = linear_map(x.to(wide), _compat.unrecorded(call.group.sum), adjoint)
     return foreign.covered(total).to(x.dtype)
 
 
 def scatter_sum(x: Tensor, axes: Axes, placement: Placement) -> Tensor:
-    """The adjoint of a gather: this rank's part of the sum of every rank's whole `x`."""
+    """Returns this rank's shard of the sum of every rank's whole `x`: the adjoint of a gather."""
     if x.is_complex():
-        part = scatter_sum(torch.view_as_real(x.resolve_conj()), axes, placement)
-        return torch.view_as_complex(part.contiguous())
+        shard = scatter_sum(torch.view_as_real(x.resolve_conj()), axes, placement)
+        return torch.view_as_complex(shard.contiguous())
     layout = placement.layout
     rows = as_rows(x, axes).index_select(0, upload(layout.order, x.device))
-    return _part(layout.group.scatter_sum(rows, layout.counts), axes, placement.sizes)
+    return _from_rows(layout.group.scatter_sum(rows, layout.counts), axes, placement.sizes)
 
 
 def widen(call: SplitCall, split: Split, axes: Axes, shape: Sequence[int]) -> Placement:
-    """The owner of the same parts along `axes`, which include those of `split`."""
-    own, placement = split
-    if own == axes:
-        result: Placement = placement
-        return result
-    sizes, index = tuple(shape[a] for a in axes), axes.index(own[0])
-    return call.memo(
-        ("widen", placement, index, sizes),
-        lambda: call.placement(
-            placement.ranks.unsqueeze(1 - index).expand(sizes), placement.planned
-        ),
-    )
+    """Returns the placement of the same shards along `axes`, which include those of `split`."""
+    split_axes, placement = split
+    if split_axes == axes:
+        return placement
+    sizes = tuple(shape[axis] for axis in axes)
+    position = axes.index(split_axes[0])
+
+    def repeat_along_other_axis() -> Placement:
+        ranks = placement.ranks.unsqueeze(1 - position).expand(sizes)
+        return call.placement(ranks, placement.planned)
+
+    return call.memo(("widen", placement, position, sizes), repeat_along_other_axis)
 
 
 def with_padding(call: SplitCall, placement: Placement) -> Placement:
@@ -151,59 +184,80 @@ def with_padding(call: SplitCall, placement: Placement) -> Placement:
     return call.memo(("filled", placement), deal) if placement.skips_padding else placement
 
 
-def _counts(call: SplitCall) -> bool:
+def _is_counted(call: SplitCall) -> bool:
+    """Whether the report of the call includes the present traffic."""
     return call.group.size > 1 and not _compat.in_backward()
 
 
+def _count_bytes(call: SplitCall, nbytes: int) -> None:
+    if _is_counted(call):
+        call.bytes_moved += nbytes
+
+
 def _union(first: Axes, second: Axes) -> Axes | None:
-    """The one that includes the other, if any."""
-    short, long = sorted((first, second), key=len)
-    return long if short == long or (len(short) < len(long) and {*short} <= {*long}) else None
+    """Returns the argument that includes the other, if any. Two axes must be in the same order."""
+    if first == second or set(first) > set(second):
+        return first
+    return second if set(second) > set(first) else None
 
 
-def _zeros(call: SplitCall, shape: Sequence[int], source: Split, target: Split) -> Tensor | None:
-    """Where the result has skipped padding, if it has any on some rank."""
-    axes = _union(source[0], target[0]) or source[0]
-    skipped = widen(call, source, axes, shape).ranks == NOBODY
-    shares = target[1] is not None and {*target[0]} <= {*axes}
-    if shares and not (skipped & (widen(call, target, axes, shape).ranks != NOBODY)).any():
+def _padding_mask(
+    call: SplitCall, shape: Sequence[int], source: Split, target: Split | None
+) -> Tensor | None:
+    """Returns where the result of a move has skipped padding, or None if it has none on any rank."""
+    if not source.placement.skips_padding:
         return None
-    zeros = _part(skipped.view(-1, *[1] * (len(shape) - len(axes))), axes, skipped.shape)
-    if not shares:
-        return zeros
-    sizes = [shape[a] if a in axes else 1 for a in range(len(shape))]
-    return take(zeros.expand(sizes), *target)
+    axes = source.axes
+    if target is not None:
+        axes = _union(axes, target.axes) or axes
+    skipped = widen(call, source, axes, shape).ranks == NOBODY
+    other_sizes = [1] * (len(shape) - len(axes))
+    mask = _from_rows(skipped.view(-1, *other_sizes), axes, skipped.shape)
+    if target is None or not set(target.axes) <= set(axes):  # the result is whole along `axes`
+        return mask
+
+    wanted = widen(call, target, axes, shape).ranks != NOBODY
+    if not (skipped & wanted).any():
+        return None
+    sizes = [size if axis in axes else 1 for axis, size in enumerate(shape)]
+    return take(mask.expand(sizes), target.axes, target.placement)
 
 
 def as_rows(x: Tensor, axes: Axes) -> Tensor:
-    return x.movedim(axes, (0, 1)[: len(axes)]).flatten(0, len(axes) - 1)
+    """Returns `x` with `axes` in front, flattened into one."""
+    front = tuple(range(len(axes)))
+    return x.movedim(axes, front).flatten(0, len(axes) - 1)
 
 
-def _part(rows: Tensor, axes: Axes, sizes: Sequence[int]) -> Tensor:
-    return torch.unflatten(rows, 0, sizes).movedim((0, 1)[: len(axes)], axes)
+def _from_rows(rows: Tensor, axes: Axes, sizes: Sequence[int]) -> Tensor:
+    """Undoes `as_rows`. The result has `sizes` along `axes`."""
+    front = tuple(range(len(axes)))
+    return torch.unflatten(rows, 0, sizes).movedim(front, axes)
 
 
-def _bytes(x: Tensor) -> Tensor:
-    """The transport would convert 8-bit floating-point numbers to integers."""
+def _for_transport(x: Tensor) -> Tensor:
+    """Views 8-bit floating-point numbers as bytes, or the transport would convert their values."""
     return x.view(torch.uint8) if x.itemsize == 1 and x.is_floating_point() else x
+
+
+def _from_transport(x: Tensor, dtype: torch.dtype) -> Tensor:
+    return x if x.dtype == dtype else x.view(dtype)
 
 
 def _gather(
     call: SplitCall, shape: Sequence[int], strides: Sequence[int] | None, split: Split, x: Tensor
 ) -> Tensor:
-    axes, placement = split
-    ordered = placement.layout.gather(as_rows(_bytes(x), axes))
+    ordered = split.placement.layout.gather(as_rows(_for_transport(x), split.axes))
     return _as_whole(call, ordered, x.dtype, shape, strides, split)
 
 
 def assemble(
     call: SplitCall, rows: Tensor, shape: Sequence[int], strides: Sequence[int] | None, split: Split
 ) -> Tensor:
-    """The whole tensor from the `rows` of all ranks, end to end."""
+    """Returns the whole tensor, given the `rows` of all ranks end to end."""
     _, placement = split
-    return _as_whole(
-        call, placement.layout.assemble(_bytes(rows)), rows.dtype, shape, strides, split
-    )
+    ordered = placement.layout.assemble(_for_transport(rows))
+    return _as_whole(call, ordered, rows.dtype, shape, strides, split)
 
 
 def _as_whole(
@@ -214,48 +268,58 @@ def _as_whole(
     strides: Sequence[int] | None,
     split: Split,
 ) -> Tensor:
+    """Gives gathered rows the shape and the memory order of one process, and counts the gather."""
     axes, placement = split
-    whole = _part(rows, axes, placement.shape)
-    whole = whole if whole.dtype == dtype else whole.view(dtype)
-    own_bytes = placement.count * rows[:1].nbytes
-    if _counts(call):
-        call.bytes_moved += whole.nbytes - own_bytes
+    whole = _from_transport(_from_rows(rows, axes, placement.shape), dtype)
+    if _is_counted(call):
+        local_bytes = placement.count * rows[:1].nbytes
+        call.bytes_moved += whole.nbytes - local_bytes
         call.count_gather(whole.nbytes)
-    strides = (strides and geometry.compact(shape, strides)) or geometry.dense(shape)
+    if strides:
+        strides = geometry.compact(shape, strides)
+    strides = strides or geometry.dense(shape)
     if geometry.same_order(shape, strides, whole.stride()):
         return whole.as_strided(shape, strides)
     return whole.new_empty_strided(shape, strides).copy_(whole)
 
 
 def _move(call: SplitCall, shape: Sequence[int], source: Split, target: Split, x: Tensor) -> Tensor:
-    """Between layouts along the same axes, or where one has a second axis."""
-    axes = _union(source[0], target[0]) or ()
-    before, after = (widen(call, split, axes, shape).layout for split in (source, target))
-    rows = before.move(as_rows(_bytes(x), axes), after)
-    call.bytes_moved += before.received(after) * rows[:1].nbytes * _counts(call)
-    own = dict(zip(target[0], target[1].sizes, strict=True))
-    part = _part(rows, axes, [own.get(axis, shape[axis]) for axis in axes])
-    return part if part.dtype == x.dtype else part.view(x.dtype)
+    """Sends rows to their new ranks. The splits have the same axes, or one has a second axis."""
+    axes = _union(source.axes, target.axes)
+    assert axes is not None
+    before = widen(call, source, axes, shape).layout
+    after = widen(call, target, axes, shape).layout
+    rows = before.move(as_rows(_for_transport(x), axes), after)
+    _count_bytes(call, before.received(after) * rows[:1].nbytes)
+    local_sizes = dict(zip(target.axes, target.placement.sizes, strict=True))
+    shard = _from_rows(rows, axes, [local_sizes.get(axis, shape[axis]) for axis in axes])
+    return _from_transport(shard, x.dtype)
 
 
 def _switch(
     call: SplitCall, shape: Sequence[int], source: Split, target: Split, x: Tensor
 ) -> Tensor:
-    """An all-to-all from one axis to another."""
-    ((old,), before), ((new,), after) = source, target
-    rows = _bytes(x).movedim((new, old), (0, 1))
-    rest, counts = rows.shape[2:], before.layout.counts
-    send = [count * before.count * math.prod(rest) for count in after.layout.counts]
-    receive = [after.count * count * math.prod(rest) for count in counts]
+    """Splits another axis in place of the present one, with an all-to-all."""
+    (old_axis,), before = source
+    (new_axis,), after = target
+    rows = _for_transport(x).movedim((new_axis, old_axis), (0, 1))
+    rest = rows.shape[2:]
+    width = math.prod(rest)
+
+    # Send each rank its indices of the new axis.
+    send = [count * before.count * width for count in after.layout.counts]
+    receive = [after.count * count * width for count in before.layout.counts]
     order = after.layout.order
     is_sorted = len(order) == len(rows) and bool((order.diff() > 0).all())
     ordered = rows if is_sorted else rows.index_select(0, upload(order, x.device))
-    pieces = call.group.exchange(ordered.flatten(), send, receive).split(receive)
-    call.bytes_moved += (sum(receive) - receive[call.group.rank]) * x.itemsize * _counts(call)
-    result = (rows.new_zeros if before.skips_padding else rows.new_empty)(
-        after.count, before.total, *rest
-    )
-    for piece, held in zip(pieces, before.layout.held, strict=True):
-        result.index_copy_(1, upload(held, x.device), piece.view(after.count, len(held), *rest))
-    part = result.movedim((0, 1), (new, old)).contiguous()
-    return part if part.dtype == x.dtype else part.view(x.dtype)
+    chunks = call.group.exchange(ordered.flatten(), send, receive).split(receive)
+    _count_bytes(call, (sum(receive) - receive[call.group.rank]) * x.itemsize)
+
+    # Put the chunk from each rank at that rank's indices of the old axis.
+    allocate = rows.new_zeros if before.skips_padding else rows.new_empty
+    result = allocate(after.count, before.total, *rest)
+    for chunk, indices in zip(chunks, before.layout.held, strict=True):
+        block = chunk.view(after.count, len(indices), *rest)
+        result.index_copy_(1, upload(indices, x.device), block)
+    shard = result.movedim((0, 1), (new_axis, old_axis)).contiguous()
+    return _from_transport(shard, x.dtype)

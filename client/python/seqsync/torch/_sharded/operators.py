@@ -1,49 +1,76 @@
-"""An intercepted call of an operator, and the table of rules."""
+"""An intercepted call of an operator, and the tables of rules.
+
+A rule is a function in rules/ that computes an operator on this rank's shard. A simple one is:
+
+    @rule("cumsum cumprod")
+    def _scan(op: Op) -> Tensor:
+        x = op.args[0]
+        if not is_split(x) or op.get(1, "dim") % x.ndim in x.axes:
+            return NotImplemented  # the operator then runs on whole tensors
+        return from_local(op.call, op.run(x.local), x.axes, x.placement)
+
+It needs no backward pass, because autograd records what it does to `x.local`. All ranks must take
+the same branch, so a rule decides by whole shapes and placements, and never by its shard.
+"""
 
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, NamedTuple, TypeVar
 
 from torch import Tensor
 
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.tensor import full_tensor
 
+# Operators take and return values of any type.
+Function = Callable[..., Any]
+Kwargs = dict[str, Any]
+Handler = Callable[["Op"], Any]  # returns the result, or `NotImplemented`
+H = TypeVar("H", bound=Handler)
+
+_NUMPY_NAMES = {"dim": "axis", "keepdim": "keepdims"}
+
 
 class Op:
-    """A rule gets this, and returns the result or `NotImplemented` for a run on whole tensors."""
+    """The call `func(*args, **kwargs)`, in which at least one tensor is a `Sharded`."""
 
     __slots__ = "name", "func", "args", "kwargs", "call", "writes", "flops"
 
-    def __init__(
-        self, name: str, func: Any, args: Any, kwargs: dict[str, Any], call: SplitCall
-    ) -> None:
-        self.name, self.func, self.args, self.kwargs, self.call = name, func, args, kwargs, call
-        self.writes = False  # to its first argument, whose parts a rule may then overwrite
+    def __init__(self, name: str, func: Any, args: Any, kwargs: Kwargs, call: SplitCall) -> None:
+        self.name = name
+        self.func = func
+        self.args = args
+        self.kwargs = kwargs
+        self.call = call  # of the model
+        self.writes = False  # to its first argument, whose shard a rule may then overwrite
         self.flops: int | None = None  # in one process, if the rule has counted them
 
-    def get(self, position: int, name: str, default: Any = None) -> Any:
-        """An argument. PyTorch also accepts NumPy's names."""
+    def get(self, position: int, name: str, default: object = None) -> Any:
+        """Returns an argument, given by position or by name. PyTorch also accepts NumPy's names."""
         if position < len(self.args):
             return self.args[position]
-        return self.kwargs.get(name, self.kwargs.get(_NUMPY.get(name, name), default))
+        if name in self.kwargs:
+            return self.kwargs[name]
+        return self.kwargs.get(_NUMPY_NAMES.get(name, name), default)
 
     def run(self, first: Tensor) -> Any:
-        """The operator on `first`, with its other arguments whole."""
-        rest, kwargs = (
-            map(full_tensor, self.args[1:]),
-            {k: full_tensor(x) for k, x in self.kwargs.items()},
-        )
+        """Runs the operator on `first`, with its other arguments whole."""
+        kwargs = {name: full_tensor(x) for name, x in self.kwargs.items()}
+        rest = map(full_tensor, self.args[1:])
         return self.func(first, *rest, **kwargs)
 
+    def operands(self) -> list[Tensor]:
+        """Returns all tensors in the arguments, also those inside lists and slices."""
+        return tensors_in(self.kwargs.values(), tensors_in(self.args, []))
+
     def tensors(self) -> list[Tensor]:
-        """The arguments that are tensors."""
+        """Returns the arguments that are themselves tensors."""
         return [x for x in (*self.args, *self.kwargs.values()) if isinstance(x, Tensor)]
 
     def run_on(self, *tensors: Tensor) -> Any:
-        """The operator with `tensors` in place of those of `tensors()`."""
+        """Runs the operator with `tensors` in place of those of `tensors()`."""
         new = iter(tensors)
         args = [next(new) if isinstance(x, Tensor) else x for x in self.args]
         kwargs = {k: next(new) if isinstance(x, Tensor) else x for k, x in self.kwargs.items()}
@@ -51,7 +78,7 @@ class Op:
 
 
 class Rule(NamedTuple):
-    """`kind` tells how the strides of a result are found:
+    """How an operator runs on shards. `kind` tells how the strides of a result are found:
 
     - "pointwise": from those of the operands;
     - "view": on the meta device, which also tells whether it is a view;
@@ -59,41 +86,54 @@ class Rule(NamedTuple):
     - "own": the rule sets them, or the result is always contiguous.
     """
 
-    apply: Callable[[Op], Any]
+    apply: Handler
     kind: str
 
 
-_NUMPY = {"dim": "axis", "keepdim": "keepdims"}
 BY_NAME: dict[str, Rule] = {}  # PyTorch's own operators
-QUERIES: dict[str, Callable[[Op], Any]] = {}  # tried first; they move no values unasked
-BY_TARGET: dict[Any, Rule] = {}  # others, or the qualified names of autograd functions
+QUERIES: dict[str, Handler] = {}  # tried first; they move no values unasked
+BY_TARGET: dict[object, Rule] = {}  # other operators, or the qualified names of autograd functions
 
 
-def rule(names: str, kind: str = "copy") -> Callable[[Any], Any]:
-    def register(apply: Callable[[Op], Any]) -> Callable[[Op], Any]:
+def rule(names: str, kind: str = "copy") -> Callable[[H], H]:
+    """Registers a function as the rule of the operators in `names`, which spaces separate."""
+
+    def register(apply: H) -> H:
         BY_NAME.update(dict.fromkeys(names.split(), Rule(apply, kind)))
         return apply
 
     return register
 
 
-def query(names: str) -> Callable[[Any], Any]:
-    def register(apply: Callable[[Op], Any]) -> Callable[[Op], Any]:
+def query(names: str) -> Callable[[H], H]:
+    """Registers a function that may answer these operators before their operands are prepared."""
+
+    def register(apply: H) -> H:
         QUERIES.update(dict.fromkeys(names.split(), apply))
         return apply
 
     return register
 
 
-def each_item(values: Any, function: Callable[[Any], Any]) -> Any:
+def is_builtin(func: object) -> bool:
+    """Whether `func` is a function or a tensor method of PyTorch, and not a custom operator."""
+    module = getattr(func, "__module__", None) or "torch"  # methods have none
+    package, _, _ = module.partition(".")
+    return package == "torch" and not module.startswith(("torch._ops", "torch.jit"))
+
+
+def each_item(values: Any, function: Function) -> Any:
+    """Maps a list or a tuple to one of the same type. Returns `values` if no item changes."""
     items = list(map(function, values))
     if all(map(operator.is_, items, values)):
         return values
-    return type(values)(*items) if hasattr(values, "_fields") else type(values)(items)
+    if hasattr(values, "_fields"):  # a named tuple
+        return type(values)(*items)
+    return type(values)(items)
 
 
-def each_tensor(value: Any, function: Callable[[Any], Any]) -> Any:
-    """`value` with `function` applied to the tensors in it."""
+def each_tensor(value: object, function: Function) -> Any:
+    """Returns `value` with `function` applied to the tensors in it."""
     if isinstance(value, Tensor):
         return function(value)
     if isinstance(value, tuple | list):
@@ -105,7 +145,13 @@ def each_tensor(value: Any, function: Callable[[Any], Any]) -> Any:
     return value
 
 
-def tensors_in(values: Any, found: list[Tensor]) -> list[Tensor]:
+def replace_tensors(value: object, replacements: Mapping[int, Tensor]) -> Any:
+    """Returns `value` with other tensors in place of those whose `id` is in `replacements`."""
+    return each_tensor(value, lambda x: replacements.get(id(x), x))
+
+
+def tensors_in(values: Iterable[object], found: list[Tensor]) -> list[Tensor]:
+    """Appends the tensors in `values`, at any depth, to `found`, and returns that list."""
     for value in values:
         if value is None or type(value) is int:  # much faster than the next test
             continue

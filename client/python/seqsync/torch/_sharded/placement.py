@@ -1,4 +1,12 @@
-"""Which rank holds each index of the axes along which a tensor is split."""
+"""Which rank holds each index of the axes along which a tensor is split.
+
+Equal blocks are not enough: attention deals tokens out by their cost, and a slice leaves each token
+where it is. So a placement lists the rank of every index:
+
+    placement = call.placement(torch.tensor([0, 1, 1, 0, NOBODY]))
+    placement.mine           # [0, 3] on rank 0, and [1, 2] on rank 1
+    placement.skips_padding  # True, as no rank computes index 4
+"""
 
 from __future__ import annotations
 
@@ -16,33 +24,40 @@ from seqsync.torch._transport.layout import Layout
 Axes = tuple[int, ...]
 
 NOBODY = -1  # holds padding, which is not computed
-_IMBALANCE = 1.25  # the largest part over the mean part
+_IMBALANCE = 1.25  # the largest shard over the mean shard
 
 
 class Placement:
     """`ranks` has one axis, or two that are split together, such as samples and tokens.
 
     An index is a position in the flattened `ranks`. A rank keeps its indices in ascending order.
-    A `planned` owner comes from the daemon, and counts as balanced whatever its parts are.
+    A `planned` placement comes from the daemon, and counts as balanced whatever its shards are.
     """
 
     def __init__(self, group: Group, ranks: Tensor, planned: bool = False) -> None:
         self.ranks = ranks.to("cpu", torch.int16).contiguous()
-        self.shape, self.total, self.planned = tuple(ranks.shape), ranks.numel(), planned
+        self.shape = tuple(ranks.shape)
+        self.total = ranks.numel()
+        self.planned = planned
         data = ctypes.string_at(self.ranks.data_ptr(), self.ranks.nbytes) if self.total else b""
         self._key = self.shape, data, planned, group.size
+
         flat = self.ranks.flatten()
-        kept = (flat != NOBODY).nonzero()[:, 0]
-        counts = flat[kept].int().bincount(minlength=group.size).tolist()
-        held = kept[flat[kept].argsort(stable=True)].split(counts)
-        self.layout = Layout(group, held, self.total)
-        self.mine, self.count = self.layout.mine, len(self.layout.mine)
-        self.skips_padding = len(kept) < self.total
+        computed = (flat != NOBODY).nonzero()[:, 0]
+        counts = flat[computed].int().bincount(minlength=group.size).tolist()
+        indices_by_rank = computed[flat[computed].argsort(stable=True)].split(counts)
+        self.layout = Layout(group, indices_by_rank, self.total)
+        self.skips_padding = len(computed) < self.total
         self.balanced = planned or max(counts) * group.size <= _IMBALANCE * sum(counts)
-        self.sizes = (1, self.count)[-len(self.shape) :]  # of a part, along the split axes
+
+        self.mine = self.layout.mine  # the indices of this rank
+        self.count = len(self.mine)
+        # The sizes of this rank's shard along the split axes.
+        self.sizes: tuple[int, ...] = (self.count,) if len(self.shape) == 1 else (1, self.count)
         # The first index of this rank, if each rank has one range.
-        dense = all(int(x[-1] - x[0]) + 1 == len(x) for x in held if len(x))
-        self.first = (int(self.mine[0]) if self.count else 0) if dense else None
+        self.first: int | None = None
+        if all(map(_is_range, indices_by_rank)):
+            self.first = int(self.mine[0]) if self.count else 0
 
     def __hash__(self) -> int:
         return hash(self._key)
@@ -54,13 +69,14 @@ class Placement:
     @unrecorded
     @torch.inference_mode(False)
     def skipped(self) -> Tensor:
+        """The indices of the padding that no rank computes."""
         return (self.ranks.flatten() == NOBODY).nonzero()[:, 0]
 
     @functools.cached_property
     @unrecorded
     @torch.inference_mode(False)
     def rows(self) -> Tensor:
-        """For each index of this rank, its row in the part."""
+        """For each index of this rank, its row in the shard."""
         rows = torch.zeros(self.total, dtype=torch.int64, device="cpu")
         rows[self.mine] = torch.arange(self.count, device="cpu")
         return rows
@@ -69,7 +85,7 @@ class Placement:
     @unrecorded
     @torch.inference_mode(False)
     def coordinates(self) -> tuple[Tensor, Tensor]:
-        """Of this rank's indices, along each of two axes."""
+        """The positions of this rank's indices along each of two axes."""
         return self.mine // self.shape[-1], self.mine % self.shape[-1]
 
 
@@ -80,10 +96,22 @@ class Split(NamedTuple):
     placement: Placement
 
 
+# A `Split`, or `((), None)` for a tensor that is whole on every rank.
+SplitOrWhole = tuple[Axes, Placement | None]
+
+
 def deciding_axis(ranks: Tensor) -> tuple[int, Tensor] | None:
-    """The last axis that alone decides the rank, if there is one, with its ranks."""
+    """Returns the last axis that alone decides the rank, if any, and the ranks along it."""
     for axis in reversed(range(ranks.dim())):
-        line = ranks[tuple(slice(None if a == axis else 1) for a in range(ranks.dim()))]
-        if (ranks.shape[axis] > 1 or ranks.numel() == 1) and bool((ranks == line).all()):
+        index = [slice(1)] * ranks.dim()
+        index[axis] = slice(None)
+        line = ranks[tuple(index)]
+        can_decide = ranks.shape[axis] > 1 or ranks.numel() == 1
+        if can_decide and (ranks == line).all():
             return axis, line.flatten()
     return None
+
+
+def _is_range(indices: Tensor) -> bool:
+    """Whether the ascending `indices` are consecutive."""
+    return len(indices) == 0 or int(indices[-1] - indices[0]) + 1 == len(indices)

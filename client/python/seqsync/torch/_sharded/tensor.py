@@ -1,11 +1,22 @@
-"""The tensor subclass."""
+"""The tensor subclass, and the functions that wrap and unwrap it.
+
+A model must see the shapes of one process, while each rank stores only its tokens. On two ranks:
+
+    x = from_local(call, shard, (1,), call.blocks(64))  # `shard` has the shape (2, 32, 8)
+    x.shape                            # (2, 64, 8)
+    x.local                            # `shard`
+    full_tensor(x)                     # a plain (2, 64, 8), by an all-gather
+    to_local(x, (2,), call.blocks(8))  # a plain (2, 64, 4), by an all-to-all
+
+Gradients flow through all of these.
+"""
 
 from __future__ import annotations
 
 import functools
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeGuard, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, SupportsIndex, TypeGuard, cast
 
 import torch
 from torch import Tensor
@@ -14,7 +25,7 @@ from seqsync.torch import _compat
 from seqsync.torch._sharded import geometry, moves
 from seqsync.torch._sharded.activations import measuring
 from seqsync.torch._sharded.call import SplitCall, running
-from seqsync.torch._sharded.placement import Axes, Placement, Split, deciding_axis
+from seqsync.torch._sharded.placement import Axes, Placement, Split, SplitOrWhole, deciding_axis
 
 if TYPE_CHECKING:
     from seqsync.torch._sharded.head import Head
@@ -41,13 +52,17 @@ class ViewFamily:
 
     def __init__(self, root: Sharded) -> None:
         self._root = weakref.ref(root)
-        self.detached_base: Any = None  # a detached root, for detached views that outlive it
+        self.detached_base: Sharded | None = None  # for detached views that outlive the root
         self.shard: Shard | None = None  # if other ranks may ask for it
         self.views: list[weakref.ref[Sharded]] = []
 
     @property
     def root(self) -> Sharded:
-        root: Sharded = self.detached_base if (alive := self._root()) is None else alive
+        """The tensor of which the others are views, or its detached copy once it is freed."""
+        root = self._root()
+        if root is None:
+            root = self.detached_base
+        assert root is not None, "a view keeps its root or a detached copy alive"
         return root
 
 
@@ -57,7 +72,7 @@ class Sharded(Tensor):
     It is *split* if `local` has only this rank's indices along `axes`. With two axes, they lie along
     the second, and the first has size 1. It is *whole* if `axes` is empty. It is *deferred* while
     it has a `compute` function, which gives its whole value at the first use. A split one with a
-    `head` computes its part when `local` is first read.
+    `head` computes its shard when `local` is first read.
 
     Code that bypasses `__torch_function__` sees a tensor whose gradient flows into `local`.
     """
@@ -66,29 +81,38 @@ class Sharded(Tensor):
     axes: Axes = ()
     placement: Placement | None = None
     strides: tuple[int, ...] | None = None  # None if it is contiguous
-    cached_layouts: dict[tuple[Axes, Placement | None], Tensor] | None = (
-        None  # its values in other layouts
-    )
-    compute: Callable[[], Tensor] | None = None
-    mask_info: MaskInfo | None = None  # what is known of a deferred value
-    head: Head | None = None
-    template: Any = None  # if it has or had a head: stands for the part, but has no values
-    misses_gradient = False  # an operator has used its head in its place
-    trace: Trace | None = None  # a `Trace`, which collects the gradients of such operators
-    origin: Origin | None = None
-    whole_since = 0  # see `views.now`
+    shared_id = 0  # its number in `Reads`, which is equal on all ranks
+
+    # Copies that are cached until the next write.
+    cached_layouts: dict[SplitOrWhole, Tensor] | None = None  # the results of `to_local`
     filled: Sharded | None = None  # with zeros for skipped padding
+
+    # A deferred value, such as an attention mask. See `defer`.
+    compute: Callable[[], Tensor] | None = None
+    mask_info: MaskInfo | None = None  # what is known of it
+
+    # Deferred logits. See head.py.
+    head: Head | None = None
+    template: Any = None  # if it has or had a head: stands for the shard, but has no values
+    misses_gradient = False  # an operator has used its head in its place
+    trace: Trace | None = None  # collects the gradients of such operators
+
+    # Its gradient, as the script sees it. See rules/gradients.py.
+    origin: Origin | None = None
     retains = False  # after `retain_grad`
     retained: Tensor | None = None  # its gradient then
-    shared_id = 0  # its number in `Reads`, which is equal on all ranks
-    version: int | None = None  # of a whole `local`, when the wrapper was attached to it
     is_used = False  # by an operator, with gradients
+
+    # Its gradient, as code without `__torch_function__` sees it. See bypass.py.
+    version: int | None = None  # of a whole `local`, when the wrapper was attached to it
     is_attached = True  # the gradient of the wrapper itself flows into the current `local`
+
     # A view is computed again after a write. See views.py.
     family: ViewFamily | None = None
     steps: tuple[Callable[[Tensor], Tensor], ...] = ()  # from the root to this view
     base: Sharded | None = None  # the root, unless this view is detached
     is_stale = False
+    whole_since = 0  # see `views.now`
 
     # `dispatch.py` sets these two.
     on_function: Callable[..., Any]
@@ -112,6 +136,8 @@ class Sharded(Tensor):
 
     @functools.cached_property
     def local(self) -> Tensor:
+        """This rank's shard. It is a plain attribute, except for deferred logits."""
+        assert self.head is not None
         local: Tensor = self.head.compute()
         self.head = None
         return local
@@ -125,17 +151,21 @@ class Sharded(Tensor):
         return iter(self.unbind(0))
 
     @classmethod
-    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    def __torch_function__(
+        cls, func: object, types: object, args: object = (), kwargs: Any = None
+    ) -> Any:
         return Sharded.on_function(func, args, kwargs or {})
 
     @classmethod
-    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
+    def __torch_dispatch__(
+        cls, func: object, types: object, args: object = (), kwargs: Any = None
+    ) -> Any:  # type: ignore[override]
         return Sharded.on_operator(func, args, kwargs or {})
 
-    def __reduce_ex__(self, protocol: Any) -> Any:
+    def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
         return full_tensor(self).__reduce_ex__(protocol)
 
-    def __deepcopy__(self, memo: Any) -> Any:
+    def __deepcopy__(self, memo: dict[int, object]) -> Any:
         return full_tensor(self).__deepcopy__(memo)
 
 
@@ -154,39 +184,40 @@ def split_of(x: SplitTensor) -> Split:
 
 
 def is_split(x: object) -> TypeGuard[SplitTensor]:
+    """Whether this rank has only a shard of `x`. A `Sharded` may also be whole."""
     return type(x) is Sharded and x.placement is not None
 
 
-def is_tracked(x: Any) -> TypeGuard[Sharded]:
+def is_tracked(x: object) -> TypeGuard[Sharded]:
     """Whether writes to `x` need more than a write to the tensor that it holds."""
     return type(x) is Sharded and (x.placement is not None or bool(x.steps))
 
 
 def local_template(x: Sharded) -> Tensor:
-    """A tensor with the type and the history of the part. It may have no values."""
+    """Returns a tensor with the type and the history of the shard. It may have no values."""
     return cast(Tensor, x.template) if x.head else x.local
 
 
 def entries(x: Sharded) -> list[Tensor]:
-    """The tensors through which the gradient of `x` enters its call."""
-    return [y for y in (x.head.tensors() if x.head else [x.local]) if y.requires_grad]
+    """Returns the tensors through which the gradient of `x` enters its call."""
+    tensors = x.head.tensors() if x.head else [x.local]
+    return [y for y in tensors if y.requires_grad]
 
 
 def from_local(
     call: SplitCall, local: Tensor, axes: Axes = (), placement: Placement | None = None
 ) -> Sharded:
-    """Wraps a part, or a whole tensor."""
+    """Wraps this rank's shard, or without a `placement` a whole tensor. It moves no data."""
     shape = local.shape
     if placement is not None:
         sizes = list(shape)
-        for axis, part, size in zip(axes, placement.sizes, placement.shape, strict=True):
-            assert sizes[axis] == part, "a rule has lost track of the split axis"
+        for axis, local_size, size in zip(axes, placement.sizes, placement.shape, strict=True):
+            assert sizes[axis] == local_size, "a rule has lost track of the split axis"
             sizes[axis] = size
-        if placement.total:
-            shape = torch.Size(sizes)
-        else:
-            local, axes, placement = local.reshape(sizes), (), None
-            shape = local.shape
+        shape = torch.Size(sizes)
+        if not placement.total:  # an empty tensor is whole on every rank
+            return from_local(call, local.reshape(sizes))
+
     if not local.requires_grad:
         x = _wrapper(shape, local.dtype, local.device)
     elif torch.is_grad_enabled():
@@ -194,46 +225,54 @@ def from_local(
     else:
         with torch.inference_mode(False), torch.enable_grad():
             x = _attach(None, local, shape, call, (axes, placement))
-    x.local, x.call = local, call
+    x.local = local
+    x.call = call
     if placement is not None:
-        x.axes, x.placement = axes, placement
+        x.axes = axes
+        x.placement = placement
     else:
-        x.strides, x.version = (
-            None if local.is_contiguous() else local.stride(),
-            _compat.version(local),
-        )
-    if (measurement := measuring.current) and not measurement.in_operator:
-        # Code that is no operator has computed it, such as a module that runs on plain parts.
+        x.strides = None if local.is_contiguous() else local.stride()
+        x.version = _compat.version(local)
+
+    measurement = measuring.current
+    if measurement and not measurement.in_operator:
+        # Code that is no operator has computed it, such as a module that runs on plain shards.
         measurement.record(local, scale_of(x))
         measurement.end_span(scale_of(x))
     return x
 
 
 def scale_of(x: Tensor) -> float:
-    """The size of `x` over that of this rank's part."""
+    """Returns the size of `x` over that of this rank's shard."""
     return x.placement.total / max(x.placement.count, 1) if is_split(x) else 1
 
 
 def from_local_simplified(
     call: SplitCall, local: Tensor, axes: Axes, placement: Placement
 ) -> Sharded:
-    """As `from_local`, but along one axis if that alone decides the rank."""
-    if len(axes) == 2:
-        index, single = call.memo(("simplest", placement), lambda: simplest(call, placement))
-        if index is not None:
-            sizes = [single.count if i == index else n for i, n in enumerate(placement.shape)]
-            local = local.movedim(axes, (0, 1))[0].unflatten(0, sizes).movedim((0, 1), axes)
-            axes, placement = (axes[index],), single
-    return from_local(call, local, axes, placement)
+    """Wraps a shard as `from_local` does, but along one axis if that alone decides the rank."""
+    if len(axes) != 2:
+        return from_local(call, local, axes, placement)
+    index, simpler = call.memo(("simplest", placement), lambda: simplest(call, placement))
+    if index is None:
+        return from_local(call, local, axes, placement)
+    sizes = list(placement.shape)
+    sizes[index] = simpler.count
+    rows = local.movedim(axes, (0, 1))[0]
+    local = rows.unflatten(0, sizes).movedim((0, 1), axes)
+    return from_local(call, local, (axes[index],), simpler)
 
 
 def simplest(call: SplitCall, placement: Placement) -> tuple[int | None, Placement]:
+    """Returns the axis of `placement` that alone decides the rank, and the placement along it.
+
+    Without such an axis, it returns None and `placement`.
+    """
     found = deciding_axis(placement.ranks) if placement.total else None
-    return (
-        (None, placement)
-        if found is None
-        else (found[0], call.placement(found[1], placement.planned))
-    )
+    if found is None:
+        return None, placement
+    axis, ranks = found
+    return axis, call.placement(ranks, placement.planned)
 
 
 def defer(
@@ -243,12 +282,16 @@ def defer(
     compute: Callable[[], Tensor],
     adjoint: Callable[[Tensor], Tensor] | None = None,
 ) -> Sharded:
-    """A tensor with the type of `template`. `adjoint` turns its gradient into that of `template`."""
+    """Returns a tensor whose whole value `compute` gives at its first use, if there is one.
+
+    It has the type of `template`, and `adjoint` turns its gradient into that of `template`.
+    """
     if template.requires_grad and torch.is_grad_enabled():
         x = _attach(None, template, torch.Size(shape), call, adjoint)
     else:
         x = _wrapper(torch.Size(shape), template.dtype, template.device)
-    x.local, x.call = template, call
+    x.local = template
+    x.call = call
     x.compute = functools.partial(_with_grad_mode, torch.is_grad_enabled(), compute)
     return x
 
@@ -261,94 +304,135 @@ def _with_grad_mode(enabled: bool, compute: Callable[[], Tensor]) -> Tensor:
 def adopt(x: Sharded, value: Tensor) -> None:
     """Gives `x` the layout and the memory of `value`."""
     if type(value) is Sharded:
-        x.local, x.axes, x.placement = current(value).local, value.axes, value.placement
+        x.local = current(value).local
+        x.axes = value.axes
+        x.placement = value.placement
     else:
-        x.local, x.axes, x.placement = value, (), None
-    x.cached_layouts = x.filled = x.compute = x.mask_info = x.head = x.trace = x.version = None
+        x.local = value
+        x.axes = ()
+        x.placement = None
+    x.cached_layouts = None
+    x.filled = None
+    x.compute = None
+    x.mask_info = None
+    x.head = None
+    x.trace = None
+    x.version = None
     x.is_stale = False
 
 
 def reattach(x: Sharded) -> None:
-    """After `x.local` has got another history."""
+    """Leads the gradient of the wrapper into `x.local`, after that has got another history."""
     if x.local.requires_grad and not torch.is_inference_mode_enabled():
         with torch.enable_grad(), _compat.without_subclasses():
             _attach(x, x.local, x.shape, x.call, (x.axes, x.placement))
-    x.is_attached, x.version = True, None if x.placement else _compat.version(x.local)
+    x.is_attached = True
+    x.version = None if x.placement else _compat.version(x.local)
 
 
 def current(x: Sharded) -> Sharded:
     """Brings a stale view or a deferred tensor up to date."""
     if x.is_stale and x.family:
-        adopt(x, functools.reduce(lambda y, step: step(y), x.steps, cast(Tensor, x.family.root)))
+        adopt(x, _repeat_view(x, x.family.root))
     elif x.compute:
         adopt(x, x.compute())
     return x
 
 
+def _repeat_view(view: Sharded, root: Tensor) -> Tensor:
+    """Applies to `root` the operators that made `view` from its own root."""
+    result = root
+    for step in view.steps:
+        result = step(result)
+    return result
+
+
 def to_local(x: Any, axes: Axes = (), placement: Placement | None = None) -> Any:
-    """This rank's plain part of `x` in the given layout, or all of `x`. It must not be written."""
+    """Returns this rank's plain shard of `x` in the given layout, or all of `x` without one.
+
+    It is collective if `x` is split in another way. The result must not be written.
+    """
     if type(x) is Sharded:
         if current(x).placement is not None:
             if x.axes == axes and x.placement == placement:
                 return x.local
-            if (copy := gathered_copy(x)) is not x:
-                return to_local(copy, axes, placement)
-            cached_layouts = x.cached_layouts = x.cached_layouts or {}
-            if (axes, placement) not in cached_layouts:
-                if x.call.ranks_may_differ and not x.call.reads.agree(x.shared_id, [x]):
-                    return to_local(x, axes, placement)
-                source, target = (x.axes, x.placement), (axes, placement)
-                moved = moves.convert(x.call, x.local, x.shape, source, target, x.strides)
-                cached_layouts[axes, placement] = moved
-            return cached_layouts[axes, placement]
+            return _in_other_layout(x, axes, placement)
         x = x.local
     return x if placement is None else moves.take(x, axes, placement)
 
 
+def _in_other_layout(x: Sharded, axes: Axes, placement: Placement | None) -> Tensor:
+    """Moves the split `x` only once for each layout, as several operators may need the same."""
+    copy = gathered_copy(x)
+    if copy is not x:
+        return cast(Tensor, to_local(copy, axes, placement))
+    if not x.cached_layouts:
+        x.cached_layouts = {}
+    cache = x.cached_layouts
+    target = axes, placement
+    if target not in cache:
+        if x.call.ranks_may_differ and not x.call.reads.agree(x.shared_id, [x]):
+            return cast(Tensor, to_local(x, axes, placement))  # the ranks have now gathered it
+        source = x.axes, x.placement
+        cache[target] = moves.convert(x.call, x.local, x.shape, source, target, x.strides)
+    return cache[target]
+
+
 def full_tensor(x: Any) -> Any:
-    """All of `x` as a plain tensor, which must not be written. Other values pass through."""
+    """Returns all of `x` as a plain tensor, which must not be written. Other values pass."""
     return to_local(x) if type(x) is Sharded else x
 
 
 def gathered_copy(x: Tensor) -> Tensor:
-    """What stands for `x` in a hook that the ranks have gathered it for, or else `x`."""
+    """Returns the copy of `x` that the ranks have gathered for the running hook, or else `x`."""
     hook = running.script_hook
     if hook is None or type(x) is not Sharded or x.family not in hook.copies:
         return x
-    return functools.reduce(lambda y, step: step(y), x.steps, hook.copies[x.family].whole)
+    return _repeat_view(x, hook.copies[x.family].whole)
 
 
 def redistribute(x: Tensor, call: SplitCall, axes: Axes, placement: Placement) -> Sharded:
-    """A copy of `x` in another layout."""
+    """Returns `x` in the given layout: itself if it has that layout, and else a copy."""
     if type(x) is Sharded:
         x.is_used |= torch.is_grad_enabled()
     if is_split(x) and x.axes == axes and x.placement == placement:
         return x
     y = from_local(call, to_local(x, axes, placement), axes, placement)
-    y.strides, y.shared_id = geometry.compact(x.shape, x.stride()), getattr(x, "shared_id", 0)
+    _mark_as_copy(y, x)
     return y
 
 
+def _mark_as_copy(copy: Sharded, x: Tensor) -> None:
+    """Gives `copy` the strides of a clone of `x`, and the number by which the ranks know `x`."""
+    copy.strides = geometry.compact(x.shape, x.stride())
+    copy.shared_id = getattr(x, "shared_id", 0)
+
+
 def filled(x: Any) -> Any:
-    """`x` with zeros for the padding that its call has skipped."""
+    """Returns `x` with zeros for the padding that its call has skipped. Other values pass."""
     if not (is_split(x) and x.placement.skips_padding):
         return x
-    if x.filled is None and x.head and (logits := x.head.filled()) is not None:
-        x.filled = logits
-        logits.strides, logits.shared_id = geometry.compact(x.shape, x.stride()), x.shared_id
     if x.filled is None:
-        placement = moves.with_padding(x.call, x.placement)
-        local = moves.convert(
-            x.call, x.local, x.shape, (x.axes, x.placement), (x.axes, placement), may_fill=True
-        )
-        x.filled = from_local(x.call, local, x.axes, placement)
-        x.filled.strides, x.filled.shared_id = geometry.compact(x.shape, x.stride()), x.shared_id
-        x.filled.origin = Origin(from_local(x.call, x.local, x.axes, x.placement))
-    x.misses_gradient |= x.filled.template is not None and torch.is_grad_enabled()
+        x.filled = _fill(x)
+        _mark_as_copy(x.filled, x)
+    if x.filled.template is not None and torch.is_grad_enabled():
+        x.misses_gradient = True
     return x.filled
 
 
+def _fill(x: SplitTensor) -> Sharded:
+    logits = x.head.filled() if x.head else None
+    if logits is not None:  # they are still deferred
+        return logits
+    target = Split(x.axes, moves.with_padding(x.call, x.placement))
+    local = moves.convert(x.call, x.local, x.shape, split_of(x), target, may_fill=True)
+    result = from_local(x.call, local, target.axes, target.placement)
+    result.origin = Origin(from_local(x.call, x.local, x.axes, x.placement))
+    return result
+
+
 def _wrapper(shape: torch.Size, dtype: torch.dtype, device: torch.device) -> Sharded:
+    """Returns a `Sharded` without memory and without a history."""
     x: Sharded = _compat.make_wrapper_subclass(Sharded, shape, dtype=dtype, device=device)
     _compat.forbid_storage(x, _NO_MEMORY)
     vars(x).update(shape=shape, ndim=len(shape), dtype=dtype, device=device)
@@ -356,24 +440,38 @@ def _wrapper(shape: torch.Size, dtype: torch.dtype, device: torch.device) -> Sha
 
 
 class _Attach(torch.autograd.Function):
-    """To autograd, a wrapper is the whole tensor. Operators with a rule skip this node."""
+    """To autograd, a wrapper is the whole tensor. Operators with a rule skip this node.
+
+    `way_back` leads from the whole gradient to that of `local`. It is the layout of `local`, or a
+    function for a deferred tensor. Without an `x`, the forward pass makes a new wrapper.
+    """
 
     @staticmethod
-    def forward(ctx: Any, x: Sharded | None, local: Tensor, shape: torch.Size, *state: Any) -> Any:
-        ctx.state = state
+    def forward(
+        ctx: Any,
+        x: Sharded | None,
+        local: Tensor,
+        shape: torch.Size,
+        call: SplitCall,
+        way_back: SplitOrWhole | Callable[[Tensor], Tensor],
+    ) -> Sharded:
+        ctx.state = call, way_back
         if x is None:
             return _wrapper(shape, local.dtype, local.device)
         ctx.mark_dirty(x)
         return x
 
     @staticmethod
-    def backward(ctx: Any, *grads: Tensor) -> Any:
-        (call, how), grad = ctx.state, full_tensor(grads[0])
+    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
+        call, way_back = ctx.state
+        grad = full_tensor(grads[0])
         call.enter_backward()
-        if callable(how):
-            grad = how(grad)
-        elif how[1] is not None:
-            grad = moves.scatter_sum(grad, *how)
+        if callable(way_back):
+            grad = way_back(grad)
+        else:
+            axes, placement = way_back
+            if placement is not None:
+                grad = moves.scatter_sum(grad, axes, placement)
         return None, grad, None, None, None
 
 

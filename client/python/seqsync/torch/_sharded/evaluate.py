@@ -1,0 +1,91 @@
+"""Computes the values of an operator: by its rule on shards, or else on whole tensors."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torch import Tensor, nn
+
+from seqsync.torch import _compat
+from seqsync.torch._sharded import head, views
+from seqsync.torch._sharded.call import running
+from seqsync.torch._sharded.operators import Op, Rule, each_tensor, replace_tensors
+from seqsync.torch._sharded.tensor import Sharded, full_tensor, is_tracked
+
+# These operators may take a weight matrix, but do not multiply by it.
+_WITHOUT_FLOPS = (
+    "cat stack concat embedding __getitem__ __setitem__ index_select layer_norm".split()
+)
+
+
+def evaluate(op: Op, rule: Rule | None, operands: list[Tensor]) -> tuple[Any, list[Tensor] | None]:
+    """Returns the result of `op`, and also the whole operands if it ran on those."""
+    result = NotImplemented
+    whole_operands = None
+    if rule and op.args:
+        result = apply_rule(op, rule)
+    if result is NotImplemented:
+        result, whole_operands = run_whole(op, operands)
+    if op.flops and op.call.in_forward:
+        was_split = whole_operands is None
+        op.call.flops[was_split] += op.flops
+    return result, whole_operands
+
+
+def apply_rule(op: Op, rule: Rule, in_place: bool = False) -> Any:
+    """Returns the result of `op` on shards, or `NotImplemented` if the rule declines."""
+    x = op.args[0]
+    if type(x) is Sharded and x.head and not in_place:  # deferred logits may stay deferred
+        result = head.apply(op, x)
+        if result is not NotImplemented:
+            return result
+    return rule.apply(op)
+
+
+def run_whole(op: Op, operands: list[Tensor]) -> tuple[Any, list[Tensor]]:
+    """Gathers the operands and runs `op` as one process would. Returns the result and them."""
+    whole_operands = [full_tensor(x) for x in operands]
+    versions = [_compat.version(x) for x in whole_operands]
+    args, kwargs = each_tensor((op.args, op.kwargs), full_tensor)
+    result = op.func(*args, **kwargs)
+
+    for x, whole, version in zip(operands, whole_operands, versions, strict=True):
+        # A custom operator may write to an operand without saying so.
+        if type(x) is Sharded and _compat.version(whole) != version:
+            _write_back(x, whole)
+    if op.flops is None and op.call.in_forward:
+        op.flops = _estimate_flops(op, operands)
+
+    wrappers = {
+        id(whole): x
+        for x, whole in zip(operands, whole_operands, strict=True)
+        if _returns_wrapper(op, x)
+    }
+    return replace_tensors(result, wrappers), whole_operands
+
+
+def _write_back(x: Sharded, written: Tensor) -> None:
+    """Gives `x` and its views the values that an operator wrote to its gathered copy."""
+    if is_tracked(x):
+        whole = views.make_whole(x)
+        if whole is not written:
+            whole.copy_(written)
+    views.follow(x)
+
+
+def _estimate_flops(op: Op, operands: list[Tensor]) -> int:
+    """Assumes that each row meets each weight matrix once, as in a recurrent network."""
+    if op.name in _WITHOUT_FLOPS:
+        return 0
+    tensors = list(operands)
+    for argument in op.args:
+        if isinstance(argument, nn.Module):
+            tensors.extend(argument.parameters())
+    weights = sum(x.numel() for x in tensors if isinstance(x, nn.Parameter) and x.ndim > 1)
+    rows = max(x.shape[:-1].numel() for x in operands if type(x) is Sharded)
+    return 2 * rows * weights
+
+
+def _returns_wrapper(op: Op, x: Tensor) -> bool:
+    """Whether an operator that returns the value of `x` returns `x`, and not a plain tensor."""
+    return op.writes or running.call is not None or is_tracked(x) or "out" in op.kwargs
