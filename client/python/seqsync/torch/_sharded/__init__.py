@@ -22,6 +22,7 @@ These make the tensor behave as in one process:
     writes.py        in-place operators
     views.py         updates views after a write
     foreign.py       the gradients of tensors from outside the model
+    shape_errors.py  shows the whole shapes in the errors of operators
 
 These follow it into code other than PyTorch's operators:
 

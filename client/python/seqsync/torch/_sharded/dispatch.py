@@ -56,7 +56,7 @@ from seqsync.torch._sharded.tensor import (
 from seqsync.torch._sharded.writes import run_in_place, works_in_place, written_tensors
 
 _FIRST_ARGUMENTS = {"input", "query", "tensors"}
-# These operators expose memory, which may be written unseen, or depend on where a tensor lies in it.
+# These expose memory, which may be written unseen, or depend on where a tensor lies in it.
 _EXPORTS = "numpy", "__array__", "__dlpack__"
 _NEED_MEMORY = {
     *_EXPORTS,

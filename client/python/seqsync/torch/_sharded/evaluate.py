@@ -10,6 +10,7 @@ from seqsync.torch import _compat
 from seqsync.torch._sharded import head, views
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.operators import Op, Rule, each_tensor, replace_tensors
+from seqsync.torch._sharded.shape_errors import show_whole_shapes
 from seqsync.torch._sharded.tensor import Sharded, full_tensor, is_tracked
 
 # These operators may take a weight matrix, but do not multiply by it.
@@ -35,11 +36,15 @@ def evaluate(op: Op, rule: Rule | None, operands: list[Tensor]) -> tuple[Any, li
 def apply_rule(op: Op, rule: Rule, in_place: bool = False) -> Any:
     """Returns the result of `op` on shards, or `NotImplemented` if the rule declines."""
     x = op.args[0]
-    if type(x) is Sharded and x.head and not in_place:  # deferred logits may stay deferred
-        result = head.apply(op, x)
-        if result is not NotImplemented:
-            return result
-    return rule.apply(op)
+    try:
+        if type(x) is Sharded and x.head and not in_place:  # deferred logits may stay deferred
+            result = head.apply(op, x)
+            if result is not NotImplemented:
+                return result
+        return rule.apply(op)
+    except Exception as error:
+        show_whole_shapes(op, error)
+        raise
 
 
 def run_whole(op: Op, operands: list[Tensor]) -> tuple[Any, list[Tensor]]:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import functools
 import numbers
 import operator
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 import torch
@@ -24,7 +24,7 @@ from seqsync.torch import _compat
 Strides = tuple[int, ...]
 
 _CACHED = 4096
-_results: dict[Hashable, list[Result] | None] = {}
+_results: dict[object, list[Result] | None] = {}
 
 
 class Result(NamedTuple):
@@ -96,7 +96,7 @@ def results(
     return _results[key]
 
 
-def _key(value: object) -> Hashable:
+def _key(value: object) -> object:
     """Returns the properties of an argument that can affect the strides of a result."""
     kind = type(value)
     if kind is int or value is None:

@@ -204,7 +204,7 @@ def _union(first: Axes, second: Axes) -> Axes | None:
 def _padding_mask(
     call: SplitCall, shape: Sequence[int], source: Split, target: Split | None
 ) -> Tensor | None:
-    """Returns where the result of a move has skipped padding, or None if it has none on any rank."""
+    """Returns where the result of a move has skipped padding, or None if no rank has any."""
     if not source.placement.skips_padding:
         return None
     axes = source.axes

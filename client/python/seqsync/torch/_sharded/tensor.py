@@ -69,7 +69,7 @@ class ViewFamily:
 class Sharded(Tensor):
     """Has the shape and strides of the tensor in one process.
 
-    It is *split* if `local` has only this rank's indices along `axes`. With two axes, they lie along
+    It is *split* if `local` has only this rank's indices along `axes`. With two axes, they lie on
     the second, and the first has size 1. It is *whole* if `axes` is empty. It is *deferred* while
     it has a `compute` function, which gives its whole value at the first use. A split one with a
     `head` computes its shard when `local` is first read.
@@ -95,7 +95,8 @@ class Sharded(Tensor):
     head: Head | None = None
     template: Any = None  # if it has or had a head: stands for the shard, but has no values
     misses_gradient = False  # an operator has used its head in its place
-    trace: Trace | None = None  # collects the gradients of such operators
+    # It collects the gradients of such operators.
+    trace: Trace | None = None  # type: ignore[assignment]
 
     # Its gradient, as the script sees it. See rules/gradients.py.
     origin: Origin | None = None
@@ -157,9 +158,9 @@ class Sharded(Tensor):
         return Sharded.on_function(func, args, kwargs or {})
 
     @classmethod
-    def __torch_dispatch__(
+    def __torch_dispatch__(  # type: ignore[override]
         cls, func: object, types: object, args: object = (), kwargs: Any = None
-    ) -> Any:  # type: ignore[override]
+    ) -> Any:
         return Sharded.on_operator(func, args, kwargs or {})
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
