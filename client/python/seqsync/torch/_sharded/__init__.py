@@ -26,14 +26,17 @@ These make the tensor behave as in one process:
 
 These follow it into code other than PyTorch's operators:
 
-    functions.py     modules, custom autograd functions and checkpoints
+    entry.py         the start of a split call, and the plain tensors that join it
+    plain.py         the methods of plain tensors that a split call must watch
+    functions.py     custom autograd functions
+    checkpoints.py   activation checkpoints
     custom.py        the rules that users register
     bypass.py        C++ code and `torch.vmap`
 
 The others each serve one feature:
 
     attention masks            masks.py, scores.py
-    deferred logits            head.py, trace.py
+    deferred logits            head.py, head_blocks.py, trace.py
     reads by one rank alone    after.py, reads.py, shards.py, script_hook.py
     the report on activations  activations.py, observer.py
 """
