@@ -23,7 +23,7 @@ from seqsync import _c
 from seqsync.torch import Context, Mask
 from seqsync.torch._core import gradients as _gradients
 from seqsync.torch._core import host_attention
-from seqsync.torch._core.internal import Call
+from seqsync.torch._core.call import Call
 from seqsync.torch._core.step_state import StepState
 
 CHECKPOINTS = (None, True, False)  # none, or use_reentrant

@@ -26,7 +26,6 @@ from seqsync.torch._core.jobs import Groups, Jobs
 from seqsync.torch._core.rounds import Rounds
 from seqsync.torch._core.step import Step
 from seqsync.torch._plan.shapes import Batch, Layer
-from seqsync.torch._plan.workload import Speeds
 from seqsync.torch._transport.group import Group
 
 if TYPE_CHECKING:
@@ -248,23 +247,6 @@ class Runtime:
         for parameter in parameters:
             replicas.mark_equal(parameter)  # `Elastic` synchronizes them
         self.jobs.current.register(gradients.buckets)
-
-    # For the users of `Control`.
-
-    @property
-    def averages(self) -> bool:
-        return self.backward.gradients.averages
-
-    @property
-    def planned_for(self) -> Speeds | None:
-        return self.jobs.planned_for
-
-    @property
-    def has_link(self) -> bool:
-        return self.jobs.has_link
-
-    def commit(self) -> None:
-        self.jobs.commit()
 
 
 def _outer_checkpoint_error(problem: str) -> UnsupportedError:

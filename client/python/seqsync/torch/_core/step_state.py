@@ -24,7 +24,7 @@ from seqsync.torch._transport.job import Job
 from seqsync.torch._transport.layout import Layout
 
 if TYPE_CHECKING:
-    from seqsync.torch._core.internal import Call
+    from seqsync.torch._core.call import Call
     from seqsync.torch._core.runtime import Runtime
 
 

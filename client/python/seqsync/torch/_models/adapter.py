@@ -28,7 +28,6 @@ from torch import Tensor, nn
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch import _compat
 from seqsync.torch._core.context import Context
-from seqsync.torch._core.internal import Control
 from seqsync.torch._models import agreement, frameworks, split_call, unsplit_call
 from seqsync.torch._models.comparison import Comparison, step_of_call
 from seqsync.torch._models.family import Family, Hints
@@ -166,8 +165,8 @@ class Adapter:
             wrap(root, _keep_wrapped, _compat.CALL_METHOD)
         _adapters.add(self)
         if self.samples_differ:  # the script may never call the model itself
-            Control(self.context).note_call(self.per_rank)
-            Control(self.context).track(collective=False)
+            self.context.runtime.note_call(self.per_rank)
+            self.context.runtime.track(collective=False)
 
     @staticmethod
     def of(model: nn.Module) -> Adapter | None:
@@ -198,7 +197,7 @@ class Adapter:
         """Whether ranks have different samples, so that even unsplit calls need averaging."""
         if self.per_rank:
             return True
-        _, group_count = Control(self.context).groups
+        _, group_count = self.context.runtime.groups
         return group_count > 1
 
     @property
@@ -369,7 +368,7 @@ class Adapter:
         if not torch.is_grad_enabled() or not is_trainable(module):
             return
         summary = self.verify(module, step_of_call(module, args, kwargs, self.per_rank))
-        if Control(self.context).everyone.rank == 0:
+        if self.context.runtime.everyone.rank == 0:
             print(f"seqsync: {summary}", file=sys.stderr)
 
 

@@ -21,7 +21,6 @@ from torch import Tensor, nn
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.inputs import check_equal, differing_options
-from seqsync.torch._core.internal import Control
 from seqsync.torch._core.rounds import Intent
 from seqsync.torch._models import frameworks, outputs
 from seqsync.torch._models.family import Family, Hints
@@ -43,14 +42,14 @@ class Batch(NamedTuple):
 
 def begin_call(adapter: Adapter, module: nn.Module, inputs: Inputs) -> list[str]:
     """Begins a call on all ranks, and returns the names of the options that differ between them."""
-    control = Control(adapter.context)
+    runtime = adapter.context.runtime
     # The script may have meant a direct call of a submodule for one rank alone.
-    may_be_alone = module not in adapter.roots and not control.min_ranks
+    may_be_alone = module not in adapter.roots and not runtime.min_ranks
     try:
-        control.note_call(adapter.per_rank, inputs)
+        runtime.note_call(adapter.per_rank, inputs)
         if may_be_alone:
             adapter.reads.before_collective(Intent.CALL)
-        control.prepare()
+        runtime.prepare()
         if adapter.per_rank:
             return []
         return _compare_inputs(adapter.context, module, inputs)
@@ -73,7 +72,7 @@ def _compare_inputs(context: Context, module: nn.Module, inputs: Inputs) -> list
         "grad mode": [torch.is_grad_enabled()],
     }
     remedy = functools.partial(frameworks.same_batch, context)
-    return differing_options(Control(context).group, values, remedy)
+    return differing_options(context.runtime.group, values, remedy)
 
 
 def _comparable(_path: str, x: Tensor) -> object:
@@ -89,7 +88,7 @@ def common_batch(
     """Returns the batch to split, or None if the inputs of a direct call cannot be joined."""
     if adapter.per_rank:
         return _joined_batch(adapter, family, module, inputs)
-    group = Control(adapter.context).group
+    group = adapter.context.runtime.group
     replicated = dict(inputs)
     for name, x in inputs.items():
         if type(x) is Tensor:
@@ -100,7 +99,7 @@ def common_batch(
 def _joined_batch(
     adapter: Adapter, family: Family, module: nn.Module, inputs: Inputs
 ) -> Batch | None:
-    group = Control(adapter.context).group
+    group = adapter.context.runtime.group
     is_submodule = module not in adapter.roots
     labels = _labels_to_join(adapter, inputs)
     inputs = inputs | labels
@@ -154,4 +153,4 @@ def check_equal_results(adapter: Adapter, result: object, options: str) -> None:
     adapter.reads.before_collective()
     results = map_tensors({"the result": result}, _comparable)
     remedy = f"the ranks differ in {options}, and {frameworks.same_batch(adapter.context)}"
-    check_equal(Control(adapter.context).group, results, remedy)
+    check_equal(adapter.context.runtime.group, results, remedy)

@@ -24,7 +24,6 @@ from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch import _compat
 from seqsync.torch._core import replicas
 from seqsync.torch._core.context import Context
-from seqsync.torch._core.internal import Control
 from seqsync.torch._models import model_state
 from seqsync.torch._models.structure import map_tensors, tensors_of
 from seqsync.torch._models.wrap import Args, Kwargs
@@ -66,7 +65,7 @@ class Comparison:
     def check(self) -> str:
         """Returns a summary, or raises on all ranks. Collective."""
         replicas.check_not_lazy(self.model, "verify")
-        Control(self.context).prepare()
+        self.context.runtime.prepare()
         if self._compares_only_loss:
             warn("verify compares only the loss, since FSDP or the optimizer owns the gradients")
         expected, difference = self._compare()
@@ -103,13 +102,13 @@ class Comparison:
 
     @property
     def _everyone(self) -> Group:
-        return Control(self.context).everyone
+        return self.context.runtime.everyone
 
     @property
     def _compares_only_loss(self) -> bool:
         """Whether FSDP or the optimizer owns the gradients."""
         is_fsdp = _compat.is_marked_by_fsdp(self.model.modules())
-        return is_fsdp or not Control(self.context).averages
+        return is_fsdp or not self.context.runtime.backward.gradients.averages
 
     def _of_any_rank(self, text: str | None) -> str | None:
         """Returns the first text that any rank has, so that all take the same branch."""
@@ -158,16 +157,16 @@ class Comparison:
     @contextlib.contextmanager
     def _trial(self, split: bool) -> Iterator[None]:
         """Surrounds one run of the step, which must not change later training."""
-        control = Control(self.context)
-        history = control.history
+        runtime = self.context.runtime
+        history = runtime.history
         with (
             model_state.restoring(self.model, weights=not self._compares_only_loss),
             torch.enable_grad(),
         ):
             with contextlib.nullcontext() if split else self.unsplit():
                 yield
-        control.commit()
-        control.history = history  # later dropout masks depend on it
+        runtime.jobs.commit()
+        runtime.history = history  # later dropout masks depend on it
 
     def _run(self, split: bool) -> _Result:
         with self._trial(split), torch.set_grad_enabled(not self._compares_only_loss):

@@ -9,7 +9,6 @@ from torch import nn
 
 from seqsync.torch._core import streams
 from seqsync.torch._core.context import Context
-from seqsync.torch._core.internal import Control
 from seqsync.torch._models.adapter import Adapter
 
 
@@ -20,14 +19,14 @@ class _DataParallel(NamedTuple):
 
 def _data_parallel(model: nn.Module | Context) -> _DataParallel:
     if isinstance(model, Context):
-        control = Control(model)
+        runtime = model.runtime
         per_rank = False
     else:
         adapter = Adapter.needed(model)
-        control = Control(adapter.context)
+        runtime = adapter.context.runtime
         per_rank = adapter.per_rank
-    group_index, group_count = control.groups
-    group = control.group
+    group_index, group_count = runtime.groups
+    group = runtime.group
     if per_rank:
         return _DataParallel(group_index * group.size + group.rank, group_count * group.size)
     return _DataParallel(group_index, group_count)
@@ -86,6 +85,6 @@ def share_random_state(model: nn.Module) -> None:
     if adapter.suspended or adapter.per_rank:
         return
     devices = (p.device for p in adapter.context.module.parameters() if not p.is_meta)
-    control = Control(adapter.context)
-    control.revive()
-    streams.lend(control.group, next(devices, torch.device("cpu")))
+    runtime = adapter.context.runtime
+    runtime.revive()
+    streams.lend(runtime.group, next(devices, torch.device("cpu")))

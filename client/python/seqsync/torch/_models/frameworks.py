@@ -9,7 +9,6 @@ from torch import nn
 
 from seqsync.torch import _compat
 from seqsync.torch._core.context import Context
-from seqsync.torch._core.internal import Control
 
 # How to give the ranks one batch, by the module that calls the model. The first match counts.
 _REMEDIES = {
@@ -55,7 +54,7 @@ def _remedy_in_framework() -> str | None:
 
 def same_batch(context: Context) -> str:
     """Returns the remedy for batches that differ, in the terms of the script's framework."""
-    _, group_count = Control(context).groups
+    _, group_count = context.runtime.groups
     who = "the ranks of a group" if group_count > 1 else "every rank"
     alone = "put calls of one rank alone inside `with seqsync.torch.unsplit(model)`"
     if remedy := _remedy_in_framework():

@@ -9,7 +9,6 @@ from __future__ import annotations
 from torch import nn
 
 from seqsync.torch._core.context import Context
-from seqsync.torch._core.internal import Control
 from seqsync.torch._models import frameworks
 from seqsync.torch._models.family import Family
 from seqsync.torch._models.structure import as_arguments, by_name, map_tensors, tensors_of
@@ -27,7 +26,7 @@ def with_global_loss(
     has_count = inputs.get("num_items_in_batch") is not None
     if has_count and frameworks.scales_own_loss(context.module, module):
         return local_result
-    joined, _ = family.join(Control(context).group, module, inputs)
+    joined, _ = family.join(context.runtime.group, module, inputs)
     global_result = yield as_arguments(joined, len(args))
     global_outputs = tensors_of(global_result)
     return map_tensors(local_result, lambda path, x: x if x.ndim else global_outputs[path])

@@ -183,6 +183,6 @@ def explain(model: nn.Module) -> Report:
     call = adapter.latest
     report = adapter.record.report(adapter.context.module, call)
     print(report)
-    if call and (speeds := call.control.planned_for):
+    if call and (speeds := call.runtime.jobs.planned_for):
         print(describe_link(speeds, is_given=bool(call.context.speeds.bandwidth)))
     return report

@@ -17,7 +17,6 @@ from torch import Tensor, nn
 
 from seqsync.errors import warn
 from seqsync.torch import _compat
-from seqsync.torch._core.internal import Control
 from seqsync.torch._models.module_tree import has_stack, is_trainable
 from seqsync.torch._models.structure import Inputs, tensors_of
 from seqsync.torch._models.unsplit_flops import LayerFlops
@@ -54,19 +53,19 @@ def reason_for_submodule(adapter: Adapter, module: nn.Module, inputs: Inputs) ->
 
 def prepare(adapter: Adapter, inputs: Inputs, reason: str | None) -> None:
     """Arranges for the gradients of the coming call to be averaged, if the ranks need that."""
-    control = Control(adapter.context)
+    runtime = adapter.context.runtime
     is_asked = reason is None
     if not torch.is_grad_enabled():
         if adapter.samples_differ and not is_asked:  # a head may be trained on the outputs
-            control.track(collective=False)
+            runtime.track(collective=False)
         return
     adapter.was_asked |= is_asked
     if _compat.in_backward():  # a reentrant checkpoint had no gradients in the forward pass
         if adapter.was_asked:
             return
     elif adapter.samples_differ or _compat.running_ddp():
-        control.note_call(adapter.per_rank, None if is_asked else inputs)
-        control.track(collective=adapter.samples_differ and bool(reason))
+        runtime.note_call(adapter.per_rank, None if is_asked else inputs)
+        runtime.track(collective=adapter.samples_differ and bool(reason))
     if reason:
         adapter.warn_once(f"runs unsplit and saves no memory or time: {reason}")
 

@@ -22,8 +22,8 @@ from torch import Tensor
 
 from seqsync.errors import Error
 from seqsync.torch import _compat
+from seqsync.torch._core.call import Call
 from seqsync.torch._core.context import Context
-from seqsync.torch._core.internal import Call
 from seqsync.torch._sharded.placement import Placement
 
 if TYPE_CHECKING:
@@ -161,7 +161,7 @@ class SplitCall(Call):
         try:
             yield
         except Error as error:
-            if READ_REMEDY in str(error) or self.control.min_ranks:
+            if READ_REMEDY in str(error) or self.runtime.min_ranks:
                 raise
             with_remedy = type(error)(f"{error}; {READ_REMEDY}", error.code)
             self.abort(with_remedy)

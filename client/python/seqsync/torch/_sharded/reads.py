@@ -30,7 +30,6 @@ from torch import Tensor
 from seqsync.errors import Error, warn
 from seqsync.torch import _compat
 from seqsync.torch._core.context import Context
-from seqsync.torch._core.internal import Control
 from seqsync.torch._core.rounds import Intent, Message, Rounds
 from seqsync.torch._sharded import views
 from seqsync.torch._sharded.call import READ_REMEDY, agreed, running, source_line, trusted
@@ -66,7 +65,7 @@ class Reads(Rounds):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._control = Control(context)
+        self._runtime = context.runtime
         self._has_warned = False
         self.reset()
 
@@ -180,7 +179,7 @@ class Reads(Rounds):
                 alive = self._alive_anywhere()
             self._keep_only(alive)
         elif any(message.intent == Intent.USE for message in messages):
-            self._grant(self._control.group.objects(request), request)
+            self._grant(self._runtime.group.objects(request), request)
         return messages
 
     def _grant(self, requests: list[_Request], local: _Request) -> None:
@@ -198,7 +197,7 @@ class Reads(Rounds):
 
     def _match_hook(self, name: Name, has_hook: bool) -> None:
         x = self._tensors.get(name.number)
-        if not all(self._control.group.objects(x is not None)):
+        if not all(self._runtime.group.objects(x is not None)):
             raise _unavailable()
         if x is not None and not has_hook:
             _pending.append(functools.partial(Reads.add_idle_hook, x))
@@ -209,7 +208,7 @@ class Reads(Rounds):
         shard = None
         if reads is not None and reads in self._of_same_ranks():
             shard = reads._shards.get(name.number)
-        states = self._control.group.objects(shard.state() if shard else None)
+        states = self._runtime.group.objects(shard.state() if shard else None)
         if any(state and state.is_fetched for state in states):
             return None
         if shard is None or None in states or len({state.layout for state in states}) > 1:
@@ -218,8 +217,8 @@ class Reads(Rounds):
         return shard
 
     def _of_same_ranks(self) -> list[Reads]:
-        groups = self._control.groups
-        return [reads for reads in list(_of_model.values()) if reads._control.groups == groups]
+        groups = self._runtime.groups
+        return [reads for reads in list(_of_model.values()) if reads._runtime.groups == groups]
 
     def _alive_here(self) -> set[Name]:
         """Returns the names of what this rank's script still has."""
@@ -231,7 +230,7 @@ class Reads(Rounds):
         return names
 
     def _alive_anywhere(self) -> set[Name]:
-        return set().union(*self._control.group.objects(self._alive_here()))
+        return set().union(*self._runtime.group.objects(self._alive_here()))
 
     def _keep_only(self, alive: set[Name]) -> None:
         for reads in self._of_same_ranks():

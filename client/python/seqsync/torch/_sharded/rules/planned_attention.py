@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from seqsync.torch._core.internal import Planned
+from seqsync.torch._core.call import Planned
 from seqsync.torch._plan.mask import Mask
 from seqsync.torch._sharded import masks, moves, scores
 from seqsync.torch._sharded.call import MIN_TOKENS, NeedsPadding, SplitCall, running
@@ -226,7 +226,7 @@ def _places_samples(call: SplitCall, q: Tensor) -> bool:
     """Returns whether the planner places each sample freely, as on GPUs or across a network."""
     if q.shape[SAMPLES] <= 1:
         return False
-    return call.group.transport.serves(q.device) or call.control.has_link
+    return call.group.transport.serves(q.device) or call.runtime.jobs.has_link
 
 
 def _is_causal(sequences: Sequences) -> bool:

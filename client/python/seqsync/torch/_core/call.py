@@ -25,17 +25,12 @@ from seqsync.torch import _compat
 from seqsync.torch._core import replicas, streams
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.jobs import ZIGZAG_SEQUENCES
-from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._core.step import Step
 from seqsync.torch._plan.mask import Mask, is_window
 from seqsync.torch._plan.shapes import LAYER_MASKS_MAX
 from seqsync.torch._transport.group import register_hook
 from seqsync.torch._transport.layout import Layout
 from seqsync.torch._transport.memory import checksum
-
-
-def Control(context: Context) -> Runtime:
-    return context.runtime
 
 
 class Planned(NamedTuple):
@@ -55,7 +50,6 @@ class Call:
     def __init__(self, context: Context) -> None:
         self.context = context
         self.runtime = context.runtime
-        self.control = context.runtime
         self.group = self.runtime.group
         self.in_forward = True
         self._grad_enabled = torch.is_grad_enabled()
