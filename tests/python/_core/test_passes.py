@@ -204,7 +204,11 @@ def changes_between_passes():
             )
         loss.backward()
         assert not m.context or not all(
-            map(torch.equal, step.state.layout.held, m.context.runtime.jobs.current.layout.held)
+            map(
+                torch.equal,
+                step.state.layout.indices_by_rank,
+                m.context.runtime.jobs.current.layout.indices_by_rank,
+            )
         )
 
     same(model, reference, other_layout)

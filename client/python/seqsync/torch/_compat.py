@@ -230,7 +230,7 @@ without_subclasses = torch._C.DisableTorchFunctionSubclass
 is_alias: Callable[[Tensor, Tensor], bool] = torch._C._is_alias_of  # type: ignore[attr-defined]
 CALL_METHOD = "_call_impl"  # of a module: runs its hooks and its forward method
 GROUPED_MM = "_grouped_mm"
-PART_PROPERTIES = "_version _base _backward_hooks"
+SHARD_PROPERTIES = "_version _base _backward_hooks"
 
 
 def version(x: Tensor) -> int | None:

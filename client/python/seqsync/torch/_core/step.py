@@ -42,17 +42,17 @@ class Step:
     @property
     def indices(self) -> Tensor:
         """The row in a whole tensor of each token of this rank, on the CPU."""
-        return self._layout.mine.clone()
+        return self._layout.local_indices.clone()
 
     @property
     def sequence_ids(self) -> Tensor:
         """The number of the sequence of each token of this rank, on the CPU."""
-        return torch.searchsorted(self._starts, self._layout.mine, right=True) - 1
+        return torch.searchsorted(self._starts, self._layout.local_indices, right=True) - 1
 
     @property
     def positions(self) -> Tensor:
         """The position within its sequence of each token of this rank, on the CPU."""
-        return self._layout.mine - self._starts[self.sequence_ids]
+        return self._layout.local_indices - self._starts[self.sequence_ids]
 
     @functools.cached_property
     @unrecorded
@@ -307,7 +307,7 @@ class Step:
         check_heads(q, k, v)
         self._temporal.check(q, "q")
         self._temporal.check(k, "k")
-        counts = torch.searchsorted(self._temporal.mine, self._starts).diff().tolist()
+        counts = torch.searchsorted(self._temporal.local_indices, self._starts).diff().tolist()
         results = [q[:0] + (k[:0].sum() + v[:0].sum())]  # keeps a rank without rows in the graph
         sequences = zip(q.split(counts), k.split(counts), v.split(counts), strict=True)
         for sequence, qkv in enumerate(sequences):

@@ -36,8 +36,8 @@ from seqsync.torch._models.module_tree import is_trainable, submodules_to_wrap
 from seqsync.torch._models.record import StepRecord
 from seqsync.torch._models.structure import Inputs, by_name, map_tensors
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, is_wrapped, patched, wrap, wrapped
-from seqsync.torch._sharded import functions
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
+from seqsync.torch._sharded.entry import entered
 from seqsync.torch._sharded.reads import Reads
 from seqsync.torch._sharded.tensor import full_tensor
 
@@ -91,7 +91,9 @@ def enter(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
     if is_inside_split_call:
         if is_bypassed():
             return (yield args, kwargs)
-        return (yield from family_of(module).forward(module, args, kwargs, Hints(is_part=True)))
+        return (
+            yield from family_of(module).forward(module, args, kwargs, Hints(is_submodule=True))
+        )
     if adapter is None:
         adapter = _adapter_of_member(module)
     if adapter is None or adapter.is_busy:
@@ -208,7 +210,7 @@ class Adapter:
 
     @contextlib.contextmanager
     def unsplit(self) -> Iterator[None]:
-        with patched(self, "suspended", True), functions.entered(None):
+        with patched(self, "suspended", True), entered(None):
             yield
 
     def _generate(self, model: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:

@@ -93,7 +93,7 @@ def common_batch(
     for name, x in inputs.items():
         if type(x) is Tensor:
             replicated[name] = group.replicate(x)
-    return Batch(replicated, Hints(is_part=module not in adapter.roots))
+    return Batch(replicated, Hints(is_submodule=module not in adapter.roots))
 
 
 def _joined_batch(

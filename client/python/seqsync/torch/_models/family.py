@@ -25,7 +25,7 @@ class Hints(NamedTuple):
 
     samples: Samples | None = None
     labels: Inputs | None = None  # of a loss that is computed outside the model, if known
-    is_part: bool = False  # the model was called directly, as a part of another
+    is_submodule: bool = False  # the model was called directly, as a part of another
 
 
 class Family:

@@ -24,7 +24,7 @@ from seqsync.torch._models.structure import map_tensors
 from seqsync.torch._sharded import head, moves, reads
 from seqsync.torch._sharded.after import has_few_values
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall
-from seqsync.torch._sharded.functions import entered
+from seqsync.torch._sharded.entry import entered
 from seqsync.torch._sharded.placement import NOBODY, Split
 from seqsync.torch._sharded.tensor import (
     Origin,

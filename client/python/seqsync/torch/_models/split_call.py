@@ -19,7 +19,9 @@ from seqsync.torch._models.structure import as_arguments, tensors_of
 from seqsync.torch._models.wrap import Wrapping
 from seqsync.torch._sharded import foreign, functions
 from seqsync.torch._sharded.call import SplitCall, trusted
+from seqsync.torch._sharded.entry import entered, wrap_whole
 from seqsync.torch._sharded.observer import observing
+from seqsync.torch._sharded.plain import watching_plain_tensors
 from seqsync.torch._sharded.tensor import Sharded
 
 if TYPE_CHECKING:
@@ -41,9 +43,9 @@ def run(
     device = _device_of(module, tensors)
     measurement = record.measurement(module)
 
-    with call.running(device), functions.watching_plain_tensors(), observing(measurement):
+    with call.running(device), watching_plain_tensors(), observing(measurement):
         hooks.compare(call, adapter.per_rank)
-        with trusted(), call.surrounding_hooks(), functions.entered(call):
+        with trusted(), call.surrounding_hooks(), entered(call):
             result = yield from _forward(call, family, module, batch, positional)
         call.end(_loss_of(result))
         input_bytes = max((x.nbytes for x in tensors if type(x) is not Sharded), default=0)
@@ -80,9 +82,9 @@ def _wrap_input(call: SplitCall, x: object) -> object:
         for inner in tensors_of(x).values():  # as in a dict, which the model gets as it is
             foreign.expose(inner)
         return x
-    foreign.covered(x)
+    foreign.mark_covered(x)
     if x.ndim > 1 and x.is_floating_point():
-        return functions.wrap_whole(call, x)
+        return wrap_whole(call, x)
     return x
 
 

@@ -21,8 +21,8 @@ from seqsync.torch._models.module_tree import has_stack, is_trainable
 from seqsync.torch._models.structure import Inputs, tensors_of
 from seqsync.torch._models.unsplit_flops import LayerFlops
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, patched
-from seqsync.torch._sharded import functions
 from seqsync.torch._sharded.call import MIN_TOKENS, is_bypassed
+from seqsync.torch._sharded.entry import entered
 from seqsync.torch._sharded.observer import observing
 
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ def run(
     flops = LayerFlops()
     is_inference = reason is None and not torch.is_grad_enabled()  # such as generate()
     measurement = record.measurement(module)
-    with patched(adapter, "in_unsplit_call", True), functions.entered(None), observing(measurement):
+    with patched(adapter, "in_unsplit_call", True), entered(None), observing(measurement):
         with contextlib.nullcontext() if is_inference else flops.counting():
             result = yield args, kwargs
 

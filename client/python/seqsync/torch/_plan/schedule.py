@@ -26,7 +26,7 @@ from seqsync.torch._plan.workload import PAIR_FLOPS, Speeds, of_devices
 class Plan(NamedTuple):
     """The daemon's plan for one mask, of all ranks."""
 
-    held: Sequence[Tensor]  # the ascending global indices of each rank's tokens
+    indices_by_rank: Sequence[Tensor]  # the ascending global indices of each rank's tokens
     nodes: Sequence[int]
     tiles: Tensor  # as for `segments.calls`, and then the rank that computes each
     windows: Tensor | None
@@ -59,7 +59,7 @@ class _Needs:
         head_group = rank // members
         source = head_group if plan.context_rows else owner[k0] // members
         self.is_remote = source != head_group
-        self.head_groups = len(plan.held) // members
+        self.head_groups = len(plan.indices_by_rank) // members
         pair = (head_group * self.head_groups + source)[self.is_remote]
         start, order = (pair * FAR + k0[self.is_remote]).sort()
         end = (pair * FAR + k1[self.is_remote])[order].cummax(0).values
@@ -79,11 +79,11 @@ class _Needs:
 def _seconds(plan: Plan, layer: Layer, speeds: Speeds, needs: _Needs) -> float:
     """What the slowest rank spends on receiving, in both passes, and on uneven heads."""
     flops, bandwidth, local_bandwidth = of_devices(speeds)
-    size = len(plan.held)
-    members = len(plan.held) // needs.head_groups
+    size = len(plan.indices_by_rank)
+    members = len(plan.indices_by_rank) // needs.head_groups
     sizes = [[*map(len, each)] for each in heads_of(layer, members)]
     q, kv = torch.tensor(sizes, dtype=torch.float64, device="cpu").t()
-    own = q.new_tensor([*map(len, plan.held)]).view(-1, members)
+    own = q.new_tensor([*map(len, plan.indices_by_rank)]).view(-1, members)
     width = 2 * q + 2 * kv  # Q, K and V, and the gradient of the output
     local = (own.sum(1, keepdim=True) - own) * width + own * (width.sum() - width)
     passed = 2 * needs.rows + needs.rows.t()  # K/V in both passes, and their gradients
@@ -112,10 +112,12 @@ class Schedule:
     """All ranks choose the same head groups, since they have the same arguments but for `rank`."""
 
     def __init__(self, plan: Plan, layer: Layer, speeds: Speeds, rank: int, pads: bool) -> None:
-        size = len(plan.held)
-        counts = [*map(len, plan.held)]
+        size = len(plan.indices_by_rank)
+        counts = [*map(len, plan.indices_by_rank)]
         owner = torch.empty(sum(counts), dtype=torch.int64, device="cpu")
-        owner[torch.cat([*plan.held])] = arange(size).repeat_interleave(owner.new_tensor(counts))
+        owner[torch.cat([*plan.indices_by_rank])] = arange(size).repeat_interleave(
+            owner.new_tensor(counts)
+        )
         options = (_Needs(plan, owner, members) for members in _head_group_sizes(plan, layer))
         needs = min(options, key=lambda each: _seconds(plan, layer, speeds, each))
         self.size = size
@@ -126,7 +128,7 @@ class Schedule:
         # The all-to-all within the head group
         self.heads = heads_of(layer, members)
         self.counts = [counts[each] for each in self.head_group]
-        queries, order = torch.cat([plan.held[each] for each in self.head_group]).sort()
+        queries, order = torch.cat([plan.indices_by_rank[each] for each in self.head_group]).sort()
         rows = order.new_tensor(self.counts)
         source = owner[queries] - self.head_group.start
         first = (rows.cumsum(0) - rows)[source]

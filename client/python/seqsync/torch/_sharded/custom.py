@@ -19,7 +19,13 @@ from seqsync.torch._sharded.dispatch import dispatch
 from seqsync.torch._sharded.entry import entered
 from seqsync.torch._sharded.operators import BY_TARGET, Op, Rule, tensors_in
 from seqsync.torch._sharded.rules.gradients import source_of
-from seqsync.torch._sharded.rules.labels import Labels, choose, parse_terms, run_parts, start_split
+from seqsync.torch._sharded.rules.labels import (
+    Labels,
+    choose,
+    parse_terms,
+    run_with_choice,
+    start_split,
+)
 from seqsync.torch._sharded.tensor import Sharded, filled, full_tensor, is_split
 
 T = TypeVar("T", bound=Callable[..., Any])
@@ -178,7 +184,7 @@ def _run_pattern(pattern: str, input_terms: list[str], result_terms: list[str], 
     if choice is None:
         return NotImplemented
     op.flops = _estimate_flops(tensors)
-    return run_parts(op.call, op.run_on, tensors, labels, result_labels, choice)
+    return run_with_choice(op.call, op.run_on, tensors, labels, result_labels, choice)
 
 
 def _splittable(labels: Labels, results: list[Labels]) -> Labels:

@@ -39,7 +39,7 @@ def _marks(node: Any) -> dict[str, Any]:
     return metadata
 
 
-def covered(x: Tensor) -> Tensor:
+def mark_covered(x: Tensor) -> Tensor:
     """Marks `x` as a tensor whose gradient needs no further averaging, and returns it."""
     node = x.grad_fn
     if node is not None:
@@ -89,7 +89,7 @@ def guard(call: SplitCall, x: Tensor, written: bool = False) -> Tensor:
     # A hook, unlike the backward pass of `replicate`, also averages a second derivative.
     copy = linear_map(x, torch.clone, torch.clone)
     call.group.average_gradient(copy)
-    return covered(copy)
+    return mark_covered(copy)
 
 
 @_compat.unrecorded
@@ -126,7 +126,7 @@ def _is_covered(call: SplitCall, x: Tensor) -> bool:
             pending += [earlier for earlier, _ in node.next_functions if earlier is not None]
     for node in seen:
         _marks(node)[_FROM_PARAMETERS] = True
-    covered(x)
+    mark_covered(x)
     return True
 
 

@@ -22,9 +22,8 @@ from seqsync.torch import _compat
 from seqsync.torch._sharded import checkpoints, foreign, observer, reads, views
 from seqsync.torch._sharded.call import is_bypassed, running
 from seqsync.torch._sharded.dispatch import dispatch
-from seqsync.torch._sharded.entry import entered, wrap_whole
+from seqsync.torch._sharded.entry import entered
 from seqsync.torch._sharded.operators import BY_TARGET, Op, Rule, tensors_in
-from seqsync.torch._sharded.plain import watching_plain_tensors
 from seqsync.torch._sharded.tensor import (
     Sharded,
     current,
@@ -33,8 +32,6 @@ from seqsync.torch._sharded.tensor import (
     is_tracked,
 )
 from seqsync.torch._transport.memory import checksums
-
-__all__ = ["apply", "entered", "install", "watching_plain_tensors", "wrap_whole"]
 
 _CALLABLES = types.FunctionType, types.MethodType, functools.partial
 

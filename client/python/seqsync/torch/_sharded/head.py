@@ -25,7 +25,7 @@ from seqsync.torch._sharded import geometry, head_blocks
 from seqsync.torch._sharded.head_blocks import Autocast, Transform
 from seqsync.torch._sharded.operators import Op
 from seqsync.torch._sharded.placement import Axes, Placement
-from seqsync.torch._sharded.rules.indexing import items_of
+from seqsync.torch._sharded.rules.indexing import normalize_index
 from seqsync.torch._sharded.tensor import (
     Sharded,
     filled,
@@ -114,7 +114,7 @@ def _head_of(logits: Sharded) -> Head:
     return logits.head
 
 
-def compute_type(op: Op, x: Tensor, weights: Sequence[Tensor]) -> torch.dtype | None:
+def deferred_dtype(op: Op, x: Tensor, weights: Sequence[Tensor]) -> torch.dtype | None:
     """Returns the type in which a linear layer on `x` computes, or None if it is not deferred."""
     if not _is_worth_deferring(op, x, weights[0]) or not _can_defer(x, weights):
         return None
@@ -257,7 +257,7 @@ def _rearranged_rows(op: Op, x: Sharded, hidden: Sharded) -> Any:
 
 
 def _keeps_classes(x: Sharded, index: object) -> bool:
-    items = items_of(x, index)
+    items = normalize_index(x, index)
     if not items:
         return False
     return type(items[-1]) is slice and items[-1] == slice(None)

@@ -1,7 +1,7 @@
 """Recognizes the attention masks that the planner knows in a description or a tensor.
 
 Models pass a tokens-by-tokens mask, but the planner needs sequences, each with a kind of mask.
-`of_tensor` finds the range of keys of each query, and `sequences` cuts the batch where no range
+`keys_of_tensor` finds the range of keys of each query, and `sequences` cuts the batch where no range
 crosses:
 
     1 0 0 0      low 0, high 1
@@ -91,7 +91,7 @@ class Sequences(NamedTuple):
     rows: Tensor  # the index in the flattened batch of each of their tokens
 
 
-def of_rows(
+def keys_of_rows(
     rows: Callable[[int, int], Tensor], samples: int, queries: int, tokens: int, gives_zeros: bool
 ) -> Keys | None:
     """Returns the keys of a boolean mask, which is read in blocks.
@@ -117,7 +117,7 @@ def of_rows(
 
 
 @_compat.unrecorded
-def of_tensor(mask: Tensor, tokens: int) -> Keys | None:
+def keys_of_tensor(mask: Tensor, tokens: int) -> Keys | None:
     """Returns the keys of a plain mask of `scaled_dot_product_attention`, unless it is a bias."""
     if mask.requires_grad or mask.ndim > 4 or mask.shape[-1:] != (tokens,):
         return None
@@ -166,7 +166,7 @@ def _recognize(mask: Tensor, tokens: int) -> Keys | None:
 
     try:
         rows(queries - 1, queries)  # most biases show at once
-        keys = of_rows(rows, samples, queries, tokens, is_bool and GIVES_ZEROS)
+        keys = keys_of_rows(rows, samples, queries, tokens, is_bool and GIVES_ZEROS)
     except _Irregular:
         return None
     return None if keys is None else replace(keys, margin=margin)

@@ -46,8 +46,8 @@ def take(x: Tensor, axes: Axes, placement: Placement) -> Tensor:
     if len(axes) == 1 and placement.first is not None:
         return x.narrow(axes[0], placement.first, placement.count)
     if len(axes) == 1:
-        return x.index_select(axes[0], upload(placement.mine, x.device))
-    rows = as_rows(x, axes).index_select(0, upload(placement.mine, x.device))
+        return x.index_select(axes[0], upload(placement.local_indices, x.device))
+    rows = as_rows(x, axes).index_select(0, upload(placement.local_indices, x.device))
     return _from_rows(rows, axes, placement.sizes)
 
 
@@ -125,7 +125,7 @@ def _as_one_node(
         return backward(grad).detach()
 
     with call.reading():
-        return foreign.covered(linear_map(x, apply, adjoint))
+        return foreign.mark_covered(linear_map(x, apply, adjoint))
 
 
 def _is_nonzero_at(x: Tensor, mask: Tensor) -> bool:
@@ -145,7 +145,7 @@ def add_up(call: SplitCall, x: Tensor) -> Tensor:
     _count_bytes(call, x.nbytes)
     with call.reading():
         total = linear_map(x.to(wide), _compat.unrecorded(call.group.sum), adjoint)
-    return foreign.covered(total).to(x.dtype)
+    return foreign.mark_covered(total).to(x.dtype)
 
 
 def scatter_sum(x: Tensor, axes: Axes, placement: Placement) -> Tensor:
@@ -318,7 +318,7 @@ def _switch(
     # Put the chunk from each rank at that rank's indices of the old axis.
     allocate = rows.new_zeros if before.skips_padding else rows.new_empty
     result = allocate(after.count, before.total, *rest)
-    for chunk, indices in zip(chunks, before.layout.held, strict=True):
+    for chunk, indices in zip(chunks, before.layout.indices_by_rank, strict=True):
         block = chunk.view(after.count, len(indices), *rest)
         result.index_copy_(1, upload(indices, x.device), block)
     shard = result.movedim((0, 1), (new_axis, old_axis)).contiguous()

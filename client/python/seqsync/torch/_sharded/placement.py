@@ -4,7 +4,7 @@ Equal blocks are not enough: attention deals tokens out by their cost, and a sli
 where it is. So a placement lists the rank of every index:
 
     placement = call.placement(torch.tensor([0, 1, 1, 0, NOBODY]))
-    placement.mine           # [0, 3] on rank 0, and [1, 2] on rank 1
+    placement.local_indices           # [0, 3] on rank 0, and [1, 2] on rank 1
     placement.skips_padding  # True, as no rank computes index 4
 """
 
@@ -50,14 +50,14 @@ class Placement:
         self.skips_padding = len(computed) < self.total
         self.balanced = planned or max(counts) * group.size <= _IMBALANCE * sum(counts)
 
-        self.mine = self.layout.mine  # the indices of this rank
-        self.count = len(self.mine)
+        self.local_indices = self.layout.local_indices  # the indices of this rank
+        self.count = len(self.local_indices)
         # The sizes of this rank's shard along the split axes.
         self.sizes: tuple[int, ...] = (self.count,) if len(self.shape) == 1 else (1, self.count)
         # The first index of this rank, if each rank has one range.
         self.first: int | None = None
         if all(map(_is_range, indices_by_rank)):
-            self.first = int(self.mine[0]) if self.count else 0
+            self.first = int(self.local_indices[0]) if self.count else 0
 
     def __hash__(self) -> int:
         return hash(self._key)
@@ -78,7 +78,7 @@ class Placement:
     def rows(self) -> Tensor:
         """For each index of this rank, its row in the shard."""
         rows = torch.zeros(self.total, dtype=torch.int64, device="cpu")
-        rows[self.mine] = torch.arange(self.count, device="cpu")
+        rows[self.local_indices] = torch.arange(self.count, device="cpu")
         return rows
 
     @functools.cached_property
@@ -86,7 +86,7 @@ class Placement:
     @torch.inference_mode(False)
     def coordinates(self) -> tuple[Tensor, Tensor]:
         """The positions of this rank's indices along each of two axes."""
-        return self.mine // self.shape[-1], self.mine % self.shape[-1]
+        return self.local_indices // self.shape[-1], self.local_indices % self.shape[-1]
 
 
 class Split(NamedTuple):

@@ -198,7 +198,7 @@ class Job:
             mine = torch.tensor(rows, dtype=torch.int64, device="cpu").view(-1, 7)
             masks = [layer.mask] * len(batch.lengths) if layer.mask else batch.masks
             plan = Plan(
-                self.layout.held,
+                self.layout.indices_by_rank,
                 self.hardware(group).nodes,
                 group.gather(mine, group.lengths(mine)),
                 None if layer.cross else windows_of(batch.lengths, masks),
@@ -224,7 +224,9 @@ class Job:
 
     @ranged("wait")
     def commit(self, loss: float) -> None:
-        report = _c.Attestation(ctypes.sizeof(_c.Attestation), len(self.layout.mine), -1, loss=loss)
+        report = _c.Attestation(
+            ctypes.sizeof(_c.Attestation), len(self.layout.local_indices), -1, loss=loss
+        )
         step = self.step
         self.step = ctypes.c_void_p()
         self.batch = None

@@ -27,28 +27,28 @@ class _Route(NamedTuple):
 
 
 class Layout:
-    """Rank r holds the rows `held[r]` of `total`. A row that no rank holds reads as zero."""
+    """Rank r holds the rows `indices_by_rank[r]` of `total`. A row that no rank holds reads as zero."""
 
-    def __init__(self, group: Group, held: Sequence[Tensor], total: int) -> None:
+    def __init__(self, group: Group, indices_by_rank: Sequence[Tensor], total: int) -> None:
         self.group = group
-        self.held = held
+        self.indices_by_rank = indices_by_rank
         self.total = total
-        self.mine = held[group.rank]
-        self.counts = [len(rows) for rows in held]
+        self.local_indices = indices_by_rank[group.rank]
+        self.counts = [len(rows) for rows in indices_by_rank]
         self._routes: weakref.WeakKeyDictionary[Layout, _Route | None] = weakref.WeakKeyDictionary()
 
     @classmethod
-    def of_ranks(cls, group: Group, mine: Tensor, total: int) -> Layout:
+    def of_ranks(cls, group: Group, local_indices: Tensor, total: int) -> Layout:
         """The layout in which each rank holds the rows that it passes. Collective."""
-        counts = group.lengths(mine)
-        return cls(group, group.gather(mine, counts).split(counts), total)
+        counts = group.lengths(local_indices)
+        return cls(group, group.gather(local_indices, counts).split(counts), total)
 
     @functools.cached_property
     @unrecorded
     @torch.inference_mode(False)
     def order(self) -> Tensor:
         """The rows of all ranks, end to end."""
-        return torch.cat(list(self.held))
+        return torch.cat(list(self.indices_by_rank))
 
     def shard(self, x: Tensor) -> Tensor:
         if x.dim() == 0 or len(x) != self.total:
@@ -56,12 +56,12 @@ class Layout:
                 f"expected one row for each of the batch's {self.total} tokens, "
                 f"but the tensor has shape {tuple(x.shape)}; flatten [batch, tokens] into rows"
             )
-        return x.index_select(0, upload(self.mine, x.device))
+        return x.index_select(0, upload(self.local_indices, x.device))
 
     def check(self, x: Tensor, name: str = "the tensor") -> None:
-        if x.dim() == 0 or len(x) != len(self.mine):
+        if x.dim() == 0 or len(x) != len(self.local_indices):
             raise Error(
-                f"expected one row for each of the {len(self.mine)} tokens of rank "
+                f"expected one row for each of the {len(self.local_indices)} tokens of rank "
                 f"{self.group.rank}, but {name} has shape {tuple(x.shape)}"
             )
 
@@ -99,24 +99,26 @@ class Layout:
     @unrecorded
     @torch.inference_mode(False)
     def _route(self, target: Layout) -> _Route | None:
-        if target is self or all(map(torch.equal, self.held, target.held)):
+        if target is self or all(map(torch.equal, self.indices_by_rank, target.indices_by_rank)):
             return None
         rank = self.group.rank
         size = self.group.size
         owner = torch.full((self.total + 1,), -1, device="cpu")
-        for holder, rows in enumerate(self.held):
+        for holder, rows in enumerate(self.indices_by_rank):
             owner[rows] = holder
         row = torch.zeros_like(owner)
-        row[self.mine] = torch.arange(len(self.mine), device="cpu")
-        sources = [owner[rows] for rows in target.held]
+        row[self.local_indices] = torch.arange(len(self.local_indices), device="cpu")
+        sources = [owner[rows] for rows in target.indices_by_rank]
         crosses = any(((x >= 0) & (x != holder)).any() for holder, x in enumerate(sources))
-        send = [row[rows[x == rank]] for rows, x in zip(target.held, sources, strict=True)]
+        send = [
+            row[rows[x == rank]] for rows, x in zip(target.indices_by_rank, sources, strict=True)
+        ]
         receive = [(sources[rank] == holder).nonzero()[:, 0] for holder in range(size)]
         send[rank] = receive[rank] = row[:0]
         arriving = torch.cat(receive)
-        order = row[target.mine]
-        end = len(self.mine) + len(arriving)
-        order[arriving] = torch.arange(len(self.mine), end, device="cpu")
+        order = row[target.local_indices]
+        end = len(self.local_indices) + len(arriving)
+        order[arriving] = torch.arange(len(self.local_indices), end, device="cpu")
         order[zeros := sources[rank] < 0] = end
         counts = [len(rows) for rows in send], [len(rows) for rows in receive]
         return _Route(torch.cat(send) if crosses else None, *counts, order, bool(zeros.any()))
@@ -128,9 +130,9 @@ class Layout:
         `starts` are the first rows of the sequences, and the end. Rows beyond the ends of a
         sequence have the index `total`, which no rank holds.
         """
-        held = []
-        own = self.mine
-        for rank, rows in enumerate(self.held):
+        indices_by_rank = []
+        own = self.local_indices
+        for rank, rows in enumerate(self.indices_by_rank):
             sequence = torch.searchsorted(starts, rows, right=True) - 1
             begins = (rows.diff(prepend=rows[:1] - 2) != 1) | (rows == starts[sequence])
             first = begins.nonzero()[:, 0]
@@ -140,9 +142,9 @@ class Layout:
             padded = rows[first][each] - left + offsets
             sequence = sequence[first][each]
             inside = (padded >= starts[sequence]) & (padded < starts[sequence + 1])
-            held.append(padded.masked_fill(~inside, self.total))
+            indices_by_rank.append(padded.masked_fill(~inside, self.total))
             if rank == self.group.rank:
                 own = torch.arange(len(rows), device="cpu") + (left + right) * (
                     begins.cumsum(0) - 1
                 )
-        return Layout(self.group, held, self.total), own
+        return Layout(self.group, indices_by_rank, self.total), own

@@ -28,7 +28,7 @@ from seqsync.torch._models.transformers.scope import ModelScope
 from seqsync.torch._models.wrap import follow_class, patched
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
 from seqsync.torch._sharded.masks import Keys, MaskInfo
-from seqsync.torch._sharded.rules.attention import attend
+from seqsync.torch._sharded.rules.planned_attention import attend
 from seqsync.torch._sharded.tensor import full_tensor
 
 if TYPE_CHECKING:

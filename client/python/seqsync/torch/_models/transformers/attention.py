@@ -24,9 +24,9 @@ from seqsync.torch import _compat
 from seqsync.torch._models.structure import by_name
 from seqsync.torch._models.transformers import script_code, sources
 from seqsync.torch._sharded.call import SplitCall
-from seqsync.torch._sharded.functions import entered
+from seqsync.torch._sharded.entry import entered
 from seqsync.torch._sharded.masks import Keys
-from seqsync.torch._sharded.rules.attention import attend, can_plan, keys_of
+from seqsync.torch._sharded.rules.planned_attention import attend, can_plan, keys_of
 from seqsync.torch._sharded.tensor import defer, full_tensor
 
 Result = tuple[Tensor, Tensor | None]  # the output and the attention weights

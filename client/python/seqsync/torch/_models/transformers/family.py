@@ -31,7 +31,7 @@ from seqsync.torch._models.transformers import alibi, batches, padding, tokenwis
 from seqsync.torch._models.transformers.scope import ModelScope, Pass
 from seqsync.torch._models.wrap import Wrapping, wrap
 from seqsync.torch._sharded.call import Scope, SplitCall, is_bypassed, running
-from seqsync.torch._sharded.functions import entered, wrap_whole
+from seqsync.torch._sharded.entry import entered, wrap_whole
 from seqsync.torch._sharded.tensor import full_tensor, redistribute
 from seqsync.torch._transport.group import Group
 

@@ -24,7 +24,7 @@ from transformers import PreTrainedModel, masking_utils
 from seqsync.torch import _compat
 from seqsync.torch._models.transformers import script_code, sources
 from seqsync.torch._sharded import masks
-from seqsync.torch._sharded.functions import entered
+from seqsync.torch._sharded.entry import entered
 from seqsync.torch._sharded.masks import Keys
 from seqsync.torch._sharded.tensor import full_tensor
 
@@ -181,7 +181,9 @@ def _farthest_key(predicate: _Predicate, sample: Tensor, query: Tensor, directio
 def _describe_by_rows(options: MaskArguments, original: Tensor, gives_zeros: bool) -> Keys | None:
     """Evaluates an unknown predicate for all pairs, in blocks of rows to bound the memory."""
     samples, tokens = original.shape
-    keys = masks.of_rows(functools.partial(_rows, options), samples, tokens, tokens, gives_zeros)
+    keys = masks.keys_of_rows(
+        functools.partial(_rows, options), samples, tokens, tokens, gives_zeros
+    )
     if keys is None:
         return None
     return Keys(keys.low, keys.high, keys.valid & original, gives_zeros)

@@ -104,7 +104,7 @@ def run(
 
 def _for_caller(call: SplitCall, hints: Hints, outputs: object) -> object:
     """Returns `outputs`, with zeros for skipped padding if a script's wrapper may write to them."""
-    if hints.samples or not hints.is_part or not script_code.in_model(call.context.module):
+    if hints.samples or not hints.is_submodule or not script_code.in_model(call.context.module):
         return outputs
 
     def fill(_: str, x: Tensor) -> Tensor:

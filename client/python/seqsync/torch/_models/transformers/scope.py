@@ -36,7 +36,7 @@ from seqsync.torch._sharded import masks
 from seqsync.torch._sharded.call import MIN_TOKENS, Scope, SplitCall, is_bypassed, running
 from seqsync.torch._sharded.masks import Keys, MaskInfo
 from seqsync.torch._sharded.placement import NOBODY, Split
-from seqsync.torch._sharded.rules.attention import plan
+from seqsync.torch._sharded.rules.planned_attention import plan
 from seqsync.torch._sharded.tensor import defer, full_tensor, simplest
 
 IGNORE = -100  # the label of a token that has no loss
@@ -58,7 +58,7 @@ class Pass:
         }
         # The masks that no stack has planned yet, by their numbers of samples and tokens.
         self.pending_masks: dict[tuple[int, int], list[_Describe]] = {}
-        self._is_submodel = hints.is_part
+        self._is_submodel = hints.is_submodule
         loss_inputs = hints.labels or inputs
         self._labels = loss_inputs.get("labels")
         self._shift_labels = loss_inputs.get("shift_labels")

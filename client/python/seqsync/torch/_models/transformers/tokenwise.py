@@ -20,7 +20,7 @@ from seqsync.torch._models.transformers import script_code, sources
 from seqsync.torch._models.wrap import Wrapping, wrap
 from seqsync.torch._sharded import foreign
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
-from seqsync.torch._sharded.functions import entered
+from seqsync.torch._sharded.entry import entered
 from seqsync.torch._sharded.tensor import SplitTensor, current, from_local, is_split, to_local
 
 _TOKENWISE_CHILDREN = nn.Linear, nn.SiLU, nn.GELU, nn.ReLU

@@ -22,7 +22,7 @@ from seqsync.torch._sharded import masks
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.placement import NOBODY
-from seqsync.torch._sharded.rules.labels import Labels, choose, run_parts, start_split
+from seqsync.torch._sharded.rules.labels import Labels, choose, run_with_choice, start_split
 from seqsync.torch._sharded.rules.planned_attention import (
     HEADS,
     TOKEN_AXES,
@@ -30,10 +30,9 @@ from seqsync.torch._sharded.rules.planned_attention import (
     attend,
     can_plan,
     keys_of,
-    plan,
     token_placement,
 )
-from seqsync.torch._sharded.rules.random import own_stream
+from seqsync.torch._sharded.rules.random import per_rank_stream
 from seqsync.torch._sharded.tensor import (
     Sharded,
     SplitTensor,
@@ -45,8 +44,6 @@ from seqsync.torch._sharded.tensor import (
     to_local,
 )
 from seqsync.torch._transport.memory import upload
-
-__all__ = ["attend", "can_plan", "keys_of", "plan"]
 
 _Options = dict[str, Any]  # the operator's arguments other than its tensors, by name
 
@@ -174,8 +171,10 @@ def _by_labels(
             return _empty_result(queries, *context)
         return op.func(queries, *context, **local_options)
 
-    with own_stream(op.call, q.device) if options.get("dropout_p") else contextlib.nullcontext():
-        return run_parts(op.call, run, tensors, labels, [query_labels], choice)
+    with (
+        per_rank_stream(op.call, q.device) if options.get("dropout_p") else contextlib.nullcontext()
+    ):
+        return run_with_choice(op.call, run, tensors, labels, [query_labels], choice)
 
 
 def _empty_result(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None = None) -> Tensor:

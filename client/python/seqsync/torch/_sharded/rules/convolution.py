@@ -199,13 +199,13 @@ def _fetch_rows(call: SplitCall, x: Sharded, axis: int, source: Placement, halos
     """Returns the inputs that this rank needs, with `axis` first. Collective if `x` is split."""
     if not is_split(x):
         with_zero_row = F.pad(to_local(x).movedim(axis, -1), (0, 1)).movedim(-1, 0)
-        return with_zero_row.index_select(0, upload(halos.mine, x.device))
+        return with_zero_row.index_select(0, upload(halos.local_indices, x.device))
     rows: Tensor = to_local(x, (axis,), source).movedim(axis, 0)
     with call.reading():
         rows = source.layout.move(rows, halos)
     if not _compat.in_backward():
         call.bytes_moved += source.layout.received(halos) * rows[:1].nbytes
-    return foreign.covered(rows)
+    return foreign.mark_covered(rows)
 
 
 def _result_strides(
@@ -244,7 +244,7 @@ def _plan(call: SplitCall, source: Placement, axis: _Axis) -> _Plan:
     placement = _place_outputs(call, source, axis)
     needed = []
     kept = torch.empty(0, dtype=torch.int64, device="cpu")
-    for rank, outputs in enumerate(placement.layout.held):
+    for rank, outputs in enumerate(placement.layout.indices_by_rank):
         if not len(outputs):  # a convolution refuses an input that is shorter than its kernel
             needed.append(outputs.new_full((axis.reach + 1,), axis.length))
             continue

@@ -1,7 +1,7 @@
 """`x[index]`, `x[index] = value`, and the operators that slice, such as `narrow` and `split`.
 
 An index refers to the whole tensor, so along a split axis it cannot be applied to the shard as it
-is. `items_of` first spells it out, with an item for each axis. If `x` has axes (samples, tokens,
+is. `normalize_index` first spells it out, with an item for each axis. If `x` has axes (samples, tokens,
 channels) and is split along its tokens:
 
     x[..., :8]    slices each shard
@@ -30,7 +30,7 @@ from seqsync.torch._sharded.rules.labels import (
     Choice,
     along,
     choose,
-    part,
+    local_operand,
 )
 from seqsync.torch._sharded.rules.rows import (
     ALL,
@@ -64,7 +64,7 @@ class _MaskAxis(NamedTuple):
 _ParsedItem = Item | _MaskAxis | EllipsisType
 
 
-def items_of(x: Tensor, index: object) -> list[Item] | None:
+def normalize_index(x: Tensor, index: object) -> list[Item] | None:
     """Returns an item for each axis of `x`, and None for each new axis.
 
     A mask becomes its indices. The result is None if `index` is invalid or of an unknown type.
@@ -239,7 +239,7 @@ def getitem(op: Op) -> object:
         if is_split(index) and index.dtype == torch.int64:  # a lookup in a table
             return from_local(op.call, full_tensor(x)[index.local], index.axes, index.placement)
         return NotImplemented
-    items = items_of(x, index)
+    items = normalize_index(x, index)
     if items is None:
         return NotImplemented
     if any(isinstance(item, Tensor) for item in items):
@@ -338,7 +338,7 @@ def setitem(op: Op) -> object:
     is_mask = isinstance(index, Tensor) and index.dtype == torch.bool
     if is_mask and not is_tensor:
         return _fill_masked(x, index, value)
-    items = items_of(x, index)
+    items = normalize_index(x, index)
     if items is None:
         return NotImplemented
     if any(isinstance(item, Tensor) for item in items):
@@ -389,7 +389,7 @@ def _copy_broadcast(target: SplitTensor, value: Tensor) -> object:
         return NotImplemented
     # Broadcasting aligns the last axes, so the labels count from the end.
     choice = Choice(tuple(axis - target.ndim for axis in target.axes), target.placement)
-    target.local.copy_(part(value, range(-value.ndim, 0), choice))
+    target.local.copy_(local_operand(value, range(-value.ndim, 0), choice))
     return None
 
 

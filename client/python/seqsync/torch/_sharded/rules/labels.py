@@ -105,7 +105,7 @@ def run_on_shards(
     elif _is_summed(choice, out):
         # Skipped padding cannot be left out of a sum, since it may add something other than zeros.
         choice = Choice(choice.labels, moves.with_padding(op.call, choice.placement))
-    return run_parts(op.call, run, tensors, labels, [out], choice)
+    return run_with_choice(op.call, run, tensors, labels, [out], choice)
 
 
 def along(op: Op, mixed: Iterable[int]) -> Any:
@@ -316,7 +316,7 @@ def _elements_moved(call: SplitCall, operand: _SplitOperand, choice: Choice) -> 
 # Running the operator
 
 
-def run_parts(
+def run_with_choice(
     call: SplitCall,
     run: Callable[..., Any],
     tensors: Sequence[Tensor],
@@ -328,7 +328,9 @@ def run_parts(
 
     `outs` has the labels of each result. Its last entry also holds for any further results.
     """
-    result = run(*[part(x, x_labels, choice) for x, x_labels in zip(tensors, labels, strict=True)])
+    result = run(
+        *[local_operand(x, x_labels, choice) for x, x_labels in zip(tensors, labels, strict=True)]
+    )
     if _is_summed(choice, outs[0]):
         return moves.add_up(call, result)
     if not isinstance(result, tuple | list):
@@ -341,7 +343,9 @@ def run_parts(
     return type(result)(wrapped)
 
 
-def part(x: Tensor, labels: Labels, choice: tuple[tuple[Hashable, ...], Placement]) -> Tensor:
+def local_operand(
+    x: Tensor, labels: Labels, choice: tuple[tuple[Hashable, ...], Placement]
+) -> Tensor:
     """Returns the plain tensor that this rank needs of the operand `x`. It may communicate."""
     split_labels, placement = choice
     # The split axes that `x` has at full length, by their position in the choice.

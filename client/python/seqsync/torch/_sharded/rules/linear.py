@@ -40,7 +40,7 @@ def linear(op: Op) -> object:
     x = start_split(op.call, x, row_axes)
     labels = [*row_axes, None]
     weights = [weight] if bias is None else [weight, bias]
-    logits_dtype = head.compute_type(op, x, weights) if is_split(x) else None
+    logits_dtype = head.deferred_dtype(op, x, weights) if is_split(x) else None
     if logits_dtype is None:
         return run_on_shards(op, op.run, [x], [labels], labels, heavy=True)
 
@@ -180,7 +180,7 @@ def grouped_mm(op: Op) -> object:
     if ends is None or op.kwargs.get("bias") is not None or has_empty_shard:
         return NotImplemented
 
-    local_rows = upload(x.placement.mine, x.device)
+    local_rows = upload(x.placement.local_indices, x.device)
     local_ends = torch.searchsorted(local_rows, full_tensor(ends).long()).to(ends.dtype)
     options = op.kwargs | {"offs": local_ends}
     local = op.func(x.local, full_tensor(weights), **options)

@@ -70,7 +70,7 @@ def keys_of(call: SplitCall, mask: Tensor | None, tokens: int, causal: bool) -> 
         return None
     mask_info = getattr(mask, "mask_info", None)
     if not isinstance(mask_info, MaskInfo):
-        return masks.of_tensor(full_tensor(mask), tokens)
+        return masks.keys_of_tensor(full_tensor(mask), tokens)
 
     # The mask has not been built, and need not be as long as its description holds.
     was_converted = mask_info.is_bool != (mask.dtype == torch.bool)
@@ -160,7 +160,7 @@ def plan(
     """Returns the step for `sequences`, and the rank in it of each of [samples, tokens]."""
     planned = call.plan(sequences.lengths, sequences.masks, strategy)
     ranks = torch.full((math.prod(shape),), NOBODY, dtype=torch.int16, device="cpu")
-    for rank, indices in enumerate(planned.layout.held):
+    for rank, indices in enumerate(planned.layout.indices_by_rank):
         ranks[sequences.rows[indices]] = rank
     return planned, ranks.view(shape)
 
@@ -199,9 +199,9 @@ def _route(
         if planned_split.axes == (TOKENS,):
             result_split = planned_split
 
-    rows_by_rank = [rows[indices] for indices in planned.layout.held]
+    rows_by_rank = [rows[indices] for indices in planned.layout.indices_by_rank]
     layout = Layout(call.group, rows_by_rank, source_ranks.numel())
-    padded = None if hides_padding else _padded_rows(keys, shape, layout.mine)
+    padded = None if hides_padding else _padded_rows(keys, shape, layout.local_indices)
     pairs = int((keys.high - keys.low).expand(shape).sum())
     return _PlannedAttention(planned, layout, result_split, pairs, padded)
 

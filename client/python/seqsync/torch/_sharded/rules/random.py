@@ -21,7 +21,9 @@ from seqsync.torch._sharded.tensor import from_local, is_split, to_local
 DRAWN_MAX = 1 << 24  # elements of a dropout mask; of a larger one, each rank draws only its shard
 
 
-def own_stream(call: SplitCall, device: torch.device) -> contextlib.AbstractContextManager[object]:
+def per_rank_stream(
+    call: SplitCall, device: torch.device
+) -> contextlib.AbstractContextManager[object]:
     """Returns a context in which each rank draws different random numbers.
 
     Its seed comes from the common generator, which advances by one number on every rank.
@@ -47,7 +49,7 @@ def dropout(op: Op) -> object:
     if not p or not is_training:
         return x
     if x.numel() > DRAWN_MAX:
-        with own_stream(op.call, x.device):
+        with per_rank_stream(op.call, x.device):
             local = F.dropout(x.local, p, inplace=op.writes)
     else:
         mask = F.dropout(_empty_whole(x).fill_(1), p)

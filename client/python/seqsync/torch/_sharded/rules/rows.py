@@ -58,7 +58,7 @@ def pick(
     def plan() -> tuple[Placement, Tensor]:
         ids = select(torch.arange(placement.total, device="cpu").view(placement.shape))
         target = call.placement(placement.ranks.flatten()[ids])
-        return target, placement.rows[ids.flatten()[target.mine]]
+        return target, placement.rows[ids.flatten()[target.local_indices]]
 
     target, rows = plan() if key is None else call.memo(("pick", placement, key), plan)
     rows = upload(rows, local.device)
@@ -93,7 +93,9 @@ def sliced(call: SplitCall, x: SplitTensor, axis: int, item: slice) -> Sharded:
         return pick(call, x.local, x.axes, placement, key, lambda ids: ids[index])
 
     def plan() -> tuple[Placement, int]:
-        return call.placement(placement.ranks[start:stop]), int((placement.mine < start).sum())
+        return call.placement(placement.ranks[start:stop]), int(
+            (placement.local_indices < start).sum()
+        )
 
     target, first_row = call.memo((placement, start, stop), plan)
     return from_local(call, x.local.narrow(axis, first_row, target.count), x.axes, target)
@@ -112,7 +114,7 @@ def locate_rows(call: SplitCall, x: SplitTensor, index: Tensor) -> tuple[Placeme
     local shard that this rank's values go to.
     """
     placement = call.placement(x.placement.ranks[index])
-    local_rows = x.placement.rows[index[placement.mine]]
+    local_rows = x.placement.rows[index[placement.local_indices]]
     return placement, upload(local_rows, x.device)
 
 
