@@ -16,8 +16,8 @@ SOURCES = {
 }
 SESSION = "_session _launch _waits"
 LAYERS = "torch._plan torch._transport torch._kernels torch._core"
-# What a module may import of the package besides `errors`, `torch._compat` and its own folder.
-# The first match counts.
+# What a module may import of the package besides `errors`, `_patches`, `torch._compat` and its own
+# folder. The first match counts.
 IMPORTS = {
     "torch._compat": "",
     "torch._released": "",
@@ -36,7 +36,7 @@ FAMILIES = ("torch._models.transformers",)
 CALLS_C = "torch._transport", "torch._kernels.native"
 # Private names of other libraries than PyTorch, and of the standard library.
 FOREIGN = {
-    "torch._models.transformers": "_local_mapping",
+    "_patches": "_local_mapping _CheckpointFrame _NoopSaveInputs",
     "torch._models.adapter": "_cp_plan",
     "torch._models.frameworks": "_is_accelerate_prepared",
     "integrations.lightning": "_accelerator_connector",
@@ -75,7 +75,9 @@ def import_faults(module, tree):
             yield f"imports {name} by a relative name"
         elif within(name, "torch") and "._" in name and module != "torch._compat":
             yield f"imports the private name {name}"
-        elif name != target and within(module, "torch") and not within(target, "errors"):
+        elif (
+            name != target and within(module, "torch") and not within(target, "errors", "_patches")
+        ):
             layer = next(layer for layer in IMPORTS if within(module, layer))
             own = ".".join(layer.split(".")[:2])
             allowed = ["torch._compat", *IMPORTS[layer].split(), *[own] * (own != "torch")]
@@ -90,7 +92,7 @@ def import_faults(module, tree):
                 if folder(folder(target)) != folder(module):
                     yield f"imports the private name {name}"
         elif name != target and within(module, "integrations"):
-            if not (target == "torch" or within(target, "errors", "integrations")):
+            if not (target == "torch" or within(target, "errors", "_patches", "integrations")):
                 yield f"imports {name}, which is not public"
         elif name != target and within(target, "torch") and not within(target, "torch._compat"):
             yield f"imports {name}"
@@ -124,6 +126,19 @@ def used(tree):
             yield node.slice.value
 
 
+def branches(function):
+    """Unlike ruff's complexity, this counts `and`, `or` and the conditions inside expressions."""
+    count = 0
+    for node in ast.walk(function):
+        if isinstance(node, ast.If | ast.IfExp | ast.For | ast.While | ast.ExceptHandler):
+            count += 1
+        elif isinstance(node, ast.BoolOp):
+            count += len(node.values) - 1
+        elif isinstance(node, ast.comprehension):
+            count += 1 + len(node.ifs)
+    return count
+
+
 def faults(sources):
     trees = {module: ast.parse(text) for module, text in sources.items()}
     own, users = defaultdict(set), defaultdict(set)
@@ -134,6 +149,9 @@ def faults(sources):
         if within(module, "torch") and not within(module, *CALLS_C):
             if re.search(r"\.(call|query|function)\(", sources[module]):
                 yield f"{module} calls the C library"
+        for node in ast.walk(tree):
+            if isinstance(node, ast.FunctionDef) and branches(node) > 20:
+                yield f"{module}.{node.name} has over 20 branches"
         foreign = " ".join(names for key, names in FOREIGN.items() if within(module, key)).split()
         for name in {x for x in used(tree) if isinstance(x, str) and PRIVATE.fullmatch(x)}:
             if name.startswith("_seqsync"):  # our marks on modules and parameters
@@ -163,8 +181,18 @@ def test_the_package_keeps_the_rules():
         ("torch._models.adapter", "context._steps = 0", "uses _steps"),
         ("torch._elastic.loop", "getattr(context, '_job')", "uses _job"),
         ("torch._elastic.loop", "vars(model)['_seqsync']", "_seqsync is used in"),
+        ("_c", "def f(x): return x" + " or x" * 21, "over 20 branches"),
         ("_session", "import seqsync.torch", "imports"),
     ],
 )
 def test_a_broken_rule_is_found(module, line, fault):
-    assert any(fault in found for found in faults(SOURCES | {module: f"{SOURCES[module]}{line}\n"}))
+    near = {"torch._models.adapter": "model._seqsync"}
+    sources = dict.fromkeys(SOURCES, "") | near
+    assert not any(fault in found for found in faults(sources))
+    assert any(fault in found for found in faults(sources | {module: line}))
+
+
+def test_the_architecture_page_lists_every_patch():
+    page = (Path(__file__).parents[2] / "docs" / "architecture.md").read_text()
+    patches = re.findall(r"^def ([a-z]\w+)", SOURCES["_patches"], re.M)
+    assert patches and [name for name in patches if f"| `{name}` |" not in page] == []

@@ -13,10 +13,9 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Generator, Sequence
-from types import TracebackType
 from typing import Any, NamedTuple
 
-from seqsync import _c, _launch, _messages, _rendezvous, _waits
+from seqsync import _c, _launch, _messages, _patches, _rendezvous, _waits
 from seqsync.errors import Error, UnsupportedError
 
 _NAME_MAX = 63
@@ -474,20 +473,16 @@ def _at_exit() -> None:
     _launch.release()
 
 
+def _report_uncaught(error: BaseException) -> None:
+    if not hasattr(sys, "ps1"):  # An interactive interpreter goes on.
+        for session in list(_open):
+            session.interrupt(error)
+
+
 @functools.cache
 def _install_hooks(pid: int) -> None:
     """Once per process: reports an uncaught exception to the other ranks."""
-    previous = sys.excepthook
-
-    def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-        try:
-            previous(kind, error, trace)  # First, because launchers kill all ranks when one fails.
-        finally:
-            if not hasattr(sys, "ps1"):  # An interactive interpreter goes on.
-                for session in list(_open):
-                    session.interrupt(error)
-
-    sys.excepthook = hook
+    _patches.excepthook(_report_uncaught)
     util = sys.modules.get("multiprocessing.util")
     if util and sys.modules["multiprocessing"].parent_process():  # Its children skip atexit.
         util.Finalize(None, _at_exit, exitpriority=-100)

@@ -432,7 +432,7 @@ def refusals(pipe, ending):
     refused("has the objects", elastic.load_state_dict, Elastic(model).state_dict())
     for _, logits in elastic.steps(1, lambda _: model(**text(1, 3000)).logits):
         refused("inside the function", loss)
-        refused("inside the function", logits.sum)
+        assert logits.sum().isfinite()
         refused("no other seqsync job", copy.deepcopy(model), **text(1, 9))
         with seqsync.torch.unsplit(model):
             loss()

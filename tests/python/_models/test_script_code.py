@@ -1,9 +1,11 @@
 """The layers of a call share one search for the script's code, which must not hide a patch."""
 
 import functools
+from unittest import mock
 
 import pytest
-from parity import pair
+import torch
+from parity import assert_close, pair
 from tiny_models import compare, text, tiny
 from torch import nn
 from torch.nn import functional as F
@@ -20,7 +22,7 @@ def with_patch(owner, name, forward, *args, **kwargs):
 
 
 def patched_in_last_layer():
-    for owner, name in ((llama, "repeat_kv"), (F, "linear"), (nn.Linear, "forward")):
+    for owner, name in ((llama, "repeat_kv"), (F, "linear"), (F, "silu"), (nn.Linear, "forward")):
         models = pair(tiny(attn_implementation="eager"))
         for model in models:
             _, *_, last = model.model.layers
@@ -30,3 +32,18 @@ def patched_in_last_layer():
 
 def test_a_patch_that_begins_between_two_layers_runs(ranks):
     ranks(patched_in_last_layer)
+
+
+def patched_method():
+    model, reference = pair(nn.Sequential(nn.Linear(8, 8), nn.Flatten(0, 1)))
+    x, flatten = torch.randn(1, 64, 8), torch.Tensor.flatten
+
+    def doubling(self, *args):
+        return flatten(self, *args) * (2 if self.shape == x.shape else 1)
+
+    with mock.patch.object(torch.Tensor, "flatten", doubling):
+        assert_close(model(x), reference(x))
+
+
+def test_a_patch_of_a_tensor_method_runs_once(ranks):
+    ranks(patched_method)

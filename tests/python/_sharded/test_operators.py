@@ -1,8 +1,10 @@
 """Every operator with a rule gives the values, gradients and writes of one process."""
 
 import pytest
+import torch
 
 from _sharded import operator_samples
+from seqsync.torch._sharded.tensor import Sharded
 
 
 def with_rules(is_short):
@@ -25,3 +27,10 @@ def with_rules(is_short):
 def test_pytorchs_operator_samples(ranks, is_short, least):
     for counts, wrong in ranks(with_rules, is_short):
         assert wrong == [] and counts["refused"] == 0 and counts["right"] > least, counts
+
+
+def test_no_attribute_of_the_sharded_tensor_hides_one_of_pytorch():
+    names = {name for name in {*vars(Sharded), *Sharded.__annotations__} if name[0] != "_"}
+    assert names & {*dir(torch.Tensor)} == {
+        *"shape ndim dtype device size dim numel stride".split()
+    }

@@ -23,6 +23,7 @@ from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 from torch.utils.data import IterableDataset
 
 import seqsync.torch
+from seqsync import _patches
 from seqsync.errors import Error, UnsupportedError
 from seqsync.integrations import collectives, require
 from seqsync.integrations.collectives import script
@@ -54,7 +55,7 @@ def attach(accelerator: Any, model: nn.Module) -> None:
     accelerator.earlier_schedulers = weakref.WeakSet()
     accelerator.cp_size = processes // groups
     accelerator.parallelized = model
-    accelerator.__class__ = type(type(accelerator).__name__, (Groups, type(accelerator)), {})
+    _patches.accelerator_class(accelerator, Groups)
     if groups < processes:
         accelerator.earlier_schedulers.update(_schedulers_for_processes())
         script.groups = groups

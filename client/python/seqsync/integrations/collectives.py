@@ -21,6 +21,7 @@ import torch
 import torch.distributed as dist
 from accelerate import utils
 
+from seqsync import _patches
 from seqsync.errors import UnsupportedError, warn
 
 # These packages count processes throughout, or `trainer.py` adapts them.
@@ -97,12 +98,7 @@ def watch(calling_package: Callable[[], str]) -> None:
             if collective := getattr(module, name, None):
                 wrappers[id(collective)] = _watched(collective, module, name, calling_package)
     scripts = [x for name, x in sys.modules.copy().items() if is_script(name.partition(".")[0])]
-    for module in (torch, dist, utils, *scripts):
-        if type(module) is not types.ModuleType:  # a lazy module would load itself
-            continue
-        for name, value in vars(module).copy().items():
-            if id(value) in wrappers:
-                setattr(module, name, wrappers[id(value)])
+    _patches.collectives_and_save((torch, dist, utils, *scripts), wrappers)
 
 
 def _saving_plain_ints(save: Callable[..., None]) -> Callable[..., None]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import functools
-import inspect
 import math
 import sys
 from collections.abc import Callable
@@ -12,12 +11,11 @@ from importlib.metadata import version
 from typing import Any
 
 import torch
-import transformers.trainer
-from accelerate import utils
 from torch import Tensor, nn
 from transformers import Trainer, TrainerCallback
 
 import seqsync.torch
+from seqsync import _patches
 from seqsync.errors import UnsupportedError
 from seqsync.integrations import require
 from seqsync.integrations.accelerate import skip_first_batches
@@ -44,7 +42,7 @@ def attach(trainer: Any, **options: Any) -> None:
     for name in _MODELS:
         if isinstance(model := getattr(trainer, name, None), nn.Module):
             seqsync.torch.parallelize(model, accelerator=accelerator, **options)
-    vars(transformers.trainer)["skip_first_batches"] = skip_first_batches  # for resuming
+    _patches.skip_first_batches(skip_first_batches)
     size = accelerator.cp_size
     total = trainer.get_total_train_batch_size
     flops = trainer.floating_point_ops
@@ -131,20 +129,8 @@ def _gathering_groups(method: Callable[..., Any], accelerator: Any, sources: lis
 
     @functools.wraps(method)
     def step(*args: Any, **kwargs: Any) -> Any:
-        found = {
-            (module, name): function
-            for module in map(sys.modules.get, sources)
-            for name in ("gather", "gather_object")
-            if (function := getattr(module, name, None))
-            if inspect.unwrap(function) is inspect.unwrap(getattr(utils, name))
-        }
-        for module, name in found:
-            setattr(module, name, getattr(accelerator, name))
-        try:
+        with _patches.trl_gathers(sources, accelerator):
             return method(*args, **kwargs)
-        finally:
-            for (module, name), function in found.items():
-                setattr(module, name, function)
 
     return step
 

@@ -6,7 +6,6 @@ import contextlib
 import functools
 import re
 import sys
-import threading
 import traceback
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TypeVar, cast
@@ -138,13 +137,8 @@ _apply = vars(torch.autograd.Function)["apply"]
 
 
 def raw_apply(function: type) -> Callable[..., Any]:
-    """The `apply` method of an autograd function, without what `intercept_functions` adds."""
+    """The `apply` method of an autograd function, without what `_patches.function_apply` adds."""
     return cast(Callable[..., Any], _apply.__get__(None, function))
-
-
-def intercept_functions(apply: Callable[..., Any]) -> None:
-    """Custom autograd functions do not consult `__torch_function__`, so replace their `apply`."""
-    torch.autograd.Function.apply = classmethod(apply)
 
 
 # Functions that return their tensor arguments, and only do bookkeeping in the backward pass.
@@ -153,30 +147,6 @@ IDENTITY_FUNCTIONS = (
     "torch.distributed._composable.fsdp._fsdp_param_group.RegisterPostBackwardFunction",
     "torch.nn.parallel.distributed._DDPSink",
 )
-
-
-def intercept_checkpoints(make: Callable[[Any], Any]) -> None:
-    """Passes the function that a non-reentrant checkpoint recomputes through `make`, and the
-    inputs that it saves through the method `strip` of the result."""
-    source: Any = checkpoint
-    frame = source._CheckpointFrame
-    latest = threading.local()
-    initialize = frame.__init__
-
-    def init(self: Any, recompute: Any, *args: Any, **kwargs: Any) -> None:
-        initialize(self, made := make(recompute), *args, **kwargs)
-        latest.made = made if hasattr(source, "_NoopSaveInputs") else None
-
-    def apply(dummy: Tensor, *args: Any) -> Any:
-        made = latest.made
-        latest.made = None
-        return raw_apply(source._NoopSaveInputs)(dummy, *made.strip(args))
-
-    frame.__init__ = init
-    if save := getattr(frame, "save_inputs", None):
-        frame.save_inputs = lambda self, *args: save(self, *self.recompute_fn.strip(args))
-    else:
-        source._NoopSaveInputs.apply = staticmethod(apply)
 
 
 def in_checkpoint() -> bool:

@@ -21,8 +21,9 @@ from collections.abc import Iterable, Mapping
 
 import torch
 from torch import Tensor, nn
-from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
+from torch.optim.optimizer import Optimizer
 
+from seqsync import _patches
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core import owners
 from seqsync.torch._core.inputs import check_equal
@@ -110,7 +111,7 @@ def _equalize_seed_and_gpu_rng(group: Group, device: torch.device) -> None:
 @functools.cache
 def watch_optimizers() -> None:
     """Has every optimizer that steps recorded, for `check_outside`."""
-    register_optimizer_step_post_hook(lambda optimizer, *_: _optimizers.setdefault(optimizer))
+    _patches.global_optimizer_hook(lambda optimizer, *_: _optimizers.setdefault(optimizer))
 
 
 def outside(number: int, p: Tensor) -> str:

@@ -19,6 +19,7 @@ from typing import NamedTuple
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
+from seqsync import _patches
 from seqsync.torch import _compat
 from seqsync.torch._models.structure import tensors_of
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
@@ -114,10 +115,9 @@ def _register(module: nn.Module | None, kind: str, hook: Callable[..., None]) ->
     """Registers `hook` on `module`, or with None on every module."""
     name = "full_backward_pre" if kind == "backward_pre" else kind
     if module is None:
-        register = getattr(nn.modules.module, f"register_module_{name}_hook")
-    else:
-        register = getattr(module, f"register_{name}_hook")
-    takes_kwargs = module is not None and kind != "backward_pre"
+        return _patches.global_module_hook(name, hook)
+    register = getattr(module, f"register_{name}_hook")
+    takes_kwargs = kind != "backward_pre"
     handle: RemovableHandle = register(hook, with_kwargs=True) if takes_kwargs else register(hook)
     return handle
 

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 import torch
 from torch import Tensor, nn
 
+from seqsync import _patches
 from seqsync.torch import _compat
 
 _CONVOLUTIONS = nn.Conv1d, nn.Conv2d, nn.Conv3d
@@ -25,7 +26,7 @@ class LayerFlops:
         if _compat.uses_compile():  # a new hook would have the model compiled again
             yield
             return
-        with nn.modules.module.register_module_forward_hook(self._add):
+        with _patches.global_module_hook("forward", self._add):
             yield
 
     def _add(self, layer: nn.Module, _args: object, output: object) -> None:

@@ -26,10 +26,11 @@ These make the tensor behave as in one process:
 
 These follow it into code other than PyTorch's operators:
 
-    entry.py         the start of a split call, and the plain tensors that join it
-    plain.py         the methods of plain tensors that a split call must watch
+    entry.py         modules that get a plain tensor
     functions.py     custom autograd functions
     checkpoints.py   activation checkpoints
+    plain.py         hooks on plain tensors
+    unpatched.py     a script's wrappers of PyTorch's functions
     custom.py        the rules that users register
     bypass.py        C++ code and `torch.vmap`
 

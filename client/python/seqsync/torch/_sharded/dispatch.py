@@ -27,7 +27,7 @@ from torch import Tensor
 
 from seqsync.errors import warn
 from seqsync.torch import _compat
-from seqsync.torch._sharded import after, bypass, foreign, results, views
+from seqsync.torch._sharded import after, bypass, foreign, results, unpatched, views
 from seqsync.torch._sharded import rules as rules  # importing them fills the tables
 from seqsync.torch._sharded.call import is_bypassed, may_split, running, source_line
 from seqsync.torch._sharded.operators import (
@@ -72,12 +72,17 @@ class _Entry(NamedTuple):
     rule: Rule | None = None
     writes: bool = False  # to its first argument
     query: Handler | None = None
+    may_be_patch: bool = False
 
 
 @_compat.uncompiled
 def on_function(func: Function, args: Sequence[object], kwargs: Kwargs) -> Any:
     """Finds the rule of `func`, and returns the result of the call."""
-    name, rule, writes, query = _look_up(func)
+    entry = _look_up(func)
+    if entry.may_be_patch:
+        func = unpatched.original_of(func)
+        entry = _look_up(func)
+    rule = entry.rule
     if BY_TARGET:  # users may add to it at any time, so it is not cached
         rule = BY_TARGET.get(func, rule)
     if not args:  # rules expect their first operand by position
@@ -85,7 +90,7 @@ def on_function(func: Function, args: Sequence[object], kwargs: Kwargs) -> Any:
         if keywords:
             kwargs = dict(kwargs)
             args = (kwargs.pop(min(keywords)),)
-    return dispatch(func, args, kwargs, name, rule, writes, query)
+    return dispatch(func, args, kwargs, entry.name, rule, entry.writes, entry.query)
 
 
 @functools.lru_cache(4096)
@@ -96,6 +101,8 @@ def _look_up(func: Any) -> _Entry:
         attribute = getattr(func.__self__, "fget", func.__self__).__name__
         name = attribute if name == "__get__" else f"{attribute}="
         return _Entry(name, BY_NAME.get(name), name == "data=", QUERIES.get(name))
+    if unpatched.may_be_patch(func):
+        return _Entry(name, may_be_patch=True)
     if not is_builtin(func):  # its name says nothing about what it does
         return _Entry(name)
     rule = BY_NAME.get(name)

@@ -18,6 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from seqsync import _patches
 from seqsync.torch import _compat
 from seqsync.torch._sharded import foreign
 from seqsync.torch._sharded.call import Scope, SplitCall, is_bypassed, running
@@ -43,7 +44,7 @@ def entered(call: SplitCall | None, scope: Scope | None = None) -> Iterator[None
 
 def _set_running(call: SplitCall | None, scope: Scope | None) -> None:
     if call and not running.call:
-        running.hook = nn.modules.module.register_module_forward_pre_hook(_wrap_input)
+        running.hook = _patches.global_module_hook("forward_pre", _wrap_input)
     elif running.call and not call:
         running.hook.remove()
     running.call = call

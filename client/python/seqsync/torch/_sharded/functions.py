@@ -18,6 +18,7 @@ from typing import Any
 from torch import Tensor, nn
 from torch.autograd import Function
 
+from seqsync import _patches
 from seqsync.torch import _compat
 from seqsync.torch._sharded import checkpoints, foreign, observer, reads, views
 from seqsync.torch._sharded.call import is_bypassed, running
@@ -42,8 +43,8 @@ def install() -> None:
 
     This changes nothing for code that has no sharded tensor and runs outside a split call.
     """
-    _compat.intercept_functions(apply)
-    _compat.intercept_checkpoints(checkpoints.Recomputed)
+    _patches.function_apply(apply)
+    _patches.checkpoint_frames(checkpoints.Recomputed, _compat.raw_apply)
 
 
 def apply(cls: type[Function], *args: object, **kwargs: object) -> object:

@@ -167,7 +167,7 @@ def _deferred_logits(head: Head, use: Use | None = None) -> Sharded:
     logits = _with_local(head.hidden, template)
     logits.template = vars(logits).pop("local")  # so that the next read of `local` computes it
     logits.head = head._replace(trace=trace)
-    logits.trace = trace
+    logits.logits_trace = trace
     return logits
 
 
@@ -189,7 +189,7 @@ def _on_shards(function: Transform, source: Sharded, target: Tensor) -> Use:
 
 def observe(x: Sharded) -> Tensor:
     """Returns a tensor that gets the gradient from all uses of the logits `x`, even past ones."""
-    trace = x.trace
+    trace = x.logits_trace
     assert trace is not None and x.template is not None
     # The trace has dropped the inputs of the head, but the stand-in behind the template has them.
     switch: Any = x.template.grad_fn
@@ -293,11 +293,11 @@ def reduce(x: Sharded, function: Transform, *others: Tensor) -> Sharded:
     head = _head_of(x)
     result = head_blocks.run(head.steps, head.tensors(), function, columns)
     x.misses_gradient |= result.requires_grad
-    if x.trace:
+    if x.logits_trace:
         shape = result.shape
 
         def on_all_rows(logits: Tensor) -> Tensor:
             return function(logits.flatten(0, -2), *columns).view(shape)
 
-        result = x.trace.follow(result, on_all_rows)
+        result = x.logits_trace.follow(result, on_all_rows)
     return _with_local(x, result)

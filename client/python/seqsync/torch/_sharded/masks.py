@@ -1,8 +1,8 @@
 """Recognizes the attention masks that the planner knows in a description or a tensor.
 
 Models pass a tokens-by-tokens mask, but the planner needs sequences, each with a kind of mask.
-`keys_of_tensor` finds the range of keys of each query, and `sequences` cuts the batch where no range
-crosses:
+`keys_of_tensor` finds the range of keys of each query, and `sequences` cuts the batch where no
+range crosses:
 
     1 0 0 0      low 0, high 1
     1 1 0 0  ->  low 0, high 2  ->  two causal sequences of 2 tokens

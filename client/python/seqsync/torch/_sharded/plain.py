@@ -8,12 +8,12 @@ Plain tensors consult no `__torch_function__`, so these methods are replaced whi
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 from torch import Tensor
 
+from seqsync import _patches
 from seqsync.torch import _compat
 from seqsync.torch._sharded import foreign
 from seqsync.torch._sharded.tensor import (
@@ -35,21 +35,8 @@ def _set_data(x: Tensor, value: Tensor) -> None:
         _DATA.__set__(x, full_tensor(value))
 
 
-@contextlib.contextmanager
-def watching_plain_tensors() -> Iterator[None]:
-    """Replaces `Tensor.data`, `Tensor.register_hook` and `Tensor.retain_grad`."""
-    if "data" in vars(Tensor):  # an outer call has replaced them
-        yield
-        return
-    tensor_class: Any = Tensor
-    tensor_class.data = _WATCHED_DATA
-    tensor_class.register_hook = register_hook
-    tensor_class.retain_grad = retain_grad
-    try:
-        yield
-    finally:
-        tensor_class.register_hook = group.register_hook
-        del tensor_class.data, tensor_class.retain_grad
+def watching_plain_tensors() -> _patches.Patch:
+    return _patches.tensor_methods(_WATCHED_DATA, register_hook, retain_grad)
 
 
 @_compat.uncompiled
@@ -64,8 +51,6 @@ def retain_grad(x: Tensor) -> None:
     _RETAIN_GRAD(x)
 
 
-# PyTorch passes these to `__torch_function__` in place of its own, so they need the same rules.
-register_hook.__module__ = retain_grad.__module__ = "torch"
 _RETAIN_GRAD = Tensor.retain_grad
 _DATA: Any = Tensor.data
 _WATCHED_DATA = property(data, _set_data)

@@ -96,7 +96,7 @@ class Sharded(Tensor):
     template: Any = None  # if it has or had a head: stands for the shard, but has no values
     misses_gradient = False  # an operator has used its head in its place
     # It collects the gradients of such operators.
-    trace: Trace | None = None  # type: ignore[assignment]
+    logits_trace: Trace | None = None
 
     # Its gradient, as the script sees it. See rules/gradients.py.
     origin: Origin | None = None
@@ -317,7 +317,7 @@ def adopt(x: Sharded, value: Tensor) -> None:
     x.compute = None
     x.mask_info = None
     x.head = None
-    x.trace = None
+    x.logits_trace = None
     x.version = None
     x.is_stale = False
 

@@ -209,7 +209,7 @@ def written(x: Sharded) -> None:
         member.cached_layouts = None
         member.filled = None
         member.origin = None
-        member.trace = None
+        member.logits_trace = None
         member.is_stale = member is not x and bool(member.steps)
         member.is_attached = False
         if torch.is_grad_enabled():  # earlier uses had other values
@@ -245,7 +245,7 @@ def _remember_shard(x: Sharded) -> None:
     """Keeps the shard of `x`, which has the gradient of earlier uses and serves `as_before`."""
     source = from_local(x.call, x.local, x.axes, x.placement)
     source.misses_gradient = x.misses_gradient
-    source.trace = x.trace
+    source.logits_trace = x.logits_trace
     source.template = x.template
     x.origin = Origin(source)
     x.whole_since = now()

@@ -27,7 +27,7 @@ class _Route(NamedTuple):
 
 
 class Layout:
-    """Rank r holds the rows `indices_by_rank[r]` of `total`. A row that no rank holds reads as zero."""
+    """Rank r holds the rows `indices_by_rank[r]` of `total`. Any other row reads as zero."""
 
     def __init__(self, group: Group, indices_by_rank: Sequence[Tensor], total: int) -> None:
         self.group = group

@@ -25,12 +25,12 @@ from torch.nn import functional as F
 from transformers.masking_utils import ALL_MASK_ATTENTION_FUNCTIONS
 from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 
+from seqsync import _patches
 from seqsync.torch import _compat
 from seqsync.torch._models.family import Hints
 from seqsync.torch._models.structure import Inputs
 from seqsync.torch._models.transformers import attention, mask
 from seqsync.torch._models.transformers.padding import Treatment, option
-from seqsync.torch._models.wrap import patched
 from seqsync.torch._plan.mask import is_window
 from seqsync.torch._sharded import masks
 from seqsync.torch._sharded.call import MIN_TOKENS, Scope, SplitCall, is_bypassed, running
@@ -217,24 +217,18 @@ def _patch_registries(stack: contextlib.ExitStack) -> None:
         if kind := attention.kind_of(function):
             kinds[name] = kind
             attend = functools.partial(_attention, kind, function)
-            stack.enter_context(_replaced(ALL_ATTENTION_FUNCTIONS, name, attend))
+            stack.enter_context(_patches.registry_entry(ALL_ATTENTION_FUNCTIONS, name, attend))
     for name in kinds.keys() & ALL_MASK_ATTENTION_FUNCTIONS.keys():
         build = functools.partial(_mask, kinds[name], ALL_MASK_ATTENTION_FUNCTIONS[name])
-        stack.enter_context(_replaced(ALL_MASK_ATTENTION_FUNCTIONS, name, build))
+        stack.enter_context(_patches.registry_entry(ALL_MASK_ATTENTION_FUNCTIONS, name, build))
 
 
 def _patch_eager_attention(stack: contextlib.ExitStack, shared: Pass) -> None:
-    """Replaces eager attention, which is in no registry but in the file of each model."""
+    """Replaces the eager attention of each model in the pass until `stack` closes."""
     for python_module in filter(None, shared.python_modules):
         if function := vars(python_module).get("eager_attention_forward"):
             attend = functools.partial(_attention, "eager", function)
-            stack.enter_context(patched(python_module, "eager_attention_forward", attend))
-
-
-def _replaced(
-    registry: Any, name: str, function: Callable[..., object]
-) -> contextlib.AbstractContextManager[None]:
-    return patched(registry, "_local_mapping", {**registry._local_mapping, name: function})
+            stack.enter_context(_patches.eager_attention(python_module, attend))
 
 
 def _active() -> tuple[SplitCall, Pass] | None:

@@ -49,7 +49,7 @@ def source_of(x: Sharded) -> Sharded:
 def _gradient_target(x: Sharded) -> Tensor:
     """Returns the plain tensor that gets the gradient of `source_of(x)`."""
     source = source_of(x)
-    if source.misses_gradient and source.trace:
+    if source.misses_gradient and source.logits_trace:
         return head.observe(source)
     if source.misses_gradient and local_template(source).requires_grad:
         raise UnsupportedError(

@@ -1,8 +1,8 @@
 """`x[index]`, `x[index] = value`, and the operators that slice, such as `narrow` and `split`.
 
 An index refers to the whole tensor, so along a split axis it cannot be applied to the shard as it
-is. `normalize_index` first spells it out, with an item for each axis. If `x` has axes (samples, tokens,
-channels) and is split along its tokens:
+is. `normalize_index` first spells it out, with an item for each axis. If `x` has axes
+(samples, tokens, channels) and is split along its tokens:
 
     x[..., :8]    slices each shard
     x[:, 1:]      drops a row on one rank, and gets a new placement

@@ -1,0 +1,178 @@
+"""Every change that seqsync makes to Python, PyTorch and other libraries.
+
+Each function installs one patch, and says why no public interface would do. The replacements come
+from the callers, so this module imports no library until it is patched. docs/architecture.md lists
+how long each patch lasts.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import sys
+import threading
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from types import ModuleType, TracebackType
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from torch.utils.hooks import RemovableHandle
+
+Function = Callable[..., Any]
+Patch = contextlib.AbstractContextManager[None]  # in force inside its `with` block
+
+
+@contextlib.contextmanager
+def _replaced(target: object, name: str, replacement: object) -> Iterator[None]:
+    is_inherited = name not in vars(target)
+    original = vars(target).get(name)
+    setattr(target, name, replacement)
+    try:
+        yield
+    finally:
+        if is_inherited:
+            delattr(target, name)
+        else:
+            setattr(target, name, original)
+
+
+# Python
+
+
+def excepthook(report: Callable[[BaseException], None]) -> None:
+    """Passes an uncaught exception to `report`, so that the other ranks learn of its cause."""
+    previous = sys.excepthook
+
+    def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        try:
+            previous(kind, error, trace)  # First, because launchers kill all ranks when one fails.
+        finally:
+            report(error)
+
+    sys.excepthook = hook
+
+
+# PyTorch
+
+
+def function_apply(apply: Function) -> None:
+    """Replaces `Function.apply`, since custom autograd functions skip `__torch_function__`."""
+    sys.modules["torch.autograd"].Function.apply = classmethod(apply)
+
+
+def checkpoint_frames(wrap: Function, raw_apply: Callable[[type], Function]) -> None:
+    """Lets the recomputation of a non-reentrant checkpoint run as a part of its split call.
+
+    `wrap` gets the function that is recomputed. The inputs that the checkpoint saves pass through
+    the method `strip` of the result.
+    """
+    checkpoint = sys.modules["torch.utils.checkpoint"]
+    frame_class = checkpoint._CheckpointFrame
+    initialize = frame_class.__init__
+    save_inputs = getattr(frame_class, "save_inputs", None)
+    latest = threading.local()  # older versions save the inputs in a function that has no frame
+
+    def initialize_frame(frame: object, recompute: Function, *args: Any, **kwargs: Any) -> None:
+        wrapped = wrap(recompute)
+        initialize(frame, wrapped, *args, **kwargs)
+        if save_inputs is None:
+            latest.wrapped = wrapped
+
+    def save_in_function(dummy: object, *args: object) -> object:
+        wrapped = vars(latest).pop("wrapped")
+        return raw_apply(checkpoint._NoopSaveInputs)(dummy, *wrapped.strip(args))
+
+    def save_in_frame(frame: Any, *args: object) -> object:
+        assert save_inputs
+        return save_inputs(frame, *frame.recompute_fn.strip(args))
+
+    frame_class.__init__ = initialize_frame
+    if save_inputs:
+        frame_class.save_inputs = save_in_frame
+    else:
+        checkpoint._NoopSaveInputs.apply = staticmethod(save_in_function)
+
+
+@contextlib.contextmanager
+def tensor_methods(
+    data: property, register_hook: Function, retain_grad: Function
+) -> Iterator[None]:
+    """Replaces these attributes of `Tensor`, since plain tensors skip `__torch_function__`."""
+    tensor_class = sys.modules["torch"].Tensor
+    if vars(tensor_class).get("data") is data:  # an outer call has replaced them
+        yield
+        return
+    with (
+        _replaced(tensor_class, "data", data),
+        _replaced(tensor_class, "register_hook", register_hook),
+        _replaced(tensor_class, "retain_grad", retain_grad),
+    ):
+        yield
+
+
+def global_module_hook(kind: str, hook: Function) -> RemovableHandle:
+    """Adds a hook to every module, since a model may call modules that it does not contain.
+
+    `kind` is "forward_pre", "forward" or "full_backward_pre".
+    """
+    register = getattr(sys.modules["torch.nn.modules.module"], f"register_module_{kind}_hook")
+    handle: RemovableHandle = register(hook)
+    return handle
+
+
+def global_optimizer_hook(hook: Function) -> None:
+    """Calls `hook` after each step of any optimizer, since the script passes none to seqsync."""
+    sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook(hook)
+
+
+def collectives_and_save(modules: Iterable[ModuleType], wrappers: Mapping[int, Function]) -> None:
+    """Replaces functions, given by their `id`, wherever `modules` have imported them.
+
+    They would take the numbers of groups that an accelerator returns for those of ranks.
+    """
+    for module in modules:
+        if type(module) is not ModuleType:  # a lazy module would load itself
+            continue
+        for name, value in vars(module).copy().items():
+            if id(value) in wrappers:
+                setattr(module, name, wrappers[id(value)])
+
+
+# transformers
+
+
+def registry_entry(registry: Any, name: str, function: Function) -> Patch:
+    """Replaces an attention or a mask function. Models branch on its name, so that must stay."""
+    return _replaced(registry, "_local_mapping", {**registry._local_mapping, name: function})
+
+
+def eager_attention(modeling: ModuleType, function: Function) -> Patch:
+    """Replaces eager attention, which is in no registry but in the file of each model."""
+    return _replaced(modeling, "eager_attention_forward", function)
+
+
+def skip_first_batches(function: Function) -> None:
+    """Replaces the function with which Trainer resumes, since it builds a loader for processes."""
+    vars(sys.modules["transformers.trainer"])["skip_first_batches"] = function
+
+
+# accelerate and TRL
+
+
+def accelerator_class(accelerator: object, mixin: type) -> None:
+    """Puts `mixin` among the bases of one accelerator, whose properties must count groups."""
+    base = type(accelerator)
+    accelerator.__class__ = type(base.__name__, (mixin, base), {})
+
+
+@contextlib.contextmanager
+def trl_gathers(module_names: Iterable[str], accelerator: object) -> Iterator[None]:
+    """Has TRL gather through `accelerator`, in place of functions that count processes."""
+    utils = sys.modules["accelerate.utils"]
+    with contextlib.ExitStack() as stack:
+        for module in map(sys.modules.get, module_names):
+            for name in ("gather", "gather_object"):
+                function = getattr(module, name, None)
+                if function and inspect.unwrap(function) is inspect.unwrap(getattr(utils, name)):
+                    stack.enter_context(_replaced(module, name, getattr(accelerator, name)))
+        yield
