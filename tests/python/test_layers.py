@@ -20,12 +20,12 @@ LAYERS = "torch._plan torch._transport torch._kernels torch._core"
 # folder. The first match counts.
 IMPORTS = {
     "torch._compat": "",
-    "torch._released": "",
+    "torch._released": "torch._plan",
     "torch._plan": "_c",
     "torch._transport": f"_c {SESSION} torch._plan",
     "torch._kernels.native": "_c torch._plan torch._transport",
     "torch._kernels": "torch._plan torch._transport.base torch._transport.memory",
-    "torch._core": f"{SESSION} torch._plan torch._transport torch._kernels",
+    "torch._core": f"{SESSION} torch._plan torch._transport torch._kernels torch._released",
     "torch._sharded": "torch._plan torch._core torch._transport.layout torch._transport.group "
     "torch._transport.memory",
     "torch._models": "torch._plan torch._core torch._sharded torch._transport.group",

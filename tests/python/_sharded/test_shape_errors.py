@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from tiny_models import text, tiny
 from torch.nn import functional as F
 
 import seqsync.torch
@@ -75,3 +76,14 @@ def other_errors():
 
 def test_custom_code_gets_a_note_and_other_errors_pass(ranks):
     ranks(other_errors, workers=2)
+
+
+def wrong_mlp():
+    model = tiny()
+    model.model.layers[0].mlp.down_proj = torch.nn.Linear(9, 32)
+    with pytest.raises(RuntimeError, match=r"LlamaMLP on shards; the whole shapes are .1, 64, 32"):
+        seqsync.torch.parallelize(model)(**text(1, 64))
+
+
+def test_a_module_that_runs_on_plain_shards_names_the_whole_shapes(ranks):
+    ranks(wrong_mlp)

@@ -12,6 +12,18 @@ from collections.abc import Generator
 from types import ModuleType
 from typing import Any
 
+from seqsync.torch._plan.workload import Speeds
+
+# What the state of a `Context` of commit a3e76d3 lacks.
+CONTEXT_DEFAULTS: dict[str, Any] = {
+    "average_gradients": True,
+    "cp_size": None,
+    "transport": "auto",
+    "speeds": Speeds(),
+    "wire_format": "f32",
+    "layers": {},
+}
+
 # For each module of commit a3e76d3, where the names that a pickle can have are today.
 _MOVED = {
     "_context": {"Context": "_core.context.Context"},

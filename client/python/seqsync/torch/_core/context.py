@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from seqsync import _launch
 from seqsync._session import claim, launched_ranks
 from seqsync.errors import Error, UnsupportedError
+from seqsync.torch import _released
 from seqsync.torch._core import jobs, replicas, streams
 from seqsync.torch._core.inputs import check_equal
 from seqsync.torch._core.runtime import Runtime
@@ -121,7 +122,9 @@ class Context:
         _check_choice("wire_format", wire_format, WIRE_FORMATS)
         _check_choice("placement", placement, PLACEMENTS)
         _check_choice("split", split, SPLITS)
-        self.__setstate__({"module": module, "placement": placement, "split": split})
+        self.module = module
+        self.placement = placement
+        self.split = split
         _check_transport(transport)
         if not isinstance(speeds, Speeds | None):
             raise Error(f"speeds is {speeds!r}; pass a seqsync.torch.Speeds")
@@ -130,6 +133,8 @@ class Context:
         self.transport = transport
         self.speeds = speeds or Speeds()
         self.wire_format = wire_format
+        # For the rest of the package. It is no part of the public API.
+        self.runtime: Runtime = Runtime(self, Counter())
 
         if isinstance(min_ranks, bool) or not isinstance(min_ranks, int) or min_ranks < 0:
             raise Error(f"min_ranks is {min_ranks!r}; it must be an int from 0 to the world size")
@@ -172,16 +177,10 @@ class Context:
         }
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        self.module: nn.Module = state["module"]
-        self.placement: str = state["placement"]
-        self.split: str = state["split"]
-        self.average_gradients = state.get("average_gradients", True)
-        self.cp_size = state.get("cp_size")
-        self.transport = state.get("transport", "auto")
-        self.speeds = state.get("speeds", Speeds())
-        self.wire_format = state.get("wire_format", "f32")
-        # For the rest of the package. It is no part of the public API.
-        self.runtime: Runtime = Runtime(self, Counter(state.get("layers")))
+        options = _released.CONTEXT_DEFAULTS | state
+        layers = options.pop("layers")
+        vars(self).update(options)
+        self.runtime = Runtime(self, Counter(layers))
 
     def step(
         self,

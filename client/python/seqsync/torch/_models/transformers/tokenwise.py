@@ -21,6 +21,8 @@ from seqsync.torch._models.wrap import Wrapping, wrap
 from seqsync.torch._sharded import foreign
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
 from seqsync.torch._sharded.entry import entered
+from seqsync.torch._sharded.operators import Op
+from seqsync.torch._sharded.shape_errors import show_whole_shapes
 from seqsync.torch._sharded.tensor import SplitTensor, current, from_local, is_split, to_local
 
 _TOKENWISE_CHILDREN = nn.Linear, nn.SiLU, nn.GELU, nn.ReLU
@@ -105,8 +107,12 @@ def _on_parts(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) 
     adds_token = _is_experts(type(module).forward) and not x.local.numel()
     local_args = tuple(_local_input(call, y, x, adds_token) for y in args)
     local_kwargs = {name: _local_input(call, y, x, adds_token) for name, y in kwargs.items()}
-    with entered(None):
-        result = yield local_args, local_kwargs
+    try:
+        with entered(None):
+            result = yield local_args, local_kwargs
+    except RuntimeError as error:
+        show_whole_shapes(Op(type(module).__name__, module, args, kwargs, call), error)
+        raise
     if call.in_forward:
         call.flops[True] += _flops(module, x, routing)
     if adds_token:
