@@ -29,7 +29,7 @@ IMPORTS = {
     "torch._sharded": "torch._plan torch._core torch._transport.layout torch._transport.group "
     "torch._transport.memory",
     "torch._models": "torch._plan torch._core torch._sharded torch._transport.group",
-    "torch._elastic": f"{SESSION} {LAYERS} torch._models",
+    "torch._elastic": f"{SESSION} {LAYERS} torch._models torch._released",
     "torch": f"_c {SESSION} {LAYERS} torch._sharded torch._models torch._elastic",
 }
 FAMILIES = ("torch._models.transformers",)

@@ -110,6 +110,11 @@ def tensor_methods(
         yield
 
 
+def original_function(namespace: object, name: str, original: Function) -> Patch:
+    """Undoes a script's patch while its operator runs, since a rule may call it by its name."""
+    return _replaced(namespace, name, original)
+
+
 def global_module_hook(kind: str, hook: Function) -> RemovableHandle:
     """Adds a hook to every module, since a model may call modules that it does not contain.
 

@@ -11,7 +11,9 @@ from torch import nn
 from torch.nn import functional as F
 from transformers.models.llama import modeling_llama as llama
 
+import seqsync.torch
 from _models.test_patches import patching
+from seqsync.torch._sharded import unpatched
 
 pytestmark = pytest.mark.oldest
 
@@ -34,16 +36,40 @@ def test_a_patch_that_begins_between_two_layers_runs(ranks):
     ranks(patched_in_last_layer)
 
 
-def patched_method():
-    model, reference = pair(nn.Sequential(nn.Linear(8, 8), nn.Flatten(0, 1)))
-    x, flatten = torch.randn(1, 64, 8), torch.Tensor.flatten
-
-    def doubling(self, *args):
-        return flatten(self, *args) * (2 if self.shape == x.shape else 1)
-
-    with mock.patch.object(torch.Tensor, "flatten", doubling):
-        assert_close(model(x), reference(x))
+class Uses(nn.Linear):
+    def forward(self, x):
+        y = super().forward(x)
+        padded = F.pad(y, (0, 0, 1, 1)).unflatten(2, (2, 4))
+        return padded.sum(1) + F.l1_loss(y, x)
 
 
-def test_a_patch_of_a_tensor_method_runs_once(ranks):
-    ranks(patched_method)
+def doubling(original):
+    def wrapper(x, *args, **kwargs):
+        return original(x, *args, **kwargs) * (2 if x.is_floating_point() else 1)
+
+    return wrapper
+
+
+def patched_functions():
+    torch.manual_seed(0)
+    model, reference = pair(Uses(8, 8))
+    x = torch.randn(1, 64, 8)
+    for owner, name in (
+        (F, "pad"),
+        (F, "l1_loss"),
+        (torch.Tensor, "sum"),
+        (torch.Tensor, "unflatten"),
+    ):
+        wrapper = doubling(getattr(owner, name))
+        for before_import in ({}, {name: wrapper}):
+            with (
+                mock.patch.object(owner, name, wrapper),
+                mock.patch.dict(unpatched._AT_IMPORT[owner], before_import),
+            ):
+                actual, expected = model(x), reference(x)
+            assert_close(actual, expected)
+            assert not seqsync.torch.explain(model).gathers
+
+
+def test_a_patch_of_one_of_pytorchs_functions_runs_once(ranks):
+    ranks(patched_functions)

@@ -1,5 +1,7 @@
 """Every operator with a rule gives the values, gradients and writes of one process."""
 
+import os
+
 import pytest
 import torch
 
@@ -27,6 +29,15 @@ def with_rules(is_short):
 def test_pytorchs_operator_samples(ranks, is_short, least):
     for counts, wrong in ranks(with_rules, is_short):
         assert wrong == [] and counts["refused"] == 0 and counts["right"] > least, counts
+
+
+@pytest.mark.slow
+@pytest.mark.thorough
+def test_one_operator(ranks):
+    """For the author of a rule: OPERATOR=prelu pytest -k test_one_operator"""
+    name = os.environ.get("OPERATOR", "cumsum")
+    for counts, wrong in ranks(operator_samples.run, 25, lambda op: op.name.split(".")[-1] == name):
+        assert wrong == [] and counts["refused"] == 0 and counts["right"] > 0, counts
 
 
 def test_no_attribute_of_the_sharded_tensor_hides_one_of_pytorch():

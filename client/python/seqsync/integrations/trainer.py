@@ -16,7 +16,7 @@ from transformers import Trainer, TrainerCallback
 
 import seqsync.torch
 from seqsync import _patches
-from seqsync.errors import UnsupportedError
+from seqsync.errors import UnsupportedError, warn
 from seqsync.integrations import require
 from seqsync.integrations.accelerate import skip_first_batches
 from seqsync.integrations.collectives import script
@@ -73,8 +73,13 @@ class _LossScaleCheck(TrainerCallback):  # type: ignore[misc]
 
     def on_train_begin(self, *args: object, **kwargs: object) -> None:
         has_shares = script.has_shares
-        scale = _loss_scale(self._trainer)
-        script.has_shares = has_shares  # The script's next gather is still to be checked.
+        try:
+            scale = _loss_scale(self._trainer)
+        except Exception as error:  # A script's patch of Trainer may need its real model and batch.
+            warn(f"seqsync cannot check the scale of Trainer's loss: {error!r}")
+            return
+        finally:
+            script.has_shares = has_shares  # The script's next gather is still to be checked.
         if not math.isclose(scale, 1, rel_tol=1e-2):
             raise UnsupportedError(
                 f"with transformers {version('transformers')} and accelerate "

@@ -24,6 +24,9 @@ CONTEXT_DEFAULTS: dict[str, Any] = {
     "layers": {},
 }
 
+# Commit a3e76d3 reads these from `Elastic.state_dict()`.
+RETIRED_ELASTIC_KEYS = {"needs_check": False}
+
 # For each module of commit a3e76d3, where the names that a pickle can have are today.
 _MOVED = {
     "_context": {"Context": "_core.context.Context"},
@@ -39,6 +42,11 @@ _MOVED = {
 
 # The methods with which an adapter of commit a3e76d3 has wrapped a model and its modules.
 _ADAPTER_METHODS = "_root", "_layer", "_switch", "_split_point", "_norm", "_head"
+
+
+def layer_fields(staged: bool = False, **fields: Any) -> dict[str, Any]:
+    """Updates a layer of an elastic checkpoint. Commit a3e76d3 marks the tiled kernel `staged`."""
+    return fields | {"split": "keys", "streams": False} if staged else fields
 
 
 class Retired:

@@ -61,14 +61,14 @@ process_rank: ProcessRank | None = None  # in the latest job of any context
 _context_numbers = itertools.count()
 
 
-class Groups(NamedTuple):
+class GroupPosition(NamedTuple):
     """How `cp_size` divides the ranks into groups, each with a batch of its own."""
 
     number: int  # of this rank's group
     total: int
 
     @classmethod
-    def of_size(cls, cp_size: int | None) -> Groups:
+    def of_size(cls, cp_size: int | None) -> GroupPosition:
         if not cp_size:
             return cls(number=0, total=1)
         rank, size = launched_ranks()

@@ -22,7 +22,7 @@ from seqsync.errors import Error, UnsupportedError
 from seqsync.torch import _compat
 from seqsync.torch._core import owners, replicas
 from seqsync.torch._core.backward import BackwardPasses
-from seqsync.torch._core.jobs import Groups, Jobs
+from seqsync.torch._core.jobs import GroupPosition, Jobs
 from seqsync.torch._core.rounds import Rounds
 from seqsync.torch._core.step import Step
 from seqsync.torch._plan.shapes import Batch, Layer
@@ -73,9 +73,9 @@ class Runtime:
         return self.jobs.world.group if self.jobs.world else group
 
     @functools.cached_property
-    def groups(self) -> Groups:
+    def groups(self) -> GroupPosition:
         """The number of this rank's group, and how many there are."""
-        return Groups.of_size(self.context.cp_size)
+        return GroupPosition.of_size(self.context.cp_size)
 
     @property
     def device(self) -> torch.device:

@@ -27,6 +27,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from seqsync.errors import Error, UnsupportedError
+from seqsync.torch import _released
 from seqsync.torch._compat import buffers_of, tree_leaves, tree_map_only
 from seqsync.torch._core.runtime import History, Runtime
 from seqsync.torch._elastic import replica
@@ -138,7 +139,7 @@ class TrainingState:
             "random": self._random(),
             "calls": history.steps,
             "layers": [(dataclasses.asdict(x), n) for x, n in history.layers.items()],
-            "needs_check": False,  # commit a3e76d3 reads it
+            **_released.RETIRED_ELASTIC_KEYS,
         }
         if numpy := sys.modules.get("numpy"):
             state["random"] = tree_map_only(numpy.ndarray, numpy.ndarray.tolist, state["random"])
@@ -226,11 +227,9 @@ class TrainingState:
             numpy.random.set_state(state["numpy"])
 
 
-def _layer(mask: StateDict | None, staged: bool = False, **fields: Any) -> Layer:
-    """Reads a layer of a checkpoint. Those of commit a3e76d3 mark the tiled kernel as `staged`."""
-    if staged:
-        fields |= {"split": "keys", "streams": False}
-    return Layer(mask=Mask(**mask) if mask else None, **fields)
+def _layer(mask: StateDict | None, **fields: Any) -> Layer:
+    """Reads a layer of a checkpoint."""
+    return Layer(mask=Mask(**mask) if mask else None, **_released.layer_fields(**fields))
 
 
 def _state(value: Stateful) -> object:

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from seqsync.torch._models.adapter import Adapter
 
 
-class Batch(NamedTuple):
+class CommonBatch(NamedTuple):
     """The inputs of a split call, which are equal on all ranks, and what else is known of them."""
 
     inputs: Inputs
@@ -84,7 +84,7 @@ def _comparable(_path: str, x: Tensor) -> object:
 
 def common_batch(
     adapter: Adapter, family: Family, module: nn.Module, inputs: Inputs
-) -> Batch | None:
+) -> CommonBatch | None:
     """Returns the batch to split, or None if the inputs of a direct call cannot be joined."""
     if adapter.per_rank:
         return _joined_batch(adapter, family, module, inputs)
@@ -93,12 +93,12 @@ def common_batch(
     for name, x in inputs.items():
         if type(x) is Tensor:
             replicated[name] = group.replicate(x)
-    return Batch(replicated, Hints(is_submodule=module not in adapter.roots))
+    return CommonBatch(replicated, Hints(is_submodule=module not in adapter.roots))
 
 
 def _joined_batch(
     adapter: Adapter, family: Family, module: nn.Module, inputs: Inputs
-) -> Batch | None:
+) -> CommonBatch | None:
     group = adapter.context.runtime.group
     is_submodule = module not in adapter.roots
     labels = _labels_to_join(adapter, inputs)
@@ -115,7 +115,7 @@ def _joined_batch(
             return None
         raise
     joined_labels = {name: joined.pop(name) for name in labels}
-    return Batch(joined, Hints(samples, joined_labels or None, is_submodule))
+    return CommonBatch(joined, Hints(samples, joined_labels or None, is_submodule))
 
 
 def _labels_to_join(adapter: Adapter, inputs: Inputs) -> Inputs:

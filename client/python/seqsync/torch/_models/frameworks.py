@@ -67,7 +67,7 @@ def same_batch(context: Context) -> str:
             "give the sampler seqsync.torch.data_parallel_rank(model) and data_parallel_size(model)"
         )
     else:
-        how = "pass it per_rank_batches=True if each rank loads its own samples"
+        how = "remove any DistributedSampler or else pass per_rank_batches=True"
     return (
         f"{who} must pass the same whole batch: call parallelize before drawing data, {how}, "
         f"and {alone}"

@@ -51,8 +51,8 @@ class StepRecord:
     def _begin(self) -> None:
         self._has_ended = False
         self._trains = False
-        self._flops: Counter[bool] = Counter()  # by whether they were split
-        self._flops[False] = self._flops_between
+        self._flops: Counter[str] = Counter()  # "split" and "unsplit"
+        self._flops["unsplit"] = self._flops_between
         self._flops_between = 0
         self._gathers: Counter[tuple[str, str]] = Counter()  # bytes, by operator and source line
         self._called: weakref.WeakSet[nn.Module] = weakref.WeakSet()
@@ -172,14 +172,14 @@ class StepRecord:
             self._begin()
         self._trains |= bool(trained)
         self._unsplit[type(module).__name__, reason] += 1
-        self._flops[False] += flops
+        self._flops["unsplit"] += flops
         self._called.add(module)
         for x in trained:
             x.register_hook(self.end)
 
     def report(self, model: nn.Module, latest: SplitCall | None) -> Report:
         """Traffic and gathers are those of the `latest` split call, with later reads of it."""
-        share = self._flops[True] / max(self._flops.total(), 1)
+        share = self._flops["split"] / max(self._flops.total(), 1)
         if latest is None or not self._split:
             report = Report(share, 0, [])
         else:

@@ -31,7 +31,11 @@ _LEAST_SPLIT_SHARE = 0.5  # of the FLOPs of a training call; less draws a warnin
 
 
 def run(
-    adapter: Adapter, family: Family, module: nn.Module, batch: agreement.Batch, positional: int
+    adapter: Adapter,
+    family: Family,
+    module: nn.Module,
+    batch: agreement.CommonBatch,
+    positional: int,
 ) -> Wrapping:
     """Calls `module` with `batch`, whose first `positional` inputs go by position. Collective."""
     functions.install()
@@ -69,7 +73,11 @@ def _device_of(module: nn.Module, inputs: list[Tensor]) -> torch.device:
 
 
 def _forward(
-    call: SplitCall, family: Family, module: nn.Module, batch: agreement.Batch, positional: int
+    call: SplitCall,
+    family: Family,
+    module: nn.Module,
+    batch: agreement.CommonBatch,
+    positional: int,
 ) -> Wrapping:
     inputs = {name: _wrap_input(call, x) for name, x in batch.inputs.items()}
     args, kwargs = as_arguments(inputs, positional)
@@ -96,7 +104,7 @@ def _loss_of(result: object) -> Tensor | None:
 
 
 def _warn_if_barely_split(adapter: Adapter, call: SplitCall, inputs: list[Tensor]) -> None:
-    split_share = call.flops[True] / max(call.flops.total(), 1)
+    split_share = call.flops["split"] / max(call.flops.total(), 1)
     if split_share >= _LEAST_SPLIT_SHARE or not torch.is_grad_enabled() or call.group.size == 1:
         return
     largest = max((x.shape for x in inputs), key=torch.Size.numel, default=())

@@ -82,7 +82,7 @@ class SplitCall(Call):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self.operator = ""  # the name of the latest one, for messages
-        self.flops: Counter[bool] = Counter()  # by whether they were split
+        self.flops: Counter[str] = Counter()  # "split" and "unsplit"
         self.bytes_moved = 0
         self.gathers: Counter[tuple[str, str]] = Counter()  # bytes, by operator and source line
         self.digest = 0  # of the parameters outside the model that the call has used

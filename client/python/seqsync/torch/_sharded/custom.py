@@ -1,4 +1,12 @@
-"""Rules for operators outside PyTorch, and the public functions on sharded tensors."""
+"""Rules for operators outside PyTorch, and the public functions on sharded tensors.
+
+seqsync cannot see inside a fused kernel, so it gathers the operands unless a pattern says which
+axes the kernel keeps apart:
+
+    register_rule(FusedNorm, "...*, * -> ...*")  # it mixes only the last axis
+
+The terms of such a pattern become the labels of rules/labels.py.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +26,7 @@ from seqsync.torch._sharded.call import agreed
 from seqsync.torch._sharded.dispatch import dispatch
 from seqsync.torch._sharded.entry import entered
 from seqsync.torch._sharded.operators import BY_TARGET, Op, Rule, tensors_in
+from seqsync.torch._sharded.placement import REPLICATED
 from seqsync.torch._sharded.rules.gradients import source_of
 from seqsync.torch._sharded.rules.labels import (
     Labels,
@@ -89,7 +98,7 @@ def whole(x: Tensor) -> Tensor:
         x = cast(Sharded, filled(x))
     result: Tensor = full_tensor(x)
     if x.cached_layouts:  # the script may change the result, so it must not stay cached
-        x.cached_layouts.pop(((), None), None)
+        x.cached_layouts.pop(REPLICATED, None)
     return result
 
 

@@ -13,7 +13,9 @@ Take `F.linear(x, weight)`, where `x` is split along its tokens:
 5. The result gets the strides and the views that it has in one process (results.py).
 
 An operator that works in place takes writes.py for the last two steps. A query such as
-`x.is_contiguous()` is answered from the table `QUERIES`, before any operand is prepared.
+`x.is_contiguous()` is answered from the table `QUERIES`, before any operand is prepared. Logits
+that are still deferred get the operator before its rule does (head.py). If the script has wrapped
+`F.linear` itself, step 2 uses the original (unpatched.py).
 """
 
 from __future__ import annotations
@@ -25,6 +27,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from seqsync import _patches
 from seqsync.errors import warn
 from seqsync.torch import _compat
 from seqsync.torch._sharded import after, bypass, foreign, results, unpatched, views
@@ -79,9 +82,10 @@ class _Entry(NamedTuple):
 def on_function(func: Function, args: Sequence[object], kwargs: Kwargs) -> Any:
     """Finds the rule of `func`, and returns the result of the call."""
     entry = _look_up(func)
-    if entry.may_be_patch:
-        func = unpatched.original_of(func)
-        entry = _look_up(func)
+    replaced = unpatched.replaced_by(func) if entry.may_be_patch else None
+    if replaced:
+        with _patches.original_function(*replaced):
+            return on_function(replaced.original, args, kwargs)
     rule = entry.rule
     if BY_TARGET:  # users may add to it at any time, so it is not cached
         rule = BY_TARGET.get(func, rule)

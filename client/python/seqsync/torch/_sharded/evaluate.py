@@ -29,7 +29,7 @@ def evaluate(op: Op, rule: Rule | None, operands: list[Tensor]) -> tuple[Any, li
         result, whole_operands = run_whole(op, operands)
     if op.flops and op.call.in_forward:
         was_split = whole_operands is None
-        op.call.flops[was_split] += op.flops
+        op.call.flops["split" if was_split else "unsplit"] += op.flops
     return result, whole_operands
 
 

@@ -24,7 +24,7 @@ from seqsync.torch import _compat
 from seqsync.torch._sharded import geometry, head_blocks
 from seqsync.torch._sharded.head_blocks import Autocast, Transform
 from seqsync.torch._sharded.operators import Op
-from seqsync.torch._sharded.placement import Axes, Placement
+from seqsync.torch._sharded.placement import REPLICATED, Axes, Placement
 from seqsync.torch._sharded.rules.indexing import normalize_index
 from seqsync.torch._sharded.tensor import (
     Sharded,
@@ -178,7 +178,7 @@ def _on_shards(function: Transform, source: Sharded, target: Tensor) -> Use:
     """
     call = source.call
     before = source.axes, source.placement
-    after = (target.axes, target.placement) if is_split(target) else ((), None)
+    after = (target.axes, target.placement) if is_split(target) else REPLICATED
 
     def use(local: Tensor) -> Tensor:
         result: Tensor = to_local(function(from_local(call, local, *before)), *after)

@@ -13,6 +13,7 @@ from seqsync.torch._sharded import dispatch
 from seqsync.torch._sharded.activations import WHOLE, Cause, Measurement, Value, measuring
 from seqsync.torch._sharded.call import source_line
 from seqsync.torch._sharded.operators import tensors_in
+from seqsync.torch._sharded.placement import REPLICATED
 from seqsync.torch._sharded.tensor import Sharded, is_split, scale_of
 
 T = TypeVar("T")
@@ -71,7 +72,7 @@ def _end_operator(
 ) -> None:
     """Records whether an operator ran on shards. `values` are the memory of its `operands`."""
     split_operands = list(filter(is_split, operands))
-    ungathered = [x for x in split_operands if ((), None) not in (x.cached_layouts or ())]
+    ungathered = [x for x in split_operands if REPLICATED not in (x.cached_layouts or ())]
     split = next(filter(is_split, (*results, *ungathered)), None)
     if split is not None:
         cause = Cause(f"{name} at {source_line()}", _CHECKPOINT_REMEDY)

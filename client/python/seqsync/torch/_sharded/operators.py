@@ -1,6 +1,6 @@
 """An intercepted call of an operator, and the tables of rules.
 
-A rule is a function in rules/ that computes an operator on this rank's shard. A simple one is:
+A rule is a function in rules/ that computes an operator on this rank's shard. A scan could have:
 
     @rule("cumsum cumprod")
     def _scan(op: Op) -> Tensor:
@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar
 
 from torch import Tensor
 
@@ -28,6 +28,7 @@ from seqsync.torch._sharded.tensor import full_tensor
 Function = Callable[..., Any]
 Kwargs = dict[str, Any]
 Handler = Callable[["Op"], Any]  # returns the result, or `NotImplemented`
+Kind = Literal["pointwise", "view", "copy", "own"]  # see `Rule`
 H = TypeVar("H", bound=Handler)
 
 _NUMPY_NAMES = {"dim": "axis", "keepdim": "keepdims"}
@@ -87,7 +88,7 @@ class Rule(NamedTuple):
     """
 
     apply: Handler
-    kind: str
+    kind: Kind
 
 
 BY_NAME: dict[str, Rule] = {}  # PyTorch's own operators
@@ -95,10 +96,12 @@ QUERIES: dict[str, Handler] = {}  # tried first; they move no values unasked
 BY_TARGET: dict[object, Rule] = {}  # other operators, or the qualified names of autograd functions
 
 
-def rule(names: str, kind: str = "copy") -> Callable[[H], H]:
+def rule(names: str, kind: Kind = "copy") -> Callable[[H], H]:
     """Registers a function as the rule of the operators in `names`, which spaces separate."""
 
     def register(apply: H) -> H:
+        taken = BY_NAME.keys() & names.split()
+        assert not taken, f"these operators have a rule already: {taken}"
         BY_NAME.update(dict.fromkeys(names.split(), Rule(apply, kind)))
         return apply
 

@@ -96,7 +96,8 @@ class Split(NamedTuple):
     placement: Placement
 
 
-# A `Split`, or `((), None)` for a tensor that is whole on every rank.
+REPLICATED = (), None  # the axes and the placement of a tensor that is whole on every rank
+# A `Split`, or `REPLICATED`.
 SplitOrWhole = tuple[Axes, Placement | None]
 
 

@@ -19,6 +19,7 @@ from seqsync.errors import Error
 from seqsync.torch import _compat
 from seqsync.torch._sharded import moves, views
 from seqsync.torch._sharded.call import SplitCall, running
+from seqsync.torch._sharded.placement import REPLICATED
 from seqsync.torch._sharded.tensor import (
     Origin,
     Sharded,
@@ -119,14 +120,14 @@ class Shard:
             return
         source = split_of(root)
         values = self._take_values()
-        whole = moves.convert(root.call, root.local, root.shape, source, ((), None), values=values)
+        whole = moves.convert(root.call, root.local, root.shape, source, REPLICATED, values=values)
         if whole.grad_fn:
             whole.grad_fn.register_prehook(functools.partial(_check_common, root.call, self.name))
         if running.script_hook:  # the model goes on with its shards, so only the hook gets a copy
             running.script_hook.add_copy(family, whole)
             self._is_fetched = False
         else:
-            root.cached_layouts = {((), None): whole}
+            root.cached_layouts = {REPLICATED: whole}
             views.make_whole(root)
 
     def make_whole_lazily(self) -> None:

@@ -10,14 +10,30 @@ wrapper. That is running already. Calling it again would apply it twice.
 from __future__ import annotations
 
 import functools
-import sys
-from types import CodeType, FrameType, FunctionType
-from typing import cast
+import inspect
+from collections.abc import Iterator
+from types import FunctionType
+from typing import NamedTuple
 
+import torch
 from torch import Tensor
-from torch.overrides import handle_torch_function
 
+from seqsync.errors import UnsupportedError
 from seqsync.torch._sharded.operators import Function
+
+# The namespaces whose functions look up their own names, as they were when seqsync was imported.
+_AT_IMPORT: dict[object, dict[str, Function]] = {
+    torch.nn.functional: dict(vars(torch.nn.functional)),
+    torch.functional: dict(vars(torch.functional)),
+    Tensor: {**vars(Tensor.__base__), **vars(Tensor)},
+}
+_MAX_WRAPPERS = 4  # around one function
+
+
+class Replaced(NamedTuple):
+    namespace: object
+    name: str
+    original: Function
 
 
 def may_be_patch(func: object) -> bool:
@@ -29,33 +45,42 @@ def may_be_patch(func: object) -> bool:
     return home != "builtins" and not _is_torch(home)
 
 
-def original_of(func: Function) -> Function:
-    """Returns the function that has passed `func` to `__torch_function__`."""
-    caller = _python_caller()
-    if caller is None:  # a method in C++, which only the base class of `Tensor` still has
-        for name, value in vars(Tensor).items():
-            if value is func:
-                return cast(Function, getattr(Tensor.__base__, name, func))
-        return func
-    module = caller.f_globals.get("__name__", "")
-    return _function_of(caller.f_code, module) if _is_torch(module) else func
-
-
-def _python_caller() -> FrameType | None:
-    """Returns the frame that has called `handle_torch_function`, if the operator came that way."""
-    frame: FrameType | None = sys._getframe()
-    while frame and frame.f_code.co_name != "__torch_function__":
-        frame = frame.f_back
-    handler = frame.f_back if frame else None
-    if handler and handler.f_code is handle_torch_function.__code__:
-        return handler.f_back
+def replaced_by(func: Function) -> Replaced | None:
+    """Returns the function of PyTorch whose place `func` has taken, if there is one."""
+    for namespace, functions in _AT_IMPORT.items():
+        for name, value in vars(namespace).items():
+            if value is func and name in functions:
+                return Replaced(namespace, name, _unwrapped(functions[name], name))
     return None
 
 
-@functools.lru_cache(256)
-def _function_of(code: CodeType, module: str) -> Function:
-    """Rebuilds the function, since the script may have replaced it before seqsync was imported."""
-    return FunctionType(code, vars(sys.modules[module]))
+def _unwrapped(function: Function, name: str) -> Function:
+    """Looks inside `function` if the script has patched it even before it imported seqsync."""
+    if not may_be_patch(function):
+        return function
+    wrappers = [function]
+    for _ in range(_MAX_WRAPPERS):
+        called = [inner for wrapper in wrappers for inner in _callables_in(wrapper)]
+        for inner in called:
+            if not may_be_patch(inner) and getattr(inner, "__name__", None) == name:
+                return inner
+        wrappers = list(filter(may_be_patch, called))
+    raise UnsupportedError(
+        f"the script has replaced PyTorch's {name}, and seqsync cannot find the original; import "
+        "seqsync.torch before replacing it"
+    )
+
+
+def _callables_in(wrapper: Function) -> Iterator[Function]:
+    values = list(getattr(wrapper, "__dict__", {}).values())
+    if isinstance(wrapper, functools.partial):
+        values += [wrapper.func, *wrapper.args, *wrapper.keywords.values()]
+    elif isinstance(wrapper, FunctionType):
+        variables = inspect.getclosurevars(wrapper)
+        values += [*variables.nonlocals.values(), *variables.globals.values()]
+        values += wrapper.__defaults__ or ()
+        values += (wrapper.__kwdefaults__ or {}).values()
+    return filter(callable, values)
 
 
 def _is_torch(module: object) -> bool:

@@ -114,7 +114,7 @@ def _on_parts(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) 
         show_whole_shapes(Op(type(module).__name__, module, args, kwargs, call), error)
         raise
     if call.in_forward:
-        call.flops[True] += _flops(module, x, routing)
+        call.flops["split"] += _flops(module, x, routing)
     if adds_token:
         result = result[:0]
     return from_local(call, result, x.axes, x.placement)

@@ -317,7 +317,7 @@ def _attend_shards(
     local = route.layout.move(out, target).unflatten(0, local_shape)
 
     if call.in_forward:
-        call.flops[True] += 2 * heads * route.pairs * (head_dim + value_dim)
+        call.flops["split"] += 2 * heads * route.pairs * (head_dim + value_dim)
         bytes_per_token = sum(rows[:1].nbytes for rows in planned_rows)
         call.bytes_moved += source.received(route.layout) * bytes_per_token
         call.bytes_moved += route.layout.received(target) * out[:1].nbytes

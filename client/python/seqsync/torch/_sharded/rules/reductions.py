@@ -136,7 +136,7 @@ def total(call: SplitCall, shard: Tensor, dims: list[int], keepdim: bool = False
     """Returns the sum over `dims` and the ranks, in float32 or wider. Collective."""
     is_low_precision = shard.is_floating_point() and shard.itemsize < 4
     dtype = torch.float32 if is_low_precision else None
-    return moves.add_up(call, shard.sum(dims, keepdim, dtype=dtype))
+    return moves.add_up(call, torch.sum(shard, dims, keepdim, dtype=dtype))
 
 
 def _split_for_reduction(call: SplitCall, x: SplitTensor, mixed: Sequence[int]) -> SplitTensor:
