@@ -101,6 +101,10 @@ def lone_uses():
         (grad,) = torch.autograd.grad(outputs.loss, outputs.logits, retain_graph=True)
         return outputs.loss, grad.amax(1) if rank() == 0 else None
 
+    def only_detached(outputs):
+        detached = outputs.logits.sin().detach()
+        return outputs.loss, detached.amax(1) if rank() == 0 else None
+
     def gathered_alone(outputs):
         return outputs.loss, seqsync.torch.whole(outputs.logits) if rank() == 0 else None
 
@@ -117,6 +121,7 @@ def lone_uses():
         in_place,
         other_samples,
         other_tokens,
+        only_detached,
         like_the_loss,
         other_keyword,
         from_autograd,
@@ -362,7 +367,8 @@ def elastic_body():
         outputs.loss.backward()
         if step == 1 and rank() == 1:
             assert_close(outputs.logits.amax(-1), expected.amax(-1))
-        return outputs.logits[:, 1:], outputs.logits.softmax(-1) if step == 2 else None
+        logits = outputs.logits if step else outputs.logits.detach()
+        return logits[:, 1:], outputs.logits.softmax(-1) if step == 2 else None
 
     for step, (logits, probs) in seqsync.torch.Elastic(model).steps(3, function):
         if rank() == step % world_size():

@@ -128,13 +128,15 @@ class Shard:
             self._is_fetched = False
         else:
             root.cached_layouts = {REPLICATED: whole}
+            # If only detached views are left, `root` is their base, which is in no family.
+            root.family = family
             views.make_whole(root)
 
     def make_whole_lazily(self) -> None:
         """Follows `fetch`, if no gradient is needed. Unread logits are never computed."""
         family = self._family()
         values = functools.cache(self._take_values)
-        for x in views.members(family.root) if family else ():
+        for x in views.members_of(family) if family else ():
             if is_split(x) and not x.is_stale:
                 x.origin = Origin(views.detached(x))  # for `local_part`
             adopt(x, local_template(x).detach())

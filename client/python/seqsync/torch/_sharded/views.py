@@ -145,10 +145,12 @@ def _forget_family(x: Sharded) -> None:
 
 def members(x: Sharded) -> list[Sharded]:
     """Returns the root of `x`, followed by its live views."""
-    if x.family is None:
-        return [x]
-    views = (ref() for ref in x.family.views)
-    return [x.family.root, *(view for view in views if view is not None)]
+    return members_of(x.family) if x.family else [x]
+
+
+def members_of(family: ViewFamily) -> list[Sharded]:
+    views = (ref() for ref in family.views)
+    return [family.root, *(view for view in views if view is not None)]
 
 
 def can_write_shards(x: Tensor, adds_history: bool) -> bool:
