@@ -55,6 +55,7 @@ def test_shell(marker, code, tmp_path):
     run(tmp_path, "bash", "-e", "-x", "-o", "pipefail", "-c", code)
 
 
+@pytest.mark.thorough
 @pytest.mark.slow
 def test_python(tmp_path):
     samples = {tmp_path / place: code for place, _, code in blocks("python", "run")}

@@ -430,6 +430,7 @@ def test_timeouts_reach_the_daemon(server):
     assert codes == [0, 0], output
 
 
+@pytest.mark.thorough
 def test_group_beside_another_backend(server):
     codes, output = server.run("beside_gloo", [0, 0])
     assert codes == [0, 0], output

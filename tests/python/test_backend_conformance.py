@@ -7,6 +7,7 @@ import pytest
 from versions import has, needs
 
 
+@pytest.mark.thorough
 @needs("torch", "2.7", 'the backend "seqsync"')
 @pytest.mark.slow
 def test_conformance(capsys):

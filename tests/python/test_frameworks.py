@@ -223,6 +223,7 @@ def zero(folder):
         engine(seqsync.torch.parallelize(tiny()), 3)(**batch)
 
 
+@pytest.mark.thorough
 def test_zero_2_averages_and_zero_3_is_refused(launched):
     launched(zero, "deepspeed")
 
@@ -246,6 +247,7 @@ LIGHTNING = """
 """
 
 
+@pytest.mark.thorough
 def test_lightning_starting_its_own_processes_is_an_error_of_the_launch():
     place = Place()
     try:

@@ -38,6 +38,7 @@ def summaries(ranks, tmp_path, name, *arguments):
     return results
 
 
+@pytest.mark.thorough
 @pytest.mark.slow
 def test_video_trains_on_a_table_of_videos_and_generates_them(ranks, tmp_path):
     torch.manual_seed(0)
@@ -53,6 +54,7 @@ def test_video_trains_on_a_table_of_videos_and_generates_them(ranks, tmp_path):
     assert (tmp_path / "3" / "video-2.png").read_bytes().startswith(b"\x89PNG")
 
 
+@pytest.mark.thorough
 @pytest.mark.slow
 def test_speech_trains_on_recorded_words_and_speaks(ranks, tmp_path, capsys, monkeypatch):
     fetched = subprocess.run([TOP / "deploy" / "fetch-speech"], check=True, stdout=subprocess.PIPE)

@@ -175,6 +175,7 @@ def with_trainer(folder, added):
     }
 
 
+@pytest.mark.thorough
 def test_trainer(launch):
     compare(launch, with_trainer)
 
@@ -248,6 +249,7 @@ def with_trl(folder, added):
     return {name: trained(make(), added) for name, make in cases.items()}
 
 
+@pytest.mark.thorough
 def test_sft_and_dpo(launch):
     for kind in ("sft", "dpo"):
         importlib.import_module(f"trl.trainer.{kind}_trainer")
@@ -273,6 +275,7 @@ def with_grpo(folder, added):
     return {"GRPO": trained(trainer, seeded)}
 
 
+@pytest.mark.thorough
 def test_grpo(launch):
     importlib.import_module("trl.trainer.grpo_trainer")
     compare(launch, with_grpo)
@@ -311,6 +314,7 @@ def saved_activations(folder, added):
     return {name: max(each[name] for each in every) for name in sizes}
 
 
+@pytest.mark.thorough
 @needs("transformers", "5.0", "a padding mask under saved_tensors_hooks")
 def test_a_rank_of_4_saves_a_quarter_of_the_activations(launch):
     for kind in ("sft", "dpo"):
@@ -518,7 +522,9 @@ TWO = *TORCHRUN, "--standalone", "--nproc-per-node", 2
 
 
 @pytest.mark.parametrize(
-    "groups, launcher", [(1, TWO), (2, [sys.executable])], ids=["torchrun", "own"]
+    "groups, launcher",
+    [pytest.param(1, TWO, marks=pytest.mark.thorough), (2, [sys.executable])],
+    ids=["torchrun", "own"],
 )
 def test_lightning(launch, groups, launcher):
     importlib.import_module("lightning")
@@ -541,6 +547,7 @@ def test_seqsync_verify_leaves_the_training_of_frameworks_alone(launch, monkeypa
     assert "those of the unsplit model" in capfd.readouterr().err
 
 
+@pytest.mark.thorough
 def test_the_sft_example_has_the_losses_of_one_process(launch, tmp_path):
     script = (Path(__file__).parents[2] / "client/python/examples/sft.py").read_text()
     tokenizer = transformers.AutoTokenizer.from_pretrained("HuggingFaceTB/SmolLM2-135M-Instruct")

@@ -243,6 +243,7 @@ def test_hosts_without_a_known_address_say_so(place, hosts):
         assert "set SEQSYNC_ADDRESS" in finish(process, 1)[1]
 
 
+@pytest.mark.thorough
 @pytest.mark.slow
 def test_slurm_variables_and_master_addr_are_enough(place, hosts):
     script = place.script("""
@@ -259,6 +260,7 @@ def test_slurm_variables_and_master_addr_are_enough(place, hosts):
     assert [finish(process)[0] for process in ranks] == ["2\n", "2\n"]
 
 
+@pytest.mark.thorough
 @pytest.mark.oldest
 @pytest.mark.slow
 def test_ranks_and_store_come_from_an_initialized_process_group(place):
@@ -283,6 +285,7 @@ def test_pods_of_an_indexed_job_are_ranks(place):
     assert [finish(process)[0] for process in place.ranks(script, [0, 1])] == ["0 2\n", "1 2\n"]
 
 
+@pytest.mark.thorough
 @pytest.mark.slow
 def test_torchrun_on_two_hosts_restarts_after_sigkill(place, hosts):
     script = place.script("""

@@ -45,6 +45,8 @@ def train(folder):
         trainer.train()
 
 
-@pytest.mark.parametrize("groups", [1, pytest.param(2, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "groups", [pytest.param(1, marks=pytest.mark.thorough), pytest.param(2, marks=pytest.mark.slow)]
+)
 def test_a_wrong_loss_scale_is_refused(ranks, tmp_path, groups):
     ranks(train, tmp_path, workers=2 * groups)

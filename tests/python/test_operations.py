@@ -16,7 +16,7 @@ from launch_support import DEADLINE, SEQCTL, Place, finish, ip, line, network, u
 
 from seqsync._library import NATIVE
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.thorough]
 
 TOP = Path(__file__).parents[2]
 SEQSYNCD = NATIVE / "bin" / "seqsyncd"

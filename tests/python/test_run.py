@@ -67,6 +67,7 @@ def kill_host(place, host):
     shutil.rmtree(conf.parent)
 
 
+@pytest.mark.thorough
 @pytest.mark.slow
 def test_only_the_process_that_died_is_restarted(place):
     script = place.script(WORKER)
@@ -99,6 +100,7 @@ def present(place):
     return sum(job["present_ranks"] for job in jobs.get("jobs", []) if job["state"] == "running")
 
 
+@pytest.mark.thorough
 @pytest.mark.slow
 def test_the_example_survives_the_death_and_return_of_a_node(place):
     """The job needs all its ranks, and both runs plan for one link speed, so the bits stay."""

@@ -216,7 +216,13 @@ DIFFERENT_JOBS = """
 """
 
 
-@pytest.mark.parametrize("launcher", ["seqctl", pytest.param("torchrun", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "launcher",
+    [
+        pytest.param("seqctl", marks=pytest.mark.thorough),
+        pytest.param("torchrun", marks=pytest.mark.slow),
+    ],
+)
 def test_launchers_have_a_store_and_nothing_is_left(place, launcher):
     if launcher == "seqctl":
         run = place.seqctl(DIFFERENT_JOBS, 2, 2)

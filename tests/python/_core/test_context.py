@@ -87,7 +87,7 @@ def attention_with_every_mask(split):
     [
         (1, 1, "auto", 0),
         pytest.param(2, 3, "heads", 0, marks=pytest.mark.oldest),
-        (3, 5, "queries", 0),
+        pytest.param(3, 5, "queries", 0, marks=pytest.mark.thorough),
         (2, 3, "auto", 1),
     ],
 )

@@ -77,7 +77,14 @@ def own_loop(cp_size):
 
 
 @pytest.mark.oldest
-@pytest.mark.parametrize("nodes, cp_size", [(1, 1), (3, 2), (1, 4)])
+@pytest.mark.parametrize(
+    "nodes, cp_size",
+    [
+        pytest.param(1, 1, marks=pytest.mark.thorough),
+        pytest.param(3, 2, marks=pytest.mark.thorough),
+        (1, 4),
+    ],
+)
 def test_groups_get_the_mean_gradient_of_their_batches(ranks, nodes, cp_size):
     ranks(own_loop, cp_size, nodes=nodes, workers=4)
 
@@ -159,6 +166,7 @@ def other_owners(folder):
             assert_close(p.grad.full_tensor(), q.grad)
 
 
+@pytest.mark.thorough
 @needs("torch", "2.7", "FSDP2 on CPUs")
 def test_groups_in_ddp_fsdp2_and_hsdp(ranks, tmp_path):
     ranks(other_owners, tmp_path, workers=4)
@@ -198,6 +206,7 @@ def mistakes():
     assert rank() == 3 or "rank 3: ValueError" in str(caught.value)
 
 
+@pytest.mark.thorough
 def test_mistakes_are_named_by_the_ranks_of_the_whole_run(ranks):
     ranks(mistakes, workers=4)
 
@@ -240,5 +249,6 @@ def many_jobs():
     return sum(job["state"] == "running" for job in json.loads(seqctl("--json", "jobs"))["jobs"])
 
 
+@pytest.mark.thorough
 def test_a_user_may_have_the_jobs_of_128_groups(ranks):
     assert ranks(many_jobs, nodes=2, workers=2) == [387, 387]

@@ -175,6 +175,7 @@ def explicit(paths):
         model.context.close()
 
 
+@pytest.mark.thorough
 @pytest.mark.slow
 def test_explicit_steps_in_any_order(ranks):
     ranks(explicit, ["keys", "heads", "queries", "staged"], nodes=2, workers=3)
@@ -297,6 +298,7 @@ def parallelized():
     assert_close(*grads[-2:])
 
 
+@pytest.mark.thorough
 @pytest.mark.oldest
 @pytest.mark.slow
 def test_model_calls_in_any_order(ranks):
@@ -379,6 +381,7 @@ def memory():
     return sizes
 
 
+@pytest.mark.thorough
 @pytest.mark.oldest
 def test_keys_are_freed_and_nothing_leaks(ranks):
     print("shared bytes with 4 and 32 layers:", ranks(memory, nodes=2, workers=2)[0])

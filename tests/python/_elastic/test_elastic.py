@@ -190,7 +190,7 @@ def train(pipe, kind, min_ranks, faults=None, fresh=False, checkpoint=None):
     return losses, sizes, digest.hexdigest()
 
 
-@pytest.mark.parametrize("kind", ["gpt2", "bfloat16"])
+@pytest.mark.parametrize("kind", [pytest.param("gpt2", marks=pytest.mark.thorough), "bfloat16"])
 @pytest.mark.slow
 def test_a_fixed_layout_keeps_all_bits(workers, kind):
     (losses, _, digest), *_ = workers.run(train, kind, 3)
@@ -206,7 +206,7 @@ def test_a_fixed_layout_keeps_all_bits(workers, kind):
     assert min(results[0][0]) == 2
 
 
-@pytest.mark.parametrize("kind", ["llama", "float32"])
+@pytest.mark.parametrize("kind", [pytest.param("llama", marks=pytest.mark.thorough), "float32"])
 @pytest.mark.slow
 def test_shrinking_and_growing_keeps_the_losses(workers, kind):
     (losses, _, _), *_ = workers.run(train, kind, 2)
@@ -222,6 +222,7 @@ def test_shrinking_and_growing_keeps_the_losses(workers, kind):
     assert len({result[2] for result in results}) == 1
 
 
+@pytest.mark.thorough
 @pytest.mark.oldest
 def test_the_checkpoint_applies_if_the_last_state_is_lost(workers, tmp_path):
     workers.size, checkpoint = 2, tmp_path / "state.pt"
@@ -269,6 +270,7 @@ def epochs(pipe, die_at, final):
     return losses, group["lr"], [p.tolist() for p in model.parameters()]
 
 
+@pytest.mark.thorough
 @pytest.mark.slow
 def test_a_replacement_catches_up_across_loops(workers, tmp_path):
     final = tmp_path / "final"

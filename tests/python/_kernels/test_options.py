@@ -109,7 +109,9 @@ def options_on_every_path():
         context.close()
 
 
-@pytest.mark.parametrize("nodes, workers", [(1, 1), pytest.param(2, 3, marks=pytest.mark.oldest)])
+@pytest.mark.parametrize(
+    "nodes, workers", [(1, 1), pytest.param(2, 3, marks=[pytest.mark.oldest, pytest.mark.thorough])]
+)
 def test_options_on_every_path(ranks, nodes, workers):
     ranks(options_on_every_path, nodes=nodes, workers=workers)
 
@@ -160,7 +162,9 @@ def error_ratios(tokens=512):
     return ratios
 
 
-@pytest.mark.parametrize("nodes, workers", [(1, 1), (2, 3), (3, 8)])
+@pytest.mark.parametrize(
+    "nodes, workers", [(1, 1), (2, 3), pytest.param(3, 8, marks=pytest.mark.thorough)]
+)
 @pytest.mark.slow
 def test_16_bit_error_is_near_that_of_pytorch(ranks, nodes, workers):
     ratios = ranks(error_ratios, nodes=nodes, workers=workers)[0]

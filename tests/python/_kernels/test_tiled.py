@@ -44,6 +44,7 @@ def all_cases():
     return check.check(torch.device("cpu"))
 
 
+@pytest.mark.thorough
 @pytest.mark.oldest
 @pytest.mark.slow
 def test_every_mask_and_dtype_equals_one_process(ranks):
@@ -70,6 +71,7 @@ def beyond_the_memory():
         return error.code
 
 
+@pytest.mark.thorough
 def test_keys_are_streamed_only_to_a_kernel_that_can_take_them(ranks, monkeypatch):
     monkeypatch.setenv("SEQSYNC_ARENA_LIMIT", "80M")  # streamed K/V need 48M, all K/V 128M
     for env in {}, {"SEQSYNC_KERNELS": "torch"}:

@@ -152,6 +152,7 @@ def compiled():
             assert explain(model).split_share == 1
 
 
+@pytest.mark.thorough
 @pytest.mark.oldest
 @pytest.mark.slow
 def test_torch_compile(ranks):

@@ -148,7 +148,7 @@ def training(build):
     "build, nodes, workers",
     [
         pytest.param(wan, 2, 3, marks=pytest.mark.oldest),
-        pytest.param(flux, 3, 4, marks=pytest.mark.oldest),
+        pytest.param(flux, 3, 4, marks=[pytest.mark.oldest, pytest.mark.thorough]),
         pytest.param(ltx, 1, 2, marks=pytest.mark.oldest),
     ],
 )
@@ -268,6 +268,7 @@ def attention_dropout():
     return results[0].tolist()
 
 
+@pytest.mark.thorough
 @needs("diffusers", "0.36", "a processor of one's own")
 @pytest.mark.slow
 def test_attention_dropout_is_the_same_on_any_ranks(ranks):

@@ -283,6 +283,7 @@ def lone_backbone(folder):
     dist.barrier()
 
 
+@pytest.mark.thorough
 @pytest.mark.slow
 def test_a_lone_training_call_raises_while_the_others_wait_in_gloo(ranks, tmp_path):
     ranks(lone_backbone, tmp_path)

@@ -197,6 +197,7 @@ def uses(padded):
         model.zero_grad(), reference.zero_grad()
 
 
+@pytest.mark.thorough
 @pytest.mark.oldest
 @pytest.mark.parametrize("padded", [False, True])
 def test_uses_of_logits_and_hidden_states_stay_sharded(ranks, padded):
@@ -223,6 +224,7 @@ def other_heads():
         assert_same_gradients(model, reference)
 
 
+@pytest.mark.thorough
 def test_heads_with_soft_capping_a_bias_or_tied_weights(ranks):
     ranks(other_heads)
 

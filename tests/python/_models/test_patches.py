@@ -78,6 +78,7 @@ def alibi():
     before_and_after("mpt", patching(mpt, "build_mpt_alibi_tensor", 0))
 
 
+@pytest.mark.thorough
 def test_patched_attention_and_bias_of_bloom_and_mpt(ranks):
     ranks(alibi)
 

@@ -296,6 +296,7 @@ def replicas():
     assert caught.value.code == "PARAMETER_MISMATCH"
 
 
+@pytest.mark.thorough
 def test_replicas_that_differ_are_named_within_three_steps(ranks):
     ranks(replicas, nodes=2, workers=3)
 
@@ -346,6 +347,7 @@ def resume():
     assert torch.get_rng_state().equal(state)  # as in one process without dropout
 
 
+@pytest.mark.thorough
 def test_a_resumed_run_draws_the_same_masks(ranks):
     ranks(resume)
 
@@ -378,5 +380,6 @@ def attention_options():
         assert_close(model(ids).logits, reference(ids, use_cache=False).logits)
 
 
+@pytest.mark.thorough
 def test_attention_options_and_sparse_attention_give_the_numbers_of_one_process(ranks):
     ranks(attention_options)

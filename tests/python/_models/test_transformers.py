@@ -41,12 +41,18 @@ def decoders(kinds):
 
 
 @pytest.mark.parametrize(
-    "nodes, workers", [(1, 1), pytest.param(1, 2, marks=pytest.mark.oldest), (3, 5)]
+    "nodes, workers",
+    [
+        (1, 1),
+        pytest.param(1, 2, marks=pytest.mark.oldest),
+        pytest.param(3, 5, marks=pytest.mark.thorough),
+    ],
 )
 def test_llama(ranks, nodes, workers):
     ranks(decoders, ["llama"], nodes=nodes, workers=workers)
 
 
+@pytest.mark.thorough
 @pytest.mark.oldest
 def test_other_decoders(ranks):
     ranks(decoders, [kind for kind in DECODERS if kind != "llama"], nodes=2, workers=3)
@@ -87,6 +93,7 @@ def attention_options():
         compare(model, reference, batch)
 
 
+@pytest.mark.thorough
 @pytest.mark.oldest
 @pytest.mark.slow
 def test_softcap_sinks_value_dimension_and_alibi(ranks):
@@ -125,6 +132,7 @@ def attention_dropout():
     return [x.tolist() for x in results]
 
 
+@pytest.mark.thorough
 @pytest.mark.slow
 def test_attention_dropout_is_the_same_on_any_ranks(ranks):
     one, three = ranks(attention_dropout, workers=1), ranks(attention_dropout, nodes=2, workers=3)
@@ -180,6 +188,7 @@ def compare_pretrained(ranks, reference, both_passes):
     print(f"relative gradient error: {ranks(split, nodes=2, workers=2)[0]}, bound {bound}")
 
 
+@pytest.mark.thorough
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["distilbert/distilgpt2", "HuggingFaceTB/SmolLM2-135M-Instruct"])
 def test_pretrained(ranks, name):
@@ -196,6 +205,7 @@ def test_pretrained(ranks, name):
     compare_pretrained(ranks, model, both_passes)
 
 
+@pytest.mark.thorough
 @pytest.mark.slow
 def test_whisper(ranks):
     model = AutoModel.from_pretrained(download("openai/whisper-tiny")).encoder
@@ -240,6 +250,7 @@ def training_loop():
     return [p.tolist() for p in model.parameters()]
 
 
+@pytest.mark.thorough
 def test_training_loop_keeps_equal_bits_on_all_ranks(ranks):
     first, *others = ranks(training_loop, nodes=2, workers=3)
     assert others == [first, first]
@@ -299,6 +310,7 @@ def outputs_and_inputs():
         model(**text(1, 20, right=(5,))).logits.sum().backward()
 
 
+@pytest.mark.thorough
 @pytest.mark.oldest
 def test_outputs_are_whole_and_inputs_get_whole_gradients(ranks):
     ranks(outputs_and_inputs, nodes=2, workers=3)
@@ -469,6 +481,7 @@ def compiled():
     assert_same_gradients(model, reference)
 
 
+@pytest.mark.thorough
 @pytest.mark.oldest
 @pytest.mark.slow
 def test_torch_compile(ranks):
@@ -503,6 +516,7 @@ def fsdp():
             optimizer.zero_grad()
 
 
+@pytest.mark.thorough
 @needs("torch", "2.7", 'the backend "seqsync"')
 @pytest.mark.slow
 def test_fsdp2_shards_the_parameters(ranks):

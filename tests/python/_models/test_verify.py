@@ -155,6 +155,7 @@ def own_batches():
         verify(model, step)
 
 
+@pytest.mark.thorough
 def test_groups_and_batches_for_each_rank(ranks):
     ranks(own_batches, workers=4)
 

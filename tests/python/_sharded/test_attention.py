@@ -49,7 +49,7 @@ def other_masks():
 
 def test_masks_are_recognized():
     for mask, expected in planned_masks():
-        found = masks.sequences(masks.of_tensor(mask, TOKENS), torch.ones(2, TOKENS).bool())
+        found = masks.sequences(masks.keys_of_tensor(mask, TOKENS), torch.ones(2, TOKENS).bool())
         assert found.masks == expected if expected else any(each.areas for each in found.masks)
 
 
@@ -83,6 +83,9 @@ def all_masks():
         assert not compare(model, None, axes, queries=31, is_causal=causal)
 
 
-@pytest.mark.parametrize("workers", [pytest.param(2, marks=pytest.mark.oldest), 5])
+@pytest.mark.parametrize(
+    "workers",
+    [pytest.param(2, marks=pytest.mark.oldest), pytest.param(5, marks=pytest.mark.thorough)],
+)
 def test_attention_with_every_mask(ranks, workers):
     ranks(all_masks, workers=workers)

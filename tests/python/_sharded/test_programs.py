@@ -182,6 +182,7 @@ def programs(seeds):
     assert sum(lengths) > len(seeds) * STEPS / 2
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("workers", [pytest.param(2, marks=pytest.mark.oldest), 3])
 def test_random_programs(ranks, workers):
     ranks(programs, range(workers * PROGRAMS, (workers + 1) * PROGRAMS), workers=workers)

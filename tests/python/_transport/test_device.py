@@ -100,7 +100,17 @@ def random_layers(count, device="cpu", dtype=torch.float32, tolerance=1e-5, tran
 
 
 @pytest.mark.oldest
-@pytest.mark.parametrize("nodes, workers", [(1, 1), (1, 2), (1, 3), (2, 4), (1, 4), (2, 5)])
+@pytest.mark.parametrize(
+    "nodes, workers",
+    [
+        (1, 1),
+        (1, 2),
+        (1, 3),
+        pytest.param(2, 4, marks=pytest.mark.thorough),
+        pytest.param(1, 4, marks=pytest.mark.thorough),
+        pytest.param(2, 5, marks=pytest.mark.thorough),
+    ],
+)
 def test_random_layers_have_the_numbers_of_one_process(ranks, nodes, workers):
     print(max(ranks(random_layers, 28, nodes=nodes, workers=workers)))
 
@@ -149,6 +159,7 @@ def models(folder):
             assert_same_gradients(model, reference)
 
 
+@pytest.mark.thorough
 @pytest.mark.oldest
 @pytest.mark.parametrize("nodes, workers", [(1, 3), (2, 4)])
 def test_models(ranks, tmp_path, nodes, workers):
@@ -240,6 +251,7 @@ def groups():
                 model.zero_grad(), reference.zero_grad()
 
 
+@pytest.mark.thorough
 def test_groups(ranks):
     ranks(groups, nodes=2, workers=4)
 
@@ -279,6 +291,7 @@ def placed():
     assert moved[0] == moved[1]
 
 
+@pytest.mark.thorough
 def test_the_plan_keeps_a_sample_on_one_node_where_it_fits(ranks):
     ranks(placed, nodes=2, workers=4)
 

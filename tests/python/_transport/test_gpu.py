@@ -127,6 +127,7 @@ def kernels():
     buckets_in_one_order("cuda")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("nodes, workers", [(1, 3), (2, 4)])
 def test_the_explicit_api(gpus, nodes, workers):
     gpus(kernels, nodes=nodes, workers=workers)
@@ -200,6 +201,7 @@ def models():
         model(torch.arange(40, device="cuda").roll(rank() // 3)[None])
 
 
+@pytest.mark.thorough
 def test_both_paths_of_parallelize(gpus):
     gpus(models, nodes=2, workers=4)
 
@@ -243,6 +245,7 @@ def sharded(folder):
         dist.destroy_process_group()
 
 
+@pytest.mark.thorough
 def test_fsdp2_on_the_backend_and_on_nccl(gpus, tmp_path):
     gpus(sharded, tmp_path)
 
@@ -279,6 +282,7 @@ def first_steps():
     compare(model, inputs(2, 3, 5))
 
 
+@pytest.mark.thorough
 def test_random_states_and_a_default_device(gpus):
     gpus(first_steps)
 
@@ -292,6 +296,7 @@ def one_gpu():
     assert not gpu.counters()["collectives"]
 
 
+@pytest.mark.thorough
 def test_ranks_that_share_a_gpu_are_warned_and_staged(gpus):
     gpus(one_gpu)
 
@@ -379,6 +384,7 @@ def hung(said):
     return status, [said.get(timeout=60) for _ in range(6)]
 
 
+@pytest.mark.thorough
 def test_a_rank_whose_gpu_hangs_is_named(gpus):
     said = multiprocessing.get_context("fork").Queue()
     status, said = gpus(hung, said, nodes=2, workers=3, env={"SEQSYNC_STEP_TIMEOUT": "14s"})[1]

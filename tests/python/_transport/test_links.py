@@ -94,6 +94,7 @@ def cuts():
     assert sorted(holders(model._seqsync.context)) == [[0], [1]]
 
 
+@pytest.mark.thorough
 @pytest.mark.oldest
 def test_a_document_is_cut_only_where_that_pays(ranks):
     ranks(cuts, nodes=2)
