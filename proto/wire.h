@@ -8,7 +8,8 @@
 #define WIRE_PROTOCOL 24
 /*
  * Between libseqsync and its daemon: messages, batches, plans and shared memory. Raising it locks
- * out every installed library; see "Changing the worker protocol" in docs/architecture.md.
+ * out every installed library; see "Changing the worker protocol" in
+ * docs/development/architecture.md.
  */
 #define WIRE_WORKER_PROTOCOL 20
 

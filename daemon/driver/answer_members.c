@@ -155,7 +155,7 @@ static void answer_change(struct driver *driver, const Seqsync__Admin__MemberCha
         answer_error(driver, answer, SEQSYNC_ERR_CONFIG,
                      "without [cluster] etcd, the member list is in each node's configuration",
                      "seqsyncd --init-cluster with the new list, then --install-node and a restart "
-                     "on every node; or set up etcd (docs/operations.md)");
+                     "on every node; or set up etcd (docs/cluster/operations.md)");
     } else if (!admin_port_asker(driver->admin_port, &asker)) {
         answer_error(driver, answer, SEQSYNC_ERR_NOT_PERMITTED,
                      "members cannot be changed over TCP, where the daemon cannot tell who asks",

@@ -38,5 +38,5 @@ if(missing)
     list(JOIN missing " " missing)
     message(FATAL_ERROR "seqsync cannot be built without these packages. On Debian or Ubuntu:\n"
         "  sudo apt-get install ${missing}\n"
-        "A wheel that deploy/build-wheel has made needs none of them; see docs/install.md.")
+        "A wheel that deploy/build-wheel has made needs none of them; see docs/guide/install.md.")
 endif()

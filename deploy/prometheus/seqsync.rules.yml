@@ -1,4 +1,4 @@
-# Alert rules for seqsync. They expect the scrape job to be named "seqsync". See docs/monitoring.md.
+# Alert rules for seqsync. They expect the scrape job to be named "seqsync". See docs/cluster/monitoring.md.
 groups:
   - name: seqsync
     rules:

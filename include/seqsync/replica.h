@@ -1,4 +1,4 @@
-/* The state of an elastic job, which every worker holds in full. See docs/recovery.md. */
+/* The state of an elastic job, which every worker holds in full. See docs/cluster/failover.md. */
 #ifndef SEQSYNC_REPLICA_H
 #define SEQSYNC_REPLICA_H
 

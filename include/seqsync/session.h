@@ -139,7 +139,7 @@ int seqsync_session_open_interruptible(const struct seqsync_session_options *opt
 /*
  * Closes *session of an elastic job, with all that it owns, and joins the job's next generation.
  * Call it after an error for which seqsync_is_recoverable() holds. Rank and world size may change;
- * register again, then call seqsync_replica_sync() (replica.h). See docs/recovery.md.
+ * register again, then call seqsync_replica_sync() (replica.h). See docs/cluster/failover.md.
  *
  * Waits for the daemon, the coordinator and at least min_ranks workers, up to the session's
  * timeout. *session is always valid afterwards, and has the text of an error. TIMEOUT; JOB_FAILED

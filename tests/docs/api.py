@@ -1,4 +1,4 @@
-"""Writes docs/api.md from the public docstrings: python tests/docs/api.py > docs/api.md"""
+"""Writes docs/reference/api.md from the public docstrings: python tests/docs/api.py > docs/reference/api.md"""
 
 import inspect
 import re
@@ -9,7 +9,7 @@ import seqsync.torch
 
 HEAD = """# Python API
 
-This page is generated from the docstrings with `python tests/docs/api.py > docs/api.md`.
+This page is generated from the docstrings with `python tests/docs/api.py > docs/reference/api.md`.
 [pytorch.md](pytorch.md) is the guide.
 
 *Collective* means that all ranks make the call, in the same order. Any call that communicates

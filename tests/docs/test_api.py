@@ -1,4 +1,4 @@
-"""The public docstrings are complete, and docs/api.md follows them."""
+"""The public docstrings are complete, and docs/reference/api.md follows them."""
 
 import inspect
 from pathlib import Path
@@ -9,8 +9,8 @@ import seqsync.torch
 
 
 def test_the_page_is_current():
-    page = Path(__file__).parents[2] / "docs" / "api.md"
-    assert page.read_text() == api.render(), "run python tests/docs/api.py > docs/api.md"
+    page = Path(__file__).parents[2] / "docs" / "reference/api.md"
+    assert page.read_text() == api.render(), "run python tests/docs/api.py > docs/reference/api.md"
 
 
 def test_docstrings_list_arguments_and_results():

@@ -1,4 +1,4 @@
-"""Runs the samples of README.md and docs/*.md, and checks their links.
+"""Runs the samples of README.md and docs/, and checks their links.
 
 A comment on the line before a fenced block says how the block is tested:
 
@@ -21,7 +21,7 @@ from pathlib import Path
 import pytest
 
 TOP = Path(__file__).resolve().parents[2]
-PAGES = [TOP / "README.md", *sorted(TOP.glob("docs/*.md"))]
+PAGES = [TOP / "README.md", *sorted(TOP.glob("docs/**/*.md"))]
 FENCE = re.compile(r"^(?:<!-- test: ([^\n]*) -->\n)?```(\w*)\n(.*?)^```$", re.M | re.S)
 
 

@@ -1,6 +1,6 @@
 /*
- * The worker of docs/c-api.md: on two nodes with two workers each it finishes, and every rank, of
- * four and of one, prints the same gradient.
+ * The worker of docs/c/library.md: on two nodes with two workers each it finishes, and every rank,
+ * of four and of one, prints the same gradient.
  */
 #include "tests/support/cluster.h"
 

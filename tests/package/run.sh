@@ -2,7 +2,7 @@
 # Tests the packages of build/packages/ in containers with real systemd. Needs root.
 #
 #   run.sh FOLDER node      one node: install, run jobs directly and under Slurm, upgrade, remove, purge
-#   run.sh FOLDER cluster   three nodes, set up with the commands of docs/operations.md; a stopped
+#   run.sh FOLDER cluster   three nodes, set up with the commands of docs/cluster/operations.md; a stopped
 #                           worker and a blocked port
 #
 # make-root prepares FOLDER. `deploy/test package` does all of this.
@@ -190,12 +190,12 @@ test_node() {
 
 nodes=(node-a node-b node-c)
 
-# documented TEXT: the first shell block of docs/operations.md that contains TEXT.
+# documented TEXT: the first shell block of docs/cluster/operations.md that contains TEXT.
 documented() {
     awk -v text="$1" '/^ *```/ { if (inside && index(block, text)) { printf "%s", block; found = 1; exit }
                                  inside = /```sh/; block = ""; next }
                       { block = block $0 "\n" }
-                      END { exit !found }' "$top/docs/operations.md" || fail "docs/operations.md has no commands with $1"
+                      END { exit !found }' "$top/docs/cluster/operations.md" || fail "docs/cluster/operations.md has no commands with $1"
 }
 
 # Only the node's name and the user's name are replaced. The copy stands for the operator's scp.

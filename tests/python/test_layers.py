@@ -1,4 +1,4 @@
-"""The rules of docs/architecture.md for the folders of the package, read from its source."""
+"""The rules of docs/development/architecture.md for the folders of the package, read from its source."""
 
 import ast
 import re
@@ -193,6 +193,6 @@ def test_a_broken_rule_is_found(module, line, fault):
 
 
 def test_the_architecture_page_lists_every_patch():
-    page = (Path(__file__).parents[2] / "docs" / "architecture.md").read_text()
+    page = (Path(__file__).parents[2] / "docs" / "development/architecture.md").read_text()
     patches = re.findall(r"^def ([a-z]\w+)", SOURCES["_patches"], re.M)
     assert patches and [name for name in patches if f"| `{name}` |" not in page] == []

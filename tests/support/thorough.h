@@ -1,4 +1,4 @@
-/* Whether the longest exhaustive tests run at their full size: see docs/testing.md. */
+/* Whether the longest exhaustive tests run at their full size: see docs/development/testing.md. */
 #ifndef SEQSYNC_TESTS_THOROUGH_H
 #define SEQSYNC_TESTS_THOROUGH_H
 

@@ -1,4 +1,4 @@
-/* The commands `doctor` and `metrics`. See docs/monitoring.md. */
+/* The commands `doctor` and `metrics`. See docs/cluster/monitoring.md. */
 #ifndef SEQSYNC_CTL_DOCTOR_H
 #define SEQSYNC_CTL_DOCTOR_H
 

@@ -1,6 +1,6 @@
 /*
- * The recipes of docs/c-api.md on one attention layer. Each result is compared with that of a plain
- * step, and the exit status is 1 if one differs.
+ * The recipes of docs/c/library.md on one attention layer. Each result is compared with that of a
+ * plain step, and the exit status is 1 if one differs.
  *
  *     recipes [auto|keys|heads|queries]
  *

@@ -29,7 +29,7 @@ class Error(RuntimeError):
 
     Attributes:
         code: The kind of failure, such as "INVALID", "TIMEOUT" or "WORKER_LOST".
-            docs/troubleshooting.md lists all codes. Test this in programs, not the message.
+            docs/guide/troubleshooting.md lists all codes. Test this in programs, not the message.
 
     Example:
         try:

@@ -1,6 +1,6 @@
 /*
  * The state that a training needs to resume, as one safetensors file. It does not depend on the
- * number of ranks. docs/trainer.md lists the tensors and the metadata.
+ * number of ranks. docs/c/trainer.md lists the tensors and the metadata.
  */
 #ifndef SEQSYNC_CLIENT_TRAINER_CHECKPOINT_H
 #define SEQSYNC_CLIENT_TRAINER_CHECKPOINT_H

@@ -1,6 +1,6 @@
 /*
  * Authenticated encryption of the messages of one data connection, after the record layer of
- * TLS 1.3 (RFC 8446, sections 5.2 to 5.5); docs/security.md has the design.
+ * TLS 1.3 (RFC 8446, sections 5.2 to 5.5); docs/cluster/security.md has the design.
  *
  * A message is a header in the clear, followed by a trailer, and then its encrypted payload in
  * parts:

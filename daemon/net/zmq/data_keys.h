@@ -1,5 +1,5 @@
 /*
- * The secrets of the data connections; docs/security.md has the design.
+ * The secrets of the data connections; docs/cluster/security.md has the design.
  *
  * When a peer comes up, this node draws a secret for the data that it will receive from that peer,
  * and sends it over the CURVE control connection. A sender numbers its connections, and derives

@@ -21,7 +21,7 @@ OPERATORS_DEADLINE_SECONDS = 4 * 3600
 def model_rows(args):
     outcomes = sweep.run(args.only, args.ranks, args.padded, args.deadline)
     whole = not (args.only or args.padded) and args.ranks > 1
-    if docs := args.docs or (whole and report.TOP / "docs" / "models.md"):
+    if docs := args.docs or (whole and report.TOP / "docs" / "reference/models.md"):
         docs.write_text(report.page(outcomes, args.ranks, args.padded, machine()))
     return report.model_rows(outcomes, args.ranks)
 

@@ -1,4 +1,4 @@
-"""The benchmark's rows, and docs/models.md."""
+"""The benchmark's rows, and docs/reference/models.md."""
 
 import re
 import statistics

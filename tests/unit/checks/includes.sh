@@ -1,5 +1,5 @@
 #!/bin/sh
-# Checks the folder structure that docs/architecture.md describes: each source folder has a rule and
+# Checks the folder structure that docs/development/architecture.md describes: each source folder has a rule and
 # includes only what the rule allows, no cycle runs between folders, and no folder has more than 40
 # source files.
 #

@@ -1,4 +1,4 @@
-"""seqsync in training frameworks. See docs/frameworks.md.
+"""seqsync in training frameworks. See docs/guide/frameworks.md.
 
 These modules use only the public API of `seqsync.torch`. To a framework, a group of ranks that
 share a batch looks like one process of plain data parallelism.
