@@ -1,4 +1,4 @@
-"""Writes docs/reference/api.md from the public docstrings: python tests/docs/api.py > docs/reference/api.md"""
+"""Prints docs/reference/api.md, which it generates from the public docstrings."""
 
 import inspect
 import re
@@ -10,10 +10,11 @@ import seqsync.torch
 HEAD = """# Python API
 
 This page is generated from the docstrings with `python tests/docs/api.py > docs/reference/api.md`.
-[pytorch.md](pytorch.md) is the guide.
+Most scripts need only `parallelize` and `rank`, as the [tutorial](../guide/tutorial.md) shows.
+`Context`, `Step` and `Mask` form the [explicit API](explicit-api.md).
 
 *Collective* means that all ranks make the call, in the same order. Any call that communicates
-raises `seqsync.Error` if another rank fails or does not come in time. In the examples, `model`,
+raises `seqsync.Error` if another rank fails or does not arrive in time. In the examples, `model`,
 `optimizer`, `dataset` and `loader` are those of your script.
 """
 LISTS = {"Args": "Arguments", "Raises": "Raises", "Attributes": "Attributes"}
@@ -51,7 +52,27 @@ def sections(value):
 
 
 def items(section):
-    return [" ".join(item.split()).split(": ", 1) for item in re.split(r"\n(?! )", section)]
+    """The term and the description of each entry of a section such as Args."""
+    return [item.split(": ", 1) for item in re.split(r"\n(?! )", section)]
+
+
+def bullet(text, indent=""):
+    words = " ".join(text.split())
+    return textwrap.fill(
+        words,
+        width=120,
+        initial_indent=f"{indent}- ",
+        subsequent_indent=f"{indent}  ",
+        break_on_hyphens=False,
+    )
+
+
+def list_entry(term, description):
+    """Lines of the description that start with a dash become a nested list."""
+    text, *choices = re.split(r"\n +- ", description)
+    lines = [bullet(f"`{term}`: {text}")]
+    lines += [bullet(choice, indent="  ") for choice in choices]
+    return "\n".join(lines)
 
 
 def render():
@@ -65,8 +86,8 @@ def render():
         parts.append(text)
         for title, body in titled.items():
             if title in LISTS:
-                rows = "\n".join(f"- `{term}`: {meaning}" for term, meaning in items(body))
-                parts.append(f"**{LISTS[title]}**\n\n{rows}")
+                rows = "\n".join(list_entry(term, meaning) for term, meaning in items(body))
+                parts.append(f"**{LISTS[title]}**\n{rows}")
             elif title == "Example":
                 parts.append(f"<!-- test: run -->\n```python\n{body}\n```")
             else:

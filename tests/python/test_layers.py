@@ -1,4 +1,4 @@
-"""The rules of docs/development/architecture.md for the folders of the package, read from its source."""
+"""The rules of docs/development/architecture.md for the package's folders, read from source."""
 
 import ast
 import re

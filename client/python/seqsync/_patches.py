@@ -1,8 +1,8 @@
 """Every change that seqsync makes to Python, PyTorch and other libraries.
 
 Each function installs one patch, and says why no public interface would do. The replacements come
-from the callers, so this module imports no library until it is patched. docs/development/architecture.md lists
-how long each patch lasts.
+from the callers, so this module imports no library until it is patched.
+docs/development/architecture.md lists how long each patch lasts.
 """
 
 from __future__ import annotations

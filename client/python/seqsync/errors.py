@@ -28,8 +28,8 @@ class Error(RuntimeError):
         code: The kind of failure.
 
     Attributes:
-        code: The kind of failure, such as "INVALID", "TIMEOUT" or "WORKER_LOST".
-            docs/guide/troubleshooting.md lists all codes. Test this in programs, not the message.
+        code: The kind of failure, such as "INVALID", "TIMEOUT" or "WORKER_LOST". Programs should
+            test this, not the message. docs/cluster/error-codes.md lists all codes.
 
     Example:
         try:

@@ -1,4 +1,4 @@
-"""Sequence-parallel training of PyTorch models. See docs/reference/differences.md."""
+"""Context-parallel training of PyTorch models. See `parallelize` and docs/guide/tutorial.md."""
 
 from seqsync.torch import _released
 from seqsync.torch import backend as backend  # registers "seqsync" with torch.distributed

@@ -58,42 +58,39 @@ def _process_rank() -> jobs.ProcessRank:
 
 
 class Context:
-    """Runs the steps of a module of your own across all ranks, and completes its gradients.
+    """The explicit API, for a module that shards its inputs and calls seqsync's attention itself.
 
-    Creating it is collective: every rank gets the parameters and buffers of rank 0.
+    A context plans each batch and averages the module's gradients. Create it on all ranks. They all
+    get the parameters and buffers of rank 0. `parallelize` takes the same options, except for
+    `same_rng`, and describes their values in full.
 
     Args:
         module: The module whose parameters get the gradients of one process.
-        placement: Which rank gets which tokens: "auto", "contiguous", "zigzag", "whole" (data
-            parallelism) or "measured" (by each rank's speed).
-        split: How attention is split: "auto", "keys" (K/V passing), "heads" (Ulysses) or "queries"
-            (query passing). Cross-attention always uses K/V passing. So do, with the daemon's
-            transport, accelerators and layers with a mask of their own, and with the device
-            transport, "queries".
-        same_rng: Every rank also gets the random state (torch, `random`, NumPy) of the first rank
-            of its group.
-        min_ranks: If not 0, the job is elastic: it goes on after a failure while it has so many
-            ranks. Creating the context is then local, and `Elastic` runs its steps.
-        average_gradients: If False, `.grad` is left to an optimizer that averages it over all ranks
-            itself, such as ZeRO-2. DDP, FSDP2 and DeepSpeed are recognized without it.
-        cp_size: So many consecutive ranks form a group, which shares a batch and a random state.
-            Steps and their collectives then cover the group, and gradients are averaged over all
-            ranks. The default is one group of all ranks.
-        transport: How tensors move. "device" is torch.distributed, with NCCL for CUDA tensors and
-            Gloo for those on the CPU. "daemon" is shared memory and the daemons' own connections.
-            "auto" takes the first for CUDA tensors and the second for others. A process group of
-            all ranks is like "device", but replaces the one that seqsync would create.
-        speeds: Those that the planner assumes, as a `Speeds`.
-        wire_format: How the daemons send gradients between nodes: "f32", or with a loss of
-            accuracy "bf16" (half the bytes) or "int8" (a quarter, with error feedback). float64
-            gradients stay exact.
+        placement: Decides which rank gets which tokens: "auto", "contiguous", "zigzag", "whole"
+            (data parallelism) or "measured" (by each rank's speed).
+        split: Decides what the ranks exchange in attention: "auto", "keys" (K/V passing), "heads"
+            (Ulysses) or "queries" (query passing).
+        same_rng: If True, every rank gets the random state (torch, `random`, NumPy) of the first
+            rank of its group.
+        min_ranks: If greater than 0, the job continues after a failure as long as this many ranks
+            are left. Creating the context then does not communicate, and `Elastic` runs its steps.
+        average_gradients: Pass False if your optimizer averages the gradients over all ranks
+            itself.
+        cp_size: The number of consecutive ranks that share a batch. Steps and their collectives
+            then cover this group, and gradients are averaged over all ranks.
+        transport: Decides how tensors move: "auto", "device" (NCCL or Gloo), "daemon", or a process
+            group of all ranks.
+        speeds: A `Speeds` with the compute rate and the bandwidths for which batches are planned.
+        wire_format: The format in which the daemons send gradients between nodes: "f32", or the
+            less accurate "bf16" or "int8".
 
     Raises:
         Error: An argument is invalid, the ranks have built different modules, or not all of them
             join the job in time.
-        UnsupportedError: The parameters are sharded, but not by FSDP2, or `min_ranks` is combined
-            with `same_rng=False`, `cp_size`, a process group or another context. A step raises it
-            if `wire_format` is set and NCCL, DDP, FSDP2 or an optimizer averages the gradients.
+        UnsupportedError: The parameters are sharded by something other than FSDP2, or `min_ranks`
+            is combined with `same_rng=False`, `average_gradients=False`, `cp_size`, a process group
+            or another context. A step raises it if `wire_format` compresses gradients that the
+            daemons do not average.
 
     Example:
         qkv = torch.nn.Linear(64, 3 * 64)
@@ -256,11 +253,13 @@ class Context:
         """Gives each rank a random stream of its own, for dropout on shards.
 
         Args:
-            device: The device whose generator is replaced, beside that of the CPU.
-            seed: Is combined with the rank. The default is one number from the common stream.
+            device: The device whose generator is replaced, in addition to that of the CPU.
+            seed: A seed that is combined with the rank. By default it is drawn from the random
+                stream that the ranks share.
 
         Returns:
-            A context manager. It restores the common stream, which so stays equal on all ranks.
+            A context manager. On exit it restores the shared stream, so that this stays equal on
+            all ranks.
         """
         if seed is None:
             seed = streams.draw_seed()

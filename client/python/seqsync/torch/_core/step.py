@@ -149,16 +149,17 @@ class Step:
             q: A shard of shape [tokens, heads, head_dim].
             k: A shard like `q`. Its number of heads divides that of `q`.
             v: A shard like `k`. It may have another head_dim.
-            mask: Replaces the masks of the batch for this layer, and stays the same from step to
-                step.
-            scale: Of the logits. The default is 1 / sqrt(head_dim).
+            mask: Replaces the masks of the batch for this layer. It must be the same in every step.
+            scale: The factor of the attention logits. The default is 1 / sqrt(head_dim).
             dropout: The probability that a weight is dropped, also in evaluation. The mask follows
                 from rank 0's random state and the tokens' global indices, so it is the same on any
                 number of ranks and needs no `local_rng`.
             softcap: A scaled logit x becomes softcap * tanh(x / softcap).
-            alibi_slopes: [heads]. Adds -slope * abs(query position - key position) to the logits.
-            sinks: [heads]. One more logit in each softmax, without a value. Like any whole
-                input, it needs `replicate` for its gradient unless it comes from parameters.
+            alibi_slopes: A tensor of shape [heads]. Adds -slope * abs(query position - key
+                position) to the logits.
+            sinks: A tensor of shape [heads] with one more logit for each softmax, which has no
+                value. If it needs a gradient and does not come from parameters, pass it through
+                `replicate`.
 
         Returns:
             A shard with the heads of `q` and the head_dim of `v`. A query without keys gives zeros.
@@ -226,14 +227,15 @@ class Step:
             function: The convolution without padding: it maps [left + n + right, channels] to n
                 rows.
             x: A shard of shape [tokens, channels].
-            left: The rows of the halo before each token.
-            right: The rows of the halo after each token.
+            left: The number of rows that a token needs before it.
+            right: The number of rows that a token needs after it.
 
         Returns:
             The shard of the result.
 
         Raises:
-            Error: `x` is no such shard, there is no halo, or `function` gives other rows.
+            Error: `x` is not a shard of that shape, there is no halo, or `function` returns the
+                wrong number of rows.
         """
         self._layout.check(x, "x")
         if x.dim() != 2 or min(left, right) < 0 or left + right == 0:
@@ -294,8 +296,8 @@ class Step:
             q: [rows, heads, head_dim], in the temporal layout.
             k: Like `q`. Its number of heads divides that of `q`.
             v: Like `k`.
-            causal: A frame sees only itself and earlier frames.
-            scale: Of the logits. The default is 1 / sqrt(head_dim).
+            causal: If True, a frame sees only itself and earlier frames.
+            scale: The factor of the attention logits. The default is 1 / sqrt(head_dim).
 
         Returns:
             The output in the temporal layout.

@@ -38,15 +38,19 @@ _log = logging.getLogger("seqsync")
 
 
 class Elastic:
-    """Keeps a model, other state, the random state and the step number together across failures.
+    """Runs a training loop that continues when ranks fail or join.
+
+    It keeps the model, the given objects, the random state and the step number consistent on all
+    ranks, and copies them to a rank that joins.
 
     Args:
-        model: A model from `parallelize`, or a `Context`. Either was given `min_ranks`.
-        **objects: Have `state_dict` and `load_state_dict`: optimizers, schedulers, a `GradScaler`.
+        model: A model from `parallelize`, or a `Context`. It must have been given `min_ranks`.
+        **objects: Objects with `state_dict` and `load_state_dict`, such as optimizers, schedulers
+            and a `GradScaler`.
 
     Raises:
         Error: `min_ranks` was not given, or an object lacks these methods.
-        UnsupportedError: Some state cannot be copied to a new worker.
+        UnsupportedError: Some state cannot be copied to a new rank.
 
     Example:
         model = seqsync.torch.parallelize(model, min_ranks=2)
@@ -89,16 +93,17 @@ class Elastic:
         return self._version // 2
 
     def steps(self, total: int, function: Callable[[int], T]) -> Iterator[tuple[int, T]]:
-        """Joins the job and runs the steps that are still to do.
+        """Joins the job and runs the remaining steps.
 
-        The loop's body applies the update. It never repeats, and can make no split call.
+        Update the parameters in the body of the loop. The body is never repeated, and can call the
+        model only inside `unsplit`.
 
         Args:
             total: The number of steps of the whole job.
-            function: Takes the step number and makes the step's forward and backward passes, on a
-                batch that follows from that number and the global random state. It starts without
-                gradients. After a failure, its changes to gradients, buffers, scalar attributes,
-                the random state and objects such as a loader are undone, and it runs again.
+            function: Takes the step number and runs the forward and backward passes. Its batch must
+                follow from that number and the global random state. It starts without gradients.
+                After a failure it runs again, once seqsync has undone its changes to gradients,
+                buffers, scalar attributes, the random state and objects such as a loader.
 
         Yields:
             Each step number with the result of `function`.
@@ -106,7 +111,7 @@ class Elastic:
         Raises:
             Error: The job cannot go on, one step has failed ten times, or `function` steps the
                 optimizer.
-            UnsupportedError: The process has a process group, or several workers have no daemon.
+            UnsupportedError: The process has a process group, or several ranks have no daemon.
         """
         if operator.index(total) < 0:
             raise Error(f"total is {total}; it must be 0 or more")
@@ -130,7 +135,8 @@ class Elastic:
         """Takes a checkpoint. One rank can do so alone.
 
         Returns:
-            All that this object keeps together, for `torch.save`.
+            The state of the model and the objects, the random state and the step number, for
+            `torch.save`.
         """
         return self._state.save(self.step)
 

@@ -33,13 +33,13 @@ def _data_parallel(model: nn.Module | Context) -> _DataParallel:
 
 
 def data_parallel_rank(model: nn.Module | Context) -> int:
-    """The number of the batch that this rank loads in each step, for a sampler.
+    """Returns the `rank` for a `DistributedSampler`, which is equal on ranks that share a batch.
 
     Args:
         model: A model from `parallelize`, or a `Context`.
 
     Returns:
-        The number of this rank's group of `cp_size` ranks. With `per_rank_batches`, its rank.
+        The index of this rank's group of `cp_size` ranks. With `per_rank_batches`, its rank.
 
     Raises:
         Error: The model is not parallelized.
@@ -54,7 +54,7 @@ def data_parallel_rank(model: nn.Module | Context) -> int:
 
 
 def data_parallel_size(model: nn.Module | Context) -> int:
-    """The number of different batches in each step, for a sampler.
+    """Returns the `num_replicas` for a `DistributedSampler`: the number of batches in a step.
 
     Args:
         model: A model from `parallelize`, or a `Context`.

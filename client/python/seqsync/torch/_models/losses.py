@@ -10,14 +10,15 @@ from seqsync.errors import Error
 
 
 def token_log_probs(logits: Tensor, labels: Tensor) -> Tensor:
-    """The log-probability of each label, as for DPO or GRPO. Collective for sharded logits.
+    """Returns the log-probability of each label, as for DPO. Collective for sharded logits.
 
-    If the logits of a parallelized model have not been computed yet, head and softmax run over
-    blocks of tokens, like the model's own loss.
+    A parallelized model computes large logits only when they are read. If nothing has read them
+    yet, this function runs the head and the softmax on one block of tokens at a time, which saves
+    their memory.
 
     Args:
-        logits: [..., classes]. They may have been sliced along their tokens, converted or divided
-            by a temperature.
+        logits: A tensor of shape [..., classes]. You may first slice it along its tokens, convert
+            its dtype or divide it by a temperature.
         labels: A class for each row of `logits`, or -100 to ignore it. They are not shifted.
 
     Returns:

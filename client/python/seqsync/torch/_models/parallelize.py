@@ -35,36 +35,71 @@ def parallelize(
     speeds: Speeds | None = None,
     wire_format: str = "f32",
 ) -> M:
-    """Splits the sequences of every call of a model over all ranks, or over groups of them.
+    """Makes a model context-parallel: each rank computes a part of the tokens of every call.
 
-    Loss, outputs and gradients are those of one process. All ranks call this, and get the
-    parameters and buffers of rank 0.
+    The loss, the outputs and the gradients are those of one process, up to rounding. Call this on
+    all ranks. They all get the parameters and buffers of rank 0. By default they also get its
+    random state, and must pass the same batch to the model.
 
     Args:
-        model: Any module, or a Trainer of transformers or TRL before its `train()`.
-        per_rank_batches: Each rank passes its own samples, which form one global batch. By
-            default every rank passes the same whole batch and gets the random state of rank 0.
-        check: Has no effect. Every call sees each operator that mixes tokens.
-        placement: See `Context`.
-        split: See `Context`.
-        min_ranks: See `Context`.
-        average_gradients: See `Context`.
-        cp_size: So many consecutive ranks form a group, which shares a batch and a random state.
-            Gradients are averaged over the groups, as in DDP. The default is one group.
-        accelerator: An `accelerate.Accelerator` that has not prepared its data loaders yet. From
-            then on it treats each group as one process.
-        transport: See `Context`.
-        speeds: See `Context`.
-        wire_format: See `Context`.
+        model: Any `nn.Module`, or a Trainer of transformers or TRL before its `train()`.
+        per_rank_batches: If True, each rank passes its own samples, as in DDP, and keeps its own
+            random state. seqsync joins the samples into one batch and splits that. This does not
+            work with a Trainer or with `accelerator`.
+        check: Has no effect. It is accepted so that older scripts keep working.
+        placement: Decides which rank gets which tokens.
+            - "auto" lets seqsync choose for each batch.
+            - "contiguous" cuts the batch into one range of equal length for each rank.
+            - "zigzag" gives each rank an early and a late chunk of every sequence, which balances
+              causal attention.
+            - "whole" keeps each sequence on one rank, as in data parallelism.
+            - "measured" gives more work to the ranks that were faster in recent steps. Runs then no
+              longer repeat bit for bit.
+        split: Decides what the ranks exchange in attention. Cross-attention ignores it and passes
+            K/V. With the daemon's transport, so do layers on a GPU and layers with their own mask.
+            - "auto" lets seqsync choose.
+            - "keys" passes K/V to the ranks whose queries need them, as in ring attention.
+            - "heads" gives each rank all tokens of some heads, as in Ulysses.
+            - "queries" passes queries to the node that has their keys. The device transport has no
+              query passing, so there it means "keys".
+        min_ranks: If greater than 0, the job is elastic: it continues after a failure as long as
+            this many ranks are left. Run its steps with `Elastic`. It cannot be combined with
+            `per_rank_batches`, `cp_size`, `average_gradients=False`, a process group or a second
+            parallelized model.
+        average_gradients: Pass False if your optimizer averages the gradients over all ranks
+            itself, as ZeRO-2 does. DDP, FSDP2 and DeepSpeed are recognized without this option.
+        cp_size: The number of consecutive ranks that form a group. It must divide the world size.
+            Each group shares a batch and a random state, and gradients are averaged over the
+            groups, as in DDP. By default all ranks form one group.
+        accelerator: An `accelerate.Accelerator` that has not prepared its data loaders yet. It then
+            treats each group as one process, so that the ranks of a group load the same batch.
+        transport: Decides how tensors move between ranks.
+            - "auto" means "device" for CUDA tensors and "daemon" for others.
+            - "device" uses torch.distributed: NCCL on GPUs and Gloo on CPUs.
+            - "daemon" uses shared memory within a node, and seqsync's daemons between nodes.
+            - A process group of all ranks works like "device". seqsync uses it instead of creating
+              its own.
+        speeds: A `Speeds` with the compute rate and the bandwidths for which batches are planned.
+            By default seqsync assumes typical values, and on CPUs it measures the link between
+            hosts.
+        wire_format: The format in which the daemons send gradients between nodes. Compressed
+            gradients are no longer those of one process. float64 gradients are never compressed.
+            - "f32" does not compress.
+            - "bf16" sends half the bytes.
+            - "int8" sends about a quarter of the bytes, with error feedback.
 
     Returns:
-        `model`, changed in place. A module gains the method `no_sync` of `Context`. Its copies and
-        pickles stay parallelized.
+        `model`, changed in place. A module gains a method `no_sync()`, which skips gradient
+        averaging as in DDP. Its copies and pickles stay parallelized.
 
     Raises:
-        Error: As for `Context`, or the model is already parallelized. A call of the model raises it
-            if the ranks pass different batches.
-        UnsupportedError: As for `Context`, or in a call that cannot be computed exactly.
+        Error: An argument is invalid, the model is already parallelized, the ranks have built
+            different models, or a rank does not join in time. A later call of the model raises it
+            if ranks that should share a batch pass different ones.
+        UnsupportedError: Two options cannot be combined, or the parameters are sharded by something
+            other than FSDP2. A later step raises it if it cannot be computed exactly, or if
+            `wire_format` compresses while the device transport, DDP, FSDP2 or the optimizer
+            averages the gradients.
 
     Example:
         model = seqsync.torch.parallelize(model)
@@ -151,23 +186,28 @@ def unsplit(model: nn.Module) -> contextlib.AbstractContextManager[None]:
 
 
 def explain(model: nn.Module) -> Report:
-    """Prints how the calls of a model's last step were split, and for which link speed.
+    """Prints how well the last step of a model was split, and which operators had to gather.
 
-    It needs no communication.
+    It does not communicate, so one rank can call it alone.
 
     Args:
         model: A model from `parallelize`.
 
     Returns:
-        A named tuple. `split_share` is the share of the FLOPs of matrix products, convolutions and
-        attention that ran on parts, among those that the step has counted. `bytes_moved` is what
-        this rank has received in the last split call, besides the K/V of attention. `gathers` lists
-        the `operator`, `source` line and `bytes` of every gather of that call, the largest first.
-        It has further attributes. `unsplit` lists the `module`, `reason` and number of `calls` that
-        ran unsplit. `kernels` lists the gathers for kernels, whose FLOPs are unknown, and
-        `other_layers` the layers outside the step's calls. `activation_share` estimates what this
-        rank keeps for the backward pass over what one process keeps, or is None if that was not
-        counted. It is from training step `measured_step`, the latest power of two.
+        A report with these attributes. It is also a named tuple of the first three.
+        - `split_share` is the share of the counted FLOPs that ran on shards. Matrix products,
+          convolutions and attention are counted.
+        - `bytes_moved` is the number of bytes that this rank received in the last split call,
+          without the K/V of attention.
+        - `gathers` lists the `operator`, `source` line and `bytes` of each gather in that call, the
+          largest first.
+        - `unsplit` lists the `module`, `reason` and number of `calls` that ran unsplit.
+        - `kernels` lists the gathers for custom kernels, whose FLOPs are unknown.
+        - `other_layers` names the layers that were not part of the step's calls.
+        - `activation_share` estimates the activations that this rank saves for the backward pass,
+          as a share of those of one process. It is None if they were not counted.
+        - `measured_step` is the training step of that estimate, which is renewed in steps 1, 2, 4,
+          8 and so on.
 
     Raises:
         Error: The model is not parallelized, or has not been called.

@@ -18,8 +18,8 @@ def verify(model: nn.Module, step: Callable[[nn.Module], Tensor]) -> str:
 
     Args:
         model: A parallelized model, or a wrapper of one.
-        step: Takes `model` and returns a loss, without calling `backward()`. It is called several
-            times, and must use the same batch each time.
+        step: A function that takes `model` and returns a loss, without calling `backward()`. It is
+            called several times, and must use the same batch each time.
 
     Returns:
         A sentence that says what was compared, and with which tolerance.

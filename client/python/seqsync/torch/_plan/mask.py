@@ -22,7 +22,7 @@ Area = tuple[int, int, int, int] | tuple[int, int, int, int, Literal["causal"]]
 
 @dataclass(frozen=True)
 class Mask:
-    """The keys of its own sequence that a query sees. The class methods below each return one.
+    """Says which keys of its own sequence a query sees. Create one with a class method.
 
     Example:
         from seqsync.torch import Mask
@@ -57,7 +57,7 @@ class Mask:
             right: The number of keys after the query.
 
         Raises:
-            Error: An argument is negative or no int.
+            Error: An argument is negative or not an int.
         """
         return cls(
             _c.MASK_WINDOW,

@@ -16,12 +16,14 @@ _PARAMETER_FLOPS = 3 * 2  # of a token and a parameter, likewise
 
 @dataclasses.dataclass(frozen=True)
 class Speeds:
-    """The speeds by which batches are planned. They affect where tokens go, not the results.
+    """The speeds of the hardware for which batches are planned.
+
+    They affect which rank gets which tokens, and so change results only by rounding.
 
     Args:
         flops: The floating-point operations per second that a rank reaches in attention. The
-            default is 3e14 with the device transport. Without it, it is 5e10, and across a network
-            that much for each thread, or twice as much with AVX-512.
+            default is 3e14 with the device transport, and 5e10 with the daemon's. If the daemons
+            are on several hosts, it is 5e10 for each thread, or 1e11 with AVX-512.
         bandwidth: The bytes per second that a node receives from other nodes. The default is 5e10
             with the device transport. On CPUs it is measured once, and rounded to a power of ten
             in bits per second.
@@ -29,7 +31,7 @@ class Speeds:
             the device transport. The default is 2e11.
 
     Raises:
-        Error: A speed is no number from 1 to 1e18.
+        Error: A speed is not a number from 1 to 1e18.
 
     Example:
         speeds = seqsync.torch.Speeds(flops=1.5e14, bandwidth=25e9 / 8, local_bandwidth=2e10)

@@ -44,7 +44,7 @@ _PATTERN = re.compile(rf"{_TERM}(,{_TERM})*->{_TERM}(,{_TERM})*")
 
 
 def local_part(x: Tensor) -> Tensor:
-    """This rank's part of a tensor in or from a parallelized model. It needs no communication.
+    """Returns this rank's shard of a tensor from a parallelized model, without communication.
 
     Args:
         x: A tensor that a hook has seen or the model has returned.
@@ -103,16 +103,18 @@ def whole(x: Tensor) -> Tensor:
 
 
 def register_rule(function: T, rule: str | Callable[..., Any]) -> T:
-    """Lets a fused kernel or a custom autograd function run on parts, instead of gathering.
+    """Lets a fused kernel or a custom autograd function run on shards, instead of gathering.
 
     Args:
         function: A subclass of `torch.autograd.Function`, an operator of `torch.ops`, or a Python
             function.
-        rule: A pattern, or a function with the same arguments that computes the same from other
-            operators, such as `scaled_dot_product_attention`. A pattern has one term for each
-            tensor argument and result, as in `einsum`. Letters and `...` name axes whose indices
-            `function` keeps apart, and `*` an axis that it needs whole. Its backward pass must be
-            linear in the gradient, and it must draw no random numbers.
+        rule: A pattern or a replacement.
+            - A pattern has one term for each tensor argument and result, as in `einsum`. Letters
+              and `...` mark axes that may be split, because `function` treats their indices
+              independently. `*` marks an axis that it needs whole. `function` must draw no random
+              numbers, and its backward pass must be linear in the gradient.
+            - A replacement is a function that takes the same arguments and computes the same result
+              from other operators, such as `scaled_dot_product_attention`.
 
     Returns:
         `function`. For a Python function, a wrapper to call in its place.
