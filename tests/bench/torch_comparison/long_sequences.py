@@ -107,7 +107,7 @@ def measure(workers, use, tokens=TOKENS, batch="one", warm_up=None, **options):
 
 
 def formula(tokens, workers, layers, tiles_mlp):
-    """That of docs/reference/differences.md, for an MLP of 3.5 times the width."""
+    """That of docs/guide/long-sequences.md, for an MLP of 3.5 times the width."""
     per_token = (layers + 16) * WIDTH + (0 if tiles_mlp else 5 * 3.5 * WIDTH)
     return 4 * per_token * tokens / workers
 
