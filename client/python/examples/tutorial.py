@@ -3,6 +3,9 @@
 torchrun --nproc-per-node 4 tutorial.py
 """
 
+# A list is a valid data set, but the annotations of PyTorch allow only a Dataset.
+# mypy: disable-error-code="arg-type, var-annotated"
+
 import os
 
 import torch
