@@ -1,5 +1,7 @@
 #include "daemon/host/log.h"
 
+#include "daemon/host/datagram.h"
+
 #include <errno.h>
 #include <stdarg.h>
 #include <stdatomic.h>
@@ -8,8 +10,6 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/stat.h>
-#define SD_JOURNAL_SUPPRESS_LOCATION
-#include <systemd/sd-journal.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -142,17 +142,27 @@ void log_msg(int level, const char *format, ...)
     errno = saved;
 }
 
-/* false if the entry was not sent. Without the socket, sd_journal_send() would report success. */
+/* Sends an entry in the journal's native protocol, one line for each field. false if it was not
+ * sent. */
 static bool log_fields(int level, const char *job, int rank, const char *text)
 {
     char line[LOG_LINE_MAX];
+    char job_name[LOG_LINE_MAX];
+    char rank_field[32] = "";
+    char entry[2 * LOG_LINE_MAX + 256];
 
-    if (!log_is_journal(atomic_load(&log_fd)) || access(JOURNAL_SOCKET, W_OK) != 0) {
+    if (!log_is_journal(atomic_load(&log_fd))) {
         return false;
     }
     line[log_escape(line, 0, sizeof(line) - 1, text, /* tty= */ 0)] = '\0';
-    return sd_journal_send("MESSAGE=%s", line, "PRIORITY=%d", level, "SEQSYNC_JOB=%s", job,
-                           rank >= 0 ? "SEQSYNC_RANK=%d" : NULL, rank, NULL) >= 0;
+    job_name[log_escape(job_name, 0, sizeof(job_name) - 1, job, /* tty= */ 0)] = '\0';
+    if (rank >= 0) {
+        snprintf(rank_field, sizeof(rank_field), "SEQSYNC_RANK=%d\n", rank);
+    }
+    snprintf(entry, sizeof(entry),
+             "MESSAGE=%s\nPRIORITY=%d\nSYSLOG_IDENTIFIER=%.64s\nSEQSYNC_JOB=%s\n%s", line, level,
+             program_invocation_short_name, job_name, rank_field);
+    return datagram_send(JOURNAL_SOCKET, entry) == 0;
 }
 
 void log_job(int level, const char *job, int rank, const char *text)

@@ -1,30 +1,35 @@
 #include "daemon/host/notify.h"
 
 #include "daemon/base/err.h"
+#include "daemon/host/datagram.h"
 #include "daemon/host/log.h"
 #include "proto/wire.h"
 
 #include <fcntl.h>
 #include <limits.h>
 #include <stdarg.h>
+#include <stdbool.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/file.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
-#include <systemd/sd-daemon.h>
 #include <time.h>
 #include <unistd.h>
 
 #define STATUS_MAX 512
+#define LISTEN_FD 3 /* the first descriptor that systemd passes */
 
 static char waiting_path[PATH_MAX];
 static int waiting_fd = -1;
 
+/* Without libsystemd: `seqctl run` and the Python package wait for READY=1 where it is missing,
+ * too. */
 static int notify_send(const char *state)
 {
-    int r = sd_notify(/* unset_environment= */ 0, state);
+    const char *path = getenv("NOTIFY_SOCKET");
+    int r = path != NULL ? datagram_send(path, state) : 0;
     return r < 0 ? err_origin(r) : 0;
 }
 
@@ -104,31 +109,54 @@ void notify_waiting_end(void)
     }
 }
 
+/* The number in the environment variable @name; @unset without it, and negative if it is invalid.
+ */
+static long long number_from(const char *name, long long unset)
+{
+    const char *text = getenv(name);
+    char *end;
+    if (text == NULL) {
+        return unset;
+    }
+    errno = 0;
+    const long long number = strtoll(text, &end, 10);
+    return errno == 0 && end != text && *end == '\0' ? number : -1;
+}
+
 uint64_t notify_watchdog_interval_ns(void)
 {
-    uint64_t usec = 0;
-    if (sd_watchdog_enabled(/* unset_environment= */ 0, &usec) <= 0) {
+    const long long usec = number_from("WATCHDOG_USEC", 0);
+    if (usec <= 0 || number_from("WATCHDOG_PID", getpid()) != getpid()) {
         return 0;
     }
-    return usec * 1000 / 2;
+    return (uint64_t)usec * 1000 / 2;
+}
+
+static bool listen_fd_has(int option, int expected)
+{
+    int value;
+    socklen_t size = sizeof(value);
+    return getsockopt(LISTEN_FD, SOL_SOCKET, option, &value, &size) == 0 && value == expected;
 }
 
 int notify_take_listen_fd(int *ret_fd)
 {
-    int count = sd_listen_fds(/* unset_environment= */ 1);
-    if (count < 0) {
-        return err_origin(count);
-    }
+    const bool is_ours = number_from("LISTEN_PID", 0) == getpid();
+    const long long count = is_ours ? number_from("LISTEN_FDS", 0) : 0;
+    unsetenv("LISTEN_PID");
+    unsetenv("LISTEN_FDS");
+    unsetenv("LISTEN_FDNAMES");
     if (count == 0) {
         *ret_fd = -1;
         return 0;
     }
     /* More than one, or another kind, is a wrong socket unit: better said than half obeyed. */
-    if (count != 1 || sd_is_socket(SD_LISTEN_FDS_START, AF_UNIX, SOCK_SEQPACKET,
-                                   /* listening= */ 1) <= 0) {
+    if (count != 1 || !listen_fd_has(SO_DOMAIN, AF_UNIX) ||
+        !listen_fd_has(SO_TYPE, SOCK_SEQPACKET) || !listen_fd_has(SO_ACCEPTCONN, 1) ||
+        fcntl(LISTEN_FD, F_SETFD, FD_CLOEXEC) != 0) {
         return err_origin(-EINVAL);
     }
-    *ret_fd = SD_LISTEN_FDS_START;
+    *ret_fd = LISTEN_FD;
     return 0;
 }
 
@@ -136,7 +164,7 @@ void notify_pass_listen_fd(int fd)
 {
     char pid[16];
     snprintf(pid, sizeof(pid), "%d", (int)getpid());
-    if (dup2(fd, SD_LISTEN_FDS_START) >= 0 && setenv("LISTEN_PID", pid, 1) == 0) {
+    if (dup2(fd, LISTEN_FD) >= 0 && setenv("LISTEN_PID", pid, 1) == 0) {
         (void)setenv("LISTEN_FDS", "1", 1);
     }
 }
