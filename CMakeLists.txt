@@ -1,5 +1,5 @@
 cmake_minimum_required(VERSION 3.25)
-project(seqsync VERSION 0.1.0 LANGUAGES C)
+project(seqsync VERSION 0.4.0 LANGUAGES C)
 
 # deploy/build-wheel packs the files of another build tree.
 if(SEQSYNC_WHEEL_FROM)
@@ -13,6 +13,10 @@ include(SeqsyncHelpers)
 
 find_package(Threads REQUIRED)
 include(dependencies)
+if(NOT CMAKE_HAVE_LIBC_PTHREAD)
+    # Before glibc 2.34, these are not part of libc.
+    target_link_libraries(seqsync_flags INTERFACE Threads::Threads rt ${CMAKE_DL_LIBS})
+endif()
 
 enable_testing()
 

@@ -1,4 +1,3 @@
-find_program(PROTOC_C protoc-c REQUIRED)
 set(generated)
 foreach(plane worker peer admin)
     add_custom_command(

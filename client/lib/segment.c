@@ -6,6 +6,11 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
+#ifndef MADV_POPULATE_WRITE /* the headers may be older than the kernel */
+#define MADV_POPULATE_READ 22
+#define MADV_POPULATE_WRITE 23
+#endif
+
 const char seqsync__out_of_memory[] = "this process has no memory left; raise its limits (ulimit)";
 const char seqsync__out_of_files[] = "this process has too many open files; raise ulimit -n";
 

@@ -16,6 +16,10 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
+#ifndef MADV_POPULATE_WRITE /* the headers may be older than the kernel */
+#define MADV_POPULATE_WRITE 23
+#endif
+
 /* Mapped or unmapped at once. Meanwhile no other thread of the daemon can map memory. */
 #define SEGMENT_PIECE ((size_t)2 << 20)
 /* Sizes are rounded as the worker protocol does (ARENA_PAGE), whatever the kernel's page size. */

@@ -14,8 +14,8 @@ install(TARGETS seqsync seqsync_attention EXPORT seqsyncTargets
 install(EXPORT seqsyncTargets NAMESPACE seqsync:: DESTINATION ${package})
 configure_package_config_file(${CMAKE_CURRENT_LIST_DIR}/seqsyncConfig.cmake.in seqsyncConfig.cmake
     INSTALL_DESTINATION ${package} NO_SET_AND_CHECK_MACRO)
-# Before 1.0 a minor version may break what compiles against it.
-write_basic_package_version_file(seqsyncConfigVersion.cmake COMPATIBILITY SameMinorVersion)
+# Programs that ask for an earlier version, such as 0.1, compile against this one.
+write_basic_package_version_file(seqsyncConfigVersion.cmake COMPATIBILITY SameMajorVersion)
 install(FILES ${CMAKE_CURRENT_BINARY_DIR}/seqsyncConfig.cmake ${CMAKE_CURRENT_BINARY_DIR}/seqsyncConfigVersion.cmake
     DESTINATION ${package})
 

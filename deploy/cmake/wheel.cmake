@@ -3,12 +3,7 @@
 
 # A shared libopenblas.so.0 would be the same instance that NumPy or PyTorch may have loaded, with one thread count for
 # all. The static library is private: the version script of libseqsync-attention hides its symbols.
-find_library(OPENBLAS_ARCHIVE libopenblas.a HINTS ${OPENBLAS_LIBRARY_DIRS} ${OPENBLAS_LIBDIR})
 if(NOT OPENBLAS_ARCHIVE)
-    if(SKBUILD)
-        message(FATAL_ERROR "The Python package needs the static library libopenblas.a. On Debian or Ubuntu:\n"
-            "  sudo apt-get install libopenblas-pthread-dev")
-    endif()
     message(STATUS "There is no target wheel, because libopenblas.a is missing")
     return()
 endif()
@@ -26,6 +21,14 @@ set_target_properties(wheel_seqsyncd PROPERTIES OUTPUT_NAME seqsyncd RUNTIME_OUT
 
 add_custom_target(wheel)
 add_dependencies(wheel seqsync wheel_attention wheel_seqsyncd seqctl)
+
+if(SKBUILD)
+    # Libraries outside the system's folders, as in a conda environment, must be found at run time too.
+    set_target_properties(seqsync wheel_attention wheel_seqsyncd seqctl PROPERTIES INSTALL_RPATH_USE_LINK_PATH ON)
+endif()
+if(SEQSYNC_WHEEL_LICENSES)
+    install(DIRECTORY ${SEQSYNC_WHEEL_LICENSES}/ DESTINATION ${SKBUILD_METADATA_DIR}/licenses/bundled COMPONENT wheel)
+endif()
 
 install(TARGETS seqsync wheel_attention wheel_seqsyncd seqctl
     LIBRARY DESTINATION seqsync/_native/lib COMPONENT wheel EXCLUDE_FROM_ALL NAMELINK_SKIP

@@ -2,7 +2,9 @@
 
 #include "client/ctl/common/text.h"
 
+#ifndef SEQSYNC_WITHOUT_SMARTCOLS
 #include <libsmartcols/libsmartcols.h>
+#endif
 #include <stdarg.h>
 #include <stdlib.h>
 #include <string.h>
@@ -273,6 +275,57 @@ static uint32_t table_shown(const struct table *table, const struct ctl *ctl)
     return shown;
 }
 
+#ifdef SEQSYNC_WITHOUT_SMARTCOLS
+
+/* Prints @text in @column, whose @width includes the gap, and then the gap or the end of the line.
+ */
+static void table_print_cell(const struct ctl *ctl, const struct table_column *column, size_t width,
+                             const char *text, enum table_mood mood, bool is_last)
+{
+    static const char *const colours[] = {NULL, "\033[32m", "\033[33m", "\033[31m"};
+    const int padding = (int)(width - 1 - table_width(text));
+    const int before = column->flags & TABLE_RIGHT ? padding : 0;
+
+    if (ctl->colour && mood != TABLE_PLAIN) {
+        fprintf(ctl->out, "%*s%s%s\033[0m", before, "", colours[mood], text);
+    } else {
+        fprintf(ctl->out, "%*s%s", before, "", text);
+    }
+    if (is_last) {
+        fputc('\n', ctl->out);
+    } else {
+        fprintf(ctl->out, "%*s ", padding - before, "");
+    }
+}
+
+/* Unlike libsmartcols, this cuts no cell on a narrow terminal. */
+static int table_print_columns(const struct table *table, const struct ctl *ctl)
+{
+    const uint32_t shown = table_shown(table, ctl);
+    const bool has_header = !ctl->no_headers && table->row_count > 0;
+    size_t widths[32] = {0};
+
+    for (uint32_t c = 0; c < table->column_count; c++) {
+        const struct table_column *column = &table->columns[c];
+        widths[c] = table_column_width(table, c);
+        if (has_header && (shown >> c & 1)) {
+            table_print_cell(ctl, column, widths[c], column->name, TABLE_PLAIN, shown >> c == 1);
+        }
+    }
+    for (size_t row = 0; row < table->row_count; row++) {
+        for (uint32_t c = 0; c < table->column_count; c++) {
+            const struct table_cell *cell = table_at(table, row, c);
+            if (shown >> c & 1) {
+                table_print_cell(ctl, &table->columns[c], widths[c], cell->text, cell->mood,
+                                 shown >> c == 1);
+            }
+        }
+    }
+    return 0;
+}
+
+#else
+
 static int table_fill_row(const struct table *table, size_t row, uint32_t columns,
                           struct libscols_table *target)
 {
@@ -345,6 +398,8 @@ static int table_print_columns(const struct table *table, const struct ctl *ctl)
     scols_unref_table(target);
     return r;
 }
+
+#endif
 
 int table_print(const struct table *table, const struct ctl *ctl, struct error *error)
 {

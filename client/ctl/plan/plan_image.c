@@ -1,7 +1,9 @@
 #include "client/ctl/plan/plan_image.h"
 
 #include <errno.h>
+#ifndef SEQSYNC_WITHOUT_PNG
 #include <png.h>
+#endif
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -149,6 +151,8 @@ static uint32_t label_y(const struct sheet *sheet, uint32_t rank)
     return rank % sheet->rows * LABEL_HEIGHT;
 }
 
+#ifndef SEQSYNC_WITHOUT_PNG
+
 static void fill(uint8_t *pixels, const struct sheet *sheet, uint32_t x, uint32_t y, uint32_t width,
                  uint32_t height, uint32_t rgb)
 {
@@ -210,6 +214,8 @@ static bool write_png(const struct cells *cells, const struct sheet *sheet, cons
     return is_written;
 }
 
+#endif
+
 static bool write_svg(const struct cells *cells, const struct sheet *sheet, const char *path)
 {
     FILE *file = fopen(path, "we");
@@ -258,11 +264,22 @@ int plan_image_write(const struct plan *plan, const char *path, struct error *er
         error_set(error, EX_USAGE, "USAGE", "--image cannot be \"%s\"", path);
         return error_cause(error, "expected a name that ends in .png or .svg");
     }
+    bool (*writer)(const struct cells *, const struct sheet *, const char *) = write_svg;
+    if (!is_svg) {
+#ifdef SEQSYNC_WITHOUT_PNG
+        error_set(error, EX_CANTCREAT, "IMAGE", "cannot write %s: seqsync was built without libpng",
+                  path);
+        return error_hint(error, "name an .svg file, or install libpng-dev (apt) or libpng-devel "
+                                 "(dnf) and build seqsync again");
+#else
+        writer = write_png;
+#endif
+    }
     if (!cells_init(&cells, plan, IMAGE_CELLS)) {
         return out_of_memory(error);
     }
     const struct sheet sheet = sheet_of(&cells, plan->rank_count);
-    const bool is_written = (is_svg ? write_svg : write_png)(&cells, &sheet, path);
+    const bool is_written = writer(&cells, &sheet, path);
     const int number = errno;
     free(cells.ranks);
     return is_written ? EX_OK

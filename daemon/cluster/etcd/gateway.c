@@ -1,12 +1,53 @@
 #include "daemon/cluster/etcd/gateway.h"
 
-#include <curl/curl.h>
 #include <dlfcn.h>
 #include <errno.h>
 #include <resolv.h>
 #include <stdlib.h>
 #include <string.h>
 #include <unistd.h>
+
+void gateway_clean(char *text)
+{
+    for (; *text != '\0'; text++) {
+        *text = (char)(*text >= ' ' && *text <= '~' ? *text : '?');
+    }
+}
+
+#ifdef SEQSYNC_WITHOUT_CURL
+
+int gateway_open(struct gateway *gateway, const struct config *config)
+{
+    *gateway = (struct gateway){
+        .config = config,
+        .why = "[cluster] etcd: seqsync was built without libcurl; try: install "
+               "libcurl4-openssl-dev (apt) or libcurl-devel (dnf) and build seqsync again"};
+    return -ENOSYS;
+}
+
+void gateway_close(struct gateway *gateway)
+{
+    (void)gateway;
+}
+
+json_t *gateway_call(struct gateway *gateway, const char *path, json_t *request, long timeout_ms)
+{
+    (void)gateway;
+    (void)path;
+    (void)timeout_ms;
+    json_decref(request);
+    return NULL;
+}
+
+bool gateway_admits_anyone(const struct gateway *gateway)
+{
+    (void)gateway;
+    return false;
+}
+
+#else
+
+#include <curl/curl.h>
 
 #define ANSWER_BYTES_MAX (2 * CONFIG_FILE_BYTES_MAX)
 
@@ -95,13 +136,6 @@ void gateway_close(struct gateway *gateway)
     }
 }
 
-void gateway_clean(char *text)
-{
-    for (; *text != '\0'; text++) {
-        *text = (char)(*text >= ' ' && *text <= '~' ? *text : '?');
-    }
-}
-
 /* NULL with the reason in @why. */
 static json_t *post(CURL *curl, const char *url, const char *body, long timeout_ms,
                     char why[CURL_ERROR_SIZE])
@@ -174,6 +208,8 @@ bool gateway_admits_anyone(const struct gateway *gateway)
     easy.cleanup(curl);
     return admitted;
 }
+
+#endif
 
 /* ---- JSON; a part that lacks memory is NULL, and so is every request that contains it ---- */
 

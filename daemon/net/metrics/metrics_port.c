@@ -3,6 +3,26 @@
 #include "daemon/base/err.h"
 #include "daemon/host/descriptor.h"
 
+#ifdef SEQSYNC_WITHOUT_MICROHTTPD
+
+int metrics_port_open(const struct metrics_port_config *config, struct metrics_port **ret,
+                      char *ret_text, size_t size)
+{
+    *ret = NULL;
+    (void)snprintf(ret_text, size,
+                   "[metrics] listen = %s: seqsync was built without libmicrohttpd; try: install "
+                   "libmicrohttpd-dev (apt) or libmicrohttpd-devel (dnf) and build seqsync again",
+                   config->listen);
+    return err_origin(-EINVAL);
+}
+
+void metrics_port_close(struct metrics_port *port)
+{
+    (void)port;
+}
+
+#else
+
 #include <dlfcn.h>
 #include <microhttpd.h>
 #include <netdb.h>
@@ -298,3 +318,5 @@ void metrics_port_close(struct metrics_port *port)
     loop_handle_close((uv_handle_t *)&port->timer);
     loop_handles_close(&port->handles);
 }
+
+#endif

@@ -32,6 +32,10 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
+#ifndef SYS_pidfd_open /* the headers may be older than the kernel */
+#define SYS_pidfd_open 434
+#endif
+
 #define EXIT_MS 100
 #define RETRY_MS 20 /* until a kernel that took nothing is asked again */
 

@@ -7,6 +7,7 @@
 #include <seqsync/collective.h>
 #include <seqsync/exchange.h>
 #include <seqsync/gradient.h>
+#include <seqsync/version.h>
 #include <setjmp.h>
 #include <signal.h>
 #include <stdarg.h>
@@ -199,7 +200,7 @@ static void launchers_are_asked_in_their_order(void **state)
         assert_int_equal(seen.rank, launchers[i / 2].rank);
         assert_int_equal(seen.world_size, launchers[i / 2].world_size);
         assert_string_equal(seen.job, launchers[i / 2].job);
-        assert_string_equal(seen.version, "0.1.0");
+        assert_string_equal(seen.version, SEQSYNC_VERSION_STRING);
     }
 }
 
