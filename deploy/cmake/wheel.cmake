@@ -24,10 +24,8 @@ add_dependencies(wheel seqsync wheel_attention wheel_seqsyncd seqctl)
 
 if(SKBUILD)
     # Libraries outside the system's folders, as in a conda environment, must be found at run time too.
-    set_target_properties(seqsync wheel_attention wheel_seqsyncd seqctl PROPERTIES INSTALL_RPATH_USE_LINK_PATH ON)
-endif()
-if(SEQSYNC_WHEEL_LICENSES)
-    install(DIRECTORY ${SEQSYNC_WHEEL_LICENSES}/ DESTINATION ${SKBUILD_METADATA_DIR}/licenses/bundled COMPONENT wheel)
+    set_target_properties(seqsync wheel_attention wheel_seqsyncd seqctl PROPERTIES INSTALL_RPATH_USE_LINK_PATH ON
+        BUILD_WITH_INSTALL_RPATH ON)
 endif()
 
 install(TARGETS seqsync wheel_attention wheel_seqsyncd seqctl
@@ -38,3 +36,13 @@ install(CODE [[
     set(folder "$ENV{DESTDIR}${CMAKE_INSTALL_PREFIX}/seqsync/_native/lib")
     file(RENAME "${folder}/$<TARGET_FILE_NAME:seqsync>" "${folder}/$<TARGET_SONAME_FILE_NAME:seqsync>")]]
     COMPONENT wheel EXCLUDE_FROM_ALL)
+
+# deploy/build-wheel --manylinux
+if(SEQSYNC_WHEEL_LICENSES)
+    install(DIRECTORY ${SEQSYNC_WHEEL_LICENSES}/ DESTINATION ${SKBUILD_METADATA_DIR}/licenses/bundled COMPONENT wheel)
+    # conda's compiler adds its own folder to the search path, and auditwheel would bundle libraries from there.
+    install(CODE [[
+        file(GLOB files "${CMAKE_INSTALL_PREFIX}/seqsync/_native/*/*")
+        execute_process(COMMAND patchelf --force-rpath --set-rpath $ORIGIN ${files} COMMAND_ERROR_IS_FATAL ANY)]]
+        COMPONENT wheel)
+endif()

@@ -43,10 +43,10 @@ check_contents() {
     for name in $(basename -a seqsync.libs/* | cut -d- -f1) openblas jansson protobuf-c xxhash gcc; do
         find seqsync-*.dist-info/licenses/bundled/"$name" -type f ! -name ORIGIN | grep . || fail "$name has no license"
     done
-    if readelf --dynamic "$native"/*/* seqsync.libs/* | grep 'PATH.*[[:]/'; then
+    if readelf --dynamic "$native"/*/* seqsync.libs/* | grep 'PATH.*[:[]/'; then
         fail "the wheel looks for libraries in a folder of this machine"
     fi
-    if nm --dynamic --defined-only seqsync.libs/libcrypto* | grep -v ' A \| seqsync_'; then
+    if nm --dynamic --defined-only seqsync.libs/libcrypto* | grep -cv ' A \| seqsync_'; then
         fail "the bundled libcrypto would take calls that are meant for the system's"
     fi
 }

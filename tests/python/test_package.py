@@ -45,7 +45,9 @@ def test_a_source_build_names_the_missing_packages(place, by_pip):
     command = ["cmake", "-S", TOP, "-B", "build", f"-DSKBUILD={by_pip}"]
     _, error = finish(place.start(*command, PKG_CONFIG_LIBDIR=".", PKG_CONFIG_PATH=""), 1)
     assert re.search(r"dnf install .*zeromq-devel", error)
-    assert re.search(r"micromamba create .*", error)[0] in (TOP / "docs/guide/install.md").read_text()
+    assert (
+        re.search(r"micromamba create .*", error)[0] in (TOP / "docs/guide/install.md").read_text()
+    )
     named = re.search(r"apt-get install (.*)", error)[1].split()
     optional = {"libpng-dev", "libsmartcols-dev", "libcurl4-openssl-dev", "libmicrohttpd-dev"}
     assert optional & set(named) == (set() if by_pip else optional)
