@@ -16,21 +16,21 @@ fail() {
     exit 1
 }
 
-if [ -z "${MANYLINUX_WHEEL-}" ]; then
+if [[ $$ -ne 1 || -z ${MANYLINUX_WHEEL-} ]]; then
     MANYLINUX_WHEEL=$("$top/deploy/build-wheel" --manylinux "$arch")
     if [ "$arch" = "$(uname -m)" ]; then
         "$top/deploy/fetch-programs" etcd-server
-    elif [ ! -x "$qemu/bin/qemu-$arch" ]; then
+    elif [ ! -x "$qemu/bin/qemu-execve-$arch" ]; then
         micromamba create --quiet --yes --override-channels --channel conda-forge --prefix "$qemu" "qemu-execve-$arch"
     fi
-    # In these namespaces all ports are free, and no process outlives the script.
+    # In these namespaces all ports are free, and no process or file outlives the script.
     export MANYLINUX_WHEEL
     exec timeout -k 5 600 unshare --map-root-user --net --pid --fork --kill-child --mount-proc "$0" "$arch"
 fi
 
 ip link set lo up
-work=$(mktemp -d)
-trap 'rm -rf "$work"' EXIT
+mount -t tmpfs -o mode=755 none /run
+work=$(mktemp -d -p /run)
 cd "$work"
 python3 -m zipfile --extract "$MANYLINUX_WHEEL" .
 native=$work/seqsync/_native
@@ -68,17 +68,19 @@ worker() {
         "${loader[@]}" "$work/worker" | grep ^passed
 }
 
+# start_node NAME [SETTING ...]
+start_node() {
+    seqsyncd -c "$1/conf" --user root --install-node "nodes/$1.node"
+    SEQSYNC_NODE_RUNTIME_DIR=$PWD/$1 SEQSYNC_NODE_STATE_DIR=$PWD/$1 seqsyncd -c "$PWD/$1/conf" "${@:2}" &
+}
+
 # run_job PORT [SETTING ...]: starts the nodes a and b in a new folder, and a rank on each.
 run_job() {
-    local node
     mkdir "$work/$1"
     cd "$work/$1"
     seqsyncd --init-cluster nodes "a=127.0.0.1:$1" "b=127.0.0.1:$(($1 + 50))" "${@:2}"
-    seqsyncd -c a/conf --user root --install-node nodes/a.node "${only_a[@]}"
-    seqsyncd -c b/conf --user root --install-node nodes/b.node
-    for node in a b; do
-        SEQSYNC_NODE_RUNTIME_DIR=$PWD/$node SEQSYNC_NODE_STATE_DIR=$PWD/$node seqsyncd -c "$PWD/$node/conf" &
-    done
+    start_node a "${only_a[@]}"
+    start_node b
     soon healthy a
     soon healthy b
     worker b 1 &
@@ -93,10 +95,10 @@ on_glibc_2_28() {
     mkdir system
     cp "$tools/../libraries/lib/libz.so.1" system
     loader=("$sysroot/lib64/ld-2.28.so" --inhibit-cache --library-path "$sysroot/lib64:$work/system")
-    [ "$arch" = "$(uname -m)" ] || loader=("$qemu/bin/qemu-$arch" -cpu neoverse-n1 "${loader[@]}")
+    [ "$arch" = "$(uname -m)" ] || loader=("$qemu/bin/qemu-execve-$arch" -cpu neoverse-n1 "${loader[@]}")
     only_a=()
     run_job 7400
-    seqctl plan --ranks 2 --batch - --image plan.png <<<'{"tokens": 4096}'
+    seqctl plan --ranks 2 --batch - --image plan.png >/dev/null <<<'{"tokens": 4096}'
     file plan.png | grep 'PNG image'
 }
 

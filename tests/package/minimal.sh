@@ -17,12 +17,12 @@ refuses() {
     [ "$status" -ne 0 ] && grep -q "$1 (apt)" "$work/out"
 }
 
-tables() { "$1" "${plan[@]}" | sed 's/ *$//'; }
+tables() { "$1" "${plan[@]}" | sed 's/ *$//; s/planned in .*//'; }
 
 "$1/seqctl" run -- true
 tables "$1/seqctl" >"$work/tables"
 tables "$2" | diff - "$work/tables"
-"$1/seqctl" "${plan[@]}" --image "$work/plan.svg"
+"$1/seqctl" "${plan[@]}" --image "$work/plan.svg" >/dev/null
 refuses libpng-dev "$1/seqctl" "${plan[@]}" --image "$work/plan.png"
 
 touch "$work/conf"
