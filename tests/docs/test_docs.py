@@ -21,7 +21,7 @@ from pathlib import Path
 import pytest
 
 TOP = Path(__file__).resolve().parents[2]
-PAGES = [TOP / "README.md", *sorted(TOP.glob("docs/**/*.md"))]
+PAGES = [TOP / "README.md", TOP / "tests/bench/README.md", *sorted(TOP.glob("docs/**/*.md"))]
 FENCE = re.compile(r"^(?:<!-- test: ([^\n]*) -->\n)?```(\w*)\n(.*?)^```$", re.M | re.S)
 
 
