@@ -281,7 +281,11 @@ def fsdp(rank, size):
         train(rank, size, shard, lambda tensor: tensor.full_tensor())
 
 
-@pytest.mark.parametrize("nodes", [ONE_DAEMON, TWO_DAEMONS], ids=["one_daemon", "two_daemons"])
+@pytest.mark.parametrize(
+    "nodes",
+    [pytest.param(ONE_DAEMON, marks=pytest.mark.thorough), TWO_DAEMONS],
+    ids=["one_daemon", "two_daemons"],
+)
 @pytest.mark.parametrize(
     "case", ["reductions", "moves", "subgroups", "asynchronous", "transfers", "ddp", "fsdp"]
 )
