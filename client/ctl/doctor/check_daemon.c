@@ -139,7 +139,7 @@ static void check_other_problems(struct doctor *doctor)
             doctor_add(doctor, "status", RESULT_WARN,
                        has_code(problem, "JOB_STALLED")
                            ? "inspect the rank that the job waits for, or seqctl cancel JOB"
-                           : "journalctl -u seqsyncd, and see docs/guide/troubleshooting.md",
+                           : "journalctl -u seqsyncd, and see docs/cluster/error-codes.md",
                        "%s", problem);
         }
     }
