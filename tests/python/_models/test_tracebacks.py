@@ -89,6 +89,19 @@ def test_few_frames_are_added(ranks, action):
     assert max(ranks(added_frames, action)) <= 3 + 3
 
 
+def frames_after_the_call():
+    output = seqsync.torch.parallelize(nn.Linear(8, 64))(torch.ones(1, 8192, 8))
+    assert type(output) is not torch.Tensor
+    with pytest.raises(RuntimeError) as caught:
+        wrong_shape(output)
+    return sum("/seqsync/torch/" in frame.filename for frame in traceback.extract_tb(caught.tb))
+
+
+def test_an_error_in_the_scripts_own_loss_has_few_frames_too(ranks):
+    # `__torch_function__`, `on_function`, and the frame that runs the operator
+    assert ranks(frames_after_the_call) == [3, 3]
+
+
 def test_a_variable_keeps_all_frames(ranks):
     assert min(ranks(added_frames, wrong_shape, env={"SEQSYNC_TRACEBACK": "1"})) > 20
 

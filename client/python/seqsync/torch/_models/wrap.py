@@ -24,7 +24,7 @@ from typing import Any
 from torch import nn
 
 from seqsync.torch._compat import uncompiled
-from seqsync.torch._models import tracebacks
+from seqsync.torch._sharded import tracebacks
 
 _COPIED = "__module__", "__name__", "__qualname__", "__doc__"  # attributes, all of which pickle
 

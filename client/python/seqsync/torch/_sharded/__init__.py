@@ -23,6 +23,7 @@ These make the tensor behave as in one process:
     views.py         updates views after a write
     foreign.py       the gradients of tensors from outside the model
     shape_errors.py  shows the whole shapes in the errors of operators
+    tracebacks.py    removes seqsync's frames from errors
 
 These follow it into code other than PyTorch's operators:
 

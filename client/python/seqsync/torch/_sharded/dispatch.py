@@ -30,7 +30,7 @@ from torch import Tensor
 from seqsync import _patches
 from seqsync.errors import warn
 from seqsync.torch import _compat
-from seqsync.torch._sharded import after, bypass, foreign, results, unpatched, views
+from seqsync.torch._sharded import after, bypass, foreign, results, tracebacks, unpatched, views
 from seqsync.torch._sharded import rules as rules  # importing them fills the tables
 from seqsync.torch._sharded.call import is_bypassed, may_split, running, source_line
 from seqsync.torch._sharded.operators import (
@@ -94,7 +94,11 @@ def on_function(func: Function, args: Sequence[object], kwargs: Kwargs) -> Any:
         if keywords:
             kwargs = dict(kwargs)
             args = (kwargs.pop(min(keywords)),)
-    return dispatch(func, args, kwargs, entry.name, rule, entry.writes, entry.query)
+    try:
+        return dispatch(func, args, kwargs, entry.name, rule, entry.writes, entry.query)
+    except Exception as error:
+        tracebacks.shorten(error)
+        raise
 
 
 @functools.lru_cache(4096)
