@@ -228,6 +228,14 @@ def overloads_of(operator: Any) -> list[Any]:
     return [packet, *(getattr(packet, name) for name in packet.overloads())]
 
 
+def schema_of(operator: Any) -> Any:
+    """The schema of an operator of `torch.ops` or `torch.library.custom_op`, if it has only one."""
+    operator = getattr(operator, "_opoverload", operator)
+    if isinstance(operator, torch._ops.OpOverloadPacket) and operator.overloads() == ["default"]:
+        operator = operator.default
+    return operator._schema if isinstance(operator, torch._ops.OpOverload) else None
+
+
 def hooks_of(x: nn.Module | Tensor) -> list[Any]:
     names = "_forward_hooks _forward_pre_hooks _backward_hooks _backward_pre_hooks"
     names = "_backward_hooks _post_accumulate_grad_hooks" if isinstance(x, Tensor) else names

@@ -32,6 +32,7 @@ These follow it into code other than PyTorch's operators:
     checkpoints.py   activation checkpoints
     plain.py         hooks on plain tensors
     unpatched.py     a script's wrappers of PyTorch's functions
+    kernels/         the fused kernels of other libraries
     custom.py        the rules that users register
     bypass.py        C++ code and `torch.vmap`
 

@@ -5,7 +5,8 @@ axes the kernel keeps apart:
 
     register_rule(FusedNorm, "...*, * -> ...*")  # it mixes only the last axis
 
-The terms of such a pattern become the labels of rules/labels.py.
+The terms of such a pattern become the labels of rules/labels.py. A pattern that names the
+arguments runs as the built-in entries in kernels/ do.
 """
 
 from __future__ import annotations
@@ -16,8 +17,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
 import torch
-from torch import Tensor, nn
-from torch.nn import functional as F
+from torch import Tensor
 
 from seqsync.errors import Error
 from seqsync.torch import _compat
@@ -25,6 +25,9 @@ from seqsync.torch._sharded import functions
 from seqsync.torch._sharded.call import agreed
 from seqsync.torch._sharded.dispatch import dispatch
 from seqsync.torch._sharded.entry import entered
+from seqsync.torch._sharded.kernels import table
+from seqsync.torch._sharded.kernels.pattern import TERM, parse
+from seqsync.torch._sharded.kernels.run import estimate_flops
 from seqsync.torch._sharded.operators import BY_TARGET, Op, Rule, tensors_in
 from seqsync.torch._sharded.placement import REPLICATED
 from seqsync.torch._sharded.rules.gradients import source_of
@@ -39,8 +42,7 @@ from seqsync.torch._sharded.tensor import Sharded, filled, full_tensor, is_split
 
 T = TypeVar("T", bound=Callable[..., Any])
 
-_TERM = r"[a-zA-Z*]*(\.\.\.)?[a-zA-Z*]*"
-_PATTERN = re.compile(rf"{_TERM}(,{_TERM})*->{_TERM}(,{_TERM})*")
+_PATTERN = re.compile(rf"{TERM}(,{TERM})*->{TERM}(,{TERM})*")
 
 
 def local_part(x: Tensor) -> Tensor:
@@ -113,6 +115,9 @@ def register_rule(function: T, rule: str | Callable[..., Any]) -> T:
               and `...` mark axes that may be split, because `function` treats their indices
               independently. `*` marks an axis that it needs whole. `function` must draw no random
               numbers, and its backward pass must be linear in the gradient.
+            - A pattern may also name the arguments, as in `q:bTh* k:b*h* v:b*h* -> bTh* | causal`.
+              Capital letters then mark axes that `function` needs whole, and `h` heads that may be
+              grouped. A call that uses an argument outside the pattern gathers and warns.
             - A replacement is a function that takes the same arguments and computes the same result
               from other operators, such as `scaled_dot_product_attention`.
 
@@ -137,7 +142,12 @@ def register_rule(function: T, rule: str | Callable[..., Any]) -> T:
         seqsync.torch.register_rule(Scale, "...*, * -> ...*")
         scan = seqsync.torch.register_rule(lambda x: x.cumsum(-1), "bc* -> bc*")
     """
-    apply = _by_pattern(rule) if isinstance(rule, str) else _by_function(rule)
+    if not isinstance(rule, str):
+        apply = _by_function(rule)
+    elif ":" in rule:
+        apply = _by_names(function, rule)
+    else:
+        apply = _by_pattern(rule)
     registered = Rule(apply, "own")
     functions.install()
     if isinstance(function, type):
@@ -172,6 +182,18 @@ def _by_function(function: Callable[..., object]) -> Callable[[Op], object]:
     return lambda op: function(*op.args, **op.kwargs)
 
 
+def _by_names(function: Callable[..., object], pattern: str) -> Callable[[Op], object]:
+    """Returns the rule of a pattern that names the arguments of `function`."""
+    entry = table.Entry(parse(pattern))
+    try:
+        table.signature_of(function)
+    except ValueError:
+        raise Error(
+            f"the arguments of {function} have no names; use a pattern such as '...*, * -> ...*'"
+        ) from None
+    return functools.partial(table.apply_entries, function, [entry])
+
+
 def _by_pattern(pattern: str) -> Callable[[Op], object]:
     """Returns a rule that runs the operator on shards along an axis that `pattern` names."""
     text = pattern.replace(" ", "")
@@ -194,50 +216,10 @@ def _run_pattern(pattern: str, input_terms: list[str], result_terms: list[str], 
     choice = choose(op.call, tensors, labels, result_labels[0], heavy=False)
     if choice is None:
         return NotImplemented
-    op.flops = _estimate_flops(tensors)
+    op.flops = estimate_flops(tensors)
     return run_with_choice(op.call, op.run_on, tensors, labels, result_labels, choice)
 
 
 def _splittable(labels: Labels, results: list[Labels]) -> Labels:
     """Keeps the labels that all results have. Nothing says how to reduce over another axis."""
     return [label if all(label in result for result in results) else None for label in labels]
-
-
-def _estimate_flops(tensors: list[Tensor]) -> int:
-    """Counts each weight matrix as a linear layer on the rows of the first operand."""
-    weights = sum(x.numel() for x in tensors if isinstance(x, nn.Parameter) and x.ndim > 1)
-    return 2 * tensors[0].shape[:-1].numel() * weights
-
-
-def _flash_attention(op: Op) -> object:
-    """Runs FlashAttention 2, on [samples, tokens, heads, head_dim], as PyTorch's attention."""
-    if len(op.args) < 11 or op.kwargs:
-        return NotImplemented
-    q, k, v, dropout, scale, causal, window, softcap, slopes, _, returns_weights = op.args[:11]
-    changes_scores = tuple(window) != (-1, -1) or softcap or slopes is not None
-    if changes_scores or returns_weights:
-        return NotImplemented
-    if causal and q.shape[1] != k.shape[1]:  # it aligns the mask with the last query
-        return NotImplemented
-    groups = q.shape[2] // k.shape[2]
-    if groups > 1:
-        k = k.repeat_interleave(groups, 2)
-        v = v.repeat_interleave(groups, 2)
-    q, k, v = (x.transpose(1, 2) for x in (q, k, v))
-    out = F.scaled_dot_product_attention(q, k, v, None, dropout, causal, scale=scale)
-    return out.transpose(1, 2).contiguous()
-
-
-# The kernels of other libraries go by name, so that seqsync need not import them.
-_PER_TOKEN = "...*, *, * -> ...*"
-_KERNELS = {
-    "liger_kernel.ops.rms_norm.LigerRMSNormFunction": _PER_TOKEN,
-    "liger_kernel.ops.layer_norm.LigerLayerNormFunction": _PER_TOKEN,
-    "liger_kernel.ops.swiglu.LigerSiLUMulFunction": "...*, ...* -> ...*",
-    "liger_kernel.ops.geglu.LigerGELUMulFunction": "...*, ...* -> ...*",
-    "liger_kernel.ops.rope.LigerRopeFunction": "b*t*, b*t*, bt*, bt* -> b*t*, b*t*",
-    "transformers.models.bloom.modeling_bloom.GeLUFunction": "... -> ...",
-    "bitsandbytes.autograd._functions.MatMul4Bit": "...*, **, * -> ...*",
-}
-BY_TARGET.update({name: Rule(_by_pattern(text), "own") for name, text in _KERNELS.items()})
-BY_TARGET["flash_attn.flash_attn_interface.FlashAttnFunc"] = Rule(_flash_attention, "own")

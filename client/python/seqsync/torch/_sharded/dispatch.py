@@ -6,7 +6,8 @@ Take `F.linear(x, weight)`, where `x` is split along its tokens:
 2. `on_function` takes the first rule that it finds (the tables are in operators.py):
    - `BY_TARGET[F.linear]`, which users fill with `seqsync.torch.register_rule`;
    - `BY_NAME["linear"]`, which the decorator `@rule` fills from the files in rules/;
-   - the common rule of all pointwise operators.
+   - the common rule of all pointwise operators;
+   - for an operator of another library, its entry in kernels/.
 3. `dispatch` packs the call into an `Op`, and prepares its operands.
 4. The rule gets the `Op`, and computes on this rank's shard. If there is no rule, or if it returns
    `NotImplemented`, the operator runs on whole tensors, which is slow but right (evaluate.py).
@@ -33,6 +34,7 @@ from seqsync.torch import _compat
 from seqsync.torch._sharded import after, bypass, foreign, results, tracebacks, unpatched, views
 from seqsync.torch._sharded import rules as rules  # importing them fills the tables
 from seqsync.torch._sharded.call import is_bypassed, may_split, running, source_line
+from seqsync.torch._sharded.kernels import table
 from seqsync.torch._sharded.operators import (
     BY_NAME,
     BY_TARGET,
@@ -112,7 +114,7 @@ def _look_up(func: Any) -> _Entry:
     if unpatched.may_be_patch(func):
         return _Entry(name, may_be_patch=True)
     if not is_builtin(func):  # its name says nothing about what it does
-        return _Entry(name)
+        return _Entry(name, table.rule_of(func))
     rule = BY_NAME.get(name)
     if rule is None and is_pointwise(name):
         rule = POINTWISE

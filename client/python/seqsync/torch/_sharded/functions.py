@@ -3,7 +3,7 @@
     y = FusedNorm.apply(x, weight)  # `x` is sharded
 
 PyTorch does not consult `__torch_function__` here, and a kernel would get a wrapper without
-memory. So `Function.apply` is replaced. A function that has a rule (see `custom.py`) runs on
+memory. So `Function.apply` is replaced. A function that has a rule (see kernels/) runs on
 shards, as do checkpoints and the identity functions of DDP and FSDP. Any other runs on gathered
 tensors.
 """
@@ -24,6 +24,7 @@ from seqsync.torch._sharded import checkpoints, foreign, observer, reads, views
 from seqsync.torch._sharded.call import is_bypassed, running
 from seqsync.torch._sharded.dispatch import dispatch
 from seqsync.torch._sharded.entry import entered
+from seqsync.torch._sharded.kernels import table
 from seqsync.torch._sharded.operators import BY_TARGET, Op, Rule, tensors_in
 from seqsync.torch._sharded.tensor import (
     Sharded,
@@ -67,7 +68,7 @@ def _apply(cls: type[Function], args: tuple[Any, ...], kwargs: dict[str, object]
     if running.call and args and _is_body(args[0], name):
         # Another kind of checkpoint keeps whole inputs, but its body is split.
         args = (checkpoints.with_whole_results(args[0]), *args[1:])
-    rule = BY_TARGET.get(cls) or BY_TARGET.get(name)
+    rule = BY_TARGET.get(cls) or table.rule_of(cls)
     return _FunctionCall(cls, operands).run(args, kwargs, rule)
 
 

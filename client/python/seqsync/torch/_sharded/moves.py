@@ -309,17 +309,17 @@ def _switch(
     # Send each rank its indices of the new axis.
     send = [count * before.count * width for count in after.layout.counts]
     receive = [after.count * count * width for count in before.layout.counts]
-    order = after.layout.order
-    is_sorted = len(order) == len(rows) and bool((order.diff() > 0).all())
-    ordered = rows if is_sorted else rows.index_select(0, upload(order, x.device))
-    chunks = call.group.exchange(ordered.flatten(), send, receive).split(receive)
+    if not after.is_sorted:
+        rows = rows.index_select(0, upload(after.layout.order, x.device))
+    rows = call.group.exchange(rows.flatten(), send, receive)
     _count_bytes(call, (sum(receive) - receive[call.group.rank]) * x.itemsize)
 
-    # Put the chunk from each rank at that rank's indices of the old axis.
-    allocate = rows.new_zeros if before.skips_padding else rows.new_empty
-    result = allocate(after.count, before.total, *rest)
-    for chunk, indices in zip(chunks, before.layout.indices_by_rank, strict=True):
-        block = chunk.view(after.count, len(indices), *rest)
-        result.index_copy_(1, upload(indices, x.device), block)
-    shard = result.movedim((0, 1), (new_axis, old_axis)).contiguous()
+    # Join the chunks of all ranks along the old axis, and put its indices in order.
+    shapes = [(after.count, count, *rest) for count in before.layout.counts]
+    rows = torch.cat(list(map(Tensor.view, rows.split(receive), shapes)), 1)
+    if not before.is_sorted:
+        allocate = rows.new_zeros if before.skips_padding else rows.new_empty
+        order = upload(before.layout.order, x.device)
+        rows = allocate(after.count, before.total, *rest).index_copy_(1, order, rows)
+    shard = rows.movedim((0, 1), (new_axis, old_axis)).contiguous()
     return _from_transport(shard, x.dtype)

@@ -93,7 +93,7 @@ class Rule(NamedTuple):
 
 BY_NAME: dict[str, Rule] = {}  # PyTorch's own operators
 QUERIES: dict[str, Handler] = {}  # tried first; they move no values unasked
-BY_TARGET: dict[object, Rule] = {}  # other operators, or the qualified names of autograd functions
+BY_TARGET: dict[object, Rule] = {}  # operators and autograd functions, from `register_rule`
 
 
 def rule(names: str, kind: Kind = "copy") -> Callable[[H], H]:

@@ -67,6 +67,12 @@ class Placement:
 
     @functools.cached_property
     @unrecorded
+    def is_sorted(self) -> bool:
+        """Whether the shards of all ranks, end to end, are the whole tensor."""
+        return not self.skips_padding and bool((self.ranks.flatten().diff() >= 0).all())
+
+    @functools.cached_property
+    @unrecorded
     @torch.inference_mode(False)
     def skipped(self) -> Tensor:
         """The indices of the padding that no rank computes."""

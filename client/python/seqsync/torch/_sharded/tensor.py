@@ -34,8 +34,8 @@ if TYPE_CHECKING:
     from seqsync.torch._sharded.trace import Trace
 
 _NO_MEMORY = (
-    "a sharded tensor has no memory that an extension or an assignment to .data could use; pass "
-    "seqsync.torch.whole(x) instead"
+    "a sharded tensor has no memory that an extension or an assignment to .data could use; give "
+    "the function a rule with seqsync.torch.register_rule, or pass seqsync.torch.whole(x) instead"
 )
 
 

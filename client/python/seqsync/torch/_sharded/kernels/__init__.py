@@ -1,0 +1,19 @@
+"""Runs the fused kernels of other libraries on shards, from a table of the axes they keep apart.
+
+seqsync cannot see inside a kernel, and no test run can show that it keeps tokens apart, because
+that may depend on the values. So each kernel needs an entry, and any other call gathers.
+
+    pattern.py  the notation of entries
+    table.py    finds the entry that fits a call
+    split.py    chooses the axis to split, and moves the operands
+    run.py      calls the kernel, and wraps its results
+
+The other files have the entries. Importing them fills the table.
+"""
+
+from seqsync.torch._sharded.kernels import attention as attention
+from seqsync.torch._sharded.kernels import liger as liger
+from seqsync.torch._sharded.kernels import linear as linear
+from seqsync.torch._sharded.kernels import losses as losses
+from seqsync.torch._sharded.kernels import norms as norms
+from seqsync.torch._sharded.kernels import scans as scans

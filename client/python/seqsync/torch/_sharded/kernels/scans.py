@@ -1,0 +1,1 @@
+"""Entries for scans and causal convolutions."""

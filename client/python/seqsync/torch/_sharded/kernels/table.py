@@ -1,0 +1,102 @@
+"""The table of kernels. They go by name, so that seqsync need not import their libraries.
+
+An autograd function is known by the last part of its module's name and by its class, so that a
+copy from the Hugging Face Hub fits too. An operator is known as "namespace::name".
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from torch.autograd import Function
+
+from seqsync.torch import _compat
+from seqsync.torch._sharded.kernels.pattern import (
+    NO_DEFAULT,
+    KernelCall,
+    Mismatch,
+    Pattern,
+    Signature,
+    decline,
+    parse,
+)
+from seqsync.torch._sharded.kernels.run import run_split
+from seqsync.torch._sharded.operators import Op, Rule
+
+KernelRule = Callable[[KernelCall], object]  # returns the result, or `NotImplemented`
+
+
+class Entry(NamedTuple):
+    pattern: Pattern
+    rule: KernelRule = run_split  # gets the calls that fit the pattern
+
+
+ENTRIES: dict[str, list[Entry]] = {}  # a call takes the first that it fits
+
+
+def entry(names: str, pattern: str, rule: KernelRule = run_split) -> None:
+    """Adds an entry for each kernel in `names`, which spaces separate."""
+    for name in names.split():
+        ENTRIES.setdefault(name, []).append(Entry(parse(pattern), rule))
+
+
+def name_of(kernel: object) -> str:
+    """Returns the key of an autograd function or an operator, and "" for anything else."""
+    if isinstance(kernel, type):
+        _, _, module = kernel.__module__.rpartition(".")
+        return f"{module}.{kernel.__qualname__}"
+    schema = _compat.schema_of(kernel)
+    return str(schema.name) if schema else ""
+
+
+def rule_of(kernel: object) -> Rule | None:
+    """Returns the rule that the table has for an autograd function or an operator, if any."""
+    name = name_of(kernel)
+    if name not in ENTRIES:
+        return None
+    return Rule(lambda op: apply_entries(kernel, ENTRIES[name], op), "own")
+
+
+def apply_entries(kernel: Any, entries: Sequence[Entry], op: Op) -> object:
+    """Runs `op`, which is a call of `kernel`, by the first of `entries` that it fits."""
+    reasons = []
+    for pattern, rule in entries:
+        try:
+            call = KernelCall(op, signature_of(kernel), pattern)
+        except Mismatch as mismatch:
+            reasons.append(str(mismatch))
+            continue
+        return rule(call)
+    return decline(op, ", or ".join(dict.fromkeys(reasons)))
+
+
+@functools.lru_cache(1024)
+def signature_of(kernel: Any) -> Signature:
+    """Returns the parameters of an operator, an autograd function or a Python function."""
+    schema = _compat.schema_of(kernel)
+    if schema:
+        return _operator_signature(schema.arguments)
+    if not (isinstance(kernel, type) and issubclass(kernel, Function)):
+        return _python_signature(kernel, skipped=0)
+    takes_ctx = kernel.setup_context is Function.setup_context
+    return _python_signature(kernel.forward, skipped=int(takes_ctx))
+
+
+def _operator_signature(arguments: Sequence[Any]) -> Signature:
+    defaults = {x.name: x.default_value if x.has_default_value() else NO_DEFAULT for x in arguments}
+    return Signature(defaults, [x.name for x in arguments if not x.kwarg_only])
+
+
+def _python_signature(function: Callable[..., object], skipped: int) -> Signature:
+    signature = Signature({}, [])
+    for parameter in list(inspect.signature(function).parameters.values())[skipped:]:
+        if parameter.kind is parameter.VAR_POSITIONAL:
+            signature = signature._replace(variadic=parameter.name)
+        elif parameter.kind is not parameter.VAR_KEYWORD:
+            signature.defaults[parameter.name] = parameter.default
+            if parameter.kind is not parameter.KEYWORD_ONLY:
+                signature.positional.append(parameter.name)
+    return signature
