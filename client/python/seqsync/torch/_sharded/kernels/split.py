@@ -142,12 +142,14 @@ def _deal_copies(call: SplitCall, heads: int, copies: int) -> Placement:
 def local_part(call: SplitCall, operand: Operand, split: KernelSplit) -> Tensor:
     """Returns the plain tensor that this rank passes to the kernel. It may communicate."""
     x = operand.tensor
-    if all(_length(operand, label) == 1 for label in split.choice.labels):
+    is_shared = all(_length(operand, label) == 1 for label in split.choice.labels)
+    if is_shared and not is_split(x):
         whole: Tensor = full_tensor(x)
         return whole
-    if split.groups:
-        axis = operand.labels.index(split.choice.labels[0])
-        local = _local_groups(call, x, axis, split.groups)
+    label = split.choice.labels[0]
+    if split.groups and label in operand.labels:
+        groups = 1 if is_shared else split.groups
+        local = _local_groups(call, x, operand.labels.index(label), groups)
     else:
         local = local_operand(x, operand.labels, split.choice)
     return _in_memory_order(local, x)
