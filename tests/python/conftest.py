@@ -4,6 +4,7 @@ Ranks are forked from pytest, which has imported PyTorch and the test modules on
 """
 
 import contextlib
+import functools
 import gc
 import importlib
 import multiprocessing
@@ -95,34 +96,34 @@ def _daemons(nodes, workers, fifo, *options):
             os.unlink(fifo)
 
 
+def run_ranks(folder, function, *arguments, nodes=1, workers=2, env=()):
+    with (
+        _daemons(nodes, workers, folder / "hold") as sockets,
+        contextlib.ExitStack() as stack,
+    ):
+        pipes = []
+        for rank, socket in enumerate(sockets):
+            environment = dict(env, SEQSYNC_SOCKET=socket, SEQSYNC_JOB="test")
+            environment.update(RANK=str(rank), WORLD_SIZE=str(workers))
+            pipes.append(fork(stack, _rank_main, environment, function, arguments)[1])
+        deadline, outcomes = time.monotonic() + DEADLINE_SECONDS, {}
+        while waiting := [pipe for pipe in pipes if pipe not in outcomes]:
+            ready = multiprocessing.connection.wait(waiting, deadline - time.monotonic())
+            assert ready, f"ranks {[pipes.index(pipe) for pipe in waiting]} did not finish"
+            try:
+                outcomes[ready[0]] = ready[0].recv()
+            except EOFError:
+                outcomes[ready[0]] = False, "the process died"
+            succeeded, value = outcomes[ready[0]]
+            if not succeeded:
+                pytest.fail(f"rank {pipes.index(ready[0])}: {value}", pytrace=False)
+        return [outcomes[pipe][1] for pipe in pipes]
+
+
 @pytest.fixture
 def ranks(tmp_path):
     """`ranks(function, *arguments, nodes=1, workers=2)` returns each rank's result, in order.
 
     Results are pickled and hold no tensors.
     """
-
-    def run(function, *arguments, nodes=1, workers=2, env=()):
-        with (
-            _daemons(nodes, workers, tmp_path / "hold") as sockets,
-            contextlib.ExitStack() as stack,
-        ):
-            pipes = []
-            for rank, socket in enumerate(sockets):
-                environment = dict(env, SEQSYNC_SOCKET=socket, SEQSYNC_JOB="test")
-                environment.update(RANK=str(rank), WORLD_SIZE=str(workers))
-                pipes.append(fork(stack, _rank_main, environment, function, arguments)[1])
-            deadline, outcomes = time.monotonic() + DEADLINE_SECONDS, {}
-            while waiting := [pipe for pipe in pipes if pipe not in outcomes]:
-                ready = multiprocessing.connection.wait(waiting, deadline - time.monotonic())
-                assert ready, f"ranks {[pipes.index(pipe) for pipe in waiting]} did not finish"
-                try:
-                    outcomes[ready[0]] = ready[0].recv()
-                except EOFError:
-                    outcomes[ready[0]] = False, "the process died"
-                succeeded, value = outcomes[ready[0]]
-                if not succeeded:
-                    pytest.fail(f"rank {pipes.index(ready[0])}: {value}", pytrace=False)
-            return [outcomes[pipe][1] for pipe in pipes]
-
-    return run
+    return functools.partial(run_ranks, tmp_path)

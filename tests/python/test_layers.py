@@ -30,7 +30,8 @@ IMPORTS = {
     "torch._transport.memory",
     "torch._models": "torch._plan torch._core torch._sharded torch._transport.group",
     "torch._elastic": f"{SESSION} {LAYERS} torch._models torch._released",
-    "torch": f"_c {SESSION} {LAYERS} torch._sharded torch._models torch._elastic",
+    "torch._samples": "torch._core torch._sharded torch._models",
+    "torch": f"_c {SESSION} {LAYERS} torch._sharded torch._models torch._elastic torch._samples",
 }
 FAMILIES = ("torch._models.transformers",)
 CALLS_C = "torch._transport", "torch._kernels.native"
