@@ -1,0 +1,1 @@
+"""Stands in for the norms of NVIDIA's apex as of July 2026, whose kernels need CUDA."""
