@@ -1,0 +1,1 @@
+from flash_attn.cute.interface import *  # noqa: F403
