@@ -60,6 +60,12 @@ def in_backward() -> bool:
     return torch._C._current_graph_task_id() >= 0
 
 
+def may_retain_graph() -> bool:
+    """Whether the running backward pass has `retain_graph`, or PyTorch is too old to tell."""
+    query = getattr(torch._C._autograd, "_get_current_graph_task_keep_graph", None)
+    return query is None or bool(query())
+
+
 def after_backward(callback: Callable[[], object]) -> None:
     """Runs `callback` at the end of the backward pass that is under way."""
     engine: Any = torch.autograd.Variable._execution_engine
