@@ -128,6 +128,7 @@ expect_run() {
         . deploy/test
         build_now() { ./probe "build-$1"; }
         venv_make() { :; }
+        kernel_libraries() { :; }
         wheel_make() { :; }
         wheel_install() { :; }
         part_docs() { check "a check" ./probe check; }
