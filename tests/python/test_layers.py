@@ -30,7 +30,7 @@ IMPORTS = {
     "torch._transport.memory",
     "torch._models": "torch._plan torch._core torch._sharded torch._transport.group",
     "torch._elastic": f"{SESSION} {LAYERS} torch._models torch._released",
-    "torch._samples": "torch._core torch._sharded torch._models",
+    "torch._samples": "torch._core torch._sharded torch._models torch._transport.group",
     "torch": f"_c {SESSION} {LAYERS} torch._sharded torch._models torch._elastic torch._samples",
 }
 FAMILIES = ("torch._models.transformers",)

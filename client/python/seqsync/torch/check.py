@@ -1,16 +1,21 @@
-"""Compares attention and a model across ranks with one process.
+"""Compares attention, a model and fused kernels across ranks with one process.
 
     torchrun --nproc-per-node 8 -m seqsync.torch.check [--bench]
 
 Starts two ranks unless a launcher has started it. Prints the largest relative error of the output
 and the gradients against float64. Exits with 1 if one is above 1e-5 in float32, or, in half
 precision, above both the dtype's epsilon and twice the error of PyTorch's own attention.
+
+Each kernel of an installed library, such as FlashAttention or Liger, is compared with itself in one
+process. It fails above 1e-4, or 4 times the dtype's epsilon in half precision. A kernel that
+gathers, or that cannot run even in one process, is reported but does not fail.
 """
 
 from __future__ import annotations
 
 import argparse
 import copy
+import fnmatch
 import functools
 import math
 import os
@@ -23,6 +28,8 @@ from torch import Tensor
 
 from seqsync.torch import Context, Mask, _timing, parallelize, rank, world_size
 from seqsync.torch._kernels.options import Options
+from seqsync.torch._samples import all_samples
+from seqsync.torch._samples.report import check_kernels
 
 HEADS = 4
 KV_HEADS = 2
@@ -219,7 +226,16 @@ def main() -> int:
         "--bench", action="store_true", help="then time a layer beside a plain Ulysses and a ring"
     )
     parser.add_argument("--tokens", type=int, help="of that layer (65,536 on GPUs, else 2,048)")
+    parser.add_argument(
+        "--kernels",
+        default="*",
+        metavar="PATTERN",
+        help="the fused kernels to check, such as 'liger*', or none (default: all)",
+    )
     args = parser.parse_args()
+    samples = {name: x for name, x in all_samples().items() if fnmatch.fnmatch(name, args.kernels)}
+    if not samples and args.kernels != "none":
+        parser.error(f"--kernels {args.kernels} matches none of {', '.join(all_samples())}")
     try:
         device = torch.device(args.device)
         if args.device == "cuda":
@@ -240,6 +256,8 @@ def main() -> int:
     if args.bench:
         tokens = args.tokens or (1 << 16 if device.type == "cuda" else 1 << 11)
         passed &= _timing.compare(device, tokens, args.transport)
+    if samples:  # last, because a kernel that crashes can leave the GPU unusable
+        passed &= check_kernels(samples, device, args.transport)
     return 0 if passed else 1
 
 
