@@ -70,6 +70,27 @@ def make_loop_variables_tensors():
     interpreter.ASTTransformer.visit_For = visit_for
 
 
+def make_comparisons_boolean():
+    """The interpreter gives them the type of their operands, so a broadcast one is no mask."""
+    binary_op = interpreter.InterpreterBuilder.binary_op
+
+    def typed(self, left, right, operator):
+        result = binary_op(self, left, right, operator)
+        is_boolean = result.data.dtype == np.bool_
+        return interpreter.TensorHandle(result.data, tl.int1) if is_boolean else result
+
+    interpreter.InterpreterBuilder.binary_op = typed
+
+
+def sort_with_numpy():
+    """Triton's sorting network takes seconds in the interpreter."""
+
+    def sort(x, dim=-1):
+        return tl.tensor(interpreter.TensorHandle(np.sort(x.handle.data, dim), x.dtype), x.type)
+
+    tl.sort = sort
+
+
 def patch_language_once():
     """The interpreter does it again in each call of a helper, which takes most of its time."""
     interpreter._patch_lang(SimpleNamespace(__globals__={"tl": tl, "core": tl.core}))
@@ -80,6 +101,8 @@ def add_what_a_gpu_has():
     libdevice.rsqrt = lambda x: 1 / tl.sqrt(x)
     libdevice.log1p = lambda x: tl.log(1 + x)
     libdevice.tanh = lambda x: 1 - 2 / (tl.exp(2 * x) + 1)
+    torch.cuda.device.__enter__ = lambda self: None
+    torch.cuda.device.__exit__ = lambda self, *exception: None
     torch.cuda.get_device_properties = lambda device=None: SimpleNamespace(
         name="interpreter", multi_processor_count=2, major=8, minor=0, warp_size=32
     )
@@ -89,5 +112,7 @@ launch_as_on_a_gpu()
 count_programs()
 tune_nothing()
 make_loop_variables_tensors()
+make_comparisons_boolean()
+sort_with_numpy()
 patch_language_once()
 add_what_a_gpu_has()

@@ -1,14 +1,73 @@
-"""Each entry of the table has a sample, which gives the numbers of one process on several ranks."""
+"""Each entry of the table has a sample, which gives the numbers of one process on several ranks.
+
+The selected tests share their launches. `-k NAME-3` runs only one sample, on 3 ranks.
+"""
+
+import functools
 
 import pytest
 
+from _sharded.kernels.trials import PATTERNS, Trial, run_trials
+from _sharded.kernels.wrong_letters import with_wrong_letter
 from seqsync.torch._samples import all_samples
 
-SAMPLES = all_samples()
-pytestmark = pytest.mark.thorough
+pytestmark = [pytest.mark.thorough, pytest.mark.slow]
+
+
+def selected(request, test):
+    """The parameters with which `test` runs in this session."""
+    items = request.session.items
+    return [x.callspec.params for x in items if getattr(x, "function", None) is test]
+
+
+@pytest.fixture(scope="session")
+def results_on(request, libraries):
+    @functools.cache
+    def run(workers):
+        cases = selected(request, test_a_sample_equals_one_process)
+        names = [case["name"] for case in cases if case["workers"] == workers]
+        if workers == 2 and selected(request, test_a_sample_finds_a_wrong_letter):
+            names = all_samples()  # any of them may use an entry
+        return libraries.call(run_trials, [Trial(name) for name in names], workers)
+
+    return run
+
+
+@pytest.fixture(scope="session")
+def planted(request, libraries, results_on):
+    """For each entry that a passing sample uses, a trial with a wrong letter and its result."""
+    passing = {trial.sample: x for trial, x in results_on(2).items() if is_right(x)}
+    trials = []
+    for case in selected(request, test_a_sample_finds_a_wrong_letter):
+        entry = case["entry"]
+        shapes = {name: x.used[entry] for name, x in passing.items() if entry in x.used}
+        if shapes:
+            simplest = min(shapes, key=lambda name: len(shapes[name]))
+            pattern = with_wrong_letter(PATTERNS[entry], shapes[simplest])
+            trials.append(Trial(simplest, entry, pattern))
+    results = libraries.call(run_trials, trials, 2)
+    return {trial.entry: (trial, results[trial]) for trial in trials}
+
+
+def is_right(result):
+    return not result.exception and all(outcome.is_right for outcome in result.outcomes)
 
 
 @pytest.mark.parametrize("workers", [2, 3, 4])
-@pytest.mark.parametrize("name", SAMPLES)
-def test_a_sample_equals_one_process(libraries, name, workers):
-    libraries.assert_split(SAMPLES[name], workers=workers)
+@pytest.mark.parametrize("name", all_samples())
+def test_a_sample_equals_one_process(results_on, name, workers):
+    result = results_on(workers)[Trial(name)]
+    if result.exception:
+        pytest.fail(result.exception, pytrace=False)
+    assert len(result.outcomes) == workers
+    for outcome in result.outcomes:
+        assert outcome.is_right and not outcome.gathers, outcome
+
+
+@pytest.mark.parametrize("entry", PATTERNS)
+def test_a_sample_finds_a_wrong_letter(planted, entry):
+    if entry not in planted:
+        pytest.fail("no passing sample uses this entry", pytrace=False)
+    trial, result = planted[entry]
+    print(entry, result.exception.splitlines()[-1:] or result.outcomes[0])
+    assert not is_right(result), f"{trial.sample} also passes with {trial.pattern}"
