@@ -34,7 +34,7 @@ def liger_swiglu(library: ModuleType, draw: Draw) -> object:
 
 @sample("liger_kernel.ops.swiglu")
 def liger_packed_swiglu(library: ModuleType, draw: Draw) -> object:
-    return library.LigerFusedGateUpSiLUMulFunction.apply(draw.tokens(2, 5, 64))
+    return library.LigerFusedGateUpSiLUMulFunction.apply(draw.tokens(10, 64, axis=0))
 
 
 @sample("liger_kernel.ops.geglu")

@@ -70,7 +70,7 @@ def _mean_accuracy(
 ) -> Tensor:
     """Liger's accuracy is a mean even if its loss is a sum, and NaN on a rank without labels."""
     count = local_rows(is_counted, split).count_nonzero()
-    correct = (accuracy.detach() * count).where(count > 0, 0)
+    correct = (accuracy * count).where(count > 0, 0)
     return moves.add_up(kernel.op.call, correct) / is_counted.count_nonzero()
 
 
