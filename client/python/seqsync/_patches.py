@@ -12,7 +12,7 @@ import inspect
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from types import ModuleType, TracebackType
+from types import BuiltinMethodType, MethodType, ModuleType, TracebackType
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -58,6 +58,20 @@ def excepthook(report: Callable[[BaseException], None]) -> None:
 def function_apply(apply: Function) -> None:
     """Replaces `Function.apply`, since custom autograd functions skip `__torch_function__`."""
     sys.modules["torch.autograd"].Function.apply = classmethod(apply)
+
+
+def apply_aliases(has_rule: Callable[[Any], object]) -> None:
+    """Renews globals such as `swiglu = SwiGLU.apply`, which go around `function_apply`."""
+    function_meta = type(sys.modules["torch.autograd"].Function)
+    for module in list(sys.modules.values()):
+        if type(module) is not ModuleType:  # a lazy module would load itself
+            continue
+        for name, value in vars(module).copy().items():
+            is_method = type(value) in (MethodType, BuiltinMethodType)
+            if not is_method or not issubclass(type(value.__self__), function_meta):
+                continue
+            if value.__name__ == "apply" and has_rule(value.__self__):
+                setattr(module, name, value.__self__.apply)
 
 
 def checkpoint_frames(wrap: Function, raw_apply: Callable[[type], Function]) -> None:

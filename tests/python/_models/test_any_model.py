@@ -212,6 +212,9 @@ class Scan(torch.autograd.Function):
         return grad * decay[:, None], (grad * x).sum((0, 2))
 
 
+scan_alias = Scan.apply  # as a library makes one at its import
+
+
 class Fused(nn.Module):
     def __init__(self, kernel):
         super().__init__()
@@ -236,6 +239,7 @@ def rules():
     assert Scan.shape == (1, 8, 40)
     register_rule(Scan, "bc*, c -> bc*")
     assert gathers(lambda *args: Scan.apply(*args)) == [] and Scan.shape == (1, 4, 40)
+    assert gathers(lambda *args: scan_alias(*args)) == []
 
     def pointwise(x, decay):
         assert type(x) is torch.Tensor

@@ -19,6 +19,7 @@ from typing import Any, TypeVar, cast
 import torch
 from torch import Tensor
 
+from seqsync import _patches
 from seqsync.errors import Error
 from seqsync.torch import _compat
 from seqsync.torch._sharded import functions
@@ -154,6 +155,7 @@ def register_rule(function: T, rule: str | Callable[..., Any]) -> T:
         if not issubclass(function, torch.autograd.Function):
             raise Error(f"{function.__name__} is no torch.autograd.Function; pass a function")
         BY_TARGET[function] = registered
+        _patches.apply_aliases(BY_TARGET.get)
         return cast(T, function)
     if type(function).__module__.startswith("torch."):
         BY_TARGET.update(dict.fromkeys(_compat.overloads_of(function), registered))

@@ -45,6 +45,7 @@ def install() -> None:
     This changes nothing for code that has no sharded tensor and runs outside a split call.
     """
     _patches.function_apply(apply)
+    _patches.apply_aliases(table.rule_of)
     _patches.checkpoint_frames(checkpoints.Recomputed, _compat.raw_apply)
 
 

@@ -108,8 +108,9 @@ class Mismatch(Exception):
 class KernelCall:
     """A call that fits a pattern. Otherwise, the constructor raises `Mismatch`."""
 
-    def __init__(self, op: Op, signature: Signature, pattern: Pattern) -> None:
+    def __init__(self, op: Op, function: Any, signature: Signature, pattern: Pattern) -> None:
         self.op = op
+        self.function = function  # the class of an autograd function, or an operator
         self.pattern = pattern
         self._signature = signature
         positional = zip(signature.names(len(op.args)), op.args, strict=True)

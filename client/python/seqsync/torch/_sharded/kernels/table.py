@@ -65,7 +65,7 @@ def apply_entries(kernel: Any, entries: Sequence[Entry], op: Op) -> object:
     reasons = []
     for pattern, rule in entries:
         try:
-            call = KernelCall(op, signature_of(kernel), pattern)
+            call = KernelCall(op, kernel, signature_of(kernel), pattern)
         except Mismatch as mismatch:
             reasons.append(str(mismatch))
             continue
