@@ -15,5 +15,6 @@ from seqsync.torch._sharded.kernels import attention as attention
 from seqsync.torch._sharded.kernels import liger as liger
 from seqsync.torch._sharded.kernels import linear as linear
 from seqsync.torch._sharded.kernels import losses as losses
+from seqsync.torch._sharded.kernels import mamba as mamba
 from seqsync.torch._sharded.kernels import norms as norms
 from seqsync.torch._sharded.kernels import scans as scans

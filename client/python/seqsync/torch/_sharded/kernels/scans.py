@@ -78,10 +78,22 @@ entry(
 
 # Mamba and Mamba 2. Groups of channels or heads share B and C, as query heads share K and V.
 
+
+def _selective_scan(kernel: KernelCall) -> object:
+    """B and C with three axes are one group, as the kernel also takes them."""
+    for name in ("B", "C"):
+        x = kernel.arguments[name]
+        if x.ndim == 3:
+            batch, *others = kernel.operands[name].labels
+            kernel.operands[name] = Operand(x.unsqueeze(1), [batch, "h", *others])
+    return run_split(kernel)
+
+
 entry(
     "selective_scan_interface.SelectiveScanFn",
     """u:bhT delta:bhT A:h* B:h*/b*T/bh*T C:h*/b*T/bh*T D:h z:bhT delta_bias:h -> bhT bh*
     | delta_softplus return_last_state""",
+    _selective_scan,
 )
 entry(
     "ssd_combined.MambaChunkScanCombinedFn",
