@@ -57,7 +57,8 @@ def gathers(layer, **options):
 
 def head_counts(size):
     kernel = register_rule(attention, ATTENTION)
-    for heads, kv_heads in (12, 12), (12, 4), (12, 3), (12, 1), (5, 5), (6, 2), (2, 2), (2, 1):
+    counts = (12, 12), (12, 4), (12, 3), (12, 1), (5, 5), (4, 2), (6, 2), (2, 2), (2, 1)
+    for heads, kv_heads in counts:
         assert gathers(Layer(kernel, heads, kv_heads)) == []
         assert seen[-1][0] <= math.ceil(heads / size)
     gathers(Layer(kernel, 24, 2))

@@ -110,7 +110,7 @@ def _count_groups(lengths: set[int], ranks: int, multiple: int) -> int:
         return 0
     if len(lengths) == 1:
         return most
-    divisors = [n for n in range(1, most + 1) if most % n == 0]
+    divisors = [n for n in range(min(ranks, most), most + 1) if most % n == 0]
     fitting = [n for n in divisors if all(max(n, m) % min(n, m) == 0 for m in lengths)]
     return min(fitting, key=lambda groups: _largest_share(groups, ranks))
 
