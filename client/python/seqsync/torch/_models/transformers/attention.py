@@ -19,6 +19,8 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.nn import functional as F
+from transformers import modeling_flash_attention_utils
 
 from seqsync.torch import _compat
 from seqsync.torch._models.structure import by_name
@@ -26,7 +28,12 @@ from seqsync.torch._models.transformers import script_code, sources
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.entry import entered
 from seqsync.torch._sharded.masks import Keys
-from seqsync.torch._sharded.rules.planned_attention import attend, can_plan, keys_of
+from seqsync.torch._sharded.rules.planned_attention import (
+    attend,
+    can_plan,
+    keys_in_documents,
+    keys_of,
+)
 from seqsync.torch._sharded.tensor import defer, full_tensor
 
 Result = tuple[Tensor, Tensor | None]  # the output and the attention weights
@@ -41,18 +48,11 @@ if _compat.has_version("transformers", "5.0"):
 
 _OPERANDS = "query", "key", "value", "attention_mask"
 _SUPPORTED = {"scaling", "dropout", "is_causal", "module"}
+# transformers ignores these unless it gets all four.
+_VARLEN_OPTIONS = {"cu_seq_lens_q", "cu_seq_lens_k", "max_length_q", "max_length_k"}
 _SUPPORTED_BY_KIND = {
     "flex": {"s_aux"},
-    "flash": {
-        "s_aux",
-        "sliding_window",
-        "position_ids",
-        "deterministic",
-        "cu_seq_lens_q",
-        "cu_seq_lens_k",
-        "max_length_q",
-        "max_length_k",
-    },
+    "flash": {"s_aux", "sliding_window", "position_ids", "deterministic", *_VARLEN_OPTIONS},
 }
 
 
@@ -196,12 +196,28 @@ def _planned_options(kind: str, known: _Known, module: nn.Module, options: _Opti
         sinks = module.sinks
     elif kind in ("flash", "flex"):
         sinks = options.get("s_aux")
+    if kind == "flash":
+        if dropout and not _flash_takes(module, "dropout_p"):
+            dropout = 0
+        if sinks is not None and not _flash_takes(module, "s_aux", "learnable_sink"):
+            sinks = None
     return {
         "scale": options.get("scaling"),
         "dropout": dropout,
         "softcap": options.get("softcap") if known.has_softcap else None,
         "sinks": sinks,
     }
+
+
+def _flash_takes(module: Any, *names: str) -> bool:
+    """Returns whether the module's kernel has one of these options. If not, transformers drops it.
+
+    FlashAttention 3 and 4 have no dropout, and versions 2 and 3 have no sinks.
+    """
+    implementation = module.config._attn_implementation
+    functions, _ = modeling_flash_attention_utils.lazy_import_flash_attention(implementation)
+    _, varlen_function, *_ = functions
+    return not inspect.signature(varlen_function).parameters.keys().isdisjoint(names)
 
 
 def _keys(
@@ -228,17 +244,25 @@ def _flash_keys(
     window = options.get("sliding_window", tokens)
     if padding is not None and padding.shape != (samples, tokens):
         return None
+    left, right = window if isinstance(window, tuple) else (window - 1, window - 1)
+    if left is None or right is None or min(left, right) < 0:  # the kernels differ in these
+        return None
+    if arguments.is_causal:
+        right = 0
 
     def describe() -> Keys | None:
         token = torch.arange(tokens, device="cpu").expand(samples, -1)
         valid = original_tokens((samples, tokens)) if original_tokens else token >= 0
         if padding is not None:  # transformers then ignores documents
             valid = valid & full_tensor(padding).bool().cpu()
-            return _keys_in_documents(token, token == 0, valid, window, arguments.is_causal)
-        is_start = _flash_starts(token, options, is_joined=original_tokens is not None)
+            is_windowed = left < tokens - 1 or 0 < right < tokens - 1
+            if is_windowed and _has_holes(valid):  # the kernel's window does not count padding
+                return None
+            return keys_in_documents(token == 0, valid, left, right)
+        is_start = _flash_starts(token, valid, options, is_joined=original_tokens is not None)
         if is_start is None:
             return None
-        return _keys_in_documents(token, is_start, valid, window, arguments.is_causal)
+        return keys_in_documents(is_start, valid, left, right)
 
     # The tensors stay alive with the result, and so keep their ids.
     tensors = (padding, options.get("cu_seq_lens_q"), options.get("position_ids"))
@@ -247,13 +271,15 @@ def _flash_keys(
     return keys
 
 
-def _flash_starts(token: Tensor, options: _Options, is_joined: bool) -> Tensor | None:
+def _flash_starts(
+    token: Tensor, valid: Tensor, options: _Options, is_joined: bool
+) -> Tensor | None:
     """Returns a mask of the documents' first tokens, or None if queries and keys differ in them."""
     samples, tokens = token.shape
     is_start = token == 0
     bounds = options.get("cu_seq_lens_q")
-    if bounds is not None:
-        if "cu_seq_lens_k" in options and not torch.equal(bounds, options["cu_seq_lens_k"]):
+    if bounds is not None and options.keys() >= _VARLEN_OPTIONS:
+        if not torch.equal(bounds, options["cu_seq_lens_k"]):
             return None
         flat_index = token + tokens * torch.arange(samples, device="cpu")[:, None]
         return is_start | torch.isin(flat_index, bounds.cpu())
@@ -261,21 +287,46 @@ def _flash_starts(token: Tensor, options: _Options, is_joined: bool) -> Tensor |
     positions: Tensor | None = options.get("position_ids")
     may_be_packed = samples == 1 or is_joined  # transformers packs batches of one row only
     if may_be_packed and positions is not None and positions.shape == token.shape:
-        return is_start | (positions == positions.min()).cpu()
+        positions = positions.cpu()
+        return is_start | (positions == positions[valid].min()) | ~valid
     return is_start
 
 
-def _keys_in_documents(
-    token: Tensor, is_start: Tensor, valid: Tensor, window: int, is_causal: bool
-) -> Keys:
-    """Returns the keys within each token's document and window. Padded queries see none."""
-    _, tokens = token.shape
-    document_start = token.where(is_start, 0).cummax(1).values
-    low = document_start.maximum(token - window + 1)
-    if is_causal:
-        high = token + 1
-    else:
-        is_last = is_start.roll(-1, 1)
-        document_last = token.where(is_last, tokens).flip(1).cummin(1).values.flip(1)
-        high = document_last.minimum(token + window - 1) + 1
-    return Keys(low, high.where(valid, low), valid)
+@_compat.unrecorded
+def joined_documents(
+    function: Function,
+    module: nn.Module,
+    args: tuple[Any, ...],
+    kwargs: _Options,
+    original_tokens: _OriginalTokens,
+) -> _Options:
+    """Returns the options that show FlashAttention the documents of joined per-rank batches.
+
+    transformers finds them in the positions only if the batch has one row.
+    """
+    arguments = _bind(function, module, args, kwargs)
+    samples, _, tokens, _ = arguments.query.shape
+    positions = arguments.options.get("position_ids")
+    if arguments.mask is not None or arguments.options.keys() >= _VARLEN_OPTIONS:
+        return {}
+    if positions is None or arguments.key.shape[2] != tokens:
+        return {}
+    token = torch.arange(tokens, device="cpu").expand(samples, -1)
+    valid = original_tokens((samples, tokens))
+    is_start = _flash_starts(token, valid, arguments.options, is_joined=True)
+    assert is_start is not None
+    (bounds,) = F.pad(is_start.flatten(), (0, 1), value=True).nonzero(as_tuple=True)
+    longest = int(bounds.diff().max())
+    bounds = bounds.to(arguments.query.device, torch.int32)
+    return {
+        "cu_seq_lens_q": bounds,
+        "cu_seq_lens_k": bounds,
+        "max_length_q": longest,
+        "max_length_k": longest,
+    }
+
+
+def _has_holes(valid: Tensor) -> bool:
+    """Returns whether any sample has padding between its tokens."""
+    runs = valid[:, 0] + (valid[:, 1:] & ~valid[:, :-1]).sum(1)
+    return bool((runs > 1).any())

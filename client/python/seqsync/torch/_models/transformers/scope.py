@@ -250,11 +250,14 @@ def _attention(
     if active is None:
         return original(module, *args, **kwargs)
     call, shared = active
-    if shared.needs_weights:
-        return original(module, *args, **kwargs)
     original_tokens = shared.original_tokens if shared.samples else None
-    result = attention.planned(call, kind, original, module, args, kwargs, original_tokens)
-    return result or original(module, *args, **kwargs)
+    if not shared.needs_weights:
+        result = attention.planned(call, kind, original, module, args, kwargs, original_tokens)
+        if result:
+            return result
+    if kind == "flash" and original_tokens:
+        kwargs |= attention.joined_documents(original, module, args, kwargs, original_tokens)
+    return original(module, *args, **kwargs)
 
 
 @_compat.uncompiled

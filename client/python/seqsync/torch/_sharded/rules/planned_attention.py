@@ -79,6 +79,21 @@ def keys_of(call: SplitCall, mask: Tensor | None, tokens: int, causal: bool) -> 
     return mask_info.keys()
 
 
+def keys_in_documents(is_start: Tensor, valid: Tensor, left: int, right: int) -> Keys:
+    """Returns the keys in each token's document, at most `left` before it and `right` after it.
+
+    The masks are [samples, tokens]. Padded queries, which are not `valid`, see no key.
+    """
+    samples, tokens = is_start.shape
+    token = torch.arange(tokens, device="cpu").expand(samples, -1)
+    is_last = is_start.roll(-1, 1)
+    document_start = token.where(is_start, 0).cummax(1).values
+    document_last = token.where(is_last, tokens).flip(1).cummin(1).values.flip(1)
+    low = document_start.maximum(token - left)
+    high = document_last.minimum(token + right) + 1
+    return Keys(low, high.where(valid, low), valid)
+
+
 def can_plan(q: Tensor, k: Tensor, v: Tensor) -> bool:
     """Returns whether `Step.attention` supports these shapes, types and this device."""
     for x in (q, k, v):
