@@ -175,6 +175,19 @@ def skip_first_batches(function: Function) -> None:
     vars(sys.modules["transformers.trainer"])["skip_first_batches"] = function
 
 
+# xformers
+
+
+def xformers_attention(fmha: ModuleType, wrap: Callable[[Function], Function]) -> None:
+    """Wraps xformers' attention, which uses no autograd function unless it needs gradients.
+
+    Scripts import the public functions by name, so the private ones behind them are replaced.
+    """
+    for name in ("_memory_efficient_attention", "_memory_efficient_attention_forward"):
+        if name in vars(fmha):
+            setattr(fmha, name, wrap(getattr(fmha, name)))
+
+
 # accelerate and TRL
 
 

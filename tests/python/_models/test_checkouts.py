@@ -10,7 +10,9 @@ Kernels that need CUDA have stand-ins. Only the ranks import a checkout or a sta
 """
 
 import contextlib
+import functools
 import importlib.machinery
+import inspect
 import io
 import os
 import sys
@@ -20,8 +22,8 @@ from unittest import mock
 
 import pytest
 import torch
+from _sharded.kernels.libraries import STAND_INS
 from parity import assert_close, assert_same_gradients, error, pair
-from torch.nn import functional as F
 
 import seqsync.torch
 
@@ -69,6 +71,10 @@ def kernel(qualified_name, formula):
             results = iter(torch.autograd.grad(formula(*args), wanted, grads))
         return tuple(next(results) if needed else None for needed in ctx.needs_input_grad)
 
+    ctx = inspect.signature(forward).parameters["ctx"]
+    forward.__signature__ = inspect.Signature(
+        [ctx, *inspect.signature(formula).parameters.values()]
+    )
     module, _, name = qualified_name.rpartition(".")
     members = {"forward": staticmethod(forward), "backward": staticmethod(backward)}
     function = type(name, (torch.autograd.Function,), {"__module__": module, **members})
@@ -76,29 +82,9 @@ def kernel(qualified_name, formula):
     return function
 
 
-def attention(q, k, v, **options):
-    """On [samples, tokens, heads, head_dim]."""
-    out = F.scaled_dot_product_attention(*(x.transpose(1, 2) for x in (q, k, v)), **options)
-    return out.transpose(1, 2).contiguous()
-
-
-def provide_flash_attention():
-    def formula(q, k, v, dropout_p, scale, causal, *_):
-        assert not dropout_p
-        return attention(q, k, v, scale=scale, is_causal=causal)
-
-    function = kernel("flash_attn.flash_attn_interface.FlashAttnFunc", formula)
-
-    def flash_attn_func(q, k, v, dropout_p=0.0, softmax_scale=None, causal=False):
-        defaults = (-1, -1), 0.0, None, False, False, torch.is_grad_enabled()
-        return function.apply(q, k, v, dropout_p, softmax_scale, causal, *defaults)
-
-    provide("flash_attn", flash_attn_func=flash_attn_func)
-
-
 def provide_liger():
-    def norm(x, weight, eps, offset, *_):
-        return x * (x.square().mean(-1, keepdim=True) + eps).rsqrt() * (weight + offset)
+    def norm(X, W, eps, offset, casting_mode, in_place):
+        return X * (X.square().mean(-1, keepdim=True) + eps).rsqrt() * (W + offset)
 
     def rope(q, k, cos, sin):
         def rotate(x):
@@ -111,25 +97,15 @@ def provide_liger():
     kernel("liger_kernel.ops.rope.LigerRopeFunction", rope)
 
 
-def provide_xformers():
-    def from_seqlens(*lengths):
-        queries, keys = (torch.repeat_interleave(torch.tensor(x)) for x in lengths)
-        return queries[:, None] == keys
-
-    def memory_efficient_attention(q, k, v, attn_bias=None, p=0.0):
-        return attention(q, k, v, attn_mask=attn_bias, dropout_p=p)
-
-    provide("xformers.ops", memory_efficient_attention=memory_efficient_attention)
-    provide("xformers.ops.fmha", BlockDiagonalMask=types.SimpleNamespace(from_seqlens=from_seqlens))
-
-
 def prefixes(*lengths):
     return torch.arange(max(lengths)) < torch.tensor(lengths)[:, None]
 
 
-def mmdit():
+def mmdit(flash_version):
     """As in configs/diffusion/train/image.py, then with the defaults: fused QKV, plain RoPE."""
-    provide_flash_attention()
+    # Open-Sora expects a FlashAttention 3 that returns the log-sum-exp, as this copy still does.
+    version_3 = importlib.import_module("vllm_flash_attn3") if flash_version == 3 else None
+    sys.modules["flash_attn_interface"] = version_3
     provide_liger()
     torch.compiler.set_stance("force_eager")
     absent = "colossalai colossalai.utils opensora.registry opensora.utils.ckpt"
@@ -153,8 +129,6 @@ def mmdit():
 
 def stdit3():
     """It calls FlashAttention only along an axis that is longer than the rest of the batch."""
-    provide_flash_attention()
-    provide_xformers()
     absent = "opensora.registry opensora.utils.ckpt_utils"
     source = load(os.environ["OPENSORA_1_2"], "opensora.models.stdit.stdit3", absent)
     checkpointing = sys.modules["opensora.acceleration.checkpoint"].set_grad_checkpoint
@@ -215,6 +189,7 @@ def step(model, batch):
 
 def training(cases):
     warnings.filterwarnings("error", ".* runs unsplit")  # the share covers only the forward pass
+    sys.path.insert(0, str(STAND_INS))
     torch.manual_seed(0)
     results = []
     for name, model, batch, enable_checkpointing in cases():
@@ -230,21 +205,24 @@ def training(cases):
             worst = max(assert_same_gradients(model, reference), *(error(*x) for x in compared))
             with contextlib.redirect_stdout(io.StringIO()):
                 report = seqsync.torch.explain(model)
+            assert not report.kernels, report
+            assert not any("FlashAttn" in x.operator for x in report.gathers), report
             results.append((f"{label}: relative error {worst:.1e}\n{report}", report.split_share))
             enable_checkpointing(model)
     return results
 
 
-def check(ranks, cases):
-    results = ranks(training, cases, nodes=2, workers=3)[0]
+def check(ranks, cases, nodes=2, workers=3):
+    results = ranks(training, cases, nodes=nodes, workers=workers)[0]
     print(*(text for text, _ in results), sep="\n")
     for text, split_share in results:
         assert split_share >= 0.9, text
 
 
 @checkout("OPENSORA", "Open-Sora 2.0")
-def test_open_sora(ranks):
-    check(ranks, mmdit)
+@pytest.mark.parametrize(("flash_version", "nodes", "workers"), [(2, 2, 3), (3, 2, 3), (3, 1, 2)])
+def test_open_sora(ranks, flash_version, nodes, workers):
+    check(ranks, functools.partial(mmdit, flash_version), nodes, workers)
 
 
 @checkout("OPENSORA_1_2", "Open-Sora 1.2")

@@ -1,0 +1,15 @@
+"""Entries for attention kernels, and for the functions that prepare their operands.
+
+An attention kernel takes the first of three routes that applies:
+
+    planned   K/V are exchanged as the daemon plans, and seqsync's attention replaces the kernel.
+              This serves self-attention on several nodes, or with fewer heads than ranks.
+    queries   Each rank runs the kernel on its queries and all K/V. This serves FlashAttention
+              without a mask, if the context is short or there are fewer heads than ranks.
+    heads     Each rank runs the kernel on some heads or samples, after an all-to-all (Ulysses).
+"""
+
+from seqsync.torch._sharded.kernels.attention import flash as flash
+from seqsync.torch._sharded.kernels.attention import padding as padding
+from seqsync.torch._sharded.kernels.attention import rotary as rotary
+from seqsync.torch._sharded.kernels.attention import xformers as xformers

@@ -1,0 +1,70 @@
+"""Replaces an attention kernel by planned attention, where a split by heads does not scale."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from seqsync.torch._sharded.call import SplitCall, running
+from seqsync.torch._sharded.masks import Keys
+from seqsync.torch._sharded.rules.planned_attention import attend, keys_in_documents
+from seqsync.torch._sharded.tensor import is_split, redistribute
+
+
+class Window(NamedTuple):
+    """How many keys a query sees before and after itself. None stands for all."""
+
+    left: int | None = None
+    right: int | None = None
+
+
+FULL = Window()
+CAUSAL = Window(right=0)
+
+
+def is_preferred(call: SplitCall, heads: int) -> bool:
+    """Whether a split by heads would leave ranks idle, or cross the network. Collective."""
+    if not running.call:
+        return False
+    nodes = call.runtime.jobs.current.hardware(call.group).nodes
+    return heads < call.group.size or len(set(nodes)) > 1
+
+
+def self_attention(
+    call: SplitCall,
+    operands: Sequence[Tensor],
+    window: Window,
+    bounds: Sequence[int] | None,
+    **options: Any,
+) -> Tensor | None:
+    """Returns attention on [samples, tokens, heads, head_dim], or None if no plan applies.
+
+    `bounds` are the cumulative lengths of packed documents. `options` are those of `attend`.
+    """
+    q, k, v = operands
+    tokens = q.shape[1]
+    bounds = tuple(bounds or (0, tokens))
+    if not is_split(q) or k.shape[1] != tokens or (bounds[0], bounds[-1]) != (0, tokens):
+        return None
+    if not q.dtype == k.dtype == v.dtype:
+        return None
+    keys = call.memo(("documents", bounds, window), lambda: _keys(bounds, window))
+
+    # Removing the padding of a batch leaves the ranks with unequal numbers of tokens.
+    is_uneven = q.axes == (1,) and not q.placement.balanced and not q.placement.skips_padding
+    queries = redistribute(q, call, q.axes, call.blocks(tokens)) if is_uneven else q
+    by_head = [x.transpose(1, 2) for x in (queries, k, v)]
+    with torch.autocast(q.device.type, enabled=False):  # which the kernels ignore
+        out = attend(call, by_head[0], by_head[1], by_head[2], keys, **options)
+    return None if out is None else out.transpose(1, 2).contiguous()
+
+
+def _keys(bounds: Sequence[int], window: Window) -> Keys:
+    tokens = bounds[-1]
+    token = torch.arange(tokens, device="cpu")[None]
+    is_start = torch.isin(token, torch.tensor(bounds, device="cpu"))
+    left, right = (tokens if side is None else side for side in window)
+    return keys_in_documents(is_start, torch.ones_like(is_start), left, right)
