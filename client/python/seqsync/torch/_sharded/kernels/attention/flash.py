@@ -43,7 +43,7 @@ def _attention(kernel: KernelCall) -> object:
     if not begin_split(kernel):
         return NotImplemented
     given = kernel.arguments | {name: x.tensor for name, x in kernel.operands.items()}
-    arguments = {_PYTORCH_NAMES.get(name, name): x for name, x in given.items()}
+    arguments: _Arguments = {_PYTORCH_NAMES.get(name, name): x for name, x in given.items()}
     if reason := _why_not_split(arguments):
         return kernel.decline(reason)
 
@@ -203,8 +203,8 @@ def _keeps_queries(kernel: KernelCall, arguments: _Arguments) -> bool:
     if "q" not in kernel.operands or _uses(arguments, "alibi_slopes"):
         return False
     ranks = kernel.op.call.group.size
-    q = arguments["q"]
-    k = arguments["kv" if "kv" in arguments else "k"]
+    q: Tensor = arguments["q"]
+    k: Tensor = arguments["kv" if "kv" in arguments else "k"]
     *samples, queries, heads, _ = q.shape
     keys = k.shape[len(samples)]
     leaves_ranks_idle = max([heads, *samples]) < ranks
