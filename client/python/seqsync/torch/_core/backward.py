@@ -19,15 +19,19 @@ from typing import TYPE_CHECKING
 import torch
 from torch import nn
 
+from seqsync import _launch
 from seqsync.errors import UnsupportedError
 from seqsync.torch import _compat
-from seqsync.torch._core import owners, replicas
+from seqsync.torch._core import ddp_order, owners, replicas
 from seqsync.torch._core.gradients import Gradients
 from seqsync.torch._core.world import World
 
 if TYPE_CHECKING:
     from seqsync.torch._core.runtime import Runtime
     from seqsync.torch._core.step_state import StepState
+
+# Those of all contexts that have run a forward pass with gradients.
+_differentiable: weakref.WeakSet[BackwardPasses] = weakref.WeakSet()
 
 
 class _Pass:
@@ -90,6 +94,10 @@ class BackwardPasses:
             self._jobs.has_stale_buckets = True
         by_ddp = owners.averaged_by_ddp(self._runtime.everyone.size)
         gradients.delegate(by_ddp, torch.is_grad_enabled())
+        if torch.is_grad_enabled():
+            _differentiable.add(self)
+            delays_ddp = bool(by_ddp) and self._graphs_may_differ_on_gpus()
+            self._runtime.group.output_hook = ddp_order.delay_buckets() if delays_ddp else None
 
         if self._context.wire_format == "f32":
             return
@@ -97,6 +105,12 @@ class BackwardPasses:
             raise UnsupportedError(
                 f"wire_format applies to gradients that the daemons average, but here {other}"
             )
+
+    def _graphs_may_differ_on_gpus(self) -> bool:
+        """Under `parallelize`, the ranks of a group use the same parameters."""
+        runtime = self._runtime
+        is_explicit = runtime.rounds is None
+        return is_explicit and runtime.group.size > 1 and runtime.device.type == "cuda"
 
     def _other_averager(self, by_ddp: bool) -> str | None:
         """Returns who averages in place of the daemons, and the remedy, for an error message."""
@@ -156,7 +170,16 @@ class BackwardPasses:
             self._jobs.abort(error)
             raise
         self._count += 1
-        self.gradients.rewind(in_step=True)
+        self.gradients.rewind(in_step=True, overlap=self._is_alone())
+
+    def _is_alone(self) -> bool:
+        """Whether the buckets are the only collectives between groups in this backward pass.
+
+        Groups complete a bucket at different points, as when one leaves a parameter unused. One
+        would launch it before a collective of DDP, FSDP2 or another model, and one after it. NCCL
+        may then deadlock. Only at the end of the pass are all groups at the same point.
+        """
+        return not _launch.distributed() and all(each is self for each in _differentiable)
 
     def _leave(self) -> None:
         """Completes the gradients, and ends the steps of the daemon. Collective."""

@@ -159,13 +159,13 @@ class Gradients:
             if p.grad is not None and _compat.in_backward():
                 self._local.add(id(p))  # it may have arrived before the hooks
 
-    def rewind(self, in_step: bool) -> None:
+    def rewind(self, in_step: bool, overlap: bool = True) -> None:
         """Follows the daemon's steps, in each of which every bucket can be sent once."""
         self._sent = []
         self._late = set()
         buckets = enumerate(self._members if in_step else ())
         self._waiting = {i: set(map(id, members)) for i, members in buckets}
-        self.group.transport.expect_buckets(self.buckets if in_step else ())
+        self.group.transport.expect_buckets(self.buckets if in_step else (), overlap)
 
     def reset(self) -> None:
         """Forgets a backward pass that has failed."""
@@ -196,7 +196,13 @@ class Gradients:
 
     def _interceptor(self, leaf: nn.Parameter) -> Callable[[Tensor], Tensor | None]:
         """A hook that averages what `torch.autograd.grad` returns, since it bypasses `.grad`."""
-        return lambda grad: self._sharing.mean(grad) if _compat.is_returned_by_grad(leaf) else None
+
+        def intercept(grad: Tensor | None) -> Tensor | None:
+            if grad is None or not _compat.is_returned_by_grad(leaf):
+                return None
+            return self._sharing.mean(grad)
+
+        return intercept
 
     def _accumulated(self, parameter: Tensor) -> None:
         """Runs when autograd has added to `.grad`, and sends the bucket if that completes it."""

@@ -97,8 +97,11 @@ class Transport(abc.ABC):
         """Those that need the daemon's memory: all or none. Collective at first."""
         return [] if all(self.serves(bucket.device) for bucket in buckets) else [*buckets]
 
-    def expect_buckets(self, buckets: Sequence[Bucket]) -> None:  # noqa: B027
-        """Forgets those that were sent. Each of `buckets` may now be sent once."""
+    def expect_buckets(self, buckets: Sequence[Bucket], overlap: bool) -> None:  # noqa: B027
+        """Forgets those that were sent. Each of `buckets` may now be sent once.
+
+        Without `overlap`, a transport that orders them starts none before `flush_buckets`.
+        """
 
     @property
     def orders_buckets(self) -> bool:

@@ -41,6 +41,7 @@ class DeviceTransport(HostTransport):
         self._flats: dict[int, tuple[Tensor, Any]] = {}  # sent buckets, each with its stream
         self._waits: list[Callable[[], None]] = []  # of started ones, from the last bucket down
         self._averaging: Communicator | None = None
+        self._overlap = False  # whether buckets may start before the end of the backward pass
 
     def serves(self, device: torch.device) -> bool:
         if device.type != "cuda" and (device.type != "cpu" or self._choice == "auto"):
@@ -164,12 +165,13 @@ class DeviceTransport(HostTransport):
 
     # Gradient buckets. They start from the last one down, the order in which most are complete.
 
-    def expect_buckets(self, buckets: Sequence[Bucket]) -> None:
+    def expect_buckets(self, buckets: Sequence[Bucket], overlap: bool) -> None:
         if self._averaging and self._averaging.holder is self:
             self._averaging.holder = None
         self._flats = {}
         self._waits = []
         self._averaging = None
+        self._overlap = overlap
         self._count = 0 if self._job.has_buckets else len(buckets)
         if self._count and self.size > 1:
             self._averaging = link = self._communicator(buckets[0].device)
@@ -184,7 +186,9 @@ class DeviceTransport(HostTransport):
     def _ready(self) -> int:
         """Groups start the buckets of all ranks without an agreement among them. That keeps one
         order only for one model at a time."""
-        if not self._averaging or (self._is_world and self._averaging.holder is not self):
+        if not (self._averaging and self._overlap):
+            return 0
+        if self._is_world and self._averaging.holder is not self:
             return 0
         count = len(self._waits)
         while self._count - 1 - count in self._flats:

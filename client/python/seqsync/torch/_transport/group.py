@@ -50,6 +50,8 @@ class Group:
 
     def __init__(self, transport: Transport) -> None:
         self.transport = transport
+        # Sees the operand of `sum` and `gather`, from which all outputs of a `Step` come.
+        self.output_hook: Callable[[Tensor], Tensor] | None = None
 
     @property
     def rank(self) -> int:
@@ -85,7 +87,10 @@ class Group:
         def reduce(x: Tensor) -> Tensor:
             return self.transport.all_reduce(x)
 
-        return linear_map(x, reduce, reduce)
+        return linear_map(self._hooked(x), reduce, reduce)
+
+    def _hooked(self, x: Tensor) -> Tensor:
+        return self.output_hook(x) if self.output_hook else x
 
     def replicate(self, x: Tensor) -> Tensor:
         """A copy of `x` that passes the whole gradient back to it."""
@@ -98,7 +103,7 @@ class Group:
     def gather(self, x: Tensor, counts: Sequence[int]) -> Tensor:
         """The rows of all ranks in rank order."""
         return linear_map(
-            x,
+            self._hooked(x),
             lambda rows: self.transport.all_gather(rows, counts),
             lambda rows: self.transport.reduce_scatter(rows, counts),
         )
