@@ -3,6 +3,7 @@
 import contextlib
 import copy
 import functools
+import importlib
 import logging
 import multiprocessing
 import os
@@ -18,20 +19,27 @@ import pytest
 import simulated_gpu as gpu
 import torch
 import torch.distributed as dist
+import transformers
 from _core.test_groups import batches, seqctl
 from _models.test_diffusion import wan
 from _transport.test_device import buckets_in_one_order, random_layers
 from device_counts import layer_rows, model_rows
 from parity import assert_close, assert_same_gradients, gradient, pair
+from simulated_gpu import order
+from test_integrations import SGD, padded, samples
 from tiny_models import text, tiny
 from torch import nn
 from torch.distributed import fsdp
+from torch.distributed.device_mesh import init_device_mesh
+from torch.nn.parallel import DistributedDataParallel
+from torch.nn.utils import parameters_to_vector
 
 import seqsync.torch
 from seqsync import _session
 from seqsync.torch import Context, Mask, check, data_parallel_rank, rank
 from seqsync.torch._kernels import varlen
 from seqsync.torch._transport import communicator
+from seqsync.torch._transport.host import HostTransport
 
 pytestmark = pytest.mark.slow
 
@@ -47,9 +55,14 @@ def on_own_gpu(function, *arguments):
 
 
 @pytest.fixture
-def gpus(ranks):
+def gpus(ranks, tmp_path, monkeypatch):
+    def run(*arguments, **options):
+        (tmp_path / "order").write_text("")
+        return ranks(on_own_gpu, *arguments, **options)
+
     gpu.build()
-    return functools.partial(ranks, on_own_gpu)
+    monkeypatch.setenv(order.VARIABLE, str(tmp_path / "order"))
+    return run
 
 
 def cuda(batch):
@@ -173,9 +186,9 @@ def models():
         compare(tiny("mistral", sliding_window=9), text(1, 60), autocast=True)
         compare(tiny(), text(1, 60), around=lambda: torch.device("cuda"))
         compare(tiny(), text(1, 60), transport="daemon")
-        for samples, autocast in ((1, True), (3, False)):
+        for clips, autocast in ((1, True), (3, False)):
             model, inputs = wan()
-            compare(model, inputs(samples, 4, 5), autocast)
+            compare(model, inputs(clips, 4, 5), autocast)
     assert not texts
     with warned() as texts:
         compare(tiny("gemma2", attn_implementation="eager"), text(1, 60))
@@ -248,6 +261,271 @@ def sharded(folder):
 @pytest.mark.thorough
 def test_fsdp2_on_the_backend_and_on_nccl(gpus, tmp_path):
     gpus(sharded, tmp_path)
+
+
+def crossed(folder):
+    """Any two of three ranks share one collective, so only all three together disagree."""
+    process_group("nccl", folder)
+    groups = [dist.new_group([i, (i + 1) % 3]) for i in range(3)]
+    for i in (dist.get_rank(), dist.get_rank() - 1):
+        dist.all_reduce(torch.ones(1, device="cuda"), group=groups[i], async_op=True)
+
+
+def test_the_simulator_notices_a_wrong_order_across_communicators(gpus, tmp_path):
+    with pytest.raises(pytest.fail.Exception, match=r"orders differ(. rank \d is in [^;]+){3}"):
+        gpus(crossed, tmp_path, workers=3)
+
+
+def in_order(function, *arguments):
+    """Runs `function` with small buckets. Waits in the daemon count as collectives too, since
+    seqsync waits there before it launches one."""
+    all_gather = HostTransport.all_gather
+
+    def recorded(self, *arguments):
+        if not threading.current_thread().name.startswith("seqsync"):
+            ranks = list(range(self.first_rank, self.first_rank + self.size))
+            order.launch(f"the daemon with the ranks {ranks}", ranks, "the all-gather")
+        return all_gather(self, *arguments)
+
+    with (
+        mock.patch.object(HostTransport, "all_gather", recorded),
+        mock.patch("seqsync.torch._core.gradients.BUCKET_BYTES", 200),
+    ):
+        return function(*arguments)
+
+
+class Blocks(nn.Module):
+    """Only the tokens from `first` on pass the experts, so some ranks or groups use none."""
+
+    def __init__(self):
+        super().__init__()
+        self.layers = nn.ModuleList(
+            nn.ModuleDict({"qkv": nn.Linear(8, 24), "expert": nn.Linear(8, 8)}) for _ in range(3)
+        )
+        self.unused = nn.Linear(8, 8).requires_grad_(False)
+        self.cuda()
+
+    def forward(self, x, first, context=None):
+        chosen = torch.arange(len(x), device="cuda")[:, None] >= first
+        if context is None:
+            return self.run(x, chosen, self.attention)
+        with context.step(len(x)) as step:
+            return step.gather(self.run(step.shard(x), step.shard(chosen), step.attention))
+
+    def run(self, x, chosen, attention):
+        for layer in self.layers:
+            x = x + attention(*layer.qkv(x).view(-1, 3, 2, 4).unbind(1)).flatten(1)
+            if chosen.any():
+                x = x + layer.expert(x) * chosen
+        return x
+
+    @staticmethod
+    def attention(*qkv):
+        by_head = [x.transpose(0, 1) for x in qkv]
+        return nn.functional.scaled_dot_product_attention(*by_head).transpose(0, 1)
+
+
+def train_groups(model, reference, split, whole):
+    """Two groups with 24 and 40 tokens. The experts serve all ranks, one group, or one rank."""
+    for firsts in ((0, 0), (0, 99), (99, 30)):
+        model.zero_grad()
+        reference.zero_grad()
+        inputs = [torch.randn(tokens, 8).cuda() for tokens in (24, 40)]
+        split(inputs[rank() // 2], firsts[rank() // 2]).square().mean().backward()
+        for x, first in zip(inputs, firsts, strict=True):
+            (whole(x, first).square().mean() / 2).backward()
+        assert_same_whole_gradients(model, reference)
+
+
+def assert_same_whole_gradients(model, reference):
+    """Also for a model that FSDP2 shards."""
+    gathered = copy.deepcopy(reference)
+    for p, copied in zip(model.parameters(), gathered.parameters(), strict=True):
+        copied.grad = p.grad.full_tensor() if hasattr(p.grad, "full_tensor") else p.grad
+    assert_same_gradients(gathered, reference)
+
+
+def in_groups(module):
+    return Context(module, cp_size=2, placement="contiguous")
+
+
+def one_model(_):
+    model = Blocks()
+    reference = copy.deepcopy(model)
+    split = functools.partial(model, context=in_groups(model))
+    train_groups(model, reference, split, reference)
+    loss = split(torch.randn(24, 8).cuda(), 0).sum()
+    with mock.patch.object(order, "launch", wraps=order.launch) as launch:
+        loss.backward()
+    operations = [call.args[2] for call in launch.call_args_list]
+    assert "the all-to-all" in operations[operations.index("the all-reduce") :], "none overlaps"
+
+
+def two_models(_):
+    model = nn.ModuleList([Blocks(), Blocks()])
+    reference = copy.deepcopy(model)
+    contexts = [in_groups(each) for each in model]
+    train_groups(
+        model,
+        reference,
+        lambda x, first: model[1](model[0](x, first, contexts[0]), first, contexts[1]),
+        lambda x, first: reference[1](reference[0](x, first), first),
+    )
+
+
+def after_a_ddp_encoder(folder):
+    process_group("nccl", folder)
+    model = nn.ModuleList([nn.Linear(8, 8).cuda(), Blocks()])
+    reference = copy.deepcopy(model)
+    encoder = DistributedDataParallel(model[0])
+    context = in_groups(model[1])
+    train_groups(
+        model,
+        reference,
+        lambda x, first: model[1](encoder(x), first, context),
+        lambda x, first: reference[1](reference[0](x), first),
+    )
+
+
+def partly_in_fsdp2(folder):
+    process_group("nccl", folder)
+    model = Blocks()
+    reference = copy.deepcopy(model)
+    for layer in model.layers:
+        fsdp.fully_shard(layer.qkv)
+    train_groups(model, reference, functools.partial(model, context=in_groups(model)), reference)
+
+
+def experts_in_ddp(folder):
+    process_group("nccl", folder)
+    model = Blocks()
+    model.unused.requires_grad_()
+    reference = copy.deepcopy(model)
+    ddp = DistributedDataParallel(model, find_unused_parameters=True, bucket_cap_mb=1e-4)
+    train_groups(model, reference, functools.partial(ddp, context=in_groups(model)), reference)
+
+
+@pytest.mark.parametrize(
+    "case", [one_model, two_models, after_a_ddp_encoder, partly_in_fsdp2, experts_in_ddp]
+)
+@pytest.mark.thorough
+def test_groups_with_unused_parameters_keep_one_order(gpus, tmp_path, case):
+    gpus(in_order, case, tmp_path, workers=4)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    "case, safeguard, result",
+    [
+        (partly_in_fsdp2, "backward.BackwardPasses._is_alone", True),
+        (experts_in_ddp, "ddp_order.delay_buckets", None),
+    ],
+)
+def test_buckets_that_leave_early_break_the_order(gpus, tmp_path, case, safeguard, result):
+    with mock.patch(f"seqsync.torch._core.{safeguard}", return_value=result):
+        with pytest.raises(pytest.fail.Exception, match="NCCL could deadlock"):
+            gpus(in_order, case, tmp_path, workers=4)
+
+
+def wrapped_groups(folder):
+    def train(wrapper, model, reference):
+        for every in (batches(2), [text(1, 50), text(1, 2)]):
+            every = [*map(cuda, every)]
+            wrapper(**every[data_parallel_rank(model)]).loss.backward()
+            assert model._seqsync.context.runtime.group.output_hook is None, "DDP cannot overlap"
+            sum(reference(**batch).loss / 2 for batch in every).backward()
+        assert_same_whole_gradients(model, reference)
+
+    process_group("nccl", folder)
+    experts = tiny("mixtral", experts_implementation="eager")
+    for module, finds_unused in ((checkpointed(False), False), (experts, True)):
+        model, reference = pair(module.cuda(), cp_size=2)
+        options = {"find_unused_parameters": finds_unused, "bucket_cap_mb": 0.005}
+        train(DistributedDataParallel(model, **options), model, reference)
+    for shape in ((4,), (2, 2)):
+        mesh = init_device_mesh("cuda", shape, mesh_dim_names=("replicas", "shards")[-len(shape) :])
+        model, reference = pair(tiny().cuda(), cp_size=2)
+        for module in (*model.model.layers, model):
+            fsdp.fully_shard(module, mesh=mesh)
+        train(model, model, reference)
+
+
+@pytest.mark.thorough
+def test_groups_in_ddp_fsdp2_and_hsdp(gpus, tmp_path):
+    gpus(in_order, wrapped_groups, tmp_path, workers=4)
+
+
+def with_trainer(model, folder, is_split):
+    options = SGD | {"use_cpu": False, "per_device_train_batch_size": 1 if is_split else 2}
+    options |= {"gradient_accumulation_steps": 2, "ddp_bucket_cap_mb": 0.005, "warmup_steps": 0}
+    arguments = transformers.TrainingArguments(folder, **options | {"max_steps": 2})
+    trainer = transformers.Trainer(model, arguments, padded, samples())
+    if is_split:
+        seqsync.torch.parallelize(trainer, cp_size=2)
+    trainer.train()
+    assert isinstance(trainer.model_wrapped, DistributedDataParallel) == is_split
+    return model
+
+
+def with_lightning(model, folder, is_split):
+    import lightning
+
+    from seqsync.integrations.lightning import SeqSyncStrategy
+
+    class Module(lightning.LightningModule):
+        def on_fit_start(self):
+            # Lightning builds DDP on a stream for which it never waits, also without seqsync.
+            torch.cuda.synchronize()
+
+        def training_step(self, batch):
+            return self.model(**batch).loss
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.5)
+
+    module = Module()
+    module.model = model
+    trainer = lightning.Trainer(
+        accelerator="cuda",
+        devices=4 if is_split else 1,
+        strategy=SeqSyncStrategy(cp_size=2, bucket_cap_mb=0.005) if is_split else "auto",
+        accumulate_grad_batches=2 if is_split else 4,
+        max_epochs=2,
+        barebones=True,
+        default_root_dir=folder,
+    )
+    trainer.fit(module, torch.utils.data.DataLoader(samples()[:4]))
+    return module
+
+
+def change_of_weights(train, folder):
+    is_split = os.environ["WORLD_SIZE"] != "1"
+    if is_split:
+        os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="1")  # never used
+        os.environ.update(LOCAL_WORLD_SIZE="4", TORCHELASTIC_RUN_ID="test")
+        process_group("nccl", folder)
+    else:
+        del os.environ["RANK"], os.environ["LOCAL_RANK"], os.environ["WORLD_SIZE"]
+        gpu.DEVICES = 1  # or Trainer would use DataParallel
+    model = tiny()
+    start = parameters_to_vector(model.parameters())
+    trained = train(model, folder, is_split)
+    if is_split:
+        assert seqsync.torch.explain(trained).split_share > 0.9
+        assert gpu.counters()["received"]
+    return (parameters_to_vector(model.parameters()).cpu() - start).tolist()
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    "train, library", [(with_trainer, "transformers.trainer"), (with_lightning, "lightning")]
+)
+def test_two_groups_in_a_framework_train_as_one_process(gpus, tmp_path, train, library):
+    importlib.import_module(library)
+    (expected,) = gpus(change_of_weights, train, tmp_path, workers=1)
+    assert max(expected) > 1e-3
+    for change in gpus(in_order, change_of_weights, train, tmp_path, workers=4):
+        assert_close(torch.tensor(change), torch.tensor(expected), 1e-4)
 
 
 def first_steps():

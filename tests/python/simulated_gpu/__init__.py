@@ -57,6 +57,7 @@ def install():
     for name, value in _CUDA.items():
         setattr(torch.cuda, name, value)
     torch.cuda._initialized, torch.backends.cudnn.enabled = True, False
+    torch._C._cuda_clearCublasWorkspaces = lambda: None
     resize = torch.UntypedStorage.resize_
     torch.UntypedStorage.resize_ = lambda self, n: (
         (_c.sim_resize(self._cdata, n), self)[1] if self.device.type == "cuda" else resize(self, n)

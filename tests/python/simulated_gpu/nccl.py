@@ -4,8 +4,10 @@ and is the backend "nccl" of `init_process_group`.
 Tensors must be dense and on the rank's own GPU. All ranks must make the same calls in the same
 order, with sizes that match. An operation runs on a stream of its own, and `wait()` orders the
 caller's stream after it without blocking the host, so the simulator sees a missing wait as a race.
+`order.py` checks the order across process groups.
 """
 
+import itertools
 import os
 import types
 
@@ -13,18 +15,29 @@ import torch
 import torch.distributed as dist
 
 import simulated_gpu
+from simulated_gpu import order
 
 counts = {"collectives": 0, "received": 0}  # bytes, from other ranks in all-to-alls
+_KINDS = "all-reduce", "reduce-scatter", "all-gather", "all-to-all", "broadcast"
+_numbers = itertools.count()
 
 
 class Work(dist.Work):
-    def __init__(self, event, tensors):
+    def __init__(self, stream, tensors):
         super().__init__()
-        self.event, self.tensors = event, tensors
+        self.event = stream.record_event()
+        self.stream = stream
+        self.tensors = tensors
 
     def wait(self, timeout=None):
         torch.cuda.current_stream(self.tensors[0].device).wait_event(self.event)
         return True
+
+    def get_future(self):
+        future = torch.futures.Future(devices=[self.tensors[0].device])
+        with self.stream:
+            future.set_result(self.tensors)
+        return future
 
 
 class Strict(dist.ProcessGroup):
@@ -36,11 +49,11 @@ class Strict(dist.ProcessGroup):
         # PyTorch binds a group to `device_id`, or else to the GPU with the index of its rank.
         self.gpu = device_id or torch.device("cuda", rank % torch.cuda.device_count())
         timeout = getattr(options, "_timeout", options)
-        self.gloo, self.stream, self.label = (
-            dist.ProcessGroupGloo(store, rank, size, timeout),
-            None,
-            "",
-        )
+        self.gloo = dist.ProcessGroupGloo(store, rank, size, timeout)
+        self.stream = None
+        self.label = ""
+        self.ranks, numbers = self.everyone(order.own_rank(), next(_numbers)).t().tolist()
+        self.identity = f"communicator {numbers[0]} with the ranks {self.ranks}"
 
     def everyone(self, *numbers):
         rows = [
@@ -55,7 +68,8 @@ class Strict(dist.ProcessGroup):
         assert source.dtype != torch.int16, "NCCL has no int16"
         uneven, n = send is not None, self.size()
         sizes = [*send, *receive] if uneven else [source.nbytes] * 2 * n
-        calls = self.everyone(source.device.index, kind, source.itemsize, *sizes)
+        order.launch(self.identity, self.ranks, f"the {kind}")
+        calls = self.everyone(source.device.index, _KINDS.index(kind), source.itemsize, *sizes)
         assert len(calls[:, 0].unique()) == n, "two ranks use the same GPU"
         assert output.device == self.gpu, f"the group is bound to {self.gpu}"
         assert (calls[:, 1:3] == calls[0, 1:3]).all(), (
@@ -68,7 +82,7 @@ class Strict(dist.ProcessGroup):
         self.stream.wait_stream(torch.cuda.current_stream(source.device))
         with self.stream, simulated_gpu.hidden(), torch.no_grad():
             output.copy_(function(source.cpu()).view(output.shape))
-            return Work(self.stream.record_event(), [output])
+            return Work(self.stream, [output])
 
     def summed(self, x, options):
         wide, own = x.float() if x.itemsize == 2 else x, dist.AllreduceOptions()
@@ -78,21 +92,24 @@ class Strict(dist.ProcessGroup):
         return wide / self.size() if options and options.reduceOp == dist.ReduceOp.AVG else wide
 
     def allreduce(self, tensors, options=None):
-        return self.run(1, tensors[0], tensors[0], lambda x: self.summed(x, options))
+        return self.run("all-reduce", tensors[0], tensors[0], lambda x: self.summed(x, options))
 
     def broadcast(self, tensors, options):
         def spread(x):
             self.gloo.broadcast([x], options).wait()
             return x
 
-        return self.run(5, tensors[0], tensors[0], spread)
+        return self.run("broadcast", tensors[0], tensors[0], spread)
 
-    def barrier(self, options=None):
+    def barrier(self, opts=None):
         return self.allreduce([torch.zeros(1, device="cuda")])
 
     def reduce_scatter_single(self, output, x, options=None):
         return self.run(
-            2, output, x, lambda x: self.summed(x, options).view(self.size(), -1)[self.rank()]
+            "reduce-scatter",
+            output,
+            x,
+            lambda x: self.summed(x, options).view(self.size(), -1)[self.rank()],
         )
 
     def exchanged(self, x, dtype, send, receive):
@@ -105,11 +122,19 @@ class Strict(dist.ProcessGroup):
     def all_gather_single(self, output, x, options=None):
         sizes = [x.nbytes] * self.size()
         return self.run(
-            3,
+            "all-gather",
             output,
             x,
             lambda x: self.exchanged(x.flatten().repeat(self.size()), x.dtype, sizes, sizes),
         )
+
+    def allgather(self, outputs, inputs, options=None):
+        rows = inputs[0].new_empty(self.size(), *inputs[0].shape)
+        self.all_gather_single(rows, inputs[0])
+        with self.stream, simulated_gpu.hidden(), torch.no_grad():
+            for output, row in zip(outputs[0], rows, strict=True):
+                output.copy_(row)
+        return Work(self.stream, outputs[0])
 
     def all_gather_single_coalesced(self, outputs, inputs, options=None):
         return [self.all_gather_single(*pair) for pair in zip(outputs, inputs, strict=True)][-1]
@@ -120,7 +145,12 @@ class Strict(dist.ProcessGroup):
         send, receive = ([n * row for n in rows or even] for rows in (send, receive))
         assert (sum(send), sum(receive)) == (x.nbytes, output.nbytes), "the splits do not add up"
         return self.run(
-            4, output, x, lambda x: self.exchanged(x, x.dtype, send, receive), send, receive
+            "all-to-all",
+            output,
+            x,
+            lambda x: self.exchanged(x, x.dtype, send, receive),
+            send,
+            receive,
         )
 
     _allgather_base, _reduce_scatter_base, alltoall_base = (
@@ -142,6 +172,18 @@ class Strict(dist.ProcessGroup):
         self.label = name
 
 
+def _registered(store, rank, size, timeout):
+    """torch.distributed binds its groups by the global rank, which a subgroup's `rank` is not."""
+    gpu = torch.device("cuda", order.own_rank() % torch.cuda.device_count())
+    return Strict(store, rank, size, timeout, gpu)
+
+
+def _device_of_objects(group=None, original=dist.distributed_c10d._get_object_coll_device):
+    """PyTorch asks a group's backends for their device, and a group in Python has none."""
+    return "cuda" if isinstance(group or dist.group.WORLD, Strict) else original(group)
+
+
 os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
 dist.ProcessGroupNCCL = Strict
-dist.Backend.register_backend("nccl", Strict, devices=["cuda"])
+dist.distributed_c10d._get_object_coll_device = _device_of_objects
+dist.Backend.register_backend("nccl", _registered, devices=["cuda"])
