@@ -12,6 +12,13 @@ from _sharded.kernels.wrong_letters import with_wrong_letter
 from seqsync.torch._samples import all_samples
 
 pytestmark = [pytest.mark.thorough, pytest.mark.slow]
+# The rules of these only call other kernels or operators, and read no letters.
+WITHOUT_LETTERS = (
+    "bert_padding.IndexFirstAxis-0",
+    "bert_padding.IndexPutFirstAxis-0",
+    "selective_scan_interface.MambaInnerFn-0",
+    "ssd_combined.MambaSplitConv1dScanCombinedFn-0",
+)
 
 
 def selected(request, test):
@@ -42,8 +49,8 @@ def planted(request, libraries, results_on):
         entry = case["entry"]
         shapes = {name: x.used[entry] for name, x in passing.items() if entry in x.used}
         if shapes:
-            simplest = min(shapes, key=lambda name: len(shapes[name]))
-            pattern = with_wrong_letter(PATTERNS[entry], shapes[simplest])
+            simplest = min(shapes, key=lambda name: (len(passing[name].used), len(shapes[name])))
+            pattern = with_wrong_letter(entry, PATTERNS[entry], shapes[simplest])
             trials.append(Trial(simplest, entry, pattern))
     results = libraries.call(run_trials, trials, 2)
     return {trial.entry: (trial, results[trial]) for trial in trials}
@@ -70,4 +77,4 @@ def test_a_sample_finds_a_wrong_letter(planted, entry):
         pytest.fail("no passing sample uses this entry", pytrace=False)
     trial, result = planted[entry]
     print(entry, result.exception.splitlines()[-1:] or result.outcomes[0])
-    assert not is_right(result), f"{trial.sample} also passes with {trial.pattern}"
+    assert is_right(result) == (entry in WITHOUT_LETTERS), trial

@@ -75,7 +75,9 @@ def _launch(comparisons, workers):
         for index, trial in enumerate(list(comparisons)):
             files = sorted(Path(folder).glob(f"{index}.*"))
             if len(files) < workers:
-                yield trial, Result([], {}, exception)
+                # After a crash, try it again first: an earlier kernel may have damaged the heap.
+                if index == 0 or "the process died" not in exception:
+                    yield trial, Result([], {}, exception)
                 return
             outcomes, used = zip(*(pickle.loads(x.read_bytes()) for x in files), strict=True)
             yield trial, Result(list(outcomes), used[0])

@@ -2,17 +2,26 @@
 
 import re
 
+# These mix no axis, so only the term of their result can be wrong.
+ELEMENTWISE = (
+    "geglu.LigerGELUMulFunction-0",
+    "kl_div.LigerKLDivLossFunction-0",
+    "modeling_bloom.GeLUFunction-0",
+    "ops.SwiGLUFunction-0",
+    "swiglu.LigerSiLUMulFunction-0",
+)
 
-def with_wrong_letter(pattern, shapes):
+
+def with_wrong_letter(entry, pattern, shapes):
     """Returns the text of the wrong pattern, for a call whose operands have these `shapes`."""
     terms = {name: _fitting(pattern.terms[name], len(shape)) for name, shape in shapes.items()}
     first = next(iter(terms.values()))
-    if capital := re.search("[A-Z]", first):
-        terms, results = _split_tokens(terms, pattern.results, capital[0])
-    elif first.endswith("*"):
-        terms, results = _split_features(terms, pattern.results, shapes)
-    else:  # an elementwise kernel mixes no axis, so only its result can be wrong
+    if entry in ELEMENTWISE:
         results = ["+"]
+    elif capital := re.search("[A-Z]", first):
+        terms, results = _split_tokens(terms, pattern.results, capital[0])
+    else:
+        terms, results = _split_features(terms, pattern.results, shapes)
     absent = {name: "/".join(each) for name, each in pattern.terms.items()}
     operands = " ".join(f"{name}:{term}" for name, term in (absent | terms).items())
     return f"{operands} -> {' '.join(results)} |{pattern.text.partition('|')[2]}"
