@@ -100,7 +100,19 @@ def mamba2_layer_without_norm(library, draw):
     )
 
 
+def fla_layer_with_padding(library, draw):
+    layer = draw.layer(lambda: library.GatedDeltaNet(32, expand_v=1, head_dim=16, num_heads=2))
+    return layer(draw.tokens(2, TOKENS, 32), attention_mask=seq_idx(draw, batch=2))
+
+
+def mamba_module(library, draw):
+    """It projects with the channels first in memory, ahead of the batch."""
+    return draw.layer(lambda: library.Mamba(16))(draw.tokens(2, TOKENS, 16))
+
+
 CASES = {
+    "GatedDeltaNet, padded": ("fla.layers", fla_layer_with_padding, 2),
+    "Mamba, module": ("mamba_ssm", mamba_module, 3),
     "delta rule, grouped and packed": (DELTA_RULE, grouped_delta_rule_with_gates, 4),
     "delta rule, by rows": (DELTA_RULE, partial(scans.fla_gated_delta_rule, heads=1, batch=2), 2),
     "KDA, grouped": ("fla.ops.kda", partial(scans.fla_kda, heads=4), 2),

@@ -100,6 +100,13 @@ def fla_convolution(library: ModuleType, draw: Draw) -> object:
     )
 
 
+@sample("fla.ops.utils.padding")
+def fla_padding(library: ModuleType, draw: Draw) -> object:
+    indices = seq_idx(draw, batch=2).flatten().nonzero().flatten()
+    packed = library.index_first_axis(draw.tokens(2, TOKENS, CHANNELS).flatten(0, 1), indices)
+    return packed, library.pad_input(packed, indices, 2, TOKENS)
+
+
 @sample("causal_conv1d")
 def causal_conv1d(library: ModuleType, draw: Draw, channels: int = CHANNELS) -> object:
     return library.causal_conv1d_fn(

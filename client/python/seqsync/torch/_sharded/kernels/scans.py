@@ -6,6 +6,7 @@ on all tokens of some heads, and document boundaries and states need no special 
 
 from __future__ import annotations
 
+from seqsync.torch._sharded.kernels.attention.padding import pad, unpad
 from seqsync.torch._sharded.kernels.pattern import KernelCall, Operand
 from seqsync.torch._sharded.kernels.run import begin_split, run_local, run_split, wrap_results
 from seqsync.torch._sharded.kernels.split import choose_split, local_part
@@ -59,6 +60,9 @@ entry(
     f"""x:bTc weight:c* bias:c residual:bTc initial_state:bc* {_DOCUMENTS} -> bTc bc*
     | output_final_state activation chunk_size""",
 )
+# Its layers turn a padded batch into packed documents, as FlashAttention's do.
+entry("padding.IndexFirstAxis", "x:T... indices:* -> *...", unpad)
+entry("padding.IndexPutFirstAxis", "x:T... indices:* -> *... | first_axis_dim", pad)
 
 # causal-conv1d
 
