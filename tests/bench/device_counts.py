@@ -16,6 +16,7 @@ import torch
 import torch.distributed as dist
 from _models.test_diffusion import wan
 from _transport.test_device import random_layers
+from device_memory import RANK_TOKENS, peak_bytes
 from tiny_models import text, tiny
 
 import seqsync.torch
@@ -32,6 +33,7 @@ BATCHES = {
     ),
     "few documents": ([200, 31, 1, 96, 17, 120, 47], Mask.causal()),
 }
+LAUNCHES = {"full": 32, "causal": 32, "packed": 43, "few documents": 43}
 TRAFFIC = {"full": 1, "causal": 1, "packed": 0.5}  # what the last batch saves is only shown
 
 
@@ -77,7 +79,7 @@ def layer_rows():
         ratio = seen["received"] / sum(batch[0]) / (ulysses["received"] / 512)  # per token
         rows += [
             row(f"{name}: attention calls", seen["attention"], "calls", 4),
-            row(f"{name}: kernel launches", seen["kernels"], "launches", 60),
+            row(f"{name}: kernel launches", seen["kernels"], "launches", LAUNCHES[name]),
             row(f"{name}: host synchronizations", seen["syncs"], "waits", 0),
             row(f"{name}: bytes over PCIe", seen["h2d"] + seen["d2h"], "bytes", 0),
             row(f"{name}: bytes received / Ulysses", ratio, "ratio", TRAFFIC.get(name)),
@@ -109,6 +111,19 @@ def model_rows():
     return rows
 
 
+def memory_rows():
+    few = peak_bytes(64)
+    many = peak_bytes(512)
+    scale = 16384 / RANK_TOKENS / 2**30
+    rows = []
+    for name in few:
+        rows += [
+            row(f"{name}, 512 ranks, scaled to 16K each", many[name] * scale, "GiB"),
+            row(f"{name} held at once, 512 ranks / 64", many[name] / few[name], "ratio", 2),
+        ]
+    return rows
+
+
 def worker(part, path):
     if part == "counts":
         gpu.install()
@@ -136,6 +151,7 @@ def main():
             command += [sys.executable, __file__, "--worker", part, result.name]
             subprocess.run(command, check=True, timeout=900)
             rows += json.loads(Path(result.name).read_text())
+    rows += memory_rows()
     for each in rows:
         verdict = f"  target {each['target']}, {'met' if each['ok'] else 'MISSED'}"
         print(f"{each['name']:56}{each['value']:10.3g}{'' if each['ok'] is None else verdict}")

@@ -8,7 +8,8 @@ pass K/V:
     out = site.to_tokens(out, counts)    # this rank's tokens, all heads
 
 Autograd keeps this rank's heads of its head group's Q, K and V. The backward pass fetches the K/V
-of other head groups again. Either pass computes its own tiles while those are in transit.
+of other head groups again. They come in rounds: while a rank computes on the K/V of one round,
+those of the next are in transit, and so are the gradients of the previous one.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ from seqsync.torch._core.gradients import no_second_derivative
 from seqsync.torch._core.step_state import StepState
 from seqsync.torch._kernels import tiled, varlen
 from seqsync.torch._kernels.options import Options
-from seqsync.torch._plan.schedule import Schedule
+from seqsync.torch._plan.indices import Ranges
+from seqsync.torch._plan.schedule import Round, Schedule
 from seqsync.torch._plan.segments import KernelCall
 from seqsync.torch._plan.shapes import Layer
 from seqsync.torch._transport.device import DeviceTransport
@@ -112,15 +114,17 @@ class DeviceSite(NamedTuple):
         wait = self.start(leaving, send, receive)
         return wait().view(sum(heads), tokens, x.shape[2])
 
-    def fetch(self, kv: Tensor) -> Callable[[], Tensor]:
-        """Starts to fetch the K/V for `schedule.later`, and returns a function that waits."""
-        plan = self.schedule
-        if not plan.passes:
-            return lambda: kv[:0] if plan.overlaps else kv
-        wait = self.start(_take(kv, plan.sent), plan.send, plan.receive)
-        if plan.overlaps:
-            return wait
-        return lambda: torch.cat([kv, wait()])
+    def index_of(self, rows: Ranges | None, device: torch.device) -> Tensor | None:
+        """Returns the indices of `rows` on `device`. None stands for all rows."""
+        if rows is None:
+            return None
+        if len(self.schedule.rounds) <= 1:
+            return upload(rows.indices, device)
+        # Kept for all rounds, the indices would grow with the whole sequence.
+        position = torch.arange(rows.total, device=device)
+        at = torch.searchsorted(upload(rows.offsets, device)[1:], position, right=True)
+        index = position.add_(upload(rows.shifts, device).index_select(0, at))
+        return index.flip(0) if rows.is_reversed else index
 
     def query_heads(self) -> list[int]:
         """Returns each member's number of query heads."""
@@ -157,27 +161,51 @@ def _add(total: Tensor | None, template: Tensor, index: Tensor | None, term: Ten
     return total.index_add_(0, upload(index, term.device), term.float())
 
 
+class _Prefetcher:
+    """Fetches the K/V of the schedule's rounds, one round ahead of the kernels."""
+
+    def __init__(self, site: DeviceSite, kv: Tensor) -> None:
+        self._site = site
+        self._kv = kv
+        self._rounds = iter(site.schedule.rounds)
+        self._start_next()
+
+    def _start_next(self) -> None:
+        self._wait: Callable[[], Tensor] | None = None  # frees the previous send buffer
+        if round_ := next(self._rounds, None):
+            leaving = _take(self._kv, self._site.index_of(round_.sent, self._kv.device))
+            self._wait = self._site.start(leaving, round_.send, round_.receive)
+
+    def take(self) -> Tensor:
+        """Returns the K/V for the calls of the next round. Drop them before taking more."""
+        assert self._wait
+        arrived = self._wait()
+        self._start_next()
+        return torch.cat([self._kv, arrived]) if self._site.schedule.appends else arrived
+
+
 def _attend(site: DeviceSite, q: Tensor, kv: Tensor) -> tuple[Tensor, Tensor]:
     """Returns the output and the log-sum-exp, merged over all kernel calls of the schedule."""
-    out: Tensor | None = None
-    lse: Tensor | None = None
-    wait_for_keys = site.fetch(kv)
-    for calls in (site.schedule.own, site.schedule.later):
-        keys = kv if calls is site.schedule.own else wait_for_keys()
+    merged: tuple[Tensor, Tensor] | None = None
+
+    def run(calls: Sequence[KernelCall], keys: Tensor) -> None:
+        nonlocal merged
         for call in calls:
-            k, v = _take(keys, call.keys).chunk(2, 1)
-            partial = varlen.forward(call, _take(q, call.rows), k, v, site.scale)
-            if out is not None and lse is not None:
-                out = out.float()
-            elif call.rows is None:  # the first call covers all rows, and needs no merge
-                out, lse = partial
+            q_index = site.index_of(call.rows, q.device)
+            k, v = _take(keys, site.index_of(call.keys, q.device)).chunk(2, 1)
+            partial = varlen.forward(call, _take(q, q_index), k, v, site.scale)
+            if merged is None and q_index is None:  # the first call covers all rows
+                merged = partial
                 continue
-            else:
-                out, lse = tiled.nothing_seen(q)
-            _merge_rows(out, lse, call.rows, partial)
-    if out is None or lse is None:
-        return tiled.nothing_seen(q)
-    return out, lse
+            out, lse = merged or tiled.nothing_seen(q)
+            merged = (out.float(), lse)
+            _merge_rows(*merged, q_index, partial)
+
+    remote = _Prefetcher(site, kv)
+    run(site.schedule.own, kv)
+    for round_ in site.schedule.rounds:
+        run(round_.calls, remote.take())
+    return merged or tiled.nothing_seen(q)
 
 
 def _merge_rows(
@@ -188,8 +216,8 @@ def _merge_rows(
     lse_rows = _take(lse, rows)
     tiled.merge(out_rows, lse_rows, *partial)
     if rows is not None:
-        out.index_copy_(0, upload(rows, out.device), out_rows)
-        lse.index_copy_(0, upload(rows, out.device), lse_rows)
+        out.index_copy_(0, rows, out_rows)
+        lse.index_copy_(0, rows, lse_rows)
 
 
 def _gradients(site: DeviceSite, kv: Tensor, rows: list[Tensor]) -> tuple[Tensor, Tensor]:
@@ -197,34 +225,53 @@ def _gradients(site: DeviceSite, kv: Tensor, rows: list[Tensor]) -> tuple[Tensor
     plan = site.schedule
     q, *_ = rows
     dq: Tensor | None = None
+    dkv: Tensor | None = None
+    returning: list[tuple[Round, Callable[[], Tensor]]] = []  # at most one
 
     def run(calls: Sequence[KernelCall], keys: Tensor) -> Tensor:
         """Adds to `dq`, and returns the gradient of `keys`."""
         nonlocal dq
         total = None
         for call in calls:
-            k, v = _take(keys, call.keys).chunk(2, 1)
+            q_index = site.index_of(call.rows, q.device)
+            k_index = site.index_of(call.keys, q.device)
+            k, v = _take(keys, k_index).chunk(2, 1)
             call_dq, *call_dkv = varlen.backward(
-                call, [_take(x, call.rows) for x in rows], k, v, site.scale
+                call, [_take(x, q_index) for x in rows], k, v, site.scale
             )
-            dq = _add(dq, q, call.rows, call_dq)
-            total = _add(total, keys, call.keys, torch.cat(call_dkv, 1))
+            dq = _add(dq, q, q_index, call_dq)
+            total = _add(total, keys, k_index, torch.cat(call_dkv, 1))
         return keys.new_zeros(keys.shape) if total is None else total
 
-    wait_for_keys = site.fetch(kv)
-    if plan.overlaps:
+    def add_returned() -> None:
+        """Waits for the gradients that are in transit, and adds them to `dkv`."""
+        nonlocal dkv
+        if not returning:
+            return
+        round_, wait = returning.pop()
+        index = site.index_of(round_.sent, kv.device)
+        assert index is not None
+        # One launch for each rank fixes the order of the sum on a GPU. A schedule of one round, as
+        # on one node, saves those launches.
+        sizes = round_.send if len(plan.rounds) > 1 else [len(index)]
+        sizes = [size for size in sizes if size] or [0]
+        for part, term in zip(torch.split(index, sizes), torch.split(wait(), sizes), strict=True):
+            dkv = _add(dkv, kv, part, term)
+
+    remote = _Prefetcher(site, kv)
+    if not plan.appends:
         dkv = run(plan.own, kv)
-        remote_dkv = run(plan.later, wait_for_keys())
-    else:
-        joined = run(plan.later, wait_for_keys())
-        dkv = joined[: len(kv)]
-        remote_dkv = joined[len(kv) :]
-    if plan.passes:  # the gradients of fetched K/V go back the way that those came
-        returned = site.start(remote_dkv.to(kv.dtype), plan.receive, plan.send)()
-        dkv = _add(dkv, kv, plan.sent, returned)
-    if dq is None:
-        dq = torch.zeros_like(q)
-    return dq, dkv
+    for round_ in plan.rounds:
+        leaving = run(round_.calls, remote.take())
+        if plan.appends:
+            dkv, leaving = leaving.tensor_split([len(kv)])
+        leaving = leaving.to(kv.dtype)
+        add_returned()
+        # The gradients of fetched K/V go back the way that those came.
+        returning.append((round_, site.start(leaving, round_.receive, round_.send)))
+    add_returned()
+    assert dkv is not None
+    return torch.zeros_like(q) if dq is None else dq, dkv
 
 
 def _gradients_to_tokens(
@@ -320,7 +367,7 @@ class _Gradients(torch.autograd.Function):
             else:
                 padded = (dq, *dkv.chunk(2, 1))
 
-        has_communicated = site.splits_heads or site.schedule.passes
+        has_communicated = site.splits_heads or site.schedule.rounds
         if not has_communicated:
             site.step.group.transport.advance_buckets()
         dq, dk, dv = (x[:, :, : shape[2]] for x, shape in zip(padded, shapes, strict=True))

@@ -4,12 +4,15 @@ Consecutive ranks form a head group. An all-to-all gives each of them all tokens
 for some of the heads, as in Ulysses. Ranks with the same heads then pass the K/V that the plan's
 tiles need between the head groups. Head groups of one rank give plain K/V passing, and one head
 group gives plain Ulysses.
+
+K/V pass in rounds of a bounded size, so a rank's memory does not grow with the number of nodes.
 """
 
 from __future__ import annotations
 
 import itertools
 import math
+from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -18,9 +21,12 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from seqsync.torch._plan import segments
-from seqsync.torch._plan.segments import FAR, arange, expand
+from seqsync.torch._plan.indices import Ranges, arange, expand
+from seqsync.torch._plan.segments import FAR, KernelCall
 from seqsync.torch._plan.shapes import Layer
 from seqsync.torch._plan.workload import PAIR_FLOPS, Speeds, of_devices
+
+ROUND_NODES = 2  # in a round, a rank sends and receives at most the tokens of so many nodes
 
 
 class Plan(NamedTuple):
@@ -31,6 +37,15 @@ class Plan(NamedTuple):
     tiles: Tensor  # as for `segments.calls`, and then the rank that computes each
     windows: Tensor | None
     context_rows: int  # in cross-attention, of the keys that every rank has
+
+
+class Round(NamedTuple):
+    """One all-to-all of K/V between head groups, and the kernel calls on the K/V that arrive."""
+
+    send: list[int]  # the number of rows, for each rank
+    receive: list[int]
+    sent: Ranges  # the rows of this rank's K/V
+    calls: list[KernelCall]
 
 
 def heads_of(layer: Layer, members: int) -> list[tuple[range, range]]:
@@ -51,29 +66,72 @@ def heads_of(layer: Layer, members: int) -> list[tuple[range, range]]:
     return found
 
 
+def _key_owners(plan: Plan) -> Tensor:
+    """Returns the rank that has the keys of each tile."""
+    k0 = plan.tiles[:, 2]
+    rank = plan.tiles[:, 6]
+    if plan.context_rows:
+        return rank
+    chunks = [Ranges.of(indices).first for indices in plan.indices_by_rank]
+    owners = torch.repeat_interleave(rank.new_tensor([*map(len, chunks)]))
+    first, order = torch.cat(chunks).sort()
+    return owners[order][torch.searchsorted(first, k0.contiguous(), right=True) - 1]
+
+
 class _Needs:
     """The disjoint ranges of keys that each head group of `members` ranks needs from others."""
 
-    def __init__(self, plan: Plan, owner: Tensor, members: int) -> None:
+    def __init__(self, plan: Plan, key_owners: Tensor, members: int) -> None:
         _, _, k0, k1, _, _, rank = plan.tiles.t()
-        head_group = rank // members
-        source = head_group if plan.context_rows else owner[k0] // members
-        self.is_remote = source != head_group
+        target = rank // members
+        source = key_owners // members
+        is_remote = source != target
         self.head_groups = len(plan.indices_by_rank) // members
-        pair = (head_group * self.head_groups + source)[self.is_remote]
-        start, order = (pair * FAR + k0[self.is_remote]).sort()
-        end = (pair * FAR + k1[self.is_remote])[order].cummax(0).values
+        pair = (target * self.head_groups + source)[is_remote]
+        start, order = (pair * FAR + k0[is_remote]).sort()
+        end = (pair * FAR + k1[is_remote])[order].cummax(0).values
         start = torch.maximum(start, F.pad(end, (1, 0))[:-1])
         self.pair = pair[order]
         self.start = start % FAR
         self.count = end - start
         rows = pair.new_zeros(self.head_groups**2).index_add_(0, self.pair, self.count)
-        self.rows = rows.view(
-            self.head_groups, -1
-        )  # by the head group that needs them, and their source
+        self.rows = rows.view(self.head_groups, -1)  # [target, source]
 
-    def indices(self, chosen: Tensor) -> Tensor:
-        return expand(self.start[chosen], self.count[chosen])
+    def between(self, target: Tensor | int, source: Tensor | int) -> tuple[Tensor, Tensor]:
+        """Returns the first keys and the lengths of the ranges from `source` to `target`."""
+        pairs = torch.as_tensor(target * self.head_groups + source, device="cpu")
+        first = torch.searchsorted(self.pair, pairs)
+        chosen = expand(first, torch.searchsorted(self.pair, pairs, right=True) - first)
+        return self.start[chosen], self.count[chosen]
+
+    def rounds(self, rows_max: int) -> list[list[int]]:
+        """Returns the distances from source to target, around a ring, that each round serves.
+
+        A round takes further distances while no head group sends or receives over `rows_max`. So
+        sparse traffic, as of packed documents, needs one round on any number of nodes.
+        """
+        groups = arange(self.head_groups)
+        found: list[list[int]] = []
+        load = groups.new_zeros(2, self.head_groups)
+        for distance in range(1, self.head_groups):
+            received = self.rows[groups, groups.roll(distance)]
+            if not received.any():
+                continue
+            added = torch.stack([received, received.roll(-distance)])
+            load += added
+            if not found or load.max() > rows_max:
+                found.append([])
+                load = added
+            found[-1].append(distance)
+        return found
+
+
+def _round_rows(plan: Plan, members: int) -> int:
+    """Returns the most rows of a round. The traffic of a job on one node always fits."""
+    counts = torch.tensor([*map(len, plan.indices_by_rank)], device="cpu")
+    largest = int(counts.view(-1, members).sum(1).max())
+    head_groups_on_node = max(Counter(plan.nodes[::members]).values())
+    return ROUND_NODES * head_groups_on_node * largest
 
 
 def _seconds(plan: Plan, layer: Layer, speeds: Speeds, needs: _Needs) -> float:
@@ -114,11 +172,8 @@ class Schedule:
     def __init__(self, plan: Plan, layer: Layer, speeds: Speeds, rank: int, pads: bool) -> None:
         size = len(plan.indices_by_rank)
         counts = [*map(len, plan.indices_by_rank)]
-        owner = torch.empty(sum(counts), dtype=torch.int64, device="cpu")
-        owner[torch.cat([*plan.indices_by_rank])] = arange(size).repeat_interleave(
-            owner.new_tensor(counts)
-        )
-        options = (_Needs(plan, owner, members) for members in _head_group_sizes(plan, layer))
+        key_owners = _key_owners(plan)
+        options = (_Needs(plan, key_owners, members) for members in _head_group_sizes(plan, layer))
         needs = min(options, key=lambda each: _seconds(plan, layer, speeds, each))
         self.size = size
         members = size // needs.head_groups
@@ -130,7 +185,7 @@ class Schedule:
         self.counts = [counts[each] for each in self.head_group]
         queries, order = torch.cat([plan.indices_by_rank[each] for each in self.head_group]).sort()
         rows = order.new_tensor(self.counts)
-        source = owner[queries] - self.head_group.start
+        source = torch.repeat_interleave(rows)[order]
         first = (rows.cumsum(0) - rows)[source]
         # For each token of the head group: the rows of earlier members and of its own, and its row
         # there.
@@ -139,24 +194,43 @@ class Schedule:
         picked = [[*q, *(i + at for at in offsets for i in kv)] for q, kv in self.heads]
         self.picked = order.new_tensor([*itertools.chain(*picked)])  # of Q, K and V, side by side
 
-        # K/V between the head groups
-        self.passes = bool(needs.rows.any())
-        self.receive = [0] * size
-        self.send = [0] * size
-        self.receive[self.member :: members] = needs.rows[head_group].tolist()
-        self.send[self.member :: members] = needs.rows[:, head_group].tolist()
-        self.sent = torch.searchsorted(
-            queries, needs.indices(needs.pair % needs.head_groups == head_group)
-        )
-        received = needs.indices(needs.pair // needs.head_groups == head_group)
-        keys = arange(plan.context_rows) if layer.cross else queries
-
-        # A window that ends within other ranks' keys would need a call of its own.
-        self.overlaps = plan.windows is None
+        # The tiles of the head group
         is_mine = plan.tiles[:, 6] // members == head_group
-        tiles = plan.tiles[:, :6]
         is_mine &= bool(self.heads[self.member][0])
-        is_later = needs.is_remote | (not self.overlaps)
-        later = received if self.overlaps else torch.cat([keys, received])
-        self.own = segments.calls(tiles[is_mine & ~is_later], queries, keys, None, pads)
-        self.later = segments.calls(tiles[is_mine & is_later], queries, later, plan.windows, pads)
+        tiles = plan.tiles[is_mine, :6]
+        tile_sources = key_owners[is_mine] // members
+        is_own = tile_sources == head_group
+        own_keys = Ranges.of(arange(plan.context_rows) if layer.cross else queries)
+
+        def calls(chosen: Tensor, keys: Ranges) -> list[KernelCall]:
+            return segments.calls(tiles[chosen], queries, keys, plan.windows, pads)
+
+        # K/V between the head groups. A window that is cut takes more kernel calls, so if one
+        # round brings all of its keys, they are appended to the own ones.
+        rounds = needs.rounds(_round_rows(plan, members))
+        self.appends = plan.windows is not None and len(rounds) == 1
+        self.own = [] if self.appends else calls(is_own, own_keys)
+        self.rounds: list[Round] = []
+        for distances in map(order.new_tensor, rounds):
+            targets = ((head_group + distances) % needs.head_groups).sort().values
+            sources = ((head_group - distances) % needs.head_groups).sort().values
+            first_sent, count_sent = needs.between(targets, head_group)
+            keys = Ranges(*needs.between(head_group, sources))
+            chosen = torch.isin(tile_sources, sources)
+            if self.appends:
+                keys = own_keys.followed_by(keys)
+                chosen |= is_own
+            self.rounds.append(
+                Round(
+                    send=self._by_rank(targets, needs.rows[targets, head_group]),
+                    receive=self._by_rank(sources, needs.rows[head_group, sources]),
+                    sent=Ranges(torch.searchsorted(queries, first_sent), count_sent),
+                    calls=calls(chosen, keys),
+                )
+            )
+
+    def _by_rank(self, head_groups: Tensor, rows: Tensor) -> list[int]:
+        """Returns split sizes with `rows` for the ranks of `head_groups` that have our heads."""
+        sizes = rows.new_zeros(self.size)
+        sizes[head_groups * len(self.head_group) + self.member] = rows
+        return sizes.tolist()

@@ -15,9 +15,11 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from seqsync.torch._plan.indices import Ranges, arange, expand
 from seqsync.torch._plan.mask import Mask, is_window
 
 FAR = 1 << 29  # more than any distance between two tokens
+_NO_WINDOW = FAR - 1
 SEGMENTS_MAX = 65535  # of a call: a dimension of CUDA's grid
 _PADDING = 4  # the most memory of a kernel that pads, against what its rows need
 _COPIES = 2  # segments cannot share keys; a call gets at most so many copies of them
@@ -26,8 +28,8 @@ _COPIES = 2  # segments cannot share keys; a call gets at most so many copies of
 class KernelCall(NamedTuple):
     """Its tensors are on the host."""
 
-    rows: Tensor | None  # of the queries, each at most once; None for all in order
-    keys: Tensor | None  # likewise, but with repetitions
+    rows: Ranges | None  # of the queries, each at most once; None for all in order
+    keys: Ranges | None  # likewise, but with repetitions
     q_starts: Tensor  # of the segments, and the end, in int32
     k_starts: Tensor
     q_longest: int
@@ -36,14 +38,18 @@ class KernelCall(NamedTuple):
     window: int | None  # the most keys that a query sees
 
 
-def arange(count: int) -> Tensor:
-    return torch.arange(count, device="cpu")
+class _Strips(NamedTuple):
+    """Each strip is a run of consecutive queries that all see the same range of keys."""
 
+    row: Tensor  # of the first query
+    height: Tensor  # the number of queries
+    start: Tensor  # positions among the sorted keys
+    end: Tensor
+    width: Tensor  # of the window
+    is_reversed: Tensor  # whether the kernel gets its queries and keys in reverse order
 
-def expand(first: Tensor, count: Tensor) -> Tensor:
-    """The integers of the ranges that begin at `first`, end to end."""
-    shifts = (first - count.cumsum(0) + count).repeat_interleave(count)
-    return arange(len(shifts)) + shifts
+    def select(self, chosen: Tensor) -> _Strips:
+        return _Strips(*(x[chosen] for x in self))
 
 
 def windows_of(lengths: Sequence[int], masks: Sequence[Mask]) -> Tensor | None:
@@ -56,7 +62,11 @@ def windows_of(lengths: Sequence[int], masks: Sequence[Mask]) -> Tensor | None:
 
 
 def calls(
-    tiles: Tensor, queries: Tensor, keys: Tensor, windows: Tensor | None, pads: bool = False
+    tiles: Tensor,
+    queries: Tensor,
+    keys: Tensor | Ranges,
+    windows: Tensor | None,
+    pads: bool = False,
 ) -> list[KernelCall]:
     """`tiles` has rows (first query, end, first key, end, lowest and highest key minus query).
 
@@ -65,45 +75,76 @@ def calls(
     """
     if not len(tiles):
         return []
-    keys, order = keys.sort()
-    q0, q1, k0, k1, low, high = tiles.t().contiguous()
-    width = torch.full_like(low, FAR - 1)
-    sides = [(low, high, width, False)]
-    if windows is not None:
-        ends, lefts, rights = windows.t().contiguous()
-        left, right = (x[torch.searchsorted(ends, q0, right=True)] for x in (lefts, rights))
-        plain = left < 0
-        sides = [
-            (low.where(plain, -left), high.where(plain, 0), width.where(plain, left + 1), False),
-            (torch.ones_like(low), right, right, True),
-        ]
+    keys, order = (Ranges.of(keys) if isinstance(keys, Tensor) else keys).sort()
     found: list[KernelCall] = []
-    for low, high, width, is_reversed in sides:
-        # Tiles that differ only in their keys, with no other row of K between them, are one.
-        kinds = torch.stack([q0, q1, low, high], 1).unique(dim=0, return_inverse=True)[1]
-        first, last = _joined(kinds, *(torch.searchsorted(keys, k) for k in (k0, k1)))
-        begin = torch.maximum(q0[first], k0[first] - high[first])
-        count = (torch.minimum(q1[first], k1[last] - low[first]) - begin).clamp(min=0)
-        count *= low[first] <= high[first]
-        query = expand(begin, count)
-        each = first.repeat_interleave(count)
-        start = torch.searchsorted(keys, torch.maximum(k0[each], query + low[each]))
-        end = torch.minimum(k1[last].repeat_interleave(count), query + high[each] + 1)
-        row = torch.searchsorted(queries, query)
-        end = torch.searchsorted(keys, end)
-        if is_reversed:
-            row = -row
-            reversed_start = len(keys) - end
-            end = len(keys) - start
-            start = reversed_start
-        first, last = _joined(row, start, end)
-        ranges = torch.stack([row[first], start[first], end[last], width[each[first]]])
+    for side, is_right in _sides(tiles, windows):
+        strips = _strips(side, queries, keys, is_right)
         # A query with several ranges of keys is in several calls.
-        level = arange(len(first)) - torch.searchsorted(ranges[0], ranges[0])
-        for number in level.unique().tolist():
-            own = ranges[:, level == number]
-            found += _calls(own, len(queries), order.flip(0) if is_reversed else order, pads)
+        level = arange(len(strips.row)) - torch.searchsorted(strips.row, strips.row)
+        kinds = 2 * level + strips.is_reversed
+        for kind in kinds.unique().tolist():
+            found += _calls(strips.select(kinds == kind), len(queries), order, pads)
     return found
+
+
+def _sides(tiles: Tensor, windows: Tensor | None) -> Iterator[tuple[Tensor, bool]]:
+    """Yields the columns of `tiles` and the width of the window, for each side of the windows.
+
+    The flag is True for the keys to the right of the query.
+    """
+    q0, q1, k0, k1, low, high = tiles.t().contiguous()
+    width = torch.full_like(low, _NO_WINDOW)
+    if windows is None:
+        yield torch.stack([q0, q1, k0, k1, low, high, width]), False
+        return
+    ends, lefts, rights = windows.t().contiguous()
+    left, right = (x[torch.searchsorted(ends, q0, right=True)] for x in (lefts, rights))
+    plain = left < 0
+    band = [low.where(plain, -left), high.where(plain, 0), width.where(plain, left + 1)]
+    yield torch.stack([q0, q1, k0, k1, *band]), False
+    if (right > 0).any():
+        yield torch.stack([q0, q1, k0, k1, torch.ones_like(low), right, right]), True
+
+
+def _strips(side: Tensor, queries: Tensor, keys: Ranges, is_right: bool) -> _Strips:
+    """Cuts the tiles of one of `_sides` into strips, whose rows ascend."""
+    # Tiles that differ only in their keys, with no other row of K between them, are one.
+    q0, q1, k0, k1, low, high, _ = side
+    kinds = torch.stack([q0, q1, low, high], 1).unique(dim=0, return_inverse=True)[1]
+    first, last = _joined(kinds, keys.count_below(k0), keys.count_below(k1))
+    q0, q1, k0, _, low, high, width = side[:, first]
+    k1 = k1[last]
+
+    # Only where its band crosses a tile does each query need a strip of its own.
+    q0 = torch.maximum(q0, k0 - high)
+    q1 = torch.minimum(q1, k1 - low).maximum(q0).where(low <= high, q0)
+    is_crossed = (k0 < q1 - 1 + low) | (k1 - 1 > q0 + high)
+    cuts = torch.cat([q0, q1, expand(q0, (q1 - q0) * is_crossed)]).unique()
+    first_cut = torch.searchsorted(cuts, q0)
+    count = torch.searchsorted(cuts, q1) - first_cut
+    cut = expand(first_cut, count)
+    tile = torch.repeat_interleave(count)
+    start = keys.count_below(torch.maximum(k0[tile], cuts[cut] + low[tile]))
+    end = keys.count_below(torch.minimum(k1[tile], cuts[cut] + high[tile] + 1))
+    has_keys = start < end  # a window may fall into a gap of `keys`
+    cut, tile, start, end = (x[has_keys] for x in (cut, tile, start, end))
+
+    first, last = _joined(cut, start, end)
+    cut, tile, start = (x[first] for x in (cut, tile, start))
+    end = end[last]
+    query = cuts[cut]
+    width = width[tile]
+
+    # `keys` may have only a part of a window. With both of its edges, that part is a narrower
+    # window. With only the edge that is far from the query, it is causal in the opposite order.
+    has_left = keys.count_below(query + low[tile] + 1) > start
+    has_right = keys.count_below(query + high[tile]) < end
+    has_near = has_left if is_right else has_right
+    has_far = (has_right if is_right else has_left) & (width != _NO_WINDOW)
+    is_opposite = has_far & ~has_near
+    width = torch.where(has_far, end - start, width).masked_fill(is_opposite, _NO_WINDOW)
+    row = torch.searchsorted(queries, query)
+    return _Strips(row, cuts[cut + 1] - query, start, end, width, is_opposite ^ is_right)
 
 
 def _joined(kind: Tensor, start: Tensor, end: Tensor) -> tuple[Tensor, Tensor]:
@@ -117,40 +158,68 @@ def _joined(kind: Tensor, start: Tensor, end: Tensor) -> tuple[Tensor, Tensor]:
     return order[first], order[last]
 
 
-def _calls(ranges: Tensor, queries: int, order: Tensor, pads: bool) -> Iterator[KernelCall]:
-    """Each of `ranges` is a query's row, its keys from and to a place in `order`, and a window."""
-    row, start, end, width = ranges
+def _segments(strips: _Strips) -> tuple[Tensor, Tensor, Tensor]:
+    """Returns the first and the last strip of each segment, and whether it is causal."""
+    _, height, start, end, width, is_reversed = strips
+    if is_reversed[0]:
+        start = -strips.end
+        end = -strips.start
     slides = start[1:] == torch.maximum(start[:-1], end[1:] - width[1:])
     is_causal = (end.diff() == 1) & slides & (width.diff() == 0)
+    is_causal &= (height[1:] == 1) & (height[:-1] == 1)
     is_full = (end.diff() == 0) & (start.diff() == 0)
-    step = F.pad(is_causal + 2 * is_full, (1, 1))  # from the query before; 0 ends a segment
+    step = F.pad(is_causal + 2 * is_full, (1, 1))  # from the strip before; 0 ends a segment
     before = F.pad(step[:-2], (1, 0))
     first = ((step[:-1] == 0) | ((before != 0) & (before != step[:-1]))).nonzero()[:, 0]
-    rows = first.diff(append=first.new_tensor([len(row)]))
-    keys = end[first + rows - 1] - start[first]
-    causal = (step[first + 1] == 1) & (rows > 1)
+    last = F.pad(first[1:], (0, 1), value=len(height)) - 1
+    return first, last, (step[first + 1] == 1) & (last > first)
+
+
+def _calls(strips: _Strips, queries: int, order: Ranges, pads: bool) -> Iterator[KernelCall]:
+    """`strips` have one direction and share no query. `order` has the rows of the sorted keys."""
+    is_reversed = bool(strips.is_reversed[0])
+    if is_reversed:
+        strips = _Strips(*(x.flip(0) for x in strips))
+    first, last, causal = _segments(strips)
+    rows_before = F.pad(strips.height.cumsum(0), (1, 0))
+    rows = rows_before[last + 1] - rows_before[first]
+    start = torch.minimum(strips.start[first], strips.start[last])
+    keys = torch.maximum(strips.end[first], strips.end[last]) - start
     causal |= (rows == 1) & causal.any()  # one query fits either mask
-    kinds = width[first] * causal
-    if pads and len(rows) * rows.max() > _PADDING * len(row):
+    kinds = strips.width[first] * causal
+    if pads and len(rows) * rows.max() > _PADDING * rows.sum():
         kinds += FAR * (rows.double().log() / math.log(_PADDING)).long()
-    for each in kinds.unique().tolist():
-        chosen = (kinds == each).nonzero()[:, 0]
-        kind = each % FAR
-        number = (keys[chosen].cumsum(0) - 1) // (_COPIES * len(order))
+
+    for chosen in _batches(kinds, keys, order.total):
+        width = int(kinds[chosen[0]]) % FAR
+        longest = int(keys[chosen].max())
+        own = expand(first[chosen], last[chosen] + 1 - first[chosen])
+        q_rows = _directed(strips.row[own], strips.height[own], is_reversed)
+        k_rows = order.take(_directed(start[chosen], keys[chosen], is_reversed))
+        sees_all = width == 0 and len(chosen) == 1 and longest == order.total  # in any order
+        yield KernelCall(
+            q_rows.unless_all(queries),
+            None if sees_all else k_rows.unless_all(order.total),
+            F.pad(rows[chosen].cumsum(0), (1, 0)).int(),
+            F.pad(keys[chosen].cumsum(0), (1, 0)).int(),
+            int(rows[chosen].max()),
+            longest,
+            width > 0,
+            width if 0 < width < longest else None,
+        )
+
+
+def _batches(kinds: Tensor, keys: Tensor, total: int) -> Iterator[Tensor]:
+    """Yields the segments of each call. They are of one kind, and each has `keys` of `total`."""
+    for kind in kinds.unique().tolist():
+        chosen = (kinds == kind).nonzero()[:, 0]
+        number = (keys[chosen].cumsum(0) - 1) // (_COPIES * total)
         for group in chosen.split(number.unique_consecutive(return_counts=True)[1].tolist()):
-            for own in group.split(SEGMENTS_MAX):
-                longest = int(keys[own].max())
-                yield KernelCall(
-                    _unless_all(row[expand(first[own], rows[own])].abs(), queries),
-                    _unless_all(order[expand(start[first[own]], keys[own])], len(order)),
-                    F.pad(rows[own].cumsum(0), (1, 0)).int(),
-                    F.pad(keys[own].cumsum(0), (1, 0)).int(),
-                    int(rows[own].max()),
-                    longest,
-                    kind > 0,
-                    kind if 0 < kind < longest else None,
-                )
+            yield from group.split(SEGMENTS_MAX)
 
 
-def _unless_all(index: Tensor, count: int) -> Tensor | None:
-    return None if len(index) == count and torch.equal(index, arange(count)) else index
+def _directed(first: Tensor, count: Tensor, is_reversed: bool) -> Ranges:
+    """Returns the ranges in the given order, each of them descending if `is_reversed`."""
+    if is_reversed:
+        return Ranges(first.flip(0), count.flip(0), is_reversed=True)
+    return Ranges(first, count)

@@ -1,0 +1,76 @@
+"""Lists of indices that are stored as ranges, so that their cost is independent of their length."""
+
+from __future__ import annotations
+
+import functools
+
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+
+def arange(count: int) -> Tensor:
+    return torch.arange(count, device="cpu")
+
+
+def expand(first: Tensor, count: Tensor) -> Tensor:
+    """The integers of the ranges that begin at `first`, end to end."""
+    shifts = (first - count.cumsum(0) + count).repeat_interleave(count)
+    return arange(len(shifts)) + shifts
+
+
+class Ranges:
+    """The list `expand(first, count)`, or its reverse. Its tensors are on the host."""
+
+    def __init__(self, first: Tensor, count: Tensor, is_reversed: bool = False) -> None:
+        first = first[count > 0]
+        count = count[count > 0]
+        offsets = count.cumsum(0) - count
+        follows_gap = F.pad(first.diff() != count[:-1], (1, 0), value=True)[: len(first)]
+        self.is_reversed = is_reversed
+        self.total = int(count.sum())
+        self.first = first[follows_gap]
+        self.offsets = offsets[follows_gap]  # the position of each range in the list
+        self.count = self.offsets.diff(append=first.new_tensor([self.total]))
+        self.shifts = self.first - self.offsets  # an index minus its position
+
+    @classmethod
+    def of(cls, indices: Tensor) -> Ranges:
+        follows_gap = F.pad(indices.diff() != 1, (1, 0), value=True)[: len(indices)]
+        offsets = follows_gap.nonzero()[:, 0]
+        return cls(indices[offsets], offsets.diff(append=offsets.new_tensor([len(indices)])))
+
+    @functools.cached_property
+    def indices(self) -> Tensor:
+        indices = expand(self.first, self.count)
+        return indices.flip(0) if self.is_reversed else indices
+
+    def unless_all(self, count: int) -> Ranges | None:
+        """Returns None if the list, whose indices are below `count`, is `range(count)`."""
+        ascends = not self.is_reversed or count == 1
+        return None if ascends and len(self.first) == 1 and self.total == count else self
+
+    # The methods below are for lists that are not reversed.
+
+    def followed_by(self, other: Ranges) -> Ranges:
+        return Ranges(torch.cat([self.first, other.first]), torch.cat([self.count, other.count]))
+
+    def sort(self) -> tuple[Ranges, Ranges]:
+        """As `Tensor.sort`, for a list without repetitions."""
+        first, order = self.first.sort()
+        return Ranges(first, self.count[order]), Ranges(self.offsets[order], self.count[order])
+
+    def count_below(self, values: Tensor) -> Tensor:
+        """As `torch.searchsorted`, for an ascending list that is not empty."""
+        at = (torch.searchsorted(self.first, values, right=True) - 1).clamp(min=0)
+        return self.offsets[at] + (values - self.first[at]).clamp(min=0).minimum(self.count[at])
+
+    def take(self, positions: Ranges) -> Ranges:
+        """As `self.indices[positions.indices]`."""
+        ends = positions.first + positions.count
+        first = torch.searchsorted(self.offsets, positions.first, right=True) - 1
+        overlapped = torch.searchsorted(self.offsets, ends) - first
+        at = expand(first, overlapped)
+        start = positions.first.repeat_interleave(overlapped).maximum(self.offsets[at])
+        end = ends.repeat_interleave(overlapped).minimum(self.offsets[at] + self.count[at])
+        return Ranges(start + self.shifts[at], end - start, positions.is_reversed)
