@@ -25,6 +25,7 @@ def enable():
     """Lets this process import the libraries and run their kernels."""
     sys.path[:0] = [str(STAND_INS), str(INSTALLED)]
     importlib.import_module("_sharded.kernels.interpreter")
+    importlib.import_module("cuda_operators")
     PRELOAD[:] = [name for name in PRELOAD if not name.startswith("transformers")]
 
 

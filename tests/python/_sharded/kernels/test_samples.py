@@ -12,10 +12,13 @@ from _sharded.kernels.wrong_letters import with_wrong_letter
 from seqsync.torch._samples import all_samples
 
 pytestmark = [pytest.mark.thorough, pytest.mark.slow]
+PLANTED_RANKS = 3  # 2 would cut a norm with two groups between them, which is right
 # The rules of these only call other kernels or operators, and read no letters.
 WITHOUT_LETTERS = (
     "bert_padding.IndexFirstAxis-0",
     "bert_padding.IndexPutFirstAxis-0",
+    "padding.IndexFirstAxis-0",
+    "padding.IndexPutFirstAxis-0",
     "selective_scan_interface.MambaInnerFn-0",
     "ssd_combined.MambaSplitConv1dScanCombinedFn-0",
 )
@@ -33,7 +36,7 @@ def results_on(request, libraries):
     def run(workers):
         cases = selected(request, test_a_sample_equals_one_process)
         names = [case["name"] for case in cases if case["workers"] == workers]
-        if workers == 2 and selected(request, test_a_sample_finds_a_wrong_letter):
+        if workers == PLANTED_RANKS and selected(request, test_a_sample_finds_a_wrong_letter):
             names = all_samples()  # any of them may use an entry
         return libraries.call(run_trials, [Trial(name) for name in names], workers)
 
@@ -43,7 +46,7 @@ def results_on(request, libraries):
 @pytest.fixture(scope="session")
 def planted(request, libraries, results_on):
     """For each entry that a passing sample uses, a trial with a wrong letter and its result."""
-    passing = {trial.sample: x for trial, x in results_on(2).items() if is_right(x)}
+    passing = {trial.sample: x for trial, x in results_on(PLANTED_RANKS).items() if is_right(x)}
     trials = []
     for case in selected(request, test_a_sample_finds_a_wrong_letter):
         entry = case["entry"]
@@ -52,7 +55,7 @@ def planted(request, libraries, results_on):
             simplest = min(shapes, key=lambda name: (len(passing[name].used), len(shapes[name])))
             pattern = with_wrong_letter(entry, PATTERNS[entry], shapes[simplest])
             trials.append(Trial(simplest, entry, pattern))
-    results = libraries.call(run_trials, trials, 2)
+    results = libraries.call(run_trials, trials, PLANTED_RANKS)
     return {trial.entry: (trial, results[trial]) for trial in trials}
 
 
