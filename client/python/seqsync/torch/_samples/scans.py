@@ -21,10 +21,10 @@ def cu_seqlens(draw: Draw) -> Tensor:
     return torch.tensor([0, _FIRST_DOCUMENT, TOKENS], device=draw.device)
 
 
-def seq_idx(draw: Draw, batch: int = 1) -> Tensor:
+def seq_idx(draw: Draw, batch: int = 1, tokens: int = TOKENS) -> Tensor:
     """Returns the document of each token. Each row has its boundary elsewhere."""
     starts = _FIRST_DOCUMENT + torch.arange(batch)[:, None]
-    return (torch.arange(TOKENS) >= starts).to(draw.device, torch.int32)
+    return (torch.arange(tokens) >= starts).to(draw.device, torch.int32)
 
 
 def _log_decay(draw: Draw, *shape: int) -> Tensor:
@@ -109,11 +109,12 @@ def fla_padding(library: ModuleType, draw: Draw) -> object:
 
 @sample("causal_conv1d")
 def causal_conv1d(library: ModuleType, draw: Draw, channels: int = CHANNELS) -> object:
+    tokens = 48  # in multiples of 8, so that only the entry keeps them from being split
     return library.causal_conv1d_fn(
-        draw.tokens(1, TOKENS, channels).transpose(1, 2),
+        draw.tokens(1, tokens, channels).transpose(1, 2),
         draw.weight(channels, 4),
         draw.weight(channels),
-        seq_idx=seq_idx(draw),
+        seq_idx=seq_idx(draw, tokens=tokens),
         activation="silu",
     )
 
