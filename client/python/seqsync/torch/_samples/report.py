@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import textwrap
 from collections import Counter
 from collections.abc import Mapping
 from typing import NamedTuple
@@ -92,4 +93,5 @@ def _obstacle(sample: Sample, error: Exception) -> Verdict:
     if isinstance(error, ModuleNotFoundError) and f"{sample.library}.".startswith(f"{error.name}."):
         return Verdict(MISSING, str(error.name))
     first_line, _, _ = str(error).strip().partition("\n")
-    return Verdict(CANNOT_RUN, f"even in one process: {type(error).__name__}: {first_line}")
+    cause = textwrap.shorten(f"{type(error).__name__}: {first_line}", 160)
+    return Verdict(CANNOT_RUN, f"even in one process: {cause}")
