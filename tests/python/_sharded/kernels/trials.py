@@ -3,6 +3,7 @@
 import copy
 import functools
 import pickle
+import resource
 import tempfile
 import traceback
 from pathlib import Path
@@ -57,6 +58,7 @@ def _watched_table(trial, used):
 
 def _run_on_rank(comparisons, folder):
     """Results go into files, so that they outlast a failure in a later trial."""
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a wrong letter may crash a kernel
     for index, (trial, comparison) in enumerate(comparisons.items()):
         used = {}
         with mock.patch.dict(ENTRIES, _watched_table(trial, used)):

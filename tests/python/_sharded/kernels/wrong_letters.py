@@ -32,12 +32,10 @@ def _fitting(alternatives, ndim):
 
 
 def _split_tokens(terms, results, capital):
-    """bTh* becomes bzh*. An operand that has `*` in that place, such as K, is split there too."""
-    first = next(iter(terms.values()))
-    alike = first.replace(capital, "*")
+    """bTh* and bKh* become *z**. With the other letters, the rule could still split heads."""
 
     def changed(term):
-        return (first if term == alike else term).replace(capital, "z")
+        return re.sub("[A-Z]", "z", re.sub("[a-z]", "*", term))
 
     wrong_results = [changed(term) if capital in term else "_" for term in results]
     return {name: changed(term) for name, term in terms.items()}, wrong_results
