@@ -71,7 +71,7 @@ class Draw(nn.Module):
                 torch.default_generator.manual_seed(len(self.layers))
                 layer = build()
                 for parameter in layer.parameters():
-                    parameter += 0.1 * torch.randn(parameter.shape).to(parameter)
+                    parameter.add_(0.1 * torch.randn(parameter.shape).to(parameter))
             self.layers.append(layer.to(self.device, self.dtype))
         self._layers_used += 1
         return self.layers[self._layers_used - 1]
