@@ -169,7 +169,7 @@ class Call:
         """Has the backward pass check that all ranks compute one loss from the whole `outputs`."""
         if not self._compares_gradients:
             return
-        self._output_gradients = _GradientSummary()
+        self._output_gradients = _GradientSummary(self.runtime.has_rounded_inputs)
         # A bound method could not take the mark that `unserializable_hook` sets.
         hook = unserializable_hook(functools.partial(self._output_gradients.add))
         for output in outputs:
@@ -187,13 +187,14 @@ class Call:
 class _GradientSummary:
     """Adds up the `replicas.summary` of each gradient that reaches an output."""
 
-    def __init__(self) -> None:
+    def __init__(self, has_rounded_inputs: bool) -> None:
+        self._has_rounded_inputs = has_rounded_inputs
         self._total: Tensor | None = None
 
     def add(self, grad: Tensor | None) -> None:
         if grad is None or grad.is_complex():
             return
-        summary = replicas.summary(grad)
+        summary = replicas.summary(grad, self._has_rounded_inputs)
         self._total = summary if self._total is None else summary + self._total
 
     def take(self) -> Tensor:

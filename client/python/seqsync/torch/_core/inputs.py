@@ -5,12 +5,14 @@ from __future__ import annotations
 import dataclasses
 import importlib
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from seqsync.errors import Error, UnsupportedError
+from seqsync.torch._core.rounding import is_rounding
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.memory import checksums
 
@@ -56,13 +58,22 @@ def _describe_batch(batch: object) -> dict[str, str]:
     return {str(name): _describe(value, lambda _: next(sums)) for name, value in items}
 
 
+def _is_common(group: Group, descriptions: Mapping[str, object]) -> bool:
+    digests = group.numbers(zlib.crc32(repr(sorted(descriptions.items())).encode()))
+    return all(digest == digests[0] for digest in digests)
+
+
+def are_equal(group: Group, batch: object) -> bool:
+    """Whether all ranks pass equal values."""
+    return _is_common(group, _describe_batch(batch))
+
+
 def check_equal(
     group: Group, batch: object, remedy: str | Callable[[], str], code: str = "BATCH_MISMATCH"
 ) -> None:
     """Raises on every rank unless all pass equal values."""
     local = _describe_batch(batch)
-    digests = group.numbers(zlib.crc32(repr(sorted(local.items())).encode()))
-    if all(digest == digests[0] for digest in digests):
+    if _is_common(group, local):
         return
 
     # Only now do the ranks exchange the descriptions, to name the input that differs.
@@ -81,6 +92,47 @@ def check_equal(
                 )
 
 
+def remove_rounding(group: Group, tensors: Mapping[str, Tensor]) -> list[str]:
+    """Overwrites the tensors that differ only by rounding with those of the first rank.
+
+    Returns their names. The script's own tensors change, so that its later uses of them, as for the
+    target of a loss, are equal on all ranks too.
+    """
+    floats = {
+        name: x.data  # a write to it does not invalidate what autograd has saved
+        for name, x in tensors.items()
+        if x.is_floating_point() or x.is_complex()
+    }
+    kinds = {name: (x.shape, x.dtype, x.device.type) for name, x in floats.items()}
+    sums = dict(zip(floats, checksums(list(floats.values())), strict=True))
+    kinds_by_rank, sums_by_rank = zip(*group.objects((kinds, sums)), strict=True)
+    incomparable = _differing_keys(kinds_by_rank)
+    overwritten = []
+    for name in _differing_keys(sums_by_rank):
+        if name not in incomparable and _adopt_first(group, floats[name]):
+            overwritten.append(name)
+    return overwritten
+
+
+def _adopt_first(group: Group, x: Tensor) -> bool:
+    """Gives `x` the first rank's values if those of all ranks are close, and says if it has."""
+    first = x.clone(memory_format=torch.contiguous_format)
+    group.transport.broadcast(_as_real(first))
+    verdicts = group.numbers(is_rounding(_as_real(first), _as_real(x)))
+    if not all(is_close for (is_close,) in verdicts):
+        return False
+    if group.rank > 0:
+        # An expanded axis only repeats its first index.
+        unexpanded = tuple(slice(None) if stride else slice(1) for stride in x.stride())
+        with torch.inference_mode(x.is_inference()):
+            x[unexpanded].copy_(first[unexpanded])
+    return True
+
+
+def _as_real(x: Tensor) -> Tensor:
+    return torch.view_as_real(x.resolve_conj()) if x.is_complex() else x
+
+
 def differing_options(
     group: Group, batch: Mapping[str, object], remedy: Callable[[], str]
 ) -> list[str]:
@@ -88,22 +140,16 @@ def differing_options(
 
     Raises on every rank if anything else in `batch` differs.
     """
-    try:
-        check_equal(group, batch, remedy)
-        return []
-    except Error as error:
-        if error.code != "BATCH_MISMATCH":
-            raise
     options = {k: repr(x) for k, x in batch.items() if isinstance(x, int | float | str | None)}
     check_equal(group, {k: x for k, x in batch.items() if k not in options}, remedy)
     return _differing_keys(group.objects(options))
 
 
-def _differing_keys(options_by_rank: list[dict[str, str]]) -> list[str]:
-    names = {name for options in options_by_rank for name in options}
+def _differing_keys(tables: Sequence[Mapping[str, object]]) -> list[str]:
+    names = {name for table in tables for name in table}
     differing = []
     for name in sorted(names):
-        values = {options.get(name) for options in options_by_rank}
+        values = {table.get(name) for table in tables}
         if len(values) > 1:
             differing.append(name)
     return differing

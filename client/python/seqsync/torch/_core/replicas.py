@@ -231,11 +231,12 @@ def _name_ranks(group: Group, differs: Tensor) -> str:
     return f"rank {first} and rank {', '.join(map(str, others))}"
 
 
-def summary(grad: Tensor) -> Tensor:
+def summary(grad: Tensor, has_rounded_inputs: bool) -> Tensor:
     """Returns four numbers: how far rounding may change a sum over `grad`, and three such sums."""
     flat = grad.detach().flatten().to(torch.float32 if grad.itemsize > 4 else grad.dtype)
     sums = [flat[::stride].sum(dtype=torch.float32) for stride in (1, 3, 7)]
-    rounding = 1e-3 if grad.itemsize >= 4 else 5e-2
+    # The target of a loss may come from the same encoder as the inputs.
+    rounding = 1e-3 if grad.itemsize >= 4 and not has_rounded_inputs else 5e-2
     return torch.stack([flat.norm(dtype=torch.float32) * rounding, *sums]).cpu()
 
 

@@ -54,6 +54,7 @@ class Runtime:
         self.rounds: Rounds | None = None  # of a parallelized model
         self.min_ranks = 0  # not 0 in an elastic job
         self.per_rank = False  # whether the ranks pass their own samples
+        self.has_rounded_inputs = False  # whether those of the ranks have differed by rounding
         self.step_count = 0
         self.latest_step: Step | None = None
         self.is_training = False  # whether the latest step has gradients

@@ -369,6 +369,8 @@ class Adapter:
             return
         if not torch.is_grad_enabled() or not is_trainable(module):
             return
+        if not self.per_rank:  # the unsplit call too needs inputs without differences of rounding
+            agreement.begin_call(self, module, by_name(module.forward, args, kwargs))
         summary = self.verify(module, step_of_call(module, args, kwargs, self.per_rank))
         if self.context.runtime.everyone.rank == 0:
             print(f"seqsync: {summary}", file=sys.stderr)

@@ -18,13 +18,13 @@ from typing import TYPE_CHECKING, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from seqsync.errors import Error, UnsupportedError
+from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core.context import Context
-from seqsync.torch._core.inputs import check_equal, differing_options
+from seqsync.torch._core.inputs import are_equal, check_equal, differing_options, remove_rounding
 from seqsync.torch._core.rounds import Intent
 from seqsync.torch._models import frameworks, outputs
 from seqsync.torch._models.family import Family, Hints
-from seqsync.torch._models.structure import Inputs, map_tensors
+from seqsync.torch._models.structure import Inputs, map_tensors, tensors_of
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.reads import share
 from seqsync.torch._sharded.tensor import full_tensor, is_split
@@ -71,8 +71,21 @@ def _compare_inputs(context: Context, module: nn.Module, inputs: Inputs) -> list
         "the called module": [type(module).__name__],
         "grad mode": [torch.is_grad_enabled()],
     }
+    group = context.runtime.group
+    if are_equal(group, values):
+        return []
+
+    rounded = remove_rounding(group, tensors_of(values))
     remedy = functools.partial(frameworks.same_batch, context)
-    return differing_options(context.runtime.group, values, remedy)
+    options = differing_options(group, values, remedy)
+    if rounded and not context.runtime.has_rounded_inputs:
+        context.runtime.has_rounded_inputs = True
+        warn(
+            f"the ranks differ in {', '.join(rounded)} by no more than rounding, as when each "
+            "encodes the batch itself; such inputs are overwritten with the values of rank "
+            f"{group.transport.first_rank}"
+        )
+    return options
 
 
 def _comparable(_path: str, x: Tensor) -> object:

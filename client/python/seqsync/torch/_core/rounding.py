@@ -1,0 +1,69 @@
+"""Tells whether two ranks' copies of an input differ only by rounding.
+
+The dtype does not say how large such errors are: latents in float32 may come from an encoder that
+ran in bfloat16. So the pattern of the differences counts too. Errors that have passed through
+layers are many, small, of similar size and without a direction.
+"""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+_LAST_PLACES = 4  # by which any element may differ, in units of its precision
+_MANY = 16  # distinct values; fewer are timesteps or masks, and show no pattern
+_MEAN_ERROR = 0.05  # over the spread of the values
+_LARGEST_ERROR = 32  # over the mean error
+_ALIGNED = 0.9  # the cosine from which errors count as a shift or a scale
+
+
+def is_rounding(first: Tensor, other: Tensor) -> bool:
+    """Compares two real floating-point tensors of one shape and dtype."""
+    wide = torch.float64 if first.dtype == torch.float64 else torch.float32
+    first = first.to(wide).flatten()
+    other = other.to(wide).flatten()
+    differs = (first != other) & ~(first.isnan() & other.isnan())
+    values = first[differs]
+    errors = other[differs] - values
+    if len(values) == 0:  # at most the signs of zeros differ
+        return True
+    if not errors.isfinite().all() or (_has_integers(first) and _has_integers(other)):
+        return False
+    if len(values.unique()) >= _MANY and _is_noise(values, errors):
+        return True
+
+    distinct = first[first.isfinite()].unique()
+    if len(distinct) < _MANY:  # in 16 bits, the next timestep is also the next number
+        unit = torch.finfo(torch.float32).eps * values.abs()
+    else:  # a sum that nearly cancels has the error of its terms
+        magnitudes = values.abs().clamp(min=distinct.abs().median())
+        unit = min(_precision(first), _precision(other)) * magnitudes
+    return bool((errors.abs() <= _LAST_PLACES * unit).all())
+
+
+def _has_integers(x: Tensor) -> bool:
+    return torch.equal(x, x.round())
+
+
+def _precision(x: Tensor) -> float:
+    """Returns the epsilon of the coarsest type that holds `x`, which may have been cast from it."""
+    for dtype in (torch.bfloat16, torch.float16):
+        if ((x.to(dtype) == x) | x.isnan()).all():
+            return torch.finfo(dtype).eps
+    return torch.finfo(torch.float32).eps
+
+
+def _is_noise(values: Tensor, errors: Tensor) -> bool:
+    """Whether the `errors` of many `values` look like those of layers in 16 bits or more."""
+    spread = (values - values.median()).abs().mean()
+    if not errors.abs().mean() <= _MEAN_ERROR * spread:
+        return False
+    relative = errors.abs() / values.abs().clamp(min=spread)
+    # Among tiny errors, a few values are rounded the other way on their way through 16 bits.
+    last_places = _LAST_PLACES * torch.finfo(torch.bfloat16).eps
+    if relative.max() > last_places + _LARGEST_ERROR * relative.mean():
+        return False
+    for direction in (values, torch.ones_like(values)):
+        if (errors * direction).sum().abs() > _ALIGNED * errors.norm() * direction.norm():
+            return False
+    return True
