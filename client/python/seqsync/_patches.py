@@ -124,6 +124,12 @@ def tensor_methods(
         yield
 
 
+def graph_capture(methods: Iterable[tuple[type, str, Function]]) -> None:
+    """Replaces methods of torch.compile, which cannot trace a sharded tensor in FlexAttention."""
+    for owner, name, method in methods:
+        setattr(owner, name, method)
+
+
 def original_function(namespace: object, name: str, original: Function) -> Patch:
     """Undoes a script's patch while its operator runs, since a rule may call it by its name."""
     return _replaced(namespace, name, original)

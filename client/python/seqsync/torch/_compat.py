@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import re
 import sys
 import traceback
+import types
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor, fx, nn
 
 from seqsync.errors import UnsupportedError
 
@@ -286,6 +288,137 @@ flash_varlen = _aten._flash_attention_forward
 flash_varlen_backward = _aten._flash_attention_backward
 efficient_varlen = _aten._efficient_attention_forward
 efficient_varlen_backward = _aten._efficient_attention_backward
+
+# FlexAttention
+
+
+class FlexArguments(NamedTuple):
+    """The arguments of its operator. Each function gets its captures after the indices."""
+
+    query: Tensor
+    key: Tensor
+    value: Tensor
+    score_mod: Callable[..., Tensor]
+    block_mask: tuple[Any, ...]
+    scale: float
+    kernel_options: dict[str, object]
+    score_captures: tuple[object, ...]
+    mask_captures: tuple[object, ...]
+
+
+class FlexMask(NamedTuple):
+    """The parts of the flat tuple as which the operator gets a `BlockMask`."""
+
+    lengths: tuple[int, ...]  # of the queries and the keys
+    by_query: tuple[Tensor | None, ...]  # counts and indices of partial blocks, then of full ones
+    by_key: tuple[Tensor | None, ...]  # their transposes, for the backward pass
+    unused: tuple[None, ...]  # later additions, such as an order in which to write dQ
+    block_size: tuple[int, ...]
+    mask_mod: Callable[..., Tensor]
+
+    @classmethod
+    def unpack(cls, items: tuple[Any, ...]) -> FlexMask | None:
+        """Returns None for a mask with other parts, or without lengths as in PyTorch 2.5."""
+        mask = cls(items[:2], items[2:6], items[6:10], items[10:-3], items[-3:-1], items[-1])
+        has_sizes = all(type(size) is int for size in (*mask.lengths, *mask.block_size))
+        return mask if has_sizes and all(item is None for item in mask.unused) else None
+
+    def pack(self) -> tuple[Any, ...]:
+        return *itertools.chain(*self[:-1]), self.mask_mod
+
+
+def is_flex_node(node: fx.Node) -> bool:
+    return node.target is torch.ops.higher_order.flex_attention
+
+
+_kernel_numbers = itertools.count()
+
+
+def compiled_flex_operator(node: fx.Node, backend: Callable[..., Any]) -> Callable[..., Any]:
+    """Compiles the operator of `node` alone. Results that its graph does not use are None."""
+    operator: Any = node.target
+    used = tuple(item.args[1] for item in node.users if item.users)
+
+    def kernel(*args: Any) -> tuple[Tensor | None, ...]:
+        q, k, v, score_mod, block_mask, scale, options, score_captures, mask_captures = args
+        for x in (q, k, v):  # the kernel is specialized for the number and the size of the heads
+            torch._dynamo.mark_static(x, -3)
+            torch._dynamo.mark_static(x, -1)
+
+        # Under torch.compile, the operator finds the captures itself.
+        def score(*scalars: Tensor) -> Any:
+            return score_mod(*scalars, *score_captures)
+
+        def mask(*indices: Tensor) -> Any:
+            return block_mask[-1](*indices, *mask_captures)
+
+        results = operator(q, k, v, score, (*block_mask[:-1], mask), scale, options)
+        return tuple([x if i in used else None for i, x in enumerate(results)])
+
+    # torch.compile limits the graphs of a code object, and remembers sizes under its name.
+    code = kernel.__code__.replace(co_name=f"flex_attention_{next(_kernel_numbers)}")
+    copy = types.FunctionType(code, globals(), closure=kernel.__closure__)
+    values = (each.meta.get("example_value") for each in node.graph.nodes)
+    is_static = not any(isinstance(value, torch.SymInt | torch.SymFloat) for value in values)
+    optimize = torch._dynamo.optimize(backend, nopython=True, dynamic=False if is_static else None)
+    return cast(Callable[..., Any], optimize(copy))
+
+
+def flex_capture_methods(
+    kind: type, prepare: Callable[..., Any]
+) -> list[tuple[type, str, Callable[..., Any]]]:
+    """Methods with which torch.compile takes a `kind` in `flex_attention` for a plain tensor.
+
+    `prepare` gets such a graph and the script's backend, and returns the function to run.
+    """
+    from torch._dynamo.output_graph import OutputGraph
+    from torch._dynamo.variables.builder import VariableBuilder
+
+    wrap = VariableBuilder._wrap
+    call_compiler = OutputGraph.call_user_compiler
+
+    def wrap_input(builder: Any, value: Any) -> Any:
+        if type(value) is kind and _begins_in_flex(builder.tx.output):
+            return _wrap_as_plain(builder, value)
+        return wrap(builder, value)
+
+    def compile_graph(graph: Any, module: fx.GraphModule, *args: Any, **kwargs: Any) -> Any:
+        if not hasattr(graph, "stand_ins"):
+            return call_compiler(graph, module, *args, **kwargs)
+        splitter = getattr(graph.compiler_fn, "__self__", None)  # DDP's, which has the backend
+        backend = getattr(splitter, "backend_compile_fn", graph.compiler_fn)
+        return prepare(module, getattr(backend, "_torchdynamo_orig_backend", backend))
+
+    return [
+        (VariableBuilder, "_wrap", wrap_input),
+        (OutputGraph, "call_user_compiler", compile_graph),
+    ]
+
+
+def _begins_in_flex(graph: Any) -> bool:
+    frame = graph.root_tx
+    in_module = frame.f_globals.get("__name__") == "torch.nn.attention.flex_attention"
+    return in_module and frame.f_code.co_name in ("flex_attention", "_flex_attention_hop_wrapper")
+
+
+def _wrap_as_plain(builder: Any, x: Tensor) -> Any:
+    """Adds an input to the graph that has the shape of `x`, and is guarded to have its type."""
+    with torch._C.DisableTorchFunction():
+        dispatch_keys = torch._C._dispatch_keys(x)
+        requires_grad = x.requires_grad
+    with torch._subclasses.FakeTensorMode():
+        fake: Any = torch.empty_strided(x.shape, x.stride(), dtype=x.dtype, device=x.device)
+    fake.requires_grad_(requires_grad)
+    fake.pytype = type(x)
+    fake.dispatch_keys = dispatch_keys
+
+    graph = builder.tx.output
+    vars(graph).setdefault("stand_ins", []).append(fake)  # the guards refer to it weakly
+    variable = builder.wrap_tensor(fake)
+    # The guard would read the strides of the wrapper, which are not those of one process.
+    graph.input_source_to_sizes_strides[builder.source]["stride"] = [None] * fake.ndim
+    return variable
+
 
 # Modules
 

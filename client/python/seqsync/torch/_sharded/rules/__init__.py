@@ -9,6 +9,7 @@ from seqsync.torch._sharded.rules import (  # noqa: F401
     attention,
     concatenation,
     convolution,
+    flex,
     gradients,
     indexing,
     linear,

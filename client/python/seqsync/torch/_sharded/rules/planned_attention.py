@@ -66,7 +66,7 @@ def keys_of(call: SplitCall, mask: Tensor | None, tokens: int, causal: bool) -> 
     """Returns the keys that each query sees, or None if `Keys` cannot describe the mask."""
     if mask is None:
         return call.memo(("keys", tokens, causal), lambda: Keys.plain(tokens, causal))
-    if causal or is_split(mask):
+    if causal or is_split(mask) or not isinstance(mask, Tensor):  # such as a BlockMask
         return None
     mask_info = getattr(mask, "mask_info", None)
     if not isinstance(mask_info, MaskInfo):

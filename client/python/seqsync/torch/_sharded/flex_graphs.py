@@ -1,0 +1,57 @@
+"""Leads `flex_attention` to its rule, and keeps its kernel compiled.
+
+    torch.compile(flex_attention)(q, k, v, score_mod)  # `q` is sharded
+
+The function never consults `__torch_function__`. It always goes through torch.compile, which it
+calls itself if the script has not. So it is intercepted there, however it was imported:
+
+1. torch.compile takes the sharded tensors for plain ones, and captures the graph of one process.
+2. That graph runs uncompiled, so each of its operators goes to its rule.
+3. The rule in rules/flex.py calls a kernel that the script's backend compiles for this rank.
+"""
+
+from __future__ import annotations
+
+import functools
+
+from torch import fx
+
+from seqsync import _patches
+from seqsync.torch import _compat
+from seqsync.torch._sharded import observer
+from seqsync.torch._sharded.dispatch import dispatch
+from seqsync.torch._sharded.entry import entered
+from seqsync.torch._sharded.operators import BY_NAME, Function
+from seqsync.torch._sharded.tensor import Sharded
+
+_NAME = "flex_attention"
+
+
+@functools.cache
+def install() -> None:
+    """Changes nothing for other functions, or for calls without a sharded tensor."""
+    if _compat.has_version("torch", "2.5"):  # the first with the public function
+        _patches.graph_capture(_compat.flex_capture_methods(Sharded, route_to_rule))
+
+
+def route_to_rule(module: fx.GraphModule, backend: Function) -> Function:
+    """Gives each FlexAttention in a captured graph a kernel of `backend`. Returns its `forward`."""
+    for node in module.graph.nodes:
+        if _compat.is_flex_node(node):
+            node.target = _dispatcher(_compat.compiled_flex_operator(node, backend))
+    module.recompile()
+    return lambda *inputs: module.forward(*inputs)
+
+
+def _dispatcher(kernel: Function) -> Function:
+    """Returns an operator that runs `kernel` on shards, or whole if the rule declines."""
+
+    def run_kernel(*args: object) -> object:
+        with entered(None):  # torch.compile must not meet the hooks of the call
+            return kernel(*args)
+
+    def flex_attention(*args: object) -> object:
+        run = functools.partial(dispatch, run_kernel, args, {}, _NAME, BY_NAME[_NAME])
+        return observer.observe(_NAME, args, run)
+
+    return flex_attention
