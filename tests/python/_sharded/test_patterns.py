@@ -117,3 +117,40 @@ def dropout_and_memory_order():
 
 def test_parts_keep_their_memory_order_and_draw_their_own_masks(ranks):
     ranks(dropout_and_memory_order)
+
+
+def l2_norm_in(module, axis):
+    """A model whose kernel has the name and arguments of one in flash-linear-attention."""
+
+    class L2NormFunction(torch.autograd.Function):
+        __module__ = module
+        __qualname__ = "L2NormFunction"
+
+        @staticmethod
+        def forward(ctx, x):
+            norm = x.norm(dim=axis, keepdim=True)
+            ctx.save_for_backward(x / norm, norm)
+            return x / norm
+
+        @staticmethod
+        def backward(ctx, grad):
+            y, norm = ctx.saved_tensors
+            return (grad - y * (grad * y).sum(axis, keepdim=True)) / norm
+
+    class Model(nn.Linear):
+        def forward(self, x):
+            return (L2NormFunction.apply(super().forward(x)) * x).mean()
+
+    torch.manual_seed(0)
+    return Model(4, 4)
+
+
+def namesakes():
+    for module in "l2norm", "flamingo.l2norm", "face.l2norm":
+        assert gathers(l2_norm_in(module, axis=1)) == ["L2NormFunction"]
+    for package in "fla", "third_party.fla", "_fla_cuda_1a2b3c4", "9f3c1a2b4d5e6f70":
+        assert gathers(l2_norm_in(f"{package}.modules.l2norm", axis=2)) == []
+
+
+def test_a_function_that_only_has_the_name_of_a_kernel_does_not_get_its_rule(ranks):
+    ranks(namesakes)

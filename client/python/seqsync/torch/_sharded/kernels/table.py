@@ -1,13 +1,15 @@
 """The table of kernels. They go by name, so that seqsync need not import their libraries.
 
 An autograd function is known by the last part of its module's name and by its class, so that a
-copy from the Hugging Face Hub fits too. An operator is known as "namespace::name".
+copy from the Hugging Face Hub fits too. Its package must be one of `_LIBRARIES`. An operator is
+known as "namespace::name".
 """
 
 from __future__ import annotations
 
 import functools
 import inspect
+import re
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -27,6 +29,10 @@ from seqsync.torch._sharded.kernels.run import run_split
 from seqsync.torch._sharded.operators import Op, Rule
 
 KernelRule = Callable[[KernelCall], object]  # returns the result, or `NotImplemented`
+
+_LIBRARIES = """apex bitsandbytes causal_conv1d cut_cross_entropy fla flash_attn liger mamba_ssm
+    modeling_bloom""".split()
+_HASH = re.compile("[0-9a-f]{8,}")
 
 
 class Entry(NamedTuple):
@@ -57,7 +63,22 @@ def rule_of(kernel: object) -> Rule | None:
     name = name_of(kernel)
     if name not in ENTRIES:
         return None
+    if isinstance(kernel, type) and not _is_in_library(kernel.__module__):
+        return None
     return Rule(lambda op: apply_entries(kernel, ENTRIES[name], op), "own")
+
+
+@functools.lru_cache(1024)
+def _is_in_library(module: str) -> bool:
+    """A model may have its own `layernorm.LayerNormFunction`, which mixes other axes.
+
+    The Hub names a package after the library and a hash, as in "flash_attn3_9f3c1a2b", or after the
+    hash alone.
+    """
+    package, _, _ = module.partition(".")
+    if _HASH.fullmatch(package):
+        return True
+    return any(re.search(rf"(?<![a-z]){name}(?![a-z])", module) for name in _LIBRARIES)
 
 
 def apply_entries(kernel: Any, entries: Sequence[Entry], op: Op) -> object:
