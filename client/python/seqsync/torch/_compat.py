@@ -365,7 +365,7 @@ def compiled_flex_operator(node: fx.Node, backend: Callable[..., Any]) -> Callab
 
 
 def flex_capture_methods(
-    kind: type, prepare: Callable[..., Any]
+    kind: type[Tensor], prepare: Callable[..., Any]
 ) -> list[tuple[type, str, Callable[..., Any]]]:
     """Methods with which torch.compile takes a `kind` in `flex_attention` for a plain tensor.
 
