@@ -20,6 +20,7 @@ LAYERS = "torch._plan torch._transport torch._kernels torch._core"
 # folder. The first match counts.
 IMPORTS = {
     "torch._compat": "",
+    "torch._symbolic": "",
     "torch._released": "torch._plan",
     "torch._plan": "_c",
     "torch._transport": f"_c {SESSION} torch._plan",
@@ -27,12 +28,13 @@ IMPORTS = {
     "torch._kernels": "torch._plan torch._transport.base torch._transport.memory",
     "torch._core": f"{SESSION} torch._plan torch._transport torch._kernels torch._released",
     "torch._sharded": "torch._plan torch._core torch._transport.layout torch._transport.group "
-    "torch._transport.memory",
+    "torch._transport.memory torch._symbolic",
     "torch._models": "torch._plan torch._core torch._sharded torch._transport.group",
     "torch._elastic": f"{SESSION} {LAYERS} torch._models torch._released",
     "torch._samples": "torch._core torch._sharded torch._models torch._transport.group",
     "torch": f"_c {SESSION} {LAYERS} torch._sharded torch._models torch._elastic torch._samples",
 }
+USE_PRIVATE_TORCH = "torch._compat", "torch._symbolic"
 FAMILIES = ("torch._models.transformers",)
 CALLS_C = "torch._transport", "torch._kernels.native"
 # Private names of other libraries than PyTorch, and of the standard library.
@@ -77,7 +79,7 @@ def import_faults(module, tree):
         target = name.removeprefix("seqsync.")
         if name.startswith("."):
             yield f"imports {name} by a relative name"
-        elif within(name, "torch") and "._" in name and module != "torch._compat":
+        elif within(name, "torch") and "._" in name and module not in USE_PRIVATE_TORCH:
             yield f"imports the private name {name}"
         elif (
             name != target and within(module, "torch") and not within(target, "errors", "_patches")
@@ -160,7 +162,7 @@ def faults(sources):
         for name in {x for x in used(tree) if isinstance(x, str) and PRIVATE.fullmatch(x)}:
             if name.startswith("_seqsync"):  # our marks on modules and parameters
                 users[name].add(folder(module))
-            elif name not in {*own[folder(module)], *foreign} and module != "torch._compat":
+            elif name not in {*own[folder(module)], *foreign} and module not in USE_PRIVATE_TORCH:
                 yield f"{module} uses {name}, which is private to another folder or library"
     yield from (f"{name} is used in {sorted(x)}" for name, x in users.items() if len(x) > 1)
 

@@ -202,6 +202,7 @@ def unrecorded(function: F) -> F:
     return cast(F, uncompiled(hidden))
 
 
+PLAIN = Tensor, torch._subclasses.FakeTensor  # the latter stands for a plain tensor in a rehearsal
 make_wrapper_subclass = Tensor._make_wrapper_subclass
 forbid_storage = torch._C._set_storage_access_error_msg  # or a read of it would crash
 without_subclasses = torch._C.DisableTorchFunctionSubclass

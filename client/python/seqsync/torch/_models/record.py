@@ -19,7 +19,14 @@ from torch import Tensor, nn
 from seqsync.errors import warn
 from seqsync.torch import _compat
 from seqsync.torch._core.context import Context
-from seqsync.torch._models.report import NOTABLE_BYTES, Gather, Report, Unsplit, format_size
+from seqsync.torch._models.report import (
+    NOTABLE_BYTES,
+    Compiled,
+    Gather,
+    Report,
+    Unsplit,
+    format_size,
+)
 from seqsync.torch._models.unsplit_flops import LAYERS
 from seqsync.torch._sharded.activations import Measurement, Totals
 from seqsync.torch._sharded.call import SplitCall
@@ -186,6 +193,7 @@ class StepRecord:
             gathers = [Gather(*where, nbytes) for where, nbytes in latest.gathers.most_common()]
             report = Report(share, latest.bytes_moved, gathers)
             report.gathered_afterwards = latest.gathered_afterwards
+            report.compiled = [Compiled(*key, calls) for key, calls in latest.graphs.items()]
         report.split_calls = self._split.total()
         unsplit = self._unsplit + self._between
         report.unsplit = [Unsplit(*key, calls) for key, calls in unsplit.most_common()]

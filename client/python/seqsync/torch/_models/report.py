@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -24,6 +25,13 @@ class Unsplit(NamedTuple):
     calls: int
 
 
+class Compiled(NamedTuple):
+    function: str  # that torch.compile has captured
+    stretches: int
+    between: Sequence[str]  # the operators outside the stretches, each with its reason
+    calls: int
+
+
 class _Figures(NamedTuple):
     split_share: float
     bytes_moved: int
@@ -36,6 +44,7 @@ class Report(_Figures):
     split_calls: int = 0
     unsplit: Sequence[Unsplit] = ()
     kernels: Sequence[Gather] = ()
+    compiled: Sequence[Compiled] = ()
     other_layers: Sequence[str] = ()
     activation_share: float | None = None
     measured_step: int = 0
@@ -79,7 +88,17 @@ class Report(_Figures):
             "besides the K/V of attention"
         )
         lines += self._gather_lines()
+        lines += self._compiled_lines()
         return "\n".join(lines)
+
+    def _compiled_lines(self) -> list[str]:
+        lines = []
+        for x in self.compiled:
+            stretches = "1 stretch" if x.stretches == 1 else f"{x.stretches} stretches"
+            lines.append(f"{x.calls} x {x.function} ran compiled, in {stretches}")
+            for reason, count in Counter(x.between).items():
+                lines.append(f"  not compiled: {count} x {reason}")
+        return lines
 
     def _gather_lines(self) -> list[str]:
         if not self.gathers:

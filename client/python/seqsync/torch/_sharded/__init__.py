@@ -34,6 +34,7 @@ These follow it into code other than PyTorch's operators:
     unpatched.py     a script's wrappers of PyTorch's functions
     kernels/         the fused kernels of other libraries
     flex_graphs.py   FlexAttention, compiled or not
+    compiled/        the graphs of torch.compile
     custom.py        the rules that users register
     bypass.py        C++ code and `torch.vmap`
 

@@ -85,6 +85,8 @@ class SplitCall(Call):
         self.flops: Counter[str] = Counter()  # "split" and "unsplit"
         self.bytes_moved = 0
         self.gathers: Counter[tuple[str, str]] = Counter()  # bytes, by operator and source line
+        # The runs of compiled graphs, by name, number of stretches, and operators outside them.
+        self.graphs: Counter[tuple[str, int, tuple[str, ...]]] = Counter()
         self.digest = 0  # of the parameters outside the model that the call has used
         self.parameters: set[int] = set()  # the ids of the model's
         self.hooked: set[int] = set()  # of those whose hooks need the whole gradient

@@ -53,7 +53,7 @@ def _set_running(call: SplitCall | None, scope: Scope | None) -> None:
 
 def wrap_whole(call: SplitCall, x: Any) -> Any:
     """Wraps a plain, dense tensor, so that operators may split it. Other values pass through."""
-    is_dense = type(x) is Tensor and x.layout == torch.strided and not x.is_nested
+    is_dense = type(x) in _compat.PLAIN and x.layout == torch.strided and not x.is_nested
     return from_local(call, foreign.guard(call, x)) if is_dense else x
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 from torch import Tensor, nn
@@ -87,7 +88,7 @@ def _estimate_flops(op: Op, operands: list[Tensor]) -> int:
         if isinstance(argument, nn.Module):
             tensors.extend(argument.parameters())
     weights = sum(x.numel() for x in tensors if isinstance(x, nn.Parameter) and x.ndim > 1)
-    rows = max(x.shape[:-1].numel() for x in operands if type(x) is Sharded)
+    rows = max(math.prod(x.shape[:-1]) for x in operands if type(x) is Sharded)
     return 2 * rows * weights
 
 

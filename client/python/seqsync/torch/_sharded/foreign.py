@@ -49,7 +49,7 @@ def mark_covered(x: Tensor) -> Tensor:
 
 def expose(x: Tensor) -> Tensor:
     """Marks the plain, whole `x`, so that it and its results get the gradients of one process."""
-    if type(x) is Tensor and x.grad_fn is not None:
+    if type(x) in _compat.PLAIN and x.grad_fn is not None:
         _marks(x.grad_fn)[_EXPOSED] = True
     return x
 
@@ -66,7 +66,7 @@ def before_hook(x: Tensor) -> None:
         expose(x)
 
 
-def _is_exposed(x: Tensor) -> bool:
+def is_exposed(x: Tensor) -> bool:
     return x.grad_fn is not None and _EXPOSED in _marks(x.grad_fn)
 
 
@@ -83,7 +83,7 @@ def guard(call: SplitCall, x: Tensor, written: bool = False) -> Tensor:
     if call.in_forward and on_all_ranks and is_outside_parameter:
         call.digest = digest(call.digest, x)  # lets the ranks check that their values are equal
     if written:
-        if not _is_exposed(_compat.base_of(x)):  # else its later uses average the gradient
+        if not is_exposed(_compat.base_of(x)):  # else its later uses average the gradient
             call.group.average_gradient(x)
         return x
     # A hook, unlike the backward pass of `replicate`, also averages a second derivative.

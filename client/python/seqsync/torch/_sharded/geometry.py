@@ -11,6 +11,7 @@ A shard cannot tell, so the operator runs on meta tensors with the whole shapes:
 from __future__ import annotations
 
 import functools
+import itertools
 import numbers
 import operator
 from collections.abc import Callable, Mapping, Sequence
@@ -56,27 +57,41 @@ def compact(shape: Sequence[int], strides: Sequence[int]) -> Strides | None:
     return elementwise(tuple(shape), ((tuple(shape), tuple(strides)),))
 
 
-@functools.lru_cache(_CACHED)
-@_compat.unrecorded
 def elementwise(shape: Strides, operands: tuple[tuple[Strides, Strides], ...]) -> Strides | None:
     """Returns the strides of a pointwise result, or None if it is contiguous.
 
     `operands` has the shape and the strides of each operand. PyTorch itself orders the axes, in a
     run on small tensors.
     """
-    first, *others = (_miniature(sizes, strides) for sizes, strides in operands)
-    probe = functools.reduce(operator.add, others, first) if others else first.clone()
-    order = probe.stride()
+    try:
+        return _cached_elementwise(shape, operands)
+    except TypeError:  # the symbolic sizes of a rehearsal have no hash
+        return _elementwise(shape, operands)
+
+
+def _elementwise(shape: Strides, operands: tuple[tuple[Strides, Strides], ...]) -> Strides | None:
+    order = _strides_of_sum(tuple(_miniature(sizes, strides) for sizes, strides in operands))
     result = dense(shape, sorted(range(len(shape)), key=lambda axis: -order[axis]))
     return None if same_order(shape, result, dense(shape)) else result
 
 
-def _miniature(shape: Sequence[int], strides: Strides) -> Tensor:
-    """Returns a tensor with at most 2 indices per axis, whose strides compare as `strides` do."""
-    levels = sorted({0, *strides})
+_cached_elementwise = functools.lru_cache(_CACHED)(_elementwise)
+
+
+@functools.lru_cache(_CACHED)
+@_compat.unrecorded
+def _strides_of_sum(operands: tuple[tuple[Strides, Strides], ...]) -> Strides:
+    first, *others = (torch.empty_strided(*x, dtype=torch.uint8, device="cpu") for x in operands)
+    probe = functools.reduce(operator.add, others, first) if others else first.clone()
+    return probe.stride()
+
+
+def _miniature(shape: Sequence[int], strides: Strides) -> tuple[Strides, Strides]:
+    """Returns a shape with at most 2 indices per axis, and strides that compare as `strides` do."""
+    levels = [stride for stride, _ in itertools.groupby(sorted([0, *strides]))]
     small_strides = [2 ** levels.index(stride) // 2 for stride in strides]  # 0, 1, 2, 4, ...
-    small_shape = [min(size, 2) for size in shape]
-    return torch.empty_strided(small_shape, small_strides, dtype=torch.uint8, device="cpu")
+    small_shape = [2 if size >= 2 else int(size) for size in shape]
+    return tuple(small_shape), tuple(small_strides)
 
 
 def stand_in(x: Tensor, device: torch.device | str | None = None) -> Tensor:
@@ -89,17 +104,21 @@ def results(
 ) -> list[Result] | None:
     """Describes the results of a call, or returns None if it cannot run on the meta device."""
     key = func, _key(args), _key(list(kwargs.items())) if kwargs else None
-    if key not in _results:
+    try:
+        is_known = key in _results
+    except TypeError:  # symbolic sizes have no hash, and need the fake tensors of their rehearsal
+        return _run(func, args, kwargs)
+    if not is_known:
         if len(_results) >= _CACHED:
             _results.clear()
-        _results[key] = _run(func, args, kwargs)
+        _results[key] = _run_unrecorded(func, args, kwargs)
     return _results[key]
 
 
 def _key(value: object) -> object:
     """Returns the properties of an argument that can affect the strides of a result."""
     kind = type(value)
-    if kind is int or value is None:
+    if kind is int or value is None or kind is torch.SymInt:
         return value
     if isinstance(value, Tensor):
         return value.shape, value.stride(), value.dtype
@@ -115,7 +134,6 @@ def _key(value: object) -> object:
 _SCALARS = numbers.Number, str, torch.dtype, torch.memory_format, torch.device, type(...)
 
 
-@_compat.unrecorded
 def _run(
     func: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]
 ) -> list[Result] | None:
@@ -137,6 +155,9 @@ def _run(
             return None
         found.append(_describe(y, operands))
     return found
+
+
+_run_unrecorded = _compat.unrecorded(_run)
 
 
 def _describe(y: Tensor, operands: list[Tensor]) -> Result:

@@ -13,6 +13,7 @@ this rank's shard. That needs no communication.
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -130,7 +131,7 @@ def _is_worth_deferring(op: Op, x: Tensor, weight: Tensor) -> bool:
     classes, width = weight.shape
     if classes < _MIN_WIDENING * width and classes != op.call.vocabulary:
         return False
-    rows = x.shape[:-1].numel()
+    rows = math.prod(x.shape[:-1])
     return rows >= width * op.call.group.size and rows * classes * x.itemsize > SMALL_BYTES
 
 
@@ -143,7 +144,7 @@ def _can_defer(x: Tensor, weights: Sequence[Tensor]) -> bool:
     if _compat.in_checkpoint():
         return False
     for operand in weights:
-        if type(operand) not in (Tensor, nn.Parameter) or operand.layout != torch.strided:
+        if type(operand) not in (*_compat.PLAIN, nn.Parameter) or operand.layout != torch.strided:
             return False
     return all(bias.shape == (classes,) for bias in biases) and x.is_floating_point()
 

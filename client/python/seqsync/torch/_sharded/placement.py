@@ -24,7 +24,6 @@ from seqsync.torch._transport.layout import Layout
 Axes = tuple[int, ...]
 
 NOBODY = -1  # holds padding, which is not computed
-_IMBALANCE = 1.25  # the largest shard over the mean shard
 
 
 class Placement:
@@ -48,7 +47,7 @@ class Placement:
         indices_by_rank = computed[flat[computed].argsort(stable=True)].split(counts)
         self.layout = Layout(group, indices_by_rank, self.total)
         self.skips_padding = len(computed) < self.total
-        self.balanced = planned or max(counts) * group.size <= _IMBALANCE * sum(counts)
+        self.balanced = planned or is_balanced(max(counts), sum(counts), group.size)
 
         self.local_indices = self.layout.local_indices  # the indices of this rank
         self.count = len(self.local_indices)
@@ -105,6 +104,11 @@ class Split(NamedTuple):
 REPLICATED = (), None  # the axes and the placement of a tensor that is whole on every rank
 # A `Split`, or `REPLICATED`.
 SplitOrWhole = tuple[Axes, Placement | None]
+
+
+def is_balanced(largest: int, total: int, ranks: int) -> bool:
+    """Whether the `largest` shard exceeds the mean shard by at most a quarter."""
+    return 4 * largest * ranks <= 5 * total
 
 
 def deciding_axis(ranks: Tensor) -> tuple[int, Tensor] | None:

@@ -12,7 +12,6 @@ geometry.py predicts both from the whole shapes, and this file puts the predicti
 from __future__ import annotations
 
 import numbers
-from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -22,11 +21,10 @@ from seqsync.torch import _compat
 from seqsync.torch._sharded import foreign, geometry, views
 from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._sharded.evaluate import evaluate
-from seqsync.torch._sharded.operators import Op, Rule, each_item, each_tensor
+from seqsync.torch._sharded.operators import Op, Rule, each_item, replace_tensors
 from seqsync.torch._sharded.tensor import Sharded, from_local, is_split, is_tracked
 
 _SEQUENCES = tuple, list
-_SOURCE = torch.empty(0, device="meta")  # marks the place of a view's source among arguments
 
 
 def compute(op: Op, rule: Rule | None, operands: list[Tensor]) -> object:
@@ -160,11 +158,11 @@ def _finish(
             view.strides = expected.strides
         view.shared_id = source.shared_id
         step = _view_step(op, source, index)
-        views.link(view, source, step, detaches=op.name in ("detach", "data"))
+        views.link(view, source, [step], detaches=op.name in ("detach", "data"))
         return view
     if expected and is_split(y):
         y.strides = expected.strides
-    return _wrap_plain(op.call, y) if type(y) is Tensor else y
+    return _wrap_plain(op.call, y) if type(y) in _compat.PLAIN else y
 
 
 def _aliased_operand(y: Tensor, operands: list[Tensor], whole_operands: list[Tensor]) -> int | None:
@@ -185,23 +183,13 @@ def _predict_unknown_view(op: Op, index: int | None) -> geometry.Result | None:
     return expected[index or 0] if expected else None
 
 
-def _view_step(op: Op, source: Tensor, index: int | None) -> Callable[[Tensor], Tensor]:
-    """Returns a function that repeats `op` on another tensor. It does not keep `source` alive."""
-    func = op.func
-    grad_enabled = torch.is_grad_enabled()
+def _view_step(op: Op, source: Tensor, index: int | None) -> views.Step:
+    """Returns what repeats `op` on another tensor. It does not keep `source` alive."""
     if op.args[0] is source:
-        arguments = (_SOURCE, *op.args[1:]), op.kwargs
+        arguments = (views.SOURCE, *op.args[1:]), op.kwargs
     else:
-        arguments = each_tensor((op.args, op.kwargs), lambda x: _SOURCE if x is source else x)
-
-    def step(y: Tensor) -> Tensor:
-        args, kwargs = each_tensor(arguments, lambda x: y if x is _SOURCE else x)
-        with torch.set_grad_enabled(grad_enabled):
-            result = func(*args, **kwargs)
-        view: Tensor = result if index is None else result[index]
-        return view
-
-    return step
+        arguments = replace_tensors((op.args, op.kwargs), {id(source): views.SOURCE})
+    return views.Step(op.func, arguments, index, torch.is_grad_enabled())
 
 
 def _wrap_plain(call: SplitCall, x: Tensor) -> Tensor:

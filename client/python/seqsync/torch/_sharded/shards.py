@@ -152,5 +152,5 @@ def _check_common(call: SplitCall, name: Name, _gradients: object) -> None:
             raise Error("the losses of the ranks come from different sharded tensors")
 
 
-def _view_of(values: Callable[[], Tensor], steps: Sequence[Callable[[Tensor], Tensor]]) -> Tensor:
-    return functools.reduce(lambda x, step: step(x), steps, values())
+def _view_of(values: Callable[[], Tensor], steps: Sequence[views.Step]) -> Tensor:
+    return functools.reduce(lambda x, step: step.repeat(x), steps, values())

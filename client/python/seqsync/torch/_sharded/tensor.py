@@ -14,6 +14,7 @@ Gradients flow through all of these.
 from __future__ import annotations
 
 import functools
+import math
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, SupportsIndex, TypeGuard, cast
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from seqsync.torch._sharded.masks import MaskInfo
     from seqsync.torch._sharded.shards import Shard
     from seqsync.torch._sharded.trace import Trace
+    from seqsync.torch._sharded.views import Step
 
 _NO_MEMORY = (
     "a sharded tensor has no memory that an extension or an assignment to .data could use; give "
@@ -90,6 +92,7 @@ class Sharded(Tensor):
     # A deferred value, such as an attention mask. See `defer`.
     compute: Callable[[], Tensor] | None = None
     mask_info: MaskInfo | None = None  # what is known of it
+    was_deferred = False
 
     # Deferred logits. See head.py.
     head: Head | None = None
@@ -110,7 +113,7 @@ class Sharded(Tensor):
 
     # A view is computed again after a write. See views.py.
     family: ViewFamily | None = None
-    steps: tuple[Callable[[Tensor], Tensor], ...] = ()  # from the root to this view
+    steps: tuple[Step, ...] = ()  # from the root to this view
     base: Sharded | None = None  # the root, unless this view is detached
     is_stale = False
     whole_since = 0  # see `views.now`
@@ -129,7 +132,7 @@ class Sharded(Tensor):
             return self.ndim
 
         def numel(self):
-            return self.shape.numel()
+            return math.prod(self.shape)
 
         def stride(self, dim=None):
             strides = self.strides or geometry.dense(self.shape)
@@ -293,6 +296,7 @@ def defer(
         x = _wrapper(torch.Size(shape), template.dtype, template.device)
     x.local = template
     x.call = call
+    x.was_deferred = True
     x.compute = functools.partial(_with_grad_mode, torch.is_grad_enabled(), compute)
     return x
 
@@ -344,7 +348,7 @@ def _repeat_view(view: Sharded, root: Tensor) -> Tensor:
     """Applies to `root` the operators that made `view` from its own root."""
     result = root
     for step in view.steps:
-        result = step(result)
+        result = step.repeat(result)
     return result
 
 

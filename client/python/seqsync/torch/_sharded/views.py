@@ -15,7 +15,7 @@ import contextlib
 import itertools
 import threading
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import torch
@@ -23,6 +23,7 @@ from torch import Tensor
 
 from seqsync.torch import _compat
 from seqsync.torch._sharded.call import SplitCall
+from seqsync.torch._sharded.operators import Function, Kwargs, replace_tensors
 from seqsync.torch._sharded.tensor import (
     Origin,
     Sharded,
@@ -39,6 +40,23 @@ from seqsync.torch._sharded.tensor import (
 now = itertools.count(1).__next__  # orders checkpoints, and the moments when tensors become whole
 
 _PRUNE_EVERY = 64  # views, after which a family forgets the dead ones
+SOURCE = torch.empty(0, device="meta")  # marks the place of a view's source among arguments
+
+
+class Step(NamedTuple):
+    """An operator that has made a view. `repeat` makes the same view of another source."""
+
+    func: Function
+    arguments: tuple[tuple[object, ...], Kwargs]
+    result_index: int | None  # if the operator has several results
+    grad_enabled: bool
+
+    def repeat(self, source: Tensor) -> Tensor:
+        args, kwargs = replace_tensors(self.arguments, {id(SOURCE): source})
+        with torch.set_grad_enabled(self.grad_enabled):
+            result = self.func(*args, **kwargs)
+        view: Tensor = result if self.result_index is None else result[self.result_index]
+        return view
 
 
 class _Rewound(NamedTuple):
@@ -82,15 +100,15 @@ def as_before(x: Tensor) -> Tensor:
     return rewinding.copies[id(x)].split
 
 
-def link(view: Sharded, source: Sharded, step: Callable[[Tensor], Tensor], detaches: bool) -> None:
-    """Records that `step` makes `view` from `source`.
+def link(view: Sharded, source: Sharded, steps: Sequence[Step], detaches: bool) -> None:
+    """Records that `steps` make `view` from `source`.
 
     A view keeps its root alive, but a detached one must not keep the root's graph.
     """
     unlink(view)  # a rule may have made it with other operators
     family = family_of(source)
     view.family = family
-    view.steps = *source.steps, step
+    view.steps = *source.steps, *steps
     if not detaches:
         view.base = source.base if source.steps else source
     elif family.detached_base is None:
@@ -229,16 +247,17 @@ def make_whole(x: Sharded) -> Tensor:
     """
     full_tensor(root_of(current(x)))  # if a rank is alone here, this dissolves the family
     root, *views = members(x)
-    # The keys are the steps from the root, so that views share their sources.
-    values: dict[tuple[object, ...], Tensor] = {(): full_tensor(root)}
+    # The keys are the ids of the steps from the root, so that views share their sources.
+    values: dict[tuple[int, ...], Tensor] = {(): full_tensor(root)}
     for member in (root, *views):
         if is_split(member) and not member.is_stale and member.origin is None:
             _remember_shard(member)
-        for i, step in enumerate(member.steps):
-            path = member.steps[: i + 1]
+        path: tuple[int, ...] = ()
+        for step in member.steps:
+            path += (id(step),)
             if path not in values:
-                values[path] = step(values[path[:-1]])
-        adopt(member, values[member.steps])
+                values[path] = step.repeat(values[path[:-1]])
+        adopt(member, values[path])
         _forget_family(member)
     return x.local
 

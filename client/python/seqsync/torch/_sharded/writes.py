@@ -60,6 +60,6 @@ def _write_whole(op: Op, operands: list[Tensor], targets: list[Tensor]) -> objec
     for target in sharded_targets:
         views.follow(target)
     for x in targets:
-        if type(x) is Tensor:
+        if type(x) in _compat.PLAIN:
             foreign.expose(_compat.base_of(x))
     return result

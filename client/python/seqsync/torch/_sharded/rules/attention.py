@@ -11,6 +11,7 @@ routes that applies:
 from __future__ import annotations
 
 import contextlib
+import math
 import types
 from typing import Any
 
@@ -69,7 +70,7 @@ def attention(op: Op) -> object:
     if out is not None:
         return out
 
-    pairs = q.shape[:-1].numel() * k.shape[-2]
+    pairs = math.prod(q.shape[:-1]) * k.shape[-2]
     op.flops = 2 * pairs * (q.shape[-1] + v.shape[-1])
     k = _fill_hidden_padding(op.call, k, mask)
     v = _fill_hidden_padding(op.call, v, mask)

@@ -38,7 +38,7 @@ def stack(op: Op) -> object:
     """Concatenates the operands along a new axis."""
     tensors = list(op.args[0])
     dim = op.get(1, "dim", 0)
-    if len({x.shape for x in tensors}) > 1 or not any(map(is_split, tensors)):
+    if any(x.shape != tensors[0].shape for x in tensors) or not any(map(is_split, tensors)):
         return NotImplemented
     return _concatenate(op, [x.unsqueeze(dim) for x in tensors], dim)
 
@@ -61,8 +61,8 @@ def _concatenate(op: Op, tensors: list[Tensor], dim: int) -> object:
     if largest.ndim != 1:
         # PyTorch skips an empty tensor with one axis, such as a new cache.
         tensors = [x for x in tensors if x.shape != (0,) or x.dtype != largest.dtype]
-    other_sizes = {(x.ndim, x.shape[:dim], x.shape[dim + 1 :]) for x in tensors}
-    if len(other_sizes) > 1:
+    other_sizes = [(x.ndim, x.shape[:dim], x.shape[dim + 1 :]) for x in tensors]
+    if any(sizes != other_sizes[0] for sizes in other_sizes):
         return NotImplemented
 
     if dim not in largest.axes:

@@ -14,6 +14,7 @@ As in NumPy, numbers, slices and None are *basic* indices, and tensors are *adva
 
 from __future__ import annotations
 
+import math
 import operator
 from collections.abc import Sequence
 from types import EllipsisType
@@ -314,7 +315,7 @@ def _select_rows(x: Tensor, axis: int, indices: list[Tensor]) -> Tensor:
     """Indexes adjacent axes from `axis` on, each with a vector of non-negative indices."""
     last = axis + len(indices) - 1
     picks_columns = len(indices) > 1 and is_split(x) and last > x.axes[-1]
-    if picks_columns and len(indices[0]) <= 2 * x.shape[axis:last].numel():
+    if picks_columns and len(indices[0]) <= 2 * math.prod(x.shape[axis:last]):
         # As in `logits[tokens, labels]`: select the rows, and then one column of each.
         rows = _select_rows(x, axis, indices[:-1])
         sizes = list(rows.shape)

@@ -17,7 +17,7 @@ from collections.abc import Callable, Hashable, Sequence
 import torch
 from torch import Tensor
 
-from seqsync.torch._compat import GROUPED_MM
+from seqsync.torch._compat import GROUPED_MM, PLAIN
 from seqsync.torch._sharded import head
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.operators import Op, rule
@@ -32,7 +32,7 @@ def linear(op: Op) -> object:
     x = op.args[0]
     weight = op.get(1, "weight")
     bias = op.get(2, "bias")
-    op.flops = 2 * x.shape[:-1].numel() * weight.numel()
+    op.flops = 2 * math.prod(x.shape[:-1]) * weight.numel()
     if x.ndim < 2 or weight.ndim != 2:
         return NotImplemented
 
@@ -137,7 +137,7 @@ def _repeats_one_matrix(a: Tensor, b: Tensor) -> bool:
 
     Rotary embeddings do that. Without its axis of samples, `a` fits a split of samples and tokens.
     """
-    if not a.ndim == b.ndim == 3 or type(a) is not Tensor or not is_split(b):
+    if not a.ndim == b.ndim == 3 or type(a) not in PLAIN or not is_split(b):
         return False
     return len(a) == len(b) and a.stride(0) == 0 and not a.requires_grad
 

@@ -9,6 +9,7 @@ because each row stays on its rank and the result gets a placement that says so:
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Hashable
 
 import torch
@@ -82,6 +83,8 @@ def sliced(call: SplitCall, x: SplitTensor, axis: int, item: slice) -> Sharded:
 
     The result shares memory with the shard if the step is 1 and `x` has a single split axis.
     """
+    if item == ALL:
+        return x
     placement = x.placement
     start, stop, step = item.indices(x.shape[axis])
     if (start, stop, step) == (0, x.shape[axis], 1):
@@ -235,7 +238,7 @@ def replace_rows(op: Op) -> object:
     if not _masks_whole_rows(mask, x.shape) or source.shape[-1:] != x.shape[-1:]:
         return NotImplemented
     is_replaced = full_tensor(mask)[..., :1]
-    if source.dtype != x.dtype or not 0 < is_replaced.sum() <= source.shape[:-1].numel():
+    if source.dtype != x.dtype or not 0 < is_replaced.sum() <= math.prod(source.shape[:-1]):
         return NotImplemented
 
     source = start_split(op.call, source.reshape(-1, x.shape[-1]), [0])
@@ -274,7 +277,6 @@ def gather(op: Op) -> object:
     mixed = axes_of(x, dim)
     labels = []
     for axis in range(x.ndim):
-        sizes = {y.shape[axis] for y in tensors}
-        can_split = len(sizes) == 1 and axis not in mixed
+        can_split = axis not in mixed and all(y.shape[axis] == x.shape[axis] for y in tensors)
         labels.append(axis if can_split else None)
     return run_on_shards(op, op.run_on, tensors, [labels] * len(tensors), labels)

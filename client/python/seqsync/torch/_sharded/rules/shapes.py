@@ -13,6 +13,7 @@ Data moves only if neither one axis nor two adjacent ones decide the rank.
 from __future__ import annotations
 
 import itertools
+import math
 import operator
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, cast
@@ -81,6 +82,8 @@ def view_as_complex(op: Op) -> object:
 
 def _aligned_pairs(x: Tensor) -> Tensor:
     """Returns `x`, or a copy if its memory cannot be read as complex numbers."""
+    if type(x) is not Tensor:  # a rehearsal does not know how the real shard lies in memory
+        return x.clone(memory_format=torch.contiguous_format)
     offsets = x.storage_offset(), *x.stride()[:-1]
     is_aligned = x.stride(-1) == 1 and all(offset % 2 == 0 for offset in offsets)
     return x if is_aligned else x.clone(memory_format=torch.contiguous_format)
@@ -187,7 +190,7 @@ def _plan_reshape(call: SplitCall, x: SplitTensor, shape: torch.Size) -> _Reshap
     new = _boundaries(shape)
     new_spans = list(itertools.pairwise(new))
     split_spans = [(old[axis], old[axis + 1]) for axis in x.axes]
-    keeps_split_axes = placement.total > 1 and set(split_spans) <= set(new_spans)
+    keeps_split_axes = placement.total > 1 and all(map(new_spans.__contains__, split_spans))
     if keeps_split_axes:
         axes = tuple(map(new_spans.index, split_spans))
         return _Reshape(axes, placement) if len(set(axes)) == len(axes) else None
@@ -198,7 +201,7 @@ def _plan_reshape(call: SplitCall, x: SplitTensor, shape: torch.Size) -> _Reshap
         return None
 
     # The split axes mix with everything up to the nearest boundaries that both shapes have.
-    common = set(old) & set(new)
+    common = [boundary for boundary in old if boundary in new]
     low = max(boundary for boundary in common if boundary <= start)
     high = min(boundary for boundary in common if boundary >= end)
     mixed = [axis for axis, (first, last) in enumerate(new_spans) if low <= first < last <= high]
@@ -271,7 +274,7 @@ def repeat(op: Op) -> object:
     """Along a split axis, the copies of a row stay on the rank of that row."""
     x = op.args[0]
     expected = _expected(op)
-    if expected is None or not expected.shape.numel():
+    if expected is None or not math.prod(expected.shape):
         return NotImplemented
     added_axes = len(expected.shape) - x.ndim
     x = x[(None,) * added_axes]

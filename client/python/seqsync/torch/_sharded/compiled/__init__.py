@@ -1,0 +1,19 @@
+"""Runs the graphs of torch.compile on shards.
+
+Dynamo takes a sharded tensor for a plain one of the whole shape, and so captures the graph of one
+process. Consecutive operators that need neither other ranks nor the plan form a *stretch*, which
+the user's backend compiles as a function of plain shards. The operators between stretches run by
+their rules, as without a compiler. A layer of a Llama is stretch, attention, stretch.
+
+A *rehearsal* finds a stretch. It runs the ordinary rules on tensors without values, and records the
+operators that they apply to the shards. So no rule is written twice.
+
+    graph.py      runs a captured graph
+    nodes.py      runs one node of it
+    keys.py       what a stretch may assume about its operands
+    rehearsal.py  finds a stretch
+    stand_ins.py  the tensors, placements and call that the rules get meanwhile
+    recorder.py   records the operators on shards
+    functions.py  compiles what it has recorded
+    stretch.py    runs a stretch on real tensors
+"""

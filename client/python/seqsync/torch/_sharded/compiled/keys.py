@@ -1,0 +1,87 @@
+"""Describes the operands of a stretch. A rehearsal can learn nothing else about them.
+
+A description has two parts. A stretch fits only operands of equal `kinds`, such as types and split
+axes. Their `numbers`, which are sizes and strides, need only satisfy its conditions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable
+
+import torch
+from torch import Tensor, nn
+
+from seqsync.torch._sharded.call import SplitCall, running
+from seqsync.torch._sharded.placement import Placement
+from seqsync.torch._sharded.tensor import Sharded, current
+
+CONSTANTS = bool, float, complex, str, torch.dtype, torch.device, torch.layout, type(None)
+
+
+class Description:
+    def __init__(self, call: SplitCall, values: Iterable[object] = ()) -> None:
+        self._call = call
+        self._placements: dict[Placement, Hashable] = {}
+        self.numbers: list[int] = []
+        self.kinds = tuple(map(self._describe, values))
+
+    def _describe(self, x: object) -> object:
+        if isinstance(x, Tensor):
+            return self._describe_tensor(x)
+        if type(x) is int:
+            self.numbers.append(x)
+        elif isinstance(x, tuple | list):
+            return type(x), *map(self._describe, x)
+        elif isinstance(x, CONSTANTS):
+            return type(x), x
+        return type(x)
+
+    def _describe_tensor(self, x: Tensor) -> Hashable:
+        if why_opaque(x):
+            return None
+        self.numbers += x.shape
+        if type(x) is not Sharded:
+            self.numbers += x.stride()
+            return x.ndim, x.dtype, x.requires_grad
+        self.numbers += x.strides or ()
+        placement = x.placement and self._describe_placement(x.placement)
+        return x.ndim, x.dtype, x.local.requires_grad, x.strides is None, x.axes, placement
+
+    def _describe_placement(self, placement: Placement) -> Hashable:
+        """Its number tells which operands are split alike."""
+        if placement not in self._placements:
+            self._placements[placement] = (
+                len(self._placements),
+                placement.planned,
+                placement.balanced,
+                placement.skips_padding,
+                is_blocks(self._call, placement),
+            )
+        return self._placements[placement]
+
+
+def describe_state(call: SplitCall) -> Hashable:
+    """Returns what rules can read besides their operands. Dynamo guards PyTorch's own state."""
+    return call.group.size, call.vocabulary, running.scope is None, call.is_skipping
+
+
+def is_blocks(call: SplitCall, placement: Placement) -> bool:
+    may_be = not placement.planned and len(placement.shape) == 1
+    return may_be and placement == call.blocks(placement.total)
+
+
+def why_opaque(x: Tensor) -> str | None:
+    """Returns why no stretch can use `x`, if so. It brings a stale view up to date."""
+    if type(x) is not Sharded:
+        is_plain = type(x) in (Tensor, nn.Parameter) and x.layout == torch.strided
+        return (
+            None if is_plain and not x.is_nested else "reads a tensor subclass or a sparse tensor"
+        )
+    # This holds on after they are computed, so that a checkpoint recomputes the same stretches.
+    if x.was_deferred or x.template is not None:
+        return "reads a deferred mask or deferred logits"
+    if x.is_stale:
+        current(x)
+    if x.placement and x.placement.skips_padding and not x.call.is_skipping:
+        return "reads skipped padding"
+    return None

@@ -1,0 +1,46 @@
+"""Reads and runs the single nodes of a captured graph."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from torch import fx
+
+from seqsync.torch._sharded.operators import each_item
+
+Values = dict[fx.Node, Any]  # the result of each node that has run and is still needed
+
+# The key in `node.meta` of the reason why a node is never part of a stretch.
+RUNS_ALONE = "seqsync_runs_alone"
+
+
+def replace_leaves(value: Any, kind: Any, function: Callable[[Any], Any]) -> Any:
+    """Returns `value` with `function` applied to the instances of `kind` in it."""
+    if isinstance(value, kind):
+        return function(value)
+    if isinstance(value, tuple):
+        return each_item(value, lambda item: replace_leaves(item, kind, function))
+    if isinstance(value, list):  # those of a graph are of an immutable subclass
+        return [replace_leaves(item, kind, function) for item in value]
+    if isinstance(value, dict):
+        return {key: replace_leaves(item, kind, function) for key, item in value.items()}
+    if type(value) is slice:
+        return slice(*replace_leaves((value.start, value.stop, value.step), kind, function))
+    return value
+
+
+def run_node(node: fx.Node, value_of: Callable[[fx.Node], Any]) -> Any:
+    """Calls the operator of `node` as the script would, so that sharded tensors find its rule."""
+    args = replace_leaves(node.args, fx.Node, value_of)
+    kwargs = replace_leaves(node.kwargs, fx.Node, value_of)
+    if callable(node.target):
+        return node.target(*args, **kwargs)
+    if node.op == "call_method":
+        return getattr(args[0], node.target)(*args[1:], **kwargs)
+    assert node.graph.owning_module
+    return node.graph.owning_module.get_submodule(node.target)(*args, **kwargs)
+
+
+def operator_name(node: fx.Node) -> str:
+    return str(getattr(node.target, "__name__", node.target))

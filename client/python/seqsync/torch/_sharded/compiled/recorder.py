@@ -1,0 +1,134 @@
+"""Records the operators that rules apply to fake shards, as a graph for the user's backend."""
+
+from __future__ import annotations
+
+import numbers
+import operator
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, fx
+from torch.overrides import TorchFunctionMode
+
+from seqsync.torch import _compat, _symbolic
+from seqsync.torch._sharded import dispatch
+from seqsync.torch._sharded.compiled.keys import CONSTANTS
+from seqsync.torch._sharded.compiled.nodes import replace_leaves
+from seqsync.torch._sharded.compiled.stretch import Argument
+from seqsync.torch._sharded.operators import Function, Kwargs, tensors_in
+from seqsync.torch._sharded.tensor import Sharded
+from seqsync.torch._symbolic import NotLocal
+
+_METHODS = {id(x): name for name in dir(Tensor) if callable(x := getattr(Tensor, name, None))}
+# Operators that return one of these only answer a question, and are not recorded.
+_ANSWERS = numbers.Number, tuple, list, *CONSTANTS, *_symbolic.SYMBOLIC
+
+
+class Input(NamedTuple):
+    """A fake tensor that may become an argument of the graph."""
+
+    fake: Tensor
+    argument: Argument
+    version: int | None
+
+
+class Recorder(TorchFunctionMode):
+    def __init__(self) -> None:
+        super().__init__()
+        self.graph = fx.Graph()
+        self.operators = 0
+        self.used: list[Input] = []  # in the order of the graph's arguments
+        self._offered: dict[int, Input] = {}
+        self._nodes: dict[int, fx.Node] = {}  # by the `id` of the tensor
+        self._alive: list[Tensor] = []  # so that no `id` is used again
+        self._grad_enabled = torch.is_grad_enabled()
+        self._end_of_arguments = self.graph.placeholder("end")
+
+    def offer(self, fake: Tensor, argument: Argument) -> Tensor:
+        """Lets operators use `fake`. A real run finds its value by `argument`."""
+        self._offered[id(fake)] = Input(fake, argument, _compat.version(fake))
+        return fake
+
+    def require(self, x: Tensor) -> None:
+        """Raises unless the graph can compute `x`."""
+        if id(x) not in self._nodes and id(x) not in self._offered:
+            raise NotLocal("uses a tensor from outside the graph")
+
+    def has_written_input(self) -> bool:
+        return any(_compat.version(x.fake) != x.version for x in self.used)
+
+    def finish(self, outputs: Sequence[Tensor]) -> None:
+        self.graph.output(tuple(map(self._node_of, outputs)))
+        self.graph.erase_node(self._end_of_arguments)
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if Sharded in types and _symbolic.consults_subclasses():
+            with self:  # PyTorch has suspended the mode, but it must see what the rule does
+                return dispatch.on_function(func, args, kwargs)
+        result = func(*args, **kwargs)
+        is_attribute = getattr(func, "__name__", "") == "__get__"
+        if _has_shard(result):
+            self._record(func, args, kwargs, result)
+        elif not is_attribute and _has_shard((args, kwargs)):
+            if result is None:  # it is called for its effect, as `x[i] = y` is
+                self._record(func, args, kwargs, result)
+            elif not isinstance(result, (Tensor, *_ANSWERS)):
+                raise NotLocal("has an effect that a graph cannot hold")
+        return result
+
+    def _record(self, func: Function, args: Any, kwargs: Kwargs, result: Any) -> None:
+        if torch.is_grad_enabled() != self._grad_enabled:
+            raise NotLocal("has a backward pass of its own")
+        kinds = Tensor, torch.Size, *_symbolic.SYMBOLIC
+        node = self._call(func, *replace_leaves((args, kwargs), kinds, self._argument_for))
+        self.operators += 1
+        if isinstance(result, Tensor):
+            self._name(result, node)
+            return
+        for index, item in enumerate(result or ()):
+            if isinstance(item, Tensor):
+                self._name(item, self.graph.call_function(operator.getitem, (node, index)))
+
+    def _call(self, func: Any, args: Any, kwargs: Kwargs) -> fx.Node:
+        name = getattr(func, "__name__", "")
+        if name == "__set__":
+            raise NotLocal("sets an attribute of a tensor")
+        if name == "__get__":
+            return self.graph.call_function(getattr, (args[0], func.__self__.__name__))
+        if id(func) in _METHODS:
+            return self.graph.call_method(_METHODS[id(func)], tuple(args), kwargs)
+        return self.graph.call_function(func, tuple(args), kwargs)
+
+    def _name(self, x: Tensor, node: fx.Node) -> None:
+        self._nodes[id(x)] = node
+        self._alive.append(x)
+
+    def _argument_for(self, value: Any) -> Any:
+        if isinstance(value, Tensor):
+            return self._node_of(value)
+        if isinstance(value, torch.Size):
+            return tuple(map(self._argument_for, value))
+        return value if type(value) is int else _symbolic.emit(value, self._node_of_symbol)
+
+    def _node_of(self, x: Tensor) -> fx.Node:
+        if id(x) not in self._nodes:
+            self.require(x)
+            with self.graph.inserting_before(self._end_of_arguments):
+                self._name(x, self.graph.placeholder(f"x{len(self.used)}"))
+            self.used.append(self._offered[id(x)])
+        return self._nodes[id(x)]
+
+    def _node_of_symbol(self, name: str) -> fx.Node:
+        """Reads a symbol from the shape of an input, if possible one that is used anyway."""
+        for fake, _, _ in (*self.used, *self._offered.values()):
+            names = list(map(_symbolic.name_of, fake.shape))
+            if name in names:
+                return self.graph.call_method("size", (self._node_of(fake), names.index(name)))
+        raise NotLocal("gives a shape that depends on values")
+
+
+def _has_shard(value: object) -> bool:
+    """Rules also compute with tensors on the meta device, to predict shapes and strides."""
+    return any(_symbolic.is_fake(x) and x.device.type != "meta" for x in tensors_in([value], []))
