@@ -87,8 +87,11 @@ def difference(model, function, sample, expected, cases):
     return None, None
 
 
-def run(limit=None, only=None):
-    """`limit` is the number of samples of each operator with a rule, and others get two."""
+def run(limit=None, only=None, through=lambda function: function):
+    """`limit` is the number of samples of each operator with a rule, and others get two.
+
+    On sharded tensors, `through(operator)` runs in place of the operator.
+    """
     from torch.testing._internal.common_methods_invocations import op_db
 
     warnings.simplefilter("ignore")
@@ -113,7 +116,7 @@ def run(limit=None, only=None):
             except Exception:  # such as a sample that broadcasts its input, in place
                 continue
             cases = list(splits(sample))
-            case, error = difference(model, function, sample, expected, cases)
+            case, error = difference(model, through(function), sample, expected, cases)
             is_refused = isinstance(error, seqsync.UnsupportedError)
             counts["refused" if is_refused else "wrong" if error else "right"] += len(cases)
             if error and not is_refused:

@@ -12,8 +12,10 @@ Importing this file raises `ImportError` or `AttributeError` if PyTorch lacks on
 
 from __future__ import annotations
 
+import contextlib
 import functools
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+import logging
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from types import CodeType
 from typing import Any, NamedTuple
 
@@ -44,6 +46,18 @@ class _FakeMode(FakeTensorMode):
         if torch.Tag.nondeterministic_seeded in func.tags:
             raise NotLocal("may draw random numbers")
         return super().dispatch(func, *args, **kwargs)
+
+
+@contextlib.contextmanager
+def without_error_logs() -> Iterator[None]:
+    """Fake tensors log each failure of an operator, but in a rehearsal that is no error."""
+    logger = logging.getLogger(FakeTensor.__module__)
+    was_disabled = logger.disabled
+    logger.disabled = True
+    try:
+        yield
+    finally:
+        logger.disabled = was_disabled
 
 
 class Conditions(NamedTuple):
