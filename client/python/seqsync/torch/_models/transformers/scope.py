@@ -22,14 +22,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
-from transformers.masking_utils import ALL_MASK_ATTENTION_FUNCTIONS
-from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 
-from seqsync import _patches
 from seqsync.torch import _compat
 from seqsync.torch._models.family import Hints
 from seqsync.torch._models.structure import Inputs
-from seqsync.torch._models.transformers import attention, mask
+from seqsync.torch._models.transformers import attention, mask, registries
 from seqsync.torch._models.transformers.padding import Treatment, option
 from seqsync.torch._plan.mask import is_window
 from seqsync.torch._sharded import masks
@@ -198,8 +195,7 @@ class ModelScope(Scope):
     def patches(self) -> Iterator[None]:
         with contextlib.ExitStack() as stack:
             if not isinstance(running.scope, ModelScope):  # or the outer scope has done it
-                _patch_registries(stack)
-                _patch_eager_attention(stack, self.shared)
+                registries.replace(stack, self.shared.python_modules, _attention, _mask)
             yield
 
 
@@ -208,27 +204,6 @@ def _sequences(keys: Keys, computed: Tensor) -> masks.Sequences | None:
     # Whether a query without keys gives zeros shows only in attention, which may have sinks.
     keys = Keys(keys.low, keys.high, keys.valid)
     return masks.sequences(keys, computed) or masks.sequences_with_padding(keys, computed)
-
-
-def _patch_registries(stack: contextlib.ExitStack) -> None:
-    """Replaces the known attention functions and their mask functions until `stack` closes."""
-    kinds = {"eager": "eager"}
-    for name, function in list(ALL_ATTENTION_FUNCTIONS.items()):
-        if kind := attention.kind_of(function):
-            kinds[name] = kind
-            attend = functools.partial(_attention, kind, function)
-            stack.enter_context(_patches.registry_entry(ALL_ATTENTION_FUNCTIONS, name, attend))
-    for name in kinds.keys() & ALL_MASK_ATTENTION_FUNCTIONS.keys():
-        build = functools.partial(_mask, kinds[name], ALL_MASK_ATTENTION_FUNCTIONS[name])
-        stack.enter_context(_patches.registry_entry(ALL_MASK_ATTENTION_FUNCTIONS, name, build))
-
-
-def _patch_eager_attention(stack: contextlib.ExitStack, shared: Pass) -> None:
-    """Replaces the eager attention of each model in the pass until `stack` closes."""
-    for python_module in filter(None, shared.python_modules):
-        if function := vars(python_module).get("eager_attention_forward"):
-            attend = functools.partial(_attention, "eager", function)
-            stack.enter_context(_patches.eager_attention(python_module, attend))
 
 
 def _active() -> tuple[SplitCall, Pass] | None:
