@@ -59,10 +59,12 @@ def test_real_differences_are_not_rounding():
     x, y = torch.randn(2, 64, 256)
     timesteps = torch.tensor([0.5, 0.25]).bfloat16()
     bias = x.masked_fill(y > 0, torch.finfo().min)
+    offsets = 1000 * torch.randn(64, 1)
     cases = {
         "noise": (x, y),
         "a little noise": (x, x + 0.1 * y),
         "samples with an offset": (x + 1000, y + 1000),
+        "samples with an offset for each channel": (x + offsets, y + offsets),
         "one sample": (x, _added(x, 3, y[3])),
         "one element": (x, _added(x, (3, 4), 1e-4)),
         "one element in bf16": (x.bfloat16(), _added(x, (3, 4), 0.2).bfloat16()),

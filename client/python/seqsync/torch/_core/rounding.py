@@ -15,13 +15,14 @@ _MANY = 16  # distinct values; fewer are timesteps or masks, and show no pattern
 _MEAN_ERROR = 0.05  # over the spread of the values
 _LARGEST_ERROR = 32  # over the mean error
 _ALIGNED = 0.9  # the cosine from which errors count as a shift or a scale
+_DETAIL_ERROR = 0.5  # over the differences between neighbours; independent samples have 1.4
 
 
 def is_rounding(first: Tensor, other: Tensor) -> bool:
     """Compares two real floating-point tensors of one shape and dtype."""
     wide = torch.float64 if first.dtype == torch.float64 else torch.float32
-    first = first.to(wide).flatten()
-    other = other.to(wide).flatten()
+    first = first.to(wide)
+    other = other.to(wide)
     differs = (first != other) & ~(first.isnan() & other.isnan())
     values = first[differs]
     errors = other[differs] - values
@@ -29,7 +30,8 @@ def is_rounding(first: Tensor, other: Tensor) -> bool:
         return True
     if not errors.isfinite().all() or (_has_integers(first) and _has_integers(other)):
         return False
-    if len(values.unique()) >= _MANY and _is_noise(values, errors):
+    has_pattern = len(values.unique()) >= _MANY
+    if has_pattern and _is_noise(values, errors) and _has_same_detail(first, other):
         return True
 
     distinct = first[first.isfinite()].unique()
@@ -67,3 +69,16 @@ def _is_noise(values: Tensor, errors: Tensor) -> bool:
         if (errors * direction).sum().abs() > _ALIGNED * errors.norm() * direction.norm():
             return False
     return True
+
+
+def _has_same_detail(first: Tensor, other: Tensor) -> bool:
+    """Whether the differences between neighbours along the longest axis are alike in both.
+
+    If channels have large offsets, as pressure and temperature do, any two samples are close
+    compared with the spread of all values. Neighbours share their offset, so it cancels.
+    """
+    axis = first.shape.index(max(first.shape))
+    detail = first.diff(dim=axis)
+    errors = other.diff(dim=axis) - detail
+    is_finite = errors.isfinite()
+    return bool(errors[is_finite].abs().sum() <= _DETAIL_ERROR * detail[is_finite].abs().sum())
