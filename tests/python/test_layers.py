@@ -21,6 +21,7 @@ LAYERS = "torch._plan torch._transport torch._kernels torch._core"
 IMPORTS = {
     "torch._compat": "",
     "torch._symbolic": "",
+    "torch._dynamo_nodes": "",
     "torch._released": "torch._plan",
     "torch._plan": "_c",
     "torch._transport": f"_c {SESSION} torch._plan",
@@ -28,13 +29,13 @@ IMPORTS = {
     "torch._kernels": "torch._plan torch._transport.base torch._transport.memory",
     "torch._core": f"{SESSION} torch._plan torch._transport torch._kernels torch._released",
     "torch._sharded": "torch._plan torch._core torch._transport.layout torch._transport.group "
-    "torch._transport.memory torch._symbolic",
+    "torch._transport.memory torch._dynamo_nodes torch._symbolic",
     "torch._models": "torch._plan torch._core torch._sharded torch._transport.group",
     "torch._elastic": f"{SESSION} {LAYERS} torch._models torch._released",
     "torch._samples": "torch._core torch._sharded torch._models torch._transport.group",
     "torch": f"_c {SESSION} {LAYERS} torch._sharded torch._models torch._elastic torch._samples",
 }
-USE_PRIVATE_TORCH = "torch._compat", "torch._symbolic"
+USE_PRIVATE_TORCH = "torch._compat", "torch._dynamo_nodes", "torch._symbolic"
 FAMILIES = ("torch._models.transformers",)
 CALLS_C = "torch._transport", "torch._kernels.native"
 # Private names of other libraries than PyTorch, and of the standard library.

@@ -13,6 +13,7 @@ from __future__ import annotations
 import functools
 import types
 import weakref
+from collections.abc import Callable
 from typing import Any
 
 from torch import Tensor, nn
@@ -25,7 +26,7 @@ from seqsync.torch._sharded.call import is_bypassed, running
 from seqsync.torch._sharded.dispatch import dispatch
 from seqsync.torch._sharded.entry import entered
 from seqsync.torch._sharded.kernels import table
-from seqsync.torch._sharded.operators import BY_TARGET, Op, Rule, tensors_in
+from seqsync.torch._sharded.operators import BY_TARGET, Op, Rule, each_tensor, tensors_in
 from seqsync.torch._sharded.tensor import (
     Sharded,
     current,
@@ -70,7 +71,18 @@ def _apply(cls: type[Function], args: tuple[Any, ...], kwargs: dict[str, object]
         # Another kind of checkpoint keeps whole inputs, but its body is split.
         args = (checkpoints.with_whole_results(args[0]), *args[1:])
     rule = BY_TARGET.get(cls) or table.rule_of(cls)
-    return _FunctionCall(cls, operands).run(args, kwargs, rule)
+    return _FunctionCall(cls.__name__, _compat.raw_apply(cls), operands).run(args, kwargs, rule)
+
+
+def run_whole(
+    name: str, function: Callable[..., object], /, *args: object, **kwargs: object
+) -> object:
+    """Runs code that may contain anything as a custom function without a rule."""
+    operands = [x for x in tensors_in((args, kwargs), []) if type(x) is Sharded]
+    if operands:
+        return _FunctionCall(name, function, operands).run(args, kwargs, None)
+    with entered(None):
+        return each_tensor(function(*args, **kwargs), foreign.expose)
 
 
 def _is_body(argument: object, function_name: str) -> bool:
@@ -123,9 +135,11 @@ def _is_deferred(x: object) -> bool:
 class _FunctionCall:
     """One call of a custom function on sharded operands, which is dispatched like an operator."""
 
-    def __init__(self, cls: type[Function], operands: list[Sharded]) -> None:
-        self._name = cls.__name__
-        self._raw_apply = _compat.raw_apply(cls)
+    def __init__(
+        self, name: str, raw_apply: Callable[..., object], operands: list[Sharded]
+    ) -> None:
+        self._name = name
+        self._raw_apply = raw_apply
         self._operands = operands
         self._call = running.call or operands[0].call
         self._written: list[tuple[Sharded, Tensor]] = []  # operands, and their gathered copies

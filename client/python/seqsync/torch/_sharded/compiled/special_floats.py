@@ -1,0 +1,53 @@
+"""Turns floats that Dynamo passes as tensors into arguments of the graph.
+
+With `dynamic=True`, a graph gets a norm's `eps` as a tensor, and calls `item()` where it first
+needs it. That would end a stretch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import fx
+
+from seqsync.torch import _dynamo_nodes
+from seqsync.torch._sharded.compiled.nodes import RUNS_ALONE
+from seqsync.torch._sharded.operators import Function
+
+
+def prepare(graph: fx.Graph) -> Callable[[Function], Function]:
+    """Appends an argument for each float. Returns a decorator that passes them."""
+    if _dynamo_nodes.assumes_constants():
+        _isolate_changing_floats(graph)
+    arguments = [node for node in graph.nodes if node.op == "placeholder"]
+    positions = []
+    for node in list(graph.nodes):
+        is_item = node.op == "call_method" and node.target == "item"
+        if is_item and _dynamo_nodes.is_wrapped_number(node.args[0]):
+            positions.append(arguments.index(node.args[0]))
+            with graph.inserting_after(arguments[-1]):
+                arguments.append(graph.placeholder(f"{node.name}_value"))
+            node.replace_all_uses_with(arguments[-1])
+            graph.erase_node(node)
+
+    def passing_floats(run: Function) -> Function:
+        def run_with_floats(*args: Any) -> object:
+            return run(*args, *[args[position].item() for position in positions])
+
+        return run_with_floats if positions else run
+
+    return passing_floats
+
+
+def _isolate_changing_floats(graph: fx.Graph) -> None:
+    """A float is a constant of a stretch, which would be compiled again for each of its values."""
+    changing: set[fx.Node] = set()
+    for node in graph.nodes:
+        is_float = isinstance(node.meta.get("example_value"), torch.SymFloat)
+        uses_one = not changing.isdisjoint(node.all_input_nodes)
+        if is_float and (uses_one or node.op == "placeholder" or node.target == "item"):
+            changing.add(node)
+        if uses_one and not _dynamo_nodes.higher_order_name(node):
+            node.meta.setdefault(RUNS_ALONE, "takes a float that changes")
