@@ -20,6 +20,7 @@ LAYERS = "torch._plan torch._transport torch._kernels torch._core"
 # folder. The first match counts.
 IMPORTS = {
     "torch._compat": "",
+    "torch._dynamo": "",
     "torch._symbolic": "",
     "torch._dynamo_nodes": "",
     "torch._released": "torch._plan",
@@ -29,18 +30,19 @@ IMPORTS = {
     "torch._kernels": "torch._plan torch._transport.base torch._transport.memory",
     "torch._core": f"{SESSION} torch._plan torch._transport torch._kernels torch._released",
     "torch._sharded": "torch._plan torch._core torch._transport.layout torch._transport.group "
-    "torch._transport.memory torch._dynamo_nodes torch._symbolic",
+    "torch._transport.memory torch._dynamo_nodes torch._dynamo torch._symbolic",
     "torch._models": "torch._plan torch._core torch._sharded torch._transport.group",
     "torch._elastic": f"{SESSION} {LAYERS} torch._models torch._released",
     "torch._samples": "torch._core torch._sharded torch._models torch._transport.group",
     "torch": f"_c {SESSION} {LAYERS} torch._sharded torch._models torch._elastic torch._samples",
 }
-USE_PRIVATE_TORCH = "torch._compat", "torch._dynamo_nodes", "torch._symbolic"
+USE_PRIVATE_TORCH = "torch._compat", "torch._dynamo", "torch._dynamo_nodes", "torch._symbolic"
 FAMILIES = ("torch._models.transformers",)
 CALLS_C = "torch._transport", "torch._kernels.native"
 # Private names of other libraries than PyTorch, and of the standard library.
 FOREIGN = {
-    "_patches": "_local_mapping _CheckpointFrame _NoopSaveInputs",
+    "_patches": "_local_mapping _CheckpointFrame _NoopSaveInputs _global_forward_pre_hooks "
+    "_has_any_global_hook",
     "torch._models.adapter": "_cp_plan",
     "torch._models.frameworks": "_is_accelerate_prepared",
     "integrations.lightning": "_accelerator_connector",

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 Function = Callable[..., Any]
 Patch = contextlib.AbstractContextManager[None]  # in force inside its `with` block
 
+_INPUT_HOOK = -1  # the keys of registered hooks count up from 0
+
 
 @contextlib.contextmanager
 def _replaced(target: object, name: str, replacement: object) -> Iterator[None]:
@@ -125,7 +127,7 @@ def tensor_methods(
 
 
 def graph_capture(methods: Iterable[tuple[type, str, Function]]) -> None:
-    """Replaces methods of torch.compile, which cannot trace a sharded tensor in FlexAttention."""
+    """Replaces methods of torch.compile, which cannot trace a sharded tensor."""
     for owner, name, method in methods:
         setattr(owner, name, method)
 
@@ -143,6 +145,31 @@ def global_module_hook(kind: str, hook: Function) -> RemovableHandle:
     register = getattr(sys.modules["torch.nn.modules.module"], f"register_module_{kind}_hook")
     handle: RemovableHandle = register(hook)
     return handle
+
+
+def input_hook(hook: Function | None) -> None:
+    """Sets or removes a forward pre-hook of every module, always under the same key.
+
+    torch.compile guards the key, and a registration would give it a new one in each call.
+    """
+    hooks = sys.modules["torch.nn.modules.module"]._global_forward_pre_hooks
+    if hook is None:
+        hooks.pop(_INPUT_HOOK, None)
+    else:
+        hooks[_INPUT_HOOK] = hook
+
+
+def global_hook_warning(has_other_hooks: Callable[[], bool]) -> None:
+    """Keeps a compiled module from warning of `input_hook`, which the script cannot remove."""
+    names = vars(sys.modules["torch.nn.modules.module"])
+    has_any = names.get("_has_any_global_hook")
+    if has_any is None:
+        return
+
+    def has_hooks_of_script() -> object:
+        return has_other_hooks() if _INPUT_HOOK in names["_global_forward_pre_hooks"] else has_any()
+
+    names["_has_any_global_hook"] = has_hooks_of_script
 
 
 def global_optimizer_hook(hook: Function) -> None:

@@ -185,6 +185,19 @@ def uncompiled(function: F, recursive: bool = True) -> F:
     return cast(F, torch.compiler.disable(function, recursive=recursive))
 
 
+def never_begins_graph(function: F) -> F:
+    """torch.compile begins no graph in `function`, but follows a call of it from another.
+
+    Unlike `uncompiled`, this costs nothing at a call.
+    """
+    torch._dynamo.eval_frame.skip_code(function.__code__)
+    return function
+
+
+# Sets the callback to which this thread passes its frames, or None. Returns the previous one.
+set_compiler: Callable[[Any], object] = torch._C._dynamo.eval_frame.set_eval_frame
+
+
 def unrecorded(function: F) -> F:
     """Hides the operations of `function` from dispatch modes.
 
@@ -363,62 +376,6 @@ def compiled_flex_operator(node: fx.Node, backend: Callable[..., Any]) -> Callab
     is_static = not any(isinstance(value, torch.SymInt | torch.SymFloat) for value in values)
     optimize = torch._dynamo.optimize(backend, nopython=True, dynamic=False if is_static else None)
     return cast(Callable[..., Any], optimize(copy))
-
-
-def flex_capture_methods(
-    kind: type[Tensor], prepare: Callable[..., Any]
-) -> list[tuple[type, str, Callable[..., Any]]]:
-    """Methods with which torch.compile takes a `kind` in `flex_attention` for a plain tensor.
-
-    `prepare` gets such a graph and the script's backend, and returns the function to run.
-    """
-    from torch._dynamo.output_graph import OutputGraph
-    from torch._dynamo.variables.builder import VariableBuilder
-
-    wrap = VariableBuilder._wrap
-    call_compiler = OutputGraph.call_user_compiler
-
-    def wrap_input(builder: Any, value: Any) -> Any:
-        if type(value) is kind and _begins_in_flex(builder.tx.output):
-            return _wrap_as_plain(builder, value)
-        return wrap(builder, value)
-
-    def compile_graph(graph: Any, module: fx.GraphModule, *args: Any, **kwargs: Any) -> Any:
-        if not hasattr(graph, "stand_ins"):
-            return call_compiler(graph, module, *args, **kwargs)
-        splitter = getattr(graph.compiler_fn, "__self__", None)  # DDP's, which has the backend
-        backend = getattr(splitter, "backend_compile_fn", graph.compiler_fn)
-        return prepare(module, getattr(backend, "_torchdynamo_orig_backend", backend))
-
-    return [
-        (VariableBuilder, "_wrap", wrap_input),
-        (OutputGraph, "call_user_compiler", compile_graph),
-    ]
-
-
-def _begins_in_flex(graph: Any) -> bool:
-    frame = graph.root_tx
-    in_module = frame.f_globals.get("__name__") == "torch.nn.attention.flex_attention"
-    return in_module and frame.f_code.co_name in ("flex_attention", "_flex_attention_hop_wrapper")
-
-
-def _wrap_as_plain(builder: Any, x: Tensor) -> Any:
-    """Adds an input to the graph that has the shape of `x`, and is guarded to have its type."""
-    with torch._C.DisableTorchFunction():
-        dispatch_keys = torch._C._dispatch_keys(x)
-        requires_grad = x.requires_grad
-    with torch._subclasses.FakeTensorMode():
-        fake: Any = torch.empty_strided(x.shape, x.stride(), dtype=x.dtype, device=x.device)
-    fake.requires_grad_(requires_grad)
-    fake.pytype = type(x)
-    fake.dispatch_keys = dispatch_keys
-
-    graph = builder.tx.output
-    vars(graph).setdefault("stand_ins", []).append(fake)  # the guards refer to it weakly
-    variable = builder.wrap_tensor(fake)
-    # The guard would read the strides of the wrapper, which are not those of one process.
-    graph.input_source_to_sizes_strides[builder.source]["stride"] = [None] * fake.ndim
-    return variable
 
 
 # Modules

@@ -19,6 +19,7 @@ import contextlib
 import functools
 import os
 import sys
+import threading
 import weakref
 from collections.abc import Callable, Iterator
 
@@ -35,8 +36,19 @@ from seqsync.torch._models.global_loss import with_global_loss
 from seqsync.torch._models.module_tree import is_trainable, submodules_to_wrap
 from seqsync.torch._models.record import StepRecord
 from seqsync.torch._models.structure import Inputs, by_name, map_tensors
-from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, is_wrapped, patched, wrap, wrapped
+from seqsync.torch._models.wrap import (
+    Args,
+    Kwargs,
+    Method,
+    Wrapping,
+    in_graphs,
+    is_wrapped,
+    patched,
+    wrap,
+    wrapped,
+)
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
+from seqsync.torch._sharded.compiled import capture
 from seqsync.torch._sharded.entry import entered
 from seqsync.torch._sharded.reads import Reads
 from seqsync.torch._sharded.tensor import full_tensor
@@ -46,6 +58,13 @@ _PICKLED_ATTRIBUTES = "context", "per_rank", "has_warned", "was_asked", "roots",
 _ANY_MODEL = Family()
 
 _adapters: weakref.WeakSet[Adapter] = weakref.WeakSet()
+
+
+class _Thread(threading.local):
+    is_routed = False  # it is inside an outermost call, split or not
+
+
+_thread = _Thread()
 
 
 def family_of(module: nn.Module) -> Family:
@@ -98,7 +117,22 @@ def enter(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
         adapter = _adapter_of_member(module)
     if adapter is None or adapter.is_busy:
         return (yield args, kwargs)
-    return (yield from adapter.run(module, args, kwargs))
+    was_routed = _thread.is_routed
+    _thread.is_routed = True
+    try:
+        return (yield from adapter.run(module, args, kwargs))
+    finally:
+        _thread.is_routed = was_routed
+
+
+@in_graphs(enter)
+def _enter_in_graph(module: nn.Module, forward: Method, args: Args, kwargs: Kwargs) -> object:
+    """Inside a call, `enter` has work to do only for a root or a model of transformers."""
+    if running.call is None and not _thread.is_routed:
+        return NotImplemented
+    if hasattr(module, "_seqsync") or hasattr(type(module), "base_model_prefix"):
+        return NotImplemented
+    return forward(*args, **kwargs)
 
 
 def _adapter_of_member(module: nn.Module) -> Adapter | None:
@@ -154,6 +188,7 @@ class Adapter:
         model = self.context.module
         self.roots = _roots_of(model, self.per_rank)
         self.members = {*self.roots, *submodules_to_wrap(model, self.per_rank)}
+        capture.install()
         for module in model.modules():
             family_of(module).prepare(module)
         for module in model.modules():

@@ -10,7 +10,7 @@ _NOT_WRAPPED = nn.ModuleList, nn.ModuleDict, nn.ParameterList, torch.jit.ScriptM
 
 def has_stack(module: nn.Module) -> bool:
     """Returns whether `module` contains a stack of layers, as a backbone does."""
-    return any(map(_is_stack, module.modules()))
+    return any(map(is_stack, module.modules()))
 
 
 def is_trainable(module: nn.Module) -> bool:
@@ -23,7 +23,7 @@ def submodules_to_wrap(model: nn.Module, per_rank: bool) -> set[nn.Module]:
     A script may call them in place of the model, as in `model.model(ids)`. With per-rank batches,
     they are only the backbones and their layers.
     """
-    stacks = filter(_is_stack, model.modules())
+    stacks = filter(is_stack, model.modules())
     layers = {layer for stack in stacks for layer in stack.children()}
     found = set()
     for module in model.modules():
@@ -36,7 +36,7 @@ def submodules_to_wrap(model: nn.Module, per_rank: bool) -> set[nn.Module]:
     return found
 
 
-def _is_stack(module: nn.Module) -> bool:
+def is_stack(module: nn.Module) -> bool:
     """A stack is a list of layers that all have submodules, like the blocks of a transformer."""
     if not isinstance(module, nn.ModuleList | nn.Sequential):
         return False

@@ -17,8 +17,9 @@ from seqsync.torch._models.record import RecordedCall
 from seqsync.torch._models.report import largest_gather
 from seqsync.torch._models.structure import as_arguments, tensors_of
 from seqsync.torch._models.wrap import Wrapping
-from seqsync.torch._sharded import flex_graphs, foreign, functions, xformers
+from seqsync.torch._sharded import foreign, functions, xformers
 from seqsync.torch._sharded.call import SplitCall, trusted
+from seqsync.torch._sharded.compiled import capture
 from seqsync.torch._sharded.entry import entered, wrap_whole
 from seqsync.torch._sharded.observer import observing
 from seqsync.torch._sharded.plain import watching_plain_tensors
@@ -39,7 +40,7 @@ def run(
 ) -> Wrapping:
     """Calls `module` with `batch`, whose first `positional` inputs go by position. Collective."""
     functions.install()
-    flex_graphs.install()
+    capture.install()
     xformers.install()
     record = adapter.record
     call = RecordedCall(adapter.context, record)

@@ -9,8 +9,11 @@ generator: torch.compile then sees none of the wrapper's code, and still compile
 
     wrap(module, doubled)
 
-A wrapper may yield again to repeat the call. Pickled models contain its name, and the names `run`
-and `class_forward`.
+A wrapper may yield again to repeat the call. Pickled models contain its name, and the names `run`,
+`class_forward` and `_CallMethod`.
+
+If compiled code calls the module, the graph breaks there, unless the wrapper has a counterpart that
+Dynamo can trace. See `in_graphs`.
 """
 
 from __future__ import annotations
@@ -21,12 +24,20 @@ import inspect
 from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
+import torch
 from torch import nn
 
-from seqsync.torch._compat import uncompiled
-from seqsync.torch._sharded import tracebacks
+from seqsync.torch import _compat
+from seqsync.torch._models import compiled_layers
+from seqsync.torch._sharded import tracebacks, traced
+from seqsync.torch._sharded.call import running
 
 _COPIED = "__module__", "__name__", "__qualname__", "__doc__"  # attributes, all of which pickle
+_PYTORCH_LAYERS = (
+    nn.Sequential.forward,
+    nn.TransformerEncoderLayer.forward,
+    nn.TransformerDecoderLayer.forward,
+)
 
 Args = tuple[Any, ...]
 Kwargs = dict[str, Any]
@@ -34,6 +45,7 @@ Arguments = tuple[Args, Kwargs]
 Wrapping = Generator[Arguments, Any, Any]  # one run of a wrapper
 Wrapper = Callable[[nn.Module, Args, Kwargs], Wrapping]
 Method = Callable[..., object]
+Traceable = Callable[[nn.Module, Method, Args, Kwargs], object]
 
 
 def wrap(module: nn.Module, wrapper: Wrapper, method: str = "forward") -> None:
@@ -50,7 +62,8 @@ def wrap(module: nn.Module, wrapper: Wrapper, method: str = "forward") -> None:
 def wrapped(module: nn.Module, wrapper: Wrapper, method: str = "forward") -> Method:
     """Returns `method` inside `wrapper`, as a partial, since a closure would not pickle."""
     inner = getattr(module, method)
-    outer = functools.partial(run, wrapper, module, inner)
+    kind = _CallMethod if method == _compat.CALL_METHOD else functools.partial
+    outer = kind(run, wrapper, module, inner)
     return functools.update_wrapper(outer, inner, _COPIED, updated=())
 
 
@@ -61,10 +74,32 @@ def follow_class(module: nn.Module) -> None:
         module.forward = functools.update_wrapper(forward, module.forward, _COPIED, updated=())
 
 
-@functools.partial(uncompiled, recursive=False)
+@_compat.never_begins_graph
 def class_forward(module: nn.Module, /, *args: object, **kwargs: object) -> object:
     """Calls the `forward` that the module's class has now."""
+    forward = type(module).forward
+    if traced.is_enabled and forward in _PYTORCH_LAYERS:
+        return _pytorch_layer(module, args, kwargs)
+    return forward(module, *args, **kwargs)
+
+
+def _pytorch_layer(module: nn.Module, args: Args, kwargs: Kwargs) -> object:
+    """Gives torch.compile a place to begin a graph, which it never does in PyTorch's own files."""
     return type(module).forward(module, *args, **kwargs)
+
+
+def in_graphs(wrapper: Wrapper) -> Callable[[Traceable], Traceable]:
+    """Declares the function that Dynamo traces in the place of `wrapper`.
+
+    It gets the module, the wrapped method and the arguments. It returns the result of the call, or
+    `NotImplemented` to break the graph and run `wrapper`.
+    """
+
+    def declare(function: Traceable) -> Traceable:
+        vars(wrapper)["traceable"] = function
+        return function
+
+    return declare
 
 
 def is_wrapped(module: nn.Module, wrapper: Wrapper) -> bool:
@@ -73,18 +108,20 @@ def is_wrapped(module: nn.Module, wrapper: Wrapper) -> bool:
     return bound_arguments[:1] == (wrapper,)
 
 
-@functools.partial(uncompiled, recursive=False)
+@_compat.never_begins_graph
 def run(
     wrapper: Wrapper, module: nn.Module, inner: Method, /, *args: object, **kwargs: object
 ) -> object:
     """Calls `inner` whenever `wrapper` yields, and returns what `wrapper` returns."""
-    wrapping = _start(wrapper, module, args, kwargs)
+    if torch.compiler.is_dynamo_compiling():
+        return _trace(wrapper, module, inner, args, kwargs)
+    compiler = _compat.set_compiler(None)
     try:
+        wrapping = wrapper(module, args, kwargs)
         is_done, value = _resume(wrapping.send, [None])
         while not is_done:
-            inner_args, inner_kwargs = value
             try:
-                result = [inner(*inner_args, **inner_kwargs)]
+                result = [_call(compiler, module, inner, *value)]
             except BaseException as error:
                 is_done, value = _resume(wrapping.throw, [error])
             else:
@@ -92,15 +129,42 @@ def run(
     except Exception as error:
         tracebacks.shorten(error)
         raise
+    finally:
+        _compat.set_compiler(compiler)
     return value
 
 
-@uncompiled
-def _start(wrapper: Wrapper, module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
-    return wrapper(module, args, kwargs)
+class _CallMethod(functools.partial):  # type: ignore[type-arg]
+    """`Module.compile` demands a code object of the method that it compiles."""
+
+    __code__ = run.__code__
 
 
-@uncompiled
+def _call(compiler: object, module: nn.Module, inner: Method, args: Args, kwargs: Kwargs) -> object:
+    """Calls `inner` under torch.compile, if the script has asked for that."""
+    if call := running.call:
+        compiler = compiled_layers.compiler_inside(call, module, compiler)
+    _compat.set_compiler(compiler)
+    try:
+        return inner(*args, **kwargs)
+    finally:
+        _compat.set_compiler(None)
+
+
+def _trace(wrapper: Wrapper, module: nn.Module, inner: Method, args: Args, kwargs: Kwargs) -> Any:
+    traceable = getattr(wrapper, "traceable", None) if traced.is_enabled else None
+    if traceable is not None:
+        result = traceable(module, inner, args, kwargs)
+        if result is not NotImplemented:
+            return result
+    return _run_outside_graph(wrapper, module, inner, *args, **kwargs)
+
+
+@functools.partial(_compat.uncompiled, recursive=False)
+def _run_outside_graph(*args: Any, **kwargs: Any) -> object:
+    return run(*args, **kwargs)
+
+
 def _resume(resume: Callable[[Any], Arguments], value: list[object]) -> tuple[bool, Any]:
     """Returns whether the wrapper has ended, and what it has returned or yielded.
 

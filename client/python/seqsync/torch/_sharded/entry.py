@@ -12,6 +12,7 @@ matrix. The wrapper is still whole; the layer's rule decides whether to split it
 from __future__ import annotations
 
 import contextlib
+import threading
 from collections.abc import Iterator
 from typing import Any
 
@@ -20,13 +21,16 @@ from torch import Tensor, nn
 
 from seqsync import _patches
 from seqsync.torch import _compat
-from seqsync.torch._sharded import foreign
+from seqsync.torch._sharded import foreign, traced
 from seqsync.torch._sharded.call import Scope, SplitCall, is_bypassed, running
 from seqsync.torch._sharded.tensor import (
     from_local,
 )
 
 _WEIGHTED = nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d, nn.ConvTranspose1d, nn.ConvTranspose2d
+
+_threads: set[int] = set()  # that are in a call; they share the hook
+_lock = threading.Lock()
 
 
 @contextlib.contextmanager
@@ -43,10 +47,13 @@ def entered(call: SplitCall | None, scope: Scope | None = None) -> Iterator[None
 
 
 def _set_running(call: SplitCall | None, scope: Scope | None) -> None:
-    if call and not running.call:
-        running.hook = _patches.global_module_hook("forward_pre", _wrap_input)
-    elif running.call and not call:
-        running.hook.remove()
+    if (call is None) != (running.call is None):
+        with _lock:
+            if call is None:
+                _threads.discard(threading.get_ident())
+            else:
+                _threads.add(threading.get_ident())
+            _patches.input_hook(_wrap_input if _threads else None)
     running.call = call
     running.scope = scope
 
@@ -57,23 +64,39 @@ def wrap_whole(call: SplitCall, x: Any) -> Any:
     return from_local(call, foreign.guard(call, x)) if is_dense else x
 
 
-@_compat.uncompiled
-def _wrap_input(module: nn.Module, args: tuple[object, ...]) -> Any:
+@_compat.never_begins_graph
+def _wrap_input(module: nn.Module, args: tuple[Any, ...]) -> Any:
     """A forward pre-hook that wraps the first argument of a layer that is worth splitting."""
+    if not torch.compiler.is_dynamo_compiling():
+        if not args or type(args[0]) is not Tensor:
+            return None
+    elif traced.is_enabled:
+        # Here a sharded tensor looks plain too, so the node decides when the graph runs.
+        if running.call is None or not _is_worth_splitting(module, args):
+            return None
+        return _join_call(args[0]), *args[1:]
+    return _wrap_plain_input(module, args)
+
+
+@_compat.uncompiled
+def _wrap_plain_input(module: nn.Module, args: tuple[Any, ...]) -> Any:
+    if not _is_worth_splitting(module, args):
+        return None
+    return _join_call(args[0]), *args[1:]
+
+
+@traced.node(example=lambda x: x)
+def _join_call(x: Tensor) -> Any:
     call = running.call
-    if not call or not args:
-        return None
-    x = args[0]
-    if type(x) is not Tensor or x.ndim == 0 or is_bypassed():
-        return None
-    if not _has_weight_matrix(module):
-        return None
-    if x.is_floating_point() or isinstance(module, nn.Embedding):
-        return wrap_whole(call, x), *args[1:]
-    return None
+    return x if call is None or is_bypassed() else wrap_whole(call, x)
 
 
-def _has_weight_matrix(module: nn.Module) -> bool:
+def _is_worth_splitting(module: nn.Module, args: tuple[Any, ...]) -> bool:
+    if not args or type(args[0]) is not Tensor or args[0].ndim == 0:
+        return False
+    if not args[0].is_floating_point() and not isinstance(module, nn.Embedding):
+        return False
     if isinstance(module, _WEIGHTED):
         return True
-    return any(parameter.ndim > 1 for parameter in module.parameters(recurse=False))
+    parameters = _compat.parameters_of(module).values()
+    return any(parameter is not None and parameter.ndim > 1 for parameter in parameters)

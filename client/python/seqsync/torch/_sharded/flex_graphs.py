@@ -16,22 +16,13 @@ import functools
 
 from torch import fx
 
-from seqsync import _patches
 from seqsync.torch import _compat
 from seqsync.torch._sharded import observer
 from seqsync.torch._sharded.dispatch import dispatch
 from seqsync.torch._sharded.entry import entered
 from seqsync.torch._sharded.operators import BY_NAME, Function
-from seqsync.torch._sharded.tensor import Sharded
 
 _NAME = "flex_attention"
-
-
-@functools.cache
-def install() -> None:
-    """Changes nothing for other functions, or for calls without a sharded tensor."""
-    if _compat.has_version("torch", "2.5"):  # the first with the public function
-        _patches.graph_capture(_compat.flex_capture_methods(Sharded, route_to_rule))
 
 
 def route_to_rule(module: fx.GraphModule, backend: Function) -> Function:

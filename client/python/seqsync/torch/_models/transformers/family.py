@@ -25,11 +25,13 @@ from transformers import PreTrainedModel
 from transformers.utils import ModelOutput
 
 from seqsync.errors import UnsupportedError, warn
+from seqsync.torch import _compat
 from seqsync.torch._models.family import Family, Hints, Samples
 from seqsync.torch._models.structure import Inputs, by_name
-from seqsync.torch._models.transformers import alibi, batches, padding, tokenwise
+from seqsync.torch._models.transformers import alibi, batches, handles, padding, tokenwise
 from seqsync.torch._models.transformers.scope import ModelScope, Pass
-from seqsync.torch._models.wrap import Wrapping, wrap
+from seqsync.torch._models.wrap import Args, Arguments, Kwargs, Method, Wrapping, in_graphs, wrap
+from seqsync.torch._sharded import traced
 from seqsync.torch._sharded.call import Scope, SplitCall, is_bypassed, running
 from seqsync.torch._sharded.entry import entered, wrap_whole
 from seqsync.torch._sharded.tensor import full_tensor, redistribute
@@ -89,6 +91,8 @@ class Transformers(Family):
             with entered(call, ModelScope(running.scope.shared, model, inputs)):
                 return (yield args, kwargs)
 
+        if _compat.uses_compile():
+            handles.attach(model)
         call.vocabulary = getattr(model.config.get_text_config(decoder=True), "vocab_size", 0)
         drops_cache = self._can_drop_cache(model, inputs, positional=len(args))
         if drops_cache:
@@ -214,16 +218,44 @@ def _layer(layer: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> W
         return (yield args, kwargs)
 
     stack, index = vars(layer)["_seqsync_layer"]
-    split = None if stack is None else scope.layout(call, stack, hidden.shape)
-    if split is not None:
-        call.operator = "the first layer"
-        hidden = redistribute(wrap_whole(call, hidden), call, split.axes, split.placement)
-        if args:
-            args = (hidden, *args[1:])
-        else:
-            kwargs = kwargs | {"hidden_states": hidden}
+    if stack is not None:
+        args, kwargs = _with_hidden(_layout(hidden, stack), args, kwargs)
     with call.layer_stream(hidden.device, index):
         return (yield args, kwargs)
+
+
+@in_graphs(_layer)
+def _layer_in_graph(layer: Any, forward: Method, args: Args, kwargs: Kwargs) -> object:
+    call = running.call
+    if call is None:
+        return forward(*args, **kwargs)
+    if call.runtime.min_ranks:  # in an elastic job, the layer has a random stream of its own
+        return NotImplemented
+    stack = layer._seqsync_layer[0]
+    hidden = args[0] if args else kwargs.get("hidden_states")
+    if stack is not None and isinstance(hidden, Tensor):
+        args, kwargs = _with_hidden(_layout(hidden, stack), args, kwargs)
+    return forward(*args, **kwargs)
+
+
+def _with_hidden(hidden: Tensor, args: Args, kwargs: Kwargs) -> Arguments:
+    if args:
+        return (hidden, *args[1:]), kwargs
+    return args, kwargs | {"hidden_states": hidden}
+
+
+@traced.node(example=lambda hidden, stack: hidden, reason="follows the plan")
+def _layout(hidden: Tensor, stack: str) -> Tensor:
+    """Returns `hidden` in the layout that is planned for the layers of `stack`, if there is one."""
+    call = running.call
+    scope = running.scope
+    if call is None or not isinstance(scope, ModelScope) or is_bypassed():
+        return hidden
+    split = scope.layout(call, stack, hidden.shape)
+    if split is None:
+        return hidden
+    call.operator = "the first layer"
+    return redistribute(wrap_whole(call, hidden), call, split.axes, split.placement)
 
 
 def _rotary(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Wrapping:
@@ -244,6 +276,12 @@ def _rotary(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) ->
     if is_positional:
         return (yield (hidden, sharded, *args[2:]), kwargs)
     return (yield args, kwargs | {"position_ids": sharded})
+
+
+@in_graphs(_rotary)
+def _rotary_in_graph(module: nn.Module, forward: Method, args: Args, kwargs: Kwargs) -> object:
+    """Inside a compiled layer, the positions stay whole."""
+    return forward(*args, **kwargs)
 
 
 def _shard_positions(

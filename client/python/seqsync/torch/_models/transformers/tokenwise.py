@@ -1,6 +1,6 @@
 """Modules whose code is known to treat each token alone run on plain local shards.
 
-torch.compile can then fuse them, and experts neither read padding nor move tokens. For Llama's MLP
+That saves the work of the rules, and experts neither read padding nor move tokens. For Llama's MLP
 and RMSNorm, their copies in other models, and experts, `mlp(x)` amounts to:
 
     from_local(call, mlp(x.local), x.axes, x.placement)
@@ -10,15 +10,25 @@ If the script has changed such a module in any way, its operators run on the sha
 
 from __future__ import annotations
 
+import functools
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from seqsync.torch import _compat
-from seqsync.torch._models.transformers import script_code, sources
-from seqsync.torch._models.wrap import Wrapping, wrap
-from seqsync.torch._sharded import foreign
+from seqsync.torch._models.transformers import handles, script_code, sources
+from seqsync.torch._models.wrap import (
+    Args,
+    Kwargs,
+    Method,
+    Wrapping,
+    class_forward,
+    in_graphs,
+    run,
+    wrap,
+)
+from seqsync.torch._sharded import foreign, traced
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
 from seqsync.torch._sharded.entry import entered
 from seqsync.torch._sharded.operators import Op
@@ -118,6 +128,28 @@ def _on_parts(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) 
     if adds_token:
         result = result[:0]
     return from_local(call, result, x.axes, x.placement)
+
+
+@in_graphs(_on_parts)
+def _in_graph(module: nn.Module, forward: Method, args: Args, kwargs: Kwargs) -> object:
+    """A stretch runs on plain shards anyway. But experts sort their tokens, which would end it."""
+    has_routing = len(args) + len(kwargs) > 1
+    if running.call is None or not has_routing:
+        return forward(*args, **kwargs)
+    handle = handles.of(module)
+    if handle is None or not args:
+        return NotImplemented
+    return _experts(handle, *args, **kwargs)
+
+
+def _example_output(handle: Tensor, hidden: Tensor, *args: object, **kwargs: object) -> Tensor:
+    return hidden.clone()
+
+
+@traced.node(example=_example_output, reason="routes this rank's tokens")
+def _experts(handle: Tensor, *args: object, **kwargs: object) -> object:
+    module = handles.module_of(handle)
+    return run(_on_parts, module, functools.partial(class_forward, module), *args, **kwargs)
 
 
 def _local_input(call: SplitCall, value: Tensor, hidden: SplitTensor, adds_token: bool) -> Tensor:

@@ -1,0 +1,151 @@
+"""The private parts of Dynamo through which it captures a graph of sharded tensors.
+
+Names are looked up on use, so this file imports with every supported version of PyTorch.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import operator
+from collections.abc import Callable
+from typing import Any, NamedTuple, cast
+
+import torch
+from torch import Tensor, fx
+
+Function = Callable[..., Any]
+
+_NEEDED = (
+    "eval_frame.innermost_backend",
+    "guards.GuardBuilder.EMPTY_NN_MODULE_HOOKS_DICT",
+    "output_graph.OutputGraph.call_user_compiler",
+    "variables.builder.VariableBuilder._wrap",
+    "variables.builder.VariableBuilder.wrap_tensor",
+)
+
+
+def require_names() -> None:
+    """Raises `AttributeError` unless PyTorch has the names that the capture of any graph needs."""
+    operator.attrgetter(*_NEEDED)(torch._dynamo)
+
+
+def is_capturing() -> bool:
+    """Whether Dynamo calls the running function on fake tensors, to learn its result's shape."""
+    return torch._guards.TracingContext.try_get() is not None
+
+
+@dataclasses.dataclass(frozen=True)
+class Compiler:
+    """Compiles a function with the backend and the options of the script's `torch.compile`."""
+
+    backend: Function = dataclasses.field(hash=False)  # PyTorch's can be compared, but not hashed
+
+    def __call__(self, function: Function) -> Function:
+        return cast(Function, torch._dynamo.optimize(self.backend)(function))
+
+
+class Captured(NamedTuple):
+    """A graph on its way from Dynamo to the backend."""
+
+    name: str  # of the function in which it begins
+    module: fx.GraphModule
+    compiler: Compiler
+    has_sharded_input: bool
+    is_flex: bool  # the function is `flex_attention` itself
+
+
+def capture_methods(
+    kind: type[Tensor], only_flex: bool, take: Callable[[Captured], Function | None]
+) -> list[tuple[type, str, Function]]:
+    """Returns methods with which Dynamo takes a tensor of type `kind` for a plain one.
+
+    `take` sees every graph. It returns the function to run, or None to leave it to the backend.
+    """
+    from torch._dynamo.output_graph import OutputGraph
+    from torch._dynamo.variables.builder import VariableBuilder
+
+    wrap = VariableBuilder._wrap
+    call_compiler = OutputGraph.call_user_compiler
+
+    def wrap_input(builder: Any, value: Any) -> Any:
+        if type(value) is kind and (not only_flex or _begins_in_flex(builder.tx.output)):
+            return _wrap_as_plain(builder, value)
+        return wrap(builder, value)
+
+    def compile_graph(graph: Any, module: fx.GraphModule, *args: Any, **kwargs: Any) -> Any:
+        code = graph.root_tx.f_code
+        captured = Captured(
+            name=getattr(code, "co_qualname", code.co_name),
+            module=module,
+            compiler=Compiler(_backend_of(graph)),
+            has_sharded_input=hasattr(graph, "stand_ins"),
+            is_flex=_begins_in_flex(graph),
+        )
+        function = take(captured)
+        if function is None:
+            return call_compiler(graph, module, *args, **kwargs)
+        if not only_flex:
+            _guard_absent_hooks(graph)
+        return function
+
+    return [
+        (VariableBuilder, "_wrap", wrap_input),
+        (OutputGraph, "call_user_compiler", compile_graph),
+    ]
+
+
+def _backend_of(graph: Any) -> Function:
+    splitter = getattr(graph.compiler_fn, "__self__", None)  # DDP's, which has the backend
+    backend = getattr(splitter, "backend_compile_fn", graph.compiler_fn)
+    while hasattr(backend, "_torchdynamo_orig_backend"):
+        backend = backend._torchdynamo_orig_backend
+    return cast(Function, backend)
+
+
+def _begins_in_flex(graph: Any) -> bool:
+    frame = graph.root_tx
+    in_module = frame.f_globals.get("__name__") == "torch.nn.attention.flex_attention"
+    return in_module and frame.f_code.co_name in ("flex_attention", "_flex_attention_hop_wrapper")
+
+
+def _guard_absent_hooks(graph: Any) -> None:
+    """Dynamo omits these guards. A layer with a hook would then run the graph of one without."""
+    builder = torch._dynamo.guards.GuardBuilder
+    for guard in list(graph.guards):
+        if guard.create_fn is builder.EMPTY_NN_MODULE_HOOKS_DICT:
+            graph.guards.add(guard.originating_source.make_guard(builder.SEQUENCE_LENGTH))
+
+
+def _wrap_as_plain(builder: Any, x: Tensor) -> Any:
+    """Adds an input to the graph that has the shape of `x`, and is guarded to have its type."""
+    with torch._C.DisableTorchFunction():
+        dispatch_keys = torch._C._dispatch_keys(x)
+        requires_grad = x.requires_grad
+    with torch._subclasses.FakeTensorMode(), torch.enable_grad():
+        fake: Any = torch.empty_strided(x.shape, x.stride(), dtype=x.dtype, device=x.device)
+        if requires_grad:  # it gets a history, since the graph could not write to a leaf
+            fake.fill_(fake.new_empty((), requires_grad=True))
+    fake.pytype = type(x)
+    fake.dispatch_keys = dispatch_keys
+    for name, value in vars(x).items():
+        if name.startswith(("_dynamo_", "_has_dynamo_")):  # as from `mark_dynamic`
+            setattr(fake, name, value)
+
+    graph = builder.tx.output
+    vars(graph).setdefault("stand_ins", []).append(fake)  # the guards refer to it weakly
+    variable = builder.wrap_tensor(fake)
+    _guard_strides(graph, builder.source)
+    return variable
+
+
+def _guard_strides(graph: Any, source: Any) -> None:
+    """Guards the attribute `strides`, since the wrapper's own are not those of one process.
+
+    The guards of symbolic strides call the method `stride`, and so are right as they are.
+    """
+    guarded = graph.input_source_to_sizes_strides[source]
+    is_static = all(type(number) is int for number in (*guarded["size"], *guarded["stride"]))
+    guarded["stride"] = [None] * len(guarded["stride"])
+    builder = torch._dynamo.guards.GuardBuilder
+    match = builder.CONSTANT_MATCH if is_static else builder.TYPE_MATCH
+    graph.guards.add(torch._dynamo.source.AttrSource(source, "strides").make_guard(match))

@@ -1,0 +1,327 @@
+"""The ways in which scripts use torch.compile on a parallelized model, against one process."""
+
+import copy
+import os
+import pickle
+import sys
+import warnings
+
+import pytest
+import torch
+import torch.distributed as dist
+from parity import assert_close, assert_same_gradients, pair
+from tiny_models import compare, packed, text, tiny
+from torch import nn
+from torch._dynamo.utils import counters
+from versions import needs
+
+from seqsync.torch import explain, parallelize
+from seqsync.torch._sharded.compiled import capture
+
+pytestmark = [pytest.mark.thorough, needs("torch", "2.16", "compiling a split model")]
+
+
+class Backend:
+    """Keeps the code of the graphs that it gets."""
+
+    def __init__(self):
+        self.graphs = []
+
+    def __call__(self, graph, _):
+        self.graphs.append(graph.code)
+        return graph
+
+
+def whole(model, **options):
+    return torch.compile(model, **options)
+
+
+def method(model, **options):
+    model.compile(**options)
+    return model
+
+
+def blocks(model, **options):
+    for layer in model.model.layers:
+        layer.compile(**options)
+    return model
+
+
+def wrapped_blocks(model, **options):
+    for index, layer in enumerate(model.model.layers):
+        model.model.layers[index] = torch.compile(layer, **options)
+    return model
+
+
+def regions(model, **options):
+    from accelerate.utils import compile_regions
+
+    return compile_regions(model, **options)
+
+
+def assert_compiled(model, stretches=2, calls=2):
+    report = explain(model)
+    assert (stretches, calls) in [(x.stretches, x.calls) for x in report.compiled], str(report)
+    assert report.split_share > 0.99
+
+
+def _lengths(dynamic):
+    model, reference = pair(tiny())
+    backend = Backend()
+    blocks(model, backend=backend, fullgraph=True, dynamic=dynamic)
+    captures = []
+    for lengths in (40, 9, 23), (70, 6, 12, 5), (17, 30, 11, 20, 23), (50, 22):
+        compare(model, reference, packed(*lengths))
+        assert_compiled(model)
+        assert len(backend.graphs) == 2
+        captures.append(counters["stats"]["unique_graphs"] - 2)
+    assert captures == ([1, 1, 1, 1] if dynamic else [1, 2, 2, 2])
+
+
+@pytest.mark.parametrize("dynamic", [None, True])
+def test_all_layers_lengths_and_packings_share_the_graphs(ranks, dynamic):
+    ranks(_lengths, dynamic)
+
+
+def _ways(*ways):
+    warnings.filterwarnings("error", "Using `torch.compile")
+    options = {"backend": "eager", "fullgraph": True}
+    for way in ways:
+        for model in way(parallelize(tiny()), **options), parallelize(way(tiny(), **options)):
+            compare(model, tiny(), text(2, 40, right=(0, 9)))
+            assert_compiled(model)
+
+
+def test_compiling_before_and_after_parallelize(ranks):
+    ranks(_ways, whole, method, blocks, wrapped_blocks, regions)
+
+
+def _attention():
+    for name in "eager", "flash_attention_2", "flex_attention":
+        model, reference = pair(tiny())
+        model.config._attn_implementation_internal = name
+        compare(blocks(model, backend="eager", fullgraph=True), reference, packed(30, 1, 21))
+        assert_compiled(model)
+        assert len(explain(model).compiled[0].between) == 1
+
+
+def test_each_kind_of_attention_is_one_node(ranks):
+    ranks(_attention)
+
+
+def _experts():
+    model, reference = pair(tiny("mixtral"))
+    compare(blocks(model, backend="eager", fullgraph=True), reference, text(2, 40, right=(0, 9)))
+    assert_compiled(model, stretches=3)
+
+
+def test_a_mixture_of_experts(ranks):
+    ranks(_experts)
+
+
+def _checkpoints(*ways):
+    for way in ways:
+        for reentrant in False, True:
+            model, reference = pair(tiny(use_cache=False))
+            model.gradient_checkpointing_enable({"use_reentrant": reentrant})
+            compare(way(model, backend="aot_eager"), reference, packed(30, 21))
+            assert explain(model).compiled
+
+
+def test_checkpoints_outside_and_inside_the_graph(ranks):
+    # With the package "kernels", attention sets a variable inside the checkpoint.
+    with torch._dynamo.config.patch(skip_fwd_side_effects_in_bwd_under_checkpoint=True):
+        ranks(_checkpoints, whole, blocks, wrapped_blocks)
+
+
+def _autocast():
+    model, uncompiled = parallelize(tiny()), parallelize(tiny())
+    batch = text(1, 40)
+    for each in whole(model, backend="eager"), uncompiled:
+        with torch.autocast("cpu", torch.bfloat16):
+            loss = each(**batch).loss
+        loss.backward()
+    assert_compiled(model)
+    assert_same_gradients(model, uncompiled)
+
+
+def test_autocast_rounds_as_without_a_compiler(ranks):
+    ranks(_autocast)
+
+
+def _data_parallel(store):
+    from torch.distributed.fsdp import fully_shard
+
+    rank = int(os.environ["RANK"])
+    dist.init_process_group("gloo", f"file://{store}", rank=rank, world_size=2)
+    model, reference = pair(tiny())
+    ddp = whole(nn.parallel.DistributedDataParallel(model), backend="eager")
+    compare(ddp, reference, text(1, 40))
+    assert_compiled(model)
+
+    for way in blocks, wrapped_blocks, method:
+        model = way(tiny(), backend="eager", fullgraph=way is not method)
+        for module in *model.model.layers, model:
+            fully_shard(module, mesh=dist.init_device_mesh("cpu", (2,)))
+        compare(parallelize(model), reference, text(1, 40))
+        assert_compiled(model)
+
+    model = whole(parallelize(tiny(), per_rank_batches=True), backend="eager")
+    batch = text(2, 40)
+    model(**{name: x[rank : rank + 1] for name, x in batch.items()}).loss.backward()
+    reference(**batch).loss.backward()
+    assert_same_gradients(model, reference)
+    assert_compiled(model)
+
+
+def test_ddp_fsdp_and_per_rank_batches(ranks, tmp_path):
+    ranks(_data_parallel, tmp_path / "store")
+
+
+def _generate():
+    model, reference = pair(tiny(num_hidden_layers=1))
+    blocks(model, backend="eager", fullgraph=True)
+    batch = text(1, 40)
+    for _ in range(2):
+        tokens = [x.generate(batch["input_ids"], max_new_tokens=1) for x in (model, reference)]
+        assert torch.equal(*tokens)
+        compare(model, reference, batch)
+        assert_compiled(model, calls=1)
+    for copied in copy.deepcopy(model), pickle.loads(pickle.dumps(model)):
+        compare(method(copied, backend="eager"), reference, batch)
+        assert_compiled(copied, calls=1)
+
+
+def test_generate_and_copies_of_a_compiled_model(ranks):
+    ranks(_generate)
+
+
+class Block(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.mlp = nn.Sequential(nn.Linear(8, 8), nn.Tanh())
+
+    def forward(self, x):
+        return x + self.mlp(x)
+
+
+def _stack(block=Block):
+    torch.manual_seed(0)
+    return nn.Sequential(
+        nn.Sequential(nn.Linear(8, 8), nn.Tanh()), nn.Sequential(block(), block()), nn.Tanh()
+    )
+
+
+def _step(model, x):
+    loss = model(x).square().mean()
+    loss.backward()
+    return loss
+
+
+def _compare(model, reference, step=_step):
+    x = torch.randn(1, 40, 8)
+    assert_close(step(model, x), _step(reference, x))
+    assert_same_gradients(model, reference)
+
+
+def _hooks():
+    model, reference = pair(_stack())
+    fast = whole(model, backend="eager")
+    _compare(fast, reference)
+    for each in model, reference:
+        each[1][1].mlp[0].register_forward_hook(lambda module, args, y: y - y.mean(1))
+    seen = []
+    for each in [model, reference] if os.environ["RANK"] == "0" else []:
+        each[1][0].mlp.register_forward_hook(lambda module, args, y: seen.append(y.detach().sum()))
+    frames = []
+    for _ in range(3):
+        _compare(fast, reference)
+        frames.append(counters["frames"]["total"])
+        if seen:
+            assert len(seen) == 2
+            assert_close(seen.pop(), seen.pop())
+    assert frames[1] == frames[2]
+
+
+def test_small_hooks_on_one_layer_and_on_one_rank(ranks):
+    ranks(_hooks)
+
+
+def _compiled_step():
+    model, reference = pair(
+        _stack(lambda: nn.TransformerEncoderLayer(8, 2, 8, 0.0, batch_first=True))
+    )
+    step = torch.compile(_step, backend="eager")
+    for _ in range(2):
+        _compare(model, reference, step)
+        assert explain(model).compiled
+        assert explain(model).split_share == 1
+
+
+def test_small_a_compiled_step_around_the_layers_of_pytorch(ranks):
+    ranks(_compiled_step)
+
+
+class Latents(nn.Module):
+    """Its compiled function gets only plain tensors, in a split call too."""
+
+    def __init__(self, project):
+        super().__init__()
+        self.linear = nn.Linear(8, 8)
+        self.project = project
+
+    def forward(self, x):
+        return x + self.project(self.linear, torch.arange(320.0).view(1, 40, 8).sin())
+
+
+def _inside_and_outside():
+    torch.manual_seed(0)
+    backend = Backend()
+    model = Latents(torch.compile(lambda layer, x: layer(x).tanh(), backend=backend))
+    model(torch.randn(1, 40, 8))
+    model, reference = pair(model)
+    for _ in range(2):
+        _compare(model, reference)
+        assert_compiled(model, stretches=1, calls=1)
+        assert len(backend.graphs) == 2
+
+
+def test_small_split_calls_and_other_code_keep_their_own_graphs(ranks):
+    ranks(_inside_and_outside)
+
+
+class Strided(Block):
+    @staticmethod
+    @torch.compile(backend="eager", fullgraph=True)
+    def scale(x, other):
+        return x.mul_(x.stride(1) + (x is other))
+
+    def forward(self, x):
+        y = x.clone()
+        return self.mlp(
+            self.scale(y, y) + self.scale(x.clone(), y) + self.scale(x.mT.contiguous().mT, y)
+        )
+
+
+def _guards():
+    _compare(*pair(_stack(Strided)))
+
+
+def test_small_a_graph_sees_the_strides_and_identities_of_one_process(ranks):
+    ranks(_guards)
+
+
+def _missing_name():
+    sys.modules["seqsync.torch._sharded.compiled.graph"] = None  # its import then raises
+    capture.install.cache_clear()
+    model, reference = pair(_stack())
+    fast = method(model, backend="eager")
+    with pytest.warns(Warning, match="lacks a name") as caught:
+        _compare(fast, reference)
+        _compare(fast, reference)
+    assert sum("lacks a name" in str(x.message) for x in caught) == 1
+    assert not explain(model).compiled
+
+
+def test_small_without_the_private_names_it_warns_once(ranks):
+    ranks(_missing_name)
