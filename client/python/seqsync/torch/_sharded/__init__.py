@@ -12,6 +12,7 @@ Read these first, in this order:
     operators.py     what a rule gets, and how to write one
     rules/           the rules, with a file for each kind of operator
     evaluate.py      runs the rule, or else the operator on whole tensors
+    decisions.py     remembers what the rule has decided, for equal calls
     moves.py         the collectives that change a layout
     call.py          the state that the tensors of one model call share
 

@@ -83,6 +83,7 @@ class SplitCall(Call):
         super().__init__(context)
         self.operator = ""  # the name of the latest one, for messages
         self.flops: Counter[str] = Counter()  # "split" and "unsplit"
+        self.decisions: dict[Hashable, Any] = {}  # see decisions.py
         self.bytes_moved = 0
         self.gathers: Counter[tuple[str, str]] = Counter()  # bytes, by operator and source line
         # The runs of compiled graphs, by name, number of stretches, and operators outside them.

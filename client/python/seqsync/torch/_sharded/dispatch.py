@@ -13,7 +13,9 @@ Take `F.linear(x, weight)`, where `x` is split along its tokens:
    `NotImplemented`, the operator runs on whole tensors, which is slow but right (evaluate.py).
 5. The result gets the strides and the views that it has in one process (results.py).
 
-An operator that works in place takes writes.py for the last two steps. A query such as
+Equal calls share what the last two steps have decided (decisions.py).
+
+An operator that works in place takes writes.py for those two steps. A query such as
 `x.is_contiguous()` is answered from the table `QUERIES`, before any operand is prepared. Logits
 that are still deferred get the operator before its rule does (head.py). If the script has wrapped
 `F.linear` itself, step 2 uses the original (unpatched.py).
@@ -31,7 +33,7 @@ from torch import Tensor
 from seqsync import _patches
 from seqsync.errors import warn
 from seqsync.torch import _compat
-from seqsync.torch._sharded import after, bypass, foreign, results, tracebacks, unpatched, views
+from seqsync.torch._sharded import after, bypass, decisions, foreign, tracebacks, unpatched, views
 from seqsync.torch._sharded import rules as rules  # importing them fills the tables
 from seqsync.torch._sharded.call import is_bypassed, may_split, running, source_line
 from seqsync.torch._sharded.kernels import table
@@ -68,6 +70,7 @@ _NEED_MEMORY = {
     *"data_ptr untyped_storage storage storage_offset __cuda_array_interface__".split(),
     *"as_strided as_strided_scatter is_set_to".split(),
 }
+_DISABLED_VIEW = Rule(lambda op: NotImplemented, "view")
 
 
 class _Entry(NamedTuple):
@@ -133,7 +136,7 @@ def dispatch(
     """Returns `func(*args, **kwargs)`, computed by `rule` if possible."""
     if views.rewinding.period:  # a checkpoint is recomputing
         args, kwargs = each_tensor((args, kwargs), views.as_before)
-    operands = tensors_in(kwargs.values(), tensors_in(args, []))
+    operands = tensors_in((*args, *kwargs.values()), [])
     sharded = [x for x in operands if type(x) is Sharded]
     if not sharded:  # it is inside an argument of another type
         with _compat.without_subclasses():
@@ -151,7 +154,7 @@ def dispatch(
 
     op.writes = writes or kwargs.get("inplace") is True
     op.call.operator = name
-    targets = written_tensors(op)
+    targets = written_tensors(op) if op.writes or kwargs else []
     if is_bypassed():
         return bypass.run(op, sharded, targets)
     with_zeros = _prepare_operands(op, sharded)
@@ -184,7 +187,7 @@ def _run(
         rule = _disabled(rule)
     if targets:
         return run_in_place(op, rule, targets)
-    return results.compute(op, rule, operands)
+    return decisions.compute(op, rule, operands)
 
 
 _NOTHING_IS_SPLIT = object()
@@ -258,7 +261,7 @@ def _disabled(rule: Rule | None) -> Rule | None:
     """Returns what makes an operator run on whole tensors. A view must still be known as one."""
     if rule is None or rule.kind != "view":
         return None
-    return rule._replace(apply=lambda op: NotImplemented)
+    return _DISABLED_VIEW
 
 
 Sharded.on_function = staticmethod(on_function)

@@ -9,8 +9,8 @@ from torch import Tensor, nn
 
 from seqsync.torch import _compat
 from seqsync.torch._sharded import head, views
-from seqsync.torch._sharded.call import running
-from seqsync.torch._sharded.operators import Op, Rule, each_tensor, replace_tensors
+from seqsync.torch._sharded.call import SplitCall, running
+from seqsync.torch._sharded.operators import Decision, Op, Rule, each_tensor, replace_tensors
 from seqsync.torch._sharded.shape_errors import show_whole_shapes
 from seqsync.torch._sharded.tensor import Sharded, full_tensor, is_tracked
 
@@ -28,10 +28,30 @@ def evaluate(op: Op, rule: Rule | None, operands: list[Tensor]) -> tuple[Any, li
         result = apply_rule(op, rule)
     if result is NotImplemented:
         result, whole_operands = run_whole(op, operands)
-    if op.flops and op.call.in_forward:
-        was_split = whole_operands is None
-        op.call.flops["split" if was_split else "unsplit"] += op.flops
+        op.decision = _decision_for_whole(rule, operands)
+    if op.flops:
+        count_flops(op.call, op.flops, ran_on_shards=whole_operands is None)
     return result, whole_operands
+
+
+def count_flops(call: SplitCall, flops: int, ran_on_shards: bool) -> None:
+    if call.in_forward:
+        call.flops["split" if ran_on_shards else "unsplit"] += flops
+
+
+def _decision_for_whole(rule: Rule | None, operands: list[Tensor]) -> Decision | None:
+    """Returns how to repeat an operator that `rule` has declined, if it had nothing to gather."""
+    if rule and rule.kind in ("pointwise", "view") and not any(map(is_tracked, operands)):
+        return Decision(_run_unwrapped, ())
+    return None
+
+
+def _run_unwrapped(op: Op) -> object:
+    """Does what `run_whole` does in a model call, for whole operands that `op` does not write."""
+    args = each_tensor(op.args, full_tensor)
+    kwargs = each_tensor(op.kwargs, full_tensor)
+    wrappers = {id(full_tensor(x)): x for x in op.operands()}
+    return replace_tensors(op.func(*args, **kwargs), wrappers)
 
 
 def apply_rule(op: Op, rule: Rule, in_place: bool = False) -> Any:
@@ -59,7 +79,7 @@ def run_whole(op: Op, operands: list[Tensor]) -> tuple[Any, list[Tensor]]:
         # A custom operator may write to an operand without saying so.
         if type(x) is Sharded and _compat.version(whole) != version:
             _write_back(x, whole)
-    if op.flops is None and op.call.in_forward:
+    if op.flops is None and (op.call.in_forward or running.call):
         op.flops = _estimate_flops(op, operands)
 
     wrappers = {

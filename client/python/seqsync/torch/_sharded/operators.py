@@ -11,6 +11,7 @@ A rule is a function in rules/ that computes an operator on this rank's shard. A
 
 It needs no backward pass, because autograd records what it does to `x.local`. All ranks must take
 the same branch, so a rule decides by whole shapes and placements, and never by its shard.
+A rule that runs in every layer should end in `op.decide`; see decisions.py.
 """
 
 from __future__ import annotations
@@ -31,13 +32,21 @@ Handler = Callable[["Op"], Any]  # returns the result, or `NotImplemented`
 Kind = Literal["pointwise", "view", "copy", "own"]  # see `Rule`
 H = TypeVar("H", bound=Handler)
 
+SEQUENCES = tuple, list
 _NUMPY_NAMES = {"dim": "axis", "keepdim": "keepdims"}
+
+
+class Decision(NamedTuple):
+    """A rule has found that `run(op, *constants)` gives the result of an operator."""
+
+    run: Function
+    constants: tuple[object, ...]
 
 
 class Op:
     """The call `func(*args, **kwargs)`, in which at least one tensor is a `Sharded`."""
 
-    __slots__ = "name", "func", "args", "kwargs", "call", "writes", "flops"
+    __slots__ = "name", "func", "args", "kwargs", "call", "writes", "flops", "decision"
 
     def __init__(self, name: str, func: Any, args: Any, kwargs: Kwargs, call: SplitCall) -> None:
         self.name = name
@@ -47,6 +56,17 @@ class Op:
         self.call = call  # of the model
         self.writes = False  # to its first argument, whose shard a rule may then overwrite
         self.flops: int | None = None  # in one process, if the rule has counted them
+        self.decision: Decision | None = None
+
+    def decide(self, run: Function, *constants: object) -> Any:
+        """Returns `run(self, *constants)`, which later calls may use in place of the rule.
+
+        Those calls have equal arguments, except for the values of tensors. So the rule must not
+        have used such values, or state such as the grad mode, and must return this result as it is.
+        `run` may use anything, but must take its tensors from the `Op` that it gets.
+        """
+        self.decision = Decision(run, constants)
+        return run(self, *constants)
 
     def get(self, position: int, name: str, default: object = None) -> Any:
         """Returns an argument, given by position or by name. PyTorch also accepts NumPy's names."""
@@ -58,13 +78,15 @@ class Op:
 
     def run(self, first: Tensor) -> Any:
         """Runs the operator on `first`, with its other arguments whole."""
-        kwargs = {name: full_tensor(x) for name, x in self.kwargs.items()}
         rest = map(full_tensor, self.args[1:])
+        if not self.kwargs:
+            return self.func(first, *rest)
+        kwargs = {name: full_tensor(x) for name, x in self.kwargs.items()}
         return self.func(first, *rest, **kwargs)
 
     def operands(self) -> list[Tensor]:
         """Returns all tensors in the arguments, also those inside lists and slices."""
-        return tensors_in(self.kwargs.values(), tensors_in(self.args, []))
+        return tensors_in((*self.args, *self.kwargs.values()), [])
 
     def tensors(self) -> list[Tensor]:
         """Returns the arguments that are themselves tensors."""
@@ -74,6 +96,8 @@ class Op:
         """Runs the operator with `tensors` in place of those of `tensors()`."""
         new = iter(tensors)
         args = [next(new) if isinstance(x, Tensor) else x for x in self.args]
+        if not self.kwargs:
+            return self.func(*args)
         kwargs = {k: next(new) if isinstance(x, Tensor) else x for k, x in self.kwargs.items()}
         return self.func(*args, **kwargs)
 
@@ -85,6 +109,8 @@ class Rule(NamedTuple):
     - "view": on the meta device, which also tells whether it is a view;
     - "copy": on the meta device, if an operand is not contiguous;
     - "own": the rule sets them, or the result is always contiguous.
+
+    If a rule of the first two kinds declines whole operands, equal calls do not ask it again.
     """
 
     apply: Handler
@@ -139,7 +165,7 @@ def each_tensor(value: object, function: Function) -> Any:
     """Returns `value` with `function` applied to the tensors in it."""
     if isinstance(value, Tensor):
         return function(value)
-    if isinstance(value, tuple | list):
+    if isinstance(value, SEQUENCES):
         return each_item(value, lambda item: each_tensor(item, function))
     if type(value) is dict:
         return {key: each_tensor(item, function) for key, item in value.items()}
@@ -160,7 +186,7 @@ def tensors_in(values: Iterable[object], found: list[Tensor]) -> list[Tensor]:
             continue
         if isinstance(value, Tensor):
             found.append(value)
-        elif isinstance(value, tuple | list):
+        elif isinstance(value, SEQUENCES):
             tensors_in(value, found)
         elif type(value) is dict:
             tensors_in(value.values(), found)

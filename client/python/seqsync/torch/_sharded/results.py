@@ -12,7 +12,7 @@ geometry.py predicts both from the whole shapes, and this file puts the predicti
 from __future__ import annotations
 
 import numbers
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -21,21 +21,27 @@ from seqsync.torch import _compat
 from seqsync.torch._sharded import foreign, geometry, views
 from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._sharded.evaluate import evaluate
-from seqsync.torch._sharded.operators import Op, Rule, each_item, replace_tensors
+from seqsync.torch._sharded.operators import SEQUENCES, Op, Rule, each_item, replace_tensors
 from seqsync.torch._sharded.tensor import Sharded, from_local, is_split, is_tracked
 
-_SEQUENCES = tuple, list
+
+class Outcome(NamedTuple):
+    """The result of an operator, and what decisions.py needs to repeat it."""
+
+    result: object
+    expected: list[geometry.Result] | None = None
+    ran_on_shards: bool = True
 
 
-def compute(op: Op, rule: Rule | None, operands: list[Tensor]) -> object:
-    """Returns the result of an operator that writes to none of its operands."""
+def compute(op: Op, rule: Rule | None, operands: list[Tensor]) -> Outcome:
+    """Runs an operator that writes to none of its operands."""
     kind = rule.kind if rule else ""
     expected = None
     if kind == "view" and any(map(is_tracked, operands)):
         operands = _use_plain_indices(op, operands)
         expected = _predict_views(op, operands)
         if expected and _returns_its_operand(op, expected):
-            return operands[expected[0].view_of or 0]
+            return Outcome(op.decide(_operand, expected[0].view_of or 0))
 
     result, whole_operands = evaluate(op, rule, operands)
     ran_on_shards = whole_operands is None
@@ -44,9 +50,12 @@ def compute(op: Op, rule: Rule | None, operands: list[Tensor]) -> object:
     elif kind == "copy" and ran_on_shards and not all(map(_is_contiguous, operands)):
         expected = geometry.results(op.func, op.args, op.kwargs)
 
-    if expected is None and ran_on_shards and type(result) is Sharded:  # the common case
-        return result
-    return _finish_all(op, operands, whole_operands, result, expected)
+    result = finish(op, operands, whole_operands, result, expected)
+    return Outcome(result, expected, ran_on_shards)
+
+
+def _operand(op: Op, position: int) -> Tensor:
+    return op.operands()[position]
 
 
 def _use_plain_indices(op: Op, operands: list[Tensor]) -> list[Tensor]:
@@ -60,7 +69,7 @@ def _as_int(value: object) -> object:
     """Returns plain ints for the tensors and NumPy numbers that stand for sizes and indices."""
     if type(value) is int or value is None or value is ...:
         return value
-    if isinstance(value, _SEQUENCES):
+    if isinstance(value, SEQUENCES):
         return each_item(value, _as_int)
     if isinstance(value, Tensor):
         is_index = value.ndim == 0 and value.dtype in (torch.int64, torch.int32)
@@ -87,36 +96,39 @@ def _returns_its_operand(op: Op, expected: list[geometry.Result]) -> bool:
     """Whether `op` does nothing, as `contiguous` on a contiguous tensor."""
     if len(expected) != 1 or not expected[0].is_operand:
         return False
-    return op.name != "data" and not isinstance(op.args[0], _SEQUENCES)
+    return op.name != "data" and not isinstance(op.args[0], SEQUENCES)
 
 
 def _predict_pointwise(
     op: Op, operands: list[Tensor], result: object
 ) -> list[geometry.Result] | None:
-    """Sets the strides of `result` if its operands decide them, and else returns a prediction."""
-    if not is_split(result) or id(result) in map(id, operands):
+    """Returns None if `result` needs no prediction, as it is whole or contiguous."""
+    if not is_split(result):
         return None
     if "memory_format" in op.kwargs:
         return geometry.results(op.func, op.args, op.kwargs)
-    if not all(map(_is_contiguous, operands)):
-        layouts = tuple((tuple(x.shape), x.stride()) for x in operands)
-        result.strides = geometry.elementwise(tuple(result.shape), layouts)
-    return None
+    if all(map(_is_contiguous, operands)):
+        return None
+    layouts = tuple((tuple(x.shape), x.stride()) for x in operands)
+    strides = geometry.elementwise(tuple(result.shape), layouts)
+    return [geometry.Result(result.shape, strides, view_of=None, is_operand=False)]
 
 
 def _is_contiguous(x: Tensor) -> bool:
     return x.strides is None if type(x) is Sharded else x.is_contiguous()
 
 
-def _finish_all(
+def finish(
     op: Op,
     operands: list[Tensor],
     whole_operands: list[Tensor] | None,
     result: Any,
     expected: list[geometry.Result] | None,
 ) -> object:
-    """Applies `_finish` to each new tensor in `result`, which is one value or a sequence."""
-    is_sequence = isinstance(result, _SEQUENCES)
+    """Applies `_finish_one` to each new tensor in `result`, which is one value or a sequence."""
+    if expected is None and whole_operands is None and type(result) is Sharded:  # the common case
+        return result
+    is_sequence = isinstance(result, SEQUENCES)
     items = list(result) if is_sequence else [result]
     if expected and len(expected) != len(items):
         expected = None
@@ -124,14 +136,14 @@ def _finish_all(
         if isinstance(y, Tensor) and id(y) not in map(id, operands):
             index = i if is_sequence else None
             prediction = expected[i] if expected else None
-            items[i] = _finish(op, operands, whole_operands, y, index, prediction)
+            items[i] = _finish_one(op, operands, whole_operands, y, index, prediction)
     if not is_sequence:
         return items[0]
     finished = iter(items)
     return each_item(result, lambda _: next(finished))
 
 
-def _finish(
+def _finish_one(
     op: Op,
     operands: list[Tensor],
     whole_operands: list[Tensor] | None,

@@ -105,7 +105,8 @@ def link(view: Sharded, source: Sharded, steps: Sequence[Step], detaches: bool) 
 
     A view keeps its root alive, but a detached one must not keep the root's graph.
     """
-    unlink(view)  # a rule may have made it with other operators
+    if view.family:  # a rule has made it with other operators
+        unlink(view)
     family = family_of(source)
     view.family = family
     view.steps = *source.steps, *steps

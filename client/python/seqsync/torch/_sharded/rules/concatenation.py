@@ -9,6 +9,7 @@ is on the ranks 0 0 1 1 and `y` on the ranks 0 1:
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import cast
 
 import torch
@@ -19,7 +20,7 @@ from seqsync.torch._sharded import geometry, moves
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.placement import Placement
-from seqsync.torch._sharded.rules.labels import axes_of, run_on_shards
+from seqsync.torch._sharded.rules.labels import Choice, Labels, axes_of, choice_for, run_with_choice
 from seqsync.torch._sharded.rules.rows import sliced
 from seqsync.torch._sharded.rules.shapes import one_axis
 from seqsync.torch._sharded.tensor import (
@@ -80,8 +81,22 @@ def _skips_padding(x: Tensor) -> bool:
 def _cat_along_whole_axis(op: Op, tensors: list[Tensor], dim: int) -> object:
     """Splits all operands alike along other axes than `dim`, and joins their shards."""
     labels = [None if axis == dim else axis for axis in range(tensors[0].ndim)]
-    return run_on_shards(
-        op, lambda *shards: torch.cat(shards, dim), tensors, [labels] * len(tensors), labels
+    choice = choice_for(op, tensors, [labels] * len(tensors), labels)
+    if choice is None:
+        return NotImplemented
+    if op.name == "stack" or len(tensors) < len(op.args[0]):  # these are not its own operands
+        return _cat_shards(op, dim, labels, choice, tensors)
+    return op.decide(_cat_shards, dim, labels, choice)
+
+
+def _cat_shards(
+    op: Op, dim: int, labels: Labels, choice: Choice, tensors: Sequence[Tensor] = ()
+) -> object:
+    """Joins the shards of `tensors`, which by default are the operands."""
+    tensors = tensors or op.args[0]
+    all_labels = [labels] * len(tensors)
+    return run_with_choice(
+        op.call, lambda *shards: torch.cat(shards, dim), tensors, all_labels, [labels], choice
     )
 
 

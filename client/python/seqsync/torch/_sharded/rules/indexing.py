@@ -245,7 +245,17 @@ def getitem(op: Op) -> object:
         return NotImplemented
     if any(isinstance(item, Tensor) for item in items):
         return _advanced_index(op.call, x, items)
+    positions = _positions(items)
+    if all(items[positions[axis]] == ALL for axis in x.axes):
+        axes = tuple(_result_axis(items, positions[axis]) for axis in x.axes)
+        return op.decide(_index_other_axes, tuple(items), axes)
     return _basic_index(op.call, x, items)
+
+
+def _index_other_axes(op: Op, items: tuple[Item, ...], axes: Axes) -> Tensor:
+    """Applies basic items that keep all of the split axes, which become `axes`."""
+    x = op.args[0]
+    return from_local(op.call, x.local[items], axes, x.placement)
 
 
 def _advanced_index(call: SplitCall, x: SplitTensor, items: list[Item]) -> object:

@@ -31,8 +31,8 @@ from torch import Tensor
 
 from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
-from seqsync.torch._sharded.operators import Op
-from seqsync.torch._sharded.placement import Placement
+from seqsync.torch._sharded.operators import SEQUENCES, Op
+from seqsync.torch._sharded.placement import Axes, Placement
 from seqsync.torch._sharded.tensor import (
     Sharded,
     SplitTensor,
@@ -91,9 +91,19 @@ def run_on_shards(
     axes of each of those, and `out` the axes of the result. A `heavy` operator computes so much
     that it pays to balance the shards first.
     """
-    choice = choose(op.call, tensors, labels, out, heavy)
+    choice = choice_for(op, tensors, labels, out, heavy)
     if choice is None:
         return NotImplemented
+    return run_with_choice(op.call, run, tensors, labels, [out], choice)
+
+
+def choice_for(
+    op: Op, tensors: Sequence[Tensor], labels: Sequence[Labels], out: Labels, heavy: bool = False
+) -> Choice | None:
+    """Returns how `run_on_shards` splits `op`, or None if no split fits."""
+    choice = choose(op.call, tensors, labels, out, heavy)
+    if choice is None:
+        return None
 
     if op.writes:
         # The tensor that is written must stay where it is.
@@ -101,23 +111,34 @@ def run_on_shards(
         assert is_split(target)
         choice = _present_choice(target, labels[0])
         if None in choice.labels or 1 in choice.placement.shape:
-            return NotImplemented
+            return None
     elif _is_summed(choice, out):
         # Skipped padding cannot be left out of a sum, since it may add something other than zeros.
         choice = Choice(choice.labels, moves.with_padding(op.call, choice.placement))
-    return run_with_choice(op.call, run, tensors, labels, [out], choice)
+    return choice
 
 
 def along(op: Op, mixed: Iterable[int]) -> Any:
     """Runs an operator that mixes the axes `mixed` of its first argument, as softmax does.
 
-    The operator gets its other arguments whole.
+    The operator gets its other arguments whole. This ends in `Op.decide`, whose terms apply.
     """
     x = op.args[0]
     if not is_split(x):
         return NotImplemented
     labels = label_axes(x, set(mixed))
-    return run_on_shards(op, op.run, [x], [labels], labels)
+    choice = choice_for(op, [x], [labels], labels)
+    return op.decide(_run_along, labels, choice) if choice else NotImplemented
+
+
+def _run_along(op: Op, labels: Labels, choice: Choice) -> Any:
+    return run_with_choice(op.call, op.run, op.args[:1], [labels], [labels], choice)
+
+
+def run_on_first(op: Op, axes: Axes) -> Sharded:
+    """Runs `op` on the shard of its first argument, whose split axes become `axes`."""
+    x = op.args[0]
+    return from_local(op.call, op.run(x.local), axes, x.placement)
 
 
 def start_split(call: SplitCall, x: Tensor, axes: Iterable[int]) -> Tensor:
@@ -333,7 +354,7 @@ def run_with_choice(
     )
     if _is_summed(choice, outs[0]):
         return moves.add_up(call, result)
-    if not isinstance(result, tuple | list):
+    if not isinstance(result, SEQUENCES):
         return _wrap_result(call, result, outs[0], choice, tensors[0])
 
     wrapped = []

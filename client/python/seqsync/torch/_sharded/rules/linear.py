@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Hashable, Sequence
+from typing import cast
 
 import torch
 from torch import Tensor
@@ -21,8 +22,15 @@ from seqsync.torch._compat import GROUPED_MM, PLAIN
 from seqsync.torch._sharded import head
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.operators import Op, rule
-from seqsync.torch._sharded.rules.labels import Labels, parse_terms, run_on_shards, start_split
-from seqsync.torch._sharded.tensor import from_local, full_tensor, is_split, redistribute
+from seqsync.torch._sharded.placement import Axes, Split
+from seqsync.torch._sharded.rules.labels import (
+    Labels,
+    choice_for,
+    parse_terms,
+    run_on_shards,
+    start_split,
+)
+from seqsync.torch._sharded.tensor import from_local, full_tensor, is_split, redistribute, to_local
 from seqsync.torch._transport.memory import upload
 
 
@@ -31,7 +39,6 @@ def linear(op: Op) -> object:
     """Splits the rows of the input. Every rank uses the whole weights."""
     x = op.args[0]
     weight = op.get(1, "weight")
-    bias = op.get(2, "bias")
     op.flops = 2 * math.prod(x.shape[:-1]) * weight.numel()
     if x.ndim < 2 or weight.ndim != 2:
         return NotImplemented
@@ -39,19 +46,30 @@ def linear(op: Op) -> object:
     row_axes = range(x.ndim - 1)
     x = start_split(op.call, x, row_axes)
     labels = [*row_axes, None]
+    choice = choice_for(op, [x], [labels], labels, heavy=True)
+    if choice is None:
+        return NotImplemented
+    split = Split(cast(Axes, choice.labels), choice.placement)  # each label is its axis
+    if x is not op.args[0]:  # the split begins here
+        return _linear_on_rows(op, split, x)
+    return op.decide(_linear_on_rows, split)
+
+
+def _linear_on_rows(op: Op, split: Split, x: Tensor | None = None) -> Tensor:
+    """Runs a linear layer on this rank's rows of `x`, which by default is its input."""
+    if x is None:
+        x = op.args[0]
+    weight = op.get(1, "weight")
+    bias = op.get(2, "bias")
     weights = [weight] if bias is None else [weight, bias]
-    logits_dtype = head.deferred_dtype(op, x, weights) if is_split(x) else None
+    logits_dtype = head.deferred_dtype(op, x, weights)
+    rows = to_local(x, *split)
     if logits_dtype is None:
-        return run_on_shards(op, op.run, [x], [labels], labels, heavy=True)
+        return from_local(op.call, op.run(rows), *split)
 
     # The large logits of an output head are deferred (see head.py). They keep a copy of the input,
     # which the model may overwrite in the meantime.
-    def copy(shard: Tensor) -> Tensor:
-        return shard.to(logits_dtype, copy=True)
-
-    hidden = run_on_shards(op, copy, [x], [labels], labels, heavy=True)
-    if not is_split(hidden):
-        return NotImplemented
+    hidden = from_local(op.call, rows.to(logits_dtype, copy=True), *split)
     return head.defer(hidden, weights)
 
 

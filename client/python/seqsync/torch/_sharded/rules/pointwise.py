@@ -10,13 +10,15 @@ the shards as they are. Only their operands may have to be aligned first:
 
 from __future__ import annotations
 
+from typing import cast
+
 import torch
 from torch import Tensor
 
 from seqsync.torch._sharded import geometry
 from seqsync.torch._sharded.call import running
-from seqsync.torch._sharded.operators import Op, Rule, query, rule
-from seqsync.torch._sharded.rules.labels import run_on_shards
+from seqsync.torch._sharded.operators import Op, Rule, each_tensor, query, rule
+from seqsync.torch._sharded.rules.labels import Choice, Labels, choice_for, run_with_choice
 from seqsync.torch._sharded.tensor import (
     Sharded,
     SplitTensor,
@@ -67,36 +69,39 @@ def pointwise(op: Op) -> object:
         return NotImplemented
     tensors = op.tensors()
     first = tensors[0]
-    if is_split(first):
-        operands = _aligned_operands(first, tensors)
-        if operands is not None:
-            local = op.run_on(*operands)
-            if local is first.local:  # the operator works in place, or had nothing to do
-                return first
-            if isinstance(local, Tensor):
-                return from_local(op.call, local, first.axes, first.placement)
+    if is_split(first) and all(_is_aligned(x, first) for x in tensors):
+        return op.decide(_run_aligned)
 
     labels = [range(-x.ndim, 0) for x in tensors]
-    return run_on_shards(op, op.run_on, tensors, labels, max(labels, key=len))
+    out = max(labels, key=len)
+    choice = choice_for(op, tensors, labels, out)
+    return op.decide(_align_and_run, labels, out, choice) if choice else NotImplemented
 
 
 POINTWISE = Rule(pointwise, "pointwise")
 
 
-def _aligned_operands(first: SplitTensor, tensors: list[Tensor]) -> list[Tensor] | None:
-    """Returns the plain operands if each is split as `first` is or has no split axis, else None."""
+def _is_aligned(x: Tensor, first: SplitTensor) -> bool:
+    """Returns whether `x` is split as `first` is, or is plain and has no split axis."""
+    if type(x) is Sharded:
+        return x.placement is first.placement and x.axes == first.axes and x.ndim == first.ndim
     ndim_after_split = first.ndim - first.axes[-1] - 1
-    operands = []
-    for x in tensors:
-        if type(x) is not Sharded:
-            if x.ndim > ndim_after_split:
-                return None
-            operands.append(x)
-        elif x.placement is first.placement and x.axes == first.axes and x.ndim == first.ndim:
-            operands.append(x.local)
-        else:
-            return None
-    return operands
+    return x.ndim <= ndim_after_split
+
+
+def _run_aligned(op: Op) -> object:
+    tensors = op.tensors()
+    first = cast(Sharded, tensors[0])
+    local = op.run_on(*[x.local if type(x) is Sharded else x for x in tensors])
+    if local is first.local:  # the operator works in place, or had nothing to do
+        return first
+    if isinstance(local, Tensor):
+        return from_local(op.call, local, first.axes, first.placement)
+    return each_tensor(local, lambda y: from_local(op.call, y, first.axes, first.placement))
+
+
+def _align_and_run(op: Op, labels: list[Labels], out: Labels, choice: Choice) -> object:
+    return run_with_choice(op.call, op.run_on, op.tensors(), labels, [out], choice)
 
 
 def takes_zeros(op: Op, x: Sharded) -> bool:

@@ -277,11 +277,11 @@ def in_two_stages(op: Op) -> object:
     if not _crosses_ranks(x, mixed):
         return along(op, mixed)
     reduce = _repeatable_reduction(op, x, dims)
-    if reduce is None:
-        return along(op, mixed)
-    x = _split_for_reduction(op.call, x, mixed)
-    if 0 in x.placement.layout.counts:  # an empty shard has no maximum
-        return along(op, mixed)
+    if reduce is not None:
+        x = _split_for_reduction(op.call, x, mixed)
+    if reduce is None or 0 in x.placement.layout.counts:  # an empty shard has no maximum
+        labels = label_axes(x, mixed)
+        return run_on_shards(op, op.run, op.args[:1], [labels], labels)
 
     one_per_rank = op.call.blocks(op.call.group.size)
     partial = from_local(op.call, reduce(x.local, mixed, True), (x.axes[-1],), one_per_rank)

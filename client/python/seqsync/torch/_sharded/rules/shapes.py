@@ -25,7 +25,7 @@ from seqsync.torch._sharded import geometry
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.placement import Axes, Placement, deciding_axis
-from seqsync.torch._sharded.rules.labels import along, run_on_shards
+from seqsync.torch._sharded.rules.labels import along, run_on_first, run_on_shards
 from seqsync.torch._sharded.rules.rows import pick, view_along
 from seqsync.torch._sharded.tensor import (
     SplitTensor,
@@ -107,11 +107,10 @@ def reorder(op: Op) -> object:
         return NotImplemented
     key = op.func, x.ndim, x.axes, repr((op.args[1:], op.kwargs))
     axes = op.call.memo(key, lambda: _reordered_axes(op, x))
-    local = op.run(x.local)
     if axes[0] <= axes[-1]:
-        return from_local(op.call, local, axes, x.placement)
+        return op.decide(run_on_first, axes)
     # Two split axes have swapped. The local rows must again lie along the second, in its order.
-    local = local.transpose(*axes)
+    local = op.run(x.local).transpose(*axes)
     return pick(op.call, local, axes[::-1], x.placement, "transpose", lambda ids: ids.T)
 
 
@@ -157,16 +156,25 @@ def reshape(op: Op) -> object:
     if plan is None:
         return NotImplemented
 
-    local = x.local
+    sizes = _local_shape(expected.shape, plan.axes, plan.placement)
+    copies = expected.view_of is None and op.name != "view"
+    if x is not op.args[0]:  # it has moved
+        return _reshape_shard(op, plan, sizes, copies, x)
+    return op.decide(_reshape_shard, plan, sizes, copies)
+
+
+def _reshape_shard(
+    op: Op, plan: _Reshape, sizes: list[int], copies: bool, x: SplitTensor | None = None
+) -> Tensor:
+    """Carries out `plan` on `x`, which by default is the first argument."""
+    local = op.args[0].local if x is None else x.local
     if plan.move:
         outer, inner, source, target = plan.move
-        merged = from_local(call, local.reshape(outer, source.count, inner), (1,), source)
+        merged = from_local(op.call, local.reshape(outer, source.count, inner), (1,), source)
         local = to_local(merged, (1,), target)
-    elif expected.view_of is None and op.name != "view":
-        # One process copies here, so a write to the result must not reach `x`.
+    elif copies:  # as one process does, so a write to the result must not reach the operand
         local = local.clone(memory_format=torch.contiguous_format)
-    sizes = _local_shape(expected.shape, plan.axes, plan.placement)
-    return from_local(call, local.reshape(sizes), plan.axes, plan.placement)
+    return from_local(op.call, local.reshape(sizes), plan.axes, plan.placement)
 
 
 def _cached_plan(call: SplitCall, x: SplitTensor, shape: torch.Size) -> _Reshape | None:
