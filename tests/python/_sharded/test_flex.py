@@ -114,7 +114,7 @@ def _compare(model, reference, samples=1, tokens=72):
 
 def _has_gathered(model):
     call = Adapter.of(model).latest
-    return any(name in ("flex_attention", "storage_offset") for name, _ in call.gathers)
+    return any(name.endswith(("flex_attention", "storage_offset")) for name, _ in call.gathers)
 
 
 def _blocks(counts, indices):

@@ -30,6 +30,7 @@ from seqsync.torch._models.report import (
 from seqsync.torch._models.unsplit_flops import LAYERS
 from seqsync.torch._sharded.activations import Measurement, Totals
 from seqsync.torch._sharded.call import SplitCall
+from seqsync.torch._sharded.kernels.run import OPERAND_OF
 from seqsync.torch._sharded.observer import RULE_REMEDY
 from seqsync.torch._sharded.tensor import Sharded, entries
 
@@ -215,7 +216,7 @@ def _is_kernel(operator: str) -> bool:
     """Returns whether the operator comes from outside PyTorch, so that its FLOPs are unknown."""
     if operator in ("whole", "BackwardHookFunction"):
         return False
-    if operator.startswith(("the output", "aten.")):
+    if operator.startswith(("the output", "aten.", OPERAND_OF)):
         return False
     namespaces = Tensor, torch, nn.functional, torch.distributed, torch.ops.aten
     return not any(hasattr(namespace, operator.rstrip("=")) for namespace in namespaces)

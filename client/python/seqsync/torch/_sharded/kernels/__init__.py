@@ -3,10 +3,11 @@
 seqsync cannot see inside a kernel, and no test run can show that it keeps tokens apart, because
 that may depend on the values. So each kernel needs an entry, and any other call gathers.
 
-    pattern.py  the notation of entries
-    table.py    finds the entry that fits a call
-    split.py    chooses the axis to split, and moves the operands
-    run.py      calls the kernel, and wraps its results
+    pattern.py    the notation of entries
+    table.py      finds the entry that fits a call
+    split.py      chooses the axis to split, and moves the operands
+    run.py        calls the kernel, and wraps its results
+    gradients.py  gives its backward pass dense gradients
 
 The other files have the entries. Importing them fills the table.
 """

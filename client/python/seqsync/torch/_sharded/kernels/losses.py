@@ -160,13 +160,14 @@ def linear_cross_entropy(op: Op) -> object:
 
 
 # cut-cross-entropy
-_CUT_FIELDS = "targets valids softcap reduction filter_eps shift batch_shape use_kahan".split()
+_CUT_READ_FIELDS = {"targets", "valids", "reduction", "shift", "batch_shape"}
+_CUT_FIELDS = {*_CUT_READ_FIELDS, "softcap", "filter_eps", "use_kahan"}
 
 
 def _cut_cross_entropy(kernel: KernelCall) -> object:
     """The labels and the options are fields of `params`, so each rank gets a copy with its own."""
     params = kernel.arguments["params"]
-    if not dataclasses.is_dataclass(type(params)):
+    if not dataclasses.is_dataclass(type(params)) or _CUT_READ_FIELDS - vars(params).keys():
         return kernel.decline("its rule does not know the argument params")
     for name, value in vars(params).items():
         if name not in _CUT_FIELDS and value is not None and value is not False:

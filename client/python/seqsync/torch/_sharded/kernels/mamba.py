@@ -26,7 +26,7 @@ def _library_with(kernel: KernelCall, *functions: str) -> ModuleType | None:
 
 def _mamba_layer(kernel: KernelCall) -> object:
     """`mamba_inner_fn`: convolution, projections to the scan's inputs, scan, output projection."""
-    args = SimpleNamespace(**kernel.arguments)
+    args = SimpleNamespace(**kernel.require(*kernel.pattern.terms, "delta_softplus"))
     library = _library_with(kernel, "causal_conv1d_fn", "selective_scan_fn")
     if library is None:
         return kernel.decline("its library lacks the separate kernels")
@@ -71,7 +71,7 @@ entry(
 
 def _mamba2_layer(kernel: KernelCall) -> object:
     """`mamba_split_conv1d_scan_combined`: convolution, scan, gated norm, output projection."""
-    args = SimpleNamespace(**kernel.arguments)
+    args = SimpleNamespace(**kernel.require(*kernel.pattern.terms, *kernel.pattern.options))
     library = _library_with(kernel, "causal_conv1d_fn", "mamba_chunk_scan_combined", "rmsnorm_fn")
     if library is None:
         return kernel.decline("its library lacks the separate kernels")

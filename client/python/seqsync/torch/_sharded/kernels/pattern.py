@@ -21,12 +21,13 @@ from __future__ import annotations
 import ast
 import inspect
 import re
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 from torch import Tensor
 
 from seqsync.errors import Error, warn
 from seqsync.torch._sharded.call import source_line
+from seqsync.torch._sharded.kernels.gradients import with_dense_gradients
 from seqsync.torch._sharded.operators import Op, each_tensor, tensors_in
 from seqsync.torch._sharded.rules.labels import Labels, parse_terms
 from seqsync.torch._sharded.tensor import full_tensor, is_split
@@ -105,6 +106,13 @@ class Mismatch(Exception):
     """A call does not fit a pattern. The message says why."""
 
 
+class _Arguments(dict[str, Any]):
+    """A rule that reads an argument which this version of the kernel lacks does not fit it."""
+
+    def __missing__(self, name: str) -> NoReturn:
+        raise Mismatch(f"its rule is for a version that has the argument {name}")
+
+
 class KernelCall:
     """A call that fits a pattern. Otherwise, the constructor raises `Mismatch`."""
 
@@ -114,7 +122,7 @@ class KernelCall:
         self.pattern = pattern
         self._signature = signature
         positional = zip(signature.names(len(op.args)), op.args, strict=True)
-        self.arguments: dict[str, Any] = {**signature.defaults, **dict(positional), **op.kwargs}
+        self.arguments = _Arguments({**signature.defaults, **dict(positional), **op.kwargs})
         for name, value in self.arguments.items():
             self._check(name, value)
 
@@ -130,6 +138,10 @@ class KernelCall:
         """The first operand of the pattern, whose split the others follow."""
         return next(iter(self.operands.values()))
 
+    def require(self, *names: str) -> dict[str, Any]:
+        """Returns these arguments. Raises `Mismatch` if this version of the kernel lacks one."""
+        return {name: self.arguments[name] for name in names}
+
     def run(self, /, **changes: object) -> Any:
         """Calls the kernel with `changes` to its arguments. It gets all other tensors whole."""
         op = self.op
@@ -142,7 +154,7 @@ class KernelCall:
                 count = max(count, position + 1)
         positional = self._signature.names(count)
         keywords = {x: arguments[x] for x in (*op.kwargs, *changes) if x not in positional}
-        return op.func(*[arguments[name] for name in positional], **keywords)
+        return with_dense_gradients(op.func(*[arguments[name] for name in positional], **keywords))
 
     def decline(self, reason: str) -> Any:
         """Warns that the kernel gathers because of `reason`, and returns `NotImplemented`."""

@@ -16,13 +16,12 @@ from torch import Tensor
 
 from seqsync.torch import _compat
 from seqsync.torch._sharded import moves
+from seqsync.torch._sharded.kernels.gradients import Gradients
 from seqsync.torch._sharded.kernels.pattern import SUMMED, UNCHANGED, KernelCall
 from seqsync.torch._sharded.kernels.run import begin_split, wrap_results
 from seqsync.torch._sharded.kernels.split import KernelSplit, choose_split
 from seqsync.torch._sharded.rules.labels import Choice
 from seqsync.torch._transport.memory import upload
-
-_Gradients = tuple[Tensor | None, ...]
 
 
 def split_rows(kernel: KernelCall, is_counted: Tensor) -> KernelSplit | None:
@@ -90,12 +89,12 @@ def _protect_retained_graph(loss: Tensor, share: float, ranks: int) -> None:
     # It is rounded as the gradient will be, so that their quotient is exactly 1.
     factor = (torch.full_like(_widened(loss), ranks) * share).to(loss.dtype)
 
-    def remove_factor(grads: _Gradients) -> _Gradients:
+    def remove_factor(grads: Gradients) -> Gradients:
         if not _compat.may_retain_graph():
             return grads
         return tuple(None if grad is None else (grad / factor).to(grad.dtype) for grad in grads)
 
-    def restore_factor(grads: _Gradients, _: _Gradients) -> _Gradients:
+    def restore_factor(grads: Gradients, _: Gradients) -> Gradients:
         if not _compat.may_retain_graph():
             return grads
         return tuple(None if grad is None else grad * factor for grad in grads)

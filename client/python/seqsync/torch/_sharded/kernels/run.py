@@ -22,6 +22,9 @@ from seqsync.torch._sharded.rules.labels import Choice, Labels, start_split
 from seqsync.torch._sharded.rules.random import per_rank_stream
 from seqsync.torch._sharded.tensor import SplitTensor, from_local, is_split, redistribute
 
+# Begins the name of a gather for a kernel that is split all the same, as with a short context.
+OPERAND_OF = "an operand of "
+
 
 def run_split(kernel: KernelCall, multiple: int = 1, /, **changes: object) -> Any:
     """The rule of most entries. Each rank gets a `multiple` of indices along the split axis.
@@ -56,7 +59,7 @@ def run_local(kernel: KernelCall, split: KernelSplit, /, **changes: object) -> A
     arguments = dict(changes)
     for name, operand in kernel.operands.items():
         if name not in changes:
-            op.call.operator = op.name
+            op.call.operator = OPERAND_OF + op.name
             arguments[name] = local_part(op.call, operand, split)
     if op.flops is None:
         op.flops = estimate_flops([operand.tensor for operand in kernel.operands.values()])

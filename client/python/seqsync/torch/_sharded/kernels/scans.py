@@ -22,8 +22,19 @@ _DELTA_OPTIONS = f"""{_OPTIONS} use_qk_l2norm_in_kernel use_gate_in_kernel
     use_beta_sigmoid_in_kernel allow_neg_eigval disable_recompute"""
 
 
+def _require_tokens_first(kernel: KernelCall) -> None:
+    """Versions without `cu_seqlens` may take [samples, heads, tokens, dim], with no flag for it."""
+    kernel.require("cu_seqlens")
+
+
+def _chunked(kernel: KernelCall) -> object:
+    _require_tokens_first(kernel)
+    return run_split(kernel)
+
+
 def _kda(kernel: KernelCall) -> object:
     """The kernel reads the gate's parameters as flat arrays, one head after another."""
+    _require_tokens_first(kernel)
     if not begin_split(kernel):
         return NotImplemented
     split = choose_split(kernel)
@@ -42,13 +53,19 @@ def _kda(kernel: KernelCall) -> object:
 entry(
     "chunk.ChunkGatedDeltaRuleFunction",
     f"{_OPERANDS} g:bTh beta:bTh A_log:h dt_bias:h -> bTh* bh** | {_DELTA_OPTIONS}",
+    _chunked,
 )
 entry(
     "chunk.ChunkDeltaRuleFunction",
     f"{_OPERANDS} beta:bTh -> bTh* bh** | {_OPTIONS} use_qk_l2norm_in_kernel",
+    _chunked,
 )
-entry("chunk.ChunkGLAFunction", f"{_OPERANDS} g:bTh* -> bTh* bh** | {_OPTIONS}")
-entry("chunk.ChunkSimpleGLAFunction", f"{_OPERANDS} g:bTh g_gamma:h -> bTh* bh** | {_OPTIONS}")
+entry("chunk.ChunkGLAFunction", f"{_OPERANDS} g:bTh* -> bTh* bh** | {_OPTIONS}", _chunked)
+entry(
+    "chunk.ChunkSimpleGLAFunction",
+    f"{_OPERANDS} g:bTh g_gamma:h -> bTh* bh** | {_OPTIONS}",
+    _chunked,
+)
 entry(
     "chunk.ChunkKDAFunction",
     f"""{_OPERANDS} g:bTh* beta:bTh A_log:*/**** dt_bias:* -> bTh* bh**

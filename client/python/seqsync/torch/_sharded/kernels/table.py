@@ -25,7 +25,7 @@ from seqsync.torch._sharded.kernels.pattern import (
     decline,
     parse,
 )
-from seqsync.torch._sharded.kernels.run import run_split
+from seqsync.torch._sharded.kernels.run import OPERAND_OF, run_split
 from seqsync.torch._sharded.operators import Op, Rule
 
 KernelRule = Callable[[KernelCall], object]  # returns the result, or `NotImplemented`
@@ -85,12 +85,13 @@ def apply_entries(kernel: Any, entries: Sequence[Entry], op: Op) -> object:
     """Runs `op`, which is a call of `kernel`, by the first of `entries` that it fits."""
     reasons = []
     for pattern, rule in entries:
+        op.call.operator = OPERAND_OF + op.name
         try:
-            call = KernelCall(op, kernel, signature_of(kernel), pattern)
+            return rule(KernelCall(op, kernel, signature_of(kernel), pattern))
         except Mismatch as mismatch:
             reasons.append(str(mismatch))
-            continue
-        return rule(call)
+        finally:
+            op.call.operator = op.name
     return decline(op, ", or ".join(dict.fromkeys(reasons)))
 
 
