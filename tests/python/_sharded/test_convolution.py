@@ -36,3 +36,39 @@ def convolutions():
 
 def test_random_convolutions(ranks):
     ranks(convolutions, workers=3)
+
+
+def saved_inputs():
+    model = host()
+    torch.manual_seed(0)
+    x = torch.randn(1, 4, 600, dtype=torch.float64, requires_grad=True)
+    weight = torch.randn(4, 4, 3, dtype=torch.float64, requires_grad=True)
+    saved = {}
+
+    def pack(tensor):
+        saved[tensor.untyped_storage().data_ptr()] = tensor.untyped_storage().nbytes()
+        return tensor
+
+    def run(x):
+        with torch.autograd.graph.saved_tensors_hooks(pack, lambda tensor: tensor):
+            return F.conv1d(x.tanh(), weight, padding=1).mul_(2)
+
+    def second_derivatives(y):
+        first = torch.autograd.grad(y.sin().sum(), [x, weight], create_graph=True)
+        return torch.autograd.grad(sum(grad.square().sum() for grad in first), [x, weight])
+
+    y = model(lambda: run(split(x, (2,), 1)))
+    assert x.nbytes / 2 <= sum(saved.values()) < 1.1 * x.nbytes / 2
+    for actual, expected in zip(second_derivatives(y), second_derivatives(run(x)), strict=True):
+        assert_close(actual, expected, 1e-12)
+
+    single = weight.detach().float().requires_grad_()
+    for dtype in torch.float32, torch.bfloat16:
+        convolve = torch.autocast("cpu")(lambda x: F.conv1d(x.to(dtype), single))  # noqa: B023
+        outputs = model(lambda: convolve(split(x, (2,), 1))), convolve(x)  # noqa: B023
+        actual, expected = (torch.autograd.grad(y.sum(), single)[0] for y in outputs)
+        assert_close(actual, expected, 2e-2)
+
+
+def test_backward_needs_no_second_copy_of_the_input(ranks):
+    ranks(saved_inputs, workers=2)

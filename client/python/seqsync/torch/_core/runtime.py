@@ -26,6 +26,7 @@ from seqsync.torch._core.jobs import GroupPosition, Jobs
 from seqsync.torch._core.rounds import Rounds
 from seqsync.torch._core.step import Step
 from seqsync.torch._plan.shapes import Batch, Layer
+from seqsync.torch._plan.tables import Tables
 from seqsync.torch._transport.group import Group
 
 if TYPE_CHECKING:
@@ -52,6 +53,7 @@ class Runtime:
         self.jobs: Jobs = Jobs(self, layers)
         self.backward: BackwardPasses = BackwardPasses(self)
         self.rounds: Rounds | None = None  # of a parallelized model
+        self.tables = Tables()  # likewise
         self.min_ranks = 0  # not 0 in an elastic job
         self.per_rank = False  # whether the ranks pass their own samples
         self.has_rounded_inputs = False  # whether those of the ranks have differed by rounding

@@ -14,6 +14,7 @@ Read these first, in this order:
     evaluate.py      runs the rule, or else the operator on whole tensors
     decisions.py     remembers what the rule has decided, for equal calls
     moves.py         the collectives that change a layout
+    halos.py         a convolution of a shard and its halos
     call.py          the state that the tensors of one model call share
 
 These make the tensor behave as in one process:

@@ -13,7 +13,7 @@ import contextlib
 import sys
 import threading
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from types import FrameType
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -24,6 +24,8 @@ from seqsync.errors import Error
 from seqsync.torch import _compat
 from seqsync.torch._core.call import Call
 from seqsync.torch._core.context import Context
+from seqsync.torch._plan.runs import Runs
+from seqsync.torch._plan.tables import Tables
 from seqsync.torch._sharded.placement import Placement
 
 if TYPE_CHECKING:
@@ -100,7 +102,10 @@ class SplitCall(Call):
         self.script_stack = script_stack()
         self.gathered_afterwards = 0  # bytes
         self._memo: dict[Hashable, Any] = {}
-        self._placements: dict[Placement, Placement] = {}
+        owner = self.group, self.group.rank, self.group.size  # these change in an elastic job
+        if self.runtime.tables.owner != owner or self.runtime.tables.is_full:
+            self.runtime.tables = Tables(owner)
+        self._tables = self.runtime.tables
 
     @property
     def is_skipping(self) -> bool:
@@ -133,24 +138,55 @@ class SplitCall(Call):
         return stack
 
     def memo(self, key: Hashable, compute: Callable[[], T]) -> T:
-        """Computes indices once for the call, unseen by checkpoints."""
+        """Computes a value once for the call, unseen by checkpoints."""
         if key not in self._memo:
             self._memo[key] = _planning(compute)
         result: T = self._memo[key]
         return result
 
-    def placement(self, ranks: Tensor, planned: bool = False) -> Placement:
-        """Returns the placement with these `ranks`. Equal ones are one object, with one cache."""
-        placement = _planning(lambda: Placement(self.group, ranks, planned))
-        return self._placements.setdefault(placement, placement)
+    def table(self, key: tuple[Hashable, ...], compute: Callable[[], T]) -> T:
+        """Like `memo`, but later calls of the model may reuse the result.
+
+        It must follow from `key` alone, not refer to the call, and have its tensors from a
+        placement's `meter`. `compute` must not communicate: ranks drop tables at different times.
+        """
+        tables = self._tables
+        for item in key:
+            if isinstance(item, Placement) and item.meter is not tables.meter:
+                # It is from another model or from dropped tables, and must not be kept alive.
+                return self.memo((key, item.layout.group), compute)
+        if key not in tables.entries:
+            tables.entries[key] = _planning(compute)
+            tables.meter.add()
+        result: T = tables.entries[key]
+        return result
+
+    @_compat.unrecorded
+    def placement(
+        self, ranks: Runs | Tensor, planned: bool = False, shape: Sequence[int] | None = None
+    ) -> Placement:
+        """Returns the placement with these `ranks`. Equal ones are one object, with one cache.
+
+        Runs lie along one axis, unless they have a `shape`.
+        """
+        if isinstance(ranks, Tensor):
+            return self.placement(Runs.of(ranks), planned, ranks.shape)
+        sizes = tuple(shape or [ranks.total])
+        return self.table(
+            ("placement", ranks.key, sizes, planned),
+            lambda: Placement(self.group, ranks, sizes, planned, self._tables.meter),
+        )
 
     def blocks(self, length: int) -> Placement:
         """Returns the placement that gives each rank an equal range of `length` indices."""
-        size = self.group.size
-        return self.memo(
-            length,
-            lambda: self.placement(torch.arange(length, device="cpu") * size // max(length, 1)),
+        return self.table(
+            ("blocks", length), lambda: self.placement(Runs.blocks(length, self.group.size))
         )
+
+    def end(self, loss: Tensor | None) -> None:
+        super().end(loss)
+        if self.runtime.tables.is_full:  # they now last only as long as this call
+            self.runtime.tables = Tables()
 
     def count_gather(self, nbytes: int) -> None:
         """Records a gather under the operator and the line of the script that caused it."""

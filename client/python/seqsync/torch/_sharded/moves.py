@@ -25,9 +25,17 @@ from torch import Tensor
 
 from seqsync.errors import warn
 from seqsync.torch import _compat
+from seqsync.torch._plan.runs import Runs
 from seqsync.torch._sharded import foreign, geometry
 from seqsync.torch._sharded.call import NeedsPadding, SplitCall, running, source_line
-from seqsync.torch._sharded.placement import NOBODY, Axes, Placement, Split, SplitOrWhole
+from seqsync.torch._sharded.placement import (
+    NOBODY,
+    Axes,
+    Placement,
+    Split,
+    SplitOrWhole,
+    broadcast_ranks,
+)
 from seqsync.torch._transport.group import linear_map
 from seqsync.torch._transport.memory import upload
 
@@ -167,21 +175,21 @@ def widen(call: SplitCall, split: Split, axes: Axes, shape: Sequence[int]) -> Pl
     position = axes.index(split_axes[0])
 
     def repeat_along_other_axis() -> Placement:
-        ranks = placement.ranks.unsqueeze(1 - position).expand(sizes)
-        return call.placement(ranks, placement.planned)
+        ranks = broadcast_ranks(placement.runs, position, sizes)
+        return call.placement(ranks, placement.planned, sizes)
 
-    return call.memo(("widen", placement, position, sizes), repeat_along_other_axis)
+    return call.table(("widen", placement, position, sizes), repeat_along_other_axis)
 
 
 def with_padding(call: SplitCall, placement: Placement) -> Placement:
     """Deals the skipped indices to the ranks. No other index changes rank."""
 
     def deal() -> Placement:
-        ranks = placement.ranks.flatten().clone()
-        ranks[placement.skipped] = call.blocks(len(placement.skipped)).ranks
-        return call.placement(ranks.view(placement.shape), placement.planned)
+        skipped = placement.total - sum(placement.layout.counts)
+        ranks = placement.runs.replace(NOBODY, Runs.blocks(skipped, call.group.size))
+        return call.placement(ranks, placement.planned, placement.shape)
 
-    return call.memo(("filled", placement), deal) if placement.skips_padding else placement
+    return call.table(("filled", placement), deal) if placement.skips_padding else placement
 
 
 def _is_counted(call: SplitCall) -> bool:
@@ -210,17 +218,31 @@ def _padding_mask(
     axes = source.axes
     if target is not None:
         axes = _union(axes, target.axes) or axes
-    skipped = widen(call, source, axes, shape).ranks == NOBODY
+    before = widen(call, source, axes, shape)
     other_sizes = [1] * (len(shape) - len(axes))
-    mask = _from_rows(skipped.view(-1, *other_sizes), axes, skipped.shape)
     if target is None or not set(target.axes) <= set(axes):  # the result is whole along `axes`
-        return mask
+        return _from_rows((before.ranks == NOBODY).view(-1, *other_sizes), axes, before.shape)
 
-    wanted = widen(call, target, axes, shape).ranks != NOBODY
-    if not (skipped & wanted).any():
+    after = widen(call, target, axes, shape)
+
+    def local_mask() -> Tensor | None:
+        senders, receivers, lengths = before.runs.aligned(after.runs)
+        is_skipped = senders == NOBODY
+        if not (is_skipped & (receivers != NOBODY)).any():
+            return None
+        is_local = receivers == call.group.rank
+        return after.meter.tensor(is_skipped[is_local].repeat(lengths[is_local]))
+
+    mask = call.table(("padding", before, after), local_mask)
+    if mask is None:
         return None
-    sizes = [size if axis in axes else 1 for axis, size in enumerate(shape)]
-    return take(mask.expand(sizes), target.axes, target.placement)
+    return _from_rows(mask.view(-1, *other_sizes), axes, _local_sizes(target, axes, shape))
+
+
+def _local_sizes(split: Split, axes: Axes, shape: Sequence[int]) -> list[int]:
+    """Returns the sizes of this rank's shard along `axes`, which include those of `split`."""
+    sizes = dict(zip(split.axes, split.placement.sizes, strict=True))
+    return [sizes.get(axis, shape[axis]) for axis in axes]
 
 
 def as_rows(x: Tensor, axes: Axes) -> Tensor:
@@ -291,8 +313,7 @@ def _move(call: SplitCall, shape: Sequence[int], source: Split, target: Split, x
     after = widen(call, target, axes, shape).layout
     rows = before.move(as_rows(_for_transport(x), axes), after)
     _count_bytes(call, before.received(after) * rows[:1].nbytes)
-    local_sizes = dict(zip(target.axes, target.placement.sizes, strict=True))
-    shard = _from_rows(rows, axes, [local_sizes.get(axis, shape[axis]) for axis in axes])
+    shard = _from_rows(rows, axes, _local_sizes(target, axes, shape))
     return _from_transport(shard, x.dtype)
 
 

@@ -1,62 +1,67 @@
 """Which rank holds each index of the axes along which a tensor is split.
 
 Equal blocks are not enough: attention deals tokens out by their cost, and a slice leaves each token
-where it is. So a placement lists the rank of every index:
+where it is. So a placement lists the rank of every index, in run-length encoding:
 
-    placement = call.placement(torch.tensor([0, 1, 1, 0, NOBODY]))
-    placement.local_indices           # [0, 3] on rank 0, and [1, 2] on rank 1
+    placement = call.placement(Runs([0, 1, 0, NOBODY], lengths=[1, 2, 1, 1]))
+    placement.local_indices  # [0, 3] on rank 0, and [1, 2] on rank 1
     placement.skips_padding  # True, as no rank computes index 4
 """
 
 from __future__ import annotations
 
-import ctypes
 import functools
+import math
+from collections.abc import Sequence
 from typing import NamedTuple
 
-import torch
+import numpy as np
 from torch import Tensor
 
 from seqsync.torch._compat import unrecorded
+from seqsync.torch._plan.runs import Integers, Runs, as_array, indices_of, offsets_of
+from seqsync.torch._plan.tables import Meter
 from seqsync.torch._transport.group import Group
-from seqsync.torch._transport.layout import Layout
+from seqsync.torch._transport.layout import NOBODY as NOBODY
+from seqsync.torch._transport.layout import HeldRanges, Layout
 
 Axes = tuple[int, ...]
 
-NOBODY = -1  # holds padding, which is not computed
-
 
 class Placement:
-    """`ranks` has one axis, or two that are split together, such as samples and tokens.
+    """`shape` has one axis, or two that are split together, such as samples and tokens.
 
-    An index is a position in the flattened `ranks`. A rank keeps its indices in ascending order.
+    An index is a position in the flattened `shape`. A rank keeps its indices in ascending order.
     A `planned` placement comes from the daemon, and counts as balanced whatever its shards are.
     """
 
-    def __init__(self, group: Group, ranks: Tensor, planned: bool = False) -> None:
-        self.ranks = ranks.to("cpu", torch.int16).contiguous()
-        self.shape = tuple(ranks.shape)
-        self.total = ranks.numel()
+    def __init__(
+        self, group: Group, runs: Runs, shape: tuple[int, ...], planned: bool, meter: Meter
+    ) -> None:
+        self.runs = runs
+        self.shape = shape
+        self.total = runs.total
         self.planned = planned
-        data = ctypes.string_at(self.ranks.data_ptr(), self.ranks.nbytes) if self.total else b""
-        self._key = self.shape, data, planned, group.size
+        self.meter = meter
+        self._key = shape, runs.key, planned, group.size
+        meter.add(runs.nbytes)
 
-        flat = self.ranks.flatten()
-        computed = (flat != NOBODY).nonzero()[:, 0]
-        counts = flat[computed].int().bincount(minlength=group.size).tolist()
-        indices_by_rank = computed[flat[computed].argsort(stable=True)].split(counts)
-        self.layout = Layout(group, indices_by_rank, self.total)
-        self.skips_padding = len(computed) < self.total
+        by_rank = runs.values.argsort(kind="stable")
+        by_rank = by_rank[runs.values[by_rank] != NOBODY]
+        ranges = HeldRanges(runs.values[by_rank], runs.starts[by_rank], runs.lengths[by_rank])
+        self.layout = Layout(group, ranges, self.total, meter)
+        counts = self.layout.counts
+        self.skips_padding = sum(counts) < self.total
         self.balanced = planned or is_balanced(max(counts), sum(counts), group.size)
 
-        self.local_indices = self.layout.local_indices  # the indices of this rank
-        self.count = len(self.local_indices)
+        self.count = self.layout.count
         # The sizes of this rank's shard along the split axes.
         self.sizes: tuple[int, ...] = (self.count,) if len(self.shape) == 1 else (1, self.count)
         # The first index of this rank, if each rank has one range.
         self.first: int | None = None
-        if all(map(_is_range, indices_by_rank)):
-            self.first = int(self.local_indices[0]) if self.count else 0
+        if np.diff(ranges.holders).all():
+            first, _ = self.layout.local_ranges
+            self.first = int(first[0]) if self.count else 0
 
     def __hash__(self) -> int:
         return hash(self._key)
@@ -65,33 +70,45 @@ class Placement:
         return self is other or (isinstance(other, Placement) and self._key == other._key)
 
     @functools.cached_property
+    def local_indices(self) -> Tensor:
+        """The indices of this rank."""
+        return self.layout.local_indices
+
+    @functools.cached_property
+    @unrecorded
+    def ranks(self) -> Tensor:
+        """The rank of every index. Its cost grows with the whole tensor, unlike that of `runs`."""
+        ranks = self.runs.values.astype(np.int16).repeat(self.runs.lengths)
+        return self.meter.tensor(ranks.reshape(self.shape))
+
+    @functools.cached_property
     @unrecorded
     def is_sorted(self) -> bool:
         """Whether the shards of all ranks, end to end, are the whole tensor."""
-        return not self.skips_padding and bool((self.ranks.flatten().diff() >= 0).all())
+        return not self.skips_padding and bool((np.diff(self.runs.values) > 0).all())
 
     @functools.cached_property
     @unrecorded
-    @torch.inference_mode(False)
     def skipped(self) -> Tensor:
         """The indices of the padding that no rank computes."""
-        return (self.ranks.flatten() == NOBODY).nonzero()[:, 0]
+        runs = self.runs
+        is_skipped = runs.values == NOBODY
+        return self.meter.tensor(indices_of(runs.starts[is_skipped], runs.lengths[is_skipped]))
 
     @functools.cached_property
     @unrecorded
-    @torch.inference_mode(False)
-    def rows(self) -> Tensor:
-        """For each index of this rank, its row in the shard."""
-        rows = torch.zeros(self.total, dtype=torch.int64, device="cpu")
-        rows[self.local_indices] = torch.arange(self.count, device="cpu")
-        return rows
-
-    @functools.cached_property
-    @unrecorded
-    @torch.inference_mode(False)
     def coordinates(self) -> tuple[Tensor, Tensor]:
         """The positions of this rank's indices along each of two axes."""
-        return self.local_indices // self.shape[-1], self.local_indices % self.shape[-1]
+        outer, inner = np.divmod(indices_of(*self.layout.local_ranges), self.shape[-1])
+        return self.meter.tensor(outer), self.meter.tensor(inner)
+
+    @unrecorded
+    def rows_of(self, indices: Integers) -> Tensor:
+        """Returns the row in the shard for each of `indices`, which this rank must hold."""
+        indices = as_array(indices)
+        first, lengths = self.layout.local_ranges
+        shifts = offsets_of(lengths) - first
+        return self.meter.tensor(indices + shifts[first.searchsorted(indices, "right") - 1])
 
 
 class Split(NamedTuple):
@@ -111,18 +128,20 @@ def is_balanced(largest: int, total: int, ranks: int) -> bool:
     return 4 * largest * ranks <= 5 * total
 
 
-def deciding_axis(ranks: Tensor) -> tuple[int, Tensor] | None:
+def broadcast_ranks(ranks: Runs, axis: int, shape: Sequence[int]) -> Runs:
+    """Returns the ranks of all indices of `shape`, given those along `axis`."""
+    return ranks.stretch(math.prod(shape[axis + 1 :])).tile(math.prod(shape[:axis]))
+
+
+def deciding_axis(ranks: Runs, shape: Sequence[int]) -> tuple[int, Runs] | None:
     """Returns the last axis that alone decides the rank, if any, and the ranks along it."""
-    for axis in reversed(range(ranks.dim())):
-        index = [slice(1)] * ranks.dim()
-        index[axis] = slice(None)
-        line = ranks[tuple(index)]
-        can_decide = ranks.shape[axis] > 1 or ranks.numel() == 1
-        if can_decide and (ranks == line).all():
-            return axis, line.flatten()
+    for axis in reversed(range(len(shape))):
+        if shape[axis] == 1 and ranks.total > 1:
+            continue
+        stride = math.prod(shape[axis + 1 :])
+        line = ranks.slice(0, shape[axis] * stride, stride)
+        # Counting first avoids a broadcast with far more runs than `ranks` has.
+        changes = (len(line.values) - 1) * math.prod(shape[:axis])
+        if changes < len(ranks.values) and broadcast_ranks(line, axis, shape).key == ranks.key:
+            return axis, line
     return None
-
-
-def _is_range(indices: Tensor) -> bool:
-    """Whether the ascending `indices` are consecutive."""
-    return len(indices) == 0 or int(indices[-1] - indices[0]) + 1 == len(indices)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import weakref
+import zlib
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple, cast
 
@@ -30,7 +31,6 @@ from seqsync.torch._sharded.tensor import (
     local_template,
     split_of,
 )
-from seqsync.torch._transport.memory import checksum
 
 
 class Name(NamedTuple):
@@ -72,7 +72,7 @@ class Shard:
 
     def state(self) -> State:
         x = self._tensor
-        layout = repr((x.shape, x.dtype, x.axes, checksum(x.placement.ranks)))
+        layout = repr((x.shape, x.dtype, x.axes, zlib.crc32(x.placement.runs.key)))
         return State(layout, x.head is not None, self._is_fetched)
 
     def fetch(self, gather: Callable[[Tensor, Sequence[int]], Tensor], from_head: bool) -> None:

@@ -257,7 +257,7 @@ def from_local_simplified(
     """Wraps a shard as `from_local` does, but along one axis if that alone decides the rank."""
     if len(axes) != 2:
         return from_local(call, local, axes, placement)
-    index, simpler = call.memo(("simplest", placement), lambda: simplest(call, placement))
+    index, simpler = call.table(("simplest", placement), lambda: simplest(call, placement))
     if index is None:
         return from_local(call, local, axes, placement)
     sizes = list(placement.shape)
@@ -272,7 +272,7 @@ def simplest(call: SplitCall, placement: Placement) -> tuple[int | None, Placeme
 
     Without such an axis, it returns None and `placement`.
     """
-    found = deciding_axis(placement.ranks) if placement.total else None
+    found = deciding_axis(placement.runs, placement.shape) if placement.total else None
     if found is None:
         return None, placement
     axis, ranks = found

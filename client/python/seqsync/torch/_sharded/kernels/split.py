@@ -20,6 +20,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from seqsync.torch._plan.runs import Runs
 from seqsync.torch._sharded import geometry
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.kernels.pattern import SUMMED, UNCHANGED, KernelCall, Operand
@@ -123,10 +124,10 @@ def _deal(call: SplitCall, groups: int, length: int) -> Placement:
     """Deals `length` indices in equal `groups`. If these are few, the last ranks get none."""
 
     def deal() -> Placement:
-        ranks = torch.arange(groups, device="cpu") * min(call.group.size, groups) // groups
-        return call.placement(ranks.repeat_interleave(length // groups))
+        ranks = Runs.blocks(groups, min(call.group.size, groups))
+        return call.placement(ranks.stretch(length // groups))
 
-    return call.memo(("groups", groups, length), deal)
+    return call.table(("groups", groups, length), deal)
 
 
 def _deal_copies(call: SplitCall, heads: int, copies: int) -> Placement:
@@ -136,7 +137,7 @@ def _deal_copies(call: SplitCall, heads: int, copies: int) -> Placement:
         ranks = torch.arange(copies * heads, device="cpu").view(copies, heads).T.flatten()
         return call.placement(ranks.where(ranks < call.group.size, NOBODY))
 
-    return call.memo(("copies", heads, copies), deal)
+    return call.table(("copies", heads, copies), deal)
 
 
 def local_part(call: SplitCall, operand: Operand, split: KernelSplit) -> Tensor:

@@ -12,10 +12,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import cast
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from seqsync.torch._plan.runs import Runs, as_array, offsets_of
 from seqsync.torch._sharded import geometry, moves
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.operators import Op, rule
@@ -110,9 +112,9 @@ def _cat_along_split_axis(call: SplitCall, tensors: list[Tensor], dim: int) -> S
     placements = tuple(map(placement_of, tensors))
 
     def plan() -> Placement:
-        return call.placement(torch.cat([placement.ranks for placement in placements]))
+        return call.placement(Runs.cat([placement.runs for placement in placements]))
 
-    joined = placements[0] if len(placements) == 1 else call.memo(placements, plan)
+    joined = placements[0] if len(placements) == 1 else call.table(("cat", *placements), plan)
     shards = [
         to_local(x, axes, placement) for x, placement in zip(tensors, placements, strict=True)
     ]
@@ -126,24 +128,33 @@ def _cat_by_sample(call: SplitCall, tensors: list[Tensor], largest: SplitTensor)
     """
     axes = largest.axes
     sample_axis, token_axis = axes
+    samples, tokens = largest.placement.shape
 
     def placement_of(x: Tensor) -> Placement:
         if is_split(x) and x.axes in (axes, (sample_axis,)):
             return moves.widen(call, split_of(x), axes, x.shape)
         length = x.shape[token_axis]
-        ranks = largest.placement.ranks[:, :1].expand(-1, length)
-        return call.memo(("beside", largest.placement, length), lambda: call.placement(ranks))
+
+        def beside() -> Placement:
+            ranks = largest.placement.runs.slice(0, samples * tokens, tokens).stretch(length)
+            return call.placement(ranks, shape=(samples, length))
+
+        return call.table(("beside", largest.placement, length), beside)
 
     tensors = [x for x in tensors if x.shape[token_axis]]
     placements = tuple(map(placement_of, tensors))
 
     def plan() -> tuple[Placement, Tensor]:
-        coordinates = [placement.coordinates for placement in placements]
-        samples = torch.cat([sample for sample, _token in coordinates])
-        ranks = torch.cat([placement.ranks for placement in placements], 1)
-        return call.placement(ranks), samples.argsort(stable=True)
+        lengths = as_array([placement.shape[1] for placement in placements])
+        # Where each sample of each operand begins, if the operands lie end to end.
+        first = samples * offsets_of(lengths) + np.outer(np.arange(samples), lengths)
+        ranks = Runs.cat([placement.runs for placement in placements])
+        ranks = ranks.take(first.ravel(), np.tile(lengths, samples))
+        joined = call.placement(ranks, shape=(samples, int(lengths.sum())))
+        sample_of_row = torch.cat([placement.coordinates[0] for placement in placements])
+        return joined, joined.meter.tensor(as_array(sample_of_row).argsort(kind="stable"))
 
-    joined, order = call.memo(("by sample", placements), plan)
+    joined, order = call.table(("by sample", *placements), plan)
     shards = [
         to_local(x, axes, placement) for x, placement in zip(tensors, placements, strict=True)
     ]
@@ -203,18 +214,18 @@ def _pad_with_constant(
     x = cast(SplitTensor, sliced(call, x, axis, slice(start, stop)))
     left = max(left, 0)
     right = max(right, 0)
-    ranks = x.placement.ranks
+    ranks = x.placement.runs
 
     def plan() -> tuple[Placement, tuple[int, int]]:
         # If the row at an end is skipped padding, it has no rank, and rank 0 stands in.
-        first = ranks[:1].clamp(min=0)
-        last = ranks[-1:].clamp(min=0)
-        placement = call.placement(torch.cat([first.expand(left), ranks, last.expand(right)]))
-        local_left = left if int(first) == call.group.rank else 0
-        local_right = right if int(last) == call.group.rank else 0
+        first = max(int(ranks.values[0]), 0)
+        last = max(int(ranks.values[-1]), 0)
+        placement = call.placement(Runs.cat([Runs([first], [left]), ranks, Runs([last], [right])]))
+        local_left = left if first == call.group.rank else 0
+        local_right = right if last == call.group.rank else 0
         return placement, (local_left, local_right)
 
-    placement, local_pair = call.memo(("pad", x.placement, left, right), plan)
+    placement, local_pair = call.table(("pad", x.placement, left, right), plan)
     local_widths = list(widths)
     local_widths[pair] = local_pair
     return from_local(call, F.pad(x.local, local_widths, value=value), x.axes, placement)

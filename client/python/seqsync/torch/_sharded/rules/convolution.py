@@ -13,17 +13,20 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.nn import functional as F
 
 from seqsync.torch import _compat
-from seqsync.torch._sharded import foreign, geometry, moves
+from seqsync.torch._plan.runs import Array, Runs, as_array, indices_of, offsets_of
+from seqsync.torch._sharded import geometry, moves
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
+from seqsync.torch._sharded.halos import HaloConvolution
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.placement import Placement
 from seqsync.torch._sharded.tensor import Sharded, from_local, full_tensor, is_split, to_local
-from seqsync.torch._transport.layout import Layout
+from seqsync.torch._transport.layout import HeldRanges, Layout
 from seqsync.torch._transport.memory import upload
 
 # The parameters of the two kinds of convolution, in order.
@@ -72,7 +75,7 @@ class _Plan(NamedTuple):
     """What the ranks fetch and compute along the split axis."""
 
     placement: Placement  # of the outputs
-    halos: Layout  # the inputs that each rank needs; the index past the end stands for a zero
+    halos: Layout  # the inputs that each rank needs; those beyond the ends are zeros
     # This rank's outputs among those of its unpadded convolution, or the first if they are a range.
     kept: Tensor | int
 
@@ -173,8 +176,7 @@ def _convolve_with_halos(op: Op, x: Sharded, conv: _Convolution, outputs: torch.
         source = moves.with_padding(call, x.placement)
     else:
         source = call.blocks(spatial.length)
-    plan = call.memo((source, spatial), lambda: _plan(call, source, spatial))
-    rows = _fetch_rows(call, x, axis, source, plan.halos)
+    plan = call.table(("halos", source, spatial), lambda: _plan(call, source, spatial))
 
     if spatial.is_transposed:
         channels = conv.weight.shape[1] * conv.options.get("groups", 1)
@@ -185,27 +187,45 @@ def _convolve_with_halos(op: Op, x: Sharded, conv: _Convolution, outputs: torch.
     # The plan accounts for the padding along the split axis.
     for name in {"padding", "output_padding"} & conv.options.keys():
         conv.options[name][axis - _FIRST_SPATIAL] = 0
-    local = op.func(rows.movedim(0, axis), conv.weight, conv.bias, **conv.options)
-    if isinstance(plan.kept, int):
-        local = local.narrow(axis, plan.kept, plan.placement.count)
-    else:
+    local = _convolve_locally(op, x, conv, axis, source, plan.halos)
+    if not isinstance(plan.kept, int):
         local = local.index_select(axis, upload(plan.kept, local.device))
+    elif local.shape[axis] != plan.placement.count:
+        local = local.narrow(axis, plan.kept, plan.placement.count)
     result = from_local(call, local, (axis,), plan.placement)
     result.strides = strides
     return result
 
 
-def _fetch_rows(call: SplitCall, x: Sharded, axis: int, source: Placement, halos: Layout) -> Tensor:
-    """Returns the inputs that this rank needs, with `axis` first. Collective if `x` is split."""
-    if not is_split(x):
-        with_zero_row = F.pad(to_local(x).movedim(axis, -1), (0, 1)).movedim(-1, 0)
-        return with_zero_row.index_select(0, upload(halos.local_indices, x.device))
-    rows: Tensor = to_local(x, (axis,), source).movedim(axis, 0)
-    with call.reading():
-        rows = source.layout.move(rows, halos)
-    if not _compat.in_backward():
-        call.bytes_moved += source.layout.received(halos) * rows[:1].nbytes
-    return foreign.mark_covered(rows)
+def _convolve_locally(
+    op: Op, x: Sharded, conv: _Convolution, axis: int, source: Placement, halos: Layout
+) -> Tensor:
+    """Returns the convolution of the inputs that this rank needs. Collective if `x` is split."""
+    local = to_local(x, (axis,), source) if is_split(x) else _take_halos(to_local(x), axis, halos)
+    route = source.layout.route(halos) if is_split(x) else None
+    if route is None:
+        result: Tensor = op.func(local, conv.weight, conv.bias, **conv.options)
+        return result
+    with op.call.reading():
+        arrived = route.exchange(local, axis)
+    if arrived is not None and not _compat.in_backward():
+        op.call.bytes_moved += arrived.nbytes
+    convolve = HaloConvolution(op.func, conv.options, route, axis)
+    return convolve(local, arrived, conv.weight, conv.bias)
+
+
+def _take_halos(whole: Tensor, axis: int, halos: Layout) -> Tensor:
+    """Returns the inputs that this rank needs of a whole tensor. They are one range."""
+    (first,), (length,) = (each.tolist() for each in halos.local_ranges)
+    start = min(max(first, 0), halos.total)
+    stop = min(max(first + length, 0), halos.total)
+    inside = whole.narrow(axis, start, stop - start)
+    left = min(max(-first, 0), length)
+    right = length - left - (stop - start)
+    if left == right == 0:
+        return inside
+    later_axes = whole.ndim - 1 - axis
+    return F.pad(inside, [0, 0] * later_axes + [left, right])
 
 
 def _result_strides(
@@ -242,20 +262,30 @@ def _memory_order(x: Tensor) -> list[int]:
 def _plan(call: SplitCall, source: Placement, axis: _Axis) -> _Plan:
     """Returns the plan for an input that has the placement `source` along `axis`."""
     placement = _place_outputs(call, source, axis)
-    needed = []
-    kept = torch.empty(0, dtype=torch.int64, device="cpu")
-    for rank, outputs in enumerate(placement.layout.indices_by_rank):
-        if not len(outputs):  # a convolution refuses an input that is shorter than its kernel
-            needed.append(outputs.new_full((axis.reach + 1,), axis.length))
-            continue
-        ranges = _Ranges(axis, outputs)
-        needed.append(ranges.input_indices())
-        if rank == call.group.rank:
-            kept = ranges.output_positions()
+    holders, first_output, output_count = placement.layout.ranges
+    first_input, input_count = _inputs_of(axis, first_output, output_count)
 
-    halos = Layout(call.group, needed, axis.length)
+    # A rank without outputs gets zeros, as a convolution refuses an input shorter than its kernel.
+    idle = np.flatnonzero(as_array(placement.layout.counts) == 0)
+    at = holders.searchsorted(idle)
+    needed = HeldRanges(
+        np.insert(holders, at, idle),
+        np.insert(first_input, at, axis.length),
+        np.insert(input_count, at, axis.reach + 1),
+    )
+    halos = Layout(call.group, needed, axis.length, source.meter)
+
+    # Where each range of outputs begins in an unpadded convolution over the fetched inputs.
+    is_local = holders == call.group.rank
+    offsets = offsets_of(input_count[is_local])
+    if axis.is_transposed:
+        shifts = (offsets - first_input[is_local]) * axis.stride + axis.padding
+        kept = first_output[is_local] + shifts
+    else:
+        kept = offsets // axis.stride
     if placement.first is None:  # some rank has several ranges
-        return _Plan(placement, halos, kept)
+        positions = indices_of(kept, output_count[is_local])
+        return _Plan(placement, halos, source.meter.tensor(positions))
     return _Plan(placement, halos, int(kept[0]) if len(kept) else 0)
 
 
@@ -264,59 +294,32 @@ def _place_outputs(call: SplitCall, source: Placement, axis: _Axis) -> Placement
 
     If that is unbalanced, or has so many ranges that their halos are costly, it returns blocks.
     """
-    outputs = torch.arange(axis.outputs, device="cpu")
+    # The first output that belongs to each run of inputs after the first.
+    inputs = source.runs.starts[1:]
+    shift = axis.padding - axis.reach // 2
     if axis.stride == 1 and axis.outputs >= axis.length:
-        nearby_inputs = outputs
+        outputs = inputs
     elif axis.is_transposed:
-        nearby_inputs = (outputs + axis.padding - axis.reach // 2) // axis.stride
+        outputs = inputs * axis.stride - shift
     else:
-        nearby_inputs = outputs * axis.stride - axis.padding + axis.reach // 2
-    ranks = source.ranks[nearby_inputs.clamp(0, axis.length - 1)]
-    placement = source if torch.equal(ranks, source.ranks) else call.placement(ranks)
+        outputs = (inputs + shift + axis.stride - 1) // axis.stride
+    lengths = np.diff(outputs.clip(0, axis.outputs), prepend=0, append=axis.outputs)
+    ranks = Runs(source.runs.values, lengths)
+    placement = source if ranks.key == source.runs.key else call.placement(ranks)
 
-    range_count = int((ranks.diff() != 0).sum()) + 1
-    extra_halo_rows = (range_count - call.group.size) * axis.reach
+    extra_halo_rows = (len(ranks.values) - call.group.size) * axis.reach
     if not placement.balanced or extra_halo_rows > axis.length // 4:
         return call.blocks(axis.outputs)
     return placement
 
 
-class _Ranges:
-    """The ranges of consecutive outputs on one rank, and the range of inputs that each needs."""
-
-    def __init__(self, axis: _Axis, outputs: Tensor) -> None:
-        self._axis = axis
-        self._outputs = outputs
-        begins_range = outputs.diff(prepend=outputs[:1] - 2) != 1
-        self._range_of_output = begins_range.cumsum(0) - 1
-
-        # The tensors below have an entry for each range.
-        self._first_output = outputs[begins_range]
-        last_output = outputs[begins_range.roll(-1)]
-        if axis.is_transposed:
-            self._first_input = (self._first_output + axis.padding - axis.reach) // axis.stride
-            last_input = (last_output + axis.padding + axis.stride - 1) // axis.stride
-            self._input_count = last_input - self._first_input + 1
-        else:
-            self._first_input = self._first_output * axis.stride - axis.padding
-            output_count = last_output - self._first_output + 1
-            # A multiple of the stride, so that the kernel meets the start of the next range.
-            self._input_count = (output_count + axis.reach // axis.stride) * axis.stride
-        self._offset = self._input_count.cumsum(0) - self._input_count  # in the fetched rows
-
-    def input_indices(self) -> Tensor:
-        """Returns the inputs of all ranges end to end, with the axis's length for each zero."""
-        length = self._axis.length
-        shifts = (self._first_input - self._offset).repeat_interleave(self._input_count)
-        index = torch.arange(len(shifts), device="cpu") + shifts
-        return index.masked_fill((index < 0) | (index >= length), length)
-
-    def output_positions(self) -> Tensor:
-        """Returns where the outputs lie in an unpadded convolution over `input_indices`."""
-        axis = self._axis
-        if axis.is_transposed:
-            shifts = (self._offset - self._first_input) * axis.stride + axis.padding
-        else:
-            shifts = self._offset // axis.stride - self._first_output
-        positions: Tensor = self._outputs + shifts[self._range_of_output]
-        return positions
+def _inputs_of(axis: _Axis, first: Array, count: Array) -> tuple[Array, Array]:
+    """Returns the first input and the number of inputs that each range of outputs needs."""
+    if axis.is_transposed:
+        last = first + count - 1
+        first_input = (first + axis.padding - axis.reach) // axis.stride
+        last_input = (last + axis.padding + axis.stride - 1) // axis.stride
+        return first_input, last_input - first_input + 1
+    # A multiple of the stride, so that the kernel meets the start of the next range.
+    input_count = (count + axis.reach // axis.stride) * axis.stride
+    return first * axis.stride - axis.padding, input_count

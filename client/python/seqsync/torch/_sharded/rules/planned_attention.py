@@ -215,7 +215,7 @@ def _route(
             result_split = planned_split
 
     rows_by_rank = [rows[indices] for indices in planned.layout.indices_by_rank]
-    layout = Layout(call.group, rows_by_rank, source_ranks.numel())
+    layout = Layout.of_indices(call.group, rows_by_rank, source_ranks.numel())
     padded = None if hides_padding else _padded_rows(keys, shape, layout.local_indices)
     pairs = int((keys.high - keys.low).expand(shape).sum())
     return _PlannedAttention(planned, layout, result_split, pairs, padded)

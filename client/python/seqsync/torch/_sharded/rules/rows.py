@@ -12,9 +12,11 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Hashable
 
+import numpy as np
 import torch
 from torch import Tensor
 
+from seqsync.torch._plan.runs import Runs, as_array
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.placement import Axes, Placement
@@ -59,13 +61,20 @@ def pick(
     def plan() -> tuple[Placement, Tensor]:
         ids = select(torch.arange(placement.total, device="cpu").view(placement.shape))
         target = call.placement(placement.ranks.flatten()[ids])
-        return target, placement.rows[ids.flatten()[target.local_indices]]
+        return target, placement.rows_of(ids.flatten()[target.local_indices])
 
-    target, rows = plan() if key is None else call.memo(("pick", placement, key), plan)
+    target, rows = plan() if key is None else call.table(("pick", placement, key), plan)
+    return _select_rows(call, local, axes, target, rows, is_view=key is not None)
+
+
+def _select_rows(
+    call: SplitCall, local: Tensor, axes: Axes, target: Placement, rows: Tensor, is_view: bool
+) -> Sharded:
+    """Returns the tensor with the placement `target` whose shard is these `rows` of `local`."""
     rows = upload(rows, local.device)
     axis = axes[-1]
     needs_grad = local.requires_grad and torch.is_grad_enabled()
-    if key is None or not needs_grad:
+    if not is_view or not needs_grad:
         return from_local_simplified(call, local.index_select(axis, rows), axes, target)
 
     # Like the view that it stands for, it saves nothing, and so serves several backward passes.
@@ -89,19 +98,38 @@ def sliced(call: SplitCall, x: SplitTensor, axis: int, item: slice) -> Sharded:
     start, stop, step = item.indices(x.shape[axis])
     if (start, stop, step) == (0, x.shape[axis], 1):
         return x
+    if step < 0:
+        raise ValueError("step must be greater than zero")  # as in one process
     if step != 1 or len(x.axes) == 2:
-        placement_axis = x.axes.index(axis)
-        index = (ALL,) * placement_axis + (item,)
-        key = placement_axis, start, stop, step
-        return pick(call, x.local, x.axes, placement, key, lambda ids: ids[index])
+        ranges = [range(size) for size in placement.shape]
+        ranges[x.axes.index(axis)] = range(start, stop, step)
+        key = "slice", placement, *ranges
+        target, rows = call.table(key, lambda: _plan_slice(call, placement, ranges))
+        return _select_rows(call, x.local, x.axes, target, rows, is_view=True)
 
     def plan() -> tuple[Placement, int]:
-        return call.placement(placement.ranks[start:stop]), int(
-            (placement.local_indices < start).sum()
-        )
+        first, lengths = placement.layout.local_ranges
+        rows_before = int((start - first).clip(0, lengths).sum())
+        return call.placement(placement.runs.slice(start, stop)), rows_before
 
-    target, first_row = call.memo((placement, start, stop), plan)
+    target, first_row = call.table(("narrow", placement, start, stop), plan)
     return from_local(call, x.local.narrow(axis, first_row, target.count), x.axes, target)
+
+
+def _plan_slice(
+    call: SplitCall, placement: Placement, ranges: list[range]
+) -> tuple[Placement, Tensor]:
+    """Returns the placement of a range along each split axis, and its rows in the old shard."""
+    samples = ranges[0] if len(ranges) == 2 else range(1)
+    tokens = ranges[-1]
+    first = as_array(samples) * placement.shape[-1] + tokens.start
+    pieces = placement.runs.cut(first, np.full_like(first, tokens.stop - tokens.start))
+    # A piece keeps the multiples of the step, counted from the first token of its sample.
+    before = pieces.first - first[pieces.ranges] - 1
+    kept = (before + pieces.lengths) // tokens.step - before // tokens.step
+    target = call.placement(Runs(pieces.values, kept), shape=[len(each) for each in ranges])
+    sample, token = np.divmod(as_array(target.local_indices), len(tokens))
+    return target, placement.rows_of(first[sample] + token * tokens.step)
 
 
 def is_outside(index: Tensor, size: int, allow_negative: bool = True) -> bool:
@@ -117,7 +145,7 @@ def locate_rows(call: SplitCall, x: SplitTensor, index: Tensor) -> tuple[Placeme
     local shard that this rank's values go to.
     """
     placement = call.placement(x.placement.ranks[index])
-    local_rows = x.placement.rows[index[placement.local_indices]]
+    local_rows = x.placement.rows_of(index[placement.local_indices] % x.placement.total)
     return placement, upload(local_rows, x.device)
 
 

@@ -21,12 +21,13 @@ from typing import NamedTuple, cast
 import torch
 from torch import Tensor
 
+from seqsync.torch._plan.runs import Runs
 from seqsync.torch._sharded import geometry
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.operators import Op, rule
-from seqsync.torch._sharded.placement import Axes, Placement, deciding_axis
+from seqsync.torch._sharded.placement import Axes, Placement, broadcast_ranks, deciding_axis
 from seqsync.torch._sharded.rules.labels import along, run_on_first, run_on_shards
-from seqsync.torch._sharded.rules.rows import pick, view_along
+from seqsync.torch._sharded.rules.rows import pick
 from seqsync.torch._sharded.tensor import (
     SplitTensor,
     from_local,
@@ -35,7 +36,7 @@ from seqsync.torch._sharded.tensor import (
     to_local,
 )
 
-# A placement stores a rank for each index. A split axis may merge with others if the result has at
+# A gather needs a table of all indices. A split axis may merge with others if the result has at
 # most this many indices, or grows by at most this factor.
 _MERGED_MAX = 1 << 22
 _GROWTH_MAX = 64
@@ -215,45 +216,45 @@ def _plan_reshape(call: SplitCall, x: SplitTensor, shape: torch.Size) -> _Reshap
     mixed = [axis for axis, (first, last) in enumerate(new_spans) if low <= first < last <= high]
     if not mixed or high // low > max(_MERGED_MAX, _GROWTH_MAX * placement.total):
         return None
-    ranks = placement.ranks.reshape(1, -1, 1).expand(start // low, -1, high // end)
-    ranks = ranks.reshape([shape[axis] for axis in mixed])
 
-    plan = _plan_without_move(call, ranks, mixed, placement.planned)
-    return plan or _plan_with_move(call, ranks, mixed, outer=low, inner=x.numel() // high)
+    def plan() -> _Reshape:
+        ranks = placement.runs.stretch(high // end).tile(start // low)
+        sizes = [shape[axis] for axis in mixed]
+        in_place = _plan_without_move(call, ranks, mixed, sizes, placement.planned)
+        return in_place or _plan_with_move(call, ranks, mixed, sizes, low, x.numel() // high)
+
+    return call.table(("merge", x.shape, x.axes, placement, shape), plan)
 
 
 def _plan_without_move(
-    call: SplitCall, ranks: Tensor, axes: list[int], planned: bool
+    call: SplitCall, ranks: Runs, axes: list[int], sizes: list[int], planned: bool
 ) -> _Reshape | None:
     """Returns a split along one of the new `axes`, or two adjacent ones, if they decide the rank.
 
-    `ranks` has the present rank of each index along `axes`.
+    `ranks` has the present rank of each index along `axes`, which have `sizes`.
     """
-    if found := deciding_axis(ranks):
+    if found := deciding_axis(ranks, sizes):
         deciding, axis_ranks = found
         return _Reshape((axes[deciding],), call.placement(axis_ranks, planned))
     for i, pair in enumerate(itertools.pairwise(axes)):
-        found = deciding_axis(ranks.flatten(i, i + 1))
+        found = deciding_axis(ranks, [*sizes[:i], sizes[i] * sizes[i + 1], *sizes[i + 2 :]])
         if found is None:
             continue
         deciding, axis_ranks = found
         if deciding == i:
-            pair_ranks = axis_ranks.view(ranks.shape[i : i + 2])
-            return _Reshape(pair, call.placement(pair_ranks, planned))
+            return _Reshape(pair, call.placement(axis_ranks, planned, sizes[i : i + 2]))
     return None
 
 
 def _plan_with_move(
-    call: SplitCall, ranks: Tensor, axes: list[int], outer: int, inner: int
+    call: SplitCall, ranks: Runs, axes: list[int], sizes: list[int], outer: int, inner: int
 ) -> _Reshape:
     """Returns a split into blocks along the first balanced one of `axes`, or else the longest."""
-    sizes = ranks.shape
     balanced = [i for i, size in enumerate(sizes) if call.blocks(size).balanced]
     chosen = balanced[0] if balanced else sizes.index(max(sizes))
     blocks = call.blocks(sizes[chosen])
-    target_ranks = view_along(blocks.ranks, chosen, ranks.ndim).expand_as(ranks)
-    source = call.placement(ranks.flatten())
-    target = call.placement(target_ranks.flatten())
+    source = call.placement(ranks)
+    target = call.placement(broadcast_ranks(blocks.runs, chosen, sizes))
     return _Reshape((axes[chosen],), blocks, _Move(outer, inner, source, target))
 
 
