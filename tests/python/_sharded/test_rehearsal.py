@@ -40,7 +40,7 @@ def as_graph(operator, counts):
         inputs = tuple(graph.placeholder(f"x{i}") for i in range(len(tensors)))
         for placeholder, x in zip(inputs, tensors, strict=True):
             shape = [sizes.symbol("n", n) if is_symbolic and n in lengths else n for n in x.shape]
-            with sizes.fake_mode:
+            with sizes.faking():
                 placeholder.meta["example_value"] = torch.empty(shape)
         graph.output(graph.call_function(node, inputs))
         result = SplitGraph("sample", fx.GraphModule(nn.Module(), graph), uncompiled)(*tensors)

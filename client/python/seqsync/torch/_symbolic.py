@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, fx
+from torch._dispatch.python import enable_python_dispatcher
 from torch._dynamo.source import LocalSource
 from torch._subclasses.fake_tensor import FakeTensor, FakeTensorMode
 from torch.fx.experimental.symbolic_shapes import SYMPY_INTERP, DimDynamic, ShapeEnv, SymExprPrinter
@@ -48,18 +49,6 @@ class _FakeMode(FakeTensorMode):
         return super().dispatch(func, *args, **kwargs)
 
 
-@contextlib.contextmanager
-def without_error_logs() -> Iterator[None]:
-    """Fake tensors log each failure of an operator, but in a rehearsal that is no error."""
-    logger = logging.getLogger(FakeTensor.__module__)
-    was_disabled = logger.disabled
-    logger.disabled = True
-    try:
-        yield
-    finally:
-        logger.disabled = was_disabled
-
-
 class Conditions(NamedTuple):
     """What a list of numbers must satisfy so that code takes the branches that it has taken."""
 
@@ -79,8 +68,21 @@ class Sizes:
 
     def __init__(self) -> None:
         self._env = ShapeEnv(allow_scalar_outputs=False, allow_dynamic_output_shape_ops=False)
-        self.fake_mode = _FakeMode(shape_env=self._env, allow_fallback_kernels=False)
+        self._fake_mode = _FakeMode(shape_env=self._env, allow_fallback_kernels=False)
         self.symbols: dict[Hashable, Any] = {}
+
+    @contextlib.contextmanager
+    def faking(self) -> Iterator[None]:
+        """Makes new tensors fake. Operators take their Python forms, which keep sizes symbolic."""
+        # Fake tensors log each failure of an operator, but in a rehearsal that is no error.
+        logger = logging.getLogger(FakeTensor.__module__)
+        was_disabled = logger.disabled
+        logger.disabled = True
+        try:
+            with self._fake_mode, enable_python_dispatcher():
+                yield
+        finally:
+            logger.disabled = was_disabled
 
     def symbol(self, name: str | None, value: int) -> Any:
         """Returns the symbol for a size that varies, or without a `name` the constant `value`."""

@@ -87,8 +87,7 @@ class _Rehearsal:
             torch.inference_mode(False),  # whose tensors do not count writes
             torch.set_grad_enabled(grad_enabled),
             torch.autograd.graph.saved_tensors_hooks(lambda _: None, lambda x: x),
-            _symbolic.without_error_logs(),
-            self._stand_ins.sizes.fake_mode,
+            self._stand_ins.sizes.faking(),
             self._recorder,
         ):
             yield
