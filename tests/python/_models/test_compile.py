@@ -163,7 +163,12 @@ def _data_parallel(store):
         model = way(tiny(), backend="eager", fullgraph=way is not method)
         for module in *model.model.layers, model:
             fully_shard(module, mesh=dist.init_device_mesh("cpu", (2,)))
-        compare(parallelize(model), reference, text(1, 40))
+        batch = text(1, 40)
+        for each in parallelize(model), reference:
+            each(**batch).loss.backward()
+        for p, q in zip(model.parameters(), reference.parameters(), strict=True):
+            assert_close(p.grad.full_tensor(), q.grad)
+        reference.zero_grad()
         assert_compiled(model)
 
     model = whole(parallelize(tiny(), per_rank_batches=True), backend="eager")

@@ -17,7 +17,7 @@ from torch import nn
 from torch._inductor.utils import run_and_get_code
 from torch.utils.checkpoint import checkpoint
 
-from seqsync.torch._compat import FlexMask, is_flex_node
+from seqsync.torch._compat import FlexMask
 from seqsync.torch._models.adapter import Adapter
 
 flex = pytest.importorskip("torch.nn.attention.flex_attention", reason="needs torch 2.5")
@@ -141,7 +141,9 @@ def _checking_tables(graphs, shapes):
         return torch.ops.higher_order.flex_attention(*args)
 
     def backend(module, _inputs):
-        for node in filter(is_flex_node, module.graph.nodes):
+        for node in module.graph.find_nodes(
+            op="call_function", target=torch.ops.higher_order.flex_attention
+        ):
             graphs.append(module)
             node.target = operator
         module.recompile()

@@ -8,12 +8,11 @@ import itertools
 import re
 import sys
 import traceback
-import types
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple, TypeVar, cast
 
 import torch
-from torch import Tensor, fx, nn
+from torch import Tensor, nn
 
 from seqsync.errors import UnsupportedError
 
@@ -339,43 +338,6 @@ class FlexMask(NamedTuple):
 
     def pack(self) -> tuple[Any, ...]:
         return *itertools.chain(*self[:-1]), self.mask_mod
-
-
-def is_flex_node(node: fx.Node) -> bool:
-    return node.target is torch.ops.higher_order.flex_attention
-
-
-_kernel_numbers = itertools.count()
-
-
-def compiled_flex_operator(node: fx.Node, backend: Callable[..., Any]) -> Callable[..., Any]:
-    """Compiles the operator of `node` alone. Results that its graph does not use are None."""
-    operator: Any = node.target
-    used = tuple(item.args[1] for item in node.users if item.users)
-
-    def kernel(*args: Any) -> tuple[Tensor | None, ...]:
-        q, k, v, score_mod, block_mask, scale, options, score_captures, mask_captures = args
-        for x in (q, k, v):  # the kernel is specialized for the number and the size of the heads
-            torch._dynamo.mark_static(x, -3)
-            torch._dynamo.mark_static(x, -1)
-
-        # Under torch.compile, the operator finds the captures itself.
-        def score(*scalars: Tensor) -> Any:
-            return score_mod(*scalars, *score_captures)
-
-        def mask(*indices: Tensor) -> Any:
-            return block_mask[-1](*indices, *mask_captures)
-
-        results = operator(q, k, v, score, (*block_mask[:-1], mask), scale, options)
-        return tuple([x if i in used else None for i, x in enumerate(results)])
-
-    # torch.compile limits the graphs of a code object, and remembers sizes under its name.
-    code = kernel.__code__.replace(co_name=f"flex_attention_{next(_kernel_numbers)}")
-    copy = types.FunctionType(code, globals(), closure=kernel.__closure__)
-    values = (each.meta.get("example_value") for each in node.graph.nodes)
-    is_static = not any(isinstance(value, torch.SymInt | torch.SymFloat) for value in values)
-    optimize = torch._dynamo.optimize(backend, nopython=True, dynamic=False if is_static else None)
-    return cast(Callable[..., Any], optimize(copy))
 
 
 # Modules

@@ -19,6 +19,7 @@ _NEEDED = (
     "eval_frame.innermost_backend",
     "guards.GuardBuilder.EMPTY_NN_MODULE_HOOKS_DICT",
     "output_graph.OutputGraph.call_user_compiler",
+    "variables.AutogradFunctionVariable.call_apply",
     "variables.builder.VariableBuilder._wrap",
     "variables.builder.VariableBuilder.wrap_tensor",
 )
@@ -42,6 +43,14 @@ class Compiler:
 
     def __call__(self, function: Function) -> Function:
         return cast(Function, torch._dynamo.optimize(self.backend)(function))
+
+    def kernel(self, function: Function, caller: fx.Graph) -> Function:
+        """Compiles `function` into one graph, whose sizes are static if those of `caller` are."""
+        values = (node.meta.get("example_value") for node in caller.nodes)
+        is_static = not any(isinstance(value, torch.SymInt | torch.SymFloat) for value in values)
+        dynamic = False if is_static else None
+        optimize = torch._dynamo.optimize(self.backend, nopython=True, dynamic=dynamic)
+        return cast(Function, optimize(function))
 
 
 class Captured(NamedTuple):
@@ -78,7 +87,7 @@ def capture_methods(
             name=getattr(code, "co_qualname", code.co_name),
             module=module,
             compiler=Compiler(_backend_of(graph)),
-            has_sharded_input=hasattr(graph, "stand_ins"),
+            has_sharded_input=has_sharded_input(graph),
             is_flex=_begins_in_flex(graph),
         )
         function = take(captured)
@@ -92,6 +101,15 @@ def capture_methods(
         (VariableBuilder, "_wrap", wrap_input),
         (OutputGraph, "call_user_compiler", compile_graph),
     ]
+
+
+def has_sharded_input(graph: Any) -> bool:
+    return hasattr(graph, "stand_ins")
+
+
+def open_graphs(graph: Any) -> list[fx.Graph]:
+    """Returns the graph that Dynamo is tracing, and the inner ones that it has begun."""
+    return [tracer.graph for tracer in graph.tracers]
 
 
 def _backend_of(graph: Any) -> Function:

@@ -35,7 +35,7 @@ These follow it into code other than PyTorch's operators:
     plain.py         hooks on plain tensors
     unpatched.py     a script's wrappers of PyTorch's functions
     kernels/         the fused kernels of other libraries
-    flex_graphs.py   FlexAttention, compiled or not
+    traced.py        hooks and wrappers as nodes of a captured graph
     compiled/        the graphs of torch.compile
     custom.py        the rules that users register
     bypass.py        C++ code and `torch.vmap`

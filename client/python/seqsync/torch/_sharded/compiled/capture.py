@@ -3,9 +3,6 @@
 A graph is taken if it has a sharded input or a node of traced.py. Dynamo guards the types of the
 inputs and the hook that adds such nodes, so it keeps these graphs apart from those of unsplit
 calls. All other graphs go to the backend unchanged.
-
-`flex_attention` arrives here too. It never consults `__torch_function__`, and calls torch.compile
-itself if the script has not.
 """
 
 from __future__ import annotations
@@ -21,8 +18,9 @@ from torch import fx
 
 from seqsync import _patches
 from seqsync.errors import warn
-from seqsync.torch import _compat, _dynamo
-from seqsync.torch._sharded import flex_graphs, traced
+from seqsync.torch import _compat, _dynamo, _dynamo_nodes
+from seqsync.torch._sharded import traced
+from seqsync.torch._sharded.compiled import flex, special_calls
 from seqsync.torch._sharded.compiled.nodes import RUNS_ALONE
 from seqsync.torch._sharded.operators import Function
 from seqsync.torch._sharded.tensor import Sharded
@@ -36,6 +34,8 @@ def install() -> None:
     if _compat.has_version("torch", "2.5"):  # the first with `flex_attention`
         with contextlib.suppress(ImportError, AttributeError):
             _patches.graph_capture(_dynamo.capture_methods(Sharded, not traced.is_enabled, _take))
+    if traced.is_enabled:
+        _patches.graph_capture(_dynamo_nodes.call_methods(_will_take, special_calls.kind_of))
 
 
 @functools.cache
@@ -52,18 +52,25 @@ def _missing_name() -> str | None:
     try:
         _dynamo.require_names()
         importlib.import_module("seqsync.torch._sharded.compiled.graph")
+        importlib.import_module("seqsync.torch._sharded.compiled.special")
     except (ImportError, AttributeError) as error:
         return str(error)
     return None
 
 
+def _will_take(graph: object) -> bool:
+    """Whether `_take` is already sure to take the graph that Dynamo is tracing."""
+    return _dynamo.has_sharded_input(graph) or bool(_own_nodes(_dynamo.open_graphs(graph)))
+
+
 def _take(captured: _dynamo.Captured) -> Function | None:
     """Returns the function that runs a graph, or None if it has nothing to do with seqsync."""
-    own_nodes = _own_nodes(captured.module)
+    modules = captured.module.modules()  # with inner graphs, such as that of a checkpoint
+    own_nodes = _own_nodes([x.graph for x in modules if isinstance(x, fx.GraphModule)])
     if not captured.has_sharded_input and not own_nodes:
         return None
     if captured.is_flex:  # it has nothing to fuse besides its kernel
-        return flex_graphs.route_to_rule(captured.module, captured.compiler.backend)
+        return flex.route_to_rule(captured.module, captured.compiler)
     for node in own_nodes:
         if reason := traced.REASONS[node.target]:
             node.meta[RUNS_ALONE] = reason
@@ -71,9 +78,8 @@ def _take(captured: _dynamo.Captured) -> Function | None:
     return _split_graph(captured.name, captured.compiler, captured.module)
 
 
-def _own_nodes(module: fx.GraphModule) -> list[fx.Node]:
-    """Returns the nodes of traced.py, with those in inner graphs such as a checkpoint's."""
-    graphs = [inner.graph for inner in module.modules() if isinstance(inner, fx.GraphModule)]
+def _own_nodes(graphs: list[fx.Graph]) -> list[fx.Node]:
+    """Returns the nodes of traced.py."""
     nodes = [node for graph in graphs for node in graph.nodes if inspect.isfunction(node.target)]
     return [node for node in nodes if node.target in traced.REASONS]
 
@@ -87,6 +93,9 @@ def _drop_unused_results(node: fx.Node) -> None:
 
 def _split_graph(name: str, compiler: _dynamo.Compiler, module: fx.GraphModule) -> Function:
     # Not every version of PyTorch can import these.
+    from seqsync.torch._sharded.compiled import special
     from seqsync.torch._sharded.compiled.graph import SplitGraph
 
-    return SplitGraph(name, module, compiler).__call__
+    split_body = functools.partial(_split_graph, name, compiler)
+    decorate = special.prepare(module, compiler, split_body)
+    return decorate(SplitGraph(name, module, compiler).__call__)

@@ -8,6 +8,8 @@ calls itself if the script has not. So it is intercepted there, however it was i
 1. torch.compile takes the sharded tensors for plain ones, and captures the graph of one process.
 2. That graph runs uncompiled, so each of its operators goes to its rule.
 3. The rule in rules/flex.py calls a kernel that the script's backend compiles for this rank.
+
+This needs no rehearsal, and so also works with older versions of PyTorch.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ import functools
 
 from torch import fx
 
-from seqsync.torch import _compat
+from seqsync.torch import _dynamo, _dynamo_nodes
 from seqsync.torch._sharded import observer
 from seqsync.torch._sharded.dispatch import dispatch
 from seqsync.torch._sharded.entry import entered
@@ -25,16 +27,17 @@ from seqsync.torch._sharded.operators import BY_NAME, Function
 _NAME = "flex_attention"
 
 
-def route_to_rule(module: fx.GraphModule, backend: Function) -> Function:
-    """Gives each FlexAttention in a captured graph a kernel of `backend`. Returns its `forward`."""
+def route_to_rule(module: fx.GraphModule, compiler: _dynamo.Compiler) -> Function:
+    """Gives each FlexAttention in a captured graph a compiled kernel. Returns its `forward`."""
     for node in module.graph.nodes:
-        if _compat.is_flex_node(node):
-            node.target = _dispatcher(_compat.compiled_flex_operator(node, backend))
+        if _dynamo_nodes.higher_order_name(node) == _NAME:
+            kernel = compiler.kernel(_dynamo_nodes.flex_kernel(node), module.graph)
+            node.target = dispatcher(kernel)
     module.recompile()
     return lambda *inputs: module.forward(*inputs)
 
 
-def _dispatcher(kernel: Function) -> Function:
+def dispatcher(kernel: Function) -> Function:
     """Returns an operator that runs `kernel` on shards, or whole if the rule declines."""
 
     def run_kernel(*args: object) -> object:
