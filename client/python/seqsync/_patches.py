@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 Function = Callable[..., Any]
 Patch = contextlib.AbstractContextManager[None]  # in force inside its `with` block
 
-_INPUT_HOOK = -1  # the keys of registered hooks count up from 0
+INPUT_HOOK = -1  # the keys of registered hooks count up from 0
 
 
 @contextlib.contextmanager
@@ -154,9 +154,9 @@ def input_hook(hook: Function | None) -> None:
     """
     hooks = sys.modules["torch.nn.modules.module"]._global_forward_pre_hooks
     if hook is None:
-        hooks.pop(_INPUT_HOOK, None)
+        hooks.pop(INPUT_HOOK, None)
     else:
-        hooks[_INPUT_HOOK] = hook
+        hooks[INPUT_HOOK] = hook
 
 
 def global_hook_warning(has_other_hooks: Callable[[], bool]) -> None:
@@ -167,7 +167,7 @@ def global_hook_warning(has_other_hooks: Callable[[], bool]) -> None:
         return
 
     def has_hooks_of_script() -> object:
-        return has_other_hooks() if _INPUT_HOOK in names["_global_forward_pre_hooks"] else has_any()
+        return has_other_hooks() if INPUT_HOOK in names["_global_forward_pre_hooks"] else has_any()
 
     names["_has_any_global_hook"] = has_hooks_of_script
 

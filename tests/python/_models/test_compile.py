@@ -283,8 +283,8 @@ def _inside_and_outside():
     torch.manual_seed(0)
     backend = Backend()
     model = Latents(torch.compile(lambda layer, x: layer(x).tanh(), backend=backend))
-    model(torch.randn(1, 40, 8))
     model, reference = pair(model)
+    reference(torch.randn(1, 40, 8))
     for _ in range(2):
         _compare(model, reference)
         assert_compiled(model, stretches=1, calls=1)

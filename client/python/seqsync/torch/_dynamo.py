@@ -6,6 +6,7 @@ Names are looked up on use, so this file imports with every supported version of
 from __future__ import annotations
 
 import dataclasses
+import functools
 import operator
 from collections.abc import Callable
 from typing import Any, NamedTuple, cast
@@ -13,10 +14,12 @@ from typing import Any, NamedTuple, cast
 import torch
 from torch import Tensor, fx
 
+from seqsync import _patches
+
 Function = Callable[..., Any]
 
 _NEEDED = (
-    "eval_frame.innermost_backend",
+    "guards.GuardBuilder.DICT_NOT_CONTAINS",
     "guards.GuardBuilder.EMPTY_NN_MODULE_HOOKS_DICT",
     "output_graph.OutputGraph.call_user_compiler",
     "variables.AutogradFunctionVariable.call_apply",
@@ -92,6 +95,8 @@ def capture_methods(
         )
         function = take(captured)
         if function is None:
+            if not only_flex:
+                _guard_outside_call(graph)
             return call_compiler(graph, module, *args, **kwargs)
         if not only_flex:
             _guard_absent_hooks(graph)
@@ -124,6 +129,19 @@ def _begins_in_flex(graph: Any) -> bool:
     frame = graph.root_tx
     in_module = frame.f_globals.get("__name__") == "torch.nn.attention.flex_attention"
     return in_module and frame.f_code.co_name in ("flex_attention", "_flex_attention_hop_wrapper")
+
+
+def _guard_outside_call(graph: Any) -> None:
+    """Keeps a graph that calls modules out of split calls, where a hook must see their inputs."""
+    builder = torch._dynamo.guards.GuardBuilder
+    calls_modules = any(x.create_fn is builder.EMPTY_NN_MODULE_HOOKS_DICT for x in graph.guards)
+    home = torch.nn.modules.module
+    if not calls_modules or graph.export or _patches.INPUT_HOOK in home._global_forward_pre_hooks:
+        return
+    source = graph.root_tx.import_source(home.__name__)
+    hooks = torch._dynamo.source.AttrSource(source, "_global_forward_pre_hooks")
+    is_absent = functools.partial(builder.DICT_NOT_CONTAINS, key=_patches.INPUT_HOOK)
+    graph.guards.add(hooks.make_guard(is_absent))
 
 
 def _guard_absent_hooks(graph: Any) -> None:

@@ -3,6 +3,9 @@
 A graph is taken if it has a sharded input or a node of traced.py. Dynamo guards the types of the
 inputs and the hook that adds such nodes, so it keeps these graphs apart from those of unsplit
 calls. All other graphs go to the backend unchanged.
+
+A graph from before the first `parallelize` has no guard for the hook. If all its inputs are plain,
+it runs whole in a split call.
 """
 
 from __future__ import annotations
