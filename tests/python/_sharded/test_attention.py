@@ -12,7 +12,7 @@ from versions import has
 import seqsync.torch
 from _sharded.support import host, split
 from seqsync.torch import Mask
-from seqsync.torch._sharded import masks
+from seqsync.torch._sharded import masks, moves
 
 TOKENS = 48
 Q, K = torch.arange(TOKENS)[:, None], torch.arange(TOKENS)
@@ -89,3 +89,24 @@ def all_masks():
 )
 def test_attention_with_every_mask(ranks, workers):
     ranks(all_masks, workers=workers)
+
+
+def short_context():
+    model = host()
+    torch.manual_seed(0)
+    leaves = [torch.randn(1, 3, n, 8, requires_grad=True) for n in (400, 18, 18)]
+    with mock.patch.object(moves, "convert", wraps=moves.convert) as convert:
+
+        def run():
+            out = F.scaled_dot_product_attention(*(split(x, (2,), 1) for x in leaves))
+            assert convert.call_count == 1
+            return out
+
+        outputs = model(run), F.scaled_dot_product_attention(*leaves)
+    results = [(out, *torch.autograd.grad(out.square().sum(), leaves)) for out in outputs]
+    for actual, expected in zip(*results, strict=True):
+        assert_close(actual, expected)
+
+
+def test_cross_attention_gathers_keys_and_values_together(ranks):
+    ranks(short_context, workers=2)

@@ -9,7 +9,6 @@ There are two implementations of `AttentionSite`:
 from __future__ import annotations
 
 import dataclasses
-import functools
 from typing import Protocol
 
 import torch
@@ -58,6 +57,34 @@ def attend(
     dtype, output_dtype = _dtypes(q, k, v)
     q, options = _with_positive_scale(q, options)
 
+    # The layers of a model repeat a few kinds of call.
+    shapes = q.shape[1:], v.shape[1:]
+    key = shapes, dtype, q.device, mask, cross, options.features
+    if key not in step.attention_choices:
+        step.attention_choices[key] = _choose(step, q, v, dtype, options, mask, cross)
+    layer, kernels = step.attention_choices[key]
+    step.count_call(layer)
+
+    site: AttentionSite
+    if layer.on_device:
+        site = DeviceSite.plan(step, layer, q.device, options)
+    else:
+        site = HostSite(step, layer, step.layer_calls[layer] - 1, kernels, options)
+    if q.dtype == k.dtype == v.dtype == dtype == output_dtype:
+        return site.run(q, k, v, sinks)
+    return site.run(q.to(dtype), k.to(dtype), v.to(dtype), sinks).to(output_dtype)
+
+
+def _choose(
+    step: StepState,
+    q: Tensor,
+    v: Tensor,
+    dtype: torch.dtype,
+    options: Options,
+    mask: Mask | None,
+    cross: bool,
+) -> tuple[Layer, HostKernels]:
+    """Returns the layer that the planner gets, and its kernels if it takes the host transport."""
     on_device = _stays_on_device(step, q.device, options)
     kernels = HostKernels.for_call(step, q.device, dtype, options)
     split = step.runtime.context.split
@@ -65,7 +92,7 @@ def attend(
         split = "keys"
     layer = Layer(
         heads=q.shape[1],
-        kv_heads=k.shape[1],
+        kv_heads=v.shape[1],
         dim=q.shape[2],
         value_dim=v.shape[2],
         dtype=dtype,
@@ -75,22 +102,18 @@ def attend(
         streams=kernels.can_stream,
         on_device=on_device,
     )
-    step.count_call(layer)
-
-    site: AttentionSite
-    if on_device:
-        site = DeviceSite.plan(step, layer, q.device, options)
-    else:
-        site = HostSite(step, layer, step.layer_calls[layer] - 1, kernels, options)
-    return site.run(q.to(dtype), k.to(dtype), v.to(dtype), sinks).to(output_dtype)
+    return layer, kernels
 
 
 def _dtypes(q: Tensor, k: Tensor, v: Tensor) -> tuple[torch.dtype, torch.dtype]:
     """Returns the dtype that the kernels get, and that of the output."""
-    dtype = functools.reduce(torch.promote_types, (q.dtype, k.dtype, v.dtype))
+    dtype = q.dtype
+    if not dtype == k.dtype == v.dtype:
+        dtype = torch.float32  # any two of the supported types promote to it
     output_dtype = q.dtype
-    if torch.is_autocast_enabled(q.device.type):
-        dtype = torch.get_autocast_dtype(q.device.type)
+    device_type = q.device.type
+    if torch.is_autocast_enabled(device_type):
+        dtype = torch.get_autocast_dtype(device_type)
         output_dtype = dtype
     if dtype == torch.bfloat16 and q.is_cuda and not varlen.has_bfloat16(q.device):
         dtype = torch.float32
@@ -177,15 +200,23 @@ def _check_dtype(x: Tensor) -> None:
         )
 
 
+def _listed(shapes: tuple[torch.Size, ...]) -> str:
+    return ", ".join(str(tuple(shape)) for shape in shapes)
+
+
 def check_heads(q: Tensor, k: Tensor, v: Tensor) -> None:
     """Raises unless the shapes fit together and the kernels serve the dtypes."""
-    shapes = ", ".join(str(tuple(x.shape)) for x in (q, k, v))
-    if any(x.dim() != 3 or 0 in x.shape[1:] for x in (q, k, v)):
-        raise Error(f"q, k and v must be [tokens, heads, head_dim], but their shapes are {shapes}")
+    shapes = q.shape, k.shape, v.shape
+    for shape in shapes:
+        if len(shape) != 3 or 0 in shape[1:]:
+            raise Error(
+                "q, k and v must be [tokens, heads, head_dim], but their shapes are "
+                + _listed(shapes)
+            )
     if k.shape[:2] != v.shape[:2] or q.shape[2] != k.shape[2] or q.shape[1] % k.shape[1]:
         raise Error(
             "k and v need the same tokens and heads, q a multiple of those heads and the "
-            f"head_dim of k, but their shapes are {shapes}"
+            f"head_dim of k, but their shapes are {_listed(shapes)}"
         )
     for x in (q, k, v):
         _check_dtype(x)

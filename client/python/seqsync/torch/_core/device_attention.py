@@ -14,6 +14,8 @@ those of the next are in transit, and so are the gradients of the previous one.
 
 from __future__ import annotations
 
+import contextlib
+import math
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -83,10 +85,15 @@ class DeviceSite(NamedTuple):
     def _order(self, heads: int, device: torch.device) -> Tensor:
         """Returns the index that picks [tokens of the head group, heads] from what arrives.
 
-        Each member sends [heads, its tokens].
+        Each member sends [heads, its tokens]. All layers of the step share the index.
         """
-        first, count, row = upload(self.schedule.places, device)[:, :, None].unbind(1)
-        return (torch.arange(heads, device=device) * count + row.add(first, alpha=heads)).flatten()
+        places = upload(self.schedule.places, device)  # each stream has a lasting copy
+        key = heads, id(places)
+        if key not in self.schedule.orders:
+            first, count, row = places[:, :, None].unbind(1)
+            order = torch.arange(heads, device=device) * count + row.add(first, alpha=heads)
+            self.schedule.orders[key] = order.flatten()
+        return self.schedule.orders[key]
 
     def _split_sizes(self, heads: Sequence[int]) -> tuple[list[int], list[int]]:
         """Returns the rows that `to_heads` sends to each rank, and receives from each."""
@@ -297,8 +304,14 @@ def _padded(x: Tensor, width: int) -> Tensor:
 def _aligned(x: Tensor) -> Tensor:
     """The kernels load 16 bytes at a time."""
     *strides, last = x.stride()
-    is_aligned = last == 1 and not any(n % 8 for n in (*strides, x.storage_offset()))
+    is_aligned = last == 1 and math.gcd(*strides, x.storage_offset()) % 8 == 0
     return x if is_aligned else x.new_empty(x.shape).copy_(x)
+
+
+def _without_autocast(device_type: str) -> contextlib.AbstractContextManager[object]:
+    if torch.is_autocast_enabled(device_type):
+        return torch.autocast(device_type, enabled=False)
+    return contextlib.nullcontext()
 
 
 class DeviceAttention(torch.autograd.Function):
@@ -317,7 +330,7 @@ class DeviceAttention(torch.autograd.Function):
         q, k, v = (_padded(x, width) for x in (q, k, v))
         heads = site.query_heads()
 
-        with torch.autocast(q.device.type, enabled=False):
+        with _without_autocast(q.device.type):
             if site.splits_heads:
                 qkv = _take(torch.cat([x.transpose(0, 1) for x in (q, k, v)]), site.schedule.picked)
                 local_heads = heads[site.schedule.member]
@@ -354,7 +367,7 @@ class _Gradients(torch.autograd.Function):
         grad, kv, sinks, q, out, lse = tensors
         grad = _padded(grad, q.shape[2])
         d_sinks = None
-        with torch.autocast(q.device.type, enabled=False):
+        with _without_autocast(q.device.type):
             if site.splits_heads:
                 grad = site.to_heads(grad.transpose(0, 1), site.query_heads())
             dq, dkv = _gradients(site, kv, [q, out, lse, _aligned(grad)])

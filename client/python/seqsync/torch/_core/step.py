@@ -173,10 +173,10 @@ class Step:
         self._layout.check(k, "k")
         if mask is not None:
             check_is_mask(mask)
-        is_layer_mask = any(mask != batch_mask for batch_mask in self.state.batch.masks)
-        layer_mask = mask if is_layer_mask else None
+            if all(mask == batch_mask for batch_mask in self.state.batch.masks):
+                mask = None
         options = checked_options(self.state, q, k, v, scale, dropout, softcap, alibi_slopes)
-        return attend(self.state, q, k, v, sinks, options, mask=layer_mask, cross=False)
+        return attend(self.state, q, k, v, sinks, options, mask=mask, cross=False)
 
     def cross_attention(
         self,

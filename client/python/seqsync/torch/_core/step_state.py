@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 import weakref
 from collections import Counter
+from collections.abc import Hashable
 from typing import TYPE_CHECKING
 
 from torch import Tensor
@@ -25,6 +26,7 @@ from seqsync.torch._transport.layout import Layout
 
 if TYPE_CHECKING:
     from seqsync.torch._core.call import Call
+    from seqsync.torch._core.host_attention import HostKernels
     from seqsync.torch._core.runtime import Runtime
 
 
@@ -38,6 +40,7 @@ class StepState:
         # Shards keep the layout of the first plan, even if a later plan has another.
         self.layout = runtime.jobs.plan(batch).layout
         self.layer_calls: Counter[Layer] = Counter()  # of the forward pass
+        self.attention_choices: dict[Hashable, tuple[Layer, HostKernels]] = {}
         self.schedules: dict[Layer, tuple[Layout, Schedule]] = {}  # of attention on the device
         self.loss = math.nan  # for `seqctl`
         self.in_block = True
@@ -56,8 +59,9 @@ class StepState:
     def count_call(self, layer: Layer) -> None:
         """Counts an attention call, unless it is a recomputation, which needs no more memory."""
         if not self.in_backward:
-            self.layer_calls[layer] += 1
-            self.runtime.jobs.record_layer(layer, self.layer_calls[layer])
+            calls = self.layer_calls[layer] + 1
+            self.layer_calls[layer] = calls
+            self.runtime.jobs.record_layer(layer, calls)
 
     def check_open(self) -> None:
         if self.aborted or not (self.in_block or self.awaits_backward or self.in_backward):

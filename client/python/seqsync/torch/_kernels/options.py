@@ -21,8 +21,13 @@ class Options:
     alibi_slopes: Tensor | None = None  # float32, on the host
 
     @property
+    def features(self) -> tuple[bool, ...]:
+        """Which of the options that fused kernels lack are used."""
+        return bool(self.dropout), bool(self.softcap), self.alibi_slopes is not None
+
+    @property
     def is_plain(self) -> bool:
-        return not self.dropout and not self.softcap and self.alibi_slopes is None
+        return not any(self.features)
 
     def logits(
         self, scores: Tensor, queries: Tensor, keys: Tensor

@@ -190,6 +190,7 @@ class Schedule:
         # For each token of the head group: the rows of earlier members and of its own, and its row
         # there.
         self.places = torch.stack([first, rows[source], order - first], 1)
+        self.orders: dict[tuple[int, int], Tensor] = {}  # made from `places` on the device
         offsets = layer.heads, layer.heads + layer.kv_heads
         picked = [[*q, *(i + at for at in offsets for i in kv)] for q, kv in self.heads]
         self.picked = order.new_tensor([*itertools.chain(*picked)])  # of Q, K and V, side by side

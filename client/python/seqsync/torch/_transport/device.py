@@ -7,7 +7,9 @@ the daemon names a rank that does not come.
 
 from __future__ import annotations
 
+import functools
 import math
+import operator
 import zlib
 from collections.abc import Callable, Sequence
 from typing import Any, Literal
@@ -72,10 +74,7 @@ class DeviceTransport(HostTransport):
         started = link.started % _PRIME if link else 0
         ready = owner._ready() if owner else 0
         mine = [zlib.crc32(repr(what).encode()) % _PRIME, balance % _PRIME, started, ready, 0]
-        row = torch.tensor([mine], dtype=torch.int32, device="cpu")
-        digests, balances, counts, readies, _ = (
-            super().all_gather(row, [1] * self.size).t().tolist()
-        )
+        digests, balances, counts, readies, _ = self.gather_integers(mine)
         if len({*digests}) > 1 or sum(balances) % _PRIME:
             others = [i + self.first_rank for i, each in enumerate(digests) if each != digests[0]]
             who = f"ranks {self.first_rank} and {others[0]}" if others else "the ranks"
@@ -104,14 +103,16 @@ class DeviceTransport(HostTransport):
         width = math.prod(x.shape[1:]) * x.itemsize
         source = _dense(x, link.device)
         result = source.new_empty(sum(receive), *x.shape[1:])
-        sizes = [[rows * width for rows in each] for each in (receive, send)]
-        balance = sum(
-            _weight(self.rank, other) * leaving - _weight(other, self.rank) * arriving
-            for other, (arriving, leaving) in enumerate(zip(*sizes, strict=True))
-        )
+        arriving = [rows * width for rows in receive]
+        leaving = [rows * width for rows in send]
+        outgoing, incoming = _weights(self.rank, self.size)
+        balance = sum(map(operator.mul, outgoing, leaving))
+        balance -= sum(map(operator.mul, incoming, arriving))
         self._agree(link, f"an all-to-all of {x.dtype}", balance)
         options = dist.AllToAllOptions()
-        wait = link.start("alltoall_base", _bytes(result), _bytes(source), *sizes, options)
+        wait = link.start(
+            "alltoall_base", _bytes(result), _bytes(source), arriving, leaving, options
+        )
 
         def finish(device: torch.device = x.device) -> Tensor:
             wait()
@@ -247,8 +248,15 @@ def _has(group: Any, device: torch.device) -> bool:
     return f"{device.type}:{name}" in config
 
 
-def _weight(source: int, target: int) -> int:
-    return zlib.crc32(b"%d %d" % (source, target))
+@functools.lru_cache(16)
+def _weights(rank: int, size: int) -> tuple[list[int], list[int]]:
+    """Returns a hash of each link from `rank`, and of each link to it.
+
+    If the ranks agree on the sizes, the weighted bytes that leave and arrive cancel out.
+    """
+    outgoing = [zlib.crc32(b"%d %d" % (rank, other)) for other in range(size)]
+    incoming = [zlib.crc32(b"%d %d" % (other, rank)) for other in range(size)]
+    return outgoing, incoming
 
 
 def _wide(dtype: torch.dtype) -> torch.dtype:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import array
 import ctypes
+import functools
 import itertools
 import math
 from collections.abc import Iterable, Iterator, Sequence
@@ -107,6 +109,17 @@ class HostTransport(Transport):
         self._collective("all_gather", host, result, _counts(counts, width), None, _c.BF16)
         return result.to(x)
 
+    def gather_integers(self, values: Sequence[int]) -> list[list[int]]:
+        """Returns each of the 32-bit `values` from all ranks, without the cost of tensors."""
+        local = array.array("i", values)
+        result = local * self.size
+        width = len(local) * local.itemsize // torch.bfloat16.itemsize
+        source, _ = local.buffer_info()
+        target, _ = result.buffer_info()
+        counts = _equal_counts(self.size, width)
+        self._collective("all_gather", source, target, counts, None, _c.BF16)
+        return [result[i :: len(local)].tolist() for i in range(len(local))]
+
     def reduce_scatter(self, x: Tensor, counts: Sequence[int]) -> Tensor:
         host = on_host(x)
         sizes = _counts(counts, math.prod(x.shape[1:]))
@@ -194,6 +207,11 @@ def _movable(x: Tensor) -> tuple[Tensor, int]:
     """`x` on the host in a type that C can move, and the number of 2-byte elements in a row."""
     host = on_host(x, torch.int16 if x.itemsize == 1 else None)
     return host, math.prod(x.shape[1:]) * host.itemsize // 2
+
+
+@functools.lru_cache(16)
+def _equal_counts(ranks: int, width: int) -> Any:
+    return _counts([1] * ranks, width)
 
 
 def _counts(rows: Sequence[int], width: int) -> Any:

@@ -167,7 +167,7 @@ def planned(
         # A query without keys puts all its weight on the sink, and so gives zeros.
         keys = call.memo(("sinks", keys), functools.partial(Keys, keys.low, keys.high, keys.valid))
     options = _planned_options(kind, known, module, arguments.options)
-    output = attend(call, *operands, keys, **options)
+    output = attend(call, *operands, keys, tokens_first=True, **options)
     if output is None:
         return None
 
@@ -183,7 +183,7 @@ def planned(
         samples, heads, tokens, _ = arguments.query.shape
         template = arguments.query.new_empty(0)
         weights = defer(call, template, (samples, heads, tokens, tokens), compute_weights)
-    return output.transpose(1, 2), weights
+    return output, weights
 
 
 def _planned_options(kind: str, known: _Known, module: nn.Module, options: _Options) -> _Options:

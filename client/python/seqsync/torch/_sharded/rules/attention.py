@@ -126,6 +126,7 @@ def _by_sample(
     """
     samples = len(q)
     local = to_local(q, q.axes, q.placement)
+    k, v = _whole_context(op.call, k, v)
     context = [full_tensor(x).expand(samples, -1, -1, -1) for x in (k, v, mask) if x is not None]
     sample_of_query, _ = q.placement.coordinates
     counts = sample_of_query.bincount(minlength=samples).tolist()
@@ -159,6 +160,8 @@ def _by_labels(
     choice = choose(op.call, tensors, labels, query_labels, heavy=True)
     if choice is None:
         return NotImplemented
+    if set(choice.labels) == {"queries"} and k.shape[-2] < q.shape[-2]:
+        tensors[1:3] = _whole_context(op.call, k, v)
 
     def run(queries: Tensor, *context: Tensor) -> object:
         local_options = dict(options)
@@ -176,6 +179,22 @@ def _by_labels(
         per_rank_stream(op.call, q.device) if options.get("dropout_p") else contextlib.nullcontext()
     ):
         return run_with_choice(op.call, run, tensors, labels, [query_labels], choice)
+
+
+def _whole_context(call: SplitCall, k: Tensor, v: Tensor) -> tuple[Tensor, ...]:
+    """Gathers the keys and values of a short context, if possible in one collective."""
+    if is_split(k) and is_split(v) and not call.ranks_may_differ and _are_split_alike(k, v):
+        split = split_of(k)
+        local = torch.cat([to_local(k, *split), to_local(v, *split)], HEADS)
+        both: Tensor = full_tensor(from_local(call, local, *split))
+        return both.chunk(2, HEADS)
+    return full_tensor(k), full_tensor(v)
+
+
+def _are_split_alike(k: SplitTensor, v: SplitTensor) -> bool:
+    if k is v or HEADS in k.axes or k.placement.skips_padding:
+        return False
+    return k.shape == v.shape and k.dtype == v.dtype and split_of(k) == split_of(v)
 
 
 def _empty_result(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None = None) -> Tensor:

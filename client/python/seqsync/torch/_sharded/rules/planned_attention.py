@@ -57,6 +57,8 @@ class _PlannedAttention(NamedTuple):
 
     planned: Planned
     layout: Layout  # of the rows of the flattened batch, in the order of the step
+    source: Layout  # of the operands
+    target: Layout  # of the result
     result_split: Split
     pairs: int  # of a query and a key that it sees, roughly
     padded: scores.PaddedRows | None  # if the planned mask does not hide the padding
@@ -97,7 +99,7 @@ def keys_in_documents(is_start: Tensor, valid: Tensor, left: int, right: int) ->
 def can_plan(q: Tensor, k: Tensor, v: Tensor) -> bool:
     """Returns whether `Step.attention` supports these shapes, types and this device."""
     for x in (q, k, v):
-        if x.ndim != 4 or x.numel() == 0 or x.dtype not in _DTYPES:
+        if x.ndim != 4 or 0 in x.shape or x.dtype not in _DTYPES:
             return False
     samples, heads, tokens, head_dim = q.shape
     kv_heads = k.shape[HEADS]
@@ -112,11 +114,19 @@ def can_plan(q: Tensor, k: Tensor, v: Tensor) -> bool:
 
 
 def attend(
-    call: SplitCall, q: Tensor, k: Tensor, v: Tensor, keys: Keys | None, **options: Any
+    call: SplitCall,
+    q: Tensor,
+    k: Tensor,
+    v: Tensor,
+    keys: Keys | None,
+    *,
+    tokens_first: bool = False,
+    **options: Any,
 ) -> Tensor | None:
     """Returns self-attention on [samples, heads, tokens, head_dim], or None if no plan applies.
 
-    `options` are those of `Step.attention`.
+    With `tokens_first`, the result is [samples, tokens, heads, head_dim]. `options` are those of
+    `Step.attention`.
     """
     if keys is None or not running.call or not can_plan(q, k, v):
         return None
@@ -133,7 +143,10 @@ def attend(
     route = call.memo(memo_key, lambda: _route(call, keys, queries, any_order))
     if route is None:
         return None
-    return _attend_shards(call, route, keys, queries, k, v, options)
+    rows = _attend_shards(call, route, keys, queries, k, v, options)
+    if rows is None:
+        return None
+    return _from_rows(call, rows, route.result_split, (samples, tokens), tokens_first)
 
 
 def token_placement(call: SplitCall, split: Split, shape: torch.Size) -> Placement:
@@ -218,7 +231,9 @@ def _route(
     layout = Layout.of_indices(call.group, rows_by_rank, source_ranks.numel())
     padded = None if hides_padding else _padded_rows(keys, shape, layout.local_indices)
     pairs = int((keys.high - keys.low).expand(shape).sum())
-    return _PlannedAttention(planned, layout, result_split, pairs, padded)
+    source = token_placement(call, split_of(q), q.shape).layout
+    target = token_placement(call, result_split, q.shape).layout
+    return _PlannedAttention(planned, layout, source, target, result_split, pairs, padded)
 
 
 def _find_sequences(call: SplitCall, keys: Keys, computed: Tensor) -> tuple[Sequences | None, bool]:
@@ -313,30 +328,37 @@ def _attend_shards(
     v: Tensor,
     options: dict[str, Any],
 ) -> Tensor | None:
-    """Moves the shards to the plan's ranks, attends there, and returns the sharded result."""
-    samples, heads, tokens, head_dim = q.shape
-    value_dim = v.shape[HEAD_DIM]
-    source = token_placement(call, split_of(q), q.shape).layout
-    target = token_placement(call, route.result_split, q.shape).layout
-
+    """Moves the shards to the plan's ranks, attends there, and returns the result's local rows."""
     local_rows = [_as_rows(to_local(x, q.axes, q.placement)) for x in (q, k, v)]
-    planned_rows = [source.move(rows, route.layout) for rows in local_rows]
+    planned_rows = [route.source.move(rows, route.layout) for rows in local_rows]
     out = _attend_rows(call, route, keys, planned_rows, options)
     if out is None:
         return None
     call.watch(out)
-
-    axes, placement = route.result_split
-    local_sizes = dict(zip(axes, placement.sizes, strict=True))
-    local_shape = local_sizes.get(SAMPLES, samples), local_sizes.get(TOKENS, tokens)
-    local = route.layout.move(out, target).unflatten(0, local_shape)
+    result = route.layout.move(out, route.target)
 
     if call.in_forward:
-        call.flops["split"] += 2 * heads * route.pairs * (head_dim + value_dim)
-        bytes_per_token = sum(rows[:1].nbytes for rows in planned_rows)
-        call.bytes_moved += source.received(route.layout) * bytes_per_token
-        call.bytes_moved += route.layout.received(target) * out[:1].nbytes
+        widths = q.shape[HEAD_DIM] + v.shape[HEAD_DIM]
+        call.flops["split"] += 2 * q.shape[HEADS] * route.pairs * widths
+        if received := route.source.received(route.layout):
+            call.bytes_moved += received * sum(rows[:1].nbytes for rows in planned_rows)
+        if received := route.layout.received(route.target):
+            call.bytes_moved += received * result[:1].nbytes
+    return result
 
+
+def _from_rows(
+    call: SplitCall, rows: Tensor, split: Split, shape: tuple[int, int], tokens_first: bool
+) -> Tensor:
+    """Returns the sharded result for a batch of `shape` from its local `rows`."""
+    samples, tokens = shape
+    _, heads, value_dim = rows.shape
+    axes, placement = split
+    local_sizes = dict(zip(axes, placement.sizes, strict=True))
+    local_shape = local_sizes.get(SAMPLES, samples), local_sizes.get(TOKENS, tokens)
+    local = rows.view(*local_shape, heads, value_dim)
+    if tokens_first:
+        return from_local(call, local, tuple(map(TOKEN_AXES.index, axes)), placement)
     result = from_local(call, local.transpose(HEADS, TOKENS), axes, placement)
     if heads > 1:  # the heads of a token lie together, as after PyTorch's fused kernels
         result.strides = tokens * heads * value_dim, value_dim, heads * value_dim, 1
