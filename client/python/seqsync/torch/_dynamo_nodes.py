@@ -8,7 +8,7 @@ import functools
 import itertools
 import types
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, fx
@@ -154,6 +154,13 @@ class TracedCall:
     has_pending_changes: bool  # to Python objects, which Dynamo makes only after the graph
 
 
+class NewObject(NamedTuple):
+    """An argument that the traced code has made, such as a dataclass of tensors."""
+
+    cls: Any
+    attributes: dict[str, object]
+
+
 @fx.node.has_side_effect
 def _mark_call(function: object, args: object, kwargs: object) -> None:
     """Keeps the arguments of a traced call in the graph."""
@@ -181,7 +188,7 @@ def call_methods(
             return trace()
         try:
             operands = _as_argument(tx.output, (variable, *arguments))
-        except NotImplementedError:
+        except (NotImplementedError, RecursionError):  # an object may contain itself
             return trace()
         marker = tx.output.create_proxy("call_function", _mark_call, operands, {}).node
         result = trace()
@@ -230,9 +237,13 @@ def _as_argument(graph: Any, value: Any) -> Any:
         return value.as_proxy()
     if value.python_type() in (tuple, list):
         return value.python_type()(_as_argument(graph, value.items))
-    if value.source is None:  # the traced code has made it
+    if value.source is not None:
+        return _object_input(graph, value.source)
+    class_source = getattr(value.mutation_type, "cls_source", None)
+    if type(value) is not variables.UserDefinedObjectVariable or class_source is None:
         raise NotImplementedError
-    return _object_input(graph, value.source)
+    attributes = graph.side_effects.store_attr_mutations.get(value, {})
+    return NewObject(_object_input(graph, class_source), _as_argument(graph, attributes))
 
 
 def _object_input(graph: Any, source: Any) -> Any:

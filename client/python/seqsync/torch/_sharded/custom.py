@@ -21,7 +21,7 @@ from torch import Tensor
 
 from seqsync import _patches
 from seqsync.errors import Error
-from seqsync.torch import _compat
+from seqsync.torch import _compat, _dynamo_nodes
 from seqsync.torch._sharded import functions
 from seqsync.torch._sharded.call import agreed
 from seqsync.torch._sharded.dispatch import dispatch
@@ -170,13 +170,23 @@ def _dispatching(function: Callable[..., object], rule: Rule) -> Callable[..., o
         with entered(None):
             return function(*args, **kwargs)
 
-    @functools.wraps(function)
-    def wrapper(*args: object, **kwargs: object) -> object:
-        if Sharded not in map(type, tensors_in((args, kwargs), [])):
-            return function(*args, **kwargs)
+    @_compat.uncompiled
+    def by_rule(args: tuple[object, ...], kwargs: dict[str, object]) -> object:
         return dispatch(plain, args, kwargs, getattr(function, "__name__", "function"), rule)
 
+    @functools.wraps(function)
+    def wrapper(*args: object, **kwargs: object) -> object:
+        if torch.compiler.is_dynamo_compiling() or not _has_sharded((args, kwargs)):
+            return function(*args, **kwargs)
+        return by_rule(args, kwargs)
+
+    _dynamo_nodes.trace_as_operator(wrapper)  # see compiled/special_calls.py
     return wrapper
+
+
+@_compat.uncompiled
+def _has_sharded(values: tuple[object, ...]) -> bool:
+    return Sharded in map(type, tensors_in(values, []))
 
 
 def _by_function(function: Callable[..., object]) -> Callable[[Op], object]:

@@ -12,10 +12,11 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from seqsync import _patches
-from seqsync.torch import _compat
+from seqsync.torch import _compat, _dynamo_nodes
 from seqsync.torch._sharded.dispatch import dispatch
 from seqsync.torch._sharded.entry import entered
 from seqsync.torch._sharded.kernels import table
@@ -51,10 +52,14 @@ def _intercepting(module: ModuleType, original: _Attention) -> _Attention:
         return table.apply_entries(memory_efficient_attention, table.ENTRIES[NAME], op)
 
     def intercept(inp: Any, op: object = None) -> object:
+        if torch.compiler.is_dynamo_compiling():  # see compiled/special_calls.py
+            return original(inp, op=op)
         if Sharded not in (type(inp.query), type(inp.key), type(inp.value)):
             return original(inp, op=op)
         return _dispatch_fields(memory_efficient_attention, Rule(apply, "own"), inp, op)
 
+    intercept.__name__ = memory_efficient_attention.__name__
+    _dynamo_nodes.trace_as_operator(intercept)
     return intercept
 
 

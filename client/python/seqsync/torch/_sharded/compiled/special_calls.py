@@ -16,8 +16,8 @@ import torch
 from torch import fx
 
 from seqsync.torch import _dynamo_nodes
-from seqsync.torch._dynamo_nodes import TRACED_CALL, Kind, TracedCall
-from seqsync.torch._sharded.compiled.nodes import RUNS_ALONE
+from seqsync.torch._dynamo_nodes import TRACED_CALL, Kind, NewObject, TracedCall
+from seqsync.torch._sharded.compiled.nodes import RUNS_ALONE, replace_leaves
 from seqsync.torch._sharded.kernels import table
 from seqsync.torch._sharded.operators import BY_TARGET, Function, Kwargs
 
@@ -92,11 +92,19 @@ def _caller(call: TracedCall) -> Function:
     def run(function: Any, args: tuple[object, ...], kwargs: Kwargs) -> list[object]:
         if isinstance(function, type) and issubclass(function, torch.autograd.Function):
             function = function.apply
+        args, kwargs = replace_leaves((args, kwargs), NewObject, _build)
         result = function(*args, **kwargs)
         return [_item_at(result, path) for path in paths]
 
     run.__name__ = call.name
     return run
+
+
+def _build(new: NewObject) -> object:
+    built = object.__new__(new.cls)
+    for name, value in replace_leaves(new.attributes, NewObject, _build).items():
+        object.__setattr__(built, name, value)
+    return built
 
 
 def _item_at(value: Any, path: tuple[object, ...]) -> object:
