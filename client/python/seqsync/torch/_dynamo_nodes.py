@@ -250,14 +250,10 @@ def _object_input(graph: Any, source: Any) -> Any:
     """Makes any object an input, since Dynamo reuses a graph for others that trace alike."""
     from torch._dynamo.variables.builder import GraphArg
 
-    example = _Object()
+    example = 0  # Dynamo only searches it for symbols
     proxy = graph.root_tracer.create_graph_input("seqsync_object", object, example, source=source)
     proxy.node.meta["grapharg"] = GraphArg(source, example, False, None, is_tensor=False)
     return proxy
-
-
-class _Object:
-    """The example value of an input that is neither a tensor nor a number."""
 
 
 def _nodes_after(marker: fx.Node) -> list[fx.Node]:

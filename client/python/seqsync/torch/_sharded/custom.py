@@ -27,8 +27,9 @@ from seqsync.torch._sharded.call import agreed
 from seqsync.torch._sharded.dispatch import dispatch
 from seqsync.torch._sharded.entry import entered
 from seqsync.torch._sharded.kernels import table
+from seqsync.torch._sharded.kernels.gradients import with_dense_gradients
 from seqsync.torch._sharded.kernels.pattern import TERM, parse
-from seqsync.torch._sharded.kernels.run import estimate_flops
+from seqsync.torch._sharded.kernels.run import OPERAND_OF, estimate_flops
 from seqsync.torch._sharded.operators import BY_TARGET, Op, Rule, tensors_in
 from seqsync.torch._sharded.placement import REPLICATED
 from seqsync.torch._sharded.rules.gradients import source_of
@@ -229,7 +230,12 @@ def _run_pattern(pattern: str, input_terms: list[str], result_terms: list[str], 
     if choice is None:
         return NotImplemented
     op.flops = estimate_flops(tensors)
-    return run_with_choice(op.call, op.run_on, tensors, labels, result_labels, choice)
+    op.call.operator = OPERAND_OF + op.name
+
+    def run(*shards: Tensor) -> object:
+        return with_dense_gradients(op.run_on(*shards))
+
+    return run_with_choice(op.call, run, tensors, labels, result_labels, choice)
 
 
 def _splittable(labels: Labels, results: list[Labels]) -> Labels:

@@ -26,6 +26,7 @@ from seqsync.torch._sharded.call import is_bypassed, running
 from seqsync.torch._sharded.dispatch import dispatch
 from seqsync.torch._sharded.entry import entered
 from seqsync.torch._sharded.kernels import table
+from seqsync.torch._sharded.kernels.gradients import with_dense_gradients
 from seqsync.torch._sharded.operators import BY_TARGET, Op, Rule, each_tensor, tensors_in
 from seqsync.torch._sharded.tensor import (
     Sharded,
@@ -52,7 +53,8 @@ def install() -> None:
 
 def apply(cls: type[Function], *args: object, **kwargs: object) -> object:
     """Replaces `torch.autograd.Function.apply`."""
-    if running.call is None and Sharded not in map(type, args):
+    is_own = str(cls.__module__).startswith("seqsync.")
+    if (running.call is None or is_own) and Sharded not in map(type, args):
         return _compat.raw_apply(cls)(*args, **kwargs)
     return _apply(cls, args, kwargs)
 
@@ -82,7 +84,8 @@ def run_whole(
     if operands:
         return _FunctionCall(name, function, operands).run(args, kwargs, None)
     with entered(None):
-        return each_tensor(function(*args, **kwargs), foreign.expose)
+        result = function(*args, **kwargs)
+    return each_tensor(with_dense_gradients(result), foreign.expose)
 
 
 def _is_body(argument: object, function_name: str) -> bool:
@@ -98,11 +101,10 @@ def _apply_to_plain(
     """Runs a function that has no sharded operand. Layers inside it do not begin a split."""
     raw_apply = _compat.raw_apply(cls)
     package, _, _ = str(cls.__module__).partition(".")
-    if package == "seqsync":
-        return raw_apply(*args, **kwargs)
     with entered(None):
         result = raw_apply(*args, **kwargs)
     if package != "torch":
+        with_dense_gradients(result)
         for y in tensors_in([result], []):
             foreign.expose(y)  # its backward method may not be linear in the gradient
     return result
@@ -184,6 +186,7 @@ class _FunctionCall:
                 self._written.append((x, copy))
 
         if runs_on_all_ranks:
+            with_dense_gradients(result)
             for y in tensors_in([result], []):
                 if y.requires_grad:  # its backward method may not be linear in the gradient
                     call.group.average_gradient(y)

@@ -19,18 +19,14 @@ from torch import fx
 from torch.utils.checkpoint import checkpoint, noop_context_fn
 
 from seqsync.torch import _dynamo_nodes
-from seqsync.torch._sharded import functions, observer, views
-from seqsync.torch._sharded.compiled import special_calls, special_floats, special_state
+from seqsync.torch._sharded import functions, views
+from seqsync.torch._sharded.compiled import flex, special_calls, special_floats, special_state
 from seqsync.torch._sharded.compiled.functions import Compiler
 from seqsync.torch._sharded.compiled.nodes import RUNS_ALONE
-from seqsync.torch._sharded.dispatch import dispatch
-from seqsync.torch._sharded.entry import entered
-from seqsync.torch._sharded.operators import BY_NAME, Function, each_tensor, tensors_in
+from seqsync.torch._sharded.operators import Function, each_tensor, tensors_in
 from seqsync.torch._sharded.tensor import Sharded, full_tensor
 
 Splitter = Callable[[fx.GraphModule], Function]
-
-_FLEX = "flex_attention"
 
 
 def prepare(
@@ -55,8 +51,8 @@ def prepare(
 def _prepare_higher_order(
     module: fx.GraphModule, node: Any, name: str, compiler: Compiler, split_graph: Splitter
 ) -> None:
-    if name == _FLEX:
-        node.target = _flex_attention(compiler(_dynamo_nodes.flex_kernel(node)))
+    if name == "flex_attention":
+        node.target = flex.dispatcher(compiler(_dynamo_nodes.flex_kernel(node)))
         node.meta[RUNS_ALONE] = "is attention"
     elif name in _dynamo_nodes.CHECKPOINTS:
         node.target = _checkpointed(_body_of(module, node), split_graph)
@@ -98,20 +94,6 @@ def _checkpointed(body: fx.GraphModule, split_graph: Splitter) -> Function:
         _leave_uncompiled(body, "is in a selective checkpoint")
     run = split_graph(body)
     return functools.partial(checkpoint, run, use_reentrant=False, context_fn=context_fn)
-
-
-def _flex_attention(kernel: Function) -> Function:
-    """Returns an operator that runs `kernel` on shards, or whole if its rule declines."""
-
-    def run_kernel(*args: object) -> object:
-        with entered(None):  # so that Dynamo hands it to the user's backend
-            return kernel(*args)
-
-    def flex_attention(*args: object) -> object:
-        run = functools.partial(dispatch, run_kernel, args, {}, _FLEX, BY_NAME[_FLEX])
-        return observer.observe(_FLEX, args, run)
-
-    return flex_attention
 
 
 def _launch(name: str, launch: Function, /, *args: object, **kwargs: object) -> object:

@@ -6,7 +6,7 @@ kernel counts that share from 0, so the functions of the script get the index of
     score_mod(score, b, h + 4, q, k)  # on the second of two ranks, with 8 heads
 
 The tensors that these functions capture are operands of the operator. They may be read at any
-index, so each rank gets them whole. flex_graphs.py leads the public function here.
+index, so each rank gets them whole. compiled/flex.py leads the public function here.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from torch import Tensor, fx
 from seqsync.torch import _compat
 from seqsync.torch._sharded import geometry
 from seqsync.torch._sharded.call import SplitCall
+from seqsync.torch._sharded.kernels.run import OPERAND_OF
 from seqsync.torch._sharded.operators import Function, Op, each_tensor, rule
 from seqsync.torch._sharded.placement import Placement
 from seqsync.torch._sharded.tensor import from_local, full_tensor, is_split, redistribute, to_local
@@ -55,6 +56,7 @@ def flex_attention(op: Op) -> object:
     if share is None:
         return NotImplemented
 
+    op.call.operator = OPERAND_OF + op.name
     local = given._replace(
         query=to_local(q, (share.axis,), share.placement),
         key=_local_keys(op.call, k, q, share),
