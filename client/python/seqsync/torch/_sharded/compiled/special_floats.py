@@ -1,4 +1,4 @@
-"""Turns floats that Dynamo passes as tensors into arguments of the graph.
+"""Unwraps the floats that Dynamo passes as tensors, before the graph runs.
 
 With `dynamic=True`, a graph gets a norm's `eps` as a tensor, and calls `item()` where it first
 needs it. That would end a stretch.
@@ -18,23 +18,25 @@ from seqsync.torch._sharded.operators import Function
 
 
 def prepare(graph: fx.Graph) -> Callable[[Function], Function]:
-    """Appends an argument for each float. Returns a decorator that passes them."""
+    """Removes the calls of `item`. Returns a decorator that makes them before the graph runs."""
     if _dynamo_nodes.assumes_constants():
         _isolate_changing_floats(graph)
     arguments = [node for node in graph.nodes if node.op == "placeholder"]
     positions = []
-    for node in list(graph.nodes):
-        is_item = node.op == "call_method" and node.target == "item"
-        if is_item and _dynamo_nodes.is_wrapped_number(node.args[0]):
-            positions.append(arguments.index(node.args[0]))
-            with graph.inserting_after(arguments[-1]):
-                arguments.append(graph.placeholder(f"{node.name}_value"))
-            node.replace_all_uses_with(arguments[-1])
-            graph.erase_node(node)
+    for position, argument in enumerate(arguments):
+        readers = list(argument.users)
+        if _dynamo_nodes.is_wrapped_number(argument) and all(x.target == "item" for x in readers):
+            positions.append(position)
+            for reader in readers:
+                reader.replace_all_uses_with(argument)
+                graph.erase_node(reader)
 
     def passing_floats(run: Function) -> Function:
         def run_with_floats(*args: Any) -> object:
-            return run(*args, *[args[position].item() for position in positions])
+            values = list(args)
+            for position in positions:
+                values[position] = args[position].item()
+            return run(*values)
 
         return run_with_floats if positions else run
 
