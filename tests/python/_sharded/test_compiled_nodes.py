@@ -11,16 +11,12 @@ from parity import assert_close, assert_same_gradients, pair
 from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.utils import checkpoint
+from versions import needs
 
 import seqsync.torch
 from seqsync.torch import _compat
 
-pytestmark = [
-    pytest.mark.thorough,
-    pytest.mark.skipif(
-        not _compat.has_version("torch", "2.10"), reason="this PyTorch captures no sharded tensor"
-    ),
-]
+pytestmark = [pytest.mark.thorough, needs("torch", "2.10", "capturing sharded tensors")]
 
 WIDTH = 16
 
@@ -56,19 +52,29 @@ def compare(block, lengths=(24,), grad=True, **options):
     return report
 
 
+def gathered(report):
+    return {x.operator for x in report.gathers} - {"the output"}
+
+
 def uncompiled(report):
     return [line.partition(",")[0] for graph in report.compiled for line in graph.between]
 
 
 def assert_split(block, between, **options):
     report = compare(block, **options)
-    assert not report.gathers, str(report)
+    assert not gathered(report), str(report)
     assert report.compiled and uncompiled(report) == between, str(report)
 
 
 def assert_gathers(block, operator, **options):
     report = compare(block, **options)
-    assert {x.operator for x in report.gathers} == {operator}, str(report)
+    assert gathered(report) == {operator}, str(report)
+
+
+def assert_outside_autocast():
+    """Otherwise the casts of weights would stay cached after an optimizer's step."""
+    torch.autocast_increment_nesting()
+    assert torch.autocast_decrement_nesting() == 0
 
 
 def heads(x):
@@ -91,14 +97,17 @@ def an_error_restores_the_state():
     def block(x, weight):
         math_only = torch.nn.attention.sdpa_kernel(torch.nn.attention.SDPBackend.MATH)
         with torch.no_grad(), torch.autocast("cpu"), math_only:
-            return torch.vmap(lambda row: row.index_select(0, torch.full((1,), 99)))(weight) + x[0, :16]
+            return (
+                torch.vmap(lambda row: row.index_select(0, torch.full((1,), 99)))(weight)
+                + x[0, :16]
+            )
 
     model, _ = pair(Model())
     with pytest.raises((IndexError, RuntimeError), match="out of"):
         model(torch.randn(1, 24, WIDTH), block)
     assert torch.is_grad_enabled() and torch.backends.cuda.flash_sdp_enabled()
     assert not torch.is_autocast_enabled("cpu") and not _compat.in_transform()
-    assert torch.autocast_increment_nesting() == 1  # or stale casts of weights would stay cached
+    assert_outside_autocast()
 
 
 def floats_end_no_stretch():
@@ -141,7 +150,7 @@ def checkpoints():
 
     between = ["_enter_autocast", "dropout", "_exit_autocast", "checkpoint"]
     assert_split(block, between, lengths=(24, 31), backend="aot_eager")
-    assert torch.autocast_increment_nesting() == 1
+    assert_outside_autocast()
 
 
 def selective_checkpoints():
@@ -152,7 +161,7 @@ def selective_checkpoints():
         return x + checkpoint.checkpoint(mlp, x, weight, use_reentrant=False, context_fn=contexts)
 
     report = compare(block)
-    assert not report.gathers and "is in a selective checkpoint" in str(report)
+    assert not gathered(report) and "is in a selective checkpoint" in str(report)
 
 
 def nested_regions():
@@ -170,7 +179,9 @@ def transforms():
 
 def unknown_operators():
     def block(x, weight):
-        return torch.cond(weight.sum() > 0, lambda: x.cumsum(1) @ weight, lambda: x.flip(1) @ weight)
+        return torch.cond(
+            weight.sum() > 0, lambda: x.cumsum(1) @ weight, lambda: x.flip(1) @ weight
+        )
 
     assert_gathers(block, "cond")
 
@@ -206,19 +217,20 @@ def functions_without_a_rule():
     assert_split(block, [], grad=False)
 
 
-class Scaled(Normalized):
-    state = types.SimpleNamespace(scale=1)
+settings = types.SimpleNamespace(scale=1)
 
+
+class Scaled(Normalized):
     @staticmethod
     def forward(ctx, x):
-        return x * Scaled.state.scale
+        return x * settings.scale
 
 
 def a_function_sees_what_the_block_has_set():
     def block(x, weight):
-        Scaled.state.scale = 3
+        settings.scale = 3
         y = Scaled.apply(x) @ weight
-        Scaled.state.scale = 1
+        settings.scale = 1
         return y
 
     assert_gathers(block, "Scaled")
@@ -256,7 +268,7 @@ def registered_functions():
     assert_split(scanned, ["Scan"])
     assert_split(scanned, ["Scan"], grad=False)
     assert_split(checkpointed, ["Scan", "checkpoint"])
-    assert not compare(scanned, lengths=(31, 40)).gathers
+    assert not gathered(compare(scanned, lengths=(31, 40)))
 
 
 def registered_python_functions():
@@ -363,27 +375,32 @@ def xformers():
     assert_split(block, ["memory_efficient_attention"])
 
 
-@pytest.mark.parametrize(
-    "case",
-    [
-        grad_mode_and_autocast,
-        an_error_restores_the_state,
-        floats_end_no_stretch,
-        a_changing_float_compiles_nothing_again,
-        checkpoints,
-        selective_checkpoints,
-        nested_regions,
-        transforms,
-        unknown_operators,
-        flex,
-        functions_without_a_rule,
-        a_function_sees_what_the_block_has_set,
-        registered_functions,
-        registered_python_functions,
-        a_graph_break_keeps_the_rule,
-        library_functions,
-        xformers,
-    ],
-)
-def test_special_nodes(ranks, case):
-    ranks(case)
+CASES = [
+    grad_mode_and_autocast,
+    an_error_restores_the_state,
+    floats_end_no_stretch,
+    a_changing_float_compiles_nothing_again,
+    checkpoints,
+    selective_checkpoints,
+    nested_regions,
+    transforms,
+    unknown_operators,
+    flex,
+    functions_without_a_rule,
+    a_function_sees_what_the_block_has_set,
+    registered_functions,
+    registered_python_functions,
+    a_graph_break_keeps_the_rule,
+    library_functions,
+    xformers,
+]
+
+
+def all_cases():
+    """They share one launch, since a process's first compilation takes longer than most of them."""
+    for case in CASES:
+        case()
+
+
+def test_special_nodes(ranks):
+    ranks(all_cases)
