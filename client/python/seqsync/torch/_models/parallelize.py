@@ -203,6 +203,8 @@ def explain(model: nn.Module) -> Report:
           largest first.
         - `unsplit` lists the `module`, `reason` and number of `calls` that ran unsplit.
         - `kernels` lists the gathers for custom kernels, whose FLOPs are unknown.
+        - `compiled` lists each `function` that ran under `torch.compile`, with its numbers of
+          `stretches` and `calls`, and the operators `between` the stretches.
         - `other_layers` names the layers that were not part of the step's calls.
         - `activation_share` estimates the activations that this rank saves for the backward pass,
           as a share of those of one process. It is None if they were not counted.

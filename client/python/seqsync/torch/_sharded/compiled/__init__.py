@@ -8,6 +8,8 @@ their rules, as without a compiler. A layer of a Llama is stretch, attention, st
 A *rehearsal* finds a stretch. It runs the ordinary rules on tensors without values, and records the
 operators that they apply to the shards. So no rule is written twice.
 
+    capture.py    takes the graph from Dynamo
+    special.py    prepares its nodes that are no plain operators
     graph.py      runs a captured graph
     nodes.py      runs one node of it
     keys.py       what a stretch may assume about its operands

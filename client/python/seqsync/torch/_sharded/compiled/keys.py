@@ -37,7 +37,7 @@ class Description:
         return type(x)
 
     def _describe_tensor(self, x: Tensor) -> Hashable:
-        if why_opaque(x):
+        if why_opaque(self._call, x):
             return None
         self.numbers += x.shape
         if type(x) is not Sharded:
@@ -70,8 +70,8 @@ def is_blocks(call: SplitCall, placement: Placement) -> bool:
     return may_be and placement == call.blocks(placement.total)
 
 
-def why_opaque(x: Tensor) -> str | None:
-    """Returns why no stretch can use `x`, if so. It brings a stale view up to date."""
+def why_opaque(call: SplitCall, x: Tensor) -> str | None:
+    """Returns why no stretch of `call` can use `x`, if so. It brings a stale view up to date."""
     if type(x) is not Sharded:
         is_plain = type(x) in (Tensor, nn.Parameter) and x.layout == torch.strided
         return (
@@ -82,6 +82,7 @@ def why_opaque(x: Tensor) -> str | None:
         return "reads a deferred mask or deferred logits"
     if x.is_stale:
         current(x)
-    if x.placement and x.placement.skips_padding and not x.call.is_skipping:
-        return "reads skipped padding"
+    if x.placement and x.placement.skips_padding:
+        is_skipping = x.call is call and running.scope and running.scope.skips_padding
+        return None if is_skipping else "reads skipped padding"
     return None

@@ -82,7 +82,7 @@ class _Rehearsal:
         grad_enabled = torch.is_grad_enabled()
         with (
             _set(running, "call", self._stand_ins.call),
-            _set(running, "scope", running.scope and ScopeStandIn()),
+            _set(running, "scope", running.scope and ScopeStandIn(running.scope)),
             _set(measuring, "current", None),
             torch.inference_mode(False),  # whose tensors do not count writes
             torch.set_grad_enabled(grad_enabled),
@@ -118,7 +118,7 @@ class _Rehearsal:
         if self._stand_ins.sizes.has_fixed_symbol():
             raise NotLocal("would be compiled again for each length")
         for y in _compat.tree_leaves(result):
-            if type(y) is Sharded and keys.why_opaque(y):
+            if type(y) is Sharded and keys.why_opaque(self._stand_ins.call, y):
                 raise NotLocal("defers its result")
             if _symbolic.is_unknown(y):
                 raise NotLocal("gives a number that differs between the ranks")

@@ -96,6 +96,9 @@ class _CallStandIn:
 
 
 class ScopeStandIn(Scope):
+    def __init__(self, real: Scope) -> None:
+        self.skips_padding = real.skips_padding
+
     def expected(self, call: SplitCall, shape: torch.Size) -> NoReturn:
         raise NotLocal(_NEEDS_PLAN)
 
@@ -145,7 +148,7 @@ class StandIns:
         return size
 
     def _tensor(self, x: Tensor, example: Any) -> Tensor:
-        if reason := keys.why_opaque(x):
+        if reason := keys.why_opaque(self._real_call, x):
             raise NotLocal(reason)
         if not isinstance(example, Tensor) or example.ndim != x.ndim:
             example = x
