@@ -5,7 +5,7 @@ that follows from shapes and placements. A rule marks where it ends, with `Op.de
 
     def _scan(op):
         ...  # runs once for each signature
-        return op.decide(run_on_first, x.axes)  # `run_on_first(op, axes)` runs every time
+        return op.decide(run_unmoved, x.axes, x.placement)  # `run_unmoved` runs every time
 
 A repeated call runs the same code on its tensors as the first one. So it does not matter whether
 another rank, or the forward pass of a checkpoint, has remembered the same decisions.
@@ -21,11 +21,13 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.torch._sharded import geometry, results
-from seqsync.torch._sharded.call import SplitCall, running
+from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
 from seqsync.torch._sharded.evaluate import count_flops
 from seqsync.torch._sharded.operators import Decision, Op, Rule
+from seqsync.torch._sharded.placement import Placement
+from seqsync.torch._sharded.rules.pointwise import may_take_zeros
 from seqsync.torch._sharded.shape_errors import show_whole_shapes
-from seqsync.torch._sharded.tensor import Sharded
+from seqsync.torch._sharded.tensor import Sharded, is_split
 
 REMEMBERED_MAX = 4096
 
@@ -33,38 +35,96 @@ _CONSTANTS = {int, str, NoneType, EllipsisType, torch.dtype, torch.device, torch
 _SEQUENCES = {tuple, list, torch.Size}
 
 
-class _Remembered(NamedTuple):
+class Remembered(NamedTuple):
     """What all calls with one signature have in common. It has no tensor of theirs."""
 
     decision: Decision
     expected: list[geometry.Result] | None
     flops: int | None
     ran_on_shards: bool
+    placements: list[Placement]  # kept alive, since the signature has their ids
 
 
 class _NoSignature(Exception):
-    """A rule may decide by more of an argument than a signature describes."""
+    """An argument needs preparation, or a rule may read more of it than a signature describes."""
 
 
-def compute(op: Op, rule: Rule | None, operands: list[Tensor]) -> object:
-    """Returns the result of an operator that writes to none of its operands."""
-    key = _signature(op, rule)
-    if key is None:
-        return results.compute(op, rule, operands).result
-    table: dict[Hashable, _Remembered] = op.call.decisions
-    remembered = table.get(key)
-    if remembered:
-        return _repeat(op, operands, remembered)
+def signature(op: Op, rule: Rule, operands: list[Tensor]) -> Hashable | None:
+    """Returns all that a decision may depend on, or None if it must not be remembered.
 
-    outcome = results.compute(op, rule, operands)
-    if op.decision:
-        if len(table) >= REMEMBERED_MAX:
-            table.clear()
-        table[key] = _Remembered(op.decision, outcome.expected, op.flops, outcome.ran_on_shards)
-    return outcome.result
+    The same pass over the arguments appends their tensors to `operands`.
+    """
+    is_rehearsal = not isinstance(op.call, SplitCall)
+    if is_rehearsal or running.script_hook or is_bypassed():
+        return None
+    described: list[Hashable] = [op.func, rule, len(op.args)]
+    try:
+        _describe(op.call, op.args, described, operands)
+        if op.kwargs:
+            described.append(tuple(op.kwargs))
+            _describe(op.call, op.kwargs.values(), described, operands)
+    except _NoSignature:
+        return None
+    return tuple(described)
 
 
-def _repeat(op: Op, operands: list[Tensor], remembered: _Remembered) -> object:
+def _describe(
+    call: SplitCall, values: Iterable[Any], described: list[Hashable], operands: list[Tensor]
+) -> None:
+    for x in values:
+        kind = type(x)
+        if kind in _CONSTANTS:
+            described.append(x)
+        elif kind is Sharded or kind is nn.Parameter or kind is Tensor:
+            if not x.dtype.is_floating_point and x.numel() == 1:  # it may stand for an int
+                raise _NoSignature
+            described.append(_describe_sharded(call, x) if kind is Sharded else _describe_plain(x))
+            operands.append(x)
+        elif kind is float or kind is bool:  # 1.0 and True equal 1, but index differently
+            described.append((kind, x))
+        elif kind in _SEQUENCES:
+            described.append((kind, len(x)))
+            _describe(call, x, described, operands)
+        elif kind is slice:
+            described.append(kind)
+            _describe(call, (x.start, x.stop, x.step), described, operands)
+        else:
+            raise _NoSignature
+
+
+def _describe_sharded(call: SplitCall, x: Sharded) -> Hashable:
+    is_deferred = x.head or x.compute or x.mask_info is not None
+    if is_deferred or x.is_stale or x.call is not call:
+        raise _NoSignature
+    placement = x.placement
+    if placement is None:
+        return x.shape, x.strides, x.dtype, bool(x.steps)
+    if placement.skips_padding and may_take_zeros(x):
+        raise _NoSignature
+    return x.shape, x.strides, x.dtype, x.axes, id(placement)
+
+
+def _describe_plain(x: Tensor) -> Hashable:
+    if x.layout is not torch.strided or x.is_nested:
+        raise _NoSignature
+    return type(x), x.shape, x.stride(), x.dtype
+
+
+def remember(op: Op, key: Hashable, operands: list[Tensor], outcome: results.Outcome) -> None:
+    """Keeps the decision of `op`, if its rule has made one, under the signature `key`."""
+    if op.decision is None:
+        return
+    table = op.call.decisions
+    if len(table) >= REMEMBERED_MAX:
+        table.clear()
+    placements = [x.placement for x in operands if is_split(x)]
+    table[key] = Remembered(
+        op.decision, outcome.expected, op.flops, outcome.ran_on_shards, placements
+    )
+
+
+def repeat(op: Op, operands: list[Tensor], remembered: Remembered) -> object:
+    """Returns the result of `op` without asking its rule."""
     run, constants = remembered.decision
     try:
         result = run(op, *constants)
@@ -75,45 +135,3 @@ def _repeat(op: Op, operands: list[Tensor], remembered: _Remembered) -> object:
     if remembered.flops:
         count_flops(op.call, remembered.flops, remembered.ran_on_shards)
     return results.finish(op, operands, None, result, remembered.expected)
-
-
-def _signature(op: Op, rule: Rule | None) -> Hashable | None:
-    """Returns all that a decision may depend on, or None if it must not be remembered."""
-    if rule is None or not isinstance(running.call, SplitCall):  # a rehearsal has a stand-in
-        return None
-    try:
-        keywords = (*op.kwargs, _describe(op.kwargs.values())) if op.kwargs else None
-        return op.func, rule, _describe(op.args), keywords
-    except _NoSignature:
-        return None
-
-
-def _describe(values: Iterable[Any]) -> Hashable:
-    described: list[Hashable] = []
-    for x in values:
-        kind = type(x)
-        if kind in _CONSTANTS:
-            described.append(x)
-        elif kind is Sharded:
-            is_deferred = x.head or x.compute or x.mask_info is not None
-            if is_deferred or x.call is not running.call or _may_be_size(x):
-                raise _NoSignature
-            described.append((x.shape, x.strides, x.dtype, x.axes, x.placement, bool(x.steps)))
-        elif kind is nn.Parameter or kind is Tensor:
-            if x.layout != torch.strided or x.is_nested or _may_be_size(x):
-                raise _NoSignature
-            described.append((kind, x.shape, x.stride(), x.dtype))
-        elif kind is float or kind is bool:  # 1.0 and True equal 1, but index differently
-            described.append((kind, x))
-        elif kind in _SEQUENCES:
-            described.append((kind, _describe(x)))
-        elif kind is slice:
-            described.append((kind, _describe((x.start, x.stop, x.step))))
-        else:
-            raise _NoSignature
-    return tuple(described)
-
-
-def _may_be_size(x: Tensor) -> bool:
-    """Whether PyTorch accepts `x` in place of an int, so that a rule may read its value."""
-    return not x.dtype.is_floating_point and x.numel() == 1

@@ -13,9 +13,9 @@ Take `F.linear(x, weight)`, where `x` is split along its tokens:
    `NotImplemented`, the operator runs on whole tensors, which is slow but right (evaluate.py).
 5. The result gets the strides and the views that it has in one process (results.py).
 
-Equal calls share what the last two steps have decided (decisions.py).
+An equal call later in the same model call skips most of the last three steps (decisions.py).
 
-An operator that works in place takes writes.py for those two steps. A query such as
+An operator that works in place takes writes.py for the last two steps. A query such as
 `x.is_contiguous()` is answered from the table `QUERIES`, before any operand is prepared. Logits
 that are still deferred get the operator before its rule does (head.py). If the script has wrapped
 `F.linear` itself, step 2 uses the original (unpatched.py).
@@ -24,7 +24,7 @@ that are still deferred get the operator before its rule does (head.py). If the 
 from __future__ import annotations
 
 import functools
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -33,7 +33,16 @@ from torch import Tensor
 from seqsync import _patches
 from seqsync.errors import warn
 from seqsync.torch import _compat
-from seqsync.torch._sharded import after, bypass, decisions, foreign, tracebacks, unpatched, views
+from seqsync.torch._sharded import (
+    after,
+    bypass,
+    decisions,
+    foreign,
+    results,
+    tracebacks,
+    unpatched,
+    views,
+)
 from seqsync.torch._sharded import rules as rules  # importing them fills the tables
 from seqsync.torch._sharded.call import is_bypassed, may_split, running, source_line
 from seqsync.torch._sharded.kernels import table
@@ -70,7 +79,6 @@ _NEED_MEMORY = {
     *"data_ptr untyped_storage storage storage_offset __cuda_array_interface__".split(),
     *"as_strided as_strided_scatter is_set_to".split(),
 }
-_DISABLED_VIEW = Rule(lambda op: NotImplemented, "view")
 
 
 class _Entry(NamedTuple):
@@ -136,13 +144,23 @@ def dispatch(
     """Returns `func(*args, **kwargs)`, computed by `rule` if possible."""
     if views.rewinding.period:  # a checkpoint is recomputing
         args, kwargs = each_tensor((args, kwargs), views.as_before)
+    signature = None
+    call = running.call
+    if call and rule and not writes:
+        op = Op(name, func, args, kwargs, call)
+        operands: list[Tensor] = []
+        signature = decisions.signature(op, rule, operands)
+        if signature and (remembered := call.decisions.get(signature)):
+            _prepare_repeat(op, operands)
+            return decisions.repeat(op, operands, remembered)
+
     operands = tensors_in((*args, *kwargs.values()), [])
     sharded = [x for x in operands if type(x) is Sharded]
     if not sharded:  # it is inside an argument of another type
         with _compat.without_subclasses():
             return func(*args, **kwargs)
 
-    op = Op(name, func, args, kwargs, running.call or sharded[0].call)
+    op = Op(name, func, args, kwargs, call or sharded[0].call)
     if query:
         answer = query(op)
         if answer is not NotImplemented:
@@ -161,11 +179,31 @@ def dispatch(
     if with_zeros:
         args, kwargs = replace_tensors((args, kwargs), with_zeros)
         return dispatch(func, args, kwargs, name, rule, writes)
-    return _run(op, rule, operands, sharded, targets)
+    return _run(op, rule, operands, sharded, targets, signature)
+
+
+def _prepare_repeat(op: Op, operands: list[Tensor]) -> None:
+    """Of all that `dispatch` does before a rule, an operator with a signature needs only this."""
+    op.call.operator = op.name
+    if not torch.is_grad_enabled():
+        return
+    has_plain_gradients = False
+    for x in operands:
+        if type(x) is Sharded:
+            x.is_used = True
+        elif x.requires_grad:
+            has_plain_gradients = True
+    if has_plain_gradients:
+        _guard_plain_operands(op, operands, [])
 
 
 def _run(
-    op: Op, rule: Rule | None, operands: list[Tensor], sharded: list[Sharded], targets: list[Tensor]
+    op: Op,
+    rule: Rule | None,
+    operands: list[Tensor],
+    sharded: list[Sharded],
+    targets: list[Tensor],
+    signature: Hashable | None,
 ) -> object:
     """Runs an operator whose operands are up to date. It writes to `targets`."""
     has_shards = any(map(is_split, sharded))
@@ -187,7 +225,10 @@ def _run(
         rule = _disabled(rule)
     if targets:
         return run_in_place(op, rule, targets)
-    return decisions.compute(op, rule, operands)
+    outcome = results.compute(op, rule, operands)
+    if signature:
+        decisions.remember(op, signature, operands, outcome)
+    return outcome.result
 
 
 _NOTHING_IS_SPLIT = object()
@@ -236,7 +277,7 @@ def _guard_plain_operands(op: Op, operands: list[Tensor], targets: list[Tensor])
     for x in operands:
         if type(x) is Sharded or not x.requires_grad:
             continue
-        is_written = id(x) in map(id, targets)
+        is_written = bool(targets) and id(x) in map(id, targets)
         guarded = foreign.guard(op.call, x, is_written)
         if guarded is not x:
             replacements[id(x)] = guarded
@@ -261,7 +302,7 @@ def _disabled(rule: Rule | None) -> Rule | None:
     """Returns what makes an operator run on whole tensors. A view must still be known as one."""
     if rule is None or rule.kind != "view":
         return None
-    return _DISABLED_VIEW
+    return rule._replace(apply=lambda op: NotImplemented)
 
 
 Sharded.on_function = staticmethod(on_function)

@@ -125,20 +125,19 @@ def finish(
     result: Any,
     expected: list[geometry.Result] | None,
 ) -> object:
-    """Applies `_finish_one` to each new tensor in `result`, which is one value or a sequence."""
+    """Applies `_finish_one` to `result`, which is one value or a sequence."""
     if expected is None and whole_operands is None and type(result) is Sharded:  # the common case
         return result
-    is_sequence = isinstance(result, SEQUENCES)
-    items = list(result) if is_sequence else [result]
-    if expected and len(expected) != len(items):
+    if not isinstance(result, SEQUENCES):
+        prediction = expected[0] if expected and len(expected) == 1 else None
+        return _finish_one(op, operands, whole_operands, result, None, prediction)
+
+    if expected and len(expected) != len(result):
         expected = None
-    for i, y in enumerate(items):
-        if isinstance(y, Tensor) and id(y) not in map(id, operands):
-            index = i if is_sequence else None
-            prediction = expected[i] if expected else None
-            items[i] = _finish_one(op, operands, whole_operands, y, index, prediction)
-    if not is_sequence:
-        return items[0]
+    items = [
+        _finish_one(op, operands, whole_operands, y, i, expected[i] if expected else None)
+        for i, y in enumerate(result)
+    ]
     finished = iter(items)
     return each_item(result, lambda _: next(finished))
 
@@ -147,11 +146,13 @@ def _finish_one(
     op: Op,
     operands: list[Tensor],
     whole_operands: list[Tensor] | None,
-    y: Tensor,
+    y: object,
     index: int | None,
     expected: geometry.Result | None,
-) -> Tensor:
+) -> object:
     """Returns `y` as the program gets it. `index` is its position among several results."""
+    if not isinstance(y, Tensor) or id(y) in map(id, operands):
+        return y
     view_of = expected.view_of if expected else None
     aliased = _aliased_operand(y, operands, whole_operands) if whole_operands else None
     if aliased is not None:

@@ -359,7 +359,7 @@ def to_local(x: Any, axes: Axes = (), placement: Placement | None = None) -> Any
     """
     if type(x) is Sharded:
         if current(x).placement is not None:
-            if x.axes == axes and x.placement == placement:
+            if (x.axes, x.placement) == (axes, placement):
                 return x.local
             return _in_other_layout(x, axes, placement)
         x = x.local

@@ -24,15 +24,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Container, Hashable, Iterable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor
 
 from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
-from seqsync.torch._sharded.operators import SEQUENCES, Op
-from seqsync.torch._sharded.placement import Axes, Placement
+from seqsync.torch._sharded.operators import SEQUENCES, Op, each_tensor
+from seqsync.torch._sharded.placement import REPLICATED, Axes, Placement, SplitOrWhole
 from seqsync.torch._sharded.tensor import (
     Sharded,
     SplitTensor,
@@ -128,17 +128,33 @@ def along(op: Op, mixed: Iterable[int]) -> Any:
         return NotImplemented
     labels = label_axes(x, set(mixed))
     choice = choice_for(op, [x], [labels], labels)
-    return op.decide(_run_along, labels, choice) if choice else NotImplemented
+    if choice is None:
+        return NotImplemented
+    return op.decide(_run_along, labels, choice)
 
 
 def _run_along(op: Op, labels: Labels, choice: Choice) -> Any:
-    return run_with_choice(op.call, op.run, op.args[:1], [labels], [labels], choice)
-
-
-def run_on_first(op: Op, axes: Axes) -> Sharded:
-    """Runs `op` on the shard of its first argument, whose split axes become `axes`."""
     x = op.args[0]
-    return from_local(op.call, op.run(x.local), axes, x.placement)
+    axes = cast(Axes, choice.labels)  # each label is its axis
+    result = op.run(to_local(x, axes, choice.placement))
+    return each_tensor(result, lambda local: _wrap_result(op.call, local, labels, choice, x))
+
+
+def run_unmoved(op: Op, axes: Axes, placement: Placement) -> Any:
+    """Runs `op` on the shards as they are. No keyword argument may be a sharded tensor."""
+    args = [x.local if type(x) is Sharded else x for x in op.args]
+    return run_with_args(op, args, axes, placement)
+
+
+def run_with_args(op: Op, args: list[Any], axes: Axes, placement: Placement) -> Any:
+    """Runs `op` with plain positional `args`. Its results are split along `axes`."""
+    result = op.func(*args, **op.kwargs)
+    first = op.args[0]
+    if type(first) is Sharded and result is first.local:
+        return first  # the operator works in place, or had nothing to do
+    if isinstance(result, Tensor):
+        return from_local(op.call, result, axes, placement)
+    return each_tensor(result, lambda local: from_local(op.call, local, axes, placement))
 
 
 def start_split(call: SplitCall, x: Tensor, axes: Iterable[int]) -> Tensor:
@@ -369,14 +385,7 @@ def local_operand(
 ) -> Tensor:
     """Returns the plain tensor that this rank needs of the operand `x`. It may communicate."""
     split_labels, placement = choice
-    # The split axes that `x` has at full length, by their position in the choice.
-    axes = {}
-    for position, label in enumerate(split_labels):
-        if label in labels:
-            axis = labels.index(label)
-            if x.shape[axis] == placement.shape[position]:
-                axes[position] = axis
-
+    axes = _split_axes(x, labels, choice)
     if len(axes) == len(split_labels):
         shard: Tensor = to_local(x, tuple(axes.values()), placement)
         return shard
@@ -390,6 +399,28 @@ def local_operand(
     _, inner = split_labels
     rows = torch.index_select(whole, axis, upload(placement.coordinates[position], x.device))
     return rows.transpose(axis, labels.index(inner))
+
+
+def operand_layout(x: Tensor, labels: Labels, choice: Choice) -> SplitOrWhole | None:
+    """Returns the layout in which `to_local` gives what `local_operand` does, if there is one."""
+    axes = _split_axes(x, labels, choice)
+    if len(axes) == len(choice.labels):
+        return tuple(axes.values()), choice.placement
+    return None if axes else REPLICATED
+
+
+def _split_axes(
+    x: Tensor, labels: Labels, choice: tuple[tuple[Hashable, ...], Placement]
+) -> dict[int, int]:
+    """Returns the split axes that `x` has at full length, by their position in `choice`."""
+    split_labels, placement = choice
+    axes = {}
+    for position, label in enumerate(split_labels):
+        if label in labels:
+            axis = labels.index(label)
+            if x.shape[axis] == placement.shape[position]:
+                axes[position] = axis
+    return axes
 
 
 def _wrap_result(

@@ -10,15 +10,22 @@ the shards as they are. Only their operands may have to be aligned first:
 
 from __future__ import annotations
 
-from typing import cast
-
 import torch
 from torch import Tensor
 
 from seqsync.torch._sharded import geometry
 from seqsync.torch._sharded.call import running
-from seqsync.torch._sharded.operators import Op, Rule, each_tensor, query, rule
-from seqsync.torch._sharded.rules.labels import Choice, Labels, choice_for, run_with_choice
+from seqsync.torch._sharded.operators import Op, Rule, query, rule
+from seqsync.torch._sharded.placement import REPLICATED, Axes, Placement, SplitOrWhole
+from seqsync.torch._sharded.rules.labels import (
+    Choice,
+    Labels,
+    choice_for,
+    operand_layout,
+    run_unmoved,
+    run_with_args,
+    run_with_choice,
+)
 from seqsync.torch._sharded.tensor import (
     Sharded,
     SplitTensor,
@@ -26,6 +33,7 @@ from seqsync.torch._sharded.tensor import (
     from_local,
     full_tensor,
     is_split,
+    to_local,
 )
 from seqsync.torch._transport.memory import upload
 
@@ -69,13 +77,23 @@ def pointwise(op: Op) -> object:
         return NotImplemented
     tensors = op.tensors()
     first = tensors[0]
-    if is_split(first) and all(_is_aligned(x, first) for x in tensors):
-        return op.decide(_run_aligned)
+    are_positional = not any(isinstance(x, Tensor) for x in op.kwargs.values())
+    if are_positional and is_split(first) and all(_is_aligned(x, first) for x in tensors):
+        return op.decide(run_unmoved, first.axes, first.placement)
 
-    labels = [range(-x.ndim, 0) for x in tensors]
+    labels: list[Labels] = [range(-x.ndim, 0) for x in tensors]
     out = max(labels, key=len)
     choice = choice_for(op, tensors, labels, out)
-    return op.decide(_align_and_run, labels, out, choice) if choice else NotImplemented
+    if choice is None:
+        return NotImplemented
+    layouts = [
+        operand_layout(x, range(-x.ndim, 0), choice) if isinstance(x, Tensor) else REPLICATED
+        for x in op.args
+    ]
+    if not are_positional or None in layouts:
+        return op.decide(_run_by_labels, labels, out, choice)
+    axes = tuple(map(out.index, choice.labels))
+    return op.decide(_run_in_layouts, layouts, axes, choice.placement)
 
 
 POINTWISE = Rule(pointwise, "pointwise")
@@ -89,18 +107,14 @@ def _is_aligned(x: Tensor, first: SplitTensor) -> bool:
     return x.ndim <= ndim_after_split
 
 
-def _run_aligned(op: Op) -> object:
-    tensors = op.tensors()
-    first = cast(Sharded, tensors[0])
-    local = op.run_on(*[x.local if type(x) is Sharded else x for x in tensors])
-    if local is first.local:  # the operator works in place, or had nothing to do
-        return first
-    if isinstance(local, Tensor):
-        return from_local(op.call, local, first.axes, first.placement)
-    return each_tensor(local, lambda y: from_local(op.call, y, first.axes, first.placement))
+def _run_in_layouts(
+    op: Op, layouts: list[SplitOrWhole], axes: Axes, placement: Placement
+) -> object:
+    args = [to_local(x, *layout) for x, layout in zip(op.args, layouts, strict=True)]
+    return run_with_args(op, args, axes, placement)
 
 
-def _align_and_run(op: Op, labels: list[Labels], out: Labels, choice: Choice) -> object:
+def _run_by_labels(op: Op, labels: list[Labels], out: Labels, choice: Choice) -> object:
     return run_with_choice(op.call, op.run_on, op.tensors(), labels, [out], choice)
 
 
@@ -111,9 +125,15 @@ def takes_zeros(op: Op, x: Sharded) -> bool:
     """
     assert is_split(x)
     if x.call.is_skipping:
-        has_one_value_per_token = x.numel() == x.placement.total
-        return has_one_value_per_token and _hides_padding(op, x)
+        return may_take_zeros(x) and _hides_padding(op, x)
     return not (running.call and op.name == "float")  # accelerate converts every output
+
+
+def may_take_zeros(x: Sharded) -> bool:
+    """Returns whether `takes_zeros` can be true of `x` for any operator."""
+    assert is_split(x)
+    has_one_value_per_token = x.numel() == x.placement.total
+    return has_one_value_per_token or not x.call.is_skipping
 
 
 def _hides_padding(op: Op, x: SplitTensor) -> bool:

@@ -26,7 +26,7 @@ from seqsync.torch._sharded import geometry
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.placement import Axes, Placement, broadcast_ranks, deciding_axis
-from seqsync.torch._sharded.rules.labels import along, run_on_first, run_on_shards
+from seqsync.torch._sharded.rules.labels import along, run_on_shards
 from seqsync.torch._sharded.rules.rows import pick
 from seqsync.torch._sharded.tensor import (
     SplitTensor,
@@ -109,10 +109,15 @@ def reorder(op: Op) -> object:
     key = op.func, x.ndim, x.axes, repr((op.args[1:], op.kwargs))
     axes = op.call.memo(key, lambda: _reordered_axes(op, x))
     if axes[0] <= axes[-1]:
-        return op.decide(run_on_first, axes)
+        return op.decide(_reorder_shard, axes)
     # Two split axes have swapped. The local rows must again lie along the second, in its order.
     local = op.run(x.local).transpose(*axes)
     return pick(op.call, local, axes[::-1], x.placement, "transpose", lambda ids: ids.T)
+
+
+def _reorder_shard(op: Op, axes: Axes) -> Tensor:
+    x = op.args[0]
+    return from_local(op.call, op.run(x.local), axes, x.placement)
 
 
 def _reordered_axes(op: Op, x: SplitTensor) -> Axes:
