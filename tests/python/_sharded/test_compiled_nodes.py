@@ -194,7 +194,8 @@ def flex():
         y = flex_attention(q, q + 1, heads(x), lambda score, b, h, i, j: score + weight[0, h] * j)
         return y.transpose(1, 2).flatten(2) @ weight
 
-    assert_split(block, ["flex_attention"], grad=False, lengths=(24, 31))
+    report = compare(block, grad=False, lengths=(24, 31))
+    assert not gathered(report) and "flex_attention, which is attention" in str(report)
 
 
 class Normalized(torch.autograd.Function):

@@ -15,6 +15,7 @@ def make_traceable(module, name):
 
     interpreted = getattr(module, name)
     kernel = JITFunction(interpreted.fn)
+    kernel.hash = name  # Triton cannot hash the interpreted functions that it calls
     kernel.run = interpreted.run
     setattr(module, name, kernel)
     torch.utils._triton.has_triton = lambda **_: True

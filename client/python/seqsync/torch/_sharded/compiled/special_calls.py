@@ -38,6 +38,9 @@ def restore(graph: fx.Graph) -> None:
             node.meta[RUNS_ALONE] = _REASON
         elif call := node.meta.pop(TRACED_CALL, None):
             _restore_call(graph, node, call)
+    for node in reversed(graph.nodes):
+        if node.target is NewObject and not node.users:
+            graph.erase_node(node)
 
 
 def _restore_call(graph: fx.Graph, marker: fx.Node, call: TracedCall) -> None:
@@ -50,6 +53,7 @@ def _restore_call(graph: fx.Graph, marker: fx.Node, call: TracedCall) -> None:
         return
 
     marker.target = _caller(call)
+    marker.args = replace_leaves(marker.args, fx.Node, _inline_object)
     marker.meta[RUNS_ALONE] = _REASON
     marker.meta["example_value"] = [node.meta.get("example_value") for node in call.results]
     positions = {node: position for position, node in enumerate(call.results)}
@@ -61,6 +65,13 @@ def _restore_call(graph: fx.Graph, marker: fx.Node, call: TracedCall) -> None:
             node.target = operator.getitem
             node.args = marker, positions[node]
             node.kwargs = {}
+
+
+def _inline_object(node: fx.Node) -> object:
+    """A named tuple gets a node of its own, which would be listed as not compiled."""
+    if node.target is NewObject:
+        return NewObject(*replace_leaves(node.args, fx.Node, _inline_object))
+    return node
 
 
 def _should_restore(call: TracedCall) -> bool:
