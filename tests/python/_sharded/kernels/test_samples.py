@@ -4,8 +4,10 @@ The selected tests share their launches. `-k NAME-3` runs only one sample, on 3 
 """
 
 import functools
+import itertools
 
 import pytest
+from full_size import IS_FULL_SIZE
 
 from _sharded.kernels.trials import PATTERNS, Trial, run_trials
 from _sharded.kernels.wrong_letters import with_wrong_letter
@@ -13,6 +15,20 @@ from seqsync.torch._samples import all_samples
 
 pytestmark = [pytest.mark.thorough, pytest.mark.slow]
 PLANTED_RANKS = 3  # 2 would cut a norm with two groups between them, which is right
+# One for each way to split. They also run on 2 and 4 ranks, as all samples do at full size.
+REPRESENTATIVES = (
+    "causal_conv1d",
+    "flash_attention_2",
+    "flash_attention_3_varlen",
+    "flash_attention_rotary",
+    "liger_linear_cross_entropy",
+    "liger_rms_norm",
+    "mamba_scan",
+)
+CASES = [
+    *itertools.product(all_samples(), [PLANTED_RANKS]),
+    *itertools.product(all_samples() if IS_FULL_SIZE else REPRESENTATIVES, [2, 4]),
+]
 # The rules of these only call other kernels or operators, and read no letters.
 WITHOUT_LETTERS = (
     "bert_padding.IndexFirstAxis-0",
@@ -63,8 +79,7 @@ def is_right(result):
     return not result.exception and all(outcome.is_right for outcome in result.outcomes)
 
 
-@pytest.mark.parametrize("workers", [2, 3, 4])
-@pytest.mark.parametrize("name", all_samples())
+@pytest.mark.parametrize(("name", "workers"), CASES)
 def test_a_sample_equals_one_process(results_on, name, workers):
     result = results_on(workers)[Trial(name)]
     if result.exception:
