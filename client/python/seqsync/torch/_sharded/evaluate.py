@@ -10,7 +10,15 @@ from torch import Tensor, nn
 from seqsync.torch import _compat
 from seqsync.torch._sharded import head, views
 from seqsync.torch._sharded.call import SplitCall, running
-from seqsync.torch._sharded.operators import Decision, Op, Rule, each_tensor, replace_tensors
+from seqsync.torch._sharded.kernels.gradients import with_dense_gradients
+from seqsync.torch._sharded.operators import (
+    Decision,
+    Op,
+    Rule,
+    each_tensor,
+    is_builtin,
+    replace_tensors,
+)
 from seqsync.torch._sharded.shape_errors import show_whole_shapes
 from seqsync.torch._sharded.tensor import Sharded, full_tensor, is_tracked
 
@@ -74,6 +82,8 @@ def run_whole(op: Op, operands: list[Tensor]) -> tuple[Any, list[Tensor]]:
     versions = [_compat.version(x) for x in whole_operands]
     args, kwargs = each_tensor((op.args, op.kwargs), full_tensor)
     result = op.func(*args, **kwargs)
+    if not is_builtin(op.func):
+        with_dense_gradients(result)
 
     for x, whole, version in zip(operands, whole_operands, versions, strict=True):
         # A custom operator may write to an operand without saying so.
