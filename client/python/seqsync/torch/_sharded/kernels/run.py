@@ -125,7 +125,8 @@ def _whole_strides(y: SplitTensor) -> geometry.Strides | None:
     sizes = list(y.local.shape)
     sizes[y.axes[-1]] = min(y.placement.layout.counts)
     known = [axis for axis, size in enumerate(sizes) if size > 1]
-    by_stride = iter(sorted(known, key=lambda axis: -y.local.stride(axis)))
+    strides = y.local.stride()
+    by_stride = iter(sorted(known, key=lambda axis: -strides[axis]))
     order = [next(by_stride) if axis in known else axis for axis in range(y.ndim)]
     return None if order == sorted(order) else geometry.dense(y.shape, order)
 
