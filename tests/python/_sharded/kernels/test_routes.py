@@ -61,7 +61,7 @@ def ignored_strides(pattern, is_operator):
     kernel = sine_operator() if is_operator else Sine
     if pattern:
         seqsync.torch.register_rule(kernel, pattern)
-    sine = kernel if is_operator else kernel.apply
+    sine = kernel if is_operator else lambda x: kernel.apply(x)
     bodies = sine, lambda x: sine(x.mT).mT, lambda x: sine(x) * x
     for body in bodies:
         assert bool(compare(body).kernels) == (pattern is None)
