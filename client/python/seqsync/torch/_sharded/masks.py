@@ -9,7 +9,8 @@ range crosses:
     0 0 1 0      low 2, high 3
     0 0 1 1      low 2, high 4
 
-Both steps are exact. They return None for a mask that they cannot express.
+Both steps are exact. They return None for a mask that they cannot express. A mask that is known
+by its `Documents` mostly needs neither step, and so no table with an entry for every token.
 """
 
 from __future__ import annotations
@@ -18,7 +19,6 @@ import functools
 import itertools
 import math
 from collections.abc import Callable
-from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 import torch
@@ -28,6 +28,14 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from seqsync.torch import _compat
 from seqsync.torch._plan.mask import AREAS_MAX, Area, Mask
+from seqsync.torch._plan.runs import Array, Runs
+from seqsync.torch._sharded.documents import (
+    Documents,
+    Sequences,
+    flags_of,
+    mask_of,
+    starts_of,
+)
 
 _BLOCK = 1 << 22  # elements of a mask that are read at once
 _IRREGULAR_MAX = 256  # sequences with a mask of their own, which keeps within the limit of areas
@@ -38,22 +46,44 @@ GIVES_ZEROS = _compat.has_version("torch", "2.5")
 _recognized = WeakIdKeyDictionary()  # the latest `Keys` of each living mask
 
 
-@dataclass(frozen=True, eq=False)
 class Keys:
     """A query sees the `valid` keys from `low` up to `high`. All are [samples or 1, tokens]."""
 
-    low: Tensor
-    high: Tensor
-    valid: Tensor
-    gives_zeros: bool = True  # for a query without keys
-    margin: float = math.inf  # by which the mask lowers the scores of all other keys, at least
+    def __init__(
+        self,
+        low: Tensor,
+        high: Tensor,
+        valid: Tensor,
+        gives_zeros: bool = True,
+        margin: float = math.inf,
+    ) -> None:
+        self.low = low
+        self.high = high
+        self.valid = valid
+        self.samples, self.tokens = low.shape
+        self.gives_zeros = gives_zeros  # for a query without keys
+        self.margin = margin  # by which the mask lowers the scores of all other keys, at least
 
     @staticmethod
     def plain(tokens: int, causal: bool) -> Keys:
         """Returns the keys of full or causal attention without padding."""
-        ends = torch.arange(1, tokens + 1, device="cpu")[None]
-        high = ends if causal else torch.full_like(ends, tokens)
-        return Keys(torch.zeros_like(ends), high, torch.ones_like(ends, dtype=torch.bool))
+        tokens = max(tokens, 1)  # empty attention is never planned
+        return DocumentKeys(Documents.unpacked(tokens, causal, Runs([1], [tokens])))
+
+    def with_zeros(self) -> Keys:
+        """Returns the same keys, where a query without any gives zeros."""
+        return Keys(self.low, self.high, self.valid)
+
+    def valid_flags(self, samples: int) -> Runs:
+        return flags_of(self.valid.expand(samples, -1))
+
+    def is_causal(self) -> bool:
+        """Returns whether no range reaches beyond its query."""
+        return bool((self.high <= torch.arange(1, self.tokens + 1, device="cpu")).all())
+
+    def pairs(self, samples: int) -> int:
+        """Returns roughly the number of pairs of a query and a key that it sees."""
+        return int((self.high - self.low).expand(samples, -1).sum())
 
     def equals(self, other: Keys) -> bool:
         return (
@@ -76,6 +106,51 @@ class Keys:
         return self.count(samples) > 0
 
 
+class DocumentKeys(Keys):
+    """Keys whose tables are built only if something reads them."""
+
+    def __init__(self, documents: Documents, gives_zeros: bool = True) -> None:
+        self.documents = documents
+        self.samples = documents.samples
+        self.tokens = documents.tokens
+        self.gives_zeros = gives_zeros
+        self.margin = math.inf
+
+    def with_zeros(self) -> Keys:
+        return DocumentKeys(self.documents)
+
+    def valid_flags(self, samples: int) -> Runs:
+        return self.documents.expand(samples).valid
+
+    def is_causal(self) -> bool:
+        return self.documents.right == 0 or int(self.documents.lengths.max()) == 1
+
+    def pairs(self, samples: int) -> int:
+        return self.documents.expand(samples).pairs()
+
+    @functools.cached_property
+    @_compat.unrecorded
+    def valid(self) -> Tensor:  # type: ignore[override]
+        return mask_of(self.documents.valid, self.tokens)
+
+    @functools.cached_property
+    @_compat.unrecorded
+    def low(self) -> Tensor:  # type: ignore[override]
+        start = self._for_each_token(self.documents.starts % self.tokens)
+        return start.maximum(torch.arange(self.tokens, device="cpu") - self.documents.left)
+
+    @functools.cached_property
+    @_compat.unrecorded
+    def high(self) -> Tensor:  # type: ignore[override]
+        documents = self.documents
+        end = self._for_each_token(documents.starts % self.tokens + documents.lengths)
+        high = end.minimum(torch.arange(self.tokens, device="cpu") + documents.right + 1)
+        return high if documents.padding_has_keys else high.where(self.valid, self.low)
+
+    def _for_each_token(self, by_document: Array) -> Tensor:
+        return torch.from_numpy(by_document.repeat(self.documents.lengths)).view(-1, self.tokens)
+
+
 class MaskInfo(NamedTuple):
     """What is known of a mask that has not been built."""
 
@@ -83,12 +158,15 @@ class MaskInfo(NamedTuple):
     is_bool: bool  # after a conversion between bool and float, it means something else
 
 
-class Sequences(NamedTuple):
-    """A batch as the planner takes it: sequences that do not see each other."""
+def keys_in_documents(is_start: Tensor, valid: Tensor, left: int, right: int) -> Keys:
+    """Returns the keys in each token's document, at most `left` before it and `right` after it.
 
-    lengths: list[int]
-    masks: list[Mask]
-    rows: Tensor  # the index in the flattened batch of each of their tokens
+    The masks are [samples, tokens]. Padded queries, which are not `valid`, see no key.
+    """
+    _, tokens = is_start.shape
+    starts = starts_of(is_start[:, 1:])
+    flags = flags_of(valid.expand_as(is_start))
+    return DocumentKeys(Documents(tokens, starts, left, right, flags, padding_has_keys=False))
 
 
 def keys_of_rows(
@@ -169,7 +247,9 @@ def _recognize(mask: Tensor, tokens: int) -> Keys | None:
         keys = keys_of_rows(rows, samples, queries, tokens, is_bool and GIVES_ZEROS)
     except _Irregular:
         return None
-    return None if keys is None else replace(keys, margin=margin)
+    if keys is not None:
+        keys.margin = margin
+    return keys
 
 
 class _Irregular(Exception):
@@ -188,6 +268,7 @@ def sequences(keys: Keys, computed: Tensor) -> Sequences | None:
     ends = _sequence_ends(planned.low, planned.high)
     lengths = ends.diff(prepend=ends.new_zeros(1))
     sizes = lengths.tolist()
+    shifts = Runs.of(planned.rows - torch.arange(len(planned.rows), device="cpu"))
 
     # From here on, positions count from the start of each token's sequence.
     length = lengths.repeat_interleave(lengths)
@@ -198,7 +279,7 @@ def sequences(keys: Keys, computed: Tensor) -> Sequences | None:
     if planned.valid.all():
         common = _regular_mask(position, low, high, length)
         if common:
-            return Sequences(sizes, [common] * len(sizes), planned.rows)
+            return Sequences(sizes, [common] * len(sizes), shifts)
 
     if len(sizes) > _IRREGULAR_MAX:
         return None
@@ -207,7 +288,7 @@ def sequences(keys: Keys, computed: Tensor) -> Sequences | None:
         if not mask:
             return None
         masks.append(mask)
-    return Sequences(sizes, masks, planned.rows)
+    return Sequences(sizes, masks, shifts)
 
 
 class _PlannedTokens(NamedTuple):
@@ -262,7 +343,7 @@ def sequences_with_padding(keys: Keys, computed: Tensor) -> Sequences | None:
         return None
     if not keys.gives_zeros and (computed & ~keys.has_any(len(computed))).any():
         return None
-    return sequences(replace(keys, valid=keys.valid | computed), computed)
+    return sequences(Keys(keys.low, keys.high, keys.valid | computed, keys.gives_zeros), computed)
 
 
 def _regular_mask(position: Tensor, low: Tensor, high: Tensor, length: Tensor) -> Mask | None:

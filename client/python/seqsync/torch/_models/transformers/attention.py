@@ -27,11 +27,10 @@ from seqsync.torch._models.structure import by_name
 from seqsync.torch._models.transformers import script_code, sources
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.entry import entered
-from seqsync.torch._sharded.masks import Keys
+from seqsync.torch._sharded.masks import Keys, keys_in_documents
 from seqsync.torch._sharded.rules.planned_attention import (
     attend,
     can_plan,
-    keys_in_documents,
     keys_of,
 )
 from seqsync.torch._sharded.tensor import defer, full_tensor
@@ -165,7 +164,7 @@ def planned(
     keys = _keys(call, kind, arguments, original_tokens)
     if keys and known.has_sinks and math.isinf(keys.margin):
         # A query without keys puts all its weight on the sink, and so gives zeros.
-        keys = call.memo(("sinks", keys), functools.partial(Keys, keys.low, keys.high, keys.valid))
+        keys = call.memo(("sinks", keys), keys.with_zeros)
     options = _planned_options(kind, known, module, arguments.options)
     output = attend(call, *operands, keys, tokens_first=True, **options)
     if output is None:

@@ -7,25 +7,36 @@ documents of 3 and 2 tokens:
     low  = [0, 0, 0, 3, 3]    # query i sees the keys from low[i] up to, but without, high[i]
     high = [1, 2, 3, 4, 5]
 
-Throughout, `original` is [samples, tokens], and false for the padding that `batches.join` added.
+Throughout, `original` has a flag for each token, which is 0 for padding that `batches.join` added.
 """
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+import inspect
+from collections.abc import Callable, Mapping
+from dataclasses import replace
 from types import FunctionType
 from typing import Any, NoReturn, TypeGuard
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from transformers import PreTrainedModel, masking_utils
 
 from seqsync.torch import _compat
 from seqsync.torch._models.transformers import script_code, sources
+from seqsync.torch._plan.runs import Runs
 from seqsync.torch._sharded import masks
+from seqsync.torch._sharded.documents import (
+    Documents,
+    combine,
+    flags_of,
+    mask_of,
+    starts_of,
+)
 from seqsync.torch._sharded.entry import entered
-from seqsync.torch._sharded.masks import Keys
+from seqsync.torch._sharded.masks import DocumentKeys, Keys
 from seqsync.torch._sharded.tensor import full_tensor
 
 MaskArguments = dict[str, Any]
@@ -34,16 +45,19 @@ _Predicate = Callable[[Tensor, Tensor, Tensor, Tensor], Tensor]
 
 # Flex attention also takes an additive tensor, which can be deferred, unlike a BlockMask.
 BUILDERS: dict[str, Builder] = {"flex": masking_utils.eager_mask}
-# With these and their intersections, a query sees one range of keys around itself.
-_RANGE_PREDICATES = {
+# These depend only on the distance from the query to the key.
+_DISTANCE_PREDICATES = {
     "and_masks",
-    "bidirectional_mask_function",
     "causal_mask_function",
+    "sliding_window_bidirectional_overlay",
+    "sliding_window_overlay",
+}
+# With these and their intersections, a query sees one range of keys around itself.
+_RANGE_PREDICATES = _DISTANCE_PREDICATES | {
+    "bidirectional_mask_function",
     "chunked_overlay",
     "packed_sequence_mask_function",
     "remap_positions_for_packed_sequence",
-    "sliding_window_bidirectional_overlay",
-    "sliding_window_overlay",
 }
 
 
@@ -55,7 +69,7 @@ def _refuse(*_: object) -> NoReturn:
     raise _PredicateCalled
 
 
-def has_shape(value: object, shape: torch.Size) -> TypeGuard[Tensor]:
+def has_shape(value: object, shape: tuple[int, ...]) -> TypeGuard[Tensor]:
     """Returns whether an argument of a model, which may be anything, has this shape."""
     return getattr(value, "shape", None) == shape
 
@@ -138,14 +152,15 @@ def is_packed(predicate: object) -> bool:
 
 @_compat.unrecorded
 @torch.inference_mode(False)
-def describe(options: MaskArguments, original: Tensor, gives_zeros: bool) -> Keys | None:
+def describe(options: MaskArguments, original: Runs, gives_zeros: bool) -> Keys | None:
     """Returns the keys of each query, or None if some are no range, apart from padding."""
     predicate = options["mask_function"]
-    samples, tokens = original.shape
+    samples = options["batch_size"]
+    tokens = options["kv_length"]
     valid = _without_padding(original, options.get("attention_mask"))
-    if _library_name(predicate) == "causal_mask_function":
-        causal = Keys.plain(tokens, causal=True)
-        return Keys(causal.low, causal.high, valid, gives_zeros)
+    documents = _restrict(Documents.unpacked(tokens, causal=False, valid=valid), predicate)
+    if documents is not None:
+        return DocumentKeys(documents, gives_zeros)
     if not _terms(predicate) <= _RANGE_PREDICATES:
         return _describe_by_rows(options, original, gives_zeros)
 
@@ -157,14 +172,77 @@ def describe(options: MaskArguments, original: Tensor, gives_zeros: bool) -> Key
         return None
     first = _farthest_key(predicate, sample, query, direction=-1)
     last = _farthest_key(predicate, sample, query, direction=1)
-    return Keys(first, last + 1, valid, gives_zeros)
+    return Keys(first, last + 1, mask_of(valid, tokens), gives_zeros)
 
 
-def _without_padding(original: Tensor, attention_mask: Tensor | None) -> Tensor:
+def _restrict(documents: Documents, predicate: Callable[..., Any]) -> Documents | None:
+    """Returns `documents` without the keys that `predicate` hides, if they can describe that."""
+    name = _library_name(predicate)
+    if name == "causal_mask_function":
+        return replace(documents, right=0)
+    if name == "bidirectional_mask_function":
+        return documents
+    if name not in _RANGE_PREDICATES:
+        return None
+
+    if name == "remap_positions_for_packed_sequence":
+        return _by_positions(documents, inspect.getclosurevars(predicate).nonlocals)
+
+    # The other predicates are closures over the one argument of the function that made them.
+    cells = predicate.__closure__ or ()
+    if len(cells) != 1:
+        return None
+    argument = cells[0].cell_contents
+    if name == "and_masks":
+        for term in sorted(argument, key=is_packed, reverse=True):  # see `_by_positions`
+            restricted = _restrict(documents, term)
+            if restricted is None:
+                return None
+            documents = restricted
+        return documents
+    if name == "packed_sequence_mask_function":
+        return _packed(documents, full_tensor(argument))
+    if name.startswith("sliding_window") and isinstance(argument, int) and argument > 0:
+        includes_bound = predicate(0, 0, argument, 0)
+        reach = argument if includes_bound else argument - 1
+        if name == "sliding_window_bidirectional_overlay":
+            documents = replace(documents, right=min(documents.right, reach))
+        return replace(documents, left=min(documents.left, reach))
+    return None
+
+
+def _by_positions(documents: Documents, closure: Mapping[str, Any]) -> Documents | None:
+    """As `_restrict`, for a predicate that gets positions in place of indices.
+
+    If they are consecutive in each of the known documents, all distances stay the same.
+    """
+    inner = closure.get("mask_function")
+    positions = full_tensor(closure.get("position_ids"))
+    if inner is None or not has_shape(positions, (documents.samples, documents.tokens)):
+        return None
+    if not _terms(inner) <= _DISTANCE_PREDICATES:
+        return None
+    restarts = starts_of(positions.diff() != 1)
+    if not np.isin(restarts, documents.starts).all():
+        return None
+    return _restrict(documents, inner)
+
+
+def _packed(documents: Documents, numbers: Tensor) -> Documents | None:
+    """Cuts `documents` wherever the `numbers` of two adjacent tokens differ."""
+    if numbers.shape != (documents.samples, documents.tokens) or numbers.is_floating_point():
+        return None
+    runs = Runs(*torch.unique_consecutive(numbers, return_counts=True))
+    descents = runs.starts[1:][np.diff(runs.values) < 0]
+    if (descents % documents.tokens).any():  # a number may come again in its sample
+        return None
+    return replace(documents, starts=np.union1d(documents.starts, runs.starts))
+
+
+def _without_padding(original: Runs, attention_mask: Tensor | None) -> Runs:
     if attention_mask is None:
         return original
-    whole: Tensor = full_tensor(attention_mask)
-    return original & whole.bool().cpu()
+    return combine(np.bitwise_and, original, flags_of(full_tensor(attention_mask)))
 
 
 def _farthest_key(predicate: _Predicate, sample: Tensor, query: Tensor, direction: int) -> Tensor:
@@ -178,15 +256,16 @@ def _farthest_key(predicate: _Predicate, sample: Tensor, query: Tensor, directio
     return farthest.cpu()
 
 
-def _describe_by_rows(options: MaskArguments, original: Tensor, gives_zeros: bool) -> Keys | None:
+def _describe_by_rows(options: MaskArguments, original: Runs, gives_zeros: bool) -> Keys | None:
     """Evaluates an unknown predicate for all pairs, in blocks of rows to bound the memory."""
-    samples, tokens = original.shape
+    samples = options["batch_size"]
+    tokens = options["kv_length"]
     keys = masks.keys_of_rows(
         functools.partial(_rows, options), samples, tokens, tokens, gives_zeros
     )
     if keys is None:
         return None
-    return Keys(keys.low, keys.high, keys.valid & original, gives_zeros)
+    return Keys(keys.low, keys.high, keys.valid & mask_of(original, tokens), gives_zeros)
 
 
 def _rows(options: MaskArguments, first: int, end: int) -> Tensor:
@@ -206,7 +285,11 @@ def _rows(options: MaskArguments, first: int, end: int) -> Tensor:
 @_compat.unrecorded
 @torch.inference_mode(False)
 def guess(
-    model: PreTrainedModel, padding: Tensor | None, positions: Tensor | None, original: Tensor
+    model: PreTrainedModel,
+    padding: Tensor | None,
+    positions: Tensor | None,
+    original: Runs,
+    shape: torch.Size,
 ) -> Keys | None:
     """Returns the likely mask of `model`, if its layers take their tokens as planned.
 
@@ -214,22 +297,23 @@ def guess(
     """
     modules = list(model.modules())
     causal_flags = {bool(vars(m)["is_causal"]) for m in modules if "is_causal" in vars(m)}
-    if len(causal_flags) != 1 or not _has_one_planned_stack(modules):
+    if 0 in shape or len(causal_flags) != 1 or not _has_one_planned_stack(modules):
         return None
-    if padding is not None and not has_shape(padding, original.shape):
+    if padding is not None and not has_shape(padding, shape):
         return None
 
-    _, tokens = original.shape
+    samples, tokens = shape
     is_causal = causal_flags.pop() and getattr(model.config, "is_causal", True)
-    plain = Keys.plain(tokens, is_causal)
-    low = plain.low
+    documents = Documents.unpacked(tokens, is_causal, _without_padding(original, padding))
     if is_causal:
-        may_be_packed = padding is None and getattr(positions, "shape", ())[1:] == (tokens,)
-        if may_be_packed:
-            low = _document_starts(full_tensor(positions).cpu())
-        if window := _window_of_all_layers(model.config):
-            low = torch.maximum(low, plain.high - window)
-    return Keys(low, plain.high, _without_padding(original, padding))
+        has_positions = has_shape(positions, shape) or has_shape(positions, (1, tokens))
+        if padding is None and has_positions:
+            restarts = full_tensor(positions).diff() != 1
+            documents = replace(documents, starts=starts_of(restarts.expand(samples, -1)))
+        window = _window_of_all_layers(model.config)
+        if window and window > 0:
+            documents = replace(documents, left=min(tokens, window - 1))
+    return DocumentKeys(documents)
 
 
 def _has_one_planned_stack(modules: list[nn.Module]) -> bool:
@@ -239,14 +323,6 @@ def _has_one_planned_stack(modules: list[nn.Module]) -> bool:
             stack, _ = vars(module)["_seqsync_layer"]
             stacks.add(stack)
     return len(stacks) == 1 and None not in stacks
-
-
-def _document_starts(positions: Tensor) -> Tensor:
-    """Returns for each token the index at which its run of consecutive positions begins."""
-    samples, tokens = positions.shape
-    zeros = torch.zeros(samples, 1, dtype=torch.int64, device="cpu")
-    is_start = positions.diff(prepend=zeros) != 1
-    return torch.arange(tokens, device="cpu").where(is_start, 0).cummax(1).values
 
 
 def _window_of_all_layers(config: object) -> int | None:

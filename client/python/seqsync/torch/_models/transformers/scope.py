@@ -15,10 +15,12 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
@@ -29,11 +31,17 @@ from seqsync.torch._models.structure import Inputs
 from seqsync.torch._models.transformers import attention, mask, registries
 from seqsync.torch._models.transformers.padding import Treatment, option
 from seqsync.torch._plan.mask import is_window
+from seqsync.torch._plan.runs import Runs
 from seqsync.torch._sharded import masks
 from seqsync.torch._sharded.call import MIN_TOKENS, Scope, SplitCall, is_bypassed, running
+from seqsync.torch._sharded.documents import (
+    combine,
+    flags_of,
+    mask_of,
+)
 from seqsync.torch._sharded.masks import Keys, MaskInfo
 from seqsync.torch._sharded.placement import NOBODY, Split
-from seqsync.torch._sharded.rules.planned_attention import plan
+from seqsync.torch._sharded.planning import find_sequences, plan
 from seqsync.torch._sharded.tensor import defer, full_tensor, simplest
 
 IGNORE = -100  # the label of a token that has no loss
@@ -68,46 +76,56 @@ class Pass:
 
     def original_tokens(self, shape: tuple[int, ...]) -> Tensor:
         """Returns a mask of the tokens that were not added to give all batches one length."""
+        return mask_of(self.original_flags(shape), shape[-1]).view(shape)
+
+    def original_flags(self, shape: tuple[int, ...]) -> Runs:
+        """Returns `original_tokens` as runs."""
         counts, lengths = self.samples or ([], None)
         if not lengths or tuple(shape) != (sum(counts), max(lengths)):
-            return torch.ones(shape, dtype=torch.bool, device="cpu")
-        sample_lengths = []
-        for count, length in zip(counts, lengths, strict=True):
-            sample_lengths += [length] * count
-        token = torch.arange(max(lengths), device="cpu")
-        return token < torch.tensor(sample_lengths, device="cpu")[:, None]
+            return Runs([1], [math.prod(shape)])
+        kept = np.repeat(lengths, counts)
+        added = max(lengths) - kept
+        return Runs(np.tile([1, 0], len(kept)), np.column_stack([kept, added]).ravel())
 
-    def computed_tokens(self, keys: Keys, valid: Tensor) -> Tensor:
-        """Returns a mask of the `valid` tokens and of the padding that may be read."""
+    def computed_tokens(self, keys: Keys, valid: Runs, shape: tuple[int, int]) -> Runs:
+        """Returns the flags of the `valid` tokens and of the padding that may be read."""
         if self.padding is Treatment.READ:
-            return torch.ones_like(valid)
+            return Runs([1], [valid.total])
+        original = self.original_flags(shape)
         if self.padding is not Treatment.SKIP_ALL:
-            return self.original_tokens(valid.shape)
-        in_loss = self._tokens_in_loss(keys, valid)
+            return original
+        in_loss = self._tokens_in_loss(keys, valid, shape)
         if in_loss is None:
             return valid
-        return valid | self.original_tokens(valid.shape).logical_and(in_loss)
+        return combine(np.bitwise_or, valid, combine(np.bitwise_and, original, in_loss))
 
-    def _tokens_in_loss(self, keys: Keys, valid: Tensor) -> Tensor | None:
-        """Returns a mask of the tokens that have or predict a label, or None without a loss."""
-        causal_ends = torch.arange(1, valid.shape[1] + 1, device="cpu")
-        is_causal = bool((keys.high <= causal_ends).all())
+    def _tokens_in_loss(self, keys: Keys, valid: Runs, shape: tuple[int, int]) -> Runs | None:
+        """Returns the flags of the tokens that have or predict a label, or None without a loss."""
         labels = full_tensor(self._labels)
         shift_labels = full_tensor(self._shift_labels)
-        if mask.has_shape(shift_labels, valid.shape):
-            return shift_labels.cpu() != IGNORE
-        if mask.has_shape(labels, valid.shape):
-            has_label = labels.cpu() != IGNORE
-            return _shift_left(has_label) if is_causal else has_label
-        if self._is_submodel and is_causal:
+        if mask.has_shape(shift_labels, shape):
+            return flags_of(shift_labels != IGNORE)
+        if mask.has_shape(labels, shape):
+            has_label = labels != IGNORE
+            return flags_of(_shift_left(has_label) if keys.is_causal() else has_label)
+        if self._is_submodel and keys.is_causal():
             # A loss outside the model may predict each first token from the padding before it.
-            return _shift_left(valid) & (valid.cumsum(1) == 0)
+            return _last_of_left_padding(valid, keys.tokens)
         return None
 
 
 def _shift_left(flags: Tensor) -> Tensor:
     """Returns for each token the flag of the next one."""
     return F.pad(flags[:, 1:], (0, 1))
+
+
+def _last_of_left_padding(valid: Runs, tokens: int) -> Runs:
+    """Returns the flags of the tokens just before the first valid one of a sample."""
+    column = valid.ends % tokens
+    is_left_padding = (valid.values == 0) & (column > 0) & (valid.lengths >= column)
+    last = valid.ends[is_left_padding] - 1
+    ones = np.ones_like(last)
+    return Runs.scattered(last, ones, ones, valid.total, fill=0)
 
 
 def _batch_shape(inputs: Inputs) -> torch.Size | None:
@@ -143,8 +161,10 @@ class ModelScope(Scope):
             return None
         if shape not in self._expected and self.shared.plans_layout and call.in_forward:
             samples, tokens = shape
-            original = self.shared.original_tokens(shape)
-            keys = mask.guess(self._model, self._attention_mask, self._position_ids, original)
+            original = self.shared.original_flags(shape)
+            keys = mask.guess(
+                self._model, self._attention_mask, self._position_ids, original, shape
+            )
             self._expected[shape] = self._place(call, [keys], (samples, tokens)) if keys else None
         return self._expected.get(shape)
 
@@ -172,23 +192,24 @@ class ModelScope(Scope):
     @torch.inference_mode(False)
     def _place(self, call: SplitCall, known: list[Keys], shape: tuple[int, int]) -> Split | None:
         """Returns the daemon's split for a stack with the `known` masks, if it can plan them."""
-        valid = known[0].valid.expand(shape)
+        samples, _ = shape
+        valid = known[0].valid_flags(samples)
         # Further masks with other padding are those of cross-attention.
-        known = [keys for keys in known if torch.equal(keys.valid.expand(shape), valid)]
-        computed = self.shared.computed_tokens(known[0], valid)
-        candidates = [_sequences(keys, computed) for keys in known]
+        known = [keys for keys in known if keys.valid_flags(samples).key == valid.key]
+        computed = self.shared.computed_tokens(known[0], valid, shape)
+        # Whether a query without keys gives zeros shows only in attention, which may have sinks.
+        candidates = [find_sequences(call, keys.with_zeros(), computed)[0] for keys in known]
         if not all(candidates):
             return None
-        if computed.all() and computed.numel() < MIN_TOKENS:
+        if computed.values.all() and computed.total < MIN_TOKENS:
             return None
 
         # Full attention costs more than a sliding window, so it decides the layout.
         main = min(filter(None, candidates), key=lambda sequences: is_window(sequences.masks[0]))
-        _, ranks = plan(call, main, shape, "auto")
-        unplanned = computed & (ranks == NOBODY)  # they see no key, and need no place in the plan
-        ranks[unplanned] = call.blocks(int(unplanned.count_nonzero())).ranks
-        call.samples = max(call.samples, len(valid))
-        axis, placement = simplest(call, call.placement(ranks, planned=True))
+        _, ranks = plan(call, main, computed.total, "auto")
+        ranks = _deal_unplanned(ranks, computed, call.group.size)
+        call.samples = max(call.samples, samples)
+        axis, placement = simplest(call, call.placement(ranks, planned=True, shape=shape))
         return Split((0, 1) if axis is None else (axis,), placement)
 
     @contextlib.contextmanager
@@ -199,11 +220,14 @@ class ModelScope(Scope):
             yield
 
 
-def _sequences(keys: Keys, computed: Tensor) -> masks.Sequences | None:
-    """Returns the independent sequences of a batch, if the planner has masks for them."""
-    # Whether a query without keys gives zeros shows only in attention, which may have sinks.
-    keys = Keys(keys.low, keys.high, keys.valid)
-    return masks.sequences(keys, computed) or masks.sequences_with_padding(keys, computed)
+def _deal_unplanned(ranks: Runs, computed: Runs, size: int) -> Runs:
+    """Gives a rank to the computed tokens that see no key, and so have no place in the plan."""
+    rank, is_computed, lengths = ranks.aligned(computed)
+    is_unplanned = (rank == NOBODY) & (is_computed == 1)
+    if not is_unplanned.any():
+        return ranks
+    marked = Runs(np.where(is_unplanned, size, rank), lengths)  # with a number that is no rank
+    return marked.replace(size, Runs.blocks(int(lengths[is_unplanned].sum()), size))
 
 
 def _active() -> tuple[SplitCall, Pass] | None:
@@ -255,7 +279,7 @@ def _mask(kind: str, original: mask.Builder, *args: object, **options: Any) -> T
 
     @functools.cache
     def describe() -> Keys | None:
-        return mask.describe(options, shared.original_tokens(shape), gives_zeros)
+        return mask.describe(options, shared.original_flags(shape), gives_zeros)
 
     shared.pending_masks.setdefault(shape, []).append(describe)
     builder = mask.BUILDERS.get(kind, original)

@@ -17,51 +17,36 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from seqsync.torch._core.call import Planned
-from seqsync.torch._plan.mask import Mask
 from seqsync.torch._sharded import masks, moves, scores
-from seqsync.torch._sharded.call import MIN_TOKENS, NeedsPadding, SplitCall, running
-from seqsync.torch._sharded.masks import Keys, MaskInfo, Sequences
-from seqsync.torch._sharded.placement import NOBODY, Placement, Split
+from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
+from seqsync.torch._sharded.masks import Keys, MaskInfo
+from seqsync.torch._sharded.placement import Placement, Split
+from seqsync.torch._sharded.planning import (
+    HEAD_DIM,
+    HEADS,
+    SAMPLES,
+    TOKEN_AXES,
+    TOKENS,
+    PlannedAttention,
+    plan_attention,
+)
 from seqsync.torch._sharded.tensor import (
     SplitTensor,
     from_local,
     full_tensor,
     is_split,
-    simplest,
-    split_of,
     to_local,
 )
-from seqsync.torch._transport.layout import Layout
 from seqsync.torch._transport.memory import upload
-
-# Axes of [samples, heads, tokens, head_dim].
-SAMPLES = 0
-HEADS = 1
-TOKENS = 2
-HEAD_DIM = 3
-TOKEN_AXES = SAMPLES, TOKENS  # together they number the tokens of the batch
 
 _DTYPES = torch.float32, torch.bfloat16, torch.float16
 _HEAD_DIM_MAX = 1024
 _LOWERED_MAX = 1e8  # its root fits float16, and kernels still round such a product safely
-
-
-class _PlannedAttention(NamedTuple):
-    """A plan, and how the tokens of a batch get there and back."""
-
-    planned: Planned
-    layout: Layout  # of the rows of the flattened batch, in the order of the step
-    source: Layout  # of the operands
-    target: Layout  # of the result
-    result_split: Split
-    pairs: int  # of a query and a key that it sees, roughly
-    padded: scores.PaddedRows | None  # if the planned mask does not hide the padding
 
 
 def keys_of(call: SplitCall, mask: Tensor | None, tokens: int, causal: bool) -> Keys | None:
@@ -79,21 +64,6 @@ def keys_of(call: SplitCall, mask: Tensor | None, tokens: int, causal: bool) -> 
     if was_converted or mask.shape[-1] != tokens:
         return None
     return mask_info.keys()
-
-
-def keys_in_documents(is_start: Tensor, valid: Tensor, left: int, right: int) -> Keys:
-    """Returns the keys in each token's document, at most `left` before it and `right` after it.
-
-    The masks are [samples, tokens]. Padded queries, which are not `valid`, see no key.
-    """
-    samples, tokens = is_start.shape
-    token = torch.arange(tokens, device="cpu").expand(samples, -1)
-    is_last = is_start.roll(-1, 1)
-    document_start = token.where(is_start, 0).cummax(1).values
-    document_last = token.where(is_last, tokens).flip(1).cummin(1).values.flip(1)
-    low = document_start.maximum(token - left)
-    high = document_last.minimum(token + right) + 1
-    return Keys(low, high.where(valid, low), valid)
 
 
 def can_plan(q: Tensor, k: Tensor, v: Tensor) -> bool:
@@ -135,12 +105,12 @@ def attend(
 
     samples, _, tokens, _ = q.shape
     queries = _split_by_tokens(call, q)
-    if not _is_worth_planning(queries) or len(keys.low) not in (1, samples):
+    if not _is_worth_planning(queries) or keys.samples not in (1, samples):
         return None
 
     any_order = not options.get("dropout")  # dropout depends on the position of a token
     memo_key = "route", keys, queries.axes, queries.placement, samples, tokens, any_order
-    route = call.memo(memo_key, lambda: _route(call, keys, queries, any_order))
+    route = call.memo(memo_key, lambda: plan_attention(call, keys, queries, any_order))
     if route is None:
         return None
     rows = _attend_shards(call, route, keys, queries, k, v, options)
@@ -179,149 +149,12 @@ def _is_worth_planning(q: SplitTensor) -> bool:
     return is_long and TOKENS in q.axes and q.placement.balanced
 
 
-# Making the plan
-
-
-def plan(
-    call: SplitCall, sequences: Sequences, shape: tuple[int, int], strategy: str
-) -> tuple[Planned, Tensor]:
-    """Returns the step for `sequences`, and the rank in it of each of [samples, tokens]."""
-    planned = call.plan(sequences.lengths, sequences.masks, strategy)
-    ranks = torch.full((math.prod(shape),), NOBODY, dtype=torch.int16, device="cpu")
-    for rank, indices in enumerate(planned.layout.indices_by_rank):
-        ranks[sequences.rows[indices]] = rank
-    return planned, ranks.view(shape)
-
-
-def _route(
-    call: SplitCall, keys: Keys, q: SplitTensor, any_order: bool
-) -> _PlannedAttention | None:
-    """Plans attention for queries that are split as `q` is, or returns None if it cannot.
-
-    With `any_order`, nothing but the mask depends on the order of a sequence's tokens.
-    """
-    samples, _, tokens, _ = q.shape
-    shape = samples, tokens
-    source_ranks = token_placement(call, split_of(q), q.shape).ranks
-    sequences, hides_padding = _find_sequences(call, keys, computed=source_ranks != NOBODY)
-    if sequences is None:
-        return None
-
-    places_samples = _places_samples(call, q)
-    is_causal = _is_causal(sequences)
-    strategy = _strategy(sequences, samples, places_samples, is_causal)
-    planned, planned_ranks = plan(call, sequences, shape, strategy)
-
-    # By default, the rows move to the plan and back in every layer. Three cases move less.
-    rows = sequences.rows
-    result_split = split_of(q)
-    may_follow_plan = _may_follow_plan(q.placement, planned_ranks)
-    if places_samples and may_follow_plan:
-        # The result stays where the plan has it, and the rest of the model follows.
-        result_split = _planned_split(call, planned_ranks)
-    elif any_order and _is_unmasked(planned, sequences):
-        rows = _renumber_rows(call, sequences, source_ranks, planned_ranks)
-    elif is_causal and may_follow_plan:
-        # The model follows a causal plan too, provided that it splits all samples alike.
-        planned_split = _planned_split(call, planned_ranks)
-        if planned_split.axes == (TOKENS,):
-            result_split = planned_split
-
-    rows_by_rank = [rows[indices] for indices in planned.layout.indices_by_rank]
-    layout = Layout.of_indices(call.group, rows_by_rank, source_ranks.numel())
-    padded = None if hides_padding else _padded_rows(keys, shape, layout.local_indices)
-    pairs = int((keys.high - keys.low).expand(shape).sum())
-    source = token_placement(call, split_of(q), q.shape).layout
-    target = token_placement(call, result_split, q.shape).layout
-    return _PlannedAttention(planned, layout, source, target, result_split, pairs, padded)
-
-
-def _find_sequences(call: SplitCall, keys: Keys, computed: Tensor) -> tuple[Sequences | None, bool]:
-    """Returns the sequences of the batch, if there are any, and whether their masks hide padding.
-
-    `computed` is [samples, tokens], and false for skipped padding.
-    """
-    sees_skipped_padding = (~computed & keys.valid).any()
-    if sees_skipped_padding:
-        if call.can_restart:
-            raise NeedsPadding("attention")
-        return None, False
-    sequences = masks.sequences(keys, computed)
-    if sequences is not None:
-        return sequences, True
-    return masks.sequences_with_padding(keys, computed), False
-
-
-def _places_samples(call: SplitCall, q: Tensor) -> bool:
-    """Returns whether the planner places each sample freely, as on GPUs or across a network."""
-    if q.shape[SAMPLES] <= 1:
-        return False
-    return call.group.transport.serves(q.device) or call.runtime.jobs.has_link
-
-
-def _is_causal(sequences: Sequences) -> bool:
-    return any(mask == Mask.causal() or mask.causal_areas for mask in sequences.masks)
-
-
-def _is_unmasked(planned: Planned, sequences: Sequences) -> bool:
-    """Returns whether every query sees all keys of its sequence."""
-    return {planned.mask or mask for mask in sequences.masks} == {Mask.full()}
-
-
-def _strategy(sequences: Sequences, samples: int, places_samples: bool, is_causal: bool) -> str:
-    """Returns the name of the strategy by which the planner deals the tokens to the ranks."""
-    is_packed = len(sequences.lengths) > samples
-    if is_packed or places_samples:
-        return "auto"
-    if is_causal or samples > 1:
-        return "zigzag"
-    return "contiguous"
-
-
-def _may_follow_plan(placement: Placement, planned_ranks: Tensor) -> bool:
-    """Returns whether the result may have the plan's placement instead of that of the queries."""
-    if placement.planned or placement.skips_padding:
-        return False
-    return bool((planned_ranks != NOBODY).all())
-
-
-def _planned_split(call: SplitCall, planned_ranks: Tensor) -> Split:
-    """Returns the plan's placement as a split, along one axis if that alone decides the rank."""
-    deciding, placement = simplest(call, call.placement(planned_ranks, planned=True))
-    if deciding is None:
-        return Split(TOKEN_AXES, placement)
-    return Split((TOKEN_AXES[deciding],), placement)
-
-
-def _renumber_rows(
-    call: SplitCall, sequences: Sequences, source_ranks: Tensor, planned_ranks: Tensor
-) -> Tensor:
-    """Returns `sequences.rows`, reordered in each sequence so that the fewest change rank."""
-    rows = sequences.rows
-    sequence_of_row = torch.repeat_interleave(torch.tensor(sequences.lengths, device="cpu"))
-
-    def by_sequence_and_rank(ranks: Tensor) -> Tensor:
-        sort_key = sequence_of_row * call.group.size + ranks.flatten()[rows]
-        return sort_key.argsort(stable=True)
-
-    source_order = by_sequence_and_rank(source_ranks)
-    planned_order = by_sequence_and_rank(planned_ranks)
-    return torch.empty_like(rows).index_put_((planned_order,), rows[source_order])
-
-
-def _padded_rows(keys: Keys, shape: tuple[int, int], local_rows: Tensor) -> scores.PaddedRows:
-    samples, _ = shape
-    is_padding = ~keys.valid.expand(shape).reshape(-1, 1, 1)
-    has_keys = keys.has_any(samples).reshape(-1, 1, 1)
-    return scores.PaddedRows(is_padding[local_rows], has_keys[local_rows])
-
-
 # Running the plan
 
 
 def _attend_shards(
     call: SplitCall,
-    route: _PlannedAttention,
+    route: PlannedAttention,
     keys: Keys,
     q: SplitTensor,
     k: Tensor,
@@ -372,7 +205,7 @@ def _as_rows(shard: Tensor) -> Tensor:
 
 def _attend_rows(
     call: SplitCall,
-    route: _PlannedAttention,
+    route: PlannedAttention,
     keys: Keys,
     rows: list[Tensor],
     options: dict[str, Any],
