@@ -54,7 +54,7 @@ class Call:
         self.in_forward = True
         self._grad_enabled = torch.is_grad_enabled()
         self._steps: list[Step] = []
-        self._planned: dict[tuple[tuple[int, ...], tuple[Mask, ...]], Planned] = {}
+        self._planned: dict[tuple[tuple[int, ...], Mask | tuple[Mask, ...]], Planned] = {}
         self._exit = contextlib.ExitStack()  # unwinds at the end of the forward pass
         step_count = self.runtime.step_count
         self._compares_gradients = step_count < 3 or step_count % 3 == 0
@@ -92,12 +92,14 @@ class Call:
 
         `placement` applies unless the user has chosen one.
         """
-        key = tuple(lengths), tuple(masks)
+        # Thousands of packed documents have one mask, which is then hashed only once.
+        key = tuple(lengths), _single_mask(masks) or tuple(masks)
         if key not in self._planned:
-            self._planned[key] = self._shared(*key) or self._begin(lengths, masks, placement)
+            shared = self._shared(tuple(lengths), masks)
+            self._planned[key] = shared or self._begin(lengths, masks, placement)
         return self._planned[key]
 
-    def _shared(self, lengths: tuple[int, ...], masks: tuple[Mask, ...]) -> Planned | None:
+    def _shared(self, lengths: tuple[int, ...], masks: Sequence[Mask]) -> Planned | None:
         """Returns an earlier step that can run `masks` as the mask of a layer, if there is one.
 
         Layers with and without a sliding window alternate, and so share a step.
@@ -206,6 +208,6 @@ class _GradientSummary:
 def _single_mask(masks: Sequence[Mask]) -> Mask | None:
     """Returns the mask that all sequences have, unless they differ or it lists areas."""
     mask = masks[0]
-    if len(set(masks)) > 1 or mask.areas:
+    if masks.count(mask) < len(masks) or mask.areas:
         return None
     return mask

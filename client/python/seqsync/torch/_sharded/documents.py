@@ -119,12 +119,14 @@ class Documents:
 
         With `gives_zeros`, `computed` queries without keys can be left out.
         """
+        if min(self.left, self.right) < 0 or self.left == self.right == 0:
+            return None  # such a window may cut a document into several sequences
         padding = without(computed, self.valid)
         if padding.values.any() and (not gives_zeros or self._sees_keys(padding)):
             return None
         pieces = self._pieces(self.valid)
         lengths = Runs(pieces.ranges, pieces.lengths).lengths
-        if len(lengths) == 0 or self.left == self.right == 0:
+        if len(lengths) == 0:
             return None
         has_holes = len(lengths) < len(pieces.lengths)
         has_window = any(0 < reach < self.tokens - 1 for reach in (self.left, self.right))

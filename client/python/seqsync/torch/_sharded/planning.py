@@ -163,7 +163,8 @@ def _is_causal(sequences: Sequences) -> bool:
 
 def _is_unmasked(planned: Planned, sequences: Sequences) -> bool:
     """Returns whether every query sees all keys of its sequence."""
-    return {planned.mask or mask for mask in sequences.masks} == {Mask.full()}
+    full = Mask.full()
+    return all((planned.mask or mask) == full for mask in sequences.masks)
 
 
 def _strategy(sequences: Sequences, samples: int, places_samples: bool, is_causal: bool) -> str:

@@ -105,6 +105,10 @@ def device_of(options: MaskArguments) -> torch.device | str:
 @_compat.unrecorded
 def is_skipped(builder: Builder, options: MaskArguments) -> bool:
     """Returns whether `builder` needs no tensor, as for causal attention without padding."""
+    if not (
+        options.get("allow_is_causal_skip", True) or options.get("allow_is_bidirectional_skip")
+    ):
+        return False  # the trial would index all tokens before it stops
     try:
         build(builder, options | {"mask_function": _refuse, "use_vmap": False})
     except (_PredicateCalled, RuntimeError):  # vmap may refuse to start
