@@ -15,6 +15,7 @@ from _models.test_scripts import gloo
 from launch_support import Place
 from parity import assert_close, assert_same_gradients, pair
 from tiny_models import text, tiny
+from versions import needs
 
 import seqsync.torch
 from seqsync.torch import rank
@@ -80,6 +81,26 @@ def trainer(folder):
 
 def test_trainer_with_a_batch_for_each_rank(launched):
     launched(trainer, "transformers.trainer")
+
+
+def compiling_trainer(folder):
+    torch.manual_seed(1)
+    data = [{name: x[0] for name, x in text(1, 30).items()} for _ in range(4)]
+    options = PLAIN_SGD | {"per_device_train_batch_size": 1, "max_steps": 2}
+    models = tiny(use_cache=False), seqsync.torch.parallelize(tiny(), per_rank_batches=True)
+    for model, backend in zip(models, (None, "eager"), strict=True):
+        arguments = transformers.TrainingArguments(folder, torch_compile_backend=backend, **options)
+        transformers.Trainer(model, arguments, train_dataset=data).train()
+    plain, split = models
+    start = weights(tiny())
+    assert_close(weights(split) - start, weights(plain) - start, 1e-4)
+    assert [x.stretches for x in seqsync.torch.explain(split).compiled] == [2]
+
+
+@pytest.mark.thorough
+@needs("torch", "2.16", "compiling a split model")
+def test_trainer_with_torch_compile(launched):
+    launched(compiling_trainer, "transformers.trainer")
 
 
 def with_accelerate(folder):

@@ -17,6 +17,7 @@ from versions import needs
 
 from seqsync.torch import explain, parallelize
 from seqsync.torch._sharded.compiled import capture
+from seqsync.torch._sharded.tensor import is_split
 
 pytestmark = [pytest.mark.thorough, needs("torch", "2.16", "compiling a split model")]
 
@@ -201,6 +202,43 @@ def test_generate_and_copies_of_a_compiled_model(ranks):
     ranks(_generate)
 
 
+def _repeated_blocks(build):
+    torch.manual_seed(0)
+    sizes = {"in_channels": 4, "out_channels": 4, "text_dim": 20, "freq_dim": 16, "ffn_dim": 56}
+    model, reference = pair(
+        build(**sizes, num_attention_heads=2, attention_head_dim=24, num_layers=2)
+    )
+    model.compile_repeated_blocks(backend="eager", fullgraph=True)
+    inputs = torch.randn(1, 4, 3, 8, 10), torch.tensor([7]), torch.randn(1, 18, 20)
+    for each in model, reference:
+        each(*inputs).sample.square().mean().backward()
+    assert_same_gradients(model, reference)
+    assert {x.stretches for x in explain(model).compiled} == {3}, str(explain(model))
+
+
+def test_the_repeated_blocks_of_diffusers(ranks):
+    from diffusers import WanTransformer3DModel
+
+    ranks(_repeated_blocks, WanTransformer3DModel)
+
+
+def _loss():
+    def smoothness(hidden):
+        return (hidden[:, 1:] - hidden[:, :-1]).square().mean()
+
+    model, reference = pair(tiny(hidden_size=256, num_hidden_layers=1).model)
+    ids = text(1, 1100)["input_ids"]
+    hidden = model(ids).last_hidden_state
+    assert is_split(hidden)
+    torch.compile(smoothness, backend="aot_eager", fullgraph=True)(hidden).backward()
+    smoothness(reference(ids).last_hidden_state).backward()
+    assert_same_gradients(model, reference)
+
+
+def test_a_compiled_loss_of_a_sharded_output(ranks):
+    ranks(_loss)
+
+
 class Block(nn.Module):
     def __init__(self):
         super().__init__()
@@ -248,7 +286,7 @@ def _hooks():
     assert frames[1] == frames[2]
 
 
-def test_small_hooks_on_one_layer_and_on_one_rank(ranks):
+def test_hooks_on_one_layer_and_on_one_rank(ranks):
     ranks(_hooks)
 
 
@@ -263,7 +301,7 @@ def _compiled_step():
         assert explain(model).split_share == 1
 
 
-def test_small_a_compiled_step_around_the_layers_of_pytorch(ranks):
+def test_a_compiled_step_around_the_layers_of_pytorch(ranks):
     ranks(_compiled_step)
 
 
@@ -291,7 +329,7 @@ def _inside_and_outside():
         assert len(backend.graphs) == 2
 
 
-def test_small_split_calls_and_other_code_keep_their_own_graphs(ranks):
+def test_split_calls_and_other_code_keep_their_own_graphs(ranks):
     ranks(_inside_and_outside)
 
 
@@ -312,7 +350,7 @@ def _guards():
     _compare(*pair(_stack(Strided)))
 
 
-def test_small_a_graph_sees_the_strides_and_identities_of_one_process(ranks):
+def test_a_graph_sees_the_strides_and_identities_of_one_process(ranks):
     ranks(_guards)
 
 
@@ -328,5 +366,5 @@ def _missing_name():
     assert not explain(model).compiled
 
 
-def test_small_without_the_private_names_it_warns_once(ranks):
+def test_without_the_private_names_it_warns_once(ranks):
     ranks(_missing_name)

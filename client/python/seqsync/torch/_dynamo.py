@@ -85,9 +85,8 @@ def capture_methods(
         return wrap(builder, value)
 
     def compile_graph(graph: Any, module: fx.GraphModule, *args: Any, **kwargs: Any) -> Any:
-        code = graph.root_tx.f_code
         captured = Captured(
-            name=getattr(code, "co_qualname", code.co_name),
+            name=_name_of(graph.root_tx),
             module=module,
             compiler=Compiler(_backend_of(graph)),
             has_sharded_input=has_sharded_input(graph),
@@ -115,6 +114,15 @@ def has_sharded_input(graph: Any) -> bool:
 def open_graphs(graph: Any) -> list[fx.Graph]:
     """Returns the graph that Dynamo is tracing, and the inner ones that it has begun."""
     return [tracer.graph for tracer in graph.tracers]
+
+
+def _name_of(frame: Any) -> str:
+    """Names a method by the class of its module, since it may be a library's decorator."""
+    code = frame.f_code
+    first = frame.f_locals.get(code.co_varnames[0]) if code.co_argcount else None
+    if isinstance(first, torch.nn.Module) and "forward" in code.co_name:
+        return f"{type(first).__name__}.forward"
+    return str(getattr(code, "co_qualname", code.co_name))
 
 
 def _backend_of(graph: Any) -> Function:

@@ -79,11 +79,11 @@ def class_forward(module: nn.Module, /, *args: object, **kwargs: object) -> obje
     """Calls the `forward` that the module's class has now."""
     forward = type(module).forward
     if traced.is_enabled and forward in _PYTORCH_LAYERS:
-        return _pytorch_layer(module, args, kwargs)
+        return _pytorch_forward(module, args, kwargs)
     return forward(module, *args, **kwargs)
 
 
-def _pytorch_layer(module: nn.Module, args: Args, kwargs: Kwargs) -> object:
+def _pytorch_forward(module: nn.Module, args: Args, kwargs: Kwargs) -> object:
     """Gives torch.compile a place to begin a graph, which it never does in PyTorch's own files."""
     return type(module).forward(module, *args, **kwargs)
 
