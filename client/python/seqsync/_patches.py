@@ -126,7 +126,7 @@ def tensor_methods(
         yield
 
 
-def graph_capture(methods: Iterable[tuple[type, str, Function]]) -> None:
+def graph_capture(methods: Iterable[tuple[object, str, Function]]) -> None:
     """Replaces methods of torch.compile, which cannot trace a sharded tensor."""
     for owner, name, method in methods:
         setattr(owner, name, method)

@@ -299,6 +299,7 @@ def _compiled_step():
         _compare(model, reference, step)
         assert explain(model).compiled
         assert explain(model).split_share == 1
+    assert counters["frames"]["total"] < 20  # none of them in the backward pass of seqsync
 
 
 def test_a_compiled_step_around_the_layers_of_pytorch(ranks):

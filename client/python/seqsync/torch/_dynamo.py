@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, fx
 
 from seqsync import _patches
+from seqsync.torch import _compat
 
 Function = Callable[..., Any]
 
@@ -26,6 +27,8 @@ _NEEDED = (
     "variables.builder.VariableBuilder._wrap",
     "variables.builder.VariableBuilder.wrap_tensor",
 )
+# Only these files of seqsync have functions in which a graph is meant to begin.
+_BEGIN_GRAPHS = "seqsync.torch._dynamo_nodes", "seqsync.torch._models.wrap"
 
 
 def require_names() -> None:
@@ -68,7 +71,7 @@ class Captured(NamedTuple):
 
 def capture_methods(
     kind: type[Tensor], only_flex: bool, take: Callable[[Captured], Function | None]
-) -> list[tuple[type, str, Function]]:
+) -> list[tuple[object, str, Function]]:
     """Returns methods with which Dynamo takes a tensor of type `kind` for a plain one.
 
     `take` sees every graph. It returns the function to run, or None to leave it to the backend.
@@ -78,6 +81,7 @@ def capture_methods(
 
     wrap = VariableBuilder._wrap
     call_compiler = OutputGraph.call_user_compiler
+    is_skipped = torch._dynamo.trace_rules.check
 
     def wrap_input(builder: Any, value: Any) -> Any:
         if type(value) is kind and (not only_flex or _begins_in_flex(builder.tx.output)):
@@ -101,10 +105,22 @@ def capture_methods(
             _guard_absent_hooks(graph)
         return function
 
+    def skips(*args: Any, **kwargs: Any) -> bool:
+        return _is_own_backward(kwargs.get("frame")) or is_skipped(*args, **kwargs)
+
     return [
+        (torch._dynamo.trace_rules, "check", skips),
         (VariableBuilder, "_wrap", wrap_input),
         (OutputGraph, "call_user_compiler", compile_graph),
     ]
+
+
+def _is_own_backward(frame: Any) -> bool:
+    """In a compiled training step, Dynamo would compile the collectives of the backward pass."""
+    if frame is None or not _compat.in_backward():
+        return False
+    home = str(frame.f_globals.get("__name__"))
+    return home.startswith("seqsync.") and home not in _BEGIN_GRAPHS
 
 
 def has_sharded_input(graph: Any) -> bool:
