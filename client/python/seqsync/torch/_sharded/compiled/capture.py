@@ -15,6 +15,7 @@ import functools
 import importlib
 import inspect
 import operator
+from typing import Any
 
 import torch
 from torch import fx
@@ -87,11 +88,24 @@ def _own_nodes(graphs: list[fx.Graph]) -> list[fx.Node]:
     return [node for node in nodes if node.target in traced.REASONS]
 
 
-def _drop_unused_results(node: fx.Node) -> None:
-    """A stretch would take them as inputs, and so compute deferred attention weights."""
+def _drop_unused_results(node: Any) -> None:
+    """Replaces them with None, since deferred attention weights could not enter a stretch."""
+    if not isinstance(node.meta.get("example_value"), tuple):
+        return
+    if any(user.target is not operator.getitem for user in node.users):
+        return
     for user in list(node.users):
-        if user.target is operator.getitem and not user.users:
+        if not user.users:
             node.graph.erase_node(user)
+    used = {user.args[1] for user in node.users}
+    function = node.target
+
+    @functools.wraps(function)
+    def run(*args: object, **kwargs: object) -> tuple[object, ...]:
+        results = function(*args, **kwargs)
+        return tuple(x if position in used else None for position, x in enumerate(results))
+
+    node.target = run
 
 
 def _split_graph(name: str, compiler: _dynamo.Compiler, module: fx.GraphModule) -> Function:
