@@ -299,7 +299,10 @@ def _compiled_step():
         _compare(model, reference, step)
         assert explain(model).compiled
         assert explain(model).split_share == 1
-    assert counters["frames"]["total"] < 20  # none of them in the backward pass of seqsync
+    codes = [code() for code in torch._dynamo.convert_frame.output_codes.seen]
+    package = os.path.dirname(sys.modules["seqsync"].__file__)
+    own = {code.co_name for code in codes if code and code.co_filename.startswith(package)}
+    assert own == {"_pytorch_forward"}  # and nothing of the backward pass
 
 
 def test_a_compiled_step_around_the_layers_of_pytorch(ranks):
