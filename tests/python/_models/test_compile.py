@@ -94,7 +94,19 @@ def _ways(*ways):
 
 
 def test_compiling_before_and_after_parallelize(ranks):
-    ranks(_ways, whole, method, blocks, wrapped_blocks, regions)
+    ranks(_ways, whole, method, blocks, wrapped_blocks)
+
+
+def _regions():
+    model = parallelize(regions(tiny(), backend="eager", fullgraph=True))
+    compare(model, tiny(), text(1, 40))
+    assert_compiled(model)
+    # The copy that accelerate makes of a parallelized model still calls the uncompiled layers.
+    compare(regions(parallelize(tiny()), backend="eager"), tiny(), text(1, 40))
+
+
+def test_the_regional_compilation_of_accelerate(ranks):
+    ranks(_regions)
 
 
 def _attention():
