@@ -58,7 +58,8 @@ def setting_of(node: fx.Node) -> tuple[Function, Function] | None:
     """The functions that read and write the setting that `node` changes, if any."""
     name = torch_name(node)
     if name == "_saved_tensors_hooks_disable":
-        return torch._C._autograd._saved_tensors_hooks_is_enabled, _allow_saved_tensor_hooks
+        autograd: Any = torch._C._autograd
+        return autograd._saved_tensors_hooks_is_enabled, _allow_saved_tensor_hooks
     readers: dict[str, Function] = {
         "_set_grad_enabled": torch.is_grad_enabled,
         "_set_fwd_grad_enabled": torch._C._is_fwd_grad_enabled,
@@ -229,7 +230,7 @@ def _as_argument(graph: Any, value: Any) -> Any:
     if type(value) in (tuple, list):
         return tuple(_as_argument(graph, item) for item in value)
     value = value.realize()
-    if isinstance(value, variables.TensorVariable | variables.SymNodeVariable):
+    if isinstance(value, variables.TensorVariable | variables.tensor.SymNodeVariable):
         return value.as_proxy()
     if isinstance(value, variables.ConstantVariable):
         return value.as_python_constant()

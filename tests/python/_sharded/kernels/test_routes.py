@@ -61,8 +61,10 @@ def ignored_strides(pattern, is_operator):
     kernel = sine_operator() if is_operator else Sine
     if pattern:
         seqsync.torch.register_rule(kernel, pattern)
+    alias = kernel if is_operator else kernel.apply  # from before `parallelize`
     sine = kernel if is_operator else lambda x: kernel.apply(x)
-    bodies = sine, lambda x: sine(x.mT).mT, lambda x: sine(x) * x
+    bodies = [sine, lambda x: sine(x.mT).mT, lambda x: sine(x) * x]
+    bodies += [alias, lambda x: alias(x.mT).mT, lambda x: alias(x) * x]
     for body in bodies:
         assert bool(compare(body).kernels) == (pattern is None)
 

@@ -25,7 +25,8 @@ def as_array(x: Integers) -> Array:
 
 def offsets_of(count: Array) -> Array:
     """Returns where each range begins if the ranges lie end to end."""
-    return count.cumsum() - count
+    offsets: Array = count.cumsum() - count
+    return offsets
 
 
 def indices_of(first: Array, count: Array) -> Array:

@@ -32,6 +32,7 @@ from seqsync.torch._sharded.operators import (
     tensors_in,
 )
 from seqsync.torch._sharded.tensor import Sharded, full_tensor, is_tracked
+from seqsync.torch._transport.group import Group
 
 
 def run(op: Op, sharded: list[Sharded], targets: list[Tensor]) -> object:
@@ -43,8 +44,10 @@ def run(op: Op, sharded: list[Sharded], targets: list[Tensor]) -> object:
 
     op.call.operator = type(ctx).__name__.removesuffix("Backward")
     if any(map(_needs_gradient, sharded)) and not hasattr(ctx, "_seqsync_averages"):
-        mean = functools.partial(each_tensor, function=op.call.group.mean)
-        vars(ctx)["_seqsync_averages"] = ctx.register_prehook(mean)
+        mean = functools.partial(_mean, op.call.group, [(x.shape, x.stride()) for x in sharded])
+        vars(ctx)["_seqsync_averages"] = ctx.register_prehook(
+            lambda grads: each_tensor(grads, mean)
+        )
     result = _run_whole(op)
 
     # A kernel may write through a pointer, which must not lead to a gathered copy.
@@ -52,6 +55,14 @@ def run(op: Op, sharded: list[Sharded], targets: list[Tensor]) -> object:
     for x in exposed:
         views.make_whole(x)
     return _run_whole(op) if exposed else result
+
+
+def _mean(group: Group, operand_layouts: list[object], grad: Tensor) -> Tensor:
+    """Averages a gradient. Some kernels assume that it lies in memory as their operand does."""
+    mean = group.mean(grad)
+    if not grad.is_contiguous() and (grad.shape, grad.stride()) in operand_layouts:
+        return torch.empty_like(grad).copy_(mean)
+    return mean.contiguous()
 
 
 def _running_custom_forward() -> Any:

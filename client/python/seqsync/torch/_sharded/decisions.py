@@ -57,7 +57,7 @@ def signature(op: Op, rule: Rule, operands: list[Tensor]) -> Hashable | None:
     is_rehearsal = not isinstance(op.call, SplitCall)
     if is_rehearsal or running.script_hook or is_bypassed():
         return None
-    described: list[Hashable] = [op.func, rule, len(op.args)]
+    described: list[object] = [op.func, rule, len(op.args)]
     try:
         _describe(op.call, op.args, described, operands)
         if op.kwargs:
@@ -69,7 +69,7 @@ def signature(op: Op, rule: Rule, operands: list[Tensor]) -> Hashable | None:
 
 
 def _describe(
-    call: SplitCall, values: Iterable[Any], described: list[Hashable], operands: list[Tensor]
+    call: SplitCall, values: Iterable[Any], described: list[object], operands: list[Tensor]
 ) -> None:
     for x in values:
         kind = type(x)

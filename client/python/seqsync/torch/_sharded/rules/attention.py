@@ -23,11 +23,9 @@ from seqsync.torch._sharded import masks
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.placement import NOBODY
+from seqsync.torch._sharded.planning import HEADS, TOKEN_AXES, TOKENS
 from seqsync.torch._sharded.rules.labels import Labels, choose, run_with_choice, start_split
 from seqsync.torch._sharded.rules.planned_attention import (
-    HEADS,
-    TOKEN_AXES,
-    TOKENS,
     attend,
     can_plan,
     keys_of,
