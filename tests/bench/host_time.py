@@ -15,6 +15,7 @@ rounds. Of 2 ranks, the one with the larger figure counts.
 import argparse
 import functools
 import json
+import os
 import platform
 import random
 import statistics
@@ -222,7 +223,7 @@ PARTS = {
     "llama": (functools.partial(layer_rows, Llama), 1),
     "wan": (functools.partial(layer_rows, Wan), 1),
     "device": (device_rows, 2),
-    "scaling": (scaling_rows, 1),
+    "scaling": (scaling_rows, None),  # it simulates its ranks
     "convolutions": (convolution_rows, 2),
     "step": (step_rows, 2),
 }
@@ -234,14 +235,15 @@ def worker(args):
     random.seed(0)
     modes = ["eager"] if args.eager else ["eager", "compiled"]
     rows = list(function(modes, args.rounds))
-    Path(folder, f"{seqsync.torch.rank()}.json").write_text(json.dumps(rows))
+    Path(folder, f"{os.getpid()}.json").write_text(json.dumps(rows))
 
 
 def run_part(part):
     _, ranks = PARTS[part]
     with tempfile.TemporaryDirectory() as folder:
-        command = [_library.NATIVE / "bin" / "seqctl", "run", "-w", str(ranks), "--"]
-        command += [sys.executable, *sys.argv, "--worker", part, folder]
+        command = [sys.executable, *sys.argv, "--worker", part, folder]
+        if ranks:
+            command = [_library.NATIVE / "bin" / "seqctl", "run", "-w", str(ranks), "--", *command]
         subprocess.run(command, check=True, timeout=1800)
         by_rank = [json.loads(path.read_text()) for path in Path(folder).iterdir()]
     return [max(rows, key=lambda each: each["value"]) for rows in zip(*by_rank, strict=True)]
@@ -262,7 +264,7 @@ def main():
     rows = []
     for part in args.part or PARTS:
         for each in run_part(part):
-            line = f"{each['name']:56}{each['value']:8.2f} {each['unit']:6}"
+            line = f"{each['name']:64}{each['value']:8.2f} {each['unit']:6}"
             line += f"spread {each['spread']:4.0%}"
             if each["target"] is not None:
                 line += f"  target {each['target']}, {'met' if each['ok'] else 'MISSED'}"
