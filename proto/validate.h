@@ -26,4 +26,12 @@ bool validate_text(const char *text, size_t bytes_max);
 /* Whether these are of enum seqsync_dtype and enum seqsync_op. */
 bool validate_operation(uint32_t dtype, uint32_t op);
 
+/* Whether the @count ranks from @first on include @owner and lie within a job of @ranks. */
+static inline bool validate_call_group(uint32_t first, uint32_t count, size_t owner, size_t ranks)
+{
+    const uint64_t end = (uint64_t)first + count;
+
+    return first <= owner && owner < end && end <= ranks;
+}
+
 #endif

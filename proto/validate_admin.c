@@ -109,10 +109,22 @@ static bool links_ok(const Seqsync__Admin__Shards *shards)
     return shards->n_links <= LIST_MAX;
 }
 
+static bool calls_ok(const Seqsync__Admin__Shards *shards)
+{
+    for (size_t owner = 0; owner < shards->n_calls; owner++) {
+        const Seqsync__Admin__Call *call = shards->calls[owner];
+        if (!validate_call_group(call->first_rank, call->rank_count, owner, shards->n_calls)) {
+            return false;
+        }
+    }
+    return shards->n_calls <= SEQSYNC_RANKS_MAX;
+}
+
 static bool shards_ok(const Seqsync__Admin__Shards *shards)
 {
     if (shards->job == NULL || !job_ok(shards->job) || shards->n_shards > SEQSYNC_RANKS_MAX ||
-        !validate_text(shards->strategy, WIRE_STRATEGY_MAX) || !links_ok(shards)) {
+        !validate_text(shards->strategy, WIRE_STRATEGY_MAX) || !links_ok(shards) ||
+        !calls_ok(shards)) {
         return false;
     }
     for (size_t i = 0; i < shards->n_shards; i++) {

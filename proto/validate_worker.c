@@ -6,6 +6,7 @@
 #include <seqsync/collective.h>
 #include <seqsync/exchange.h>
 #include <seqsync/session.h>
+#include <string.h>
 
 _Static_assert(BATCH_BYTES_MAX + 1024 <= WIRE_WORKER_MESSAGE_MAX, "a batch fits a message");
 /* REGROUP, -27, goes only to workers that ask for WIRE_FEATURE_ELASTIC. */
@@ -98,6 +99,22 @@ static const char *reduce_check(const Seqsync__Worker__Reduce *reduce)
                : "reduce: not whole values";
 }
 
+static bool is_array_by_rank(ProtobufCBinaryData bytes, size_t entry_bytes)
+{
+    return bytes.len > 0 && bytes.len % entry_bytes == 0 &&
+           bytes.len / entry_bytes <= SEQSYNC_RANKS_MAX;
+}
+
+static const char *plan_calls_check(const Seqsync__Worker__PlanCalls *calls)
+{
+    if (!is_array_by_rank(calls->costs, sizeof(struct seqsync_call_cost))) {
+        return "plan calls: not one cost for each rank";
+    }
+    return calls->rank_rate > 0 && calls->link_rate > 0 && calls->local_rate > 0
+               ? NULL
+               : "plan calls: a rate is 0";
+}
+
 static const char *leave_check(const Seqsync__Worker__Leave *leave)
 {
     if (leave->code > 0 || leave->code < SEQSYNC_STATUS_LAST) {
@@ -124,6 +141,8 @@ const char *validate_worker_message(const Seqsync__Worker__WorkerMessage *messag
     case SEQSYNC__WORKER__WORKER_MESSAGE__BODY_ANNOUNCE:
         return message->announce->batch.len <= BATCH_BYTES_MAX ? NULL
                                                                : "announce: the batch is too long";
+    case SEQSYNC__WORKER__WORKER_MESSAGE__BODY_PLAN_CALLS:
+        return plan_calls_check(message->plan_calls);
     case SEQSYNC__WORKER__WORKER_MESSAGE__BODY_READY:
         return ready_check(message->ready);
     case SEQSYNC__WORKER__WORKER_MESSAGE__BODY_REDUCE:
@@ -176,6 +195,23 @@ static const char *step_start_check(const Seqsync__Worker__StepStart *start)
     return validate_text(start->strategy, WIRE_STRATEGY_MAX) ? NULL : "step start: no strategy";
 }
 
+static const char *calls_planned_check(const Seqsync__Worker__CallsPlanned *planned)
+{
+    struct seqsync_call_group group;
+    const size_t count = planned->groups.len / sizeof(group);
+
+    if (!is_array_by_rank(planned->groups, sizeof(group))) {
+        return "calls planned: not one group for each rank";
+    }
+    for (size_t owner = 0; owner < count; owner++) {
+        memcpy(&group, planned->groups.data + owner * sizeof(group), sizeof(group));
+        if (!validate_call_group(group.first_rank, group.rank_count, owner, count)) {
+            return "calls planned: a group lacks its owner or exceeds the job";
+        }
+    }
+    return NULL;
+}
+
 static const char *failure_check(const Seqsync__Worker__Failure *failure)
 {
     if (failure->code >= 0 || failure->code < SEQSYNC_STATUS_LAST || failure->rank < -1 ||
@@ -200,6 +236,8 @@ const char *validate_daemon_message(const Seqsync__Worker__DaemonMessage *messag
         return message->reduced->values.len <= SEQSYNC_ALL_REDUCE_BYTES_MAX
                    ? NULL
                    : "reduced: too many values";
+    case SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_CALLS_PLANNED:
+        return calls_planned_check(message->calls_planned);
     case SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_FAILURE:
         return failure_check(message->failure);
     case SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_FORMING:

@@ -5,7 +5,7 @@
 #include <seqsync/types.h>
 
 /* Between daemons, and between seqctl and a daemon. Every change to their messages raises it. */
-#define WIRE_PROTOCOL 24
+#define WIRE_PROTOCOL 25
 /*
  * Between libseqsync and its daemon: messages, batches, plans and shared memory. Raising it locks
  * out every installed library; see "Changing the worker protocol" in
@@ -17,9 +17,11 @@
 #define WIRE_FEATURE_UNKNOWN_FIELDS UINT64_C(1) /* fields that the reader lacks are ignored */
 #define WIRE_FEATURE_ELASTIC UINT64_C(2)        /* Hello.min_ranks, Welcome.rank and REGROUP */
 #define WIRE_FEATURE_WORKLOAD UINT64_C(4)       /* a batch may have a workload */
+#define WIRE_FEATURE_CALLS UINT64_C(8)          /* PlanCalls and CallsPlanned */
 /* All that this release supports. */
 #define WIRE_WORKER_FEATURES                                                                       \
-    (WIRE_FEATURE_UNKNOWN_FIELDS | WIRE_FEATURE_ELASTIC | WIRE_FEATURE_WORKLOAD)
+    (WIRE_FEATURE_UNKNOWN_FIELDS | WIRE_FEATURE_ELASTIC | WIRE_FEATURE_WORKLOAD |                  \
+     WIRE_FEATURE_CALLS)
 
 /* A SEQPACKET datagram, which a socket's usual buffer takes. */
 #define WIRE_WORKER_FRAME_MAX (128 * 1024)

@@ -160,6 +160,22 @@ static void shards_links(struct driver *driver, const struct links *links,
     }
 }
 
+static void shards_calls(struct driver *driver, const struct job *job,
+                         Seqsync__Admin__Shards *shards)
+{
+    Seqsync__Admin__Call *to = answer_take(driver, job->call_count * sizeof(*to));
+
+    shards->calls = answer_take(driver, job->call_count * sizeof(void *));
+    for (uint32_t i = 0; i < job->call_count && to != NULL && shards->calls != NULL; i++) {
+        seqsync__admin__call__init(&to[i]);
+        to[i].first_rank = job->calls[i].first_rank;
+        to[i].rank_count = job->calls[i].rank_count;
+        to[i].seconds = job->calls[i].seconds;
+        to[i].whole_seconds = job->calls[i].whole_seconds;
+        shards->calls[shards->n_calls++] = &to[i];
+    }
+}
+
 /* Whose rows this node has at a time. */
 static void shards_depth(const struct job *job, Seqsync__Admin__Shards *shards)
 {
@@ -221,7 +237,8 @@ void answer_shards(struct driver *driver, const char *name, uint32_t uid,
     }
     const struct job *job = driver_job(driver, found->id);
     const bool planned = job != NULL && job->plan != NULL;
-    if (!planned && found->id != 0 && !found->stalled) {
+    const bool has_calls = job != NULL && job->call_count > 0;
+    if (!planned && !has_calls && found->id != 0 && !found->stalled) {
         answer_error(driver, answer, SEQSYNC_ERR_INVALID, "the job has no plan on this node",
                      "ask a node that has ranks of it, after its first step began: seqctl nodes");
         return;
@@ -229,6 +246,9 @@ void answer_shards(struct driver *driver, const char *name, uint32_t uid,
     seqsync__admin__shards__init(shards);
     shards->job = found;
     answer->shards = shards;
+    if (has_calls) {
+        shards_calls(driver, job, shards);
+    }
     for (uint32_t i = 0; i < count && planned; i++) {
         struct plan *wide = NULL;
         if (views[i].id != found->id) {

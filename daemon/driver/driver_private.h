@@ -197,6 +197,10 @@ void driver_buffers_free(struct driver_worker *worker);
 /* NULL if the worker has none of that number. */
 struct buffer *driver_buffer_find(const struct driver_worker *worker, uint32_t id);
 
+/* --- driver_calls.c --- */
+void driver_plan_calls(struct driver *driver, struct driver_worker *worker,
+                       const Seqsync__Worker__PlanCalls *message);
+
 /* --- driver_collect.c --- */
 void driver_collect(struct driver *driver, struct driver_worker *worker,
                     const Seqsync__Worker__Collect *message);

@@ -38,6 +38,18 @@ int seqsync_step_begin(struct seqsync_session *session, const struct seqsync_bat
 int seqsync_step_announce(struct seqsync_session *session, const struct seqsync_batch *batch);
 
 /*
+ * Balances a job in which each rank has a call of its own, such as a clip of another size. @costs
+ * and @ret have an entry for each rank. A group is an aligned run of 2^k ranks, cut off at the
+ * world size; run the calls of larger groups first. Every call stays with its owner unless
+ * splitting is predicted to save 5 % of the time.
+ *
+ * Not collective, and independent of steps: equal arguments give equal groups on all ranks.
+ * VERSION if the daemon is too old; INVALID, NO_MEMORY, TIMEOUT, DAEMON_LOST.
+ */
+int seqsync_calls_plan(struct seqsync_session *session, const struct seqsync_call_cost *costs,
+                       const struct seqsync_call_rates *rates, struct seqsync_call_group *ret);
+
+/*
  * Joins the samples that each rank's own data loader gave it into the one batch that
  * seqsync_step_begin() needs. *ret has the sequences, masks and rectangles of all ranks in rank
  * order; free it with seqsync_batch_free(). A rank without samples gives a sequence_count of 0.

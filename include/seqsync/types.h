@@ -229,6 +229,30 @@ struct seqsync_workload {
     uint32_t element_bytes; /* at most 8 */
 };
 
+/* The predicted cost of one rank's call of a model, in all its passes. See seqsync_calls_plan(). */
+struct seqsync_call_cost {
+    uint64_t flops;           /* that the ranks of a group divide among them */
+    uint64_t repeated_flops;  /* that each of them computes */
+    uint64_t exchanged_bytes; /* of which each has its share and needs the rest, such as K/V */
+    uint64_t copied_bytes;    /* that each needs whole, such as the inputs */
+    uint64_t overhead_ns;     /* that splitting adds at any size */
+};
+
+/* Each is at least 1. */
+struct seqsync_call_rates {
+    uint64_t rank_rate;  /* floating-point operations per second of a rank */
+    uint64_t link_rate;  /* bytes per second that a node receives from other nodes */
+    uint64_t local_rate; /* bytes per second that a rank receives from others on its node */
+};
+
+/* The consecutive ranks that compute a call. Its owner is one of them. */
+struct seqsync_call_group {
+    uint32_t first_rank;
+    uint32_t rank_count;
+    double seconds;       /* predicted, on these ranks */
+    double whole_seconds; /* predicted, on the owner alone */
+};
+
 /* The sequences of one step. Borrowed during a call. */
 struct seqsync_batch {
     size_t size;                              /* sizeof(struct seqsync_batch), for later growth */

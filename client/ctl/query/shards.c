@@ -4,6 +4,7 @@
 #include "client/ctl/common/show.h"
 #include "client/ctl/common/table.h"
 #include "client/ctl/common/text.h"
+#include "client/ctl/query/calls.h"
 #include "client/ctl/query/groups.h"
 #include "client/ctl/query/heat.h"
 #include "client/ctl/query/hidden.h"
@@ -121,7 +122,7 @@ static json_t *shards_json(const Seqsync__Admin__Shards *shards)
     }
     return json_pack(
         "{s:s, s:o, s:b, s:o, s:o, s:I, s:I, s:I, s:I, s:I, s:I, s:I, s:I, s:I, s:o, s:o, s:o, "
-        "s:o}",
+        "s:o, s:o}",
         "schema", "seqctl.shards/1", "strategy", text_json(shards->strategy), "by_speed",
         shards->by_speed, "planned_link_bytes_per_second",
         text_json_number((double)shards->planned_link_rate), "job",
@@ -134,7 +135,8 @@ static json_t *shards_json(const Seqsync__Admin__Shards *shards)
         "query_planned_bytes", (json_int_t)shards->query_planned_bytes, "query_moved_bytes",
         (json_int_t)shards->query_moved_bytes, "predicted_step_seconds",
         text_json_number(shards->predicted_step_seconds), "predicted_imbalance",
-        text_json_number(shards->predicted_imbalance), "links", links_json(shards), "shards", list);
+        text_json_number(shards->predicted_imbalance), "links", links_json(shards), "shards", list,
+        "calls", calls_json(shards));
 }
 
 static void shards_row(struct table *table, const struct ctl *ctl,
@@ -313,6 +315,13 @@ static int shards_text(const struct ctl *ctl, const Seqsync__Admin__Shards *shar
     const bool titled = for_people && shards->job && !ctl->no_headers;
     if (titled) {
         shards_title(ctl, shards);
+        if (shards->n_calls > 0) {
+            fputc('\n', ctl->out);
+            const int printed = calls_print(ctl, shards, error);
+            if (printed != EX_OK) {
+                return printed;
+            }
+        }
         if (shards->n_shards == 0) {
             return EX_OK; /* it is forming, or has no plan on this node */
         }

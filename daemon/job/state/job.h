@@ -162,6 +162,9 @@ struct job {
     bool admitted;
     bool planned; /* the memory below fits the plan and its layouts */
 
+    struct seqsync_call_group calls[SEQSYNC_RANKS_MAX]; /* the latest plan of calls, for seqctl */
+    uint32_t call_count;                                /* 0 or world_size */
+
     struct arena_schema schema; /* points to the three arrays below */
     uint32_t added_count;   /* exchanges in the arrays; the schema takes them on at the next plan */
     uint64_t layers_digest; /* of the schema, once layers were added */

@@ -143,6 +143,44 @@ static void every_body_comes_through(void **state)
     fixture_expect_refused(f, PLANE_WORKER, &w.message.base, "without a body");
 }
 
+static void calls_have_a_cost_for_each_rank(void **state)
+{
+    static struct seqsync_call_cost costs[SEQSYNC_RANKS_MAX + 1];
+    const size_t wrong[] = {0, sizeof(*costs) + 1, sizeof(costs)};
+    Seqsync__Worker__WorkerMessage message = SEQSYNC__WORKER__WORKER_MESSAGE__INIT;
+    Seqsync__Worker__PlanCalls calls = SEQSYNC__WORKER__PLAN_CALLS__INIT;
+
+    message.body_case = SEQSYNC__WORKER__WORKER_MESSAGE__BODY_PLAN_CALLS;
+    message.plan_calls = &calls;
+    calls.costs = (ProtobufCBinaryData){SEQSYNC_RANKS_MAX * sizeof(*costs), (uint8_t *)costs};
+    calls.rank_rate = calls.link_rate = 1;
+    fixture_expect_refused(*state, PLANE_WORKER, &message.base, "a rate is 0");
+    calls.local_rate = 1;
+    fixture_expect_ok(*state, PLANE_WORKER, &message.base);
+    for (size_t i = 0; i < sizeof(wrong) / sizeof(wrong[0]); i++) {
+        calls.costs.len = wrong[i];
+        fixture_expect_refused(*state, PLANE_WORKER, &message.base, "one cost for each rank");
+    }
+}
+
+static void the_group_of_a_call_has_its_owner(void **state)
+{
+    struct seqsync_call_group groups[] = {{.rank_count = 1}, {.rank_count = 2}};
+    Seqsync__Worker__DaemonMessage message = SEQSYNC__WORKER__DAEMON_MESSAGE__INIT;
+    Seqsync__Worker__CallsPlanned planned = SEQSYNC__WORKER__CALLS_PLANNED__INIT;
+
+    message.body_case = SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_CALLS_PLANNED;
+    message.calls_planned = &planned;
+    planned.groups = (ProtobufCBinaryData){sizeof(groups), (uint8_t *)groups};
+    fixture_expect_ok(*state, PLANE_DAEMON, &message.base);
+    groups[1].rank_count = 1;
+    fixture_expect_refused(*state, PLANE_DAEMON, &message.base, "lacks its owner");
+    groups[1].rank_count = 3;
+    fixture_expect_refused(*state, PLANE_DAEMON, &message.base, "exceeds the job");
+    planned.groups.len--;
+    fixture_expect_refused(*state, PLANE_DAEMON, &message.base, "one group for each rank");
+}
+
 static void hello_names_a_rank_of_a_job(void **state)
 {
     struct fixture *f = *state;
@@ -518,11 +556,12 @@ int main(int argc, char **argv)
 {
 #define TEST(name) cmocka_unit_test_setup_teardown(name, fixture_setup, fixture_teardown)
     const struct CMUnitTest tests[] = {
-        TEST(every_body_comes_through),     TEST(hello_names_a_rank_of_a_job),
-        TEST(register_lists_shapes),        TEST(amounts_are_limited),
-        TEST(who_leaves_says_why_in_words), TEST(ready_says_what),
-        TEST(reduce_brings_whole_values),   TEST(collect_is_of_a_kind_a_type_and_a_group),
-        TEST(welcome_places_a_rank),        TEST(steps_results_and_failures_are_limited),
+        TEST(every_body_comes_through),        TEST(hello_names_a_rank_of_a_job),
+        TEST(calls_have_a_cost_for_each_rank), TEST(the_group_of_a_call_has_its_owner),
+        TEST(register_lists_shapes),           TEST(amounts_are_limited),
+        TEST(who_leaves_says_why_in_words),    TEST(ready_says_what),
+        TEST(reduce_brings_whole_values),      TEST(collect_is_of_a_kind_a_type_and_a_group),
+        TEST(welcome_places_a_rank),           TEST(steps_results_and_failures_are_limited),
     };
     if (argc > 1) {
         cmocka_set_test_filter(argv[1]);

@@ -1,0 +1,41 @@
+/* Answers PlanCalls. The plan takes too little time to leave the loop, and belongs to no step. */
+#include "daemon/driver/driver_private.h"
+#include "daemon/plan/calls.h"
+
+#include <seqsync/status.h>
+#include <string.h>
+
+void driver_plan_calls(struct driver *driver, struct driver_worker *worker,
+                       const Seqsync__Worker__PlanCalls *message)
+{
+    Seqsync__Worker__DaemonMessage answer = SEQSYNC__WORKER__DAEMON_MESSAGE__INIT;
+    Seqsync__Worker__CallsPlanned planned = SEQSYNC__WORKER__CALLS_PLANNED__INIT;
+    struct seqsync_call_cost costs[SEQSYNC_RANKS_MAX]; /* the message's bytes are not aligned */
+    struct job *job = worker->job;
+
+    if (worker->failed) {
+        return; /* the end of its job is on its way to it */
+    }
+    if (job == NULL || message->costs.len != job->world_size * sizeof(*costs)) {
+        driver_worker_violation(driver, worker, SEQSYNC_ERR_PROTOCOL,
+                                "it asks for a plan without one call for each rank of its job");
+        return;
+    }
+    memcpy(costs, message->costs.data, message->costs.len);
+    const struct calls_input input = {
+        .costs = costs,
+        .rank_nodes = job->rank_nodes,
+        .rank_count = job->world_size,
+        .rates = {message->rank_rate, message->link_rate, message->local_rate}};
+    if (calls_plan(&input, job->calls) < 0) {
+        driver_worker_refuse(driver, worker, SEQSYNC_ERR_NO_MEMORY, "out of memory",
+                             "free memory on this node");
+        return;
+    }
+    job->call_count = job->world_size;
+    planned.groups.data = (uint8_t *)job->calls;
+    planned.groups.len = job->call_count * sizeof(*job->calls);
+    answer.body_case = SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_CALLS_PLANNED;
+    answer.calls_planned = &planned;
+    driver_worker_send(driver, worker, &answer, NULL, 0);
+}
