@@ -120,6 +120,20 @@ class Workload(ctypes.Structure):
     )
 
 
+class CallCost(ctypes.Structure):
+    _fields_ = _fields(c_uint64, "flops repeated_flops exchanged_bytes copied_bytes overhead_ns")
+
+
+class CallRates(ctypes.Structure):
+    _fields_ = _fields(c_uint64, "rank_rate link_rate local_rate")
+
+
+class CallGroup(ctypes.Structure):
+    _fields_ = _fields(c_uint32, "first_rank rank_count") + _fields(
+        c_double, "seconds whole_seconds"
+    )
+
+
 class Batch(ctypes.Structure):
     _fields_ = (
         _fields(c_size_t, "size")
@@ -214,6 +228,7 @@ _SIGNATURES = {
     "session_register": "i:ppipi",
     "session_add_layers": "i:ppip",
     "replica_sync": "i:pppi",
+    "calls_plan": "i:pppp",
     "step_begin": "i:ppp",
     "step_commit": "i:ppp",
     "step_plan_digest": "l:p",

@@ -7,6 +7,7 @@ import functools
 import math
 import operator
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -39,7 +40,16 @@ from seqsync.torch._transport.ranges import ranged
 # A gradient is a spike at so many times its usual size, which may grow by this factor in a step.
 _SPIKE = 4
 _GROWTH = 1.25
+_MEMORY_BANDWIDTH = 5e9  # bytes per second that a rank on a CPU copies from shared memory
 _tile_fields = operator.attrgetter(*Tile._fields)
+
+
+class CallGroup(NamedTuple):
+    """The ranks that compute a call, and its predicted time on them and on its owner alone."""
+
+    ranks: range
+    seconds: float
+    whole_seconds: float
 
 
 class Job:
@@ -93,6 +103,16 @@ class Job:
             self._bandwidth = hardware.bandwidth(group, found.nodes)
         measured = self._bandwidth if self._bandwidth < hardware.FAST else None
         return Speeds(given.flops or found.flops, given.bandwidth or measured)
+
+    def rates(
+        self, group: Group, given: Speeds, device: torch.device
+    ) -> tuple[float, float, float]:
+        """The fields of `_c.CallRates` for ranks that compute on `device`. Collective at first."""
+        if device.type != "cpu":
+            return workload.of_devices(given)
+        speeds = self.cpu_speeds(group, given) or given
+        flops = speeds.flops or self.hardware(group).flops
+        return flops, speeds.bandwidth or hardware.FAST, _MEMORY_BANDWIDTH
 
     def register(self, buckets: Sequence[Bucket]) -> None:
         """Collective, once in each generation of an elastic session."""
@@ -232,6 +252,19 @@ class Job:
         self.batch = None
         self.session.commit = None
         self.session.call("step_commit", step, ctypes.byref(report), None)
+
+    @ranged("plan")
+    def plan_calls(self, costs: Sequence[Sequence[int]], rates: Sequence[float]) -> list[CallGroup]:
+        """The group of each rank's call, from the fields of `_c.CallCost` and `_c.CallRates`."""
+        size = self.session.world_size
+        described = (_c.CallCost * size)(*map(tuple, costs))
+        speeds = _c.CallRates(*map(int, rates))
+        groups = (_c.CallGroup * size)()
+        self.session.call("calls_plan", self.session, described, ctypes.byref(speeds), groups)
+        return [
+            CallGroup(range(x.first_rank, x.first_rank + x.rank_count), x.seconds, x.whole_seconds)
+            for x in groups
+        ]
 
 
 def _shapes(buckets: Sequence[Bucket]) -> list[_c.BucketShape]:

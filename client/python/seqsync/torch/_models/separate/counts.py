@@ -1,0 +1,150 @@
+"""Counts the work of a forward pass that runs whole, and the bytes that splitting would move."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+
+from seqsync.torch import _compat
+
+
+@dataclasses.dataclass
+class Counts:
+    """What one forward pass takes."""
+
+    dense_flops: float = 0  # they grow with the tokens
+    attention_flops: float = 0  # they grow with the pairs of tokens
+    kv_bytes: float = 0
+    output_bytes: float = 0  # of the last layer
+    operators: int = 0  # those with FLOPs
+    # Only a split call shows these two.
+    repeated_flops: float = 0  # of operators that every rank ran whole
+    moved_bytes: float = 0  # that a rank received besides K/V
+
+    def scaled(self, tokens: float, pairs: float) -> Counts:
+        """Returns the counts for so many times the `tokens` and the `pairs`."""
+        return Counts(
+            dense_flops=self.dense_flops * tokens,
+            attention_flops=self.attention_flops * pairs,
+            kv_bytes=self.kv_bytes * tokens,
+            output_bytes=self.output_bytes * tokens,
+            operators=self.operators,
+            repeated_flops=self.repeated_flops * tokens,
+            moved_bytes=self.moved_bytes * tokens,
+        )
+
+
+def can_count(module: nn.Module) -> bool:
+    """Returns whether `Counting` leaves a call of `module` as it is."""
+    if _compat.uses_compile():  # it would be compiled again
+        return False
+    # This one would leave its fast path, which gives zeros for padding.
+    return not any(
+        isinstance(x, nn.TransformerEncoder) and not x.training for x in module.modules()
+    )
+
+
+class Counting(TorchFunctionMode):
+    """Counts matrix products, convolutions and attention, but no kernels of other libraries.
+
+    Under a dispatch mode, some operators would save other tensors than in a recomputation.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.counts = Counts()
+
+    def __torch_function__(
+        self, func: Any, types: object, args: Any = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        kwargs = kwargs or {}
+        result = func(*args, **kwargs)
+        if torch.compiler.is_compiling() or func not in _OPERATORS:
+            return result
+        count, names = _OPERATORS[func]
+        arguments = dict(zip(names.split(), args, strict=False)) | kwargs
+        output = result[0] if isinstance(result, tuple) else result
+        if isinstance(output, Tensor) and output.numel() and not output.is_nested:
+            count(self.counts, output, *map(arguments.get, names.split()))
+            self.counts.output_bytes = _bytes(output)
+            self.counts.operators += 1
+        return result
+
+
+def _bytes(x: Tensor) -> int:
+    return x.numel() * x.element_size()  # a sparse tensor has no `nbytes`
+
+
+def _linear(counts: Counts, output: Tensor, x: Tensor) -> None:
+    counts.dense_flops += 2 * output.numel() * x.shape[-1]
+
+
+def _convolution(counts: Counts, output: Tensor, _x: Tensor, weight: Tensor) -> None:
+    counts.dense_flops += 2 * output.numel() * weight.shape[1:].numel()
+
+
+def _transposed(counts: Counts, _output: Tensor, x: Tensor, weight: Tensor) -> None:
+    counts.dense_flops += 2 * x.numel() * weight.shape[1:].numel()
+
+
+def _product(counts: Counts, output: Tensor, a: Tensor, b: Tensor) -> None:
+    """A batch of square matrices is taken for the scores of attention, and `b` for K or V."""
+    if b.ndim > 2 and a.ndim > 2 and a.shape[-2] in b.shape[-2:]:
+        counts.attention_flops += 2 * output.numel() * a.shape[-1]
+        counts.kv_bytes += _bytes(b)
+    else:
+        _linear(counts, output, a)
+
+
+def _biased_product(counts: Counts, output: Tensor, _bias: Tensor, a: Tensor, b: Tensor) -> None:
+    _product(counts, output, a, b)
+
+
+def _attention(
+    counts: Counts,
+    output: Tensor,
+    q: Tensor,
+    k: Tensor,
+    v: Tensor,
+    _mask: object,
+    _dropout: object,
+    is_causal: bool | None,
+) -> None:
+    flops = 2 * (q.numel() + output.numel()) * k.shape[-2]
+    if q.shape[-2] != k.shape[-2]:  # cross-attention, whose keys every rank has
+        counts.dense_flops += flops
+        return
+    counts.attention_flops += flops / 2 if is_causal else flops
+    counts.kv_bytes += (k.numel() + v.numel()) * output.element_size()
+
+
+def _multi_head_attention(counts: Counts, output: Tensor, q: Tensor, k: Tensor) -> None:
+    """The mode does not see the operators inside it. Tokens are along the first axis."""
+    counts.dense_flops += 4 * (q.numel() + k.numel()) * q.shape[-1]
+    if len(q) != len(k):
+        counts.dense_flops += 4 * q.numel() * len(k)
+        return
+    counts.attention_flops += 4 * q.numel() * len(k)
+    counts.kv_bytes += 2 * _bytes(output)
+
+
+_CONVOLUTIONS = F.conv1d, F.conv2d, F.conv3d
+_TRANSPOSED = F.conv_transpose1d, F.conv_transpose2d, F.conv_transpose3d
+# Each operator's counter, and the names of the leading arguments, which the counter takes.
+_OPERATORS: dict[object, tuple[Callable[..., None], str]] = {
+    F.linear: (_linear, "input"),
+    **dict.fromkeys(_CONVOLUTIONS, (_convolution, "input weight")),
+    **dict.fromkeys(_TRANSPOSED, (_transposed, "input weight")),
+    **dict.fromkeys((torch.matmul, Tensor.matmul, Tensor.__matmul__), (_product, "input other")),
+    **dict.fromkeys((torch.mm, Tensor.mm, torch.bmm, Tensor.bmm), (_product, "input mat2")),
+    torch.addmm: (_biased_product, "input mat1 mat2"),
+    torch.baddbmm: (_biased_product, "input batch1 batch2"),
+    F.scaled_dot_product_attention: (_attention, "query key value attn_mask dropout_p is_causal"),
+    F.multi_head_attention_forward: (_multi_head_attention, "query key"),
+}
