@@ -142,7 +142,7 @@ def direct_calls():
     model.head = nn.Sequential(nn.Linear(16, 4))
     model.last = nn.Linear(4, 1)
     parallelize(model)
-    with torch.no_grad(), pytest.warns(SeqsyncWarning, match="runs unsplit.*vae.encoder"):
+    with torch.no_grad(), pytest.warns(SeqsyncWarning, match="runs unsplit.*torch.split"):
         x = model.encoder(torch.randn(1, 8, 8, 8)).flatten(2).mT
     with pytest.warns(SeqsyncWarning, match="checkpointed on its own"):
         x = checkpoint(model.block, x, use_reentrant=False)

@@ -12,6 +12,7 @@ from seqsync.torch._models.data_parallel import (
 )
 from seqsync.torch._models.losses import token_log_probs
 from seqsync.torch._models.parallelize import explain, parallelize, unsplit
+from seqsync.torch._models.split_block import split
 from seqsync.torch._models.verify import verify
 from seqsync.torch._plan.mask import Mask
 from seqsync.torch._plan.workload import Speeds
@@ -31,6 +32,7 @@ __all__ = [
     "rank",
     "register_rule",
     "share_random_state",
+    "split",
     "token_log_probs",
     "unsplit",
     "verify",

@@ -4,6 +4,7 @@ A script does more with a model than to call it, and must keep working as in one
 
     model(**batch)       # split
     model.model(ids)     # a direct call of a submodule: split if it needs gradients
+    vae.decode(latents)  # such calls without gradients: split only inside `split(vae)`
     model.generate(ids)  # unsplit, so that one rank can do it alone
 
 So `parallelize` wraps the model and its larger modules in `enter`, and the outermost wrapped call
@@ -33,9 +34,10 @@ from seqsync.torch._models import agreement, frameworks, split_call, unsplit_cal
 from seqsync.torch._models.comparison import Comparison, step_of_call
 from seqsync.torch._models.family import Family, Hints
 from seqsync.torch._models.global_loss import with_global_loss
-from seqsync.torch._models.module_tree import is_trainable, submodules_to_wrap
+from seqsync.torch._models.module_tree import is_trainable, listed_modules, submodules_to_wrap
 from seqsync.torch._models.record import StepRecord
 from seqsync.torch._models.structure import Inputs, by_name, map_tensors
+from seqsync.torch._models.unsplit_flops import LAYERS
 from seqsync.torch._models.wrap import (
     Args,
     Kwargs,
@@ -44,9 +46,11 @@ from seqsync.torch._models.wrap import (
     in_graphs,
     is_wrapped,
     patched,
+    unrecorded,
     wrap,
     wrapped,
 )
+from seqsync.torch._sharded import block
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
 from seqsync.torch._sharded.compiled import capture
 from seqsync.torch._sharded.entry import entered
@@ -120,6 +124,8 @@ def enter(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
     was_routed = _thread.is_routed
     _thread.is_routed = True
     try:
+        if outer := block.covering(module):
+            return (yield from unrecorded(adapter.run_in_block(outer, module, args, kwargs)))
         return (yield from adapter.run(module, args, kwargs))
     finally:
         _thread.is_routed = was_routed
@@ -139,6 +145,8 @@ def _adapter_of_member(module: nn.Module) -> Adapter | None:
     """Returns the adapter that has wrapped `module`. A copy of one module alone has none."""
     for adapter in _adapters:
         if module in adapter.members:
+            return adapter
+        if module in adapter.single_layers and block.covering(module):
             return adapter
     return None
 
@@ -163,6 +171,7 @@ class Adapter:
     # These defaults belong to the class, since a copy or a pickle does not run `__init__`.
     roots: tuple[nn.Module, ...] = ()  # the modules whose calls are split also without gradients
     members: frozenset[nn.Module] | set[nn.Module] = frozenset()  # all wrapped modules
+    single_layers: frozenset[nn.Module] = frozenset()  # wrapped for `split` alone
     latest: SplitCall | None = None
     outer_labels: Inputs | None = None  # set during a call that splits only the model's backbone
     suspended = False  # the script is inside `unsplit` or `generate`
@@ -205,6 +214,29 @@ class Adapter:
             self.context.runtime.note_call(self.per_rank)
             self.context.runtime.track(collective=False)
 
+    def wrap_single_layers(self) -> None:
+        """Wraps the layers that no submodule contains, so that a `split` block sees their calls."""
+        layers = set()
+        pending = [self.context.module]
+        while pending:
+            module = pending.pop()
+            if _has_known_family(module) or (module in self.members and module not in self.roots):
+                continue
+            pending.extend(module.children())
+            if isinstance(module, (*LAYERS, nn.Embedding)):
+                wrap(module, enter)
+                layers.add(module)
+        self.single_layers = frozenset(layers)
+
+    def submodules(self) -> set[nn.Module]:
+        return set(self.context.module.modules()).difference(self.roots)
+
+    @staticmethod
+    def containing(modules: list[nn.Module]) -> list[Adapter]:
+        """Returns the adapters of the models that contain `modules`, in the order of these."""
+        by_module = {x: adapter for adapter in _adapters for x in adapter.context.module.modules()}
+        return list(dict.fromkeys(by_module[x] for x in modules if x in by_module))
+
     @staticmethod
     def of(model: nn.Module) -> Adapter | None:
         """Returns the adapter of `model` or of a module in it, since DDP may be around it."""
@@ -228,6 +260,13 @@ class Adapter:
     @functools.cached_property
     def reads(self) -> Reads:
         return Reads(self.context)
+
+    @functools.cached_property
+    def blocks(self) -> set[nn.Module]:
+        """The submodules whose outputs are hidden states, if a method calls them one by one."""
+        if self.per_rank:  # each rank gets its own samples back
+            return set()
+        return listed_modules(self.context.module).difference(self.roots)
 
     @property
     def samples_differ(self) -> bool:
@@ -280,6 +319,23 @@ class Adapter:
                 return (yield from self._run_on_all_ranks(module, args, kwargs, inputs))
         unsplit_call.prepare(self, inputs, reason)
         return (yield from unsplit_call.run(self, module, args, kwargs, reason))
+
+    def run_in_block(
+        self, outer: block.Block, module: nn.Module, args: Args, kwargs: Kwargs
+    ) -> Wrapping:
+        """Runs a direct call of a submodule inside `split`, or repeats it for a checkpoint."""
+        if not outer.is_replay:
+            previous = self.latest
+            result = yield from self.run(module, args, kwargs)
+            outer.append(module, None if self.latest is previous else self.latest)
+            return result
+        call = outer.next_call(module)
+        if call is None:
+            return (yield from unsplit_call.run(self, module, args, kwargs, reason=None))
+        family = family_of(module)
+        batch = agreement.common_batch(self, family, module, by_name(module.forward, args, kwargs))
+        assert batch is not None
+        return (yield from split_call.repeat(call, family, module, batch, positional=len(args)))
 
     def _run_on_all_ranks(
         self, module: nn.Module, args: Args, kwargs: Kwargs, inputs: Inputs
@@ -403,6 +459,8 @@ class Adapter:
         if self.is_verified or os.environ.get("SEQSYNC_VERIFY") != "1":
             return
         if not torch.is_grad_enabled() or not is_trainable(module):
+            return
+        if block.covering(module) and _compat.in_checkpoint():  # which would not repeat it
             return
         if not self.per_rank:  # the unsplit call too needs inputs without differences of rounding
             agreement.begin_call(self, module, by_name(module.forward, args, kwargs))

@@ -25,6 +25,7 @@ from seqsync.torch._core.rounds import Intent
 from seqsync.torch._models import frameworks, outputs
 from seqsync.torch._models.family import Family, Hints
 from seqsync.torch._models.structure import Inputs, map_tensors, tensors_of
+from seqsync.torch._sharded import block
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.reads import share
 from seqsync.torch._sharded.tensor import full_tensor, is_split
@@ -49,13 +50,20 @@ def begin_call(adapter: Adapter, module: nn.Module, inputs: Inputs) -> list[str]
         runtime.note_call(adapter.per_rank, inputs)
         if may_be_alone:
             adapter.reads.before_collective(Intent.CALL)
-        runtime.prepare()
+        with block.planning_mode(module):
+            runtime.prepare()
         if adapter.per_rank:
             return []
         return _compare_inputs(adapter.context, module, inputs)
     except Error as error:
         if not may_be_alone:
             raise
+        if block.covering(module):
+            raise type(error)(
+                f"{error}; inside seqsync.torch.split, all ranks must call "
+                f"{type(module).__name__} together",
+                error.code,
+            ) from None
         raise type(error)(
             f"{error}; a call of {type(module).__name__} with gradients is split, so all ranks "
             "must make it; on one rank alone, call it inside torch.no_grad() or "
@@ -76,7 +84,7 @@ def _compare_inputs(context: Context, module: nn.Module, inputs: Inputs) -> list
         return []
 
     rounded = remove_rounding(group, tensors_of(values))
-    remedy = functools.partial(frameworks.same_batch, context)
+    remedy = functools.partial(_remedy_for_inputs, context, module)
     options = differing_options(group, values, remedy)
     if rounded and not context.runtime.has_rounded_inputs:
         context.runtime.has_rounded_inputs = True
@@ -86,6 +94,15 @@ def _compare_inputs(context: Context, module: nn.Module, inputs: Inputs) -> list
             f"{group.transport.first_rank}"
         )
     return options
+
+
+def _remedy_for_inputs(context: Context, module: nn.Module) -> str:
+    if block.covering(module):
+        return (
+            "pass the same input on every rank, or if each rank has its own sample, make the "
+            "call inside seqsync.torch.unsplit(model) instead"
+        )
+    return frameworks.same_batch(context)
 
 
 def _comparable(_path: str, x: Tensor) -> object:

@@ -44,7 +44,7 @@ class _Hooked(NamedTuple):
 def compare(call: SplitCall, per_rank: bool) -> None:
     """Compares the hooks of the ranks at the start of `call`. Collective."""
     model = call.context.module
-    counts_by_rank = _exchange_counts(call, _count_hooks(model, with_parameters=not per_rank))
+    counts_by_rank = _exchange_counts(call, count_hooks(model, with_parameters=not per_rank))
     hooked = []
     for place in sorted({place for counts in counts_by_rank for place in counts}):
         if place.kind == "parameter":
@@ -73,7 +73,7 @@ def _is_of_script(hook: object) -> bool:
     return package not in _LIBRARIES
 
 
-def _count_hooks(model: nn.Module, with_parameters: bool) -> dict[_Place, int]:
+def count_hooks(model: nn.Module, with_parameters: bool) -> dict[_Place, int]:
     """Returns the number of the script's hooks at each place where this rank has any."""
     counts = {}
     for path, module in [(_EVERY_MODULE, None), *model.named_modules()]:

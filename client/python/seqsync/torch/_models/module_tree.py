@@ -36,6 +36,12 @@ def submodules_to_wrap(model: nn.Module, per_rank: bool) -> set[nn.Module]:
     return found
 
 
+def listed_modules(model: nn.Module) -> set[nn.Module]:
+    """Returns the modules that a list of `model` contains at any depth, such as its blocks."""
+    lists = (x for x in model.modules() if isinstance(x, nn.ModuleList | nn.Sequential))
+    return {module for each in lists for child in each.children() for module in child.modules()}
+
+
 def is_stack(module: nn.Module) -> bool:
     """A stack is a list of layers that all have submodules, like the blocks of a transformer."""
     if not isinstance(module, nn.ModuleList | nn.Sequential):

@@ -43,12 +43,12 @@ from seqsync.torch._sharded.tensor import (
 WHOLE_BYTES = 1 << 20  # an output up to this size is gathered, so that one rank can read it alone
 
 
-def complete(call: SplitCall, outputs: object, samples: Samples | None, input_bytes: int) -> object:
-    """Returns `outputs` for the script. The largest input had `input_bytes`. Collective."""
-    converter = _Converter(call, samples, input_bytes)
+def complete(call: SplitCall, outputs: object, samples: Samples | None, small_bytes: int) -> object:
+    """Returns `outputs` for the script, and gathers those of up to `small_bytes`. Collective."""
+    converter = _Converter(call, samples, small_bytes)
     outputs = map_tensors(outputs, converter.convert)
     reads.share(converter.converted.values())
-    if samples is None:
+    if samples is None and call.in_forward:
         call.expect_equal_gradients(converter.final_outputs)
     return outputs
 
@@ -56,10 +56,10 @@ def complete(call: SplitCall, outputs: object, samples: Samples | None, input_by
 class _Converter:
     """Converts the output tensors of one call."""
 
-    def __init__(self, call: SplitCall, samples: Samples | None, input_bytes: int) -> None:
+    def __init__(self, call: SplitCall, samples: Samples | None, small_bytes: int) -> None:
         self._call = call
         self._samples = samples
-        self._input_bytes = input_bytes
+        self._small_bytes = small_bytes
         self.converted: dict[int, Tensor] = {}  # by the id of the model's tensor
         self.final_outputs: list[Tensor] = []  # only the script's loss passes them a gradient
 
@@ -74,8 +74,9 @@ class _Converter:
             return x
         call = self._call
         call.operator = f"the output {path}".strip()
-        self._watch_for_backward(x)
-        is_large = is_split(x) and _is_large(path, x, self._input_bytes)
+        if call.in_forward:  # a recomputation has entered the backward pass already
+            self._watch_for_backward(x)
+        is_large = is_split(x) and _is_large(path, x, self._small_bytes)
         if self._samples is not None:
             total = sum(self._samples.counts)
             if x.shape[:1] == (total,):
@@ -112,14 +113,14 @@ def _has_token_axis(x: Tensor) -> bool:
     return is_split(x) or max(x.shape[:-1], default=0) >= MIN_TOKENS
 
 
-def _is_large(path: str, x: Sharded, input_bytes: int) -> bool:
+def _is_large(path: str, x: Sharded, small_bytes: int) -> bool:
     """Returns whether the output `x` is worth leaving sharded."""
     if path == "logits":
         bound = head.SMALL_BYTES
     elif "hidden_state" in path:
-        bound = WHOLE_BYTES
-    else:  # a prediction of the size of an input, as that of a diffusion model, counts as small
-        bound = max(WHOLE_BYTES, 2 * input_bytes)
+        bound = min(WHOLE_BYTES, small_bytes)
+    else:
+        bound = small_bytes
     return x.numel() * x.itemsize > bound and not has_few_values(x)
 
 

@@ -11,19 +11,23 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor, nn
 
+from seqsync.torch import _compat
+from seqsync.torch._core import streams
 from seqsync.torch._models import agreement, hooks, outputs
 from seqsync.torch._models.family import Family
 from seqsync.torch._models.record import RecordedCall
 from seqsync.torch._models.report import largest_gather
 from seqsync.torch._models.structure import as_arguments, tensors_of
+from seqsync.torch._models.unsplit_call import has_long_input
 from seqsync.torch._models.wrap import Wrapping
-from seqsync.torch._sharded import foreign, functions, xformers
+from seqsync.torch._sharded import block, foreign, functions, xformers
+from seqsync.torch._sharded.activations import Measurement
 from seqsync.torch._sharded.call import SplitCall, trusted
 from seqsync.torch._sharded.compiled import capture
 from seqsync.torch._sharded.entry import entered, wrap_whole
 from seqsync.torch._sharded.observer import observing
 from seqsync.torch._sharded.plain import watching_plain_tensors
-from seqsync.torch._sharded.tensor import Sharded
+from seqsync.torch._sharded.tensor import Sharded, local_template, scale_of
 
 if TYPE_CHECKING:
     from seqsync.torch._models.adapter import Adapter
@@ -43,7 +47,10 @@ def run(
     capture.install()
     xformers.install()
     record = adapter.record
-    call = RecordedCall(adapter.context, record)
+    in_block = block.covering(module) is not None
+    with block.planning_mode(module):
+        call = RecordedCall(adapter.context, record)
+    call.is_part = in_block or module in adapter.blocks
     call.reads = adapter.reads
     adapter.latest = call
     tensors = list(tensors_of(batch.inputs).values())
@@ -55,16 +62,54 @@ def run(
         with trusted(), call.surrounding_hooks(), entered(call):
             result = yield from _forward(call, family, module, batch, positional)
         call.end(_loss_of(result))
-        input_bytes = max((x.nbytes for x in tensors if type(x) is not Sharded), default=0)
-        result = outputs.complete(call, result, batch.hints.samples, input_bytes)
+        small_bytes = 0 if in_block else _small_bytes(call, tensors)
+        result = outputs.complete(call, result, batch.hints.samples, small_bytes)
         outputs.unwrap_state(module)
         agreement.end_call(call, module)
 
     record.add_split(module, call)
     if measurement:
+        if in_block and _compat.in_checkpoint():  # which keeps the inputs
+            _keep_inputs(measurement, tensors)
         record.add_activations(measurement, tensors_of(result).values())
-    _warn_if_barely_split(adapter, call, tensors)
+    if not in_block or has_long_input(batch.inputs):  # a block also splits a timestep's embedding
+        _warn_if_barely_split(adapter, call, tensors)
     return result
+
+
+def repeat(
+    call: SplitCall,
+    family: Family,
+    module: nn.Module,
+    batch: agreement.CommonBatch,
+    positional: int,
+) -> Wrapping:
+    """Recomputes a `call` of a `split` block, for the checkpoint around it. Collective."""
+    device = _device_of(module, list(tensors_of(batch.inputs).values()))
+    call.enter_backward()
+    call.reads.before_collective()
+    with streams.common(call.group, device), watching_plain_tensors():
+        with trusted(), call.surrounding_hooks(), entered(call):
+            result = yield from _forward(call, family, module, batch, positional)
+            result = outputs.complete(call, result, samples=None, small_bytes=0)
+            outputs.unwrap_state(module)
+    return result
+
+
+def _small_bytes(call: SplitCall, inputs: list[Tensor]) -> int:
+    """Returns the size up to which an output is gathered."""
+    if call.is_part:  # its outputs are hidden states
+        return outputs.WHOLE_BYTES
+    # A prediction of the size of an input, as that of a diffusion model, counts as small.
+    input_bytes = max((x.nbytes for x in inputs if type(x) is not Sharded), default=0)
+    return max(outputs.WHOLE_BYTES, 2 * input_bytes)
+
+
+def _keep_inputs(measurement: Measurement, inputs: list[Tensor]) -> None:
+    for x in inputs:
+        local = local_template(x) if type(x) is Sharded else x
+        measurement.record(local, scale_of(x))
+        measurement.keep(local)
 
 
 def _device_of(module: nn.Module, inputs: list[Tensor]) -> torch.device:

@@ -21,6 +21,7 @@ from seqsync.torch._models.module_tree import has_stack, is_trainable
 from seqsync.torch._models.structure import Inputs, tensors_of
 from seqsync.torch._models.unsplit_flops import LayerFlops
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, patched
+from seqsync.torch._sharded import block
 from seqsync.torch._sharded.call import MIN_TOKENS, is_bypassed
 from seqsync.torch._sharded.entry import entered
 from seqsync.torch._sharded.observer import observing
@@ -30,10 +31,15 @@ if TYPE_CHECKING:
 
 NO_WARNING = ""
 _WAVEFORM_LENGTH = 1 << 13  # rows of at least this length are taken for audio, not for features
+_LARGE_FLOPS = 1 << 32  # of a call that is worth a warning
+_LARGE_ELEMENTS = 1 << 22  # likewise, of one of its inputs or outputs
+_IN_BLOCK = "inside `with seqsync.torch.split(model):`"
 
 
 def reason_for_submodule(adapter: Adapter, module: nn.Module, inputs: Inputs) -> str | None:
     """Returns the reason to run a direct call of a submodule whole, or None to split it."""
+    if block.covering(module):
+        return None
     name = type(module).__name__
     is_recomputed = _compat.in_backward()
     if not _needs_gradient(module, inputs) and not is_recomputed:
@@ -41,14 +47,19 @@ def reason_for_submodule(adapter: Adapter, module: nn.Module, inputs: Inputs) ->
         return NO_WARNING
     is_beside_backbone = adapter.outer_labels is not None
     if is_beside_backbone or not torch.is_grad_enabled() or is_bypassed():
-        return f"its {name} is checkpointed on its own" if is_recomputed else NO_WARNING
+        return _checkpointed(adapter, name) if is_recomputed else NO_WARNING
     if is_recomputed or _compat.in_checkpoint():
-        return f"its {name} is checkpointed on its own; checkpoint it inside the model's call"
+        return _checkpointed(adapter, name)
     if not adapter.per_rank:
-        return None if _has_long_input(inputs) else NO_WARNING
+        return None if has_long_input(inputs) else NO_WARNING
     if has_stack(module):
         return None
     return f"its {name} is called directly; call the model itself"
+
+
+def _checkpointed(adapter: Adapter, name: str) -> str:
+    reason = f"its {name} is checkpointed on its own; checkpoint it inside the model's call"
+    return reason if adapter.per_rank else f"{reason}, or with torch.utils.checkpoint {_IN_BLOCK}"
 
 
 def prepare(adapter: Adapter, inputs: Inputs, reason: str | None) -> None:
@@ -79,7 +90,7 @@ def run(
     is_inference = reason is None and not torch.is_grad_enabled()  # such as generate()
     measurement = record.measurement(module)
     with patched(adapter, "in_unsplit_call", True), entered(None), observing(measurement):
-        with contextlib.nullcontext() if is_inference else flops.counting():
+        with block.inside(None), contextlib.nullcontext() if is_inference else flops.counting():
             result = yield args, kwargs
 
     trained = _outputs_with_graph(result)
@@ -90,8 +101,8 @@ def run(
                 measurement.keep(x)
         record.add_activations(measurement, trained)
 
-    if reason == NO_WARNING:
-        _warn_of_autoencoder(adapter, module, (args, kwargs))
+    if reason == NO_WARNING and not trained:
+        _warn_of_large_call(adapter, module, (args, kwargs, result), flops.total)
     # The trainable parameters may be outside the model, as in prefix tuning.
     if reason and trained and not _compat.in_backward():
         adapter.warn_once(f"runs unsplit and saves no memory or time: {reason}", trains=True)
@@ -126,7 +137,7 @@ def _needs_gradient(module: nn.Module, inputs: Inputs) -> bool:
     return any(x.requires_grad for x in tensors_of(inputs).values()) or is_trainable(module)
 
 
-def _has_long_input(inputs: Inputs) -> bool:
+def has_long_input(inputs: Inputs) -> bool:
     return any(map(_is_long, tensors_of(inputs).values()))
 
 
@@ -143,27 +154,30 @@ def _warn_of_frozen(adapter: Adapter, module: nn.Module, inputs: Inputs) -> None
     """One rank may call a frozen submodule alone, so it is not split. A backbone is costly."""
     if adapter.per_rank or not torch.is_grad_enabled():
         return
-    if has_stack(module) and _has_long_input(inputs):
+    if has_stack(module) and has_long_input(inputs):
         adapter.warn_once(
             f"runs its frozen {type(module).__name__} unsplit, which saves no memory or time "
-            "there; call it inside the model's forward to split it, or inside torch.no_grad() "
-            "to silence this warning",
+            f"there; call it inside the model's forward or {_IN_BLOCK} to split it, or inside "
+            "seqsync.torch.unsplit(model) to silence this warning",
             trains=True,
         )
 
 
-def _warn_of_autoencoder(adapter: Adapter, module: nn.Module, inputs: object) -> None:
-    """Methods such as `vae.encode` bypass `forward`, so that nothing may ever be split."""
-    has_split_a_call = adapter.latest is not None
-    if has_split_a_call or adapter.has_warned_of_method:
+def _warn_of_large_call(adapter: Adapter, module: nn.Module, values: object, flops: int) -> None:
+    """Methods such as `vae.encode` bypass `forward`. `values` are the inputs and the outputs."""
+    if adapter.has_warned_of_method or adapter.per_rank or is_bypassed():
         return
-    if adapter.per_rank or torch.is_grad_enabled():
+    if torch.is_grad_enabled() and adapter.has_warned:  # as of a frozen backbone
         return
-    has_images = any(x.ndim > 3 for x in tensors_of(inputs).values())
-    if has_images and has_stack(module):
+    tensors = tensors_of(values).values()
+    is_large = flops >= _LARGE_FLOPS or any(x.numel() >= _LARGE_ELEMENTS for x in tensors)
+    # At any size, the script should learn that its autoencoder may never be split.
+    is_autoencoder = adapter.latest is None and any(x.ndim > 3 for x in tensors)
+    if is_large or (is_autoencoder and has_stack(module)):
         adapter.has_warned_of_method = True
         warn(
             f"{type(module).__name__} runs unsplit and saves no memory or time, since it is "
-            "called without gradients and outside the model's forward; parallelize that "
-            "module in place of the model, as in parallelize(vae.encoder)"
+            "called without gradients and outside the model's forward; if all ranks make this "
+            f"call with the same input, put it {_IN_BLOCK}, and otherwise inside "
+            "`with seqsync.torch.unsplit(model):`"
         )

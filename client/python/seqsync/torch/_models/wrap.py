@@ -178,6 +178,22 @@ def _resume(resume: Callable[[Any], Arguments], value: list[object]) -> tuple[bo
         return True, stop.value
 
 
+def unrecorded(wrapping: Wrapping) -> Wrapping:
+    """Hides the operators of a wrapper from selective checkpoints, but not those of its method."""
+    is_done, value = _resume_unrecorded(wrapping.send, [None])
+    while not is_done:
+        try:
+            result = [(yield value)]
+        except BaseException as error:
+            is_done, value = _resume_unrecorded(wrapping.throw, [error])
+        else:
+            is_done, value = _resume_unrecorded(wrapping.send, result)
+    return value
+
+
+_resume_unrecorded = _compat.unrecorded(_resume)
+
+
 @contextlib.contextmanager
 def patched(target: object, name: str, value: object) -> Iterator[None]:
     """Sets an attribute of `target` itself for the duration of the block."""

@@ -80,6 +80,7 @@ class SplitCall(Call):
     """One call of a parallelized model, with its placements and the counts for its report."""
 
     reads: Reads  # of its model
+    is_part = False  # of a forward pass that the script's code continues on sharded outputs
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)

@@ -12,6 +12,7 @@ they are wrapped again before the function sees them.
 from __future__ import annotations
 
 import contextlib
+import copy
 import functools
 import inspect
 from collections.abc import Callable, Sequence
@@ -22,7 +23,7 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import CheckpointFunction
 
 from seqsync.torch import _compat
-from seqsync.torch._sharded import foreign, views
+from seqsync.torch._sharded import block, foreign, reads, views
 from seqsync.torch._sharded.activations import measuring
 from seqsync.torch._sharded.call import SplitCall, running, trusted
 from seqsync.torch._sharded.entry import entered
@@ -34,6 +35,7 @@ from seqsync.torch._sharded.tensor import (
     current,
     from_local,
     full_tensor,
+    is_split,
     to_local,
 )
 
@@ -83,6 +85,18 @@ def rewrap(values: Sequence[Any], specs: Sequence[Spec | None]) -> list[Any]:
     return wrapped
 
 
+def _between_calls(values: Sequence[object]) -> list[Sharded]:
+    """Returns the split tensors that the script passes from one submodule to the next."""
+    return [x for x in values if is_split(x) and x.call.is_part and x.call.ranks_may_differ]
+
+
+def _agree_on_layouts(values: Sequence[object]) -> None:
+    """Precedes `unwrap`. Another rank may be reading a tensor alone, which gathers it on all."""
+    for x in _between_calls(values):
+        if is_split(x):  # unless an earlier round has gathered it
+            x.call.reads.agree(x.shared_id, [x])
+
+
 class _Resumed:
     """A function that a checkpoint calls later, as a part of the call that is running now."""
 
@@ -90,11 +104,15 @@ class _Resumed:
         self._function = function
         self._call = running.call
         self._scope = running.scope
+        outer_block = None if running.call else block.current()
+        self._replay = outer_block.begin_checkpoint() if outer_block else None
+        self.has_run = True  # so that a call of this object is a recomputation
         self._specs: list[Spec | None] = []
         self._masks: dict[int, Sharded] = {}  # by their position in the arguments
 
     def strip(self, args: Sequence[object]) -> list[object]:
         """Returns the plain arguments that the checkpoint saves, and later passes to `__call__`."""
+        _agree_on_layouts(args)
         # A mask that has not been built is no input to save, since a checkpoint would detach it.
         self._masks = {}
         inputs = list(args)
@@ -112,7 +130,7 @@ class _Resumed:
     def __call__(self, *args: object, **kwargs: object) -> object:
         call = self._call
         args = tuple(self._masks.get(position, x) for position, x in enumerate(args))
-        if not call and not any(self._specs):  # the checkpoint has nothing to do with seqsync
+        if not (call or self._replay or any(self._specs)):  # it has nothing to do with seqsync
             return self._function(*args, **kwargs)
         with contextlib.ExitStack() as stack:
             if call:
@@ -122,7 +140,12 @@ class _Resumed:
                     stack.enter_context(watching_plain_tensors())
             stack.enter_context(trusted())
             stack.enter_context(entered(call, self._scope))
-            return self._function(*rewrap(args, self._specs), **kwargs)
+            inputs = rewrap(args, self._specs)
+            reads.share(_between_calls(inputs))
+            if self._replay and self.has_run:
+                stack.enter_context(block.inside(copy.copy(self._replay)))
+            self.has_run = True
+            return self._function(*inputs, **kwargs)
 
 
 class Recomputed(_Resumed):
@@ -133,13 +156,18 @@ class Recomputed(_Resumed):
     """
 
     def __init__(self, function: Callable[..., object]) -> None:
-        first_run = views.now()
+        super().__init__(function)
+        self._first_run = views.now()
 
-        def run(*args: object) -> object:
-            with views.rewound(first_run):
-                return function(*args)
+    def strip(self, args: Sequence[object]) -> list[object]:
+        saved = super().strip(args)
+        self._first_run = views.now()  # another rank may just have had an input gathered
+        return saved
 
-        super().__init__(run)
+    @functools.partial(_compat.uncompiled, recursive=False)
+    def __call__(self, *args: object, **kwargs: object) -> object:
+        with views.rewound(self._first_run):
+            return super().__call__(*args, **kwargs)
 
 
 @functools.cache
@@ -156,12 +184,14 @@ def run_reentrant(
 ) -> object:
     """Runs a reentrant checkpoint, whose `apply` sees only plain inputs and outputs."""
     resumed = _Resumed(function)
+    resumed.has_run = False
     output_specs: list[Spec | None] | None = None
 
     def run(*saved: object) -> object:
         nonlocal output_specs
         result = resumed(*saved)
         outputs = list(result) if isinstance(result, tuple) else [result]
+        _agree_on_layouts(outputs)
         if output_specs is None:
             _, output_specs = unwrap(outputs)
         # A recomputation returns the layouts of the first run, which the gradients have.
@@ -176,9 +206,9 @@ def run_reentrant(
         args = tuple(foreign.guard(call, x) if type(x) is Tensor else x for x in args)
     result = apply(run, preserve_rng_state, *resumed.strip(args))
     assert output_specs is not None
-    if isinstance(result, tuple):
-        return tuple(rewrap(result, output_specs))
-    return rewrap([result], output_specs)[0]
+    outputs = rewrap(result if isinstance(result, tuple) else [result], output_specs)
+    reads.share(_between_calls(outputs))
+    return tuple(outputs) if isinstance(result, tuple) else outputs[0]
 
 
 def with_whole_results(function: Callable[..., object]) -> Callable[..., object]:

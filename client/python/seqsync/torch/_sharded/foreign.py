@@ -28,6 +28,7 @@ from seqsync.torch._transport.group import linear_map
 from seqsync.torch._transport.memory import checksums
 
 _COVERED = "seqsync"  # marks an autograd node whose gradient needs no further averaging
+_AVERAGED = "seqsync averaged"  # marks one that `guard` has made
 _EXPOSED = "seqsync exposed"  # marks one whose gradient the script may read unseen
 _FROM_PARAMETERS = "seqsync whole"  # marks one that gets only the gradient of this rank's tokens
 _BLOCK = 1 << 22  # elements that a checksum copies at once
@@ -89,6 +90,7 @@ def guard(call: SplitCall, x: Tensor, written: bool = False) -> Tensor:
     # A hook, unlike the backward pass of `replicate`, also averages a second derivative.
     copy = linear_map(x, torch.clone, torch.clone)
     call.group.average_gradient(copy)
+    _marks(copy.grad_fn)[_AVERAGED] = True
     return mark_covered(copy)
 
 
@@ -114,6 +116,9 @@ def _is_covered(call: SplitCall, x: Tensor) -> bool:
     """Whether each path back from `x` ends at a parameter of the model or at a covered node."""
     if x.grad_fn is None:
         return is_parameter(call, x) and id(x) not in call.hooked
+    if not running.call and call.is_part:
+        # Between two calls, seqsync sees neither hooks nor custom functions on plain tensors.
+        return _AVERAGED in _marks(x.grad_fn)
     pending = [x.grad_fn]
     seen = set()
     while pending:

@@ -21,7 +21,7 @@ from torch.autograd import Function
 
 from seqsync import _patches
 from seqsync.torch import _compat
-from seqsync.torch._sharded import checkpoints, foreign, observer, reads, views
+from seqsync.torch._sharded import block, checkpoints, foreign, observer, reads, views
 from seqsync.torch._sharded.call import is_bypassed, running
 from seqsync.torch._sharded.dispatch import dispatch
 from seqsync.torch._sharded.entry import entered
@@ -54,7 +54,8 @@ def install() -> None:
 def apply(cls: type[Function], *args: object, **kwargs: object) -> object:
     """Replaces `torch.autograd.Function.apply`."""
     is_own = str(cls.__module__).startswith("seqsync.")
-    if (running.call is None or is_own) and Sharded not in map(type, args):
+    is_followed = running.call or (block.current() and checkpoints.is_reentrant(cls))
+    if (is_own or not is_followed) and Sharded not in map(type, args):
         return _compat.raw_apply(cls)(*args, **kwargs)
     return _apply(cls, args, kwargs)
 

@@ -149,6 +149,32 @@ class Reads(Rounds):
                     shard.make_whole_lazily()
         self.reset()
 
+    def mark(self) -> int:
+        """Returns a number that is below those of all later tensors, and above earlier shards."""
+        return max(list(self._shards), default=0)
+
+    def gather_results(self, since: int) -> None:
+        """Gathers the tensors without gradients that all ranks have got since a `mark`. Collective.
+
+        Logits, and the outputs of the model's own `forward`, stay sharded.
+        """
+        self.before_collective()
+        if not self.is_needed:
+            return
+        with self._talking():
+            results = {}
+            for x in list(self._tensors.values()):
+                name = _shard_name(x)
+                if name and name.number > since and _is_final(views.root_of(x)):
+                    results[name] = x
+            on_all_ranks = set.intersection(*self._runtime.group.objects(set(results)))
+            for name in sorted(on_all_ranks):
+                root = views.root_of(results[name])
+                root.family = results[name].family  # the base of detached views is in none
+                root.call.operator = "the output of split()"
+                views.make_whole(root)
+        self.before_collective()  # frees the shards
+
     def _serve_all(self, intent: Intent, digest: int = 0) -> list[Message]:
         """Returns the messages of the first round in which no rank uses a tensor."""
         with self._talking():
@@ -266,6 +292,11 @@ def _apply_pending() -> None:
 
 def _shard_name(x: Sharded) -> Name | None:
     return x.family.shard.name if x.family and x.family.shard else None
+
+
+def _is_final(x: Sharded) -> bool:
+    is_logits = x.template is not None
+    return is_split(x) and x.call.is_part and not is_logits and not x.local.requires_grad
 
 
 def _is_unanimous(messages: list[Message]) -> bool:

@@ -159,7 +159,7 @@ class ModelScope(Scope):
         """
         if shape != self._batch_shape or len(shape) != 2:
             return None
-        if shape not in self._expected and self.shared.plans_layout and call.in_forward:
+        if shape not in self._expected and self.shared.plans_layout:
             samples, tokens = shape
             original = self.shared.original_flags(shape)
             keys = mask.guess(
