@@ -21,6 +21,7 @@ import torch
 import torch.distributed as dist
 import transformers
 from _core.test_groups import batches, seqctl
+from _models import test_separate
 from _models.test_diffusion import wan
 from _transport.test_device import buckets_in_one_order, random_layers
 from device_counts import layer_rows, model_rows
@@ -688,3 +689,25 @@ def lone_reads():
 
 def test_one_rank_reads_logits_alone(gpus):
     gpus(lone_reads)
+
+
+def separate_batches(folder):
+    process_group("nccl", folder)
+
+    def step(net):
+        return test_separate.train(lambda x: net(x.cuda()).cpu())
+
+    for has_ddp in (False, True):
+        model, reference = test_separate.separate(lambda: test_separate.Encoder().cuda())
+        reference = DistributedDataParallel(reference)
+        if has_ddp:
+            model = DistributedDataParallel(model, bucket_cap_mb=0.002)
+        test_separate.force([range(2), range(1, 2), range(3)])
+        for _ in range(3):
+            test_separate.compare(model, reference, step)
+        assert seqsync.torch.explain(model).split_calls
+
+
+@pytest.mark.thorough
+def test_separate_batches(gpus, tmp_path):
+    gpus(separate_batches, tmp_path, workers=3)

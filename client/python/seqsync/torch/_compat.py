@@ -61,6 +61,16 @@ def in_backward() -> bool:
     return torch._C._current_graph_task_id() >= 0
 
 
+def backward_pass_id() -> int:
+    """Tells the running backward pass from one inside it, as that of a reentrant checkpoint."""
+    return torch._C._current_graph_task_id()
+
+
+def write_count(x: Tensor) -> int:
+    """A number that grows with each change of `x` in place."""
+    return 0 if x.is_inference() else x._version
+
+
 def may_retain_graph() -> bool:
     """Whether the running backward pass has `retain_graph`, or PyTorch is too old to tell."""
     query = getattr(torch._C._autograd, "_get_current_graph_task_keep_graph", None)

@@ -78,6 +78,7 @@ class Gradients:
         self._hooks: dict[int, list[RemovableHandle]] = {}
         self._local: set[int] = set()  # gradients that have an unaveraged part
         self._late: set[int] = set()  # those of them that their bucket does not carry
+        self._absent: set[int] = set()  # autograd has last reached them with None for a gradient
         self._waiting: dict[int, set[int]] = {}  # unsent buckets and what they wait for
         self._sent: list[int] = []
         self.queued = False  # whether autograd will call `finish` at the end of the running pass
@@ -198,7 +199,11 @@ class Gradients:
         """A hook that averages what `torch.autograd.grad` returns, since it bypasses `.grad`."""
 
         def intercept(grad: Tensor | None) -> Tensor | None:
-            if grad is None or not _compat.is_returned_by_grad(leaf):
+            if grad is None:
+                self._absent.add(id(leaf))
+                return None
+            self._absent.discard(id(leaf))
+            if not _compat.is_returned_by_grad(leaf):
                 return None
             return self._sharing.mean(grad)
 
@@ -210,7 +215,7 @@ class Gradients:
         if key in self._by_ddp:
             self._by_ddp_is_spent = True
             return
-        if not self.averages:
+        if not self.averages or (key in self._absent and parameter.grad is None):
             return
         self._local.add(key)
         if not self.enabled:

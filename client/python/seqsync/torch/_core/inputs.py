@@ -41,7 +41,7 @@ def _describe_array(value: object, checksum: Callable[[Tensor], int]) -> str:
     return f"{array.dtype} {array.shape} with checksum {zlib.crc32(array.tobytes()):08x}"
 
 
-def _describe_batch(batch: object) -> dict[str, str]:
+def describe_batch(batch: object) -> dict[str, str]:
     """Returns the description of each input, by name.
 
     A first pass only collects the tensors, so that all checksums are computed together.
@@ -65,14 +65,14 @@ def _is_common(group: Group, descriptions: Mapping[str, object]) -> bool:
 
 def are_equal(group: Group, batch: object) -> bool:
     """Whether all ranks pass equal values."""
-    return _is_common(group, _describe_batch(batch))
+    return _is_common(group, describe_batch(batch))
 
 
 def check_equal(
     group: Group, batch: object, remedy: str | Callable[[], str], code: str = "BATCH_MISMATCH"
 ) -> None:
     """Raises on every rank unless all pass equal values."""
-    local = _describe_batch(batch)
+    local = describe_batch(batch)
     if _is_common(group, local):
         return
 
@@ -169,7 +169,8 @@ def concatenate(group: Group, inputs: dict[str, Any], names: list[str]) -> dict[
             raise UnsupportedError(
                 f"per_rank_batches needs samples of one shape and type, but {name} is "
                 f"{shapes} on the ranks; draw each step's samples "
-                "from one size bucket, or pass the same batch on every rank"
+                "from one size bucket, or pass the same batch on every rank; "
+                'per_rank_batches="separate" takes samples of any shapes'
             )
         counts = [shape[0] for shape in shapes]
         joined[name] = group.gather(inputs[name], counts)

@@ -126,7 +126,8 @@ class Jobs:
         world = self.world
         group = Group(self._make_transport())
         everyone = world.group if world else group
-        process_rank = ProcessRank(everyone.rank, everyone.size)
+        if self._runtime.block is None:
+            process_rank = ProcessRank(everyone.rank, everyone.size)
         return group
 
     @property
@@ -145,7 +146,11 @@ class Jobs:
             buckets = ()
             cp_size = self._context.cp_size or 0
         name = f"{name}.{next(self._session_numbers)}"
-        job = Job.open(name, buckets, type(self._context.module).__name__, cp_size)
+        owner = type(self._context.module).__name__
+        if block := self._runtime.block:
+            job = Job(Session(name, owner=owner, cp_size=len(block), first_rank=block.start))
+        else:
+            job = Job.open(name, buckets, owner, cp_size)
         self._closer = weakref.finalize(self, job.session.close)
         self._closer.atexit = False
         return job

@@ -56,6 +56,8 @@ class Runtime:
         self.tables = Tables()  # likewise
         self.min_ranks = 0  # not 0 in an elastic job
         self.per_rank = False  # whether the ranks pass their own samples
+        # If set, the context has only these ranks, and another one looks after the parameters.
+        self.block: range | None = None
         self.has_rounded_inputs = False  # whether those of the ranks have differed by rounding
         self.step_count = 0
         self.latest_step: Step | None = None
@@ -110,6 +112,8 @@ class Runtime:
 
     def parameters(self) -> dict[str, nn.Parameter]:
         """Returns the parameters that this context keeps equal on all ranks, by name."""
+        if self.block:
+            return {}
         upstream = {replicas.outside(i, p): p for i, p in enumerate(self._upstream)}
         return owners.replicated_parameters(self.context.module, self.everyone.size) | upstream
 
@@ -144,7 +148,7 @@ class Runtime:
     def _check_can_begin(self) -> None:
         if self.min_ranks:
             self.jobs.current.session.check_usable()
-        else:
+        elif not self.block:
             self._check_world_size()
         if self.in_step_block and not self.jobs.current.session.closed:
             raise Error("the previous step is still open; steps of one context cannot be nested")

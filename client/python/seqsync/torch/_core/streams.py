@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import pickle
 import random
 import sys
@@ -92,15 +93,21 @@ def _digest(state: object) -> int:
     return zlib.crc32(pickle.dumps(state))
 
 
-def snapshot(device: torch.device) -> Callable[[], None]:
-    """Returns a function that puts the streams of torch, `random` and NumPy back."""
-    saved = [(stream, stream.get()) for stream in _streams(device)]
+def get_states(device: torch.device) -> list[object]:
+    """Returns the states of the streams of torch, `random` and NumPy."""
+    return [stream.get() for stream in _streams(device)]
 
-    def rewind() -> None:
-        for stream, state in saved:
+
+def set_states(device: torch.device, states: list[object]) -> None:
+    """Takes on the result of `get_states`, which may come from another rank."""
+    for stream, state in zip(_streams(device), states, strict=True):
+        if state is not None:
             stream.put(state)
 
-    return rewind
+
+def snapshot(device: torch.device) -> Callable[[], None]:
+    """Returns a function that puts the streams of torch, `random` and NumPy back."""
+    return functools.partial(set_states, device, get_states(device))
 
 
 @contextlib.contextmanager

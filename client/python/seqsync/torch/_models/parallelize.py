@@ -5,16 +5,17 @@ from __future__ import annotations
 import contextlib
 import importlib
 import sys
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 from torch import nn
 
-from seqsync.errors import Error, UnsupportedError
+from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core import replicas
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.rounds import Intent
 from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._models.report import Report, describe_link
+from seqsync.torch._models.separate.adapter import SeparateAdapter
 from seqsync.torch._plan.workload import Speeds
 
 M = TypeVar("M")
@@ -23,7 +24,7 @@ M = TypeVar("M")
 def parallelize(
     model: M,
     *,
-    per_rank_batches: bool = False,
+    per_rank_batches: bool | Literal["separate"] = False,
     check: bool = True,
     placement: str = "auto",
     split: str = "auto",
@@ -43,9 +44,12 @@ def parallelize(
 
     Args:
         model: Any `nn.Module`, or a Trainer of transformers or TRL before its `train()`.
-        per_rank_batches: If True, each rank passes its own samples, as in DDP, and keeps its own
-            random state. seqsync joins the samples into one batch and splits that. This does not
-            work with a Trainer or with `accelerator`.
+        per_rank_batches: Lets each rank pass its own samples, as in DDP, and keep its own random
+            state. Pass the model alone then, without a Trainer or `accelerator`.
+            - True joins the samples into one batch and splits that.
+            - "separate" takes inputs of any shapes, and gives DDP's outputs and gradients. Each
+              long call is split over several ranks, and short ones stay on their own rank. It
+              cannot be combined with `cp_size`, FSDP2 or DeepSpeed.
         check: Has no effect. It is accepted so that older scripts keep working.
         placement: Decides which rank gets which tokens.
             - "auto" lets seqsync choose for each batch.
@@ -118,6 +122,8 @@ def parallelize(
         "speeds": speeds,
         "wire_format": wire_format,
     }
+    if isinstance(per_rank_batches, str) and per_rank_batches not in ("", "separate"):
+        warn(f'per_rank_batches is {per_rank_batches!r}, which counts as True, not as "separate"')
     is_trainer = _is_trainer(model)
     if per_rank_batches and (is_trainer or accelerator is not None):
         raise UnsupportedError(
@@ -139,8 +145,14 @@ def parallelize(
             "per_rank_batches cannot be combined with min_ranks, because a failed rank would take "
             "its samples with it; pass the whole batch on every rank"
         )
+    is_separate = per_rank_batches == "separate"
+    if is_separate and cp_size is not None:
+        raise UnsupportedError(
+            'per_rank_batches="separate" chooses the ranks of each call itself; remove cp_size'
+        )
     context = Context(model, same_rng=not per_rank_batches, **options)
-    _install_adapter(context, per_rank_batches, is_elastic=bool(min_ranks))
+    adapter_class = SeparateAdapter if is_separate else Adapter
+    _install_adapter(adapter_class(context, bool(per_rank_batches)), is_elastic=bool(min_ranks))
     if accelerator is not None:
         importlib.import_module("seqsync.integrations.accelerate").attach(accelerator, model)
     return model
@@ -152,9 +164,9 @@ def _is_trainer(value: object) -> bool:
     return trainer_class is not None and isinstance(value, trainer_class)
 
 
-def _install_adapter(context: Context, per_rank: bool, is_elastic: bool) -> None:
+def _install_adapter(adapter: Adapter, is_elastic: bool) -> None:
+    context = adapter.context
     model = context.module
-    adapter = Adapter(context, per_rank)
     if adapter.samples_differ:
         replicas.check_not_lazy(model, "ranks that have different samples")
     adapter.install()

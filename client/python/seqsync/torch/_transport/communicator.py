@@ -168,6 +168,7 @@ def connect(group: Group, job: Job, device: torch.device, given: Any) -> Communi
             f"{device.type}{len(_open) if given else ''}.ranks{first}-{first + group.size - 1}",
             owner="a device collective",
             cp_size=job.session.cp_size,
+            first_rank=first,
         )
         session.ledger.close()  # its waits are no part of a deadlock of the script
         _open[key] = Communicator(given or _backend(group, job, device), device, session, not given)

@@ -1,0 +1,225 @@
+"""Balances the calls of ranks whose inputs have different sizes.
+
+At each training call, the ranks exchange what their calls will cost (cost.py), and the daemon gives
+each call a block of ranks (plan.py). A rank then computes its part of the split calls in its blocks
+(shared_call.py), and last its own call, if that stays whole:
+
+    rank 0, a long clip:   | clip of rank 0 | clip of rank 1 |
+    rank 1, a short clip:  | clip of rank 0 | clip of rank 1 |
+    rank 2, an image:      | clip of rank 0 | image |
+    rank 3, an image:      | clip of rank 0 | image |
+
+The backward pass has the opposite order. So the ranks of a block complete each gradient in the same
+call, and start to average it at the same point between their collectives.
+
+Pickled models contain the name `SeparateAdapter`.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import zlib
+from collections.abc import Callable
+from typing import NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from seqsync.errors import UnsupportedError, warn
+from seqsync.torch import _compat
+from seqsync.torch._core import ddp_order
+from seqsync.torch._models import unsplit_call
+from seqsync.torch._models.adapter import Adapter, family_of
+from seqsync.torch._models.record import StepRecord
+from seqsync.torch._models.separate import cost, obstacles, plan, shared_call
+from seqsync.torch._models.separate.blocks import Blocks
+from seqsync.torch._models.separate.graph import Chain
+from seqsync.torch._models.separate.packing import Packed, pack
+from seqsync.torch._models.structure import by_name, tensors_of
+from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, patched
+
+_NO_VERIFY = (
+    'verify does not cover per_rank_batches="separate"; check the model once without '
+    "per_rank_batches, which splits a call in the same way"
+)
+
+
+class _OwnCall(NamedTuple):
+    """The call that this rank's script has made."""
+
+    module: nn.Module
+    path: str  # of the module
+    args: Args
+    kwargs: Kwargs
+    sizes: cost.Inputs
+    packed: Packed | None  # the arguments, unless there is an obstacle
+    obstacle: str | None
+
+
+class SeparateAdapter(Adapter):
+    """Routes the calls of a model with `per_rank_batches="separate"`."""
+
+    @functools.cached_property
+    def rank_blocks(self) -> Blocks:
+        return Blocks(self.context)
+
+    @functools.cached_property
+    def record(self) -> StepRecord:
+        record = StepRecord()
+        record.has_warned = True  # a step with whole calls is not meant to save memory
+        return record
+
+    @functools.cached_property
+    def _costs(self) -> cost.CostModel:
+        return cost.CostModel()
+
+    @functools.cached_property
+    def _trials(self) -> dict[tuple[str, bool], str | None]:
+        """The obstacle that a module's first call has shown, by its path and its training mode."""
+        return {}
+
+    def install(self) -> None:
+        obstacles.check_not_sharded(self.context.module)
+        if os.environ.get("SEQSYNC_VERIFY") == "1":
+            warn(_NO_VERIFY)
+        super().install()
+
+    def verify(self, model: nn.Module, step: Callable[[], Tensor]) -> str:
+        raise UnsupportedError(_NO_VERIFY)
+
+    def run(self, module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
+        if _compat.in_backward():  # a checkpoint repeats a part of a whole call
+            with patched(self, "in_unsplit_call", True):
+                return (yield args, kwargs)
+        self.rank_blocks.after_backward.close()
+        in_transform = _compat.in_transform() or _compat.in_forward_ad()
+        is_around_root = module not in self.roots and self.roots[0] in module.modules()
+        if self.suspended or in_transform or is_around_root:
+            return (yield from super().run(module, args, kwargs))
+
+        inputs = by_name(module.forward, args, kwargs)
+        if not torch.is_grad_enabled():  # ranks may evaluate different numbers of batches
+            reason: str | None = unsplit_call.NO_WARNING
+        elif module not in self.roots:
+            reason = unsplit_call.reason_for_submodule(self, module, inputs)
+        elif _compat.in_checkpoint():
+            reason = "it is checkpointed as a whole; checkpoint its layers"
+        else:
+            reason = None
+        if reason is not None:
+            unsplit_call.prepare(self, inputs, reason)
+            return (yield from unsplit_call.run(self, module, args, kwargs, reason))
+
+        obstacles.check_not_sharded(self.context.module)
+        self.context.runtime.note_call(self.per_rank, inputs)
+        try:
+            return (yield from self._run_step(self._describe(module, args, kwargs)))
+        except BaseException as error:
+            self.rank_blocks.abort(error)
+            raise
+
+    def _describe(self, module: nn.Module, args: Args, kwargs: Kwargs) -> _OwnCall:
+        path = next(name for name, x in self.context.module.named_modules() if x is module)
+        inputs = by_name(module.forward, args, kwargs)
+        obstacle = (
+            self._trials.get((path, module.training))
+            or family_of(module).why_unsplit(inputs)
+            or obstacles.in_module(module)
+        )
+        packed = None
+        if obstacle is None:
+            try:
+                packed = pack((args, kwargs), "an argument", to_send=True)
+            except UnsupportedError as error:
+                obstacle = str(error)
+        sizes = cost.Inputs.of(path, tensors_of(inputs))
+        return _OwnCall(module, path, args, kwargs, sizes, packed, obstacle)
+
+    def _run_step(self, own: _OwnCall) -> Wrapping:
+        """Runs the calls of all ranks, in a step that carries the gradient buckets. Collective."""
+        self.rank_blocks.prepare()
+        group = self.context.runtime.group
+        with self.context.step([group.size], placement="contiguous") as step:
+            planned = self._plan(own)
+            owners = [owner for owner in plan.order(planned) if group.rank in planned[owner]]
+            if owners:
+                result = yield from self._run_with_others(own, planned, owners)
+            else:
+                result = yield from self._run_whole(own)
+            step.state.awaits_backward = True  # on all ranks, whatever their outputs are
+            for x in _output_tensors(result):
+                if x.grad_fn:
+                    step.state.watch(x)
+        return result
+
+    def _plan(self, own: _OwnCall) -> list[range]:
+        """Returns the block that computes the call of each rank. Collective."""
+        runtime = self.context.runtime
+        group = runtime.group
+        is_ready = own.obstacle is None and (own.path, own.module.training) in self._trials
+        kind = zlib.crc32(repr((own.path, _autocast_dtype(runtime.device))).encode())
+        rows = group.numbers(is_ready, kind, *self._costs.predict(own.sizes, own.module))
+        readiness, kinds, *_ = zip(*rows, strict=True)
+        is_uniform = len(set(kinds)) == 1
+        if not is_uniform:
+            self.warn_once("runs unsplit: the ranks call different modules, or differ in autocast")
+        if group.size == 1 or not is_uniform or not all(readiness):
+            return [range(rank, rank + 1) for rank in range(group.size)]
+        costs = [cost.Cost(*row[2:]) for row in rows]
+        planned = plan.plan(runtime.jobs.current, group, costs, self.context.speeds, runtime.device)
+        return self.rank_blocks.admit(planned)
+
+    def _run_with_others(self, own: _OwnCall, planned: list[range], owners: list[int]) -> Wrapping:
+        """Takes part in the split calls of `owners`, and returns the result of this rank's call."""
+        assert own.packed
+        runtime = self.context.runtime
+        rank = runtime.group.rank
+        # No code of the model runs in between, so no rank waits to join one that has failed.
+        blocks = [self.rank_blocks.open(planned[owner]) for owner in owners]
+        # A call may skip a parameter that another uses, so that the ranks' graphs differ.
+        delay_buckets = ddp_order.delay_buckets() if runtime.device.type == "cuda" else None
+        chain = Chain(own.packed.tensors, runtime.device)
+        results = {}
+        for owner, block in zip(owners, blocks, strict=True):
+            call = shared_call.run(self, own.module, block, owner, own.packed, chain)
+            results[owner] = yield from call
+            if owner == rank and self.latest:
+                self._costs.add_split(own.sizes, self.latest)
+        if rank not in results:
+            results[rank] = yield from self._run_whole(own)
+
+        packed = pack(results[rank], "an output")
+        outputs = [chain.end_in(x) for x in packed.tensors]
+        if delay_buckets:
+            outputs = list(map(delay_buckets, outputs))
+        return packed.unpack(outputs)
+
+    def _run_whole(self, own: _OwnCall) -> Wrapping:
+        key = own.path, own.module.training
+        trial = None
+        if own.obstacle:
+            self.warn_once(f"runs unsplit on all ranks, as under DDP: {own.obstacle}")
+            reason = own.obstacle
+        elif key not in self._trials:
+            trial = obstacles.Trial(own.module, (own.args, own.kwargs))
+            reason = "the first call counts the work"
+        else:
+            reason = "the plan leaves it on this rank"
+        with patched(self, "has_warned", True), self._costs.counting(own.sizes, own.module):
+            result = yield from unsplit_call.run(self, own.module, own.args, own.kwargs, reason)
+        if trial:
+            self._trials[key] = trial.obstacle(result)
+        return result
+
+
+def _output_tensors(result: object) -> list[Tensor]:
+    try:
+        return pack(result, "an output").tensors
+    except UnsupportedError:
+        return list(tensors_of(result).values())
+
+
+def _autocast_dtype(device: torch.device) -> torch.dtype | None:
+    is_enabled = torch.is_autocast_enabled(device.type)
+    return torch.get_autocast_dtype(device.type) if is_enabled else None

@@ -1,0 +1,81 @@
+"""The blocks of consecutive ranks that compute calls together. Each has a context and a job."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+
+from seqsync.errors import warn
+from seqsync.torch._core.context import Context
+from seqsync.torch._sharded.reads import Reads
+
+# A daemon admits 400 jobs of one user, and with the device transport a block has two.
+BLOCKS_MAX = 128
+
+
+class Block:
+    """Its context only splits calls. That of all ranks averages the gradients."""
+
+    def __init__(self, parent: Context, ranks: range, name: str) -> None:
+        self.ranks = ranks
+        self.context = copy.copy(parent)
+        self.context.average_gradients = False
+        self.context.wire_format = "f32"
+        runtime = self.context.runtime
+        runtime.block = ranks
+        runtime.jobs.name = name
+        self.reads = Reads(self.context)
+        self.group = runtime.group  # collective
+        self.call_count = 0
+
+
+class Blocks:
+    """Opens each block of a model when a plan first uses it."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._admitted: set[range] = set()  # equal on all ranks
+        self._open: dict[range, Block] = {}  # those that have this rank
+        self._generation = 0
+        # What backward passes have changed in the model, and must undo even if they raise.
+        self.after_backward = contextlib.ExitStack()
+
+    def admit(self, planned: list[range]) -> list[range]:
+        """Returns the plan, in which a call stays with its owner if its block is one too many."""
+        admitted = list(planned)
+        for owner, ranks in enumerate(planned):
+            if len(ranks) == 1 or ranks in self._admitted:
+                continue
+            if len(self._admitted) < BLOCKS_MAX:
+                self._admitted.add(ranks)
+            else:
+                warn(f"some long calls run unsplit, since a model has at most {BLOCKS_MAX} groups")
+                admitted[owner] = range(owner, owner + 1)
+        return admitted
+
+    def open(self, ranks: range) -> Block:
+        """Returns the block of `ranks`. Collective among them."""
+        if ranks not in self._open:
+            model = self._context.runtime.jobs.name
+            name = f"{model}.ranks{ranks[0]}-{ranks[-1]}.{self._generation}"
+            self._open[ranks] = Block(self._context, ranks, name)
+        return self._open[ranks]
+
+    def prepare(self) -> None:
+        """Ends the steps that have had no backward pass, which would time out. Collective."""
+        has_ended = self._context.runtime.jobs.current.session.closed
+        for block in self._open.values():
+            jobs = block.context.runtime.jobs
+            if has_ended:
+                jobs.current.session.close()
+            else:
+                jobs.commit()
+        if has_ended:  # after an error, ranks may differ in the blocks that they have opened
+            self._open = {}
+            self._generation += 1
+
+    def abort(self, cause: BaseException) -> None:
+        """Ends all jobs of this rank, so that no other waits for it."""
+        for block in self._open.values():
+            block.context.runtime.jobs.abort(cause)
+        self._context.runtime.jobs.abort(cause)

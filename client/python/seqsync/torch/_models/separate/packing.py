@@ -1,0 +1,145 @@
+"""Takes the tensors out of any Python value, to replace them or to send them to other ranks.
+
+Unlike `structure.map_tensors`, this also reaches into objects, such as a VAE's distribution:
+
+    packed = pack(output)
+    copy = packed.unpack([x.float() for x in packed.tensors])
+"""
+
+from __future__ import annotations
+
+import io
+import pickle
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from seqsync.errors import UnsupportedError
+from seqsync.torch import _compat
+from seqsync.torch._transport.group import Group
+
+
+class Packed(NamedTuple):
+    """A pickle that refers to its tensors by their position."""
+
+    data: bytes
+    tensors: list[Tensor]
+    references: list[object]  # devices; within one process also classes, functions and modules
+
+    def unpack(self, tensors: Sequence[Tensor] | None = None) -> Any:
+        """Returns a copy of the value, with `tensors` in place of its own if they are given."""
+        tensors = self.tensors if tensors is None else tensors
+        return _Unpickler(self.data, tensors, self.references).load()
+
+
+class _Pickler(pickle.Pickler):
+    def __init__(self, file: io.BytesIO, to_send: bool) -> None:
+        super().__init__(file)
+        self._to_send = to_send
+        self._positions: dict[int, tuple[bool, int]] = {}  # by id
+        self.tensors: list[Tensor] = []
+        self.references: list[object] = []
+
+    def persistent_id(self, value: object) -> tuple[bool, int] | None:
+        is_tensor = isinstance(value, Tensor)
+        if self._to_send:
+            if isinstance(value, nn.Module | torch.Generator) or is_tensor and not is_dense(value):
+                raise TypeError(f"a {type(value).__name__} belongs to one rank")
+        is_reference = isinstance(value, torch.device) or (callable(value) and not self._to_send)
+        if not (is_tensor or is_reference):
+            return None
+        if id(value) not in self._positions:
+            table: list[Any] = self.tensors if is_tensor else self.references
+            self._positions[id(value)] = is_tensor, len(table)
+            table.append(value)
+        return self._positions[id(value)]
+
+
+class _Unpickler(pickle.Unpickler):
+    def __init__(self, data: bytes, tensors: Sequence[Tensor], references: list[object]) -> None:
+        super().__init__(io.BytesIO(data))
+        self._tensors = tensors
+        self._references = references
+
+    def persistent_load(self, position: tuple[bool, int]) -> object:
+        is_tensor, index = position
+        return self._tensors[index] if is_tensor else self._references[index]
+
+
+def is_dense(x: Any) -> bool:
+    """Returns whether `x` is an ordinary tensor, whose elements a transport can move."""
+    if type(x) not in _compat.PLAIN or x.layout != torch.strided:
+        return False
+    return not (x.is_nested or x.is_meta or x.is_quantized)
+
+
+def pack(value: object, what: str, to_send: bool = False) -> Packed:
+    """Packs `value`, or raises an `UnsupportedError` that calls it `what`."""
+    file = io.BytesIO()
+    pickler = _Pickler(file, to_send)
+    try:
+        pickler.dump(value)
+    except Exception as error:  # a class may raise anything to refuse pickling
+        raise UnsupportedError(f"{what} cannot be copied between ranks ({error})") from error
+    return Packed(file.getvalue(), pickler.tensors, pickler.references)
+
+
+class Snapshot:
+    """Tells later whether a value, or anything in it, has been changed in place."""
+
+    def __init__(self, value: object, what: str) -> None:
+        self._value = value
+        self._what = what
+        self._packed = pack(value, what)  # it keeps the ids of the tensors in use
+        self._writes = _writes(self._packed)
+
+    def has_changed(self) -> bool:
+        packed = pack(self._value, self._what)
+        return packed.data != self._packed.data or _writes(packed) != self._writes
+
+
+def _writes(packed: Packed) -> list[tuple[int, int]]:
+    return [(id(x), _compat.write_count(x)) for x in packed.tensors]
+
+
+class _Header(NamedTuple):
+    """A tensor without its elements."""
+
+    shape: torch.Size
+    strides: tuple[int, ...]  # they decide which element gets which random number
+    dtype: torch.dtype
+    device: torch.device
+    requires_grad: bool
+
+    @classmethod
+    def of(cls, x: Tensor) -> _Header:
+        dense = x if x.is_contiguous() else torch.empty_like(x)
+        return cls(x.shape, dense.stride(), x.dtype, x.device, x.requires_grad)
+
+
+def broadcast(group: Group, source: int, packed: Packed | None, device: torch.device) -> Packed:
+    """Returns a copy of what the rank `source` passes. The others pass None. Collective.
+
+    Its tensors are new leaves. This rank's `device` takes the place of the source's accelerator.
+    """
+
+    def local(remote: torch.device) -> torch.device:
+        return device if remote.type == device.type else remote
+
+    message = None
+    if packed:
+        message = packed.data, list(map(_Header.of, packed.tensors)), packed.references
+    data, headers, devices = group.objects(message)[source]
+    tensors = []
+    for i, header in enumerate(headers):
+        x = torch.empty_strided(
+            header.shape, header.strides, dtype=header.dtype, device=local(header.device)
+        )
+        if x.numel():
+            elements = packed.tensors[i].detach().flatten() if packed else x.new_empty(0)
+            counts = [x.numel() if rank == source else 0 for rank in range(group.size)]
+            x.copy_(group.transport.all_gather(elements, counts).view(x.shape))
+        tensors.append(x.requires_grad_(header.requires_grad))
+    return Packed(data, tensors, list(map(local, devices)))

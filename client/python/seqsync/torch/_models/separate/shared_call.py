@@ -1,0 +1,210 @@
+"""Computes the call of one rank, its owner, split over a block of ranks.
+
+    forward     the owner broadcasts its arguments and its random state, and keeps the outputs
+    backward    it broadcasts the gradients of the outputs, and gets those of the arguments
+
+In between, this is an ordinary split call. Each rank is left with a part of the gradient of each
+parameter. The parts add up to the owner's gradient, so the mean over all ranks is that of DDP.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor, nn
+from torch.autograd.graph import Node
+
+from seqsync.errors import Error, UnsupportedError
+from seqsync.torch import _compat
+from seqsync.torch._core import streams
+from seqsync.torch._models import split_call
+from seqsync.torch._models.adapter import family_of
+from seqsync.torch._models.agreement import CommonBatch
+from seqsync.torch._models.family import Family, Hints
+from seqsync.torch._models.separate import graph
+from seqsync.torch._models.separate.blocks import Block, Blocks
+from seqsync.torch._models.separate.graph import Chain, Grads
+from seqsync.torch._models.separate.packing import Packed, Snapshot, broadcast, pack
+from seqsync.torch._models.separate.state import CallState
+from seqsync.torch._models.structure import by_name
+from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, patched
+from seqsync.torch._sharded.call import running
+from seqsync.torch._sharded.tensor import full_tensor
+
+if TYPE_CHECKING:
+    from seqsync.torch._models.separate.adapter import SeparateAdapter
+
+
+class _Members:
+    """The ranks of one call."""
+
+    def __init__(self, block: Block, owner: int) -> None:
+        self.group = block.group
+        self.owner = owner - block.ranks.start
+        self.is_owner = self.group.rank == self.owner
+        self.device = block.context.runtime.device
+        block.call_count += 1
+        self.call_number = block.call_count
+
+    def broadcast(self, packed: Packed) -> Packed:
+        """Returns a copy of the owner's `packed`. Collective."""
+        return broadcast(self.group, self.owner, packed if self.is_owner else None, self.device)
+
+
+def run(
+    adapter: SeparateAdapter,
+    module: nn.Module,
+    block: Block,
+    owner: int,
+    arguments: Packed,
+    chain: Chain,
+) -> Wrapping:
+    """Returns the result on the owner, and None elsewhere. `arguments` are this rank's own."""
+    block.context.runtime.prepare()
+    members = _Members(block, owner)
+    state = CallState(module, members.group, members.owner, members.device)
+    received = members.broadcast(arguments)
+    inputs = chain.link(
+        arguments.tensors if members.is_owner else [],
+        received.tensors,
+        _InputGradients(adapter.rank_blocks, members, received.tensors),
+    )
+    first_number = _compat.next_node_number()
+    # A split call marks the autograd node of each input, so each gets its own.
+    inputs = [x.clone() if x.requires_grad else x for x in inputs]
+    args, kwargs = received.unpack(inputs)
+    snapshot = Snapshot((args, kwargs), "an argument")
+
+    family = _WithWholeResults(state)
+    hints = Hints(is_submodule=module not in adapter.roots)
+    batch = CommonBatch(by_name(module.forward, args, kwargs), hints)
+    with patched(adapter, "context", block.context), patched(adapter, "reads", block.reads):
+        with _random_state_of_owner(members), _own_autocast_cache():
+            outputs = yield from split_call.run(adapter, family, module, batch, len(args))
+    if snapshot.has_changed():
+        raise UnsupportedError(
+            f"{type(module).__name__} has changed an argument in place, which a split call with "
+            'per_rank_batches="separate" cannot pass back; change a copy, and return it'
+        )
+
+    backward = _OutputGradients(adapter.rank_blocks, members, module, state, first_number)
+    outputs = chain.link(outputs, outputs, backward)
+    if not members.is_owner:
+        return None
+    result, changes = family.results.unpack(outputs)
+    state.keep(changes)
+    return result
+
+
+@contextlib.contextmanager
+def _random_state_of_owner(members: _Members) -> Iterator[None]:
+    own = streams.get_states(members.device)
+    received = members.broadcast(pack(own, "the random state", to_send=True))
+    streams.set_states(members.device, received.unpack())
+    try:
+        yield
+    finally:
+        if not members.is_owner:
+            streams.set_states(members.device, own)
+
+
+@contextlib.contextmanager
+def _own_autocast_cache() -> Iterator[None]:
+    """Calls must not share the cast of a weight, since their gradients are divided differently."""
+    torch.clear_autocast_cache()
+    try:
+        yield
+    finally:
+        torch.clear_autocast_cache()
+
+
+class _WithWholeResults(Family):
+    """Runs a model in the owner's state, and gathers all that it returns or leaves in there."""
+
+    results: Packed  # the model's result, and the changes of the state
+
+    def __init__(self, state: CallState) -> None:
+        self._state = state
+
+    def forward(self, model: nn.Module, args: Args, kwargs: Kwargs, hints: Hints) -> Wrapping:
+        with self._state.installed():
+            result = yield from family_of(model).forward(model, args, kwargs, hints)
+        self.results = pack((result, self._state.changes()), "an output or a new attribute")
+        assert running.call
+        running.call.operator = "the output"
+        # The view gives each output a node inside the call, even a parameter.
+        whole = map(full_tensor, self.results.tensors)
+        return [x.view_as(x) if x.requires_grad else x for x in whole]
+
+
+class _OutputGradients:
+    """Begins the backward pass of a call."""
+
+    def __init__(
+        self, blocks: Blocks, members: _Members, module: nn.Module, state: CallState, first: int
+    ) -> None:
+        self._blocks = blocks
+        self._members = members
+        self._module = module
+        self._state = state
+        self._first_number = first  # of the call's autograd nodes
+
+    def __call__(self, grads: Grads, roots: Sequence[Node]) -> Grads:
+        try:
+            grads = self._from_owner(grads)
+        except BaseException as error:
+            self._blocks.abort(error)
+            raise
+        ranks = self._members.group.size
+        hooks = contextlib.ExitStack()
+        hooks.enter_context(graph.dividing_gradients(roots, grads, self._first_number, ranks))
+        _compat.after_backward(hooks.close)
+
+        changes = self._blocks.after_backward
+        changes.close()
+        if not _compat.may_retain_graph():
+            changes.callback(self._state.release)
+        changes.enter_context(self._state.installed())
+        changes.enter_context(graph.dividing_inner_passes(self._module, ranks))
+        _compat.after_backward(changes.close)  # `autograd.grad` may stop before the inputs
+        return grads
+
+    def _from_owner(self, grads: Grads) -> Grads:
+        members = self._members
+        if torch.is_grad_enabled():
+            raise UnsupportedError(
+                'a split call with per_rank_batches="separate" has no second derivative; for '
+                "create_graph=True, make the call inside seqsync.torch.unsplit(model)"
+            )
+        if len({number for (number,) in members.group.numbers(members.call_number)}) > 1:
+            raise Error(
+                "the ranks run backward() through different calls of the model; with "
+                'per_rank_batches="separate", their losses must use the same calls'
+            )
+        return list(members.broadcast(pack(grads, "a gradient", to_send=True)).unpack())
+
+
+class _InputGradients:
+    """Ends the backward pass of a call."""
+
+    def __init__(self, blocks: Blocks, members: _Members, inputs: Sequence[Tensor]) -> None:
+        self._blocks = blocks
+        self._members = members
+        self._zeros = [x.new_zeros(()).expand(x.shape) for x in graph.trainable(inputs)]
+
+    def __call__(self, grads: Grads, _: Sequence[Node]) -> Grads:
+        self._blocks.after_backward.close()
+        if not grads:
+            return []
+        group = self._members.group
+        has_grad_by_rank = group.numbers(*(grad is not None for grad in grads))
+        totals: list[Tensor | None] = []
+        for i, grad in enumerate(grads):
+            if any(has_grad[i] for has_grad in has_grad_by_rank):
+                totals.append(group.mean(self._zeros[i] if grad is None else grad) * group.size)
+            else:
+                totals.append(None)
+        return totals if self._members.is_owner else []

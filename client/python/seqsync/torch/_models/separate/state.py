@@ -1,0 +1,182 @@
+"""Lets the ranks of a block compute a call with the buffers and attributes of its owner.
+
+Under DDP, each rank has its own, and a call may both read and write them:
+
+    self.running_mean.lerp_(x.mean(0), 0.1)     # must change on the owner alone
+    self.balance_loss = router_loss(x)          # the owner's script adds it to its loss
+
+So each rank puts its own values aside during the call, and again during its backward pass, in
+which a checkpoint may repeat a layer.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import numbers
+import zlib
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from seqsync.errors import UnsupportedError
+from seqsync.torch import _compat
+from seqsync.torch._core.inputs import describe_batch
+from seqsync.torch._models.separate.packing import Snapshot, broadcast, is_dense, pack
+from seqsync.torch._transport.group import Group
+
+Values = dict[str, Any]  # by a path such as "blocks.0.norm.running_mean"
+
+_WHAT = "an attribute of the model"
+_OF_EVERY_MODULE = frozenset(vars(nn.Module())) - {"training"}
+_SCALARS = frozenset({type(None), bool, int, float, str})
+_BUFFER = " (buffer)"  # ends the path of a buffer
+_ABSENT = object()
+
+
+class CallState:
+    """The buffers and attributes with which one call runs. Creating it is collective."""
+
+    def __init__(self, model: nn.Module, group: Group, owner: int, device: torch.device) -> None:
+        self._modules = dict(model.named_modules())
+        own = self._read()
+        data = {path: value for path, value in own.items() if _is_data(value)}
+        differing = _differing(group, data)
+        mutable = {path: x for path, x in data.items() if _is_mutable(x) and path not in differing}
+        is_owner = group.rank == owner
+
+        self._values = {path: value for path, value in own.items() if path not in differing}
+        self._values |= _copy(mutable, shares_tensors=is_owner)
+        if differing:
+            wanted = {path: value for path, value in data.items() if path in differing}
+            self._values |= _from_owner(group, owner, wanted, device)
+        self._initial = self._values
+        self._containers = {
+            path: Snapshot(value, _WHAT)
+            for path, value in self._values.items()
+            if type(value) in (list, dict) and _is_data(value)
+        }
+
+    @contextlib.contextmanager
+    def installed(self) -> Iterator[None]:
+        """Puts the call's values into the model, and afterwards those of this rank again."""
+        own = self._read()
+        self._replace(own, self._values)
+        try:
+            yield
+        finally:
+            self._values = self._read()
+            self._replace(self._values, own)
+
+    def changes(self) -> Values:
+        """Returns the values that the call has assigned, and the containers that it has changed."""
+        changed = {}
+        for path, value in sorted(self._values.items()):
+            is_assigned = value is not self._initial.get(path, _ABSENT)
+            if is_assigned or (path in self._containers and self._containers[path].has_changed()):
+                changed[path] = value
+        return changed
+
+    def keep(self, changes: Values) -> None:
+        """Writes `changes`, whose tensors are now whole, into the owner's model."""
+        for path, value in changes.items():
+            table, name = self._place(path)
+            if self._values[path] is not self._initial.get(path, _ABSENT):
+                table[name] = value
+            elif isinstance(value, list):  # the script may hold the container too
+                table[name][:] = value
+            else:
+                table[name].clear()
+                table[name].update(value)
+        for path in self._initial.keys() - self._values.keys():
+            table, name = self._place(path)
+            table.pop(name, None)
+
+    def release(self) -> None:
+        """Drops the values. They may hold the graph of an earlier call, and so its state too."""
+        self._values = {}
+        self._initial = {}
+        self._containers = {}
+        self._modules = {}
+
+    def _read(self) -> Values:
+        values = {}
+        for prefix, module in self._modules.items():
+            attributes = vars(module)
+            for name in attributes.keys() - _OF_EVERY_MODULE:
+                if not callable(attributes[name]) and not name.startswith("_seqsync"):
+                    values[f"{prefix}.{name}"] = attributes[name]
+            for name, buffer in _compat.buffers_of(module).items():
+                values[f"{prefix}.{name}{_BUFFER}"] = buffer
+        return values
+
+    def _place(self, path: str) -> tuple[dict[str, Any], str]:
+        """Returns the table that holds the value at `path`, and its name there."""
+        prefix, _, name = path.rpartition(".")
+        module = self._modules[prefix]
+        table = _compat.buffers_of(module) if name.endswith(_BUFFER) else vars(module)
+        return table, name.removesuffix(_BUFFER)
+
+    def _replace(self, present: Values, wanted: Values) -> None:
+        for path in present.keys() - wanted.keys():
+            table, name = self._place(path)
+            del table[name]
+        for path, value in wanted.items():
+            if value is not present.get(path, _ABSENT):
+                table, name = self._place(path)
+                table[name] = value
+
+
+def _is_data(value: Any) -> bool:
+    """Returns whether `value` consists of tensors, numbers and strings. Parameters do not count."""
+    kind = type(value)
+    if kind in _SCALARS:
+        return True
+    if kind in (list, tuple, torch.Size):
+        return all(map(_is_data, value))
+    if kind is dict:
+        return all(map(_is_data, value.values()))
+    return is_dense(value) if kind is Tensor else isinstance(value, numbers.Real)
+
+
+def _is_mutable(value: object) -> bool:
+    if isinstance(value, tuple):
+        return any(map(_is_mutable, value))
+    return type(value) not in _SCALARS
+
+
+def _differing(group: Group, values: Values) -> set[str]:
+    """Returns the paths at which the ranks have different values. Collective."""
+    local = sorted(describe_batch(values).items())
+    digests = group.numbers(zlib.crc32(repr(local).encode()))
+    if all(digest == digests[0] for digest in digests):
+        return set()
+    by_rank = list(map(set, group.objects(local)))
+    return {path for path, _ in set.union(*by_rank) - set.intersection(*by_rank)}
+
+
+def _copy(values: Values, shares_tensors: bool) -> Values:
+    packed = pack(values, _WHAT)
+    tensors = [x if shares_tensors or x.requires_grad else x.clone() for x in packed.tensors]
+    return dict(packed.unpack(tensors))
+
+
+def _from_owner(group: Group, owner: int, values: Values, device: torch.device) -> Values:
+    """Returns the owner's `values`. The owner keeps its tensors, which may change in place."""
+    sent = pack(values, _WHAT, to_send=True) if group.rank == owner else None
+    received = broadcast(group, owner, sent, device)
+    for i, x in enumerate(received.tensors):
+        if x.requires_grad:  # it is usually left from the previous step, and never read
+            x.register_hook(_refuse_gradient)
+        elif sent:
+            received.tensors[i] = sent.tensors[i]
+    return dict(received.unpack())
+
+
+def _refuse_gradient(grad: Tensor | None) -> None:
+    if grad is not None:
+        raise UnsupportedError(
+            'with per_rank_batches="separate", a tensor that was in an attribute of the model '
+            "before a call cannot get a gradient through that call; pass it as an argument"
+        )
