@@ -22,7 +22,9 @@ LISTS = {"Args": "Arguments", "Raises": "Raises", "Attributes": "Attributes"}
 
 def entries():
     """(heading level, name, object) for all public objects."""
-    order = "parallelize split unsplit explain verify token_log_probs whole local_part".split()
+    order = (
+        "parallelize split unsplit explain verify token_log_probs whole local_part shard".split()
+    )
     order += ["register_rule"]
     order += "rank world_size data_parallel_rank data_parallel_size share_random_state".split()
     order += "Elastic Context Step Mask Speeds".split()

@@ -71,10 +71,11 @@ def badly_split():
         return nn.Sequential(nn.Conv1d(1, 32, 1), *blocks)
 
     x = torch.linspace(0, 1, 8192).view(1, 1, -1)
-    check_share(convolutions(nn.PReLU), lambda model: model(x).sum(), "prelu at")
-    check_share(convolutions(nn.ReLU), lambda model: model(x).sum(), "conv1d at")
+    check_share(convolutions(nn.RReLU), lambda model: model(x).sum(), "rrelu at")
+    check_share(convolutions(nn.PReLU), lambda model: model(x).sum())
+    check_share(convolutions(nn.ReLU), lambda model: model(x).sum())
     model = convolutions(lambda: nn.GroupNorm(8, 32)).bfloat16()
-    check_share(model, lambda model: model(x.bfloat16()).sum(), "group_norm at")
+    check_share(model, lambda model: model(x.bfloat16()).sum())
 
     def block_by_block(model):
         hidden = torch.ones(1, 4096, 64)

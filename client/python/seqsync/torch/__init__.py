@@ -5,6 +5,7 @@ from seqsync.torch import backend as backend  # registers "seqsync" with torch.d
 from seqsync.torch._core.context import Context, rank, world_size
 from seqsync.torch._core.step import Step
 from seqsync.torch._elastic.loop import Elastic
+from seqsync.torch._models.caches import shard
 from seqsync.torch._models.data_parallel import (
     data_parallel_rank,
     data_parallel_size,
@@ -31,6 +32,7 @@ __all__ = [
     "parallelize",
     "rank",
     "register_rule",
+    "shard",
     "share_random_state",
     "split",
     "token_log_probs",

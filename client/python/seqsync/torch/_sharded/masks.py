@@ -37,7 +37,7 @@ from seqsync.torch._sharded.documents import (
     starts_of,
 )
 
-_BLOCK = 1 << 22  # elements of a mask that are read at once
+_BLOCK = 1 << 21  # elements of a mask that are read at once
 _IRREGULAR_MAX = 256  # sequences with a mask of their own, which keeps within the limit of areas
 _MARGIN = 9000  # many models hide keys with -10,000, which bfloat16 rounds to -9,984
 # Before PyTorch 2.5, a query without keys gives NaN.
@@ -195,12 +195,15 @@ def keys_of_rows(
 
 
 @_compat.unrecorded
-def keys_of_tensor(mask: Tensor, tokens: int) -> Keys | None:
-    """Returns the keys of a plain mask of `scaled_dot_product_attention`, unless it is a bias."""
+def keys_of_tensor(mask: Tensor, tokens: int, padding: Tensor | None = None) -> Keys | None:
+    """Returns the keys of a plain mask of `scaled_dot_product_attention`, unless it is a bias.
+
+    With `padding`, they are those of `merge(mask, padding)`, which is only built in blocks.
+    """
     if mask.requires_grad or mask.ndim > 4 or mask.shape[-1:] != (tokens,):
         return None
     # Nothing tells of a write through `.data` or NumPy, so each use reads the mask.
-    keys = _recognize(mask[(None,) * (4 - mask.ndim)], tokens)
+    keys = _recognize(mask[(None,) * (4 - mask.ndim)], tokens, padding)
     if keys is None:
         return None
     base = _compat.base_of(mask)
@@ -216,22 +219,42 @@ def excludes(mask: Tensor) -> Tensor:
     return mask <= torch.finfo(mask.dtype).min
 
 
-def _recognize(mask: Tensor, tokens: int) -> Keys | None:
-    """Returns the keys of a mask of [samples, heads, queries, keys]."""
+def merge(mask: Tensor, padding: Tensor) -> Tensor:
+    """Adds the masks of `nn.MultiheadAttention`, where True hides a key.
+
+    `padding` is additive, and [samples, 1, 1, keys].
+    """
+    if mask.dtype == torch.bool:
+        return torch.where(mask, -math.inf, padding)
+    return mask + padding
+
+
+def _unexpanded(mask: Tensor) -> Tensor:
     for axis in (0, 1, 2):
         if mask.stride(axis) == 0:  # an expanded axis repeats its first index
             mask = mask.narrow(axis, 0, 1)
+    return mask
+
+
+def _recognize(mask: Tensor, tokens: int, padding: Tensor | None) -> Keys | None:
+    """Returns the keys of a mask of [samples, heads, queries, keys]."""
+    mask = _unexpanded(mask)
     samples, heads, queries, _ = mask.shape
     if queries not in (1, tokens):
         return None
     is_bool = mask.dtype == torch.bool
     if not (is_bool or mask.is_floating_point()):
         return None
+    if padding is not None:
+        samples = len(padding)
+        is_bool = False
     margin = math.inf
 
     def rows(first: int, end: int) -> Tensor:
         nonlocal margin
         block = mask[:, :, first:end]
+        if padding is not None:
+            block = merge(block, padding)
         sees = block if is_bool else block == 0
         hides_exactly = is_bool or (sees | excludes(block)).all()
         if not hides_exactly:

@@ -15,10 +15,13 @@ from seqsync.torch._sharded.rules import (  # noqa: F401
     linear,
     losses,
     metadata,
+    multi_head,
     norms,
     pointwise,
     random,
     reductions,
+    resampling,
     rows,
     shapes,
+    windows,
 )

@@ -12,12 +12,10 @@ from __future__ import annotations
 
 import contextlib
 import math
-import types
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.nn import functional as F
 
 from seqsync.torch._sharded import masks
 from seqsync.torch._sharded.call import SplitCall
@@ -234,16 +232,3 @@ def _seen_keys(mask: Tensor) -> Tensor:
         # A query whose keys are all lowered by a finite amount weighs them alike.
         sees |= mask.isfinite() & ~sees.any(-1, keepdim=True)
     return sees.any(TOKENS).any(HEADS).cpu()
-
-
-@rule("multi_head_attention_forward", "own")
-def multi_head_attention(op: Op) -> object:
-    """Runs the body of PyTorch's function, whose operators have rules.
-
-    The function itself would hand sharded arguments straight back to this rule. So a copy runs, in
-    which the test for tensor subclasses finds none.
-    """
-    original = F.multi_head_attention_forward
-    namespace = {**original.__globals__, "has_torch_function": lambda _: False}
-    body = types.FunctionType(original.__code__, namespace, op.name, original.__defaults__)
-    return body(*op.args, **op.kwargs)

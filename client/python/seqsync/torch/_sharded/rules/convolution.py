@@ -11,6 +11,8 @@ one unpadded convolution, and drops the outputs that straddle two ranges. With 8
 
 from __future__ import annotations
 
+import math
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -26,7 +28,7 @@ from seqsync.torch._sharded.halos import HaloConvolution
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.placement import Placement
 from seqsync.torch._sharded.tensor import Sharded, from_local, full_tensor, is_split, to_local
-from seqsync.torch._transport.layout import HeldRanges, Layout
+from seqsync.torch._transport.layout import HeldRanges, Layout, Route
 from seqsync.torch._transport.memory import upload
 
 # The parameters of the two kinds of convolution, in order.
@@ -36,11 +38,14 @@ _PER_AXIS_DEFAULTS = {"stride": 1, "padding": 0, "dilation": 1, "output_padding"
 
 _FIRST_SPATIAL = 2  # the axes before it are the batch and the channels
 _LONG_AXIS = 8  # outputs; an axis with at least as many is split in preference to a shorter one
+_SHARE_SLACK = (
+    1.25  # an axis may be split if a rank needs at most this much more than with the best
+)
 
 _Options = dict[str, Any]  # the arguments after the bias, by name
 
 
-class _Axis(NamedTuple):
+class KernelAxis(NamedTuple):
     """A convolution along one spatial axis."""
 
     length: int  # of the input
@@ -61,6 +66,16 @@ class _Axis(NamedTuple):
         unpadded = (self.length - 1) * self.stride + self.reach + 1
         return unpadded - 2 * self.padding + self.output_padding
 
+    @property
+    def overlap(self) -> int:
+        """The number of positions that two adjacent windows share."""
+        return max(self.reach + 1 - self.stride, 0)
+
+    def largest_share(self, ranks: int) -> float:
+        """Estimates the part of the axis that a rank needs, with its halo."""
+        windows = self.length if self.is_transposed else self.outputs
+        return (math.ceil(windows / ranks) + self.overlap / self.stride) / windows
+
 
 class _Convolution(NamedTuple):
     """Everything about a convolution but its input. The weight and the bias are whole."""
@@ -68,7 +83,7 @@ class _Convolution(NamedTuple):
     weight: Tensor
     bias: Tensor | None
     options: _Options
-    spatial_axes: list[_Axis]
+    spatial_axes: list[KernelAxis]
 
 
 class _Plan(NamedTuple):
@@ -104,7 +119,9 @@ def convolution(op: Op) -> object:
 
     inputs = x.shape[_FIRST_SPATIAL:]
     output_padding = options.get("output_padding", [None] * spatial_ndim)
-    axes = list(map(_Axis, inputs, options["stride"], options["padding"], reaches, output_padding))
+    axes = list(
+        map(KernelAxis, inputs, options["stride"], options["padding"], reaches, output_padding)
+    )
     outputs = torch.Size(max(axis.outputs, 0) for axis in axes)
     kernel_positions = inputs.numel() if is_transposed else outputs.numel()
     op.flops = 2 * len(x) * kernel_positions * weight.numel()
@@ -149,13 +166,28 @@ def _should_split(x: Tensor, outputs: torch.Size) -> bool:
     return running.call is not None and outputs.numel() >= MIN_TOKENS
 
 
-def _choose_axis(call: SplitCall, x: Sharded, outputs: torch.Size) -> int:
-    """Returns the axis of `x` to split.
+def _candidate_axes(kernels: list[KernelAxis], ranks: int) -> dict[int, int]:
+    """Returns the number of outputs along each axis whose halos are not much above the least.
+
+    This rules out the few frames that a causal VAE computes at a time. Its cache of the last frames
+    would also lie on the last rank alone.
+    """
+    has_halos = any(kernel.overlap for kernel in kernels)
+    limit = _SHARE_SLACK * min(kernel.largest_share(ranks) for kernel in kernels)
+    return {
+        axis: kernel.outputs
+        for axis, kernel in enumerate(kernels, _FIRST_SPATIAL)
+        if not has_halos or kernel.largest_share(ranks) <= limit
+    }
+
+
+def _choose_axis(call: SplitCall, x: Sharded, kernels: list[KernelAxis]) -> int:
+    """Returns the axis of `x` to split, among the candidates.
 
     The present split axis stays if it has an output for every rank. Otherwise it is the first axis
     whose blocks are balanced, a long one if possible, or failing that the longest axis.
     """
-    lengths = dict(enumerate(outputs, _FIRST_SPATIAL))
+    lengths = _candidate_axes(kernels, call.group.size)
     balanced = [axis for axis, length in lengths.items() if call.blocks(length).balanced]
     if is_split(x) and lengths.get(x.axes[-1], 0) >= call.group.size:
         return x.axes[-1]
@@ -170,13 +202,9 @@ def _choose_axis(call: SplitCall, x: Sharded, outputs: torch.Size) -> int:
 def _convolve_with_halos(op: Op, x: Sharded, conv: _Convolution, outputs: torch.Size) -> Sharded:
     """Returns the convolution of `x`, split along an axis of its spatial shape `outputs`."""
     call = op.call
-    axis = _choose_axis(call, x, outputs)
+    axis = _choose_axis(call, x, conv.spatial_axes)
     spatial = conv.spatial_axes[axis - _FIRST_SPATIAL]
-    if is_split(x) and x.axes == (axis,):
-        source = moves.with_padding(call, x.placement)
-    else:
-        source = call.blocks(spatial.length)
-    plan = call.table(("halos", source, spatial), lambda: _plan(call, source, spatial))
+    source, plan = _cached_plan(call, x, axis, spatial)
 
     if spatial.is_transposed:
         channels = conv.weight.shape[1] * conv.options.get("groups", 1)
@@ -188,13 +216,49 @@ def _convolve_with_halos(op: Op, x: Sharded, conv: _Convolution, outputs: torch.
     for name in {"padding", "output_padding"} & conv.options.keys():
         conv.options[name][axis - _FIRST_SPATIAL] = 0
     local = _convolve_locally(op, x, conv, axis, source, plan.halos)
+    result = _own_outputs(call, local, axis, plan)
+    result.strides = strides
+    return result
+
+
+def run_with_halos(
+    call: SplitCall, run: Callable[[Tensor], Tensor], x: Tensor, axis: int, spatial: KernelAxis
+) -> Sharded:
+    """Runs another operator with sliding windows. `run` computes it without padding `axis`."""
+    source, plan = _cached_plan(call, x, axis, spatial)
+    local = to_local(x, (axis,), source)
+    route = source.layout.route(plan.halos)
+    if route is not None:
+        local = route.join(local, _fetch_halos(call, route, local, axis), axis)
+    return _own_outputs(call, run(local), axis, plan)
+
+
+def _cached_plan(
+    call: SplitCall, x: Tensor, axis: int, spatial: KernelAxis
+) -> tuple[Placement, _Plan]:
+    """Returns the placement that the input `x` must have along `axis`, and the plan for it."""
+    if is_split(x) and x.axes == (axis,):
+        source = moves.with_padding(call, x.placement)
+    else:
+        source = call.blocks(spatial.length)
+    return source, call.table(("halos", source, spatial), lambda: _plan(call, source, spatial))
+
+
+def _fetch_halos(call: SplitCall, route: Route, local: Tensor, axis: int) -> Tensor | None:
+    with call.reading():
+        arrived = route.exchange(local, axis)
+    if arrived is not None and not _compat.in_backward():
+        call.bytes_moved += arrived.nbytes
+    return arrived
+
+
+def _own_outputs(call: SplitCall, local: Tensor, axis: int, plan: _Plan) -> Sharded:
+    """Wraps this rank's outputs among those that it has computed."""
     if not isinstance(plan.kept, int):
         local = local.index_select(axis, upload(plan.kept, local.device))
     elif local.shape[axis] != plan.placement.count:
         local = local.narrow(axis, plan.kept, plan.placement.count)
-    result = from_local(call, local, (axis,), plan.placement)
-    result.strides = strides
-    return result
+    return from_local(call, local, (axis,), plan.placement)
 
 
 def _convolve_locally(
@@ -206,10 +270,7 @@ def _convolve_locally(
     if route is None:
         result: Tensor = op.func(local, conv.weight, conv.bias, **conv.options)
         return result
-    with op.call.reading():
-        arrived = route.exchange(local, axis)
-    if arrived is not None and not _compat.in_backward():
-        op.call.bytes_moved += arrived.nbytes
+    arrived = _fetch_halos(op.call, route, local, axis)
     convolve = HaloConvolution(op.func, conv.options, route, axis)
     return convolve(local, arrived, conv.weight, conv.bias)
 
@@ -259,7 +320,7 @@ def _memory_order(x: Tensor) -> list[int]:
     return sorted(range(x.ndim), key=lambda axis: (-x.stride()[axis], x.shape[axis] == 1))
 
 
-def _plan(call: SplitCall, source: Placement, axis: _Axis) -> _Plan:
+def _plan(call: SplitCall, source: Placement, axis: KernelAxis) -> _Plan:
     """Returns the plan for an input that has the placement `source` along `axis`."""
     placement = _place_outputs(call, source, axis)
     holders, first_output, output_count = placement.layout.ranges
@@ -289,7 +350,7 @@ def _plan(call: SplitCall, source: Placement, axis: _Axis) -> _Plan:
     return _Plan(placement, halos, int(kept[0]) if len(kept) else 0)
 
 
-def _place_outputs(call: SplitCall, source: Placement, axis: _Axis) -> Placement:
+def _place_outputs(call: SplitCall, source: Placement, axis: KernelAxis) -> Placement:
     """Returns a placement that has each output on the rank of a nearby input.
 
     If that is unbalanced, or has so many ranges that their halos are costly, it returns blocks.
@@ -313,7 +374,7 @@ def _place_outputs(call: SplitCall, source: Placement, axis: _Axis) -> Placement
     return placement
 
 
-def _inputs_of(axis: _Axis, first: Array, count: Array) -> tuple[Array, Array]:
+def _inputs_of(axis: KernelAxis, first: Array, count: Array) -> tuple[Array, Array]:
     """Returns the first input and the number of inputs that each range of outputs needs."""
     if axis.is_transposed:
         last = first + count - 1

@@ -347,7 +347,7 @@ def setitem(op: Op) -> object:
     if not (is_tensor or isinstance(value, int | float)):
         return NotImplemented
     is_mask = isinstance(index, Tensor) and index.dtype == torch.bool
-    if is_mask and not is_tensor:
+    if is_mask and (not is_tensor or _is_one_row(x, index, value)):
         return _fill_masked(x, index, value)
     items = normalize_index(x, index)
     if items is None:
@@ -357,12 +357,27 @@ def setitem(op: Op) -> object:
     return _put_slice(op.call, x, items, value)
 
 
-def _fill_masked(x: Tensor, mask: Tensor, value: float) -> object:
+def _is_one_row(x: Tensor, mask: Tensor, value: Tensor) -> bool:
+    """Returns whether `x[mask] = value` writes the same to all rows, as SpecAugment does."""
+    row = x.shape[mask.ndim :]
+    return value.dtype == x.dtype and _broadcasts(value, row)
+
+
+def _broadcasts(value: Tensor, shape: Sequence[int]) -> bool:
+    pairs = zip(reversed(value.shape), reversed(shape), strict=False)
+    return value.ndim <= len(shape) and all(size in (1, needed) for size, needed in pairs)
+
+
+def _fill_masked(x: Tensor, mask: Tensor, value: Tensor | float) -> object:
     """Runs `x[mask] = value`, where the mask covers the leading axes of `x`."""
     if mask.ndim == 0 or mask.shape != x.shape[: mask.ndim]:
         return NotImplemented
     new_axes = (None,) * (x.ndim - mask.ndim)
-    x.masked_fill_(mask[(..., *new_axes)], value)
+    mask = mask[(..., *new_axes)].to(x.device)
+    if isinstance(value, Tensor):
+        x.copy_(torch.where(mask, value, x))
+    else:
+        x.masked_fill_(mask, value)
     return None
 
 
@@ -395,8 +410,7 @@ def _copy_broadcast(target: SplitTensor, value: Tensor) -> object:
     """Copies `value` to `target`. An assignment also allows extra leading axes of size 1."""
     while value.ndim > target.ndim and value.shape[0] == 1:
         value = value[0]
-    pairs = zip(reversed(value.shape), reversed(target.shape), strict=False)
-    if value.ndim > target.ndim or any(size not in (1, needed) for size, needed in pairs):
+    if not _broadcasts(value, target.shape):
         return NotImplemented
     # Broadcasting aligns the last axes, so the labels count from the end.
     choice = Choice(tuple(axis - target.ndim for axis in target.axes), target.placement)
@@ -405,10 +419,10 @@ def _copy_broadcast(target: SplitTensor, value: Tensor) -> object:
 
 
 def _put_rows(call: SplitCall, x: SplitTensor, items: list[Item], value: Tensor) -> object:
-    """Runs `x[index] = value` along the split axis, as with the tokens of an expert."""
+    """Runs `x[index] = value` along one axis, as with the tokens of an expert or of a KV cache."""
     if len(x.axes) > 1 or len(items) != x.ndim:
         return NotImplemented
-    (axis,) = x.axes
+    axis = [isinstance(item, Tensor) for item in items].index(True)
     index = items[axis]
     if not isinstance(index, Tensor) or index.ndim != 1:
         return NotImplemented
@@ -419,8 +433,11 @@ def _put_rows(call: SplitCall, x: SplitTensor, items: list[Item], value: Tensor)
     if value.shape != selected_shape or not len(index):
         return NotImplemented
     index = index.cpu().long()
-    if is_outside(index, x.placement.total):
+    if is_outside(index, x.shape[axis]):
         return NotImplemented
+    if axis not in x.axes:
+        x.local[tuple(items)] = to_local(value, x.axes, x.placement)
+        return None
 
     value_placement, rows = locate_rows(call, x, index)
     x.local[(ALL,) * axis + (rows,)] = to_local(value, x.axes, value_placement)

@@ -117,7 +117,24 @@ def _product(
         first, *others = tensors
         row_axes = [axis for axis, label in enumerate(labels[0][:-1]) if label in out]
         tensors = [start_split(op.call, first, row_axes), *others]
+    elif _gives_scores(tensors, labels, out, sizes):
+        # A softmax or a relative shift needs whole rows, and moving the result would cost more.
+        rows = set(labels[0]) & set(out)
+        labels = [[label if label in rows else None for label in each] for each in labels]
     return run_on_shards(op, run, tensors, labels, out, heavy=multiplies)
+
+
+def _gives_scores(
+    tensors: Sequence[Tensor], labels: Sequence[Labels], out: Labels, sizes: dict[Hashable, int]
+) -> bool:
+    """Returns whether two factors are split along axes of their own, and the product is larger."""
+    if len(tensors) != 2:
+        return False
+    for x, own, other in zip(tensors, labels, reversed(labels), strict=True):
+        if not is_split(x) or own[x.axes[-1]] in other:
+            return False
+    elements = math.prod(sizes.get(label, 1) for label in out)
+    return all(elements > x.numel() for x in tensors)
 
 
 @rule("matmul __matmul__ __rmatmul__ linalg_matmul mm bmm mv", "own")

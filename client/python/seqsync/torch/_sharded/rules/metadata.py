@@ -105,6 +105,15 @@ def like_other(op: Op) -> object:
     return method(other.shape)
 
 
+@query("__eq__ __ne__")
+def compare_with_marker(op: Op) -> object:
+    """A tensor equals no string and not None. Wan's VAE marks empty frame caches with these."""
+    other = op.get(1, "other")
+    if other is None or type(other) is str:
+        return op.name == "__ne__"
+    return NotImplemented
+
+
 @query("type")
 def type_name(op: Op) -> object:
     """`x.type()` returns the name of the type. With an argument it converts, and is no query."""

@@ -1,21 +1,27 @@
 """Normalization layers. Statistics over tokens are sums over the ranks.
 
 Layer norm stays within a token, so PyTorch's kernel runs on each shard. Group, instance and batch
-norm average over the split axis. They are written out in operators on sharded tensors, whose own
-rules communicate:
-
-    centered = x - x.mean(dims, keepdim=True)  # an all-reduce of the sums; `x` does not move
+norm mostly average over the split axis, which normalization.py does.
 """
 
 from __future__ import annotations
+
+import math
+from typing import cast
 
 import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from seqsync.torch._sharded import moves
+from seqsync.torch._sharded.normalization import Normalization
 from seqsync.torch._sharded.operators import Op, rule
-from seqsync.torch._sharded.rules.labels import along
-from seqsync.torch._sharded.tensor import full_tensor, is_split
+from seqsync.torch._sharded.placement import Axes
+from seqsync.torch._sharded.rules.labels import along, choice_for
+from seqsync.torch._sharded.tensor import from_local, full_tensor, is_split, to_local
+
+_SAMPLES = 0
+_CHANNELS = 1
 
 
 @rule("layer_norm rms_norm", "own")
@@ -26,89 +32,97 @@ def layer_norm(op: Op) -> object:
     return along(op, range(x.ndim - normalized_ndim, x.ndim))
 
 
-@rule("group_norm instance_norm")
+@rule("group_norm")
 def group_norm(op: Op) -> object:
-    """Instance norm without running statistics is group norm with a group for each channel."""
+    if op.func is not F.group_norm or not _has_valid_operands(op):
+        return NotImplemented
     x = op.args[0]
-    if not is_split(x) or op.func not in (F.group_norm, F.instance_norm) or x.ndim < 2:
+    groups = op.get(1, "num_groups")
+    has_one_value_per_group = x.numel() == x.shape[_SAMPLES] * groups
+    if groups < 1 or x.shape[_CHANNELS] % groups or has_one_value_per_group:
         return NotImplemented
-    if op.kwargs.get("running_mean") is not None or not op.kwargs.get("use_input_stats", True):
-        return NotImplemented
-    samples, channels = x.shape[:2]
-    groups = op.get(1, "num_groups") if op.name == "group_norm" else channels
-    has_one_value_per_group = x.numel() == samples * groups
-    if channels % groups != 0 or has_one_value_per_group:  # PyTorch decides whether to raise
-        return NotImplemented
+    if x.axes == (_SAMPLES,) or x.ndim == 2:
+        return along(op, range(1, x.ndim))
+    return _over_ranks(op, list(range(2, x.ndim)), group_size=x.shape[_CHANNELS] // groups)
 
-    grouped = _upcast(x).unflatten(1, (groups, -1))
-    y, _, _ = _standardize(grouped, list(range(2, grouped.ndim)), op.kwargs["eps"])
-    return _affine(op, y.flatten(1, 2))
+
+@rule("instance_norm")
+def instance_norm(op: Op) -> object:
+    if op.func is not F.instance_norm or not _has_valid_operands(op):
+        return NotImplemented
+    x = op.args[0]
+    running = op.kwargs["running_mean"], op.kwargs["running_var"]
+    has_running = any(statistic is not None for statistic in running)
+    if not op.kwargs["use_input_stats"]:
+        if not has_running:
+            return NotImplemented
+        # This is the same function, and accepts an empty shard.
+        options = {name: op.kwargs[name] for name in ("weight", "bias", "eps")}
+        return F.batch_norm(x, *running, **options)
+    if x.axes == (_SAMPLES,) and not has_running and 0 not in x.placement.layout.counts:
+        return along(op, range(1, x.ndim))
+    return _over_ranks(op, list(range(2, x.ndim)), *running)
 
 
 @rule("batch_norm")
 def batch_norm(op: Op) -> object:
     """Uses the statistics of the whole batch, so the running ones stay equal on all ranks."""
-    x = op.args[0]
-    if not is_split(x) or op.func is not F.batch_norm or x.ndim < 2:
+    if op.func is not F.batch_norm or not _has_valid_operands(op) or op.kwargs["eps"] <= 0:
         return NotImplemented
-    running_mean = op.get(1, "running_mean")
-    running_var = op.get(2, "running_var")
-    eps = op.kwargs["eps"]
-    values_per_channel = x.numel() // max(x.shape[1], 1)
-    if values_per_channel < 2 or eps <= 0:  # PyTorch decides whether to raise
-        return NotImplemented
-
-    if not op.kwargs["training"]:
-        if running_mean is None:
-            return NotImplemented
-        return _affine(op, _standardize_with(x, running_mean, running_var, eps))
-
-    y, mean, variance = _standardize(_upcast(x), [0, *range(2, x.ndim)], eps)
-    unbiased_variance = variance * (values_per_channel / (values_per_channel - 1))
-    _update_running(op, running_mean, mean)
-    _update_running(op, running_var, unbiased_variance)
-    return _affine(op, y)
-
-
-def _upcast(x: Tensor) -> Tensor:
-    """Returns `x` in float32 or wider, in which PyTorch's kernels compute statistics too."""
-    return x.to(torch.promote_types(x.dtype, torch.float32))
-
-
-def _standardize(x: Tensor, dims: list[int], eps: float) -> tuple[Tensor, Tensor, Tensor]:
-    """Returns `x` normalized over `dims`, its mean, and its biased variance."""
-    mean = x.mean(dims, keepdim=True)
-    centered = x - mean
-    variance = centered.square().mean(dims, keepdim=True)
-    return centered * (variance + eps).rsqrt(), mean, variance
-
-
-def _standardize_with(x: Tensor, mean: Tensor, variance: Tensor, eps: float) -> Tensor:
-    """Returns `x` normalized with given statistics for each channel."""
-    centered = _upcast(x) - _per_channel(mean, x)
-    return centered * (_per_channel(variance, x) + eps).rsqrt()
-
-
-def _per_channel(values: Tensor, x: Tensor) -> Tensor:
-    """Returns a view of `values` that broadcasts to `x`, which is [samples, channels, ...]."""
-    spatial = (1,) * (x.ndim - 2)
-    return values.view((-1, *spatial))
-
-
-def _affine(op: Op, y: Tensor) -> Tensor:
-    """Returns the normalized `y` with the layer's weight and bias, in the type of its input."""
     x = op.args[0]
-    weight = op.kwargs.get("weight")
-    bias = op.kwargs.get("bias")
-    if weight is not None:
-        y = y * _per_channel(weight, x)
-    if bias is not None:
-        y = y + _per_channel(bias, x)
-    return y.to(x.dtype)
+    running = op.get(1, "running_mean"), op.get(2, "running_var")
+    if op.kwargs["training"]:
+        return _over_ranks(op, [_SAMPLES, *range(2, x.ndim)], *running)
+    if any(statistic is None for statistic in running):
+        return NotImplemented
+    return along(op, [_CHANNELS])
 
 
-def _update_running(op: Op, running: Tensor | None, statistic: Tensor) -> None:
-    if running is None:
-        return
+def _has_valid_operands(op: Op) -> bool:
+    """Returns whether the input is split, and all other tensors have a value for each channel."""
+    x, *others = op.tensors()
+    if not is_split(x) or x.ndim < 2 or x.numel() == 0 or not x.dtype.is_floating_point:
+        return False
+    return all(y.shape == (x.shape[_CHANNELS],) for y in others)
+
+
+def _over_ranks(
+    op: Op,
+    dims: list[int],
+    running_mean: Tensor | None = None,
+    running_var: Tensor | None = None,
+    group_size: int = 1,
+) -> object:
+    """Normalizes over `dims` and groups of channels, with a split along some of `dims`."""
+    x = op.args[0]
+    count = group_size * math.prod(x.shape[axis] for axis in dims)
+    labels = [axis if axis in dims else None for axis in range(x.ndim)]
+    choice = choice_for(op, [x], [labels], labels)
+    if choice is None or count < 2:
+        return NotImplemented
+    axes = cast(Axes, choice.labels)  # each label is its axis
+    placement = moves.with_padding(op.call, choice.placement)
+
+    norm = Normalization(op.call, dims, group_size, count, op.kwargs["eps"], _result_dtype(op))
+    weight = full_tensor(op.kwargs["weight"])
+    bias = full_tensor(op.kwargs["bias"])
+    local, statistics = norm(to_local(x, axes, placement), weight, bias)
+    if running_mean is not None:
+        _update_running(op, running_mean, statistics.mean)
+    if running_var is not None:
+        _update_running(op, running_var, statistics.variance * (count / (count - 1)))
+    return from_local(op.call, local, axes, placement)
+
+
+def _result_dtype(op: Op) -> torch.dtype:
+    """CUDA's autocast runs group norm in float32."""
+    x: Tensor = op.args[0]
+    if op.name == "group_norm" and x.device.type == "cuda" and torch.is_autocast_enabled("cuda"):
+        return torch.promote_types(x.dtype, torch.float32)
+    return x.dtype
+
+
+def _update_running(op: Op, running: Tensor, statistic: Tensor) -> None:
+    by_channel = statistic.mean(_SAMPLES).flatten()
     # `.data` leaves the version counter alone. PyTorch does not count this write either.
-    running.data.lerp_(full_tensor(statistic).detach().flatten().to(running), op.kwargs["momentum"])
+    running.data.lerp_(by_channel.to(running), op.kwargs["momentum"])

@@ -20,8 +20,10 @@ from seqsync.torch._sharded.placement import REPLICATED, Axes, Placement, SplitO
 from seqsync.torch._sharded.rules.labels import (
     Choice,
     Labels,
+    along,
     choice_for,
     operand_layout,
+    run_on_shards,
     run_unmoved,
     run_with_args,
     run_with_choice,
@@ -116,6 +118,25 @@ def _run_in_layouts(
 
 def _run_by_labels(op: Op, labels: list[Labels], out: Labels, choice: Choice) -> object:
     return run_with_choice(op.call, op.run_on, op.tensors(), labels, [out], choice)
+
+
+@rule("prelu")
+def prelu(op: Op) -> object:
+    """The weight has one slope for all elements, or one for each channel along axis 1."""
+    x = op.args[0]
+    weight = op.get(1, "weight")
+    channels = x.shape[1] if x.ndim > 1 else 1
+    if weight.ndim > 1 or weight.numel() not in (1, channels):
+        return NotImplemented
+    labels = list(range(x.ndim))
+    weight_labels = [1] if weight.ndim else []
+    return run_on_shards(op, op.run_on, [x, weight], [labels, weight_labels], labels)
+
+
+@rule("rrelu rrelu_")
+def rrelu(op: Op) -> object:
+    """In training, the random slope of an element depends on the signs of all earlier ones."""
+    return NotImplemented if op.get(3, "training") else along(op, [])
 
 
 def takes_zeros(op: Op, x: Sharded) -> bool:

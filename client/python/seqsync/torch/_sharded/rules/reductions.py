@@ -52,13 +52,6 @@ _DIM_ARGUMENTS = {
     **dict.fromkeys("fft_fft fft_ifft fft_rfft fft_irfft".split(), _DimArgument(2, default=-1)),
     "normalize": _DimArgument(2, default=1),
 }
-# The number of last axes that each operator mixes.
-_MIXED_NDIM = {
-    **dict.fromkeys("avg_pool1d max_pool1d adaptive_avg_pool1d".split(), 1),
-    **dict.fromkeys("avg_pool2d max_pool2d adaptive_avg_pool2d".split(), 2),
-    **dict.fromkeys("avg_pool3d max_pool3d adaptive_avg_pool3d".split(), 3),
-    **dict.fromkeys("pixel_shuffle pixel_unshuffle".split(), 3),
-}
 
 
 # Operators that need their mixed axes on one rank
@@ -87,34 +80,6 @@ def triangle(op: Op) -> object:
     """Needs whole matrices, since the position of an element decides whether it is kept."""
     x = op.args[0]
     return along(op, range(x.ndim - 2, x.ndim))
-
-
-@rule(" ".join(_MIXED_NDIM) + " interpolate")
-def resample(op: Op) -> object:
-    """Runs pooling and resizing, which mix the last axes of their input."""
-    x = op.args[0]
-    if not is_split(x) or x.numel() == 0:
-        return NotImplemented
-    if op.kwargs.get("return_indices") or "with_indices" in op.func.__name__:
-        return NotImplemented
-    first_mixed = 2 if op.name == "interpolate" else x.ndim - _MIXED_NDIM[op.name]
-    mixed = range(first_mixed, x.ndim)
-    labels = label_axes(x, mixed)
-
-    def run(shard: Tensor) -> object:
-        for axis, size in enumerate(shard.shape):
-            if size == 0 and axis not in mixed:
-                return _run_on_empty_shard(op, shard, axis)
-        return op.run(shard)
-
-    return run_on_shards(op, run, [x], [labels], labels)
-
-
-def _run_on_empty_shard(op: Op, shard: Tensor, empty_axis: int) -> object:
-    """These operators refuse an empty shard, so it gets a slice of zeros that the result drops."""
-    sizes = [max(size, 1) for size in shard.shape]
-    padded = torch.cat([shard, shard.new_zeros(sizes)], empty_axis)
-    return op.run(padded).narrow(empty_axis, 0, 0)
 
 
 @rule("cosine_similarity")

@@ -229,7 +229,21 @@ def index_add(op: Op) -> object:
 
 
 @rule("index_copy_")
-def permute_rows(op: Op) -> object:
+def index_copy(op: Op) -> object:
+    """Along an axis that is not split, as in a KV cache, each rank writes to its shard."""
+    x = op.args[0]
+    dim = op.get(1, "dim")
+    source = op.get(3, "source")
+    if not set(axes_of(x, dim)).isdisjoint(x.axes):
+        return _permute_rows(op)
+    if source.ndim != x.ndim or any(source.shape[axis] != x.shape[axis] for axis in x.axes):
+        return NotImplemented
+    index = full_tensor(op.get(2, "index"))
+    x.local.index_copy_(dim, index, to_local(source, x.axes, x.placement))
+    return x
+
+
+def _permute_rows(op: Op) -> object:
     """If every row is replaced, as when the tokens of experts are sorted back, none moves.
 
     The target takes over the placement of the reordered source, which a view cannot do.

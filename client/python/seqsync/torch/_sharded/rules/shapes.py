@@ -36,10 +36,12 @@ from seqsync.torch._sharded.tensor import (
     to_local,
 )
 
-# A gather needs a table of all indices. A split axis may merge with others if the result has at
-# most this many indices, or grows by at most this factor.
-_MERGED_MAX = 1 << 22
+# A gather needs a table of all indices. So a reshape may multiply the indices of a placement by
+# this factor, or else raise them to the first limit. With two split axes, even a slice needs such a
+# table, as in the relative shift of attention scores, and the limit is lower.
 _GROWTH_MAX = 64
+_ONE_AXIS_MAX = 1 << 22
+_TWO_AXES_MAX = 1 << 16
 
 
 def one_axis(call: SplitCall, x: SplitTensor) -> SplitTensor:
@@ -219,24 +221,28 @@ def _plan_reshape(call: SplitCall, x: SplitTensor, shape: torch.Size) -> _Reshap
     low = max(boundary for boundary in common if boundary <= start)
     high = min(boundary for boundary in common if boundary >= end)
     mixed = [axis for axis, (first, last) in enumerate(new_spans) if low <= first < last <= high]
-    if not mixed or high // low > max(_MERGED_MAX, _GROWTH_MAX * placement.total):
+    sizes = [shape[axis] for axis in mixed]
+    grown = _GROWTH_MAX * placement.total
+    runs = len(placement.runs.values) * (start // low)
+    if not mixed or max(runs, *sizes) > max(_ONE_AXIS_MAX, grown):
         return None
 
     def plan() -> _Reshape:
         ranks = placement.runs.stretch(high // end).tile(start // low)
-        sizes = [shape[axis] for axis in mixed]
-        in_place = _plan_without_move(call, ranks, mixed, sizes, placement.planned)
+        pair_limit = max(_TWO_AXES_MAX, grown)
+        in_place = _plan_without_move(call, ranks, mixed, sizes, placement.planned, pair_limit)
         return in_place or _plan_with_move(call, ranks, mixed, sizes, low, x.numel() // high)
 
     return call.table(("merge", x.shape, x.axes, placement, shape), plan)
 
 
 def _plan_without_move(
-    call: SplitCall, ranks: Runs, axes: list[int], sizes: list[int], planned: bool
+    call: SplitCall, ranks: Runs, axes: list[int], sizes: list[int], planned: bool, pair_limit: int
 ) -> _Reshape | None:
     """Returns a split along one of the new `axes`, or two adjacent ones, if they decide the rank.
 
-    `ranks` has the present rank of each index along `axes`, which have `sizes`.
+    `ranks` has the present rank of each index along `axes`, which have `sizes`. Two split axes
+    may have `pair_limit` indices.
     """
     if found := deciding_axis(ranks, sizes):
         deciding, axis_ranks = found
@@ -246,7 +252,7 @@ def _plan_without_move(
         if found is None:
             continue
         deciding, axis_ranks = found
-        if deciding == i:
+        if deciding == i and axis_ranks.total <= pair_limit:
             return _Reshape(pair, call.placement(axis_ranks, planned, sizes[i : i + 2]))
     return None
 
