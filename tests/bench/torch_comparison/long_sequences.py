@@ -36,6 +36,18 @@ def _field(name, pid="self", file="status"):
     return int(found[1]) * 1024
 
 
+def reset_peak():
+    """Returns the resident bytes, from which `peak_bytes` starts again."""
+    gc.collect()
+    ctypes.CDLL(None).malloc_trim(0)
+    Path("/proc/self/clear_refs").write_text("5")
+    return _field("VmRSS")
+
+
+def peak_bytes():
+    return _field("VmHWM")
+
+
 def _tiled(forward):
     def run(x):
         return torch.cat([checkpoint(forward, y, use_reentrant=False) for y in x.split(256, 1)], 1)
@@ -60,10 +72,7 @@ def step(use, tokens, batch):
     ids = torch.randint(37 * WIDTH, (1, tokens), generator=torch.Generator().manual_seed(1))
     options = {"position_ids": torch.arange(tokens)[None] % DOCUMENT} if batch == "packed" else {}
     ids = ids.view(-1, DOCUMENT) if batch == "rows" else ids
-    gc.collect()
-    ctypes.CDLL(None).malloc_trim(0)
-    Path("/proc/self/clear_refs").write_text("5")
-    before, start = _field("VmRSS"), time.perf_counter()
+    before, start = reset_peak(), time.perf_counter()
     outputs = model(ids, labels=None if use == "own" else ids, use_cache=False, **options)
     if use == "argmax":
         outputs.logits.argmax(-1)
@@ -75,7 +84,7 @@ def step(use, tokens, batch):
         loss = outputs.loss
     del outputs
     loss.backward()
-    return _field("VmHWM") - before, time.perf_counter() - start
+    return peak_bytes() - before, time.perf_counter() - start
 
 
 def _descendants(pid):
@@ -84,19 +93,26 @@ def _descendants(pid):
             yield from (child, *_descendants(child))
 
 
+def with_shared_memory(ranks, pids, workers, *call):
+    """The results of `call` on all ranks, and a worker's share of the most shared memory in it."""
+    names = {pid: Path(f"/proc/{pid}/comm").read_text() for pid in _descendants(os.getpid())}
+    pids = pids + [pid for pid, name in names.items() if name == "seqsyncd\n"]
+    with concurrent.futures.ThreadPoolExecutor(1) as pool:
+        running = pool.submit(ranks.all, *call)
+        shared = 0
+        while workers and not concurrent.futures.wait([running], 0.1).done:
+            now = sum(_field("Pss_Shmem", pid, "smaps_rollup") for pid in pids)
+            shared = max(shared, now / workers)
+    return running.result(), shared
+
+
 def measure(workers, use, tokens=TOKENS, batch="one", warm_up=None, **options):
     """Peak bytes of the largest worker, and seconds. 0 workers are one plain process."""
     with Ranks(workers or 1, DEADLINE_SECONDS) as ranks:
         pids = [pid for pid, _ in ranks.all(functools.partial(prepare, bool(workers), **options))]
-        names = {pid: Path(f"/proc/{pid}/comm").read_text() for pid in _descendants(os.getpid())}
-        pids += [pid for pid, name in names.items() if name == "seqsyncd\n"]
         ranks.all(step, use, warm_up or tokens, batch)
-        with concurrent.futures.ThreadPoolExecutor(1) as pool:
-            running, shared = pool.submit(ranks.all, step, use, tokens, batch), 0
-            while workers and not concurrent.futures.wait([running], 0.1).done:
-                now = sum(_field("Pss_Shmem", pid, "smaps_rollup") for pid in pids)
-                shared = max(shared, now / workers)
-        private, seconds = map(max, zip(*running.result(), strict=True))
+        results, shared = with_shared_memory(ranks, pids, workers, step, use, tokens, batch)
+        private, seconds = map(max, zip(*results, strict=True))
     total = sum(tokens) if isinstance(tokens, list) else tokens
     print(
         f"{use} loss, {workers or 'no'} workers, {total} tokens ({batch}) {options or ''}: "
