@@ -8,11 +8,13 @@ from unittest import mock
 
 import pytest
 import torch
-from parity import assert_close, assert_same_gradients, pair
+import torch.distributed as dist
+from parity import assert_close, assert_same_gradients, gradient, pair
 from tiny_models import text, tiny
 from torch import nn
 from torch.nn import functional as F
 from torch.utils import checkpoint as checkpoints
+from versions import needs
 
 from seqsync import Error, SeqsyncWarning, UnsupportedError
 from seqsync.torch import explain, local_part, parallelize, rank, split, unsplit, verify, world_size
@@ -141,6 +143,7 @@ def training_in_a_block(transport):
 @pytest.mark.parametrize(
     "workers, transport", [(2, "auto"), pytest.param(3, "device", marks=pytest.mark.thorough)]
 )
+@pytest.mark.oldest
 def test_tensors_stay_sharded_in_a_block_also_through_checkpoints(ranks, workers, transport):
     ranks(training_in_a_block, transport, workers=workers)
 
@@ -160,8 +163,65 @@ def training_method():
             compare_lone_reads(model, reference, no_block, (directly, run))
 
 
+@pytest.mark.oldest
 def test_large_activations_stay_sharded_through_a_training_method(ranks):
     ranks(training_method)
+
+
+class TrainingStep(nn.Module):
+    """Lets DDP and FSDP2 run a method, as Lightning does."""
+
+    def __init__(self, model):
+        super().__init__()
+        self.model = model
+
+    def forward(self, x, block, run):
+        torch.manual_seed(1)
+        with block(self.model):
+            return self.model.compute_loss(x, (run, run))
+
+
+def with_ddp(step):
+    return nn.parallel.DistributedDataParallel(step)
+
+
+def with_fsdp(step):
+    from torch.distributed.fsdp import fully_shard
+
+    for layers in step.model.stages:
+        for layer in layers:
+            fully_shard(layer)
+    for module in step.model.embed, step.model.time, step.model.head:
+        fully_shard(module)
+    return fully_shard(step)
+
+
+def with_compiler(step):
+    for layer in step.model.stages[1]:
+        layer.compile(backend="eager")
+    return step
+
+
+def wrapped_step(prepare):
+    dist.init_process_group("seqsync", store=dist.HashStore(), rank=rank(), world_size=2)
+    model, reference = denoisers()
+    step = prepare(TrainingStep(model))
+    x = torch.randn(1, TOKENS, 4)
+    for block, run in (contextlib.nullcontext, directly), (split, checkpoint), (split, reentrant):
+        with mock.patch("seqsync.torch._models.outputs.WHOLE_BYTES", 0):
+            step(x, block, run).backward()
+        TrainingStep(reference)(x, contextlib.nullcontext, run).backward()
+        gradients = [p.grad for p in model.parameters()]
+        if prepare is with_fsdp:
+            gradients = [each.full_tensor() for each in gradients]
+        assert_close(torch.cat([each.flatten() for each in gradients]), gradient(reference))
+
+
+@pytest.mark.thorough
+@needs("torch", "2.7", 'the backend "seqsync"')
+@pytest.mark.parametrize("prepare", [with_ddp, with_fsdp, with_compiler])
+def test_a_method_with_ddp_fsdp2_and_compiled_layers(ranks, prepare):
+    ranks(wrapped_step, prepare)
 
 
 def around_the_block():
@@ -201,7 +261,7 @@ def refusals():
     model, reference = denoisers()
     with pytest.raises(Error, match="Denoiser is not parallelized; pass it to"):
         split(reference)
-    for per_rank in (True,):
+    for per_rank in True, "separate":
         with pytest.raises(UnsupportedError, match="own samples outside the block"):
             split(parallelize(Denoiser(), per_rank_batches=per_rank))
 

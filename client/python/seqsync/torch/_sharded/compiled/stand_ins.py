@@ -77,6 +77,7 @@ class _CallStandIn:
     """Has only what keys.py describes of a `SplitCall`."""
 
     in_forward = True
+    is_part = False
     ranks_may_differ = False
     parameters = _Everything()  # each real run guards its operands; see foreign.py
     hooked: frozenset[int] = frozenset()
