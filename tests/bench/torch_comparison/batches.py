@@ -7,6 +7,8 @@ from pathlib import Path
 PACK_TOKENS, CLIP_TOKENS = 12288, 8192
 FRAME_TOKENS, FRAMES = 256, (1, 1, 2, 4, 8, 16, 24)
 SEEDS = 1, 2, 3
+# Half images, half the latent frames of Open-Sora 2.0's buckets of 17 to 81 frames at 256 pixels.
+OWN_FRAMES = 1, 1, 1, 1, 1, 5, 9, 13, 17, 21
 # DDP's estimate of the work of n tokens is n * (n + DENSE_WORK).
 DENSE_WORK = 3600
 
@@ -36,6 +38,12 @@ def packs(seed, count=4):
 def clips(seed, count=2):
     rng = random.Random(seed)
     return [_fill(CLIP_TOKENS, lambda: FRAME_TOKENS * rng.choice(FRAMES)) for _ in range(count)]
+
+
+def own_clips(ranks, count):
+    """In each batch, every rank draws one clip."""
+    streams = [random.Random(rank) for rank in range(ranks)]
+    return [[FRAME_TOKENS * rng.choice(OWN_FRAMES) for rng in streams] for _ in range(count)]
 
 
 def deal(lengths, ranks):

@@ -17,7 +17,7 @@ sys.path += [str(TESTS / "bench"), str(TESTS / "python")]
 
 from comparison import hosts  # noqa: E402
 from model_sweep import report, timing  # noqa: E402
-from torch_comparison import long_sequences, plots, two_hosts  # noqa: E402
+from torch_comparison import long_sequences, own_clips, two_hosts  # noqa: E402
 from torch_comparison.contender import Contender  # noqa: E402
 
 STEP_TOKENS, ELASTIC_TOKENS, MEMORY_TOKENS = 8192, 4608, 16384
@@ -101,20 +101,27 @@ def main():
     parser = argparse.ArgumentParser(prog="tests/bench/compare-torch", description=__doc__)
     parser.add_argument("--json", type=Path, help="write machine and rows to this file")
     parser.add_argument("--rounds", type=int, help="of each contender; 2 on hosts, otherwise 9")
-    parser.add_argument("--layers", type=int, default=2, help="of the models on hosts")
+    parser.add_argument("--layers", type=int, default=2, help="of the Wan, and of a Llama on hosts")
+    parser.add_argument("--steps", type=int, help="of the parts own (40) and own-link (12)")
     parser.add_argument("--plots", type=Path, help="draw packs.png and memory.png in this folder")
     parser.add_argument("--base", type=Path, help=f"an environment with commit {timing.BASE}")
 
-    def plot(draw):
-        name = draw and args.plots and args.plots / f"{draw.__name__}.png"
-        return functools.partial(draw, name) if name else lambda *_: None
+    def plot(name):
+        if not (name and args.plots):
+            return lambda *_: None
+        from torch_comparison import plots  # only they need matplotlib
+
+        return functools.partial(getattr(plots, name), args.plots / f"{name}.png")
 
     parts = {
-        "packs": lambda: two_hosts.rows("Llama", args.layers, args.rounds or 2, plot(plots.packs)),
+        "packs": lambda: two_hosts.rows("Llama", args.layers, args.rounds or 2, plot("packs")),
         "clips": lambda: two_hosts.rows("Wan", args.layers, args.rounds or 2, plot(None)),
+        "own": lambda: own_clips.node_rows(args.layers, args.steps),
+        "own-link": lambda: own_clips.host_rows(args.layers, args.steps),
+        "own-8": lambda: own_clips.estimate_rows(args.layers),
         "ulysses": lambda: [*step_rows(rounds), memory_row()],
         "elastic": lambda: elastic_rows(rounds),
-        "workers": lambda: long_sequences.worker_rows(plot(plots.memory)),
+        "workers": lambda: long_sequences.worker_rows(plot("memory")),
         "memory": long_sequences.memory_rows,
         "traffic": long_sequences.traffic_rows,
         "speed": lambda: timing.speed_rows(rounds, args.base, ["narrow Llama"], 1.1),
@@ -125,13 +132,15 @@ def main():
     warnings.simplefilter("ignore", FutureWarning)
     if (rounds := 9 if args.rounds is None else args.rounds) < 1 or args.layers < 1:
         parser.error("--rounds and --layers must be at least 1")
+    if args.steps is not None and args.steps < 1:
+        parser.error("--steps must be at least 1")
     rows = []
     try:
         for entry in (entry for part in args.part or parts for entry in parts[part]()):
             rows.append(entry)
             print(report.line(entry), flush=True)
     except hosts.Refused as error:
-        sys.exit(f"error: cannot make the hosts of the parts packs and clips: {error}")
+        sys.exit(f"error: cannot make the hosts of the parts packs, clips and own-link: {error}")
     if args.json:
         args.json.write_text(json.dumps({"machine": machine(), "rows": rows}, indent=1) + "\n")
     return 0 if all(entry["ok"] for entry in rows) else 1

@@ -25,12 +25,12 @@ class Step(NamedTuple):
     shared_bytes: tuple[int, ...]  # of each rank
     gradients: list[numpy.ndarray]  # likewise
 
-    def check(self, name, expected, tolerance=1e-4):
+    def check(self, name, expected, tolerance=1e-4, reference="one process"):
         """Every rank has the gradients of the step `expected`."""
         wanted = expected.gradients[0]
         error = numpy.max([numpy.abs(x - wanted).max() for x in self.gradients])
         if not error <= tolerance * numpy.abs(wanted).max():
-            sys.exit(f"error: a gradient of {name} differs from that of one process by {error:g}")
+            sys.exit(f"error: a gradient of {name} differs from that of {reference} by {error:g}")
 
 
 def _launches(name, workers, hosts):
@@ -42,7 +42,7 @@ def _launches(name, workers, hosts):
             (["ip", "netns", "exec", host, sys.executable], shared | {"RANK": str(rank)})
             for rank, host in enumerate(hosts.names)
         ]
-    if name in ("seqsync", "elastic"):
+    if name in ("seqsync", "elastic", "separate"):
         launcher = [_library.NATIVE / "bin" / "seqctl", "run", "-q", "-w", workers, "--"]
         return [([*launcher, sys.executable], {})]
     torchrun = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", workers]

@@ -188,3 +188,22 @@ class Wan:
             return cls._losses(ddp, own, cls._elements(clips) / dist.get_world_size())
 
         return losses
+
+
+class WanOnOwnClip(Wan):
+    """A batch has one clip for each rank."""
+
+    @classmethod
+    def _of_rank(cls, model, rank):
+        return lambda clips: cls.one(model)([clips[rank]])
+
+    @classmethod
+    def separate(cls, model):
+        import seqsync.torch
+
+        return cls._of_rank(model, seqsync.torch.rank())
+
+    @classmethod
+    def ddp(cls, model):
+        ddp = DistributedDataParallel(model, forward_sync_buffers=False)
+        return cls._of_rank(ddp, dist.get_rank())

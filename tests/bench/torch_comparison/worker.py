@@ -37,6 +37,10 @@ def main(address, contender, threads, family, layers):
         import seqsync.torch
 
         seqsync.torch.parallelize(model, min_ranks=int(contender == "elastic"))
+    elif contender == "separate":
+        import seqsync.torch
+
+        seqsync.torch.parallelize(model, per_rank_batches="separate")
     elif contender != "one":
         dist.init_process_group("gloo")
     losses = getattr(family, contender.replace("elastic", "seqsync"))(model)
