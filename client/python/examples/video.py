@@ -4,6 +4,8 @@ python video.py                                one process
 torchrun --nproc-per-node 2 video.py           two workers
 seqctl run -n 2 -w 4 -- python video.py        four workers on two daemons
 
+With --separate, each worker draws a sample of its own size as under DDP; seqsync balances them.
+
 The model is a diffusion transformer in the manner of Open-Sora's STDiT, trained by rectified flow.
 It is plain PyTorch, and one line splits it over the workers. It is only large enough to reproduce
 the scenes that it was trained on.
@@ -113,9 +115,11 @@ class Model(nn.Module):
         self.blocks = nn.ModuleList(Block(temporal=i % 2 == 1) for i in range(LAYERS))
         self.head = nn.Sequential(nn.LayerNorm(WIDTH), nn.Linear(WIDTH, PATCH_VALUES))
 
-    def forward(self, noisy: Tensor, frames: Tensor, t: Tensor, scenes: list[Scene]) -> Tensor:
+    def forward(
+        self, noisy: Tensor, frames: Tensor, t: Tensor, captions: list[list[str]]
+    ) -> Tensor:
         """`noisy` is [batch, frames, ROWS * COLUMNS, PATCH_VALUES], and `t` its noise level."""
-        ids, words = pad([torch.tensor([self.vocabulary[w] for w in s.words]) for s in scenes])
+        ids, words = pad([torch.tensor([self.vocabulary[w] for w in each]) for each in captions])
         text = self.word(ids) + self.word_position.weight[: ids.shape[1]]
         where = torch.cartesian_prod(*map(torch.arange, (noisy.shape[1], ROWS, COLUMNS)))
         angles = where.view(-1, ROWS * COLUMNS, 3).to(self.waves) @ self.waves
@@ -128,20 +132,30 @@ class Model(nn.Module):
         return result
 
 
-def train(model: Model, scenes: list[Scene], steps: int) -> list[float]:
-    """The loop of one process. All ranks have the same random state, so they draw one batch."""
+def draw(scenes: list[Scene], separate: bool) -> list[Scene]:
+    """Two scenes. With `separate`, one scene, or half of the time only its first frames."""
+    order = torch.randperm(len(scenes)).tolist()
+    if not separate:
+        return [scenes[i] for i in sorted(order[:2])]
+    scene = scenes[order[0]]
+    return [scene if torch.rand(()) < 0.5 else Scene(scene.caption, scene.frames[: PATCH[0]])]
+
+
+def train(model: Model, scenes: list[Scene], steps: int, separate: bool = False) -> list[float]:
+    """The loop of one process. Ranks draw the same batch, or with `separate` each its own."""
     optimizer = torch.optim.AdamW(model.parameters(), 4e-3, betas=(0.9, 0.95), fused=True)
     schedule = torch.optim.lr_scheduler.LambdaLR(
         optimizer, lambda i: min((i + 1) / 20, 1, 1.5 * (1 - i / steps))
     )
     losses, bar = [], tqdm(range(steps), "training", unit="step", disable=seqsync.torch.rank() > 0)
     for _ in bar:
-        batch = [scenes[i] for i in sorted(torch.randperm(len(scenes))[:2].tolist())]
+        batch = draw(scenes, separate)
         clean, frames = pad([scene.tokens for scene in batch])
         t = (
             1 - torch.rand(len(batch), 1, 1, 1, device=DEVICE) ** 3
         )  # mostly near 1, which is pure noise
-        predicted = model(torch.lerp(clean, torch.randn_like(clean), t), frames, t, batch)
+        captions = [scene.words for scene in batch]
+        predicted = model(torch.lerp(clean, torch.randn_like(clean), t), frames, t, captions)
         loss = (predicted - clean).square().mean((2, 3))[frames].mean()
         loss.backward()  # every rank gets the gradient of the whole batch
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
@@ -158,7 +172,8 @@ def generate(model: Model, scene: Scene, steps: int = 8) -> Tensor:
     """Follows the flow from noise to a video. It takes only the caption and length of `scene`."""
     x, frames = pad([torch.randn(scene.tokens.shape)])
     for left in range(steps, 0, -1):
-        clean = model(x, frames, torch.full((1, 1, 1, 1), left / steps, device=DEVICE), [scene])
+        t = torch.full((1, 1, 1, 1), left / steps, device=DEVICE)
+        clean = model(x, frames, t, [scene.words])
         x = torch.lerp(x, clean, 1 / left)  # an Euler step along the straight path
     return to_frames(x).clamp(-1, 1).cpu()
 
@@ -190,6 +205,7 @@ def main() -> None:
     add("--data", type=Path, help="CSV with the columns path and text (default: two scenes)")
     add("--frames", type=int, default=16, help=f"most frames to use of a video, at {FPS} fps (16)")
     add("--steps", type=int, default=700, help="training steps, of two videos each (700)")
+    add("--separate", action="store_true", help="give each worker a clip of its own")
     add("--out", type=Path, default=Path("out"), help="folder for the results (out)")
     args = parser.parse_args()
     if args.steps < 1 or args.frames < 1:
@@ -202,9 +218,13 @@ def main() -> None:
 
     torch.manual_seed(0)
     model = Model(scenes).to(DEVICE)
-    model = seqsync.torch.parallelize(model)  # the added line
+    if args.separate:
+        model = seqsync.torch.parallelize(model, per_rank_batches="separate")
+        torch.manual_seed(1 + seqsync.torch.rank())
+    else:
+        model = seqsync.torch.parallelize(model)  # the added line
     started = time.monotonic()
-    losses = train(model, scenes, args.steps)
+    losses = train(model, scenes, args.steps, args.separate)
     videos = [generate(model, scene) for scene in scenes]
     # A control: the same lengths with the previous scene's caption must give other videos.
     swapped = [Scene(scenes[i - 1].caption, scene.frames) for i, scene in enumerate(scenes)]
