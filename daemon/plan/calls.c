@@ -2,7 +2,6 @@
 #include "daemon/plan/calls.h"
 
 #include <errno.h>
-#include <math.h>
 #include <stdbool.h>
 #include <stdlib.h>
 
@@ -20,6 +19,16 @@ struct entry {
     double halves;  /* least seconds for it and all shorter calls, if they are left to the halves */
     double best;    /* likewise, if this block may take some */
 };
+
+static double longer(double a, double b)
+{
+    return a > b ? a : b;
+}
+
+static double shorter(double a, double b)
+{
+    return a < b ? a : b;
+}
 
 static struct block block_at(const struct calls_input *input, uint32_t level, uint32_t first)
 {
@@ -62,7 +71,7 @@ static double split_seconds(const struct calls_input *input, uint32_t owner, uin
     const double local = traffic_seconds(cost, ranks, input->rates.local_rate);
     const double remote = traffic_seconds(cost, nodes, input->rates.link_rate);
 
-    return compute + fmax(local, remote) + 1e-9 * (double)cost->overhead_ns;
+    return compute + longer(local, remote) + 1e-9 * (double)cost->overhead_ns;
 }
 
 /* Merges the entries of the block's halves, from the shortest call to the longest. */
@@ -82,8 +91,8 @@ static void block_solve(const struct calls_input *input, struct block block,
         const struct entry *call = from_left ? &below[--left] : &below[--right];
         const double seconds = split_seconds(input, call->owner, block.end - block.first, nodes);
 
-        halves = fmax(halves, call->best);
-        best = fmin(halves, seconds + best);
+        halves = longer(halves, call->best);
+        best = shorter(halves, seconds + best);
         entries[at - 1] = (struct entry){call->owner, call->whole, seconds, halves, best};
     }
 }
@@ -100,7 +109,7 @@ static double block_assign(struct block block, const struct entry *entries, doub
         if (group->rank_count > 1) {
             continue; /* a larger block has it */
         }
-        if (call->halves <= fmax(budget, call->best)) { /* rounding may leave less than the best */
+        if (call->halves <= longer(budget, call->best)) { /* the budget has rounding errors */
             break;
         }
         group->first_rank = block.first;
