@@ -257,7 +257,7 @@ class Job:
     def plan_calls(self, costs: Sequence[Sequence[int]], rates: Sequence[float]) -> list[CallGroup]:
         """The group of each rank's call, from the fields of `_c.CallCost` and `_c.CallRates`."""
         size = self.session.world_size
-        described = (_c.CallCost * size)(*map(tuple, costs))
+        described = (_c.CallCost * size)(*(_c.CallCost(*cost) for cost in costs))
         speeds = _c.CallRates(*map(int, rates))
         groups = (_c.CallGroup * size)()
         self.session.call("calls_plan", self.session, described, ctypes.byref(speeds), groups)
