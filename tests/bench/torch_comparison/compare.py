@@ -17,7 +17,7 @@ sys.path += [str(TESTS / "bench"), str(TESTS / "python")]
 
 from comparison import hosts  # noqa: E402
 from model_sweep import report, timing  # noqa: E402
-from torch_comparison import long_sequences, own_clips, two_hosts  # noqa: E402
+from torch_comparison import long_sequences, media_memory, own_clips, two_hosts  # noqa: E402
 from torch_comparison.contender import Contender  # noqa: E402
 
 STEP_TOKENS, ELASTIC_TOKENS, MEMORY_TOKENS = 8192, 4608, 16384
@@ -123,6 +123,7 @@ def main():
         "elastic": lambda: elastic_rows(rounds),
         "workers": lambda: long_sequences.worker_rows(plot("memory")),
         "memory": long_sequences.memory_rows,
+        "media": media_memory.rows,
         "traffic": long_sequences.traffic_rows,
         "speed": lambda: timing.speed_rows(rounds, args.base, ["narrow Llama"], 1.1),
         "million": long_sequences.million_rows,
