@@ -17,7 +17,7 @@ from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.normalization import Normalization
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.placement import Axes
-from seqsync.torch._sharded.rules.labels import along, choice_for
+from seqsync.torch._sharded.rules.labels import along, choice_for, start_split
 from seqsync.torch._sharded.tensor import from_local, full_tensor, is_split, to_local
 
 _SAMPLES = 0
@@ -29,6 +29,10 @@ def layer_norm(op: Op) -> object:
     x = op.args[0]
     shape = op.get(1, "normalized_shape")
     normalized_ndim = 1 if isinstance(shape, int) else len(shape)
+    if not is_split(x) and op.call.is_part:  # or a method's first block would keep a whole result
+        x = start_split(op.call, x, range(x.ndim - normalized_ndim))
+        if is_split(x):
+            return op.run(x)
     return along(op, range(x.ndim - normalized_ndim, x.ndim))
 
 
