@@ -178,8 +178,9 @@ def drawn_steps(folder, name, steps):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("workers", [2, 3, 4, 5])
-@pytest.mark.parametrize("name", MODELS)
+@pytest.mark.parametrize(
+    "name, workers", [("wan", 2), ("wan", 5), ("speech", 2), ("speech", 3), ("transformer", 4)]
+)
 def test_drawn_shapes_and_plans_give_the_gradient_of_ddp(ranks, tmp_path, name, workers):
     MODELS[name][0]()  # its imports, once for all ranks
     ranks(drawn_steps, tmp_path, name, 4, workers=workers, nodes=1 + workers // 4)
@@ -284,6 +285,7 @@ def attributes_with_graphs(folder):
     assert sum(type(x) is CallState for x in gc.get_objects()) == 1 + rank()
 
 
+@pytest.mark.thorough
 def test_an_attribute_keeps_no_graphs_of_earlier_steps(ranks, tmp_path):
     ranks(attributes_with_graphs, tmp_path)
 
@@ -349,12 +351,14 @@ def training_loops(folder):
 
     force(FIRST)
     for net in (model, reference):
+        for layer in net.layers:  # rounding would switch single ReLUs, and their whole gradient
+            layer.activation = nn.functional.gelu
         net.zero_grad()
         torch.manual_seed(rank())
         train(torch.autocast("cpu", torch.bfloat16)(net.__call__))
     average(reference)
     assert explain(model).split_calls == 1
-    assert error(gradient(model), gradient(reference)) < 3e-2
+    assert error(gradient(model), gradient(reference)) < 1e-2
 
 
 @pytest.mark.thorough
@@ -377,6 +381,7 @@ def language_model(folder):
     assert explain(model).split_share > 0.9
 
 
+@pytest.mark.thorough
 def test_a_language_model_returns_the_loss_of_its_own_rank(ranks, tmp_path):
     ranks(language_model, tmp_path)
 

@@ -92,10 +92,11 @@ def run(
 
     backward = _OutputGradients(adapter.rank_blocks, members, module, state, first_number)
     outputs = chain.link(outputs, outputs, backward)
-    if not members.is_owner:
-        return None
-    result, changes = family.results.unpack(outputs)
-    state.keep(changes)
+    result = None
+    if members.is_owner:
+        result, changes = family.results.unpack(outputs)
+        state.keep(changes)
+    state.end_forward()
     return result
 
 
@@ -165,8 +166,6 @@ class _OutputGradients:
 
         changes = self._blocks.after_backward
         changes.close()
-        if not _compat.may_retain_graph():
-            changes.callback(self._state.release)
         changes.enter_context(self._state.installed())
         changes.enter_context(graph.dividing_inner_passes(self._module, ranks))
         _compat.after_backward(changes.close)  # `autograd.grad` may stop before the inputs

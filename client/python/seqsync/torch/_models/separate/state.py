@@ -24,6 +24,7 @@ from seqsync.errors import UnsupportedError
 from seqsync.torch import _compat
 from seqsync.torch._core.inputs import describe_batch
 from seqsync.torch._models.separate.packing import Snapshot, broadcast, is_dense, pack
+from seqsync.torch._models.structure import map_tensors
 from seqsync.torch._transport.group import Group
 
 Values = dict[str, Any]  # by a path such as "blocks.0.norm.running_mean"
@@ -93,12 +94,13 @@ class CallState:
             table, name = self._place(path)
             table.pop(name, None)
 
-    def release(self) -> None:
-        """Drops the values. They may hold the graph of an earlier call, and so its state too."""
-        self._values = {}
+    def end_forward(self) -> None:
+        """Lets go of the graphs of earlier calls, each of which would hold the one before it."""
+        for path, value in self._initial.items():
+            if self._values.get(path) is value and _is_mutable(value) and _is_data(value):
+                self._values[path] = map_tensors(value, _without_graph)
         self._initial = {}
         self._containers = {}
-        self._modules = {}
 
     def _read(self) -> Values:
         values = {}
@@ -172,6 +174,14 @@ def _from_owner(group: Group, owner: int, values: Values, device: torch.device) 
         elif sent:
             received.tensors[i] = sent.tensors[i]
     return dict(received.unpack())
+
+
+def _without_graph(_path: str, x: Tensor) -> Tensor:
+    if x.grad_fn is None:
+        return x
+    leaf = x.detach().requires_grad_()
+    leaf.register_hook(_refuse_gradient)
+    return leaf
 
 
 def _refuse_gradient(grad: Tensor | None) -> None:
