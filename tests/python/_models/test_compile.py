@@ -125,7 +125,7 @@ def test_each_kind_of_attention_is_one_node(ranks):
 def _experts():
     model, reference = pair(tiny("mixtral"))
     compare(blocks(model, backend="eager", fullgraph=True), reference, text(2, 40, right=(0, 9)))
-    assert_compiled(model, stretches=3)
+    assert_compiled(model, stretches=4)  # flattening the samples for the router ends one too
 
 
 def test_a_mixture_of_experts(ranks):
