@@ -45,6 +45,7 @@ def test_hidden_states_and_the_logits_of_an_encoder_have_their_padding(ranks):
 
 
 def planned():
+    torch.manual_seed(0)
     right = unlabelled(2, 400, right=(0, 300))
     left = unlabelled(2, 400, left=(0, 300))
     for kind, batch in (
