@@ -120,6 +120,61 @@ def test_blocks_that_use_the_length_mix_tokens_or_write(ranks):
     ranks(blocks)
 
 
+def writes_to_a_view_of_a_plain_tensor(x):
+    scale = x.mean((0, 1))
+    scale[:4].mul_(2)
+    return x * scale
+
+
+def writes_to_part_of_a_token(x):
+    y = x * 2
+    y[:, 0][:, :4].zero_()
+    return y
+
+
+def writes_under_a_view_of_a_token(x):
+    y = x * 2
+    first = y[:, 0].unsqueeze(1)
+    y.mul_(3)
+    return y + first
+
+
+def writes_to_data(x):
+    y = x * 2
+    mean = y.mean(1, keepdim=True)
+    y.data.clamp_(-0.1, 0.1)
+    return y + mean
+
+
+def overwrites_what_a_compiler_would_save(x):
+    y = x * 2
+    z = (y + 1).sin()
+    y += y.mean(1, keepdim=True)
+    w = (y + 2).sin()
+    y[..., :4] = 0
+    return y + z + w
+
+
+def writing_blocks():
+    for function in (
+        writes_to_a_view_of_a_plain_tensor,
+        writes_to_part_of_a_token,
+        writes_under_a_view_of_a_token,
+        writes_to_data,
+        overwrites_what_a_compiler_would_save,
+    ):
+        print(function.__name__)
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(4, 8), Block(function))
+        batches = [{"input": torch.randn(2, 40, 4)} for _ in range(2)]
+        train(model, lambda m: m[1:], batches, "aot_eager", lambda y: y.square().mean())
+
+
+@pytest.mark.thorough
+def test_writes_after_a_stretch_reach_its_views_and_spare_its_gradients(ranks):
+    ranks(writing_blocks)
+
+
 def language_model(kind):
     from tiny_models import packed, tiny
 

@@ -36,6 +36,7 @@ CONTEXTS = {
     "_enter_inference_mode": "_exit_inference_mode",
     **TRANSFORMS,
 }
+READ_DATA = "_get_data_attr"  # stands for `x.data`, but bypasses `__torch_function__`
 WITHOUT_EFFECT = "_log_api_usage_once"
 
 

@@ -14,6 +14,7 @@ operators that they apply to the shards. So no rule is written twice.
     nodes.py      runs one node of it
     keys.py       what a stretch may assume about its operands
     rehearsal.py  finds a stretch
+    writes.py     ends it early if a later node overwrites what it reads
     stand_ins.py  the tensors, placements and call that the rules get meanwhile
     recorder.py   records the operators on shards
     functions.py  compiles what it has recorded

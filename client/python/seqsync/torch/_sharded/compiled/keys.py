@@ -82,6 +82,8 @@ def why_opaque(call: SplitCall, x: Tensor) -> str | None:
         return "reads a deferred mask or deferred logits"
     if x.is_stale:
         current(x)
+    if x.steps and not x.placement:  # as `y[:, 0]`, whose own views must follow `y` too
+        return "reads a gathered view"
     if x.placement and x.placement.skips_padding:
         is_skipping = x.call is call and running.scope and running.scope.skips_padding
         return None if is_skipping else "reads skipped padding"

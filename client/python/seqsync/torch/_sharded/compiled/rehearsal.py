@@ -17,7 +17,7 @@ from seqsync.torch import _compat, _symbolic
 from seqsync.torch._sharded import foreign, views
 from seqsync.torch._sharded.activations import measuring
 from seqsync.torch._sharded.call import SplitCall, running
-from seqsync.torch._sharded.compiled import keys
+from seqsync.torch._sharded.compiled import keys, writes
 from seqsync.torch._sharded.compiled.functions import Compiler, function_of
 from seqsync.torch._sharded.compiled.nodes import RUNS_ALONE, Values, run_node
 from seqsync.torch._sharded.compiled.recorder import Recorder
@@ -61,10 +61,17 @@ def rehearse(
         rehearsal = _Rehearsal(call, values, examples)
         with rehearsal.running():
             failure = rehearsal.run(nodes[start:end])
-        if failure is None:
+        if failure is not None:
+            end = start + len(rehearsal.done)
+            reason = failure
+        elif (reader := writes.first_reader(nodes, start, end, examples)) is not None:
+            end = reader
+            reason = "reads a tensor that is overwritten later"
+        elif view := rehearsal.view_of_guarded():
+            end = nodes.index(view)
+            reason = "gives a view that outlives the stretch"
+        else:
             return rehearsal.finish(Stretch(end, reason), compiler)
-        end = start + len(rehearsal.done)
-        reason = failure
 
 
 class _Rehearsal:
@@ -125,9 +132,27 @@ class _Rehearsal:
             if isinstance(y, Tensor):
                 self._recorder.require(y.local if type(y) is Sharded else y)
 
+    def _results(self) -> Values:
+        """Returns the values that later nodes use."""
+        return {node: y for node, y in self.done.items() if node.users.keys() - self.done.keys()}
+
+    def view_of_guarded(self) -> fx.Node | None:
+        """Finds a result that is a view of an operand which `foreign.guard` may have to copy."""
+        if not torch.is_grad_enabled():
+            return None
+        guarded = [
+            x for x in self._stand_ins.operands if type(x) is not Sharded and x.requires_grad
+        ]
+        for node, result in self._results().items():
+            for y in tensors_in([result], []):
+                local = y.local if type(y) is Sharded else y
+                if id(y) not in map(id, guarded) and writes.shares_memory(local, guarded):
+                    return node
+        return None
+
     def finish(self, stretch: Stretch, compiler: Compiler) -> Rehearsed:
-        """Fills in `stretch`. Its results are the values that later nodes use."""
-        results = {node: y for node, y in self.done.items() if node.users.keys() - self.done.keys()}
+        """Fills in `stretch`."""
+        results = self._results()
         operands = self._stand_ins.operands
         tensors = {id(x): x for x in tensors_in(results.values(), list(operands))}
         with self.running():

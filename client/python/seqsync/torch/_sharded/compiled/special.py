@@ -45,6 +45,10 @@ def prepare(
             _prepare_higher_order(module, node, name, compiler, split_graph)
         elif _dynamo_nodes.torch_name(node) == "scaled_dot_product_attention":
             node.meta[RUNS_ALONE] = "is attention"
+        elif _dynamo_nodes.torch_name(node) == _dynamo_nodes.READ_DATA:
+            node.target = getattr
+            node.args = node.args[0], "data"
+            node.meta[RUNS_ALONE] = "gives `.data`, whose writes PyTorch does not count"
     return lambda run: passing_floats(restoring_state(run))
 
 
