@@ -175,6 +175,24 @@ def test_writes_after_a_stretch_reach_its_views_and_spare_its_gradients(ranks):
     ranks(writing_blocks)
 
 
+class AssignsData(nn.Module):
+    def forward(self, x):
+        x.data = x.data.clamp(-0.1, 0.1)
+        return x * x
+
+
+def assigning_block():
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(4, 8), AssignsData())
+    batches = [{"input": torch.randn(2, 40, 4)} for _ in range(2)]
+    train(model, lambda m: m[1:], batches, "eager", torch.sum)
+
+
+@pytest.mark.thorough
+def test_a_block_assigns_to_the_data_of_its_input(ranks):
+    ranks(assigning_block)
+
+
 def language_model(kind):
     from tiny_models import packed, tiny
 

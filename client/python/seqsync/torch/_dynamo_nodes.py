@@ -37,6 +37,7 @@ CONTEXTS = {
     **TRANSFORMS,
 }
 READ_DATA = "_get_data_attr"  # stands for `x.data`, but bypasses `__torch_function__`
+ASSIGN_DATA = "shallow_copy_data_"  # stands for `x.data = y`, but changes only a wrapper
 WITHOUT_EFFECT = "_log_api_usage_once"
 
 

@@ -15,7 +15,7 @@ import operator
 from collections.abc import Callable
 from typing import Any
 
-from torch import fx
+from torch import Tensor, fx
 from torch.utils.checkpoint import checkpoint, noop_context_fn
 
 from seqsync.torch import _dynamo_nodes
@@ -49,7 +49,15 @@ def prepare(
             node.target = getattr
             node.args = node.args[0], "data"
             node.meta[RUNS_ALONE] = "gives `.data`, whose writes PyTorch does not count"
+        elif _dynamo_nodes.torch_name(node) == _dynamo_nodes.ASSIGN_DATA:
+            node.target = _assign_data
+            node.meta[RUNS_ALONE] = "replaces the memory of a tensor"
     return lambda run: passing_floats(restoring_state(run))
+
+
+def _assign_data(x: Tensor, value: Tensor) -> Tensor:
+    x.data = value
+    return x
 
 
 def _prepare_higher_order(
