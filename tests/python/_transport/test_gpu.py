@@ -280,16 +280,20 @@ def test_the_simulator_notices_a_wrong_order_across_communicators(gpus, tmp_path
 def in_order(function, *arguments):
     """Runs `function` with small buckets. Waits in the daemon count as collectives too, since
     seqsync waits there before it launches one."""
-    all_gather = HostTransport.all_gather
 
-    def recorded(self, *arguments):
+    def recorded(self, gather, *arguments):
         if not threading.current_thread().name.startswith("seqsync"):
             ranks = list(range(self.first_rank, self.first_rank + self.size))
             order.launch(f"the daemon with the ranks {ranks}", ranks, "the all-gather")
-        return all_gather(self, *arguments)
+        return gather(self, *arguments)
+
+    def recording(name):
+        method = functools.partialmethod(recorded, getattr(HostTransport, name))
+        return mock.patch.object(HostTransport, name, method)
 
     with (
-        mock.patch.object(HostTransport, "all_gather", recorded),
+        recording("all_gather"),
+        recording("gather_integers"),
         mock.patch("seqsync.torch._core.gradients.BUCKET_BYTES", 200),
     ):
         return function(*arguments)
