@@ -102,11 +102,29 @@ def _regions():
     compare(model, tiny(), text(1, 40))
     assert_compiled(model)
     # The copy that accelerate makes of a parallelized model still calls the uncompiled layers.
-    compare(regions(parallelize(tiny()), backend="eager"), tiny(), text(1, 40))
+    original = parallelize(tiny()).eval()
+    with pytest.warns(Warning, match="regional compilation has no effect"):
+        compare(regions(original, backend="eager").train(), tiny(), text(1, 40))
+    assert all(layer.training for layer in original.model.layers)
 
 
 def test_the_regional_compilation_of_accelerate(ranks):
     ranks(_regions)
+
+
+def _disabled_backbone():
+    by_method = tiny()
+    by_method.model.forward = torch.compiler.disable(by_method.model.forward)
+    by_module = tiny()
+    by_module.model = torch.compiler.disable(by_module.model)
+    for model in by_method, by_module:
+        backend = Backend()
+        compare(whole(parallelize(model), backend=backend), tiny(), text(1, 40))
+        assert not backend.graphs
+
+
+def test_disabling_the_compiler_for_a_backbone_reaches_its_layers(ranks):
+    ranks(_disabled_backbone)
 
 
 def _attention():

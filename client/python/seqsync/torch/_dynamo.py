@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import inspect
 import operator
 from collections.abc import Callable
 from typing import Any, NamedTuple, cast
@@ -39,6 +40,15 @@ def require_names() -> None:
 def is_capturing() -> bool:
     """Whether Dynamo calls the running function on fake tensors, to learn its result's shape."""
     return torch._guards.TracingContext.try_get() is not None
+
+
+def is_disabled(function: Function) -> bool:
+    """Whether `function`, or one that it wraps, is under a recursive `torch.compiler.disable`."""
+
+    def is_marked(x: Function) -> bool:
+        return getattr(x, "_torchdynamo_disable_recursive", False)
+
+    return is_marked(inspect.unwrap(function, stop=is_marked))
 
 
 @dataclasses.dataclass(frozen=True)

@@ -153,6 +153,9 @@ def _adapter_of_member(module: nn.Module) -> Adapter | None:
 
 def _keep_wrapped(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
     """Wraps `forward` again for one call, if the script has replaced it after `parallelize`."""
+    adapter = vars(module).get("_seqsync")
+    if adapter is not None and module not in adapter.roots:
+        adapter.follow_copy(module)
     if _is_lightning_step(module) or is_wrapped(module, enter):
         return (yield args, kwargs)
     with patched(module, "forward", wrapped(module, enter)):
@@ -179,6 +182,7 @@ class Adapter:
     in_unsplit_call = False
     is_verified = False  # a comparison with the unsplit model has begun
     has_warned = False  # of a training call that is split too little
+    has_warned_of_copy = False  # that `compile_regions` has made
     has_warned_of_method = False  # that calls a submodule unsplit, without gradients
 
     def __init__(self, context: Context, per_rank: bool) -> None:
@@ -301,6 +305,24 @@ class Adapter:
             self.has_warned = True
             self.record.has_warned = True
             warn(f"a training call of {type(self.roots[-1]).__name__} {text}")
+
+    def follow_copy(self, copy: nn.Module) -> None:
+        """Precedes a call of the shallow copy that accelerate's `compile_regions` makes of a root.
+
+        Its wrappers still call the original modules, which its `train` and `eval` do not reach.
+        A module and its copy share their list of wrappers.
+        """
+        originals = {id(vars(member)["_seqsync_wrappers"]): member for member in self.members}
+        for module in copy.modules():
+            original = originals.get(id(vars(module).get("_seqsync_wrappers")))
+            if original is not None:
+                original.training = module.training
+        if not self.has_warned_of_copy:
+            self.has_warned_of_copy = True
+            warn(
+                "accelerate's regional compilation has no effect after parallelize; use "
+                "torch.compile(model), which compiles a split model layer by layer"
+            )
 
     # The route of a call
 

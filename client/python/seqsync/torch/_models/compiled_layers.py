@@ -11,6 +11,7 @@ import weakref
 
 from torch import nn
 
+from seqsync.torch import _dynamo
 from seqsync.torch._models.module_tree import is_stack
 from seqsync.torch._sharded import traced
 from seqsync.torch._sharded.call import SplitCall
@@ -23,6 +24,7 @@ class _Layers:
     def __init__(self, model: nn.Module) -> None:
         self.below: dict[int, list[int]] = {}  # for each module that is not in a layer
         self.compilers: dict[int, object] = {}  # kept for the recomputation of checkpoints
+        self.disabled: set[int] = set()  # by `torch.compiler.disable` on a module above them
         self._find(model, in_stack=False)
 
     def _find(self, module: nn.Module, in_stack: bool) -> list[int]:
@@ -31,6 +33,8 @@ class _Layers:
         in_stack = in_stack or is_stack(module)
         layers = [layer for child in module.children() for layer in self._find(child, in_stack)]
         self.below[id(module)] = layers
+        if layers and _dynamo.is_disabled(module.forward):
+            self.disabled.update(layers)
         return layers
 
 
@@ -48,6 +52,6 @@ def compiler_inside(call: SplitCall, module: nn.Module, compiler: object) -> obj
     if layers is None:
         layers = _by_call[call] = _Layers(call.context.module)
     if below := layers.below.get(id(module)):
-        layers.compilers.update(dict.fromkeys(below, compiler))
+        layers.compilers.update(dict.fromkeys(set(below) - layers.disabled, compiler))
         return None
     return compiler

@@ -68,7 +68,6 @@ class _Running(threading.local):
     call: SplitCall | None = None
     scope: Scope | None = None
     node: object = None  # of autograd, whose backward method `trusted` has entered
-    hook: Any = None  # of every module, while there is a call
     script_hook: ScriptHook | None = None
     is_agreed = False  # all ranks are known to run the present operator
 
