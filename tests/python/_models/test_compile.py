@@ -297,6 +297,34 @@ def _compare(model, reference, step=_step):
     assert_same_gradients(model, reference)
 
 
+class _LastRows(Block):
+    def __init__(self):
+        super().__init__()
+        self.table = nn.Parameter(torch.randn(100, 8))
+
+    def forward(self, x):
+        start = -x.shape[1]
+        return self.mlp(x).cumsum(1) + self.table[start:]
+
+
+def _negative_length():
+    model, reference = pair(_stack(_LastRows))
+    backend = Backend()
+    for layer in model[1]:
+        layer.compile(backend=backend, dynamic=True)
+    counts = []
+    for length in 40, 46, 52:
+        x = torch.randn(1, length, 8)
+        assert_close(_step(model, x), _step(reference, x))
+        assert_same_gradients(model, reference)
+        counts.append(len(backend.graphs))
+    assert counts[0] == counts[-1] > 0
+
+
+def test_a_negated_length_stays_a_symbol_between_stretches(ranks):
+    ranks(_negative_length)
+
+
 def _hooks():
     model, reference = pair(_stack())
     fast = whole(model, backend="eager")

@@ -29,10 +29,11 @@ class Description:
         if isinstance(x, Tensor):
             return self._describe_tensor(x)
         if type(x) is int:
-            self.numbers.append(x)
-        elif isinstance(x, tuple | list):
+            self.numbers.append(abs(x))
+            return int, x < 0
+        if isinstance(x, tuple | list):
             return type(x), *map(self._describe, x)
-        elif isinstance(x, CONSTANTS):
+        if isinstance(x, CONSTANTS):
             return type(x), x
         return type(x)
 

@@ -124,6 +124,8 @@ class StandIns:
             with _symbolic.without_torch_function():
                 self.operands.append(self._tensor(value, example))
             return self.operands[-1]
+        if type(value) is int and value < 0:  # as in `table[-length:]`; symbols are positive
+            return -self.make(-value, None if example is None else -example)
         if type(value) is int:
             self.numbers.append(self._size(value, example))
             return self.numbers[-1]
