@@ -193,6 +193,7 @@ def _body(body, heads, backend):
     "body, heads, backend",
     [
         (_unmasked, 1, None),
+        (_indexed, 2, None),
         (_captured, 2, None),
         (_statistics, 2, None),
         (_checkpointed, 2, "aot_eager"),

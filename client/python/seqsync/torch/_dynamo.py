@@ -125,6 +125,21 @@ def capture_methods(
     ]
 
 
+def symbol_search(kind: type[Tensor]) -> list[tuple[object, str, Function]]:
+    """Returns a search for symbolic sizes that reads only the shape of a tensor of type `kind`.
+
+    Eager `flex_attention` searches its operands, and reading `storage_offset` would gather them.
+    """
+    from torch.fx.experimental import symbolic_shapes
+
+    search = symbolic_shapes._iterate_exprs
+
+    def search_shape(value: Any) -> Any:
+        return search(value.shape if type(value) is kind else value)
+
+    return [(symbolic_shapes, "_iterate_exprs", search_shape)]
+
+
 def _is_own_backward(frame: Any) -> bool:
     """In a compiled training step, Dynamo would compile the collectives of the backward pass."""
     if frame is None or not _compat.in_backward():

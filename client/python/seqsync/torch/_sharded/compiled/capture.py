@@ -38,6 +38,7 @@ def install() -> None:
     if _compat.has_version("torch", "2.5"):  # the first with `flex_attention`
         with contextlib.suppress(ImportError, AttributeError):
             _patches.graph_capture(_dynamo.capture_methods(Sharded, not traced.is_enabled, _take))
+            _patches.graph_capture(_dynamo.symbol_search(Sharded))
     if traced.is_enabled:
         _patches.graph_capture(_dynamo_nodes.call_methods(_will_take, special_calls.kind_of))
 
