@@ -14,8 +14,8 @@ from seqsync.torch import explain, parallelize
 pytestmark = pytest.mark.slow
 
 
-def train(model, layers_of, batches, backend, loss_of=lambda output: output):
-    """Returns the report on the layers. Only the first two batches may compile or rehearse."""
+def train(model, layers_of, batches, backend, loss_of=lambda output: output, warm_up=2):
+    """Returns the report on the layers. Two batches may compile, and `warm_up` may rehearse."""
     from seqsync.torch._sharded.compiled import graph
 
     compiled = []
@@ -41,7 +41,8 @@ def train(model, layers_of, batches, backend, loss_of=lambda output: output):
             assert_same_gradients(model, reference)
             history.append((len(compiled), rehearse.call_count))
     report = explain(model)
-    assert compiled and history[-1] == history[1], history
+    assert len(compiled) == history[1][0] > 0, history
+    assert history[-1] == history[warm_up - 1], history
     assert report.split_share > 0.8
     return report.compiled
 
@@ -110,7 +111,11 @@ def blocks():
         torch.manual_seed(0)
         model = nn.Sequential(nn.Linear(4, 8), Block(function), Block(function))
         batches = [{"input": torch.randn(2, tokens, 4)} for tokens in (40, 90, 33, 57)]
-        report = train(model, lambda m: m[1:], batches, "aot_eager", lambda y: y.square().mean())
+        # Flipped and shifted tokens lie in equal blocks or not, depending on the length's parity.
+        warm_up = 3 if function is mixes_tokens else 2
+        report = train(
+            model, lambda m: m[1:], batches, "aot_eager", lambda y: y.square().mean(), warm_up
+        )
         found = [reason.partition(",")[0] for reason in report[0].between]
         assert outside is None or found == outside, (function, report)
 
