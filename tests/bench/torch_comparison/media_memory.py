@@ -3,8 +3,8 @@
 The VAEs encode and decode a clip without gradients, and the others take a training step. Memory is
 counted as in long_sequences.py. Weights are random.
 
-A convolution on the CPU may unfold its input into a workspace that outweighs all activations. So a
-second row counts only the tensors that operators return.
+The workspace of a convolution on the CPU depends on its shape and on the processor. So a second row
+counts only the tensors that operators return.
 """
 
 import contextlib

@@ -236,6 +236,12 @@ def frame_cache():
 
     assert host()(share_of_last_frames) == 0.25
 
+    def rows_after_upsampling():
+        uneven = split(latents, (3,))
+        return local_part(F.interpolate(uneven, scale_factor=2)).shape[3]
+
+    assert host()(rows_after_upsampling) == 12
+
 
 def test_each_rank_keeps_its_share_of_a_frame_cache(ranks):
     ranks(frame_cache, workers=4)

@@ -96,6 +96,10 @@ def _spatial_split(op: Op, shape: torch.Size) -> Split | None:
         return None
     if len(split.axes) > 1 or split.axes[0] < _FIRST_SPATIAL:
         return None
+    # Upsampling multiplies the rows that a rank has too many, so they move while they are few.
+    blocks = op.call.blocks(split.placement.total)
+    if max(blocks.layout.counts) < max(split.placement.layout.counts):
+        split = Split(split.axes, blocks)
     return None if 0 in split.placement.layout.counts else split
 
 
