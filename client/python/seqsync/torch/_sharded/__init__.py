@@ -15,7 +15,6 @@ Read these first, in this order:
     decisions.py     remembers what the rule has decided, for equal calls
     moves.py         the collectives that change a layout
     halos.py         a convolution of a shard and its halos
-    normalization.py group and batch norm of a shard
     call.py          the state that the tensors of one model call share
 
 These make the tensor behave as in one process:

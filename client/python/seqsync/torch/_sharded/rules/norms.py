@@ -14,10 +14,10 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from seqsync.torch._sharded import moves
-from seqsync.torch._sharded.normalization import Normalization
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.placement import Axes
 from seqsync.torch._sharded.rules.labels import along, choice_for, start_split
+from seqsync.torch._sharded.rules.normalization import Normalization
 from seqsync.torch._sharded.tensor import from_local, full_tensor, is_split, to_local
 
 _SAMPLES = 0
