@@ -13,8 +13,10 @@ import os
 import pickle
 import random
 import threading
+import types
 from unittest import mock
 
+import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
@@ -268,6 +270,75 @@ def state_and_structure(folder):
 
 def test_a_call_has_the_state_of_its_owner(ranks, tmp_path):
     ranks(state_and_structure, tmp_path)
+
+
+class Processor:
+    """Like an attention processor of diffusers, it is callable and no module."""
+
+    def __init__(self, store):
+        self.store = store
+
+    def __call__(self, layer, x):
+        x = (layer(x) * self.gains[0] + self.shift).tanh()
+        self.store.latest = x
+        return x
+
+
+class Processed(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layers = nn.ModuleList(nn.Linear(16, 16) for _ in range(2))
+        store = types.SimpleNamespace()
+        self.processors = [Processor(store) for _ in self.layers]
+        self.history = ([], "lengths")
+        self.tokens = np.zeros(1)
+
+    def forward(self, x):
+        self.history[0].append(x.shape[1])
+        self.tokens += x.shape[1]
+        for processor, layer in zip(self.processors, self.layers, strict=True):
+            x = checkpoint(processor, layer, x, use_reentrant=False)
+        self.summary = types.SimpleNamespace(mean=x.mean())
+        return x
+
+
+def state_in_objects(folder):
+    gloo(folder)
+    model, reference = separate(Processed)
+    log = print if rank() == 0 else None
+    model.log = log
+
+    def step(net):
+        for processor in net.processors:
+            processor.gains = np.random.rand(1)
+            processor.shift = torch.randn(16)
+        y = net(torch.randn(2, draw(40, 90), 16))
+        stored = net.processors[0].store.latest
+        (y.square().sum() + stored.sum()).backward()
+        return y, stored, torch.tensor(net.history[0]), torch.tensor(net.tokens)
+
+    compare(model, reference, step)
+    for planned in (FIRST, BOTH, SECOND):
+        force(planned)
+        compare(model, reference, step)
+        assert explain(model).split_calls
+        assert model.log is log
+
+    force(BOTH)
+    for _ in range(3):
+        compare(model, reference, step)
+    gc.collect()
+    assert sum(type(x) is CallState for x in gc.get_objects()) <= 2  # those of the latest step
+
+    model.writer = types.SimpleNamespace(lines=[]) if rank() == 0 else None
+    with mock.patch("seqsync.torch._models.separate.state.warn") as warn:
+        compare(model, reference, step)
+    assert "different kinds of object in writer" in warn.call_args.args[0]
+
+
+@pytest.mark.thorough
+def test_a_call_has_the_state_in_the_plain_objects_of_its_owner(ranks, tmp_path):
+    ranks(state_in_objects, tmp_path)
 
 
 def attributes_with_graphs(folder):

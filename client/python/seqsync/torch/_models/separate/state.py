@@ -17,21 +17,23 @@ import zlib
 from collections.abc import Iterator
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
-from seqsync.errors import UnsupportedError
+from seqsync.errors import UnsupportedError, warn
 from seqsync.torch import _compat
 from seqsync.torch._core.inputs import describe_batch
+from seqsync.torch._models.separate.objects import attribute_names, plain_objects
 from seqsync.torch._models.separate.packing import Snapshot, broadcast, is_dense, pack
 from seqsync.torch._models.structure import map_tensors
 from seqsync.torch._transport.group import Group
 
-Values = dict[str, Any]  # by a path such as "blocks.0.norm.running_mean"
+Values = dict[str, Any]  # by a path such as "blocks.0.norm -> running_mean"
 
 _WHAT = "an attribute of the model"
-_OF_EVERY_MODULE = frozenset(vars(nn.Module())) - {"training"}
 _SCALARS = frozenset({type(None), bool, int, float, str})
+_ARROW = " -> "  # precedes the name of an attribute, which may contain dots
 _BUFFER = " (buffer)"  # ends the path of a buffer
 _ABSENT = object()
 
@@ -41,9 +43,13 @@ class CallState:
 
     def __init__(self, model: nn.Module, group: Group, owner: int, device: torch.device) -> None:
         self._modules = dict(model.named_modules())
+        self._holders = _common_objects(group, self._modules) | self._modules
+        # Other callables are left alone, since seqsync wraps methods during a call.
+        self._known_paths: set[str] = set()
         own = self._read()
         data = {path: value for path, value in own.items() if _is_data(value)}
         differing = _differing(group, data)
+        self._known_paths = own.keys() | differing
         mutable = {path: x for path, x in data.items() if _is_mutable(x) and path not in differing}
         is_owner = group.rank == owner
 
@@ -52,11 +58,16 @@ class CallState:
         if differing:
             wanted = {path: value for path, value in data.items() if path in differing}
             self._values |= _from_owner(group, owner, wanted, device)
+            for path, value in self._read().items():
+                if path not in data:  # such as a logger where another rank has None
+                    self._values.setdefault(path, value)
         self._initial = self._values
         self._containers = {
             path: Snapshot(value, _WHAT)
             for path, value in self._values.items()
-            if type(value) in (list, dict) and _is_data(value)
+            if type(value) in (list, tuple, dict, np.ndarray)
+            and _is_mutable(value)
+            and _is_data(value)
         }
 
     @contextlib.contextmanager
@@ -83,10 +94,13 @@ class CallState:
         """Writes `changes`, whose tensors are now whole, into the owner's model."""
         for path, value in changes.items():
             table, name = self._place(path)
-            if self._values[path] is not self._initial.get(path, _ABSENT):
+            is_assigned = self._values[path] is not self._initial.get(path, _ABSENT)
+            if is_assigned or isinstance(value, tuple):
                 table[name] = value
             elif isinstance(value, list):  # the script may hold the container too
                 table[name][:] = value
+            elif isinstance(value, np.ndarray):
+                table[name][...] = value
             else:
                 table[name].clear()
                 table[name].update(value)
@@ -96,29 +110,43 @@ class CallState:
 
     def end_forward(self) -> None:
         """Lets go of the graphs of earlier calls, each of which would hold the one before it."""
+        if len(self._holders) > len(self._modules):
+            self._drop_replaced_objects()
         for path, value in self._initial.items():
             if self._values.get(path) is value and _is_mutable(value) and _is_data(value):
                 self._values[path] = map_tensors(value, _without_graph)
         self._initial = {}
         self._containers = {}
 
+    def _drop_replaced_objects(self) -> None:
+        with self.installed():
+            in_use = set(map(id, (plain_objects(self._modules) | self._modules).values()))
+        self._holders = {path: x for path, x in self._holders.items() if id(x) in in_use}
+        self._values = {
+            path: x
+            for path, x in self._values.items()
+            if path.rpartition(_ARROW)[0] in self._holders
+        }
+
     def _read(self) -> Values:
         values = {}
+        for prefix, holder in self._holders.items():
+            attributes = vars(holder)
+            for name in attribute_names(holder):
+                path = f"{prefix}{_ARROW}{name}"
+                if path in self._known_paths or not callable(attributes[name]):
+                    values[path] = attributes[name]
         for prefix, module in self._modules.items():
-            attributes = vars(module)
-            for name in attributes.keys() - _OF_EVERY_MODULE:
-                if not callable(attributes[name]) and not name.startswith("_seqsync"):
-                    values[f"{prefix}.{name}"] = attributes[name]
             for name, buffer in _compat.buffers_of(module).items():
-                values[f"{prefix}.{name}{_BUFFER}"] = buffer
+                values[f"{prefix}{_ARROW}{name}{_BUFFER}"] = buffer
         return values
 
     def _place(self, path: str) -> tuple[dict[str, Any], str]:
         """Returns the table that holds the value at `path`, and its name there."""
-        prefix, _, name = path.rpartition(".")
-        module = self._modules[prefix]
-        table = _compat.buffers_of(module) if name.endswith(_BUFFER) else vars(module)
-        return table, name.removesuffix(_BUFFER)
+        prefix, _, name = path.rpartition(_ARROW)
+        if name.endswith(_BUFFER):
+            return _compat.buffers_of(self._modules[prefix]), name.removesuffix(_BUFFER)
+        return vars(self._holders[prefix]), name
 
     def _replace(self, present: Values, wanted: Values) -> None:
         for path in present.keys() - wanted.keys():
@@ -130,6 +158,18 @@ class CallState:
                 table[name] = value
 
 
+def _common_objects(group: Group, modules: dict[str, nn.Module]) -> dict[str, object]:
+    """Returns the plain objects that have the same path and class on all ranks. Collective."""
+    objects = plain_objects(modules)
+    differing = _differing(group, {path: type(x).__qualname__ for path, x in objects.items()})
+    if differing:
+        warn(
+            f"the ranks have different kinds of object in {min(differing).lstrip('.')}, which "
+            'per_rank_batches="separate" cannot send; the result is wrong if it depends on them'
+        )
+    return {path: x for path, x in objects.items() if path not in differing}
+
+
 def _is_data(value: Any) -> bool:
     """Returns whether `value` consists of tensors, numbers and strings. Parameters do not count."""
     kind = type(value)
@@ -139,6 +179,8 @@ def _is_data(value: Any) -> bool:
         return all(map(_is_data, value))
     if kind is dict:
         return all(map(_is_data, value.values()))
+    if kind is np.ndarray:
+        return not value.dtype.hasobject
     return is_dense(value) if kind is Tensor else isinstance(value, numbers.Real)
 
 
