@@ -289,3 +289,15 @@ def kv_cache():
 @pytest.mark.filterwarnings("ignore:the ranks make different uses")
 def test_a_kv_cache_stays_sharded_between_calls(ranks):
     ranks(kv_cache, workers=2)
+
+
+def padded_edges():
+    torch.manual_seed(0)
+    model = host()
+    modes = "reflect", "replicate", "circular"
+    for mode, widths in itertools.product(modes, [(3, 0), (0, 0), (20, 29), (1, 1, 2, 0)]):
+        check(model, functools.partial(F.pad, pad=widths, mode=mode), draw(2, 3, 30), (2,))
+
+
+def test_padding_that_repeats_rows(ranks):
+    ranks(padded_edges)

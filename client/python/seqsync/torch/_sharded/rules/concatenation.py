@@ -234,13 +234,27 @@ def _pad_with_constant(
 def _pad_with_rows(x: Tensor, widths: list[int], mode: str) -> object:
     """Reflection, replication and wrapping around repeat rows, which stay on their ranks.
 
-    Padding the row numbers in the same mode tells which rows to select.
+    Only the edges are indexed. An index of a whole waveform can be larger than its shard.
     """
     if min(widths) < 0 or not geometry.results(F.pad, (x, widths, mode), {}):
         return NotImplemented
+    if not any(widths):
+        return x.clone()
     first_padded_axis = x.ndim - len(widths) // 2
     for axis in reversed(range(first_padded_axis, x.ndim)):
-        row_numbers = torch.arange(x.shape[axis], dtype=torch.float64, device="cpu")
-        index = F.pad(row_numbers[None, None], widths[_pair_of(x, axis)], mode)[0, 0]
-        x = x.index_select(axis, index.long().to(x.device))
+        left, right = widths[_pair_of(x, axis)]
+        before = [_edge(x, axis, left, mode, is_left=True)] if left else []
+        after = [_edge(x, axis, right, mode, is_left=False)] if right else []
+        if left or right:
+            x = torch.cat([*before, x, *after], axis)
     return x
+
+
+def _edge(x: Tensor, axis: int, width: int, mode: str, is_left: bool) -> Tensor:
+    """Returns the rows that padding adds at one end of `axis`."""
+    length = x.shape[axis]
+    if mode == "reflect":
+        return x.narrow(axis, 1 if is_left else length - 1 - width, width).flip(axis)
+    if mode == "circular":
+        return x.narrow(axis, length - width if is_left else 0, width)
+    return x.narrow(axis, 0 if is_left else length - 1, 1).repeat_interleave(width, axis)

@@ -35,7 +35,7 @@ class Normalization(NamedTuple):
     call: SplitCall
     dims: list[int]  # that the statistics reduce; they include the split axes
     group_size: int  # adjacent channels that share their statistics
-    count: int  # of the values behind each statistic, on all ranks together
+    elements: int  # behind each statistic, on all ranks together
     eps: float
     dtype: torch.dtype  # of the result
 
@@ -62,7 +62,7 @@ class Normalization(NamedTuple):
     def average(self, local_sums: Tensor) -> Tensor:
         """Returns for each channel the mean over its group and all ranks. Collective."""
         by_group = local_sums.unflatten(1, (-1, self.group_size)).sum(2)
-        means = moves.add_up(self.call, by_group) / self.count
+        means = moves.add_up(self.call, by_group) / self.elements
         return means.repeat_interleave(self.group_size, 1)
 
 

@@ -87,7 +87,8 @@ def fold(op: Op) -> object:
     def run(local: Tensor) -> Tensor:
         paddings[axis] = 0
         image[axis] = (local.shape[axis] - 1) * strides[axis] + kernels[axis].reach + 1
-        return F.fold(local.flatten(-2), image, sizes, dilations, paddings, strides)
+        options = map(tuple, (image, sizes, dilations, paddings, strides))
+        return F.fold(local.flatten(-2), *options)
 
     return run_with_halos(op.call, run, windows, windows.ndim + axis, kernels[axis])
 
