@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 
 
 def train(model, layers_of, batches, backend, loss_of=lambda output: output, warm_up=2):
-    """Returns the report on the layers. Two batches may compile, and `warm_up` may rehearse."""
+    """Returns the report on the layers. Only `warm_up` batches may compile or rehearse."""
     from seqsync.torch._sharded.compiled import graph
 
     compiled = []
@@ -41,8 +41,7 @@ def train(model, layers_of, batches, backend, loss_of=lambda output: output, war
             assert_same_gradients(model, reference)
             history.append((len(compiled), rehearse.call_count))
     report = explain(model)
-    assert len(compiled) == history[1][0] > 0, history
-    assert history[-1] == history[warm_up - 1], history
+    assert compiled and history[-1] == history[warm_up - 1], history
     assert report.split_share > 0.8
     return report.compiled
 
@@ -250,7 +249,9 @@ def with_inductor(build, kind):
     torch._inductor.config.compile_threads = 1  # a pool of workers would outlive the test
     torch.manual_seed(0)
     model, layers_of, batches, loss_of = build(kind)
-    return train(model, layers_of, batches, "inductor", loss_of)[-1].stretches
+    # The width of Wan's clips first changes in the third batch. One process recompiles there too.
+    warm_up = 3 if kind == "wan" else 2
+    return train(model, layers_of, batches, "inductor", loss_of, warm_up)[-1].stretches
 
 
 @pytest.mark.thorough
