@@ -192,7 +192,9 @@ def test_nested_blocks(ranks, tmp_path):
     ranks(drawn_steps, tmp_path, "transformer", 2, workers=3)
 
 
-def planned_by_daemon(folder):
+def planned_by_daemon(folder, compiles):
+    if compiles:  # whole calls are not counted then
+        torch.compile(torch.sin, backend="eager")
     gloo(folder)
     model, reference = separate(Encoder, speeds=Speeds(flops=1e3))
     for lengths, split_calls in [((64, 64), 0), ((20, 400), 1), ((64, 64), 0)]:
@@ -206,8 +208,9 @@ def planned_by_daemon(folder):
         assert min(explain(model).split_calls, 1) == split_calls
 
 
-def test_the_daemon_splits_only_unequal_calls(ranks, tmp_path):
-    ranks(planned_by_daemon, tmp_path)
+@pytest.mark.parametrize("compiles", [False, True])
+def test_the_daemon_splits_only_unequal_calls(ranks, tmp_path, compiles):
+    ranks(planned_by_daemon, tmp_path, compiles)
 
 
 class AddsLoss(torch.autograd.Function):

@@ -71,7 +71,7 @@ class SeparateAdapter(Adapter):
         return record
 
     @functools.cached_property
-    def _costs(self) -> cost.CostModel:
+    def costs(self) -> cost.CostModel:
         return cost.CostModel()
 
     @functools.cached_property
@@ -159,7 +159,7 @@ class SeparateAdapter(Adapter):
         group = runtime.group
         is_ready = own.obstacle is None and (own.path, own.module.training) in self._trials
         kind = zlib.crc32(repr((own.path, _autocast_dtype(runtime.device))).encode())
-        rows = group.numbers(is_ready, kind, *self._costs.predict(own.sizes, own.module))
+        rows = group.numbers(is_ready, kind, *self.costs.predict(own.sizes, own.module))
         readiness, kinds, *_ = zip(*rows, strict=True)
         is_uniform = len(set(kinds)) == 1
         if not is_uniform:
@@ -182,10 +182,8 @@ class SeparateAdapter(Adapter):
         chain = Chain(own.packed.tensors, runtime.device)
         results = {}
         for owner, block in zip(owners, blocks, strict=True):
-            call = shared_call.run(self, own.module, block, owner, own.packed, chain)
+            call = shared_call.run(self, own.module, own.path, block, owner, own.packed, chain)
             results[owner] = yield from call
-            if owner == rank and self.latest:
-                self._costs.add_split(own.sizes, self.latest)
         if rank not in results:
             results[rank] = yield from self._run_whole(own)
 
@@ -206,7 +204,7 @@ class SeparateAdapter(Adapter):
             reason = "the first call counts the work"
         else:
             reason = "the plan leaves it on this rank"
-        with patched(self, "has_warned", True), self._costs.counting(own.sizes, own.module):
+        with patched(self, "has_warned", True), self.costs.counting(own.sizes, own.module):
             result = yield from unsplit_call.run(self, own.module, own.args, own.kwargs, reason)
         if trial:
             self._trials[key] = trial.obstacle(result)

@@ -24,12 +24,12 @@ from seqsync.torch._models import split_call
 from seqsync.torch._models.adapter import family_of
 from seqsync.torch._models.agreement import CommonBatch
 from seqsync.torch._models.family import Family, Hints
-from seqsync.torch._models.separate import graph
+from seqsync.torch._models.separate import cost, graph
 from seqsync.torch._models.separate.blocks import Block, Blocks
 from seqsync.torch._models.separate.graph import Chain, Grads
 from seqsync.torch._models.separate.packing import Packed, Snapshot, broadcast, pack
 from seqsync.torch._models.separate.state import CallState
-from seqsync.torch._models.structure import by_name
+from seqsync.torch._models.structure import by_name, tensors_of
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, patched
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.tensor import full_tensor
@@ -57,6 +57,7 @@ class _Members:
 def run(
     adapter: SeparateAdapter,
     module: nn.Module,
+    path: str,
     block: Block,
     owner: int,
     arguments: Packed,
@@ -84,6 +85,9 @@ def run(
     with patched(adapter, "context", block.context), patched(adapter, "reads", block.reads):
         with _random_state_of_owner(members), _own_autocast_cache():
             outputs = yield from split_call.run(adapter, family, module, batch, len(args))
+    # All members learn from the call. Otherwise, some would go on with a rough first estimate.
+    assert adapter.latest
+    adapter.costs.add_split(cost.Inputs.of(path, tensors_of(batch.inputs)), adapter.latest)
     if snapshot.has_changed():
         raise UnsupportedError(
             f"{type(module).__name__} has changed an argument in place, which a split call with "
