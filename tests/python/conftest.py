@@ -11,6 +11,7 @@ import multiprocessing
 import multiprocessing.connection
 import os
 import subprocess
+import sys
 import time
 import traceback
 
@@ -65,7 +66,8 @@ def fork(stack, main, *arguments):
 def _rank_main(pipe, environment, function, arguments):
     os.environ.update(environment)
     # seqsync counts less once a process has called torch.compile, as the parent may have.
-    torch._dynamo.eval_frame.cached_backends.clear()
+    if dynamo := sys.modules.get("torch._dynamo.eval_frame"):
+        dynamo.cached_backends.clear()
     try:
         outcome = True, function(*arguments)
     except BaseException as error:

@@ -132,7 +132,7 @@ def test_moves_equal_indexing():
 def test_halos_need_no_table_of_all_tokens():
     call = call_on(Rank(7, size=512))
     source = call.blocks(1 << 40)
-    axis = convolution._Axis(source.total, stride=1, padding=3, reach=6, output_padding=None)
+    axis = convolution.KernelAxis(source.total, stride=1, padding=3, reach=6, output_padding=None)
     assert source.layout.received(convolution._plan(call, source, axis).halos) == 6
     assert source.meter.nbytes < 1 << 20
 

@@ -11,7 +11,6 @@ import torch
 import seqsync.torch
 from seqsync.torch import check
 from seqsync.torch._samples.sample import Sample, sample
-from seqsync.torch._sharded.kernels.table import entry
 
 
 class Doubles(torch.autograd.Function):
@@ -64,7 +63,7 @@ OWN_SAMPLES = {
 def run_main(*options):
     """Returns the exit status and the lines, with X for each error."""
     for kernel in Doubles, MixesGradients, NeedsAllTokens:
-        entry(f"test_check.{kernel.__name__}", "x:... -> ...")
+        seqsync.torch.register_rule(kernel, "x:... -> ...")
     for name, own in OWN_SAMPLES.items():
         sample(own.library, name)(own.run)
     check.check = lambda *_: True  # attention has its own tests
