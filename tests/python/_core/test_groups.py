@@ -118,6 +118,7 @@ def overlap():
     assert_same_gradients(layer, reference)
 
 
+@pytest.mark.thorough
 def test_buckets_overlap_and_groups_serve_per_rank_batches_and_the_explicit_api(ranks):
     ranks(overlap, workers=4)
 

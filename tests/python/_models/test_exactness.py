@@ -126,6 +126,7 @@ def former_refusals():
     both(*pair(eager), weights)
 
 
+@pytest.mark.thorough
 def test_what_the_planned_layout_cannot_serve_takes_the_general_path(ranks):
     ranks(former_refusals)
 
@@ -160,6 +161,7 @@ def composite_models():
     assert rows == [50]  # one call, on this rank's tokens
 
 
+@pytest.mark.thorough
 def test_models_of_several_parts(ranks):
     ranks(composite_models)
 

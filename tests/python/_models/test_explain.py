@@ -61,6 +61,7 @@ def well_split():
 
 
 @counts_activations
+@pytest.mark.thorough
 def test_the_share_of_activations_is_the_measured_one(ranks):
     ranks(well_split)
 
@@ -88,6 +89,7 @@ def badly_split():
 
 
 @counts_activations
+@pytest.mark.thorough
 def test_a_step_that_saves_little_memory_warns_once(ranks):
     ranks(badly_split)
 

@@ -61,6 +61,7 @@ def large_logits():
         assert_same_gradients(model, reference)
 
 
+@pytest.mark.thorough
 def test_rank_0_reads_256_mib_of_logits_after_a_common_loss(ranks):
     ranks(large_logits)
 
@@ -140,6 +141,7 @@ def lone_uses():
 
 
 @pytest.mark.oldest
+@pytest.mark.thorough
 def test_lone_uses_of_masked_lm_logits_have_the_values_of_one_process(ranks):
     ranks(lone_uses, nodes=2, workers=3)
 

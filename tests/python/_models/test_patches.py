@@ -66,6 +66,7 @@ def classes_and_functions():
         before_and_after("mixtral", patching(mixtral.MixtralExperts, "forward"))
 
 
+@pytest.mark.thorough
 def test_patched_classes_and_functions(ranks):
     ranks(classes_and_functions)
 

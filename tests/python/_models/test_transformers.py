@@ -344,6 +344,7 @@ def low_precision():
 
 
 @pytest.mark.oldest
+@pytest.mark.thorough
 def test_bf16_and_grad_scaler(ranks):
     print("error over that of one process:", ranks(low_precision, nodes=2, workers=3)[0])
 
