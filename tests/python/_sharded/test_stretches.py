@@ -238,7 +238,8 @@ def wav2vec2(_):
         num_conv_pos_embeddings=8,
         num_conv_pos_embedding_groups=2,
     )
-    batches = [{"input_values": torch.randn(1, length)} for length in (700, 930, 1210, 555)]
+    lengths = 700, 930, 1210, 555, 603, 1961
+    batches = [{"input_values": torch.randn(1, length)} for length in lengths]
 
     def loss_of(output):
         return output.last_hidden_state[..., :8].square().mean()
@@ -251,7 +252,8 @@ def with_inductor(build, kind):
     torch.manual_seed(0)
     model, layers_of, batches, loss_of = build(kind)
     # The width of Wan's clips first changes in the third batch. One process recompiles there too.
-    warm_up = 3 if kind == "wan" else 2
+    # The lengths of wav2vec2 cross thresholds of the rules, and each side is rehearsed once.
+    warm_up = {"wan": 3, "wav2vec2": 4}.get(kind, 2)
     return train(model, layers_of, batches, "inductor", loss_of, warm_up)[-1].stretches
 
 
