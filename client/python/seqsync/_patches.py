@@ -8,14 +8,19 @@ docs/development/architecture.md lists how long each patch lasts.
 from __future__ import annotations
 
 import contextlib
+import functools
+import importlib.util
 import inspect
 import sys
 import threading
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import BuiltinMethodType, MethodType, ModuleType, TracebackType
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from importlib.machinery import ModuleSpec
+
     from torch.utils.hooks import RemovableHandle
 
 Function = Callable[..., Any]
@@ -52,6 +57,41 @@ def excepthook(report: Callable[[BaseException], None]) -> None:
             report(error)
 
     sys.excepthook = hook
+
+
+def after_import(name: str, patch: Callable[[ModuleType], None]) -> None:
+    """Calls `patch` once the module `name` is imported. Importing it now would take seconds."""
+    if name in sys.modules:
+        patch(sys.modules[name])
+    else:
+        sys.meta_path.insert(0, _PatchingFinder(name, patch))
+
+
+class _PatchingFinder:
+    """Stays installed, since a program may look a module up without importing it."""
+
+    def __init__(self, name: str, patch: Callable[[ModuleType], None]) -> None:
+        self._name = name
+        self._patch = patch
+        self._is_searching = False  # Python holds its import lock during `find_spec`.
+
+    def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
+        if name != self._name or self._is_searching:
+            return None
+        with _replaced(self, "_is_searching", True):
+            spec = importlib.util.find_spec(name)
+        if spec is None or spec.loader is None:
+            return spec
+        loader: Any = spec.loader
+        execute = loader.exec_module
+
+        def execute_and_patch(module: ModuleType) -> None:
+            execute(module)
+            if module.__name__ == name:  # a loader may serve many modules
+                self._patch(module)
+
+        loader.exec_module = execute_and_patch
+        return spec
 
 
 # PyTorch
@@ -206,6 +246,57 @@ def eager_attention(modeling: ModuleType, function: Function) -> Patch:
 def skip_first_batches(function: Function) -> None:
     """Replaces the function with which Trainer resumes, since it builds a loader for processes."""
     vars(sys.modules["transformers.trainer"])["skip_first_batches"] = function
+
+
+def trainer_methods(module: ModuleType, before_use: Callable[[Any], None]) -> None:
+    """Calls `before_use` whenever a Trainer is about to run or to build a data loader.
+
+    Callbacks run only after the loaders are built. The methods of subclasses and their mixins are
+    wrapped too, since they may call those of Trainer late or never.
+    """
+    trainer_class = module.Trainer
+    loaders = "get_train_dataloader", "get_eval_dataloader", "get_test_dataloader"
+    wrappers: weakref.WeakSet[Function] = weakref.WeakSet()
+
+    def wrap(method: Function) -> Function:
+        @functools.wraps(method)
+        def wrapper(self: object, *args: Any, **kwargs: Any) -> Any:
+            # A mixin may serve other classes, and a subclass may not be initialized yet.
+            if isinstance(self, trainer_class) and hasattr(self, "accelerator"):
+                before_use(self)
+            return method(self, *args, **kwargs)
+
+        wrappers.add(wrapper)
+        return wrapper
+
+    def wrap_methods(cls: type) -> None:
+        for base in cls.__mro__:
+            for name in ("train", "evaluate", "predict", *loaders):
+                method = vars(base).get(name)
+                if inspect.isfunction(method) and method not in wrappers:
+                    setattr(base, name, wrap(method))
+
+    def initialize_subclass(cls: Any, /, **kwargs: Any) -> None:
+        super(trainer_class, cls).__init_subclass__(**kwargs)
+        wrap_methods(cls)
+
+    wrap_methods(trainer_class)
+    trainer_class.__init_subclass__ = classmethod(initialize_subclass)
+
+
+# DeepSpeed
+
+
+def deepspeed_runners(module: ModuleType, export: Callable[[Any], None]) -> None:
+    """Calls `export` with each multi-node runner, which passes on only the variables it knows."""
+    initialize = module.MultiNodeRunner.__init__
+
+    @functools.wraps(initialize)
+    def initialize_runner(runner: object, *args: Any, **kwargs: Any) -> None:
+        initialize(runner, *args, **kwargs)
+        export(runner)
+
+    module.MultiNodeRunner.__init__ = initialize_runner
 
 
 # xformers
