@@ -221,8 +221,8 @@ def zero(folder):
 
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # it takes minutes to compile
 
-    def engine(model, stage):
-        zero = {"stage": stage, "reduce_bucket_size": 5000}
+    def engine(model):
+        zero = {"stage": 2, "reduce_bucket_size": 5000}
         config = {"train_micro_batch_size_per_gpu": 1, "zero_optimization": zero}
         config |= {"zero_allow_untested_optimizer": True, "gradient_clipping": 0}
         optimizer = torch.optim.SGD(model.parameters(), 0.5)
@@ -231,7 +231,7 @@ def zero(folder):
     for average in (False, True):
         model, reference = pair(tiny(), average_gradients=average)
         start, optimizer = weights(model), torch.optim.SGD(reference.parameters(), 0.5)
-        split = engine(model, 2)
+        split = engine(model)
         for _ in range(4):
             batch = text(1, 30)
             split.backward(split(**batch).loss)
@@ -240,12 +240,10 @@ def zero(folder):
             optimizer.step()
             optimizer.zero_grad()
         assert_close(weights(model) - start, weights(reference) - start, 1e-4)
-    with pytest.raises(seqsync.UnsupportedError, match="ZeRO-3"):
-        engine(seqsync.torch.parallelize(tiny()), 3)(**batch)
 
 
 @pytest.mark.thorough
-def test_zero_2_averages_and_zero_3_is_refused(launched):
+def test_zero_2_averages(launched):
     launched(zero, "deepspeed")
 
 

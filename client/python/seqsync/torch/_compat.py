@@ -230,6 +230,7 @@ forbid_storage = torch._C._set_storage_access_error_msg  # or a read of it would
 without_subclasses = torch._C.DisableTorchFunctionSubclass
 is_alias: Callable[[Tensor, Tensor], bool] = torch._C._is_alias_of  # type: ignore[attr-defined]
 CALL_METHOD = "_call_impl"  # of a module: runs its hooks and its forward method
+linear: Callable[..., Tensor] = torch._C._nn.linear  # `F.linear`, which ZeRO-3 replaces
 GROUPED_MM = "_grouped_mm"
 SHARD_PROPERTIES = "_version _base _backward_hooks"
 

@@ -33,10 +33,16 @@ CASES = [
 WITHOUT_LETTERS = (
     "bert_padding.IndexFirstAxis-0",
     "bert_padding.IndexPutFirstAxis-0",
+    "linear.LinearFunctionForZeroStage3-0",
     "padding.IndexFirstAxis-0",
     "padding.IndexPutFirstAxis-0",
     "selective_scan_interface.MambaInnerFn-0",
     "ssd_combined.MambaSplitConv1dScanCombinedFn-0",
+)
+# Only a running DeepSpeed engine has these classes, so test_zero_3.py covers them.
+WITHOUT_SAMPLES = (
+    "parameter_offload.PostBackwardFunctionModule-0",
+    "parameter_offload.PreBackwardFunctionForModule-0",
 )
 
 
@@ -89,7 +95,7 @@ def test_a_sample_equals_one_process(results_on, name, workers):
         assert outcome.is_right and not outcome.gathers, outcome
 
 
-@pytest.mark.parametrize("entry", PATTERNS)
+@pytest.mark.parametrize("entry", [x for x in PATTERNS if x not in WITHOUT_SAMPLES])
 def test_a_sample_finds_a_wrong_letter(planted, entry):
     if entry not in planted:
         pytest.fail("no passing sample uses this entry", pytrace=False)

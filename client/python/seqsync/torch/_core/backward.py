@@ -116,7 +116,7 @@ class BackwardPasses:
         """Returns who averages in place of the daemons, and the remedy, for an error message."""
         if by_ddp:
             return "DDP does; remove wire_format, and register a compression hook with DDP"
-        if not self.gradients.averages or _compat.is_marked_by_fsdp(self._context.module.modules()):
+        if not self.gradients.averages or owners.has_sharded_weights(self._context.module):
             return "FSDP or the optimizer does; remove wire_format, and set the dtype of its sums"
         if self._jobs.wants_device_transport(self._runtime.device) and not self._runtime.min_ranks:
             return "the device transport does; remove wire_format, or pass transport='daemon'"

@@ -26,6 +26,7 @@ from torch import nn
 
 from seqsync._session import Session, launched_ranks
 from seqsync.errors import Error
+from seqsync.torch._core import owners
 from seqsync.torch._core.gradients import Gradients
 from seqsync.torch._core.world import World
 from seqsync.torch._plan.mask import Mask
@@ -317,9 +318,10 @@ class Jobs:
             if isinstance(module, nn.Embedding):
                 continue
             for parameter in module.parameters(recurse=False):
-                if parameter.ndim > 1 and parameter.is_cpu:
-                    work += _OUTPUT_WEIGHTS * len(parameter)
-                work += parameter.numel()
+                shape = owners.full_shape(parameter)
+                if len(shape) > 1 and parameter.is_cpu:
+                    work += _OUTPUT_WEIGHTS * shape[0]
+                work += shape.numel()
         return work
 
 

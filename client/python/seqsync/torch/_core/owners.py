@@ -6,6 +6,7 @@ import gc
 import weakref
 from collections.abc import Iterable, Iterator
 
+import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.weak import WeakIdKeyDictionary
@@ -23,8 +24,10 @@ def replicated_parameters(module: nn.Module, world_size: int) -> dict[str, nn.Pa
     managed = _managed_by_fsdp(module, world_size)
     replicated = {}
     for name, parameter in module.named_parameters():
+        if is_partitioned(parameter):
+            _check_partitioned_over_all(name, parameter, world_size)
         # `torch.func.functional_call` puts other tensors in the place of parameters.
-        if id(parameter) not in managed and parameter.is_leaf:
+        elif id(parameter) not in managed and parameter.is_leaf:
             _check_not_sharded(name, parameter)
             replicated[name] = parameter
     return replicated
@@ -49,12 +52,36 @@ def _managed_by_fsdp(module: nn.Module, world_size: int) -> set[int]:
     return managed
 
 
-def _check_not_sharded(name: str, parameter: nn.Parameter) -> None:
-    if hasattr(parameter, "ds_id"):
+def is_partitioned(parameter: Tensor) -> bool:
+    """Whether ZeRO-3 has `parameter`, which is then empty unless its module is running."""
+    return hasattr(parameter, "ds_id")
+
+
+def uses_zero_3(module: nn.Module) -> bool:
+    return any(map(is_partitioned, module.parameters()))
+
+
+def has_sharded_weights(module: nn.Module) -> bool:
+    """Whether FSDP or ZeRO-3 has parameters of `module`, and so their gradients."""
+    return _compat.is_marked_by_fsdp(module.modules()) or uses_zero_3(module)
+
+
+def full_shape(parameter: Tensor) -> torch.Size:
+    """Returns the shape of `parameter`, even while ZeRO-3 has released its values."""
+    return getattr(parameter, "ds_shape", parameter.shape)
+
+
+def _check_partitioned_over_all(name: str, parameter: Tensor, world_size: int) -> None:
+    group = vars(parameter)["ds_process_group"]
+    ranks = torch.distributed.get_world_size(group)
+    if ranks != world_size:
         raise UnsupportedError(
-            f"parameter {name} is sharded by DeepSpeed ZeRO-3; use fully_shard (FSDP2), or "
-            "ZeRO-2 with average_gradients=False"
+            f"ZeRO-3 partitions parameter {name} over {ranks} of {world_size} ranks; remove "
+            "DeepSpeed's tensor parallelism, MiCS or data_parallel_group"
         )
+
+
+def _check_not_sharded(name: str, parameter: nn.Parameter) -> None:
     if hasattr(parameter, "device_mesh"):
         raise UnsupportedError(
             f"parameter {name} is a DTensor that no FSDP module inside the model manages; "
@@ -114,14 +141,14 @@ def claim(parameters: Iterable[Tensor]) -> None:
 
 
 def without_owner(parameters: Iterable[Tensor]) -> list[nn.Parameter]:
-    """Returns the trainable `parameters` that no context, DDP module or FSDP module has."""
+    """Returns the trainable `parameters` that no context has, nor DDP, FSDP or ZeRO-3."""
     plain = {id(p): p for p in parameters if type(p) is nn.Parameter and p.requires_grad}
     unknown = [p for p in plain.values() if p not in _has_owner]
     if unknown:
         wrapped = _wrapped_parameters()
         for p in unknown:
             _has_owner[p] = id(p) in wrapped
-    return [p for p in plain.values() if not _has_owner[p]]
+    return [p for p in plain.values() if not (_has_owner[p] or is_partitioned(p))]
 
 
 def _wrapped_parameters() -> set[int]:

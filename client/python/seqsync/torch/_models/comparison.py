@@ -21,8 +21,7 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.errors import Error, UnsupportedError, warn
-from seqsync.torch import _compat
-from seqsync.torch._core import replicas
+from seqsync.torch._core import owners, replicas
 from seqsync.torch._core.context import Context
 from seqsync.torch._models import model_state
 from seqsync.torch._models.structure import map_tensors, tensors_of
@@ -107,8 +106,8 @@ class Comparison:
     @property
     def _compares_only_loss(self) -> bool:
         """Whether FSDP or the optimizer owns the gradients."""
-        is_fsdp = _compat.is_marked_by_fsdp(self.model.modules())
-        return is_fsdp or not self.context.runtime.backward.gradients.averages
+        is_sharded = owners.has_sharded_weights(self.model)
+        return is_sharded or not self.context.runtime.backward.gradients.averages
 
     def _of_any_rank(self, text: str | None) -> str | None:
         """Returns the first text that any rank has, so that all take the same branch."""

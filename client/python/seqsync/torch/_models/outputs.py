@@ -225,7 +225,8 @@ def unwrap_state(model: nn.Module) -> None:
             if type(buffer) is Sharded:
                 buffers[name] = full_tensor(buffer)
         parameters = parameters_of(module)
-        values: dict[str, Tensor | None] = dict(parameters)
+        # Under ZeRO-3, a look-up by name would gather the parameter.
+        values: dict[str, Tensor | None] = dict(parameters.items())
         for name, x in values.items():
             if type(x) is Sharded:
                 parameters[name] = nn.Parameter(full_tensor(x).detach(), x.requires_grad)

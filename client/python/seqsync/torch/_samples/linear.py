@@ -1,4 +1,4 @@
-"""Samples of quantized linear layers and of activations."""
+"""Samples of linear layers and of activations."""
 
 from __future__ import annotations
 
@@ -23,3 +23,8 @@ def bitsandbytes_4bit(library: ModuleType, draw: Draw) -> object:
 @sample("transformers.models.bloom.modeling_bloom")
 def bloom_gelu(library: ModuleType, draw: Draw) -> object:
     return library.GeLUFunction.apply(draw.tokens(2, 5, 32))
+
+
+@sample("deepspeed.runtime.zero.linear")
+def zero_3_linear(library: ModuleType, draw: Draw) -> object:
+    return library.zero3_linear_wrap(draw.tokens(2, 12, 32), draw.weight(16, 32), draw.weight(16))

@@ -19,6 +19,7 @@ from torch.autograd.graph import Node
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from seqsync.torch import _compat
+from seqsync.torch._core import owners
 
 
 class Cause(NamedTuple):
@@ -80,7 +81,7 @@ class Measurement:
         self._values: dict[StorageWeakRef, Value] = {}
         self._kept: dict[StorageWeakRef, tuple[int, Span]] = {}
         self._weights = {_storage(x) for x in (*model.parameters(), *model.buffers())}
-        self._weight_shapes = {tuple(sorted(x.shape)) for x in model.parameters()}
+        self._weight_shapes = {tuple(sorted(owners.full_shape(x))) for x in model.parameters()}
 
     def record(
         self, x: Tensor, scale: float = 1, cause: Cause = WHOLE, copies: Iterable[Tensor] = ()

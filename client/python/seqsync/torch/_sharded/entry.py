@@ -21,6 +21,7 @@ from torch import Tensor, nn
 
 from seqsync import _patches
 from seqsync.torch import _compat
+from seqsync.torch._core import owners
 from seqsync.torch._sharded import foreign, traced
 from seqsync.torch._sharded.call import Scope, SplitCall, is_bypassed, running
 from seqsync.torch._sharded.tensor import (
@@ -99,4 +100,4 @@ def _is_worth_splitting(module: nn.Module, args: tuple[Any, ...]) -> bool:
     if isinstance(module, _WEIGHTED):
         return True
     parameters = _compat.parameters_of(module).values()
-    return any(parameter is not None and parameter.ndim > 1 for parameter in parameters)
+    return any(p is not None and len(owners.full_shape(p)) > 1 for p in parameters)

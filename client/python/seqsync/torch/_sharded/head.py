@@ -49,7 +49,7 @@ _RESHAPES = "view reshape flatten unflatten squeeze unsqueeze".split()
 class Head(NamedTuple):
     """A linear layer on `hidden`, followed by the pointwise `steps`.
 
-    The tensors are copies, so that an optimizer or FSDP may change or free the originals.
+    The tensors are copies, so that an optimizer, FSDP or ZeRO-3 may change or free the originals.
     """
 
     hidden: Sharded
@@ -80,6 +80,21 @@ class Head(NamedTuple):
         hidden = _with_local(self.hidden, self.hidden.local.detach())
         weights = tuple(weight.detach() for weight in self.weights)
         return _deferred_logits(Head(hidden, weights, self.steps))
+
+    def through(self, identity: Transform) -> Sharded:
+        """Returns these logits after an autograd function that only waits for their gradient.
+
+        One operand passes through it in their place. Autograd runs later nodes first, so its
+        backward method still precedes the gradients of the head's parameters.
+        """
+        if not torch.is_grad_enabled():
+            return self.detached()
+        operands = [x.view_as(x) for x in self.tensors()]  # a hook on these misses earlier uses
+        first = [x.requires_grad for x in operands].index(True)
+        operands[first] = identity(operands[first])
+        rows, *weights = operands
+        head = self._replace(hidden=_with_local(self.hidden, rows), weights=tuple(weights))
+        return _deferred_logits(head, lambda logits: logits)
 
     def moved(self, axes: Axes, placement: Placement) -> Sharded:
         """Returns these logits in another layout. Only the hidden states move. Collective."""

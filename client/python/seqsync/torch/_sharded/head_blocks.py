@@ -14,7 +14,6 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.nn import functional as F
 
 from seqsync.torch import _compat
 
@@ -42,7 +41,7 @@ class Autocast(NamedTuple):
 def linear(hidden: Tensor, *weights: Tensor) -> Tensor:
     """Runs the linear layer. Its operands already have the type that autocast chose for it."""
     with torch.autocast(hidden.device.type, enabled=False):
-        return F.linear(hidden, *weights)
+        return _compat.linear(hidden, *weights)
 
 
 def apply_steps(steps: Sequence[Transform], logits: Tensor) -> Tensor:

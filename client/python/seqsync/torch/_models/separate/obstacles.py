@@ -25,7 +25,7 @@ from seqsync.torch._models.wrap import Arguments
 def check_not_sharded(model: nn.Module) -> None:
     if _compat.is_marked_by_fsdp(model.modules()):
         reason = "FSDP needs all ranks in every call of a layer"
-    elif owners.is_in_zero(list(model.parameters())):
+    elif owners.is_in_zero(list(model.parameters())) or owners.uses_zero_3(model):
         reason = "DeepSpeed's ZeRO waits for all ranks within the backward pass of a call"
     else:
         return

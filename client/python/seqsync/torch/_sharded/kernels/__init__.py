@@ -13,6 +13,7 @@ The other files have the entries. Importing them fills the table.
 """
 
 from seqsync.torch._sharded.kernels import attention as attention
+from seqsync.torch._sharded.kernels import deepspeed as deepspeed
 from seqsync.torch._sharded.kernels import liger as liger
 from seqsync.torch._sharded.kernels import linear as linear
 from seqsync.torch._sharded.kernels import losses as losses

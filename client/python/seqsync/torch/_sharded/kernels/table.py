@@ -30,8 +30,8 @@ from seqsync.torch._sharded.operators import Op, Rule
 
 KernelRule = Callable[[KernelCall], object]  # returns the result, or `NotImplemented`
 
-_LIBRARIES = """apex bitsandbytes causal_conv1d cut_cross_entropy fla flash_attn liger mamba_ssm
-    modeling_bloom""".split()
+_LIBRARIES = """apex bitsandbytes causal_conv1d cut_cross_entropy deepspeed fla flash_attn liger
+    mamba_ssm modeling_bloom""".split()
 _HASH = re.compile("[0-9a-f]{8,}")
 
 
@@ -53,7 +53,7 @@ def name_of(kernel: object) -> str:
     """Returns the key of an autograd function or an operator, and "" for anything else."""
     if isinstance(kernel, type):
         _, _, module = kernel.__module__.rpartition(".")
-        return f"{module}.{kernel.__qualname__}"
+        return f"{module}.{kernel.__name__}"
     schema = _compat.schema_of(kernel)
     return str(schema.name) if schema else ""
 

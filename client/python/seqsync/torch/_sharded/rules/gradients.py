@@ -175,8 +175,11 @@ def _version(x: Tensor) -> int | None:
 def register_hook(op: Op) -> object:
     x = op.args[0]
     hook = op.get(1, "hook")
-    if str(getattr(hook, "__module__", "")).startswith("torch.distributed."):
-        # Such a hook only waits for the backward pass, and does not read the gradient.
+    home = str(getattr(hook, "__module__", ""))
+    only_waits = home.startswith("torch.distributed.")
+    # DeepSpeed's engine scales the gradients of outputs, which can as well happen behind a head.
+    only_scales = home == "deepspeed.runtime.utils" and x.head and not x.misses_gradient
+    if only_waits or only_scales:
         handles = [entry.register_hook(hook) for entry in entries(source_of(x))]
         return handles[0]
     return _add_hook(x, hook)
