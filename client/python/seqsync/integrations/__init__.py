@@ -9,7 +9,7 @@ import re
 
 from seqsync.errors import UnsupportedError
 
-OLDEST = {"accelerate": "1.10", "lightning": "2.5", "trl": "0.25"}
+OLDEST = {"accelerate": "1.10", "lightning": "2.5", "trl": "0.24"}
 
 
 def _major_and_minor(version: str) -> list[int]:
