@@ -16,7 +16,7 @@ from transformers import Trainer, TrainerCallback
 
 import seqsync.torch
 from seqsync import _patches
-from seqsync.errors import UnsupportedError, warn
+from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.integrations import require
 from seqsync.integrations.accelerate import skip_first_batches
 from seqsync.integrations.collectives import script
@@ -26,6 +26,23 @@ _MODELS = "model", "ref_model", "teacher_model"
 
 def attach(trainer: Any, **options: Any) -> None:
     """`options` are those of `parallelize`."""
+    cp_size = getattr(trainer, "_seqsync_variable", None)  # see variable.py
+    if cp_size is None:
+        options["accelerator"] = trainer.accelerator
+        adapt(trainer, functools.partial(seqsync.torch.parallelize, **options))
+        return
+    in_force = {**(seqsync.torch.parallelize.__kwdefaults__ or {}), "cp_size": cp_size}
+    options["cp_size"] = options["cp_size"] or seqsync.torch.world_size()
+    if changed := [name for name, value in options.items() if value != in_force[name]]:
+        raise Error(
+            f"SEQSYNC_CP_SIZE={cp_size} parallelized this trainer when it first ran or built a "
+            f"data loader, so {changed[0]} cannot change; call parallelize(trainer) before that, "
+            "or unset the variable"
+        )
+
+
+def adapt(trainer: Any, parallelize: Callable[[nn.Module], object]) -> None:
+    """Calls `parallelize` for each model of `trainer`, and makes the trainer count groups."""
     args = trainer.args
     accelerator = trainer.accelerator
     sources = [x.__module__ for x in type(trainer).__mro__ if x.__module__.startswith("trl.")]
@@ -41,7 +58,7 @@ def attach(trainer: Any, **options: Any) -> None:
         _split_trl_head()
     for name in _MODELS:
         if isinstance(model := getattr(trainer, name, None), nn.Module):
-            seqsync.torch.parallelize(model, accelerator=accelerator, **options)
+            parallelize(model)
     _patches.skip_first_batches(skip_first_batches)
     size = accelerator.cp_size
     total = trainer.get_total_train_batch_size
