@@ -59,7 +59,7 @@ def test_a_source_build_names_the_missing_packages(place, by_pip):
 def test_the_wheel_has_what_it_needs_and_no_more():
     distribution = importlib.metadata.distribution("seqsync")
     files = {str(path) for path in distribution.files}
-    assert "seqsync/py.typed" in files
+    assert {"seqsync/py.typed", "seqsync.pth"} <= files
     assert {name.removeprefix("seqsync/_native/") for name in files if "_native/" in name} == {
         "bin/seqctl",
         "bin/seqsyncd",

@@ -49,6 +49,12 @@ class ProcessTree:
             return [flag for flag, byte in zip(Flag, file.read(), strict=False) if byte]
         return []
 
+    def exclude_children(self) -> None:
+        """If this is the root, lets each process that it starts have a tree of its own."""
+        if self.is_root:
+            os.environ.pop(_VARIABLE, None)
+            self._root_pid = None
+
     def _create(self) -> None:
         name = f"seqsync-{os.urandom(8).hex()}"
         if hasattr(os, "memfd_create"):

@@ -1,7 +1,8 @@
 """What seqsync.pth runs when Python starts with SEQSYNC_CP_SIZE set.
 
-Launchers and helper processes run it too, so it imports no other library. It must not raise, since
-Python would print the exception and go on unsplit. The value is checked when a Trainer needs it.
+Launchers and helper processes run it too, so it imports no other library. The value is checked
+only when a Trainer needs it. If this module raises, seqsync.pth ends the process, since Python
+would print the exception and go on unsplit.
 """
 
 from __future__ import annotations
@@ -17,7 +18,14 @@ from seqsync._process_tree import Flag, ProcessTree
 from seqsync.errors import warn
 
 VARIABLE = "SEQSYNC_CP_SIZE"
-_RANK_VARIABLES = "SEQSYNC_RANK", "RANK", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID"
+_RANK_VARIABLES = (
+    "SEQSYNC_RANK",
+    "RANK",
+    "OMPI_COMM_WORLD_RANK",
+    "PMI_RANK",
+    "PMIX_RANK",
+    "SLURM_PROCID",
+)
 
 
 @functools.cache  # In a virtual environment, Python may run a .pth file twice.
@@ -26,10 +34,11 @@ def install() -> None:
     tree = ProcessTree()
 
     def before_use(trainer: Any) -> None:
+        from seqsync import _same_variable
         from seqsync.integrations import variable
 
         tree.set(Flag.USED)
-        variable.attach(trainer, value)
+        variable.attach(trainer, value, lambda: _same_variable.check(VARIABLE, value))
 
     def export(runner: Any) -> None:
         tree.set(Flag.USED)  # The ranks are not below this process, and speak for themselves.
@@ -42,6 +51,8 @@ def install() -> None:
         "deepspeed.launcher.multinode_runner",
         lambda module: _patches.deepspeed_runners(module, export),
     )
+    # seqsync-run ends without exit handlers, so its rank 0 must warn in its place.
+    _patches.after_import("seqsync.run", lambda module: tree.exclude_children())
     atexit.register(_warn_if_unused, tree, value)
 
 
