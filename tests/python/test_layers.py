@@ -52,6 +52,7 @@ FOREIGN = {
     "torch._sharded": "_fields _replace _getframe",
     "torch._sharded.xformers": "_bias _subtensor",
     "torch._models.transformers.attention": "_attn_implementation",
+    "torch._models.transformers.generation": "_is_stateful _get_stopping_criteria",
     "torch._samples.attention": "_diffusers_flash_attn_3 _flash_attn_forward",
     "torch._transport.job": "_fields",
     "torch._transport.communicator": "_exit",

@@ -5,7 +5,7 @@ A script does more with a model than to call it, and must keep working as in one
     model(**batch)       # split
     model.model(ids)     # a direct call of a submodule: split if it needs gradients
     vae.decode(latents)  # such calls without gradients: split only inside `split(vae)`
-    model.generate(ids)  # unsplit, so that one rank can do it alone
+    model.generate(ids)  # likewise, since one rank may do it alone
 
 So `parallelize` wraps the model and its larger modules in `enter`, and the outermost wrapped call
 goes to `Adapter.run`. There the ranks agree on their inputs (agreement.py), and the call runs split
@@ -23,6 +23,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor, nn
@@ -56,6 +57,9 @@ from seqsync.torch._sharded.compiled import capture
 from seqsync.torch._sharded.entry import entered
 from seqsync.torch._sharded.reads import Reads
 from seqsync.torch._sharded.tensor import full_tensor
+
+if TYPE_CHECKING:
+    from seqsync.torch._models.transformers.generation.search import Search
 
 _LABELS = "labels", "shift_labels"
 _PICKLED_ATTRIBUTES = "context", "per_rank", "has_warned", "was_asked", "roots", "members"
@@ -178,6 +182,7 @@ class Adapter:
     latest: SplitCall | None = None
     outer_labels: Inputs | None = None  # set during a call that splits only the model's backbone
     suspended = False  # the script is inside `unsplit` or `generate`
+    search: Search | None = None  # set while `generate` runs inside `split`
     was_asked = False  # the script has made a call with gradients inside `unsplit`
     in_unsplit_call = False
     is_verified = False  # a comparison with the unsplit model has begun
@@ -288,14 +293,22 @@ class Adapter:
 
     @contextlib.contextmanager
     def unsplit(self) -> Iterator[None]:
-        with patched(self, "suspended", True), entered(None):
+        with patched(self, "suspended", True), patched(self, "search", None), entered(None):
             yield
 
     def _generate(self, model: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
-        """Wraps `generate`, which runs unsplit since it needs a KV cache."""
+        """Wraps `generate`, which is split only inside a `split` block."""
         args, kwargs = map_tensors((args, kwargs), lambda _, x: full_tensor(x))
+        if self._is_in_block(model) and not self.is_busy and not running.call:
+            return (yield from family_of(model).generate(self, model, args, kwargs))
         with self.unsplit():
             return (yield args, kwargs)
+
+    def _is_in_block(self, model: nn.Module) -> bool:
+        """Returns whether a `split` block covers all of `model`, and has ranks to divide it."""
+        if self.suspended or block.current() is None:
+            return False
+        return all(map(block.covering, model.children())) and self.context.runtime.group.size > 1
 
     def warn_once(self, text: str, trains: bool = False) -> None:
         """Warns of a training call. `trains` says that it is one even if the model is frozen."""
@@ -334,6 +347,14 @@ class Adapter:
             return (yield from unsplit_call.run_in_transform(self, module, args, kwargs))
 
         inputs = by_name(module.forward, args, kwargs)
+        receiver = self._receiver(module)
+        family = family_of(receiver)
+        if self._shards_cache(receiver, inputs):
+            if module is not receiver:  # a wrapper, such as PEFT's, may add tokens or a cache
+                return (yield args, kwargs)
+            return (yield from family.run_with_cache(self, module, args, kwargs))
+        family.gather_cache(inputs)
+
         reason = None
         if not self.suspended:
             reason = self._why_unsplit(module, inputs)
@@ -406,14 +427,24 @@ class Adapter:
             return False
         return any(inner is self.roots[0] for inner in module.modules())
 
+    def _receiver(self, module: nn.Module) -> nn.Module:
+        """A root may pass its inputs on to the library model inside it."""
+        return self.roots[-1] if module in self.roots else module
+
+    def _shards_cache(self, model: nn.Module, inputs: Inputs) -> bool:
+        """Returns whether a call is a part of a generation that all ranks run together."""
+        if torch.is_grad_enabled() or _compat.in_checkpoint():
+            return False
+        if self.search:
+            return model is self.search.model
+        return self._is_in_block(model) and family_of(model).uses_cache(inputs)
+
     def _why_unsplit(self, module: nn.Module, inputs: Inputs) -> str | None:
         """Returns the reason to run a call whole, or None to split it. It does not communicate."""
         if any(map(nn.parameter.is_lazy, (*module.parameters(), *module.buffers()))):
             return "a lazy layer has not had its first call; call the model once before parallelize"
         is_root = module in self.roots
-        # A root may pass its inputs on to the library model inside it.
-        receiver = self.roots[-1] if is_root else module
-        if reason := family_of(receiver).why_unsplit(inputs):
+        if reason := family_of(self._receiver(module)).why_unsplit(inputs):
             if is_root and self._needs_global_loss(inputs):
                 raise UnsupportedError(
                     f"{type(module).__name__} runs unsplit because {reason}, and so cannot give "

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from torch import Tensor, nn
 
@@ -11,6 +11,9 @@ from seqsync.torch._core.inputs import concatenate
 from seqsync.torch._models.structure import Inputs, map_tensors, tensors_of
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
 from seqsync.torch._transport.group import Group
+
+if TYPE_CHECKING:
+    from seqsync.torch._models.adapter import Adapter
 
 
 class Samples(NamedTuple):
@@ -26,6 +29,7 @@ class Hints(NamedTuple):
     samples: Samples | None = None
     labels: Inputs | None = None  # of a loss that is computed outside the model, if known
     is_submodule: bool = False  # the model was called directly, as a part of another
+    fills_cache: bool = False  # the call appends to a sharded KV cache
 
 
 class Family:
@@ -58,6 +62,23 @@ class Family:
 
     def forward(self, model: nn.Module, args: Args, kwargs: Kwargs, hints: Hints) -> Wrapping:
         """Runs the model inside a split call."""
+        return (yield args, kwargs)
+
+    def uses_cache(self, inputs: Inputs) -> bool:
+        """Returns whether a call passes a KV cache or asks for one."""
+        return False
+
+    def gather_cache(self, inputs: Inputs) -> None:
+        """Makes the KV cache of a call whole, if a `split` block has left it sharded."""
+
+    def run_with_cache(
+        self, adapter: Adapter, model: nn.Module, args: Args, kwargs: Kwargs
+    ) -> Wrapping:
+        """Runs a call that uses a cache, inside a `split` block."""
+        return (yield args, kwargs)
+
+    def generate(self, adapter: Adapter, model: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
+        """Runs the model's `generate` inside a `split` block."""
         return (yield args, kwargs)
 
 

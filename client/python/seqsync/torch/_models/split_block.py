@@ -21,13 +21,16 @@ from seqsync.torch._sharded.call import is_bypassed, running
 
 
 def split(model: nn.Module) -> contextlib.AbstractContextManager[None]:
-    """Splits the calls that bypass a model's `forward`, such as `vae.encode` and `vae.decode`.
+    """Splits the calls that bypass a model's `forward`, such as `vae.decode` and `generate`.
 
     Outside the block, a direct call of a submodule runs whole if it needs no gradient or is
     checkpointed, so that one rank may make it alone. Inside it, all ranks must make the same calls
     with the same inputs, and tensors stay sharded from one submodule to the next. At its end, the
-    results that need no gradient are gathered, except for logits. `generate()` and calls inside
+    results that need no gradient are gathered, except for logits and KV caches. Calls inside
     `unsplit` still run whole.
+
+    `generate()` of a transformers model splits its prompt and shards its KV cache, as do calls with
+    a cache and without gradients. In `generate()`, all ranks draw the first rank's random numbers.
 
     Args:
         model: A model from `parallelize`, a submodule of one, or a wrapper of one.

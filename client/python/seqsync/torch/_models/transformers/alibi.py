@@ -23,7 +23,7 @@ from torch.nn import functional as F
 
 from seqsync.torch._compat import CALL_METHOD, hooks_of, uncompiled, unrecorded
 from seqsync.torch._models.structure import Inputs
-from seqsync.torch._models.transformers import script_code, sources
+from seqsync.torch._models.transformers import padding, script_code, sources
 from seqsync.torch._models.transformers.scope import ModelScope
 from seqsync.torch._models.wrap import follow_class, patched
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
@@ -93,6 +93,8 @@ def _fits_bloom(call: SplitCall, module: BloomAttention, valid: Tensor, options:
     build_bias = _bloom_bias_builder(module)
     dropout = module.attention_dropout
     if type(dropout) is not nn.Dropout or options.get("head_mask") is not None:
+        return False
+    if padding.groups_run_in_lockstep(call, module):  # a group without a plan calls `dropout`
         return False
     if script_code.in_forward(call, module, dropout):
         return False
@@ -186,6 +188,8 @@ def _keys(call: SplitCall, mask: object) -> Keys | None:
     """Returns the keys of each query, if the running model and its mask allow planning."""
     scope = running.scope
     if not isinstance(scope, ModelScope) or scope.shared.needs_weights:
+        return None
+    if scope.shared.fills_cache:  # which only the module's own code updates
         return None
     mask_info = getattr(mask, "mask_info", None)
     if not isinstance(mask_info, MaskInfo) or is_bypassed():

@@ -110,7 +110,7 @@ def _recognize(kind: str, function: FunctionType) -> _Known | None:
     return _Known(named - supported, has_softcap, has_sinks=model == "gpt_oss")
 
 
-class _Arguments(NamedTuple):
+class Arguments(NamedTuple):
     """The arguments of an attention function. Operands are [samples, heads, tokens, head_dim]."""
 
     query: Tensor
@@ -121,9 +121,9 @@ class _Arguments(NamedTuple):
     options: _Options  # all others, unless they are None or False
 
 
-def _bind(
+def bind(
     function: Function, module: nn.Module, args: tuple[Any, ...], kwargs: _Options
-) -> _Arguments:
+) -> Arguments:
     """Returns the arguments by name. The usual call needs no look at the signature."""
     is_usual = len(args) == len(_OPERANDS)
     given = kwargs if is_usual else by_name(function, (module, *args), kwargs)
@@ -134,7 +134,7 @@ def _bind(
     is_causal = given.get("is_causal")
     if is_causal is None:
         is_causal = getattr(module, "is_causal", True)
-    return _Arguments(query, key, value, mask, bool(is_causal), options)
+    return Arguments(query, key, value, mask, bool(is_causal), options)
 
 
 def planned(
@@ -150,13 +150,10 @@ def planned(
 
     `original_tokens` is given if the batch was joined from per-rank batches.
     """
-    function = _unwrapped(original)
-    if not isinstance(function, FunctionType) or script_code.in_shared_functions(call, function):
-        return None
-    known = _recognize(kind, function)
+    known = _unchanged(call, kind, original)
     if known is None:
         return None
-    arguments = _bind(original, module, args, kwargs)
+    arguments = bind(original, module, args, kwargs)
     operands = (arguments.query, arguments.key, arguments.value)
     if arguments.options.keys() & known.unsupported or not can_plan(*operands):
         return None
@@ -170,19 +167,42 @@ def planned(
     if output is None:
         return None
 
-    def compute_weights() -> Tensor:
-        whole = [full_tensor(x) for x in args]
-        with entered(None):
-            _, weights = original(module, *whole, **kwargs)
-        assert weights is not None
-        return weights
-
     weights = None
     if kind == "eager" and not options["dropout"]:  # only a hook is likely to read them
         samples, heads, tokens, _ = arguments.query.shape
         template = arguments.query.new_empty(0)
+        compute_weights = functools.partial(weights_of, original, module, args, kwargs)
         weights = defer(call, template, (samples, heads, tokens, tokens), compute_weights)
     return output, weights
+
+
+def weights_of(
+    original: Function, module: nn.Module, args: tuple[Any, ...], kwargs: _Options
+) -> Tensor:
+    """Returns the weights of eager attention, from gathered operands."""
+    whole = [full_tensor(x) for x in args]
+    with entered(None):
+        _, weights = original(module, *whole, **kwargs)
+    assert weights is not None
+    return weights
+
+
+def _unchanged(call: SplitCall, kind: str, original: Function) -> _Known | None:
+    """Returns what `original` reads, if it has the library's source and no code of the script."""
+    function = _unwrapped(original)
+    if not isinstance(function, FunctionType) or script_code.in_shared_functions(call, function):
+        return None
+    return _recognize(kind, function)
+
+
+def supported_options(
+    call: SplitCall, kind: str, original: Function, module: nn.Module, arguments: Arguments
+) -> _Options | None:
+    """Returns the scale, dropout, softcap and sinks, or None if `original` does more than these."""
+    known = _unchanged(call, kind, original)
+    if known is None or arguments.options.keys() & known.unsupported:
+        return None
+    return _planned_options(kind, known, module, arguments.options)
 
 
 def _planned_options(kind: str, known: _Known, module: nn.Module, options: _Options) -> _Options:
@@ -220,7 +240,7 @@ def _flash_takes(module: Any, *names: str) -> bool:
 
 
 def _keys(
-    call: SplitCall, kind: str, arguments: _Arguments, original_tokens: _OriginalTokens | None
+    call: SplitCall, kind: str, arguments: Arguments, original_tokens: _OriginalTokens | None
 ) -> Keys | None:
     """Returns the keys that each query sees, or None if they are not known as ranges."""
     if kind == "flash":
@@ -234,7 +254,7 @@ def _keys(
 @_compat.unrecorded
 @torch.inference_mode(False)
 def _flash_keys(
-    call: SplitCall, arguments: _Arguments, original_tokens: _OriginalTokens | None
+    call: SplitCall, arguments: Arguments, original_tokens: _OriginalTokens | None
 ) -> Keys | None:
     """Returns the keys of FlashAttention, which gets padding, documents and window separately."""
     samples, _, tokens, _ = arguments.query.shape
@@ -303,7 +323,7 @@ def joined_documents(
 
     transformers finds them in the positions only if the batch has one row.
     """
-    arguments = _bind(function, module, args, kwargs)
+    arguments = bind(function, module, args, kwargs)
     samples, _, tokens, _ = arguments.query.shape
     positions = arguments.options.get("position_ids")
     if arguments.mask is not None or arguments.options.keys() >= _VARLEN_OPTIONS:

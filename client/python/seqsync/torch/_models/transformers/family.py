@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import inspect
 import weakref
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
 from torch import Tensor, nn
@@ -29,6 +29,8 @@ from seqsync.torch import _compat
 from seqsync.torch._models.family import Family, Hints, Samples
 from seqsync.torch._models.structure import Inputs, by_name
 from seqsync.torch._models.transformers import alibi, batches, handles, padding, tokenwise
+from seqsync.torch._models.transformers.generation import cache as kv
+from seqsync.torch._models.transformers.generation import calls, search
 from seqsync.torch._models.transformers.scope import ModelScope, Pass
 from seqsync.torch._models.wrap import Args, Arguments, Kwargs, Method, Wrapping, in_graphs, wrap
 from seqsync.torch._sharded import traced
@@ -37,7 +39,8 @@ from seqsync.torch._sharded.entry import entered, wrap_whole
 from seqsync.torch._sharded.tensor import full_tensor, redistribute
 from seqsync.torch._transport.group import Group
 
-CACHES = "cache", "past_key_values"
+if TYPE_CHECKING:
+    from seqsync.torch._models.adapter import Adapter
 
 _warned_of_cache: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 
@@ -52,7 +55,7 @@ class NoCache:
 
 
 def _no_cache() -> UnsupportedError:
-    return UnsupportedError("a split call has no KV cache; pass use_cache=True to run it unsplit")
+    return UnsupportedError("a split call has no KV cache; pass use_cache=True to get one")
 
 
 class Transformers(Family):
@@ -69,14 +72,28 @@ class Transformers(Family):
                 _prepare_stack(name, module)
 
     def why_unsplit(self, inputs: Inputs) -> str | None:
-        caches = [inputs[name] for name in CACHES if inputs.get(name) is not None]
-        if any(isinstance(cache, NoCache) for cache in caches):
-            raise _no_cache()
-        if caches or inputs.get("use_cache"):
+        if self.uses_cache(inputs):
             return "it has a KV cache, as with use_cache=True or prefix tuning"
         if inputs.get("encoder_outputs") is not None:
             return "it gets encoder_outputs"
         return None
+
+    def uses_cache(self, inputs: Inputs) -> bool:
+        cache = kv.argument_of(inputs)
+        if isinstance(cache, NoCache):
+            raise _no_cache()
+        return cache is not None or bool(inputs.get("use_cache"))
+
+    def gather_cache(self, inputs: Inputs) -> None:
+        kv.gather(kv.argument_of(inputs))
+
+    def run_with_cache(
+        self, adapter: Adapter, model: nn.Module, args: Args, kwargs: Kwargs
+    ) -> Wrapping:
+        return calls.run(adapter, self, model, args, kwargs)
+
+    def generate(self, adapter: Adapter, model: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
+        return search.generate(adapter, model, args, kwargs)
 
     def join(self, group: Group, model: PreTrainedModel, inputs: Inputs) -> tuple[Inputs, Samples]:
         return batches.join(group, model, inputs)
@@ -161,7 +178,7 @@ def _warn_of_cache(model: nn.Module, shared: Pass, positions: Tensor | None) -> 
 def _mark_caches(outputs: ModelOutput) -> None:
     """Puts a `NoCache` wherever `outputs` would have a cache."""
     values = dict(outputs)
-    for name in CACHES:
+    for name in kv.ARGUMENTS:
         if name in vars(outputs):
             values[name] = NoCache()
     # `to_tuple` follows the order of insertion, so all fields are inserted again.

@@ -273,17 +273,26 @@ def _describe_by_rows(options: MaskArguments, original: Runs, gives_zeros: bool)
 
 
 def _rows(options: MaskArguments, first: int, end: int) -> Tensor:
+    options = options | {"allow_torch_fix": False}
+    return build_rows(masking_utils.sdpa_mask, options, first, end)[:, 0]
+
+
+def query_count(options: MaskArguments) -> int:
+    positions = options.get("cache_position")
+    return options["q_length"] if positions is None else len(positions)
+
+
+def build_rows(builder: Builder, options: MaskArguments, first: int, end: int) -> Tensor:
     """Returns some rows of the mask, as transformers computes them."""
     if options.get("cache_position") is None:
-        queries = {"q_length": end - first, "q_offset": first}
+        queries = {"q_length": end - first, "q_offset": options.get("q_offset", 0) + first}
     else:
         queries = {"cache_position": options["cache_position"][first:end]}
     no_shortcuts = {
         "allow_is_causal_skip": False,
         "allow_is_bidirectional_skip": False,
-        "allow_torch_fix": False,
     }
-    return build(masking_utils.sdpa_mask, options | queries | no_shortcuts)[:, 0]
+    return build(builder, options | queries | no_shortcuts)
 
 
 @_compat.unrecorded

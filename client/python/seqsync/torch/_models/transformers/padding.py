@@ -23,7 +23,7 @@ from transformers import GenerationMixin
 
 from seqsync.errors import UnsupportedError, warn
 from seqsync.torch import _compat
-from seqsync.torch._core import streams
+from seqsync.torch._core import owners, streams
 from seqsync.torch._models.family import Hints
 from seqsync.torch._models.structure import Inputs, map_tensors, tensors_of
 from seqsync.torch._models.transformers import script_code
@@ -125,6 +125,8 @@ def _choose(call: SplitCall, model: nn.Module, inputs: Inputs, hints: Hints) -> 
         value = option(model, inputs, name)
         if value is not None and value is not False:
             return Treatment.READ
+    if hints.fills_cache:  # a later call may read any position, and a restart would append twice
+        return Treatment.COMPUTE
 
     outer = _with_head(call, model) if hints.labels else model
     added_share = _added_share(hints)
@@ -136,6 +138,8 @@ def _choose(call: SplitCall, model: nn.Module, inputs: Inputs, hints: Hints) -> 
         skipped_share = added_share
     if not skipped_share or _compat.in_checkpoint():  # which could not recompute a second start
         return Treatment.COMPUTE
+    if groups_run_in_lockstep(call, model):  # so one of them cannot start again
+        return Treatment.COMPUTE
 
     history = _histories.setdefault(model, _History())
     if _kind_of_call(model, inputs) in history.readers:
@@ -146,6 +150,11 @@ def _choose(call: SplitCall, model: nn.Module, inputs: Inputs, hints: Hints) -> 
     # A hook may exist on one rank only.
     choices = call.group.numbers(int(treatment))
     return Treatment(min(choice for (choice,) in choices))
+
+
+def groups_run_in_lockstep(call: SplitCall, module: nn.Module) -> bool:
+    """ZeRO-3 gathers weights from all groups in each module, so all must call the same ones."""
+    return call.runtime.groups.total > 1 and owners.uses_zero_3(module)
 
 
 def _script_code(model: nn.Module, inputs: Inputs) -> str | None:

@@ -29,6 +29,7 @@ from seqsync.torch import _compat
 from seqsync.torch._models.family import Hints
 from seqsync.torch._models.structure import Inputs
 from seqsync.torch._models.transformers import attention, mask, registries
+from seqsync.torch._models.transformers.generation import cached_attention
 from seqsync.torch._models.transformers.padding import Treatment, option
 from seqsync.torch._plan.mask import is_window
 from seqsync.torch._plan.runs import Runs
@@ -58,6 +59,7 @@ class Pass:
         self.needs_weights = bool(option(model, inputs, "output_attentions"))
         self.separates_documents = False  # with a mask that it has derived from the positions
         self.samples = hints.samples
+        self.fills_cache = hints.fills_cache
         self.python_modules = {
             sys.modules.get(type(module).__module__) for module in model.modules()
         }
@@ -128,7 +130,7 @@ def _last_of_left_padding(valid: Runs, tokens: int) -> Runs:
     return Runs.scattered(last, ones, ones, valid.total, fill=0)
 
 
-def _batch_shape(inputs: Inputs) -> torch.Size | None:
+def batch_shape(inputs: Inputs) -> torch.Size | None:
     """Returns the numbers of samples and tokens, if the inputs are text."""
     for name in ("input_ids", "inputs_embeds"):
         x = inputs.get(name)
@@ -145,7 +147,7 @@ class ModelScope(Scope):
         self.skips_padding = shared.plans_layout
         self.can_restart = shared.padding >= Treatment.SKIP_ADDED
         self._model = model
-        self._batch_shape = _batch_shape(inputs)
+        self._batch_shape = batch_shape(inputs)
         self._attention_mask = inputs.get("attention_mask")
         self._position_ids = inputs.get("position_ids")
         # Both are kept, so that a checkpoint recomputes in the layouts of the forward pass.
@@ -249,6 +251,10 @@ def _attention(
     if active is None:
         return original(module, *args, **kwargs)
     call, shared = active
+    if shared.fills_cache:
+        result = cached_attention.attend(kind, original, module, args, kwargs)
+        if result:
+            return result
     original_tokens = shared.original_tokens if shared.samples else None
     if not shared.needs_weights:
         result = attention.planned(call, kind, original, module, args, kwargs, original_tokens)
@@ -266,9 +272,11 @@ def _mask(kind: str, original: mask.Builder, *args: object, **options: Any) -> T
     if args or active is None:
         return original(*args, **options)
     shape = mask.square_shape(options)
+    call, shared = active
+    if shape is None and shared.fills_cache:
+        return cached_attention.defer_mask(call, kind, original, options)
     if shape is None:
         return original(**options)
-    call, shared = active
     if kind != "flash" and mask.is_packed(options["mask_function"]):
         shared.separates_documents = True
     if not mask.is_known(kind, original):
