@@ -20,6 +20,7 @@ from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.integrations import require
 from seqsync.integrations.accelerate import skip_first_batches
 from seqsync.integrations.collectives import script
+from seqsync.integrations.generation import split_rollouts
 
 _MODELS = "model", "ref_model", "teacher_model"
 
@@ -71,6 +72,7 @@ def adapt(trainer: Any, parallelize: Callable[[nn.Module], object]) -> None:
     )
     if getattr(args, "generation_batch_size", None):  # GRPO and RLOO
         _count_generations(args, size, accelerator.num_processes)
+        split_rollouts(trainer)
     for name in ("training_step", "prediction_step") if sources else ():
         setattr(trainer, name, _gathering_groups(getattr(trainer, name), accelerator, sources))
     if size > 1:
