@@ -22,7 +22,7 @@ from tiny_models import tiny
 import seqsync.torch
 
 PTH = Path(__file__).parents[2] / "client/python/seqsync.pth"
-UNUSED = "SEQSYNC_CP_SIZE=2 had no effect"
+UNUSED = "had no effect"
 
 
 # Trainers, in forked ranks
@@ -286,6 +286,7 @@ if trainer.is_world_process_zero():
 TORCHRUN = "python -m torch.distributed.run --nproc-per-node 2 --master-port $PORT train.py"
 DEEPSPEED = f"{installed('deepspeed')} --master_addr 127.0.0.1 --master_port $PORT"
 LAUNCHERS = {
+    "python": "SEQSYNC_CP_SIZE=1 python train.py",
     "tool": f"python -c \"import os; assert not os.system('{TORCHRUN}')\"",
     "torchrun": TORCHRUN,
     # Without MPI, only this option makes accelerate start several processes.
@@ -304,7 +305,7 @@ exec bash -c "${command//%n/0}"
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("launcher", [x if x == "tool" else at_full_size(x) for x in LAUNCHERS])
+@pytest.mark.parametrize("launcher", [x if x == "python" else at_full_size(x) for x in LAUNCHERS])
 def test_launchers(place, launch, launcher):
     def one_process(folder, _):
         os.chdir(folder)
@@ -320,7 +321,7 @@ def test_launchers(place, launch, launcher):
         port = free.getsockname()[1]
 
     output = "".join(finish(place.start("sh", "-c", LAUNCHERS[launcher], PORT=port)))
-    assert output.count("SEQSYNC_CP_SIZE=2 parallelized Trainer") == 1
+    assert output.count("parallelized Trainer") == 1
     assert UNUSED not in output
     losses = json.loads((place.folder / "losses.json").read_text())
     assert losses == pytest.approx(launch(one_process, 1), rel=1e-4)
