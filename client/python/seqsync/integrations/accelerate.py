@@ -189,12 +189,19 @@ class Groups:
         return prepared
 
     def prepare(self: Any, *args: Any, **kwargs: Any) -> Any:
-        if any(isinstance(x, DummyScheduler) and not x.lr_scheduler_callable for x in args):
+        if any(map(_is_divided_by_processes, args)):
             raise UnsupportedError(
                 "DeepSpeed would count the steps of a DummyScheduler by processes, not by groups; "
                 "pass a scheduler of PyTorch"
             )
         return super().prepare(*args, **kwargs)  # type: ignore[misc]
+
+
+def _is_divided_by_processes(scheduler: object) -> bool:
+    """Trainer's `DummyScheduler` has no length: that goes into DeepSpeed's configuration."""
+    if not isinstance(scheduler, DummyScheduler) or scheduler.lr_scheduler_callable:
+        return False
+    return scheduler.total_num_steps is not None
 
 
 def _comparable(data: Any) -> list[Any]:
