@@ -124,9 +124,23 @@ def test_accelerate_changes_the_loss_only_of_a_prepared_model_with_a_count(launc
     launched(with_accelerate, "accelerate")
 
 
+def word_tokenizer():
+    import tokenizers
+
+    words = {"p": 0, "e": 2, **{f"w{i}": i for i in range(3, 97)}, "b": 1}
+    inner = tokenizers.Tokenizer(tokenizers.models.WordLevel(words, unk_token="p"))
+    inner.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
+    return transformers.PreTrainedTokenizerFast(
+        tokenizer_object=inner, pad_token="p", eos_token="e"
+    )
+
+
+def phrases(*lengths):
+    return [" " + " ".join(f"w{3 + i * n % 90}" for i in range(n)) + " " for n in lengths]
+
+
 def with_trl(folder):
     import datasets
-    import tokenizers
     import trl
     from trl.trainer.sft_trainer import DataCollatorForLanguageModeling
     from trl.trainer.utils import add_fused_lm_head
@@ -142,16 +156,7 @@ def with_trl(folder):
     batch = text(1, 20 + 10 * rank(), right=(0,)) | {"fused_lm_head": True}
     assert_close(model(**batch).log_probs, reference(**batch).log_probs)
 
-    words = {"p": 0, "e": 2, **{f"w{i}": i for i in range(3, 97)}, "b": 1}
-    inner = tokenizers.Tokenizer(tokenizers.models.WordLevel(words, unk_token="p"))
-    inner.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
-    tokenizer = transformers.PreTrainedTokenizerFast(
-        tokenizer_object=inner, pad_token="p", eos_token="e"
-    )
-
-    def phrases(*lengths):
-        return [" " + " ".join(f"w{3 + i * n % 90}" for i in range(n)) + " " for n in lengths]
-
+    tokenizer = word_tokenizer()
     pairs = {"prompt": phrases(3, 9, 5, 14), "chosen": phrases(11, 2, 7, 4)}
     pairs = datasets.Dataset.from_dict(pairs | {"rejected": phrases(6, 8, 19, 3)})
     texts = datasets.Dataset.from_dict({"text": phrases(30, 9, 17, 40)})

@@ -1,18 +1,21 @@
 """A split model under DeepSpeed's ZeRO-3 trains to the weights of one process.
 
-All train with SGD and without clipping, which would hide a wrong scale. No parameter stays gathered,
-and the buckets are small, so ranks that ran modules in different orders would mix up their weights.
+All train with SGD and without clipping, which would hide a wrong scale. No parameter stays
+gathered, and the buckets are small, so the ranks must run their modules in one order.
 """
 
 import copy
 import importlib
 import os
+import sys
+from contextlib import ExitStack, contextmanager, nullcontext
 
 import pytest
 import torch
 import transformers
 from _models.test_scripts import gloo
-from test_frameworks import PLAIN_SGD, weights
+from full_size import at_full_size, only_at_full_size
+from test_frameworks import PLAIN_SGD, phrases, weights, word_tokenizer
 from tiny_models import text, tiny
 
 import seqsync.torch
@@ -30,6 +33,7 @@ def launched(ranks, tmp_path, monkeypatch):
     """Runs `function(*args)` on `size` ranks with a Gloo group."""
     monkeypatch.setenv("DS_ACCELERATOR", "cpu")
     importlib.import_module("transformers.trainer")
+    importlib.import_module("torch._inductor.compile_fx")  # as `deepspeed.initialize` would
     operators = importlib.import_module("deepspeed.ops").__compatible_ops__
     monkeypatch.setitem(operators, "deepspeed_shm_comm", False)  # it takes minutes to compile
 
@@ -37,7 +41,7 @@ def launched(ranks, tmp_path, monkeypatch):
         local = {"LOCAL_RANK": os.environ["RANK"], "LOCAL_WORLD_SIZE": os.environ["WORLD_SIZE"]}
         os.environ.update(local, MASTER_ADDR="127.0.0.1", MASTER_PORT="1")  # never used
         gloo(tmp_path)
-        function(*args)
+        return function(*args)
 
     return lambda function, *args, size=2: ranks(main, function, *args, workers=size)
 
@@ -69,16 +73,21 @@ def initialize(model, config=None):
     return deepspeed.initialize(model=model, optimizer=sgd(model), config=config)[0]
 
 
+@contextmanager
 def gathered(model):
+    """One by one: DeepSpeed 0.16 awaits only the last of a list, which Gloo may finish first."""
     import deepspeed
 
-    return deepspeed.zero.GatheredParameters(list(model.parameters()))
+    with ExitStack() as stack:
+        for parameter in model.parameters():
+            stack.enter_context(deepspeed.zero.GatheredParameters([parameter]))
+        yield
 
 
 def assert_same_weights(model, reference):
     with gathered(model):
         difference = float((weights(model) - weights(reference)).abs().max())
-    print(f"largest difference of a weight: {difference:.1e}")
+    print(f"largest difference of a weight: {difference:.1e}", file=sys.stderr)
     assert difference <= 1e-5
 
 
@@ -123,9 +132,247 @@ def own_loop():
         torch.testing.assert_close(seqsync.torch.whole(logits), reference(**batch).logits)
 
 
-@pytest.mark.parametrize("size", [2, 4])
+@pytest.mark.parametrize("size", [at_full_size(2), 4])
 def test_own_loop_with_biases_and_tied_weights(launched, size):
     launched(own_loop, size=size)
+
+
+def checkpointed(model, reentrant):
+    model.gradient_checkpointing_enable({"use_reentrant": reentrant})
+    return model
+
+
+def checkpoints():
+    for reentrant in False, True:
+        model = checkpointed(parallelize(language_model()), reentrant)
+        train(initialize(model), language_model())
+
+
+def lora():
+    import peft
+
+    def adapted():
+        options = peft.LoraConfig(target_modules=["q_proj", "down_proj"], init_lora_weights=False)
+        return peft.get_peft_model(checkpointed(language_model(), reentrant=True), options)
+
+    train(initialize(parallelize(adapted())), adapted())
+
+
+def only_the_head():
+    reference = language_model("phi")  # whose head has a bias
+    reference.model.requires_grad_(False)
+    train(initialize(parallelize(copy.deepcopy(reference))), reference)
+
+
+def built_partitioned_and_offloaded():
+    import deepspeed
+
+    config = configuration(offload_param={"device": "cpu"}, offload_optimizer={"device": "cpu"})
+    reference = language_model(pad_token_id=None)  # transformers would index an empty embedding
+    with deepspeed.zero.Init(config_dict_or_path=config):
+        model = language_model(pad_token_id=None)
+    with gathered(model):
+        reference.load_state_dict(model.state_dict())
+    train(initialize(parallelize(model), config), reference)
+
+
+def parallelized_afterwards():
+    engine = initialize(language_model("gpt2"))  # which passes its masks by position
+    parallelize(engine.module)
+    batches = [text(2, LONG, right=(0, 40)) for _ in range(STEPS)]
+    train(engine, language_model("gpt2"), batches)
+    without_zero = parallelize(language_model("gpt2"))
+    without_zero(**batches[-1])
+    assert seqsync.torch.explain(engine).gathers == seqsync.torch.explain(without_zero).gathers
+
+
+def parallelized_engine():
+    engine = parallelize(initialize(language_model()))
+    train(engine, language_model(), loss_of=loss_from_logits)
+    assert seqsync.torch.explain(engine).split_share == 1
+
+
+def loss_from_logits(model, batch):
+    outputs = model(**batch)
+    logits = outputs.logits.flatten(0, 1)
+    return outputs.loss + torch.nn.functional.cross_entropy(logits, batch["labels"].flatten())
+
+
+def accumulated_loss_from_logits():
+    """The engine's hook on each output divides its gradient by the number of batches."""
+    reference = language_model()
+    config = configuration() | {"gradient_accumulation_steps": 2}
+    engine = initialize(parallelize(language_model()), config)
+    for batch in text(1, LONG), text(2, LONG, right=(0, 40)):
+        (loss_from_logits(reference, batch) / 2).backward()
+        engine.backward(loss_from_logits(engine, batch))
+        engine.step()
+    sgd(reference).step()
+    assert_same_weights(engine, reference)
+
+
+def mixed_batches():
+    """Deferred logits, small ones, too few tokens to split, padding, and ranks without tokens."""
+    torch.manual_seed(1)
+    kinds = [text(1, LONG), text(1, 30), text(1, 3), text(2, LONG, right=(0, 90))]
+    nearly_empty = text(1, 40, right=(38,))
+    return [*kinds, nearly_empty, *kinds, nearly_empty]
+
+
+def loss_by_tokens(model, batch):
+    """With a mean, the step for one label is so large that f32 itself is off by 2e-5."""
+    return own_loss(model, batch) * (batch["labels"] >= 0).sum() / LONG
+
+
+def mixed(kind, cp_size):
+    model = checkpointed(parallelize(language_model(kind), cp_size=cp_size), reentrant=False)
+    train(initialize(model), language_model(kind), mixed_batches(), loss_by_tokens)
+
+
+def per_rank_batches():
+    reference = language_model()
+    engine = initialize(parallelize(language_model(), per_rank_batches=True))
+    batch = text(2, LONG)
+    engine.backward(engine(**{name: x[[seqsync.torch.rank()]] for name, x in batch.items()}).loss)
+    engine.step()
+    reference(**batch).loss.backward()
+    sgd(reference).step()
+    assert_same_weights(engine, reference)
+
+
+def unsplit_calls():
+    reference = language_model()
+    engine = initialize(parallelize(language_model()))
+    batch = text(1, LONG)
+    with pytest.warns(match="only the loss") if seqsync.torch.rank() == 0 else nullcontext():
+        seqsync.torch.verify(engine, lambda model: model(**batch).loss)
+    with seqsync.torch.unsplit(engine):
+        train(engine, reference, [batch])
+    options = {"inputs": batch["input_ids"], "max_new_tokens": 2, "use_cache": True}
+    assert engine.module.generate(**options).equal(reference.generate(**options))
+    train(engine, reference, [batch])
+
+
+def hooks_and_reads_on_one_rank():
+    def watch(module):
+        seen = []
+        module.register_forward_hook(lambda _, args, y: seen.append(y.norm().item()))
+        return seen
+
+    def loss_of(model, batch):
+        outputs = model(**batch)
+        if seqsync.torch.rank() == 0:
+            sums.append(outputs.logits.abs().sum().item())
+        return outputs.loss
+
+    sums = []
+    reference = language_model()
+    model = parallelize(language_model())
+    norms = [(watch(model.model.norm), watch(reference.model.norm))]
+    engine = initialize(model)
+    if seqsync.torch.rank() == 0:
+        norms.append((watch(model.model.layers[0].mlp), watch(reference.model.layers[0].mlp)))
+    train(engine, reference, loss_of=loss_of)
+    for actual, expected in *norms, (sums[1::2], sums[::2]):
+        assert actual == pytest.approx(expected, rel=1e-4)
+
+
+def bfloat16():
+    reference = language_model()
+    start = weights(reference)
+    engine = initialize(
+        parallelize(language_model()), configuration() | {"bf16": {"enabled": True}}
+    )
+    batch = text(1, LONG)
+    engine.backward(engine(**batch).loss)
+    engine.step()
+    reference(**batch).loss.backward()
+    sgd(reference).step()
+    with gathered(engine):
+        error = weights(engine) - weights(reference)
+    assert error.norm() < 0.05 * (weights(reference) - start).norm()
+
+
+def compiled():
+    engine = initialize(parallelize(language_model()))
+    engine.compile(backend="eager")
+    train(engine, language_model())
+
+
+def refusals():
+    import deepspeed
+
+    alone, _ = torch.distributed.new_subgroups(1)
+    with deepspeed.zero.Init(data_parallel_group=alone):
+        model = torch.nn.Linear(4, 4)
+    with pytest.raises(seqsync.UnsupportedError, match="over 1 of 2 ranks"):
+        parallelize(model)
+    engine = initialize(parallelize(language_model(), per_rank_batches="separate"))
+    with pytest.raises(seqsync.UnsupportedError, match="ZeRO"):
+        engine(**text(1, 30))
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        at_full_size(checkpoints),
+        lora,
+        at_full_size(built_partitioned_and_offloaded),
+        at_full_size(parallelized_afterwards),
+        accumulated_loss_from_logits,
+        at_full_size(unsplit_calls),
+        refusals,
+        at_full_size(only_the_head),
+        at_full_size(parallelized_engine),
+        at_full_size(per_rank_batches),
+        at_full_size(hooks_and_reads_on_one_rank),
+        at_full_size(bfloat16),
+        at_full_size(compiled),
+    ],
+)
+def test_variants_of_the_loop(launched, case):
+    launched(case)
+
+
+@pytest.mark.parametrize(
+    ("kind", "cp_size"),
+    [
+        ("llama", 2),
+        at_full_size("llama", 4),
+        at_full_size("gpt_oss", 2),
+        at_full_size("mixtral", 4),
+        at_full_size("bloom", 2),
+    ],
+)
+def test_all_ranks_gather_weights_in_one_order(launched, kind, cp_size):
+    launched(mixed, kind, cp_size, size=4)
+
+
+def with_accelerate():
+    from accelerate import Accelerator, DeepSpeedPlugin, PartialState
+
+    reference = language_model()  # later, transformers would build it inside `zero.Init`
+    PartialState(cpu=True)  # `Accelerator(cpu=True)` would ignore the plugin
+    accelerator = Accelerator(
+        deepspeed_plugin=DeepSpeedPlugin(configuration(), zero3_init_flag=False)
+    )
+    model = parallelize(copy.deepcopy(reference), accelerator=accelerator)
+    rows = text(STEPS, LONG)["input_ids"]
+    model, _, loader = accelerator.prepare(model, sgd(model), torch.utils.data.DataLoader(rows))
+    for ids in loader:
+        accelerator.backward(model(input_ids=ids, labels=ids).loss)  # which also steps
+    optimizer = sgd(reference)
+    for ids in rows.split(1):
+        reference(input_ids=ids, labels=ids).loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    assert model.zero_optimization_stage() == 3
+    assert_same_weights(model, reference)
+
+
+@only_at_full_size
+def test_accelerate(launched):
+    launched(with_accelerate)
 
 
 def with_trainer(folder):
@@ -170,3 +417,77 @@ def with_trainer(folder):
 
 def test_trainer_trains_evaluates_and_resumes(launched, tmp_path):
     launched(with_trainer, tmp_path)
+
+
+def with_scheduler_of_deepspeed(folder):
+    from accelerate.utils import DummyScheduler
+
+    automatic = ["total_num_steps", "warmup_num_steps", "warmup_min_lr", "warmup_max_lr"]
+    scheduler = {"type": "WarmupDecayLR", "params": dict.fromkeys(automatic, "auto")}
+    arguments = transformers.TrainingArguments(
+        folder,
+        deepspeed=configuration() | {"scheduler": scheduler},
+        per_device_train_batch_size=1,
+        num_train_epochs=1,
+        warmup_steps=2,
+        **PLAIN_SGD,
+    )
+    data = [{"input_ids": ids, "labels": ids} for ids in text(STEPS, 30)["input_ids"]]
+    trainer = parallelize(transformers.Trainer(language_model(), arguments, train_dataset=data))
+    assert trainer.train().global_step == STEPS
+    assert trainer.model_wrapped.lr_scheduler.total_num_steps == STEPS
+    with pytest.raises(seqsync.UnsupportedError, match="DummyScheduler"):
+        trainer.accelerator.prepare(DummyScheduler(trainer.optimizer, total_num_steps=STEPS))
+
+
+@only_at_full_size
+def test_a_scheduler_in_the_configuration_counts_groups(launched, tmp_path):
+    launched(with_scheduler_of_deepspeed, tmp_path)
+
+
+def with_trl(folder, kind, is_split):
+    """Returns the trained weights."""
+    import datasets
+    import trl
+
+    models = [language_model() for _ in range(2 if kind == "DPO" else 1)]
+    data = {"text": phrases(LONG, 9, 70, 40)}
+    if kind == "DPO":
+        data = {"prompt": phrases(30, 9, 5, 14), "chosen": phrases(LONG, 2, 70, 4)}
+        data["rejected"] = phrases(6, 8, 19, 3)
+    arguments = getattr(trl, f"{kind}Config")(
+        folder,
+        deepspeed=configuration() if is_split else None,
+        per_device_train_batch_size=1,
+        max_steps=STEPS,
+        **PLAIN_SGD | {"learning_rate": 0.05},
+    )
+    trainer = getattr(trl, f"{kind}Trainer")(
+        *models,
+        args=arguments,
+        train_dataset=datasets.Dataset.from_dict(data),
+        processing_class=word_tokenizer(),
+    )
+    shares = []
+
+    class Shares(transformers.TrainerCallback):
+        def on_step_end(self, *args, **kwargs):
+            assert all(hasattr(model.lm_head.weight, "ds_id") for model in models)
+            shares.append(min(seqsync.torch.explain(model).split_share for model in models))
+
+    if is_split:
+        parallelize(trainer).add_callback(Shares())
+    trainer.train()
+    if is_split:
+        assert sorted(shares)[1] > 0.9  # one sample may be too short to split
+    with gathered(trainer.model):
+        return weights(trainer.model).numpy()
+
+
+@pytest.mark.parametrize("kind", ["DPO", at_full_size("SFT")])
+def test_trl(launched, ranks, tmp_path, kind):
+    importlib.import_module(f"trl.trainer.{kind.lower()}_trainer")
+    (expected,) = ranks(with_trl, tmp_path, kind, False, workers=1)
+    assert abs(expected - weights(language_model()).numpy()).max() > 1e-3
+    for actual in launched(with_trl, tmp_path, kind, True):
+        assert abs(actual - expected).max() <= 1e-5

@@ -123,6 +123,7 @@ def main():
         "elastic": lambda: elastic_rows(rounds),
         "workers": lambda: long_sequences.worker_rows(plot("memory")),
         "memory": long_sequences.memory_rows,
+        "zero": long_sequences.zero_rows,
         "media": media_memory.rows,
         "traffic": long_sequences.traffic_rows,
         "speed": lambda: timing.speed_rows(rounds, args.base, ["narrow Llama"], 1.1),

@@ -11,6 +11,7 @@ import gc
 import os
 import re
 import subprocess
+import tempfile
 import time
 from pathlib import Path
 
@@ -55,13 +56,44 @@ def _tiled(forward):
     return seqsync.torch.register_rule(run, "...* -> ...*")
 
 
-def prepare(split, layers=2, tiles_mlp=False, per_rank=False):
+def _join_gloo(store):
+    rank = os.environ["RANK"]
+    os.environ.update(LOCAL_RANK=rank, DS_ACCELERATOR="cpu")
+    size = int(os.environ["WORLD_SIZE"])
+    torch.distributed.init_process_group("gloo", f"file://{store}", rank=int(rank), world_size=size)
+
+
+def _fsdp_2(model):
+    from torch.distributed.fsdp import fully_shard
+
+    for module in *model.model.layers, model:
+        fully_shard(module)
+    return model
+
+
+def _zero_3(model):
+    import deepspeed
+
+    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # it takes minutes to compile
+    # The defaults would keep all weights of so small a model gathered.
+    zero = {"stage": 3, "stage3_param_persistence_threshold": 0, "stage3_max_reuse_distance": 0}
+    zero |= {"reduce_bucket_size": WIDTH**2, "stage3_prefetch_bucket_size": WIDTH**2}
+    config = {"train_micro_batch_size_per_gpu": 1, "zero_optimization": zero}
+    optimizer = torch.optim.AdamW(model.parameters())
+    return deepspeed.initialize(model=model, optimizer=optimizer, config=config)[0]
+
+
+def prepare(split, layers=2, tiles_mlp=False, per_rank=False, checkpoints=True, shard=None):
     ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 1 << 16)  # freed tensors go back to the system
     model = _state["model"] = timing.narrow_llama(layers)
     for layer in model.model.layers if tiles_mlp else ():
         layer.mlp.forward = _tiled(layer.mlp.forward)
     if split:
         seqsync.torch.parallelize(model, per_rank_batches=per_rank)
+    if not checkpoints:
+        model.gradient_checkpointing_disable()
+    if shard:
+        _state["model"] = {"FSDP2": _fsdp_2, "ZeRO-3": _zero_3}[shard](model)
     return os.getpid(), sum(p.nbytes for p in model.parameters())
 
 
@@ -83,7 +115,10 @@ def step(use, tokens, batch):
     else:
         loss = outputs.loss
     del outputs
-    loss.backward()
+    if hasattr(model, "backward"):  # DeepSpeed's engine
+        model.backward(loss)
+    else:
+        loss.backward()
     return peak_bytes() - before, time.perf_counter() - start
 
 
@@ -109,6 +144,8 @@ def with_shared_memory(ranks, pids, workers, *call):
 def measure(workers, use, tokens=TOKENS, batch="one", warm_up=None, **options):
     """Peak bytes of the largest worker, and seconds. 0 workers are one plain process."""
     with Ranks(workers or 1, DEADLINE_SECONDS) as ranks:
+        if options.get("shard"):
+            ranks.all(_join_gloo, Path(ranks.enter_context(tempfile.TemporaryDirectory()), "store"))
         pids = [pid for pid, _ in ranks.all(functools.partial(prepare, bool(workers), **options))]
         ranks.all(step, use, warm_up or tokens, batch)
         results, shared = with_shared_memory(ranks, pids, workers, step, use, tokens, batch)
@@ -152,6 +189,14 @@ def memory_rows():
         ratio = peak / formula(2 * TOKENS, 2, **options)
         name = f"memory against the formula, {layers} layers{', tiled MLP' * tiles_mlp}"
         yield row(name, [max(ratio, 1 / ratio)], "ratio", most=1.15)
+
+
+def zero_rows():
+    for checkpoints in True, False:
+        run = functools.partial(measure, 2, "built-in", batch="packed", checkpoints=checkpoints)
+        ratio = run(shard="ZeRO-3")[0] / run(shard="FSDP2")[0]
+        name = f"memory, ZeRO-3 against FSDP2, {'with' if checkpoints else 'no'} checkpoints"
+        yield row(name, [ratio], "ratio", most=1.1)
 
 
 def _sent_bytes():
