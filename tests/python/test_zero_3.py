@@ -17,6 +17,7 @@ from _models.test_scripts import gloo
 from full_size import at_full_size, only_at_full_size
 from test_frameworks import PLAIN_SGD, phrases, weights, word_tokenizer
 from tiny_models import text, tiny
+from versions import has
 
 import seqsync.torch
 from seqsync.torch import parallelize
@@ -401,7 +402,8 @@ def with_trainer(folder):
     assert trainer.model_wrapped.zero_optimization_stage() == 3
     optimizer = sgd(reference)
     for step in zip(batches[::2], batches[1::2], strict=True):
-        count = sum(batch["labels"][:, 1:].numel() for batch in step)
+        first = int(has("transformers", "5.0"))  # before, Trainer also counted the first label
+        count = sum(batch["labels"][:, first:].numel() for batch in step)
         for batch in step:
             reference(**batch, num_items_in_batch=count).loss.backward()
         optimizer.step()
