@@ -401,15 +401,15 @@ def with_trainer(folder):
     trainer.train()
     assert trainer.model_wrapped.zero_optimization_stage() == 3
     optimizer = sgd(reference)
+    first = int(has("transformers", "5.0"))  # before, Trainer also counted the first label
     for step in zip(batches[::2], batches[1::2], strict=True):
-        first = int(has("transformers", "5.0"))  # before, Trainer also counted the first label
         count = sum(batch["labels"][:, first:].numel() for batch in step)
         for batch in step:
             reference(**batch, num_items_in_batch=count).loss.backward()
         optimizer.step()
         optimizer.zero_grad()
     assert_same_weights(trainer.model, reference)
-    expected = reference(**batches[0]).loss.item()
+    expected = reference(**batches[0], num_items_in_batch=LONG - first).loss.item()
     assert trainer.evaluate(data[:1])["eval_loss"] == pytest.approx(expected, rel=1e-5)
 
     resumed = new_trainer(language_model())  # which transformers now builds inside `zero.Init`
