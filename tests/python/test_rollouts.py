@@ -68,3 +68,19 @@ def test_the_variable_decides_in_16_bits(launch, setting, bf16, is_split):  # no
     importlib.import_module("trl.trainer.grpo_trainer")
     _, is_sharded = launch(train, 2, 2)
     assert is_sharded == [is_split] * 2
+
+
+def test_trainers_may_share_their_configuration(launch):  # noqa: F811
+    import trl.trainer.grpo_trainer
+
+    def batch_sizes(folder, added):
+        tokenizer, dataset = trl_parts()
+        args = trl.GRPOConfig(folder, num_generations=2, **SGD | {"per_device_train_batch_size": 4})
+        options = {"train_dataset": dataset(prompt=(20, 30)), "processing_class": tokenizer}
+        sizes = []
+        for _ in range(2):
+            trainer = added(trl.GRPOTrainer(tiny(), lambda **_: [], args, **options))
+            sizes.append(trainer.args.generation_batch_size)
+        return sizes
+
+    assert launch(batch_sizes, 2, 2) == [4, 4]

@@ -134,7 +134,9 @@ def _loss_scale(trainer: Trainer) -> float:
 
 def _count_generations(args: Any, size: int, groups: int) -> None:
     """The configuration has multiplied a process's batch by the number of processes."""
-    args.generation_batch_size //= size
+    by_groups = args.per_device_train_batch_size * groups * args.steps_per_generation
+    if args.generation_batch_size != by_groups:  # an earlier trainer may have had these `args`
+        args.generation_batch_size //= size
     counts = {"training": (args.generation_batch_size, args.num_generations)}
     if args.eval_strategy != "no":
         generations = getattr(args, "num_generations_eval", None) or args.num_generations
