@@ -13,11 +13,12 @@ from contextlib import ExitStack, contextmanager, nullcontext
 import pytest
 import torch
 import transformers
+from _models import test_generation as generation
 from _models.test_scripts import gloo
 from full_size import at_full_size, only_at_full_size
 from test_frameworks import PLAIN_SGD, phrases, weights, word_tokenizer
 from tiny_models import text, tiny
-from versions import has
+from versions import has, needs
 
 import seqsync.torch
 from seqsync.torch import parallelize
@@ -128,7 +129,7 @@ def own_loop():
         with mode():
             logits = engine(**batch).logits
         assert logits.head, "the logits have been computed"
-        engine.empty_partition_cache()
+        engine.empty_partition_cache()  # DeepSpeed itself keeps this weight after the call
         assert engine.module.lm_head.weight.numel() == 0
         torch.testing.assert_close(seqsync.torch.whole(logits), reference(**batch).logits)
 
@@ -200,7 +201,6 @@ def loss_from_logits(model, batch):
 
 
 def accumulated_loss_from_logits():
-    """The engine's hook on each output divides its gradient by the number of batches."""
     reference = language_model()
     config = configuration() | {"gradient_accumulation_steps": 2}
     engine = initialize(parallelize(language_model()), config)
@@ -210,6 +210,44 @@ def accumulated_loss_from_logits():
         engine.step()
     sgd(reference).step()
     assert_same_weights(engine, reference)
+
+
+class WithTemperature(torch.nn.Module):
+    """Returns a loss and scaled logits, which come from one deferred head."""
+
+    def __init__(self):
+        super().__init__()
+        self.embedding = torch.nn.Embedding(512, 16)
+        self.head = torch.nn.Linear(16, 4096)
+
+    def forward(self, ids):
+        logits = self.head(self.embedding(ids)).flatten(0, 1)
+        return torch.nn.functional.cross_entropy(logits, ids.flatten()), logits / 2
+
+
+def outputs_that_share_a_head():
+    """Without `engine.backward`, a hook on each output divides by the number of batches."""
+
+    def loss_of(model, ids):
+        loss, logits = model(ids)
+        return loss + torch.nn.functional.cross_entropy(logits, ids.flatten())
+
+    for stage in 2, 3:
+        torch.manual_seed(0)
+        reference = WithTemperature()
+        config = configuration() | {"gradient_accumulation_steps": 2}
+        config["zero_optimization"]["stage"] = stage
+        engine = initialize(parallelize(copy.deepcopy(reference), average_gradients=False), config)
+        for ids in text(2, LONG)["input_ids"].split(1):
+            (loss_of(reference, ids) / 2).backward()
+            loss_of(engine, ids).backward()
+            engine.step()
+        sgd(reference).step()
+        assert_same_weights(engine, reference)
+
+
+def test_accumulation_scales_each_gradient_once(launched):
+    launched(outputs_that_share_a_head)
 
 
 def mixed_batches():
@@ -349,6 +387,35 @@ def test_all_ranks_gather_weights_in_one_order(launched, kind, cp_size):
     launched(mixed, kind, cp_size, size=4)
 
 
+def with_fsdp_2(model):
+    from torch.distributed.fsdp import fully_shard
+
+    for module in *model.model.layers, model:
+        fully_shard(module)
+
+
+def generating(shard_weights):
+    """As in GRPO, the groups differ in their prompts, in when they end and in who splits."""
+    model, reference = generation.models(cp_size=2)
+    shard_weights(model)
+    group = seqsync.torch.data_parallel_rank(model)
+    options = generation.prompt(1 + group) | generation.OPTIONS | {"max_new_tokens": 2 + group}
+    expected = reference.generate(**options)
+    for is_split in group == 1, True:
+        with seqsync.torch.split(model) if is_split else nullcontext():
+            actual = model.generate(**options, synced_gpus=True)
+        generation.assert_same(actual, expected)
+        assert (generation.share(actual.past_key_values) < 0.6) == is_split
+
+
+@pytest.mark.parametrize(
+    "shard_weights",
+    [initialize, pytest.param(with_fsdp_2, marks=needs("torch", "2.6", "FSDP2 on CPUs"))],
+)
+def test_generation_with_sharded_weights(launched, shard_weights):
+    launched(generating, shard_weights, size=4)
+
+
 def with_accelerate():
     from accelerate import Accelerator, DeepSpeedPlugin, PartialState
 
@@ -481,7 +548,8 @@ def with_trl(folder, kind, is_split):
         parallelize(trainer).add_callback(Shares())
     trainer.train()
     if is_split:
-        assert sorted(shares)[1] > 0.9  # one sample may be too short to split
+        too_short = 1 if kind == "SFT" else 0  # the sample of 9 tokens
+        assert sum(share > 0.9 for share in shares) == STEPS - too_short
     with gathered(trainer.model):
         return weights(trainer.model).numpy()
 

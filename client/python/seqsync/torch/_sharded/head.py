@@ -94,7 +94,9 @@ class Head(NamedTuple):
         operands[first] = identity(operands[first])
         rows, *weights = operands
         head = self._replace(hidden=_with_local(self.hidden, rows), weights=tuple(weights))
-        return _deferred_logits(head, lambda logits: logits)
+        result = _deferred_logits(head, lambda logits: logits)
+        result.has_own_head = True
+        return result
 
     def moved(self, axes: Axes, placement: Placement) -> Sharded:
         """Returns these logits in another layout. Only the hidden states move. Collective."""

@@ -98,6 +98,7 @@ class Sharded(Tensor):
     head: Head | None = None
     template: Any = None  # if it has or had a head: stands for the shard, but has no values
     misses_gradient = False  # an operator has used its head in its place
+    has_own_head = False  # no earlier logits use the operands of its head; see `Head.through`
     # It collects the gradients of such operators.
     logits_trace: Trace | None = None
 

@@ -177,9 +177,11 @@ def register_hook(op: Op) -> object:
     hook = op.get(1, "hook")
     home = str(getattr(hook, "__module__", ""))
     only_waits = home.startswith("torch.distributed.")
-    # DeepSpeed's engine scales the gradients of outputs, which can as well happen behind a head.
-    only_scales = home == "deepspeed.runtime.utils" and x.head and not x.misses_gradient
-    if only_waits or only_scales:
+    # DeepSpeed's engine scales the gradients of outputs. That can as well happen behind a head,
+    # unless the gradient of another output, such as the loss, also passes there.
+    only_scales = home == "deepspeed.runtime.utils"
+    is_only_user = x.head and x.has_own_head and not x.misses_gradient
+    if only_waits or (only_scales and is_only_user):
         handles = [entry.register_hook(hook) for entry in entries(source_of(x))]
         return handles[0]
     return _add_hook(x, hook)
