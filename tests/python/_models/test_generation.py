@@ -155,6 +155,21 @@ def test_ranks_draw_the_same_tokens_and_stop_together(ranks):
     ranks(sampling_and_stopping)
 
 
+def alone():
+    model, _ = models()
+    batch = prompt()
+    remedy = r"inside seqsync\.torch\.unsplit" if rank() == 0 else None
+    with pytest.raises(Error, match=remedy), split(model):
+        if rank() == 0:
+            model.generate(**batch, **OPTIONS)
+        model(**batch)
+
+
+@pytest.mark.thorough
+def test_a_rank_that_generates_alone_in_the_block_gets_the_remedy(ranks):
+    ranks(alone)
+
+
 @torch.no_grad()
 def decode(model, ids, cache=None):
     logits = []

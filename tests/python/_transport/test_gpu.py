@@ -21,7 +21,7 @@ import torch
 import torch.distributed as dist
 import transformers
 from _core.test_groups import batches, seqctl
-from _models import test_separate
+from _models import test_generation, test_separate
 from _models.test_diffusion import wan
 from _transport.test_device import buckets_in_one_order, random_layers
 from device_counts import layer_rows, model_rows
@@ -29,7 +29,7 @@ from full_size import at_full_size
 from parity import assert_close, assert_same_gradients, gradient, pair
 from simulated_gpu import order
 from test_integrations import SGD, padded, samples
-from tiny_models import text, tiny
+from tiny_models import LARGE, text, tiny
 from torch import nn
 from torch.distributed import fsdp
 from torch.distributed.device_mesh import init_device_mesh
@@ -716,3 +716,16 @@ def separate_batches(folder):
 @pytest.mark.thorough
 def test_separate_batches(gpus, tmp_path):
     gpus(separate_batches, tmp_path, workers=3)
+
+
+def generation():
+    model, reference = pair(tiny("qwen2", **LARGE).eval().cuda())
+    batch = cuda(test_generation.prompt(2, left=(70,)))
+    # The second chunk is a prompt that follows a cache.
+    actual, _ = test_generation.compare(model, reference, batch, prefill_chunk_size=130)
+    assert test_generation.share(actual.past_key_values) < 0.6
+
+
+@pytest.mark.thorough
+def test_generation_with_a_sharded_cache(gpus):
+    gpus(generation)
