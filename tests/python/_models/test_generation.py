@@ -5,6 +5,7 @@ import copy
 import importlib
 import warnings
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import pytest
@@ -153,6 +154,23 @@ def sampling_and_stopping():
 @pytest.mark.thorough
 def test_ranks_draw_the_same_tokens_and_stop_together(ranks):
     ranks(sampling_and_stopping)
+
+
+def in_a_thread():
+    model, reference = models()
+    batch = prompt()
+    with ThreadPoolExecutor(1) as thread:
+        with split(model), pytest.warns(SeqsyncWarning, match="enter the block in the thread"):
+            thread.submit(model.generate, **batch, **OPTIONS).result()
+        with no_warning():
+            actual, _ = thread.submit(compare, model, reference, batch).result()
+            model.generate(**batch, **OPTIONS)
+    assert share(actual.past_key_values) < 0.6
+
+
+@pytest.mark.thorough
+def test_a_streaming_thread_must_enter_the_block_itself(ranks):
+    ranks(in_a_thread)
 
 
 def alone():

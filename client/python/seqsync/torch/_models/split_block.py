@@ -8,6 +8,7 @@ outputs stay sharded. The code between them is like any code after a call (`_sha
 from __future__ import annotations
 
 import contextlib
+import threading
 from collections.abc import Iterator
 
 from torch import nn
@@ -85,7 +86,11 @@ def _splitting(modules: set[nn.Module], adapters: list[Adapter]) -> Iterator[Non
     for adapter in adapters:
         adapter.wrap_single_layers()
     marks = {adapter: adapter.reads.mark() for adapter in adapters}
-    with block.inside(current), patched(current, "modules", added | current.modules):
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(block.inside(current))
+        stack.enter_context(patched(current, "modules", added | current.modules))
+        for adapter in adapters:
+            stack.enter_context(patched(adapter, "block_thread", threading.current_thread()))
         yield
     for adapter, mark in marks.items():
         adapter.reads.gather_results(since=mark)
