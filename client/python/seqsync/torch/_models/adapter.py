@@ -183,7 +183,6 @@ class Adapter:
     outer_labels: Inputs | None = None  # set during a call that splits only the model's backbone
     suspended = False  # the script is inside `unsplit` or `generate`
     search: Search | None = None  # set while `generate` runs inside `split`
-    block_thread: threading.Thread | None = None  # that is inside a `split` block
     was_asked = False  # the script has made a call with gradients inside `unsplit`
     in_unsplit_call = False
     is_verified = False  # a comparison with the unsplit model has begun
@@ -278,6 +277,11 @@ class Adapter:
             return set()
         return listed_modules(self.context.module).difference(self.roots)
 
+    @functools.cached_property
+    def block_threads(self) -> set[threading.Thread]:
+        """The threads that are inside a `split` block."""
+        return set()
+
     @property
     def samples_differ(self) -> bool:
         """Whether ranks have different samples, so that even unsplit calls need averaging."""
@@ -302,7 +306,7 @@ class Adapter:
         args, kwargs = map_tensors((args, kwargs), lambda _, x: full_tensor(x))
         if self._is_in_block(model) and not self.is_busy and not running.call:
             return (yield from family_of(model).generate(self, model, args, kwargs))
-        if self.block_thread not in (None, threading.current_thread()) and not self.suspended:
+        if self.block_threads - {threading.current_thread()} and not self.suspended:
             warn(
                 "generate runs unsplit, since seqsync.torch.split covers only the thread that "
                 "has entered it; enter the block in the thread that calls generate"

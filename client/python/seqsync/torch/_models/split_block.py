@@ -86,11 +86,14 @@ def _splitting(modules: set[nn.Module], adapters: list[Adapter]) -> Iterator[Non
     for adapter in adapters:
         adapter.wrap_single_layers()
     marks = {adapter: adapter.reads.mark() for adapter in adapters}
+    thread = threading.current_thread()
     with contextlib.ExitStack() as stack:
         stack.enter_context(block.inside(current))
         stack.enter_context(patched(current, "modules", added | current.modules))
         for adapter in adapters:
-            stack.enter_context(patched(adapter, "block_thread", threading.current_thread()))
+            if thread not in adapter.block_threads:
+                adapter.block_threads.add(thread)
+                stack.callback(adapter.block_threads.discard, thread)
         yield
     for adapter, mark in marks.items():
         adapter.reads.gather_results(since=mark)
