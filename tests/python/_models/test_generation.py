@@ -243,6 +243,11 @@ def long_turn():
     assert largest.elements < 1000 * 1000 / 2
     assert_close(actual, decode(reference, ids, decode(reference, ids)[1])[0])
 
+    # With a window, some blocks of queries see none of a rank's keys.
+    with mock.patch.object(partial_attention, "_BLOCK_SCORES", 1):
+        model, reference = pair(tiny("qwen2", sliding_window=20, **LARGE).eval())
+        converse(model, reference, prompt(2, left=(70,)), turns=[120])
+
 
 @pytest.mark.thorough
 def test_a_long_second_turn_builds_no_whole_mask(ranks):

@@ -84,15 +84,29 @@ def _partial_results(
     block = max(_BLOCK_SCORES // (samples * heads * keys), _BLOCK_QUERIES_MIN)
     for first in range(0, tokens, block):
         queries = slice(first, min(first + block, tokens))
-        scores = _grouped_product(q[:, :, queries].to(wide) * scale, k.mT)
+        block_mask = mask(queries)
+        seen = _seen_keys(block_mask) if tokens > block else slice(None)
+        scores = _grouped_product(q[:, :, queries].to(wide) * scale, k[:, :, seen].mT)
         if softcap:
             scores.div_(softcap).tanh_().mul_(softcap)
-        _apply_mask(scores, mask(queries))
+        if block_mask is not None:
+            _apply_mask(scores, block_mask[..., seen])
         peak = scores.amax(-1, keepdim=True).clamp_min_(lowest)
         weights = scores.sub_(peak).exp_()
-        columns = [_grouped_product(weights, v), weights.sum(-1, keepdim=True), peak]
+        columns = [_grouped_product(weights, v[:, :, seen]), weights.sum(-1, keepdim=True), peak]
         rows[queries] = torch.cat(columns, -1).movedim(TOKENS, 0)
     return rows
+
+
+def _seen_keys(mask: Tensor | None) -> slice:
+    """Returns a range of at least one key, outside which `mask` hides all keys."""
+    if mask is None or mask.dtype != torch.bool or not mask.is_cpu:  # a GPU would have to wait
+        return slice(None)
+    is_seen = mask.flatten(0, -2).view(torch.uint8).amax(0)
+    indices = is_seen.nonzero()
+    if len(indices) == 0:
+        return slice(1)
+    return slice(int(indices[0]), int(indices[-1]) + 1)
 
 
 def _grouped_product(x: Tensor, y: Tensor) -> Tensor:
@@ -102,9 +116,7 @@ def _grouped_product(x: Tensor, y: Tensor) -> Tensor:
     return (grouped @ y).view(samples, heads, tokens, -1)
 
 
-def _apply_mask(scores: Tensor, mask: Tensor | None) -> None:
-    if mask is None:
-        return
+def _apply_mask(scores: Tensor, mask: Tensor) -> None:
     if mask.dtype == torch.bool:
         scores.masked_fill_(~mask, -math.inf)
     else:
