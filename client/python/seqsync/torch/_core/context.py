@@ -87,7 +87,7 @@ class Context:
     Raises:
         Error: An argument is invalid, the ranks have built different modules, or not all of them
             join the job in time.
-        UnsupportedError: The parameters are sharded by something other than FSDP2, or `min_ranks`
+        UnsupportedError: The parameters are sharded other than by FSDP2 or ZeRO-3, or `min_ranks`
             is combined with `same_rng=False`, `average_gradients=False`, `cp_size`, a process group
             or another context. A step raises it if `wire_format` compresses gradients that the
             daemons do not average.

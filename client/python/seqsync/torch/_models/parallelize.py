@@ -101,8 +101,8 @@ def parallelize(
             different models, or a rank does not join in time. A later call of the model raises it
             if ranks that should share a batch pass different ones.
         UnsupportedError: Two options cannot be combined, or the parameters are sharded by something
-            other than FSDP2. A later step raises it if it cannot be computed exactly, or if
-            `wire_format` compresses while the device transport, DDP, FSDP2 or the optimizer
+            other than FSDP2 or ZeRO-3. A later step raises it if it cannot be computed exactly, or
+            if `wire_format` compresses while the device transport, DDP, FSDP2 or the optimizer
             averages the gradients.
 
     Example:
