@@ -1,6 +1,8 @@
 """Ranks that wait for each other get an error, and other long waits are logged."""
 
 import contextlib
+import copy
+import datetime
 import logging
 import multiprocessing
 import os
@@ -25,6 +27,7 @@ from seqsync.torch import Context, Elastic, parallelize, unsplit
 HERE = r"at test_waits.py:\d+"
 DEADLOCK = "INVALID: the ranks wait for each other: "
 SKIPPED = "rank 1 may have skipped a backward pass"
+IN_GLOO = "the missing ranks may wait in Gloo or NCCL, as when rank 0 validates alone"
 UNSPLIT = "seqsync.torch.unsplit("
 
 
@@ -82,10 +85,14 @@ def on_log(pattern: str, action: Callable[[], object], times: int = 1) -> list[s
     return messages
 
 
-def llama() -> nn.Module:
+def plain_llama() -> nn.Module:
     sizes = {"vocab_size": 16, "hidden_size": 16, "intermediate_size": 16}
     config = transformers.LlamaConfig(num_hidden_layers=2, num_attention_heads=2, **sizes)
-    return parallelize(transformers.LlamaForCausalLM(config), check=False)
+    return transformers.LlamaForCausalLM(config)
+
+
+def llama() -> nn.Module:
+    return parallelize(plain_llama(), check=False)
 
 
 def loss_of(model: nn.Module) -> Tensor:
@@ -271,6 +278,87 @@ def test_a_long_wait_at_the_start_is_logged(ranks, folder, logs_early, launch, p
 
     logged = ranks(script, multiprocessing.Semaphore(0), workers=3, env=env)
     assert len(logged[0]) >= 2 and len(logged[2]) >= 2
+
+
+def alone(call: Callable[[], object]) -> str:
+    """Rank 0 makes `call` while rank 1 is in a barrier of Gloo. Returns rank 0's warning, which
+    also ends the barrier, so that rank 1 catches up."""
+    group = dist.new_group(backend="gloo", timeout=datetime.timedelta(seconds=DEADLINE))
+    _waits.log.filters.clear()
+    if rank() == 0:
+        messages = on_log("has waited", lambda: dist.barrier(group))
+    else:
+        messages = [""]
+        dist.barrier(group)
+    with torch.no_grad():
+        call()
+    return messages[0]
+
+
+def validates_alone(transport: str) -> dict[str, str]:
+    dist.init_process_group("gloo")
+    ids = torch.arange(16).unsqueeze(0)
+    model = parallelize(plain_llama(), transport=transport)
+    logged = {"first call": alone(lambda: model(ids))}
+    for _ in range(3):
+        loss_of(model).backward()
+    logged["later call"] = alone(lambda: loss_of(model))
+    # Without gradients, a submodule would run whole and wait for nobody.
+    logged["submodule"] = alone(torch.enable_grad()(lambda: model.model(ids)))
+    average = copy.deepcopy(model)
+    logged["copy"] = alone(lambda: average(ids))
+    wrapped = nn.parallel.DistributedDataParallel(model)
+    loss_of(wrapped).backward()
+    logged["inside DDP"] = alone(lambda: wrapped.module(ids))
+    return logged
+
+
+def validates_alone_under_trainer(path: str) -> dict[str, str]:
+    os.environ["LOCAL_RANK"] = os.environ["RANK"]
+    ids = torch.arange(16)
+    samples = [{"input_ids": ids, "labels": ids}]
+    arguments = transformers.TrainingArguments(
+        path, max_steps=1, save_strategy="no", report_to="none", use_cpu=True
+    )
+    trainer = transformers.Trainer(plain_llama(), arguments, train_dataset=samples)
+    parallelize(trainer)
+    trainer.train()
+    return {
+        "model": alone(lambda: loss_of(trainer.model)),
+        "evaluate": alone(lambda: trainer.evaluate(samples)),
+    }
+
+
+def validates_alone_without_a_store(path: str) -> str:
+    """seqsync finds only the store of the default process group."""
+    group = dist.ProcessGroupGloo(dist.FileStore(path, 2), rank(), 2)
+    model = llama()
+    if rank() == 0:
+        messages = on_log("has waited", lambda: group.barrier().wait())
+    else:
+        messages = [""]
+        group.barrier().wait()
+    loss_of(model).backward()
+    return messages[0]
+
+
+@pytest.mark.parametrize(
+    "transport", ["daemon", pytest.param("device", marks=pytest.mark.thorough)]
+)
+def test_a_wait_for_a_rank_in_gloo_names_the_cause(ranks, logs_early, transport):
+    for case, text in ranks(validates_alone, transport, env=master())[0].items():
+        assert "missing: rank 1" in text and IN_GLOO in text and UNSPLIT in text, case
+
+
+@pytest.mark.thorough
+def test_the_cause_is_named_under_trainer(ranks, logs_early, tmp_path):
+    for case, text in ranks(validates_alone_under_trainer, str(tmp_path), env=master())[0].items():
+        assert "missing: rank 1" in text and IN_GLOO in text and UNSPLIT in text, case
+
+
+def test_the_cause_is_named_without_a_store(ranks, logs_early, tmp_path):
+    text = ranks(validates_alone_without_a_store, str(tmp_path / "store"))[0]
+    assert "`seqctl jobs`" in text and IN_GLOO in text and UNSPLIT in text
 
 
 def test_ranks_that_all_wait_for_data_get_no_error(place):

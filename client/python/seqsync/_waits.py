@@ -60,6 +60,7 @@ _ENTRIES = {
     "__torch_function__": "a use of a sharded tensor",
     "_create": "init_process_group()",
 }
+_OTHER_BACKEND = "the missing ranks may wait in Gloo or NCCL, as when rank 0 validates alone"
 _UNSPLIT = (
     "if only some ranks are to call a model or a copy of it, as in validation, put that call "
     "inside `with seqsync.torch.unsplit(model_or_copy)`"
@@ -211,8 +212,7 @@ class Wait:
         ready = self._waiting is not None or self._over.is_set()
         if waited >= self._due + (0 if ready else _STORE_SECONDS):
             text = f"rank {self._ledger.rank} has waited {waited:.0f} s in {self._state.text}"
-            advice = f"; {_UNSPLIT}" if self._state.phase == _FORWARD else ""
-            log.warning("seqsync: %s; %s%s", text, self._missing(self._state), advice)
+            log.warning("seqsync: %s; %s", text, self._missing(self._state))
             self._due = 2 * waited
         return self
 
@@ -291,10 +291,12 @@ class Wait:
         return state
 
     def _missing(self, state: State) -> str:
+        """Whom this rank waits for, and the likely cause."""
         waiting = self._waiting
         ledger = self._ledger
         if waiting is None:
-            return f"{self._unknown}`seqctl jobs` shows whom the job waits for"
+            whom = f"{self._unknown}`seqctl jobs` shows whom the job waits for"
+            return f"{whom}; {_OTHER_BACKEND}; {_UNSPLIT}"
         members = (state.need and state.need.ranks) or range(ledger.size)
         busy = [rank for rank in members if rank not in waiting and rank != ledger.rank]
         elsewhere = {rank: waiting[rank] for rank in _absent(state, waiting)}
@@ -302,6 +304,10 @@ class Wait:
             return "no rank is missing, so the network or a daemon is slow; see `seqctl status`"
         busy_text = [f"{_subject(busy)} computing, stopped or outside seqsync"] if busy else []
         parts = [f"missing: {_ranks([*busy, *elsewhere])}", *busy_text, *_doings(elsewhere)]
+        if busy:  # A wait in another library cannot be told from work.
+            parts.append(_OTHER_BACKEND)
+        if busy or state.phase == _FORWARD:
+            parts.append(_UNSPLIT)
         return "; ".join(parts)
 
 
