@@ -14,7 +14,7 @@ SOURCES = {
     ".".join(path.relative_to(ROOT).with_suffix("").parts): path.read_text()
     for path in ROOT.rglob("*.py")
 }
-SESSION = "_session _launch _waits"
+SESSION = "_session _launch _progress _waits"
 LAYERS = "torch._plan torch._transport torch._kernels torch._core"
 # What a module may import of the package besides `errors`, `_patches`, `torch._compat` and its own
 # folder. The first match counts.

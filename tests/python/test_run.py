@@ -5,6 +5,7 @@ import json
 import os
 import shutil
 import signal
+import subprocess
 import sys
 from pathlib import Path
 
@@ -195,9 +196,54 @@ def test_a_signal_reaches_the_workers_and_none_outlives_the_launcher(place):
     [
         ("--nnodes 1:3 x.py", "--nnodes is 1:3; it must be one number"),
         ("--nnodes 2 --node-rank 2 x.py", "it must be 0 to 1"),
-        ("--rdzv-backend=c10d x.py", "unrecognized arguments: --rdzv-backend"),
+        ("--nnodes 2 --rdzv-backend=c10d x.py", "--rdzv-backend is c10d; it must be static"),
+        ("--nnodes 2 --standalone x.py", "it must be 1 with --standalone"),
+        ("--rdzv-endpoint a:b x.py", "it must be HOST or HOST:PORT"),
+        ("--tee=3 x.py", "unrecognized arguments: --tee"),
         ("x.py", "cannot find x.py"),
     ],
 )
 def test_bad_options_are_refused(place, words, message):
     assert message in finish(place.start(*RUN, *words.split()), 2)[1]
+
+
+def test_the_variables_of_torchrun_are_defaults_for_the_flags(place):
+    show = "sh", "-c", "echo $WORLD_SIZE $MASTER_ADDR:$MASTER_PORT"
+    variables = {"PET_NNODES": "1:1", "PET_NPROC_PER_NODE": 2, "PET_NO_PYTHON": 1}
+    variables |= {"PET_MASTER_ADDR": "localhost", "PET_MASTER_PORT": 9}
+    assert finish(place.start(*RUN, *show, **variables))[0] == 2 * "2 localhost:9\n"
+    flags = "--nproc-per-node=1", "--rdzv-endpoint=[::1]:7"
+    assert finish(place.start(*RUN, *flags, *show, **variables))[0] == "1 ::1:7\n"
+    assert "PET_NNODES is 1:4;" in finish(place.start(*RUN, "x.py", PET_NNODES="1:4"), 2)[1]
+
+
+@pytest.mark.thorough
+@pytest.mark.oldest
+def test_other_variables_of_torchrun_are_refused_unless_they_change_nothing(place):
+    command = *RUN, "--no-python", "true"
+    assert "PET_TEE is 3; seqsync-run lacks" in finish(place.start(*command, PET_TEE=3), 2)[1]
+    finish(place.start(*command, PET_TEE=0, PET_RUN_PATH=0, PET_SCANS="/data"))
+
+
+@pytest.mark.skipif(not shutil.which("systemd-tmpfiles"), reason="systemd-tmpfiles is missing")
+@pytest.mark.parametrize(
+    "launcher",
+    [RUN, [SEQCTL, "run", "-q", "--", sys.executable], [sys.executable]],
+    ids=["seqsync-run", "seqctl", "python"],
+)
+def test_a_cleaner_leaves_the_files_of_a_run(place, launcher):
+    script = place.script("""
+        session = Session("a")
+        say("ready")
+        (HERE / "go").read_text()
+    """)
+    os.mkfifo(place.folder / "go")
+    run = place.start(*launcher, script)
+    expect(run, "ready")
+    files = set(place.tmp.rglob("*"))
+    (place.tmp / "old").touch()
+    rule = f"d {place.tmp} - - - 0\n"  # An age of 0 removes all that is not protected.
+    subprocess.run(["systemd-tmpfiles", "--clean", "-"], input=rule.encode(), check=True)
+    assert files and set(place.tmp.rglob("*")) == files
+    (place.folder / "go").write_text("")
+    finish(run)

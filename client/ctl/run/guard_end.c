@@ -209,8 +209,7 @@ void guard_reap(struct guard *guard)
     for (uint32_t i = 0; i < guard->worker_count; i++) {
         struct guard_worker *worker = &guard->workers[i];
         if (worker->child.ended && !worker->reported && child_exit_status(&worker->child) == 0) {
-            worker->reported = true;
-            guard_on_success(guard);
+            guard_on_exit(guard, i);
         }
     }
     for (uint32_t i = 0; i < guard->daemon_count; i++) {
@@ -314,6 +313,7 @@ void guard_advance(struct guard *guard, uint64_t now_ns)
         return;
     case GUARD_RUNNING:
         if (!guard_workers_are_running(guard)) {
+            guard_check_finished(guard);
             guard_drain(guard, now_ns);
         } else {
             guard_end_waiting(guard, now_ns);

@@ -6,6 +6,7 @@
 #include "client/ctl/run/child.h"
 #include "client/ctl/run/guard.h"
 #include "client/ctl/run/output.h"
+#include "client/ctl/run/progress.h"
 
 #include <seqsync/types.h>
 
@@ -42,9 +43,12 @@ struct guard_restarts {
     uint32_t min_ranks; /* of the job; 0 = not elastic */
     bool is_known;      /* a daemon has told @min_ranks */
     bool is_cancelled;
-    bool is_counted;     /* every loss so far was counted as a restart */
-    bool is_excused;     /* the first failure is a loss, or may follow from one */
-    uint64_t success_ns; /* when a worker first exited with status 0; 0 = none has */
+    bool is_counted;          /* every loss so far was counted as a restart */
+    bool is_excused;          /* the first failure is a loss, or may follow from one */
+    uint64_t success_ns;      /* when a worker first exited with status 0; 0 = none has */
+    bool was_preempted;       /* a worker has left for good */
+    struct progress finished; /* the furthest of the workers that exited with status 0 */
+    struct progress begun;    /* the furthest of those that were replaced */
 };
 
 struct guard {
@@ -93,8 +97,11 @@ void guard_read_notify(struct guard_daemon *daemon);
 bool guard_survive_worker(struct guard *guard, uint32_t rank, const struct error *error);
 bool guard_survive_daemon(struct guard *guard, uint32_t node, const struct error *error);
 
-/* A worker has exited with status 0. */
-void guard_on_success(struct guard *guard);
+/* A worker has exited with status 0. If it has left work undone, it gets another status. */
+void guard_on_exit(struct guard *guard, uint32_t rank);
+
+/* When RUNNING has left no worker: fails the run if a lost one had come further than the others. */
+void guard_check_finished(struct guard *guard);
 
 /* While RUNNING: ends the workers that wait for a job that others have completed. */
 void guard_end_waiting(struct guard *guard, uint64_t now_ns);

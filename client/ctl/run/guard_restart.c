@@ -6,6 +6,7 @@
 #include "client/ctl/common/ask.h"
 #include "client/ctl/run/guard_private.h"
 
+#include <inttypes.h>
 #include <string.h>
 #include <sys/wait.h>
 
@@ -62,13 +63,43 @@ static int job_ask(struct guard *guard)
     return waiting;
 }
 
+/* The furthest of all workers. Rank 0 counts as idle while it is alive and writes the results. */
+static struct progress furthest(const struct guard *guard)
+{
+    struct progress most = guard->restarts.begun;
+
+    for (uint32_t rank = 0; rank < guard->worker_count; rank++) {
+        struct progress progress = progress_read(guard->request->dir, rank);
+
+        if (progress.phase == PROGRESS_FINISHING && child_is_running(&guard->workers[rank].child)) {
+            progress.phase = PROGRESS_IDLE;
+        }
+        most = progress_max(most, progress);
+    }
+    return most;
+}
+
+/* Whether a worker goes on beyond those that have exited with status 0. */
+static bool is_training(const struct guard *guard)
+{
+    for (uint32_t rank = 0; rank < guard->worker_count; rank++) {
+        const struct progress progress = progress_read(guard->request->dir, rank);
+
+        if (child_is_running(&guard->workers[rank].child) && progress.phase != PROGRESS_FINISHING &&
+            progress_is_before(guard->restarts.finished, progress)) {
+            return true;
+        }
+    }
+    return false;
+}
+
 /* Whether a worker's status 0 stands for the whole job. If the job is known not to be elastic, it
  * does not: rank 0 may have been lost while it wrote the results. */
 static bool is_complete(struct guard *guard)
 {
     const struct guard_restarts *restarts = &guard->restarts;
 
-    if (!restarts->success_ns) {
+    if (!restarts->success_ns || progress_is_before(restarts->finished, furthest(guard))) {
         return false;
     }
     if (!restarts->is_known) {
@@ -94,6 +125,7 @@ static bool restart_take(struct guard *guard, const struct error *error)
     } else if (restarts->used > 0) {
         guard_say(guard, "no restart is left of --restart %u", restarts->used);
     }
+    progress_allow_restart(guard->request->dir, restarts->used < guard->run->restarts);
     return restarts->is_counted;
 }
 
@@ -165,6 +197,9 @@ static bool worker_replace(struct guard *guard, uint32_t rank)
         guard_say(guard, "cannot restart rank %u: some of its processes do not end", rank);
         return false;
     }
+    guard->restarts.begun =
+        progress_max(guard->restarts.begun, progress_read(guard->request->dir, rank));
+    progress_remove(guard->request->dir, rank);
     if (guard_start_worker(guard, rank, &error)) {
         guard_say(guard, "%s: %s", error.message, error.cause);
         return false;
@@ -173,11 +208,21 @@ static bool worker_replace(struct guard *guard, uint32_t rank)
     return true;
 }
 
+/* A job that a worker has left for good cannot form again from new workers alone. */
+static bool can_go_on(const struct guard *guard)
+{
+    if (guard->restarts.success_ns) {
+        return is_training(guard);
+    }
+    return !guard->restarts.was_preempted || workers_left(guard) > 0;
+}
+
 bool guard_survive_worker(struct guard *guard, uint32_t rank, const struct error *error)
 {
     struct guard_restarts *restarts = &guard->restarts;
     const int status = error->exit_status;
-    const bool crash = is_crash(&guard->workers[rank].child);
+    const bool crash = is_crash(&guard->workers[rank].child) ||
+                       progress_read(guard->request->dir, rank).phase == PROGRESS_RAISED;
     const bool lost_other = status == EX_TEMPFAIL || status == EX_UNAVAILABLE;
     /* Programs that do not follow sysexits.h, as in Python, have one status for all errors. */
     const bool unclear = status < EX__BASE;
@@ -199,9 +244,10 @@ bool guard_survive_worker(struct guard *guard, uint32_t rank, const struct error
     if (!crash && status == 128 + SIGTERM && job_ask(guard) >= 0 && restarts->min_ranks > 0 &&
         workers_left(guard) >= restarts->min_ranks) {
         loss_note(guard);
+        restarts->was_preempted = true;
         return go_on_without(guard, error);
     }
-    if (crash && !restarts->success_ns) {
+    if (crash && can_go_on(guard)) {
         if ((restart_take(guard, error) && worker_replace(guard, rank)) ||
             go_on_without(guard, error)) {
             return true;
@@ -258,7 +304,7 @@ static void failure_forget(struct guard *guard)
     guard->daemon_lost = false;
 }
 
-void guard_on_success(struct guard *guard)
+static void success_note(struct guard *guard)
 {
     struct guard_restarts *restarts = &guard->restarts;
 
@@ -273,6 +319,36 @@ void guard_on_success(struct guard *guard)
         !guard->output_lost && is_complete(guard)) {
         failure_forget(guard);
         guard->state = GUARD_RUNNING;
+    }
+}
+
+void guard_on_exit(struct guard *guard, uint32_t rank)
+{
+    struct guard_worker *worker = &guard->workers[rank];
+    const struct progress progress = progress_read(guard->request->dir, rank);
+
+    if (progress.phase == PROGRESS_RAISED) {
+        worker->child.status = W_EXITCODE(1, 0);
+    } else if (progress.phase == PROGRESS_PREEMPTED) {
+        worker->child.status = W_EXITCODE(128 + SIGTERM, 0);
+    } else {
+        worker->reported = true;
+        guard->restarts.finished = progress_max(guard->restarts.finished, progress);
+        success_note(guard);
+    }
+}
+
+void guard_check_finished(struct guard *guard)
+{
+    const struct progress begun = furthest(guard);
+    struct error error;
+
+    if (progress_is_before(guard->restarts.finished, begun)) {
+        error_set(&error, EX_TEMPFAIL, "WORKER_FAILED",
+                  "a worker was lost after %" PRIu64 " steps, and the job has not finished",
+                  begun.steps);
+        guard_say(guard, "%s", error.message);
+        guard_fail(guard, &error);
     }
 }
 
@@ -305,7 +381,7 @@ void guard_end_waiting(struct guard *guard, uint64_t now_ns)
                   !child_is_running(&guard->daemons[worker->node].child));
     }
     restarts->check_ns = guard_now_ns() + CHECK_NS;
-    if (stuck + (waiting > 0 ? waiting : 0) < running) {
+    if (stuck + (waiting > 0 ? waiting : 0) < running || is_training(guard)) {
         return;
     }
     restarts->check_ns = 0;

@@ -175,7 +175,7 @@ static uint32_t guard_local_count(const struct guard *guard, uint32_t node)
 
 /* The variables of one worker. The texts live as long as the array. */
 struct variables {
-    char texts[10][VARIABLE_MAX];
+    char texts[11][VARIABLE_MAX];
     size_t count; /* where a launcher has told the rank, only those before it are set */
 };
 
@@ -204,7 +204,8 @@ static void variables_fill(struct variables *variables, const struct guard *guar
     snprintf(texts[7], VARIABLE_MAX, "LOCAL_WORLD_SIZE=%u", guard_local_count(guard, worker->node));
     snprintf(texts[8], VARIABLE_MAX, "GROUP_RANK=%u", worker->node);
     snprintf(texts[9], VARIABLE_MAX, RUNDIR_OUTER "=%s", dir->path);
-    variables->count = guard->request->launched ? 4 : dir->path[0] ? 10 : 9;
+    snprintf(texts[10], VARIABLE_MAX, PROGRESS_VARIABLE "=%s", dir->path);
+    variables->count = guard->request->launched ? 4 : dir->path[0] ? 11 : 9;
 }
 
 /* Variables that all workers get unless they are set already. */
@@ -316,6 +317,7 @@ int guard_start_workers(struct guard *guard, struct error *error)
 {
     guard->port = guard->port ? guard->port : port_choose();
     guard_place(guard);
+    progress_allow_restart(guard->request->dir, guard->restarts.used < guard->run->restarts);
     for (uint32_t rank = 0; rank < guard->worker_count; rank++) {
         int status = guard_start_worker(guard, rank, error);
         if (status) {

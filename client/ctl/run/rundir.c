@@ -1,9 +1,11 @@
 #include "client/ctl/run/rundir.h"
 
 #include <errno.h>
+#include <fcntl.h>
 #include <ftw.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/file.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
@@ -27,6 +29,9 @@ int rundir_make(struct rundir *dir, struct error *error)
 {
     if (rundir_try(dir, getenv(RUNDIR_OUTER)) || rundir_try(dir, getenv("XDG_RUNTIME_DIR")) ||
         rundir_try(dir, getenv("TMPDIR")) || rundir_try(dir, "/tmp")) {
+        /* tmpfiles.d(5) does not age the files of a locked directory. */
+        dir->lock_fd = open(dir->path, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
+        flock(dir->lock_fd, LOCK_SH | LOCK_NB);
         return EX_OK;
     }
     error_set(error, EX_CANTCREAT, "NO_DIRECTORY", "cannot make a private directory");
@@ -47,6 +52,7 @@ void rundir_remove(const struct rundir *dir)
 {
     if (dir->path[0]) {
         nftw(dir->path, remove_entry, 16, FTW_DEPTH | FTW_PHYS);
+        close(dir->lock_fd);
     }
 }
 

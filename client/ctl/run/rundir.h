@@ -16,6 +16,7 @@
 
 struct rundir {
     char path[128]; /* short enough for socket names in it; "" = there is none */
+    int lock_fd;    /* the directory, locked until it is removed */
 };
 
 /* EX_OK, or fills @error; then nothing was made. */

@@ -27,8 +27,7 @@ from seqsync._rendezvous import (
     Rendezvous,
     group_store,
     innermost,
-    master_address,
-    master_store,
+    run_store,
 )
 from seqsync._rendezvous import distributed as distributed
 from seqsync.errors import Error
@@ -135,7 +134,7 @@ def wait_store(rank: int, size: int, given: Any, elastic: bool) -> Any:
         return innermost(store)
     if not _masters:
         try:
-            if (store := master_store(*master_address(size), rank, STORE_SECONDS)) is None:
+            if (store := run_store(rank, size, STORE_SECONDS)) is None:
                 return None
             _masters.append(store)
         except RuntimeError as error:  # PyTorch would log each further attempt.

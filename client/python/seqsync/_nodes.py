@@ -6,7 +6,6 @@ all daemons restart with the new list. A thread uses the store, which can block 
 
 from __future__ import annotations
 
-import contextlib
 import json
 import math
 import os
@@ -16,12 +15,15 @@ import time
 from typing import Any
 
 from seqsync import _launch
+from seqsync._admission import Admission
+from seqsync._identity import Identity
+from seqsync._rendezvous import master_store
 from seqsync.errors import Error
 
 POLL_SECONDS = 0.5
 
 
-class Nodes(_launch.DaemonLaunch):
+class Nodes(Admission):
     """Starts this node's daemon once all nodes have come.
 
     Attributes:
@@ -33,11 +35,10 @@ class Nodes(_launch.DaemonLaunch):
         problem: Why this node is no longer part of the run, or "".
     """
 
-    noun = "node"
-
-    def __init__(self, rank: int, count: int, workers: int) -> None:
-        super().__init__(rank, count, None, None)
-        self.prefix = "run/"
+    def __init__(
+        self, rank: int, count: int, workers: int, identity: Identity, port: int | None
+    ) -> None:
+        super().__init__(rank, count, identity, port)
         self._all = list(range(count))
         self.state: dict[str, Any] = {}
         self.report: dict[str, Any] = {}
@@ -45,8 +46,10 @@ class Nodes(_launch.DaemonLaunch):
         self._beats: dict[int, tuple[Any, float]] = {}  # with the time of their last change
         self._leaving = threading.Event()
         self._left = threading.Event()
-        self.returned = count > 1 and self._peek("state") is not None
         self._check(workers)
+        if rank > 0:
+            self._claim()
+        self.returned = count > 1 and self._peek("state") is not None
         hosts = list(self._gather("host", self._describe(), self._all).values())
         settings = self._settings(rank, self._address(hosts) if count > 1 else None)
         self.supervisor = _launch.start_supervisor()
@@ -60,23 +63,14 @@ class Nodes(_launch.DaemonLaunch):
         if count > 1:
             threading.Thread(target=self._watch, daemon=True).start()
 
-    def _default_store(self) -> Any:
-        try:
-            return super()._default_store()
-        except Error:
-            raise
-        except RuntimeError as error:
-            place = f"{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}"
-            cause = str(error).partition("\n")[0]
-            raise Error(f"cannot use the store at {place}: {cause}", "UNREACHABLE") from error
-
     def _check(self, workers: int) -> None:
         if self.world_size == 1:
             return
         count = self._gather("count", self.world_size, [0])[0]
         if count != self.world_size:
             raise Error(f"--nnodes is {self.world_size} here and {count} on node 0", "CONFIG")
-        if self.returned and (before := self._peek(f"node/{self.rank}")["workers"]) != workers:
+        has_begun = self._peek("state") is not None
+        if has_begun and (before := self._peek(f"node/{self.rank}")["workers"]) != workers:
             text = f"--nproc-per-node is {workers}, but node {self.rank} began with {before}"
             raise Error(text, "CONFIG")
 
@@ -124,9 +118,7 @@ class Nodes(_launch.DaemonLaunch):
             return None
         except OSError:
             return None
-        with contextlib.suppress(Error):
-            return self._default_store()
-        return None
+        return master_store(*place, self.rank, self.timeout)
 
     def _exchange(self, returns: int, leaving: bool) -> int:
         """Returns how often a node has returned."""
@@ -141,7 +133,7 @@ class Nodes(_launch.DaemonLaunch):
                     self._beats[node] = beat, time.monotonic()
         else:
             self.state = self._peek("state") or {}
-            self._set(f"beat/{self.rank}", self.report | {"left": leaving, "beat": time.time()})
+            self._beat(self.report | {"left": leaving})
         now: int = self.store.add("seqsync/run/returns", 0)
         if now != returns:
             self.members = [self._peek(f"node/{node}") for node in self._all]

@@ -11,11 +11,12 @@ import contextlib
 import functools
 import importlib.util
 import inspect
+import signal
 import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from types import BuiltinMethodType, MethodType, ModuleType, TracebackType
+from types import BuiltinMethodType, FrameType, MethodType, ModuleType, TracebackType
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -57,6 +58,27 @@ def excepthook(report: Callable[[BaseException], None]) -> None:
             report(error)
 
     sys.excepthook = hook
+
+
+@contextlib.contextmanager
+def signal_handler(number: int, notice: Callable[[], None]) -> Iterator[None]:
+    """Calls `notice` before the script's handler, which may hide the signal by exiting with 0."""
+    original = signal.getsignal(number)
+    if not callable(original) or threading.current_thread() is not threading.main_thread():
+        yield
+        return
+
+    def handler(number: int, frame: FrameType | None) -> None:
+        notice()
+        original(number, frame)
+
+    signal.signal(number, handler)
+    try:
+        yield
+    finally:
+        if signal.getsignal(number) is handler:
+            with contextlib.suppress(ValueError):  # another thread has collected a generator
+                signal.signal(number, original)
 
 
 def after_import(name: str, patch: Callable[[ModuleType], None]) -> None:

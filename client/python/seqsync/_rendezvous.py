@@ -19,6 +19,7 @@ from collections.abc import Callable
 from typing import Any
 
 from seqsync import _waits
+from seqsync._identity import DEFAULT_PORT, Identity
 from seqsync._messages import TIMEOUT_SETTING
 from seqsync.errors import Error
 
@@ -91,9 +92,41 @@ def _join_timeout() -> float:
     return sum(float(number) * units.get(unit.lower(), 0) for number, unit in terms) or TIMEOUT
 
 
-def master_address(world_size: int) -> tuple[str, int]:
+def run_store(rank: int, world_size: int, timeout: float) -> Any:
+    """The store at MASTER_ADDR, or None while it is not up. Raises if it serves another run."""
+    host, port = _master_address(world_size)
+    store = master_store(host, port, rank, timeout)
+    if store is None or _launcher_serves():
+        return store
+    identity = _rank_identity(world_size)
+    if rank == 0:
+        identity.own(store)
+    owner = Identity.of_store(store)
+    if owner is None:  # Under srun, rank 0 is sure to say that the store is ours.
+        return None if identity.step else store
+    if identity.is_same_run(owner) is False:
+        remedy = "give each run its own MASTER_PORT, or leave that unset under srun"
+        raise other_run(f"{host}:{port}", owner, identity, remedy)
+    return store
+
+
+def other_run(place: str, owner: Identity, own: Identity, remedy: str) -> Error:
+    text = f"the store at {place} belongs to {owner}, but this process to {own}; {remedy}"
+    return Error(text, "CONFIG")
+
+
+def _rank_identity(world_size: int) -> Identity:
+    return Identity.of_process(world_size, name=os.environ.get("SEQSYNC_JOB", ""))
+
+
+def _launcher_serves() -> bool:
+    return os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+
+
+def _master_address(world_size: int) -> tuple[str, int]:
+    identity = _rank_identity(world_size)
     host = os.environ.get("MASTER_ADDR")
-    port = os.environ.get("MASTER_PORT", "29500")
+    port = os.environ.get("MASTER_PORT", str(identity.job_port if identity.step else DEFAULT_PORT))
     if not host or not port.isdecimal() or not 0 < int(port) < 65536:
         raise Error(
             f"{world_size} ranks need MASTER_ADDR (the host of rank 0; now {host!r}) and "
@@ -110,7 +143,7 @@ def master_store(host: str, port: int, rank: int, timeout: float) -> Any:
         from torch.distributed import TCPStore  # type: ignore[attr-defined]
     except ImportError as error:
         raise Error(f"several ranks need PyTorch or seqctl run: {error}", "CONFIG") from error
-    serves = rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
+    serves = rank == 0 and not _launcher_serves()
     if serves:
         host = LOOPBACK  # With a name that does not resolve, TCPStore would block.
     else:
@@ -119,7 +152,16 @@ def master_store(host: str, port: int, rank: int, timeout: float) -> Any:
         except OSError:
             return None
     limit = datetime.timedelta(seconds=min(max(timeout, STORE_SECONDS), TIMEOUT))
-    return TCPStore(host, port, None, serves, limit, wait_for_workers=False, multi_tenant=True)
+    try:
+        return TCPStore(host, port, None, serves, limit, wait_for_workers=False, multi_tenant=True)
+    except RuntimeError as error:
+        if not serves or "address already in use" not in str(error).lower():
+            raise
+        raise Error(
+            f"port {port} on {socket.gethostname()} is in use, perhaps by another run; choose "
+            "another with the launcher's --master-port, or else with MASTER_PORT",
+            "UNREACHABLE",
+        ) from error
 
 
 class Rendezvous:
@@ -160,9 +202,9 @@ class Rendezvous:
     def _default_store(self) -> Any:
         if (store := group_store(self.world_size)) is not None:
             return store
-        host, port = master_address(self.world_size)
+        host, port = _master_address(self.world_size)
         return self._until(
-            lambda: master_store(host, port, self.rank, self.timeout),
+            lambda: run_store(self.rank, self.world_size, self.timeout),
             lambda: f"{self.noun} 0 to serve the store at MASTER_ADDR:MASTER_PORT, {host}:{port}",
         )
 

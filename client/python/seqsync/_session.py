@@ -15,7 +15,7 @@ import weakref
 from collections.abc import Callable, Generator, Sequence
 from typing import Any, NamedTuple
 
-from seqsync import _c, _launch, _messages, _patches, _rendezvous, _waits
+from seqsync import _c, _launch, _messages, _patches, _progress, _rendezvous, _waits
 from seqsync.errors import Error, UnsupportedError
 
 _NAME_MAX = 63
@@ -23,6 +23,7 @@ _RUN_NAME_MAX = 38  # leaves room for the numbers of a model, a group and a sess
 _TIMEOUT_MAX_MS = 2**30 - 1
 _EXIT_LOCK_SECONDS = 5
 _EXIT_COMMIT_SECONDS = 2
+_ALL_RAISE_MS = 5000  # for the other ranks of an elastic job to raise too
 # The message of an exception that has ended a job. See Session._leave().
 _REMOTE = r"rank \d+: (\w+)"
 
@@ -146,7 +147,8 @@ class Session:
     waiting call raises that exception.
 
     With `min_ranks`, the job is elastic, and the caller calls `register` in each generation. After
-    a recoverable error, `lost` is that error until `reopen`.
+    a recoverable error, `lost` is that error until `reopen`. The caller reports its steps to
+    `progress`.
     """
 
     def __init__(
@@ -179,6 +181,7 @@ class Session:
             text = f"min_ranks is {min_ranks}; it must be 1 to the world size, {self.world_size}"
             raise Error(text)
         self.lost: Error | None = None
+        self.progress = _progress.Reporter(launch_rank)
         self.refusal: str | None = None  # why no call may be made at present
         self.commit: Callable[[], None] | None = None  # ends the open step, see `finish`
         self.before_finish: weakref.WeakMethod[Callable[[], None]] | None = None
@@ -199,7 +202,7 @@ class Session:
 
         self._elastic = bool(min_ranks)
         daemon = self._find_daemon(defaults, launch_rank, launch_size, store, timeout)
-        options = _c.SessionOptions(
+        self._options = options = _c.SessionOptions(
             ctypes.sizeof(_c.SessionOptions),
             daemon.socket_path,
             _job(daemon.run_name, name, launch_size, bool(defaults.launched), bool(cp_size)),
@@ -388,14 +391,53 @@ class Session:
             cause = None
         text = None if cause is None else _describe(cause, self.first_rank + self.rank)
         reason = "the seqsync session is closed" + (f" after {text}" if text else "")
+        was_open = self._ended is None
         self._ended = self._ended or Error(reason, "JOB_FAILED")
         self.lost = None
         self.ledger.close()
         if self.lock.acquire(timeout=lock_timeout):
             try:
+                if was_open and self._is_own_fault(cause):
+                    self.progress.leave(_progress.Phase.RAISED)
+                    text = None  # so the job goes on
                 _c.function("session_leave")(self._handle, text and text.encode(errors="replace"))
             finally:
                 self.lock.release()
+
+    def _is_own_fault(self, cause: BaseException | None) -> bool:
+        """Whether an elastic job should go on without this worker, as after a fault of its GPU."""
+        if not isinstance(cause, Exception) or isinstance(cause, Error):
+            return False
+        if not self.progress.would_be_replaced():
+            return False
+        if not self._recovers:  # It has raised while it waited for the next generation.
+            return True
+        # If ranks have left meanwhile, this one may be the last to reach an exception of all.
+        status = _c.function("collective_check")(self._handle)
+        if _c.function("status_name")(status) == b"WORKER_LOST":
+            return False
+        return not self._all_ranks_raise()
+
+    def _all_ranks_raise(self) -> bool:
+        """Tries to form a second job, which only ranks with an exception join.
+
+        A collective would not do, since the other ranks are in other calls. This rank stays in the
+        first job meanwhile, so that they can reach the line that has raised here.
+        """
+        generation = _c.function("session_generation")(self._handle)
+        options = _c.SessionOptions(
+            ctypes.sizeof(_c.SessionOptions),
+            self._options.socket_path,
+            _valid(self._options.job + b".raised-%d" % generation, _NAME_MAX),
+            self.rank,
+            self.world_size,
+            timeout_ms=_ALL_RAISE_MS,
+        )
+        handle = ctypes.c_void_p()
+        open_session = _c.function("session_open_interruptible")
+        status: int = open_session(ctypes.byref(options), None, None, ctypes.byref(handle))
+        _c.function("session_close")(handle)
+        return status == 0
 
     def abort(self, cause: BaseException) -> None:
         """Ends the job. The other ranks get an `Error` with the message of `cause`."""

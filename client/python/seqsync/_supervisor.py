@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import fcntl
 import json
 import math
 import os
@@ -170,6 +171,12 @@ def request(starter: socket.socket) -> Any:
         return json.loads(lines.readline() or "null")
 
 
+def protect_from_cleaners(directory: str) -> None:
+    """Locks `directory` until this process ends, so that tmpfiles.d(5) does not age its files."""
+    with contextlib.suppress(OSError):  # Some network file systems have no such locks.
+        fcntl.flock(os.open(directory, os.O_RDONLY), fcntl.LOCK_SH | fcntl.LOCK_NB)
+
+
 def supervise(ranks: list[socket.socket], stack: contextlib.ExitStack) -> None:
     starter = ranks[0]
     if not (settings := request(starter)):
@@ -179,6 +186,7 @@ def supervise(ranks: list[socket.socket], stack: contextlib.ExitStack) -> None:
     # The path of a socket has at most 107 bytes.
     base = tempfile.gettempdir() if len(os.fsencode(tempfile.gettempdir())) <= 64 else "/tmp"
     directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="seqsync-", dir=base))
+    protect_from_cleaners(directory)
     node = {"directory": directory, "address": address}
     if address is not None:
         node["port"] = reserve_ports(address, stack)

@@ -9,20 +9,23 @@ from __future__ import annotations
 import argparse
 import contextlib
 import ctypes
+import hashlib
 import json
 import math
 import os
 import select
-import shutil
 import signal
 import subprocess
 import sys
 import time
 from typing import Any
 
-from seqsync import _launch
+from seqsync import _launch, _progress
+from seqsync._identity import Identity
 from seqsync._library import NATIVE
 from seqsync._nodes import Nodes
+from seqsync._progress import Phase, Progress
+from seqsync._run_options import parse
 from seqsync.errors import Error
 
 _POLL_SECONDS = 0.1
@@ -34,49 +37,20 @@ _PR_SET_PDEATHSIG = 1
 _ENDING = signal.SIGTERM, signal.SIGINT, signal.SIGHUP
 
 
-def _parse() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="seqsync-run", description=__doc__, allow_abbrev=False)
-
-    def add(name: str, default: Any, text: str) -> None:
-        names = dict.fromkeys([f"--{name}", f"--{name.replace('-', '_')}"])
-        parser.add_argument(*names, type=type(default), default=default, help=f"{text} ({default})")
-
-    add("nnodes", "1", "number of nodes; the script's min_ranks says how many ranks must be left")
-    add("node-rank", 0, "of this node; node 0 coordinates")
-    add("nproc-per-node", "1", "workers on this node, or gpu for one on each GPU")
-    add("master-addr", "127.0.0.1", "host of node 0")
-    add("master-port", 29500, "a free port on node 0")
-    add("max-restarts", 0, "of this node's workers and daemon, in all")
-    kind = parser.add_mutually_exclusive_group()
-    kind.add_argument("-m", "--module", action="store_true", help="run the script as python -m")
-    kind.add_argument("--no-python", "--no_python", action="store_true", help="run any program")
-    parser.add_argument("script")
-    parser.add_argument("arguments", nargs=argparse.REMAINDER)
-    options = parser.parse_args()
-    if options.nproc_per_node == "gpu":
-        import torch
-
-        options.nproc_per_node = str(torch.cuda.device_count() or parser.error("there is no GPU"))
-    for name in "nnodes", "nproc_per_node":
-        if not (text := getattr(options, name)).isdecimal() or int(text) < 1:
-            parser.error(f"--{name.replace('_', '-')} is {text}; it must be one number, 1 or more")
-        setattr(options, name, int(text))
-    if not 0 <= options.node_rank < options.nnodes:
-        parser.error(f"--node-rank is {options.node_rank}; it must be 0 to {options.nnodes - 1}")
-    if not 0 < options.master_port < 65536:
-        parser.error(f"--master-port is {options.master_port}; it must be 1 to 65535")
-    if options.max_restarts < 0:
-        parser.error(f"--max-restarts is {options.max_restarts}; it must be 0 or more")
-    if not options.module and not (shutil.which if options.no_python else os.path.exists)(
-        options.script
-    ):
-        parser.error(f"cannot find {options.script}")
-    return options
-
-
 def _say(text: str) -> None:
     with contextlib.suppress(OSError):
         print(f"seqsync-run: {text}", file=sys.stderr, flush=True)
+
+
+def _identity(options: argparse.Namespace) -> Identity:
+    """Only the script's name counts, since its folder may differ between nodes."""
+    words = [os.path.basename(options.script), *options.arguments]
+    command = hashlib.sha256(json.dumps(words).encode()).hexdigest()
+    return Identity.of_process(options.nnodes, options.rdzv_id, command)
+
+
+def _furthest(reports: list[dict[str, Any]], key: str) -> Progress | None:
+    return max((Progress(*report[key]) for report in reports if report.get(key)), default=None)
 
 
 class _Launcher:
@@ -85,18 +59,28 @@ class _Launcher:
     def __init__(self, options: argparse.Namespace, environment: dict[str, str]) -> None:
         self.options = options
         self.restarts = 0
-        self.nodes = nodes = Nodes(options.node_rank, options.nnodes, options.nproc_per_node)
+        self.nodes = nodes = Nodes(
+            options.node_rank,
+            options.nnodes,
+            options.nproc_per_node,
+            _identity(options),
+            options.master_port,
+        )
         self.members = nodes.members  # that the daemon has
         self.first = sum(node["workers"] for node in self.members[: nodes.rank])
-        self.admin = f"{nodes.own['directory']}/admin.sock"
+        directory = str(nodes.own["directory"])
+        self.admin = f"{directory}/admin.sock"
         self.environment = {"OMP_NUM_THREADS": "1"} if options.nproc_per_node > 1 else {}
         self.environment |= environment | {
-            "SEQSYNC_SOCKET": f"{nodes.own['directory']}/seqsync.sock",
+            "SEQSYNC_SOCKET": f"{directory}/seqsync.sock",
             "SEQSYNC_ADMIN": self.admin,
             "SEQSYNC_JOB": environment.get("SEQSYNC_JOB") or "run",
             "WORLD_SIZE": str(sum(node["workers"] for node in self.members)),
             "LOCAL_WORLD_SIZE": str(options.nproc_per_node),
             "GROUP_RANK": str(nodes.rank),
+            "GROUP_WORLD_SIZE": str(options.nnodes),
+            "MASTER_PORT": os.environ["MASTER_PORT"],
+            _progress.VARIABLE: directory,
             "TORCHELASTIC_USE_AGENT_STORE": str(options.nnodes > 1),
             "TORCHELASTIC_RESTART_COUNT": "0",
         }
@@ -104,7 +88,11 @@ class _Launcher:
         self.late: set[int] = set()  # ranks that started after the job had
         self.status: int | None = None
         self.loss = 0  # the status of a worker that stays away
-        self.succeeded = False  # a worker has
+        self.files = _progress.Files(directory)
+        self.has_vacancy = False  # a worker has exited with 0, and is not restarted
+        self.finished: Progress | None = None  # the furthest of those that were not preempted
+        self.begun = Progress()  # the furthest of the workers that were lost
+        self.is_complete = False
         self.signals: list[tuple[float, int]] = []  # to send to the workers, and when
         self.delivered: dict[int, float] = {}  # when a signal last went to all processes
         self.gone: set[int] = set()  # nodes whose failure has been reported
@@ -114,6 +102,8 @@ class _Launcher:
         for number in *_ENDING, signal.SIGUSR1, signal.SIGUSR2:
             if signal.getsignal(number) != signal.SIG_IGN:
                 signal.signal(number, lambda number, _: self._on_signal(number))
+        if self.options.max_restarts:
+            self.files.may_restart.touch()
         for rank in range(self.first, self.first + self.options.nproc_per_node):
             self._start(rank, late=self.nodes.returned)
         while self.workers or self._is_needed():
@@ -124,7 +114,16 @@ class _Launcher:
         self.nodes.leave()
         if self.status is not None:
             return self.status
-        return 0 if self.succeeded or self.nodes.state.get("succeeded") else self.loss
+        is_complete = self.is_complete or self.nodes.state.get("succeeded")
+        has_lost = self.loss or self.gone
+        if is_complete and (not has_lost or self._is_elastic()):
+            return 0
+        _say("no worker is left, and the job has not finished")
+        return self.loss or 1
+
+    def _is_elastic(self) -> bool:
+        """Whether other workers are known to take over the work of a lost one."""
+        return self.begun > Progress() or any(job["min_ranks"] for job in self._jobs())
 
     def _is_needed(self) -> bool:
         """Whether other nodes still need this one's daemon as their coordinator."""
@@ -137,9 +136,10 @@ class _Launcher:
         prctl = ctypes.CDLL(None).prctl
         python = []
         if not options.no_python:
-            python = [sys.executable, "-u"]
+            python = [os.environ.get("PYTHON_EXEC") or sys.executable, "-u"]
             if options.module:
                 python.append("-m")
+        self.files.path(rank).unlink(missing_ok=True)
         self.late |= {rank} if late else set()
         self.workers[rank] = subprocess.Popen(
             [*python, options.script, *options.arguments],
@@ -175,6 +175,8 @@ class _Launcher:
             _say(f"{what}; no restart is left of --max-restarts {limit}")
             return False
         self.restarts += 1
+        if self.restarts == limit:
+            self.files.may_restart.unlink(missing_ok=True)
         _say(f"{what}; restarting it ({self.restarts} of {limit})")
         return True
 
@@ -198,27 +200,41 @@ class _Launcher:
             _say("a node has returned; restarting the daemon with its new key")
             nodes.restart_daemon(self.members)
 
-    def _watch_run(self) -> None:
+    def _report(self) -> None:
+        """Describes this node's workers to node 0, and decides whether the work has finished."""
         nodes = self.nodes
+        running = [self.files.read(rank) for rank in self.workers]
         nodes.report = {
             "node": nodes.rank,
             "status": self.status,
-            "succeeded": self.succeeded,
+            "vacancy": self.has_vacancy,
+            "finished": self.finished,
+            "begun": max([self.begun, *running]),
+            "joined": any(progress > Progress() for progress in running),
             "early": len({*self.workers} - self.late),
         }
+        reports = [nodes.report, *nodes.reports()]
+        begun = _furthest(reports, "begun") or Progress()
+        finished = _furthest(reports, "finished")
+        self.is_complete = finished is not None and finished >= begun
+        # A node that returns has forgotten how far its workers had come.
+        self.begun = max(self.begun, Progress(begun.steps))
+
+    def _watch_run(self) -> None:
+        nodes = self.nodes
+        self._report()
         if nodes.rank == 0:
             gone = {x["node"] for x in nodes.reports() if x.get("left") and x.get("status")}
             for node in gone - self.gone if self.status is None else ():
                 _say(f"node {node} has left with an error; see its output, and start it again")
             self.gone = gone
-            succeeded = any(report.get("succeeded") for report in [nodes.report, *nodes.reports()])
             nodes.state = {
                 "ending": self.status is not None,
-                "succeeded": succeeded,
-                "in vain": self._in_vain(succeeded),
+                "succeeded": self.is_complete,
+                "in vain": self._in_vain(),
             }
         for rank in self.late & {*self.workers} & {*nodes.state.get("in vain", ())}:
-            _say(f"the job is complete; ending rank {rank}, which came too late")
+            _say(f"the job has ended; ending rank {rank}, which came too late")
             self._send(worker := self.workers.pop(rank), signal.SIGKILL)
             worker.wait()
         if self.workers and (nodes.problem or (nodes.rank and nodes.state.get("ending"))):
@@ -230,14 +246,21 @@ class _Launcher:
         output = subprocess.run([*command, "--json"], capture_output=True).stdout
         return list(json.loads(output or "{}").get("jobs", []))
 
-    def _in_vain(self, succeeded: bool) -> list[int]:
-        """The ranks that wait to join although a worker has succeeded, only restarted ones are
-        left, and no job has run for some seconds."""
+    def _may_go_on(self) -> bool:
+        """False if a rank has gone for good, and only restarted ones without work are left."""
+        nodes = self.nodes
+        if not any(report.get("vacancy") for report in [nodes.report, *nodes.reports()]):
+            return True
+        alive = [nodes.report, *nodes.reports(_GRACE_SECONDS)]
+        if any(report.get("early") for report in alive):
+            return True
+        return not self.is_complete and any(report.get("joined") for report in alive)
+
+    def _in_vain(self) -> list[int]:
+        """The ranks that wait for a job that cannot go on, once none has run for some seconds."""
         nodes = self.nodes
         now = time.monotonic()
-        if not succeeded or any(
-            x.get("early") for x in [nodes.report, *nodes.reports(_GRACE_SECONDS)]
-        ):
+        if self._may_go_on():
             self.busy = now
             return []
         if now < self.asked + 1:
@@ -264,28 +287,49 @@ class _Launcher:
             if (code := worker.poll()) is None:
                 continue
             del self.workers[rank]
-            self.succeeded |= code == 0
-            if code == 0 or self.status is not None:
+            progress = self.files.read(rank)
+            if code == 0 and progress.phase != Phase.RAISED:
+                self._on_exit(rank, progress)
                 continue
-            self._send(worker, signal.SIGKILL)  # A wrapper script may leave its program behind.
-            status = 128 - code if code < 0 else code
-            how = f"was killed by signal {-code}" if code < 0 else f"has exited with status {code}"
-            if not 128 < status < 128 + signal.NSIG or status == 128 + signal.SIGINT:
-                self._end(status, f"rank {rank} {how}")
-            elif any(not job["min_ranks"] for job in self._jobs()):
-                self._end(status, f"rank {rank} {how}, and the job is not elastic")
-            elif self._may_restart(f"rank {rank} {how}"):
-                self._start(rank, late=True)
-            else:
-                self.loss = status
+            self.begun = max(self.begun, progress)
+            if self.status is None:
+                self._send(worker, signal.SIGKILL)  # A wrapper script may leave its program behind.
+                self._on_failure(rank, code, progress)
+
+    def _on_exit(self, rank: int, progress: Progress) -> None:
+        """A worker has exited with status 0."""
+        self.has_vacancy = True
+        if progress.phase != Phase.PREEMPTED:
+            self.finished = max(self.finished or progress, progress)
+            return
+        self.begun = max(self.begun, progress)
+        self.loss = 128 + signal.SIGTERM
+        if self.status is None:
+            _say(f"rank {rank} was preempted after {progress.steps} steps")
+
+    def _on_failure(self, rank: int, code: int, progress: Progress) -> None:
+        status = 128 - code if code < 0 else code or 1
+        how = f"was killed by signal {-code}" if code < 0 else f"has exited with status {code}"
+        is_lost = 128 < status < 128 + signal.NSIG and status != 128 + signal.SIGINT
+        if progress.phase == Phase.RAISED:
+            how = "has left the job after an exception"
+            is_lost = True
+        if not is_lost:
+            self._end(status, f"rank {rank} {how}")
+        elif (jobs := self._jobs()) and not any(job["min_ranks"] for job in jobs):
+            self._end(status, f"rank {rank} {how}, and the job is not elastic")
+        elif self._may_restart(f"rank {rank} {how}"):
+            self._start(rank, late=True)
+        else:
+            self.loss = status
 
 
 def main() -> None:
     """The command `seqsync-run`."""
-    options = _parse()
+    options = parse(__doc__)
     for name in "TORCHELASTIC_USE_AGENT_STORE", "SEQSYNC_RANK", "SEQSYNC_WORLD_SIZE":
         os.environ.pop(name, None)
-    os.environ.update(MASTER_ADDR=options.master_addr, MASTER_PORT=str(options.master_port))
+    os.environ["MASTER_ADDR"] = options.master_addr
     environment = dict(os.environ)
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # or a lost store prints a stack trace
     try:

@@ -21,6 +21,7 @@ from typing import Any, TypeVar
 from torch import nn
 from torch.optim import Optimizer
 
+from seqsync._progress import Phase
 from seqsync._session import Session
 from seqsync.errors import Error
 from seqsync.torch._core.context import Context, check_no_process_group
@@ -123,13 +124,21 @@ class Elastic:
             self._state.load(copy.deepcopy(self._ahead))
             if self._version <= 2 * total:  # this is the loop that the state comes from
                 self._ahead = None
-        for done in itertools.count():
-            if done == 1:  # objects create some of their state in the first update
-                self._state.check_copyable()
-            finished = self._advance(total, function)
-            if finished is None:
-                return
-            yield finished
+        if self._session is None:
+            owner = type(self._model).__name__
+            self._session = Session("elastic", min_ranks=self._runtime.min_ranks, owner=owner)
+        session = self._session
+        with session.progress.loop(total):
+            try:
+                for done in itertools.count():
+                    if done == 1:  # objects create some of their state in the first update
+                        self._state.check_copyable()
+                    finished = self._advance(session, total, function)
+                    if finished is None:
+                        return
+                    yield finished
+            finally:
+                self._report_end(session)
 
     def state_dict(self) -> dict[str, Any]:
         """Takes a checkpoint. One rank can do so alone.
@@ -154,13 +163,11 @@ class Elastic:
         self._state.load(state)
         self._version = 2 * state["step"]
 
-    def _advance(self, total: int, function: Callable[[int], T]) -> tuple[int, T] | None:
+    def _advance(
+        self, session: Session, total: int, function: Callable[[int], T]
+    ) -> tuple[int, T] | None:
         """Computes the next step, in as many generations as it takes. None after the last step."""
-        has_joined = self._session is not None
-        if self._session is None:
-            owner = type(self._model).__name__
-            self._session = Session("elastic", min_ranks=self._runtime.min_ranks, owner=owner)
-        session = self._session
+        has_joined = self._live
         failures = 0
         session.refusal = None
         try:
@@ -195,13 +202,20 @@ class Elastic:
         """Returns the next step's number and result, or None once all ranks have finished."""
         step = self.step
         if step < total:
+            session.progress.report(step, Phase.COMPUTING)
             result = self._attempt(session, function)
             self._version = 2 * (step + 1)
+            session.progress.report(step + 1, Phase.IDLE)
             return step, result
+        self._report_end(session)
         if self._version == 2 * total:  # a rank may have missed the last commit
             self._runtime.group.transport.barrier()
             self._version += 1
         return None
+
+    def _report_end(self, session: Session) -> None:
+        """Scripts save on rank 0 after the loop, so the run has failed if that rank dies now."""
+        session.progress.report(self.step, Phase.FINISHING if session.rank == 0 else Phase.IDLE)
 
     def _attempt(self, session: Session, function: Callable[[int], T]) -> T:
         """Runs `function` up to a commit, or leaves no trace of it."""
