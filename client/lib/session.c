@@ -475,7 +475,7 @@ void seqsync_session_leave(struct seqsync_session *session, const char *cause)
         text_clean(text, sizeof(text), cause);
         session->failed = seqsync__fail(session, SEQSYNC_ERR_JOB_FAILED, "%s", text);
     } else if (session->was_interrupted && session->origin.options.min_ranks != 0) {
-        session->failed = seqsync__fail(session, SEQSYNC_ERR_WORKER_LOST, "it was asked to exit");
+        session->failed = seqsync__fail(session, SEQSYNC_ERR_WORKER_LOST, "it was interrupted");
     }
     if (session->pid == getpid()) {
         session_say_leave(session);

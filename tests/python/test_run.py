@@ -247,3 +247,11 @@ def test_a_cleaner_leaves_the_files_of_a_run(place, launcher):
     assert files and set(place.tmp.rglob("*")) == files
     (place.folder / "go").write_text("")
     finish(run)
+
+
+def test_the_shutdown_timeout_of_torchrun_is_obeyed(place):
+    command = *RUN, "--no-python", "sh", "-c", "trap '' TERM; echo ready; sleep 20; echo alive"
+    run = place.start(*command, TORCH_ELASTIC_SHUTDOWN_TIMEOUT=0)
+    expect(run, "ready")
+    run.terminate()
+    assert finish(run, 143)[0] == ""

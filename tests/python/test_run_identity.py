@@ -90,7 +90,8 @@ SUM_OF_JOBS = """
 @pytest.mark.thorough
 def test_the_launchers_of_two_slurm_jobs_share_a_host(place, host):
     script = place.script(SUM_OF_JOBS + "    sys.stdin.readline()")
-    nodes = [node(place, host, r, script, **srun(job, r)) for job in (1, 10) for r in (0, 1)]
+    words = "--rdzv-id=train", script  # as when one batch script is submitted twice
+    nodes = [node(place, host, r, *words, **srun(job, r)) for job in (1, 10) for r in (0, 1)]
     assert [line(each) for each in nodes] == ["2", "2", "20", "20"]
     errors = "".join(finish(each)[1] for each in reversed(nodes))
     assert errors.count("this run uses --master-port") == 1

@@ -47,6 +47,7 @@ struct guard_restarts {
     bool is_excused;          /* the first failure is a loss, or may follow from one */
     uint64_t success_ns;      /* when a worker first exited with status 0; 0 = none has */
     bool was_preempted;       /* a worker has left for good */
+    bool was_daemon_lost;     /* and with it, perhaps, all record of the job */
     struct progress finished; /* the furthest of the workers that exited with status 0 */
     struct progress begun;    /* the furthest of those that were replaced */
 };

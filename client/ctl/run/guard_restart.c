@@ -63,18 +63,23 @@ static int job_ask(struct guard *guard)
     return waiting;
 }
 
-/* The furthest of all workers. Rank 0 counts as idle while it is alive and writes the results. */
+/* Rank 0 counts as idle while it is alive and writes the results. */
+static struct progress worker_progress(const struct guard *guard, uint32_t rank)
+{
+    struct progress progress = progress_read(guard->request->dir, rank);
+
+    if (progress.phase == PROGRESS_SAVING && child_is_running(&guard->workers[rank].child)) {
+        progress.phase = PROGRESS_IDLE;
+    }
+    return progress;
+}
+
 static struct progress furthest(const struct guard *guard)
 {
     struct progress most = guard->restarts.begun;
 
     for (uint32_t rank = 0; rank < guard->worker_count; rank++) {
-        struct progress progress = progress_read(guard->request->dir, rank);
-
-        if (progress.phase == PROGRESS_FINISHING && child_is_running(&guard->workers[rank].child)) {
-            progress.phase = PROGRESS_IDLE;
-        }
-        most = progress_max(most, progress);
+        most = progress_max(most, worker_progress(guard, rank));
     }
     return most;
 }
@@ -83,10 +88,8 @@ static struct progress furthest(const struct guard *guard)
 static bool is_training(const struct guard *guard)
 {
     for (uint32_t rank = 0; rank < guard->worker_count; rank++) {
-        const struct progress progress = progress_read(guard->request->dir, rank);
-
-        if (child_is_running(&guard->workers[rank].child) && progress.phase != PROGRESS_FINISHING &&
-            progress_is_before(guard->restarts.finished, progress)) {
+        if (child_is_running(&guard->workers[rank].child) &&
+            progress_is_before(guard->restarts.finished, worker_progress(guard, rank))) {
             return true;
         }
     }
@@ -105,7 +108,10 @@ static bool is_complete(struct guard *guard)
     if (!restarts->is_known) {
         job_ask(guard);
     }
-    return restarts->is_known ? restarts->min_ranks > 0 : guard->run->restarts > 0;
+    if (restarts->is_known) {
+        return restarts->min_ranks > 0;
+    }
+    return restarts->finished.steps > 0 || (restarts->was_daemon_lost && guard->run->restarts > 0);
 }
 
 static void loss_note(struct guard *guard)
@@ -221,8 +227,8 @@ bool guard_survive_worker(struct guard *guard, uint32_t rank, const struct error
 {
     struct guard_restarts *restarts = &guard->restarts;
     const int status = error->exit_status;
-    const bool crash = is_crash(&guard->workers[rank].child) ||
-                       progress_read(guard->request->dir, rank).phase == PROGRESS_RAISED;
+    const uint64_t phase = progress_read(guard->request->dir, rank).phase;
+    const bool crash = is_crash(&guard->workers[rank].child) || phase == PROGRESS_RAISED;
     const bool lost_other = status == EX_TEMPFAIL || status == EX_UNAVAILABLE;
     /* Programs that do not follow sysexits.h, as in Python, have one status for all errors. */
     const bool unclear = status < EX__BASE;
@@ -238,6 +244,10 @@ bool guard_survive_worker(struct guard *guard, uint32_t rank, const struct error
          (unclear && guard_now_ns() - restarts->loss_ns < guard->run->grace_ns)) &&
         is_complete(guard)) {
         guard_say(guard, "%s after the job was complete", error->message);
+        return true;
+    }
+    if (phase == PROGRESS_PREEMPTED && status == 128 + SIGTERM && is_complete(guard)) {
+        guard_say(guard, "%s; the others have completed the job", error->message);
         return true;
     }
     /* A preempted worker. If too few are left, they all stop. */
@@ -280,6 +290,7 @@ bool guard_survive_daemon(struct guard *guard, uint32_t node, const struct error
     }
     if (guard->state != GUARD_STARTING) {
         loss_note(guard);
+        guard->restarts.was_daemon_lost = true;
     }
     if (guard->state == GUARD_ENDING) {
         return false;

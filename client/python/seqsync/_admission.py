@@ -74,13 +74,16 @@ class Admission(_launch.DaemonLaunch):
             with contextlib.nullcontext() if is_last else contextlib.suppress(RuntimeError):
                 store = master_store(self._host, port, self.rank, STORE_SECONDS)
                 owner = store and Identity.of_store(store)
-                if owner and self._may_join(owner):
+                if owner and self._may_join(owner, is_last):
                     return master_store(self._host, port, self.rank, self.timeout)
                 if owner and is_last:
                     raise other_run(self._place, owner, self._identity, _REMEDY)
         return None
 
-    def _may_join(self, owner: Identity) -> bool:
+    def _may_join(self, owner: Identity, is_last_port: bool) -> bool:
+        step = self._identity.step
+        if step and step != owner.step and not is_last_port:
+            return False  # Whatever its name: our srun has a node 0, which takes the next port.
         is_of_launcher = bool(owner.command)
         return is_of_launcher and self._identity.is_same_run(owner) is not False
 

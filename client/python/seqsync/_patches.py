@@ -72,11 +72,12 @@ def signal_handler(number: int, notice: Callable[[], None]) -> Iterator[None]:
         notice()
         original(number, frame)
 
+    is_finalizing = sys.is_finalizing  # A generator may outlive this module's globals.
     signal.signal(number, handler)
     try:
         yield
     finally:
-        if signal.getsignal(number) is handler:
+        if not is_finalizing() and signal.getsignal(number) is handler:
             with contextlib.suppress(ValueError):  # another thread has collected a generator
                 signal.signal(number, original)
 

@@ -15,7 +15,6 @@ import contextlib
 import enum
 import os
 import signal
-from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -28,7 +27,7 @@ class Phase(enum.IntEnum):
     """What a worker does after its last finished step. The last three need a further step."""
 
     IDLE = 0
-    FINISHING = 1  # rank 0 has left the loop, and may be saving the results
+    SAVING = 1  # rank 0 may be doing so, in the loop's body or after the loop
     COMPUTING = 2
     PREEMPTED = 3
     RAISED = 4  # it has left the job after an exception that not all ranks had
@@ -80,14 +79,12 @@ class Reporter:
         self._total = 0
         self._leaving: Phase | None = None
 
-    @contextlib.contextmanager
-    def loop(self, total: int) -> Iterator[None]:
+    def loop(self, total: int) -> contextlib.AbstractContextManager[None]:
         """Surrounds a loop up to step `total`, in which SIGTERM counts as a preemption."""
         self._total = total
-        with contextlib.ExitStack() as stack:
-            if self._files:
-                stack.enter_context(_patches.signal_handler(signal.SIGTERM, self._on_sigterm))
-            yield
+        if self._files is None:
+            return contextlib.nullcontext()
+        return _patches.signal_handler(signal.SIGTERM, self._on_sigterm)
 
     def report(self, steps: int, phase: Phase) -> None:
         self._steps = steps
@@ -96,6 +93,10 @@ class Reporter:
         if self._files and os.getpid() == self._pid:  # and not a forked child
             with contextlib.suppress(FileNotFoundError):  # the launcher has ended
                 self._files.write(self._rank, Progress(steps, phase))
+
+    @property
+    def is_preempted(self) -> bool:
+        return self._leaving == Phase.PREEMPTED
 
     def would_be_replaced(self) -> bool:
         """Whether steps are left, and the launcher would restart this worker."""

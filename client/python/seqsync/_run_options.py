@@ -70,6 +70,8 @@ def _parser(description: str) -> argparse.ArgumentParser:
     add("master_addr", "127.0.0.1", "host of node 0")
     add("master_port", None, "a free port on node 0 (29500, or any free one for one node)", int)
     add("max_restarts", "0", "of this node's workers and daemon, in all", int)
+    shutdown_timeout = os.environ.get("TORCH_ELASTIC_SHUTDOWN_TIMEOUT") or "30"
+    add("shutdown_timeout", shutdown_timeout, "seconds from SIGTERM to SIGKILL", int)
     add("rdzv_id", "", "name of the run, equal on all nodes (Slurm's job, or else the command)")
     add("rdzv_endpoint", "", "HOST:PORT, in place of --master-addr and --master-port")
     add("rdzv_backend", "static", "there is no other for several nodes")
@@ -161,8 +163,9 @@ def _check_ranges(options: argparse.Namespace) -> None:
         raise _UsageError("node_rank", f"it must be 0 to {options.nnodes - 1}")
     if options.master_port is not None and not 0 < options.master_port < 65536:
         raise _UsageError("master_port", "it must be 1 to 65535")
-    if options.max_restarts < 0:
-        raise _UsageError("max_restarts", "it must be 0 or more")
+    for name in "max_restarts", "shutdown_timeout":
+        if getattr(options, name) < 0:
+            raise _UsageError(name, "it must be 0 or more")
     if options.nnodes > 1 and options.standalone:
         raise _UsageError("nnodes", "it must be 1 with --standalone")
     if options.nnodes > 1 and options.rdzv_backend != "static":

@@ -193,6 +193,7 @@ class Session:
         self._handle = ctypes.c_void_p()
         self._ended: Error | None = None
         self._raised: BaseException | None = None
+        self._was_interrupted = False  # by an exception during a wait
         self._calling = ""
         self._wait: _waits.Wait | None = None
         self._run_name = defaults.job.decode(errors="replace")
@@ -316,6 +317,7 @@ class Session:
             raise
         except BaseException as error:
             self._raised = error
+            self._was_interrupted = True
 
     @property
     def _as_parameter_(self) -> ctypes.c_void_p:
@@ -408,15 +410,31 @@ class Session:
         """Whether an elastic job should go on without this worker, as after a fault of its GPU."""
         if not isinstance(cause, Exception) or isinstance(cause, Error):
             return False
+        if self.progress.is_preempted:  # The same SIGTERM may have killed its loader's workers.
+            return True
         if not self.progress.would_be_replaced():
             return False
         if not self._recovers:  # It has raised while it waited for the next generation.
             return True
         # If ranks have left meanwhile, this one may be the last to reach an exception of all.
-        status = _c.function("collective_check")(self._handle)
-        if _c.function("status_name")(status) == b"WORKER_LOST":
+        if self._failure() == "WORKER_LOST":
             return False
-        return not self._all_ranks_raise()
+        # A signal handler may raise during the wait, as PyTorch's does for each dead loader worker.
+        with contextlib.suppress(Exception):
+            if self._has_job_ended() or self._all_ranks_raise():
+                return False
+        return not self._has_job_ended()  # A rank without restarts may have ended it meanwhile.
+
+    def _failure(self) -> str | None:
+        """The code of the error that the next call would raise."""
+        status = _c.function("collective_check")(self._handle)
+        return _c.function("status_name")(status).decode() if status < 0 else None
+
+    def _has_job_ended(self) -> bool:
+        if self._was_interrupted:  # The library then reports that, whatever the job's state.
+            return False
+        code = self._failure()
+        return code is not None and code not in _c.RECOVERABLE
 
     def _all_ranks_raise(self) -> bool:
         """Tries to form a second job, which only ranks with an exception join.

@@ -31,7 +31,6 @@ from seqsync.errors import Error
 _POLL_SECONDS = 0.1
 _FORWARD_SECONDS = 0.5  # to learn whether a signal has gone to all processes
 _GRACE_SECONDS = 5  # for workers to report an error before they get SIGTERM
-_KILL_SECONDS = 30  # from SIGTERM to SIGKILL, as in torchrun
 _OUTAGE_SECONDS = 120  # that node 0 waits for silent nodes when it has no workers left
 _PR_SET_PDEATHSIG = 1
 _ENDING = signal.SIGTERM, signal.SIGINT, signal.SIGHUP
@@ -89,7 +88,7 @@ class _Launcher:
         self.status: int | None = None
         self.loss = 0  # the status of a worker that stays away
         self.files = _progress.Files(directory)
-        self.has_vacancy = False  # a worker has exited with 0, and is not restarted
+        self.has_vacancy = False  # a worker has exited by itself, and is not restarted
         self.finished: Progress | None = None  # the furthest of those that were not preempted
         self.begun = Progress()  # the furthest of the workers that were lost
         self.is_complete = False
@@ -115,11 +114,16 @@ class _Launcher:
         if self.status is not None:
             return self.status
         is_complete = self.is_complete or self.nodes.state.get("succeeded")
-        has_lost = self.loss or self.gone
-        if is_complete and (not has_lost or self._is_elastic()):
+        if is_complete and (not self._has_lost_workers() or self._is_elastic()):
             return 0
         _say("no worker is left, and the job has not finished")
         return self.loss or 1
+
+    def _has_lost_workers(self) -> bool:
+        """Node 0 also counts those of the other nodes, and nodes that have fallen silent."""
+        if self.loss or self.gone:
+            return True
+        return any(report.get("loss") or not report.get("left") for report in self.nodes.reports())
 
     def _is_elastic(self) -> bool:
         """Whether other workers are known to take over the work of a lost one."""
@@ -165,7 +169,7 @@ class _Launcher:
         if self.status is None:
             self.status = status
             at = time.monotonic() + grace
-            self.signals += [(at, number), (at + _KILL_SECONDS, signal.SIGKILL)]
+            self.signals += [(at, number), (at + self.options.shutdown_timeout, signal.SIGKILL)]
             if why:
                 _say(why)
 
@@ -207,6 +211,7 @@ class _Launcher:
         nodes.report = {
             "node": nodes.rank,
             "status": self.status,
+            "loss": self.loss,
             "vacancy": self.has_vacancy,
             "finished": self.finished,
             "begun": max([self.begun, *running]),
@@ -215,10 +220,13 @@ class _Launcher:
         }
         reports = [nodes.report, *nodes.reports()]
         begun = _furthest(reports, "begun") or Progress()
-        finished = _furthest(reports, "finished")
-        self.is_complete = finished is not None and finished >= begun
+        if nodes.rank == 0 and begun.steps:
+            # Some worker was rank 0, even if its node has died before it could say so.
+            begun = max(begun, Progress(begun.steps, Phase.SAVING))
         # A node that returns has forgotten how far its workers had come.
+        self.finished = _furthest(reports, "finished")
         self.begun = max(self.begun, Progress(begun.steps))
+        self.is_complete = self.finished is not None and self.finished >= begun
 
     def _watch_run(self) -> None:
         nodes = self.nodes
@@ -315,6 +323,7 @@ class _Launcher:
             how = "has left the job after an exception"
             is_lost = True
         if not is_lost:
+            self.has_vacancy = True
             self._end(status, f"rank {rank} {how}")
         elif (jobs := self._jobs()) and not any(job["min_ranks"] for job in jobs):
             self._end(status, f"rank {rank} {how}, and the job is not elastic")

@@ -327,6 +327,10 @@ class Loader:
         self.state = state
 
 
+class StatefulDataLoader(Loader, torch.utils.data.DataLoader):
+    pass
+
+
 def draw_batches(pipe, die_at):
     model, context, loss = build("float32", 3)
     loader = Loader()
@@ -427,6 +431,8 @@ def refusals(pipe, ending):
     refused(r"rank\(\)", seqsync.torch.rank)
     refused("inside the function", loss)
     refused("x is a int", Elastic, model, x=1)
+    with pytest.warns(seqsync.SeqsyncWarning, match="loader is a DataLoader"):
+        Elastic(model, loader=StatefulDataLoader())
     refused("x cannot be read", Elastic, model, x=Holder({"path": Path()}))
     refused("dense, whole", Elastic, model, x=Holder([torch.eye(2).to_sparse()]))
     refused("would not get", Elastic, model, x=torch.optim.SGD(Model().parameters()))

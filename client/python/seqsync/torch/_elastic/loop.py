@@ -129,16 +129,13 @@ class Elastic:
             self._session = Session("elastic", min_ranks=self._runtime.min_ranks, owner=owner)
         session = self._session
         with session.progress.loop(total):
-            try:
-                for done in itertools.count():
-                    if done == 1:  # objects create some of their state in the first update
-                        self._state.check_copyable()
-                    finished = self._advance(session, total, function)
-                    if finished is None:
-                        return
-                    yield finished
-            finally:
-                self._report_end(session)
+            for done in itertools.count():
+                if done == 1:  # objects create some of their state in the first update
+                    self._state.check_copyable()
+                finished = self._advance(session, total, function)
+                if finished is None:
+                    return
+                yield finished
 
     def state_dict(self) -> dict[str, Any]:
         """Takes a checkpoint. One rank can do so alone.
@@ -195,6 +192,7 @@ class Elastic:
             raise
         finally:
             session.refusal = OUTSIDE
+            self._report_pause(session)
 
     def _next_step(
         self, session: Session, total: int, function: Callable[[int], T]
@@ -205,17 +203,16 @@ class Elastic:
             session.progress.report(step, Phase.COMPUTING)
             result = self._attempt(session, function)
             self._version = 2 * (step + 1)
-            session.progress.report(step + 1, Phase.IDLE)
             return step, result
-        self._report_end(session)
+        self._report_pause(session)
         if self._version == 2 * total:  # a rank may have missed the last commit
             self._runtime.group.transport.barrier()
             self._version += 1
         return None
 
-    def _report_end(self, session: Session) -> None:
-        """Scripts save on rank 0 after the loop, so the run has failed if that rank dies now."""
-        session.progress.report(self.step, Phase.FINISHING if session.rank == 0 else Phase.IDLE)
+    def _report_pause(self, session: Session) -> None:
+        """Scripts save on rank 0, so the run fails if that rank dies and no other goes on."""
+        session.progress.report(self.step, Phase.SAVING if session.rank == 0 else Phase.IDLE)
 
     def _attempt(self, session: Session, function: Callable[[int], T]) -> T:
         """Runs `function` up to a commit, or leaves no trace of it."""

@@ -25,8 +25,9 @@ from typing import Any, NamedTuple, Protocol
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.utils.data import DataLoader
 
-from seqsync.errors import Error, UnsupportedError
+from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch import _released
 from seqsync.torch._compat import buffers_of, tree_leaves, tree_map_only
 from seqsync.torch._core.runtime import History, Runtime
@@ -77,6 +78,12 @@ class TrainingState:
             if not hasattr(value, "state_dict") or not hasattr(value, "load_state_dict"):
                 kind = type(value).__name__
                 raise Error(f"{name} is a {kind}; it needs state_dict() and load_state_dict()")
+            if isinstance(value, DataLoader):
+                warn(
+                    f"{name} is a DataLoader, and Elastic cannot rewind an iterator that the "
+                    "script keeps, so a failure may skip batches; pass an object that owns the "
+                    "iterator and calls iter() again in its load_state_dict()"
+                )
         self._runtime = runtime
         self._model = model
         self._objects = objects
