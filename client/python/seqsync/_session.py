@@ -417,7 +417,7 @@ class Session:
         if not self._recovers:  # It has raised while it waited for the next generation.
             return True
         # If ranks have left meanwhile, this one may be the last to reach an exception of all.
-        if self._failure() == "WORKER_LOST":
+        if self._error_code() == "WORKER_LOST":
             return False
         # A signal handler may raise during the wait, as PyTorch's does for each dead loader worker.
         with contextlib.suppress(Exception):
@@ -425,7 +425,7 @@ class Session:
                 return False
         return not self._has_job_ended()  # A rank without restarts may have ended it meanwhile.
 
-    def _failure(self) -> str | None:
+    def _error_code(self) -> str | None:
         """The code of the error that the next call would raise."""
         status = _c.function("collective_check")(self._handle)
         return _c.function("status_name")(status).decode() if status < 0 else None
@@ -433,7 +433,7 @@ class Session:
     def _has_job_ended(self) -> bool:
         if self._was_interrupted:  # The library then reports that, whatever the job's state.
             return False
-        code = self._failure()
+        code = self._error_code()
         return code is not None and code not in _c.RECOVERABLE
 
     def _all_ranks_raise(self) -> bool:
