@@ -16,6 +16,7 @@ import time
 import traceback
 
 import pytest
+from launch_support import Place
 
 from seqsync import _library, _session
 
@@ -131,3 +132,10 @@ def ranks(tmp_path):
     Results are pickled and hold no tensors.
     """
     return functools.partial(run_ranks, tmp_path)
+
+
+@pytest.fixture
+def place():
+    place = Place()
+    yield place
+    place.close()

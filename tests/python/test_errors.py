@@ -5,17 +5,10 @@ import signal
 import sys
 
 import pytest
-from launch_support import SEQCTL, Place, finish, line, wait_until_blocked
+from launch_support import SEQCTL, finish, line, wait_until_blocked
 
 import seqsync
 from seqsync import _session
-
-
-@pytest.fixture
-def place():
-    place = Place()
-    yield place
-    place.close()
 
 
 @pytest.mark.parametrize("kind", [seqsync.Error, seqsync.UnsupportedError])

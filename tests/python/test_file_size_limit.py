@@ -1,7 +1,7 @@
 """The kernel applies `ulimit -f` to shared memory too."""
 
 import pytest
-from launch_support import Place, finish
+from launch_support import finish
 
 # Limits that the private daemon inherits, and a job with 8 MiB of gradients.
 LIMITED = """
@@ -13,13 +13,6 @@ LIMITED = """
     except seqsync.Error as error:
         say(error)
 """
-
-
-@pytest.fixture
-def place():
-    place = Place()
-    yield place
-    place.close()
 
 
 def test_a_soft_limit_does_not_hold_for_the_daemon(place):

@@ -8,17 +8,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from launch_support import SEQCTL, TORCHRUN, Place, finish, line, network, until
+from launch_support import SEQCTL, TORCHRUN, finish, line, network, until
 
 from seqsync._library import NATIVE
 from seqsync._rendezvous import _join_timeout
-
-
-@pytest.fixture
-def place():
-    place = Place()
-    yield place
-    place.close()
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ import sysconfig
 from pathlib import Path
 
 import pytest
-from launch_support import Place, finish
+from launch_support import finish
 
 import seqsync
 from seqsync._library import NATIVE
@@ -26,13 +26,6 @@ installed = pytest.mark.skipif(
 bundled = pytest.mark.skipif(
     not BUNDLED.is_dir(), reason="seqsync is not installed from a wheel of deploy/build-wheel"
 )
-
-
-@pytest.fixture
-def place():
-    place = Place()
-    yield place
-    place.close()
 
 
 def test_import_loads_neither_torch_nor_the_libraries(place):

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from full_size import only_at_full_size
-from launch_support import DEADLINE, SEQCTL, Place, finish, line, network, until
+from launch_support import DEADLINE, SEQCTL, finish, line, network, until
 
 EXAMPLE = Path(__file__).parents[2] / "client" / "python" / "examples" / "elastic.py"
 RUN = [sys.executable, "-m", "seqsync.run"]
@@ -37,13 +37,6 @@ WORKER = """
                 raise
             session.reopen()
 """
-
-
-@pytest.fixture
-def place():
-    place = Place()
-    yield place
-    place.close()
 
 
 def launch(place, hosts, node, *command, workers=1):
@@ -250,8 +243,9 @@ def test_a_cleaner_leaves_the_files_of_a_run(place, launcher):
 
 
 def test_the_shutdown_timeout_of_torchrun_is_obeyed(place):
-    command = *RUN, "--no-python", "sh", "-c", "trap '' TERM; echo ready; sleep 20; echo alive"
+    command = *RUN, "--no-python", "sh", "-c", "trap '' TERM; echo ready; read line; echo alive"
     run = place.start(*command, TORCH_ELASTIC_SHUTDOWN_TIMEOUT=0)
     expect(run, "ready")
     run.terminate()
+    run.wait(20)  # a deadline below the default of 30 s
     assert finish(run, 143)[0] == ""

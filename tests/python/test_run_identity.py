@@ -5,17 +5,10 @@ import signal
 import sys
 
 import pytest
-from launch_support import Place, finish, line, network
+from launch_support import finish, line, network
 from test_run import RUN, WORKER, expect
 
 from seqsync._identity import Identity
-
-
-@pytest.fixture
-def place():
-    place = Place()
-    yield place
-    place.close()
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import textwrap
 
 import pytest
 from full_size import at_full_size
-from launch_support import DEADLINE, SEQCTL, Place, finish, line, network
+from launch_support import DEADLINE, SEQCTL, finish, line, network
 
 # A test defines any of `in_function`, `in_body` and `after_loop`.
 BEFORE = """
@@ -39,13 +39,6 @@ BOTH = ["seqsync-run", "seqctl"]
 both_launchers = pytest.mark.parametrize("launcher", BOTH)
 # For what the worker decides, which does not depend on its launcher.
 one_launcher = pytest.mark.parametrize("launcher", [BOTH[0], at_full_size(BOTH[1])])
-
-
-@pytest.fixture
-def place():
-    place = Place()
-    yield place
-    place.close()
 
 
 def start(place, launcher, script, *arguments, restarts=0):
@@ -165,8 +158,7 @@ KILLED_LOADER = """
     def in_body(step):
         if (RANK, step) == (1, 2) and first_time():
             os.kill(batches._workers[0].pid, signal.SIGKILL)
-            while True:  # until PyTorch's handler of SIGCHLD raises
-                threading.Event().wait(0.1)
+            list(batches)
 """
 BROKEN_GPU = """
     def in_function(step):

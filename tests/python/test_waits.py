@@ -16,7 +16,7 @@ import pytest
 import torch
 import torch.distributed as dist
 import transformers
-from launch_support import DEADLINE, TORCHRUN, Place, finish
+from launch_support import DEADLINE, TORCHRUN, finish
 from torch import Tensor, nn
 from versions import needs
 
@@ -46,13 +46,6 @@ def logs_early(monkeypatch):
 def folder(tmp_path):
     """What `seqctl run` gives its workers."""
     return {"SEQSYNC_RUN_DIR": str(tmp_path), "SEQSYNC_STEP_TIMEOUT": f"{DEADLINE}s"}
-
-
-@pytest.fixture
-def place():
-    place = Place()
-    yield place
-    place.close()
 
 
 def master() -> dict[str, str]:

@@ -198,6 +198,7 @@ def uses(padded):
 
 
 @pytest.mark.thorough
+@pytest.mark.oldest
 @pytest.mark.parametrize("padded", [False, True])
 def test_uses_of_logits_and_hidden_states_stay_sharded(ranks, padded):
     ranks(uses, padded, workers=4)

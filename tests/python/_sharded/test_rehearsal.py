@@ -72,5 +72,5 @@ def rehearsed_samples(every):
 @pytest.mark.slow
 @pytest.mark.thorough
 def test_pytorchs_operator_samples_through_a_rehearsal(ranks):
-    """It takes every sixth operator, and with EVERY=1 all."""
-    ranks(rehearsed_samples, int(os.environ.get("EVERY", "6")))
+    """It takes every third operator, and with EVERY=1 all."""
+    ranks(rehearsed_samples, int(os.environ.get("EVERY", "3")))
