@@ -249,3 +249,12 @@ def test_the_shutdown_timeout_of_torchrun_is_obeyed(place):
     run.terminate()
     run.wait(20)  # a deadline below the default of 30 s
     assert finish(run, 143)[0] == ""
+
+
+def test_flags_for_the_master_replace_the_rendezvous_of_the_variables(place):
+    show = "--no-python", "sh", "-c", "echo $MASTER_ADDR:$MASTER_PORT"
+    flags = "--master-addr=localhost", "--master-port=9"
+    for variables in {"PET_RDZV_ENDPOINT": "127.0.0.2:7"}, {"PET_STANDALONE": 1}:
+        assert finish(place.start(*RUN, *flags, *show, **variables))[0] == "localhost:9\n"
+    run = place.start(*RUN, *flags, "--nnodes=2", "x.py", PET_RDZV_BACKEND="c10d")
+    assert "cannot find x.py" in finish(run, 2)[1]  # which is the last check

@@ -66,7 +66,7 @@ def test_only_the_same_command_replaces_a_node_and_only_a_lost_one(place, host):
     second.kill()
     assert "node 0 at 127.0.0.1:29500 runs another command" in finish(second, -signal.SIGKILL)[1]
     assert "belongs to a run with another command" in refusal(1, script, "--rate=5")
-    assert "but this process to the run 'b'" in refusal(1, "--rdzv-id=b", script)
+    assert "but this process belongs to the run 'b'" in refusal(1, "--rdzv-id=b", script)
 
     second = node(place, host, 1, script, "--data=/local")
     expect(first, "ranks 2")
@@ -100,6 +100,7 @@ def test_the_ranks_of_two_slurm_jobs_share_a_host(place, host):
 
     waiting = task(1, 0)
     stranger = task(10, 1, MASTER_PORT=Identity(step="1.0").job_port)
-    assert "belongs to Slurm job 1.0, but this process to Slurm job 10.0" in finish(stranger, 1)[1]
+    refusal = finish(stranger, 1)[1]
+    assert "belongs to Slurm job 1.0, but this process belongs to Slurm job 10.0" in refusal
     assert [finish(each)[0] for each in [task(10, 0), task(10, 1)]] == ["20\n", "20\n"]
     assert [finish(each)[0] for each in [waiting, task(1, 1)]] == ["2\n", "2\n"]

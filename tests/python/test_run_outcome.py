@@ -158,6 +158,7 @@ KILLED_LOADER = """
     def in_body(step):
         if (RANK, step) == (1, 2) and first_time():
             os.kill(batches._workers[0].pid, signal.SIGKILL)
+            os.waitid(os.P_PID, batches._workers[0].pid, os.WEXITED | os.WNOWAIT)
             list(batches)
 """
 BROKEN_GPU = """
@@ -291,3 +292,42 @@ def test_a_restarted_worker_does_not_wait_for_a_job_that_another_node_has_ended(
     with two_nodes(place, "--max-restarts=1", script) as (first, second):
         finish(second, 3)
         assert "ending rank 0, which came too late" in failure(first)
+
+
+@pytest.mark.thorough
+def test_a_short_training_may_follow_a_long_one(place):
+    script = place.script(BEFORE + LOOP.replace("steps(8,", "steps(int(sys.argv[2]),"))
+    stages = f"{sys.executable} {script} 1 8 && {sys.executable} {script} 1 2"
+    run = place.start(sys.executable, "-m", "seqsync.run", "--no-python", "sh", "-c", stages)
+    assert finish(run)[0] == "finished with step 7 on 1\nfinished with step 1 on 1\n"
+
+
+@pytest.mark.thorough
+def test_a_node_that_returns_does_not_hide_its_lost_steps(place):
+    script = place.script("""
+        from seqsync._progress import Phase, Reporter
+        if RANK == 0:
+            Reporter(RANK).report(2, Phase.SAVING)
+            sys.stdin.readline()
+        elif not (HERE / "once").exists():
+            (HERE / "once").touch()
+            Reporter(RANK).report(5, Phase.COMPUTING)
+            signal.raise_signal(signal.SIGKILL)
+    """)
+    with two_nodes(place, script) as (first, second):
+        finish(second, 137)
+        place.start(*second.args).communicate(timeout=DEADLINE)
+        assert "the job has not finished" in failure(first)
+
+
+@both_launchers
+def test_a_full_disk_does_not_end_the_training(place, launcher):
+    script = """
+        import resource
+        from seqsync._progress import Phase, Reporter
+        resource.setrlimit(resource.RLIMIT_FSIZE, (0, 0))
+        reporter = Reporter(RANK)
+        for step in range(3):
+            reporter.report(step, Phase.COMPUTING)
+    """
+    assert finish(start(place, launcher, script))[1].count("cannot report its steps") == 2

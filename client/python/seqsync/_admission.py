@@ -19,7 +19,7 @@ from seqsync._rendezvous import STORE_SECONDS, master_store, other_run
 from seqsync.errors import Error
 
 SILENCE_SECONDS = 5.0  # without a heartbeat, after which a node may be replaced
-DEFER_SECONDS = 10.0  # that a node with its own command leaves to one with that of node 0
+DEFER_SECONDS = 10.0  # that a node waits before it joins a node 0 with another command
 _REMEDY = "give each run its own --master-port, and all nodes of one run the same --rdzv-id"
 
 
@@ -35,6 +35,7 @@ class Admission(_launch.DaemonLaunch):
         os.environ["MASTER_PORT"] = str(self._ports[0])
         super().__init__(rank, count, None, None)
         self.prefix = "run/"
+        self.inherited: dict[str, Any] = {}  # the progress that this node's last launcher reported
 
     @property
     def _place(self) -> str:
@@ -103,6 +104,8 @@ class Admission(_launch.DaemonLaunch):
         winner = self.store.compare_set(f"seqsync/{self.prefix}{key}", expected, json.dumps(claim))
         if json.loads(winner) != claim:
             raise self._taken(json.loads(winner))
+        last = self._peek(f"beat/{self.rank}") or {}
+        self.inherited = {"begun": last.get("begun"), "finished": last.get("finished")}
         self._beat({})
         self.watch = lambda: self._beat({})
 
@@ -118,7 +121,10 @@ class Admission(_launch.DaemonLaunch):
             _waits.log.warning(
                 "seqsync-run: node 0 at %s runs another command; this node joins it unless another "
                 "node %d comes within %g s; %s",
-                *(self._place, self.rank, DEFER_SECONDS, _REMEDY),
+                self._place,
+                self.rank,
+                DEFER_SECONDS,
+                _REMEDY,
             )
             end = time.monotonic() + min(DEFER_SECONDS, self.timeout / 2)
             self._until(
@@ -156,7 +162,7 @@ class Admission(_launch.DaemonLaunch):
         )
 
     def _beat(self, report: dict[str, Any]) -> None:
-        self._set(f"beat/{self.rank}", report | {"beat": time.time()})
+        self._set(f"beat/{self.rank}", self.inherited | report | {"beat": time.time()})
 
 
 def _ports(count: int, identity: Identity, chosen: int | None) -> list[int]:

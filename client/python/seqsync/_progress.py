@@ -18,7 +18,7 @@ import signal
 from pathlib import Path
 from typing import NamedTuple
 
-from seqsync import _patches
+from seqsync import _patches, _waits
 
 VARIABLE = "SEQSYNC_LAUNCHER_DIR"
 
@@ -91,8 +91,16 @@ class Reporter:
         if self._leaving and steps < self._total:
             phase = self._leaving
         if self._files and os.getpid() == self._pid:  # and not a forked child
-            with contextlib.suppress(FileNotFoundError):  # the launcher has ended
+            try:
                 self._files.write(self._rank, Progress(steps, phase))
+            except OSError as error:  # A full disk is no reason to stop training.
+                self._files = None
+                _waits.log.warning(
+                    "seqsync: rank %d cannot report its steps, so the launcher's exit status may "
+                    "be wrong: %s",
+                    self._rank,
+                    error,
+                )
 
     @property
     def is_preempted(self) -> bool:

@@ -111,7 +111,7 @@ def run_store(rank: int, world_size: int, timeout: float) -> Any:
 
 
 def other_run(place: str, owner: Identity, own: Identity, remedy: str) -> Error:
-    text = f"the store at {place} belongs to {owner}, but this process to {own}; {remedy}"
+    text = f"the store at {place} belongs to {owner}, but this process belongs to {own}; {remedy}"
     return Error(text, "CONFIG")
 
 

@@ -6,9 +6,12 @@ import argparse
 import os
 import shutil
 import urllib.parse
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+
+from seqsync._rendezvous import LOOPBACK
 
 _PREFIX = "PET_"
+_RENDEZVOUS_VARIABLES = "PET_RDZV_ENDPOINT", "PET_RDZV_BACKEND", "PET_STANDALONE"
 
 
 class _UsageError(Exception):
@@ -21,7 +24,12 @@ class _UsageError(Exception):
 
 def parse(description: str) -> argparse.Namespace:
     """Returns the checked options, or exits with a message."""
-    parser = _parser(description)
+    variables = dict(os.environ)
+    flags = _parser(description, variables={}).parse_args()
+    if flags.master_addr or flags.master_port:  # The command line says where the nodes meet.
+        for variable in _RENDEZVOUS_VARIABLES:
+            variables.pop(variable, None)
+    parser = _parser(description, variables)
     options = parser.parse_args()
     given = dict(vars(options))
     try:
@@ -43,7 +51,7 @@ def parse(description: str) -> argparse.Namespace:
     return options
 
 
-def _parser(description: str) -> argparse.ArgumentParser:
+def _parser(description: str, variables: Mapping[str, str]) -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="seqsync-run",
         description=description,
@@ -55,26 +63,26 @@ def _parser(description: str) -> argparse.ArgumentParser:
         return sorted({f"--{name.replace('_', '-')}", f"--{name}"})
 
     def add(name: str, default: str | None, text: str, kind: Callable[[str], object] = str) -> None:
-        value = os.environ.get(_PREFIX + name.upper()) or default
+        value = variables.get(_PREFIX + name.upper()) or default
         text = f"{text} ({default})" if default else text
         parser.add_argument(*flags(name), type=kind, default=value, help=text)
 
     def add_switch(name: str, text: str, *short: str) -> None:
-        value = os.environ.get(_PREFIX + name.upper()) or "0"
+        value = variables.get(_PREFIX + name.upper()) or "0"
         names = [*short, *flags(name)]
         parser.add_argument(*names, action="store_const", const="1", default=value, help=text)
 
     add("nnodes", "1", "number of nodes; the script's min_ranks says how many ranks must be left")
     add("node_rank", "0", "of this node; node 0 coordinates", int)
     add("nproc_per_node", "1", "workers on this node: a number, gpu, cpu or auto")
-    add("master_addr", "127.0.0.1", "host of node 0")
+    add("master_addr", None, "host of node 0 (127.0.0.1)")
     add("master_port", None, "a free port on node 0 (29500, or any free one for one node)", int)
     add("max_restarts", "0", "of this node's workers and daemon, in all", int)
-    shutdown_timeout = os.environ.get("TORCH_ELASTIC_SHUTDOWN_TIMEOUT") or "30"
+    shutdown_timeout = variables.get("TORCH_ELASTIC_SHUTDOWN_TIMEOUT") or "30"
     add("shutdown_timeout", shutdown_timeout, "seconds from SIGTERM to SIGKILL", int)
     add("rdzv_id", "", "name of the run, equal on all nodes (Slurm's job, or else the command)")
     add("rdzv_endpoint", "", "HOST:PORT, in place of --master-addr and --master-port")
-    add("rdzv_backend", "static", "there is no other for several nodes")
+    add("rdzv_backend", "static", "several nodes need static, and one node ignores it")
     add_switch("standalone", "run on one node, with a free port")
     add_switch("module", "run the script as python -m", "-m")
     add_switch("no_python", "run any program")
@@ -125,7 +133,7 @@ def _read_endpoint(options: argparse.Namespace) -> None:
     if options.rdzv_id == "none":  # torchrun's default
         options.rdzv_id = ""
     if options.standalone:
-        options.master_addr = "127.0.0.1"
+        options.master_addr = None
         options.master_port = None
     elif options.rdzv_endpoint:
         try:
@@ -134,6 +142,7 @@ def _read_endpoint(options: argparse.Namespace) -> None:
         except ValueError:
             raise _UsageError("rdzv_endpoint", "it must be HOST or HOST:PORT") from None
         options.master_addr = endpoint.hostname or options.master_addr
+    options.master_addr = options.master_addr or LOOPBACK
 
 
 def _node_count(text: str) -> int:

@@ -89,8 +89,9 @@ class _Launcher:
         self.loss = 0  # the status of a worker that stays away
         self.files = _progress.Files(directory)
         self.has_vacancy = False  # a worker has exited by itself, and is not restarted
-        self.finished: Progress | None = None  # the furthest of those that were not preempted
-        self.begun = Progress()  # the furthest of the workers that were lost
+        # The furthest worker that has exited with 0, and the furthest that was lost or preempted.
+        self.finished = _furthest([nodes.inherited], "finished")
+        self.begun = _furthest([nodes.inherited], "begun") or Progress()
         self.is_complete = False
         self.signals: list[tuple[float, int]] = []  # to send to the workers, and when
         self.delivered: dict[int, float] = {}  # when a signal last went to all processes
@@ -127,7 +128,8 @@ class _Launcher:
 
     def _is_elastic(self) -> bool:
         """Whether other workers are known to take over the work of a lost one."""
-        return self.begun > Progress() or any(job["min_ranks"] for job in self._jobs())
+        begun = _furthest([self.nodes.report, *self.nodes.reports()], "begun") or Progress()
+        return begun > Progress() or any(job["min_ranks"] for job in self._jobs())
 
     def _is_needed(self) -> bool:
         """Whether other nodes still need this one's daemon as their coordinator."""
@@ -214,7 +216,7 @@ class _Launcher:
             "loss": self.loss,
             "vacancy": self.has_vacancy,
             "finished": self.finished,
-            "begun": max([self.begun, *running]),
+            "begun": max(self.begun, self.finished or Progress(), *running),
             "joined": any(progress > Progress() for progress in running),
             "early": len({*self.workers} - self.late),
         }
@@ -223,10 +225,8 @@ class _Launcher:
         if nodes.rank == 0 and begun.steps:
             # Some worker was rank 0, even if its node has died before it could say so.
             begun = max(begun, Progress(begun.steps, Phase.SAVING))
-        # A node that returns has forgotten how far its workers had come.
-        self.finished = _furthest(reports, "finished")
-        self.begun = max(self.begun, Progress(begun.steps))
-        self.is_complete = self.finished is not None and self.finished >= begun
+        finished = _furthest(reports, "finished")
+        self.is_complete = finished is not None and finished >= begun
 
     def _watch_run(self) -> None:
         nodes = self.nodes
@@ -316,8 +316,12 @@ class _Launcher:
             _say(f"rank {rank} was preempted after {progress.steps} steps")
 
     def _on_failure(self, rank: int, code: int, progress: Progress) -> None:
-        status = 128 - code if code < 0 else code or 1
-        how = f"was killed by signal {-code}" if code < 0 else f"has exited with status {code}"
+        if code < 0:
+            status = 128 - code
+            how = f"was killed by signal {-code}"
+        else:
+            status = code or 1  # The script may have caught its exception.
+            how = f"has exited with status {code}"
         is_lost = 128 < status < 128 + signal.NSIG and status != 128 + signal.SIGINT
         if progress.phase == Phase.RAISED:
             how = "has left the job after an exception"
