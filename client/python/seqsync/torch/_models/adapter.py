@@ -31,13 +31,14 @@ from torch import Tensor, nn
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch import _compat
 from seqsync.torch._core.context import Context
+from seqsync.torch._core.structure import map_tensors
 from seqsync.torch._models import agreement, frameworks, split_call, unsplit_call
+from seqsync.torch._models.arguments import Inputs, by_name
 from seqsync.torch._models.comparison import Comparison, step_of_call
 from seqsync.torch._models.family import Family, Hints
 from seqsync.torch._models.global_loss import with_global_loss
 from seqsync.torch._models.module_tree import is_trainable, listed_modules, submodules_to_wrap
 from seqsync.torch._models.record import StepRecord
-from seqsync.torch._models.structure import Inputs, by_name, map_tensors
 from seqsync.torch._models.unsplit_flops import LAYERS
 from seqsync.torch._models.wrap import (
     Args,

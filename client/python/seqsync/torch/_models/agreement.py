@@ -22,9 +22,10 @@ from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.inputs import are_equal, check_equal, differing_options, remove_rounding
 from seqsync.torch._core.rounds import Intent
+from seqsync.torch._core.structure import map_tensors, tensors_of
 from seqsync.torch._models import frameworks, outputs
+from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.family import Family, Hints
-from seqsync.torch._models.structure import Inputs, map_tensors, tensors_of
 from seqsync.torch._sharded import block
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.reads import share

@@ -23,8 +23,8 @@ from torch import Tensor, nn
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core import owners, replicas
 from seqsync.torch._core.context import Context
+from seqsync.torch._core.structure import map_tensors, tensors_of
 from seqsync.torch._models import model_state
-from seqsync.torch._models.structure import map_tensors, tensors_of
 from seqsync.torch._models.wrap import Args, Kwargs
 from seqsync.torch._sharded.custom import whole
 from seqsync.torch._transport.group import Group

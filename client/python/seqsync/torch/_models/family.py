@@ -8,7 +8,8 @@ from torch import Tensor, nn
 
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core.inputs import concatenate
-from seqsync.torch._models.structure import Inputs, map_tensors, tensors_of
+from seqsync.torch._core.structure import map_tensors, tensors_of
+from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
 from seqsync.torch._transport.group import Group
 

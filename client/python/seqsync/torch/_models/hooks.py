@@ -21,7 +21,7 @@ from torch.utils.hooks import RemovableHandle
 
 from seqsync import _patches
 from seqsync.torch import _compat
-from seqsync.torch._models.structure import tensors_of
+from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
 from seqsync.torch._sharded.script_hook import ScriptHook
 

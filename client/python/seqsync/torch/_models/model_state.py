@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from seqsync.torch import _compat
 from seqsync.torch._core import streams
-from seqsync.torch._models.structure import map_tensors
+from seqsync.torch._core.structure import map_tensors
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, patched, wrapped
 
 

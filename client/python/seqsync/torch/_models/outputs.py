@@ -19,8 +19,8 @@ from torch import Tensor, nn
 
 from seqsync.errors import warn
 from seqsync.torch._compat import buffers_of, parameters_of
+from seqsync.torch._core.structure import map_tensors
 from seqsync.torch._models.family import Samples
-from seqsync.torch._models.structure import map_tensors
 from seqsync.torch._sharded import head, moves, reads
 from seqsync.torch._sharded.after import has_few_values
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall

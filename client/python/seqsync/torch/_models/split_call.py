@@ -13,11 +13,12 @@ from torch import Tensor, nn
 
 from seqsync.torch import _compat
 from seqsync.torch._core import streams
+from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._models import agreement, hooks, outputs
+from seqsync.torch._models.arguments import as_arguments
 from seqsync.torch._models.family import Family
 from seqsync.torch._models.record import RecordedCall
 from seqsync.torch._models.report import largest_gather
-from seqsync.torch._models.structure import as_arguments, tensors_of
 from seqsync.torch._models.unsplit_call import has_long_input
 from seqsync.torch._models.wrap import Wrapping
 from seqsync.torch._sharded import block, foreign, functions, xformers

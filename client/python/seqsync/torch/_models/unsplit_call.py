@@ -17,8 +17,9 @@ from torch import Tensor, nn
 
 from seqsync.errors import warn
 from seqsync.torch import _compat
+from seqsync.torch._core.structure import tensors_of
+from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.module_tree import has_stack, is_trainable
-from seqsync.torch._models.structure import Inputs, tensors_of
 from seqsync.torch._models.unsplit_flops import LayerFlops
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, patched
 from seqsync.torch._sharded import block

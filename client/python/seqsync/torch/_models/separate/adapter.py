@@ -29,14 +29,15 @@ from torch import Tensor, nn
 from seqsync.errors import UnsupportedError, warn
 from seqsync.torch import _compat
 from seqsync.torch._core import ddp_order
+from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._models import unsplit_call
 from seqsync.torch._models.adapter import Adapter, family_of
+from seqsync.torch._models.arguments import by_name
 from seqsync.torch._models.record import StepRecord
 from seqsync.torch._models.separate import cost, obstacles, plan, shared_call
 from seqsync.torch._models.separate.blocks import Blocks
 from seqsync.torch._models.separate.graph import Chain
 from seqsync.torch._models.separate.packing import Packed, pack
-from seqsync.torch._models.structure import by_name, tensors_of
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, patched
 
 _NO_VERIFY = (

@@ -20,16 +20,17 @@ from torch.autograd.graph import Node
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch import _compat
 from seqsync.torch._core import streams
+from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._models import split_call
 from seqsync.torch._models.adapter import family_of
 from seqsync.torch._models.agreement import CommonBatch
+from seqsync.torch._models.arguments import by_name
 from seqsync.torch._models.family import Family, Hints
 from seqsync.torch._models.separate import cost, graph
 from seqsync.torch._models.separate.blocks import Block, Blocks
 from seqsync.torch._models.separate.graph import Chain, Grads
 from seqsync.torch._models.separate.packing import Packed, Snapshot, broadcast, pack
 from seqsync.torch._models.separate.state import CallState
-from seqsync.torch._models.structure import by_name, tensors_of
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, patched
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.tensor import full_tensor

@@ -24,9 +24,9 @@ from torch import Tensor, nn
 from seqsync.errors import UnsupportedError, warn
 from seqsync.torch import _compat
 from seqsync.torch._core.inputs import describe_batch
+from seqsync.torch._core.structure import map_tensors
 from seqsync.torch._models.separate.objects import attribute_names, plain_objects
 from seqsync.torch._models.separate.packing import Snapshot, broadcast, is_dense, pack
-from seqsync.torch._models.structure import map_tensors
 from seqsync.torch._transport.group import Group
 
 Values = dict[str, Any]  # by a path such as "blocks.0.norm -> running_mean"

@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from seqsync.torch._compat import CALL_METHOD, hooks_of, uncompiled, unrecorded
-from seqsync.torch._models.structure import Inputs
+from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.transformers import padding, script_code, sources
 from seqsync.torch._models.transformers.scope import ModelScope
 from seqsync.torch._models.wrap import follow_class, patched

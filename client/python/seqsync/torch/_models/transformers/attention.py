@@ -23,7 +23,7 @@ from torch.nn import functional as F
 from transformers import modeling_flash_attention_utils
 
 from seqsync.torch import _compat
-from seqsync.torch._models.structure import by_name
+from seqsync.torch._models.arguments import by_name
 from seqsync.torch._models.transformers import script_code, sources
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.entry import entered

@@ -16,8 +16,8 @@ from transformers import PreTrainedModel
 
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._core.inputs import concatenate
+from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.family import Samples
-from seqsync.torch._models.structure import Inputs
 from seqsync.torch._models.transformers.scope import IGNORE
 from seqsync.torch._transport.group import Group
 

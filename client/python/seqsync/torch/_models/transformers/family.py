@@ -26,8 +26,8 @@ from transformers.utils import ModelOutput
 
 from seqsync.errors import UnsupportedError, warn
 from seqsync.torch import _compat
+from seqsync.torch._models.arguments import Inputs, by_name
 from seqsync.torch._models.family import Family, Hints, Samples
-from seqsync.torch._models.structure import Inputs, by_name
 from seqsync.torch._models.transformers import alibi, batches, handles, padding, tokenwise
 from seqsync.torch._models.transformers.generation import cache as kv
 from seqsync.torch._models.transformers.generation import calls, search

@@ -24,8 +24,9 @@ from transformers import GenerationMixin
 from seqsync.errors import UnsupportedError, warn
 from seqsync.torch import _compat
 from seqsync.torch._core import owners, streams
+from seqsync.torch._core.structure import map_tensors, tensors_of
+from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.family import Hints
-from seqsync.torch._models.structure import Inputs, map_tensors, tensors_of
 from seqsync.torch._models.transformers import script_code
 from seqsync.torch._models.wrap import Wrapping
 from seqsync.torch._sharded.call import NeedsPadding, SplitCall

@@ -26,8 +26,8 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from seqsync.torch import _compat
+from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.family import Hints
-from seqsync.torch._models.structure import Inputs
 from seqsync.torch._models.transformers import attention, mask, registries
 from seqsync.torch._models.transformers.generation import cached_attention
 from seqsync.torch._models.transformers.padding import Treatment, option

@@ -21,7 +21,7 @@ from transformers.cache_utils import DynamicCache, DynamicLayer, DynamicSlidingW
 
 from seqsync.errors import warn
 from seqsync.torch import _compat
-from seqsync.torch._models.structure import Inputs
+from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._plan.runs import Runs
 from seqsync.torch._plan.tables import Meter
 from seqsync.torch._sharded import reads

@@ -23,9 +23,10 @@ from transformers import Cache, PreTrainedModel
 from seqsync.errors import Error, warn
 from seqsync.torch import _compat
 from seqsync.torch._core import streams
+from seqsync.torch._core.structure import map_tensors
 from seqsync.torch._models import agreement, split_call, unsplit_call
+from seqsync.torch._models.arguments import Inputs, by_name
 from seqsync.torch._models.family import Family, Hints
-from seqsync.torch._models.structure import Inputs, by_name, map_tensors
 from seqsync.torch._models.transformers import attention, mask, padding, registries
 from seqsync.torch._models.transformers.generation import cache as kv
 from seqsync.torch._models.transformers.generation import cached_attention

@@ -18,7 +18,7 @@ from seqsync.errors import Error
 from seqsync.torch._core import streams
 from seqsync.torch._core.rounds import Intent
 from seqsync.torch._core.runtime import Runtime
-from seqsync.torch._models.structure import Inputs, by_name
+from seqsync.torch._models.arguments import Inputs, by_name
 from seqsync.torch._models.transformers.generation import cache as kv
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, patched, wrapped
 from seqsync.torch._sharded import block

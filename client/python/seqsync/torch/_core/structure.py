@@ -9,32 +9,12 @@ from __future__ import annotations
 
 import copy
 import dataclasses
-import inspect
 from collections.abc import Callable, Mapping, MutableMapping
 from typing import Any
 
 from torch import Tensor
 
-from seqsync.torch._models.wrap import Args, Arguments, Kwargs, Method
-
-Inputs = dict[str, Any]  # the arguments of a call, by name
 _Items = Mapping[Any, object]
-
-
-def by_name(function: Method, args: Args, kwargs: Kwargs) -> Inputs:
-    """Returns a call's arguments, the positional ones first. Those without a name get one."""
-    parameters = inspect.signature(function).parameters.values()
-    names = [p.name for p in parameters if p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)]
-    names += [f"argument {i}" for i in range(len(names), len(args))]
-    return dict(**dict(zip(names, args, strict=False)), **kwargs)
-
-
-def as_arguments(inputs: Inputs, positional: int) -> Arguments:
-    """Undoes `by_name` for a call with so many `positional` arguments."""
-    items = list(inputs.items())
-    args = tuple(value for _, value in items[:positional])
-    kwargs = dict(items[positional:])
-    return args, kwargs
 
 
 def map_tensors(value: object, function: Callable[[str, Tensor], object], path: str = "") -> Any:
