@@ -17,6 +17,7 @@ import torch._dynamo  # or each rank would import it
 import torch.distributed as dist
 import torch.distributed._functional_collectives as functional
 import torch.distributed.fsdp
+from _transport.test_dtypes import DTYPES, assert_bytes, random_bytes, typed
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.distributed.device_mesh import init_device_mesh
@@ -150,6 +151,51 @@ def moves(rank, size, group=None):
         dist.all_reduce(got := strided(torch.ones(2, 3)), group=group)
     equal(got, torch.full((2, 3), float(size)))
     dist.barrier(group)
+
+
+def every_dtype(rank, size):
+    for dtype in DTYPES:
+        data = [random_bytes(r, dtype, size, 5, 3) for r in range(size)]
+
+        def own(dtype=dtype, data=data[rank]):
+            return [typed(part, dtype, transposed=True) for part in data]
+
+        def check(got, expected, dtype=dtype):
+            for x, part in zip(got, expected, strict=True):
+                assert_bytes(x, dtype, part)
+
+        firsts, addressed = [part[0] for part in data], [part[rank] for part in data]
+        dist.broadcast(got := own()[0], 1)
+        check([got], firsts[1:2])
+        dist.scatter(got, own() if rank == 0 else None, 0)
+        check([got], addressed[:1])
+        if rank == 1:
+            dist.send(own()[0], 0)
+        elif rank == 0:
+            dist.recv(got, 1)
+        check([got], firsts[1:2] if rank == 0 else addressed[:1])
+        dist.all_gather(got := own(), own()[0])
+        check(got, firsts)
+        dist.all_to_all(got, own())
+        check(got, addressed)
+        dist.gather(own()[0], got if rank == 1 else None, 1)
+        check(got, firsts if rank == 1 else addressed)
+        all_gather_single(got := typed(data[rank], dtype), typed(data[rank][:1], dtype))
+        check(got, firsts)
+        dist.all_to_all_single(got, typed(data[rank], dtype))
+        check(got, addressed)
+
+        if dtype in (*FLOATS, *INTEGERS) or dtype.is_complex:
+            dist.all_reduce(got := torch.ones(2).to(dtype))
+            check([got], [torch.full((2,), size).to(dtype).view(torch.uint8).view(2, -1)])
+            continue
+        x = typed(data[rank], dtype)
+        with pytest.raises(seqsync.UnsupportedError, match=f"not defined for {dtype}"):
+            dist.all_reduce(x)
+        with pytest.raises(seqsync.UnsupportedError, match=f"not defined for {dtype}"):
+            dist.reduce(x, 0)
+        with pytest.raises(seqsync.UnsupportedError, match=f"not defined for {dtype}"):
+            reduce_scatter_single(x[:1], x)
 
 
 def subgroups(rank, size):
@@ -292,6 +338,11 @@ def fsdp(rank, size):
 def test_results(server, case, nodes):
     codes, output = server.run("join", nodes, case)
     assert codes == [0] * len(nodes), output
+
+
+def test_every_dtype_moves_as_bytes_and_is_summed_or_refused(server):
+    codes, output = server.run("join", TWO_DAEMONS, "every_dtype")
+    assert codes == [0] * 3, output
 
 
 def test_fsdp_on_a_two_dimensional_mesh(server):

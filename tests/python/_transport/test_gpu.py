@@ -24,6 +24,7 @@ from _core.test_groups import batches, seqctl
 from _models import test_generation, test_separate
 from _models.test_diffusion import wan
 from _transport.test_device import buckets_in_one_order, random_layers
+from _transport.test_dtypes import checksums_of_every_dtype, every_dtype
 from device_counts import layer_rows, model_rows
 from full_size import at_full_size
 from parity import assert_close, assert_same_gradients, gradient, pair
@@ -146,6 +147,15 @@ def kernels():
 @pytest.mark.parametrize("nodes, workers", [at_full_size(1, 3), (2, 4)])
 def test_the_explicit_api(gpus, nodes, workers):
     gpus(kernels, nodes=nodes, workers=workers)
+
+
+def dtypes():
+    every_dtype("cuda")
+    checksums_of_every_dtype("cuda")
+
+
+def test_every_dtype(gpus):
+    gpus(dtypes)
 
 
 def loss_of(model, batch, autocast=False):

@@ -21,7 +21,7 @@ from torch import Tensor
 from seqsync import _c
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch import _compat
-from seqsync.torch._transport.memory import on_host
+from seqsync.torch._transport.parts import as_words, dense_words, is_dense, write_words
 from seqsync.torch._transport.progress import Operation, Progress, Work
 
 _FLOATS = {
@@ -52,8 +52,7 @@ _REDUCTIONS = (
 def _plain(tensor: Tensor) -> Tensor:
     """`tensor` without autograd history, if it has dense memory of its own."""
     tensor = _compat.awaited(tensor)
-    wrapper = type(tensor).__torch_dispatch__ is not Tensor.__torch_dispatch__
-    if wrapper or tensor.layout != torch.strided or tensor.is_meta or tensor.is_quantized:
+    if not is_dense(tensor):
         raise UnsupportedError(
             f"seqsync cannot communicate a {type(tensor).__name__} of {tensor.dtype} with layout "
             f"{tensor.layout} on {tensor.device}; pass a dense local tensor"
@@ -63,8 +62,8 @@ def _plain(tensor: Tensor) -> Tensor:
 
 def _source(tensors: Sequence[Tensor], dtype: torch.dtype) -> Tensor:
     """The elements of `tensors` in contiguous host memory."""
-    parts = [on_host(_plain(tensor), dtype).view(-1) for tensor in tensors]
-    return parts[0] if len(parts) == 1 else torch.cat(parts)
+    parts = [dense_words(_plain(tensor).to(dtype), "cpu").view(-1) for tensor in tensors]
+    return (parts[0] if len(parts) == 1 else torch.cat(parts)).view(dtype)
 
 
 def _target(
@@ -85,7 +84,7 @@ def _target(
     def finish() -> None:
         with torch.inference_mode():
             for part, values in zip(parts, host.split(sizes), strict=True):
-                part.copy_(values.view(part.shape))
+                write_words(part, as_words(values.to(part.dtype)).view(part.shape))
 
     return host, finish
 

@@ -115,7 +115,10 @@ class Gradients:
         trainable = _trainable(parameters)
         for p in trainable:
             if p.dtype not in SUMMABLE:
-                raise UnsupportedError(f"cannot average gradients of {p.dtype}; use a real type")
+                raise UnsupportedError(
+                    f"cannot average gradients of {p.dtype}; freeze such parameters, or use a real "
+                    "type of 16 bits or more"
+                )
         frozen = [p for p in parameters if not p.requires_grad and id(p) in self._hooks]
         self.buckets = []
         self._members = []

@@ -56,7 +56,8 @@ class Transport(abc.ABC):
         """Whether tensors stay on `device` while they move. Collective at first."""
         return False
 
-    # Collectives. Counts are rows of the first dimension.
+    # Collectives. Counts are rows of the first dimension. Those that do not add move the bits of a
+    # dense tensor of any dtype. The others refuse a dtype that is not in `SUMMABLE`.
 
     @abc.abstractmethod
     def barrier(self) -> None: ...

@@ -26,6 +26,7 @@ from seqsync.torch._transport.communicator import Communicator
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.host import HostTransport, summable
 from seqsync.torch._transport.job import Job
+from seqsync.torch._transport.parts import as_bytes, as_words, dense_words, write_words
 
 _PRIME = (1 << 31) - 1
 
@@ -98,10 +99,10 @@ class DeviceTransport(HostTransport):
         """Starts `all_to_all`. The result waits for it."""
         if self.size == 1:
             self._agree(None, None)
-            return x.detach().clone
+            return functools.partial(_copy, x.detach())
         link = self._communicator(x.device)
         width = math.prod(x.shape[1:]) * x.itemsize
-        source = _dense(x, link.device)
+        source = dense_words(x, link.device)
         result = source.new_empty(sum(receive), *x.shape[1:])
         arriving = [rows * width for rows in receive]
         leaving = [rows * width for rows in send]
@@ -111,12 +112,12 @@ class DeviceTransport(HostTransport):
         self._agree(link, f"an all-to-all of {x.dtype}", balance)
         options = dist.AllToAllOptions()
         wait = link.start(
-            "alltoall_base", _bytes(result), _bytes(source), arriving, leaving, options
+            "alltoall_base", as_bytes(result), as_bytes(source), arriving, leaving, options
         )
 
-        def finish(device: torch.device = x.device) -> Tensor:
+        def finish(device: torch.device = x.device, dtype: torch.dtype = x.dtype) -> Tensor:
             wait()
-            return result.to(device)
+            return result.to(device).view(dtype)
 
         return finish
 
@@ -128,26 +129,28 @@ class DeviceTransport(HostTransport):
     def all_gather(self, x: Tensor, counts: Sequence[int]) -> Tensor:
         if not self._moves(x):
             return super().all_gather(x, counts)
-        copies = x.detach().expand(self.size, *x.shape).flatten(0, 1)
+        copies = dense_words(x, x.device).expand(self.size, *x.shape).flatten(0, 1).view(x.dtype)
         return self.all_to_all(copies, [len(x)] * self.size, counts)
 
     def reduce_scatter(self, x: Tensor, counts: Sequence[int]) -> Tensor:
         if not self._moves(x):
             return super().reduce_scatter(x, counts)
+        wide = _wide(x.dtype)
         parts = self.all_to_all(x, counts, [counts[self.rank]] * self.size)
         parts = parts.view(self.size, counts[self.rank], *x.shape[1:])
-        return parts.sum(0, dtype=_wide(x.dtype)).to(x.dtype)
+        return parts.sum(0, dtype=wide).to(x.dtype)
 
     @unrecorded
     def all_reduce(self, x: Tensor, op: Literal["sum", "max"] = "sum") -> Tensor:
         if not self._moves(x):
             return super().all_reduce(x, op)
+        wide = _wide(x.dtype)
         if self.size == 1 or not x.numel():
             return x.detach().clone()
         link = self._communicator(x.device)
         options = dist.AllreduceOptions()
         options.reduceOp = dist.ReduceOp.SUM if op == "sum" else dist.ReduceOp.MAX
-        result = torch.empty(x.shape, dtype=_wide(x.dtype), device=link.device).copy_(x.detach())
+        result = torch.empty(x.shape, dtype=wide, device=link.device).copy_(x.detach())
         self._agree(link, f"a {op} of {x.numel()} values of {x.dtype}")
         link.start("allreduce", [result.view(-1)], options)()
         return result.to(x)
@@ -158,11 +161,11 @@ class DeviceTransport(HostTransport):
             super().broadcast(x)
         elif self.size > 1 and x.numel():
             link = self._communicator(x.device)
-            dense = _dense(x, link.device)
+            dense = dense_words(x, link.device)
             self._agree(link, f"a broadcast of {x.nbytes} bytes")
-            link.start("broadcast", [_bytes(dense)], dist.BroadcastOptions())()
+            link.start("broadcast", [as_bytes(dense)], dist.BroadcastOptions())()
             if self.rank != 0 and dense.data_ptr() != x.data_ptr():
-                x.detach().copy_(dense)
+                write_words(x, dense)
 
     # Gradient buckets. They start from the last one down, the order in which most are complete.
 
@@ -259,15 +262,10 @@ def _weights(rank: int, size: int) -> tuple[list[int], list[int]]:
     return outgoing, incoming
 
 
+def _copy(x: Tensor) -> Tensor:
+    return as_words(x).clone().view(x.dtype)
+
+
 def _wide(dtype: torch.dtype) -> torch.dtype:
     summable(dtype)
     return torch.promote_types(dtype, torch.float32) if dtype.is_floating_point else dtype
-
-
-def _dense(x: Tensor, device: torch.device) -> Tensor:
-    return x.detach().to(device).resolve_conj().resolve_neg().contiguous()
-
-
-def _bytes(dense: Tensor) -> Tensor:
-    """NCCL lacks some types."""
-    return dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)

@@ -65,7 +65,7 @@ class Group:
         """The mean over the ranks."""
         if x.is_complex():
             return torch.view_as_complex(self.mean(torch.view_as_real(x.resolve_conj())))
-        wide = x.to(torch.promote_types(x.dtype, torch.float32))
+        wide = x if x.dtype == torch.float64 else x.float()
         return (self.sum(wide) / self.size).to(x.dtype)
 
     def numbers(self, *values: int) -> list[list[int]]:

@@ -21,6 +21,7 @@ from seqsync.torch._plan.shapes import SUMMABLE, Bucket, Layer, Tile
 from seqsync.torch._transport.base import Exchange, Transport
 from seqsync.torch._transport.job import Job
 from seqsync.torch._transport.memory import borrow, on_host
+from seqsync.torch._transport.parts import dense_words, write_words
 from seqsync.torch._transport.ranges import ranged
 
 
@@ -90,24 +91,25 @@ class HostTransport(Transport):
         self._collective("barrier_among")
 
     def broadcast(self, x: Tensor) -> None:
-        host, width = _movable(x.unsqueeze(0))
-        self._collective("broadcast", 0, host, width, _c.BF16)
+        host, width, unit = _movable(x.unsqueeze(0))
+        self._collective("broadcast", 0, host, width, unit)
         if self.rank != 0 and host.data_ptr() != x.data_ptr():
-            x.detach().copy_(host[0])
+            write_words(x, host[0])
 
     def all_reduce(self, x: Tensor, op: Literal["sum", "max"] = "sum") -> Tensor:
+        dtype = summable(x.dtype)
         host = on_host(x)
         code = _c.SUM if op == "sum" else _c.MAX
         result = torch.empty_like(host)
-        self._collective("all_reduce_among", host, result, x.numel(), summable(x.dtype), code)
+        self._collective("all_reduce_among", host, result, x.numel(), dtype, code)
         return result.to(x.device)
 
     def all_gather(self, x: Tensor, counts: Sequence[int]) -> Tensor:
-        host, width = _movable(x)
+        host, width, unit = _movable(x)
         assert len(host) == counts[self.rank]
         result = host.new_empty(sum(counts), *x.shape[1:])
-        self._collective("all_gather", host, result, _counts(counts, width), None, _c.BF16)
-        return result.to(x)
+        self._collective("all_gather", host, result, _counts(counts, width), None, unit)
+        return result.to(x.device).view(x.dtype)
 
     def gather_integers(self, values: Sequence[int]) -> list[list[int]]:
         """Returns each of the 32-bit `values` from all ranks, without the cost of tensors."""
@@ -121,20 +123,21 @@ class HostTransport(Transport):
         return [result[i :: len(local)].tolist() for i in range(len(local))]
 
     def reduce_scatter(self, x: Tensor, counts: Sequence[int]) -> Tensor:
+        dtype = summable(x.dtype)
         host = on_host(x)
         sizes = _counts(counts, math.prod(x.shape[1:]))
         result = host.new_empty(counts[self.rank], *x.shape[1:])
-        self._collective("reduce_scatter", host, result, sizes, summable(x.dtype), _c.SUM)
+        self._collective("reduce_scatter", host, result, sizes, dtype, _c.SUM)
         return result.to(x)
 
     def all_to_all(self, x: Tensor, send: Sequence[int], receive: Sequence[int]) -> Tensor:
-        host, width = _movable(x)
+        host, width, unit = _movable(x)
         assert len(host) == sum(send)
         result = host.new_empty(sum(receive), *x.shape[1:])
         sent = _ranges(send, width)
         received = _ranges(receive, width)
-        self._collective("all_to_all", host, sent, result, received, _c.BF16)
-        return result.to(x)
+        self._collective("all_to_all", host, sent, result, received, unit)
+        return result.to(x.device).view(x.dtype)
 
     @ranged("exchange")
     def publish(self, layer: Layer, call: int, k: Tensor, v: Tensor) -> Exchange:
@@ -203,10 +206,13 @@ def summable(dtype: torch.dtype) -> int:
     return SUMMABLE[dtype]
 
 
-def _movable(x: Tensor) -> tuple[Tensor, int]:
-    """`x` on the host in a type that C can move, and the number of 2-byte elements in a row."""
-    host = on_host(x, torch.int16 if x.itemsize == 1 else None)
-    return host, math.prod(x.shape[1:]) * host.itemsize // 2
+def _movable(x: Tensor) -> tuple[Tensor, int, int]:
+    """The bits of `x` on the host, the number of units in a row, and the C type of a unit."""
+    host = dense_words(x, "cpu")
+    row_bytes = math.prod(x.shape[1:]) * x.itemsize
+    if x.itemsize == 1:
+        return host, row_bytes, _c.U8
+    return host, row_bytes // 2, _c.BF16
 
 
 @functools.lru_cache(16)

@@ -10,9 +10,12 @@ from collections.abc import Sequence
 import torch
 
 from seqsync.torch._compat import unrecorded
+from seqsync.torch._transport.parts import as_bytes, dense_words, parts_of
 
 _WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32}
 _PART = 1 << 22
+_PRIME = 0xFFFFFFFB
+_MULTIPLIER = 0x9E3779B1
 
 
 def borrow(address: int | None, shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
@@ -51,16 +54,27 @@ def _upload(index: torch.Tensor, device: torch.device) -> torch.Tensor:
 
 
 def checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
-    """Those of tensors on a GPU are computed there, and cost one wait for it together."""
-    sums = [_sum_on_device(x) for x in tensors if x.is_cuda]
+    """A checksum of the bits of each tensor, of any dtype, layout or class. A meta tensor has 0.
+
+    Those of tensors on a GPU are computed there, and cost one wait for it together.
+    """
+    parts_by_tensor = [parts_of(x) for x in tensors]
+    sums = [_sum_on_device(x) for parts in parts_by_tensor for x in parts if x.is_cuda]
     found = iter(torch.stack([x.to(sums[0].device) for x in sums]).tolist() if sums else ())
-    return [next(found) % 0xFFFFFFFB if x.is_cuda else checksum(x) for x in tensors]
+    results = []
+    for parts in parts_by_tensor:
+        total = 0
+        for x in parts:
+            value = next(found) if x.is_cuda else checksum(x)
+            total = (total * _MULTIPLIER + value) % _PRIME
+        results.append(total)
+    return results
 
 
 def _sum_on_device(x: torch.Tensor) -> torch.Tensor:
-    dense = x.detach().resolve_conj().resolve_neg().contiguous().as_strided((x.numel(),), (1,))
-    total = x.new_zeros((), dtype=torch.int64)
-    for number, part in enumerate(dense.view(_WORDS[min(x.itemsize, 4)]).split(_PART)):
+    words = as_bytes(dense_words(x, x.device)).view(_WORDS[min(x.itemsize, 4)])
+    total = torch.zeros((), dtype=torch.int64, device=x.device)
+    for number, part in enumerate(words.split(_PART)):
         z = torch.arange(number * _PART, number * _PART + len(part), device=x.device) << 32
         z = (z + part + 1) * 0x2545F4914F6CDD1D  # products wrap around
         total += ((z ^ (z >> 31)) * 0x3C79AC492BA7B653).sum()
@@ -68,5 +82,6 @@ def _sum_on_device(x: torch.Tensor) -> torch.Tensor:
 
 
 def checksum(tensor: torch.Tensor) -> int:
-    host = on_host(tensor)
+    """The CRC-32 of a dense tensor."""
+    host = dense_words(tensor, "cpu")
     return zlib.crc32((ctypes.c_char * host.nbytes).from_address(host.data_ptr() or 1))
