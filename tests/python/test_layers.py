@@ -48,7 +48,7 @@ FOREIGN = {
     "torch._models.frameworks": "_is_accelerate_prepared",
     "integrations.lightning": "_accelerator_connector",
     "integrations.accelerate": "_is_accelerate_prepared _getframe",
-    "torch._core.structure": "_fields",
+    "torch._core.containers": "_fields",
     "torch._sharded": "_fields _replace _getframe",
     "torch._sharded.xformers": "_bias _subtensor",
     "torch._models.transformers.attention": "_attn_implementation",

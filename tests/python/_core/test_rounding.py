@@ -48,6 +48,12 @@ def test_another_order_of_sums_is_rounding(precision, depth):
     assert not is_rounding(first, other)
 
 
+def test_the_bound_is_near_the_errors_of_a_deep_encoder():
+    first, other = (_encode("bf16", 100, order) for order in (1, 2))
+    assert is_rounding(first, other)
+    assert not is_rounding(first, first + 1.5 * (other - first))
+
+
 def _added(x, index, amount):
     x = x.clone()
     x[index] += amount
@@ -114,6 +120,7 @@ def _training():
             assert_same_gradients(model, reference)
     (warning,) = caught
     assert "differ in x by no more than rounding" in str(warning.message)
+    assert "a seed for each rank" in str(warning.message)
 
 
 @pytest.mark.parametrize("verify", ["0", "1"])
@@ -165,3 +172,41 @@ def _kinds_and_errors():
 
 def test_any_tensor_is_overwritten_unless_it_really_differs(ranks):
     ranks(_kinds_and_errors, workers=3)
+
+
+@torch.no_grad()
+def _sample(model, start, noise, seed, condition=lambda: None):
+    x, generator = start.clone(), torch.Generator().manual_seed(seed)
+    for _ in range(10):
+        velocity = model(x, condition())
+        x = x - velocity / 10 + noise * torch.randn(x.shape, generator=generator).to(x.dtype)
+    return x
+
+
+def _sampling():
+    warnings.simplefilter("ignore", seqsync.SeqsyncWarning)
+    torch.manual_seed(0)
+    rank = seqsync.torch.rank()
+    for dtype, noise in (torch.float32, 1e-2), (torch.float32, 1e-4), (torch.bfloat16, 1e-2):
+        model, _ = pair(Net().to(dtype))
+        start = torch.randn(1, 256, 8, dtype=dtype)
+        with pytest.raises(seqsync.Error, match="in x again at every call.*seed for each") as error:
+            _sample(model, start, noise, seed=rank)
+        assert error.value.code == "BATCH_MISMATCH"
+
+    # An encoder's errors are overwritten at every step too, but are not fed back.
+    model, reference = pair(Net())
+    start, image = torch.randn(2, 1, 256, 8)
+    sample = _sample(model, start, 1e-2, seed=0, condition=lambda: image * _errors(image.shape))
+    assert_close(sample, _sample(reference, start, 1e-2, seed=0))
+    assert_close(_sample(model, start, 2e-7, seed=rank), _sample(reference, start, 0, seed=0))
+    own = torch.Generator().manual_seed(rank)
+    for clip in torch.randn(6, 1, 256, 8):  # validation
+        with torch.no_grad():
+            model(clip + 3e-3 * torch.randn(clip.shape, generator=own))
+    for _ in range(6):  # training on one clip, with an encoder that does not repeat itself
+        model(image + 3e-3 * torch.randn(image.shape, generator=own)).sum().backward()
+
+
+def test_a_difference_that_is_fed_back_is_an_error(ranks):
+    ranks(_sampling, workers=3)

@@ -118,7 +118,7 @@ def differing_calls():
         model(x, verbose=rank() == 0).backward()
     reference(x).backward()
     assert_same_gradients(model, reference)
-    with pytest.raises(seqsync.Error, match="differ in scale"):
+    with pytest.raises(seqsync.Error, match="differ in the argument scale"):
         model(x, scale=1 + rank())
     with pytest.raises(seqsync.Error, match="differ in image"):
         model(x, image=Image.new("RGB", (8, 8), (rank(), 0, 0)))

@@ -164,6 +164,7 @@ class Call:
 
     def enter_backward(self) -> None:
         if self._grad_enabled and _compat.in_backward():
+            self.runtime.overwrites.forget()
             for step in reversed(self._steps):
                 step.state.enter_backward()
 

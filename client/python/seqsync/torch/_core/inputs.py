@@ -2,166 +2,102 @@
 
 from __future__ import annotations
 
-import dataclasses
-import importlib
 import zlib
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from collections import OrderedDict
+from collections.abc import Mapping
+from typing import Any, NamedTuple
 
-import torch
-from torch import Tensor
-
-from seqsync.errors import Error, UnsupportedError
-from seqsync.torch._core.rounding import is_rounding
+from seqsync.errors import Error, UnsupportedError, warn
+from seqsync.torch._core.descriptions import Description, describe, warn_of_hidden_data
+from seqsync.torch._core.structure import Leaf, leaves_of, map_tensors, tensors_of
 from seqsync.torch._transport.group import Group
-from seqsync.torch._transport.memory import checksums
+
+Descriptions = dict[str, Description]  # by path
+
+_MISSING = Description("missing", is_data=False)
 
 
-def _describe(value: object, checksum: Callable[[Tensor], int]) -> str:
-    """Returns a text that is equal for equal values, and that an error message can show."""
-    if isinstance(value, Tensor):
-        return f"{value.dtype} {tuple(value.shape)} with checksum {checksum(value):08x}"
-    if isinstance(value, Mapping):
-        return repr({key: _describe(item, checksum) for key, item in value.items()})
-    if dataclasses.is_dataclass(value) and hasattr(value, "__dict__"):
-        return _describe({k: x for k, x in vars(value).items() if isinstance(x, Tensor)}, checksum)
-    if hasattr(value, "__array_interface__") and not isinstance(value, type):
-        return _describe_array(value, checksum)
-    if isinstance(value, list | tuple):
-        return repr([_describe(item, checksum) for item in value])
-    if isinstance(value, int | float | str | None):
-        return repr(value)
-    return type(value).__name__
+class Difference(NamedTuple):
+    path: str
+    text: str  # says on which ranks, and shows both values
+    is_data: bool
 
 
-def _describe_array(value: object, checksum: Callable[[Tensor], int]) -> str:
-    array = importlib.import_module("numpy").asarray(value)  # it may be a PIL image
-    if array.dtype.hasobject:
-        return _describe(array.tolist(), checksum) if array.ndim else type(value).__name__
-    return f"{array.dtype} {array.shape} with checksum {zlib.crc32(array.tobytes()):08x}"
+def named_leaves(batch: object) -> list[Leaf]:
+    """Returns the leaves of `batch`, whatever the order of its arguments."""
+    arguments = batch if isinstance(batch, Mapping) else {"the batch": batch}
+    leaves = leaves_of(OrderedDict(arguments))  # which is entered even if it has only scalars
+    return sorted(leaves, key=lambda leaf: leaf.path.partition(".")[0])
 
 
-def describe_batch(batch: object) -> dict[str, str]:
-    """Returns the description of each input, by name.
-
-    A first pass only collects the tensors, so that all checksums are computed together.
-    """
-    items = list(batch.items()) if isinstance(batch, Mapping) else [("the batch", batch)]
-    tensors: list[Tensor] = []
-
-    def collect(x: Tensor) -> int:
-        tensors.append(x)
-        return 0
-
-    _describe([value for _, value in items], collect)
-    sums = iter(checksums(tensors))
-    return {str(name): _describe(value, lambda _: next(sums)) for name, value in items}
-
-
-def _is_common(group: Group, descriptions: Mapping[str, object]) -> bool:
-    digests = group.numbers(zlib.crc32(repr(sorted(descriptions.items())).encode()))
+def have_equal_digests(group: Group, *values: object) -> bool:
+    """Returns whether `values` have the same `repr` on all ranks. Collective."""
+    digests = group.numbers(zlib.crc32(repr(values).encode()))
     return all(digest == digests[0] for digest in digests)
 
 
 def are_equal(group: Group, batch: object) -> bool:
     """Whether all ranks pass equal values."""
-    return _is_common(group, describe_batch(batch))
+    return have_equal_digests(group, describe(named_leaves(batch)))
 
 
-def check_equal(
-    group: Group, batch: object, remedy: str | Callable[[], str], code: str = "BATCH_MISMATCH"
-) -> None:
-    """Raises on every rank unless all pass equal values."""
-    local = describe_batch(batch)
-    if _is_common(group, local):
-        return
-
-    # Only now do the ranks exchange the descriptions, to name the input that differs.
-    first, *others = group.objects(local)
+def differences(group: Group, descriptions: Descriptions) -> list[Difference]:
+    """Returns where the ranks differ from the first, and the same list on all. Collective."""
+    first, *others = group.objects(descriptions)
     base = group.transport.first_rank
-    if callable(remedy):
-        remedy = remedy()
+    found = []
     for rank, other in enumerate(others, base + 1):
-        for name in first | other:
-            if first.get(name) != other.get(name):
-                raise Error(
-                    f"ranks {base} and {rank} differ in {name} "
-                    f"({first.get(name, 'missing'):.100} and "
-                    f"{other.get(name, 'missing'):.100}); {remedy}",
-                    code,
-                )
+        ranks = f"ranks {base} and {rank} differ in"
+        for path in first | other:
+            ours = first.get(path, _MISSING)
+            theirs = other.get(path, _MISSING)
+            if ours.text != theirs.text:
+                text = f"{ranks} {path} ({ours.text:.100} and {theirs.text:.100})"
+                found.append(Difference(path, text, ours.is_data or theirs.is_data))
+        if path := _first_out_of_order(first, other):
+            name = f"the position of {path}"
+            found.append(Difference(name, f"{ranks} {name}", is_data=True))
+    return found
 
 
-def remove_rounding(group: Group, tensors: Mapping[str, Tensor]) -> list[str]:
-    """Overwrites the tensors that differ only by rounding with those of the first rank.
-
-    Returns their names. The script's own tensors change, so that its later uses of them, as for the
-    target of a loss, are equal on all ranks too.
-    """
-    floats = {
-        name: x.data  # a write to it does not invalidate what autograd has saved
-        for name, x in tensors.items()
-        if x.is_floating_point() or x.is_complex()
-    }
-    kinds = {name: (x.shape, x.dtype, x.device.type) for name, x in floats.items()}
-    sums = dict(zip(floats, checksums(list(floats.values())), strict=True))
-    kinds_by_rank, sums_by_rank = zip(*group.objects((kinds, sums)), strict=True)
-    incomparable = _differing_keys(kinds_by_rank)
-    overwritten = []
-    for name in _differing_keys(sums_by_rank):
-        if name not in incomparable and _adopt_first(group, floats[name]):
-            overwritten.append(name)
-    return overwritten
+def _first_out_of_order(first: Descriptions, other: Descriptions) -> str | None:
+    """A model may iterate over a dict, so the order of its keys counts."""
+    common = {path for path in first.keys() & other.keys() if first[path].is_data}
+    orders = ([path for path in each if path in common] for each in (first, other))
+    return next((ours for ours, theirs in zip(*orders, strict=True) if ours != theirs), None)
 
 
-def _adopt_first(group: Group, x: Tensor) -> bool:
-    """Gives `x` the first rank's values if those of all ranks are close, and says if it has."""
-    first = x.clone(memory_format=torch.contiguous_format)
-    group.transport.broadcast(_as_real(first))
-    verdicts = group.numbers(is_rounding(_as_real(first), _as_real(x)))
-    if not all(is_close for (is_close,) in verdicts):
-        return False
-    if group.rank > 0:
-        # An expanded axis only repeats its first index.
-        unexpanded = tuple(slice(None) if stride else slice(1) for stride in x.stride())
-        with torch.inference_mode(x.is_inference()):
-            x[unexpanded].copy_(first[unexpanded])
-    return True
+def check_equal(group: Group, batch: object, remedy: str, code: str = "BATCH_MISMATCH") -> None:
+    """Raises on every rank unless all pass equal data, and warns of other values that differ."""
+    check_equal_leaves(group, named_leaves(batch), remedy, code)
 
 
-def _as_real(x: Tensor) -> Tensor:
-    return torch.view_as_real(x.resolve_conj()) if x.is_complex() else x
-
-
-def differing_options(
-    group: Group, batch: Mapping[str, object], remedy: Callable[[], str]
-) -> list[str]:
-    """Returns the names of the flags, numbers and strings that differ between the ranks.
-
-    Raises on every rank if anything else in `batch` differs.
-    """
-    options = {k: repr(x) for k, x in batch.items() if isinstance(x, int | float | str | None)}
-    check_equal(group, {k: x for k, x in batch.items() if k not in options}, remedy)
-    return _differing_keys(group.objects(options))
-
-
-def _differing_keys(tables: Sequence[Mapping[str, object]]) -> list[str]:
-    names = {name for table in tables for name in table}
-    differing = []
-    for name in sorted(names):
-        values = {table.get(name) for table in tables}
-        if len(values) > 1:
-            differing.append(name)
-    return differing
+def check_equal_leaves(
+    group: Group, leaves: list[Leaf], remedy: str, code: str = "BATCH_MISMATCH"
+) -> None:
+    descriptions = describe(leaves)
+    if have_equal_digests(group, descriptions):
+        return
+    found = differences(group, descriptions)
+    for difference in found:
+        if difference.is_data:
+            raise Error(f"{difference.text}; {remedy}", code)
+    if found:
+        warn(f"the ranks differ in {found[0].path}, so the result is wrong if it depends on that")
 
 
 def concatenate(group: Group, inputs: dict[str, Any], names: list[str]) -> dict[str, Any]:
-    """Joins the inputs `names` of all ranks along their first dimension. Others must be equal."""
-    common = {name: value for name, value in inputs.items() if name not in names}
-    common["the names of the per-sample inputs"] = sorted(names)
-    check_equal(group, common, "only tensors with one row per sample may differ between ranks")
-    joined = dict(inputs)
-    local_shapes = {name: (*inputs[name].shape, inputs[name].dtype) for name in names}
+    """Joins the tensors at the paths `names` along their first axis. The rest must be equal."""
+    leaves = named_leaves(inputs | {"the names of the per-sample inputs": sorted(names)})
+    warn_of_hidden_data(leaves, "it does not join what the ranks have there")
+    common = [leaf for leaf in leaves if leaf.path not in names and leaf.value is not None]
+    check_equal_leaves(
+        group, common, "only tensors with one row per sample may differ between ranks"
+    )
+
+    tensors = tensors_of(inputs)
+    joined = {}
+    local_shapes = {name: (*tensors[name].shape, tensors[name].dtype) for name in names}
     shapes_by_rank = group.objects(local_shapes)
     for name in sorted(names):
         shapes = [rank_shapes[name] for rank_shapes in shapes_by_rank]
@@ -173,5 +109,5 @@ def concatenate(group: Group, inputs: dict[str, Any], names: list[str]) -> dict[
                 'per_rank_batches="separate" takes samples of any shapes'
             )
         counts = [shape[0] for shape in shapes]
-        joined[name] = group.gather(inputs[name], counts)
-    return joined
+        joined[name] = group.gather(tensors[name], counts)
+    return dict(map_tensors(inputs, joined.get))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 import weakref
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 
 import torch
 from torch import Tensor, nn
@@ -14,6 +14,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from seqsync import _launch
 from seqsync.errors import UnsupportedError
 from seqsync.torch import _compat
+from seqsync.torch._core.structure import tensors_of
 
 _reduced: weakref.WeakKeyDictionary[nn.Module, set[int]] = weakref.WeakKeyDictionary()  # by DDP
 _has_owner = WeakIdKeyDictionary()  # by parameter
@@ -109,18 +110,9 @@ def is_in_zero(parameters: list[nn.Parameter]) -> bool:
     return any(hasattr(p, "param_idx_in_group") for p in parameters)
 
 
-def _tensors(value: object, depth: int = 2) -> Iterator[Tensor]:
-    """Yields the tensors in `value`, also in attributes, such as the layers of a KV cache."""
-    for leaf in _compat.tree_leaves(value):
-        if isinstance(leaf, Tensor):
-            yield leaf
-        elif depth and not isinstance(leaf, nn.Module):
-            yield from _tensors(dict(getattr(leaf, "__dict__", {})), depth - 1)
-
-
 def upstream(inputs: object) -> list[Tensor]:
     """Returns the tensors in `inputs`, and the leaves of the graphs that led to them."""
-    found = list(_tensors(inputs))
+    found = list(tensors_of(inputs).values())
     nodes = [x.grad_fn for x in found]
     seen = set()
     while nodes:

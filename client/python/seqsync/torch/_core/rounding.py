@@ -12,7 +12,10 @@ from torch import Tensor
 
 _LAST_PLACES = 4  # by which any element may differ, in units of its precision
 _MANY = 16  # distinct values; fewer are timesteps or masks, and show no pattern
-_MEAN_ERROR = 0.05  # over the spread of the values
+# The mean error over the spread of the values. Two orders of summation give 0.011 after 30 layers
+# in bfloat16, and 0.022 after 100. In float32 they give less than 1e-6.
+_MEAN_ERROR = 0.025
+_FLOAT32_ERROR = 1e-5
 _LARGEST_ERROR = 32  # over the mean error
 _ALIGNED = 0.9  # the cosine from which errors count as a shift or a scale
 _DETAIL_ERROR = 0.5  # over the differences between neighbours; independent samples have 1.4
@@ -20,20 +23,44 @@ _DETAIL_ERROR = 0.5  # over the differences between neighbours; independent samp
 
 def is_rounding(first: Tensor, other: Tensor) -> bool:
     """Compares two real floating-point tensors of one shape and dtype."""
-    wide = torch.float64 if first.dtype == torch.float64 else torch.float32
-    first = first.to(wide)
-    other = other.to(wide)
-    differs = (first != other) & ~(first.isnan() & other.isnan())
-    values = first[differs]
-    errors = other[differs] - values
+    first, other = _widened(first), _widened(other)
+    values, errors = _differing(first, other)
     if len(values) == 0:  # at most the signs of zeros differ
         return True
     if not errors.isfinite().all() or (_has_integers(first) and _has_integers(other)):
         return False
     has_pattern = len(values.unique()) >= _MANY
-    if has_pattern and _is_noise(values, errors) and _has_same_detail(first, other):
+    if has_pattern and _is_noise(values, errors) and has_same_detail(first, other):
         return True
+    return _is_in_last_places(first, other)
 
+
+def is_negligible(first: Tensor, other: Tensor) -> bool:
+    """Whether the tensors differ by no more than their own precision, or than layers in float32."""
+    first, other = _widened(first), _widened(other)
+    values, errors = _differing(first, other)
+    if len(values) == 0 or errors.abs().mean() <= _FLOAT32_ERROR * _spread(values):
+        return True
+    return _is_in_last_places(first, other)
+
+
+def _widened(x: Tensor) -> Tensor:
+    return x if x.dtype == torch.float64 else x.float()
+
+
+def _differing(first: Tensor, other: Tensor) -> tuple[Tensor, Tensor]:
+    """Returns the values of `first` that `other` does not have, and the errors of `other`."""
+    differs = (first != other) & ~(first.isnan() & other.isnan())
+    values = first[differs]
+    return values, other[differs] - values
+
+
+def _spread(values: Tensor) -> Tensor:
+    return (values - values.median()).abs().mean()
+
+
+def _is_in_last_places(first: Tensor, other: Tensor) -> bool:
+    values, errors = _differing(first, other)
     distinct = first[first.isfinite()].unique()
     if len(distinct) < _MANY:  # in 16 bits, the next timestep is also the next number
         unit = torch.finfo(torch.float32).eps * values.abs()
@@ -57,7 +84,7 @@ def _precision(x: Tensor) -> float:
 
 def _is_noise(values: Tensor, errors: Tensor) -> bool:
     """Whether the `errors` of many `values` look like those of layers in 16 bits or more."""
-    spread = (values - values.median()).abs().mean()
+    spread = _spread(values)
     if not errors.abs().mean() <= _MEAN_ERROR * spread:
         return False
     relative = errors.abs() / values.abs().clamp(min=spread)
@@ -71,7 +98,7 @@ def _is_noise(values: Tensor, errors: Tensor) -> bool:
     return True
 
 
-def _has_same_detail(first: Tensor, other: Tensor) -> bool:
+def has_same_detail(first: Tensor, other: Tensor) -> bool:
     """Whether the differences between neighbours along the longest axis are alike in both.
 
     If channels have large offsets, as pressure and temperature do, any two samples are close

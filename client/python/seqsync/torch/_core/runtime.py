@@ -23,6 +23,7 @@ from seqsync.torch import _compat
 from seqsync.torch._core import owners, replicas
 from seqsync.torch._core.backward import BackwardPasses
 from seqsync.torch._core.jobs import GroupPosition, Jobs
+from seqsync.torch._core.overwrites import Overwrites
 from seqsync.torch._core.rounds import Rounds
 from seqsync.torch._core.step import Step
 from seqsync.torch._plan.shapes import Batch, Layer
@@ -59,6 +60,7 @@ class Runtime:
         # If set, the context has only these ranks, and another one looks after the parameters.
         self.block: range | None = None
         self.has_rounded_inputs = False  # whether those of the ranks have differed by rounding
+        self.overwrites = Overwrites()  # of such inputs
         self.step_count = 0
         self.latest_step: Step | None = None
         self.is_training = False  # whether the latest step has gradients

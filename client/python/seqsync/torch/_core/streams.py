@@ -128,6 +128,12 @@ def seeded(device: torch.device, *numbers: int) -> Iterator[Usage]:
         _restore(device, saved)
 
 
+def differ(group: Group, device: torch.device) -> bool:
+    """Returns whether any rank's streams are not those of rank 0. Collective."""
+    first, *others = group.numbers(*map(_digest, get_states(device)))
+    return any(digests != first for digests in others)
+
+
 def lend(group: Group, device: torch.device) -> list[_Replaced]:
     """Gives all ranks rank 0's streams of torch, `random` and NumPy. Collective.
 

@@ -304,7 +304,9 @@ class Adapter:
 
     def _generate(self, model: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
         """Wraps `generate`, which is split only inside a `split` block."""
-        args, kwargs = map_tensors((args, kwargs), lambda _, x: full_tensor(x))
+        args, kwargs = map_tensors(
+            (args, kwargs), lambda _, x: full_tensor(x), updates_objects=True
+        )
         if self._is_in_block(model) and not self.is_busy and not running.call:
             return (yield from family_of(model).generate(self, model, args, kwargs))
         if self.block_threads - {threading.current_thread()} and not self.suspended:
@@ -401,9 +403,8 @@ class Adapter:
             with patched(self, "outer_labels", labels):
                 return (yield args, kwargs)
 
-        options = agreement.begin_call(self, module, inputs)
-        if options:
-            return (yield from self._run_with_differing_options(module, args, kwargs, options))
+        if reason := agreement.begin_call(self, module, inputs):
+            return (yield from self._run_with_differing_options(module, args, kwargs, reason))
 
         family = family_of(module)
         batch = agreement.common_batch(self, family, module, inputs)
@@ -415,21 +416,19 @@ class Adapter:
         return (yield from unsplit_call.run(self, module, args, kwargs, reason))
 
     def _run_with_differing_options(
-        self, module: nn.Module, args: Args, kwargs: Kwargs, options: list[str]
+        self, module: nn.Module, args: Args, kwargs: Kwargs, reason: str
     ) -> Wrapping:
-        """Runs a call whole because the ranks differ in `options`, such as `verbose`.
+        """Runs a call whole because the ranks differ in options, such as `verbose`.
 
         In a split call, nothing would show whether these change the computation. The results of
         whole calls can be compared.
         """
-        names = ", ".join(options)
-        reason = f"the ranks differ in the argument {names}; pass the same value on every rank"
         has_library_model = module in self.roots[:-1]
         if has_library_model:  # which compares its own arguments, and so is still split
             result = yield args, kwargs
         else:
             result = yield from unsplit_call.run(self, module, args, kwargs, reason)
-        agreement.check_equal_results(self, result, names)
+        agreement.check_equal_results(self, result, reason)
         return result
 
     def _is_around_root(self, module: nn.Module) -> bool:

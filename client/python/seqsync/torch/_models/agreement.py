@@ -11,25 +11,32 @@ All public functions of this file are collective.
 
 from __future__ import annotations
 
-import functools
 import zlib
 from typing import TYPE_CHECKING, NamedTuple
 
-import torch
 from torch import Tensor, nn
 
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core.context import Context
-from seqsync.torch._core.inputs import are_equal, check_equal, differing_options, remove_rounding
+from seqsync.torch._core.descriptions import Description, describe, warn_of_hidden_data
+from seqsync.torch._core.inputs import (
+    check_equal_leaves,
+    differences,
+    have_equal_digests,
+    named_leaves,
+)
 from seqsync.torch._core.rounds import Intent
-from seqsync.torch._core.structure import map_tensors, tensors_of
-from seqsync.torch._models import frameworks, outputs
+from seqsync.torch._core.runtime import Runtime
+from seqsync.torch._core.structure import Leaf, map_tensors
+from seqsync.torch._models import mismatches, outputs
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.family import Family, Hints
+from seqsync.torch._models.mismatches import Modes
 from seqsync.torch._sharded import block
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.reads import share
 from seqsync.torch._sharded.tensor import full_tensor, is_split
+from seqsync.torch._transport.group import Group
 
 if TYPE_CHECKING:
     from seqsync.torch._models.adapter import Adapter
@@ -42,8 +49,8 @@ class CommonBatch(NamedTuple):
     hints: Hints
 
 
-def begin_call(adapter: Adapter, module: nn.Module, inputs: Inputs) -> list[str]:
-    """Begins a call on all ranks, and returns the names of the options that differ between them."""
+def begin_call(adapter: Adapter, module: nn.Module, inputs: Inputs) -> str | None:
+    """Begins a call on all ranks. If they differ in options, it says in which, with the remedy."""
     runtime = adapter.context.runtime
     # The script may have meant a direct call of a submodule for one rank alone.
     may_be_alone = module not in adapter.roots and not runtime.min_ranks
@@ -54,63 +61,78 @@ def begin_call(adapter: Adapter, module: nn.Module, inputs: Inputs) -> list[str]
         with block.planning_mode(module):
             runtime.prepare()
         if adapter.per_rank:
-            return []
+            _compare_modes(runtime.group, module)
+            return None
         return _compare_inputs(adapter.context, module, inputs)
     except Error as error:
-        if not may_be_alone:
-            raise
-        if block.covering(module):
-            raise type(error)(
-                f"{error}; inside seqsync.torch.split, all ranks must call "
-                f"{type(module).__name__} together",
-                error.code,
-            ) from None
-        raise type(error)(
-            f"{error}; a call of {type(module).__name__} with gradients is split, so all ranks "
-            "must make it; on one rank alone, call it inside torch.no_grad() or "
-            "seqsync.torch.unsplit(model)",
-            error.code,
-        ) from None
+        if message := mismatches.explain_absence(error, module, may_be_alone):
+            raise type(error)(message, error.code) from None
+        raise
 
 
-def _compare_inputs(context: Context, module: nn.Module, inputs: Inputs) -> list[str]:
-    values = {
-        **map_tensors(inputs, _comparable),
-        # Inside a list, a value does not count as an option, so that a difference is an error.
-        "the called module": [type(module).__name__],
-        "grad mode": [torch.is_grad_enabled()],
-    }
-    group = context.runtime.group
-    if are_equal(group, values):
-        return []
-
-    rounded = remove_rounding(group, tensors_of(values))
-    remedy = functools.partial(_remedy_for_inputs, context, module)
-    options = differing_options(group, values, remedy)
-    if rounded and not context.runtime.has_rounded_inputs:
-        context.runtime.has_rounded_inputs = True
-        warn(
-            f"the ranks differ in {', '.join(rounded)} by no more than rounding, as when each "
-            "encodes the batch itself; such inputs are overwritten with the values of rank "
-            f"{group.transport.first_rank}"
-        )
-    return options
+def _compare_modes(group: Group, module: nn.Module) -> None:
+    modes = Modes.of(module)
+    if not have_equal_digests(group, modes):
+        difference = mismatches.compare_modes(group, module, modes)
+        warn(f"{difference}; each token is computed in the mode of the rank that holds it")
 
 
-def _remedy_for_inputs(context: Context, module: nn.Module) -> str:
-    if block.covering(module):
-        return (
-            "pass the same input on every rank, or if each rank has its own sample, make the "
-            "call inside seqsync.torch.unsplit(model) instead"
-        )
-    return frameworks.same_batch(context)
+def _compare_inputs(context: Context, module: nn.Module, inputs: Inputs) -> str | None:
+    runtime = context.runtime
+    group = runtime.group
+    if group.size == 1:
+        return None
+    # Inside a list, a name does not count as an option, so that a difference is an error.
+    leaves = _comparable_leaves(inputs | {"the called module": [type(module).__name__]})
+    warn_of_hidden_data(leaves, "it cannot check that all ranks pass the same batch")
+    modes = Modes.of(module)
+    descriptions = describe(leaves)
+    for name, x in inputs.items():
+        if isinstance(x, int | float | str | None):  # such as `verbose`
+            descriptions[name] = Description(repr(x), is_data=False)
+    if have_equal_digests(group, descriptions, modes):
+        return None
+
+    of_modes = mismatches.compare_modes(group, module, modes)
+    found = differences(group, descriptions)
+    paths = {difference.path for difference in found}
+    tensors = {path: x for path, x, _ in leaves if path in paths and isinstance(x, Tensor)}
+    rounded = runtime.overwrites.remove_rounding(group, tensors)
+    found = [difference for difference in found if difference.path not in rounded]
+    for difference in found:
+        if difference.is_data:
+            cause = of_modes or mismatches.explain_inputs(context, module)
+            raise Error(f"{difference.text}; {cause}", "BATCH_MISMATCH")
+    if rounded:
+        _warn_of_rounding(runtime, rounded)
+    if found:
+        names = ", ".join(dict.fromkeys(difference.path for difference in found))
+        return f"the ranks differ in the argument {names}; pass the same value on every rank"
+    return of_modes
 
 
-def _comparable(_path: str, x: Tensor) -> object:
-    """Returns what the ranks compare of `x`. For a split tensor, the shape saves a gather."""
-    if is_split(x):
-        return [repr(x.shape)]
-    return full_tensor(x)
+def _comparable_leaves(values: Inputs) -> list[Leaf]:
+    """Returns what the ranks compare. For a split tensor, the shape saves a gather."""
+    leaves = []
+    for path, x, in_object in named_leaves(values):
+        if is_split(x):
+            leaves.append(Leaf(f"{path}.shape", repr(x.shape), in_object=False))
+        else:
+            leaves.append(Leaf(path, full_tensor(x) if isinstance(x, Tensor) else x, in_object))
+    return leaves
+
+
+def _warn_of_rounding(runtime: Runtime, names: list[str]) -> None:
+    if runtime.has_rounded_inputs:
+        return
+    runtime.has_rounded_inputs = True
+    warn(
+        f"the ranks differ in {', '.join(names)} by no more than rounding, as when each encodes "
+        "the batch itself; such inputs are overwritten with the values of rank "
+        f"{runtime.group.transport.first_rank}. If the ranks add small noise of their own instead, "
+        "as with a seed for each rank, that noise is lost; then call the model inside "
+        "`with seqsync.torch.unsplit(model)`"
+    )
 
 
 def common_batch(
@@ -179,9 +201,8 @@ def end_call(call: SplitCall, module: nn.Module) -> None:
         share(kept.values())
 
 
-def check_equal_results(adapter: Adapter, result: object, options: str) -> None:
-    """Raises if the `options` in which the ranks differ have changed the result of a call."""
+def check_equal_results(adapter: Adapter, result: object, reason: str) -> None:
+    """Raises if the options in which the ranks differ have changed the result of a call."""
     adapter.reads.before_collective()
-    results = map_tensors({"the result": result}, _comparable)
-    remedy = f"the ranks differ in {options}, and {frameworks.same_batch(adapter.context)}"
-    check_equal(adapter.context.runtime.group, results, remedy)
+    leaves = _comparable_leaves({"the result": result})
+    check_equal_leaves(adapter.context.runtime.group, leaves, reason)

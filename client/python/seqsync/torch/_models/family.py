@@ -8,7 +8,7 @@ from torch import Tensor, nn
 
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core.inputs import concatenate
-from seqsync.torch._core.structure import map_tensors, tensors_of
+from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
 from seqsync.torch._transport.group import Group
@@ -56,10 +56,7 @@ class Family:
         # On one rank, a tensor may have as many rows as there are samples by chance.
         per_sample = sorted(set.intersection(*names_by_rank))
 
-        without_tensors = map_tensors(inputs, lambda *_: None)
-        options = {name: x for name, x in without_tensors.items() if x is not None}
-        joined = concatenate(group, options | tensors, per_sample)
-        return map_tensors(inputs, lambda path, _: joined[path]), Samples(list(counts))
+        return concatenate(group, inputs, per_sample), Samples(list(counts))
 
     def forward(self, model: nn.Module, args: Args, kwargs: Kwargs, hints: Hints) -> Wrapping:
         """Runs the model inside a split call."""

@@ -56,11 +56,10 @@ def same_batch(context: Context) -> str:
     """Returns the remedy for batches that differ, in the terms of the script's framework."""
     _, group_count = context.runtime.groups
     who = "the ranks of a group" if group_count > 1 else "every rank"
-    alone = "put calls of one rank alone inside `with seqsync.torch.unsplit(model)`"
     if remedy := _remedy_in_framework():
         return (
             f"{who} must pass the same whole batch: {remedy}; with that, seed the loading of "
-            f"data by seqsync.torch.data_parallel_rank(model) and not by the rank, and {alone}"
+            "data by seqsync.torch.data_parallel_rank(model) and not by the rank"
         )
     if group_count > 1:
         how = (
@@ -68,7 +67,4 @@ def same_batch(context: Context) -> str:
         )
     else:
         how = "remove any DistributedSampler or else pass per_rank_batches=True"
-    return (
-        f"{who} must pass the same whole batch: call parallelize before drawing data, {how}, "
-        f"and {alone}"
-    )
+    return f"{who} must pass the same whole batch: call parallelize before drawing data, and {how}"

@@ -19,7 +19,9 @@ from torch import Tensor, nn
 
 from seqsync.errors import warn
 from seqsync.torch._compat import buffers_of, parameters_of
-from seqsync.torch._core.structure import map_tensors
+from seqsync.torch._core.descriptions import warn_of_hidden_data
+from seqsync.torch._core.structure import leaves_of, map_tensors
+from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.family import Samples
 from seqsync.torch._sharded import head, moves, reads
 from seqsync.torch._sharded.after import has_few_values
@@ -43,14 +45,33 @@ from seqsync.torch._sharded.tensor import (
 WHOLE_BYTES = 1 << 20  # an output up to this size is gathered, so that one rank can read it alone
 
 
-def complete(call: SplitCall, outputs: object, samples: Samples | None, small_bytes: int) -> object:
+def complete(
+    call: SplitCall, outputs: object, inputs: Inputs, samples: Samples | None, small_bytes: int
+) -> object:
     """Returns `outputs` for the script, and gathers those of up to `small_bytes`. Collective."""
     converter = _Converter(call, samples, small_bytes)
-    outputs = map_tensors(outputs, converter.convert)
+    if samples is None:
+        state = _state_in_objects(inputs)
+        outputs = map_tensors(
+            outputs,
+            lambda path, x: x if id(x) in state else converter.convert(path, x),
+            updates_objects=True,
+        )
+    else:  # the model may keep an object, and must not find one rank's samples in it
+        warn_of_hidden_data(
+            leaves_of({"the output": outputs}), "each rank gets the samples of all ranks there"
+        )
+        outputs = map_tensors(outputs, converter.convert)
     reads.share(converter.converted.values())
     if samples is None and call.in_forward:
         call.expect_equal_gradients(converter.final_outputs)
     return outputs
+
+
+def _state_in_objects(inputs: Inputs) -> set[int]:
+    """Returns the ids of the tensors that stay as they are, like a KV cache that is passed on."""
+    in_objects = (leaf.value for leaf in leaves_of(inputs) if leaf.in_object)
+    return {id(x) for x in in_objects if is_split(x) and not x.requires_grad}
 
 
 class _Converter:

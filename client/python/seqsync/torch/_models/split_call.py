@@ -64,7 +64,7 @@ def run(
             result = yield from _forward(call, family, module, batch, positional)
         call.end(_loss_of(result))
         small_bytes = 0 if in_block else _small_bytes(call, tensors)
-        result = outputs.complete(call, result, batch.hints.samples, small_bytes)
+        result = outputs.complete(call, result, batch.inputs, batch.hints.samples, small_bytes)
         outputs.unwrap_state(module)
         agreement.end_call(call, module)
 
@@ -92,7 +92,7 @@ def repeat(
     with streams.common(call.group, device), watching_plain_tensors():
         with trusted(), call.surrounding_hooks(), entered(call):
             result = yield from _forward(call, family, module, batch, positional)
-            result = outputs.complete(call, result, samples=None, small_bytes=0)
+            result = outputs.complete(call, result, batch.inputs, samples=None, small_bytes=0)
             outputs.unwrap_state(module)
     return result
 

@@ -1,6 +1,6 @@
 """Takes the tensors out of any Python value, to replace them or to send them to other ranks.
 
-Unlike `structure.map_tensors`, this also reaches into objects, such as a VAE's distribution:
+Unlike `structure.map_tensors`, this copies all of the value, as pickle does:
 
     packed = pack(output)
     copy = packed.unpack([x.float() for x in packed.tensors])

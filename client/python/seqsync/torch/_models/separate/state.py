@@ -23,7 +23,7 @@ from torch import Tensor, nn
 
 from seqsync.errors import UnsupportedError, warn
 from seqsync.torch import _compat
-from seqsync.torch._core.inputs import describe_batch
+from seqsync.torch._core.descriptions import describe_batch
 from seqsync.torch._core.structure import map_tensors
 from seqsync.torch._models.separate.objects import attribute_names, plain_objects
 from seqsync.torch._models.separate.packing import Snapshot, broadcast, is_dense, pack

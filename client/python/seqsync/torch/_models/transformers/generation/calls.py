@@ -101,16 +101,9 @@ def _begin(adapter: Adapter, model: nn.Module, inputs: Inputs, cache: Cache | No
     """Compares the ranks' inputs, and returns a call without a step, to own the new shards."""
     adapter.context.runtime.serve_reads()  # a rank may still be reading the cache alone
     kv.unshare(cache)
-    state = {
-        "the length of the KV cache": [0 if cache is None else cache.get_seq_length()],
-        "the KV cache": [x for x in kv.tensors(cache) if type(x) is Tensor],
-    }
-    if options := agreement.begin_call(adapter, model, inputs | state):
-        raise Error(
-            f"the ranks differ in the argument {', '.join(options)} of a call with a sharded KV "
-            "cache; pass the same value on every rank",
-            "BATCH_MISMATCH",
-        )
+    state = {"the length of the KV cache": [0 if cache is None else cache.get_seq_length()]}
+    if difference := agreement.begin_call(adapter, model, inputs | state):
+        raise Error(f"in a call with a sharded KV cache, {difference}", "BATCH_MISMATCH")
     call = SplitCall(adapter.context)
     call.reads = adapter.reads
     call.in_forward = False
@@ -157,7 +150,7 @@ def _mask(kind: str, original: mask.Builder, *args: object, **options: object) -
 
 
 def _plain(value: object) -> Any:
-    return map_tensors(value, lambda _, x: full_tensor(x))
+    return map_tensors(value, lambda _, x: full_tensor(x), updates_objects=True)
 
 
 def _for_search(path: str, x: Tensor) -> object:

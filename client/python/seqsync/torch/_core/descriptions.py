@@ -1,0 +1,155 @@
+"""Describes the values of a batch in short texts, which ranks compare and messages show."""
+
+from __future__ import annotations
+
+import array
+import datetime
+import enum
+import functools
+import io
+import numbers
+import pathlib
+import types
+import zlib
+from collections import deque
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from seqsync.errors import warn
+from seqsync.torch._core import containers
+from seqsync.torch._core.structure import Leaf, leaves_of, tensors_of
+from seqsync.torch._transport.memory import checksum, checksums
+
+# Their `repr` shows their value.
+_SHOWN = (
+    *(numbers.Number, str, enum.Enum, pathlib.PurePath, range, torch.dtype, np.dtype),
+    *(datetime.date, datetime.time, datetime.timedelta),
+)
+_BUFFERS = bytes, bytearray, memoryview, array.array
+_COLLECTIONS = Mapping, list, tuple, deque
+_FUNCTIONS = types.FunctionType, types.MethodType, functools.partial
+# They hold nothing of a batch.
+_NO_DATA = nn.Module, io.IOBase, types.ModuleType, types.BuiltinFunctionType, types.EllipsisType
+_NO_DATA_PACKAGES = containers.PROCESS_PACKAGES | {"logging", "threading", "_thread", "re"}
+# Scripts pass their parsed arguments to models, and these differ in every process.
+_OF_PROCESS = frozenset(
+    "rank local_rank global_rank node_rank process_index local_process_index "
+    "device device_id gpu".split()
+)
+
+
+class Description(NamedTuple):
+    text: str
+    # A difference in data is an error. Other values may not matter, like the name of a log file.
+    is_data: bool
+
+
+def describe(leaves: list[Leaf]) -> dict[str, Description]:
+    """Returns the description of each leaf, by its path."""
+    sums = iter(checksums([x for _, x, _ in leaves if isinstance(x, Tensor)]))
+    descriptions = {}
+    for path, value, in_object in leaves:
+        if isinstance(value, Tensor):
+            shape = "nested" if value.is_nested else tuple(value.shape)
+            text = f"{value.dtype} {shape} with checksum {next(sums):08x}"
+            descriptions[path] = Description(text, is_data=True)
+        elif _is_array(value):
+            is_setting = in_object and isinstance(value, np.generic)
+            descriptions[path] = Description(_describe_array(value), is_data=not is_setting)
+        elif not (in_object and path.rpartition(".")[2] in _OF_PROCESS):
+            is_literal = isinstance(value, (int, float, str, type(None), *_COLLECTIONS))
+            text = _show(value) or type(value).__name__
+            descriptions[path] = Description(text, is_data=is_literal and not in_object)
+    return descriptions
+
+
+def describe_batch(values: Mapping[str, object]) -> dict[str, str]:
+    """Returns one text for each of `values`, by name."""
+    names = list(values)
+    texts: list[list[str]] = [[] for _ in names]
+    # Inside a tuple, a scalar is a leaf of its own even in a long list.
+    leaves = leaves_of([(x,) for x in values.values()]) if values else []
+    for path, description in describe(leaves).items():
+        number, _, rest = path.partition(".")
+        texts[int(number)].append(f"{rest}: {description.text}")
+    return {name: ", ".join(each) for name, each in zip(names, texts, strict=True)}
+
+
+def _is_array(value: object) -> bool:
+    """It may also be a NumPy scalar or a PIL image."""
+    return hasattr(type(value), "__array_interface__")
+
+
+def _describe_array(value: object) -> str:
+    values = np.asarray(value)
+    data = b"" if values.dtype.hasobject else values.tobytes()
+    return f"{values.dtype} {values.shape} with checksum {zlib.crc32(data):08x}"
+
+
+def _show(value: Any) -> str | None:
+    """Returns a text that is equal for equal values, or None if the value cannot be read."""
+    if value is None or isinstance(value, _SHOWN):
+        return repr(value)
+    if isinstance(value, type):
+        return value.__qualname__
+    if isinstance(value, _COLLECTIONS):
+        if len(value) and not containers.is_long_table(value):  # it is out of the walk's reach
+            return None
+        return repr(list(value.items() if isinstance(value, Mapping) else value))
+    if isinstance(value, set | frozenset):
+        return _show_all(value, is_ordered=False)
+    if isinstance(value, slice):
+        return _show_all((value.start, value.stop, value.step), is_ordered=True)
+    if isinstance(value, _BUFFERS):
+        return f"bytes with checksum {zlib.crc32(bytes(value)):08x}"
+    if isinstance(value, torch.Generator):
+        return f"a Generator with checksum {checksum(value.get_state()):08x}"
+    return None
+
+
+def _show_all(values: Any, is_ordered: bool) -> str | None:
+    texts = [text for text in map(_show, values) if text is not None]
+    if len(texts) < len(values):
+        return None
+    return f"({', '.join(texts if is_ordered else sorted(texts))})"
+
+
+def warn_of_hidden_data(leaves: list[Leaf], consequence: str) -> None:
+    """Names the first leaf that may hold a part of the batch where seqsync cannot reach it."""
+    for path, value, _ in leaves:
+        if _may_hide_data(value):
+            warn(
+                f"seqsync cannot look into {path}, a {type(value).__name__}, so {consequence}; "
+                "put its tensors in a dict, a list or the attributes of an object"
+            )
+            return
+
+
+def _may_hide_data(value: Any) -> bool:
+    if type(value) in containers.SCALARS or isinstance(value, (Tensor, *_NO_DATA)):
+        return False
+    if isinstance(value, _FUNCTIONS):
+        return bool(tensors_of(list(_captured(value))))
+    for base in type(value).__mro__:
+        if str(base.__module__).partition(".")[0] in _NO_DATA_PACKAGES:
+            return False
+    return type(value) is not object and not _is_array(value) and _show(value) is None
+
+
+def _captured(function: Any) -> Iterator[object]:
+    """Yields the values that a function has been given in advance."""
+    if isinstance(function, functools.partial):
+        yield function.args, function.keywords
+    elif isinstance(function, types.MethodType):
+        yield function.__self__
+    else:
+        yield function.__defaults__
+        for cell in function.__closure__ or ():
+            try:
+                yield cell.cell_contents
+            except ValueError:  # the variable has no value yet
+                continue
