@@ -16,10 +16,13 @@ SOURCES = {
 }
 SESSION = "_session _launch _progress _waits"
 LAYERS = "torch._plan torch._transport torch._kernels torch._core"
-# What a module may import of the package besides `errors`, `_patches`, `torch._compat` and its own
+EVERYWHERE = "torch._compat", "torch._private_names"
+# What a module may import of the package besides `errors`, `_patches`, `EVERYWHERE` and its own
 # folder. The first match counts.
 IMPORTS = {
-    "torch._compat": "",
+    "torch._versions": "",
+    "torch._private_names": "torch._versions",
+    "torch._compat": "torch._versions",
     "torch._dynamo": "",
     "torch._symbolic": "",
     "torch._dynamo_nodes": "",
@@ -91,7 +94,7 @@ def import_faults(module, tree):
         ):
             layer = next(layer for layer in IMPORTS if within(module, layer))
             own = ".".join(layer.split(".")[:2])
-            allowed = ["torch._compat", *IMPORTS[layer].split(), *[own] * (own != "torch")]
+            allowed = [*EVERYWHERE, *IMPORTS[layer].split(), *[own] * (own != "torch")]
             public = own == "torch" and folder(target) == "torch"
             family = next((x for x in FAMILIES if within(target, x)), None)
             selects = module == "torch._models.adapter"

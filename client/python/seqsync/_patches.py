@@ -189,6 +189,21 @@ def tensor_methods(
         yield
 
 
+def data_assignment(check: Callable[[Any, Any], None]) -> None:
+    """Calls `check(x, y)` before each `x.data = y`, which skips `__torch_function__` of `y`."""
+    tensor_class = sys.modules["torch"].Tensor
+    original = tensor_class.data
+
+    def data(x: object) -> object:
+        return original.__get__(x)
+
+    def assign(x: object, value: object) -> None:
+        check(x, value)
+        original.__set__(x, value)
+
+    tensor_class.data = property(data, assign)
+
+
 def graph_capture(methods: Iterable[tuple[object, str, Function]]) -> None:
     """Replaces methods of torch.compile, which cannot trace a sharded tensor."""
     for owner, name, method in methods:

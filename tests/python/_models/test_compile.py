@@ -15,7 +15,7 @@ from torch import nn
 from torch._dynamo.utils import counters
 from versions import needs
 
-from seqsync.torch import explain, parallelize
+from seqsync.torch import _private_names, explain, parallelize
 from seqsync.torch._sharded.compiled import capture
 from seqsync.torch._sharded.tensor import is_split
 
@@ -417,7 +417,7 @@ def test_a_graph_sees_the_strides_and_identities_of_one_process(ranks):
 
 
 def _missing_name():
-    sys.modules["seqsync.torch._sharded.compiled.graph"] = None  # its import then raises
+    _private_names.COMPILE.missing = "torch._dynamo.gone"
     capture.install.cache_clear()
     model, reference = pair(_stack())
     fast = method(model, backend="eager")

@@ -9,7 +9,6 @@ caller's stream after it without blocking the host, so the simulator sees a miss
 
 import itertools
 import os
-import types
 
 import torch
 import torch.distributed as dist
@@ -41,7 +40,9 @@ class Work(dist.Work):
 
 
 class Strict(dist.ProcessGroup):
-    Options = types.SimpleNamespace
+    class Options:
+        _timeout = None
+
     supports_splitting = False
 
     def __init__(self, store, rank, size, options, device_id=None):

@@ -1,11 +1,13 @@
-"""Every use of a private name of PyTorch, and the checks of library versions."""
+"""The uses of PyTorch's private names, except those of torch.compile.
+
+Add each new name to the table in `_private_names.py`, which says what happens without it.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import functools
 import itertools
-import re
 import sys
 import traceback
 from collections.abc import Callable, Iterable, Iterator
@@ -14,32 +16,14 @@ from typing import Any, NamedTuple, TypeVar, cast
 import torch
 from torch import Tensor, nn
 
-from seqsync.errors import UnsupportedError
+from seqsync.torch import _private_names, _versions
+from seqsync.torch._versions import check_version as check_version
+from seqsync.torch._versions import has_version as has_version
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-OLDEST = {"torch": "2.4", "transformers": "4.57", "diffusers": "0.35"}
-
-
-def has_version(library: str, version: str) -> bool:
-    """Whether the imported `library` has the major and minor `version`, or a later one."""
-    have, need = (
-        [int(number) for number in re.findall(r"\d+", text)[:2]]
-        for text in (sys.modules[library].__version__, version)
-    )
-    return have >= need
-
-
-def require(library: str, version: str | None = None, feature: str = "seqsync") -> None:
-    version = version or OLDEST[library]
-    if not has_version(library, version):
-        raise UnsupportedError(
-            f"{feature} needs {library} {version} or later, but {sys.modules[library].__version__} "
-            f"is installed; run pip install '{library}>={version}'"
-        )
-
-
-require("torch")  # before the names below, which older versions lack
+_versions.require_oldest("torch")
+_private_names.ESSENTIAL.check()  # before any of them is read
 
 from torch.utils import _pytree, checkpoint  # noqa: E402
 from torch.utils._python_dispatch import _disable_current_modes  # noqa: E402
@@ -51,8 +35,15 @@ tree_map_only = _pytree.tree_map_only
 
 # The profiler. Unlike record_function, these ranges are no operators that dispatch modes would see.
 
-is_profiling: Callable[[], bool] = torch._C._autograd._profiler_enabled
-profiler_range: Callable[[str], Any] = torch._C._profiler._RecordFunctionFast
+is_profiling: Callable[[], bool]
+profiler_range: Callable[[str], Any]
+
+if _private_names.PROFILER.missing:
+    is_profiling = _private_names.PROFILER.check  # warns once, and returns False
+    profiler_range = contextlib.nullcontext
+else:
+    is_profiling = torch._C._autograd._profiler_enabled
+    profiler_range = torch._C._profiler._RecordFunctionFast
 
 # Autograd
 
@@ -73,8 +64,9 @@ def write_count(x: Tensor) -> int:
 
 def may_retain_graph() -> bool:
     """Whether the running backward pass has `retain_graph`, or PyTorch is too old to tell."""
-    query = getattr(torch._C._autograd, "_get_current_graph_task_keep_graph", None)
-    return query is None or bool(query())
+    if not _private_names.RETAIN_GRAPH.check():
+        return True
+    return torch._C._autograd._get_current_graph_task_keep_graph()
 
 
 def after_backward(callback: Callable[[], object]) -> None:
@@ -100,7 +92,7 @@ def outside_custom_forward() -> contextlib.AbstractContextManager[Any]:
 
 
 next_node_number: Callable[[], int] = torch._C._autograd._get_sequence_nr
-SHOWS_SAVED_TENSORS = hasattr(torch._C._autograd.SavedTensor, "unpack_hook")
+SHOWS_SAVED_TENSORS = not _private_names.ACTIVATIONS.missing
 
 
 def node_number(node: Any) -> int:
@@ -146,8 +138,9 @@ def in_forward_ad() -> bool:
 
 
 def outside_transforms() -> contextlib.AbstractContextManager[Any]:
-    clear = getattr(torch._functorch.pyfunctorch, "temporarily_clear_interpreter_stack", None)
-    return clear() if clear and in_transform() else contextlib.nullcontext()
+    if in_transform() and _private_names.TRANSFORMS.check():
+        return torch._functorch.pyfunctorch.temporarily_clear_interpreter_stack()
+    return contextlib.nullcontext()
 
 
 _apply = vars(torch.autograd.Function)["apply"]
@@ -226,13 +219,25 @@ def unrecorded(function: F) -> F:
 
 PLAIN = Tensor, torch._subclasses.FakeTensor  # the latter stands for a plain tensor in a rehearsal
 make_wrapper_subclass = Tensor._make_wrapper_subclass
-forbid_storage = torch._C._set_storage_access_error_msg  # or a read of it would crash
 without_subclasses = torch._C.DisableTorchFunctionSubclass
 is_alias: Callable[[Tensor, Tensor], bool] = torch._C._is_alias_of  # type: ignore[attr-defined]
 CALL_METHOD = "_call_impl"  # of a module: runs its hooks and its forward method
 linear: Callable[..., Tensor] = torch._C._nn.linear  # `F.linear`, which ZeRO-3 replaces
 GROUPED_MM = "_grouped_mm"
 SHARD_PROPERTIES = "_version _base _backward_hooks"
+
+
+# Builds without CUDA lack this guard, at least up to PyTorch 2.13.
+GUARDS_STORAGE = hasattr(torch._C, "_set_storage_access_error_msg")
+
+
+def _forbid_data_pointer(x: Tensor, message: str) -> None:
+    """The weaker guard. It has PyTorch's message, and an assignment to `.data` gets around it."""
+    torch._C._set_throw_on_mutable_data_ptr(x)
+
+
+# Makes a read of a wrapper's storage raise. It would crash otherwise.
+forbid_storage = torch._C._set_storage_access_error_msg if GUARDS_STORAGE else _forbid_data_pointer
 
 
 def version(x: Tensor) -> int | None:
@@ -301,17 +306,21 @@ def has_global_hooks() -> bool:
 
 # The fused attention kernels. Only these operators return the log-sum-exp.
 
-_aten = torch.ops.aten
-cpu_attention = _aten._scaled_dot_product_flash_attention_for_cpu
-cpu_attention_backward = _aten._scaled_dot_product_flash_attention_for_cpu_backward
-flash_attention = _aten._scaled_dot_product_flash_attention
-flash_attention_backward = _aten._scaled_dot_product_flash_attention_backward
-efficient_attention = _aten._scaled_dot_product_efficient_attention
-efficient_attention_backward = _aten._scaled_dot_product_efficient_attention_backward
-flash_varlen = _aten._flash_attention_forward
-flash_varlen_backward = _aten._flash_attention_backward
-efficient_varlen = _aten._efficient_attention_forward
-efficient_varlen_backward = _aten._efficient_attention_backward
+
+def _kernel(name: str) -> Any:
+    return _private_names.ATTENTION.required_function(f"torch.ops.aten.{name}")
+
+
+cpu_attention = _kernel("_scaled_dot_product_flash_attention_for_cpu")
+cpu_attention_backward = _kernel("_scaled_dot_product_flash_attention_for_cpu_backward")
+flash_attention = _kernel("_scaled_dot_product_flash_attention")
+flash_attention_backward = _kernel("_scaled_dot_product_flash_attention_backward")
+efficient_attention = _kernel("_scaled_dot_product_efficient_attention")
+efficient_attention_backward = _kernel("_scaled_dot_product_efficient_attention_backward")
+flash_varlen = _kernel("_flash_attention_forward")
+flash_varlen_backward = _kernel("_flash_attention_backward")
+efficient_varlen = _kernel("_efficient_attention_forward")
+efficient_varlen_backward = _kernel("_efficient_attention_backward")
 
 # FlexAttention
 
@@ -365,11 +374,12 @@ def fsdp_parameters(root: nn.Module) -> Iterator[tuple[nn.Module, int, set[int]]
     fsdp = tuple(filter(None, (getattr(sys.modules.get(x), "FSDPModule", None) for x in sources)))
     for module in root.modules() if fsdp else ():
         if isinstance(module, fsdp):
-            state = module._get_fsdp_state()
-            groups = getattr(state, "_fsdp_param_groups", None) or [state._fsdp_param_group]
-            for entry in (entry for group in groups if group for entry in group.fsdp_params):
-                tensors = entry.sharded_param, getattr(entry, "_unsharded_param", None)
-                yield module, entry.mesh_info.mesh.size(), set(map(id, tensors))
+            with _private_names.FSDP.reading():
+                state = module._get_fsdp_state()
+                groups = getattr(state, "_fsdp_param_groups", None) or [state._fsdp_param_group]
+                for entry in (entry for group in groups if group for entry in group.fsdp_params):
+                    tensors = entry.sharded_param, getattr(entry, "_unsharded_param", None)
+                    yield module, entry.mesh_info.mesh.size(), set(map(id, tensors))
 
 
 def is_marked_by_fsdp(modules: Iterable[nn.Module]) -> bool:
@@ -398,11 +408,14 @@ def collectives_begun() -> dict[str, int]:
 
 def reduced_parameters(ddp: Any) -> list[Tensor]:
     """Those that were trainable when `ddp` was built. It briefly allocates their size."""
-    return [p for x in ddp.reducer._get_zeros_like_grad_buckets() for p in x.parameters()]
+    with _private_names.DDP.reading():
+        buckets = ddp.reducer._get_zeros_like_grad_buckets()
+    return [p for bucket in buckets for p in bucket.parameters()]
 
 
 def nccl_group(store: Any, rank: int, size: int, timeout: Any, device: torch.device) -> Any:
     """A backend for the GPU `device`, outside the state of torch.distributed."""
+    _private_names.NCCL.check()
     backend: Any = torch.distributed.ProcessGroupNCCL
     options = backend.Options()
     options._timeout = timeout

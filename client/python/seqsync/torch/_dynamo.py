@@ -8,7 +8,6 @@ from __future__ import annotations
 import dataclasses
 import functools
 import inspect
-import operator
 from collections.abc import Callable
 from typing import Any, NamedTuple, cast
 
@@ -17,24 +16,12 @@ from torch import Tensor, fx
 
 from seqsync import _patches
 from seqsync.torch import _compat
+from seqsync.torch._private_names import CAPTURE
 
 Function = Callable[..., Any]
 
-_NEEDED = (
-    "guards.GuardBuilder.DICT_NOT_CONTAINS",
-    "guards.GuardBuilder.EMPTY_NN_MODULE_HOOKS_DICT",
-    "output_graph.OutputGraph.call_user_compiler",
-    "variables.AutogradFunctionVariable.call_apply",
-    "variables.builder.VariableBuilder._wrap",
-    "variables.builder.VariableBuilder.wrap_tensor",
-)
 # Only these files of seqsync have functions in which a graph is meant to begin.
 _BEGIN_GRAPHS = "seqsync.torch._dynamo_nodes", "seqsync.torch._models.wrap"
-
-
-def require_names() -> None:
-    """Raises `AttributeError` unless PyTorch has the names that the capture of any graph needs."""
-    operator.attrgetter(*_NEEDED)(torch._dynamo)
 
 
 def is_capturing() -> bool:
@@ -94,10 +81,13 @@ def capture_methods(
     is_skipped = torch._dynamo.trace_rules.check
 
     def wrap_input(builder: Any, value: Any) -> Any:
-        if type(value) is kind and (not only_flex or _begins_in_flex(builder.tx.output)):
-            return _wrap_as_plain(builder, value)
+        if type(value) is kind:
+            with CAPTURE.reading():
+                if not only_flex or _begins_in_flex(builder.tx.output):
+                    return _wrap_as_plain(builder, value)
         return wrap(builder, value)
 
+    @CAPTURE.reading()
     def compile_graph(graph: Any, module: fx.GraphModule, *args: Any, **kwargs: Any) -> Any:
         captured = Captured(
             name=_name_of(graph.root_tx),
@@ -182,14 +172,17 @@ def _begins_in_flex(graph: Any) -> bool:
 
 def _guard_outside_call(graph: Any) -> None:
     """Keeps a graph that calls modules out of split calls, where a hook must see their inputs."""
-    builder = torch._dynamo.guards.GuardBuilder
+    builder: Any = torch._dynamo.guards.GuardBuilder
     calls_modules = any(x.create_fn is builder.EMPTY_NN_MODULE_HOOKS_DICT for x in graph.guards)
     home = torch.nn.modules.module
     if not calls_modules or graph.export or _patches.INPUT_HOOK in home._global_forward_pre_hooks:
         return
     source = graph.root_tx.import_source(home.__name__)
     hooks = torch._dynamo.source.AttrSource(source, "_global_forward_pre_hooks")
-    is_absent = functools.partial(builder.DICT_NOT_CONTAINS, key=_patches.INPUT_HOOK)
+    if hasattr(builder, "DICT_NOT_CONTAINS"):
+        is_absent = functools.partial(builder.DICT_NOT_CONTAINS, key=_patches.INPUT_HOOK)
+    else:  # before PyTorch 2.12
+        is_absent = functools.partial(builder.DICT_CONTAINS, key=_patches.INPUT_HOOK, invert=True)
     graph.guards.add(hooks.make_guard(is_absent))
 
 

@@ -13,6 +13,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, fx
 
+from seqsync.torch._private_names import CAPTURE
+
 Function = Callable[..., Any]
 
 
@@ -184,6 +186,7 @@ def call_methods(
     call_apply = AutogradFunctionVariable.call_apply
     call_function = UserFunctionVariable.call_function
 
+    @CAPTURE.reading()
     def trace_call(method: Function, function: Any, variable: Any, tx: Any, *arguments: Any) -> Any:
         trace = functools.partial(method, variable, tx, *arguments)
         _realize(arguments)  # a sharded input may be the reason to capture the graph
@@ -205,7 +208,9 @@ def call_methods(
         return result
 
     def trace_apply(variable: Any, tx: Any, args: Any, kwargs: Any) -> Any:
-        return trace_call(call_apply, variable.fn_cls, variable, tx, args, kwargs)
+        with CAPTURE.reading():
+            function = variable.fn_cls
+        return trace_call(call_apply, function, variable, tx, args, kwargs)
 
     def trace_function(variable: Any, tx: Any, args: Any, kwargs: Any) -> Any:
         is_function = type(variable) is UserFunctionVariable

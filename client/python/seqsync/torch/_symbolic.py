@@ -7,7 +7,7 @@
     conditions.bind([8])                            # None
     evaluate(2 * length, conditions.bind([300]))    # 600
 
-Importing this file raises `ImportError` or `AttributeError` if PyTorch lacks one of its names.
+Import this file only if PyTorch has the names of `_private_names.COMPILE`.
 """
 
 from __future__ import annotations

@@ -483,6 +483,7 @@ _world: Progress | None = None
 
 def _create(options: Any, _backend_options: Any) -> ProcessGroup:
     global _world
+    _compat.check_version("torch")
     if not _compat.has_version("torch", "2.7"):  # older ones drop our Work objects
         raise UnsupportedError(
             f'the backend "seqsync" needs PyTorch 2.7 or later, not {torch.__version__}; use '

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from seqsync import _launch
 from seqsync._session import claim, launched_ranks
 from seqsync.errors import Error, UnsupportedError
-from seqsync.torch import _released
+from seqsync.torch import _compat, _released
 from seqsync.torch._core import jobs, replicas, streams
 from seqsync.torch._core.inputs import check_equal
 from seqsync.torch._core.runtime import Runtime
@@ -122,6 +122,7 @@ class Context:
         self.module = module
         self.placement = placement
         self.split = split
+        _compat.check_version("torch")
         _check_transport(transport)
         if not isinstance(speeds, Speeds | None):
             raise Error(f"speeds is {speeds!r}; pass a seqsync.torch.Speeds")

@@ -81,7 +81,7 @@ def family_of(module: nn.Module) -> Family:
     base = getattr(sys.modules.get("transformers.modeling_utils"), "PreTrainedModel", None)
     if base is None or not isinstance(module, base):
         return _ANY_MODEL
-    _compat.require("transformers")
+    _compat.check_version("transformers")
     from seqsync.torch._models.transformers.family import TRANSFORMERS
 
     return TRANSFORMERS

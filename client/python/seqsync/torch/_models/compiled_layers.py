@@ -11,11 +11,10 @@ import weakref
 
 from torch import nn
 
-from seqsync.torch import _dynamo
+from seqsync.torch import _dynamo, _private_names
 from seqsync.torch._models.module_tree import is_stack
 from seqsync.torch._sharded import traced
 from seqsync.torch._sharded.call import SplitCall
-from seqsync.torch._sharded.compiled import capture
 
 
 class _Layers:
@@ -47,7 +46,7 @@ def compiler_inside(call: SplitCall, module: nn.Module, compiler: object) -> obj
     if not compiler:
         return layers.compilers.get(id(module), compiler) if layers else compiler
     if not traced.is_enabled:
-        capture.warn_of_graph_breaks()
+        _private_names.COMPILE.check()  # warns of the graph breaks
         return compiler
     if layers is None:
         layers = _by_call[call] = _Layers(call.context.module)

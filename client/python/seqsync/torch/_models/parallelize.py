@@ -10,6 +10,7 @@ from typing import Any, Literal, TypeVar
 from torch import nn
 
 from seqsync.errors import Error, UnsupportedError, warn
+from seqsync.torch import _private_names
 from seqsync.torch._core import replicas
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.rounds import Intent
@@ -234,6 +235,7 @@ def explain(model: nn.Module) -> Report:
     adapter = Adapter.needed(model)
     if adapter.record.is_empty:
         raise Error(f"{type(model).__name__} has had no split call yet")
+    _private_names.ACTIVATIONS.check()  # warns if they cannot be counted
     call = adapter.latest
     report = adapter.record.report(adapter.context.module, call)
     print(report)

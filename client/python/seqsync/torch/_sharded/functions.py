@@ -30,6 +30,7 @@ from seqsync.torch._sharded.kernels.gradients import with_dense_gradients
 from seqsync.torch._sharded.operators import BY_TARGET, Op, Rule, each_tensor, tensors_in
 from seqsync.torch._sharded.tensor import (
     Sharded,
+    check_data_assignment,
     current,
     full_tensor,
     is_split,
@@ -49,6 +50,8 @@ def install() -> None:
     _patches.function_apply(apply)
     _patches.apply_aliases(table.rule_of)
     _patches.checkpoint_frames(checkpoints.Recomputed, _compat.raw_apply)
+    if not _compat.GUARDS_STORAGE:
+        _patches.data_assignment(check_data_assignment)
 
 
 def apply(cls: type[Function], *args: object, **kwargs: object) -> object:

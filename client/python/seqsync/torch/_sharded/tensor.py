@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, SupportsIndex, TypeGuard, cas
 import torch
 from torch import Tensor
 
+from seqsync.errors import UnsupportedError
 from seqsync.torch import _compat
 from seqsync.torch._sharded import geometry, moves
 from seqsync.torch._sharded.activations import measuring
@@ -443,6 +444,12 @@ def _wrapper(shape: torch.Size, dtype: torch.dtype, device: torch.device) -> Sha
     _compat.forbid_storage(x, _NO_MEMORY)
     vars(x).update(shape=shape, ndim=len(shape), dtype=dtype, device=device)
     return x
+
+
+def check_data_assignment(x: Tensor, value: Tensor) -> None:
+    """Without PyTorch's guard, the next use of `x` after `x.data = value` would crash."""
+    if type(value) is Sharded and type(x) is not Sharded:
+        raise UnsupportedError(_NO_MEMORY)
 
 
 class _Attach(torch.autograd.Function):

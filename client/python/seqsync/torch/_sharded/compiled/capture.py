@@ -10,19 +10,15 @@ it runs whole in a split call.
 
 from __future__ import annotations
 
-import contextlib
 import functools
-import importlib
 import inspect
 import operator
 from typing import Any
 
-import torch
 from torch import fx
 
 from seqsync import _patches
-from seqsync.errors import warn
-from seqsync.torch import _compat, _dynamo, _dynamo_nodes
+from seqsync.torch import _compat, _dynamo, _dynamo_nodes, _private_names
 from seqsync.torch._sharded import traced
 from seqsync.torch._sharded.compiled import flex, special_calls
 from seqsync.torch._sharded.compiled.nodes import RUNS_ALONE
@@ -32,35 +28,16 @@ from seqsync.torch._sharded.tensor import Sharded
 
 @functools.cache
 def install() -> None:
-    """If PyTorch lacks a private name, only the graph of `flex_attention` is taken."""
-    traced.is_enabled = _missing_name() is None
+    """Without the names for compiled layers, only the graph of `flex_attention` is taken."""
     _patches.global_hook_warning(_compat.has_global_hooks)
-    if _compat.has_version("torch", "2.5"):  # the first with `flex_attention`
-        with contextlib.suppress(ImportError, AttributeError):
-            _patches.graph_capture(_dynamo.capture_methods(Sharded, not traced.is_enabled, _take))
-            _patches.graph_capture(_dynamo.symbol_search(Sharded))
+    # It warns now, since without these patches seqsync never sees a call of `flex_attention`.
+    can_capture = _private_names.CAPTURE.check()
+    traced.is_enabled = can_capture and not _private_names.COMPILE.missing
+    if can_capture and _compat.has_version("torch", "2.5"):  # the first with `flex_attention`
+        _patches.graph_capture(_dynamo.capture_methods(Sharded, not traced.is_enabled, _take))
+        _patches.graph_capture(_dynamo.symbol_search(Sharded))
     if traced.is_enabled:
         _patches.graph_capture(_dynamo_nodes.call_methods(_will_take, special_calls.kind_of))
-
-
-@functools.cache
-def warn_of_graph_breaks() -> None:
-    """Says once why a compiled model gains little."""
-    warn(
-        f"torch.compile breaks its graph at each operator on a sharded tensor, since PyTorch "
-        f"{torch.__version__} lacks a name that seqsync needs ({_missing_name()}); the results "
-        "are right, but the model may be faster without torch.compile"
-    )
-
-
-def _missing_name() -> str | None:
-    try:
-        _dynamo.require_names()
-        importlib.import_module("seqsync.torch._sharded.compiled.graph")
-        importlib.import_module("seqsync.torch._sharded.compiled.special")
-    except (ImportError, AttributeError) as error:
-        return str(error)
-    return None
 
 
 def _will_take(graph: object) -> bool:

@@ -1,0 +1,44 @@
+"""The versions of other libraries that seqsync supports, and those that it was tested with."""
+
+from __future__ import annotations
+
+import functools
+import re
+import sys
+
+from seqsync.errors import UnsupportedError, warn
+
+OLDEST = {"torch": "2.4", "transformers": "4.57", "diffusers": "0.35"}
+NEWEST_TESTED = {"torch": "2.16", "transformers": "5.27"}  # as in tests/python/constraints.txt
+
+
+def _major_and_minor(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", version)[:2]]
+
+
+def has_version(library: str, version: str) -> bool:
+    """Whether the imported `library` has the major and minor `version`, or a later one."""
+    return _major_and_minor(sys.modules[library].__version__) >= _major_and_minor(version)
+
+
+def require_oldest(library: str) -> None:
+    version = OLDEST[library]
+    if not has_version(library, version):
+        raise UnsupportedError(
+            f"seqsync needs {library} {version} or later, but {sys.modules[library].__version__} "
+            f"is installed; run pip install '{library}>={version}'"
+        )
+
+
+@functools.cache
+def check_version(library: str) -> None:
+    """Refuses a version that is too old, and warns once of one that is newer than the tested."""
+    require_oldest(library)
+    installed = sys.modules[library].__version__
+    tested = NEWEST_TESTED[library]
+    if _major_and_minor(installed) > _major_and_minor(tested):
+        warn(
+            f"{library} {installed} is newer than {tested}, the newest version that this seqsync "
+            "was tested with; check your model once with seqsync.torch.verify or SEQSYNC_VERIFY=1, "
+            f"or run pip install '{library}=={tested}.*'"
+        )

@@ -1,0 +1,105 @@
+"""Names of other libraries that seqsync compares with text, against the installed libraries.
+
+Nothing raises if a library renames one. seqsync would only stop recognizing it.
+"""
+
+import importlib
+import inspect
+
+import pytest
+import torch
+from _models.test_scripts import gloo
+from test_zero_3 import configuration, initialize, launched  # noqa: F401
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+from versions import needs
+
+from seqsync.torch import _compat
+from seqsync.torch._core import owners
+from seqsync.torch._models.frameworks import scales_own_loss
+
+
+def recompute():
+    for is_reentrant in False, True:
+        seen = []
+
+        def function(x, seen=seen):
+            seen.append(_compat.in_non_reentrant_recomputation())
+            return x.sin()
+
+        x = torch.ones(2, requires_grad=True)
+        checkpoint(function, x, use_reentrant=is_reentrant).sum().backward()
+        assert seen == [False, not is_reentrant]
+
+
+@pytest.mark.oldest
+def test_the_recomputation_of_a_checkpoint_is_recognized(ranks):
+    ranks(recompute, workers=1)
+
+
+def shard(folder):
+    from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
+
+    gloo(folder)
+    first, second = nn.Linear(2, 2), nn.Linear(2, 2)
+    assert not _compat.is_marked_by_fsdp([first, second])
+    FullyShardedDataParallel(first, device_id=torch.device("cpu"))
+    fully_shard(second)
+    assert _compat.is_marked_by_fsdp([first])
+    assert _compat.is_marked_by_fsdp([second])
+    assert [ranks for _, ranks, _ in _compat.fsdp_parameters(second)] == [1, 1]
+
+
+@needs("torch", "2.6", "fully_shard")
+def test_the_modules_of_fsdp_are_recognized(ranks, tmp_path):
+    ranks(shard, tmp_path, workers=1)
+
+
+@pytest.mark.oldest
+@pytest.mark.parametrize(
+    "module, caller",
+    [
+        ("transformers", "Trainer.compute_loss"),
+        ("trl", "SFTTrainer.compute_loss"),
+        ("accelerate.utils.operations", "ConvertOutputsToFp32.__call__"),
+    ],
+)
+def test_the_functions_that_call_a_model_are_recognized(module, caller):
+    cls, method = caller.split(".")
+    function = inspect.unwrap(getattr(getattr(importlib.import_module(module), cls), method))
+    assert not scales_own_loss()
+    assert eval("ask()", function.__globals__, {"ask": scales_own_loss})  # as its frame looks
+
+
+def prepare():
+    from accelerate import Accelerator
+
+    model = nn.Linear(2, 2)
+    assert not scales_own_loss(model)
+    assert scales_own_loss(Accelerator(cpu=True).prepare(model))
+
+
+@pytest.mark.oldest
+def test_a_model_that_accelerate_has_prepared_is_recognized(ranks):
+    ranks(prepare, workers=1)
+
+
+def zero():
+    for stage in 1, 2, 3:
+        model = nn.Linear(8, 8)
+        answers = []
+        model.register_forward_hook(lambda *_, answers=answers: answers.append(scales_own_loss()))
+        config = configuration()
+        if stage < 3:
+            config["zero_optimization"] = {"stage": stage}
+        initialize(model, config)(torch.ones(1, 8))
+        assert answers == [True]
+        assert owners.uses_zero_3(model) == (stage == 3)
+        assert owners.is_in_zero(list(model.parameters())) == (stage < 3)
+
+
+@pytest.mark.slow
+@pytest.mark.thorough
+@pytest.mark.xdist_group("frameworks")
+def test_the_engine_and_the_parameters_of_deepspeed_are_recognized(launched):  # noqa: F811
+    launched(zero, size=1)
