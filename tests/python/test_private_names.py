@@ -17,7 +17,7 @@ from parity import assert_same_gradients, pair
 from test_layers import PRIVATE, SOURCES, USE_PRIVATE_TORCH, defined
 from tiny_models import compare, text, tiny
 from torch import nn
-from versions import needs
+from versions import has, needs
 
 import seqsync.torch
 from seqsync import SeqsyncWarning
@@ -289,6 +289,23 @@ def train_without_optional_names():
 
 def test_a_model_trains_without_the_optional_names(ranks):
     ranks(train_without_optional_names)
+
+
+def compile_layers():
+    model, reference = pair(tiny())
+    for layer in model.model.layers:
+        layer.compile(backend="eager")
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        for _ in range(2):
+            compare(model, reference, text(1, 40))
+    warned = sum("the graph breaks at each operator" in str(x.message) for x in caught)
+    return bool(seqsync.torch.explain(model).compiled), warned
+
+
+@pytest.mark.thorough
+def test_compiled_layers_are_split_since_2_12_and_warn_once_before(ranks):
+    assert ranks(compile_layers) == [(True, 0) if has("torch", "2.12") else (False, 1)] * 2
 
 
 def read_storage():

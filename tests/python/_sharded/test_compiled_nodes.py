@@ -16,7 +16,7 @@ from versions import needs
 import seqsync.torch
 from seqsync.torch import _compat
 
-pytestmark = [pytest.mark.thorough, needs("torch", "2.10", "capturing sharded tensors")]
+pytestmark = [pytest.mark.thorough, needs("torch", "2.12", "capturing sharded tensors")]
 
 WIDTH = 16
 

@@ -172,17 +172,14 @@ def _begins_in_flex(graph: Any) -> bool:
 
 def _guard_outside_call(graph: Any) -> None:
     """Keeps a graph that calls modules out of split calls, where a hook must see their inputs."""
-    builder: Any = torch._dynamo.guards.GuardBuilder
+    builder = torch._dynamo.guards.GuardBuilder
     calls_modules = any(x.create_fn is builder.EMPTY_NN_MODULE_HOOKS_DICT for x in graph.guards)
     home = torch.nn.modules.module
     if not calls_modules or graph.export or _patches.INPUT_HOOK in home._global_forward_pre_hooks:
         return
     source = graph.root_tx.import_source(home.__name__)
     hooks = torch._dynamo.source.AttrSource(source, "_global_forward_pre_hooks")
-    if hasattr(builder, "DICT_NOT_CONTAINS"):
-        is_absent = functools.partial(builder.DICT_NOT_CONTAINS, key=_patches.INPUT_HOOK)
-    else:  # before PyTorch 2.12
-        is_absent = functools.partial(builder.DICT_CONTAINS, key=_patches.INPUT_HOOK, invert=True)
+    is_absent = functools.partial(builder.DICT_NOT_CONTAINS, key=_patches.INPUT_HOOK)
     graph.guards.add(hooks.make_guard(is_absent))
 
 

@@ -249,6 +249,8 @@ CAPTURE = Feature(
     fallback="both may raise an error; without them, the results are right",
 )
 
+# PyTorch has `DICT_NOT_CONTAINS` since 2.12. Older versions can express that guard too, but their
+# Dynamo then fails to trace seqsync's wrappers.
 COMPILE = Feature(
     "a split layer under torch.compile",
     {
@@ -258,7 +260,7 @@ COMPILE = Feature(
         "torch._dispatch.python": "enable_python_dispatcher",
         "torch._dynamo": "config.assume_static_by_default source.LocalSource",
         "torch._dynamo.guards.GuardBuilder": """
-            DICT_NOT_CONTAINS|DICT_CONTAINS EMPTY_NN_MODULE_HOOKS_DICT SEQUENCE_LENGTH""",
+            DICT_NOT_CONTAINS EMPTY_NN_MODULE_HOOKS_DICT SEQUENCE_LENGTH""",
         "torch._dynamo.variables": """
             AutogradFunctionVariable.call_apply BaseListVariable ConstantVariable
             LazyVariableTracker.realize_all TensorVariable UserDefinedObjectVariable

@@ -6,7 +6,7 @@ from versions import needs
 
 from _sharded.test_compiled_nodes import assert_gathers, assert_split
 
-pytestmark = [pytest.mark.thorough, needs("torch", "2.10", "capturing sharded tensors")]
+pytestmark = [pytest.mark.thorough, needs("torch", "2.12", "capturing sharded tensors")]
 
 
 def make_traceable(module, name):
