@@ -35,6 +35,7 @@ IMPORTS = {
     "torch._sharded": "torch._plan torch._core torch._transport.layout torch._transport.group "
     "torch._transport.memory torch._dynamo_nodes torch._dynamo torch._symbolic",
     "torch._models.separate.plan": "torch._plan torch._transport.group torch._transport.job",
+    "torch._models.model_state": "torch._core torch._transport.parts",
     "torch._models": "torch._dynamo torch._plan torch._core torch._sharded torch._transport.group",
     "torch._elastic": f"{SESSION} {LAYERS} torch._models torch._released",
     "torch._samples": "torch._core torch._sharded torch._models torch._transport.group",

@@ -28,6 +28,7 @@ Function = Callable[..., Any]
 Patch = contextlib.AbstractContextManager[None]  # in force inside its `with` block
 
 INPUT_HOOK = -1  # the keys of registered hooks count up from 0
+_COLLECTIVES = tuple("allgather allreduce alltoall barrier broadcast gather reduce scatter".split())
 
 
 @contextlib.contextmanager
@@ -204,6 +205,11 @@ def data_assignment(check: Callable[[Any, Any], None]) -> None:
     tensor_class.data = property(data, assign)
 
 
+def autograd_backward(backward: Function) -> Patch:
+    """Replaces `torch.autograd.backward`, since no hook announces a reentrant checkpoint's pass."""
+    return _replaced(sys.modules["torch.autograd"], "backward", backward)
+
+
 def graph_capture(methods: Iterable[tuple[object, str, Function]]) -> None:
     """Replaces methods of torch.compile, which cannot trace a sharded tensor."""
     for owner, name, method in methods:
@@ -253,6 +259,25 @@ def global_hook_warning(has_other_hooks: Callable[[], bool]) -> None:
 def global_optimizer_hook(hook: Function) -> None:
     """Calls `hook` after each step of any optimizer, since the script passes none to seqsync."""
     sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook(hook)
+
+
+@contextlib.contextmanager
+def collective_methods(notice: Callable[[], None]) -> Iterator[None]:
+    """Calls `notice` before each collective of a process group, since these have no hooks."""
+
+    def wrap(method: Function) -> Function:
+        def wrapper(*args: Any, **kwargs: Any) -> Any:
+            notice()
+            return method(*args, **kwargs)
+
+        return wrapper
+
+    group_class = getattr(sys.modules["torch.distributed"], "ProcessGroup", object)
+    with contextlib.ExitStack() as stack:
+        for name in list(vars(group_class)):
+            if name.replace("_", "").startswith(_COLLECTIVES) and not name.startswith("__"):
+                stack.enter_context(_replaced(group_class, name, wrap(getattr(group_class, name))))
+        yield
 
 
 def collectives_and_save(modules: Iterable[ModuleType], wrappers: Mapping[int, Function]) -> None:

@@ -28,7 +28,6 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 from versions import has
 
-import seqsync.torch
 from _models.test_diffusion import attention_of_pytorch_2_4, wan  # noqa: F401
 from _models.test_scripts import gloo
 from seqsync.errors import Error, UnsupportedError
@@ -530,7 +529,6 @@ def refusals(folder):
     model, reference = separate(Appends)
     train(model)
     for message, action in [
-        ("verify does not cover", lambda: seqsync.torch.verify(model, train)),
         ("changed an argument", lambda: model(x, [])),
         ("no second derivative", lambda: torch.autograd.grad(model(x).sum(), x, create_graph=True)),
         ("different calls", lambda: [model(x), model(x)][rank()].sum().backward()),

@@ -279,6 +279,15 @@ def hooks_of(x: nn.Module | Tensor) -> list[Any]:
     return [hook for name in names.split() for hook in (getattr(x, name) or {}).values()]
 
 
+def accumulation_hooks(parameter: Tensor) -> list[Any]:
+    """The Python hooks that follow a write to `.grad`, on `parameter` or on its autograd node."""
+    node = torch.autograd.graph.get_gradient_edge(parameter).node
+    handle: Any = node.register_hook(print)  # it leads to the table of all
+    with handle:
+        on_node = [hook for key, hook in handle.hooks_dict_ref().items() if key != handle.id]
+    return [*on_node, *(parameter._post_accumulate_grad_hooks or {}).values()]
+
+
 def hook_tables(module: nn.Module | None) -> dict[str, Any]:
     """The ordered tables of a module's hooks, or with None of those that every module has."""
     if module is None:

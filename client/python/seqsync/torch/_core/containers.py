@@ -44,7 +44,7 @@ def items_of(value: Any) -> Items | None:
     elif kind is np.ndarray and value.dtype.hasobject:
         items = dict(enumerate(value.flat))
     elif _is_plain(kind):
-        return {Attribute("__class__"): kind, **_attributes(value)}
+        return {Attribute("__class__"): kind, **attributes_of(value)}
     else:
         return None
     if isinstance(value, dict | list | UserDict):
@@ -60,7 +60,7 @@ def is_long_table(value: Any) -> bool:
     return SCALARS.issuperset(map(type, contents))
 
 
-def _attributes(value: object) -> dict[Attribute, object]:
+def attributes_of(value: object) -> dict[Attribute, object]:
     """Returns the attributes of an object in the order of their names, with its slots."""
     kind: type = type(value)
     found = dict(vars(value)) if kind.__dictoffset__ else {}
@@ -80,7 +80,7 @@ def _slots(kind: type) -> list[types.MemberDescriptorType]:
 
 def _add_public_attributes(items: dict[Any, object], container: object) -> None:
     """A subclass of a dict may have attributes too. Often they only mirror its keys."""
-    for name, x in _attributes(container).items():
+    for name, x in attributes_of(container).items():
         is_storage = name == "data" and isinstance(container, UserDict)
         if not (name.startswith("_") or is_storage or x is None):
             items.setdefault(name, x)
@@ -150,7 +150,7 @@ def _copy_object(value: object) -> object:
     """Runs no code of the class, whose `__getattr__` may fail on an empty instance."""
     base: Any = types.SimpleNamespace if isinstance(value, types.SimpleNamespace) else object
     result = base.__new__(type(value))
-    update(result, _attributes(value))
+    update(result, attributes_of(value))
     return result
 
 
@@ -158,6 +158,6 @@ def _copy_container(container: object) -> object:
     result = copy.copy(container)
     if isinstance(result, Mapping) and not isinstance(result, dict):
         # It keeps its items in a dict, which the copy must not share.
-        tables = {name: dict(x) for name, x in _attributes(result).items() if type(x) is dict}
+        tables = {name: dict(x) for name, x in attributes_of(result).items() if type(x) is dict}
         update(result, tables)
     return result

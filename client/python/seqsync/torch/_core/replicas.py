@@ -162,6 +162,16 @@ def check_outside(group: Group, inside: Iterable[Tensor], per_rank: bool) -> Non
         warn(message)
 
 
+def warn_of_unaveraged() -> None:
+    """Warns of trained parameters that nothing averages, where the groups cannot compare them."""
+    groups = [group for optimizer in list(_optimizers) for group in optimizer.param_groups]
+    if unowned := owners.without_owner(p for group in groups for p in group["params"]):
+        warn(
+            f"parameter {outside(0, unowned[0])} is not averaged over the groups of cp_size; "
+            "unless the script averages it, parallelize a module that contains it"
+        )
+
+
 def _outside_difference(group: Group, parameters: list[Tensor]) -> str | None:
     """Returns a message if one of `parameters` differs and nothing averages it. Collective."""
     named = {outside(i, p): p for i, p in enumerate(owners.without_owner(parameters))}

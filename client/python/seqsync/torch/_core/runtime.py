@@ -233,6 +233,9 @@ class Runtime:
         if self._has_adapter and self.backward.gradients.averages:
             samples_differ = self.per_rank or group is not self.group
             replicas.check_outside(group, parameters.values(), samples_differ)
+            is_frozen = not any(p.requires_grad for p in parameters.values())
+            if is_frozen and self.groups.total > 1:  # the groups never meet in a backward pass
+                replicas.warn_of_unaveraged()
 
     def check_repeatable(self) -> None:
         """Raises if the forward pass that ends here is a recomputation with other dropout."""

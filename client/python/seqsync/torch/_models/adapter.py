@@ -32,13 +32,14 @@ from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch import _compat
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.structure import map_tensors
-from seqsync.torch._models import agreement, frameworks, split_call, unsplit_call
+from seqsync.torch._models import agreement, frameworks, model_state, split_call, unsplit_call
 from seqsync.torch._models.arguments import Inputs, by_name
-from seqsync.torch._models.comparison import Comparison, step_of_call
+from seqsync.torch._models.comparison import Comparison, call_on_copies, step_of_call
 from seqsync.torch._models.family import Family, Hints
 from seqsync.torch._models.global_loss import with_global_loss
 from seqsync.torch._models.module_tree import is_trainable, listed_modules, submodules_to_wrap
 from seqsync.torch._models.record import StepRecord
+from seqsync.torch._models.unsplit_call import has_graph
 from seqsync.torch._models.unsplit_flops import LAYERS
 from seqsync.torch._models.wrap import (
     Args,
@@ -187,6 +188,7 @@ class Adapter:
     was_asked = False  # the script has made a call with gradients inside `unsplit`
     in_unsplit_call = False
     is_verified = False  # a comparison with the unsplit model has begun
+    is_frozen = False  # a call with gradients enabled has built no graph, and none has since
     has_warned = False  # of a training call that is split too little
     has_warned_of_copy = False  # that `compile_regions` has made
     has_warned_of_method = False  # that calls a submodule unsplit, without gradients
@@ -324,7 +326,7 @@ class Adapter:
         return all(map(block.covering, model.children())) and self.context.runtime.group.size > 1
 
     def warn_once(self, text: str, trains: bool = False) -> None:
-        """Warns of a training call. `trains` says that it is one even if the model is frozen."""
+        """Warns of a training call. `trains` says that it has a graph, as a frozen model may."""
         if self.has_warned:
             return
         if trains or is_trainable(self.context.module):
@@ -397,7 +399,7 @@ class Adapter:
         self, module: nn.Module, args: Args, kwargs: Kwargs, inputs: Inputs
     ) -> Wrapping:
         """Splits the call, unless the arguments of the ranks do not fit together. Collective."""
-        self._verify_first_call(module, args, kwargs)
+        self.verify_first_call(module, args, kwargs)
         if self._splits_backbone_only(module, inputs):
             labels = {name: inputs.get(name) for name in _LABELS}
             with patched(self, "outer_labels", labels):
@@ -497,7 +499,11 @@ class Adapter:
     def verify(self, model: nn.Module, step: Callable[[], Tensor]) -> str:
         """Compares `step` split and unsplit, and returns a summary. Collective."""
         self.is_verified = True
-        comparison = Comparison(
+        with patched(self, "was_asked", self.was_asked):  # the script has not asked for these calls
+            return self._comparison(model, step).check()
+
+    def _comparison(self, model: nn.Module, step: Callable[[], Tensor]) -> Comparison:
+        return Comparison(
             model=model,
             step=step,
             unsplit=self._as_reference,
@@ -505,8 +511,6 @@ class Adapter:
             per_rank=self.per_rank,
             latest_split=lambda: self.latest,
         )
-        with patched(self, "was_asked", self.was_asked):  # the script has not asked for these calls
-            return comparison.check()
 
     @contextlib.contextmanager
     def _as_reference(self) -> Iterator[None]:
@@ -518,18 +522,31 @@ class Adapter:
                     stack.enter_context(patched(root, "forward", wrapped(root, wrapper)))
             yield
 
-    def _verify_first_call(self, module: nn.Module, args: Args, kwargs: Kwargs) -> None:
+    def verify_first_call(self, module: nn.Module, args: Args, kwargs: Kwargs) -> None:
+        """With SEQSYNC_VERIFY, checks this call if it is the first that trains. Collective."""
         if self.is_verified or os.environ.get("SEQSYNC_VERIFY") != "1":
             return
-        if not torch.is_grad_enabled() or not is_trainable(module):
+        if not torch.is_grad_enabled():
             return
         if block.covering(module) and _compat.in_checkpoint():  # which would not repeat it
+            return
+        if not self._trains(module, args, kwargs):
             return
         if not self.per_rank:  # the unsplit call too needs inputs without differences of rounding
             agreement.begin_call(self, module, by_name(module.forward, args, kwargs))
         summary = self.verify(module, step_of_call(module, args, kwargs, self.per_rank))
         if self.context.runtime.everyone.rank == 0:
             print(f"seqsync: {summary}", file=sys.stderr)
+
+    def _trains(self, module: nn.Module, args: Args, kwargs: Kwargs) -> bool:
+        """Returns whether a call would build a graph. A frozen module is run to find that out."""
+        if is_trainable(module):
+            return True
+        if not self.is_frozen or has_graph((args, kwargs)):
+            with model_state.restoring(module, weights=False), self.unsplit():
+                with patched(self, "was_asked", self.was_asked):
+                    self.is_frozen = not has_graph(call_on_copies(module, args, kwargs))
+        return not self.is_frozen
 
 
 def _pickled_attributes(attributes: dict[str, object]) -> dict[str, object]:

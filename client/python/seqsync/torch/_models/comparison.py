@@ -23,6 +23,7 @@ from torch import Tensor, nn
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core import owners, replicas
 from seqsync.torch._core.context import Context
+from seqsync.torch._core.descriptions import describe_batch
 from seqsync.torch._core.structure import map_tensors, tensors_of
 from seqsync.torch._models import model_state
 from seqsync.torch._models.wrap import Args, Kwargs
@@ -34,12 +35,21 @@ _TOLERANCES = {torch.float64: 1e-5, torch.float32: 2e-4, torch.float16: 1e-2, to
 # A gradient that is zero in exact arithmetic, like that of a key's bias, is only rounding. So each
 # counts as at least this share of the root mean square of all.
 _LEAST_SHARE = 0.05
+_NO_GRADIENT = (
+    "verify has no gradient to compare, since the loss depends on no trainable tensor; unfreeze a "
+    "parameter, or call requires_grad_() on an input that you create outside the step"
+)
+
+
+class NothingSplitError(Error):
+    """The step has run whole, so a comparison would pass whatever the model does."""
 
 
 @dataclasses.dataclass
 class _Result:
     loss: float
-    gradients: dict[str, Tensor]
+    gradients: dict[str, Tensor]  # of the model's parameters, by name
+    outside: dict[Tensor, Tensor]  # this rank's gradient of each other leaf
     has_drawn: bool  # random numbers
 
 
@@ -51,7 +61,7 @@ class _OutputKey(NamedTuple):
 
 @dataclasses.dataclass
 class Comparison:
-    """`step` returns a loss of `model`, and runs unsplit inside `unsplit()`."""
+    """`step` returns a loss of `model`. It runs inside `unsplit()` and inside `split()`."""
 
     model: nn.Module
     step: Callable[[], Tensor]
@@ -59,7 +69,11 @@ class Comparison:
     context: Context
     per_rank: bool
     latest_split: Callable[[], object]  # the latest split call
+    split: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
+    # Given with per_rank_batches="separate": whether the running call is that of this rank.
+    is_own_call: Callable[[], bool] | None = None
     tolerance: float = 0.0
+    gradient_count: int = 0  # in the latest comparison
 
     def check(self) -> str:
         """Returns a summary, or raises on all ranks. Collective."""
@@ -69,7 +83,7 @@ class Comparison:
             warn("verify compares only the loss, since FSDP or the optimizer owns the gradients")
         expected, difference = self._compare()
         if difference is None:
-            return self._summary(expected)
+            return self._summary()
         between_unsplit_runs = self._difference(self._run(split=False), expected)
         if self._of_any_rank(between_unsplit_runs):
             raise Error(
@@ -82,14 +96,14 @@ class Comparison:
                 f"verify has compared the model in f32, where the runs agree. In 16 bits "
                 f"{difference}, as happens if a router or a norm amplifies rounding"
             )
-            return wide._summary(expected)
+            return wide._summary()
         if any(self._everyone.objects(expected.has_drawn)):
             return self._check_without_dropout()
         raise self._mismatch(difference)
 
     def _check_without_dropout(self) -> str:
         with model_state.evaluating(self.model):
-            expected, difference = self._compare()
+            _, difference = self._compare()
         if difference is not None:
             with model_state.evaluating(self.model):
                 raise self._mismatch(difference)
@@ -97,7 +111,7 @@ class Comparison:
             "verify has compared the model in eval() mode only: in training mode the runs "
             "differ, as they do if dropout draws other masks; set it to 0 for a full check"
         )
-        return self._summary(expected)
+        return self._summary()
 
     @property
     def _everyone(self) -> Group:
@@ -113,10 +127,13 @@ class Comparison:
         """Returns the first text that any rank has, so that all take the same branch."""
         return next(filter(None, self._everyone.objects(text)), None)
 
-    def _summary(self, result: _Result) -> str:
+    def _summary(self) -> str:
+        name = type(self.model).__name__
+        if self._compares_only_loss:
+            return f"the loss of {name} is that of the unsplit model, within {self.tolerance:.0e}"
         return (
-            f"the loss and {len(result.gradients)} gradients of {type(self.model).__name__} are "
-            f"those of the unsplit model, within {self.tolerance:.0e}"
+            f"the loss and {self.gradient_count} gradients of {name} are those of the unsplit "
+            f"model, within {self.tolerance:.0e}"
         )
 
     def _compare(self) -> tuple[_Result, str | None]:
@@ -134,12 +151,17 @@ class Comparison:
         before = self.latest_split()
         actual = self._run(split=True)
         if any(self._everyone.objects(self.latest_split() is before)):
-            raise Error("verify has nothing to compare, since the step splits no call of the model")
-        return expected, self._of_any_rank(self._difference(actual, expected))
+            raise NothingSplitError(
+                "verify has nothing to compare, since the step splits no call of the model"
+            )
+        difference = self._of_any_rank(self._difference(actual, expected))
+        if not (self._compares_only_loss or any(self._everyone.objects(self.gradient_count))):
+            raise Error(_NO_GRADIENT)
+        return expected, difference
 
     def _agrees_in_f32(self) -> bool:
         """Some models amplify rounding, as when a router picks another expert for a token."""
-        if self._compares_only_loss or all(p.itemsize > 2 for p in self.model.parameters()):
+        if self._compares_only_loss or not any(map(model_state.can_widen, self.model.parameters())):
             return False
         is_ddp = isinstance(self.model, nn.parallel.DistributedDataParallel)
         no_sync: Any = self.model.no_sync if is_ddp else contextlib.nullcontext
@@ -148,7 +170,7 @@ class Comparison:
                 self._run(split=False)
             except Error:
                 raise
-            except RuntimeError:  # the step passes inputs in 16 bits to a submodule
+            except (RuntimeError, AssertionError):  # an input or a quantized weight needs 16 bits
                 return False
             _, difference = self._compare()
         return difference is None
@@ -162,36 +184,68 @@ class Comparison:
             model_state.restoring(self.model, weights=not self._compares_only_loss),
             torch.enable_grad(),
         ):
-            with contextlib.nullcontext() if split else self.unsplit():
+            with self.split() if split else self.unsplit():
                 yield
         runtime.jobs.commit()
         runtime.history = history  # later dropout masks depend on it
 
     def _run(self, split: bool) -> _Result:
-        with self._trial(split), torch.set_grad_enabled(not self._compares_only_loss):
+        is_separate = self.is_own_call is not None  # then only a call with gradients is split
+        with (
+            self._trial(split),
+            torch.set_grad_enabled(is_separate or not self._compares_only_loss),
+        ):
             before = _random_states()
             loss = self.step()
             if not isinstance(loss, Tensor) or loss.numel() != 1:
                 raise Error("the step of verify must return the loss, a tensor of one element")
             has_drawn = not all(map(torch.equal, before, _random_states()))
-            gradients = {} if self._compares_only_loss else self._gradients(loss)
+            gradients, outside = ({}, {}) if self._compares_only_loss else self._gradients(loss)
             value = whole(loss).item()
-        if self.per_rank:  # a split call may return the loss of all ranks' samples
+        if self.per_rank and not is_separate:  # a split call may return the loss of all samples
             value = sum(self._everyone.objects(value)) / self._everyone.size
-        return _Result(value, gradients, has_drawn)
+        return _Result(value, gradients, outside, has_drawn)
 
-    def _gradients(self, loss: Tensor) -> dict[str, Tensor]:
-        """Returns the gradients' means over the ranks, which DDP or `no_sync` may put off."""
-        loss.backward()
-        gradients = {}
-        for name, p in self.model.named_parameters():
-            if p.requires_grad:
-                local = torch.zeros_like(p) if p.grad is None else p.grad
-                gradients[name] = self._everyone.mean(local).cpu()
-        return gradients
+    def _gradients(self, loss: Tensor) -> tuple[dict[str, Tensor], dict[Tensor, Tensor]]:
+        """Returns those of a `_Result`. It averages the model's, which DDP may put off."""
+        if not all(self._everyone.objects(loss.requires_grad)):
+            raise Error(_NO_GRADIENT)
+        with model_state.fresh_gradients(self.model) as reached:
+            loss.backward()
+            outside = {x: x.grad.to_dense().cpu() for x in reached if x.grad is not None}
+            gradients = {}
+            for name, p in self.model.named_parameters():
+                if p.requires_grad:
+                    local = torch.zeros_like(p) if p.grad is None else p.grad
+                    gradients[name] = self._everyone.mean(local).cpu()
+        return gradients, outside
+
+    def _named_outside(self, result: _Result, leaves: list[Tensor]) -> dict[str, Tensor]:
+        """Returns the gradients of `leaves` by names, averaged if need be. Collective."""
+        gradients = [result.outside.get(x, torch.zeros_like(x, device="cpu")) for x in leaves]
+        if not self.per_rank:  # each rank has the whole gradient of its batch
+            names = [f"tensor {i} outside the model {tuple(x.shape)}" for i, x in enumerate(leaves)]
+            return dict(zip(names, gradients, strict=True))
+
+        # Ranks may reach different leaves, so these are matched by their values. Equal ones add up.
+        local: dict[str, Tensor] = {}
+        descriptions = describe_batch({str(i): x for i, x in enumerate(leaves)}).values()
+        for description, gradient in zip(descriptions, gradients, strict=True):
+            name = f"a tensor outside the model ({description})"
+            local[name] = local.get(name, 0) + gradient
+        kinds = {}
+        for of_rank in self._everyone.objects({k: (x.shape, x.dtype) for k, x in local.items()}):
+            kinds.update(of_rank)
+        return {
+            name: self._everyone.mean(
+                local.get(name, torch.zeros(shape, dtype=dtype, device="cpu"))
+            )
+            for name, (shape, dtype) in kinds.items()
+        }
 
     def _difference(self, actual: _Result, expected: _Result) -> str | None:
-        """Describes how the results differ, or returns None if it is only by rounding."""
+        """Describes how the results differ, or returns None if only by rounding. Collective."""
+        of_gradient = self._gradient_difference(actual, expected)
         if not math.isfinite(expected.loss):
             return f"the unsplit loss is {expected.loss}"
         found = []
@@ -199,18 +253,27 @@ class Comparison:
         allowed = self.tolerance / 10 * max(abs(expected.loss), 1)
         if not abs(actual.loss - expected.loss) <= allowed:  # which a NaN fails too
             found.append(f"the loss is {actual.loss:.7g} split and {expected.loss:.7g} unsplit")
-        if of_gradient := self._gradient_difference(actual, expected):
+        if of_gradient:
             found.append(of_gradient)
         return ", and ".join(found) or None
 
     def _gradient_difference(self, actual: _Result, expected: _Result) -> str | None:
         """Describes the first gradient that differs, which is the nearest to the cause."""
-        squares = sum(_norm(x) ** 2 for x in expected.gradients.values())
-        elements = sum(x.numel() for x in expected.gradients.values())
-        for name, gradient in reversed(expected.gradients.items()):  # as the backward pass goes
+        # Other leaves that only one run has were made by it, as the inputs of a checkpoint are.
+        leaves = [
+            x
+            for x in expected.outside | actual.outside
+            if isinstance(x, nn.Parameter) or (x in expected.outside and x in actual.outside)
+        ]
+        self.gradient_count = len(expected.gradients) + len(leaves)
+        right = self._named_outside(expected, leaves) | expected.gradients
+        computed = self._named_outside(actual, leaves) | actual.gradients
+        squares = sum(_norm(x) ** 2 for x in right.values())
+        elements = sum(x.numel() for x in right.values())
+        for name, gradient in reversed(right.items()):  # as the backward pass goes
             least = _LEAST_SHARE * math.sqrt(squares * gradient.numel() / max(elements, 1))
             scale = max(_norm(gradient), least, sys.float_info.min)
-            error = _norm(actual.gradients[name] - gradient) / scale
+            error = _norm(computed[name] - gradient) / scale
             if not error <= self.tolerance:
                 return f"the gradient of {name} is off by {error:.2%}"
         return None
@@ -251,7 +314,10 @@ class Comparison:
             for path, x in tensors_of(output).items():
                 if x.is_floating_point() and (x.ndim or not self.per_rank):
                     key = _OutputKey(name, path, x.shape)
-                    outputs[key] = whole(x).detach().to("cpu", copy=True)
+                    dtype = x.dtype if x.itemsize > 1 else torch.float32  # float8 has no operators
+                    copy = whole(x).detach().to("cpu", dtype, copy=True)
+                    if self.is_own_call is None or self.is_own_call():
+                        outputs[key] = copy
 
         with self._trial(split), model_state.watching(self.model, record):
             self.step()
@@ -262,10 +328,10 @@ def step_of_call(
     module: nn.Module, args: Args, kwargs: Kwargs, per_rank: bool
 ) -> Callable[[], Tensor]:
     """Repeats a call on copies of its inputs. If it returns no loss, its outputs give one."""
+    inputs = map_tensors((args, kwargs), _as_leaf)  # all runs share them, to compare gradients
 
     def step() -> Tensor:
-        copied_args, copied_kwargs = map_tensors((args, kwargs), _copy)
-        outputs = tensors_of(module.forward(*copied_args, **copied_kwargs))
+        outputs = tensors_of(call_on_copies(module, *inputs))
         outputs = {path: x for path, x in outputs.items() if x.is_floating_point()}
         # The loss of a split call may cover all ranks' samples, and the other outputs do not.
         if "loss" in outputs and not (per_rank and len(outputs) > 1):
@@ -281,6 +347,12 @@ def step_of_call(
     return step
 
 
+def call_on_copies(module: nn.Module, args: Args, kwargs: Kwargs) -> object:
+    """Calls `module`, which may change its inputs in place, on copies of them."""
+    copied_args, copied_kwargs = map_tensors((args, kwargs), lambda _, x: whole(x).clone())
+    return module.forward(*copied_args, **copied_kwargs)
+
+
 def _loss_of_outputs(outputs: dict[str, Tensor], mask: object) -> Tensor:
     """Returns a loss whose target varies by position, so that misplaced tokens show."""
     terms = []
@@ -294,13 +366,21 @@ def _loss_of_outputs(outputs: dict[str, Tensor], mask: object) -> Tensor:
 
 
 def _may_use_tf32(model: nn.Module) -> bool:
-    in_products = torch.get_float32_matmul_precision() != "highest"
+    if not torch.cuda.is_initialized():
+        return False
     has_convolution = any("Conv" in type(module).__name__ for module in model.modules())
-    return bool(torch.cuda.is_initialized()) and (in_products or has_convolution)
+    return has_convolution or _has_tf32_products()
 
 
-def _copy(_: str, x: Tensor) -> Tensor:
-    return whole(x).detach().requires_grad_(x.requires_grad).clone()
+def _has_tf32_products() -> bool:
+    """The newer setting also shows the older ones, which raise once the newer one is used."""
+    if hasattr(torch.backends, "fp32_precision"):
+        return bool(torch.backends.cuda.matmul.fp32_precision == "tf32")
+    return torch.get_float32_matmul_precision() != "highest"
+
+
+def _as_leaf(_: str, x: Tensor) -> Tensor:
+    return whole(x).detach().requires_grad_(x.requires_grad)
 
 
 def _norm(x: Tensor) -> float:

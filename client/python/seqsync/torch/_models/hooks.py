@@ -67,7 +67,7 @@ def _exchange_counts(call: SplitCall, counts: dict[_Place, int]) -> list[dict[_P
     return call.group.objects(counts)
 
 
-def _is_of_script(hook: object) -> bool:
+def is_of_script(hook: object) -> bool:
     function = getattr(hook, "func", hook)  # it may be a partial
     package, _, _ = str(getattr(function, "__module__", None)).partition(".")
     return package not in _LIBRARIES
@@ -80,12 +80,12 @@ def count_hooks(model: nn.Module, with_parameters: bool) -> dict[_Place, int]:
         for kind, table in _compat.hook_tables(module).items():
             if not table:
                 continue
-            if count := sum(map(_is_of_script, table.values())):
+            if count := sum(map(is_of_script, table.values())):
                 counts[_Place(path, kind)] = count
     if not with_parameters:
         return counts
     for path, parameter in model.named_parameters():
-        if any(map(_is_of_script, _compat.hooks_of(parameter))):
+        if any(map(is_of_script, _compat.hooks_of(parameter))):
             counts[_Place(path, "parameter")] = 1
     return counts
 
@@ -137,7 +137,7 @@ class _Brackets:
         # Those of a library that come first stay outside, since FSDP replaces the arguments.
         is_inside = False
         for key, hook in earlier:
-            is_inside |= _is_of_script(hook)
+            is_inside |= is_of_script(hook)
             if is_inside:
                 table.move_to_end(key)
         handles.enter_context(_register(module, self._kind, self._end))

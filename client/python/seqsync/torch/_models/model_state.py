@@ -8,11 +8,14 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils.weak import WeakIdKeyDictionary
 
 from seqsync.torch import _compat
 from seqsync.torch._core import streams
 from seqsync.torch._core.structure import map_tensors
+from seqsync.torch._models import leaves
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, patched, wrapped
+from seqsync.torch._transport.parts import as_words, parts_of
 
 
 @contextlib.contextmanager
@@ -33,10 +36,10 @@ def watching(model: nn.Module, on_output: Callable[[str, object], None]) -> Iter
 def widened(model: nn.Module) -> Iterator[None]:
     """Replaces parameters, buffers and inputs in 16 bits with copies in f32.
 
-    DDP keeps its hooks on the original parameters.
+    DDP keeps its hooks on the original parameters. Quantized weights stay as they are.
     """
-    copies: dict[int, Tensor] = {id(x): x.float() for x in model.buffers() if _is_narrow(x)}
-    for p in filter(_is_narrow, model.parameters()):
+    copies: dict[int, Tensor] = {id(x): x.float() for x in filter(can_widen, model.buffers())}
+    for p in filter(can_widen, model.parameters()):
         copies[id(p)] = nn.Parameter(p.detach().float(), p.requires_grad)
     with contextlib.ExitStack() as stack:
         stack.enter_context(patched(model, "forward", wrapped(model, _with_wide_inputs)))
@@ -50,6 +53,11 @@ def widened(model: nn.Module) -> Iterator[None]:
 
 def _with_wide_inputs(_: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
     return (yield map_tensors((args, kwargs), lambda _, x: x.float() if _is_narrow(x) else x))
+
+
+def can_widen(x: Tensor) -> bool:
+    """A subclass may only report a 16-bit dtype, and store its values in another format."""
+    return type(x) in (Tensor, nn.Parameter) and _is_narrow(x)
 
 
 def _is_narrow(x: Tensor) -> bool:
@@ -71,25 +79,65 @@ def evaluating(model: nn.Module) -> Iterator[None]:
 
 @contextlib.contextmanager
 def restoring(model: nn.Module, weights: bool) -> Iterator[None]:
-    """The block starts without gradients, and its changes to tensors and streams are undone."""
-    parameters = list(model.parameters()) if weights else []
-    gradients = [p.grad for p in parameters]
+    """Undoes the block's changes to the tensors of `model` and to the random streams."""
     buffers = {module: dict(_compat.buffers_of(module)) for module in model.modules()}
-    tensors = [x for x in (*parameters, *model.buffers()) if x.layout == torch.strided]
-    values = [x.detach().to("cpu", copy=True) for x in tensors]
+    tensors = [*(model.parameters() if weights else []), *model.buffers()]
+    values = list(map(_copy_values, tensors))
     device = torch.device("cuda" if torch.cuda.is_initialized() else "cpu")
     rewind_streams = streams.snapshot(device)
-    for p in parameters:
-        p.grad = None
     try:
         yield
     finally:
         rewind_streams()
         for module, table in buffers.items():
             _compat.buffers_of(module).update(table)
-        for x, value in zip(tensors, values, strict=True):
-            if not torch.equal(x.detach().cpu(), value):
-                x.data.copy_(value)
-        for p, gradient in zip(parameters, gradients, strict=True):
-            p.grad = gradient
+        for x, saved in zip(tensors, values, strict=True):
+            _restore_values(x, saved)
         torch.clear_autocast_cache()
+
+
+@contextlib.contextmanager
+def fresh_gradients(model: nn.Module) -> Iterator[WeakIdKeyDictionary]:
+    """Lets a backward pass in the block start without gradients, and puts the old ones back.
+
+    The keys of the result are the leaves outside `model` that the pass has reached so far. Their
+    values are restored too, since a hook may step an optimizer.
+    """
+    inside = {p: p.grad for p in model.parameters()}
+    outside = WeakIdKeyDictionary()  # a checkpoint's own leaves must be freed as the pass goes on
+
+    def set_aside(leaf: Tensor) -> None:
+        if leaf not in inside and leaf not in outside:
+            values = _copy_values(leaf) if isinstance(leaf, nn.Parameter) else None
+            outside[leaf] = leaf.grad, values
+            leaf.grad = None
+
+    for p in inside:
+        p.grad = None
+    try:
+        with leaves.before_each_pass(set_aside):
+            yield outside
+    finally:
+        for p, gradient in inside.items():
+            p.grad = gradient
+        for leaf, (gradient, values) in list(outside.items()):
+            leaf.grad = gradient
+            if values is not None:
+                _restore_values(leaf, values)
+
+
+def _stored_words(x: Tensor) -> list[Tensor]:
+    """Returns views of the bits of `x`, whose change invalidates no graph that has saved it."""
+    if x.layout != torch.strided or x.is_quantized:  # its parts would be copies
+        return []
+    return [as_words(part.data) for part in parts_of(x)]
+
+
+def _copy_values(x: Tensor) -> list[Tensor]:
+    return [words.to("cpu", copy=True) for words in _stored_words(x)]
+
+
+def _restore_values(x: Tensor, saved: list[Tensor]) -> None:
+    for words, earlier in zip(_stored_words(x), saved, strict=True):
+        if not torch.equal(words.cpu(), earlier):
+            words.copy_(earlier)

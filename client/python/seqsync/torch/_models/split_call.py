@@ -19,7 +19,7 @@ from seqsync.torch._models.arguments import as_arguments
 from seqsync.torch._models.family import Family
 from seqsync.torch._models.record import RecordedCall
 from seqsync.torch._models.report import largest_gather
-from seqsync.torch._models.unsplit_call import has_long_input
+from seqsync.torch._models.unsplit_call import has_graph, has_long_input
 from seqsync.torch._models.wrap import Wrapping
 from seqsync.torch._sharded import block, foreign, functions, xformers
 from seqsync.torch._sharded.activations import Measurement
@@ -68,13 +68,15 @@ def run(
         outputs.unwrap_state(module)
         agreement.end_call(call, module)
 
+    trains = has_graph(result)
+    adapter.is_frozen &= not trains
     record.add_split(module, call)
     if measurement:
         if in_block and _compat.in_checkpoint():  # which keeps the inputs
             _keep_inputs(measurement, tensors)
         record.add_activations(measurement, tensors_of(result).values())
     if not in_block or has_long_input(batch.inputs):  # a block also splits a timestep's embedding
-        _warn_if_barely_split(adapter, call, tensors)
+        _warn_if_barely_split(adapter, call, tensors, trains)
     return result
 
 
@@ -152,7 +154,9 @@ def _loss_of(result: object) -> Tensor | None:
     return None
 
 
-def _warn_if_barely_split(adapter: Adapter, call: SplitCall, inputs: list[Tensor]) -> None:
+def _warn_if_barely_split(
+    adapter: Adapter, call: SplitCall, inputs: list[Tensor], trains: bool
+) -> None:
     split_share = call.flops["split"] / max(call.flops.total(), 1)
     if split_share >= _LEAST_SPLIT_SHARE or not torch.is_grad_enabled() or call.group.size == 1:
         return
@@ -160,5 +164,6 @@ def _warn_if_barely_split(adapter: Adapter, call: SplitCall, inputs: list[Tensor
     adapter.warn_once(
         f"splits only {split_share:.0%} of its FLOPs, with an input of shape {tuple(largest)}; "
         f"{largest_gather(call)}"
-        "seqsync.torch.explain(model) says why, right after such a call"
+        "seqsync.torch.explain(model) says why, right after such a call",
+        trains,
     )

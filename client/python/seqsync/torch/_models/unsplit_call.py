@@ -79,7 +79,8 @@ def prepare(adapter: Adapter, inputs: Inputs, reason: str | None) -> None:
         runtime.note_call(adapter.per_rank, None if is_asked else inputs)
         runtime.track(collective=adapter.samples_differ and bool(reason))
     if reason:
-        adapter.warn_once(f"runs unsplit and saves no memory or time: {reason}")
+        text = f"runs unsplit and saves no memory or time: {reason}"
+        adapter.warn_once(text, trains=_compat.in_backward())
 
 
 def run(
@@ -95,6 +96,8 @@ def run(
             result = yield args, kwargs
 
     trained = _outputs_with_graph(result)
+    if trained and reason == NO_WARNING:
+        reason = _reason_if_taken_for_frozen(adapter, module, {"args": args, "kwargs": kwargs})
     record.add_unsplit(module, _describe(reason, trains=bool(trained)), trained, flops.total)
     if measurement and trained:
         if _compat.in_checkpoint():  # which keeps the inputs
@@ -112,11 +115,20 @@ def run(
 
 def run_in_transform(adapter: Adapter, module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
     """Calls `module` inside `torch.func` or forward-mode AD, which need whole tensors."""
+    text = "runs unsplit: it is inside torch.func or forward-mode differentiation"
     if not adapter.suspended:
-        adapter.warn_once("runs unsplit: it is inside torch.func or forward-mode differentiation")
+        adapter.warn_once(text)
     adapter.record.add_unsplit(module, "it is inside torch.func or forward-mode AD")
     with patched(adapter, "in_unsplit_call", True):
-        return (yield args, kwargs)
+        result = yield args, kwargs
+    if not adapter.suspended:
+        adapter.warn_once(text, trains=has_graph(result))
+    return result
+
+
+def has_graph(result: object) -> bool:
+    """Returns whether the call with this `result` trains, perhaps a LoRA beside the model."""
+    return torch.is_grad_enabled() and any(x.requires_grad for x in tensors_of(result).values())
 
 
 def _outputs_with_graph(result: object) -> list[Tensor]:
@@ -136,6 +148,17 @@ def _describe(reason: str | None, trains: bool) -> str:
 
 def _needs_gradient(module: nn.Module, inputs: Inputs) -> bool:
     return any(x.requires_grad for x in tensors_of(inputs).values()) or is_trainable(module)
+
+
+def _reason_if_taken_for_frozen(adapter: Adapter, module: nn.Module, inputs: Inputs) -> str:
+    """Returns the reason for a direct call that has built a graph, if nothing had foretold that."""
+    is_worth_splitting = has_stack(module) if adapter.per_rank else has_long_input(inputs)
+    if _needs_gradient(module, inputs) or not is_worth_splitting:
+        return NO_WARNING
+    return (
+        f"its frozen {type(module).__name__} is called directly, and trains parameters outside "
+        "it; call the model itself, or add their modules to it as submodules"
+    )
 
 
 def has_long_input(inputs: Inputs) -> bool:

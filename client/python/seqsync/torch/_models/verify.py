@@ -12,6 +12,7 @@ from seqsync.torch._models.adapter import Adapter
 def verify(model: nn.Module, step: Callable[[nn.Module], Tensor]) -> str:
     """Runs a step split and unsplit, and compares the loss and every gradient. Collective.
 
+    That includes the gradients of tensors outside the model, such as a LoRA beside it.
     Use a short batch, since each rank also runs it whole. Weights, buffers, gradients and random
     streams stay as they were. A warning says if dropout or sharded parameters limit the
     comparison. With `SEQSYNC_VERIFY=1`, the first training call of a model is checked this way.
@@ -26,7 +27,8 @@ def verify(model: nn.Module, step: Callable[[nn.Module], Tensor]) -> str:
 
     Raises:
         Error: The runs differ by more than the rounding of their dtype. All ranks raise it, and it
-            names the first module that differs.
+            names the first module that differs. They also raise it if the step splits no call or
+            has no gradient.
 
     Example:
         model, batch = seqsync.torch.parallelize(model), next(iter(loader))

@@ -17,8 +17,8 @@ Pickled models contain the name `SeparateAdapter`.
 
 from __future__ import annotations
 
+import dataclasses
 import functools
-import os
 import zlib
 from collections.abc import Callable
 from typing import NamedTuple
@@ -33,17 +33,13 @@ from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._models import unsplit_call
 from seqsync.torch._models.adapter import Adapter, family_of
 from seqsync.torch._models.arguments import by_name
+from seqsync.torch._models.comparison import Comparison, NothingSplitError
 from seqsync.torch._models.record import StepRecord
 from seqsync.torch._models.separate import cost, obstacles, plan, shared_call
 from seqsync.torch._models.separate.blocks import Blocks
 from seqsync.torch._models.separate.graph import Chain
 from seqsync.torch._models.separate.packing import Packed, pack
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, patched
-
-_NO_VERIFY = (
-    'verify does not cover per_rank_batches="separate"; check the model once without '
-    "per_rank_batches, which splits a call in the same way"
-)
 
 
 class _OwnCall(NamedTuple):
@@ -60,6 +56,10 @@ class _OwnCall(NamedTuple):
 
 class SeparateAdapter(Adapter):
     """Routes the calls of a model with `per_rank_batches="separate"`."""
+
+    is_helping = False  # the running call is that of another rank
+    _has_trained = False  # a call has built a graph, which a frozen model may do too
+    _splits_all: bool | None = None  # `verify` sets it, in place of the daemon's plan
 
     @functools.cached_property
     def rank_blocks(self) -> Blocks:
@@ -82,12 +82,21 @@ class SeparateAdapter(Adapter):
 
     def install(self) -> None:
         obstacles.check_not_sharded(self.context.module)
-        if os.environ.get("SEQSYNC_VERIFY") == "1":
-            warn(_NO_VERIFY)
         super().install()
 
     def verify(self, model: nn.Module, step: Callable[[], Tensor]) -> str:
-        raise UnsupportedError(_NO_VERIFY)
+        # Later plans must not depend on what these calls show.
+        with patched(self, "_trials", dict(self._trials)), patched(self, "costs", cost.CostModel()):
+            return super().verify(model, step)
+
+    def _comparison(self, model: nn.Module, step: Callable[[], Tensor]) -> Comparison:
+        """Compares whole calls with calls that are each split over all ranks."""
+        return dataclasses.replace(
+            super()._comparison(model, step),
+            unsplit=lambda: patched(self, "_splits_all", False),
+            split=lambda: patched(self, "_splits_all", True),
+            is_own_call=lambda: not self.is_helping,
+        )
 
     def run(self, module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
         if _compat.in_backward():  # a checkpoint repeats a part of a whole call
@@ -113,12 +122,20 @@ class SeparateAdapter(Adapter):
             return (yield from unsplit_call.run(self, module, args, kwargs, reason))
 
         obstacles.check_not_sharded(self.context.module)
+        try:
+            self.verify_first_call(module, args, kwargs)
+        except NothingSplitError:  # training goes on as under DDP
+            warn("SEQSYNC_VERIFY has compared nothing, since the first call could not be split")
         self.context.runtime.note_call(self.per_rank, inputs)
         try:
             return (yield from self._run_step(self._describe(module, args, kwargs)))
         except BaseException as error:
             self.rank_blocks.abort(error)
             raise
+
+    def keep_whole(self, path: str, module: nn.Module, obstacle: str) -> None:
+        """Has later calls of `module` stay whole, since a split one has shown an `obstacle`."""
+        self._trials[path, module.training] = obstacle
 
     def _describe(self, module: nn.Module, args: Args, kwargs: Kwargs) -> _OwnCall:
         path = next(name for name, x in self.context.module.named_modules() if x is module)
@@ -128,6 +145,8 @@ class SeparateAdapter(Adapter):
             or family_of(module).why_unsplit(inputs)
             or obstacles.in_module(module)
         )
+        if obstacle is None and (path, module.training) in self._trials:  # which may refuse them
+            obstacle = obstacles.in_parameters(self.context)
         packed = None
         if obstacle is None:
             try:
@@ -152,6 +171,7 @@ class SeparateAdapter(Adapter):
             for x in _output_tensors(result):
                 if x.grad_fn:
                     step.state.watch(x)
+                    self._has_trained = True
         return result
 
     def _plan(self, own: _OwnCall) -> list[range]:
@@ -164,9 +184,12 @@ class SeparateAdapter(Adapter):
         readiness, kinds, *_ = zip(*rows, strict=True)
         is_uniform = len(set(kinds)) == 1
         if not is_uniform:
-            self.warn_once("runs unsplit: the ranks call different modules, or differ in autocast")
-        if group.size == 1 or not is_uniform or not all(readiness):
+            text = "runs unsplit: the ranks call different modules, or differ in autocast"
+            self.warn_once(text, trains=self._has_trained)
+        if group.size == 1 or not is_uniform or not all(readiness) or self._splits_all is False:
             return [range(rank, rank + 1) for rank in range(group.size)]
+        if self._splits_all:
+            return self.rank_blocks.admit([range(group.size)] * group.size)
         costs = [cost.Cost(*row[2:]) for row in rows]
         planned = plan.plan(runtime.jobs.current, group, costs, self.context.speeds, runtime.device)
         return self.rank_blocks.admit(planned)
@@ -184,7 +207,8 @@ class SeparateAdapter(Adapter):
         results = {}
         for owner, block in zip(owners, blocks, strict=True):
             call = shared_call.run(self, own.module, own.path, block, owner, own.packed, chain)
-            results[owner] = yield from call
+            with patched(self, "is_helping", owner != rank):
+                results[owner] = yield from call
         if rank not in results:
             results[rank] = yield from self._run_whole(own)
 
@@ -198,15 +222,17 @@ class SeparateAdapter(Adapter):
         key = own.path, own.module.training
         trial = None
         if own.obstacle:
-            self.warn_once(f"runs unsplit on all ranks, as under DDP: {own.obstacle}")
             reason = own.obstacle
         elif key not in self._trials:
-            trial = obstacles.Trial(own.module, (own.args, own.kwargs))
+            trial = obstacles.Trial(self.context, own.module, (own.args, own.kwargs))
             reason = "the first call counts the work"
         else:
             reason = "the plan leaves it on this rank"
         with patched(self, "has_warned", True), self.costs.counting(own.sizes, own.module):
             result = yield from unsplit_call.run(self, own.module, own.args, own.kwargs, reason)
+        if own.obstacle:
+            text = f"runs unsplit on all ranks, as under DDP: {own.obstacle}"
+            self.warn_once(text, trains=unsplit_call.has_graph(result))
         if trial:
             self._trials[key] = trial.obstacle(result)
         return result

@@ -21,6 +21,8 @@ class Block:
         self.context = copy.copy(parent)
         self.context.average_gradients = False
         self.context.wire_format = "f32"
+        if not isinstance(parent.transport, str):  # a process group, which stays the script's
+            self.context.transport = "device"
         runtime = self.context.runtime
         runtime.block = ranks
         runtime.jobs.name = name

@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from torch.autograd.graph import Node
 
 from seqsync.torch import _compat
+from seqsync.torch._models import leaves
 from seqsync.torch._transport.group import register_hook
 
 Grads = Sequence[Tensor | None]
@@ -143,7 +144,21 @@ def dividing_inner_passes(model: nn.Module, ranks: int) -> Iterator[None]:
             return None
         return None if _compat.is_returned_by_grad(parameter) else grad / ranks
 
-    with contextlib.ExitStack() as hooks:
+    hooks = contextlib.ExitStack()
+    watched = set()
+
+    def watch(leaf: Tensor) -> None:
+        if isinstance(leaf, nn.Parameter) and leaf not in watched:
+            watched.add(leaf)
+            hooks.enter_context(register_hook(leaf, functools.partial(divide, leaf)))
+
+    with hooks, leaves.before_each_pass(watch):  # which finds those outside the model
         for parameter in trainable(model.parameters()):
-            hooks.enter_context(register_hook(parameter, functools.partial(divide, parameter)))
+            watch(parameter)
         yield
+
+
+def has_reentrant_checkpoint(outputs: Iterable[Tensor], first_number: int) -> bool:
+    """Returns whether the nodes from `first_number` on that lead to `outputs` include one."""
+    nodes = nodes_behind((x.grad_fn for x in outputs), first_number)
+    return any(hasattr(node, "run_function") for node in nodes)

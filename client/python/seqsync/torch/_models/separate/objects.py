@@ -1,52 +1,60 @@
-"""Finds the objects that hold a part of a model's state without being modules.
+"""Finds the objects whose attributes are the state of a model.
 
 A script may pass values of its own batch through them:
 
     block.attn.processor.mask = batch["mask"]
+    lora.strength = batch["strength"]   # a module beside the model, which has replaced a `forward`
 """
 
 from __future__ import annotations
 
 import abc
 import argparse
+import contextlib
 import functools
 import sys
 import types
 import typing
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
+from typing import Any
 
 from torch import nn
 
+from seqsync.torch._core import containers
+from seqsync.torch._models.separate.values import CONTAINERS
+
 _OF_EVERY_MODULE = frozenset(vars(nn.Module())) - {"training"}
 
-# Their objects, such as threads, data sets and trainers, belong to the process and not to a call.
-_PROCESS_PACKAGES = sys.stdlib_module_names | {
-    *("torch", "seqsync", "accelerate", "deepspeed", "datasets", "tqdm", "wandb"),
-    *("lightning", "lightning_fabric", "pytorch_lightning"),
-}
+PROCESS_PACKAGES = containers.PROCESS_PACKAGES | sys.stdlib_module_names
 _PLAIN_BASES = object, abc.ABC, typing.Generic, types.SimpleNamespace, argparse.Namespace
-_CONTAINERS = list, tuple, dict
-_DEPTH_MAX = 3  # attributes and items between a module and an object
+_FUNCTIONS = types.FunctionType, types.MethodType, functools.partial
+DEPTH_MAX = 3  # attributes and items between a module and an object
 
 
-def plain_objects(modules: Mapping[str, nn.Module]) -> dict[str, object]:
-    """Returns the objects in the attributes of `modules`, each under one of its paths."""
-    found = {}
-    seen = set()
-    pending: deque[tuple[str, object, int]] = deque((path, x, 0) for path, x in modules.items())
+def holders_of(model: nn.Module) -> dict[str, object]:
+    """Returns the modules of `model`, and the objects and modules that they refer to, by path."""
+    found: dict[str, object] = dict(model.named_modules())
+    seen = set(map(id, found.values()))
+    pending = deque((path, x, 0) for path, x in found.items())
     while pending:
         path, parent, depth = pending.popleft()
-        for name, value in _children(parent):
-            kind: type = type(value)
-            is_object = _is_plain(kind) and hasattr(value, "__dict__")
-            if id(value) in seen or not (is_object or kind in _CONTAINERS):
+        for name, value in _references(parent):
+            if id(value) in seen:
                 continue
-            seen.add(id(value))
-            if is_object:
-                found[f"{path}.{name}"] = value
-            if depth + 1 < _DEPTH_MAX:
-                pending.append((f"{path}.{name}", value, depth + 1))
+            kind: Any = type(value)
+            place = f"{path}.{name}"
+            if issubclass(kind, nn.Module):
+                outside = {k: x for k, x in value.named_modules(prefix=place) if id(x) not in seen}
+                seen.update(map(id, outside.values()))
+                found.update(outside)
+                pending.extend((k, x, 0) for k, x in outside.items())
+            elif depth < DEPTH_MAX and (is_plain(kind) or issubclass(kind, CONTAINERS)):
+                seen.add(id(value))
+                if is_plain(kind) and hasattr(value, "__dict__"):
+                    found[place] = value
+                if depth + 1 < DEPTH_MAX:
+                    pending.append((place, value, depth + 1))
     return found
 
 
@@ -56,17 +64,62 @@ def attribute_names(holder: object) -> list[str]:
     return sorted(name for name in names if not name.startswith("_seqsync"))
 
 
-def _children(parent: object) -> Iterator[tuple[object, object]]:
-    if type(parent) is dict:
-        yield from parent.items()
-    elif type(parent) is list or type(parent) is tuple:
-        yield from enumerate(parent)
+def children(parent: Any) -> list[tuple[object, Any]]:
+    """Returns the items or the attributes of `parent`. A lazy table is not asked to load itself."""
+    if isinstance(parent, dict):
+        return list(dict.items(parent))
+    if isinstance(parent, CONTAINERS):
+        return list(enumerate(list(parent)))
+    if isinstance(parent, nn.Module):
+        return [(name, vars(parent)[name]) for name in attribute_names(parent)]
+    return list(containers.attributes_of(parent).items())
+
+
+def _references(parent: object) -> Iterator[tuple[object, Any]]:
+    """Yields the children of `parent` that may hold more. A function gives its bound modules."""
+    for name, value in children(parent):
+        if type(value) in containers.SCALARS:  # most are
+            continue
+        if is_function(value):
+            modules = [x for x in bound_values(value) if issubclass(type(x), nn.Module)]
+            others = (x for x in modules if x is not parent)
+            yield from ((f"{name}.{i}", x) for i, x in enumerate(others))
+        else:
+            yield name, value
+
+
+def is_function(value: object) -> bool:
+    return issubclass(type(value), _FUNCTIONS)
+
+
+def bound_values(function: object) -> list[Any]:
+    """Returns the values that `function` has been given in advance, also through others."""
+    found = {}
+    pending = [function]
+    while pending:
+        value = pending.pop()
+        if id(value) not in found:
+            found[id(value)] = value
+            pending += _bound_directly(value) if is_function(value) else []
+    return [value for value in found.values() if not is_function(value)]
+
+
+def _bound_directly(function: Any) -> list[Any]:
+    bound: list[Any] = []
+    if isinstance(function, functools.partial):
+        bound += [function.func, *function.args, *function.keywords.values()]
+    elif isinstance(function, types.MethodType):
+        bound += [function.__self__, function.__func__]
     else:
-        for name in attribute_names(parent):
-            yield name, vars(parent)[name]
+        bound += function.__defaults__ or ()
+        for cell in function.__closure__ or ():
+            with contextlib.suppress(ValueError):  # the variable has no value yet
+                bound.append(cell.cell_contents)
+    return bound
 
 
 @functools.lru_cache(maxsize=1024)
-def _is_plain(kind: type) -> bool:
+def is_plain(kind: type) -> bool:
+    """Returns whether `kind` is a class of the script, or of a library of models."""
     bases = [base for base in kind.__mro__ if base not in _PLAIN_BASES]
-    return _PROCESS_PACKAGES.isdisjoint(str(base.__module__).partition(".")[0] for base in bases)
+    return PROCESS_PACKAGES.isdisjoint(str(base.__module__).partition(".")[0] for base in bases)

@@ -1,25 +1,34 @@
 """Finds the reasons for which a rank cannot compute the call of another.
 
 Some show only while a call runs. The first call of a module always stays with its owner, and so
-finds them in time.
+finds them in time. If one shows later, in a split call, that call raises or warns.
 """
 
 from __future__ import annotations
 
+import contextlib
 import random
 import sys
-from collections.abc import Iterable
+import threading
+from collections.abc import Callable, Iterable, Iterator
 
 import torch
 from torch import Tensor, nn
 
-from seqsync.errors import UnsupportedError
+from seqsync import _patches
+from seqsync.errors import UnsupportedError, warn
 from seqsync.torch import _compat
 from seqsync.torch._core import owners
+from seqsync.torch._core.context import Context
 from seqsync.torch._models import hooks
 from seqsync.torch._models.separate import graph
+from seqsync.torch._models.separate.objects import holders_of
 from seqsync.torch._models.separate.packing import Snapshot, pack
+from seqsync.torch._models.separate.unsent import Watch, Write
 from seqsync.torch._models.wrap import Arguments
+
+_COLLECTIVES = "it calls collectives of torch.distributed"
+_REENTRANT = "DDP allows a reentrant checkpoint only one call; pass use_reentrant=False"
 
 
 def check_not_sharded(model: nn.Module) -> None:
@@ -45,6 +54,29 @@ def in_module(module: nn.Module) -> str | None:
     return None
 
 
+def in_parameters(context: Context) -> str | None:
+    """Returns the reason if an optimizer may average the gradients in hooks, as ZeRO-2 does.
+
+    It needs all ranks to reach the hooks equally often and in one order.
+    """
+    if name := _hooked_parameter(context, _compat.hooks_of, _compat.accumulation_hooks):
+        return (
+            f"with average_gradients=False, the hook on {name} may reduce gradients, which the "
+            "ranks would reach in different orders; use DDP, or average after backward()"
+        )
+    return None
+
+
+def _hooked_parameter(context: Context, *kinds: Callable[[Tensor], list[object]]) -> str | None:
+    """Names a parameter with such a hook of the script, if the script averages the gradients."""
+    if context.average_gradients or _compat.running_ddp():
+        return None
+    for name, p in context.module.named_parameters():
+        if p.requires_grad and any(hooks.is_of_script(x) for kind in kinds for x in kind(p)):
+            return name
+    return None
+
+
 def _has_generator(module: nn.Module) -> bool:
     kinds: tuple[type, ...] = torch.Generator, random.Random
     if numpy := sys.modules.get("numpy.random"):
@@ -55,8 +87,10 @@ def _has_generator(module: nn.Module) -> bool:
 class Trial:
     """Watches a call that runs whole."""
 
-    def __init__(self, module: nn.Module, arguments: Arguments) -> None:
+    def __init__(self, context: Context, module: nn.Module, arguments: Arguments) -> None:
+        self._context = context
         self._module = module
+        self._unsent = Watch(holders_of(context.module), skips_attributes=True)
         self._arguments = Snapshot(arguments, "an argument")
         self._collectives = _compat.collectives_begun()
         self._first_number = _compat.next_node_number()
@@ -70,13 +104,79 @@ class Trial:
         except UnsupportedError as error:
             return str(error)
         if _compat.collectives_begun() != self._collectives:
-            return "it calls collectives of torch.distributed"
+            return _COLLECTIVES
         if any(map(_has_generator, self._module.modules())):
             return "a module has a random generator of its own"
-        if _compat.running_ddp() and self._has_reentrant_checkpoint(outputs):
-            return "DDP allows a reentrant checkpoint only one call; pass use_reentrant=False"
-        return None
+        if graph.has_reentrant_checkpoint(outputs, self._first_number):
+            if _compat.running_ddp():
+                return _REENTRANT
+            _check_no_reducing_hook(self._context)
+        return _left_graph(self._unsent.writes())
 
-    def _has_reentrant_checkpoint(self, outputs: Iterable[Tensor]) -> bool:
-        nodes = graph.nodes_behind((x.grad_fn for x in outputs), self._first_number)
-        return any(hasattr(node, "run_function") for node in nodes)
+
+def _check_no_reducing_hook(context: Context) -> None:
+    """With reentrant checkpoints, a hook would run once for each call that a rank computes."""
+    if name := _hooked_parameter(context, _compat.accumulation_hooks):
+        raise UnsupportedError(
+            'per_rank_batches="separate" does not work with an optimizer that reduces gradients in '
+            f"hooks, as ZeRO-2 does, since ranks compute different numbers of calls; {name} has "
+            "such a hook; use DDP, average after backward(), or pass per_rank_batches=True"
+        )
+
+
+def _left_graph(writes: list[Write]) -> str | None:
+    for place, has_graph in writes:
+        if has_graph:
+            return f"it leaves a tensor in {place}; return it, or keep it in a list of a module"
+    return None
+
+
+@contextlib.contextmanager
+def in_split_call(name: str, unsent: Watch, found: Callable[[str], None]) -> Iterator[None]:
+    """Surrounds a split call of the module `name`, and tells `found` what the first call hid."""
+    thread = threading.current_thread()
+    collectives = _compat.collectives_begun()
+    in_other_thread = threading.Event()  # such as one that saves a checkpoint
+
+    def before_collective() -> None:
+        if threading.current_thread() is not thread:
+            in_other_thread.set()
+            return
+        found(_COLLECTIVES)
+        raise _late_collective(name)
+
+    with _patches.collective_methods(before_collective):
+        yield
+    if _compat.collectives_begun() != collectives and not in_other_thread.is_set():
+        found(_COLLECTIVES)  # one that passes no Python method, as a functional collective
+        raise _late_collective(name)
+
+    writes = unsent.writes()
+    if obstacle := _left_graph(writes):
+        found(obstacle)
+    for place, _ in writes:
+        warn(
+            f'a split call of {name} has changed {place}, which per_rank_batches="separate" shares '
+            "between the calls of different ranks; unless it is a cache, it is now wrong, so "
+            "return the value, or keep it in a list or a dict of a module"
+        )
+
+
+def _late_collective(name: str) -> UnsupportedError:
+    return UnsupportedError(
+        f"{name} has begun to call a collective of torch.distributed, which a split call with "
+        'per_rank_batches="separate" would repeat for other ranks\' batches; move it out of the '
+        "model, or make such calls inside seqsync.torch.unsplit(model)"
+    )
+
+
+def check_checkpoints(
+    name: str, outputs: Iterable[Tensor], first_number: int, found: Callable[[str], None]
+) -> None:
+    """Raises if a split call under DDP has a reentrant checkpoint, which its first call had not."""
+    if _compat.running_ddp() and graph.has_reentrant_checkpoint(outputs, first_number):
+        found(_REENTRANT)
+        raise UnsupportedError(
+            f'{name} has begun to use reentrant checkpoints, but with per_rank_batches="separate" '
+            f"a rank computes several calls, and {_REENTRANT}"
+        )

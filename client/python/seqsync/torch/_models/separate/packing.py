@@ -86,6 +86,15 @@ def pack(value: object, what: str, to_send: bool = False) -> Packed:
     return Packed(file.getvalue(), pickler.tensors, pickler.references)
 
 
+def can_send(value: object) -> bool:
+    """Returns whether another rank could get a copy of `value`."""
+    try:
+        pack(value, "a value", to_send=True).unpack()
+    except Exception:  # its class may raise anything
+        return False
+    return True
+
+
 class Snapshot:
     """Tells later whether a value, or anything in it, has been changed in place."""
 

@@ -10,6 +10,7 @@ parameter. The parts add up to the owner's gradient, so the mean over all ranks 
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
@@ -26,7 +27,7 @@ from seqsync.torch._models.adapter import family_of
 from seqsync.torch._models.agreement import CommonBatch
 from seqsync.torch._models.arguments import by_name
 from seqsync.torch._models.family import Family, Hints
-from seqsync.torch._models.separate import cost, graph
+from seqsync.torch._models.separate import cost, graph, obstacles
 from seqsync.torch._models.separate.blocks import Block, Blocks
 from seqsync.torch._models.separate.graph import Chain, Grads
 from seqsync.torch._models.separate.packing import Packed, Snapshot, broadcast, pack
@@ -67,7 +68,7 @@ def run(
     """Returns the result on the owner, and None elsewhere. `arguments` are this rank's own."""
     block.context.runtime.prepare()
     members = _Members(block, owner)
-    state = CallState(module, members.group, members.owner, members.device)
+    state = CallState(adapter.context.module, members.group, members.owner, members.device)
     received = members.broadcast(arguments)
     inputs = chain.link(
         arguments.tensors if members.is_owner else [],
@@ -83,15 +84,23 @@ def run(
     family = _WithWholeResults(state)
     hints = Hints(is_submodule=module not in adapter.roots)
     batch = CommonBatch(by_name(module.forward, args, kwargs), hints)
-    with patched(adapter, "context", block.context), patched(adapter, "reads", block.reads):
-        with _random_state_of_owner(members), _own_autocast_cache():
-            outputs = yield from split_call.run(adapter, family, module, batch, len(args))
+    name = type(module).__name__
+    keep_whole = functools.partial(adapter.keep_whole, path, module)
+    with (
+        patched(adapter, "context", block.context),
+        patched(adapter, "reads", block.reads),
+        _random_state_of_owner(members),
+        _own_autocast_cache(),
+        obstacles.in_split_call(name, state.unsent, keep_whole),
+    ):
+        outputs = yield from split_call.run(adapter, family, module, batch, len(args))
+    obstacles.check_checkpoints(name, outputs, first_number, keep_whole)
     # All members learn from the call. Otherwise, some would go on with a rough first estimate.
     assert adapter.latest
     adapter.costs.add_split(cost.Inputs.of(path, tensors_of(batch.inputs)), adapter.latest)
     if snapshot.has_changed():
         raise UnsupportedError(
-            f"{type(module).__name__} has changed an argument in place, which a split call with "
+            f"{name} has changed an argument in place, which a split call with "
             'per_rank_batches="separate" cannot pass back; change a copy, and return it'
         )
 

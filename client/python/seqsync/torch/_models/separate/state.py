@@ -12,12 +12,10 @@ which a checkpoint may repeat a layer.
 from __future__ import annotations
 
 import contextlib
-import numbers
 import zlib
 from collections.abc import Iterator
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -25,14 +23,15 @@ from seqsync.errors import UnsupportedError, warn
 from seqsync.torch import _compat
 from seqsync.torch._core.descriptions import describe_batch
 from seqsync.torch._core.structure import map_tensors
-from seqsync.torch._models.separate.objects import attribute_names, plain_objects
-from seqsync.torch._models.separate.packing import Snapshot, broadcast, is_dense, pack
+from seqsync.torch._models.separate.objects import attribute_names, holders_of
+from seqsync.torch._models.separate.packing import Snapshot, broadcast, pack
+from seqsync.torch._models.separate.unsent import Watch
+from seqsync.torch._models.separate.values import is_data, is_mutable, refill
 from seqsync.torch._transport.group import Group
 
 Values = dict[str, Any]  # by a path such as "blocks.0.norm -> running_mean"
 
 _WHAT = "an attribute of the model"
-_SCALARS = frozenset({type(None), bool, int, float, str})
 _ARROW = " -> "  # precedes the name of an attribute, which may contain dots
 _BUFFER = " (buffer)"  # ends the path of a buffer
 _ABSENT = object()
@@ -42,15 +41,17 @@ class CallState:
     """The buffers and attributes with which one call runs. Creating it is collective."""
 
     def __init__(self, model: nn.Module, group: Group, owner: int, device: torch.device) -> None:
-        self._modules = dict(model.named_modules())
-        self._holders = _common_objects(group, self._modules) | self._modules
+        self._model = model
+        holders = holders_of(model)
+        self.unsent = Watch(holders)
+        self._holders = _common_holders(group, holders)
         # Other callables are left alone, since seqsync wraps methods during a call.
         self._known_paths: set[str] = set()
         own = self._read()
-        data = {path: value for path, value in own.items() if _is_data(value)}
-        differing = _differing(group, data)
+        data = {path: value for path, value in own.items() if is_data(value)}
+        differing = self._compare(group, data)
         self._known_paths = own.keys() | differing
-        mutable = {path: x for path, x in data.items() if _is_mutable(x) and path not in differing}
+        mutable = {path: x for path, x in data.items() if is_mutable(x) and path not in differing}
         is_owner = group.rank == owner
 
         self._values = {path: value for path, value in own.items() if path not in differing}
@@ -65,10 +66,24 @@ class CallState:
         self._containers = {
             path: Snapshot(value, _WHAT)
             for path, value in self._values.items()
-            if type(value) in (list, tuple, dict, np.ndarray)
-            and _is_mutable(value)
-            and _is_data(value)
+            if not isinstance(value, Tensor) and is_mutable(value) and is_data(value)
         }
+
+    def _compare(self, group: Group, data: Values) -> set[str]:
+        """Returns the paths of `data` that differ, and warns of other attributes. Collective."""
+        unsent = {
+            place: {path: x for path, x in contents.items() if _is_comparable(x)}
+            for place, contents in self.unsent.attributes().items()
+        }
+        differing = _differing(group, data | unsent)
+        paths = {path for path in differing if _ARROW in path}
+        for place in sorted(differing - paths):
+            warn(
+                f'the ranks differ in {place}, which per_rank_batches="separate" cannot send, as '
+                "it holds more than tensors, arrays and scalars; the result is wrong if it depends "
+                "on that"
+            )
+        return paths
 
     @contextlib.contextmanager
     def installed(self) -> Iterator[None]:
@@ -97,30 +112,26 @@ class CallState:
             is_assigned = self._values[path] is not self._initial.get(path, _ABSENT)
             if is_assigned or isinstance(value, tuple):
                 table[name] = value
-            elif isinstance(value, list):  # the script may hold the container too
-                table[name][:] = value
-            elif isinstance(value, np.ndarray):
-                table[name][...] = value
-            else:
-                table[name].clear()
-                table[name].update(value)
+            else:  # the script may hold the container too
+                refill(table[name], value)
         for path in self._initial.keys() - self._values.keys():
             table, name = self._place(path)
             table.pop(name, None)
 
     def end_forward(self) -> None:
         """Lets go of the graphs of earlier calls, each of which would hold the one before it."""
-        if len(self._holders) > len(self._modules):
+        if not all(isinstance(holder, nn.Module) for holder in self._holders.values()):
             self._drop_replaced_objects()
         for path, value in self._initial.items():
-            if self._values.get(path) is value and _is_mutable(value) and _is_data(value):
+            if self._values.get(path) is value and is_mutable(value) and is_data(value):
                 self._values[path] = map_tensors(value, _without_graph)
         self._initial = {}
+        del self.unsent
         self._containers = {}
 
     def _drop_replaced_objects(self) -> None:
         with self.installed():
-            in_use = set(map(id, (plain_objects(self._modules) | self._modules).values()))
+            in_use = set(map(id, holders_of(self._model).values()))
         self._holders = {path: x for path, x in self._holders.items() if id(x) in in_use}
         self._values = {
             path: x
@@ -136,16 +147,16 @@ class CallState:
                 path = f"{prefix}{_ARROW}{name}"
                 if path in self._known_paths or not callable(attributes[name]):
                     values[path] = attributes[name]
-        for prefix, module in self._modules.items():
-            for name, buffer in _compat.buffers_of(module).items():
-                values[f"{prefix}{_ARROW}{name}{_BUFFER}"] = buffer
+            if isinstance(holder, nn.Module):
+                for name, buffer in _compat.buffers_of(holder).items():
+                    values[f"{prefix}{_ARROW}{name}{_BUFFER}"] = buffer
         return values
 
     def _place(self, path: str) -> tuple[dict[str, Any], str]:
         """Returns the table that holds the value at `path`, and its name there."""
         prefix, _, name = path.rpartition(_ARROW)
         if name.endswith(_BUFFER):
-            return _compat.buffers_of(self._modules[prefix]), name.removesuffix(_BUFFER)
+            return _compat.buffers_of(self._holders[prefix]), name.removesuffix(_BUFFER)
         return vars(self._holders[prefix]), name
 
     def _replace(self, present: Values, wanted: Values) -> None:
@@ -158,36 +169,19 @@ class CallState:
                 table[name] = value
 
 
-def _common_objects(group: Group, modules: dict[str, nn.Module]) -> dict[str, object]:
-    """Returns the plain objects that have the same path and class on all ranks. Collective."""
-    objects = plain_objects(modules)
-    differing = _differing(group, {path: type(x).__qualname__ for path, x in objects.items()})
+def _common_holders(group: Group, holders: dict[str, object]) -> dict[str, Any]:
+    """Returns those that have the same path and class on all ranks. Collective."""
+    differing = _differing(group, {path: type(x).__qualname__ for path, x in holders.items()})
     if differing:
         warn(
             f"the ranks have different kinds of object in {min(differing).lstrip('.')}, which "
             'per_rank_batches="separate" cannot send; the result is wrong if it depends on them'
         )
-    return {path: x for path, x in objects.items() if path not in differing}
+    return {path: x for path, x in holders.items() if path not in differing}
 
 
-def _is_data(value: Any) -> bool:
-    """Returns whether `value` consists of tensors, numbers and strings. Parameters do not count."""
-    kind = type(value)
-    if kind in _SCALARS:
-        return True
-    if kind in (list, tuple, torch.Size):
-        return all(map(_is_data, value))
-    if kind is dict:
-        return all(map(_is_data, value.values()))
-    if kind is np.ndarray:
-        return not value.dtype.hasobject
-    return is_dense(value) if kind is Tensor else isinstance(value, numbers.Real)
-
-
-def _is_mutable(value: object) -> bool:
-    if isinstance(value, tuple):
-        return any(map(_is_mutable, value))
-    return type(value) not in _SCALARS
+def _is_comparable(value: Any) -> bool:
+    return not isinstance(value, Tensor) or is_data(value)
 
 
 def _differing(group: Group, values: Values) -> set[str]:

@@ -1,0 +1,163 @@
+"""A LoRA that is a module beside a frozen model, whose weights may be quantized."""
+
+import contextlib
+import io
+from unittest import mock
+
+import pytest
+import torch
+from parity import assert_same_gradients
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+import seqsync
+from seqsync.torch import Speeds, data_parallel_rank, parallelize, rank, register_rule, verify
+from seqsync.torch._models import comparison
+
+
+class Frozen(nn.Module):
+    def __init__(self, reentrant=False, middle=torch.tanh):
+        super().__init__()
+        self.blocks = nn.ModuleList(nn.Sequential(nn.Linear(16, 16)) for _ in range(2))
+        self.requires_grad_(False)
+        self.reentrant = reentrant
+        self.middle = middle
+
+    def forward(self, x):
+        for block in self.blocks:
+            x = checkpoint(block, x, use_reentrant=True) if self.reentrant else block(x)
+            x = self.middle(x)
+        return x
+
+
+class Lora(nn.Module):
+    def __init__(self, layer):
+        super().__init__()
+        self.down = nn.Linear(16, 4, bias=False)
+        self.up = nn.Linear(4, 16, bias=False)
+        self.strength = 1.0
+        self.frozen = layer.forward
+        layer.forward = self.forward
+
+    def forward(self, x):
+        return self.frozen(x) + self.strength * self.up(self.down(x))
+
+
+def with_lora(**options):
+    torch.manual_seed(0)
+    model = Frozen(**options)
+    return model, Lora(model.blocks[1][0])
+
+
+def step(model, tokens=64):
+    x = torch.randn(1, tokens, 16, requires_grad=model.reentrant)
+    return model(x).square().mean()
+
+
+class DoublesGradient(torch.autograd.Function):
+    """Is wrong on rank 1, and only in the backward pass."""
+
+    @staticmethod
+    def forward(ctx, x):
+        return x.clone()
+
+    @staticmethod
+    def backward(ctx, grad):
+        return grad * (1 + rank())
+
+
+def verified():
+    for mode in (False, True, "separate"):
+        for reentrant in (False, True):
+            model, lora = with_lora(reentrant=reentrant)
+            parallelize(model, per_rank_batches=mode)
+            torch.manual_seed(rank() if mode else 0)
+            earlier = lora.up.weight.grad = torch.ones(16, 4)
+            assert "and 2 gradients" in verify(model, step)
+            assert lora.down.weight.grad is None
+            assert lora.up.weight.grad is earlier and earlier.eq(1).all()
+
+    model, lora = with_lora(middle=register_rule(DoublesGradient.apply, "bt* -> bt*"))
+    with pytest.raises(seqsync.Error, match="gradient of tensor . outside the model"):
+        verify(parallelize(model), step)
+    assert lora.up.weight.grad is None
+
+    for reentrant in (False, True):
+        with pytest.raises(seqsync.Error, match="no gradient to compare"):
+            verify(parallelize(Frozen(reentrant)), step)
+
+
+def test_verify_compares_its_gradients_and_leaves_none(ranks):
+    ranks(verified)
+
+
+def first_calls():
+    for mode in (False, "separate"):
+        model, lora = with_lora()
+        reference, expected = with_lora()
+        frozen = parallelize(Frozen(), per_rank_batches=mode)
+        parallelize(model, per_rank_batches=mode)
+        x = torch.randn(1, 64, 16)
+        with contextlib.redirect_stderr(io.StringIO()) as printed:
+            frozen(x)
+            assert not printed.getvalue()
+            model(x).square().mean().backward()
+            frozen(x.clone().requires_grad_())
+        if rank() == 0:
+            assert "and 2 gradients" in printed.getvalue()
+            assert "and 1 gradients" in printed.getvalue()
+        reference(x).square().mean().backward()
+        assert_same_gradients(lora, expected)
+
+
+def test_the_variable_checks_the_first_call_that_builds_a_graph(ranks):
+    ranks(first_calls, env={"SEQSYNC_VERIFY": "1"})
+
+
+def warned():
+    model, _ = with_lora()
+    with pytest.warns(seqsync.SeqsyncWarning, match="splits only 0%"):
+        step(parallelize(model), tokens=2).backward()
+
+    model, _ = with_lora()
+    model.blocks[0].register_forward_hook(lambda *_: None)
+    parallelize(model, per_rank_batches="separate", speeds=Speeds(flops=1e3))
+    with pytest.warns(seqsync.SeqsyncWarning, match="hook on the module blocks.0"):
+        step(model).backward()
+
+    model, lora = with_lora()
+    parallelize(nn.ModuleList([model, lora]), per_rank_batches="separate")
+    with pytest.warns(seqsync.SeqsyncWarning, match="frozen Frozen is called directly"):
+        step(model).backward()
+
+    model, lora = with_lora()
+    parallelize(model, cp_size=1)
+    torch.manual_seed(data_parallel_rank(model))
+    optimizer = torch.optim.SGD(lora.parameters(), 0.1)
+    with pytest.warns(seqsync.SeqsyncWarning, match="outside the parallelized module"):
+        for _ in range(4):
+            step(model).backward()
+            optimizer.step()
+
+
+def test_its_calls_draw_the_warnings_of_training_calls(ranks):
+    ranks(warned)
+
+
+def tf32(is_newer_setting):
+    """No GPU is needed to read the settings."""
+    model = nn.Linear(1, 1)
+    with mock.patch("torch.cuda.is_initialized", return_value=True):
+        assert not comparison._may_use_tf32(model)
+        if is_newer_setting and hasattr(torch.backends, "fp32_precision"):
+            torch.backends.fp32_precision = "tf32"
+        else:
+            torch.backends.cuda.matmul.allow_tf32 = True
+        assert comparison._may_use_tf32(model)
+    model, _ = with_lora()
+    assert "and 2 gradients" in verify(parallelize(model), step)
+
+
+@pytest.mark.parametrize("is_newer_setting", [False, True])
+def test_verify_reads_both_settings_of_tf32(ranks, is_newer_setting):
+    ranks(tf32, is_newer_setting)
