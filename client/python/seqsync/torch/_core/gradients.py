@@ -226,6 +226,8 @@ class Gradients:
         if not self.queued:
             self.queued = True
             self._without_step()
+        if _compat.hooks_of(parameter)[-1] != self._accumulated:  # a later hook may change `.grad`
+            self._late.add(key)
         index = self._bucket_of[key]
         if index not in self._waiting:
             self._late.add(key)
