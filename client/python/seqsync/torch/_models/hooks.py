@@ -14,6 +14,7 @@ import contextlib
 import functools
 import zlib
 from collections.abc import Callable, Iterator
+from types import FunctionType, MethodType
 from typing import NamedTuple
 
 from torch import nn
@@ -25,8 +26,39 @@ from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
 from seqsync.torch._sharded.script_hook import ScriptHook
 
-# Their hooks are on all ranks, and need no whole gradient.
-_LIBRARIES = "seqsync", "torch", "transformers", "diffusers", "accelerate", "deepspeed", "peft"
+# The Python modules that define the hooks which libraries install. Those hooks are on all ranks,
+# and need no whole gradient. Any other function of a library is there because the script chose it,
+# as `partial(torch.clamp, min=-1, max=1)` or `partial(clip_grad_norm_, max_norm=1)` on a parameter.
+_PARAMETER_HOOK_SOURCES = (
+    "deepspeed.runtime.bf16_optimizer",
+    "deepspeed.runtime.zero.",
+    "deepspeed.utils.nvtx",
+    "peft.tuners.",
+    "seqsync.torch._",
+    "torch.distributed._tools.",
+    "torch.nn.parallel.distributed",
+    "transformers.optimization",
+    "transformers.trainer",
+)
+_MODULE_HOOK_SOURCES = (
+    "accelerate.",
+    "deepspeed.",
+    "diffusers.",
+    "peft.",
+    "seqsync.",
+    "torch.ao.",
+    "torch.distributed.",
+    "torch.export.",
+    "torch.nn.modules.lazy",
+    "torch.nn.parallel.distributed",
+    "torch.nn.utils.prune",
+    "torch.nn.utils.spectral_norm",
+    "torch.nn.utils.weight_norm",
+    "torch.utils.module_tracker",
+    "transformers.",
+)
+# Their decorators, such as `torch.no_grad()` and `torch.compiler.disable`, may be around any hook.
+_DECORATOR_SOURCES = "torch.", "contextlib"
 _EVERY_MODULE = "*"
 
 
@@ -67,10 +99,19 @@ def _exchange_counts(call: SplitCall, counts: dict[_Place, int]) -> list[dict[_P
     return call.group.objects(counts)
 
 
-def is_of_script(hook: object) -> bool:
-    function = getattr(hook, "func", hook)  # it may be a partial
-    package, _, _ = str(getattr(function, "__module__", None)).partition(".")
-    return package not in _LIBRARIES
+def is_of_script(hook: object, sources: tuple[str, ...] = _MODULE_HOOK_SOURCES) -> bool:
+    """Returns False only for the hooks that libraries install, which `sources` define."""
+    if isinstance(hook, MethodType):
+        return is_of_script(hook.__func__, sources)
+    if isinstance(hook, functools.partial):
+        return is_of_script(hook.func, sources)
+    if not isinstance(hook, FunctionType):
+        return isinstance(hook, nn.Module) or not type(hook).__module__.startswith(sources)
+    source = str(hook.__globals__.get("__name__"))  # `functools.wraps` overwrites `__module__`
+    wrapped = getattr(hook, "__wrapped__", None)
+    if wrapped is not None and source.startswith(sources + _DECORATOR_SOURCES):
+        return is_of_script(wrapped, sources)
+    return not source.startswith(sources)
 
 
 def count_hooks(model: nn.Module, with_parameters: bool) -> dict[_Place, int]:
@@ -85,7 +126,7 @@ def count_hooks(model: nn.Module, with_parameters: bool) -> dict[_Place, int]:
     if not with_parameters:
         return counts
     for path, parameter in model.named_parameters():
-        if any(map(is_of_script, _compat.hooks_of(parameter))):
+        if any(is_of_script(hook, _PARAMETER_HOOK_SOURCES) for hook in _compat.hooks_of(parameter)):
             counts[_Place(path, "parameter")] = 1
     return counts
 

@@ -22,6 +22,7 @@ from torch import nn
 from transformers import GenerationMixin, PreTrainedModel
 
 from seqsync.torch import _compat
+from seqsync.torch._models.hooks import is_of_script
 from seqsync.torch._models.transformers import sources
 from seqsync.torch._sharded.call import SplitCall
 
@@ -170,18 +171,20 @@ def in_model(model: nn.Module) -> str | None:
     functions = _methods(modules)
     for module in modules:
         functions += _attributes(module)
-    for table in _compat.hook_tables(None).values():  # the hooks of every module
-        functions += table.values()
+    hooks = [hook for table in _compat.hook_tables(None).values() for hook in table.values()]
     for module in modules:
         if module is not model:  # whose hooks run outside of its forward method
-            functions += _compat.hooks_of(module)
+            hooks += _compat.hooks_of(module)
         if isinstance(module, PreTrainedModel):
             functions += _registered(module.config, "_attn_implementation")
             functions += _registered(module.config, "_experts_implementation")
     losses = sys.modules["transformers.loss.loss_utils"].LOSS_MAPPING
     loss_type = getattr(model, "loss_type", None) or "ForCausalLM"
     functions.append(losses.get(loss_type))
-    return in_functions(*functions)
+    if found := in_functions(*functions, *hooks):
+        return found
+    # A hook of the script may also be a module, or a function of a library.
+    return next((f"a hook of type {type(x).__name__}" for x in hooks if is_of_script(x)), None)
 
 
 def closure_of(function: FunctionType) -> Iterator[object]:

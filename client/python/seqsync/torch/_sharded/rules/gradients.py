@@ -176,7 +176,7 @@ def register_hook(op: Op) -> object:
     x = op.args[0]
     hook = op.get(1, "hook")
     home = str(getattr(hook, "__module__", ""))
-    only_waits = home.startswith("torch.distributed.")
+    only_waits = home.startswith(("torch.distributed.fsdp.", "torch.distributed._composable."))
     # DeepSpeed's engine scales the gradients of outputs. That can as well happen behind a head,
     # unless the gradient of another output, such as the loss, also passes there.
     only_scales = home == "deepspeed.runtime.utils"
