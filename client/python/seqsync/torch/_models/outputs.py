@@ -98,7 +98,8 @@ class _Converter:
         if call.in_forward:  # a recomputation has entered the backward pass already
             self._watch_for_backward(x)
         is_large = is_split(x) and _is_large(path, x, self._small_bytes)
-        if self._samples is not None:
+        has_token_rows = path.startswith("router_logits") and x.ndim == 2
+        if self._samples is not None and not has_token_rows:
             total = sum(self._samples.counts)
             if x.shape[:1] == (total,):
                 may_defer = is_large and path == "logits"

@@ -28,7 +28,7 @@ from seqsync.errors import UnsupportedError, warn
 from seqsync.torch import _compat
 from seqsync.torch._models.arguments import Inputs, by_name
 from seqsync.torch._models.family import Family, Hints, Samples
-from seqsync.torch._models.transformers import alibi, batches, handles, padding, tokenwise
+from seqsync.torch._models.transformers import alibi, batches, handles, padding, routers, tokenwise
 from seqsync.torch._models.transformers.generation import cache as kv
 from seqsync.torch._models.transformers.generation import calls, search
 from seqsync.torch._models.transformers.scope import ModelScope, Pass
@@ -106,7 +106,9 @@ class Transformers(Family):
         inputs = by_name(model.forward, args, kwargs)
         if isinstance(running.scope, ModelScope):  # an outer model has made the decisions below
             with entered(call, ModelScope(running.scope.shared, model, inputs)):
-                return (yield args, kwargs)
+                inner_outputs = yield args, kwargs
+            routers.for_head(inner_outputs, running.scope.shared)
+            return inner_outputs
 
         if _compat.uses_compile():
             handles.attach(model)
@@ -114,8 +116,10 @@ class Transformers(Family):
         drops_cache = self._can_drop_cache(model, inputs, positional=len(args))
         if drops_cache:
             kwargs = kwargs | {"use_cache": False}
-        # The caller's tuple has a slot for the cache, which only a ModelOutput lets us fill.
-        wants_tuple = drops_cache and padding.option(model, inputs, "return_dict") is False
+        # Only a ModelOutput tells which slots of the caller's tuple are the cache and the routing.
+        joins_routing = hints.samples and padding.option(model, inputs, "output_router_logits")
+        needs_names = drops_cache or joins_routing
+        wants_tuple = needs_names and padding.option(model, inputs, "return_dict") is False
         if wants_tuple:
             kwargs = kwargs | {"return_dict": True}
 
@@ -126,6 +130,7 @@ class Transformers(Family):
                     result = yield args, kwargs
             finally:
                 shared.end()
+            routers.for_caller(result, shared, call.group.rank)
             if drops_cache and shared.separates_documents:
                 _warn_of_cache(model, shared, inputs.get("position_ids"))
             return result

@@ -59,6 +59,9 @@ class Pass:
         self.needs_weights = bool(option(model, inputs, "output_attentions"))
         self.separates_documents = False  # with a mask that it has derived from the positions
         self.samples = hints.samples
+        self.batch_shape = batch_shape(inputs)
+        self.has_attention_mask = inputs.get("attention_mask") is not None
+        self.has_outer_loss = hints.labels is not None
         self.fills_cache = hints.fills_cache
         self.python_modules = {
             sys.modules.get(type(module).__module__) for module in model.modules()
