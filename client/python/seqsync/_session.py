@@ -181,6 +181,7 @@ class Session:
             text = f"min_ranks is {min_ranks}; it must be 1 to the world size, {self.world_size}"
             raise Error(text)
         self.lost: Error | None = None
+        self.remote_cause = ""  # "rank N: TypeName: message", if that exception has ended the job
         self.progress = _progress.Reporter(launch_rank)
         self.refusal: str | None = None  # why no call may be made at present
         self.commit: Callable[[], None] | None = None  # ends the open step, see `finish`
@@ -382,6 +383,7 @@ class Session:
         if self._recovers and code in _c.RECOVERABLE:
             self._ended = self.lost = Error(f"{code}: {text}", code)
         if remote:
+            self.remote_cause = remote[1]
             if remote[2] == "UnsupportedError":
                 raise UnsupportedError(remote[1])
             raise Error(remote[1], code)

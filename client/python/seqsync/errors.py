@@ -7,7 +7,8 @@ import re
 import warnings
 
 # Scripts, accelerate and Lightning skip or shrink a batch after a RuntimeError with such a phrase.
-# They would swallow an error that quotes one, and the ranks would go on out of step.
+# They would swallow an error that quotes one, and the ranks would go on out of step. Where all
+# can skip the batch, they get an `OutOfMemoryError` instead: see torch/_core/out_of_memory.py.
 _MEMORY_PHRASES = {
     "out of memory": "memory exhausted",
     "can't allocate memory": "allocation failed",

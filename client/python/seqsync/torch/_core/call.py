@@ -22,7 +22,7 @@ from torch import Tensor
 from torch.utils.hooks import unserializable_hook
 
 from seqsync.torch import _compat
-from seqsync.torch._core import replicas, streams
+from seqsync.torch._core import out_of_memory, replicas, streams
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.jobs import ZIGZAG_SEQUENCES
 from seqsync.torch._core.step import Step
@@ -67,7 +67,8 @@ class Call:
         self.runtime.used_local_rng = False
         try:
             with streams.common(self.group, device), self._exit:
-                yield
+                with out_of_memory.on_all_ranks(self.runtime, device):
+                    yield
                 self.runtime.check_repeatable()
         except BaseException as error:
             self.abort(error)

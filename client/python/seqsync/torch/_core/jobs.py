@@ -18,7 +18,7 @@ import itertools
 import math
 import weakref
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 import torch
@@ -92,6 +92,8 @@ class Jobs:
         self.has_stale_buckets = False  # whether the job's buckets are not those of the gradients
         # What the latest plan has assumed, if it was for CPUs with a link between their nodes.
         self.planned_for: Speeds | None = None
+        # Gives what the other ranks learn of an exception that ends the job. See out_of_memory.py.
+        self.reword_cause: Callable[[BaseException], BaseException] | None = None
 
     @functools.cached_property
     def name(self) -> str:
@@ -198,6 +200,8 @@ class Jobs:
 
     def abort(self, cause: BaseException) -> None:
         """Ends the jobs on all ranks, so that none waits for this one."""
+        if self.reword_cause:
+            cause = self.reword_cause(cause)
         self._runtime.backward.abandon()
         self._gradients.rewind(in_step=False)
         self.current.session.abort(cause)
