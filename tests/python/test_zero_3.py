@@ -489,8 +489,6 @@ def test_trainer_trains_evaluates_and_resumes(launched, tmp_path):
 
 
 def with_scheduler_of_deepspeed(folder):
-    from accelerate.utils import DummyScheduler
-
     automatic = ["total_num_steps", "warmup_num_steps", "warmup_min_lr", "warmup_max_lr"]
     scheduler = {"type": "WarmupDecayLR", "params": dict.fromkeys(automatic, "auto")}
     arguments = transformers.TrainingArguments(
@@ -505,8 +503,6 @@ def with_scheduler_of_deepspeed(folder):
     trainer = parallelize(transformers.Trainer(language_model(), arguments, train_dataset=data))
     assert trainer.train().global_step == STEPS
     assert trainer.model_wrapped.lr_scheduler.total_num_steps == STEPS
-    with pytest.raises(seqsync.UnsupportedError, match="DummyScheduler"):
-        trainer.accelerator.prepare(DummyScheduler(trainer.optimizer, total_num_steps=STEPS))
 
 
 @only_at_full_size

@@ -17,6 +17,7 @@ from typing import Any
 import torch
 from accelerate import data_loader, utils
 from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
+from accelerate.scheduler import AcceleratedScheduler
 from accelerate.utils.deepspeed import DummyScheduler
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler
@@ -24,7 +25,7 @@ from torch.utils.data import IterableDataset
 
 import seqsync.torch
 from seqsync import _patches
-from seqsync.errors import Error, UnsupportedError
+from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.integrations import collectives, require
 from seqsync.integrations.collectives import script
 
@@ -34,6 +35,10 @@ _SHARES = (
     "split_between_processes() gives each rank a share, but accelerator.gather(), "
     "gather_for_metrics() and reduce() read one rank of each group; collect the results with the "
     "functions of accelerate.utils"
+)
+_BUILT_EARLIER = (
+    "the learning-rate scheduler was built before parallelize(), by a script that reads "
+    "accelerator.num_processes, which now counts groups; call it first"
 )
 
 
@@ -73,7 +78,7 @@ def _schedulers_for_processes() -> list[LRScheduler]:
     scripts = (x for x in callers if not str(x.f_globals.get("__name__")).startswith("seqsync."))
     if not any("num_processes" in x.f_code.co_names for x in scripts):
         return []
-    return [x for x in gc.get_objects() if issubclass(type(x), LRScheduler)]
+    return [x for x in gc.get_objects() if issubclass(type(x), LRScheduler | DummyScheduler)]
 
 
 class Groups:
@@ -176,32 +181,45 @@ class Groups:
         return skip_first_batches(dataloader, num_batches)
 
     def prepare_scheduler(self: Any, scheduler: Any) -> Any:
+        if self._may_count_processes(scheduler):
+            raise Error(_BUILT_EARLIER)
+        return self._stepping_for_groups(super().prepare_scheduler(scheduler))  # type: ignore[misc]
+
+    def prepare(self: Any, *args: Any, **kwargs: Any) -> Any:
+        """With DeepSpeed, accelerate wraps a scheduler without `prepare_scheduler`."""
+        results = super().prepare(*map(self._length_for_groups, args), **kwargs)  # type: ignore[misc]
+        if self.state.deepspeed_plugin is None:
+            return results
+        for prepared in results if len(args) != 1 else [results]:
+            if type(prepared) is not AcceleratedScheduler:  # DeepSpeed steps the others itself
+                continue
+            if self._may_count_processes(prepared.scheduler):
+                warn(f"{_BUILT_EARLIER}; as it is, the scheduler steps once for each process")
+            else:
+                self._stepping_for_groups(prepared)
+        return results
+
+    def _may_count_processes(self, scheduler: Any) -> bool:
+        return scheduler in self.earlier_schedulers and not _is_constant(scheduler)
+
+    def _stepping_for_groups(self, prepared: Any) -> Any:
         """It steps once for each group, where accelerate would step once for each process."""
-        if scheduler in self.earlier_schedulers and not _is_constant(scheduler):
-            raise Error(
-                "the learning-rate scheduler was built before parallelize(), by a script that "
-                "reads accelerator.num_processes, which now counts groups; call it first"
-            )
-        prepared = super().prepare_scheduler(scheduler)  # type: ignore[misc]
         if prepared.step_with_optimizer and not prepared.split_batches:
             prepared.split_batches = True  # with which it steps once
             prepared.step = functools.partial(_steps, prepared, self.num_processes)
         return prepared
 
-    def prepare(self: Any, *args: Any, **kwargs: Any) -> Any:
-        if any(map(_is_divided_by_processes, args)):
-            raise UnsupportedError(
-                "DeepSpeed would count the steps of a DummyScheduler by processes, not by groups; "
-                "pass a scheduler of PyTorch"
-            )
-        return super().prepare(*args, **kwargs)  # type: ignore[misc]
-
-
-def _is_divided_by_processes(scheduler: object) -> bool:
-    """Trainer's `DummyScheduler` has no length: that goes into DeepSpeed's configuration."""
-    if not isinstance(scheduler, DummyScheduler) or scheduler.lr_scheduler_callable:
-        return False
-    return scheduler.total_num_steps is not None
+    def _length_for_groups(self: Any, scheduler: Any) -> Any:
+        """Makes up for accelerate, which divides the length of a `DummyScheduler` by processes."""
+        if not isinstance(scheduler, DummyScheduler) or scheduler.lr_scheduler_callable:
+            return scheduler
+        if scheduler.total_num_steps is None or self.split_batches:  # Trainer's has no length
+            return scheduler
+        if self._may_count_processes(scheduler):
+            raise Error(_BUILT_EARLIER)
+        longer = copy.copy(scheduler)
+        longer.total_num_steps *= self.cp_size
+        return longer
 
 
 def _comparable(data: Any) -> list[Any]:

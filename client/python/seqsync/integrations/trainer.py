@@ -21,6 +21,7 @@ from seqsync.integrations import require
 from seqsync.integrations.accelerate import skip_first_batches
 from seqsync.integrations.collectives import script
 from seqsync.integrations.generation import split_rollouts
+from seqsync.integrations.max_steps import MaxStepsCheck
 
 _MODELS = "model", "ref_model", "teacher_model"
 
@@ -77,6 +78,7 @@ def adapt(trainer: Any, parallelize: Callable[[nn.Module], object]) -> None:
         setattr(trainer, name, _gathering_groups(getattr(trainer, name), accelerator, sources))
     if size > 1:
         trainer.add_callback(_LossScaleCheck(trainer))
+        trainer.add_callback(MaxStepsCheck(size))
 
 
 class _LossScaleCheck(TrainerCallback):  # type: ignore[misc]
