@@ -114,6 +114,10 @@ def is_of_script(hook: object, sources: tuple[str, ...] = _MODULE_HOOK_SOURCES) 
     return not source.startswith(sources)
 
 
+def is_parameter_hook_of_script(hook: object) -> bool:
+    return is_of_script(hook, _PARAMETER_HOOK_SOURCES)
+
+
 def count_hooks(model: nn.Module, with_parameters: bool) -> dict[_Place, int]:
     """Returns the number of the script's hooks at each place where this rank has any."""
     counts = {}
@@ -126,7 +130,7 @@ def count_hooks(model: nn.Module, with_parameters: bool) -> dict[_Place, int]:
     if not with_parameters:
         return counts
     for path, parameter in model.named_parameters():
-        if any(is_of_script(hook, _PARAMETER_HOOK_SOURCES) for hook in _compat.hooks_of(parameter)):
+        if any(map(is_parameter_hook_of_script, _compat.hooks_of(parameter))):
             counts[_Place(path, "parameter")] = 1
     return counts
 

@@ -72,7 +72,8 @@ def _hooked_parameter(context: Context, *kinds: Callable[[Tensor], list[object]]
     if context.average_gradients or _compat.running_ddp():
         return None
     for name, p in context.module.named_parameters():
-        if p.requires_grad and any(hooks.is_of_script(x) for kind in kinds for x in kind(p)):
+        found = (hook for kind in kinds for hook in kind(p))
+        if p.requires_grad and any(map(hooks.is_parameter_hook_of_script, found)):
             return name
     return None
 
