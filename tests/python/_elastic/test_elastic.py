@@ -3,6 +3,7 @@
 import contextlib
 import copy
 import hashlib
+import io
 import os
 import random
 import runpy
@@ -16,11 +17,13 @@ from pathlib import Path
 import numpy
 import pytest
 import torch
+from _transport.test_dtypes import DTYPES, assert_bytes, random_bytes, typed
 from conftest import DEADLINE_SECONDS, _daemons, fork
 from tiny_models import text, tiny
 from torch import nn
 from torch.utils._pytree import tree_leaves
 from versions import has
+from wrapped_tensors import Quantized
 
 import seqsync
 import seqsync.torch
@@ -121,6 +124,50 @@ def build(kind, min_ranks):
             return model(step, x)
 
     return model, context, loss
+
+
+def transfer(pipe):
+    """Rank 0 has the newest state."""
+    seat = int(os.environ["RANK"])
+    module = nn.Linear(2, 2)
+    dtypes = [x for x in DTYPES if is_saved_by_pytorch(x)]
+    assert torch.float8_e4m3fn in dtypes
+    for number, dtype in enumerate(dtypes):
+        # `load_state_dict` cannot write to integers of less than a byte that are transposed.
+        x = typed(random_bytes(seat, dtype, 3, 5), dtype, transposed=dtype.is_floating_point)
+        module.register_buffer(f"b{number}", x, persistent=number % 2 == 0)
+    module.wrapped = nn.Parameter(Quantized.of(torch.eye(2) - seat / 4), requires_grad=False)
+    context = Context(module, min_ranks=3)
+    if has("torch", "2.5"):
+        with pytest.raises(seqsync.UnsupportedError, match="weights_only"):
+            Elastic(context)
+        torch.serialization.add_safe_globals([Quantized])  # as torchao does
+    else:
+        del module.wrapped
+
+    def empty_step(_):
+        with context.step(9):
+            pass
+
+    list(Elastic(context).steps(1, empty_step))
+    for number, dtype in enumerate(dtypes):
+        assert_bytes(getattr(module, f"b{number}"), dtype, random_bytes(0, dtype, 3, 5))
+    if has("torch", "2.5"):
+        assert module.wrapped.to_float().equal(Quantized.of(torch.eye(2)).to_float())
+
+
+def is_saved_by_pytorch(dtype):
+    try:
+        torch.save(torch.empty(1, dtype=dtype, device="meta"), file := io.BytesIO())
+        torch.load(io.BytesIO(file.getvalue()), weights_only=True)
+    except Exception:
+        return False
+    return True
+
+
+@pytest.mark.filterwarnings("ignore")  # some dtypes are experimental
+def test_the_state_moves_as_bytes(workers):
+    workers.run(transfer)
 
 
 def die(*_):

@@ -13,7 +13,7 @@ from seqsync._session import Session
 from seqsync.errors import UnsupportedError
 from seqsync.torch._compat import tree_flatten, tree_leaves, tree_map_only, tree_unflatten
 from seqsync.torch._transport.host import sync_replicas
-from seqsync.torch._transport.memory import on_host
+from seqsync.torch._transport.parts import dense_words, inner_tensors, is_dense, map_parts
 
 _NO_VERSION = -1  # below every version, so a rank that passes it only receives
 
@@ -53,18 +53,22 @@ def _fill(session: Session, skeleton: object, state: object, version: int) -> An
     wanted = [x for x in leaves if isinstance(x, Tensor)]
     local = [x for x in tree_leaves(state) if isinstance(x, Tensor)]
     if version != _NO_VERSION and _shapes_and_dtypes(local) == _shapes_and_dtypes(wanted):
-        tensors = [on_host(x) for x in local]
+        tensors = [map_parts(x, _on_host) for x in local]
     else:
         tensors = [_empty(x, "cpu") for x in wanted]
         version = _NO_VERSION
-    sync_replicas(session, version, tensors)
+    sync_replicas(session, version, [part for x in tensors for part in inner_tensors(x)])
     filled = iter(tensors)
     leaves = [next(filled) if isinstance(x, Tensor) else x for x in leaves]
     return tree_unflatten(leaves, structure)
 
 
+def _on_host(x: Tensor) -> Tensor:
+    return dense_words(x, "cpu").view(x.dtype)
+
+
 def _shapes_and_dtypes(tensors: list[Tensor]) -> list[tuple[torch.Size, torch.dtype]]:
-    return [(x.shape, x.dtype) for x in tensors]
+    return [(x.shape, x.dtype) for tensor in tensors for x in inner_tensors(tensor)]
 
 
 def check(name: str, state: object) -> None:
@@ -85,11 +89,13 @@ def check(name: str, state: object) -> None:
 
 
 def _is_dense_and_whole(x: Tensor) -> bool:
-    return type(x) in (Tensor, nn.Parameter) and x.layout == torch.strided and not x.is_meta
+    if x.is_nested or hasattr(x, "device_mesh"):
+        return False
+    return all(type(each) in (Tensor, nn.Parameter) and is_dense(each) for each in inner_tensors(x))
 
 
 def _empty(x: Tensor, device: str) -> Tensor:
-    return torch.empty(x.shape, dtype=x.dtype, device=device)
+    return map_parts(x, lambda part: torch.empty(part.shape, dtype=part.dtype, device=device))
 
 
 def _header(state: object) -> bytearray:

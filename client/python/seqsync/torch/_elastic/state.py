@@ -34,6 +34,7 @@ from seqsync.torch._core.runtime import History, Runtime
 from seqsync.torch._elastic import replica
 from seqsync.torch._plan.mask import Mask
 from seqsync.torch._plan.shapes import Layer
+from seqsync.torch._transport.parts import have_equal_bits
 
 _COPIED_BYTES = 1 << 14  # a snapshot shares larger tensors
 _NUMBERS = {bool, int, float}
@@ -279,7 +280,7 @@ def _scalars(module: nn.Module) -> dict[str, Scalar]:
 
 def _equal(a: object, b: object) -> bool:
     if isinstance(a, Tensor) and isinstance(b, Tensor):
-        return a.dtype == b.dtype and torch.equal(a, b.to(a.device))
+        return have_equal_bits(a, b)
     return type(a) is type(b) and a == b
 
 
@@ -296,7 +297,7 @@ def _restored(buffer: Tensor | None, saved: Tensor | None) -> Tensor | None:
     saved = saved.to(buffer.device)
     if (buffer.shape, buffer.dtype) != (saved.shape, saved.dtype):
         return saved
-    if not torch.equal(buffer, saved):  # a constant may be an expanded view, which is read-only
+    if not have_equal_bits(buffer, saved):  # a constant may be an expanded, read-only view
         buffer.data.copy_(saved)
     return buffer
 

@@ -56,8 +56,7 @@ def parts_of(x: Tensor) -> list[Tensor]:
 
 def _parts_of_wrapper(x: Any) -> list[Tensor]:
     if hasattr(x, "__tensor_flatten__"):
-        names, _ = x.__tensor_flatten__()
-        inner = [getattr(x, name) for name in names]
+        inner = inner_tensors(x)
     elif x.numel() == 0 or x.data_ptr():  # it has memory of its own
         return [x.detach()]
     else:
@@ -94,6 +93,14 @@ def _scales(state: Any) -> list[Tensor]:
     return tensors + _scales(getattr(state, "state2", None))
 
 
+def inner_tensors(x: Any) -> list[Tensor]:
+    """Returns the tensors that `map_parts` passes to its function."""
+    if not hasattr(x, "__tensor_flatten__"):
+        return [x]
+    names, _ = x.__tensor_flatten__()
+    return [inner for name in names for inner in inner_tensors(getattr(x, name))]
+
+
 def map_parts(x: Any, function: Callable[[Tensor], Tensor]) -> Tensor:
     """Returns `function(x)`, or a wrapper like `x` around the results for its inner tensors."""
     if not hasattr(x, "__tensor_flatten__"):
@@ -127,6 +134,15 @@ def write_words(x: Tensor, words: Tensor) -> None:
         x.detach().copy_(words.view(x.dtype))
     else:
         as_words(x).copy_(words)
+
+
+def have_equal_bits(a: Tensor, b: Tensor) -> bool:
+    """Like `torch.equal`, which lacks most dtypes of one byte and the operators of wrappers."""
+    first, second = parts_of(a), parts_of(b)
+    if a.dtype != b.dtype or [x.dtype for x in first] != [y.dtype for y in second]:
+        return False
+    pairs = zip(first, second, strict=True)
+    return all(torch.equal(as_words(x), as_words(y).to(x.device)) for x, y in pairs)
 
 
 def as_bytes(contiguous: Tensor) -> Tensor:
