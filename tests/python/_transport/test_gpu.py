@@ -21,6 +21,7 @@ import torch
 import torch.distributed as dist
 import transformers
 from _core.test_groups import batches, seqctl
+from _core.test_weights import block_swapping
 from _models import test_generation, test_separate
 from _models.test_diffusion import wan
 from _transport.test_device import buckets_in_one_order, random_layers
@@ -156,6 +157,10 @@ def dtypes():
 
 def test_every_dtype(gpus):
     gpus(dtypes)
+
+
+def test_block_swapping_reads_no_offloaded_weight_in_full(gpus):
+    gpus(block_swapping)
 
 
 def loss_of(model, batch, autocast=False):

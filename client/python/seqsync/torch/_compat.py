@@ -387,7 +387,10 @@ def fsdp_parameters(root: nn.Module) -> Iterator[tuple[nn.Module, int, set[int]]
                 state = module._get_fsdp_state()
                 groups = getattr(state, "_fsdp_param_groups", None) or [state._fsdp_param_group]
                 for entry in (entry for group in groups if group for entry in group.fsdp_params):
-                    tensors = entry.sharded_param, getattr(entry, "_unsharded_param", None)
+                    # `from_pretrained` replaces it, which FSDP2 notices only at the first call.
+                    place = entry._module_info
+                    current = parameters_of(place.module).get(place.param_name)
+                    tensors = current, entry.sharded_param, getattr(entry, "_unsharded_param", None)
                     yield module, entry.mesh_info.mesh.size(), set(map(id, tensors))
 
 
@@ -397,6 +400,15 @@ def is_marked_by_fsdp(modules: Iterable[nn.Module]) -> bool:
 
 
 # torch.distributed
+
+
+def ignored_by_ddp(root: nn.Module) -> set[str]:
+    """The names of the parameters and buffers that DDP would neither broadcast nor average."""
+    return {
+        f"{path}.{name}" if path else name
+        for path, module in root.named_modules()
+        for name in vars(module).get("_ddp_params_and_buffers_to_ignore", ())
+    }
 
 
 def running_ddp() -> Any:

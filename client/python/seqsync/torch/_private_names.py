@@ -190,7 +190,7 @@ FSDP = Feature(
         "torch.distributed.fsdp._fully_shard._fsdp_state": "_fsdp_param_groups|_fsdp_param_group",
         "torch.distributed.fsdp._fully_shard._fsdp_param_group": "fsdp_params",
         "torch.distributed.fsdp._fully_shard._fsdp_param": """
-            _unsharded_param mesh_info sharded_param""",
+            _module_info _unsharded_param mesh_info sharded_param""",
     },
 )
 
@@ -302,6 +302,6 @@ MATCHED = {
     "torch.distributed.fsdp._fully_shard._fsdp_param_group": "RegisterPostBackwardFunction",
     "torch.nn.attention.flex_attention": "_flex_attention_hop_wrapper",
     "torch.nn.modules.module": "_has_any_global_hook",
-    "torch.nn.parallel.distributed": "_DDPSink",
+    "torch.nn.parallel.distributed": "_DDPSink _ddp_params_and_buffers_to_ignore",
     "torch.utils.checkpoint": "recompute_fn",
 }

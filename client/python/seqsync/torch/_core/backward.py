@@ -82,7 +82,7 @@ class BackwardPasses:
         runtime = self._runtime
         if runtime.per_rank and not self.is_running:
             self._count += 1
-            runtime.compare_replicas(self._count, runtime.parameters(), runtime.everyone)
+            runtime.compare_trained(self._count)
 
     def track(self, parameters: list[nn.Parameter]) -> None:
         """Decides, at a forward pass, who will average the gradient of each parameter."""
@@ -162,9 +162,8 @@ class BackwardPasses:
         if not self.gradients.is_due:
             return
         try:
-            parameters = self._runtime.parameters()
-            replicas.check_trainable(world.group, parameters)
-            self._runtime.compare_replicas(self._count, parameters, world.group)
+            replicas.check_trainable(world.group, self._runtime.parameters())
+            self._runtime.compare_trained(self._count)
             world.begin(self.gradients.buckets)
         except BaseException as error:
             self._jobs.abort(error)

@@ -65,6 +65,7 @@ class Call:
     def running(self, device: torch.device) -> Iterator[None]:
         """Encloses the forward pass. An exception in it ends the job on all ranks."""
         self.runtime.used_local_rng = False
+        self.runtime.in_split_call = True
         try:
             with streams.common(self.group, device), self._exit:
                 with out_of_memory.on_all_ranks(self.runtime, device):
@@ -75,6 +76,7 @@ class Call:
             raise
         finally:
             self.in_forward = False
+            self.runtime.in_split_call = False
 
     @contextlib.contextmanager
     def layer_stream(self, device: torch.device, layer: int) -> Iterator[None]:
@@ -126,7 +128,7 @@ class Call:
         return len(masks) <= LAYER_MASKS_MAX
 
     def _begin(self, lengths: Sequence[int], masks: Sequence[Mask], placement: str) -> Planned:
-        """Begins a step. Only the first of a call is counted, and compares the ranks."""
+        """Begins a step. Only the first of a call is counted."""
         context = self.context
         if context.placement != "auto":
             placement = context.placement

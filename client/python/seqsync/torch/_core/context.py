@@ -146,7 +146,7 @@ class Context:
             _, launched_size = launched_ranks()
             jobs.check_cp_size(cp_size, launched_size)
         runtime = self.runtime
-        replicas.equalize(runtime.everyone, [*runtime.parameters().values(), *module.buffers()])
+        runtime.equalize()
         if same_rng:
             replicas.equalize_rng(runtime.group, runtime.device)
 
@@ -171,14 +171,18 @@ class Context:
             "wire_format": self.wire_format,
             # Placements, and so the dropout masks of a resumed run, depend on the known layers.
             "layers": dict(self.runtime.jobs.layers),
+            # Frozen weights of these names and shapes no longer come from rank 0.
+            "weight_shapes": self.runtime.weights.shapes,
             "transport": self.transport if isinstance(self.transport, str) else "device",
         }
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         options = _released.CONTEXT_DEFAULTS | state
         layers = options.pop("layers")
+        weight_shapes = options.pop("weight_shapes", {})
         vars(self).update(options)
         self.runtime = Runtime(self, Counter(layers))
+        self.runtime.weights.shapes = weight_shapes
 
     def step(
         self,
@@ -222,11 +226,9 @@ class Context:
         _check_choice("placement", placement, PLACEMENTS)
 
         runtime = self.runtime
-        parameters = runtime.prepare()
-        replicas.check_trainable(runtime.group, parameters)
+        runtime.prepare()
         if batch is not None:
             check_equal(runtime.group, batch, "every rank must pass the same whole batch")
-        runtime.compare_replicas(runtime.step_count, parameters, runtime.group)
 
         context_sizes = _checked_sizes("context_lengths", contexts, 0)
         return runtime.begin_step(runtime.jobs.describe(sizes, masks, context_sizes, placement))

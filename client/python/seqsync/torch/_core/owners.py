@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 import weakref
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 import torch
 from torch import Tensor, nn
@@ -15,6 +15,16 @@ from seqsync import _launch
 from seqsync.errors import UnsupportedError
 from seqsync.torch import _compat
 from seqsync.torch._core.structure import tensors_of
+
+# Attributes of a parameter of which each rank has a shard, or its own expert.
+_MARKERS = (
+    "tensor_model_parallel",  # Megatron, and DeepSpeed's AutoTP
+    "model_parallel",  # GPT-NeoX
+    "ep_group",  # ColossalAI's experts
+    "dist_layout",  # its tensor parallelism
+    "shard_fn",  # likewise, for fused layers
+    "expert",  # FairScale
+)
 
 _reduced: weakref.WeakKeyDictionary[nn.Module, set[int]] = weakref.WeakKeyDictionary()  # by DDP
 _has_owner = WeakIdKeyDictionary()  # by parameter
@@ -88,6 +98,27 @@ def _check_not_sharded(name: str, parameter: nn.Parameter) -> None:
             f"parameter {name} is a DTensor that no FSDP module inside the model manages; "
             "remove tensor parallelism, or pass seqsync the module that fully_shard was given"
         )
+
+
+def is_expert(parameter: Tensor) -> bool:
+    """Whether DeepSpeed or Megatron has divided a layer's experts, and this is one rank's."""
+    is_alone = getattr(parameter, "group_name", None) == "ep_size_1"  # DeepSpeed marks those too
+    return getattr(parameter, "allreduce", True) is False and not is_alone
+
+
+def distribution_markers(module: nn.Module, weights: Mapping[str, Tensor]) -> dict[str, str]:
+    """Returns the marker of each weight that a library may give other values on each rank."""
+    ignored = _compat.ignored_by_ddp(module)
+    markers = {}
+    for name, x in weights.items():
+        marker = next((each for each in _MARKERS if vars(x).get(each) not in (None, False)), None)
+        if is_expert(x):
+            markers[name] = "allreduce=False"
+        elif marker:
+            markers[name] = f"its attribute {marker}"
+        elif name in ignored:
+            markers[name] = "DDP is told to ignore it"
+    return markers
 
 
 def averaged_by_ddp(world_size: int) -> set[int]:

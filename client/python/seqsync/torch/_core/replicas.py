@@ -1,22 +1,15 @@
-"""Makes what all ranks hold whole equal, and checks that it stays so.
+"""Makes what all ranks hold whole equal, and checks what they train.
 
 Ranks that compute parts of one sequence with different weights give wrong numbers and no error.
-A script gets there easily:
-
-    if rank() == 0:
-        model.load_state_dict(checkpoint)
-
-Comparing all elements would be slow, so the ranks compare a sample and the sum of each parameter.
+So all begin with the weights of rank 0. From then on, weights.py and drift.py compare them.
 """
 
 from __future__ import annotations
 
 import functools
-import math
 import random
 import sys
 import weakref
-import zlib
 from collections.abc import Iterable, Mapping
 
 import torch
@@ -25,34 +18,38 @@ from torch.optim.optimizer import Optimizer
 
 from seqsync import _patches
 from seqsync.errors import Error, UnsupportedError, warn
-from seqsync.torch._core import owners
+from seqsync.torch._core import differences, owners
 from seqsync.torch._core.inputs import check_equal
 from seqsync.torch._transport.group import Group
-from seqsync.torch._transport.memory import checksum
+from seqsync.torch._transport.parts import is_wrapper, parts_of
 
-_SAMPLE = 32  # elements of each parameter, beside its sum
-# The difference that counts as rounding, relative to the largest element of the sample.
-_ROUNDING = {torch.float64: 3e-5, torch.float32: 3e-5, torch.float16: 2e-3, torch.bfloat16: 1.6e-2}
+_optimizers: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()  # their steps
 
-_optimizers: weakref.WeakKeyDictionary[Optimizer, None] = weakref.WeakKeyDictionary()
+
+def has_values(x: Tensor) -> bool:
+    """Whether this rank has all of `x`. A lazy tensor has no values before its first call."""
+    return not (nn.parameter.is_lazy(x) or x.is_meta or hasattr(x, "device_mesh"))
 
 
 def equalize(group: Group, tensors: Iterable[Tensor]) -> None:
-    """Gives every rank the values of rank 0. A lazy tensor has none before its first call."""
-    tensors = [x for x in tensors if not (nn.parameter.is_lazy(x) or x.is_meta)]
+    """Gives every rank the values of rank 0."""
+    tensors = list({id(x): x for x in tensors if has_values(x)}.values())
     if not tensors:
         return
-    shapes = {"the shapes of the model's parameters": repr([(x.shape, x.dtype) for x in tensors])}
+    parts = [part for x in tensors for part in _writable_parts(x)]
+    shapes = {"the shapes of the model's parameters": repr([(x.shape, x.dtype) for x in parts])}
     check_equal(group, shapes, "build the same model on every rank")
-    for x in tensors:
+    for x in parts:
         _broadcast(group, x)
-        if isinstance(x, nn.Parameter):
-            mark_equal(x)
 
 
-def mark_equal(parameter: nn.Parameter) -> None:
-    """Keeps later steps from overwriting `parameter` with the values of rank 0."""
-    parameter._seqsync_equal = True  # type: ignore[attr-defined]
+def mark_equal(x: Tensor) -> None:
+    """Keeps later steps from overwriting `x` with the values of rank 0."""
+    x._seqsync_equal = True  # type: ignore[attr-defined]
+
+
+def is_marked_equal(x: Tensor) -> bool:
+    return "_seqsync_equal" in vars(x)
 
 
 def check_not_lazy(module: nn.Module, user: str) -> None:
@@ -64,12 +61,21 @@ def check_not_lazy(module: nn.Module, user: str) -> None:
             )
 
 
+def _is_sent_whole(x: Tensor) -> bool:
+    """The parts of such a tensor are copies, and their sizes may differ between the ranks."""
+    return not x.is_nested and not is_wrapper(x) and (x.layout != torch.strided or x.is_quantized)
+
+
+def _writable_parts(x: Tensor) -> list[Tensor]:
+    return [x] if _is_sent_whole(x) else parts_of(x)
+
+
 def _broadcast(group: Group, x: Tensor) -> None:
     """Overwrites `x` with the values of rank 0. Collective."""
-    if x.layout != torch.strided:  # ranks may have different numbers of elements
+    if _is_sent_whole(x):
         first = group.objects(x.detach().cpu() if group.rank == 0 else None)[0]
         with torch.no_grad():
-            if x.layout != torch.sparse_coo:
+            if x.layout not in (torch.strided, torch.sparse_coo):
                 x.resize_as_sparse_(first.to(x.device))
             x.copy_(first)
         return
@@ -110,8 +116,23 @@ def _equalize_seed_and_gpu_rng(group: Group, device: torch.device) -> None:
 
 @functools.cache
 def watch_optimizers() -> None:
-    """Has every optimizer that steps recorded, for `check_outside`."""
-    _patches.global_optimizer_hook(lambda optimizer, *_: _optimizers.setdefault(optimizer))
+    """Has every optimizer that steps recorded."""
+
+    def count(optimizer: Optimizer, *_: object) -> None:
+        _optimizers[optimizer] = _optimizers.get(optimizer, 0) + 1
+
+    _patches.global_optimizer_hook(count)
+
+
+def optimizer_steps() -> int:
+    """Returns the number of steps that the optimizers of this process have made."""
+    return sum(_optimizers.values())
+
+
+def learning_rates() -> list[float]:
+    """Returns the rates of all optimizers that have stepped."""
+    groups = [group for optimizer in list(_optimizers) for group in optimizer.param_groups]
+    return [float(group.get("lr") or 0) for group in groups]
 
 
 def outside(number: int, p: Tensor) -> str:
@@ -119,22 +140,15 @@ def outside(number: int, p: Tensor) -> str:
     return f"number {number} outside the parallelized module, of shape {tuple(p.shape)},"
 
 
-def check_trainable(group: Group, parameters: Mapping[str, nn.Parameter]) -> None:
+def check_trainable(group: Group, parameters: Mapping[str, Tensor]) -> None:
     """Raises on every rank unless all train the same parameters.
 
     Otherwise the gradients of different parameters of one size would be averaged.
     """
-    digests = group.numbers(zlib.crc32(bytes(p.requires_grad for p in parameters.values())))
-    if any(digest != digests[0] for digest in digests):
+    trainable = [name for name, p in parameters.items() if p.requires_grad]
+    if not differences.all_agree(group, trainable):
         flags = {f"requires_grad of {name}": p.requires_grad for name, p in parameters.items()}
         check_equal(group, flags, "make it equal on every rank", "SCHEMA_MISMATCH")
-
-
-def check_parameters(group: Group, parameters: Mapping[str, nn.Parameter]) -> None:
-    """Raises on every rank if a parameter differs between ranks by more than rounding."""
-    if difference := _difference(group, parameters):
-        remedy = "load checkpoints, swap weights and step the optimizer on every rank"
-        raise Error(f"{difference}; {remedy}", "PARAMETER_MISMATCH")
 
 
 def check_outside(group: Group, inside: Iterable[Tensor], per_rank: bool) -> None:
@@ -175,70 +189,9 @@ def warn_of_unaveraged() -> None:
 def _outside_difference(group: Group, parameters: list[Tensor]) -> str | None:
     """Returns a message if one of `parameters` differs and nothing averages it. Collective."""
     named = {outside(i, p): p for i, p in enumerate(owners.without_owner(parameters))}
-    if difference := _difference(group, named):
-        return f"{difference}; parallelize a module that contains it, so that it stays equal"
+    if found := differences.differences(group, named):
+        return f"{found[0].text}; parallelize a module that contains it, so that it stays equal"
     return None
-
-
-@torch.no_grad()
-def _difference(group: Group, parameters: Mapping[str, nn.Parameter]) -> str | None:
-    """Names the first parameter that differs, if all ranks have the same list of them.
-
-    The sample shows a small change to many elements, and the sum a large change to few.
-    """
-    named = {name: p for name, p in parameters.items() if _is_comparable(p)}
-    if group.size == 1:
-        return None
-    probes = []  # the sample and the sum of each parameter, in turn
-    for p in named.values():
-        odd_stride = (p.numel() // _SAMPLE) | 1
-        probes.append(p.flatten()[::odd_stride])
-        probes.append(p.sum().view(1))
-    local = _join_on_host(probes)
-
-    # Usually the ranks agree bit for bit, and two numbers from each show that.
-    sizes = zlib.crc32(repr([p.numel() for p in named.values()]).encode())
-    all_sizes, all_checksums = zip(*group.numbers(sizes, checksum(local)), strict=True)
-    if len(set(all_sizes)) > 1 or len(set(all_checksums)) == 1:
-        return None
-
-    columns = group.gather(local[None], [1] * group.size).split([len(x) for x in probes], 1)
-    for (name, p), samples, sums in zip(named.items(), columns[::2], columns[1::2], strict=True):
-        differs = _exceeds_rounding(p, samples, sums)
-        if differs.any():
-            return f"parameter {name} differs between {_name_ranks(group, differs)}"
-    return None
-
-
-def _is_comparable(p: nn.Parameter) -> bool:
-    if type(p) is not nn.Parameter or p.dtype not in _ROUNDING:
-        return False
-    return p.numel() > 0 and not p.is_meta and p.layout == torch.strided
-
-
-def _join_on_host(probes: list[Tensor]) -> Tensor:
-    """Returns `probes` end to end as finite float64 values, with one copy to the CPU."""
-    if not probes:
-        return torch.zeros(0, dtype=torch.float64, device="cpu")
-    device = probes[0].device
-    return torch.cat([x.to(device) for x in probes]).cpu().double().nan_to_num(0, 0, 0)
-
-
-def _exceeds_rounding(p: nn.Parameter, samples: Tensor, sums: Tensor) -> Tensor:
-    """Returns for each rank whether its row of `samples` or `sums` differs from that of rank 0."""
-    rounding = _ROUNDING[p.dtype]
-    largest = samples.abs().max()
-    sample_differs = ((samples - samples[0]).abs() > rounding * largest).any(1)
-    sum_scale = largest * math.sqrt(p.numel()) + sums.abs().max()
-    sum_differs = (sums - sums[0]).abs()[:, 0] > rounding * sum_scale
-    return sample_differs | sum_differs
-
-
-def _name_ranks(group: Group, differs: Tensor) -> str:
-    """Returns words such as "rank 0 and rank 2, 3" for the ranks that `differs` marks."""
-    first = group.transport.first_rank
-    others = (differs.nonzero()[:, 0] + first).tolist()
-    return f"rank {first} and rank {', '.join(map(str, others))}"
 
 
 def summary(grad: Tensor, has_rounded_inputs: bool) -> Tensor:
@@ -258,8 +211,9 @@ def check_output_gradients(group: Group, local: Tensor) -> None:
     limit = roundings.max() + 1e-3 * sums[0].abs()
     differs = ((sums - sums[0]).abs() > limit).any(1)
     if differs.any():
+        ranks = differences.name_ranks(group, differs)
         warn(
-            f"{_name_ranks(group, differs)} compute different losses from the same outputs, and "
-            "the model gets the mean of their gradients; if a module beside it was built without a "
-            "seed, parallelize a module that contains both, or build it after parallelize"
+            f"{ranks} compute different losses from the same outputs, and the model gets the mean "
+            "of their gradients; if a module beside it was built without a seed, parallelize a "
+            "module that contains both, or build it after parallelize"
         )

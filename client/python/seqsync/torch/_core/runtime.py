@@ -12,16 +12,18 @@ from __future__ import annotations
 
 import functools
 from collections import Counter
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from seqsync._session import Session, launched_world_size
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch import _compat
-from seqsync.torch._core import owners, replicas
+from seqsync.torch._core import owners, replicas, weights
 from seqsync.torch._core.backward import BackwardPasses
+from seqsync.torch._core.drift import Drift
 from seqsync.torch._core.jobs import GroupPosition, Jobs
 from seqsync.torch._core.overwrites import Overwrites
 from seqsync.torch._core.rounds import Rounds
@@ -65,6 +67,11 @@ class Runtime:
         self.latest_step: Step | None = None
         self.is_training = False  # whether the latest step has gradients
         self.used_local_rng = False  # in the latest forward pass
+        self.in_split_call = False  # whether a model's split forward pass is running
+        self.weights = weights.Weights()
+        self._drift_in_group = Drift()
+        self._drift_between_groups = Drift()
+        self._compared_step: int | None = None  # at which the group last compared all weights
         self._has_adapter = False
         self._upstream: list[nn.Parameter] = []  # outside the module, but averaged with it
 
@@ -119,10 +126,22 @@ class Runtime:
         upstream = {replicas.outside(i, p): p for i, p in enumerate(self._upstream)}
         return owners.replicated_parameters(self.context.module, self.everyone.size) | upstream
 
-    def prepare(self) -> dict[str, nn.Parameter]:
-        """Ends the previous step, follows what has changed since, and returns `parameters()`.
+    def _weights(self, parameters: dict[str, nn.Parameter]) -> dict[str, Tensor]:
+        return weights.of_module(self.context.module, parameters)
 
-        It precedes all other collectives of a step or of a split call. Collective.
+    def equalize(self) -> None:
+        """Gives all ranks the parameters and buffers of rank 0. Collective."""
+        module = self.context.module
+        named = self._weights(self.parameters())
+        weights.check_not_distributed(self.everyone, module, named)
+        replicas.equalize(self.everyone, [*named.values(), *module.buffers()])
+        self.weights.remember(named)
+
+    def prepare(self, is_shared: bool = True) -> None:
+        """Ends the previous step, and follows what has changed since.
+
+        It precedes all other collectives of a step or of a split call. Without `is_shared`, each
+        rank will compute a call of its own, and so may have its own frozen weights. Collective.
         """
         self._check_can_begin()
         self.serve_reads()
@@ -132,8 +151,8 @@ class Runtime:
         self.jobs.reopen_if_closed()
 
         parameters = self.parameters()
-        new = (p for p in parameters.values() if not hasattr(p, "_seqsync_equal"))
-        replicas.equalize(self.everyone, new)
+        if not (self.block or self.in_split_call):  # whose beginning has done it
+            self._follow_weights(parameters, is_shared)
 
         self.is_training = torch.is_grad_enabled()
         gradients.after_call |= not _compat.in_backward()
@@ -145,7 +164,24 @@ class Runtime:
                 "the trainable parameters of a job with min_ranks cannot change; set "
                 "requires_grad and the dtype before Elastic.steps(), or go on from a checkpoint"
             )
-        return parameters
+
+    def _follow_weights(self, parameters: dict[str, nn.Parameter], is_shared: bool) -> None:
+        named = self._weights(parameters)
+        try:
+            if is_shared:
+                self.weights.compare(self.group, named, self.device)
+            if new := self.weights.new(named):
+                weights.check_not_distributed(self.everyone, self.context.module, new)
+                replicas.equalize(self.everyone, new.values())
+            self.weights.remember(named)
+            # The calls of `generate` begin no step, and must not all read every weight.
+            if is_shared and self._compared_step != self.step_count:
+                self.compare_replicas(self.step_count, named, self.group)
+                self._compared_step = self.step_count
+        except Error as error:
+            if self.jobs.world:  # or the other groups would wait for this one's gradients
+                self.jobs.world.abort(error)
+            raise
 
     def _check_can_begin(self) -> None:
         if self.min_ranks:
@@ -219,23 +255,27 @@ class Runtime:
         parameters = list(self.parameters().values())
         gradients = self.backward.gradients
         if collective and not gradients.tracks(parameters):
-            self.prepare()
+            self.prepare(is_shared=False)
         self.backward.track(parameters)
         gradients.after_call |= collective or self.groups.total > 1
 
-    def compare_replicas(
-        self, number: int, parameters: dict[str, nn.Parameter], group: Group
-    ) -> None:
+    def compare_replicas(self, number: int, parameters: Mapping[str, Tensor], group: Group) -> None:
         """Compares the ranks' parameters, if that is due at the step with `number`. Collective."""
         if number % _CHECK_INTERVAL != 0:
             return
-        replicas.check_parameters(group, parameters)
+        drift = self._drift_in_group if group is self.group else self._drift_between_groups
+        drift.check(group, parameters, self.device)
         if self._has_adapter and self.backward.gradients.averages:
             samples_differ = self.per_rank or group is not self.group
             replicas.check_outside(group, parameters.values(), samples_differ)
             is_frozen = not any(p.requires_grad for p in parameters.values())
             if is_frozen and self.groups.total > 1:  # the groups never meet in a backward pass
                 replicas.warn_of_unaveraged()
+
+    def compare_trained(self, number: int) -> None:
+        """Like `compare_replicas`, for all ranks, which may have different frozen weights."""
+        trained = {name: p for name, p in self.parameters().items() if p.requires_grad}
+        self.compare_replicas(number, trained, self.everyone)
 
     def check_repeatable(self) -> None:
         """Raises if the forward pass that ends here is a recomputation with other dropout."""
@@ -254,10 +294,11 @@ class Runtime:
 
         gradients = self.backward.gradients
         gradients.reset()
-        parameters = list(self.parameters().values())
-        gradients.track(parameters)
-        for parameter in parameters:
-            replicas.mark_equal(parameter)  # `Elastic` synchronizes them
+        parameters = self.parameters()
+        gradients.track(list(parameters.values()))
+        self.weights.remember(self._weights(parameters))  # `Elastic` synchronizes them
+        self.weights.forget_comparisons()
+        self._compared_step = None
         self.jobs.current.register(gradients.buckets)
 
 

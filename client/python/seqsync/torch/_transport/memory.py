@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ctypes
+import io
+import itertools
 import math
 import zlib
 from collections.abc import Sequence
@@ -68,6 +70,21 @@ def checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
             value = next(found) if x.is_cuda else checksum(x)
             total = (total * _MULTIPLIER + value) % _PRIME
         results.append(total)
+    return results
+
+
+def read_bytes(rows: Sequence[torch.Tensor]) -> list[bytes]:
+    """The bytes of many small tensors with one axis, at the cost of one wait for each device."""
+    numbers_by_kind: dict[torch.device, dict[torch.dtype, list[int]]] = {}
+    for number, x in enumerate(rows):
+        numbers_by_kind.setdefault(x.device, {}).setdefault(x.dtype, []).append(number)
+    results = [b""] * len(rows)
+    for by_dtype in numbers_by_kind.values():
+        joined = [as_bytes(torch.cat([rows[i] for i in numbers])) for numbers in by_dtype.values()]
+        host = torch.cat(joined).cpu()
+        file = io.BytesIO(ctypes.string_at(host.data_ptr(), host.nbytes))
+        for number in itertools.chain(*by_dtype.values()):
+            results[number] = file.read(rows[number].nbytes)
     return results
 
 

@@ -1,0 +1,359 @@
+"""Weights stay as the script has made them, or the ranks get an error that names them."""
+
+import copy
+import functools
+import importlib
+import warnings
+from unittest import mock
+
+import pytest
+import torch
+import transformers
+from _models.test_scripts import gloo
+from _transport.test_dtypes import DTYPES, assert_bytes, random_bytes, typed
+from parity import assert_close
+from tiny_models import text, tiny
+from torch import nn
+from torch.nn import functional as F
+from versions import needs
+from wrapped_tensors import Opaque, Quantized
+
+import seqsync
+from seqsync.torch import Context, data_parallel_rank, parallelize, rank
+from seqsync.torch._core import differences
+
+FORMATS = {
+    "float32": torch.clone,
+    "bfloat16": lambda weight: weight.bfloat16(),
+    "float8": lambda weight: weight.to(torch.float8_e4m3fn),
+    "wrapper": Quantized.of,
+    "wrapper without names": Opaque.of,
+}
+
+
+def frozen(x):
+    return nn.Parameter(x, requires_grad=False)
+
+
+class Model(nn.Module):
+    """A trainable layer, and a frozen one whose weight is stored in one of the `FORMATS`."""
+
+    def __init__(self, seed=0, kind="float32", device="cpu"):
+        super().__init__()
+        with torch.random.fork_rng(devices=[]):
+            torch.manual_seed(seed)
+            self.first = nn.Linear(32, 32).to(device)
+            self.base = nn.Module()
+            self.base.weight = frozen(FORMATS[kind](torch.randn(32, 32).to(device) / 4))
+
+    def forward(self, x):
+        weight = self.base.weight
+        weight = weight.to_float() if isinstance(weight, Opaque) else weight.to(x)
+        return F.linear(self.first(x), weight)
+
+
+def batch(device="cpu"):
+    return torch.randn(1, 200, 32, generator=torch.Generator().manual_seed(0)).to(device)
+
+
+def train(model, steps=1):
+    for _ in range(steps):
+        model.zero_grad()
+        output = model(batch(model.first.weight.device))
+        output.square().mean().backward()
+    return output
+
+
+def mismatch(words):
+    return pytest.raises(seqsync.Error, match=words, check=lambda x: x.code == "PARAMETER_MISMATCH")
+
+
+def stored_formats():
+    warnings.simplefilter("ignore")  # some dtypes are experimental
+    for kind in FORMATS:
+        model, reference = parallelize(Model(rank(), kind)), Model(0, kind)
+        assert_close(train(model), train(reference))
+        assert_close(model.first.weight.grad, reference.first.weight.grad)
+
+    module = nn.Module()
+    for number, dtype in enumerate(DTYPES):
+        own = functools.partial(typed, random_bytes(rank(), dtype, 3, 5), dtype)
+        module.register_parameter(f"p{number}", frozen(own(transposed=True)))
+        module.register_buffer(f"b{number}", own())
+    module.register_buffer("quantized", quantized(rank()))
+    module.register_buffer("wrapped", Quantized.of(torch.ones(2, 2) + rank()))
+    context = Context(module)
+    assert module.quantized.dequantize().equal(quantized(0).dequantize())
+    assert module.wrapped.scale.equal(torch.full((2, 1), 1 / 127))
+    for number, dtype in enumerate(DTYPES):
+        for prefix in "pb":
+            assert_bytes(getattr(module, f"{prefix}{number}"), dtype, random_bytes(0, dtype, 3, 5))
+        first = getattr(module, f"p{number}")
+        setattr(module, f"p{number}", frozen(typed(random_bytes(rank(), dtype, 3, 5), dtype)))
+        with mismatch(f"parameter p{number} differs"):
+            context.step(8)
+        setattr(module, f"p{number}", first)
+    module.wrapped.scale.mul_(1 + rank())
+    with mismatch("tensor wrapped differs"):
+        context.step(8)
+
+
+def quantized(seed):
+    return torch.quantize_per_tensor(torch.arange(4.0), 0.5 + seed, 0, torch.qint8)
+
+
+def test_weights_of_every_dtype_and_class_come_from_rank_0_and_are_compared(ranks):
+    ranks(stored_formats)
+
+
+def set_data(base, other):
+    base.weight.data = other.weight.data
+
+
+SWAPS = {
+    "assign": lambda base, other: base.load_state_dict(other.state_dict(), assign=True),
+    "load": lambda base, other: base.load_state_dict(other.state_dict()),
+    "replace": lambda base, other: setattr(base, "weight", other.weight),
+    "copy": lambda base, other: base.weight.copy_(other.weight),
+    "set data": set_data,
+    "copy to data": lambda base, other: base.weight.data.copy_(other.weight),
+}
+
+
+def one_rank_swaps(options):
+    for kind in ("bfloat16", "float8", "wrapper"):
+        model = parallelize(Model(0, kind), **options)
+        for seed, (name, swap) in enumerate(SWAPS.items(), 1):
+            if (kind, name) == ("wrapper", "set data"):  # which leaves the inner tensors alone
+                continue
+            train(model)  # so the swaps meet all steps between two comparisons of all weights
+            if rank() == 1:
+                swap(model.base, Model(seed, kind).base)
+            with mismatch("parameter base.weight differs between rank 0 and rank 1; these ranks"):
+                train(model)
+            if options:  # where the error has ended the job
+                model = parallelize(Model(0, kind), **options)
+                continue
+            if rank() == 0:
+                swap(model.base, Model(seed, kind).base)
+            reference = Model(0, kind)
+            reference.base = Model(seed, kind).base
+            with torch.no_grad():
+                assert_close(model(batch()), reference(batch()))
+
+
+@pytest.mark.parametrize("options", [{}, {"per_rank_batches": "separate"}], ids=str)
+def test_a_swap_on_one_rank_is_named_before_the_next_call(ranks, options):
+    ranks(one_rank_swaps, options)
+
+
+def small_changes():
+    for kind in ("bfloat16", "float8"):
+        for name, swap in SWAPS.items():
+            model = parallelize(Model(0, kind))
+            train(model)
+            other = Model(0, kind).base
+            if rank() == 1:
+                other.weight.data[0, 1:2] = torch.tensor([0.25]) + other.weight[0, 1:2].float()
+                swap(model.base, other)
+            if name != "copy to data":
+                with mismatch("base.weight differs"):
+                    train(model)
+            elif kind == "float8":  # only the comparison of all weights reads that element
+                with mismatch("base.weight differs"):
+                    train(model, 3)
+
+    model = parallelize(Model())
+    if rank() == 1:
+        model.base.weight.mul_(1 + 2e-7)  # as if it had merged a LoRA with another kernel
+    train(model, 4)
+
+    if rank() == 1:
+        model.first.load_state_dict(Model().first.state_dict(), assign=True)
+    with mismatch("first.weight differs between rank 0 and rank 1, since only some ranks have"):
+        train(model)
+
+
+def test_one_changed_element_is_named_and_rounding_is_not(ranks):
+    ranks(small_changes)
+
+
+def groups_swap():
+    model = parallelize(Model(), cp_size=2)
+    model.tied = nn.Module()
+    model.tied.weight = model.base.weight
+    train(model)
+    model = copy.deepcopy(model)
+    for step, swap in enumerate(SWAPS.values()):
+        references = [Model(), Model()]
+        for group, reference in enumerate(references):
+            reference.base = Model(1 + 2 * step + group).base
+        own = references[data_parallel_rank(model)]
+        swap(model.tied, copy.deepcopy(own.base))
+        swap(model.base, copy.deepcopy(own.base))
+        outputs = [train(reference) for reference in references]
+        assert_close(train(model), outputs[data_parallel_rank(model)])
+        assert_close(model.first.weight.grad, sum(x.first.weight.grad for x in references) / 2)
+        assert model.tied.weight.equal(own.base.weight)
+
+    # The other group learns of the error when it needs this one's gradients.
+    if rank() == 3:
+        model.base.weight.neg_()
+    with pytest.raises(seqsync.Error, match="base.weight differs between rank 2 and rank 3"):
+        train(model)
+
+
+def test_groups_keep_their_own_frozen_weights(ranks):
+    ranks(groups_swap, workers=4)
+
+
+def added_later():
+    for options in ({}, {"cp_size": 1}, {"per_rank_batches": "separate"}):
+        model = parallelize(Model(), **options)
+        train(model)
+        own, first = Model(1 + rank()), Model(1)
+        model.added = own.base
+        model.first = own.first
+        model.base.weight = frozen(own.base.weight.repeat(2, 1))  # as when embeddings are resized
+        train(model)
+        assert model.added.weight.equal(first.base.weight)
+        assert model.first.weight.equal(first.first.weight)
+        assert model.base.weight.equal(first.base.weight.repeat(2, 1))
+
+
+def test_new_and_trainable_parameters_come_from_rank_0(ranks):
+    ranks(added_later)
+
+
+def block_swapping():
+    """For test_gpu.py. Two blocks take turns in one buffer of the GPU, as in kohya's trainers."""
+    model = Model(device="cuda")
+    model.spare = Model(1).base
+    reference = copy.deepcopy(model)
+    train(parallelize(model))
+    for _ in range(4):
+        on_gpu, on_host = sorted((model.base, model.spare), key=lambda x: x.weight.is_cpu)
+        buffer = on_gpu.weight.data
+        on_gpu.weight.data = buffer.cpu()
+        on_host.weight.data = buffer.copy_(on_host.weight.data)
+        with mock.patch.object(differences, "_word_sum", wraps=differences._word_sum) as read:
+            assert_close(train(model).cpu(), train(reference).cpu())
+        assert read.called and all(call.args[0].is_cuda for call in read.call_args_list)
+    if rank() == 1:
+        model.spare.weight.data = Model(2).base.weight.data
+    with mismatch("spare.weight differs"):
+        train(model)
+
+
+def markers():
+    def marked(seed, **attributes):
+        model = Model(seed)
+        vars(model.first.weight).update(attributes)
+        return model
+
+    ignored = Model(rank())
+    nn.parallel.DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(
+        ignored, ["first.weight"]
+    )
+    for model, words in (
+        (marked(0, allreduce=False, group_name="ep_size_2"), "allreduce=False"),
+        (marked(rank(), tensor_model_parallel=True), "tensor_model_parallel"),
+        (marked(rank(), ep_group=object()), "ep_group"),
+        (ignored, "DDP is told to ignore it"),
+    ):
+        before = model.first.weight.clone()
+        with pytest.raises(seqsync.UnsupportedError, match=f"first.weight is marked .*{words}"):
+            parallelize(model)
+        assert model.first.weight.equal(before)
+
+    for model in (
+        marked(rank(), allreduce=False, group_name="ep_size_1"),
+        marked(rank(), allreduce=True, tensor_model_parallel=False),
+        marked(0, tensor_model_parallel=True),
+    ):
+        assert_close(train(parallelize(model)), train(Model()))
+    model.first = marked(0, allreduce=False).first
+    with pytest.raises(seqsync.UnsupportedError, match="first.weight is marked"):
+        train(model)
+
+
+def test_parameters_that_are_marked_as_differing_are_refused(ranks):
+    ranks(markers)
+
+
+class RoundsStochastically(torch.optim.Optimizer):
+    def __init__(self, parameters):
+        super().__init__(parameters, {"lr": 3e-4})
+
+    @torch.no_grad()
+    def step(self):
+        for group in self.param_groups:
+            for p in group["params"]:
+                bits = (p.float() - group["lr"] * p.grad.sign().float()).view(torch.int32)
+                bits = (bits + torch.randint_like(bits, 1 << 16)) & -(1 << 16)
+                p.data.copy_(bits.view(torch.float32))
+
+
+def drift():
+    def run(update, **options):
+        torch.manual_seed(0)
+        model = parallelize(nn.Linear(32, 32, bias=False).bfloat16(), **options)
+        torch.manual_seed(rank())
+        optimizer = RoundsStochastically(model.parameters())
+        for step in range(40):
+            model(batch().bfloat16()).float().square().mean().backward()
+            update(optimizer, step, model.weight)
+            optimizer.zero_grad()
+
+    def as_advised(optimizer, step, _):
+        with torch.random.fork_rng():
+            torch.manual_seed(step)
+            optimizer.step()
+
+    def one_rank_skips_some(optimizer, step, weight):
+        if rank() == 0 or step % 3:
+            as_advised(optimizer, step, weight)
+
+    def one_rank_writes(optimizer, step, weight):
+        if rank() == 0:
+            weight.data.mul_(0.99)
+
+    def one_rank_loads(optimizer, step, weight):
+        as_advised(optimizer, step, weight)
+        if rank() == 0 and step == 4:  # a checkpoint with nearly the same weights
+            weight.detach().copy_(weight * 1.03)
+
+    def rates_differ(optimizer, step, weight):
+        optimizer.param_groups[0]["lr"] = 3e-4 * (1 + rank())
+        as_advised(optimizer, step, weight)
+
+    for options in ({}, {"cp_size": 1}, {"per_rank_batches": "separate"}):
+        with pytest.raises(seqsync.Error, match="weight differs .* stochastic rounding.*fork_rng"):
+            run(lambda optimizer, *_: optimizer.step(), **options)
+    run(as_advised, cp_size=1)
+    for update in (one_rank_skips_some, one_rank_writes, one_rank_loads, rates_differ):
+        with mismatch("weight differs between rank 0 and rank 1; load checkpoints"):
+            run(update)
+
+
+def test_stochastic_rounding_is_told_apart_from_other_drift(ranks):
+    ranks(drift)
+
+
+def sharded_when_loaded(folder):
+    gloo(folder)
+    config = importlib.import_module("transformers.distributed").DistributedConfig(fsdp_size=2)
+    load = functools.partial(transformers.AutoModelForCausalLM.from_pretrained, folder / "model")
+    model, reference = parallelize(load(distributed_config=config).train()), load().train()
+    inputs = text(1, 41)
+    for each in (model, reference):
+        each(**inputs).loss.backward()
+    for p, q in zip(model.parameters(), reference.parameters(), strict=True):
+        assert_close(p.grad.full_tensor(), q.grad, 1e-4)
+    assert seqsync.torch.explain(model).split_share > 0.9
+
+
+@needs("transformers", "5.20", "FSDP2 in from_pretrained")
+def test_a_model_that_from_pretrained_has_sharded(ranks, tmp_path):
+    tiny().save_pretrained(tmp_path / "model")
+    ranks(sharded_when_loaded, tmp_path)
