@@ -8,11 +8,12 @@ import pytest
 import torch
 from parity import assert_same_gradients
 from torch import nn
+from torch.utils._python_dispatch import return_and_correct_aliasing
 from torch.utils.checkpoint import checkpoint
 
 import seqsync
 from seqsync.torch import Speeds, data_parallel_rank, parallelize, rank, register_rule, verify
-from seqsync.torch._models import comparison
+from seqsync.torch._models import comparison, model_state
 
 
 class Frozen(nn.Module):
@@ -142,6 +143,53 @@ def warned():
 
 def test_its_calls_draw_the_warnings_of_training_calls(ranks):
     ranks(warned)
+
+
+class Int8(torch.Tensor):
+    """Like the weights of torchao, it reports a float dtype and has few operators."""
+
+    @staticmethod
+    def __new__(cls, integers, scale):
+        return cls._make_wrapper_subclass(cls, integers.shape, dtype=scale.dtype)
+
+    def __init__(self, integers, scale):
+        self.integers, self.scale = integers, scale
+
+    def __tensor_flatten__(self):
+        return ["integers", "scale"], None
+
+    @staticmethod
+    def __tensor_unflatten__(parts, *_):
+        return Int8(**parts)
+
+    __torch_function__ = torch._C._disabled_torch_function_impl
+
+    @classmethod
+    def __torch_dispatch__(cls, func, types, args, kwargs=None):
+        if func is not torch.ops.aten.detach.default:
+            raise NotImplementedError(func)
+        return return_and_correct_aliasing(func, args, {}, Int8(args[0].integers, args[0].scale))
+
+
+def quantized():
+    model, _ = with_lora()
+    parallelize(model)
+    layer = model.blocks[0][0]
+    integers = (100 * layer.weight).to(torch.int8)
+    layer.weight = nn.Parameter(layer.weight.to(torch.float8_e4m3fn), requires_grad=False)
+    layer.packed = nn.Parameter(Int8(integers, torch.ones(()).bfloat16()), requires_grad=False)
+    layer.forward = lambda x: x @ (layer.weight.float() + layer.packed.integers / 100)
+    assert "and 2 gradients" in verify(model, step)
+
+    before = integers.clone()
+    with model_state.restoring(model, weights=True), model_state.widened(model):
+        assert type(layer.packed) is Int8
+        integers.zero_()
+    assert torch.equal(layer.packed.integers, before)
+
+
+def test_verify_takes_float8_and_quantized_weights(ranks):
+    ranks(quantized)
 
 
 def tf32(is_newer_setting):
