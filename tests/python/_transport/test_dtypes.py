@@ -72,7 +72,8 @@ def sums(group, dtype, device):
 def every_dtype(device="cpu"):
     warnings.simplefilter("ignore")  # some dtypes are experimental
     for choice in ("daemon", "device"):
-        group = Context(nn.Module(), transport=choice).runtime.group
+        context = Context(nn.Module(), transport=choice)  # its session ends with it
+        group = context.runtime.group
         for dtype in DTYPES:
             moves(group.transport, dtype, device, transposed=False)
             moves(group.transport, dtype, device, transposed=True)

@@ -69,7 +69,7 @@ def digests(parts: Parts, in_full: Container[str]) -> dict[str, int]:
     pieces = []
     for name, own_parts in parts.items():
         for part in own_parts:
-            own = [_sample(as_words(part)), *(_word_sum(part) if name in in_full else ())]
+            own = [_sample(part), *(_word_sum(part) if name in in_full else ())]
             pieces += own
             names += [name] * len(own)
     results = dict.fromkeys(parts, 0)
@@ -79,10 +79,14 @@ def digests(parts: Parts, in_full: Container[str]) -> dict[str, int]:
 
 
 def _sample(x: Tensor) -> Tensor:
-    odd_stride = (x.numel() // _SAMPLE) | 1
+    """Returns evenly spaced elements. It runs for each frozen weight at each call."""
+    if x.dtype not in _ROUNDING:  # it may lack operators
+        x = as_words(x)
+    count = x.numel()
+    odd_stride = (count // _SAMPLE) | 1
     if x.is_contiguous():
-        return x.view(-1)[::odd_stride]
-    return x.take(torch.arange(0, x.numel(), odd_stride, device=x.device))
+        return x.as_strided((math.ceil(count / odd_stride),), (odd_stride,))
+    return x.take(torch.arange(0, count, odd_stride, device=x.device))
 
 
 def _word_sum(x: Tensor) -> tuple[Tensor, Tensor]:
