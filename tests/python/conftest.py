@@ -14,11 +14,12 @@ import subprocess
 import sys
 import time
 import traceback
+import warnings
 
 import pytest
 from launch_support import Place
 
-from seqsync import _library, _session
+from seqsync import SeqsyncWarning, _library, _session
 
 # Neither a thread pool nor a CUDA context survives a fork.
 os.environ.update(OMP_NUM_THREADS="1", TOKENIZERS_PARALLELISM="false", CUDA_VISIBLE_DEVICES="")
@@ -64,11 +65,22 @@ def fork(stack, main, *arguments):
     return child, stack.enter_context(ours)
 
 
+def _take_warnings_of_older_pytorch():
+    """They come once, and tests that allow no warning are not about them."""
+    from seqsync.torch import _private_names
+
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", SeqsyncWarning)
+        _private_names.ACTIVATIONS.check()
+        _private_names.RETAIN_GRAPH.check()
+
+
 def _rank_main(pipe, environment, function, arguments):
     os.environ.update(environment)
     # seqsync counts less once a process has called torch.compile, as the parent may have.
     if dynamo := sys.modules.get("torch._dynamo.eval_frame"):
         dynamo.cached_backends.clear()
+    _take_warnings_of_older_pytorch()
     try:
         outcome = True, function(*arguments)
     except BaseException as error:
