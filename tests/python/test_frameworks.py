@@ -98,7 +98,7 @@ def compiling_trainer(folder):
 
 
 @pytest.mark.thorough
-@needs("torch", "2.12", "compiling a split model")
+@needs("torch", "2.16", "compiling a split model")
 def test_trainer_with_torch_compile(launched):
     launched(compiling_trainer, "transformers.trainer")
 

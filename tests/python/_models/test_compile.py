@@ -19,7 +19,7 @@ from seqsync.torch import _private_names, explain, parallelize
 from seqsync.torch._sharded.compiled import capture
 from seqsync.torch._sharded.tensor import is_split
 
-pytestmark = [pytest.mark.thorough, needs("torch", "2.12", "compiling a split model")]
+pytestmark = [pytest.mark.thorough, needs("torch", "2.16", "sharing graphs between layers")]
 
 
 class Backend:

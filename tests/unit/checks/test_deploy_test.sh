@@ -133,9 +133,10 @@ expect_run() {
         wheel_install() { :; }
         part_docs() { check "a check" ./probe check; }
         part_service() { check_each each ./probe first second; }
-        for name in part_{style,lint,oldest,tsan,valgrind,fuzz,package} python_lint; do
+        for name in part_{style,lint,oldest,cpu,tsan,valgrind,fuzz,package} python_lint; do
             eval "$name() { check $name ./probe ${name#part_}; }"
         done
+        cpu_prepare() { :; }
         package_prepare() { :; }
         package_build() { :; }
         # shellcheck disable=SC2086 # several words
@@ -163,7 +164,7 @@ expect_run '' failed 0 'asan-one build-asan check'
 
 # All parts run once, and those that run in the background can be repeated too.
 expect_run 'lint python_lint package' all 1 "asan-one asan-one_more build-asan build-fuzz build-release build-tsan check \
-first fuzz lint oldest package python_lint release-one release-one_more second style test_a test_b tsan valgrind"
+cpu first fuzz lint oldest package python_lint release-one release-one_more second style test_a test_b tsan valgrind"
 expect_run '' failed 0 'lint package python_lint'
 
 expect_run test_a quick 1 'build-release check release-one release-one_more style test_a test_b'
