@@ -19,6 +19,7 @@ PAGE = TOP / "docs/guide/tutorial.md"
 FENCE = re.compile(r"^```(\w+)\n(.*?)^```$", re.M | re.S)
 COMMAND = re.compile(r"\$ (?:python|torchrun --nproc-per-node (\d+)) train\.py")
 DECIMAL = re.compile(r"\d+\.\d+")
+GLOO_GREETING = re.compile(r"^\[Gloo\] Rank .*\n", re.M)  # which some versions of PyTorch print
 
 
 @dataclass
@@ -99,7 +100,7 @@ def follow_the_page(folder: Path) -> None:
         script.parent.mkdir()
         script.write_text(launch.script)
         statuses = run_ranks(script, launch.ranks, capture=True)
-        output = script.with_name("0.out").read_text()
+        output = GLOO_GREETING.sub("", script.with_name("0.out").read_text())
         errors = script.with_name("0.err").read_text()
         assert set(statuses) == {1 if launch.fails else 0}, errors
         assert_shows(launch.output, errors if launch.fails else output)
