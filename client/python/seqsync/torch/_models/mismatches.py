@@ -82,9 +82,9 @@ def explain_inputs(context: Context, module: nn.Module) -> str:
     if not has_own_streams:
         return remedy
     return (
-        "their random states differ, as after one rank alone has drawn a number, set a seed or "
-        "iterated over a DataLoader; call seqsync.torch.share_random_state(model) on all ranks "
-        f"after that. If the input is not random, {remedy}"
+        "their random states differ too. If one rank alone has drawn a number or iterated over a "
+        "DataLoader, call seqsync.torch.share_random_state(model) on all ranks after that. If they "
+        f"seed their loaders differently or not at all, give them one seed. Otherwise, {remedy}"
     )
 
 
