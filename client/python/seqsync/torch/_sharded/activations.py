@@ -29,7 +29,8 @@ class Cause(NamedTuple):
 
 WHOLE = Cause(
     "whole inputs and code that runs on plain tensors",
-    "run all layers inside one call of the parallelized module's forward",
+    "inputs stay whole, which matters less with more layers; for other code, run all layers inside "
+    "one call of the parallelized module's forward, or parallelize the module that calls them",
 )
 
 
