@@ -18,6 +18,7 @@ from torch.utils.data import DataLoader
 from transformers import Trainer, TrainingArguments
 
 import seqsync.torch
+from seqsync.integrations.max_steps import MaxStepsCheck
 from seqsync.torch._models import hooks
 
 STEPS = 4
@@ -128,10 +129,10 @@ def counts_steps(folder):
     arguments = TrainingArguments(folder, **options)
     trainer = seqsync.torch.parallelize(StopsAtOnce(tiny(), arguments), cp_size=2)
 
-    def outcome(samples, epochs, max_steps, packs=False):
+    def outcome(samples, epochs, max_steps, **of_axolotl):
         trainer.train_dataset = [sample] * samples
-        vars(trainer.args).update(num_train_epochs=epochs, max_steps=max_steps)
-        trainer.args.sample_packing = packs
+        vars(trainer.args).pop("sample_packing", None)
+        vars(trainer.args).update(num_train_epochs=epochs, max_steps=max_steps, **of_axolotl)
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
             with pytest.raises((Began, seqsync.Error)) as raised:
@@ -146,11 +147,20 @@ def counts_steps(folder):
     assert "both max_steps=126 and num_train_epochs=0.502" in refusal
     assert outcome(1001, 1, 251) == outcome(1001, 0.502, 126) == "trains"
     assert "max_steps=502" in outcome(1001, 2, 2 * math.floor(for_ranks))
-    assert "max_steps=251" in outcome(1001, 1, math.floor(0.99 * for_ranks) - 1, packs=True)
+    assert "max_steps=251" in outcome(
+        1001, 1, math.floor(0.99 * for_ranks) - 1, sample_packing=True
+    )
     for max_steps in -1, 10, 124, 127:
         assert outcome(1001, 1, max_steps) == "trains"
     assert outcome(1001, 3.0, math.ceil(3 * for_ranks)) == "warns"  # the default of the epochs
+    assert "max_steps=753" in outcome(1001, 3.0, math.ceil(3 * for_ranks), sample_packing=False)
     assert outcome(4, 1, 1) == "trains"  # which is also right for the groups
+
+    # A script that sets only `max_steps` trains, even if that is less than an epoch of its groups.
+    check = next(x for x in trainer.callback_handler.callbacks if isinstance(x, MaxStepsCheck))
+    trainer.remove_callback(check)
+    trainer.add_callback(MaxStepsCheck(cp_size=8))
+    assert outcome(1067, 3.0, 100) == "warns"
 
 
 def test_max_steps_for_all_ranks_is_refused(ranks, tmp_path):

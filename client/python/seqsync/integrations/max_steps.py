@@ -19,7 +19,6 @@ from transformers.trainer_utils import has_length
 from seqsync.errors import Error, warn
 
 _PACKING_ESTIMATE = 0.97  # axolotl counts packs in another order, or estimates 1 to 2 % too few
-_TRIAL_STEPS = 20  # of a trial run on a few samples, where such a chance is high
 
 
 class MaxStepsCheck(TrainerCallback):  # type: ignore[misc]
@@ -51,7 +50,8 @@ class MaxStepsCheck(TrainerCallback):  # type: ignore[misc]
         )
         # A script that sets only `max_steps` may agree with the default of the epochs by chance.
         has_default_epochs = args.num_train_epochs == TrainingArguments.num_train_epochs
-        if has_default_epochs and (covered >= 1 or args.max_steps <= _TRIAL_STEPS):
+        is_axolotl = hasattr(args, "sample_packing")
+        if has_default_epochs and not is_axolotl:
             warn(text)
         else:
             raise Error(text, "CONFIG")
