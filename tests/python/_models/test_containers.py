@@ -6,14 +6,17 @@ import copy
 import dataclasses
 import enum
 import logging
+import sys
 import types
 import warnings
+from unittest import mock
 
 import numpy as np
 import pytest
 import torch
 from parity import assert_close, assert_same_gradients, pair
 from torch import nn
+from versions import needs
 
 import seqsync.torch
 from seqsync.torch._core.structure import map_tensors, tensors_of
@@ -131,6 +134,15 @@ def test_a_walk_ends():
     assert len(tensors_of([chain, shared])) == 1
 
 
+def test_a_project_may_have_its_own_package_named_datasets():
+    for is_of_hugging_face in False, True:
+        batch = type("Batch", (Plain,), {"__module__": "datasets.video"})(torch.ones(2))
+        with mock.patch.dict(sys.modules, {"datasets.arrow_dataset": types.ModuleType("")}):
+            if not is_of_hugging_face:
+                del sys.modules["datasets.arrow_dataset"]
+            assert list(tensors_of(batch)) == ([] if is_of_hugging_face else ["x"])
+
+
 class Net(nn.Module):
     def __init__(self, pack=lambda x: x, unpack=lambda x: x):
         super().__init__()
@@ -193,6 +205,21 @@ def test_per_rank_batches_in_any_container_are_joined_and_divided(ranks):
     ranks(_divided)
 
 
+def _block_mask():
+    from torch.nn.attention.flex_attention import BlockMask
+
+    table = torch.zeros(1, 1, 1, 1, dtype=torch.int32)
+    mask = BlockMask.from_kv_blocks(table[0] + 1, table)
+    model = seqsync.torch.parallelize(Net(), per_rank_batches=True)
+    with pytest.warns(seqsync.SeqsyncWarning, match="cannot join or compare options, a BlockMask"):
+        model(torch.randn(1, 64, 8), mask)
+
+
+@needs("torch", "2.5", "flex attention")
+def test_a_block_mask_of_one_rank_is_named(ranks):
+    ranks(_block_mask)
+
+
 class Task(enum.Enum):
     IMAGE = 0
     VIDEO = 1
@@ -226,6 +253,9 @@ def _options():
     for hidden, name in (iter([x]), "list_iterator"), (lambda: x, "function"), (large, "Plain"):
         with pytest.warns(seqsync.SeqsyncWarning, match=f"cannot look into options.*, a {name},"):
             model(x, hidden)
+    data_set = Plain([{"caption": "a cat"}] * 5000)
+    with pytest.warns(seqsync.SeqsyncWarning, match="cannot look into options.x, a list,"):
+        model(x, data_set)
 
 
 def test_other_values_are_compared_or_named(ranks):

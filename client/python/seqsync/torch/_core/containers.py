@@ -100,12 +100,20 @@ def _is_plain_base(base: type) -> bool:
     module = str(base.__module__)
     if module in _PLAIN_MODULES or module.startswith("torch.distributions."):
         return True
-    package, _, _ = module.partition(".")
+    package = package_of(base)
     if package in PROCESS_PACKAGES or package in sys.stdlib_module_names:
         return False
     # A class of an extension keeps its state where Python does not see it.
     is_native = isinstance(vars(base).get("__new__"), types.BuiltinFunctionType)
     return not is_native and bool(base.__dictoffset__ or "__slots__" in vars(base))
+
+
+def package_of(kind: type) -> str:
+    """Returns the package that defines `kind`, or "" for a project's own package `datasets`."""
+    package, _, _ = str(kind.__module__).partition(".")
+    if package == "datasets" and "datasets.arrow_dataset" not in sys.modules:  # Hugging Face's
+        return ""
+    return package
 
 
 def is_object(container: object) -> bool:

@@ -135,7 +135,7 @@ def _may_hide_data(value: Any) -> bool:
     if isinstance(value, _FUNCTIONS):
         return bool(tensors_of(list(_captured(value))))
     for base in type(value).__mro__:
-        if str(base.__module__).partition(".")[0] in _NO_DATA_PACKAGES:
+        if containers.package_of(base) in _NO_DATA_PACKAGES:
             return False
     return type(value) is not object and not _is_array(value) and _show(value) is None
 

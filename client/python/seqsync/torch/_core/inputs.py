@@ -90,6 +90,7 @@ def concatenate(group: Group, inputs: dict[str, Any], names: list[str]) -> dict[
     """Joins the tensors at the paths `names` along their first axis. The rest must be equal."""
     leaves = named_leaves(inputs | {"the names of the per-sample inputs": sorted(names)})
     warn_of_hidden_data(leaves, "it does not join what the ranks have there")
+    _warn_of_block_mask(leaves)
     common = [leaf for leaf in leaves if leaf.path not in names and leaf.value is not None]
     check_equal_leaves(
         group, common, "only tensors with one row per sample may differ between ranks"
@@ -111,3 +112,13 @@ def concatenate(group: Group, inputs: dict[str, Any], names: list[str]) -> dict[
         counts = [shape[0] for shape in shapes]
         joined[name] = group.gather(tensors[name], counts)
     return dict(map_tensors(inputs, joined.get))
+
+
+def _warn_of_block_mask(leaves: list[Leaf]) -> None:
+    """Its `mask_mod` may read the documents of one rank's samples."""
+    for path, value, _ in leaves:
+        if type(value).__name__ == "BlockMask":
+            warn(
+                f"per_rank_batches cannot join or compare {path}, a BlockMask, so the result is "
+                "wrong unless it is the same for all samples; build it inside the model"
+            )

@@ -19,8 +19,9 @@ from torch import Tensor
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core import containers
 
-# An argument may refer to a whole data set. Beyond these bounds, an object counts as a leaf.
+# An argument may refer to a whole data set. Beyond these bounds, a value counts as a leaf.
 _OBJECTS_MAX = 4096
+_ITEMS_MAX = 4096  # of one container inside an object
 _DEPTH_MAX = 64
 
 
@@ -91,7 +92,7 @@ class _Walk:
             _, result = self._finished[id(value)]
             return result
         items = containers.items_of(value)
-        if items is None or self._is_out_of_reach(value):
+        if items is None or self._is_out_of_reach(node, items):
             return self._replace(self._with_unique_path(node))
         if self._skips_caches and containers.is_kv_cache(value):
             return value
@@ -101,10 +102,10 @@ class _Walk:
             self._finished[id(value)] = value, result
         return result
 
-    def _is_out_of_reach(self, value: object) -> bool:
-        if len(self._open) >= _DEPTH_MAX:
+    def _is_out_of_reach(self, node: Leaf, items: containers.Items) -> bool:
+        if len(self._open) >= _DEPTH_MAX or (node.in_object and len(items) > _ITEMS_MAX):
             return True
-        return len(self._finished) >= _OBJECTS_MAX and containers.is_object(value)
+        return len(self._finished) >= _OBJECTS_MAX and containers.is_object(node.value)
 
     def _with_unique_path(self, leaf: Leaf) -> Leaf:
         """The keys 1 and "1" would give the same path."""
