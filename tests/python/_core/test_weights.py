@@ -3,7 +3,9 @@
 import copy
 import functools
 import importlib
+import threading
 import warnings
+from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import pytest
@@ -21,6 +23,7 @@ from wrapped_tensors import Opaque, Quantized
 import seqsync
 from seqsync.torch import Context, data_parallel_rank, parallelize, rank
 from seqsync.torch._core import differences
+from seqsync.torch._core.weights import Weights
 
 FORMATS = {
     "float32": torch.clone,
@@ -243,6 +246,62 @@ def block_swapping():
         model.spare.weight.data = Model(2).base.weight.data
     with mismatch("spare.weight differs"):
         train(model)
+
+
+def swapping_in_a_thread():
+    model, expected = parallelize(Model()), train(Model())
+    weight = model.base.weight.data
+    values = weight.clone()
+    was_noticed = threading.Event()
+    describe = differences._difference
+
+    def notice(*arguments):
+        was_noticed.set()
+        return describe(*arguments)
+
+    def finish_swap():
+        assert was_noticed.wait(60)
+        weight.copy_(values)
+
+    with ThreadPoolExecutor(1) as pool, mock.patch.object(differences, "_difference", notice):
+        train(model)
+        # The sample before each call misses element 1, and the comparison of all weights reads it.
+        for element, steps in (0, 1), (1, 3):
+            was_noticed.clear()
+            if rank() == 1:
+                weight[0, element] = 100
+                pool.submit(finish_swap)
+            output = train(model, steps)
+            assert was_noticed.is_set()
+            assert_close(output, expected)
+
+        weight[0, 0] = 100 * rank()
+        with mock.patch.object(differences, "_SWAP_SECONDS", 0.1), mismatch("base.weight differs"):
+            train(model)
+
+
+def test_a_swap_that_another_thread_has_yet_to_finish_is_no_mismatch(ranks):
+    ranks(swapping_in_a_thread)
+
+
+def generating():
+    model = parallelize(tiny().eval().requires_grad_(False))
+    generate = functools.partial(model.generate, text(1, 40)["input_ids"], eos_token_id=None)
+    with seqsync.torch.split(model):
+        generate(max_new_tokens=1)
+        counts = []
+        for tokens in 1, 4:
+            with mock.patch.object(Weights, "compare", autospec=True) as compare:
+                generate(max_new_tokens=tokens)
+            counts.append(compare.call_count)
+        assert counts == [1, 1]
+        model.model.norm.weight.data.add_(rank())
+        with mismatch("norm.weight differs"):
+            generate(max_new_tokens=1)
+
+
+def test_generate_compares_the_weights_once(ranks):
+    ranks(generating)
 
 
 def markers():

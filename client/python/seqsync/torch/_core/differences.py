@@ -13,9 +13,11 @@ bits or more may differ by rounding. All other data, such as float8 or packed in
 from __future__ import annotations
 
 import math
+import threading
+import time
 import zlib
-from collections.abc import Container, Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Container, Mapping, Sequence
+from typing import NamedTuple, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -29,7 +31,10 @@ _SAMPLE = 32  # elements of each part, at least
 _CHUNK = 1 << 22  # elements that are sent at once
 # The difference that counts as rounding, relative to the largest element that is compared.
 _ROUNDING = {torch.float64: 3e-5, torch.float32: 3e-5, torch.float16: 2e-3, torch.bfloat16: 1.6e-2}
+_SWAP_SECONDS = 5.0  # for another thread to finish a swap of blocks
+_PAUSE_SECONDS = 0.05
 
+T = TypeVar("T")
 Parts = Mapping[str, Sequence[Tensor]]  # those of each weight, by its name
 
 
@@ -146,6 +151,27 @@ def first_difference(group: Group, weights: Mapping[str, Tensor]) -> Difference 
         if (excess > 1).any():
             return _difference(group, name, suspects[name], excess)
     return None
+
+
+def lasting(group: Group, find: Callable[[], T]) -> T:
+    """Returns the differences that `find` finds, unless they soon go away. Collective.
+
+    kohya's trainers swap blocks in a thread pool, and wait for each only when its layer runs. Until
+    then, its memory may hold the values of another block.
+    """
+    deadline = None
+    while found := find():
+        deadline = deadline or time.monotonic() + _SWAP_SECONDS
+        may_be_swapping = _has_worker_threads() and time.monotonic() < deadline
+        if not any(flag for (flag,) in group.numbers(may_be_swapping)):
+            break
+        time.sleep(_PAUSE_SECONDS)
+    return found
+
+
+def _has_worker_threads() -> bool:
+    """Those of seqsync, of data loaders and of progress bars are daemons."""
+    return sum(not thread.daemon for thread in threading.enumerate()) > 1
 
 
 def _suspects(

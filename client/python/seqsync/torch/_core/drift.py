@@ -52,7 +52,8 @@ class Drift:
             return
         in_full = {name for name, x in weights.items() if not differences.is_offloaded(x, device)}
         digests = differences.digests(differences.parts_by_name(weights), in_full)
-        if found := differences.differences(group, weights, digests):
+        found = differences.lasting(group, lambda: differences.differences(group, weights, digests))
+        if found:
             name = found[0].name
             is_slight = all(_is_slight(weights[each.name], each.excess) for each in found)
             update = self._update(name, weights[name], digests[name]) if is_slight else None

@@ -68,6 +68,7 @@ class Runtime:
         self.is_training = False  # whether the latest step has gradients
         self.used_local_rng = False  # in the latest forward pass
         self.in_split_call = False  # whether a model's split forward pass is running
+        self.is_decoding = False  # whether `generate` is running, and has made its first call
         self.weights = weights.Weights()
         self._drift_in_group = Drift()
         self._drift_between_groups = Drift()
@@ -151,7 +152,7 @@ class Runtime:
         self.jobs.reopen_if_closed()
 
         parameters = self.parameters()
-        if not (self.block or self.in_split_call):  # whose beginning has done it
+        if not (self.block or self.in_split_call or self.is_decoding):  # which began with it
             self._follow_weights(parameters, is_shared)
 
         self.is_training = torch.is_grad_enabled()
@@ -174,7 +175,7 @@ class Runtime:
                 weights.check_not_distributed(self.everyone, self.context.module, new)
                 replicas.equalize(self.everyone, new.values())
             self.weights.remember(named)
-            # The calls of `generate` begin no step, and must not all read every weight.
+            # Calls with a KV cache begin no step, and must not all read every weight.
             if is_shared and self._compared_step != self.step_count:
                 self.compare_replicas(self.step_count, named, self.group)
                 self._compared_step = self.step_count

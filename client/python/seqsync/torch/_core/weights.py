@@ -153,7 +153,8 @@ def _check_equally_new(group: Group, new: Named) -> None:
 def _check_frozen(group: Group, frozen: Named, digests: Mapping[str, int]) -> None:
     """Digests also differ if only some ranks have read a weight in full."""
     names = differences.differing_names(group.objects(digests))
-    if found := differences.first_difference(group, {name: frozen[name] for name in names}):
+    suspects = {name: frozen[name] for name in names}
+    if found := differences.lasting(group, lambda: differences.first_difference(group, suspects)):
         raise Error(
             f"{found.text}; these ranks may compute a call together, so load or swap frozen "
             "weights alike on all of them; only different groups of cp_size may have their own",

@@ -56,6 +56,8 @@ def run(
         return (yield from unsplit_call.run(adapter, model, args, kwargs, reason=None))
 
     call = _begin(adapter, model, inputs, cache)
+    if adapter.search:  # comparing the weights again would slow down each token
+        adapter.context.runtime.is_decoding = True
     shape = batch_shape(inputs)
     with contextlib.ExitStack() as stack:
         stack.enter_context(_without_compiler())

@@ -50,6 +50,7 @@ def generate(adapter: Adapter, model: PreTrainedModel, args: Args, kwargs: Kwarg
         stack.enter_context(adapter.unsplit())
         stack.enter_context(block.inside(None))
         stack.enter_context(patched(adapter, "search", search))
+        stack.enter_context(patched(runtime, "is_decoding", False))  # until the first call
         stack.enter_context(streams.common(runtime.group, runtime.device))
         if hasattr(model, _CRITERIA_METHOD):
             wrapper = functools.partial(_configure, adapter, inputs)
