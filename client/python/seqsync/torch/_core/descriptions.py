@@ -38,7 +38,7 @@ _NO_DATA_PACKAGES = containers.PROCESS_PACKAGES | {"logging", "threading", "_thr
 # Scripts pass their parsed arguments to models, and these differ in every process.
 _OF_PROCESS = frozenset(
     "rank local_rank global_rank node_rank process_index local_process_index "
-    "device device_id gpu".split()
+    "is_main_process is_local_main_process is_main is_master device device_id gpu".split()
 )
 
 
