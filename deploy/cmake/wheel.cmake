@@ -37,7 +37,7 @@ install(CODE [[
     file(RENAME "${folder}/$<TARGET_FILE_NAME:seqsync>" "${folder}/$<TARGET_SONAME_FILE_NAME:seqsync>")]]
     COMPONENT wheel EXCLUDE_FROM_ALL)
 
-# Python runs this file at its start, for SEQSYNC_CP_SIZE. It goes by the order of the names, so the file of an editable
+# Python runs this file at its start, for seqsync's variables. It goes by the order of the names, so the file of an editable
 # install, which starts with an underscore, has made the package importable by then.
 install(FILES ${CMAKE_SOURCE_DIR}/client/python/seqsync.pth DESTINATION . COMPONENT wheel EXCLUDE_FROM_ALL)
 

@@ -47,11 +47,14 @@ CALLS_C = "torch._transport", "torch._kernels.native"
 # Private names of other libraries than PyTorch, and of the standard library.
 FOREIGN = {
     "_patches": "_local_mapping _CheckpointFrame _NoopSaveInputs _global_forward_pre_hooks "
-    "_has_any_global_hook",
+    "_engine_run_backward _has_any_global_hook",
     "torch._models.adapter": "_cp_plan",
     "torch._models.frameworks": "_is_accelerate_prepared",
+    "integrations.collectives": "_getframe",
+    "integrations.split": "_optimizers _prepare_inputs _get_num_items_in_batch _exit",
+    "integrations.trl": "_step _total_train_tokens _metrics",
     "integrations.lightning": "_accelerator_connector",
-    "integrations.accelerate": "_is_accelerate_prepared _getframe",
+    "integrations.accelerate": "_is_accelerate_prepared",
     "torch._core.containers": "_fields",
     "torch._sharded": "_fields _replace _getframe",
     "torch._sharded.xformers": "_bias _subtensor",
@@ -107,7 +110,10 @@ def import_faults(module, tree):
                 if folder(folder(target)) != folder(module):
                     yield f"imports the private name {name}"
         elif name != target and within(module, "integrations"):
-            if not (target == "torch" or within(target, "errors", "_patches", "integrations")):
+            allowed = ["errors", "_patches", "integrations"]
+            if within(module, "integrations.split"):  # it drives the turns step by step
+                allowed += ["torch._models.turns", "torch._core.structure", "torch._sharded.call"]
+            if not (target == "torch" or within(target, *allowed)):
                 yield f"imports {name}, which is not public"
         elif name != target and within(target, "torch") and not within(target, "torch._compat"):
             yield f"imports {name}"

@@ -45,6 +45,16 @@ def _replaced(target: object, name: str, replacement: object) -> Iterator[None]:
             setattr(target, name, original)
 
 
+def _around(original: Function, wrapper: Function) -> Function:
+    """Returns a function that calls `wrapper` with `original` and the arguments."""
+
+    @functools.wraps(original)
+    def function(*args: Any, **kwargs: Any) -> Any:
+        return wrapper(original, *args, **kwargs)
+
+    return function
+
+
 # Python
 
 
@@ -280,6 +290,35 @@ def collective_methods(notice: Callable[[], None]) -> Iterator[None]:
         yield
 
 
+@contextlib.contextmanager
+def before_steps(check: Callable[[object], None]) -> Iterator[None]:
+    """Calls `check` with each optimizer or scheduler that steps. Schedulers have no hooks."""
+
+    def check_and_step(step: Function, scheduler: object, *args: Any, **kwargs: Any) -> Any:
+        check(scheduler)
+        return step(scheduler, *args, **kwargs)
+
+    register = sys.modules["torch.optim.optimizer"].register_optimizer_step_pre_hook
+    pending = [sys.modules["torch.optim.lr_scheduler"].LRScheduler]
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(register(lambda optimizer, *_: check(optimizer)))
+        while pending:
+            cls = pending.pop()
+            pending += cls.__subclasses__()
+            if step := vars(cls).get("step"):
+                stack.enter_context(_replaced(cls, "step", _around(step, check_and_step)))
+        yield
+
+
+def autograd_engine(run: Function) -> Patch:
+    """Sends each backward pass through `run`, since an optimizer's wrapper may be the caller.
+
+    `run` gets the original function and its arguments.
+    """
+    autograd = sys.modules["torch.autograd"]
+    return _replaced(autograd, "_engine_run_backward", _around(autograd._engine_run_backward, run))
+
+
 def collectives_and_save(modules: Iterable[ModuleType], wrappers: Mapping[int, Function]) -> None:
     """Replaces functions, given by their `id`, wherever `modules` have imported them.
 
@@ -347,7 +386,22 @@ def trainer_methods(module: ModuleType, before_use: Callable[[Any], None]) -> No
     trainer_class.__init_subclass__ = classmethod(initialize_subclass)
 
 
+def trainer_attribute(trainer: object, name: str, value: object) -> Patch:
+    """Replaces a method of one trainer whose result must be that for the batch's own rank."""
+    return _replaced(trainer, name, value)
+
+
 # DeepSpeed
+
+
+@contextlib.contextmanager
+def deepspeed_boundary(engine: object) -> Iterator[None]:
+    """Has an engine accumulate, and not count that. It has no `no_sync` for ZeRO-2 and ZeRO-3."""
+    with (
+        _replaced(engine, "is_gradient_accumulation_boundary", lambda: False),
+        _replaced(engine, "step", lambda *_, **__: None),
+    ):
+        yield
 
 
 def deepspeed_runners(module: ModuleType, export: Callable[[Any], None]) -> None:
@@ -376,6 +430,15 @@ def xformers_attention(fmha: ModuleType, wrap: Callable[[Function], Function]) -
 
 
 # accelerate and TRL
+
+
+def accelerate_methods(cls: type, wrappers: Mapping[str, Function]) -> None:
+    """Wraps methods of accelerate and of data loaders, since the script has no line to do that.
+
+    Each wrapper gets the original method and its arguments.
+    """
+    for name, wrapper in wrappers.items():
+        setattr(cls, name, _around(getattr(cls, name), wrapper))
 
 
 def accelerator_class(accelerator: object, mixin: type) -> None:

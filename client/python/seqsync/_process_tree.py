@@ -17,7 +17,7 @@ _VARIABLE = "_SEQSYNC_PROCESS_TREE"
 class Flag(enum.IntEnum):
     """What is true of some process. Each flag has a byte of its own, so writers need no lock."""
 
-    USED = 0  # It has used SEQSYNC_CP_SIZE.
+    USED = 0  # It has used SEQSYNC_SPLIT or SEQSYNC_CP_SIZE.
     FAILED = 1
     TORCH = 2  # It has imported PyTorch.
     RANK_0 = 3

@@ -1,7 +1,7 @@
-"""What seqsync.pth runs when Python starts with SEQSYNC_CP_SIZE set.
+"""What seqsync.pth runs when Python starts with SEQSYNC_SPLIT or SEQSYNC_CP_SIZE set.
 
 Launchers and helper processes run it too, so it imports no other library. The value is checked
-only when a Trainer needs it. If this module raises, seqsync.pth ends the process, since Python
+only when a trainer needs it. If this module raises, seqsync.pth ends the process, since Python
 would print the exception and go on unsplit.
 """
 
@@ -11,13 +11,25 @@ import atexit
 import functools
 import os
 import sys
-from typing import Any
+from collections.abc import Callable
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
 
 from seqsync import _patches
 from seqsync._process_tree import Flag, ProcessTree
-from seqsync.errors import warn
+from seqsync.errors import Error, warn
 
-VARIABLE = "SEQSYNC_CP_SIZE"
+if TYPE_CHECKING:
+    from seqsync.integrations.split.session import Session
+
+_SPLIT = "SEQSYNC_SPLIT"
+_CP_SIZE = "SEQSYNC_CP_SIZE"
+_WHY_UNUSED = {
+    _SPLIT: "no accelerate script and no Trainer trained in this process or its children; other "
+    "training loops need seqsync.torch.turns(model, batch)",
+    _CP_SIZE: "no Trainer of transformers or TRL ran in this process or its children; accelerate "
+    f"scripts need {_SPLIT}, and other training loops seqsync.torch.parallelize(model)",
+}
 _RANK_VARIABLES = (
     "SEQSYNC_RANK",
     "RANK",
@@ -30,20 +42,25 @@ _RANK_VARIABLES = (
 
 @functools.cache  # In a virtual environment, Python may run a .pth file twice.
 def install() -> None:
-    value = os.environ[VARIABLE]
+    names = [name for name in (_SPLIT, _CP_SIZE) if os.environ.get(name)]
+    if len(names) > 1:
+        raise Error(f"{_SPLIT} and {_CP_SIZE} are both set; unset one of them", "CONFIG")
+    (name,) = names
+    value = os.environ[name]
     tree = ProcessTree()
 
-    def before_use(trainer: Any) -> None:
+    @functools.cache
+    def on_use() -> None:
         from seqsync import _same_variable
-        from seqsync.integrations import variable
 
         tree.set(Flag.USED)
-        variable.attach(trainer, value, lambda: _same_variable.check(VARIABLE, value))
+        _same_variable.check(name, value)
 
     def export(runner: Any) -> None:
         tree.set(Flag.USED)  # The ranks are not below this process, and speak for themselves.
-        runner.add_export(VARIABLE, value)
+        runner.add_export(name, value)
 
+    before_use = _in_turns(value, on_use) if name == _SPLIT else _in_groups(value, on_use, tree)
     _patches.after_import(
         "transformers.trainer", lambda module: _patches.trainer_methods(module, before_use)
     )
@@ -53,10 +70,47 @@ def install() -> None:
     )
     # seqsync-run ends without exit handlers, so its rank 0 must warn in its place.
     _patches.after_import("seqsync.run", lambda module: tree.exclude_children())
-    atexit.register(_warn_if_unused, tree, value)
+    atexit.register(_warn_if_unused, tree, name, value)
 
 
-def _warn_if_unused(tree: ProcessTree, value: str) -> None:
+def _in_groups(value: str, on_use: Callable[[], None], tree: ProcessTree) -> Callable[[Any], None]:
+    """Returns what must precede each use of a Trainer under SEQSYNC_CP_SIZE."""
+
+    def before_use(trainer: Any) -> None:
+        from seqsync.integrations import variable
+
+        tree.set(Flag.USED)  # also if the script's own call overrules the variable
+        variable.attach(trainer, value, on_use)
+
+    return before_use
+
+
+def _in_turns(value: str, on_use: Callable[[], None]) -> Callable[[Any], None]:
+    """Likewise under SEQSYNC_SPLIT, which also patches accelerate."""
+
+    @functools.cache
+    def session() -> Session:
+        from seqsync.integrations.split.session import Session
+
+        created = Session(value, on_use)
+        atexit.register(created.fail_if_pending)
+        return created
+
+    def patch_accelerate(module: ModuleType) -> None:
+        from seqsync.integrations.split import accelerator
+
+        accelerator.install(session(), module)
+
+    def before_use(trainer: Any) -> None:
+        from seqsync.integrations.split.trainer import attach
+
+        attach(session(), trainer)
+
+    _patches.after_import("accelerate.accelerator", patch_accelerate)
+    return before_use
+
+
+def _warn_if_unused(tree: ProcessTree, name: str, value: str) -> None:
     """Every process records what it saw. Only the outermost one on the node of rank 0 warns."""
     if hasattr(sys, "last_value"):  # an uncaught exception
         tree.set(Flag.FAILED)
@@ -70,7 +124,4 @@ def _warn_if_unused(tree: ProcessTree, value: str) -> None:
     if not tree.is_root or Flag.USED in flags or Flag.FAILED in flags:
         return
     if Flag.TORCH in flags and (Flag.RANK_0 in flags or Flag.OTHER_RANK not in flags):
-        warn(
-            f"{VARIABLE}={value} had no effect: no Trainer of transformers or TRL ran in this "
-            "process or its children; other training loops need seqsync.torch.parallelize(model)"
-        )
+        warn(f"{name}={value} had no effect: {_WHY_UNUSED[name]}")

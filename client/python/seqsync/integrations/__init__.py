@@ -1,13 +1,14 @@
 """seqsync in training frameworks. See docs/guide/frameworks.md.
 
-These modules use only the public API of `seqsync.torch`. To a framework, a group of ranks that
-share a batch looks like one process of plain data parallelism.
+The package `split` has a framework train in turns, and leaves its counts alone. The other modules
+use only the public API of `seqsync.torch`, and make a group of ranks that share a batch look like
+one process of plain data parallelism.
 """
 
 import importlib.metadata
 import re
 
-from seqsync.errors import UnsupportedError
+from seqsync.errors import Error, UnsupportedError
 
 OLDEST = {"accelerate": "1.10", "lightning": "2.5", "trl": "0.24"}
 
@@ -16,12 +17,35 @@ def _major_and_minor(version: str) -> list[int]:
     return [int(number) for number in re.findall(r"\d+", version)[:2]]
 
 
-def require(library: str) -> None:
+def require(library: str, oldest: str | None = None) -> None:
     """Refuses a version that is older than the oldest tested one."""
     installed = importlib.metadata.version(library)
-    oldest = OLDEST[library]
+    oldest = oldest or OLDEST[library]
     if _major_and_minor(installed) < _major_and_minor(oldest):
         raise UnsupportedError(
             f"seqsync needs {library} {oldest} or later, but {installed} is installed; run "
             f"pip install '{library}>={oldest}'"
         )
+
+
+def group_size(variable: str, value: str, processes: int) -> int:
+    """Returns the number of ranks in a group, which the environment's `variable` has as `value`."""
+    if not value.strip().isdecimal() or int(value) == 0:
+        raise Error(
+            f"{variable} is {value!r}; set it to the number of ranks that share a batch, "
+            "such as 4, or unset it",
+            "CONFIG",
+        )
+    size = int(value)
+    if processes == 1 and size > 1:
+        raise Error(
+            f"{variable} is {size}, but accelerate sees only one process; launch with "
+            f"torchrun --nproc-per-node {size}, and on CPUs set use_cpu=True or "
+            "ACCELERATE_USE_CPU=true",
+            "CONFIG",
+        )
+    if processes % size:
+        raise Error(
+            f"{variable} is {size}; it must divide the number of ranks, {processes}", "CONFIG"
+        )
+    return size

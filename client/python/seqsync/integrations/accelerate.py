@@ -7,7 +7,6 @@ import copy
 import functools
 import gc
 import math
-import sys
 import traceback
 import weakref
 from collections.abc import Iterator, Mapping
@@ -64,12 +63,7 @@ def attach(accelerator: Any, model: nn.Module) -> None:
     if groups < processes:
         accelerator.earlier_schedulers.update(_schedulers_for_processes())
         script.groups = groups
-        collectives.watch(_calling_package)
-
-
-def _calling_package() -> str:
-    """The package that has called the function that calls this one."""
-    return str(sys._getframe(2).f_globals.get("__name__")).partition(".")[0]
+        collectives.watch_for_groups()
 
 
 def _schedulers_for_processes() -> list[LRScheduler]:
@@ -91,14 +85,14 @@ class Groups:
 
     @property
     def num_processes(self) -> int:
-        package = _calling_package()
+        package = collectives.calling_package()
         if package == "accelerate":  # as for the files of FSDP, or for DeepSpeed
             return int(self.state.num_processes)
         return self._in_groups(self.state.num_processes, package)
 
     @property
     def process_index(self) -> int:
-        package = _calling_package()
+        package = collectives.calling_package()
         if package == "accelerate":
             return int(self.state.process_index)
         script.knows_group |= collectives.is_script(package)

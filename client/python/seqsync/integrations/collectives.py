@@ -24,6 +24,8 @@ from accelerate import utils
 from seqsync import _patches
 from seqsync.errors import UnsupportedError, warn
 
+Check = Callable[[str, str, dict[str, Any]], None]  # gets a title, a name and the arguments
+
 # These packages count processes throughout, or `trainer.py` adapts them.
 _LIBRARIES = {"accelerate", "deepspeed", "seqsync", "torch", "transformers", "trl"}
 
@@ -89,14 +91,31 @@ def is_script(package: str) -> bool:
     return package not in _LIBRARIES
 
 
+def calling_package() -> str:
+    """The package that has called the function that calls this one."""
+    return str(sys._getframe(2).f_globals.get("__name__")).partition(".")[0]
+
+
 @functools.cache
-def watch(calling_package: Callable[[], str]) -> None:
-    """Wraps the collectives and `torch.save`, also where the script has imported them by name."""
-    wrappers = {id(torch.save): _saving_plain_ints(torch.save)}
+def watch(check: Check) -> None:
+    """Calls `check` before each collective that the script itself calls."""
+    wrappers = {}
     for module in (dist, utils):
         for name in (*_ADDRESSED, *_GATHERS, *_SUMS):
             if collective := getattr(module, name, None):
-                wrappers[id(collective)] = _watched(collective, module, name, calling_package)
+                wrappers[id(collective)] = _watched(collective, module, name, check)
+    _replace_everywhere(wrappers)
+
+
+@functools.cache
+def watch_for_groups() -> None:
+    """Watches the script from the moment at which its accelerator counts groups."""
+    watch(_check_counts)
+    _replace_everywhere({id(torch.save): _saving_plain_ints(torch.save)})
+
+
+def _replace_everywhere(wrappers: dict[int, Callable[..., Any]]) -> None:
+    """The script may have imported a function by its name."""
     scripts = [x for name, x in sys.modules.copy().items() if is_script(name.partition(".")[0])]
     _patches.collectives_and_save((torch, dist, utils, *scripts), wrappers)
 
@@ -129,27 +148,27 @@ def _with_plain_ints(value: Any, outer: tuple[int, ...] = ()) -> Any:
 
 
 def _watched(
-    collective: Callable[..., Any],
-    module: types.ModuleType,
-    name: str,
-    calling_package: Callable[[], str],
+    collective: Callable[..., Any], module: types.ModuleType, name: str, check: Check
 ) -> Any:
     signature = inspect.signature(collective)
 
     @functools.wraps(collective)
     def watched(*args: Any, **kwargs: Any) -> Any:
         if not torch.compiler.is_compiling() and is_script(calling_package()):
-            if name in _GATHERS:
-                script.has_shares = False
             call = signature.bind(*args, **kwargs)
             call.apply_defaults()
-            if call.arguments.get("group") is None:  # a process group says that ranks are meant
-                title = f"{module.__name__}.{name}()"
-                _check_address(title, call.arguments)
-                _check_combination(title, name, call.arguments)
+            check(f"{module.__name__}.{name}()", name, call.arguments)
         return collective(*args, **kwargs)
 
     return watched
+
+
+def _check_counts(title: str, name: str, arguments: dict[str, Any]) -> None:
+    if name in _GATHERS:
+        script.has_shares = False
+    if arguments.get("group") is None:  # a process group says that ranks are meant
+        _check_address(title, arguments)
+        _check_combination(title, name, arguments)
 
 
 def _check_address(title: str, arguments: dict[str, Any]) -> None:

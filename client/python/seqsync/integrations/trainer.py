@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import functools
 import math
-import sys
 from collections.abc import Callable
 from importlib.metadata import version
 from typing import Any
@@ -17,7 +16,7 @@ from transformers import Trainer, TrainerCallback
 import seqsync.torch
 from seqsync import _patches
 from seqsync.errors import Error, UnsupportedError, warn
-from seqsync.integrations import require
+from seqsync.integrations import require, trl
 from seqsync.integrations.accelerate import skip_first_batches
 from seqsync.integrations.collectives import script
 from seqsync.integrations.generation import split_rollouts
@@ -47,7 +46,7 @@ def adapt(trainer: Any, parallelize: Callable[[nn.Module], object]) -> None:
     """Calls `parallelize` for each model of `trainer`, and makes the trainer count groups."""
     args = trainer.args
     accelerator = trainer.accelerator
-    sources = [x.__module__ for x in type(trainer).__mro__ if x.__module__.startswith("trl.")]
+    sources = [base.__module__ for base in trl.bases_of(trainer)]
     for is_used, option in (
         (trainer.model_init is not None, "model_init"),
         (getattr(args, "train_sampling_strategy", "") == "batch_rebalance", "batch_rebalance"),
@@ -57,7 +56,7 @@ def adapt(trainer: Any, parallelize: Callable[[nn.Module], object]) -> None:
             raise UnsupportedError(f"parallelize(trainer) does not support {option}; remove it")
     if sources:
         require("trl")
-        _split_trl_head()
+        trl.split_head()
     for name in _MODELS:
         if isinstance(model := getattr(trainer, name, None), nn.Module):
             parallelize(model)
@@ -161,19 +160,3 @@ def _gathering_groups(method: Callable[..., Any], accelerator: Any, sources: lis
             return method(*args, **kwargs)
 
     return step
-
-
-@functools.cache
-def _split_trl_head() -> None:
-    """Newer versions of TRL fuse head and softmax in a function that treats each token alone."""
-    function: Any = getattr(sys.modules.get("trl.kernels"), "ChunkedLogProbFunction", None)
-
-    def on_parts(*args: Any) -> Any:
-        # The inputs, the weight, the bias, and then labels and token IDs with a row for each token.
-        terms = ["n*", "**", "*", *("n" + "*" * (getattr(x, "ndim", 1) - 1) for x in args[3:])]
-        given = (term for term, x in zip(terms, args, strict=True) if isinstance(x, Tensor))
-        pattern = f"{','.join(given)} -> n..."
-        return seqsync.torch.register_rule(lambda *x: function.apply(*x), pattern)(*args)
-
-    if function is not None:
-        seqsync.torch.register_rule(function, on_parts)

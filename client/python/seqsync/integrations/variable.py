@@ -10,7 +10,7 @@ from torch import nn
 
 import seqsync.torch
 from seqsync.errors import Error
-from seqsync.integrations import accelerate
+from seqsync.integrations import accelerate, group_size
 from seqsync.integrations.trainer import _MODELS, adapt
 
 _log = logging.getLogger("seqsync")
@@ -32,7 +32,7 @@ def attach(trainer: Any, value: str, compare_ranks: Callable[[], None]) -> None:
         _report(trainer, f"SEQSYNC_CP_SIZE={value} is ignored, since the script calls parallelize")
         return
     compare_ranks()
-    cp_size = _cp_size(value, trainer.accelerator.state.num_processes)
+    cp_size = group_size("SEQSYNC_CP_SIZE", value, trainer.accelerator.state.num_processes)
     adapt(trainer, lambda model: _parallelize(model, trainer.accelerator, cp_size))
     trainer._seqsync_variable = cp_size
     _report(trainer, _summary(trainer, cp_size))
@@ -56,28 +56,6 @@ def _parallelize(model: nn.Module, accelerator: Any, cp_size: int) -> None:
 def _is_parallelized_by_script(model: nn.Module) -> bool:
     is_marked = any("_seqsync_by_variable" in vars(module) for module in model.modules())
     return _is_parallelized(model) and not is_marked
-
-
-def _cp_size(value: str, processes: int) -> int:
-    if not value.strip().isdecimal() or int(value) == 0:
-        raise Error(
-            f"SEQSYNC_CP_SIZE is {value!r}; set it to the number of ranks that share a batch, "
-            "such as 4, or unset it",
-            "CONFIG",
-        )
-    cp_size = int(value)
-    if processes == 1 and cp_size > 1:
-        raise Error(
-            f"SEQSYNC_CP_SIZE is {cp_size}, but Trainer sees only one process; launch with "
-            f"torchrun --nproc-per-node {cp_size}, and on CPUs set use_cpu=True",
-            "CONFIG",
-        )
-    if processes % cp_size:
-        raise Error(
-            f"SEQSYNC_CP_SIZE is {cp_size}; it must divide the number of ranks, {processes}",
-            "CONFIG",
-        )
-    return cp_size
 
 
 def _is_parallelized(module: nn.Module) -> bool:

@@ -14,6 +14,7 @@ from seqsync.torch._models.data_parallel import (
 from seqsync.torch._models.losses import token_log_probs
 from seqsync.torch._models.parallelize import explain, parallelize, unsplit
 from seqsync.torch._models.split_block import split
+from seqsync.torch._models.turns.loop import turns
 from seqsync.torch._models.verify import verify
 from seqsync.torch._plan.mask import Mask
 from seqsync.torch._plan.workload import Speeds
@@ -36,6 +37,7 @@ __all__ = [
     "share_random_state",
     "split",
     "token_log_probs",
+    "turns",
     "unsplit",
     "verify",
     "whole",

@@ -377,6 +377,17 @@ def buffers_of(module: nn.Module) -> dict[str, Tensor | None]:
     return module._buffers
 
 
+def persistent_buffers(module: nn.Module) -> dict[str, Tensor]:
+    """The module's own buffers that its `state_dict` has."""
+    skipped = module._non_persistent_buffers_set
+    return {name: x for name, x in module._buffers.items() if x is not None and name not in skipped}
+
+
+def compiled_original(module: nn.Module) -> nn.Module | None:
+    """The module that `torch.compile` was given, if `module` is its result."""
+    return module._modules.get("_orig_mod")
+
+
 def fsdp_parameters(root: nn.Module) -> Iterator[tuple[nn.Module, int, set[int]]]:
     """For each parameter of FSDP2: its FSDP module, the size of its mesh and its tensors' ids."""
     sources = "torch.distributed.fsdp", "torch.distributed._composable.fsdp"  # before PyTorch 2.6

@@ -199,6 +199,14 @@ NCCL = Feature(
     {"torch.distributed.ProcessGroupNCCL": "Options._timeout shutdown|_shutdown"},
 )
 
+TURNS = Feature(
+    "training in turns",
+    {
+        "torch.autograd": "_engine_run_backward",
+        "torch.nn.Module()": "_modules _non_persistent_buffers_set",
+    },
+)
+
 PROFILER = Feature(
     "profiling",
     {"torch._C": "_autograd._profiler_enabled _profiler._RecordFunctionFast"},
@@ -283,7 +291,8 @@ COMPILE = Feature(
 # module or class that has them. Nothing raises if one is renamed, so only the tests notice that.
 MATCHED = {
     "torch._dynamo.decorators": "_dynamo_dynamic_indices",
-    "torch._dynamo.eval_frame": "_torchdynamo_disable_recursive _torchdynamo_orig_backend",
+    "torch._dynamo.eval_frame": """
+        _orig_mod _torchdynamo_disable_recursive _torchdynamo_orig_backend""",
     "torch._dynamo.variables.builder": "_dynamo_propagated_dynamic_indices",
     "torch._dynamo.variables.higher_order_ops": "_checkpoint_context_fn",
     "torch._dynamo.variables.ctx_manager": """

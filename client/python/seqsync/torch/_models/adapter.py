@@ -39,6 +39,7 @@ from seqsync.torch._models.family import Family, Hints
 from seqsync.torch._models.global_loss import with_global_loss
 from seqsync.torch._models.module_tree import is_trainable, listed_modules, submodules_to_wrap
 from seqsync.torch._models.record import StepRecord
+from seqsync.torch._models.report import Report, describe_link
 from seqsync.torch._models.unsplit_call import has_graph
 from seqsync.torch._models.unsplit_flops import LAYERS
 from seqsync.torch._models.wrap import (
@@ -187,6 +188,9 @@ class Adapter:
     search: Search | None = None  # set while `generate` runs inside `split`
     was_asked = False  # the script has made a call with gradients inside `unsplit`
     in_unsplit_call = False
+    why_suspended = "it is inside unsplit() or generate()"
+    remedy_for_inputs: str | None = None  # that differ, if the mode has only one
+    is_explained = False
     is_verified = False  # a comparison with the unsplit model has begun
     is_frozen = False  # a call with gradients enabled has built no graph, and none has since
     has_warned = False  # of a training call that is split too little
@@ -267,7 +271,7 @@ class Adapter:
 
     @functools.cached_property
     def record(self) -> StepRecord:
-        return StepRecord()
+        return StepRecord(on_end=weakref.WeakMethod(self.explain_first_step))
 
     @functools.cached_property
     def reads(self) -> Reads:
@@ -324,6 +328,24 @@ class Adapter:
         if self.suspended or block.current() is None:
             return False
         return all(map(block.covering, model.children())) and self.context.runtime.group.size > 1
+
+    def explain(self) -> Report:
+        """Prints and returns the report of the latest step."""
+        call = self.latest
+        report = self.record.report(self.context.module, call)
+        print(report)
+        if call and (speeds := call.runtime.jobs.planned_for):
+            print(describe_link(speeds, is_given=bool(call.context.speeds.bandwidth)))
+        return report
+
+    def explain_first_step(self) -> None:
+        """With SEQSYNC_EXPLAIN, rank 0 reports on the first call that is trained."""
+        if self.is_explained or os.environ.get("SEQSYNC_EXPLAIN") != "1":
+            return
+        self.is_explained = True
+        if self.context.runtime.everyone.rank == 0:
+            print(f"seqsync: the first training step of {type(self.context.module).__name__}")
+            self.explain()
 
     def warn_once(self, text: str, trains: bool = False) -> None:
         """Warns of a training call. `trains` says that it has a graph, as a frozen model may."""
@@ -499,7 +521,8 @@ class Adapter:
     def verify(self, model: nn.Module, step: Callable[[], Tensor]) -> str:
         """Compares `step` split and unsplit, and returns a summary. Collective."""
         self.is_verified = True
-        with patched(self, "was_asked", self.was_asked):  # the script has not asked for these calls
+        # The script has not asked for these calls, and they are no training steps.
+        with patched(self, "was_asked", self.was_asked), patched(self, "is_explained", True):
             return self._comparison(model, step).check()
 
     def _comparison(self, model: nn.Module, step: Callable[[], Tensor]) -> Comparison:

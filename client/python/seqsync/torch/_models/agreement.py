@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, NamedTuple
 from torch import Tensor, nn
 
 from seqsync.errors import Error, UnsupportedError, warn
-from seqsync.torch._core.context import Context
 from seqsync.torch._core.descriptions import Description, describe, warn_of_hidden_data
 from seqsync.torch._core.inputs import (
     check_equal_leaves,
@@ -63,7 +62,7 @@ def begin_call(adapter: Adapter, module: nn.Module, inputs: Inputs) -> str | Non
         if adapter.per_rank:
             _compare_modes(runtime.group, module)
             return None
-        return _compare_inputs(adapter.context, module, inputs)
+        return _compare_inputs(adapter, module, inputs)
     except Error as error:
         if message := mismatches.explain_absence(error, module, may_be_alone):
             raise type(error)(message, error.code) from None
@@ -77,7 +76,8 @@ def _compare_modes(group: Group, module: nn.Module) -> None:
         warn(f"{difference}; each token is computed in the mode of the rank that holds it")
 
 
-def _compare_inputs(context: Context, module: nn.Module, inputs: Inputs) -> str | None:
+def _compare_inputs(adapter: Adapter, module: nn.Module, inputs: Inputs) -> str | None:
+    context = adapter.context
     runtime = context.runtime
     group = runtime.group
     if group.size == 1:
@@ -101,7 +101,9 @@ def _compare_inputs(context: Context, module: nn.Module, inputs: Inputs) -> str 
     found = [difference for difference in found if difference.path not in rounded]
     for difference in found:
         if difference.is_data:
-            cause = of_modes or mismatches.explain_inputs(context, module)
+            cause = (
+                of_modes or adapter.remedy_for_inputs or mismatches.explain_inputs(context, module)
+            )
             raise Error(f"{difference.text}; {cause}", "BATCH_MISMATCH")
     if rounded:
         _warn_of_rounding(runtime, rounded)

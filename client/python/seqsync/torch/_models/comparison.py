@@ -72,6 +72,7 @@ class Comparison:
     split: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
     # Given with per_rank_batches="separate": whether the running call is that of this rank.
     is_own_call: Callable[[], bool] | None = None
+    has_free_gradients: bool = False  # no optimizer reduces them in hooks, though seqsync does not
     tolerance: float = 0.0
     gradient_count: int = 0  # in the latest comparison
 
@@ -121,7 +122,8 @@ class Comparison:
     def _compares_only_loss(self) -> bool:
         """Whether FSDP or the optimizer owns the gradients."""
         is_sharded = owners.has_sharded_weights(self.model)
-        return is_sharded or not self.context.runtime.backward.gradients.averages
+        averages = self.context.runtime.backward.gradients.averages
+        return is_sharded or not (averages or self.has_free_gradients)
 
     def _of_any_rank(self, text: str | None) -> str | None:
         """Returns the first text that any rank has, so that all take the same branch."""

@@ -15,7 +15,7 @@ from seqsync.torch._core import replicas
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.rounds import Intent
 from seqsync.torch._models.adapter import Adapter
-from seqsync.torch._models.report import Report, describe_link
+from seqsync.torch._models.report import Report
 from seqsync.torch._models.separate.adapter import SeparateAdapter
 from seqsync.torch._plan.workload import Speeds
 
@@ -153,7 +153,7 @@ def parallelize(
         )
     context = Context(model, same_rng=not per_rank_batches, **options)
     adapter_class = SeparateAdapter if is_separate else Adapter
-    _install_adapter(adapter_class(context, bool(per_rank_batches)), is_elastic=bool(min_ranks))
+    install_adapter(adapter_class(context, bool(per_rank_batches)), is_elastic=bool(min_ranks))
     if accelerator is not None:
         importlib.import_module("seqsync.integrations.accelerate").attach(accelerator, model)
     return model
@@ -165,7 +165,7 @@ def _is_trainer(value: object) -> bool:
     return trainer_class is not None and isinstance(value, trainer_class)
 
 
-def _install_adapter(adapter: Adapter, is_elastic: bool) -> None:
+def install_adapter(adapter: Adapter, is_elastic: bool) -> None:
     context = adapter.context
     model = context.module
     if adapter.samples_differ:
@@ -236,9 +236,4 @@ def explain(model: nn.Module) -> Report:
     if adapter.record.is_empty:
         raise Error(f"{type(model).__name__} has had no split call yet")
     _private_names.ACTIVATIONS.check()  # warns if they cannot be counted
-    call = adapter.latest
-    report = adapter.record.report(adapter.context.module, call)
-    print(report)
-    if call and (speeds := call.runtime.jobs.planned_for):
-        print(describe_link(speeds, is_given=bool(call.context.speeds.bandwidth)))
-    return report
+    return adapter.explain()

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import weakref
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import torch
 from torch import Tensor, nn
@@ -44,8 +44,9 @@ class StepRecord:
     Without gradients, as in evaluation, it ends when a module is split for the second time.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, on_end: weakref.WeakMethod[Callable[[], None]] | None = None) -> None:
         self.has_warned = False
+        self._on_end = on_end  # weak, since the graph of a call refers to its record
         self._ranks = 1
         self._step = 1  # counts training steps
         self._measured_step = 0
@@ -82,6 +83,8 @@ class StepRecord:
         if self._has_ended:
             return
         self._has_ended = True
+        if self._on_end and (on_end := self._on_end()):
+            on_end()
         was_measured = self._is_measured_step
         self._step += 1
         was_split = bool(self._split) and self._ranks > 1

@@ -98,7 +98,8 @@ def run(
     trained = _outputs_with_graph(result)
     if trained and reason == NO_WARNING:
         reason = _reason_if_taken_for_frozen(adapter, module, {"args": args, "kwargs": kwargs})
-    record.add_unsplit(module, _describe(reason, trains=bool(trained)), trained, flops.total)
+    text = adapter.why_suspended if reason is None else _describe(reason, trains=bool(trained))
+    record.add_unsplit(module, text, trained, flops.total)
     if measurement and trained:
         if _compat.in_checkpoint():  # which keeps the inputs
             for x in tensors_of((args, kwargs)).values():
@@ -135,10 +136,8 @@ def _outputs_with_graph(result: object) -> list[Tensor]:
     return [x for x in tensors_of(result).values() if type(x) is Tensor and x.grad_fn]
 
 
-def _describe(reason: str | None, trains: bool) -> str:
-    """Returns the text that `explain` shows for a reason of any kind."""
-    if reason is None:
-        return "it is inside unsplit() or generate()"
+def _describe(reason: str, trains: bool) -> str:
+    """Returns the text that `explain` shows for a reason."""
     if reason != NO_WARNING:
         return reason
     if trains:

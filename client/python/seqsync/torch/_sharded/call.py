@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 MIN_TOKENS = 16  # a shorter axis is not worth splitting
-_LIBRARIES = "seqsync", "torch", "einops", "contextlib"
+_LIBRARIES = "seqsync", "torch", "einops", "contextlib", "accelerate", "tqdm"
 READ_REMEDY = (
     "a sharded tensor is spread over the ranks, so all ranks must make the same uses of it, with "
     "equal operands; call seqsync.torch.whole(x) on every rank and use its result on one, or use "

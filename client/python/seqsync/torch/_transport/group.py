@@ -77,7 +77,7 @@ class Group:
         """The picklable `value` of every rank."""
         data = torch.frombuffer(bytearray(pickle.dumps(value)), dtype=torch.uint8)
         counts = self.lengths(data)
-        return [pickle.loads(bytes(x.tolist())) for x in self.gather(data, counts).split(counts)]
+        return [pickle.loads(x.numpy().tobytes()) for x in self.gather(data, counts).split(counts)]
 
     def lengths(self, x: Tensor) -> list[int]:
         """The number of rows of `x` on every rank."""

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import weakref
 import zlib
 from collections.abc import Callable
 from typing import NamedTuple
@@ -67,7 +68,7 @@ class SeparateAdapter(Adapter):
 
     @functools.cached_property
     def record(self) -> StepRecord:
-        record = StepRecord()
+        record = StepRecord(on_end=weakref.WeakMethod(self.explain_first_step))
         record.has_warned = True  # a step with whole calls is not meant to save memory
         return record
 

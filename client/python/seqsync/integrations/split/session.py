@@ -1,0 +1,132 @@
+"""What this process knows under SEQSYNC_SPLIT."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import os
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any
+
+from seqsync.errors import Error, UnsupportedError, warn
+from seqsync.integrations import group_size, require
+
+if TYPE_CHECKING:
+    from torch import nn
+
+    from seqsync.torch._models.turns.rotation import Rotation
+
+VARIABLE = "SEQSYNC_SPLIT"
+_OLDEST_ACCELERATE = "1.6"
+
+_log = logging.getLogger("seqsync")
+
+
+class Session:
+    """`value` is that of the variable. `on_use` raises unless all ranks have the same one."""
+
+    def __init__(self, value: str, on_use: Callable[[], None]) -> None:
+        self._value = value
+        self._on_use = on_use
+        self.rotation: Rotation | None = None  # until the last backward pass of its turns
+        self.error: Error | None = None  # found where it could not be raised
+        self.gathers_for_logs = False  # the running trainer's collectives do not change its loss
+        self._reported: set[str] = set()
+        self._has_warned_of_collective = False
+
+    def group_size(self, accelerator: Any) -> int:
+        """Returns the number of ranks in a group. Collective the first time."""
+        self._on_use()
+        _check_accelerate()
+        if (
+            getattr(getattr(accelerator, "parallelism_config", None), "non_data_parallel_size", 1)
+            > 1
+        ):
+            raise UnsupportedError(
+                f"with {VARIABLE}, remove tp_size, cp_size and sp_size from the parallelism_config"
+            )
+        return group_size(VARIABLE, self._value, accelerator.state.num_processes)
+
+    def is_overruled(self, accelerator: Any, models: Sequence[nn.Module]) -> bool:
+        """Returns whether the script has parallelized one of `models` in its own way."""
+        if "seqsync.torch" not in sys.modules:
+            return False
+        from seqsync.torch._models.turns.adapter import is_parallelized_by_script
+
+        if not any(map(is_parallelized_by_script, models)):
+            return False
+        self.report(accelerator, "is ignored, since the script calls parallelize")
+        return True
+
+    def begin(
+        self,
+        accelerator: Any,
+        models: Sequence[nn.Module],
+        remedy: str,
+        repeated: str,
+        optimizers: Sequence[Any] = (),
+    ) -> Rotation:
+        """Returns the turns for the next batch. `repeated` names the code that runs in each."""
+        from seqsync.integrations import collectives
+        from seqsync.torch._models.turns.rotation import Rotation
+
+        self.raise_pending()
+        size = self.group_size(accelerator)
+        collectives.watch(self.note_collective)
+        rotation = Rotation(models, size, remedy, optimizers)
+        names = " and ".join(type(x.context.module).__name__ for x in rotation.adapters)
+        self.report(
+            accelerator,
+            f"splits {names} over groups of {size} ranks; {repeated} now runs {size} times for "
+            "each batch of a rank, once on each batch of its group",
+        )
+        return rotation
+
+    @contextlib.contextmanager
+    def running(self, rotation: Rotation) -> Iterator[None]:
+        self.rotation = rotation
+        try:
+            yield
+        finally:
+            if self.rotation is rotation:
+                self.rotation = None
+
+    def report(self, accelerator: Any, text: str) -> None:
+        if text not in self._reported and accelerator.is_main_process:
+            self._reported.add(text)
+            # Python hides lower levels by default.
+            _log.warning("seqsync: %s=%s %s", VARIABLE, self._value, text)
+
+    def note_collective(self, title: str, *_: object) -> None:
+        """Warns of a collective whose result may go into the loss of a turn."""
+        is_before_backward = self.rotation is not None and self.rotation.passes == 0
+        if not is_before_backward or self.gathers_for_logs or self._has_warned_of_collective:
+            return
+        from seqsync.torch._sharded.call import source_line
+
+        self._has_warned_of_collective = True
+        warn(
+            f"with {VARIABLE}, {title} at {source_line()} gets the same batch from all ranks of a "
+            "group. If its result only goes to a log, the weights are right, but a sum over the "
+            "iterations is too large. If the loss depends on it, the weights are not those of the "
+            "run without the variable"
+        )
+
+    def raise_pending(self) -> None:
+        error, self.error = self.error, None
+        if error:
+            raise error
+
+    def fail_if_pending(self) -> None:
+        """Runs at exit, where an exception would not change the exit status."""
+        if self.error and not hasattr(sys, "last_value"):
+            print(f"seqsync.{type(self.error).__name__}: {self.error}", file=sys.stderr, flush=True)
+            sys.stdout.flush()
+            os._exit(1)
+
+
+@functools.cache
+def _check_accelerate() -> None:
+    require("accelerate", _OLDEST_ACCELERATE)

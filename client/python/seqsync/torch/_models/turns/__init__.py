@@ -1,0 +1,18 @@
+"""Splits the calls of a data-parallel script, which keeps its batches, steps and random streams.
+
+Each rank loads its own batch, as always. The ranks of a group then compute their batches one after
+another, each split over the group, and accumulate the gradients:
+
+    rank 0:  | load A | its part of A | its part of B | optimizer step |
+    rank 1:  | load B | its part of A | its part of B | optimizer step |
+
+Each of these is a *turn*, and the rank that has loaded the batch is its *owner*.
+
+    rotation.py    the turns for one batch of each rank
+    adapter.py     splits a model's calls inside a turn, and leaves them alone outside
+    wrappers.py    has DDP and DeepSpeed accumulate until the last turn
+    buffers.py     keeps running statistics to the owner's batch
+    checks.py      refuses a script that takes each turn for a step
+    timing.py      warns of work that every rank repeats
+    loop.py        the public function, for a loop of one's own
+"""

@@ -1,0 +1,133 @@
+"""Splits the calls of a model inside a turn. Outside, each rank may call it as it likes.
+
+Pickled models contain the name `TurnAdapter`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from seqsync.errors import Error
+from seqsync.torch._core.context import Context
+from seqsync.torch._models.adapter import Adapter
+from seqsync.torch._models.arguments import Inputs
+from seqsync.torch._models.comparison import Comparison
+from seqsync.torch._models.hooks import count_hooks
+from seqsync.torch._models.module_tree import has_stack
+from seqsync.torch._models.parallelize import install_adapter
+from seqsync.torch._models.turns import wrappers
+from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, patched
+from seqsync.torch._private_names import TURNS
+
+
+@dataclasses.dataclass
+class Turn:
+    """What the models need to know of the running turn."""
+
+    splits_inference: bool  # all ranks are known to make the calls without gradients too
+    around_call: Callable[[nn.Module], contextlib.AbstractContextManager[None]]
+
+
+@dataclasses.dataclass
+class _Process:
+    """It is not local to a thread, since autograd runs checkpoints on threads of its own."""
+
+    turn: Turn | None = None
+    is_verifying: bool = False
+
+
+process = _Process()
+
+
+class TurnAdapter(Adapter):
+    """Routes the calls of a model that trains in turns."""
+
+    is_in_zero = False  # the model is in a wrapper of DeepSpeed or ColossalAI
+    why_suspended = "it is outside a turn, needs no gradient, or is inside unsplit() or generate()"
+    remedy_for_inputs = (
+        "in a turn, all ranks of a group run the script's code on one rank's batch and global "
+        "random streams, so the input must not depend on a generator or a value of each rank"
+    )
+
+    @property
+    def suspended(self) -> bool:  # type: ignore[override]
+        if vars(self).get("suspended"):  # as `unsplit` sets it
+            return True
+        if process.is_verifying:
+            return False
+        turn = process.turn
+        return turn is None or not (turn.splits_inference or torch.is_grad_enabled())
+
+    def verify(self, model: nn.Module, step: Callable[[], Tensor]) -> str:
+        with patched(process, "is_verifying", True):
+            return super().verify(model, step)
+
+    def _comparison(self, model: nn.Module, step: Callable[[], Tensor]) -> Comparison:
+        comparison = super()._comparison(model, step)
+        has_hooks = any(kind == "parameter" for _, kind in count_hooks(model, with_parameters=True))
+        comparison.has_free_gradients = not (self.is_in_zero or has_hooks)
+        return comparison
+
+    def _run_on_all_ranks(
+        self, module: nn.Module, args: Args, kwargs: Kwargs, inputs: Inputs
+    ) -> Wrapping:
+        turn = None if process.is_verifying else process.turn
+        try:
+            with turn.around_call(module) if turn else contextlib.nullcontext():
+                return (yield from super()._run_on_all_ranks(module, args, kwargs, inputs))
+        except Error as error:
+            if error.code != "PARAMETER_MISMATCH":
+                raise
+            raise Error(
+                f"{error}; in turns, seqsync does not average gradients, so check that DDP, FSDP2, "
+                "ZeRO or the script does",
+                error.code,
+            ) from None
+
+
+def is_parallelized_by_script(model: nn.Module) -> bool:
+    return not isinstance(Adapter.of(model), TurnAdapter | None)
+
+
+def adapters_for(models: Iterable[nn.Module], cp_size: int | None, **options: Any) -> list[Adapter]:
+    """Returns the adapters of those `models` that can be called. Collective for a new model."""
+    TURNS.check()
+    adapters: list[Adapter] = []
+    # The largest come first, since one model may contain another.
+    for model in sorted(models, key=lambda x: -len(list(wrappers.unwrap(x).modules()))):
+        module = wrappers.unwrap(model)
+        if _can_be_called(module):
+            adapter = _adapter_for(module, cp_size, options)
+            adapter.is_in_zero |= wrappers.has_zero(model)
+            adapters.append(adapter)
+    return list(dict.fromkeys(adapters))
+
+
+def _can_be_called(module: nn.Module) -> bool:
+    """A module that only holds LoRA weights has neither `forward` nor layers to call one by one."""
+    has_forward = type(module).forward is not nn.Module.forward or "forward" in vars(module)
+    return has_forward or has_stack(module)
+
+
+def _adapter_for(module: nn.Module, cp_size: int | None, options: dict[str, Any]) -> TurnAdapter:
+    adapter = Adapter.of(module) or next(iter(Adapter.containing([module])), None)
+    if adapter is None:
+        # Whatever averages the gradients without turns also does so with them.
+        context = Context(
+            module, same_rng=False, average_gradients=False, cp_size=cp_size, **options
+        )
+        adapter = TurnAdapter(context, per_rank=False)
+        install_adapter(adapter, is_elastic=False)
+    name = type(module).__name__
+    if not isinstance(adapter, TurnAdapter):
+        raise Error(f"{name} cannot train in turns after parallelize; remove that call")
+    size = adapter.context.runtime.group.size
+    if size != (cp_size or adapter.context.runtime.everyone.size):
+        raise Error(f"{name} has trained in groups of {size} ranks; keep that cp_size")
+    return adapter

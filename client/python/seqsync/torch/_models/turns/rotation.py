@@ -1,0 +1,192 @@
+"""Runs the turns for one batch of each rank of a group.
+
+    rotation = Rotation(models, cp_size, ...)
+    for batch in rotation.turns(own_batch):
+        loss = model(batch)
+        with rotation.backward_pass():
+            (loss / rotation.size).backward()
+
+In a turn, every rank has the owner's batch and random streams. Afterwards, each rank goes on as if
+it had computed only its own batch.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Generator, Iterator, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from seqsync.errors import Error, UnsupportedError, warn
+from seqsync.torch._core import streams
+from seqsync.torch._core.structure import tensors_of
+from seqsync.torch._models.separate.packing import broadcast, pack
+from seqsync.torch._models.turns import checks, wrappers
+from seqsync.torch._models.turns.adapter import Turn, adapters_for, process
+from seqsync.torch._models.turns.buffers import Buffers
+from seqsync.torch._models.turns.timing import RepeatedWork
+from seqsync.torch._sharded.tensor import is_split
+
+_repeated_work = RepeatedWork()
+
+
+class Rotation:
+    """Creating it parallelizes the models that are new, and is collective.
+
+    Args:
+        models: The script's models, in their wrappers.
+        cp_size: The number of ranks in a group, or None for all.
+        remedy: Says where the script must step its optimizer, for error messages.
+        optimizers: Those whose learning rates must not change between turns.
+        options: Those of `Context`.
+    """
+
+    def __init__(
+        self,
+        models: Sequence[nn.Module],
+        cp_size: int | None,
+        remedy: str,
+        optimizers: Sequence[Optimizer] = (),
+        **options: Any,
+    ) -> None:
+        if process.turn:
+            raise Error("turns cannot be nested")
+        self.adapters = adapters_for(models, cp_size, **options)
+        if not self.adapters:
+            names = ", ".join(type(wrappers.unwrap(model)).__name__ for model in models)
+            raise UnsupportedError(f"{names} has no forward method and no stack of layers to split")
+        self._models = list(models)
+        self._optimizers = optimizers
+        self._remedy = remedy
+        self._runtime = self.adapters[0].context.runtime
+        self.size = self._runtime.group.size
+        self.owner = 0  # of the running turn, within the group
+        self.passes = 0  # backward passes that the running turn has begun
+        self._passes_per_turn = 0  # as in the first
+        self._has_split = False  # in the running turn
+        self._is_marked = False  # `mark_end` has been called in it
+        self._accumulated: checks.Accumulated | None = None
+        self._device = _device_of_streams(self._runtime.device)
+        self._own_streams = streams.get_states(self._device)
+        self._buffers = Buffers()
+        self._changes = contextlib.ExitStack()  # undoes what the turns have set up
+
+    @property
+    def is_last(self) -> bool:
+        return self.owner == self.size - 1
+
+    @property
+    def is_own(self) -> bool:
+        return self.owner == self._runtime.group.rank
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the last backward pass of the last turn has begun."""
+        return self.is_last and self.passes >= self._passes_per_turn
+
+    def turns(self, batch: object, splits_inference: bool) -> Generator[Any, None, None]:
+        """Yields the batch of each rank of the group. Collective."""
+        _check_no_graph(batch)
+        own = pack((batch, self._own_streams), "the batch", to_send=True)
+        with self._changes:
+            self._changes.callback(self._give_back)
+            may_step = checks.refusing_steps(lambda: self.is_complete, self._remedy)
+            self._changes.enter_context(may_step)
+            for owner in range(self.size):
+                self.owner = owner
+                self._serve_reads()
+                sent = own if self.is_own else None
+                received = broadcast(self._runtime.group, owner, sent, self._device)
+                theirs, their_streams = received.unpack()
+                streams.set_states(self._device, their_streams)
+                with self._turn(splits_inference):
+                    yield batch if self.is_own else theirs
+                if owner == 0:
+                    self._passes_per_turn = self.passes
+
+    def _serve_reads(self) -> None:
+        """A rank may still be reading an output of the previous turn alone."""
+        for adapter in self.adapters:
+            adapter.context.runtime.revive()
+
+    @contextlib.contextmanager
+    def _turn(self, splits_inference: bool) -> Iterator[None]:
+        self.passes = 0
+        self._has_split = False
+        _repeated_work.begin_turn()
+        process.turn = Turn(splits_inference, self._around_call)
+        self._is_marked = False
+        with contextlib.nullcontext() if self.is_last else wrappers.accumulating(self._models):
+            yield
+        if not self._is_marked:
+            self._note_results()
+        self._buffers.undo_turn(self.is_own)
+
+    def _around_call(self, module: nn.Module) -> contextlib.AbstractContextManager[None]:
+        if not self._has_split:
+            self._has_split = True
+            _repeated_work.begin_first_call()
+        return self._buffers.watching(module)
+
+    @contextlib.contextmanager
+    def backward_pass(self) -> Iterator[None]:
+        """Surrounds each backward pass that adds to the gradients of the parameters."""
+        if self._accumulated:
+            self._accumulated.check(self._remedy)
+            self._accumulated = None
+        self.passes += 1
+        if not self._has_split:
+            warn(
+                "a training step has split no call, so every rank repeats the work of its group; "
+                "seqsync splits the calls of the models that it was given, or that accelerate has "
+                "prepared"
+            )
+        yield
+        if self.passes == 1 and self._has_split:
+            _repeated_work.end_backward(self.size)
+
+    def mark_end(self) -> None:
+        """Says that the owner's computation ends here, unless another backward pass follows.
+
+        The rest of the turn is the script's bookkeeping, which happens once without turns. So its
+        random numbers are dropped, except in the last turn, where each rank has its own streams.
+        """
+        self._note_results()
+        if self.is_complete:
+            self._changes.close()
+
+    def _note_results(self) -> None:
+        self._is_marked = True
+        if self.is_own:
+            self._own_streams = streams.get_states(self._device)
+        if self.passes and not self.is_last:
+            self._accumulated = checks.Accumulated(self._models, self._optimizers)
+
+    def _give_back(self) -> None:
+        process.turn = None
+        streams.set_states(self._device, self._own_streams)
+        self._buffers.undo_turn(self.is_own)
+        self._buffers.redo_own_turn()
+
+
+def _device_of_streams(device: torch.device) -> torch.device:
+    """A model whose weights are offloaded still draws its noise on the GPU."""
+    if device.type == "cpu" and torch.cuda.is_initialized():
+        return torch.device("cuda", torch.cuda.current_device())
+    return device
+
+
+def _check_no_graph(batch: object) -> None:
+    for path, x in tensors_of({"batch": batch}).items():
+        if _has_graph(x) or is_split(x):
+            raise UnsupportedError(
+                f"{path} is the result of a trained or a split module, and cannot be sent to the "
+                "other ranks; compute it inside the turn"
+            )
+
+
+def _has_graph(x: Tensor) -> bool:
+    return x.grad_fn is not None or isinstance(x, nn.Parameter)

@@ -1,0 +1,58 @@
+"""Knows the modules in which frameworks wrap a model, and has them accumulate over the turns."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from seqsync import _patches
+from seqsync.torch import _compat
+
+_ENGINE = "DeepSpeedEngine"
+_ZERO_WRAPPERS = {_ENGINE, "ModelWrapper"}  # the latter is ColossalAI's
+_WRAPPERS = {"DistributedDataParallel", *_ZERO_WRAPPERS}
+
+
+def _class_names(module: nn.Module) -> set[str]:
+    return {base.__name__ for base in type(module).__mro__}
+
+
+def _layers(model: nn.Module) -> Iterator[nn.Module]:
+    """Yields `model`, and each module that it wraps, down to the script's own."""
+    while True:
+        yield model
+        if inner := _compat.compiled_original(model):
+            model = inner
+        elif _class_names(model) & _WRAPPERS:
+            model = model.get_submodule("module")
+        else:
+            return
+
+
+def unwrap(model: nn.Module) -> nn.Module:
+    *_, module = _layers(model)
+    return module
+
+
+def has_zero(model: nn.Module) -> bool:
+    """Returns whether an optimizer takes the gradients away during the backward pass."""
+    return any(_class_names(layer) & _ZERO_WRAPPERS for layer in _layers(model))
+
+
+@contextlib.contextmanager
+def accumulating(models: list[nn.Module]) -> Iterator[None]:
+    """Surrounds a turn that is not the last.
+
+    FSDP2 still reduces in each turn, since it would otherwise keep whole gradients on every rank.
+    """
+    with contextlib.ExitStack() as stack:
+        for wrapper in {layer for model in models for layer in _layers(model)}:
+            if isinstance(wrapper, DistributedDataParallel):
+                if not wrapper.static_graph:  # whose first backward pass must average
+                    stack.enter_context(wrapper.no_sync())
+            elif _ENGINE in _class_names(wrapper):
+                stack.enter_context(_patches.deepspeed_boundary(wrapper))
+        yield

@@ -1,0 +1,164 @@
+"""`seqsync.torch.turns` gives a data-parallel loop of one's own the gradients that it has."""
+
+import dataclasses
+import warnings
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.checkpoint import checkpoint
+
+import seqsync.torch
+from seqsync.torch._models.turns import timing
+from turns.support import Denoiser, denoising_loss, flat_state
+from turns.support import launch as launch
+from turns.support import with_deepspeed as with_deepspeed
+
+
+@dataclasses.dataclass
+class Batch:
+    clip: torch.Tensor
+    caption: str
+
+
+def without_turns(model, batch, **options):
+    return [batch]
+
+
+def train(turns, wrap, **options):
+    torch.manual_seed(0)
+    module = Denoiser(has_batch_norm=True)
+    module.head = nn.utils.parametrizations.spectral_norm(module.head)
+    block = module.blocks[0]
+    block.forward = lambda x, run=block.forward: checkpoint(run, x, use_reentrant=True)
+    model, backward, step = wrap(module, torch.optim.SGD(module.parameters(), 0.1))
+    rank = dist.get_rank()
+    torch.manual_seed(rank)
+    for number in range(3):
+        own = Batch(torch.randn(1 + rank % 2, 20 + 13 * ((rank + number) % 3), 4), "a" * rank)
+        for batch in turns(model, own, **options):
+            backward(denoising_loss(model, batch.clip) * (1 + len(batch.caption)))
+        step()
+        if rank == 0:
+            with torch.no_grad():
+                module.eval()(torch.randn(1, 30, 4))
+            module.train()
+    state = flat_state(module) if rank == 0 else nn.utils.parameters_to_vector(module.parameters())
+    return torch.cat([state.detach(), torch.rand(1)]), model
+
+
+def in_ddp(module, optimizer):
+    def step():
+        optimizer.step()
+        optimizer.zero_grad()
+
+    return DistributedDataParallel(module), torch.Tensor.backward, step
+
+
+def by_hand(module, optimizer):
+    def step():
+        for p in module.parameters():
+            dist.all_reduce(p.grad)
+            p.grad /= dist.get_world_size()
+        optimizer.step()
+        optimizer.zero_grad()
+
+    return module, torch.Tensor.backward, step
+
+
+def in_zero_2(module, optimizer):
+    import deepspeed
+
+    config = {"train_micro_batch_size_per_gpu": 1, "zero_optimization": {"stage": 2}}
+    config |= {"zero_allow_untested_optimizer": True}
+    engine, *_ = deepspeed.initialize(model=module, optimizer=optimizer, config=config)
+    return engine, engine.backward, lambda: engine.step()
+
+
+def _compare(cases):
+    for wrap, options in cases:
+        expected, _ = train(without_turns, wrap)
+        actual, model = train(seqsync.torch.turns, wrap, **options)
+        torch.testing.assert_close(actual, expected, atol=1e-5, rtol=1e-5)
+        assert seqsync.torch.explain(model).split_calls == 1
+
+
+@pytest.mark.oldest
+def test_ddp_and_averaging_by_hand(launch):
+    launch(_compare, [(in_ddp, {"transport": "device"}), (by_hand, {})])
+
+
+@pytest.mark.thorough
+def test_groups(launch):
+    launch(_compare, [(in_ddp, {"cp_size": 2}), (by_hand, {"cp_size": 1})], workers=4)
+
+
+@pytest.mark.thorough
+@pytest.mark.xdist_group("frameworks")
+def test_deepspeed(launch, with_deepspeed):
+    launch(_compare, [(in_zero_2, {})])
+
+
+def _mistakes():
+    torch.manual_seed(0)
+    model = Denoiser()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    own = torch.randn(1, 20, 4) + dist.get_rank()
+
+    def loop(body, batch=own):
+        for clip in seqsync.torch.turns(model, batch):
+            body(model(clip))
+
+    with pytest.raises(
+        seqsync.UnsupportedError, match="SGD steps at .*test_loop.py.*after the loop"
+    ):
+        loop(lambda y: (y.sum().backward(), optimizer.step()))
+    with pytest.raises(seqsync.UnsupportedError, match="cleared or changed"):
+        loop(lambda y: (optimizer.zero_grad(), y.sum().backward()))
+    with pytest.raises(seqsync.UnsupportedError, match="must start from a scalar loss"):
+        loop(lambda y: y.backward(torch.ones_like(y)))
+    with pytest.raises(seqsync.UnsupportedError, match="batch is the result of a trained"):
+        loop(print, own * model.head.bias)
+    with pytest.raises(seqsync.UnsupportedError, match="the batch cannot be copied"):
+        loop(print, lambda: own)
+    with pytest.raises(seqsync.Error, match="cannot be nested"):
+        loop(lambda _: loop(print))
+    with pytest.raises(seqsync.Error, match="keep that cp_size"):
+        seqsync.torch.turns(model, own, cp_size=1)
+    with pytest.raises(seqsync.Error, match="after parallelize"):
+        seqsync.torch.turns(seqsync.torch.parallelize(Denoiser()), own)
+
+    for clip in seqsync.torch.turns(model, own):
+        model(clip).sum().backward()
+        break
+    with pytest.raises(seqsync.UnsupportedError, match="finish the loop"):
+        optimizer.step()
+
+    with pytest.raises(seqsync.Error, match="seqsync does not average gradients"):
+        for _ in range(4):
+            optimizer.zero_grad()
+            loop(lambda y: y.square().mean().backward())
+            optimizer.step()
+
+
+@pytest.mark.oldest
+def test_mistakes(launch):
+    launch(_mistakes)
+
+
+@pytest.mark.parametrize("encoder_seconds, warns", [(0.4, True), (0.1, False)])
+def test_a_slow_encoder_draws_one_warning(monkeypatch, encoder_seconds, warns):
+    clock = [0.0]
+    monkeypatch.setattr(timing.time, "perf_counter", lambda: clock[0])
+    work = timing.RepeatedWork()
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        for _ in range(30):
+            work.begin_turn()
+            clock[0] += encoder_seconds
+            work.begin_first_call()
+            clock[0] += 0.6
+            work.end_backward(ranks=4)
+    assert ["40% of the time" in str(each.message) for each in caught] == [True] * warns
