@@ -22,10 +22,8 @@ LISTS = {"Args": "Arguments", "Raises": "Raises", "Attributes": "Attributes"}
 
 def entries():
     """(heading level, name, object) for all public objects."""
-    order = (
-        "parallelize split unsplit explain verify token_log_probs whole local_part shard".split()
-    )
-    order += ["register_rule"]
+    order = "parallelize turns split unsplit explain verify token_log_probs".split()
+    order += "whole local_part shard register_rule".split()
     order += "rank world_size data_parallel_rank data_parallel_size share_random_state".split()
     order += "Elastic Context Step Mask Speeds".split()
     names = sorted(seqsync.torch.__all__, key=order.index)

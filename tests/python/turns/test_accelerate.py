@@ -79,12 +79,22 @@ def new_accelerator(setup):
         config = {"zero_optimization": zero, "train_micro_batch_size_per_gpu": 1}
         config |= {"gradient_accumulation_steps": setup.accumulation, "gradient_clipping": 1.0}
         options = {"deepspeed_plugin": DeepSpeedPlugin(config, zero3_init_flag=False)}
-    return Accelerator(
+    accelerator = Accelerator(
         gradient_accumulation_steps=setup.accumulation,
         mixed_precision=setup.precision,
         dataloader_config=DataLoaderConfiguration(dispatch_batches=setup.loader == "dispatching"),
         **options,
     )
+    if setup.wrapper == "FSDP2":  # which accelerate turns on only for GPUs
+        from accelerate import DistributedType, FullyShardedDataParallelPlugin
+
+        accelerator.state.distributed_type = DistributedType.FSDP
+        accelerator.state.fsdp_plugin = FullyShardedDataParallelPlugin(
+            fsdp_version=2,
+            auto_wrap_policy="transformer_based_wrap",
+            transformer_cls_names_to_wrap=["TransformerEncoderLayer"],
+        )
+    return accelerator
 
 
 class Lora(nn.Module):
@@ -102,19 +112,12 @@ def prepare(accelerator, setup):
     for block in model.blocks if setup.checkpoints else ():
         block.forward = lambda x, run=block.forward: checkpoint(run, x, use_reentrant=False)
     trained = model
-    if setup.wrapper == "FSDP2":  # accelerate's own plugin needs GPUs
-        from torch.distributed.fsdp import fully_shard
-
-        for module in (*model.blocks, model):
-            fully_shard(module)
-    elif setup.wrapper == "LoRA by hand":
+    if setup.wrapper == "LoRA by hand":
         trained = Lora(model.requires_grad_(False).blocks[0].linear2)
     optimizer = torch.optim.SGD([p for p in trained.parameters() if p.requires_grad], 0.1, 0.5)
-    if setup.wrapper in ("FSDP2", "LoRA by hand"):
-        model = accelerator.prepare_model(model, device_placement=False, evaluation_mode=True)
-        if trained is not model:
-            accelerator.prepare(trained)
-        optimizer = accelerator.prepare(optimizer)
+    if trained is not model:  # on CPUs, `prepare` would put even a frozen model into DDP
+        model = accelerator.prepare_model(model, evaluation_mode=True)
+        _, optimizer = accelerator.prepare(trained, optimizer)
     else:
         model, optimizer = accelerator.prepare(model, optimizer)
     return torch.compile(model, backend="eager") if setup.compiles else model, trained, optimizer

@@ -40,7 +40,8 @@ def check_not_sharded(model: nn.Module) -> None:
         return
     raise UnsupportedError(
         f'with per_rank_batches="separate", ranks compute different numbers of calls, but {reason}'
-        "; use DDP, with ZeroRedundancyOptimizer to save memory, or per_rank_batches=True"
+        "; in place of parallelize, set SEQSYNC_SPLIT under accelerate or Trainer, or else loop "
+        "over seqsync.torch.turns(model, batch)"
     )
 
 
@@ -121,7 +122,8 @@ def _check_no_reducing_hook(context: Context) -> None:
         raise UnsupportedError(
             'per_rank_batches="separate" does not work with an optimizer that reduces gradients in '
             f"hooks, as ZeRO-2 does, since ranks compute different numbers of calls; {name} has "
-            "such a hook; use DDP, average after backward(), or pass per_rank_batches=True"
+            "such a hook; in place of parallelize, loop over seqsync.torch.turns(model, batch), or "
+            "use DDP or average after backward()"
         )
 
 
