@@ -180,8 +180,8 @@ def train(setup, folder=None, resumes=False):
             torch.rand(1)  # as for a log
             if accelerator.sync_gradients:
                 log += [scheduler.get_last_lr()[0], accelerator.step]
-                if accelerator.is_main_process:
-                    log.append(torch.rand(()).item())
+                if accelerator.is_main_process:  # as F5-TTS samples from its latest batch
+                    log.append((clip + torch.rand_like(clip)).mean().item())
         log += validate(accelerator, model, accelerator.prepare(validation), setup)
         if folder and epoch == 0:
             accelerator.save_state(folder)

@@ -113,7 +113,7 @@ class Methods:
     def zero_grad(self, original: Method, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
         rotation = self._session.rotation
         has_effect = optimizer.gradient_state.sync_gradients
-        if rotation and rotation.owner > 0 and rotation.passes == 0 and has_effect:
+        if rotation and rotation.index > 0 and rotation.passes == 0 and has_effect:
             raise _between_turns(
                 "the gradients are cleared", "move that line after optimizer.step()"
             )

@@ -188,7 +188,7 @@ class Script:
     def _note_exit(self, rotation: Rotation) -> None:
         from seqsync.torch._models.turns.checks import between_turns
 
-        has_begun = rotation.owner > 0 or rotation.passes > 0
+        has_begun = rotation.index > 0 or rotation.passes > 0
         if has_begun and not rotation.is_complete:  # Python would ignore an exception here
             self._session.error = between_turns(
                 "the training loop has ended",

@@ -3,8 +3,8 @@
 Each rank loads its own batch, as always. The ranks of a group then compute their batches one after
 another, each split over the group, and accumulate the gradients:
 
-    rank 0:  | load A | its part of A | its part of B | optimizer step |
-    rank 1:  | load B | its part of A | its part of B | optimizer step |
+    rank 0:  | load A | its part of B | its part of A | optimizer step |
+    rank 1:  | load B | its part of B | its part of A | optimizer step |
 
 Each of these is a *turn*, and the rank that has loaded the batch is its *owner*.
 

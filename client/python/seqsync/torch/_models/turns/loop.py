@@ -53,7 +53,7 @@ def turns(
         speeds: As for `parallelize`.
 
     Returns:
-        An iterator over the batches of the group, in the order of their ranks.
+        An iterator over the batches of the group. That of its first rank comes last.
 
     Raises:
         Error: The model is from `parallelize`, or `cp_size` does not divide the world size.
@@ -79,7 +79,7 @@ def _scaled_turns(rotation: Rotation, batch: B) -> Iterator[B]:
         with _patches.autograd_engine(functools.partial(_run_backward, rotation)):
             yield from rotation.turns(batch, splits_inference=True)
     except GeneratorExit:  # Python would ignore an exception here
-        if (rotation.owner or rotation.passes) and not rotation.is_complete:
+        if (rotation.index or rotation.passes) and not rotation.is_complete:
             remedy = "finish the loop over seqsync.torch.turns"
             _after_early_exit.enter_context(checks.refusing_steps(lambda: False, remedy))
         raise

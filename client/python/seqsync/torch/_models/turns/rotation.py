@@ -8,6 +8,9 @@
 
 In a turn, every rank has the owner's batch and random streams. Afterwards, each rank goes on as if
 it had computed only its own batch.
+
+The group's first rank has the last turn. So where rank 0 logs a loss or samples from its batch
+after a step, the script's variables hold what they would without turns.
 """
 
 from __future__ import annotations
@@ -63,7 +66,7 @@ class Rotation:
         self._remedy = remedy
         self._runtime = self.adapters[0].context.runtime
         self.size = self._runtime.group.size
-        self.owner = 0  # of the running turn, within the group
+        self.index = 0  # of the running turn
         self.passes = 0  # backward passes that the running turn has begun
         self._passes_per_turn = 0  # as in the first
         self._has_split = False  # in the running turn
@@ -75,8 +78,13 @@ class Rotation:
         self._changes = contextlib.ExitStack()  # undoes what the turns have set up
 
     @property
+    def owner(self) -> int:
+        """The rank within the group that has loaded the batch of the running turn."""
+        return (self.index + 1) % self.size
+
+    @property
     def is_last(self) -> bool:
-        return self.owner == self.size - 1
+        return self.index == self.size - 1
 
     @property
     def is_own(self) -> bool:
@@ -95,16 +103,16 @@ class Rotation:
             self._changes.callback(self._give_back)
             may_step = checks.refusing_steps(lambda: self.is_complete, self._remedy)
             self._changes.enter_context(may_step)
-            for owner in range(self.size):
-                self.owner = owner
+            for index in range(self.size):
+                self.index = index
                 self._serve_reads()
                 sent = own if self.is_own else None
-                received = broadcast(self._runtime.group, owner, sent, self._device)
+                received = broadcast(self._runtime.group, self.owner, sent, self._device)
                 theirs, their_streams = received.unpack()
                 streams.set_states(self._device, their_streams)
                 with self._turn(splits_inference):
                     yield batch if self.is_own else theirs
-                if owner == 0:
+                if index == 0:
                     self._passes_per_turn = self.passes
 
     def _serve_reads(self) -> None:
