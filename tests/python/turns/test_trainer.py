@@ -7,6 +7,7 @@ import os
 import warnings
 
 import pytest
+import torch.distributed as dist
 import transformers
 from test_integrations import (
     LENGTHS,
@@ -73,6 +74,30 @@ def test_trainer(launch, tmp_path):
     importlib.import_module("transformers.trainer")
     (line,) = launch(_compare, with_trainer, tmp_path)[0]
     assert "splits LlamaForCausalLM over groups of 2 ranks; each step of Trainer" in line
+
+
+def with_count_of_tokens(folder):
+    class Trainer(transformers.Trainer):
+        def compute_loss(self, model, inputs, **options):
+            """Counts as axolotl 0.19 does."""
+            count = (inputs["labels"] != -100).sum()
+            dist.all_reduce(count)
+            before = getattr(self.state, "tokens", {"trainable": 0})
+            self.state.tokens = {"trainable": before["trainable"] + count}
+            return super().compute_loss(model, inputs, **options)
+
+        compute_loss.__module__ = "axolotl.core.trainers.base"
+
+        def log(self, logs, *args):
+            super().log(logs | {"tokens": int(self.state.tokens["trainable"])}, *args)
+
+    arguments = transformers.TrainingArguments(folder, **SGD | {"max_steps": 2})
+    return {"axolotl": trained(Trainer(tiny(), arguments, padded, samples()))}
+
+
+def test_axolotl_counts_each_token_once(launch, tmp_path):
+    importlib.import_module("transformers.trainer")
+    launch(_compare, with_count_of_tokens, tmp_path)
 
 
 def with_trl(folder):

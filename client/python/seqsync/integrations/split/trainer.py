@@ -15,7 +15,7 @@ from torch import nn
 import seqsync.torch
 from seqsync import _patches
 from seqsync.errors import UnsupportedError, warn
-from seqsync.integrations import trl
+from seqsync.integrations import axolotl, trl
 from seqsync.integrations.split.session import VARIABLE, Session
 from seqsync.torch._core.structure import map_tensors
 
@@ -123,12 +123,14 @@ class _Steps:
         session = self._session
         accelerator = self._trainer.accelerator
         rotation = session.begin(accelerator, self._models(model), _REMEDY, "each step of Trainer")
-        session.gathers_for_logs = bool(self._kinds & _GATHER_FOR_LOGS)
+        is_axolotl = axolotl.is_trainer(self._trainer)
+        session.gathers_for_logs = is_axolotl or bool(self._kinds & _GATHER_FOR_LOGS)
         syncs = accelerator.sync_gradients
         turns = rotation.turns((args, kwargs), splits_inference=True)
         counters = trl.Counters(self._trainer, rotation.size)
+        counting_tokens = axolotl.counting_tokens_once(self._trainer, rotation.size)
         own_result = None
-        with session.running(rotation), contextlib.closing(turns):
+        with session.running(rotation), contextlib.closing(turns), counting_tokens:
             for their_args, their_kwargs in turns:
                 accelerator.sync_gradients = syncs and rotation.is_last
                 with counters.in_turn(rotation.is_last):
