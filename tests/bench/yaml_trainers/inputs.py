@@ -1,7 +1,8 @@
-"""A small Llama with random weights, its tokenizer, random data, and LLaMA-Factory's settings."""
+"""Writes a small random Llama, its tokenizer and random data to the current folder."""
 
 import json
 import random
+from pathlib import Path
 
 import peft
 import tokenizers
@@ -9,40 +10,8 @@ import torch
 import transformers
 
 WORDS = [f"w{number}" for number in range(2045)]
-SAMPLES = 96
-
-COMMON = {
-    "model_name_or_path": "model",
-    "dataset_dir": ".",
-    "template": "default",
-    "cutoff_len": 1024,
-    "finetuning_type": "full",
-    "do_train": True,
-    "max_steps": 4,
-    "per_device_train_batch_size": 2,
-    "gradient_accumulation_steps": 2,
-    # Adam and clipping would hide a wrong scale of the gradients.
-    "optim": "sgd",
-    "max_grad_norm": 0,
-    "logging_steps": 1,
-    "val_size": 3,
-    "per_device_eval_batch_size": 2,
-    "eval_strategy": "steps",
-    "eval_steps": 3,
-    "save_strategy": "no",
-    "report_to": "none",
-    "disable_tqdm": True,
-}
-SFT = COMMON | {"stage": "sft", "dataset": "answers", "learning_rate": 0.5}
-DPO = COMMON | {"stage": "dpo", "dataset": "pairs", "learning_rate": 0.01}
-CASES = {
-    "sft": SFT,
-    "packing": SFT | {"packing": True},
-    "neat-packing": SFT | {"neat_packing": True},
-    "dpo": DPO,
-    # ZeRO-3 draws other random numbers than one process, so all runs start from a saved adapter.
-    "dpo-lora": DPO | {"finetuning_type": "lora", "adapter_name_or_path": "adapter"},
-}
+SHORT_SAMPLES = 96
+LONG_SAMPLES = 21  # The last step of an epoch is then short.
 
 ZERO_3 = {
     "train_batch_size": "auto",
@@ -77,6 +46,7 @@ def write_model(folder):
         num_hidden_layers=2,
         num_attention_heads=4,
         num_key_value_heads=2,
+        max_position_embeddings=4096,
     )
     torch.manual_seed(0)
     model = transformers.LlamaForCausalLM(config)
@@ -89,24 +59,25 @@ def write_data(folder):
     generator = random.Random(0)
     frequencies = [1 / (index + 1) for index in range(len(WORDS))]  # something to learn
 
-    def text():
-        return " ".join(generator.choices(WORDS, frequencies, k=generator.randint(50, 300)))
+    def text(longest):
+        return " ".join(generator.choices(WORDS, frequencies, k=generator.randint(50, longest)))
 
-    samples = [{"prompt": text(), "good": text(), "bad": text()} for _ in range(SAMPLES)]
-    prompt = {"prompt": "prompt", "query": None}
-    datasets = {
-        "answers": {"file_name": "samples.json", "columns": prompt | {"response": "good"}},
-        "pairs": {
-            "file_name": "samples.json",
-            "ranking": True,
-            "columns": prompt | {"chosen": "good", "rejected": "bad"},
-        },
-    }
-    (folder / "samples.json").write_text(json.dumps(samples))
+    def sample(longest):
+        return {name: text(longest) for name in ("instruction", "output", "rejected")}
+
+    columns = {"prompt": "instruction", "query": None}
+    answers = {"columns": columns | {"response": "output"}}
+    pairs = {"columns": columns | {"chosen": "output", "rejected": "rejected"}, "ranking": True}
+    datasets = {}  # for LLaMA-Factory
+    for name, count, longest in ("short", SHORT_SAMPLES, 300), ("long", LONG_SAMPLES, 1500):
+        samples = [sample(longest) for _ in range(count)]
+        (folder / f"{name}.json").write_text(json.dumps(samples))
+        datasets[f"{name}-answers"] = answers | {"file_name": f"{name}.json"}
+        datasets[f"{name}-pairs"] = pairs | {"file_name": f"{name}.json"}
     (folder / "dataset_info.json").write_text(json.dumps(datasets))
 
 
-def write(folder):
-    write_model(folder)
-    write_data(folder)
-    (folder / "zero-3.json").write_text(json.dumps(ZERO_3, indent=1))
+if __name__ == "__main__":
+    write_model(Path())
+    write_data(Path())
+    Path("zero-3.json").write_text(json.dumps(ZERO_3, indent=1))
