@@ -549,6 +549,34 @@ def test_two_groups_in_a_framework_train_as_one_process(gpus, tmp_path, train, l
         assert_close(torch.tensor(change), torch.tensor(expected), 1e-4)
 
 
+def in_turns(folder):
+    def train(turns):
+        torch.manual_seed(0)
+        model = DistributedDataParallel(tiny().cuda())
+        torch.manual_seed(dist.get_rank())
+        torch.cuda.manual_seed(dist.get_rank())  # which that skips in a forked process
+        own = torch.randn(1, 30 + 20 * dist.get_rank(), model.module.config.hidden_size).cuda()
+        for x in turns(model, own):
+            assert x.device == own.device
+            model(inputs_embeds=x + torch.randn_like(x)).logits.square().mean().backward()
+        return model, torch.rand(3, device="cuda").tolist()
+
+    process_group("nccl", folder)
+    reference, expected_numbers = train(lambda _, batch: [batch])
+    model, numbers = train(seqsync.torch.turns)
+    assert_same_gradients(model, reference)
+    assert numbers == expected_numbers
+
+    latents = torch.ones(1 << 18, device="cuda")
+    with gpu.counting() as seen:
+        list(seqsync.torch.turns(model, latents))
+    assert seen["received"] >= latents.nbytes and not seen["syncs"], seen
+
+
+def test_turns_send_batches_and_streams_of_the_gpu(gpus, tmp_path):
+    gpus(in_turns, tmp_path)
+
+
 def first_steps():
     def draws(context):
         return context.runtime.group.objects(torch.rand(3, device="cuda").tolist())
