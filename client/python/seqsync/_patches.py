@@ -404,6 +404,15 @@ def deepspeed_boundary(engine: object) -> Iterator[None]:
         yield
 
 
+def deepspeed_accumulation(optimizer: Any) -> Patch:
+    """Tells a ZeRO optimizer that a step has several backward passes.
+
+    With offloading, DeepSpeed 0.16 would otherwise keep only the gradients of the last one.
+    """
+    steps = max(optimizer.gradient_accumulation_steps, 2)
+    return _replaced(optimizer, "gradient_accumulation_steps", steps)
+
+
 def deepspeed_runners(module: ModuleType, export: Callable[[Any], None]) -> None:
     """Calls `export` with each multi-node runner, which passes on only the variables it knows."""
     initialize = module.MultiNodeRunner.__init__
@@ -439,6 +448,17 @@ def accelerate_methods(cls: type, wrappers: Mapping[str, Function]) -> None:
     """
     for name, wrapper in wrappers.items():
         setattr(cls, name, _around(getattr(cls, name), wrapper))
+
+
+def sync_gradients(accelerator_class: Any, notice: Callable[[], None]) -> None:
+    """Calls `notice` at each read of this property, which shows that a script counts steps."""
+    original = accelerator_class.sync_gradients
+
+    def read(accelerator: object) -> object:
+        notice()
+        return original.fget(accelerator)
+
+    accelerator_class.sync_gradients = original.getter(read)
 
 
 def accelerator_class(accelerator: object, mixin: type) -> None:

@@ -2,10 +2,12 @@
 
 import dataclasses
 import warnings
+from unittest import mock
 
 import pytest
 import torch
 import torch.distributed as dist
+from tiny_models import text, tiny
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
@@ -68,13 +70,24 @@ def by_hand(module, optimizer):
     return module, torch.Tensor.backward, step
 
 
-def in_zero_2(module, optimizer):
+def in_zero_2(module, optimizer, **zero):
     import deepspeed
 
-    config = {"train_micro_batch_size_per_gpu": 1, "zero_optimization": {"stage": 2}}
-    config |= {"zero_allow_untested_optimizer": True}
+    config = {"train_micro_batch_size_per_gpu": 1, "zero_optimization": {"stage": 2} | zero}
+    config |= {"zero_allow_untested_optimizer": True, "zero_force_ds_cpu_optimizer": False}
     engine, *_ = deepspeed.initialize(model=module, optimizer=optimizer, config=config)
     return engine, engine.backward, lambda: engine.step()
+
+
+def with_offloading(module, optimizer):
+    engine, _, step = in_zero_2(module, optimizer, offload_optimizer={"device": "cpu"})
+
+    def backward(loss):
+        if "_seqsync" in vars(module):  # or older versions would drop the earlier turns
+            assert engine.optimizer.gradient_accumulation_steps > 1
+        engine.backward(loss)
+
+    return engine, backward, step
 
 
 def _compare(cases):
@@ -98,7 +111,7 @@ def test_groups(launch):
 @pytest.mark.thorough
 @pytest.mark.xdist_group("frameworks")
 def test_deepspeed(launch, with_deepspeed):
-    launch(_compare, [(in_zero_2, {})])
+    launch(_compare, [(in_zero_2, {}), (with_offloading, {})])
 
 
 def _mistakes():
@@ -130,6 +143,10 @@ def _mistakes():
     with pytest.raises(seqsync.Error, match="after parallelize"):
         seqsync.torch.turns(seqsync.torch.parallelize(Denoiser()), own)
 
+    with pytest.raises(seqsync.UnsupportedError, match="SyncBatchNorm norm needs"):
+        synced = nn.SyncBatchNorm.convert_sync_batchnorm(Denoiser(has_batch_norm=True))
+        [synced(clip) for clip in seqsync.torch.turns(synced, own)]
+
     for clip in seqsync.torch.turns(model, own):
         model(clip).sum().backward()
         break
@@ -146,6 +163,26 @@ def _mistakes():
 @pytest.mark.oldest
 def test_mistakes(launch):
     launch(_mistakes)
+
+
+def _dropout():
+    def count_warnings(model, batch):
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            for x in seqsync.torch.turns(model, batch):
+                model(x)
+        return sum("like one with another seed" in str(each.message) for each in caught)
+
+    torch.manual_seed(0)
+    clip = torch.randn(1, 20, 4)
+    assert count_warnings(Denoiser(), clip) == 0
+    assert count_warnings(tiny(attention_dropout=0.1), text(1, 40)["input_ids"]) == 1
+    with mock.patch("seqsync.torch._sharded.rules.random.DRAWN_MAX", 10):
+        assert count_warnings(Denoiser(), clip) == 1
+
+
+def test_other_dropout_masks_draw_one_warning(launch):
+    launch(_dropout)
 
 
 @pytest.mark.parametrize("encoder_seconds, warns", [(0.4, True), (0.1, False)])

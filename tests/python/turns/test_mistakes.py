@@ -3,7 +3,9 @@
 import contextlib
 import gc
 import inspect
+import itertools
 import os
+import re
 import subprocess
 import sys
 import warnings
@@ -11,6 +13,7 @@ import warnings
 import pytest
 import torch
 import torch.distributed as dist
+import torch.distributed.nn
 from torch.utils.data import DataLoader
 
 import seqsync.torch
@@ -143,6 +146,14 @@ def _unusual_scripts():
     def gathering(script):
         script.run(before=lambda: script.accelerator.gather(torch.ones(1)))
 
+    def counting_steps(script):
+        for clip in script.loader:
+            with script.accelerator.accumulate(script.model):
+                script.backward(clip)
+                script.optimizer.step()
+            if script.accelerator.sync_gradients:
+                break
+
     def with_two_passes(script):
         for clip in script.loader:
             with script.accelerator.accumulate(script.model):
@@ -153,6 +164,7 @@ def _unusual_scripts():
 
     cases = {
         peeking: None,
+        counting_steps: None,
         validating_in_training_mode: None,
         with_two_passes: None,
         gathering: r"accelerator.gather\(\) at .* gets the same batch",
@@ -165,16 +177,29 @@ def _unusual_scripts():
 
     expected = {case: run(case) for case in cases}
     set_variable(2)
-    warnings.simplefilter("error", seqsync.SeqsyncWarning)
     for case, message in cases.items():
-        with (
-            pytest.warns(seqsync.SeqsyncWarning, match=message) if message else torch.enable_grad()
-        ):
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
             torch.testing.assert_close(run(case), expected[case], atol=1e-5, rtol=0)
+        texts = [str(x.message) for x in caught if x.category is seqsync.SeqsyncWarning]
+        assert len(texts) == bool(message) and all(re.search(message, x) for x in texts), texts
 
 
 def test_unusual_scripts_have_their_weights(launch):
     launch(_unusual_scripts)
+
+
+def _suspicious_scripts():
+    set_variable(2)
+    script = Script()
+    with pytest.warns(seqsync.SeqsyncWarning, match="trained on only 1/2 of its batches"):
+        script.run(loader=itertools.islice(script.loader, 2))
+    with pytest.warns(seqsync.SeqsyncWarning, match=r"distributed.nn.all_gather\(\) at"):
+        script.run(before=lambda: torch.distributed.nn.all_gather(torch.ones(1)))
+
+
+def test_scripts_that_may_get_other_weights_are_warned(launch):
+    launch(_suspicious_scripts)
 
 
 def _python(code, **variables):

@@ -65,7 +65,10 @@ def with_trainer(folder):
     checkpoint = folder / "checkpoint-2"  # the run with the variable resumes that of the plain one
     if not checkpoint.exists():
         trained(new(save_strategy="steps", save_steps=2))
-    results["resumed"] = trained(new(), resume_from_checkpoint=str(checkpoint))
+    results["resumed"] = trained(trainer := new(), resume_from_checkpoint=str(checkpoint))
+    # A script may pass `ignore_keys` by position.
+    _, logits, _ = trainer.prediction_step(trainer.model, padded(samples()[:2]), False, [])
+    assert len(logits[0] if isinstance(logits, tuple) else logits) == 2
     return results
 
 

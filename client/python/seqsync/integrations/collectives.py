@@ -108,16 +108,28 @@ def watch(check: Check) -> None:
 
 
 @functools.cache
+def watch_differentiable(check: Check) -> None:
+    """Likewise for those of `torch.distributed.nn`, with which contrastive losses gather."""
+    from torch.distributed import nn
+
+    wrappers = {}
+    for name in (*_GATHERS, *_SUMS):
+        if collective := getattr(nn.functional, name, None):
+            wrappers[id(collective)] = _watched(collective, nn, name, check)
+    _replace_everywhere(wrappers, nn, nn.functional)
+
+
+@functools.cache
 def watch_for_groups() -> None:
     """Watches the script from the moment at which its accelerator counts groups."""
     watch(_check_counts)
     _replace_everywhere({id(torch.save): _saving_plain_ints(torch.save)})
 
 
-def _replace_everywhere(wrappers: dict[int, Callable[..., Any]]) -> None:
+def _replace_everywhere(wrappers: dict[int, Callable[..., Any]], *homes: types.ModuleType) -> None:
     """The script may have imported a function by its name."""
     scripts = [x for name, x in sys.modules.copy().items() if is_script(name.partition(".")[0])]
-    _patches.collectives_and_save((torch, dist, utils, *scripts), wrappers)
+    _patches.collectives_and_save((torch, dist, utils, *homes, *scripts), wrappers)
 
 
 def _saving_plain_ints(save: Callable[..., None]) -> Callable[..., None]:

@@ -37,6 +37,7 @@ def install(session: Session, module: ModuleType) -> None:
     for name in _OWN_WRAPPERS:
         wrappers[name] = getattr(methods, name)
     _patches.accelerate_methods(module.Accelerator, wrappers)
+    _patches.sync_gradients(module.Accelerator, methods.note_read_of_sync)
     _patches.accelerate_methods(AcceleratedOptimizer, {"zero_grad": methods.zero_grad})
     for loader_class in (DataLoader, DataLoaderShard, DataLoaderDispatcher):
         _patches.accelerate_methods(loader_class, {"__iter__": methods.iterate})
@@ -96,10 +97,14 @@ class Methods:
         with rotation.backward_pass():
             result = original(accelerator, loss / rotation.size, **kwargs)
         if is_script:
+            self._script.may_count_iterations = True
             rotation.mark_end()
             if rotation.is_complete:
                 self._session.rotation = None
         return result
+
+    def note_read_of_sync(self) -> None:
+        self._script.may_count_iterations = False
 
     def clip(self, original: Method, accelerator: Any, *args: Any, **kwargs: Any) -> Any:
         rotation = self._session.rotation

@@ -41,6 +41,7 @@ class Script:
         self._trains_in_eval_mode = False
         self._latest: weakref.ref[_Batches] | None = None  # the iterator that has yielded last
         self.has_accumulated = False  # the running turn has entered `accelerator.accumulate`
+        self.may_count_iterations = False  # `sync_gradients` is unread since the backward pass
 
     # What the script prepares
 
@@ -85,6 +86,8 @@ class Script:
         latest = self._latest() if self._latest else None
         if latest is not None and latest.loader is loader:  # as after a look at the first batch
             latest.end_turns()
+        if loader in self._trained:  # a new loop, which may only look at a batch
+            self.may_count_iterations = False
         return _Batches(self, loader, batches, self._session.rotation)
 
     def _is_training(self, loader: Any) -> bool:
@@ -193,6 +196,14 @@ class Script:
             self._session.error = between_turns(
                 "the training loop has ended",
                 "count steps and leave the loop only under `if accelerator.sync_gradients:`",
+            )
+        elif self.may_count_iterations:
+            self.may_count_iterations = False
+            warn(
+                f"with {VARIABLE}, the training loop has ended before its loader, and does not "
+                "read accelerator.sync_gradients. If it counts iterations, it has trained on "
+                f"only 1/{rotation.size} of its batches; count steps under "
+                "`if accelerator.sync_gradients:`"
             )
 
 

@@ -75,6 +75,7 @@ class Session:
         self.raise_pending()
         size = self.group_size(accelerator)
         collectives.watch(self.note_collective)
+        collectives.watch_differentiable(self.note_collective)
         rotation = Rotation(models, size, remedy, optimizers)
         names = " and ".join(type(x.context.module).__name__ for x in rotation.adapters)
         self.report(

@@ -84,21 +84,22 @@ class _Steps:
         model: nn.Module,
         inputs: Any,
         prediction_loss_only: bool,
+        *others: Any,
         **kwargs: Any,
     ) -> Any:
         trainer = self._trainer
         if not self._is_wanted(model):
-            return step(model, inputs, prediction_loss_only, **kwargs)
+            return step(model, inputs, prediction_loss_only, *others, **kwargs)
         if getattr(trainer.args, "predict_with_generate", False) and not prediction_loss_only:
             warn(f"with {VARIABLE}, evaluation runs unsplit under predict_with_generate")
-            return step(model, inputs, prediction_loss_only, **kwargs)
+            return step(model, inputs, prediction_loss_only, *others, **kwargs)
 
         def step_with_count(model: nn.Module, count: object, *args: Any, **kwargs: Any) -> Any:
             with _patches.trainer_attribute(trainer, "_get_num_items_in_batch", lambda *_: count):
                 return step(model, *args, **kwargs)
 
         with self._with_own_rollouts(inputs) as inputs:
-            args = self._count_labels(inputs), inputs, prediction_loss_only
+            args = self._count_labels(inputs), inputs, prediction_loss_only, *others
             return self._in_turns(step_with_count, model, args, kwargs, trains=False)
 
     def _count_labels(self, inputs: Any) -> object:

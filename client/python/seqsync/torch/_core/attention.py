@@ -182,6 +182,7 @@ def checked_options(
         # A checkpoint restores the random state, so its recomputation draws the same seed.
         seeds_by_rank = step.group.numbers(streams.draw_seed())
         (seed,) = seeds_by_rank[0]
+        step.runtime.has_other_masks = True
     if scale is None:
         scale = q.shape[2] ** -0.5
     return Options(scale, dropout, seed, softcap or 0, slopes)

@@ -67,6 +67,7 @@ class Runtime:
         self.latest_step: Step | None = None
         self.is_training = False  # whether the latest step has gradients
         self.used_local_rng = False  # in the latest forward pass
+        self.has_other_masks = False  # whether any dropout has differed from that of one process
         self.in_split_call = False  # whether a model's split forward pass is running
         self.is_decoding = False  # whether `generate` is running, and has made its first call
         self.weights = weights.Weights()

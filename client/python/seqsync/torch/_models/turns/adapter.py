@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from seqsync.errors import Error
+from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core.context import Context
 from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._models.arguments import Inputs
@@ -49,6 +49,7 @@ class TurnAdapter(Adapter):
     """Routes the calls of a model that trains in turns."""
 
     is_in_zero = False  # the model is in a wrapper of DeepSpeed or ColossalAI
+    has_warned_of_masks = False
     why_suspended = "it is outside a turn, needs no gradient, or is inside unsplit() or generate()"
     remedy_for_inputs = (
         "in a turn, all ranks of a group run the script's code on one rank's batch and global "
@@ -78,9 +79,10 @@ class TurnAdapter(Adapter):
         self, module: nn.Module, args: Args, kwargs: Kwargs, inputs: Inputs
     ) -> Wrapping:
         turn = None if process.is_verifying else process.turn
+        _check_no_sync_batch_norm(module)
         try:
             with turn.around_call(module) if turn else contextlib.nullcontext():
-                return (yield from super()._run_on_all_ranks(module, args, kwargs, inputs))
+                result = yield from super()._run_on_all_ranks(module, args, kwargs, inputs)
         except Error as error:
             if error.code != "PARAMETER_MISMATCH":
                 raise
@@ -89,6 +91,28 @@ class TurnAdapter(Adapter):
                 "ZeRO or the script does",
                 error.code,
             ) from None
+        if turn:
+            self._warn_of_other_masks()
+        return result
+
+    def _warn_of_other_masks(self) -> None:
+        if self.context.runtime.has_other_masks and not self.has_warned_of_masks:
+            self.has_warned_of_masks = True
+            warn(
+                f"{type(self.context.module).__name__} has attention dropout, or a dropout mask of "
+                "over 2^24 elements, which a split call draws in its own way. The run is like one "
+                "with another seed, also in later random numbers; to compare its weights with "
+                "those of an unsplit run, set that dropout to 0"
+            )
+
+
+def _check_no_sync_batch_norm(module: nn.Module) -> None:
+    for name, layer in module.named_modules():
+        if isinstance(layer, nn.SyncBatchNorm) and layer.training:
+            raise UnsupportedError(
+                f"the SyncBatchNorm {name} needs the batches of all ranks at once, which turns "
+                "compute one after another; use BatchNorm, or put the layer in eval mode"
+            )
 
 
 def is_parallelized_by_script(model: nn.Module) -> bool:

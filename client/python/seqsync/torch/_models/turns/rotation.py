@@ -103,6 +103,7 @@ class Rotation:
             self._changes.callback(self._give_back)
             may_step = checks.refusing_steps(lambda: self.is_complete, self._remedy)
             self._changes.enter_context(may_step)
+            self._changes.enter_context(wrappers.with_several_passes(self._models))
             for index in range(self.size):
                 self.index = index
                 self._serve_reads()

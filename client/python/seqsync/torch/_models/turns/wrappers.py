@@ -43,6 +43,17 @@ def has_zero(model: nn.Module) -> bool:
 
 
 @contextlib.contextmanager
+def with_several_passes(models: list[nn.Module]) -> Iterator[None]:
+    """Surrounds all turns."""
+    with contextlib.ExitStack() as stack:
+        for wrapper in {layer for model in models for layer in _layers(model)}:
+            optimizer = wrapper.optimizer if _ENGINE in _class_names(wrapper) else None
+            if hasattr(optimizer, "gradient_accumulation_steps"):
+                stack.enter_context(_patches.deepspeed_accumulation(optimizer))
+        yield
+
+
+@contextlib.contextmanager
 def accumulating(models: list[nn.Module]) -> Iterator[None]:
     """Surrounds a turn that is not the last.
 
