@@ -236,7 +236,8 @@ def remove_each_name():
 
     for paths in paths_of(_private_names.ATTENTION.names):
         with imported_without(paths) as compat:
-            (refusing,) = (x for x in vars(compat).values() if "refuse" in repr(x)[:50])
+            functions = filter(inspect.isfunction, vars(compat).values())
+            (refusing,) = (x for x in functions if x.__name__ == "refuse")
             with pytest.raises(UnsupportedError, match=message_for(paths)):
                 refusing()
 

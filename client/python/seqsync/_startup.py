@@ -124,4 +124,5 @@ def _warn_if_unused(tree: ProcessTree, name: str, value: str) -> None:
     if not tree.is_root or Flag.USED in flags or Flag.FAILED in flags:
         return
     if Flag.TORCH in flags and (Flag.RANK_0 in flags or Flag.OTHER_RANK not in flags):
-        warn(f"{name}={value} had no effect: {_WHY_UNUSED[name]}")
+        text = f"{name}={value} had no effect: {_WHY_UNUSED[name]}"
+        warn(text)  # Python also prints this line

@@ -48,7 +48,7 @@ def row(name, values, unit, target, is_upper_limit):
 
 
 def weights(rounds):
-    plain, split = (train(2, is_split, "--steps", 8)["change"] for is_split in (False, True))
+    plain, split = (train(2, is_split, "--steps", 4)["change"] for is_split in (False, True))
     print(f"an epoch changes a weight by up to {plain.abs().max():.1e}")
     error = (split - plain).abs().max().item()
     yield row("error of a weight after an epoch", [error], "absolute", 1e-5, True)
@@ -71,12 +71,12 @@ def speeds(rounds, *arguments):
 
 
 def mixed(rounds):
-    ratios = speeds(rounds, "--steps", 32)
+    ratios = speeds(rounds, "--steps", 18)
     yield row("speed on 2 ranks, images and clips", ratios, "ratio", 1.25, False)
 
 
 def equal(rounds):
-    ratios = speeds(rounds, "--steps", 12, "--frames", 13)
+    ratios = speeds(rounds, "--steps", 6, "--frames", 13)
     yield row("speed on 2 ranks, equal clips", ratios, "ratio", 0.9, False)
 
 

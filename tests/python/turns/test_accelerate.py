@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
+from full_size import at_full_size
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
@@ -228,7 +229,12 @@ def drawn_setups(seed, count, wrappers):
 @needs("torch", "2.6", "torch.distributed.fsdp.fully_shard")
 @pytest.mark.parametrize(
     "workers, size",
-    [(2, 2), *(pytest.param(*x, marks=pytest.mark.thorough) for x in [(3, 3), (4, 2), (4, 4)])],
+    [
+        (2, 2),
+        pytest.param(3, 3, marks=pytest.mark.thorough),
+        pytest.param(4, 2, marks=pytest.mark.thorough),
+        at_full_size(4, 4),
+    ],
 )
 def test_drawn_scripts(launch, workers, size):
     setups = drawn_setups(10 * workers + size, 5 if workers == 2 else 3, WRAPPERS)
