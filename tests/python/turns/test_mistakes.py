@@ -78,6 +78,15 @@ def counting_iterations(script):
     script.accelerator.wait_for_everyone()
 
 
+def accumulating_by_index(script):
+    for index, clip in enumerate(script.loader):
+        with script.accelerator.accumulate(script.model):
+            script.backward(clip)
+            if index % 2 == 1:
+                script.optimizer.step()
+                script.optimizer.zero_grad()
+
+
 def with_own_generator(script):
     own = torch.Generator().manual_seed(dist.get_rank())
     for clip in script.loader:
@@ -92,6 +101,7 @@ def clip(script):
 MISTAKES = [
     (without_accumulate, "outside accelerator.accumulate", "self.accelerator.backward("),
     (with_raw_backward, r"in place of loss.backward\(\), call accelerator.backward", None),
+    (accumulating_by_index, r"optimizer.step\(\) only in some iterations", None),
     (with_two_loaders, "two loaders", None),
     (with_own_rates, "learning rate has changed", "self.accelerator.backward("),
     (lambda s: s.run(after=lambda: s.raw_optimizer.step()), "SGD steps", "raw_optimizer.step"),
@@ -162,7 +172,17 @@ def _unusual_scripts():
                 script.optimizer.step()
                 script.optimizer.zero_grad()
 
+    def asking_early(script):
+        for clip in script.loader:
+            with script.accelerator.accumulate(script.model):
+                steps = script.accelerator.sync_gradients
+                script.backward(clip)
+                if steps:
+                    script.optimizer.step()
+                    script.optimizer.zero_grad()
+
     cases = {
+        asking_early: None,
         peeking: None,
         counting_steps: None,
         validating_in_training_mode: None,

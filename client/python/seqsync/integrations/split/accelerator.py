@@ -39,6 +39,7 @@ def install(session: Session, module: ModuleType) -> None:
     _patches.accelerate_methods(module.Accelerator, wrappers)
     _patches.sync_gradients(module.Accelerator, methods.note_read_of_sync)
     _patches.accelerate_methods(AcceleratedOptimizer, {"zero_grad": methods.zero_grad})
+    _patches.accelerate_methods(AcceleratedOptimizer, {"step": methods.step})
     for loader_class in (DataLoader, DataLoaderShard, DataLoaderDispatcher):
         _patches.accelerate_methods(loader_class, {"__iter__": methods.iterate})
 
@@ -80,6 +81,7 @@ class Methods:
             if rotation := self._session.rotation:
                 self._script.has_accumulated = True
                 accelerator.sync_gradients &= rotation.is_last
+                self._script.has_read_sync = False
             yield
 
     def backward(self, original: Method, accelerator: Any, loss: Any, **kwargs: Any) -> Any:
@@ -104,6 +106,7 @@ class Methods:
         return result
 
     def note_read_of_sync(self) -> None:
+        self._script.has_read_sync = True
         self._script.may_count_iterations = False
 
     def clip(self, original: Method, accelerator: Any, *args: Any, **kwargs: Any) -> Any:
@@ -114,6 +117,10 @@ class Methods:
                 "the gradients are clipped", "put it under `if accelerator.sync_gradients:`"
             )
         return original(accelerator, *args, **kwargs)
+
+    def step(self, original: Method, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+        self._script.stepped.add(id(optimizer))
+        return original(optimizer, *args, **kwargs)
 
     def zero_grad(self, original: Method, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
         rotation = self._session.rotation

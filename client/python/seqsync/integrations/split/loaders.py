@@ -42,6 +42,8 @@ class Script:
         self._latest: weakref.ref[_Batches] | None = None  # the iterator that has yielded last
         self.has_accumulated = False  # the running turn has entered `accelerator.accumulate`
         self.may_count_iterations = False  # `sync_gradients` is unread since the backward pass
+        self.has_read_sync = False  # since the turn has entered `accelerator.accumulate`
+        self.stepped: set[int] = set()  # the optimizers whose `step` the turn has called, by id
 
     # What the script prepares
 
@@ -179,6 +181,7 @@ class Script:
                 for accelerator, step in zip(accelerators, steps, strict=True):
                     accelerator.step = step  # so that each turn counts as the same iteration
                 self.has_accumulated = False
+                earlier, self.stepped = self.stepped, set()
                 try:
                     yield theirs
                 except GeneratorExit:
@@ -186,6 +189,8 @@ class Script:
                     raise
                 if rotation.passes == 0:
                     raise _no_backward_pass()
+                if rotation.index and not self.has_read_sync and self.stepped != earlier:
+                    raise _steps_by_own_count()
                 self._note_training(loader)
 
     def _note_exit(self, rotation: Rotation) -> None:
@@ -218,6 +223,14 @@ def _no_backward_pass() -> UnsupportedError:
         "accelerator.backward(). If the loop does not train, call model.eval() before it or put "
         "all of it under torch.no_grad(); to resume, use accelerator.skip_first_batches(); and in "
         "place of loss.backward(), call accelerator.backward(loss)"
+    )
+
+
+def _steps_by_own_count() -> UnsupportedError:
+    return UnsupportedError(
+        f"with {VARIABLE}, the loop's body runs once for each rank of a group, but it calls "
+        "optimizer.step() only in some iterations, without reading accelerator.sync_gradients; "
+        "remove the condition around that line, and pass gradient_accumulation_steps to Accelerator"
     )
 
 
