@@ -88,7 +88,7 @@ class Script:
         latest = self._latest() if self._latest else None
         if latest is not None and latest.loader is loader:  # as after a look at the first batch
             latest.end_turns()
-        if loader in self._trained:  # a new loop, which may only look at a batch
+        if self._is_training(loader):  # a new loop, which may only look at a batch
             self.may_count_iterations = False
         return _Batches(self, loader, batches, self._session.rotation)
 
