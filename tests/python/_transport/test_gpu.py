@@ -155,6 +155,7 @@ def dtypes():
     checksums_of_every_dtype("cuda")
 
 
+@pytest.mark.thorough
 def test_every_dtype(gpus):
     gpus(dtypes)
 

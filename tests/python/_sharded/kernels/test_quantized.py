@@ -8,6 +8,8 @@ from torch import nn
 import seqsync.torch
 from seqsync.torch import rank
 
+pytestmark = pytest.mark.thorough
+
 
 def with_torchao(name, layer):
     from torchao import quantization

@@ -8,12 +8,12 @@ import inspect
 
 import pytest
 import torch
-from _models.test_scripts import gloo
 from test_zero_3 import configuration, initialize, launched  # noqa: F401
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 from versions import needs
 
+from _models.test_scripts import gloo
 from seqsync.torch import _compat
 from seqsync.torch._core import owners
 from seqsync.torch._models.frameworks import scales_own_loss
