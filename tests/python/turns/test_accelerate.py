@@ -249,7 +249,6 @@ def test_zero(launch, with_deepspeed):
     launch(_compare, 2, drawn_setups(0, 4, ("ZeRO-1", "ZeRO-2", "ZeRO-3")))
 
 
-@pytest.mark.oldest
 def test_mixed_precision(launch):
     launch(_compare, 2, [Setup(precision="bf16", accumulation=2, samples=6)])
 

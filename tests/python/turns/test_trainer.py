@@ -23,6 +23,7 @@ from test_integrations import (
 )
 from test_zero_3 import configuration, gathered
 from tiny_models import tiny
+from versions import has
 
 import seqsync.torch
 from turns.support import launch as launch
@@ -62,6 +63,8 @@ def with_trainer(folder):
     # 7 batches for each rank make a short last step.
     epoch = {"max_steps": -1, "num_train_epochs": 1, "gradient_accumulation_steps": 3}
     results = {"epoch": trained(new(**epoch, average_tokens_across_devices=False))}
+    if not has("torch", "2.6"):  # before which transformers refuses to load an optimizer
+        return results
     checkpoint = folder / "checkpoint-2"  # the run with the variable resumes that of the plain one
     if not checkpoint.exists():
         trained(new(save_strategy="steps", save_steps=2))
