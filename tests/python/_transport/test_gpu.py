@@ -137,7 +137,7 @@ def test_the_simulator_notices_planted_faults(ranks, tmp_path):
 def kernels():
     for dtype, tolerance in ((torch.float32, 1e-5), (torch.bfloat16, 3e-2)):
         random_layers(28, "cuda", dtype, tolerance, "auto")
-    gpu.CAPABILITY[:] = 7, 5  # which has no flash kernel
+    gpu.set_capability(7, 5)  # which has no flash kernel
     varlen.has_bfloat16.cache_clear(), varlen._has_flash.cache_clear()
     random_layers(8, "cuda", torch.float16, 4e-3, "auto")
     random_layers(3, "cuda", torch.bfloat16, 3e-2, "auto")

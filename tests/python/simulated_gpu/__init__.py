@@ -3,6 +3,7 @@
 CPU kernels do the arithmetic. `device.cpp` refuses operators that mix devices, finds races between
 streams and counts the work. `kernels.py` has the rules of the attention kernels, and `nccl.py`
 those of NCCL. It knows only the rules that are written there, and has no caching allocator.
+PyTorch's own code chooses among the attention kernels, for the GPU that `set_capability` names.
 """
 
 import contextlib
@@ -19,7 +20,7 @@ from pathlib import Path
 import torch
 
 DEVICES = 8
-CAPABILITY = [9, 0]
+CAPABILITY = (ctypes.c_int * 2)(9, 0)  # device.cpp reads it too
 COUNTERS = "kernels syncs h2d d2h races written".split()
 _c, _libraries = None, []
 
@@ -34,6 +35,7 @@ def build():
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not library.exists():
             flags = f"-I{root / 'include'}", f"-L{root / 'lib'}", "-ltorch_cpu", "-lc10"
+            flags += "-ltorch_cuda", "-lc10_cuda"
             command = "g++", "-std=c++20", "-O0", "-shared", "-fPIC", source, *flags
             subprocess.run([*command, "-o", library.with_suffix(".new")], check=True, timeout=600)
             library.with_suffix(".new").replace(library)
@@ -44,14 +46,15 @@ def install():
     """For the rest of the process, which must not have run a backward pass."""
     global _c
     _c = ctypes.PyDLL(str(build()))
-    _c.sim_counter.restype = _c.sim_calls.restype = ctypes.c_int64
+    _c.sim_counter.restype = _c.sim_calls.restype = _c.sim_draw_seed.restype = ctypes.c_int64
     _c.sim_last_race.restype = ctypes.c_char_p
     _c.sim_resize.argtypes = ctypes.c_void_p, ctypes.c_size_t
     warnings.filterwarnings("ignore", "Warning only once for all operators")
+    cudnn_version = torch.backends.cudnn.version()
     errors = os.dup(2)
     with open(os.devnull, "w") as null:
         os.dup2(null.fileno(), 2)  # the warning about replaced kernels
-        _c.sim_install()
+        _c.sim_install(CAPABILITY, ctypes.c_long(cudnn_version))
     os.dup2(errors, 2)
     os.close(errors)
     for name, value in _CUDA.items():
@@ -78,13 +81,43 @@ def install():
     importlib.import_module("simulated_gpu.nccl")
 
 
+def set_capability(major, minor):
+    """Changes the GPU, and the order of attention kernels that PyTorch derives from it once."""
+    CAPABILITY[:] = major, minor
+    with hidden():
+        x = torch.empty(1, 1, 2, 8, device="cuda")
+        torch._fused_sdp_choice(x, x, x)  # the first choice would overwrite the order
+    prefers_cudnn = major in (9, 10) and minor in (0, 3)
+    math, flash, efficient, cudnn, other = range(5)
+    order = [cudnn, flash, efficient, math] if prefers_cudnn else [flash, efficient, math, cudnn]
+    torch._C._set_sdp_priority_order([*order, other])
+    for value in vars(importlib.import_module("torch.nn.attention.varlen")).values():
+        if hasattr(value, "cache_clear"):
+            value.cache_clear()
+
+
 def counters():
-    """Kernel launches, host synchronizations, bytes to and from the device, and so on."""
-    from simulated_gpu import kernels, nccl
+    """Kernel launches, host synchronizations, bytes to and from the device, and so on.
+
+    "cudnn", "flash" and "efficient" are the forward and backward calls of each attention kernel,
+    and "attention" is their sum.
+    """
+    from simulated_gpu import nccl
 
     values = {name: _c.sim_counter(i) for i, name in enumerate(COUNTERS)}
-    names = (f"aten::{name}" for name in vars(kernels) if "_attention" in name)
-    return values | nccl.counts | {"attention": sum(_c.sim_calls(x.encode()) for x in names)}
+    attention = {
+        kernel: sum(
+            _c.sim_calls(f"aten::_{kernel}_attention_{direction}".encode())
+            for direction in ("forward", "backward")
+        )
+        for kernel in ("cudnn", "flash", "efficient")
+    }
+    return values | nccl.counts | attention | {"attention": sum(attention.values())}
+
+
+def draw_seed():
+    """Advances the generator of the device on which the calling kernel runs."""
+    return _c.sim_draw_seed()
 
 
 def last_race():
@@ -184,13 +217,6 @@ _CUDA = {
 
 
 # These composite operators would ask the driver for the device's properties, or have no CPU kernel.
-def _sdpa(q, k, v, mask=None, dropout=0.0, causal=False, *, scale=None, enable_gqa=False):
-    if mask is not None and mask.dtype == torch.bool:
-        mask = torch.zeros_like(mask, dtype=q.dtype).masked_fill(~mask, -torch.inf)
-    math = torch.ops.aten._scaled_dot_product_attention_math
-    return math(q, k, v, mask, dropout, causal, scale=scale, enable_gqa=enable_gqa)[0]
-
-
 def _rms_norm(x, shape, weight=None, eps=None):
     mean = x.float().square().mean(tuple(range(-len(shape), 0)), keepdim=True)
     y = x.float() * torch.rsqrt(mean + (eps or torch.finfo(torch.float32).eps))
@@ -207,7 +233,6 @@ def _softmax(function):
 
 
 _COMPOSITES = {
-    "scaled_dot_product_attention": _sdpa,
     "rms_norm": _rms_norm,
     "softmax.int": _softmax(torch._softmax),
     "log_softmax.int": _softmax(torch._log_softmax),
