@@ -56,11 +56,14 @@ def peak_bytes(ranks):
     buffers = Peak()
 
     class Site(DeviceSite):
-        def start(self, x, send, receive):
+        def start_heads(self, x, send, receive):
             result = x.new_zeros(sum(receive), *x.shape[1:])
-            if any(receive[NODE_RANKS:]):
-                buffers.note(x, result)
             return lambda held=x: result  # the transport holds the send buffer as long
+
+        def start_round(self, x, send, receive):
+            wait = self.start_heads(x, send, receive)
+            buffers.note(x, wait())
+            return wait
 
     schedule = Schedule(full_attention(ranks), LAYER, Speeds(), 0, False)
     site = Site(mock.Mock(), LAYER, None, schedule, 1.0)

@@ -62,7 +62,7 @@ FOREIGN = {
     "torch._models.transformers.generation": "_is_stateful _get_stopping_criteria",
     "torch._samples.attention": "_diffusers_flash_attn_3 _flash_attn_forward",
     "torch._transport.job": "_fields",
-    "torch._transport.communicator": "_exit",
+    "torch._transport.watch": "_exit",
     "_supervisor": "_exit",
     "run": "_exit",
     "_waits": "_replace",

@@ -136,7 +136,7 @@ def test_random_layers_in_rounds_between_head_groups(ranks):
 def overlap():
     events = []
     numbers = itertools.count()
-    start = DeviceSite.start
+    start = DeviceSite.start_round
 
     def noted(name, function):
         def call(*arguments):
@@ -154,7 +154,7 @@ def overlap():
     inputs = torch.randn(4, 64, 2, 8)
     kernels = {name: noted(name, getattr(varlen, name)) for name in ("forward", "backward")}
     with (
-        mock.patch.object(DeviceSite, "start", noted_start),
+        mock.patch.object(DeviceSite, "start_round", noted_start),
         mock.patch.multiple(varlen, **kernels),
     ):
         first = both_passes(context, [64], Mask.full(), inputs)

@@ -42,7 +42,7 @@ import seqsync.torch
 from seqsync import _session
 from seqsync.torch import Context, Mask, check, data_parallel_rank, rank
 from seqsync.torch._kernels import varlen
-from seqsync.torch._transport import communicator
+from seqsync.torch._transport import communicator, watch
 from seqsync.torch._transport.host import HostTransport
 
 pytestmark = pytest.mark.slow
@@ -674,26 +674,30 @@ def leaving():
     """The host is ahead of its GPU at the end of the script."""
     context = Context(nn.Linear(2, 2).cuda())
     context.runtime.group.sum(torch.ones(1, device="cuda"))
-    (link,), passed, calls = communicator._open.values(), threading.Event(), []
-    link._ended, link._end = 0, (link.started, mock.Mock(query=passed.is_set))
-    link.backend.shutdown = lambda: calls.append(passed.is_set())
+    (links,), passed, calls = communicator._open.values(), threading.Event(), []
+    other = links.of(links.ranks, "buckets")  # its collective is the latest, and has ended
+    progress = links.watch._progress[links.whole]
+    progress.end = progress.started, mock.Mock(query=passed.is_set)
+    progress.ended = 0
+    for each in (links.whole, other):
+        each.backend.shutdown = lambda: calls.append(passed.is_set())
     threading.Timer(0.3, passed.set).start()
     _session._at_exit()
     return calls
 
 
 def test_a_rank_exits_only_after_its_collectives(gpus):
-    assert gpus(leaving) == [[True]] * 2
+    assert gpus(leaving) == [[True, True]] * 2
 
 
 def hung(said):
     """Rank 1's GPU never reaches a collective, and the others' hosts wait for their GPUs."""
-    communicator.GRACE_SECONDS, communicator.POLL_SECONDS = 1, 0.001
+    watch.GRACE_SECONDS, watch.POLL_SECONDS = 1, 0.001
     context = Context(nn.Linear(2, 2).cuda())
     for _ in range(200):  # the daemon gives a job that has just begun a minute
         context.runtime.group.sum(torch.ones(1, device="cuda"))
     logging.getLogger("seqsync").addFilter(lambda record: said.put(record.getMessage()))
-    communicator.os = mock.Mock(wraps=os, _exit=lambda code: (said.put(code), sys.exit()))
+    watch.os = mock.Mock(wraps=os, _exit=lambda code: (said.put(code), sys.exit()))
 
     def enqueue():
         if rank() == 1:
@@ -703,7 +707,7 @@ def hung(said):
 
     threading.Thread(target=enqueue, daemon=True).start()
     if rank() != 1:
-        next(iter(communicator._open.values()))._thread.join(60)
+        next(iter(communicator._open.values())).watch._thread.join(60)
         return None
     deadline = time.monotonic() + 60
     while "rank 1" not in (status := seqctl("status", check=False)):

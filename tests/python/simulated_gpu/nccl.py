@@ -5,10 +5,15 @@ Tensors must be dense and on the rank's own GPU. All ranks must make the same ca
 order, with sizes that match. An operation runs on a stream of its own, and `wait()` orders the
 caller's stream after it without blocking the host, so the simulator sees a missing wait as a race.
 `order.py` checks the order across process groups.
+
+A send ends only when its peer receives as many bytes. So two ranks that send to each other must do
+that in a batch. A batch cannot be the first call of a group, which would need all ranks.
 """
 
 import itertools
 import os
+from collections import Counter
+from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -16,9 +21,16 @@ import torch.distributed as dist
 import simulated_gpu
 from simulated_gpu import order
 
-counts = {"collectives": 0, "received": 0}  # bytes, from other ranks in all-to-alls
+counts = {"collectives": 0, "received": 0}  # bytes, from other ranks, except in sums
 _KINDS = "all-reduce", "reduce-scatter", "all-gather", "all-to-all", "broadcast"
+_DATA_TAG = 2  # of Gloo; 0 and 1 are those of the sizes
 _numbers = itertools.count()
+
+
+class Message(NamedTuple):
+    is_send: bool
+    tensor: torch.Tensor
+    peer: int
 
 
 class Work(dist.Work):
@@ -53,6 +65,7 @@ class Strict(dist.ProcessGroup):
         self.gloo = dist.ProcessGroupGloo(store, rank, size, timeout)
         self.stream = None
         self.label = ""
+        self.batch = None  # the messages since `_start_coalescing`
         self.ranks, numbers = self.everyone(order.own_rank(), next(_numbers)).t().tolist()
         self.identity = f"communicator {numbers[0]} with the ranks {self.ranks}"
 
@@ -78,12 +91,82 @@ class Strict(dist.ProcessGroup):
         )
         assert calls[:, 3 : 3 + n].equal(calls[:, 3 + n :].t()), "NCCL would hang: the sizes differ"
         counts["collectives"] += 1
-        counts["received"] += sum(receive) - receive[self.rank()] if uneven else 0
+        if uneven:
+            counts["received"] += sum(receive) - receive[self.rank()]
+        elif kind == "all-gather":
+            counts["received"] += output.nbytes - source.nbytes
         self.stream = self.stream or torch.cuda.Stream(source.device)
         self.stream.wait_stream(torch.cuda.current_stream(source.device))
         with self.stream, simulated_gpu.hidden(), torch.no_grad():
             output.copy_(function(source.cpu()).view(output.shape))
             return Work(self.stream, [output])
+
+    def send(self, tensors, peer, tag):
+        return self.post(Message(True, tensors[0], peer))
+
+    def recv(self, tensors, peer, tag):
+        return self.post(Message(False, tensors[0], peer))
+
+    def post(self, message):
+        if self.batch is None:
+            return self.transfer([message])
+        self.batch.append(message)
+        return None
+
+    def _start_coalescing(self):
+        assert self.batch is None, "batches cannot be nested"
+        self.batch = []
+
+    def _end_coalescing(self):
+        messages, self.batch = self.batch, None
+        assert messages, "PyTorch returns no work for an empty batch"
+        assert self.stream, "NCCL could hang: the first call of a group needs all its ranks"
+        return self.transfer(messages)
+
+    def transfer(self, messages):
+        for _, x, _ in messages:
+            assert x.is_cuda and x.is_contiguous(), "NCCL takes dense CUDA tensors only"
+            assert x.device == self.gpu, f"the group is bound to {self.gpu}"
+        self.match(messages)
+        counts["collectives"] += 1
+        counts["received"] += sum(x.nbytes for is_send, x, _ in messages if not is_send)
+        self.stream = self.stream or torch.cuda.Stream(self.gpu)
+        self.stream.wait_stream(torch.cuda.current_stream(self.gpu))
+        with self.stream, simulated_gpu.hidden(), torch.no_grad():
+            on_host = [
+                x.cpu() if is_send else torch.empty_like(x, device="cpu")
+                for is_send, x, _ in messages
+            ]
+            works = [
+                (self.gloo.send if is_send else self.gloo.recv)([values], peer, _DATA_TAG)
+                for (is_send, _, peer), values in zip(messages, on_host, strict=True)
+            ]
+            for (is_send, x, _), values, work in zip(messages, on_host, works, strict=True):
+                work.wait()
+                if not is_send:
+                    x.copy_(values)
+            return Work(self.stream, [message.tensor for message in messages])
+
+    def match(self, messages):
+        """Waits until each message has its counterpart, and compares their sizes."""
+        pairs = {}
+        seen = Counter()
+        for is_send, _, peer in messages:
+            ends = self.ranks[self.rank()], self.ranks[peer]
+            sender, receiver = pair = ends if is_send else ends[::-1]
+            seen[pair] += 1
+            pairs[f"{self.identity}, number {seen[pair]} from {sender} to {receiver}"] = pair
+        order.launch_together(pairs, "a message")
+
+        own = torch.tensor([[message.tensor.nbytes] for message in messages], device="cpu")
+        theirs = torch.empty_like(own)
+        works = []
+        for i, (is_send, _, peer) in enumerate(messages):
+            works.append(self.gloo.send([own[i]], peer, int(is_send)))
+            works.append(self.gloo.recv([theirs[i]], peer, int(not is_send)))
+        for work in works:
+            work.wait()
+        assert own.equal(theirs), "NCCL would hang: the sizes differ"
 
     def summed(self, x, options):
         wide, own = x.float() if x.itemsize == 2 else x, dist.AllreduceOptions()
@@ -100,6 +183,7 @@ class Strict(dist.ProcessGroup):
             self.gloo.broadcast([x], options).wait()
             return x
 
+        counts["received"] += tensors[0].nbytes * (options.rootRank != self.rank())
         return self.run("broadcast", tensors[0], tensors[0], spread)
 
     def barrier(self, opts=None):

@@ -458,6 +458,25 @@ def nccl_group(store: Any, rank: int, size: int, timeout: Any, device: torch.dev
         return backend(store, rank, size, options)
 
 
+def start_batch(
+    group: Any, device: torch.device, sends: dict[int, Tensor], receives: dict[int, Tensor]
+) -> Any:
+    """Like `batch_isend_irecv`, for a NCCL group that torch.distributed need not know."""
+    _private_names.NCCL.check()
+    is_backend = not isinstance(group, torch.distributed.ProcessGroup)
+    backend = group if is_backend else group._get_backend(device)
+    with torch.cuda.device(device):
+        backend._start_coalescing()
+        try:
+            for peer, x in sends.items():
+                backend.send([x], peer, 0)
+            for peer, x in receives.items():
+                backend.recv([x], peer, 0)
+        finally:
+            work = backend._end_coalescing()
+    return work
+
+
 def shut_down(backend: Any) -> None:
     (getattr(backend, "shutdown", None) or backend._shutdown)()
 

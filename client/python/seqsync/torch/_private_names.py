@@ -196,7 +196,10 @@ FSDP = Feature(
 
 NCCL = Feature(
     "the transport between GPUs",
-    {"torch.distributed.ProcessGroupNCCL": "Options._timeout shutdown|_shutdown"},
+    {
+        "torch.distributed.ProcessGroupNCCL": "Options._timeout shutdown|_shutdown "
+        "_start_coalescing _end_coalescing _allgather_base",
+    },
 )
 
 TURNS = Feature(

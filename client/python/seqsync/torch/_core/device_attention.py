@@ -76,11 +76,23 @@ class DeviceSite(NamedTuple):
     def splits_heads(self) -> bool:
         return len(self.schedule.head_group) > 1
 
-    def start(self, x: Tensor, send: Sequence[int], receive: Sequence[int]) -> Callable[[], Tensor]:
-        """Starts an all-to-all, and returns a function that waits for its result."""
+    @property
+    def transport(self) -> DeviceTransport:
         transport = self.step.group.transport
         assert isinstance(transport, DeviceTransport)
-        return transport.start_all_to_all(x, send, receive)
+        return transport
+
+    def start_heads(
+        self, x: Tensor, send: Sequence[int], receive: Sequence[int]
+    ) -> Callable[[], Tensor]:
+        """Starts an all-to-all in the head group, and returns a function that waits for it."""
+        return self.transport.start_all_to_all(x, send, receive, self.schedule.head_group)
+
+    def start_round(
+        self, x: Tensor, send: Sequence[int], receive: Sequence[int]
+    ) -> Callable[[], Tensor]:
+        """Likewise for the sends and receives among the ranks that have the same heads."""
+        return self.transport.start_transfers(x, send, receive, self.schedule.same_heads)
 
     def _order(self, heads: int, device: torch.device) -> Tensor:
         """Returns the index that picks [tokens of the head group, heads] from what arrives.
@@ -96,19 +108,17 @@ class DeviceSite(NamedTuple):
         return self.schedule.orders[key]
 
     def _split_sizes(self, heads: Sequence[int]) -> tuple[list[int], list[int]]:
-        """Returns the rows that `to_heads` sends to each rank, and receives from each."""
+        """Returns the rows that `to_heads` sends to each member, and receives from each."""
         plan = self.schedule
-        before = [0] * plan.head_group.start
-        after = [0] * (plan.size - plan.head_group.stop)
         send = [member_heads * plan.counts[plan.member] for member_heads in heads]
         receive = [heads[plan.member] * member_tokens for member_tokens in plan.counts]
-        return before + send + after, before + receive + after
+        return send, receive
 
     def to_heads(self, x: Tensor, heads: Sequence[int]) -> Tensor:
         """Turns [`heads` of each member, local tokens] into [the group's tokens, local heads]."""
         local_heads = heads[self.schedule.member]
         tokens = sum(self.schedule.counts)
-        wait = self.start(x.flatten(0, 1), *self._split_sizes(heads))
+        wait = self.start_heads(x.flatten(0, 1), *self._split_sizes(heads))
         order = self._order(local_heads, x.device)
         return wait().index_select(0, order).view(tokens, local_heads, x.shape[2])
 
@@ -118,7 +128,7 @@ class DeviceSite(NamedTuple):
         tokens = self.schedule.counts[self.schedule.member]
         leaving = rows.new_empty(rows.shape).index_copy_(0, self._order(x.shape[1], x.device), rows)
         receive, send = self._split_sizes(heads)
-        wait = self.start(leaving, send, receive)
+        wait = self.start_heads(leaving, send, receive)
         return wait().view(sum(heads), tokens, x.shape[2])
 
     def index_of(self, rows: Ranges | None, device: torch.device) -> Tensor | None:
@@ -181,7 +191,7 @@ class _Prefetcher:
         self._wait: Callable[[], Tensor] | None = None  # frees the previous send buffer
         if round_ := next(self._rounds, None):
             leaving = _take(self._kv, self._site.index_of(round_.sent, self._kv.device))
-            self._wait = self._site.start(leaving, round_.send, round_.receive)
+            self._wait = self._site.start_round(leaving, round_.send, round_.receive)
 
     def take(self) -> Tensor:
         """Returns the K/V for the calls of the next round. Drop them before taking more."""
@@ -275,7 +285,7 @@ def _gradients(site: DeviceSite, kv: Tensor, rows: list[Tensor]) -> tuple[Tensor
         leaving = leaving.to(kv.dtype)
         add_returned()
         # The gradients of fetched K/V go back the way that those came.
-        returning.append((round_, site.start(leaving, round_.receive, round_.send)))
+        returning.append((round_, site.start_round(leaving, round_.receive, round_.send)))
     add_returned()
     assert dkv is not None
     return torch.zeros_like(q) if dq is None else dq, dkv

@@ -40,9 +40,9 @@ class Plan(NamedTuple):
 
 
 class Round(NamedTuple):
-    """One all-to-all of K/V between head groups, and the kernel calls on the K/V that arrive."""
+    """One exchange of K/V between head groups, and the kernel calls on the K/V that arrive."""
 
-    send: list[int]  # the number of rows, for each rank
+    send: list[int]  # the number of rows, for each head group
     receive: list[int]
     sent: Ranges  # the rows of this rank's K/V
     calls: list[KernelCall]
@@ -175,10 +175,10 @@ class Schedule:
         key_owners = _key_owners(plan)
         options = (_Needs(plan, key_owners, members) for members in _head_group_sizes(plan, layer))
         needs = min(options, key=lambda each: _seconds(plan, layer, speeds, each))
-        self.size = size
         members = size // needs.head_groups
         head_group, self.member = divmod(rank, members)
         self.head_group = range(head_group * members, (head_group + 1) * members)
+        self.same_heads = range(self.member, size, members)  # a rank of each head group
 
         # The all-to-all within the head group
         self.heads = heads_of(layer, members)
@@ -223,15 +223,15 @@ class Schedule:
                 chosen |= is_own
             self.rounds.append(
                 Round(
-                    send=self._by_rank(targets, needs.rows[targets, head_group]),
-                    receive=self._by_rank(sources, needs.rows[head_group, sources]),
+                    send=self._by_head_group(targets, needs.rows[targets, head_group]),
+                    receive=self._by_head_group(sources, needs.rows[head_group, sources]),
                     sent=Ranges(torch.searchsorted(queries, first_sent), count_sent),
                     calls=calls(chosen, keys),
                 )
             )
 
-    def _by_rank(self, head_groups: Tensor, rows: Tensor) -> list[int]:
-        """Returns split sizes with `rows` for the ranks of `head_groups` that have our heads."""
-        sizes = rows.new_zeros(self.size)
-        sizes[head_groups * len(self.head_group) + self.member] = rows
+    def _by_head_group(self, head_groups: Tensor, rows: Tensor) -> list[int]:
+        """Returns split sizes with `rows` for `head_groups`, and 0 for the others."""
+        sizes = rows.new_zeros(len(self.same_heads))
+        sizes[head_groups] = rows
         return sizes.tolist()

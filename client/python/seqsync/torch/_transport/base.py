@@ -56,6 +56,9 @@ class Transport(abc.ABC):
         """Whether tensors stay on `device` while they move. Collective at first."""
         return False
 
+    def open_communicators(self, device: torch.device) -> None:  # noqa: B027
+        """Takes the memory of `device` now that exchanges would take at first use. Collective."""
+
     # Collectives. Counts are rows of the first dimension. Those that do not add move the bits of a
     # dense tensor of any dtype. The others refuse a dtype that is not in `SUMMABLE`.
 
@@ -63,8 +66,8 @@ class Transport(abc.ABC):
     def barrier(self) -> None: ...
 
     @abc.abstractmethod
-    def broadcast(self, x: Tensor) -> None:
-        """Overwrites `x` with the values of rank 0."""
+    def broadcast(self, x: Tensor, source: int = 0) -> None:
+        """Overwrites `x` with the values of the rank `source`."""
 
     @abc.abstractmethod
     def all_reduce(self, x: Tensor, op: Literal["sum", "max"] = "sum") -> Tensor: ...

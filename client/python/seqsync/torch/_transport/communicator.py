@@ -1,164 +1,164 @@
-"""A process group of torch.distributed for the ranks of a job, and a watch on its collectives."""
+"""The process groups of torch.distributed through which the ranks of a job exchange tensors.
+
+NCCL gives all peers of a communicator as few channels as its slowest link has. So an exchange takes
+a communicator of its own ranks. With two nodes and head groups of a node, rank 1 has these:
+
+    0 1 2 3 4 5 6 7     collectives of all ranks
+    0 1 2 3             heads, and whatever else stays in the node
+      1       5         K/V between the head groups
+    0 1 2 3 4 5 6 7     gradient buckets, on a stream of their own
+
+Each opens at its first use, and stays until the process ends. A size of head groups adds at most
+two, and these sizes divide that of a node.
+"""
 
 from __future__ import annotations
 
-import logging
+import functools
+import itertools
+import math
 import os
 import socket
-import threading
-import time
-from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from datetime import timedelta
 from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch.distributed import TCPStore  # type: ignore[attr-defined]
+from torch import Tensor
+from torch.distributed import PrefixStore, TCPStore  # type: ignore[attr-defined]
 
-from seqsync import _launch
+from seqsync import _launch, _session
 from seqsync._session import Session
-from seqsync.errors import Error, warn
+from seqsync.errors import warn
 from seqsync.torch import _compat
 from seqsync.torch._transport.group import Group
-from seqsync.torch._transport.host import HostTransport
 from seqsync.torch._transport.job import Job
-from seqsync.torch._transport.ranges import ranged
+from seqsync.torch._transport.watch import GRACE_SECONDS, Watch
 
-POLL_SECONDS = 0.25
-GRACE_SECONDS = 10  # for a collective to end, after the job has failed
-_MARKS_MAX = 4096
 _LOOPBACK = "127.0.0.1"
 
-_open: dict[tuple[Any, ...], Communicator | None] = {}
+_open: dict[tuple[Any, ...], Communicators | None] = {}
+# By the type of device, the ranks in the whole run and the purpose. Jobs of different ranks share
+# them, as when the node of one job is all of another.
+_backends: dict[tuple[str, range, str], Any] = {}
 
 
 class Communicator:
-    """All jobs of the same ranks share one, so that their collectives have one order.
+    """One process group. Its methods start an operation, and return the function that waits."""
 
-    Only the device knows when it reaches a collective, and a host that waits for the device cannot
-    call the daemon. So a thread does, in a job of its own: it enters a barrier whenever its device
-    has reached a collective that some rank had not reached at the last one. The daemon names the
-    rank that is missing.
-    """
-
-    def __init__(self, backend: Any, device: torch.device, session: Session, is_own: bool) -> None:
+    def __init__(self, backend: Any, ranks: range, watch: Watch) -> None:
         self.backend = backend
-        self.device = device
-        self._session = session
-        self.started = 0  # collectives
-        self.holder: object | None = None  # may start buckets without an agreement of all ranks
-        self.failure: Error | None = None
-        # Collective n has the mark 2n once the device reaches it, and 2n + 1 once it is enqueued.
-        self._marks: deque[tuple[int, Any]] = deque(maxlen=_MARKS_MAX)
-        self._end: tuple[int, Any] = 0, None  # after the latest that was waited for
-        self._ended = 0  # the latest whose end the device is known to have passed
-        self._is_own = is_own
-        self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._watch, name="seqsync-watch", daemon=True)
-        self._thread.start()
-        session.on_exit = self._close
+        self.ranks = ranks  # in the job
+        self.device = watch.device
+        self._watch = watch
 
-    def _mark(self) -> Any:
-        is_cuda = self.device.type == "cuda"
-        return torch.cuda.current_stream(self.device).record_event() if is_cuda else None
-
-    @ranged("exchange")
     def start(self, name: str, *arguments: Any) -> Callable[[], None]:
-        """Starts a collective. The result makes the current stream wait for it, and on a CPU the
-        caller. Until then, it holds the tensors."""
-        self._check()
-        self.started = number = self.started + 1
-        self._marks.append((2 * number, self._mark()))
-        work = getattr(self.backend, name)(*arguments)
-        self._marks.append((2 * number + 1, None))
+        """Starts the collective that is the method `name` of the backend."""
+        return self._watch.start(self, functools.partial(getattr(self.backend, name), *arguments))
 
-        def wait(_: Any = arguments) -> None:
-            if self.device.type == "cpu":
-                self._wait_on_host(work)
-            else:
-                work.wait()
-            self._end = max(self._end, (number, self._mark()), key=lambda end: end[0])
+    def start_transfers(
+        self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor]
+    ) -> Callable[[], None]:
+        """Starts sends and receives of bytes, by the peer's rank in the job, as one batch.
 
-        return wait
+        All ranks call this, also those without a peer.
+        """
+        if self.device.type == "cpu":
+            return self._start_as_all_to_all(sends, receives)
 
-    @ranged("wait")
-    def _wait_on_host(self, work: Any) -> None:
-        done = threading.Event()
-        work.get_future().add_done_callback(lambda _: done.set())
-        while not done.wait(POLL_SECONDS):
-            self._check()
-        try:
-            work.wait()
-        except RuntimeError as error:
-            self._thread.join(GRACE_SECONDS)  # the daemon knows which rank is lost
-            self._check()
-            raise Error(f"in a device collective: {error}", "WORKER_LOST") from error
+        def launch() -> Any:
+            if not (sends or receives):
+                return None
+            return _compat.start_batch(
+                self.backend,
+                self.device,
+                {self.ranks.index(peer): x for peer, x in sends.items()},
+                {self.ranks.index(peer): x for peer, x in receives.items()},
+            )
 
-    def _check(self) -> None:
-        if self.failure:
-            raise Error(str(self.failure), self.failure.code)
+        return self._watch.start(self, launch)
 
-    def _watch(self) -> None:
+    def _start_as_all_to_all(
+        self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor]
+    ) -> Callable[[], None]:
+        """Gloo's sends and receives have no future, so no failure could end a wait for them."""
+        nothing = torch.empty(0, dtype=torch.uint8, device="cpu")
+        sources = [sends.get(peer, nothing) for peer in self.ranks]
+        targets = [receives.get(peer, nothing) for peer in self.ranks]
+        leaving = list(map(len, sources))
+        arriving = list(map(len, targets))
+        arrived = nothing.new_empty(sum(arriving))
+        options = dist.AllToAllOptions()
+        wait = self.start("alltoall_base", arrived, torch.cat(sources), arriving, leaving, options)
+
+        def finish() -> None:
+            wait()
+            for target, part in zip(targets, torch.split(arrived, arriving), strict=True):
+                target.copy_(part)
+
+        return finish
+
+
+class Communicators:
+    """All jobs of the same ranks share these, so that their collectives have one order."""
+
+    def __init__(
+        self, session: Session, device: torch.device, store: Any, node_size: int, given: Any
+    ) -> None:
+        self.device = device
+        self.watch = Watch(device, session)
+        self.holder: object | None = None  # may start buckets without an agreement of all ranks
+        self.rank = session.rank
+        self.ranks = range(session.world_size)
+        first = session.rank - session.rank % node_size
+        self.node = range(first, first + node_size)  # equally many on all ranks
+        self._session = session
+        self._store = store
+        self._given = given
+        self._opened: dict[tuple[range, str], Communicator] = {}
+
+    @property
+    def whole(self) -> Communicator:
+        return self.of(self.ranks)
+
+    def of(self, ranks: range, purpose: str = "exchanges") -> Communicator:
+        """Returns the communicator of `ranks`, which include this one.
+
+        The first call is collective: all ranks of the job pass their part of one partition.
+        """
+        if (ranks, purpose) not in self._opened:
+            self._opened[ranks, purpose] = self._open(ranks, purpose)
+        return self._opened[ranks, purpose]
+
+    def _open(self, ranks: range, purpose: str) -> Communicator:
         if self.device.type == "cuda":
-            torch.cuda.set_device(self.device)  # or a query would create a context on GPU 0
-        group = Group(HostTransport(Job(self._session)))
-        reached = 0
-        least = 0
-        try:
-            while not self._stop.wait(POLL_SECONDS):
-                while self._marks and _has_passed(self._marks[0][1]):
-                    reached = self._marks.popleft()[0]
-                if reached > least:
-                    least = min(group.numbers(reached))[0]
-                elif not self._is_idle():
-                    self._session.call("collective_check", self._session)
-        except Error as error:
-            text = str(error).partition("; make the same")[0]
-            if error.code == "TIMEOUT":
-                text += "; that rank or its device hangs, or needs a longer SEQSYNC_STEP_TIMEOUT"
-            self.failure = Error(f"in a device collective: {text}", error.code)
-        if self.device.type == "cuda" and not self._drain(GRACE_SECONDS / 10):
-            logging.getLogger("seqsync").critical("seqsync: %s", self.failure)
-            if not self._drain(GRACE_SECONDS):  # no exception reaches a thread that waits for CUDA
-                os._exit(1)
+            with torch.cuda.device(self.device):
+                torch.cuda.empty_cache()  # NCCL allocates outside of PyTorch's cache
+        communicator = Communicator(self._backend(ranks, purpose), ranks, self.watch)
+        if self.device.type == "cuda":
+            # NCCL connects at the first call, which needs all ranks. Transfers may lack some.
+            one = torch.zeros(1, dtype=torch.float32, device=self.device)
+            communicator.start("allreduce", [one], dist.AllreduceOptions())()
+        return communicator
 
-    def _is_idle(self) -> bool:
-        number, event = self._end
-        if number > self._ended and _has_passed(event):
-            self._ended = number
-        return self._ended == self.started
-
-    def _drain(self, seconds: float) -> bool:
-        """Whether all collectives end within `seconds`, or this communicator is closed."""
-        deadline = time.monotonic() + seconds
-        while not (self._is_idle() or self._stop.wait(0.01)):
-            if time.monotonic() > deadline:
-                return False
-        return True
-
-    def _close(self, is_orderly: bool) -> None:
-        """At exit. The host may be ahead of its device, whose collectives other ranks need."""
-        if is_orderly and self._end[0] == self.started and not self.failure:
-            self._drain(self._session.step_timeout)
-        self._stop.set()
-        self._session.interrupt()
-        self._thread.join(GRACE_SECONDS)
-        if self._is_own and self.device.type == "cuda" and is_orderly and self._is_idle():
-            _compat.shut_down(self.backend)
+    def _backend(self, ranks: range, purpose: str) -> Any:
+        if self._given and (ranks, purpose) == (self.ranks, "exchanges"):
+            return self._given
+        session = self._session
+        in_run = range(session.first_rank + ranks[0], session.first_rank + ranks.stop, ranks.step)
+        key = self.device.type, in_run, purpose
+        if key not in _backends:
+            store = PrefixStore(f"{purpose} {ranks[0]} {ranks[-1]} {ranks.step}", self._store)
+            rank = ranks.index(self.rank)
+            _backends[key] = _new_backend(store, rank, len(ranks), _timeout(session), self.device)
+        return _backends[key]
 
 
-def _has_passed(event: Any) -> bool:
-    try:
-        return event is None or bool(event.query())
-    except RuntimeError:  # as while another thread captures a CUDA graph
-        return False
-
-
-def connect(group: Group, job: Job, device: torch.device, given: Any) -> Communicator | None:
-    """None if the ranks cannot have one. `group` is that of the daemon's transport. Collective."""
+def connect(group: Group, job: Job, device: torch.device, given: Any) -> Communicators | None:
+    """None if the ranks cannot have any. `group` is that of the daemon's transport. Collective."""
     first = group.transport.first_rank
-    key = os.getpid(), device.type, first, group.size, given
+    key = device.type, first, group.size, given
     if key not in _open:
         if reason := _why_not(group, job, device):
             _open[key] = None
@@ -171,7 +171,8 @@ def connect(group: Group, job: Job, device: torch.device, given: Any) -> Communi
             first_rank=first,
         )
         session.ledger.close()  # its waits are no part of a deadlock of the script
-        _open[key] = Communicator(given or _backend(group, job, device), device, session, not given)
+        store = _store_of_script(group) if given else _own_store(group, job)
+        _open[key] = Communicators(session, device, store, _node_size(group, job), given)
     return _open[key]
 
 
@@ -193,9 +194,18 @@ def _why_not(group: Group, job: Job, device: torch.device) -> str | None:
     return None if dist.is_nccl_available() else "this build of PyTorch has no NCCL"
 
 
-def _backend(group: Group, job: Job, device: torch.device) -> Any:
-    """It is unknown to torch.distributed, whose state the script and its framework own."""
-    timeout = timedelta(seconds=job.session.step_timeout + 6 * GRACE_SECONDS)  # ours comes first
+def _node_size(group: Group, job: Job) -> int:
+    """Returns the size of the largest equal blocks of ranks that each lie in one node."""
+    nodes = group.numbers(job.node)
+    return math.gcd(*(len(list(run)) for _, run in itertools.groupby(nodes)))
+
+
+def _timeout(session: Session) -> timedelta:
+    return timedelta(seconds=session.step_timeout + 6 * GRACE_SECONDS)  # ours comes first
+
+
+def _own_store(group: Group, job: Job) -> Any:
+    timeout = _timeout(job.session)
     store = None
     mine = None
     if group.rank == 0:
@@ -203,8 +213,38 @@ def _backend(group: Group, job: Job, device: torch.device) -> Any:
         mine = job.node, socket.gethostname(), _launch.own_address(), store.port
     node, name, address, port = group.objects(mine)[0]
     is_here = node == job.node or (not address and name == socket.gethostname())
-    store = store or TCPStore(_LOOPBACK if is_here else address or name, port, None, False, timeout)
+    return store or TCPStore(_LOOPBACK if is_here else address or name, port, None, False, timeout)
+
+
+def _store_of_script(group: Group) -> Any:
+    """The prefix is random, since a restarted run may find the old store."""
+    prefix = group.objects(os.urandom(8).hex())[0]
+    return PrefixStore(f"seqsync {prefix}", _compat.default_store())
+
+
+def _new_backend(store: Any, rank: int, size: int, timeout: timedelta, device: torch.device) -> Any:
+    """It is unknown to torch.distributed, whose state the script and its framework own."""
     if device.type == "cpu":
-        return dist.ProcessGroupGloo(store, group.rank, group.size, timeout)
+        return dist.ProcessGroupGloo(store, rank, size, timeout)
     with torch.cuda.device(device):
-        return _compat.nccl_group(store, group.rank, group.size, timeout, device)
+        return _compat.nccl_group(store, rank, size, timeout, device)
+
+
+def _shut_down() -> None:
+    """At exit. All ranks close their communicators in the order in which they have opened them."""
+    if all(each.watch.has_finished for each in _open.values() if each):
+        for (device_type, _, _), backend in _backends.items():
+            if device_type == "cuda":
+                _compat.shut_down(backend)
+
+
+def _after_fork() -> None:
+    """A child must neither use its parent's communicators nor destroy them."""
+    _inherited.extend([*_open.values(), *_backends.values()])
+    _open.clear()
+    _backends.clear()
+
+
+_inherited: list[object] = []
+_session.after_exit.append(_shut_down)
+os.register_at_fork(after_in_child=_after_fork)

@@ -7,11 +7,12 @@ the daemon names a rank that does not come.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import math
 import operator
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Literal
 
 import torch
@@ -21,8 +22,8 @@ from torch import Tensor
 from seqsync.errors import Error
 from seqsync.torch._compat import unrecorded
 from seqsync.torch._plan.shapes import Bucket
-from seqsync.torch._transport import communicator
-from seqsync.torch._transport.communicator import Communicator
+from seqsync.torch._transport import communicator, exchanges
+from seqsync.torch._transport.communicator import Communicators
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.host import HostTransport, summable
 from seqsync.torch._transport.job import Job
@@ -43,15 +44,15 @@ class DeviceTransport(HostTransport):
         self._count = 0  # of the buckets that are averaged on the device in this step
         self._flats: dict[int, tuple[Tensor, Any]] = {}  # sent buckets, each with its stream
         self._waits: list[Callable[[], None]] = []  # of started ones, from the last bucket down
-        self._averaging: Communicator | None = None
+        self._averaging: Communicators | None = None
         self._overlap = False  # whether buckets may start before the end of the backward pass
 
     def serves(self, device: torch.device) -> bool:
         if device.type != "cuda" and (device.type != "cpu" or self._choice == "auto"):
             return False
-        return self.size == 1 or self._communicator(device) is not None
+        return self.size == 1 or self._communicators(device) is not None
 
-    def _communicator(self, device: torch.device) -> Any:
+    def _communicators(self, device: torch.device) -> Any:
         given = None if isinstance(self._choice, str) else self._choice
         is_usable = given is not None and given.size() == self.size and _has(given, device)
         return communicator.connect(self._host, self._job, device, given if is_usable else None)
@@ -66,13 +67,15 @@ class DeviceTransport(HostTransport):
         owner = self._world.transport if self._world else self
         return owner if isinstance(owner, DeviceTransport) and not self._is_world else None
 
-    def _agree(self, link: Communicator | None, what: Any, balance: int = 0) -> None:
+    @contextlib.contextmanager
+    def _agreed(self, links: Communicators | None, what: Any, balance: int = 0) -> Iterator[None]:
         """Checks that all ranks are at the collective `what`, and that `balance` adds up to 0.
 
-        Then it starts the buckets that are complete on all of them.
+        The block launches it. The buckets that are complete on all ranks follow, and so do not
+        delay it where NCCL keeps the order of launches.
         """
         owner = self._owner
-        started = link.started % _PRIME if link else 0
+        started = links.watch.started % _PRIME if links else 0
         ready = owner._ready() if owner else 0
         mine = [zlib.crc32(repr(what).encode()) % _PRIME, balance % _PRIME, started, ready, 0]
         digests, balances, counts, readies, _ = self.gather_integers(mine)
@@ -89,31 +92,60 @@ class DeviceTransport(HostTransport):
                 "INVALID: the ranks have started different numbers of device collectives, as after "
                 "an error in backward(); start the job again"
             )
+        yield
         if owner:
             owner._start_buckets(min(readies))
 
-    @unrecorded
+    def _agree(self, links: Communicators | None, what: Any) -> None:
+        with self._agreed(links, what):
+            pass
+
+    def _balance(self, ranks: range, leaving: Sequence[int], arriving: Sequence[int]) -> int:
+        """Returns a number that adds up to 0 over ranks that agree on the bytes between them."""
+        outgoing, incoming = _weights(self.rank, ranks)
+        sent = sum(map(operator.mul, outgoing, leaving))
+        return int(sent - sum(map(operator.mul, incoming, arriving)))
+
     def start_all_to_all(
-        self, x: Tensor, send: Sequence[int], receive: Sequence[int]
+        self, x: Tensor, send: Sequence[int], receive: Sequence[int], ranks: range
     ) -> Callable[[], Tensor]:
-        """Starts `all_to_all`. The result waits for it."""
-        if self.size == 1:
+        """Starts an all-to-all among `ranks`, on their own communicator. The result waits for it.
+
+        `send` and `receive` have the rows for each of `ranks`. All ranks of the job call this, each
+        with its part of one partition, such as its head group.
+        """
+        return self._start_exchange(x, send, receive, ranks, exchanges.all_to_all)
+
+    def start_transfers(
+        self, x: Tensor, send: Sequence[int], receive: Sequence[int], ranks: range
+    ) -> Callable[[], Tensor]:
+        """Like `start_all_to_all`, by sends and receives. Ranks without rows for each other do not
+        wait for each other, and rows that stay in a node take the communicator of that node."""
+        return self._start_exchange(x, send, receive, ranks, exchanges.transfers)
+
+    @unrecorded
+    def _start_exchange(
+        self,
+        x: Tensor,
+        send: Sequence[int],
+        receive: Sequence[int],
+        ranks: range,
+        launch: Callable[[Communicators, exchanges.Bytes], Callable[[], None]],
+    ) -> Callable[[], Tensor]:
+        if len(ranks) == 1:
             self._agree(None, None)
             return functools.partial(_copy, x.detach())
-        link = self._communicator(x.device)
+        links = self._communicators(x.device)
         width = math.prod(x.shape[1:]) * x.itemsize
-        source = dense_words(x, link.device)
+        source = dense_words(x, links.device)
         result = source.new_empty(sum(receive), *x.shape[1:])
-        arriving = [rows * width for rows in receive]
         leaving = [rows * width for rows in send]
-        outgoing, incoming = _weights(self.rank, self.size)
-        balance = sum(map(operator.mul, outgoing, leaving))
-        balance -= sum(map(operator.mul, incoming, arriving))
-        self._agree(link, f"an all-to-all of {x.dtype}", balance)
-        options = dist.AllToAllOptions()
-        wait = link.start(
-            "alltoall_base", as_bytes(result), as_bytes(source), arriving, leaving, options
-        )
+        arriving = [rows * width for rows in receive]
+        kind = "an all-gather" if launch is exchanges.all_gather else "an all-to-all"
+        what = f"{kind} of {x.dtype} among {len(ranks)} ranks"
+        data = exchanges.Bytes(ranks, as_bytes(source), leaving, as_bytes(result), arriving)
+        with self._agreed(links, what, self._balance(ranks, leaving, arriving)):
+            wait = launch(links, data)
 
         def finish(device: torch.device = x.device, dtype: torch.dtype = x.dtype) -> Tensor:
             wait()
@@ -121,16 +153,32 @@ class DeviceTransport(HostTransport):
 
         return finish
 
+    @unrecorded
+    def open_communicators(self, device: torch.device) -> None:
+        if self.size == 1 or not self.serves(device):
+            return
+        # NCCL connects two ranks at their first message, and a ring at its first broadcast.
+        links = self._communicators(device)
+        ones = [1] * self.size
+        x = torch.zeros(self.size, dtype=torch.float32, device=device)
+        self.all_to_all(x, ones, ones)
+        self.broadcast(x)
+        same_heads = links.ranks[links.node.index(self.rank) :: len(links.node)]
+        count = len(same_heads)
+        self.start_transfers(x[:count], ones[:count], ones[:count], same_heads)()
+
     def all_to_all(self, x: Tensor, send: Sequence[int], receive: Sequence[int]) -> Tensor:
         if not self._moves(x):
             return super().all_to_all(x, send, receive)
-        return self.start_all_to_all(x, send, receive)()
+        is_in_node = self.size == 1 or len(self._communicators(x.device).node) == self.size
+        start = self.start_all_to_all if is_in_node else self.start_transfers
+        return start(x, send, receive, range(self.size))()
 
     def all_gather(self, x: Tensor, counts: Sequence[int]) -> Tensor:
         if not self._moves(x):
             return super().all_gather(x, counts)
-        copies = dense_words(x, x.device).expand(self.size, *x.shape).flatten(0, 1).view(x.dtype)
-        return self.all_to_all(copies, [len(x)] * self.size, counts)
+        send = [len(x)] * self.size
+        return self._start_exchange(x, send, counts, range(self.size), exchanges.all_gather)()
 
     def reduce_scatter(self, x: Tensor, counts: Sequence[int]) -> Tensor:
         if not self._moves(x):
@@ -147,24 +195,28 @@ class DeviceTransport(HostTransport):
         wide = _wide(x.dtype)
         if self.size == 1 or not x.numel():
             return x.detach().clone()
-        link = self._communicator(x.device)
+        links = self._communicators(x.device)
         options = dist.AllreduceOptions()
         options.reduceOp = dist.ReduceOp.SUM if op == "sum" else dist.ReduceOp.MAX
-        result = torch.empty(x.shape, dtype=wide, device=link.device).copy_(x.detach())
-        self._agree(link, f"a {op} of {x.numel()} values of {x.dtype}")
-        link.start("allreduce", [result.view(-1)], options)()
+        result = torch.empty(x.shape, dtype=wide, device=links.device).copy_(x.detach())
+        with self._agreed(links, f"a {op} of {x.numel()} values of {x.dtype}"):
+            wait = links.whole.start("allreduce", [result.view(-1)], options)
+        wait()
         return result.to(x)
 
     @unrecorded
-    def broadcast(self, x: Tensor) -> None:
+    def broadcast(self, x: Tensor, source: int = 0) -> None:
         if not self._moves(x):
-            super().broadcast(x)
+            super().broadcast(x, source)
         elif self.size > 1 and x.numel():
-            link = self._communicator(x.device)
-            dense = dense_words(x, link.device)
-            self._agree(link, f"a broadcast of {x.nbytes} bytes")
-            link.start("broadcast", [as_bytes(dense)], dist.BroadcastOptions())()
-            if self.rank != 0 and dense.data_ptr() != x.data_ptr():
+            links = self._communicators(x.device)
+            dense = dense_words(x, links.device)
+            options = dist.BroadcastOptions()
+            options.rootRank = source
+            with self._agreed(links, f"a broadcast of {x.nbytes} bytes from rank {source}"):
+                wait = links.whole.start("broadcast", [as_bytes(dense)], options)
+            wait()
+            if self.rank != source and dense.data_ptr() != x.data_ptr():
                 write_words(x, dense)
 
     # Gradient buckets. They start from the last one down, the order in which most are complete.
@@ -178,7 +230,7 @@ class DeviceTransport(HostTransport):
         self._overlap = overlap
         self._count = 0 if self._job.has_buckets else len(buckets)
         if self._count and self.size > 1:
-            self._averaging = link = self._communicator(buckets[0].device)
+            self._averaging = link = self._communicators(buckets[0].device)
             if self._is_world and link.holder is None:
                 self._agree(link, "backward()")
                 link.holder = self
@@ -205,7 +257,9 @@ class DeviceTransport(HostTransport):
             if stream and (current := torch.cuda.current_stream(flat.device)) != stream:
                 current.wait_stream(stream)
                 flat.record_stream(current)
-            self._waits.append(self._averaging.start("allreduce", [flat], dist.AllreduceOptions()))
+            self._waits.append(
+                self._averaging.whole.start("allreduce", [flat], dist.AllreduceOptions())
+            )
 
     def advance_buckets(self) -> None:
         if self._owner and self._owner._averaging:
@@ -251,14 +305,11 @@ def _has(group: Any, device: torch.device) -> bool:
     return f"{device.type}:{name}" in config
 
 
-@functools.lru_cache(16)
-def _weights(rank: int, size: int) -> tuple[list[int], list[int]]:
-    """Returns a hash of each link from `rank`, and of each link to it.
-
-    If the ranks agree on the sizes, the weighted bytes that leave and arrive cancel out.
-    """
-    outgoing = [zlib.crc32(b"%d %d" % (rank, other)) for other in range(size)]
-    incoming = [zlib.crc32(b"%d %d" % (other, rank)) for other in range(size)]
+@functools.lru_cache(64)
+def _weights(rank: int, ranks: range) -> tuple[list[int], list[int]]:
+    """Returns a hash of each link from `rank` to one of `ranks`, and of each link back."""
+    outgoing = [zlib.crc32(b"%d %d" % (rank, other)) for other in ranks]
+    incoming = [zlib.crc32(b"%d %d" % (other, rank)) for other in ranks]
     return outgoing, incoming
 
 

@@ -90,10 +90,10 @@ class HostTransport(Transport):
     def barrier(self) -> None:
         self._collective("barrier_among")
 
-    def broadcast(self, x: Tensor) -> None:
+    def broadcast(self, x: Tensor, source: int = 0) -> None:
         host, width, unit = _movable(x.unsqueeze(0))
-        self._collective("broadcast", 0, host, width, unit)
-        if self.rank != 0 and host.data_ptr() != x.data_ptr():
+        self._collective("broadcast", source, host, width, unit)
+        if self.rank != source and host.data_ptr() != x.data_ptr():
             write_words(x, host[0])
 
     def all_reduce(self, x: Tensor, op: Literal["sum", "max"] = "sum") -> Tensor:

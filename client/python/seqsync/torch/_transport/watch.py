@@ -1,0 +1,160 @@
+"""Finds the rank for which the others wait in a collective of NCCL or Gloo."""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+import torch
+
+from seqsync._session import Session
+from seqsync.errors import Error
+from seqsync.torch._transport.group import Group
+from seqsync.torch._transport.host import HostTransport
+from seqsync.torch._transport.job import Job
+from seqsync.torch._transport.ranges import ranged
+
+POLL_SECONDS = 0.25
+GRACE_SECONDS = 10  # for a collective to end, after the job has failed
+_MARKS_MAX = 4096
+
+
+@dataclasses.dataclass
+class _Progress:
+    """The collectives of one communicator, which end in their order."""
+
+    started: int = 0  # the number of the latest
+    end: tuple[int, Any] = 0, None  # the latest that was waited for, and an event after it
+    ended: int = 0  # the latest whose end the device is known to have passed
+
+    def is_idle(self) -> bool:
+        number, event = self.end
+        if number > self.ended and _has_passed(event):
+            self.ended = number
+        return self.ended == self.started
+
+
+class Watch:
+    """Numbers the collectives of some ranks, on all their communicators, and follows them.
+
+    Only the device knows when it reaches a collective, and a host that waits for the device cannot
+    call the daemon. So a thread does, in a job of its own: it enters a barrier whenever its device
+    has reached a collective that some rank had not reached at the last one. The daemon names the
+    rank that is missing.
+    """
+
+    def __init__(self, device: torch.device, session: Session) -> None:
+        self.device = device
+        self._session = session
+        self.started = 0  # collectives
+        self.failure: Error | None = None
+        self.has_finished = False  # whether the script and all its collectives have ended well
+        # Collective n has the mark 2n once the device reaches it, and 2n + 1 once it is enqueued.
+        self._marks: deque[tuple[int, Any]] = deque(maxlen=_MARKS_MAX)
+        self._progress: dict[object, _Progress] = {}  # of each communicator
+        self._stop = threading.Event()
+        self._thread = threading.Thread(target=self._watch, name="seqsync-watch", daemon=True)
+        self._thread.start()
+        session.on_exit = self._close
+
+    def _mark(self) -> Any:
+        is_cuda = self.device.type == "cuda"
+        return torch.cuda.current_stream(self.device).record_event() if is_cuda else None
+
+    @ranged("exchange")
+    def start(self, communicator: object, launch: Callable[[], Any]) -> Callable[[], None]:
+        """Starts a collective. The result makes the current stream wait for it, and on a CPU the
+        caller. Until then, it holds `launch` and so the tensors.
+
+        All ranks call this equally often. `launch` returns None on one that has nothing to do.
+        """
+        self._check()
+        progress = self._progress.setdefault(communicator, _Progress())
+        self.started = progress.started = number = self.started + 1
+        self._marks.append((2 * number, self._mark()))
+        work = launch()
+        self._marks.append((2 * number + 1, None))
+
+        def wait(_: object = launch) -> None:
+            if self.device.type == "cpu":
+                self._wait_on_host(work)
+            elif work is not None:
+                work.wait()
+            progress.end = max(progress.end, (number, self._mark()), key=lambda end: end[0])
+
+        return wait
+
+    @ranged("wait")
+    def _wait_on_host(self, work: Any) -> None:
+        done = threading.Event()
+        work.get_future().add_done_callback(lambda _: done.set())
+        while not done.wait(POLL_SECONDS):
+            self._check()
+        try:
+            work.wait()
+        except RuntimeError as error:
+            self._thread.join(GRACE_SECONDS)  # the daemon knows which rank is lost
+            self._check()
+            raise Error(f"in a device collective: {error}", "WORKER_LOST") from error
+
+    def _check(self) -> None:
+        if self.failure:
+            raise Error(str(self.failure), self.failure.code)
+
+    def _watch(self) -> None:
+        if self.device.type == "cuda":
+            torch.cuda.set_device(self.device)  # or a query would create a context on GPU 0
+        group = Group(HostTransport(Job(self._session)))
+        reached = 0
+        least = 0
+        try:
+            while not self._stop.wait(POLL_SECONDS):
+                while self._marks and _has_passed(self._marks[0][1]):
+                    reached = self._marks.popleft()[0]
+                if reached > least:
+                    least = min(group.numbers(reached))[0]
+                elif not self._is_idle():
+                    self._session.call("collective_check", self._session)
+        except Error as error:
+            text = str(error).partition("; make the same")[0]
+            if error.code == "TIMEOUT":
+                text += "; that rank or its device hangs, or needs a longer SEQSYNC_STEP_TIMEOUT"
+            self.failure = Error(f"in a device collective: {text}", error.code)
+        if self.device.type == "cuda" and not self._drain(GRACE_SECONDS / 10):
+            logging.getLogger("seqsync").critical("seqsync: %s", self.failure)
+            if not self._drain(GRACE_SECONDS):  # no exception reaches a thread that waits for CUDA
+                os._exit(1)
+
+    def _is_idle(self) -> bool:
+        return all(each.is_idle() for each in list(self._progress.values()))
+
+    def _drain(self, seconds: float) -> bool:
+        """Whether all collectives end within `seconds`, or this watch is closed."""
+        deadline = time.monotonic() + seconds
+        while not (self._is_idle() or self._stop.wait(0.01)):
+            if time.monotonic() > deadline:
+                return False
+        return True
+
+    def _close(self, is_orderly: bool) -> None:
+        """At exit. The host may be ahead of its device, whose collectives other ranks need."""
+        has_waited = all(each.end[0] == each.started for each in self._progress.values())
+        if is_orderly and has_waited and not self.failure:
+            self._drain(self._session.step_timeout)
+        self._stop.set()
+        self._session.interrupt()
+        self._thread.join(GRACE_SECONDS)
+        self.has_finished = is_orderly and self._is_idle()
+
+
+def _has_passed(event: Any) -> bool:
+    try:
+        return event is None or bool(event.query())
+    except RuntimeError:  # as while another thread captures a CUDA graph
+        return False
