@@ -224,8 +224,10 @@ def _rms_norm(x, shape, weight=None, eps=None):
 
 
 def _dropout(x, p, train):
-    keep = torch.empty_like(x, dtype=torch.bool).bernoulli_(1 - p if train is not False else 1)
-    return x * keep / (1 - p if train is not False else 1), keep
+    """As the fused kernel, it draws other masks than `bernoulli_`, and scales in float32."""
+    kept = 1 - p if train is not False else 1
+    keep = torch.rand_like(x, dtype=torch.float32) > 1 - kept
+    return x * keep * (1 / kept), keep
 
 
 def _softmax(function):

@@ -16,7 +16,7 @@ from seqsync.torch._core import streams
 from seqsync.torch._sharded import geometry
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.operators import Op, rule
-from seqsync.torch._sharded.tensor import from_local, is_split, to_local
+from seqsync.torch._sharded.tensor import SplitTensor, from_local, is_split, to_local
 
 DRAWN_MAX = 1 << 24  # elements of a dropout mask; of a larger one, each rank draws only its shard
 
@@ -41,7 +41,7 @@ def _empty_whole(x: Tensor) -> Tensor:
 
 @rule("dropout dropout_", "pointwise")
 def dropout(op: Op) -> object:
-    """Multiplies the shard by its rows of the whole mask, which is the dropout of ones."""
+    """Multiplies the shard by its rows of the whole mask, which it draws as one process does."""
     x = op.args[0]
     p = op.get(1, "p", 0.5)
     if not is_split(x) or not 0 <= p <= 1:
@@ -52,12 +52,20 @@ def dropout(op: Op) -> object:
     if x.numel() > DRAWN_MAX:
         with per_rank_stream(op.call, x.device):
             local = F.dropout(x.local, p, inplace=op.writes)
+    elif x.device.type == "cuda" and not op.writes and p < 1:
+        # Only here PyTorch takes its fused kernel, which draws other masks and scales in float32.
+        _, is_kept = torch.native_dropout(_empty_whole(x), p, True)
+        local = x.local * _own_rows(is_kept, x) * (1 / (1 - p))
     else:
-        mask = F.dropout(_empty_whole(x).fill_(1), p)
-        # A view would keep the whole mask alive until the backward pass.
-        mask = to_local(mask, x.axes, x.placement).clone()
-        local = x.local.mul_(mask) if op.writes else x.local * mask
+        scales = _own_rows(F.dropout(_empty_whole(x).fill_(1), p, inplace=True), x)
+        local = x.local.mul_(scales) if op.writes else x.local * scales
     return x if op.writes else from_local(op.call, local, x.axes, x.placement)
+
+
+def _own_rows(mask: Tensor, x: SplitTensor) -> Tensor:
+    """Returns a copy, since a view would keep the whole mask alive until the backward pass."""
+    rows: Tensor = to_local(mask, x.axes, x.placement)
+    return rows.clone()
 
 
 @rule("dropout1d dropout2d dropout3d", "pointwise")
