@@ -25,6 +25,7 @@ from seqsync.torch import _compat
 from seqsync.torch._core import out_of_memory, replicas, streams
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.jobs import ZIGZAG_SEQUENCES
+from seqsync.torch._core.readings import Readings
 from seqsync.torch._core.step import Step
 from seqsync.torch._plan.mask import Mask, is_window
 from seqsync.torch._plan.shapes import LAYER_MASKS_MAX
@@ -52,6 +53,7 @@ class Call:
         self.runtime = context.runtime
         self.group = self.runtime.group
         self.in_forward = True
+        self.readings = Readings()
         self._grad_enabled = torch.is_grad_enabled()
         self._steps: list[Step] = []
         self._planned: dict[tuple[tuple[int, ...], Mask | tuple[Mask, ...]], Planned] = {}
@@ -149,11 +151,11 @@ class Call:
 
     def end(self, loss: Tensor | None) -> None:
         """Ends the forward pass. `seqctl` shows the `loss`."""
+        self.readings.verify()
         if not self._steps:  # for the gradient buckets
             self.plan([self.group.size], [Mask.full()], "contiguous")
         if loss is not None:
-            for step in self._steps:
-                step.state.loss = loss.item()
+            self.runtime.loss.add(loss)
 
     def abort(self, cause: BaseException) -> None:
         self.runtime.jobs.abort(cause)
@@ -183,7 +185,11 @@ class Call:
                 register_hook(output, hook)
 
     def after_backward(self) -> None:
-        """Makes the check of `expect_equal_gradients`, after the first pass only. Collective."""
+        """Makes the checks that end a backward pass. Collective.
+
+        That of `expect_equal_gradients` follows only the first pass.
+        """
+        self.readings.verify()
         summary = self._output_gradients
         self._output_gradients = None
         if summary is not None:
@@ -201,12 +207,12 @@ class _GradientSummary:
         if grad is None or grad.is_complex():
             return
         summary = replicas.summary(grad, self._has_rounded_inputs)
-        self._total = summary if self._total is None else summary + self._total
+        self._total = summary if self._total is None else summary + self._total.to(summary.device)
 
     def take(self) -> Tensor:
         total = self._total
         self._total = None
-        return torch.zeros(4, device="cpu") if total is None else total
+        return torch.zeros(4, device="cpu") if total is None else total.cpu()
 
 
 def _single_mask(masks: Sequence[Mask]) -> Mask | None:

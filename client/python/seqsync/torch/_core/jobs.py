@@ -15,7 +15,6 @@ from __future__ import annotations
 import functools
 import gc
 import itertools
-import math
 import weakref
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -262,10 +261,7 @@ class Jobs:
         job = self.current
         if job.batch is None or job.session.closed:
             return
-        step = self._runtime.latest_step
-        loss = math.nan
-        if step and step.state.batch is job.batch:
-            loss = step.state.loss
+        loss = self._runtime.loss.take()
         try:
             if not self.world:
                 if self._gradients.queued:

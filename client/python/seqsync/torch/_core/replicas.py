@@ -200,7 +200,7 @@ def summary(grad: Tensor, has_rounded_inputs: bool) -> Tensor:
     sums = [flat[::stride].sum(dtype=torch.float32) for stride in (1, 3, 7)]
     # The target of a loss may come from the same encoder as the inputs.
     rounding = 1e-3 if grad.itemsize >= 4 and not has_rounded_inputs else 5e-2
-    return torch.stack([flat.norm(dtype=torch.float32) * rounding, *sums]).cpu()
+    return torch.stack([flat.norm(dtype=torch.float32) * rounding, *sums])
 
 
 def check_output_gradients(group: Group, local: Tensor) -> None:

@@ -26,6 +26,7 @@ from seqsync.torch._core.backward import BackwardPasses
 from seqsync.torch._core.drift import Drift
 from seqsync.torch._core.jobs import GroupPosition, Jobs
 from seqsync.torch._core.overwrites import Overwrites
+from seqsync.torch._core.readings import LatestLoss
 from seqsync.torch._core.rounds import Rounds
 from seqsync.torch._core.step import Step
 from seqsync.torch._plan.shapes import Batch, Layer
@@ -65,6 +66,7 @@ class Runtime:
         self.overwrites = Overwrites()  # of such inputs
         self.step_count = 0
         self.latest_step: Step | None = None
+        self.loss = LatestLoss()
         self.is_training = False  # whether the latest step has gradients
         self.used_local_rng = False  # in the latest forward pass
         self.has_other_masks = False  # whether any dropout has differed from that of one process

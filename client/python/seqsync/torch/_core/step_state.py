@@ -9,7 +9,6 @@ In any of the three, the step may communicate: a checkpoint repeats its attentio
 
 from __future__ import annotations
 
-import math
 import weakref
 from collections import Counter
 from collections.abc import Hashable
@@ -42,7 +41,6 @@ class StepState:
         self.layer_calls: Counter[Layer] = Counter()  # of the forward pass
         self.attention_choices: dict[Hashable, tuple[Layer, HostKernels]] = {}
         self.schedules: dict[Layer, tuple[Layout, Schedule]] = {}  # of attention on the device
-        self.loss = math.nan  # for `seqctl`
         self.in_block = True
         self.awaits_backward = False
         self.aborted = False

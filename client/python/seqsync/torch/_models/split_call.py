@@ -28,7 +28,7 @@ from seqsync.torch._sharded.compiled import capture
 from seqsync.torch._sharded.entry import entered, wrap_whole
 from seqsync.torch._sharded.observer import observing
 from seqsync.torch._sharded.plain import watching_plain_tensors
-from seqsync.torch._sharded.tensor import Sharded, local_template, scale_of
+from seqsync.torch._sharded.tensor import Sharded, full_tensor, local_template, scale_of
 
 if TYPE_CHECKING:
     from seqsync.torch._models.adapter import Adapter
@@ -150,7 +150,8 @@ def _wrap_input(call: SplitCall, x: object) -> object:
 def _loss_of(result: object) -> Tensor | None:
     loss = result.get("loss") if isinstance(result, dict) else result
     if isinstance(loss, Tensor) and loss.ndim == 0 and loss.is_floating_point():
-        return loss
+        plain: Tensor = full_tensor(loss)
+        return plain
     return None
 
 

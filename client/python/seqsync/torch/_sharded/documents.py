@@ -23,8 +23,13 @@ from seqsync.torch._plan.runs import Array, Pieces, Runs, as_array, offsets_of
 
 
 def flags_of(mask: Tensor) -> Runs:
-    """Returns where the flattened `mask` is not zero. Only the runs leave its device."""
-    return Runs(*torch.unique_consecutive(mask.bool(), return_counts=True))
+    """Returns where the flattened `mask` is not zero."""
+    return runs_of(mask.bool())
+
+
+def runs_of(x: Tensor) -> Runs:
+    """Encodes the flattened `x` on the host. On a GPU, that would take three waits, not one."""
+    return Runs(*torch.unique_consecutive(x.cpu(), return_counts=True))
 
 
 def mask_of(flags: Runs, tokens: int) -> Tensor:
@@ -50,7 +55,7 @@ def starts_of(differs: Tensor) -> Array:
     """
     samples, gaps = differs.shape
     tokens = gaps + 1
-    sample, column = as_array(differs.nonzero()).T
+    sample, column = as_array(differs.cpu().nonzero()).T
     return np.sort(np.append(np.arange(samples) * tokens, sample * tokens + column + 1))
 
 

@@ -29,6 +29,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from seqsync.torch import _compat
 from seqsync.torch._plan.mask import AREAS_MAX, Area, Mask
 from seqsync.torch._plan.runs import Array, Runs
+from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.documents import (
     Documents,
     Sequences,
@@ -86,7 +87,7 @@ class Keys:
         return int((self.high - self.low).expand(samples, -1).sum())
 
     def equals(self, other: Keys) -> bool:
-        return (
+        return self is other or (
             self.margin == other.margin
             and self.gives_zeros == other.gives_zeros
             and torch.equal(self.low, other.low)
@@ -202,11 +203,14 @@ def keys_of_tensor(mask: Tensor, tokens: int, padding: Tensor | None = None) -> 
     """
     if mask.requires_grad or mask.ndim > 4 or mask.shape[-1:] != (tokens,):
         return None
-    # Nothing tells of a write through `.data` or NumPy, so each use reads the mask.
-    keys = _recognize(mask[(None,) * (4 - mask.ndim)], tokens, padding)
+    base = _compat.base_of(mask)
+    mask = _unexpanded(mask[(None,) * (4 - mask.ndim)])
+    recognize = functools.partial(_recognize, mask, tokens, padding)
+    tensors = [mask] if padding is None else [mask, padding]
+    call = running.call
+    keys = call.readings.read("attention mask", tensors, recognize) if call else recognize()
     if keys is None:
         return None
-    base = _compat.base_of(mask)
     known: Keys | None = _recognized.get(base)
     if known is not None and known.equals(keys):  # layers that share a mask share their plan
         return known
@@ -238,7 +242,6 @@ def _unexpanded(mask: Tensor) -> Tensor:
 
 def _recognize(mask: Tensor, tokens: int, padding: Tensor | None) -> Keys | None:
     """Returns the keys of a mask of [samples, heads, queries, keys]."""
-    mask = _unexpanded(mask)
     samples, heads, queries, _ = mask.shape
     if queries not in (1, tokens):
         return None

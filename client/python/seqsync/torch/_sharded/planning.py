@@ -8,6 +8,7 @@ Every rank does this for the whole batch, so it works on ranges of tokens.
 
 from __future__ import annotations
 
+import math
 from typing import NamedTuple
 
 import numpy as np
@@ -112,6 +113,8 @@ def plan_attention(
     """
     samples, _, tokens, _ = q.shape
     shape = samples, tokens
+    if math.isfinite(keys.margin) and _can_do_without_plan(call, q):
+        return None  # a plan would wait for the GPU in each layer, to bound the scores
     source = moves.widen(call, split_of(q), TOKEN_AXES, q.shape)
     computed = Runs(source.runs.values != NOBODY, source.runs.lengths)
     sees_skipped_padding = without(keys.valid_flags(samples), computed).values.any()
@@ -148,6 +151,13 @@ def plan_attention(
     pairs = keys.pairs(samples)
     target = moves.widen(call, result_split, TOKEN_AXES, q.shape).layout
     return PlannedAttention(planned, layout, source.layout, target, result_split, pairs, padded)
+
+
+def _can_do_without_plan(call: SplitCall, q: SplitTensor) -> bool:
+    """Returns whether the ranks are GPUs of one node, and can each take some heads."""
+    if q.device.type != "cuda" or q.shape[HEADS] < call.group.size:
+        return False
+    return len(set(call.runtime.jobs.current.hardware(call.group).nodes)) == 1
 
 
 def _places_samples(call: SplitCall, q: Tensor) -> bool:

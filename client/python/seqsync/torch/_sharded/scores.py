@@ -17,12 +17,14 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from seqsync.torch import _compat
+from seqsync.torch._core.readings import Readings
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.memory import upload
 
 EXTRA_CHANNELS = 8  # fused kernels need a multiple of 8
 _UNDERFLOW = 110  # exp(-104) is 0 in float32
 _ROUNDING = 1.05  # covers that of bfloat16
+_NORM_MAX = 6000  # the root of its margin still fits float16
 
 
 class PaddedRows(NamedTuple):
@@ -40,7 +42,23 @@ def needed_margin(group: Group, q: Tensor, k: Tensor, scale: float) -> float:
     """
     local_norms = torch.stack([_largest_norm(q), _largest_norm(k)]).cpu()
     norms = group.gather(local_norms[None], [1] * group.size).amax(0)
-    score_range = 2 * abs(scale) * float(norms.prod())
+    return _margin(float(norms.prod()), scale)
+
+
+@_compat.unrecorded
+def assumed_margin(readings: Readings, q: Tensor, k: Tensor, scale: float) -> float:
+    """As `needed_margin`, but from a bound on the norms that the GPU checks without a wait."""
+    norm = torch.maximum(_largest_norm(q), _largest_norm(k))
+    readings.refuse_if(
+        norm.isfinite() & (norm > _NORM_MAX),  # otherwise the result shows the overflow
+        f"a query or a key of attention has a norm above {_NORM_MAX}, so seqsync cannot hide the "
+        "padding of this batch from it; unless training has diverged, pack the documents",
+    )
+    return _margin(_NORM_MAX**2, scale)
+
+
+def _margin(largest_product: float, scale: float) -> float:
+    score_range = 2 * abs(scale) * largest_product
     return _ROUNDING * (score_range + _UNDERFLOW)
 
 

@@ -55,13 +55,27 @@ def _upload(index: torch.Tensor, device: torch.device) -> torch.Tensor:
     return index.contiguous().pin_memory().to(device, non_blocking=True)
 
 
+class Download:
+    """A copy of a tensor on a GPU into `host`, for which the host does not wait."""
+
+    @unrecorded
+    def __init__(self, x: torch.Tensor) -> None:
+        self.host = torch.empty(x.shape, dtype=x.dtype, device="cpu", pin_memory=True)
+        self.host.copy_(x.detach(), non_blocking=True)
+        self._end = torch.cuda.Event()
+        self._end.record(torch.cuda.current_stream(x.device))
+
+    def has_arrived(self) -> bool:
+        return bool(self._end.query())
+
+
 def checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
     """A checksum of the bits of each tensor, of any dtype, layout or class. A meta tensor has 0.
 
     Those of tensors on a GPU are computed there, and cost one wait for it together.
     """
     parts_by_tensor = [parts_of(x) for x in tensors]
-    sums = [_sum_on_device(x) for parts in parts_by_tensor for x in parts if x.is_cuda]
+    sums = [checksum_on_device(x) for parts in parts_by_tensor for x in parts if x.is_cuda]
     found = iter(torch.stack([x.to(sums[0].device) for x in sums]).tolist() if sums else ())
     results = []
     for parts in parts_by_tensor:
@@ -88,7 +102,8 @@ def read_bytes(rows: Sequence[torch.Tensor]) -> list[bytes]:
     return results
 
 
-def _sum_on_device(x: torch.Tensor) -> torch.Tensor:
+def checksum_on_device(x: torch.Tensor) -> torch.Tensor:
+    """A checksum of a plain tensor, which stays on its device."""
     words = as_bytes(dense_words(x, x.device)).view(_WORDS[min(x.itemsize, 4)])
     total = torch.zeros((), dtype=torch.int64, device=x.device)
     for number, part in enumerate(words.split(_PART)):

@@ -22,17 +22,20 @@ from typing import Any, NoReturn, TypeGuard
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.utils.weak import WeakIdKeyDictionary
 from transformers import PreTrainedModel, masking_utils
 
 from seqsync.torch import _compat
 from seqsync.torch._models.transformers import script_code, sources
 from seqsync.torch._plan.runs import Runs
 from seqsync.torch._sharded import masks
+from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.documents import (
     Documents,
     combine,
     flags_of,
     mask_of,
+    runs_of,
     starts_of,
 )
 from seqsync.torch._sharded.entry import entered
@@ -103,14 +106,22 @@ def device_of(options: MaskArguments) -> torch.device | str:
 
 
 @_compat.unrecorded
-def is_skipped(builder: Builder, options: MaskArguments) -> bool:
+def padding_on_host(options: MaskArguments) -> Tensor | None:
+    """Returns the padding for `is_skipped` and `describe`, which then need not wait for a GPU."""
+    padding = options.get("attention_mask")
+    return None if padding is None else padding.cpu()
+
+
+@_compat.unrecorded
+def is_skipped(builder: Builder, options: MaskArguments, padding: Tensor | None) -> bool:
     """Returns whether `builder` needs no tensor, as for causal attention without padding."""
     if not (
         options.get("allow_is_causal_skip", True) or options.get("allow_is_bidirectional_skip")
     ):
         return False  # the trial would index all tokens before it stops
+    trial = {"mask_function": _refuse, "use_vmap": False, "attention_mask": padding}
     try:
-        build(builder, options | {"mask_function": _refuse, "use_vmap": False})
+        build(builder, options | trial)
     except (_PredicateCalled, RuntimeError):  # vmap may refuse to start
         return False
     return True
@@ -156,12 +167,14 @@ def is_packed(predicate: object) -> bool:
 
 @_compat.unrecorded
 @torch.inference_mode(False)
-def describe(options: MaskArguments, original: Runs, gives_zeros: bool) -> Keys | None:
+def describe(
+    options: MaskArguments, padding: Tensor | None, original: Runs, gives_zeros: bool
+) -> Keys | None:
     """Returns the keys of each query, or None if some are no range, apart from padding."""
     predicate = options["mask_function"]
     samples = options["batch_size"]
     tokens = options["kv_length"]
-    valid = _without_padding(original, options.get("attention_mask"))
+    valid = original if padding is None else combine(np.bitwise_and, original, flags_of(padding))
     documents = _restrict(Documents.unpacked(tokens, causal=False, valid=valid), predicate)
     if documents is not None:
         return DocumentKeys(documents, gives_zeros)
@@ -236,17 +249,11 @@ def _packed(documents: Documents, numbers: Tensor) -> Documents | None:
     """Cuts `documents` wherever the `numbers` of two adjacent tokens differ."""
     if numbers.shape != (documents.samples, documents.tokens) or numbers.is_floating_point():
         return None
-    runs = Runs(*torch.unique_consecutive(numbers, return_counts=True))
+    runs = runs_of(numbers)
     descents = runs.starts[1:][np.diff(runs.values) < 0]
     if (descents % documents.tokens).any():  # a number may come again in its sample
         return None
     return replace(documents, starts=np.union1d(documents.starts, runs.starts))
-
-
-def _without_padding(original: Runs, attention_mask: Tensor | None) -> Runs:
-    if attention_mask is None:
-        return original
-    return combine(np.bitwise_and, original, flags_of(full_tensor(attention_mask)))
 
 
 def _farthest_key(predicate: _Predicate, sample: Tensor, query: Tensor, direction: int) -> Tensor:
@@ -297,7 +304,19 @@ def build_rows(builder: Builder, options: MaskArguments, first: int, end: int) -
 
 @_compat.unrecorded
 @torch.inference_mode(False)
+def likely_flags(call: SplitCall, padding: Tensor) -> Runs:
+    """Returns `flags_of(padding)` as the call first saw it, for choices that change no number."""
+    seen = call.memo("flags of padding", WeakIdKeyDictionary)
+    if padding not in seen:
+        seen[padding] = flags_of(full_tensor(padding))
+    flags: Runs = seen[padding]
+    return flags
+
+
+@_compat.unrecorded
+@torch.inference_mode(False)
 def guess(
+    call: SplitCall,
     model: PreTrainedModel,
     padding: Tensor | None,
     positions: Tensor | None,
@@ -317,7 +336,10 @@ def guess(
 
     samples, tokens = shape
     is_causal = causal_flags.pop() and getattr(model.config, "is_causal", True)
-    documents = Documents.unpacked(tokens, is_causal, _without_padding(original, padding))
+    valid = original
+    if padding is not None:
+        valid = combine(np.bitwise_and, original, likely_flags(call, padding))
+    documents = Documents.unpacked(tokens, is_causal, valid)
     if is_causal:
         has_positions = has_shape(positions, shape) or has_shape(positions, (1, tokens))
         if padding is None and has_positions:

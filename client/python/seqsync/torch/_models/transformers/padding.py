@@ -28,13 +28,13 @@ from seqsync.torch._core.structure import map_tensors, tensors_of
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.family import Hints
 from seqsync.torch._models.transformers import script_code
+from seqsync.torch._models.transformers.mask import likely_flags
 from seqsync.torch._models.wrap import Wrapping
 from seqsync.torch._sharded.call import NeedsPadding, SplitCall
 from seqsync.torch._sharded.tensor import (
     Origin,
     Sharded,
     filled,
-    full_tensor,
     is_split,
     local_template,
 )
@@ -133,7 +133,7 @@ def _choose(call: SplitCall, model: nn.Module, inputs: Inputs, hints: Hints) -> 
     added_share = _added_share(hints)
     if _returns_only_logits(outer) and not option(model, inputs, "output_hidden_states"):
         treatment = Treatment.SKIP_ALL
-        skipped_share = max(added_share, _masked_share(inputs))
+        skipped_share = max(added_share, _masked_share(call, inputs))
     else:
         treatment = Treatment.SKIP_ADDED
         skipped_share = added_share
@@ -213,12 +213,13 @@ def _added_share(hints: Hints) -> float:
     return 1 - original / (sum(counts) * max(lengths))
 
 
-def _masked_share(inputs: Inputs) -> float:
+def _masked_share(call: SplitCall, inputs: Inputs) -> float:
     """Returns the share of the positions that the attention mask marks as padding."""
     mask = inputs.get("attention_mask")
     if not isinstance(mask, Tensor) or mask.ndim != 2 or not mask.numel():
         return 0
-    return 1 - int(full_tensor(mask).count_nonzero()) / mask.numel()
+    flags = likely_flags(call, mask)
+    return 1 - int(flags.values @ flags.lengths) / flags.total
 
 
 def _kind_of_call(model: nn.Module, inputs: Inputs) -> Hashable:

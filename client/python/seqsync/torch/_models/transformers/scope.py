@@ -72,11 +72,13 @@ class Pass:
         loss_inputs = hints.labels or inputs
         self._labels = loss_inputs.get("labels")
         self._shift_labels = loss_inputs.get("shift_labels")
+        self._labelled: dict[int, Tensor] = {}  # on the host, by the id of either
 
     def end(self) -> None:
         """Releases the batch's tensors, since checkpoints keep this object until the backward."""
         self._labels = None
         self._shift_labels = None
+        self._labelled = {}
         self.pending_masks = {}
 
     def original_tokens(self, shape: tuple[int, ...]) -> Tensor:
@@ -106,17 +108,21 @@ class Pass:
 
     def _tokens_in_loss(self, keys: Keys, valid: Runs, shape: tuple[int, int]) -> Runs | None:
         """Returns the flags of the tokens that have or predict a label, or None without a loss."""
-        labels = full_tensor(self._labels)
-        shift_labels = full_tensor(self._shift_labels)
-        if mask.has_shape(shift_labels, shape):
-            return flags_of(shift_labels != IGNORE)
-        if mask.has_shape(labels, shape):
-            has_label = labels != IGNORE
+        if mask.has_shape(self._shift_labels, shape):
+            return flags_of(self._has_label(self._shift_labels))
+        if mask.has_shape(self._labels, shape):
+            has_label = self._has_label(self._labels)
             return flags_of(_shift_left(has_label) if keys.is_causal() else has_label)
         if self._is_submodel and keys.is_causal():
             # A loss outside the model may predict each first token from the padding before it.
             return _last_of_left_padding(valid, keys.tokens)
         return None
+
+    def _has_label(self, labels: Tensor) -> Tensor:
+        """Reads `labels` once. The loss itself checks that it needs no skipped token."""
+        if id(labels) not in self._labelled:
+            self._labelled[id(labels)] = (full_tensor(labels) != IGNORE).cpu()
+        return self._labelled[id(labels)]
 
 
 def _shift_left(flags: Tensor) -> Tensor:
@@ -168,7 +174,7 @@ class ModelScope(Scope):
             samples, tokens = shape
             original = self.shared.original_flags(shape)
             keys = mask.guess(
-                self._model, self._attention_mask, self._position_ids, original, shape
+                call, self._model, self._attention_mask, self._position_ids, original, shape
             )
             self._expected[shape] = self._place(call, [keys], (samples, tokens)) if keys else None
         return self._expected.get(shape)
@@ -288,14 +294,16 @@ def _mask(kind: str, original: mask.Builder, *args: object, **options: Any) -> T
     options = {name: full_tensor(value) for name, value in options.items()}
     gives_zeros = masks.GIVES_ZEROS if kind == "sdpa" else kind in ("flash", "flex")
 
+    padding = mask.padding_on_host(options)
+
     @functools.cache
     def describe() -> Keys | None:
-        return mask.describe(options, shared.original_flags(shape), gives_zeros)
+        return mask.describe(options, padding, shared.original_flags(shape), gives_zeros)
 
     shared.pending_masks.setdefault(shape, []).append(describe)
     builder = mask.BUILDERS.get(kind, original)
-    if kind == "flash" or mask.is_skipped(builder, options):  # no tokens-by-tokens tensor arises
-        return builder(**options)
+    if kind == "flash" or mask.is_skipped(builder, options, padding):
+        return builder(**options)  # no tokens-by-tokens tensor arises
 
     is_bool = kind == "sdpa"
     dtype = torch.bool if is_bool else (options.get("dtype") or torch.float32)

@@ -226,7 +226,10 @@ def _attend_rows(
     scale = options.get("scale")
     if scale is None:
         scale = head_dim**-0.5
-    margin = scores.needed_margin(call.group, q, k, scale)
+    if q.is_cuda and math.isinf(keys.margin):
+        margin = scores.assumed_margin(call.readings, q, k, scale)
+    else:
+        margin = scores.needed_margin(call.group, q, k, scale)
     if math.isnan(margin) or margin >= keys.margin:
         return None
     if route.padded is None:

@@ -57,7 +57,8 @@ def attend(
 def defer_mask(call: SplitCall, kind: str, builder: Builder, options: MaskArguments) -> Tensor:
     """Returns the mask of a prompt that follows a cache. `attend` builds a few rows at a time."""
     options = {name: full_tensor(value) for name, value in options.items()}
-    if kind not in ("sdpa", "eager") or not is_known(kind, builder) or is_skipped(builder, options):
+    is_deferrable = kind in ("sdpa", "eager") and is_known(kind, builder)
+    if not is_deferrable or is_skipped(builder, options, options.get("attention_mask")):
         return builder(**options)
     rows = functools.partial(build_rows, builder, options)
     first_row = rows(0, 1)

@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.kernels.attention import planned
 from seqsync.torch._sharded.kernels.attention.planned import FULL, Window
 from seqsync.torch._sharded.kernels.pattern import KernelCall, Operand
@@ -131,20 +132,21 @@ def _by_plan(kernel: KernelCall, arguments: _Arguments, window: Window) -> Tenso
     if operands[0].ndim == 4:
         return planned.self_attention(call, operands, window, None, **options)
 
-    bounds = _common_bounds(arguments)
+    bounds = _common_bounds(call, arguments)
     if bounds is None:
         return None
     out = planned.self_attention(call, [x[None] for x in operands], window, bounds, **options)
     return None if out is None else out.squeeze(0)
 
 
-def _common_bounds(arguments: _Arguments) -> list[int] | None:
+def _common_bounds(call: SplitCall, arguments: _Arguments) -> list[int] | None:
     """Returns the cumulative lengths of the documents, if queries and keys have the same."""
     sides = [x for name, x in arguments.items() if name.startswith("cu_seqlens")]
     if any(x is None for x in sides):
         return None
-    bounds: list[list[int]] = [x.tolist() for x in sides]
-    return bounds[0] if bounds[0] == bounds[-1] else None
+    sides = [full_tensor(x) for x in sides]
+    bounds = call.readings.read("cu_seqlens", sides, lambda: [x.tolist() for x in sides])
+    return bounds[0] if bounds and bounds[0] == bounds[-1] else None
 
 
 def _with_other_results(kernel: KernelCall, out: Tensor) -> object:

@@ -1,0 +1,205 @@
+"""On simulated GPUs, the host's waits do not grow with the layers, and dropout is as unsplit."""
+
+import json
+import math
+from unittest import mock
+
+import pytest
+import simulated_gpu as gpu
+import torch
+from _core.test_groups import seqctl
+from _transport.test_gpu import cuda, gpus, loss_of  # noqa: F401
+from parity import assert_close, assert_same_gradients, pair
+from tiny_models import text, tiny
+from torch import nn
+from torch.nn import functional as F
+from torch.utils.checkpoint import checkpoint
+
+import seqsync.torch
+from _sharded.support import host, split
+from seqsync.torch._core.readings import LatestLoss, Readings
+from seqsync.torch._sharded import masks
+
+TOKENS = 41
+
+
+class Stack(nn.Module):
+    """`mask_of` gives the mask of each layer."""
+
+    def __init__(self):
+        super().__init__()
+        self.layers = nn.ModuleList(nn.Linear(16, 48) for _ in range(3))
+
+    def forward(self, x, mask, mask_of, layers=3, recomputes=True):
+        for number in range(layers):
+            if recomputes:
+                x = checkpoint(self.attend, number, x, mask, mask_of, use_reentrant=False)
+            else:
+                x = self.attend(number, x, mask, mask_of)
+        return x
+
+    def attend(self, number, x, mask, mask_of):
+        q, k, v = self.layers[number](x).unflatten(-1, (3, 2, 8)).permute(2, 0, 3, 1, 4)
+        y = F.scaled_dot_product_attention(q, k, v, mask_of(mask, number))
+        return x + y.transpose(1, 2).flatten(2)
+
+
+def shared(mask, _):
+    return mask
+
+
+def rebuilt(mask, _):
+    return mask.clone()
+
+
+def padding():
+    position = torch.arange(TOKENS, device="cuda").view(1, 1, 1, -1)
+    return (position < 9) | (position > 15)
+
+
+def additive(value):
+    return torch.where(padding(), 0.0, value)
+
+
+def tokens():
+    return torch.randn(1, TOKENS, 16).cuda()
+
+
+def waits_of_step(models, mask, mask_of, **options):
+    """Also compares the step with one process."""
+    model, reference = models
+    x = tokens()
+    expected = reference(x, mask.clone(), mask_of, **options)
+    expected.square().mean().backward()
+    model._seqsync.context.runtime.step_count = 4  # a step without the periodic comparisons
+    with gpu.counting() as seen:
+        actual = model(x, mask.clone(), mask_of, **options)
+        actual.square().mean().backward()
+    assert_close(actual, expected)
+    assert_same_gradients(model, reference)
+    return seen["syncs"]
+
+
+def waits_of_layer(models, mask, mask_of=shared):
+    few, many = (waits_of_step(models, mask, mask_of, layers=layers) for layers in (2, 3))
+    return many - few
+
+
+def layers_with_masks():
+    models = model, _ = pair(Stack().cuda())
+    waits_of_step(models, padding(), shared)  # the first step also sets up the job
+    for mask in (padding(), additive(-math.inf), additive(-1e4)):
+        assert waits_of_layer(models, mask) == 0
+    bias = torch.randn(1, 2, TOKENS, TOKENS).cuda()
+    assert waits_of_layer(models, bias, rebuilt) == 0
+    assert waits_of_layer(models, padding(), rebuilt) == 1  # and none in the recomputation
+
+    # With too many irregular sequences, an extra channel hides the padding.
+    with mock.patch.object(masks, "_IRREGULAR_MAX", 0):
+        assert waits_of_layer(models, padding()) == 0
+        with pytest.raises(seqsync.Error, match="has a norm above 6000"):
+            model(1e5 * tokens(), padding(), shared)
+
+
+def shortened(mask, number):
+    return mask & (torch.arange(TOKENS, device="cuda") < 30 - number)
+
+
+def overwritten(mask, number):
+    return mask.copy_(shortened(mask, number))
+
+
+def overwritten_unseen(mask, number):
+    overwritten(mask.data, number)
+    return mask
+
+
+def changing_masks():
+    models = model, _ = pair(Stack().cuda())
+    waits_of_step(models, padding(), shortened)
+    waits_of_step(models, padding(), overwritten, recomputes=False)
+
+    with pytest.raises(seqsync.Error, match="the attention mask has changed"):
+        model(tokens(), padding(), overwritten_unseen)
+
+    mask = padding()
+    loss = model(tokens(), mask, shared).sum()
+    mask.data[..., 3] = False
+    with pytest.raises(seqsync.Error, match="the attention mask has changed"):
+        loss.backward()
+
+
+def padded_llama():
+    """With frozen weights, and the steps that compare all weights and the gradients."""
+    model = tiny().cuda()
+    model.model.layers[0].mlp.requires_grad_(False)
+    model, reference = pair(model)
+    batch = cuda(text(2, 40, right=(3, 11)))
+    expected = loss_of(reference, batch)
+    waits = []
+    for _ in range(4):
+        with gpu.counting() as seen:
+            loss = loss_of(model, batch)
+            loss.backward()
+        waits.append(seen["syncs"])
+    assert max(waits[1:]) <= 8, waits
+    assert_close(loss, expected)
+    jobs = json.loads(seqctl("--json", "jobs"))["jobs"]
+    assert pytest.approx(expected.item()) in [job.get("loss") for job in jobs], jobs
+
+
+def losses_on_their_way():
+    latest = LatestLoss()
+    first, second = torch.tensor([1.0, 2.0]).cuda()
+    with gpu.counting() as seen:
+        latest.add(first)
+        with mock.patch.object(torch.cuda, "Event") as event:
+            event().query.return_value = False
+            latest.add(second)
+        assert latest.take() == 1
+        assert math.isnan(latest.take())
+        event().query.return_value = True
+        assert latest.take() == 2
+    assert not seen["syncs"]
+
+
+def inference_tensors():
+    readings = Readings()
+    with torch.inference_mode():
+        bounds = torch.tensor([0, 4]).cuda()
+        for end in (5, 6):
+            assert readings.read("bounds", [bounds.add_(1)], bounds.tolist)[-1] == end
+    readings.verify()
+
+
+def dropout():
+    model = host()
+    x = torch.randn(2, TOKENS, 16).to("cuda", torch.bfloat16).requires_grad_()
+    results = []
+    for inplace in (False, True):
+        for is_split in (True, False):
+
+            def run(inplace=inplace, is_split=is_split):
+                torch.cuda.manual_seed(1)
+                return F.dropout(split(x, (1,)) if is_split else x.clone(), 0.1, inplace=inplace)
+
+            results.append(model(run) if is_split else run())
+        assert torch.equal(*results[-2:])
+        assert torch.equal(*(torch.autograd.grad(y, x, x.detach())[0] for y in results[-2:]))
+    assert not torch.equal(results[0] == 0, results[-1] == 0)
+
+
+def all_cases():
+    for case in (
+        padded_llama,
+        losses_on_their_way,
+        inference_tensors,
+        dropout,
+        layers_with_masks,
+        changing_masks,
+    ):
+        case()
+
+
+def test_waits_and_dropout(gpus):  # noqa: F811
+    gpus(all_cases)
