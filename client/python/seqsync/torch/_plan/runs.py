@@ -81,6 +81,12 @@ class Runs:
         return cls(np.arange(count), np.diff(bounds))
 
     @classmethod
+    def shares(cls, length: int, count: int) -> Runs:
+        """As `blocks`, but the longer runs come first, as in the daemon's contiguous plan."""
+        share, longer = divmod(length, count)
+        return cls(np.arange(count), share + (np.arange(count) < longer))
+
+    @classmethod
     def cat(cls, parts: Sequence[Runs]) -> Runs:
         values = np.concatenate([part.values for part in parts])
         return cls(values, np.concatenate([part.lengths for part in parts]))

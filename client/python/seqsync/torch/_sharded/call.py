@@ -26,7 +26,7 @@ from seqsync.torch._core.call import Call
 from seqsync.torch._core.context import Context
 from seqsync.torch._plan.runs import Runs
 from seqsync.torch._plan.tables import Tables
-from seqsync.torch._sharded.placement import Placement
+from seqsync.torch._sharded.placement import Basis, Placement
 
 if TYPE_CHECKING:
     from seqsync.torch._sharded.reads import Reads
@@ -99,6 +99,7 @@ class SplitCall(Call):
         )
         self.vocabulary = 0  # of the model, if it is known
         self.samples = 0  # in the batch, if that is known
+        self.most_tokens = 0  # with which a split has begun so far
         self.script_stack = script_stack()
         self.gathered_afterwards = 0  # bytes
         self._memo: dict[Hashable, Any] = {}
@@ -163,18 +164,18 @@ class SplitCall(Call):
 
     @_compat.unrecorded
     def placement(
-        self, ranks: Runs | Tensor, planned: bool = False, shape: Sequence[int] | None = None
+        self, ranks: Runs | Tensor, basis: Basis = Basis.SHAPES, shape: Sequence[int] | None = None
     ) -> Placement:
         """Returns the placement with these `ranks`. Equal ones are one object, with one cache.
 
         Runs lie along one axis, unless they have a `shape`.
         """
         if isinstance(ranks, Tensor):
-            return self.placement(Runs.of(ranks), planned, ranks.shape)
+            return self.placement(Runs.of(ranks), basis, ranks.shape)
         sizes = tuple(shape or [ranks.total])
         return self.table(
-            ("placement", ranks.key, sizes, planned),
-            lambda: Placement(self.group, ranks, sizes, planned, self._tables.meter),
+            ("placement", ranks.key, sizes, basis),
+            lambda: Placement(self.group, ranks, sizes, basis, self._tables.meter),
         )
 
     def blocks(self, length: int) -> Placement:

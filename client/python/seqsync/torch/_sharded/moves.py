@@ -176,7 +176,7 @@ def widen(call: SplitCall, split: Split, axes: Axes, shape: Sequence[int]) -> Pl
 
     def repeat_along_other_axis() -> Placement:
         ranks = broadcast_ranks(placement.runs, position, sizes)
-        return call.placement(ranks, placement.planned, sizes)
+        return call.placement(ranks, placement.basis, sizes)
 
     return call.table(("widen", placement, position, sizes), repeat_along_other_axis)
 
@@ -187,7 +187,7 @@ def with_padding(call: SplitCall, placement: Placement) -> Placement:
     def deal() -> Placement:
         skipped = placement.total - sum(placement.layout.counts)
         ranks = placement.runs.replace(NOBODY, Runs.blocks(skipped, call.group.size))
-        return call.placement(ranks, placement.planned, placement.shape)
+        return call.placement(ranks, placement.basis, placement.shape)
 
     return call.table(("filled", placement), deal) if placement.skips_padding else placement
 

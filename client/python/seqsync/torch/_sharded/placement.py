@@ -10,6 +10,7 @@ where it is. So a placement lists the rank of every index, in run-length encodin
 
 from __future__ import annotations
 
+import enum
 import functools
 import math
 from collections.abc import Sequence
@@ -28,6 +29,17 @@ from seqsync.torch._transport.layout import HeldRanges, Layout
 Axes = tuple[int, ...]
 
 
+class Basis(enum.IntEnum):
+    """Why the ranks hold these indices. Of two operands, that with the lesser basis moves."""
+
+    PATCHES = 0  # a patch embedding gave unequal shards; see `_plan_patches` in rules/shapes.py
+    SHAPES = 1  # the usual case
+    PLAN = 2  # the daemon has planned attention so
+    # Likewise, for attention that joins streams such as text and video. Each layer cuts them apart
+    # and joins them again, so their slices and concatenations keep this basis.
+    JOINT_PLAN = 3
+
+
 class Placement:
     """`shape` has one axis, or two that are split together, such as samples and tokens.
 
@@ -36,14 +48,15 @@ class Placement:
     """
 
     def __init__(
-        self, group: Group, runs: Runs, shape: tuple[int, ...], planned: bool, meter: Meter
+        self, group: Group, runs: Runs, shape: tuple[int, ...], basis: Basis, meter: Meter
     ) -> None:
         self.runs = runs
         self.shape = shape
         self.total = runs.total
-        self.planned = planned
+        self.basis = basis
+        self.planned = basis >= Basis.PLAN
         self.meter = meter
-        self._key = shape, runs.key, planned, group.size
+        self._key = shape, runs.key, basis, group.size
         meter.add(runs.nbytes)
 
         by_rank = runs.values.argsort(kind="stable")
@@ -52,7 +65,7 @@ class Placement:
         self.layout = Layout(group, ranges, self.total, meter)
         counts = self.layout.counts
         self.skips_padding = sum(counts) < self.total
-        self.balanced = planned or is_balanced(max(counts), sum(counts), group.size)
+        self.balanced = self.planned or is_balanced(max(counts), sum(counts), group.size)
 
         self.count = self.layout.count
         # The sizes of this rank's shard along the split axes.
@@ -121,6 +134,12 @@ class Split(NamedTuple):
 REPLICATED = (), None  # the axes and the placement of a tensor that is whole on every rank
 # A `Split`, or `REPLICATED`.
 SplitOrWhole = tuple[Axes, Placement | None]
+
+
+def basis_of_parts(*placements: Placement) -> Basis:
+    """Returns the basis of a slice of one placement, or of the concatenation of several."""
+    is_joint = all(placement.basis is Basis.JOINT_PLAN for placement in placements)
+    return Basis.JOINT_PLAN if is_joint else Basis.SHAPES
 
 
 def is_balanced(largest: int, total: int, ranks: int) -> bool:

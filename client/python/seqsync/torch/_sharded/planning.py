@@ -26,7 +26,7 @@ from seqsync.torch._sharded.documents import (
     without,
 )
 from seqsync.torch._sharded.masks import DocumentKeys, Keys
-from seqsync.torch._sharded.placement import NOBODY, Placement, Split
+from seqsync.torch._sharded.placement import NOBODY, Basis, Placement, Split
 from seqsync.torch._sharded.tensor import (
     SplitTensor,
     simplest,
@@ -131,22 +131,21 @@ def plan_attention(
     strategy = _strategy(sequences, samples, places_samples, is_causal)
     planned, planned_ranks = plan(call, sequences, computed.total, strategy)
 
-    # By default, the rows move to the plan and back in every layer. Three cases move less.
-    shifts = sequences.shifts
-    result_split = split_of(q)
     may_follow_plan = _may_follow_plan(q.placement, planned_ranks)
-    if places_samples and may_follow_plan:
-        # The result stays where the plan has it, and the rest of the model follows.
-        result_split = _planned_split(call, planned_ranks, shape)
-    elif any_order and _is_unmasked(planned, sequences):
+    follows_samples = places_samples and may_follow_plan
+    shifts = sequences.shifts
+    if any_order and not follows_samples and _is_unmasked(planned, sequences):
         shifts = renumbered(sequences, source.runs, planned_ranks)
-    elif is_causal and may_follow_plan:
-        # The model follows a causal plan too, provided that it splits all samples alike.
-        planned_split = _planned_split(call, planned_ranks, shape)
-        if planned_split.axes == (TOKENS,):
+    layout = _in_batch(planned.layout, shifts, computed.total)
+
+    # The rows would move to the plan and back in every layer. So where the model can follow, the
+    # result stays where the plan has it.
+    result_split = split_of(q)
+    if may_follow_plan:
+        planned_split = _planned_split(call, layout.owners, _basis(q, is_causal), shape)
+        if follows_samples or _should_follow(q, planned_split, is_causal):
             result_split = planned_split
 
-    layout = _in_batch(planned.layout, shifts, computed.total)
     padded = None if hides_padding else _padded_rows(keys, shape, layout.local_indices)
     pairs = keys.pairs(samples)
     target = moves.widen(call, result_split, TOKEN_AXES, q.shape).layout
@@ -194,9 +193,25 @@ def _may_follow_plan(placement: Placement, planned_ranks: Runs) -> bool:
     return NOBODY not in planned_ranks.values
 
 
-def _planned_split(call: SplitCall, planned_ranks: Runs, shape: tuple[int, int]) -> Split:
+def _should_follow(q: SplitTensor, planned: Split, is_causal: bool) -> bool:
+    """Returns whether the model gains by a plan that does not place each sample freely."""
+    if planned.axes != (TOKENS,):
+        return False
+    if is_causal:
+        return True
+    # Several samples may be the frames of a video, whose next layer attends across them.
+    return q.shape[SAMPLES] == 1 and planned.placement.runs.key != q.placement.runs.key
+
+
+def _basis(q: SplitTensor, is_causal: bool) -> Basis:
+    """After a concatenation of streams, each rank has a range of each."""
+    is_joint = not is_causal and q.axes == (TOKENS,) and not q.placement.is_sorted
+    return Basis.JOINT_PLAN if is_joint else Basis.PLAN
+
+
+def _planned_split(call: SplitCall, ranks: Runs, basis: Basis, shape: tuple[int, int]) -> Split:
     """Returns the plan's placement as a split, along one axis if that alone decides the rank."""
-    deciding, placement = simplest(call, call.placement(planned_ranks, planned=True, shape=shape))
+    deciding, placement = simplest(call, call.placement(ranks, basis, shape))
     if deciding is None:
         return Split(TOKEN_AXES, placement)
     return Split((TOKEN_AXES[deciding],), placement)

@@ -278,7 +278,7 @@ def simplest(call: SplitCall, placement: Placement) -> tuple[int | None, Placeme
     if found is None:
         return None, placement
     axis, ranks = found
-    return axis, call.placement(ranks, placement.planned)
+    return axis, call.placement(ranks, placement.basis)
 
 
 def defer(

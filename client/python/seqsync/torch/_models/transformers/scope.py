@@ -41,7 +41,7 @@ from seqsync.torch._sharded.documents import (
     mask_of,
 )
 from seqsync.torch._sharded.masks import Keys, MaskInfo
-from seqsync.torch._sharded.placement import NOBODY, Split
+from seqsync.torch._sharded.placement import NOBODY, Basis, Split
 from seqsync.torch._sharded.planning import find_sequences, plan
 from seqsync.torch._sharded.tensor import defer, full_tensor, simplest
 
@@ -220,7 +220,7 @@ class ModelScope(Scope):
         _, ranks = plan(call, main, computed.total, "auto")
         ranks = _deal_unplanned(ranks, computed, call.group.size)
         call.samples = max(call.samples, samples)
-        axis, placement = simplest(call, call.placement(ranks, planned=True, shape=shape))
+        axis, placement = simplest(call, call.placement(ranks, Basis.PLAN, shape))
         return Split((0, 1) if axis is None else (axis,), placement)
 
     @contextlib.contextmanager

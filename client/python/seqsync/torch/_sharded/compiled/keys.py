@@ -53,7 +53,7 @@ class Description:
         if placement not in self._placements:
             self._placements[placement] = (
                 len(self._placements),
-                placement.planned,
+                placement.basis,
                 placement.balanced,
                 placement.skips_padding,
                 is_blocks(self._call, placement),

@@ -23,7 +23,7 @@ from seqsync.torch._sharded.compiled import keys
 from seqsync.torch._sharded.compiled.recorder import Recorder
 from seqsync.torch._sharded.compiled.stretch import Indices, Length, Local, PlacementSource
 from seqsync.torch._sharded.operators import each_item
-from seqsync.torch._sharded.placement import Placement, is_balanced
+from seqsync.torch._sharded.placement import Basis, Placement, is_balanced
 from seqsync.torch._sharded.tensor import Sharded, SplitTensor, from_local, is_split
 from seqsync.torch._symbolic import NotLocal
 
@@ -37,6 +37,7 @@ class PlacementStandIn:
     """Has only what keys.py describes of a placement."""
 
     first = None
+    basis = Basis.SHAPES
     planned = False
     skips_padding = False
 
@@ -199,6 +200,7 @@ class StandIns:
                 stand_in = self._blocks_of(shape[0])
             else:
                 stand_in = PlacementStandIn(self, shape, PlacementSource(len(self.operands)))
+            stand_in.basis = real.basis
             stand_in.planned = real.planned
             stand_in.balanced = real.balanced
             stand_in.skips_padding = real.skips_padding

@@ -21,7 +21,7 @@ from seqsync.torch._plan.runs import Runs, as_array, offsets_of
 from seqsync.torch._sharded import geometry, moves
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.operators import Op, rule
-from seqsync.torch._sharded.placement import Placement
+from seqsync.torch._sharded.placement import Placement, basis_of_parts
 from seqsync.torch._sharded.rules.labels import Choice, Labels, axes_of, choice_for, run_with_choice
 from seqsync.torch._sharded.rules.rows import sliced
 from seqsync.torch._sharded.rules.shapes import one_axis
@@ -112,7 +112,8 @@ def _cat_along_split_axis(call: SplitCall, tensors: list[Tensor], dim: int) -> S
     placements = tuple(map(placement_of, tensors))
 
     def plan() -> Placement:
-        return call.placement(Runs.cat([placement.runs for placement in placements]))
+        ranks = Runs.cat([placement.runs for placement in placements])
+        return call.placement(ranks, basis_of_parts(*placements))
 
     joined = placements[0] if len(placements) == 1 else call.table(("cat", *placements), plan)
     shards = [
@@ -150,7 +151,7 @@ def _cat_by_sample(call: SplitCall, tensors: list[Tensor], largest: SplitTensor)
         first = samples * offsets_of(lengths) + np.outer(np.arange(samples), lengths)
         ranks = Runs.cat([placement.runs for placement in placements])
         ranks = ranks.take(first.ravel(), np.tile(lengths, samples))
-        joined = call.placement(ranks, shape=(samples, int(lengths.sum())))
+        joined = call.placement(ranks, basis_of_parts(*placements), (samples, int(lengths.sum())))
         sample_of_row = torch.cat([placement.coordinates[0] for placement in placements])
         return joined, joined.meter.tensor(as_array(sample_of_row).argsort(kind="stable"))
 

@@ -26,7 +26,7 @@ from seqsync.torch._sharded import geometry, moves
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
 from seqsync.torch._sharded.halos import HaloConvolution
 from seqsync.torch._sharded.operators import Op, rule
-from seqsync.torch._sharded.placement import Placement
+from seqsync.torch._sharded.placement import Basis, Placement
 from seqsync.torch._sharded.tensor import Sharded, from_local, full_tensor, is_split, to_local
 from seqsync.torch._transport.layout import HeldRanges, Layout, Route
 from seqsync.torch._transport.memory import upload
@@ -205,6 +205,10 @@ def _convolve_with_halos(op: Op, x: Sharded, conv: _Convolution, outputs: torch.
     axis = _choose_axis(call, x, conv.spatial_axes)
     spatial = conv.spatial_axes[axis - _FIRST_SPATIAL]
     source, plan = _cached_plan(call, x, axis, spatial)
+    if _is_patch_embedding(x, conv):
+        call.most_tokens = max(call.most_tokens, len(x) * outputs.numel())
+        if spatial.outputs % call.group.size:
+            plan = plan._replace(placement=call.placement(plan.placement.runs, Basis.PATCHES))
 
     if spatial.is_transposed:
         channels = conv.weight.shape[1] * conv.options.get("groups", 1)
@@ -219,6 +223,13 @@ def _convolve_with_halos(op: Op, x: Sharded, conv: _Convolution, outputs: torch.
     result = _own_outputs(call, local, axis, plan)
     result.strides = strides
     return result
+
+
+def _is_patch_embedding(x: Tensor, conv: _Convolution) -> bool:
+    """Returns whether the split begins here, with patches of an image or a video."""
+    axes = conv.spatial_axes
+    has_patches = not any(axis.overlap or axis.is_transposed for axis in axes)
+    return has_patches and len(axes) > 1 and not is_split(x)
 
 
 def run_with_halos(

@@ -71,7 +71,7 @@ class _Cost(NamedTuple):
     computes_skipped_padding: bool
     is_slow: bool
     elements_moved: float
-    is_unplanned: bool
+    negative_basis: int
     has_one_axis: bool
     is_unbalanced: bool
     negative_length: int  # a heavy operator prefers the longest axis
@@ -331,7 +331,7 @@ def _cost(
         computes_skipped_padding=has_skipped_padding and not placement.skips_padding,
         is_slow=_is_slow(placement, heavy),
         elements_moved=moved,
-        is_unplanned=not placement.planned,
+        negative_basis=-placement.basis,
         has_one_axis=len(choice.labels) == 1,
         is_unbalanced=not placement.balanced,
         negative_length=-placement.total if heavy else 0,

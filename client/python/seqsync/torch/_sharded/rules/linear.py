@@ -20,7 +20,7 @@ from torch import Tensor
 
 from seqsync.torch._compat import GROUPED_MM, PLAIN
 from seqsync.torch._sharded import head
-from seqsync.torch._sharded.call import running
+from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.placement import Axes, Split
 from seqsync.torch._sharded.rules.labels import (
@@ -33,6 +33,8 @@ from seqsync.torch._sharded.rules.labels import (
 from seqsync.torch._sharded.tensor import from_local, full_tensor, is_split, redistribute, to_local
 from seqsync.torch._transport.memory import upload
 
+_CONTEXT_MAX = 1024  # tokens of a sample
+
 
 @rule("linear", "own")
 def linear(op: Op) -> object:
@@ -41,6 +43,9 @@ def linear(op: Op) -> object:
     weight = op.get(1, "weight")
     op.flops = 2 * math.prod(x.shape[:-1]) * weight.numel()
     if x.ndim < 2 or weight.ndim != 2:
+        return NotImplemented
+
+    if _stays_whole(op.call, x):
         return NotImplemented
 
     row_axes = range(x.ndim - 1)
@@ -53,6 +58,27 @@ def linear(op: Op) -> object:
     if x is not op.args[0]:  # the split begins here
         return _linear_on_rows(op, split, x)
     return op.decide(_linear_on_rows, split)
+
+
+def _stays_whole(call: SplitCall, x: Tensor) -> bool:
+    """Returns whether `x` is a short context on a GPU, such as the prompt of a video.
+
+    Cross-attention needs all of it in every layer. While it has no more tokens than a shard of the
+    video, each rank computes its keys and values in less time than a gather takes.
+    """
+    if is_split(x) or x.device.type != "cuda" or not running.call:
+        return False
+    longest = max(x.shape[:-1])
+    if longest < MIN_TOKENS:
+        return False
+    tokens = math.prod(x.shape[:-1])
+
+    def decide() -> bool:
+        call.most_tokens = max(call.most_tokens, tokens)
+        return longest <= _CONTEXT_MAX and tokens * call.group.size <= call.most_tokens
+
+    # The first answer holds for the call, so that a checkpoint recomputes with the same.
+    return call.group.size > 1 and call.memo(("stays whole", x.shape[:-1]), decide)
 
 
 def _linear_on_rows(op: Op, split: Split, x: Tensor | None = None) -> Tensor:

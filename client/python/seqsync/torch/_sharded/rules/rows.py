@@ -19,7 +19,7 @@ from torch import Tensor
 from seqsync.torch._plan.runs import Runs, as_array
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.operators import Op, rule
-from seqsync.torch._sharded.placement import Axes, Placement
+from seqsync.torch._sharded.placement import Axes, Placement, basis_of_parts
 from seqsync.torch._sharded.rules.labels import (
     along,
     axes_of,
@@ -110,7 +110,8 @@ def sliced(call: SplitCall, x: SplitTensor, axis: int, item: slice) -> Sharded:
     def plan() -> tuple[Placement, int]:
         first, lengths = placement.layout.local_ranges
         rows_before = int((start - first).clip(0, lengths).sum())
-        return call.placement(placement.runs.slice(start, stop)), rows_before
+        ranks = placement.runs.slice(start, stop)
+        return call.placement(ranks, basis_of_parts(placement)), rows_before
 
     target, first_row = call.table(("narrow", placement, start, stop), plan)
     return from_local(call, x.local.narrow(axis, first_row, target.count), x.axes, target)
@@ -127,7 +128,8 @@ def _plan_slice(
     # A piece keeps the multiples of the step, counted from the first token of its sample.
     before = pieces.first - first[pieces.ranges] - 1
     kept = (before + pieces.lengths) // tokens.step - before // tokens.step
-    target = call.placement(Runs(pieces.values, kept), shape=[len(each) for each in ranges])
+    shape = [len(each) for each in ranges]
+    target = call.placement(Runs(pieces.values, kept), basis_of_parts(placement), shape)
     sample, token = np.divmod(as_array(target.local_indices), len(tokens))
     return target, placement.rows_of(first[sample] + token * tokens.step)
 

@@ -25,7 +25,7 @@ from seqsync.torch._plan.runs import Runs
 from seqsync.torch._sharded import geometry
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.operators import Op, rule
-from seqsync.torch._sharded.placement import Axes, Placement, broadcast_ranks, deciding_axis
+from seqsync.torch._sharded.placement import Axes, Basis, Placement, broadcast_ranks, deciding_axis
 from seqsync.torch._sharded.rules.labels import along, run_on_shards
 from seqsync.torch._sharded.rules.rows import pick
 from seqsync.torch._sharded.tensor import (
@@ -229,15 +229,39 @@ def _plan_reshape(call: SplitCall, x: SplitTensor, shape: torch.Size) -> _Reshap
 
     def plan() -> _Reshape:
         ranks = placement.runs.stretch(high // end).tile(start // low)
+        inner = x.numel() // high
+        basis = placement.basis
         pair_limit = max(_TWO_AXES_MAX, grown)
-        in_place = _plan_without_move(call, ranks, mixed, sizes, placement.planned, pair_limit)
-        return in_place or _plan_with_move(call, ranks, mixed, sizes, low, x.numel() // high)
+        if basis is Basis.PATCHES:
+            if len(mixed) == 1:
+                return _plan_patches(call, ranks, mixed[0], len(shape), low, inner)
+            # The model takes frames or rows apart again, and so needs them whole on a rank.
+            basis = Basis.SHAPES
+            pair_limit = 0
+        in_place = _plan_without_move(call, ranks, mixed, sizes, basis, pair_limit)
+        return in_place or _plan_with_move(call, ranks, mixed, sizes, low, inner)
 
     return call.table(("merge", x.shape, x.axes, placement, shape), plan)
 
 
+def _plan_patches(
+    call: SplitCall, ranks: Runs, axis: int, ndim: int, outer: int, inner: int
+) -> _Reshape:
+    """Merges axes of a patch embedding into `axis`, whose indices are now on `ranks`.
+
+    The ranks have whole frames or rows, and so unequal shards. Once the patches are one sequence of
+    tokens, they move to the equal shares that attention will have.
+    """
+    source = call.placement(ranks, Basis.PATCHES)
+    target = call.placement(Runs.shares(ranks.total, call.group.size), Basis.PATCHES)
+    is_sequence = ndim == 3  # samples, tokens and channels, in any order
+    if not is_sequence or source.layout.counts == target.layout.counts:
+        return _Reshape((axis,), source)
+    return _Reshape((axis,), target, _Move(outer, inner, source, target))
+
+
 def _plan_without_move(
-    call: SplitCall, ranks: Runs, axes: list[int], sizes: list[int], planned: bool, pair_limit: int
+    call: SplitCall, ranks: Runs, axes: list[int], sizes: list[int], basis: Basis, pair_limit: int
 ) -> _Reshape | None:
     """Returns a split along one of the new `axes`, or two adjacent ones, if they decide the rank.
 
@@ -246,14 +270,14 @@ def _plan_without_move(
     """
     if found := deciding_axis(ranks, sizes):
         deciding, axis_ranks = found
-        return _Reshape((axes[deciding],), call.placement(axis_ranks, planned))
+        return _Reshape((axes[deciding],), call.placement(axis_ranks, basis))
     for i, pair in enumerate(itertools.pairwise(axes)):
         found = deciding_axis(ranks, [*sizes[:i], sizes[i] * sizes[i + 1], *sizes[i + 2 :]])
         if found is None:
             continue
         deciding, axis_ranks = found
         if deciding == i and axis_ranks.total <= pair_limit:
-            return _Reshape(pair, call.placement(axis_ranks, planned, sizes[i : i + 2]))
+            return _Reshape(pair, call.placement(axis_ranks, basis, sizes[i : i + 2]))
     return None
 
 

@@ -26,7 +26,7 @@ from seqsync.torch._plan.runs import Runs
 from seqsync.torch._plan.tables import Meter
 from seqsync.torch._sharded import reads
 from seqsync.torch._sharded.call import SplitCall, agreed, running
-from seqsync.torch._sharded.placement import Placement, Split
+from seqsync.torch._sharded.placement import Basis, Placement, Split
 from seqsync.torch._sharded.planning import TOKENS
 from seqsync.torch._sharded.tensor import (
     Origin,
@@ -159,7 +159,7 @@ def _pages(call: SplitCall, first: int, end: int) -> Split:
         bounds = (pages * _PAGE_TOKENS).clip(first, end)
         ranks = Runs(pages[:-1] % call.group.size, np.diff(bounds))
         # Each length occurs once, so it must not displace the model's cached placements.
-        placement = Placement(call.group, ranks, (end - first,), planned=False, meter=Meter())
+        placement = Placement(call.group, ranks, (end - first,), Basis.SHAPES, Meter())
         return Split((TOKENS,), placement)
 
     return call.memo(("pages", first, end), deal)
