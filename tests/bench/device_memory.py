@@ -5,6 +5,7 @@ for the transport delivers zeros.
 """
 
 import weakref
+from collections import Counter
 from unittest import mock
 
 import torch
@@ -13,6 +14,7 @@ from torch.utils._pytree import tree_leaves
 
 from seqsync.torch import Speeds
 from seqsync.torch._core.device_attention import DeviceAttention, DeviceSite
+from seqsync.torch._kernels.options import Options
 from seqsync.torch._plan.schedule import Plan, Schedule
 from seqsync.torch._plan.segments import FAR
 from seqsync.torch._plan.shapes import Layer
@@ -66,7 +68,7 @@ def peak_bytes(ranks):
             return wait
 
     schedule = Schedule(full_attention(ranks), LAYER, Speeds(), 0, False)
-    site = Site(mock.Mock(), LAYER, None, schedule, 1.0)
+    site = Site(mock.Mock(kernel_backwards=[]), LAYER, None, schedule, Options(1.0), Counter())
     qkv = torch.randn(3, RANK_TOKENS, LAYER.heads, LAYER.dim, dtype=LAYER.dtype, requires_grad=True)
     with Peak() as everything:
         DeviceAttention.apply(*qkv, None, site).sum().backward()

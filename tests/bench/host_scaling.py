@@ -23,6 +23,7 @@ import seqsync.torch
 from seqsync import _c
 from seqsync.torch._core import jobs, rounds
 from seqsync.torch._models import outputs
+from seqsync.torch._sharded.rules import planned_attention
 from seqsync.torch._transport.host import HostTransport
 from seqsync.torch._transport.job import Job
 
@@ -104,7 +105,7 @@ def simulated(size):
         # The logits stay sharded as with a real vocabulary, whose arithmetic would dominate.
         mock.patch.object(outputs, "_is_large", lambda path, *_: path == "logits"),
         mock.patch.object(rounds._background, "add", lambda _: None),
-        mock.patch.object(seqsync.torch.Step, "attention", lambda _, q, k, v, **__: q + k + v),
+        mock.patch.object(planned_attention, "self_attention", lambda _, q, k, v, **__: q + k + v),
     ):
         yield
 

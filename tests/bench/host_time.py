@@ -5,8 +5,7 @@ rounds. Of 2 ranks, the one with the larger figure counts.
 
     llama, wan    The main thread's time in a layer's forward pass, on one rank. The models are
                   tiny, and Inductor's kernels are empty functions.
-    device        The same for both models on 2 ranks, with the device transport over Gloo. The
-                  attention kernel is empty too.
+    device        The same for both models on 2 ranks, with the device transport over Gloo.
     scaling       One rank's work outside the layers in a large job: see host_scaling.py.
     convolutions  Both passes of convolutions on a waveform, on 2 ranks.
     step          Both passes of a Llama with real kernels, on 2 ranks.
@@ -32,7 +31,6 @@ from torch import nn
 
 import seqsync.torch
 from seqsync import _library
-from seqsync.torch._kernels import varlen
 
 LAYERS = 6
 WARM_UP_STEPS = 4
@@ -105,9 +103,6 @@ def use_empty_kernels():
 
     AsyncCompile.cpp_pybinding = EmptyKernel
     torch.set_flush_denormal(True)  # uninitialized results would slow the matrix products down
-    # On a GPU each of these is one launch, but on the CPU a Python loop over blocks.
-    varlen.forward = lambda _call, q, *_: (q.new_zeros(q.shape), q.new_zeros(q.shape[:2]))
-    varlen.backward = lambda _call, rows, k, v, _: [x.new_zeros(x.shape) for x in (rows[0], k, v)]
 
 
 def layer_time(family, model, batch):

@@ -32,9 +32,13 @@ IMPORTS = {
     "torch._kernels.native": "_c torch._plan torch._transport",
     "torch._kernels": "torch._plan torch._transport.base torch._transport.memory",
     "torch._core": f"{SESSION} torch._plan torch._transport torch._kernels torch._released",
+    "torch._sharded.kernels.attention": "torch._plan torch._core torch._kernels "
+    "torch._transport.memory",
     "torch._sharded": "torch._plan torch._core torch._transport.layout torch._transport.group "
     "torch._transport.memory torch._dynamo_nodes torch._dynamo torch._symbolic",
     "torch._models.separate.plan": "torch._plan torch._transport.group torch._transport.job",
+    "torch._models.transformers.own_function": "torch._plan torch._core torch._kernels "
+    "torch._sharded",
     "torch._models.model_state": "torch._core torch._transport.parts",
     "torch._models": "torch._dynamo torch._plan torch._core torch._sharded torch._transport.group",
     "torch._elastic": f"{SESSION} {LAYERS} torch._models torch._released",
@@ -58,7 +62,7 @@ FOREIGN = {
     "torch._core.containers": "_fields",
     "torch._sharded": "_fields _replace _getframe",
     "torch._sharded.xformers": "_bias _subtensor",
-    "torch._models.transformers.attention": "_attn_implementation",
+    "torch._models.transformers.own_function": "_attn_implementation",
     "torch._models.transformers.generation": "_is_stateful _get_stopping_criteria",
     "torch._samples.attention": "_diffusers_flash_attn_3 _flash_attn_forward",
     "torch._transport.job": "_fields",

@@ -14,7 +14,7 @@ from torch import nn
 
 from seqsync.torch import Context, Mask, Speeds
 from seqsync.torch._core.device_attention import DeviceSite
-from seqsync.torch._kernels import varlen
+from seqsync.torch._kernels import blockwise
 from seqsync.torch._plan import schedule, segments
 
 
@@ -150,12 +150,15 @@ def overlap():
         events.append(f"start{number}")
         return noted(f"wait{number}", start(*arguments))
 
+    def noted_kernel(*arguments, kernel=blockwise.dense_kernels):
+        result = noted("forward", kernel)(*arguments)
+        return result._replace(backward=noted("backward", result.backward))
+
     context = Context(nn.Module(), transport="device", split="keys")
     inputs = torch.randn(4, 64, 2, 8)
-    kernels = {name: noted(name, getattr(varlen, name)) for name in ("forward", "backward")}
     with (
         mock.patch.object(DeviceSite, "start_round", noted_start),
-        mock.patch.multiple(varlen, **kernels),
+        mock.patch.object(blockwise, "dense_kernels", noted_kernel),
     ):
         first = both_passes(context, [64], Mask.full(), inputs)
     assert " ".join(events) == (

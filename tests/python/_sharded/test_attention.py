@@ -9,10 +9,10 @@ from parity import assert_close
 from torch.nn import functional as F
 from versions import has
 
-import seqsync.torch
 from _sharded.support import host, split
 from seqsync.torch import Mask
 from seqsync.torch._sharded import masks, moves
+from seqsync.torch._sharded.rules import planned_attention
 
 TOKENS = 48
 Q, K = torch.arange(TOKENS)[:, None], torch.arange(TOKENS)
@@ -62,9 +62,8 @@ def compare(model, mask, axes, queries=TOKENS, **options):
     def run(prepare):
         return F.scaled_dot_product_attention(*map(prepare, leaves), mask, **options)
 
-    attention = seqsync.torch.Step.attention
-    with mock.patch.object(seqsync.torch.Step, "attention", autospec=True) as step:
-        step.side_effect = attention
+    attention = planned_attention.self_attention
+    with mock.patch.object(planned_attention, "self_attention", wraps=attention) as step:
         outputs = model(lambda: run(lambda x: split(x, axes, 1))), run(torch.clone)
     wanted = leaves + [mask] * bool(mask is not None and mask.requires_grad)
     results = [(out, *torch.autograd.grad((out * weights).sum(), wanted)) for out in outputs]

@@ -41,7 +41,7 @@ from torch.nn.utils import parameters_to_vector
 import seqsync.torch
 from seqsync import _session
 from seqsync.torch import Context, Mask, check, data_parallel_rank, rank
-from seqsync.torch._kernels import varlen
+from seqsync.torch._kernels import fused
 from seqsync.torch._transport import communicator, watch
 from seqsync.torch._transport.host import HostTransport
 
@@ -138,7 +138,7 @@ def kernels():
     for dtype, tolerance in ((torch.float32, 1e-5), (torch.bfloat16, 3e-2)):
         random_layers(28, "cuda", dtype, tolerance, "auto")
     gpu.set_capability(7, 5)  # which has no flash kernel
-    varlen.has_bfloat16.cache_clear(), varlen._has_flash.cache_clear()
+    fused.has_bfloat16.cache_clear()
     random_layers(8, "cuda", torch.float16, 4e-3, "auto")
     random_layers(3, "cuda", torch.bfloat16, 3e-2, "auto")
     buckets_in_one_order("cuda")
@@ -208,9 +208,6 @@ def models():
             model, inputs = wan()
             compare(model, inputs(clips, 4, 5), autocast)
     assert not texts
-    with warned() as texts:
-        compare(tiny("gemma2", attn_implementation="eager"), text(1, 60))
-    assert len(texts) == 1 and "with soft-capping, attention stages K/V" in texts[0]
 
     model, reference = pair(tiny(), per_rank_batches=True)  # moved after the added line
     model.cuda(), reference.cuda()

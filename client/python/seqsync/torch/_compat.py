@@ -330,6 +330,34 @@ flash_varlen = _kernel("_flash_attention_forward")
 flash_varlen_backward = _kernel("_flash_attention_backward")
 efficient_varlen = _kernel("_efficient_attention_forward")
 efficient_varlen_backward = _kernel("_efficient_attention_backward")
+cudnn_attention = _kernel("_scaled_dot_product_cudnn_attention")
+cudnn_attention_backward = _kernel("_scaled_dot_product_cudnn_attention_backward")
+cudnn_varlen = _kernel("_cudnn_attention_forward")
+cudnn_varlen_backward = _kernel("_cudnn_attention_backward")
+_fused_sdp_choice = _kernel("_fused_sdp_choice")
+
+
+@torch.inference_mode(False)
+def sdpa_backend(q: Tensor, k: Tensor, v: Tensor, dropout: float, causal: bool) -> str:
+    """Returns the name of the `SDPBackend` that would run both passes on such operands."""
+    is_grouped = q.shape[1] != k.shape[1]
+    keywords = {"enable_gqa": is_grouped} if has_version("torch", "2.5") else {}
+    if is_grouped and not keywords:  # the script has to repeat the heads
+        k = v = q
+    if not q.is_inference():  # some kernels lack only the backward pass
+        q = q.detach().requires_grad_()
+    with torch.enable_grad():
+        flags = torch.backends.cuda
+        if q.is_cuda and not flags.math_sdp_enabled():  # the choice would raise without a kernel
+            parameters = flags.SDPAParams(q, k, v, None, dropout, causal, *keywords.values())
+            checks = [flags.can_use_flash_attention, flags.can_use_efficient_attention]
+            if has_version("torch", "2.5"):
+                checks.append(flags.can_use_cudnn_attention)
+            if not any(can_use(parameters) for can_use in checks):
+                return "MATH"
+        choice = _fused_sdp_choice(q, k, v, None, dropout, causal, **keywords)
+    return str(torch.nn.attention.SDPBackend(choice).name)
+
 
 # FlexAttention
 

@@ -15,6 +15,7 @@ from torch.nn import functional as F
 
 from seqsync.torch._core.context import Context
 from seqsync.torch._kernels import tiled, varlen
+from seqsync.torch._kernels.options import Options
 from seqsync.torch._plan.segments import KernelCall
 from seqsync.torch._transport.group import linear_map
 
@@ -66,13 +67,16 @@ class Ring(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
         ends = torch.tensor([0, len(q)], dtype=torch.int32, device="cpu")
-        ctx.call = KernelCall(None, None, ends, ends, len(q), len(q), False, None)
+        call = KernelCall(None, None, ends, ends, len(q), len(q), False, None)
+        options = Options(q.shape[2] ** -0.5)
+        kernel = varlen.choose(call, q, k, v, options)
         own = kv = torch.cat([k, v], 1)
         out, lse = tiled.nothing_seen(q)
         for left in reversed(range(dist.get_world_size())):
             following = _pass_on(kv) if left else None
             k, v = kv.chunk(2, 1)
-            tiled.merge(out, lse, *varlen.forward(ctx.call, q, k, v, q.shape[2] ** -0.5))
+            part, part_lse, ctx.kernel_backward = kernel.run(call, q, k, v, options)
+            tiled.merge(out, lse, part, part_lse)
             kv = following() if following else kv
         ctx.save_for_backward(own, q, out := out.to(q.dtype), lse)
         return out
@@ -86,7 +90,7 @@ class Ring(torch.autograd.Function):
         for left in reversed(range(dist.get_world_size())):
             following = _pass_on(kv) if left else None
             k, v = kv.chunk(2, 1)
-            part, *dkv = varlen.backward(ctx.call, rows, k, v, q.shape[2] ** -0.5)
+            part, *dkv = ctx.kernel_backward(rows, k, v)
             dq += part
             earlier = _pass_on(torch.cat(dkv, 1).float() + earlier())
             kv = following() if following else kv

@@ -4,7 +4,8 @@
 
 Starts two ranks unless a launcher has started it. Prints the largest relative error of the output
 and the gradients against float64. Exits with 1 if one is above 1e-5 in float32, or, in half
-precision, above both the dtype's epsilon and twice the error of PyTorch's own attention.
+precision, above both the dtype's epsilon and twice the error of PyTorch's own attention. On the
+device transport, each line ends with the attention kernels that rank 0 has run.
 
 Each kernel of an installed library, such as FlashAttention or Liger, is compared with itself in one
 process. It fails above 1e-4, or 4 times the dtype's epsilon in half precision. A kernel that
@@ -167,11 +168,20 @@ def _model_errors(device: torch.device, transport: str) -> list[float]:
     return [_error(split, exact), _error(own, exact)]
 
 
-def _report(name: str, dtype: torch.dtype, split: str, error: float, own: float) -> bool:
+def _kernels(context: Context) -> str:
+    """Returns the attention kernels of the latest step, if it took the device transport."""
+    step = context.runtime.latest_step
+    return ", ".join(name for name, _ in step.state.kernels) if step else ""
+
+
+def _report(
+    name: str, dtype: torch.dtype, split: str, error: float, own: float, kernels: str = ""
+) -> bool:
     right = error <= (1e-5 if dtype == torch.float32 else max(2 * own, torch.finfo(dtype).eps))
     if rank() == 0 or not right:
         verdict = "ok" if right else f"FAILED on rank {rank()}"
-        print(f"{name:12}{dtype!s:16}{split:7}{error:<10.1e}{own:<13.1e}{verdict}", flush=True)
+        line = f"{name:12}{dtype!s:16}{split:7}{error:<10.1e}{own:<13.1e}{verdict}  {kernels}"
+        print(line.rstrip(), flush=True)
     return right
 
 
@@ -204,10 +214,11 @@ def check(device: torch.device, transport: str = "auto") -> bool:
             own = max(_error(_run(whole, each), exact) for each in places)
             for context in contexts:
                 error = _error(_run(functools.partial(_split, context, case), converted), exact)
-                passed &= _report(case.name, dtype, context.split, error, own)
+                passed &= _report(case.name, dtype, context.split, error, own, _kernels(context))
     for context in contexts:
         context.close()
-    return _report("model", torch.float32, "auto", *_model_errors(device, transport)) and passed
+    error, own = _model_errors(device, transport)
+    return _report("model", torch.float32, "auto", error, own) and passed
 
 
 def main() -> int:

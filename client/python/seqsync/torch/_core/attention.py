@@ -1,31 +1,39 @@
 """Checks the arguments of an attention call, and chooses how it runs across the ranks.
 
-There are two implementations of `AttentionSite`:
+There are three implementations of `AttentionSite`:
 
     HostSite      K/V go through the daemon's shared memory. It serves every option.
     DeviceSite    Tensors stay on the device, and go through torch.distributed.
+    ScriptSite    The same, but the script's own function runs, since no results need a merge.
 """
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
-from typing import Protocol
+from collections import Counter
+from collections.abc import Hashable
+from typing import NamedTuple, Protocol
 
 import torch
 from torch import Tensor
 
 from seqsync.errors import Error, UnsupportedError, warn
+from seqsync.torch._compat import unrecorded
 from seqsync.torch._core import streams
 from seqsync.torch._core.device_attention import DeviceSite
 from seqsync.torch._core.host_attention import HostKernels, HostSite
+from seqsync.torch._core.script_attention import ScriptAttention, ScriptSite
 from seqsync.torch._core.step_state import StepState
-from seqsync.torch._kernels import varlen
+from seqsync.torch._kernels import fused, names, varlen
 from seqsync.torch._kernels.options import Options
-from seqsync.torch._plan.mask import Mask
+from seqsync.torch._plan.mask import Mask, check_is_mask, is_window
 from seqsync.torch._plan.shapes import Layer
+from seqsync.torch._plan.workload import MERGE_SLOWDOWN
 from seqsync.torch._transport.memory import on_host
 
-_warned: set[str] = set()
+_NOTABLE_SLOWDOWN = 1.15  # smaller ones are within the error of the estimates
+_warned: set[Hashable] = set()
 
 
 class AttentionSite(Protocol):
@@ -39,6 +47,40 @@ class AttentionSite(Protocol):
         """
 
 
+class Choice(NamedTuple):
+    """How the calls of one kind run in a step."""
+
+    layer: Layer  # as the planner gets it
+    kernels: HostKernels  # if it takes the host transport
+    problem: varlen.Problem | None = None  # if it takes the device transport
+    script_kernel: str | None = None  # that the script's function runs there
+    runs_script: bool = False
+
+
+def self_attention(
+    step: StepState,
+    q: Tensor,
+    k: Tensor,
+    v: Tensor,
+    *,
+    mask: Mask | None,
+    script: ScriptAttention | None = None,
+    scale: float | None = None,
+    dropout: float = 0.0,
+    softcap: float | None = None,
+    alibi_slopes: Tensor | None = None,
+    sinks: Tensor | None = None,
+) -> Tensor:
+    """`Step.attention`. `script` is the function for which it stands in a parallelized model."""
+    step.layout.check(k, "k")
+    if mask is not None:
+        check_is_mask(mask)
+        if all(mask == batch_mask for batch_mask in step.batch.masks):
+            mask = None
+    options = checked_options(step, q, k, v, scale, dropout, softcap, alibi_slopes)
+    return attend(step, q, k, v, sinks, options, mask=mask, cross=False, script=script)
+
+
 def attend(
     step: StepState,
     q: Tensor,
@@ -49,60 +91,149 @@ def attend(
     *,
     mask: Mask | None,
     cross: bool,
+    script: ScriptAttention | None = None,
 ) -> Tensor:
     """Returns this rank's shard of the output. `mask` replaces those of the batch. Collective."""
     step.layout.check(q, "q")
     if sinks is not None:
         _check_per_head("sinks", sinks, q)
     dtype, output_dtype = _dtypes(q, k, v)
-    q, options = _with_positive_scale(q, options)
 
     # The layers of a model repeat a few kinds of call.
     shapes = q.shape[1:], v.shape[1:]
-    key = shapes, dtype, q.device, mask, cross, options.features
+    function = script and (type(script), script.is_callable, fused.enabled_kernels())
+    key = shapes, dtype, q.device, mask, cross, options.features, function
     if key not in step.attention_choices:
-        step.attention_choices[key] = _choose(step, q, v, dtype, options, mask, cross)
-    layer, kernels = step.attention_choices[key]
-    step.count_call(layer)
+        layer = Layer(q.shape[1], v.shape[1], q.shape[2], v.shape[2], dtype, mask, cross)
+        step.attention_choices[key] = _choose(step, layer, q.device, options, script)
+    choice = step.attention_choices[key]
+    step.count_call(choice.layer)
 
-    site: AttentionSite
-    if layer.on_device:
-        site = DeviceSite.plan(step, layer, q.device, options)
+    if not choice.runs_script:
+        q, options = _with_positive_scale(q, options)
+    if not q.dtype == k.dtype == v.dtype == dtype:
+        q, k, v = (x.to(dtype) for x in (q, k, v))
+    if choice.problem:
+        out = _on_device(step, choice, (q, k, v, sinks), options, script)
     else:
-        site = HostSite(step, layer, step.layer_calls[layer] - 1, kernels, options)
-    if q.dtype == k.dtype == v.dtype == dtype == output_dtype:
-        return site.run(q, k, v, sinks)
-    return site.run(q.to(dtype), k.to(dtype), v.to(dtype), sinks).to(output_dtype)
+        number = step.layer_calls[choice.layer] - 1
+        site = HostSite(step, choice.layer, number, choice.kernels, _with_seed(step, options))
+        out = site.run(q, k, v, sinks)
+    return out if dtype == output_dtype else out.to(output_dtype)
+
+
+def _with_seed(step: StepState, options: Options) -> Options:
+    """Gives dropout the seed of rank 0, so that the masks are the same on any number of ranks."""
+    if not options.dropout:
+        return options
+    (seed,), *_ = step.group.numbers(options.seed)
+    return dataclasses.replace(options, seed=seed)
+
+
+def _on_device(
+    step: StepState,
+    choice: Choice,
+    operands: tuple[Tensor, Tensor, Tensor, Tensor | None],
+    options: Options,
+    script: ScriptAttention | None,
+) -> Tensor:
+    """Runs a call on the device transport, and notes its kernels."""
+    assert choice.problem
+    device = choice.problem.device
+    if script and not choice.runs_script:
+        options = script.for_merging(options)
+    exchange = DeviceSite.plan(step, choice.problem._replace(options=options))
+    site: AttentionSite = exchange
+    if choice.runs_script:
+        assert script and choice.script_kernel and exchange.schedule.whole
+        site = ScriptSite(exchange, script, exchange.schedule.whole)
+        exchange.pairs[choice.script_kernel] = 1
+
+    # With one random stream, the heads of all ranks would get the same masks.
+    own_stream = streams.seeded(device, options.seed, step.group.rank)
+    with own_stream if options.dropout else contextlib.nullcontext():
+        out = site.run(*operands)
+    if not step.in_backward:
+        step.kernels.update((name, choice.runs_script) for name in exchange.pairs)
+    if exchange.pairs and not choice.runs_script:
+        excess_work = script.excess_work if script else 1
+        _warn_if_slow(exchange.pairs, choice.script_kernel, excess_work, device)
+    return out
+
+
+def _warn_if_slow(
+    pairs: Counter[str], script_kernel: str | None, excess_work: float, device: torch.device
+) -> None:
+    """Warns if the kernels that have computed `pairs` take longer than that of one process."""
+    usual = script_kernel or names.TORCH_FLASH
+    times = Counter({name: n * names.slowdown(name, usual, device) for name, n in pairs.items()})
+    slowdown = times.total() / pairs.total() / excess_work
+    ((kernel, _),) = times.most_common(1)
+    if script_kernel and slowdown >= _NOTABLE_SLOWDOWN:
+        _warn_once(
+            f"attention runs in {kernel} instead of {script_kernel}, which cannot serve these "
+            f"parts of sequences; the kernel takes an estimated {round(slowdown, 1):g} times as "
+            "long",
+            key=(kernel, script_kernel),
+        )
+    elif kernel == names.PRODUCTS:
+        _warn_once(
+            f"attention runs as {names.PRODUCTS}, which is far slower than a fused kernel; for "
+            "soft-capping, choose FlashAttention",
+            key=kernel,
+        )
 
 
 def _choose(
     step: StepState,
-    q: Tensor,
-    v: Tensor,
-    dtype: torch.dtype,
+    layer: Layer,
+    device: torch.device,
     options: Options,
-    mask: Mask | None,
-    cross: bool,
-) -> tuple[Layer, HostKernels]:
-    """Returns the layer that the planner gets, and its kernels if it takes the host transport."""
-    on_device = _stays_on_device(step, q.device, options)
-    kernels = HostKernels.for_call(step, q.device, dtype, options)
+    script: ScriptAttention | None,
+) -> Choice:
+    """Completes `layer` for the planner, and decides how its calls run. Collective."""
+    on_device = _stays_on_device(step, device, options, script is not None)
+    kernels = HostKernels.for_call(step, device, layer.dtype, options)
     split = step.runtime.context.split
     if not on_device and split not in kernels.splits:
         split = "keys"
-    layer = Layer(
-        heads=q.shape[1],
-        kv_heads=v.shape[1],
-        dim=q.shape[2],
-        value_dim=v.shape[2],
-        dtype=dtype,
-        mask=mask,
-        cross=cross,
-        split=split,
-        streams=kernels.can_stream,
-        on_device=on_device,
+    layer = dataclasses.replace(layer, split=split, streams=kernels.can_stream, on_device=on_device)
+    if not on_device:
+        return Choice(layer, kernels)
+    return _choose_on_device(step, Choice(layer, kernels), device, options, script)
+
+
+@unrecorded
+def _choose_on_device(
+    step: StepState,
+    choice: Choice,
+    device: torch.device,
+    options: Options,
+    script: ScriptAttention | None,
+) -> Choice:
+    lengths = step.batch.lengths
+    mask = choice.layer.mask or step.batch.masks[0]
+    problem = varlen.Problem(
+        choice.layer,
+        device,
+        script.for_merging(options) if script else options,
+        longest=max(lengths),
+        window=mask.first + 1 if is_window(mask) else None,
+        is_dense=len(lengths) == 1 and mask == Mask.full(),
     )
-    return layer, kernels
+    if script is None:
+        return choice._replace(problem=problem)
+
+    kernel = script.kernel(problem)
+    if script.is_callable and device.type == "cuda":
+        slowdown = names.slowdown(problem.expected_kernel(), kernel, device) / script.excess_work
+        # Rounded, since each value makes another layer for the planner.
+        slowdown = round(slowdown, 1) if slowdown >= _NOTABLE_SLOWDOWN else MERGE_SLOWDOWN
+        problem = problem._replace(layer=dataclasses.replace(choice.layer, merge_slowdown=slowdown))
+    site = DeviceSite.plan(step, problem)
+    sequences = site.schedule.whole if script.is_callable else None
+    runs_script = bool(sequences and script.serves(problem, sequences, max(site.query_heads())))
+    return Choice(problem.layer, choice.kernels, problem, kernel, runs_script)
 
 
 def _dtypes(q: Tensor, k: Tensor, v: Tensor) -> tuple[torch.dtype, torch.dtype]:
@@ -115,7 +246,7 @@ def _dtypes(q: Tensor, k: Tensor, v: Tensor) -> tuple[torch.dtype, torch.dtype]:
     if torch.is_autocast_enabled(device_type):
         dtype = torch.get_autocast_dtype(device_type)
         output_dtype = dtype
-    if dtype == torch.bfloat16 and q.is_cuda and not varlen.has_bfloat16(q.device):
+    if dtype == torch.bfloat16 and q.is_cuda and not fused.has_bfloat16(q.device):
         dtype = torch.float32
     return dtype, output_dtype
 
@@ -132,7 +263,9 @@ def _with_positive_scale(q: Tensor, options: Options) -> tuple[Tensor, Options]:
     return q, options
 
 
-def _stays_on_device(step: StepState, device: torch.device, options: Options) -> bool:
+def _stays_on_device(
+    step: StepState, device: torch.device, options: Options, has_script: bool
+) -> bool:
     """Returns whether attention takes the device transport. Says once why it cannot."""
     if step.runtime.min_ranks:
         if step.runtime.jobs.wants_device_transport(device):
@@ -140,19 +273,32 @@ def _stays_on_device(step: StepState, device: torch.device, options: Options) ->
         return False
     if not step.group.transport.serves(device):
         return False
-    if reason := varlen.why_not(options, device):
-        _warn_of_staging(reason)
-        return False
+    # On CPUs and in the explicit API, a dropout mask follows from the tokens' indices.
+    is_gpu = device.type == "cuda"
+    needs_staging = {
+        "attention dropout": options.dropout and not (is_gpu and has_script),
+        "soft-capping": options.softcap and not is_gpu,
+        "ALiBi": options.alibi_slopes is not None,
+    }
+    for reason, applies in needs_staging.items():
+        if applies:
+            _warn_of_staging(reason)
+            return False
     return True
 
 
 def _warn_of_staging(reason: str) -> None:
-    if reason not in _warned:
-        _warned.add(reason)
-        warn(
-            f"with {reason}, attention stages K/V through the daemon's host memory, which on "
-            "GPUs is far slower than the device transport"
-        )
+    _warn_once(
+        f"with {reason}, attention stages K/V through the daemon's host memory, which on GPUs is "
+        "far slower than the device transport",
+        key=reason,
+    )
+
+
+def _warn_once(text: str, key: Hashable) -> None:
+    if key not in _warned:
+        _warned.add(key)
+        warn(text)
 
 
 def checked_options(
@@ -165,7 +311,7 @@ def checked_options(
     softcap: float | None,
     slopes: Tensor | None,
 ) -> Options:
-    """Checks the arguments, and returns the kernels' options. With dropout, it is collective."""
+    """Checks the arguments, and returns the kernels' options."""
     check_heads(q, k, v)
     step.check_open()
     if not 0 <= dropout <= 1:
@@ -180,8 +326,7 @@ def checked_options(
     seed = 0
     if dropout:
         # A checkpoint restores the random state, so its recomputation draws the same seed.
-        seeds_by_rank = step.group.numbers(streams.draw_seed())
-        (seed,) = seeds_by_rank[0]
+        seed = streams.draw_seed()
         step.runtime.has_other_masks = True
     if scale is None:
         scale = q.shape[2] ** -0.5

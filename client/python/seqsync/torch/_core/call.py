@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import weakref
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
@@ -156,6 +157,10 @@ class Call:
             self.plan([self.group.size], [Mask.full()], "contiguous")
         if loss is not None:
             self.runtime.loss.add(loss)
+
+    def attention_kernels(self) -> Counter[tuple[str, bool]]:
+        """Returns the sum of `StepState.kernels` over this call's steps."""
+        return sum((step.state.kernels for step in self._steps), Counter())
 
     def abort(self, cause: BaseException) -> None:
         self.runtime.jobs.abort(cause)

@@ -16,7 +16,8 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -27,7 +28,7 @@ from seqsync.torch._compat import unrecorded
 from seqsync.torch._core.gradients import no_second_derivative
 from seqsync.torch._core.step_state import StepState
 from seqsync.torch._kernels import tiled, varlen
-from seqsync.torch._kernels.options import Options
+from seqsync.torch._kernels.options import Backward, Options
 from seqsync.torch._plan.indices import Ranges
 from seqsync.torch._plan.schedule import Round, Schedule
 from seqsync.torch._plan.segments import KernelCall
@@ -45,23 +46,22 @@ class DeviceSite(NamedTuple):
     layer: Layer
     planned: Layout  # of the plan from which the schedule was made
     schedule: Schedule
-    scale: float
+    options: Options
+    pairs: Counter[str]  # of a query and a key that the call has computed, roughly, by kernel
 
     @classmethod
-    def plan(
-        cls, step: StepState, layer: Layer, device: torch.device, options: Options
-    ) -> DeviceSite:
-        """Returns the site of a call. The first one of `layer` in a step is collective.
+    def plan(cls, step: StepState, problem: varlen.Problem) -> DeviceSite:
+        """Returns the site of a call. The first one of its layer in a step is collective.
 
         The step keeps the schedule, so that the backward pass needs no step of the daemon.
         """
+        layer = problem.layer
         if layer not in step.schedules:
             job = step.resume(layer)
-            pads = varlen.pads(device, layer.dtype, layer.width)
-            schedule = job.schedule(layer, step.runtime.context.speeds, pads)
+            schedule = job.schedule(layer, step.runtime.context.speeds, problem.pads())
             step.schedules[layer] = (job.layout, schedule)
         planned, schedule = step.schedules[layer]
-        return cls(step, layer, planned, schedule, options.scale)
+        return cls(step, layer, planned, schedule, problem.options, Counter())
 
     def run(self, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None) -> Tensor:
         layout = self.step.layout
@@ -130,6 +130,27 @@ class DeviceSite(NamedTuple):
         receive, send = self._split_sizes(heads)
         wait = self.start_heads(leaving, send, receive)
         return wait().view(sum(heads), tokens, x.shape[2])
+
+    def qkv_to_heads(self, q: Tensor, k: Tensor, v: Tensor) -> Sequence[Tensor]:
+        """Returns this rank's heads of the head group's Q, and of its K and V side by side."""
+        by_head = [padded(x, self.layer.kernel_width).transpose(0, 1) for x in (q, k, v)]
+        qkv = self.to_heads(_take(torch.cat(by_head), self.schedule.picked), self.qkv_heads())
+        return qkv.tensor_split([self.query_heads()[self.schedule.member]], 1)
+
+    def gradients_to_tokens(
+        self, grads: Sequence[Tensor], shapes: Sequence[torch.Size]
+    ) -> tuple[Tensor, ...]:
+        """The adjoint of `qkv_to_heads`, whose operands had these `shapes`."""
+        heads = [shape[1] for shape in shapes]
+        joined = torch.cat([x.to(self.layer.dtype) for x in grads], 1)
+        arrived = self.to_tokens(joined, self.qkv_heads())
+        total = arrived.new_empty(sum(heads), *arrived.shape[1:])
+        picked = upload(self.schedule.picked, arrived.device)
+        if len(arrived) == len(total):
+            total.index_copy_(0, picked, arrived)
+        else:  # several members have the same K/V head
+            total = _add(None, total, picked, arrived)
+        return _unpadded(torch.split(total.transpose(0, 1), heads, 1), shapes)
 
     def index_of(self, rows: Ranges | None, device: torch.device) -> Tensor | None:
         """Returns the indices of `rows` on `device`. None stands for all rows."""
@@ -201,8 +222,13 @@ class _Prefetcher:
         return torch.cat([self._kv, arrived]) if self._site.schedule.appends else arrived
 
 
-def _attend(site: DeviceSite, q: Tensor, kv: Tensor) -> tuple[Tensor, Tensor]:
-    """Returns the output and the log-sum-exp, merged over all kernel calls of the schedule."""
+def _attend(
+    site: DeviceSite, q: Tensor, kv: Tensor, backwards: list[Backward]
+) -> tuple[Tensor, Tensor]:
+    """Returns the output and the log-sum-exp, merged over all kernel calls of the schedule.
+
+    It appends the backward pass of each call to `backwards`.
+    """
     merged: tuple[Tensor, Tensor] | None = None
 
     def run(calls: Sequence[KernelCall], keys: Tensor) -> None:
@@ -210,7 +236,12 @@ def _attend(site: DeviceSite, q: Tensor, kv: Tensor) -> tuple[Tensor, Tensor]:
         for call in calls:
             q_index = site.index_of(call.rows, q.device)
             k, v = _take(keys, site.index_of(call.keys, q.device)).chunk(2, 1)
-            partial = varlen.forward(call, _take(q, q_index), k, v, site.scale)
+            queries = _take(q, q_index)
+            kernel = varlen.choose(call, queries, k, v, site.options)
+            site.pairs[kernel.name] += len(queries) * call.k_longest
+            part, part_lse, backward = kernel.run(call, queries, k, v, site.options)
+            backwards.append(backward)
+            partial = part, part_lse
             if merged is None and q_index is None:  # the first call covers all rows
                 merged = partial
                 continue
@@ -237,8 +268,10 @@ def _merge_rows(
         lse.index_copy_(0, rows, lse_rows)
 
 
-def _gradients(site: DeviceSite, kv: Tensor, rows: list[Tensor]) -> tuple[Tensor, Tensor]:
-    """Returns the gradients of q and `kv`. `rows` are as for `varlen.backward`."""
+def _gradients(
+    site: DeviceSite, kv: Tensor, rows: list[Tensor], backwards: Iterator[Backward]
+) -> tuple[Tensor, Tensor]:
+    """Returns the gradients of q and `kv`. `rows` are as for `Backward`."""
     plan = site.schedule
     q, *_ = rows
     dq: Tensor | None = None
@@ -253,9 +286,7 @@ def _gradients(site: DeviceSite, kv: Tensor, rows: list[Tensor]) -> tuple[Tensor
             q_index = site.index_of(call.rows, q.device)
             k_index = site.index_of(call.keys, q.device)
             k, v = _take(keys, k_index).chunk(2, 1)
-            call_dq, *call_dkv = varlen.backward(
-                call, [_take(x, q_index) for x in rows], k, v, site.scale
-            )
+            call_dq, *call_dkv = next(backwards)([_take(x, q_index) for x in rows], k, v)
             dq = _add(dq, q, q_index, call_dq)
             total = _add(total, keys, k_index, torch.cat(call_dkv, 1))
         return keys.new_zeros(keys.shape) if total is None else total
@@ -291,24 +322,13 @@ def _gradients(site: DeviceSite, kv: Tensor, rows: list[Tensor]) -> tuple[Tensor
     return torch.zeros_like(q) if dq is None else dq, dkv
 
 
-def _gradients_to_tokens(
-    site: DeviceSite, dq: Tensor, dkv: Tensor, heads: list[int]
-) -> Sequence[Tensor]:
-    """Returns the gradients of the shards of Q, K and V, which have so many `heads`."""
-    dtype = site.layer.dtype
-    arrived = site.to_tokens(torch.cat([dq.to(dtype), dkv.to(dtype)], 1), site.qkv_heads())
-    total = arrived.new_empty(sum(heads), *arrived.shape[1:])
-    picked = upload(site.schedule.picked, arrived.device)
-    if len(arrived) == len(total):
-        total.index_copy_(0, picked, arrived)
-    else:  # several members have the same K/V head
-        total = _add(None, total, site.schedule.picked, arrived)
-    return torch.split(total.transpose(0, 1), heads, 1)
-
-
-def _padded(x: Tensor, width: int) -> Tensor:
-    """The kernels need one head_dim, a multiple of 8. Zeros change no product."""
+def padded(x: Tensor, width: int) -> Tensor:
+    """Widens the heads for the kernels. Zeros change no product."""
     return x if x.shape[2] == width else F.pad(x, (0, width - x.shape[2]))
+
+
+def _unpadded(tensors: Sequence[Tensor], shapes: Sequence[torch.Size]) -> tuple[Tensor, ...]:
+    return tuple(x[:, :, : shape[2]] for x, shape in zip(tensors, shapes, strict=True))
 
 
 def _aligned(x: Tensor) -> Tensor:
@@ -336,25 +356,28 @@ class DeviceAttention(torch.autograd.Function):
         ctx.site = site
         ctx.shapes = [q.shape, k.shape, v.shape]
         value_dim = v.shape[2]
-        width = (max(q.shape[2], value_dim) + 7) // 8 * 8
-        q, k, v = (_padded(x, width) for x in (q, k, v))
+        width = site.layer.kernel_width
         heads = site.query_heads()
+        backwards: list[Backward] = []
 
         with _without_autocast(q.device.type):
             if site.splits_heads:
-                qkv = _take(torch.cat([x.transpose(0, 1) for x in (q, k, v)]), site.schedule.picked)
-                local_heads = heads[site.schedule.member]
-                q, kv = site.to_heads(qkv, site.qkv_heads()).tensor_split([local_heads], 1)
+                q, kv = site.qkv_to_heads(q, k, v)
             else:
-                q = _aligned(q)
-                kv = _aligned(torch.cat([k, v], 1))
-            out, lse = _attend(site, q, kv)
+                q = _aligned(padded(q, width))
+                kv = _aligned(torch.cat([padded(k, width), padded(v, width)], 1))
+            out, lse = _attend(site, q, kv, backwards)
             if sinks is not None:
                 out, lse = tiled.with_sinks(out, lse, site.local_sinks(sinks))
             out = out.to(q.dtype)
             result = site.to_tokens(out, heads).transpose(0, 1) if site.splits_heads else out
 
-        ctx.save_for_backward(kv, sinks, q, out, lse)
+        if any(ctx.needs_input_grad):
+            # As a saved tensor, the number is replaced by that of a checkpoint's recomputation,
+            # which may have had other kernels or dropout masks.
+            number = torch.tensor(len(site.step.kernel_backwards), device="cpu")
+            site.step.kernel_backwards.append(backwards)
+            ctx.save_for_backward(kv, sinks, q, out, lse, number)
         if not site.splits_heads and width == value_dim:
             return result
         return result[:, :, :value_dim].clone(memory_format=torch.contiguous_format)
@@ -374,27 +397,27 @@ class _Gradients(torch.autograd.Function):
     def forward(
         ctx: Any, site: DeviceSite, shapes: list[torch.Size], _: Tensor, *tensors: Tensor
     ) -> tuple[Tensor | None, ...]:
-        grad, kv, sinks, q, out, lse = tensors
-        grad = _padded(grad, q.shape[2])
+        grad, kv, sinks, q, out, lse, number = tensors
+        backwards = iter(site.step.kernel_backwards[int(number)])
+        grad = padded(grad, q.shape[2])
         d_sinks = None
         with _without_autocast(q.device.type):
             if site.splits_heads:
                 grad = site.to_heads(grad.transpose(0, 1), site.query_heads())
-            dq, dkv = _gradients(site, kv, [q, out, lse, _aligned(grad)])
+            dq, dkv = _gradients(site, kv, [q, out, lse, _aligned(grad)], backwards)
             if sinks is not None:
                 d_sinks = torch.zeros_like(sinks)
                 local_d_sinks = tiled.sink_gradient(site.local_sinks(sinks), out, lse, grad)
                 site.local_sinks(d_sinks).copy_(local_d_sinks)
             if site.splits_heads:
-                padded = _gradients_to_tokens(site, dq, dkv, [shape[1] for shape in shapes])
+                dqkv = site.gradients_to_tokens([dq, dkv], shapes)
             else:
-                padded = (dq, *dkv.chunk(2, 1))
+                dqkv = _unpadded([dq, *dkv.chunk(2, 1)], shapes)
 
         has_communicated = site.splits_heads or site.schedule.rounds
         if not has_communicated:
             site.step.group.transport.advance_buckets()
-        dq, dk, dv = (x[:, :, : shape[2]] for x, shape in zip(padded, shapes, strict=True))
-        return dq, dk, dv, d_sinks
+        return *dqkv, d_sinks
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> None:

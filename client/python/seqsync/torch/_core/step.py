@@ -13,9 +13,9 @@ from torch.nn import functional as F
 
 from seqsync.errors import Error
 from seqsync.torch._compat import unrecorded
-from seqsync.torch._core.attention import attend, check_heads, checked_options
+from seqsync.torch._core.attention import attend, check_heads, checked_options, self_attention
 from seqsync.torch._core.step_state import StepState
-from seqsync.torch._plan.mask import Mask, check_is_mask, frame_size
+from seqsync.torch._plan.mask import Mask, frame_size
 from seqsync.torch._plan.shapes import Batch
 from seqsync.torch._transport.layout import Layout
 from seqsync.torch._transport.memory import upload
@@ -170,13 +170,18 @@ class Step:
             UnsupportedError: The dtype is not float32, bfloat16 or float16, the device is not the
                 CPU or CUDA, `alibi_slopes` require a gradient, or the model has a third `mask`.
         """
-        self._layout.check(k, "k")
-        if mask is not None:
-            check_is_mask(mask)
-            if all(mask == batch_mask for batch_mask in self.state.batch.masks):
-                mask = None
-        options = checked_options(self.state, q, k, v, scale, dropout, softcap, alibi_slopes)
-        return attend(self.state, q, k, v, sinks, options, mask=mask, cross=False)
+        return self_attention(
+            self.state,
+            q,
+            k,
+            v,
+            mask=mask,
+            scale=scale,
+            dropout=dropout,
+            softcap=softcap,
+            alibi_slopes=alibi_slopes,
+            sinks=sinks,
+        )
 
     def cross_attention(
         self,

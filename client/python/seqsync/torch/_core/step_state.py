@@ -18,14 +18,15 @@ from torch import Tensor
 
 from seqsync.errors import Error
 from seqsync.torch._core.gradients import from_shard
+from seqsync.torch._kernels.options import Backward
 from seqsync.torch._plan.schedule import Schedule
 from seqsync.torch._plan.shapes import Batch, Layer
 from seqsync.torch._transport.job import Job
 from seqsync.torch._transport.layout import Layout
 
 if TYPE_CHECKING:
+    from seqsync.torch._core.attention import Choice
     from seqsync.torch._core.call import Call
-    from seqsync.torch._core.host_attention import HostKernels
     from seqsync.torch._core.runtime import Runtime
 
 
@@ -39,7 +40,10 @@ class StepState:
         # Shards keep the layout of the first plan, even if a later plan has another.
         self.layout = runtime.jobs.plan(batch).layout
         self.layer_calls: Counter[Layer] = Counter()  # of the forward pass
-        self.attention_choices: dict[Hashable, tuple[Layer, HostKernels]] = {}
+        self.attention_choices: dict[Hashable, Choice] = {}
+        self.kernel_backwards: list[list[Backward]] = []  # of each attention call on the device
+        # Those calls, by their kernel and by whether the script's own function has called it.
+        self.kernels: Counter[tuple[str, bool]] = Counter()
         self.schedules: dict[Layer, tuple[Layout, Schedule]] = {}  # of attention on the device
         self.in_block = True
         self.awaits_backward = False

@@ -4,12 +4,27 @@ from __future__ import annotations
 
 import ctypes
 import math
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 _LOW_32 = 0xFFFFFFFF
+
+
+# The backward pass of a kernel call, which returns its share of dq, dk and dv. It takes the rows
+# [q, output, log-sum-exp, gradient of the output], which are over all keys, and the call's k and v.
+Backward = Callable[[list[Tensor], Tensor, Tensor], Sequence[Tensor]]
+
+
+class Partial(NamedTuple):
+    """The result of a kernel call, over the keys of that call."""
+
+    out: Tensor
+    lse: Tensor
+    backward: Backward
 
 
 @dataclass(frozen=True)
@@ -19,6 +34,8 @@ class Options:
     seed: int = 0
     softcap: float = 0
     alibi_slopes: Tensor | None = None  # float32, on the host
+    flash_varlen: Callable[..., Any] | None = None  # the script's `flash_attn_varlen_func`
+    deterministic: bool = False  # for that function
 
     @property
     def features(self) -> tuple[bool, ...]:

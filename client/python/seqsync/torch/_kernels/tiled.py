@@ -20,6 +20,7 @@ from torch.nn.functional import pad
 
 from seqsync.torch import _compat
 from seqsync.torch._kernels.options import Options
+from seqsync.torch._plan.segments import FAR
 from seqsync.torch._plan.shapes import Tile
 from seqsync.torch._transport.base import Exchange
 
@@ -161,21 +162,27 @@ def block_backward(
     return _from_kernel(dq, q), _from_kernel(dk, k), _from_kernel(dv, v)
 
 
-class _Dense:
-    """A block with options, computed in float32. `queries` and `keys` are global indices."""
+class Dense:
+    """A block with options, computed in float32.
 
-    def __init__(self, tile: Tile, block: Block, q: Tensor, k: Tensor, options: Options) -> None:
-        queries = torch.arange(block.queries.start, block.queries.stop, device=q.device)
-        queries += tile.q_first - tile.q_row
-        keys = torch.arange(block.keys.start, block.keys.stop, device=q.device) + tile.k_first
+    `first` has the indices of its first query and key, from which dropout and ALiBi follow.
+    """
+
+    def __init__(
+        self, block: Block, first: tuple[int, int], q: Tensor, k: Tensor, options: Options
+    ) -> None:
+        queries = torch.arange(len(q), device=q.device)
+        keys = torch.arange(len(k), device=q.device)
+        indices = queries + first[0], keys + first[1]
         self.heads = q.shape[1]
         self.q = self.by_head(q)
         self.k = self.by_head(k)
-        logits, self.slope = options.logits(self.q @ self.k.mT, queries, keys)
-        offset = keys - queries[:, None]
-        hidden = (offset < tile.band_low) | (offset > tile.band_high)
-        self.logits = logits.masked_fill(hidden, -math.inf)
-        self.keep = options.keep(self.heads, queries, keys)
+        self.logits, self.slope = options.logits(self.q @ self.k.mT, *indices)
+        if block.band is not None:
+            offset = keys - queries[:, None]
+            hidden = (offset < block.band[0]) | (offset > block.band[1])
+            self.logits = self.logits.masked_fill(hidden, -math.inf)
+        self.keep = options.keep(self.heads, *indices)
 
     def by_head(self, rows: Tensor) -> Tensor:
         return rows.float().repeat_interleave(self.heads // rows.shape[1], 1).transpose(0, 1)
@@ -200,20 +207,33 @@ class _Dense:
         return dq, _from_kernel(dk.unsqueeze(0), k), _from_kernel(dv.unsqueeze(0), v)
 
 
+def squares(queries: range, keys: range, band: tuple[int, int], side: int) -> Iterator[Block]:
+    """Covers the pairs within `band` by blocks for `Dense`, in which a query may see no key."""
+    low, high = band
+    for q0 in queries[::side]:
+        q1 = min(q0 + side, queries.stop)
+        k_end = min(keys.stop, q1 + high)
+        for k0 in range(max(keys.start, q0 + low), k_end, side):
+            k1 = min(k0 + side, k_end)
+            is_inside = low <= k0 - (q1 - 1) and (k1 - 1) - q0 <= high
+            own_band = None if is_inside else (low - (k0 - q0), high - (k0 - q0))
+            yield Block(slice(q0, q1), slice(k0, k1), band=own_band)
+
+
 def _tile_blocks(tile: Tile, options: Options) -> Iterator[Block]:
     """Queries are rows of the rank's shard; keys count from the tile's first."""
     shift = tile.k_first - tile.q_first + tile.q_row
-    low = tile.band_low - shift
-    high = tile.band_high - shift
+    low = max(tile.band_low, -FAR) - shift
+    high = min(tile.band_high, FAR) - shift
     end = tile.q_row + tile.q_count
     if options.is_plain:
-        yield from blocks(tile.q_row, end, 0, tile.k_count, low, high)
-        return
-    for q0 in range(tile.q_row, end, _MASK_SIDE):
-        q1 = min(q0 + _MASK_SIDE, end)
-        k_end = min(tile.k_count, q1 + high)
-        for k0 in range(max(0, q0 + low), k_end, _MASK_SIDE):
-            yield Block(slice(q0, q1), slice(k0, min(k0 + _MASK_SIDE, k_end)))
+        return blocks(tile.q_row, end, 0, tile.k_count, low, high)
+    return squares(range(tile.q_row, end), range(tile.k_count), (low, high), _MASK_SIDE)
+
+
+def _dense(tile: Tile, block: Block, q: Tensor, k: Tensor, options: Options) -> Dense:
+    first = block.queries.start + tile.q_first - tile.q_row, block.keys.start + tile.k_first
+    return Dense(block, first, q, k, options)
 
 
 def nothing_seen(q: Tensor, width: int | None = None) -> tuple[Tensor, Tensor]:
@@ -253,7 +273,7 @@ def forward(
                 part, part_lse = (
                     block_forward(block, q[rows], k[keys], v[keys], options.scale)
                     if options.is_plain
-                    else _Dense(tile, block, q[rows], k[keys], options).forward(v[keys])
+                    else _dense(tile, block, q[rows], k[keys], options).forward(v[keys])
                 )
                 merge(out[rows], lse[rows], part, part_lse)
     if sinks is not None:
@@ -281,7 +301,7 @@ def backward(
             parts = (
                 block_backward(block, q[queries], *inputs, options.scale)
                 if options.is_plain
-                else _Dense(tile, block, q[queries], k[keys], options).backward(*inputs)
+                else _dense(tile, block, q[queries], k[keys], options).backward(*inputs)
             )
             for total, part in zip((dq[queries], dk[keys], dv[keys]), parts, strict=True):
                 total.add_(part)

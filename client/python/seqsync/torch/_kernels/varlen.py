@@ -1,159 +1,92 @@
-"""The calls of `_plan/segments.py` in PyTorch's fused kernels. Nothing here waits for the device.
+"""Chooses the kernel for a call of `_plan/segments.py`, whose result may be merged with others.
 
-Tensors are [rows, heads, head_dim] with one head_dim, a multiple of 8. The log-sum-exp is
-[rows, heads] in float32.
+    kernel = choose(call, q, k, v, options)
+    out, lse, backward = kernel.run(call, q, k, v, options)
+
+It takes the fastest one that the script would get: its own FlashAttention, else the kernel that
+PyTorch prefers among those that `sdpa_kernel` has left on. Tensors are as in `fused.py`.
 """
 
 from __future__ import annotations
 
-import functools
-import itertools
-import math
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Callable
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from seqsync.torch import _compat
-from seqsync.torch._kernels import tiled
-from seqsync.torch._kernels.options import Options
-from seqsync.torch._plan.segments import FAR, KernelCall
-from seqsync.torch._transport.memory import upload
-
-_BOTTOM_RIGHT = 2  # the memory-efficient kernel's number for that causal mask
+from seqsync.torch._kernels import blockwise, flash_library, fused, names
+from seqsync.torch._kernels.options import Options, Partial
+from seqsync.torch._plan.segments import KernelCall
+from seqsync.torch._plan.shapes import Layer
 
 
-def why_not(options: Options, device: torch.device) -> str | None:
-    """What the kernels lack for a layer."""
-    lacking = {
-        "attention dropout": options.dropout,
-        "soft-capping": options.softcap,
-        "ALiBi": options.alibi_slopes is not None,
-        "ROCm": device.type == "cuda" and torch.version.hip,
-    }
-    return next((name for name, is_used in lacking.items() if is_used), None)
+class VarlenKernel(NamedTuple):
+    name: str
+    run: Callable[[KernelCall, Tensor, Tensor, Tensor, Options], Partial]
 
 
-@functools.cache
-def _has_flash(device: torch.device, dtype: torch.dtype, width: int) -> bool:
-    """Before PyTorch 2.7, its log-sum-exp has another layout."""
-    capability = torch.cuda.get_device_capability(device)
-    widest = 256 if capability in ((8, 0), (9, 0)) else 192  # in the backward pass
-    is_built = (
-        _compat.has_version("torch", "2.7") and torch.backends.cuda.is_flash_attention_available()
+_PRODUCTS = VarlenKernel(names.PRODUCTS, blockwise.products)
+
+
+def choose(call: KernelCall, q: Tensor, k: Tensor, v: Tensor, options: Options) -> VarlenKernel:
+    library = options.flash_varlen
+    is_16_bits = q.dtype != torch.float32
+    if library and is_16_bits and flash_library.can_merge(library, q.device, q.dtype, q.shape[2]):
+        return VarlenKernel(flash_library.name_of(library), flash_library.run)
+    if options.softcap or options.dropout == 1:
+        return _PRODUCTS
+    if not q.is_cuda or torch.version.hip:
+        return _PRODUCTS if options.dropout else VarlenKernel(names.FUSED, blockwise.dense_kernels)
+
+    is_causal = call.causal and call.is_square
+    preferred = fused.sdpa_choice(
+        q[: call.q_longest], k[: call.k_longest], v[: call.k_longest], options.dropout, is_causal
     )
-    return is_built and dtype != torch.float32 and capability >= (8, 0) and width <= widest
+    if preferred == names.CUDNN and fused.fits_cudnn(call, q, options.dropout):
+        return VarlenKernel(names.CUDNN, fused.cudnn)
+    if preferred != names.EFFICIENT and _takes_flash(q.device, q.dtype, q.shape[2], options):
+        return VarlenKernel(fused.flash_name(), fused.flash)
+    if torch.backends.cuda.mem_efficient_sdp_enabled() or preferred == names.CUDNN:
+        return VarlenKernel(names.EFFICIENT, fused.efficient)
+    return _PRODUCTS
 
 
-@functools.cache
-def has_bfloat16(device: torch.device) -> bool:
-    return torch.cuda.get_device_capability(device) >= (8, 0)
+def _takes_flash(device: torch.device, dtype: torch.dtype, width: int, options: Options) -> bool:
+    """If the script allows only cuDNN, flash is the nearest kernel for the calls that it lacks."""
+    flags = torch.backends.cuda
+    is_only_cudnn = flags.cudnn_sdp_enabled() and not flags.mem_efficient_sdp_enabled()
+    is_allowed = flags.flash_sdp_enabled() or is_only_cudnn
+    return is_allowed and fused.has_flash(device, dtype, width, options.dropout)
 
 
-def pads(device: torch.device, dtype: torch.dtype, width: int) -> bool:
-    """Whether the kernel takes as much memory for every segment as for the longest."""
-    return device.type == "cuda" and not _has_flash(device, dtype, width + -width % 8)
+class Problem(NamedTuple):
+    """What is known of a layer's attention before it is split."""
 
+    layer: Layer
+    device: torch.device
+    options: Options
+    longest: int  # of the sequences
+    window: int | None  # the most keys that a query sees
+    is_dense: bool  # whether it has one sequence and no mask
 
-def _starts(call: KernelCall, q: Tensor) -> list[Tensor]:
-    return [upload(x, q.device) for x in (call.q_starts, call.k_starts)]
+    def placeholder(self, heads: int, width: int) -> Tensor:
+        """Returns a tensor without memory for its rows, by which PyTorch can choose a kernel."""
+        row = torch.empty(1, heads, width, dtype=self.layer.dtype, device=self.device)
+        return row.expand(self.longest, -1, -1)
 
-
-def _flash(call: KernelCall, q: Tensor, scale: float) -> tuple[list[Any], dict[str, Any]]:
-    # For a longest segment of one query, it would take the path for decoding and drop the mask.
-    sizes = [*_starts(call, q), max(call.q_longest, 2), call.k_longest, 0.0, call.causal]
-    left = -1 if call.window is None else call.window - 1
-    return sizes, {"scale": scale, "window_size_left": left, "window_size_right": call.causal - 1}
-
-
-def _places(starts: Tensor, rows: int) -> tuple[Tensor, Tensor]:
-    """The segment of each row, and its place there."""
-    row = torch.arange(rows, device=starts.device, dtype=starts.dtype)
-    segment = torch.searchsorted(starts, row, right=True) - 1
-    return segment, (row - starts[segment]).long()
-
-
-def _groups(x: Tensor, k: Tensor) -> tuple[Tensor, ...]:
-    """The memory-efficient kernel takes one query head for each K/V head at a time."""
-    return torch.unflatten(x, 1, (k.shape[1], -1)).unbind(2)
-
-
-def _blocks(call: KernelCall) -> Iterator[tiled.Block]:
-    """The CPU has no variable-length kernel."""
-    ends = (itertools.pairwise(x.tolist()) for x in (call.q_starts, call.k_starts))
-    for (q0, q1), (k0, k1) in zip(*ends, strict=True):
-        high = k1 - q1 if call.causal else 2 * FAR
-        low = -2 * FAR if call.window is None else high - call.window + 1
-        yield from tiled.blocks(q0, q1, k0, k1, low, high)
-
-
-def forward(
-    call: KernelCall, q: Tensor, k: Tensor, v: Tensor, scale: float
-) -> tuple[Tensor, Tensor]:
-    """The output and the log-sum-exp. Every query sees a key."""
-    if q.device.type == "cpu":
-        out, lse = tiled.nothing_seen(q, v.shape[2])
-        for block in _blocks(call):
-            rows = block.queries
-            keys = block.keys
-            part = tiled.block_forward(block, q[rows], k[keys], v[keys], scale)
-            tiled.merge(out[rows], lse[rows], *part)
-        return out, lse
-    if _has_flash(q.device, q.dtype, q.shape[2]):
-        sizes, options = _flash(call, q, scale)
-        out, lse, *_ = _compat.flash_varlen(q, k, v, *sizes, False, **options)
-        return out, lse.t()
-    starts = _starts(call, q)
-    sizes = [*starts, call.q_longest, call.k_longest, 0.0, _BOTTOM_RIGHT * call.causal, True]
-    options = {"scale": scale, "window_size": call.window}
-    parts = [
-        _compat.efficient_varlen(x[None], k[None], v[None], None, *sizes, **options)
-        for x in _groups(q, k)
-    ]
-    segment, place = _places(starts[0], len(q))
-    out = torch.stack([part[0][0] for part in parts], 2).flatten(1, 2)
-    return out, torch.stack([part[1][segment, :, place] for part in parts], 2).flatten(1)
-
-
-def backward(
-    call: KernelCall, rows: list[Tensor], k: Tensor, v: Tensor, scale: float
-) -> list[Tensor]:
-    """The call's share of dq, dk and dv. `rows`: q, and over all keys out, lse, out's gradient."""
-    q, out, lse, grad = rows
-    if q.device.type == "cpu":
-        totals = [torch.zeros_like(x, dtype=torch.float32) for x in (q, k, v)]
-        for block in _blocks(call):
-            at = block.queries
-            keys = block.keys
-            inputs = q[at], k[keys], v[keys], out[at], lse[at], grad[at]
-            parts = tiled.block_backward(block, *inputs, scale)
-            for total, index, part in zip(totals, (at, keys, keys), parts, strict=True):
-                total[index] += part
-        return totals
-    if _has_flash(q.device, q.dtype, q.shape[2]):
-        sizes, options = _flash(call, q, scale)
-        state = q.new_empty(2, dtype=torch.uint64)  # for no dropout
-        lse = lse.t().contiguous()
-        inputs = grad, q, k, v, out, lse
-        return [*_compat.flash_varlen_backward(*inputs, *sizes, state, state, **options)]
-    starts = _starts(call, q)
-    seed = torch.zeros((), dtype=torch.int64, device="cpu")
-    segment, place = _places(starts[0], len(q))
-    shape = len(call.q_starts) - 1, k.shape[1], call.q_longest + -call.q_longest % 32
-    dq = []
-    dk, dv = (torch.zeros_like(x, dtype=torch.float32) for x in (k, v))
-    for x, y, own_lse, dy in zip(*(_groups(each, k) for each in rows), strict=True):
-        padded = lse.new_full(shape, math.inf)  # as the forward kernel leaves it
-        padded[segment, :, place] = own_lse
-        x, y, dy = (each.contiguous()[None] for each in (x, y, dy))
-        parts = _compat.efficient_varlen_backward(
-            *(dy, x, k[None], v[None], None, y, *starts, call.q_longest, call.k_longest, padded),
-            *(0.0, seed, seed, _BOTTOM_RIGHT * call.causal, False),
-            scale=scale,
-            window_size=call.window,
+    def expected_kernel(self) -> str:
+        """Returns the name of the kernel that `choose` gives most of its calls."""
+        longest = self.longest
+        segments = 1 if self.is_dense else 2
+        starts = torch.arange(segments + 1, device="cpu") * longest
+        call = KernelCall(
+            None, None, starts, starts, longest, longest, not self.is_dense, self.window
         )
-        dq.append(parts[0][0])
-        dk += parts[1][0]
-        dv += parts[2][0]
-    return [torch.stack(dq, 2).flatten(1, 2), dk, dv]
+        q = self.placeholder(self.layer.heads, self.layer.kernel_width)
+        kv = self.placeholder(self.layer.kv_heads, self.layer.kernel_width)
+        return choose(call, q, kv, kv, self.options).name
+
+    def pads(self) -> bool:
+        """Whether the kernel may take as much memory for every segment as for the longest."""
+        return self.device.type == "cuda" and self.expected_kernel() == names.EFFICIENT

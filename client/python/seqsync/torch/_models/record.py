@@ -21,6 +21,7 @@ from seqsync.torch import _compat
 from seqsync.torch._core.context import Context
 from seqsync.torch._models.report import (
     NOTABLE_BYTES,
+    AttentionKernel,
     Compiled,
     Gather,
     Report,
@@ -198,6 +199,8 @@ class StepRecord:
             report = Report(share, latest.bytes_moved, gathers)
             report.gathered_afterwards = latest.gathered_afterwards
             report.compiled = [Compiled(*key, calls) for key, calls in latest.graphs.items()]
+            kernels = latest.attention_kernels().most_common()
+            report.attention = [AttentionKernel(*key, calls) for key, calls in kernels]
         report.split_calls = self._split.total()
         unsplit = self._unsplit + self._between
         report.unsplit = [Unsplit(*key, calls) for key, calls in unsplit.most_common()]

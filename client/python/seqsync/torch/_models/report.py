@@ -32,6 +32,12 @@ class Compiled(NamedTuple):
     calls: int
 
 
+class AttentionKernel(NamedTuple):
+    name: str
+    is_own_call: bool  # the script's function ran; otherwise seqsync called the kernel
+    calls: int
+
+
 class _Figures(NamedTuple):
     split_share: float
     bytes_moved: int
@@ -45,6 +51,7 @@ class Report(_Figures):
     unsplit: Sequence[Unsplit] = ()
     kernels: Sequence[Gather] = ()
     compiled: Sequence[Compiled] = ()
+    attention: Sequence[AttentionKernel] = ()
     other_layers: Sequence[str] = ()
     activation_share: float | None = None
     measured_step: int = 0
@@ -87,6 +94,9 @@ class Report(_Figures):
             f"{format_size(self.bytes_moved)} came from other ranks in the last split call, "
             "besides the K/V of attention"
         )
+        for x in self.attention:
+            caller = "the model's own function" if x.is_own_call else "seqsync"
+            lines.append(f"{x.calls} x attention ran in {x.name}, called by {caller}")
         lines += self._gather_lines()
         lines += self._compiled_lines()
         return "\n".join(lines)

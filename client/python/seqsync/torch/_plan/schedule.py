@@ -22,9 +22,17 @@ from torch.nn import functional as F
 
 from seqsync.torch._plan import segments
 from seqsync.torch._plan.indices import Ranges, arange, expand
+from seqsync.torch._plan.mask import Mask
 from seqsync.torch._plan.segments import FAR, KernelCall
 from seqsync.torch._plan.shapes import Layer
-from seqsync.torch._plan.workload import PAIR_FLOPS, Speeds, of_devices
+from seqsync.torch._plan.whole import WholeSequences
+from seqsync.torch._plan.workload import (
+    MERGE_SECONDS,
+    MERGE_SLOWDOWN,
+    PAIR_FLOPS,
+    Speeds,
+    of_devices,
+)
 
 ROUND_NODES = 2  # in a round, a rank sends and receives at most the tokens of so many nodes
 
@@ -37,6 +45,8 @@ class Plan(NamedTuple):
     tiles: Tensor  # as for `segments.calls`, and then the rank that computes each
     windows: Tensor | None
     context_rows: int  # in cross-attention, of the keys that every rank has
+    lengths: Sequence[int] = ()  # of the sequences, in self-attention
+    masks: Sequence[Mask] = ()
 
 
 class Round(NamedTuple):
@@ -135,7 +145,7 @@ def _round_rows(plan: Plan, members: int) -> int:
 
 
 def _seconds(plan: Plan, layer: Layer, speeds: Speeds, needs: _Needs) -> float:
-    """What the slowest rank spends on receiving, in both passes, and on uneven heads."""
+    """What the slowest rank spends in both passes on receiving, uneven heads and slow kernels."""
     flops, bandwidth, local_bandwidth = of_devices(speeds)
     size = len(plan.indices_by_rank)
     members = len(plan.indices_by_rank) // needs.head_groups
@@ -143,27 +153,35 @@ def _seconds(plan: Plan, layer: Layer, speeds: Speeds, needs: _Needs) -> float:
     q, kv = torch.tensor(sizes, dtype=torch.float64, device="cpu").t()
     own = q.new_tensor([*map(len, plan.indices_by_rank)]).view(-1, members)
     width = 2 * q + 2 * kv  # Q, K and V, and the gradient of the output
-    local = (own.sum(1, keepdim=True) - own) * width + own * (width.sum() - width)
+    traded = (own.sum(1, keepdim=True) - own) * width + own * (width.sum() - width)
+    on_node = size / len({*plan.nodes})
+    far_share = max(members - on_node, 0) / max(members - 1, 1)
     passed = 2 * needs.rows + needs.rows.t()  # K/V in both passes, and their gradients
     node = torch.tensor(plan.nodes[::members], device="cpu")
     is_near = node[:, None] == node
-    local += (passed * is_near).sum(1, keepdim=True) * 2 * kv
-    remote = (passed * ~is_near).sum(1, keepdim=True) * 2 * kv * size / len({*plan.nodes})
-    units = float((local / local_bandwidth + remote / bandwidth).max())
+    local = traded * (1 - far_share) + (passed * is_near).sum(1, keepdim=True) * 2 * kv
+    remote = traded * far_share + (passed * ~is_near).sum(1, keepdim=True) * 2 * kv
+    units = float((local / local_bandwidth + remote * on_node / bandwidth).max())
+
     q0, q1, k0, k1, low, high, _ = plan.tiles.t()
     pairs = float(((q1 - q0).double() * torch.minimum(k1 - k0, high - low + 1)).sum()) / size
-    waiting = pairs * (float(q.max()) * members - layer.heads) * PAIR_FLOPS / flops
-    return layer.width * (units * layer.dtype.itemsize + waiting)
+    slowdown = layer.merge_slowdown if needs.rows.any() else 1
+    lost_heads = float(q.max()) * members * slowdown - layer.heads
+    seconds = layer.width * (units * layer.dtype.itemsize + pairs * lost_heads * PAIR_FLOPS / flops)
+    return seconds + MERGE_SECONDS * (slowdown > 1)
 
 
 def _head_group_sizes(plan: Plan, layer: Layer) -> list[int]:
     """Those that come into question, the largest first."""
+    size = len(plan.nodes)
     on_node = math.gcd(*(len([*run]) for _, run in itertools.groupby(plan.nodes)))
     if layer.cross or layer.split in ("keys", "queries"):
         return [1]
     if layer.split == "heads":
-        return [on_node if on_node > 1 else len(plan.nodes)]
-    return [size for size in range(on_node, 0, -1) if on_node % size == 0]
+        return [on_node if on_node > 1 else size]
+    # Trading heads between nodes moves more bytes, but it keeps the script's kernel.
+    across_nodes = [size] if layer.merge_slowdown > MERGE_SLOWDOWN and size > on_node else []
+    return across_nodes + [members for members in range(on_node, 0, -1) if on_node % members == 0]
 
 
 class Schedule:
@@ -209,6 +227,9 @@ class Schedule:
         # K/V between the head groups. A window that is cut takes more kernel calls, so if one
         # round brings all of its keys, they are appended to the own ones.
         rounds = needs.rounds(_round_rows(plan, members))
+        self.whole: WholeSequences | None = None  # if no head group needs the K/V of another
+        if plan.lengths and not rounds:
+            self.whole = WholeSequences.find(plan.lengths, plan.masks, queries)
         self.appends = plan.windows is not None and len(rounds) == 1
         self.own = [] if self.appends else calls(is_own, own_keys)
         self.rounds: list[Round] = []

@@ -37,6 +37,15 @@ class KernelCall(NamedTuple):
     causal: bool
     window: int | None  # the most keys that a query sees
 
+    @property
+    def segments(self) -> int:
+        return len(self.q_starts) - 1
+
+    @property
+    def is_square(self) -> bool:
+        """Whether each segment has as many keys as queries. The starts are then one tensor."""
+        return self.q_starts is self.k_starts
+
 
 class _Strips(NamedTuple):
     """Each strip is a run of consecutive queries that all see the same range of keys."""
@@ -197,11 +206,12 @@ def _calls(strips: _Strips, queries: int, order: Ranges, pads: bool) -> Iterator
         q_rows = _directed(strips.row[own], strips.height[own], is_reversed)
         k_rows = order.take(_directed(start[chosen], keys[chosen], is_reversed))
         sees_all = width == 0 and len(chosen) == 1 and longest == order.total  # in any order
+        q_starts, k_starts = (F.pad(x[chosen].cumsum(0), (1, 0)).int() for x in (rows, keys))
         yield KernelCall(
             q_rows.unless_all(queries),
             None if sees_all else k_rows.unless_all(order.total),
-            F.pad(rows[chosen].cumsum(0), (1, 0)).int(),
-            F.pad(keys[chosen].cumsum(0), (1, 0)).int(),
+            q_starts,
+            q_starts if torch.equal(q_starts, k_starts) else k_starts,
             int(rows[chosen].max()),
             longest,
             width > 0,

@@ -40,10 +40,16 @@ class Layer:
     split: str = "auto"
     streams: bool = True  # whether the plan may stream remote K/V through a few buffers
     on_device: bool = False  # the device transport moves its tensors, and the daemon only plans
+    merge_slowdown: float = 1  # of attention with merged results, against the script's function
 
     @property
     def width(self) -> int:
         return max(self.dim, self.value_dim)
+
+    @property
+    def kernel_width(self) -> int:
+        """The fused kernels need one head_dim, a multiple of 8."""
+        return self.width + -self.width % 8
 
 
 @dataclass(frozen=True)

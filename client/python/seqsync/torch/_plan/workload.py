@@ -12,6 +12,9 @@ from seqsync.torch._plan.shapes import Layer
 
 PAIR_FLOPS = 3.5 * 4  # of a query, a key and an element of a head, in both passes
 _PARAMETER_FLOPS = 3 * 2  # of a token and a parameter, likewise
+# What a GPU loses by merging partial results, even with the script's kernel. Both are estimates.
+MERGE_SLOWDOWN = 1.05  # for its smaller kernel calls, and its copies and sums in float32
+MERGE_SECONDS = 3e-4  # in each layer, for its further launches
 
 
 @dataclasses.dataclass(frozen=True)

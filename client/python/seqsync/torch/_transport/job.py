@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import dataclasses
 import functools
 import math
 import operator
@@ -217,14 +218,21 @@ class Job:
             ]
             mine = torch.tensor(rows, dtype=torch.int64, device="cpu").view(-1, 7)
             masks = [layer.mask] * len(batch.lengths) if layer.mask else batch.masks
+            # Ranks with different GPUs must still choose the same head groups.
+            counts, percents = zip(
+                *group.numbers(len(mine), round(100 * layer.merge_slowdown)), strict=True
+            )
+            agreed = dataclasses.replace(layer, merge_slowdown=max(percents) / 100)
             plan = Plan(
                 self.layout.indices_by_rank,
                 self.hardware(group).nodes,
-                group.gather(mine, group.lengths(mine)),
+                group.gather(mine, counts),
                 None if layer.cross else windows_of(batch.lengths, masks),
                 sum(batch.context_lengths) if layer.cross else 0,
+                () if layer.cross else batch.lengths,
+                masks,
             )
-            self._schedules[layer] = Schedule(plan, layer, speeds, group.rank, pads)
+            self._schedules[layer] = Schedule(plan, agreed, speeds, group.rank, pads)
         return self._schedules[layer]
 
     def tiles(self, layer: Layer) -> list[Tile]:

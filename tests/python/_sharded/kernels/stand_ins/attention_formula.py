@@ -11,16 +11,20 @@ QUERIES = collections.deque(maxlen=1000)  # the shape of the queries in each for
 
 
 class Kernel(torch.autograd.Function):
-    """Its forward method passes `locals()` to `run`. As in a fused kernel, no scores are saved."""
+    """Its forward method passes `locals()` to `run`.
+
+    As in a fused kernel, the backward pass gets the weights from the saved log-sum-exp and output.
+    """
 
     @staticmethod
     def backward(ctx, grad, *_):
-        saved = dict(zip(ctx.tensor_names, ctx.saved_tensors, strict=False))
+        *operands, out, lse = ctx.saved_tensors
+        saved = dict(zip(ctx.tensor_names, operands, strict=True))
         needs_grad = dict(zip(ctx.names, ctx.needs_input_grad, strict=False))
         tensors = {name: x.detach().requires_grad_(needs_grad[name]) for name, x in saved.items()}
         wanted = [x for x in tensors.values() if x.requires_grad]
         with torch.enable_grad():
-            out, _ = attention(**ctx.options, **tensors)
+            out, _ = attention(**ctx.options, **tensors, results=(out.detach(), lse.detach()))
         grads = iter(torch.autograd.grad(out, wanted, grad))
         return tuple(next(grads) if needed else None for needed in needs_grad.values())
 
@@ -51,7 +55,8 @@ def run(arguments):
     return out, lse
 
 
-def attention(q=None, k=None, v=None, qkv=None, kv=None, seed=0, **options):
+def attention(q=None, k=None, v=None, qkv=None, kv=None, seed=0, results=None, **options):
+    """With the saved `results`, only the derivative of the output means anything."""
     if qkv is not None and (heads := options.get("num_heads_q")):
         q = qkv[:, :, :heads]
         k, v = qkv[:, :, heads:].chunk(2, 2)
@@ -65,12 +70,17 @@ def attention(q=None, k=None, v=None, qkv=None, kv=None, seed=0, **options):
     options["generator"] = torch.Generator().manual_seed(seed)
 
     is_varlen = q.ndim == 3
+    saved = itertools.repeat(None)
+    if results:
+        sides = results[0], results[1].mT
+        saved = zip(*(_documents(x, options, "q") if is_varlen else x for x in sides), strict=True)
     if is_varlen:
         q = _documents(q, options, "q")
         k = _documents(k, options, "k")
         v = _documents(v, options, "k")
-    results = [_sequence(i, *each, options) for i, each in enumerate(zip(q, k, v, strict=True))]
-    outs, sums = zip(*results, strict=True)
+    sequences = enumerate(zip(q, k, v, saved, strict=False))
+    with torch.device(q[0].device):
+        outs, sums = zip(*(_sequence(i, *each, options) for i, each in sequences), strict=True)
     if is_varlen:
         return torch.cat(outs), torch.cat(sums, 1)
     return torch.stack(outs), torch.stack(sums)
@@ -84,7 +94,7 @@ def _documents(x, options, side):
     return [x[start:end] for start, end in itertools.pairwise(bounds.tolist())]
 
 
-def _sequence(sample, q, k, v, options):
+def _sequence(sample, q, k, v, saved, options):
     """On [tokens, heads, head_dim]."""
     heads = q.shape[1]
     used = options["seqused_k"][sample] if "seqused_k" in options else len(k)
@@ -106,11 +116,14 @@ def _sequence(sample, q, k, v, options):
 
     sinks = options.get("learnable_sink", options.get("s_aux", torch.full((heads,), -1e30)))
     scores = torch.cat([scores, sinks.view(heads, 1, 1).expand(-1, len(q), 1)], 2)
-    weights = scores.softmax(2)[..., :-1]
+    with_sinks = scores.softmax(2) if saved is None else (scores - saved[1].T[..., None]).exp()
+    weights = with_sinks[..., :-1]
     if p := options.get("dropout_p"):
-        is_kept = torch.rand(weights.shape, generator=options["generator"]) >= p
-        weights = weights * is_kept / (1 - p)
+        is_kept = torch.rand(weights.shape, generator=options["generator"], device="cpu") >= p
+        weights = weights * is_kept.to(weights) / (1 - p)
     out = torch.einsum("hqk,khd->qhd", weights, v)
+    if saved is not None:
+        out = out - with_sinks.sum(2).T[..., None] * saved[0]
     return out.to(q.dtype).contiguous(), scores.logsumexp(2)
 
 

@@ -6,6 +6,7 @@ A model calls a function of one of four kinds ("eager", "sdpa", "flash" or "flex
 
 `planned` gives the same result from sharded tensors. It applies only if the function has the
 library's source, and if planned attention supports each given option that this source reads.
+On the device transport, the function itself still runs where it can: see own_function.py.
 """
 
 from __future__ import annotations
@@ -20,11 +21,10 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
-from transformers import modeling_flash_attention_utils
 
 from seqsync.torch import _compat
 from seqsync.torch._models.arguments import by_name
-from seqsync.torch._models.transformers import script_code, sources
+from seqsync.torch._models.transformers import own_function, script_code, sources
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.entry import entered
 from seqsync.torch._sharded.masks import Keys, keys_in_documents
@@ -163,7 +163,10 @@ def planned(
         # A query without keys puts all its weight on the sink, and so gives zeros.
         keys = call.memo(("sinks", keys), keys.with_zeros)
     options = _planned_options(kind, known, module, arguments.options)
-    output = attend(call, *operands, keys, tokens_first=True, **options)
+    own_call = own_function.Call(original, module, arguments.options, arguments.is_causal)
+    script = own_function.BY_KIND[kind](own_call)
+    script.has_dense_mask = kind == "sdpa" and arguments.mask is not None
+    output = attend(call, *operands, keys, script=script, tokens_first=True, **options)
     if output is None:
         return None
 
@@ -228,14 +231,12 @@ def _planned_options(kind: str, known: _Known, module: nn.Module, options: _Opti
     }
 
 
-def _flash_takes(module: Any, *names: str) -> bool:
+def _flash_takes(module: nn.Module, *names: str) -> bool:
     """Returns whether the module's kernel has one of these options. If not, transformers drops it.
 
     FlashAttention 3 and 4 have no dropout, and versions 2 and 3 have no sinks.
     """
-    implementation = module.config._attn_implementation
-    functions, _ = modeling_flash_attention_utils.lazy_import_flash_attention(implementation)
-    _, varlen_function, *_ = functions
+    varlen_function = own_function.flash_varlen_of(module)
     return not inspect.signature(varlen_function).parameters.keys().isdisjoint(names)
 
 

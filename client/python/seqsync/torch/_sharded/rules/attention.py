@@ -17,6 +17,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from seqsync.torch._core.script_attention import Sdpa
+from seqsync.torch._plan.whole import Run
 from seqsync.torch._sharded import masks
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.operators import Op, rule
@@ -62,7 +64,7 @@ def attention(op: Op) -> object:
     if not is_split(k):
         q = start_split(op.call, q, range(q.ndim - 1))
 
-    out = _by_plan(op.call, q, k, v, mask, options)
+    out = _by_plan(op, q, k, v, mask, options)
     if out is not None:
         return out
 
@@ -76,8 +78,24 @@ def attention(op: Op) -> object:
     return _by_labels(op, q, k, v, mask, options)
 
 
+class _OwnCall(Sdpa):
+    """The script's call, with its options but for the mask."""
+
+    def __init__(self, op: Op, options: _Options, has_dense_mask: bool) -> None:
+        self._function = op.func
+        self._options = options
+        self.has_dense_mask = has_dense_mask
+
+    def on_batch(self, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None, run: Run) -> Tensor:
+        if not self._options.get("enable_gqa"):  # fused kernels do not broadcast one K/V head
+            k = k.expand(-1, q.shape[HEADS], -1, -1)
+            v = v.expand(-1, q.shape[HEADS], -1, -1)
+        out: Tensor = self._function(q, k, v, **self._options | {"is_causal": run.is_causal})
+        return out.transpose(HEADS, TOKENS)
+
+
 def _by_plan(
-    call: SplitCall, q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None, options: _Options
+    op: Op, q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None, options: _Options
 ) -> Tensor | None:
     """Returns attention through the daemon's plan, or None if that does not apply."""
     if not _PLANNED_OPTIONS.issuperset(options) or not can_plan(q, k, v):
@@ -87,9 +105,12 @@ def _by_plan(
         return None
     if not any(map(_asks_for_plan, (q, k, v))):
         return None
-    keys = keys_of(call, mask, q.shape[TOKENS], causal=bool(options.get("is_causal")))
+    keys = keys_of(op.call, mask, q.shape[TOKENS], causal=bool(options.get("is_causal")))
     dropout = options.get("dropout_p") or 0
-    return attend(call, q, k, v, keys, scale=options.get("scale"), dropout=dropout)
+    script = _OwnCall(op, options, has_dense_mask=mask is not None)
+    return attend(
+        op.call, q, k, v, keys, script=script, scale=options.get("scale"), dropout=dropout
+    )
 
 
 def _asks_for_plan(x: Tensor) -> bool:
@@ -143,6 +164,9 @@ def _by_labels(
     """Runs PyTorch's kernel on a share of the samples, heads or queries, with all their keys."""
     is_causal = bool(options.get("is_causal"))
     batch = range(-q.ndim, -3)
+    if _repeats_grouped_heads(op.call, q, k, v, options):
+        k = k.repeat_interleave(q.shape[-3] // k.shape[-3], -3)
+        v = v.repeat_interleave(q.shape[-3] // v.shape[-3], -3)
     heads = "heads" if q.shape[-3] == k.shape[-3] else None
     query_labels: Labels = [*batch, heads, "queries", None]
     key_labels: Labels = [*batch, heads, None, None]
@@ -175,6 +199,17 @@ def _by_labels(
         per_rank_stream(op.call, q.device) if options.get("dropout_p") else contextlib.nullcontext()
     ):
         return run_with_choice(op.call, run, tensors, labels, [query_labels], choice)
+
+
+def _repeats_grouped_heads(
+    call: SplitCall, q: Tensor, k: Tensor, v: Tensor, options: _Options
+) -> bool:
+    """On GPUs, a split by heads beats one by queries, which gathers K/V and needs a dense mask."""
+    *_, heads, queries, _ = q.shape
+    is_grouped = k.shape[-3] == v.shape[-3] < heads and heads % k.shape[-3] == 0
+    if not (q.is_cuda and is_grouped and options.get("enable_gqa")):
+        return False
+    return heads >= call.group.size and k.shape[-2] >= queries
 
 
 def _whole_context(call: SplitCall, k: Tensor, v: Tensor) -> tuple[Tensor, ...]:

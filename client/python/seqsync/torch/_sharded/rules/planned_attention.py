@@ -8,7 +8,7 @@ translates between the two:
     out = attend(call, q, k, v, keys)                 # None if no plan gives the exact result
 
 `attend` flattens the shards to rows of [heads, head_dim], one for each token. It moves the rows to
-the ranks that the plan names, runs `Step.attention`, and moves the result to its placement. Layers
+the ranks that the plan names, runs `self_attention`, and moves the result to its placement. Layers
 with the same mask and placement share one plan.
 """
 
@@ -22,6 +22,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from seqsync.torch._core.attention import self_attention
+from seqsync.torch._core.script_attention import ScriptAttention
 from seqsync.torch._sharded import masks, moves, scores
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
 from seqsync.torch._sharded.masks import Keys, MaskInfo
@@ -90,13 +92,14 @@ def attend(
     v: Tensor,
     keys: Keys | None,
     *,
+    script: ScriptAttention | None = None,
     tokens_first: bool = False,
     **options: Any,
 ) -> Tensor | None:
     """Returns self-attention on [samples, heads, tokens, head_dim], or None if no plan applies.
 
     With `tokens_first`, the result is [samples, tokens, heads, head_dim]. `options` are those of
-    `Step.attention`.
+    `Step.attention`. `script` is the function that the model has called with them.
     """
     if keys is None or not running.call or not can_plan(q, k, v):
         return None
@@ -108,15 +111,30 @@ def attend(
     if not _is_worth_planning(queries) or keys.samples not in (1, samples):
         return None
 
-    any_order = not options.get("dropout")  # dropout depends on the position of a token
+    any_order = not _depends_on_positions(call, q, script, options)
     memo_key = "route", keys, queries.axes, queries.placement, samples, tokens, any_order
     route = call.memo(memo_key, lambda: plan_attention(call, keys, queries, any_order))
     if route is None:
         return None
-    rows = _attend_shards(call, route, keys, queries, k, v, options)
+    if script:
+        script.is_callable = route.padded is None
+        if script.has_dense_mask:
+            script.excess_work = samples * tokens**2 / max(route.pairs, 1)
+    rows = _attend_shards(call, route, keys, queries, k, v, options | {"script": script})
     if rows is None:
         return None
     return _from_rows(call, rows, route.result_split, (samples, tokens), tokens_first)
+
+
+def _depends_on_positions(
+    call: SplitCall, q: Tensor, script: ScriptAttention | None, options: dict[str, Any]
+) -> bool:
+    """ALiBi does, and so does a dropout mask unless a GPU's kernel draws it."""
+    if options.get("alibi_slopes") is not None:
+        return True
+    if not options.get("dropout"):
+        return False
+    return not (script and q.is_cuda and call.group.transport.serves(q.device))
 
 
 def token_placement(call: SplitCall, split: Split, shape: torch.Size) -> Placement:
@@ -212,8 +230,9 @@ def _attend_rows(
 ) -> Tensor | None:
     """Returns attention on the rows of a plan, or None if a hidden key could have a weight."""
     q, k, v = rows
-    kernel: Callable[..., Tensor] = route.planned.step.attention
-    run = functools.partial(kernel, mask=route.planned.mask, **options)
+    step, _, mask = route.planned
+    kernel: Callable[..., Tensor] = self_attention
+    run = functools.partial(kernel, step.state, mask=mask, **options)
     if math.isinf(keys.margin) and route.padded is None:
         return run(q, k, v)
 

@@ -2,8 +2,9 @@
 
 An attention kernel takes the first of three routes that applies:
 
-    planned   K/V are exchanged as the daemon plans, and seqsync's attention replaces the kernel.
-              This serves self-attention on several nodes, or with fewer heads than ranks.
+    planned   The ranks trade heads and pass K/V as the daemon plans. This serves self-attention on
+              several nodes, with fewer heads than ranks, and for a dense batch on GPUs. On the
+              device transport the kernel itself runs, and on the daemon's it is replaced.
     queries   Each rank runs the kernel on its queries and all K/V. This serves FlashAttention
               without a mask, if the context is short or there are fewer heads than ranks.
     heads     Each rank runs the kernel on some heads or samples, after an all-to-all (Ulysses).

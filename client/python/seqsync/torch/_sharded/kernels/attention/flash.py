@@ -5,12 +5,22 @@ Versions 2 and 3 have the same module and class names, and so share their entrie
 
 from __future__ import annotations
 
+import dataclasses
 import functools
+import inspect
+import sys
+from collections.abc import Callable
 from typing import Any
 
 import torch
 from torch import Tensor
+from torch.nn.attention import SDPBackend
 
+from seqsync.torch._core.script_attention import ScriptAttention, cumulative_lengths
+from seqsync.torch._kernels import flash_library, fused, names
+from seqsync.torch._kernels.options import Options
+from seqsync.torch._kernels.varlen import Problem
+from seqsync.torch._plan.whole import WholeSequences
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.kernels.attention import planned
 from seqsync.torch._sharded.kernels.attention.planned import FULL, Window
@@ -50,7 +60,7 @@ def _attention(kernel: KernelCall) -> object:
 
     heads = arguments.get("num_heads_q") or kernel.first.tensor.shape[-2]
     window = None if _uses(arguments, *_ONLY_BY_HEADS) else _window(arguments)
-    if window is not None and planned.is_preferred(kernel.op.call, heads):
+    if window is not None and _prefers_plan(kernel, heads):
         out = _by_plan(kernel, arguments, window)
         if out is not None:
             return _with_other_results(kernel, out)
@@ -113,10 +123,87 @@ def _unpack(arguments: _Arguments) -> list[Tensor]:
 # Planned attention
 
 
+def _prefers_plan(kernel: KernelCall, heads: int) -> bool:
+    """On GPUs the plan needs half the all-to-alls, but reading `cu_seqlens` makes the host wait."""
+    call = kernel.op.call
+    q, labels = kernel.first
+    if q.is_cuda and "b" in labels and call.group.transport.serves(q.device):
+        return True
+    return planned.is_preferred(call, heads)
+
+
+class _OwnCall(ScriptAttention):
+    """The script's call of FlashAttention, on other operands."""
+
+    def __init__(self, kernel: KernelCall, arguments: _Arguments, window: Window) -> None:
+        self._call = kernel
+        self._arguments = arguments
+        self._window = window
+        self._is_varlen = "b" not in kernel.first.labels
+
+    @property
+    def _varlen_function(self) -> Callable[..., Any] | None:
+        """The `flash_attn_varlen_func` beside the kernel. PyTorch's operator has none."""
+        function = self._call.function
+        if isinstance(function, type):
+            namespace = inspect.unwrap(function.forward).__globals__  # type: ignore[attr-defined]
+        elif "flash_attn_3" in str(function):
+            namespace = getattr(sys.modules.get("flash_attn_interface"), "__dict__", {})
+        else:
+            return None
+        found: Callable[..., Any] | None = namespace.get("flash_attn_varlen_func")
+        return found
+
+    def kernel(self, problem: Problem) -> str:
+        if function := self._varlen_function:
+            return flash_library.name_of(function)
+        if not self._is_varlen:  # the operator of diffusers
+            return names.FLASH_3
+        is_cudnn = self._arguments.get("backend") == SDPBackend.CUDNN_ATTENTION.value
+        return names.CUDNN if is_cudnn else fused.flash_name()
+
+    def serves(self, problem: Problem, sequences: WholeSequences, heads: int) -> bool:
+        fits_batch = self._is_varlen or len(sequences.runs) == 1
+        return fits_batch and sequences.has_sides(*self._window)
+
+    def __call__(
+        self, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None, sequences: WholeSequences
+    ) -> Tensor:
+        changes: _Arguments = {} if sinks is None else {"learnable_sink": sinks}
+        if self._is_varlen:
+            bounds = cumulative_lengths(sequences, q.device)
+            for name in self._call.arguments:
+                if name.startswith("cu_seq"):
+                    changes[name] = bounds
+                elif name.startswith("max_"):
+                    changes[name] = sequences.longest
+        else:
+            q, k, v = (x.unflatten(0, (sequences.runs[0].samples, -1)) for x in (q, k, v))
+        result = self._call.run(**self._packed(q, k, v), **changes)
+        out: Tensor = result if isinstance(result, Tensor) else result[0]
+        return out if self._is_varlen else out.flatten(0, 1)
+
+    def _packed(self, q: Tensor, k: Tensor, v: Tensor) -> _Arguments:
+        """The inverse of `_unpack`, under the kernel's own names."""
+        if _has_joined_heads(self._arguments):
+            return {"qkv": torch.cat([q, k, v], 2), "num_heads_q": q.shape[2]}
+        if "qkv" in self._arguments:
+            return {"qkv": torch.stack([q, k, v], -3)}
+        if "kv" in self._arguments:
+            return {"q": q, "kv": torch.stack([k, v], -3)}
+        return dict(zip(self._call.operands, (q, k, v), strict=False))
+
+    def for_merging(self, options: Options) -> Options:
+        deterministic = bool(self._arguments.get("deterministic"))
+        return dataclasses.replace(
+            options, flash_varlen=self._varlen_function, deterministic=deterministic
+        )
+
+
 def _by_plan(kernel: KernelCall, arguments: _Arguments, window: Window) -> Tensor | None:
     """Returns the kernel's output from planned attention, or None if that does not apply."""
     call = kernel.op.call
-    if kernel.first.tensor.is_cuda and _uses(arguments, "dropout_p", "softcap", "alibi_slopes"):
+    if kernel.first.tensor.is_cuda and _uses(arguments, "alibi_slopes"):
         return None  # it would stage K/V through host memory
     slopes = full_tensor(arguments.get("alibi_slopes"))
     if slopes is not None and (slopes.ndim > 1 or slopes.requires_grad):
@@ -126,6 +213,7 @@ def _by_plan(kernel: KernelCall, arguments: _Arguments, window: Window) -> Tenso
         "dropout": arguments.get("dropout_p", 0),
         "softcap": max(arguments.get("softcap") or 0, 0) or None,
         "alibi_slopes": slopes,
+        "script": _OwnCall(kernel, arguments, window),
         "sinks": full_tensor(arguments.get("learnable_sink")),
     }
     operands = _unpack(arguments)

@@ -1,4 +1,4 @@
-"""Replaces an attention kernel by planned attention, where a split by heads does not scale."""
+"""Leads the call of an attention kernel to planned attention."""
 
 from __future__ import annotations
 

@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Sequence
 from typing import Any
 
 from torch import Tensor
 from torch.nn import functional as F
 
+from seqsync.torch._core.script_attention import ScriptAttention, mask_for
+from seqsync.torch._kernels import names
+from seqsync.torch._kernels.varlen import Problem
+from seqsync.torch._plan.whole import WholeSequences
 from seqsync.torch._sharded.kernels.attention import planned
 from seqsync.torch._sharded.kernels.pattern import KernelCall, Operand
 from seqsync.torch._sharded.kernels.run import begin_split, run_local, wrap_results
@@ -66,6 +71,37 @@ def _attention(kernel: KernelCall) -> object:
     return wrap_results(kernel, split, run_local(kernel, split, **changes))
 
 
+class _OwnCall(ScriptAttention):
+    """The script's call, on other operands."""
+
+    def __init__(self, kernel: KernelCall, mask: Mask, bounds: Sequence[int] | None) -> None:
+        self._call = kernel
+        self._mask = mask
+        self._is_packed = bounds is not None
+
+    def kernel(self, problem: Problem) -> str:
+        return names.XFORMERS
+
+    def serves(self, problem: Problem, sequences: WholeSequences, heads: int) -> bool:
+        fits_batch = self._is_packed or len(sequences.runs) == 1
+        return fits_batch and sequences.has_sides(*_PLANNED_MASKS[self._mask.name])
+
+    def __call__(
+        self, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None, sequences: WholeSequences
+    ) -> Tensor:
+        mask = self._mask
+        samples = sequences.runs[0].samples
+        if self._is_packed:
+            samples = 1
+            kind = type(mask.value)
+            mask = Mask(
+                mask_for(sequences, mask.name, lambda: kind.from_seqlens(sequences.lengths))
+            )
+        q, k, v = (x.unflatten(0, (samples, -1)) for x in (q, k, v))
+        out: Tensor = self._call.run(query=q, key=k, value=v, mask=mask)
+        return out.flatten(0, 1)
+
+
 def _by_plan(kernel: KernelCall, mask: Mask) -> Tensor | None:
     """Returns the kernel's output from planned attention, or None if that does not apply."""
     call = kernel.op.call
@@ -74,7 +110,7 @@ def _by_plan(kernel: KernelCall, mask: Mask) -> Tensor | None:
     samples, _, *heads, _ = q.shape
     if mask.name not in _PLANNED_MASKS or "bias" in kernel.operands:
         return None
-    if arguments.get("output_dtype") or (q.is_cuda and arguments["dropout_p"]):
+    if arguments.get("output_dtype"):
         return None
     # With three axes, the heads are usually among the samples.
     if not planned.is_preferred(call, max(heads, default=samples)):
@@ -87,7 +123,9 @@ def _by_plan(kernel: KernelCall, mask: Mask) -> Tensor | None:
 
     operands = [x.tensor.unsqueeze(2).flatten(2, -2) for x in kernel.operands.values()]
     options = {"scale": arguments.get("scale"), "dropout": arguments["dropout_p"]}
-    out = planned.self_attention(call, operands, _PLANNED_MASKS[mask.name], bounds, **options)
+    window = _PLANNED_MASKS[mask.name]
+    script = _OwnCall(kernel, mask, bounds)
+    out = planned.self_attention(call, operands, window, bounds, script=script, **options)
     return None if out is None else out.reshape(*q.shape[:-1], -1)
 
 

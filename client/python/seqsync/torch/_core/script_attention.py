@@ -1,0 +1,229 @@
+"""Runs the script's own attention function, where a head group has whole sequences.
+
+That is plain Ulysses, and for a head group of one rank no exchange at all:
+
+    q, k, v = _ToHeads.apply(q, k, v, site)    # all tokens of the head group, this rank's heads
+    out = script(q, k, v, sinks, sequences)    # under autograd, with any kernel and option
+    out = _ToTokens.apply(out, site)           # this rank's tokens, all heads
+"""
+
+from __future__ import annotations
+
+import abc
+from collections.abc import Callable, Hashable, Iterator
+from typing import Any, NamedTuple, TypeVar
+
+import torch
+from torch import Tensor
+
+from seqsync.torch._compat import unrecorded
+from seqsync.torch._core.device_attention import DeviceSite, padded
+from seqsync.torch._core.gradients import no_second_derivative
+from seqsync.torch._kernels import fused, names
+from seqsync.torch._kernels.options import Options
+from seqsync.torch._kernels.varlen import Problem
+from seqsync.torch._plan.shapes import Layer
+from seqsync.torch._plan.whole import Run, WholeSequences
+from seqsync.torch._transport.memory import upload
+from seqsync.torch._transport.ranges import ranged
+
+T = TypeVar("T")
+
+# A function that stores its attention weights runs only while a rank has at most so many in a
+# layer. Beyond that, its memory would undo the split.
+STORED_WEIGHTS_MAX = 1 << 26
+
+
+class ScriptAttention(abc.ABC):
+    """The attention function that the script has called, with its options."""
+
+    has_dense_mask = False  # so that it computes all pairs of a query and a key
+    excess_work = 1.0  # those pairs, over the ones that are visible
+    is_callable = True  # False if the operands are no longer those that the script has passed
+
+    @abc.abstractmethod
+    def kernel(self, problem: Problem) -> str:
+        """Returns the name of the kernel that it runs."""
+
+    @abc.abstractmethod
+    def serves(self, problem: Problem, sequences: WholeSequences, heads: int) -> bool:
+        """Returns whether it can compute `sequences`, with at most so many `heads` on a rank."""
+
+    @abc.abstractmethod
+    def __call__(
+        self, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None, sequences: WholeSequences
+    ) -> Tensor:
+        """Takes and returns [tokens, heads, head_dim], with some of the script's heads."""
+
+    def for_merging(self, options: Options) -> Options:
+        """Adds the script's FlashAttention, if it uses one."""
+        return options
+
+
+class DenseAttention(ScriptAttention):
+    """A function that takes a batch of sequences of one length, as SDPA does."""
+
+    @abc.abstractmethod
+    def on_batch(self, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None, run: Run) -> Tensor:
+        """Takes [samples, heads, tokens, head_dim]. Returns [samples, tokens, heads, head_dim]."""
+
+    def __call__(
+        self, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None, sequences: WholeSequences
+    ) -> Tensor:
+        operands = zip(*(_batches(x, sequences) for x in (q, k, v)), sequences.runs, strict=True)
+        results = [self.on_batch(q, k, v, sinks, run).flatten(0, 1) for q, k, v, run in operands]
+        return torch.cat(results) if len(results) > 1 else results[0]
+
+
+def _batches(x: Tensor, sequences: WholeSequences) -> Iterator[Tensor]:
+    runs = sequences.runs
+    parts = x.split([run.samples * run.length for run in runs]) if len(runs) > 1 else [x]
+    for part, run in zip(parts, runs, strict=True):
+        yield part.unflatten(0, (run.samples, run.length)).transpose(1, 2)
+
+
+class Sdpa(DenseAttention):
+    """A function that ends in `scaled_dot_product_attention`."""
+
+    def kernel(self, problem: Problem) -> str:
+        layer = problem.layer
+        q = problem.placeholder(layer.heads, layer.dim)
+        k = problem.placeholder(layer.kv_heads, layer.dim)
+        v = problem.placeholder(layer.kv_heads, layer.value_dim)
+        return fused.sdpa_choice(q, k, v, problem.options.dropout, causal=False)
+
+    def serves(self, problem: Problem, sequences: WholeSequences, heads: int) -> bool:
+        if sequences.has_window:  # it would need a dense mask
+            return False
+        if self.kernel(problem) == names.PRODUCTS and not can_store_weights(sequences, heads):
+            return False
+        if len(sequences.runs) == 1:
+            return True
+        # One variable-length call beats one for each length, for which cuDNN would build a graph.
+        return problem.expected_kernel() in (names.PRODUCTS, names.FUSED)
+
+
+def can_store_weights(sequences: WholeSequences, heads: int) -> bool:
+    return heads * sequences.scores <= STORED_WEIGHTS_MAX
+
+
+@unrecorded
+@torch.inference_mode(False)
+def mask_for(sequences: WholeSequences, key: Hashable, build: Callable[[], T]) -> T:
+    """Builds a form of the mask once for all layers, unseen by checkpoints."""
+    if key not in sequences.masks:
+        sequences.masks[key] = build()
+    mask: T = sequences.masks[key]
+    return mask
+
+
+def cumulative_lengths(sequences: WholeSequences, device: torch.device) -> Tensor:
+    """Returns the `cu_seqlens` of FlashAttention."""
+    return upload(mask_for(sequences, "starts", sequences.starts), device)
+
+
+def key_ranges(sequences: WholeSequences, device: torch.device) -> Tensor:
+    """Returns the first and the last key of each query, as [2, tokens]."""
+    return upload(sequences.key_ranges(), device)
+
+
+class ScriptSite(NamedTuple):
+    """The `AttentionSite` of the script's function."""
+
+    exchange: DeviceSite
+    script: ScriptAttention
+    sequences: WholeSequences
+
+    def run(self, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None) -> Tensor:
+        site = self.exchange
+        layout = site.step.layout
+        q, k, v = _ToHeads.apply(site, *(layout.move(x, site.planned) for x in (q, k, v)))
+        if sinks is not None:
+            sinks = site.local_sinks(sinks)
+        if q.shape[1]:
+            out = self.script(q, k, v, sinks, self.sequences)
+        else:
+            out = _without_heads(q, sinks, site.layer)
+        return site.planned.move(_ToTokens.apply(site, out), layout)
+
+
+def _without_heads(q: Tensor, sinks: Tensor | None, layer: Layer) -> Tensor:
+    """Returns an empty result that leads this rank into the same backward pass as the others."""
+    out = q[:, :, :1].expand(-1, -1, layer.value_dim)
+    return out if sinks is None else out + sinks[:, None]
+
+
+class _ToHeads(torch.autograd.Function):
+    @staticmethod
+    @unrecorded
+    @ranged("attention")
+    def forward(ctx: Any, site: DeviceSite, *shards: Tensor) -> tuple[Tensor, ...]:
+        ctx.site = site
+        ctx.shapes = [x.shape for x in shards]
+        if not site.splits_heads:
+            return tuple(x.view_as(x) for x in shards)
+        q, kv = site.qkv_to_heads(*shards)
+        operands = zip((q, *kv.tensor_split(2, 1)), shards, strict=True)
+        return tuple(x[:, :, : shard.shape[2]] for x, shard in operands)
+
+    @staticmethod
+    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
+        site: DeviceSite = ctx.site
+
+        def to_tokens(*grads: Tensor) -> tuple[Tensor, ...]:
+            if not site.splits_heads:
+                site.step.group.transport.advance_buckets()
+                return tuple(x.view_as(x) for x in grads)
+            widened = [padded(x, site.layer.kernel_width) for x in grads]
+            return site.gradients_to_tokens(widened, ctx.shapes)
+
+        return None, *_Adjoint.apply(to_tokens, _anchor(grads[0]), *grads)
+
+
+class _ToTokens(torch.autograd.Function):
+    @staticmethod
+    @unrecorded
+    @ranged("attention")
+    def forward(ctx: Any, site: DeviceSite, out: Tensor) -> Tensor:
+        ctx.site = site
+        # A checkpoint recomputes when its first tensor is read, and stops after its last. This one
+        # makes that the same on all ranks, whatever the script's function saves on each.
+        ctx.save_for_backward(out.new_empty(0))
+        out = out.to(site.layer.dtype)
+        if site.splits_heads:
+            out = site.to_tokens(out, site.query_heads()).transpose(0, 1)
+        # The model may overwrite the result, which the script's kernel has saved.
+        return out.clone(memory_format=torch.contiguous_format)
+
+    @staticmethod
+    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
+        site: DeviceSite = ctx.site
+        site.step.check_in_backward()
+        (empty,) = ctx.saved_tensors
+
+        def to_heads(grad: Tensor) -> tuple[Tensor, ...]:
+            if not site.splits_heads:
+                return (grad.contiguous().view_as(grad),)
+            return (site.to_heads(grad.transpose(0, 1), site.query_heads()),)
+
+        return None, *_Adjoint.apply(to_heads, _anchor(empty), *grads)
+
+
+def _anchor(like: Tensor) -> Tensor:
+    """Returns an operand by which `_Adjoint` joins the graph even if no gradient has one."""
+    return like.new_empty(0).requires_grad_()
+
+
+class _Adjoint(torch.autograd.Function):
+    """Runs the backward pass of an exchange, and refuses its own, as fused kernels do."""
+
+    @staticmethod
+    @ranged("attention")
+    def forward(
+        ctx: Any, exchange: Callable[..., tuple[Tensor, ...]], _: Tensor, *grads: Tensor
+    ) -> tuple[Tensor, ...]:
+        return exchange(*grads)
+
+    @staticmethod
+    def backward(ctx: Any, *grads: Tensor) -> None:
+        raise no_second_derivative()
