@@ -129,6 +129,28 @@ def changing_masks():
         loss.backward()
 
 
+def variable_lengths():
+    """With fewer heads than ranks, the call is planned from its cumulative lengths."""
+    from torch.nn.attention.varlen import varlen_attn
+
+    model = host()
+    x = torch.randn(TOKENS, 1, 8).to("cuda", torch.bfloat16)
+    bounds = torch.tensor([0, 30, TOKENS], dtype=torch.int32).cuda()
+
+    def run(y, layers):
+        for _ in range(layers):
+            y = varlen_attn(y, y, y, bounds, bounds, 30, 30)
+        return y
+
+    waits = []
+    for layers in (2, 2, 3):
+        with gpu.counting() as seen:
+            y = model(lambda: run(split(x, (0,), 1), layers))  # noqa: B023
+        waits.append(seen["syncs"])
+    assert waits[1] == waits[2], waits
+    assert_close(y, run(x, 3), 3e-2)
+
+
 def padded_llama():
     """With frozen weights, and the steps that compare all weights and the gradients."""
     model = tiny().cuda()
@@ -195,6 +217,7 @@ def all_cases():
         losses_on_their_way,
         inference_tensors,
         dropout,
+        variable_lengths,
         layers_with_masks,
         changing_masks,
     ):

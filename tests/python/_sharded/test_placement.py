@@ -12,8 +12,8 @@ from seqsync.torch._plan import tables
 from seqsync.torch._plan.runs import Runs
 from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.call import SplitCall, running
-from seqsync.torch._sharded.placement import NOBODY, Split, deciding_axis
-from seqsync.torch._sharded.rules import convolution, rows
+from seqsync.torch._sharded.placement import NOBODY, Basis, Split, deciding_axis
+from seqsync.torch._sharded.rules import convolution, rows, shapes
 from seqsync.torch._transport.layout import Layout
 
 SIZE = 3
@@ -135,6 +135,18 @@ def test_halos_need_no_table_of_all_tokens():
     axis = convolution.KernelAxis(source.total, stride=1, padding=3, reach=6, output_padding=None)
     assert source.layout.received(convolution._plan(call, source, axis).halos) == 6
     assert source.meter.nbytes < 1 << 20
+
+
+@pytest.mark.parametrize("size", [8, 16, 32, 64])
+def test_the_patches_of_a_real_clip_get_equal_shares(size):
+    call = call_on(Rank(0, size))
+    grid = torch.Size([1, 5120, 21, 45, 80])
+    for axis in (2, 3, 4):
+        placement = call.placement(Runs.blocks(grid[axis], size), Basis.PATCHES)
+        patches = SimpleNamespace(shape=grid, axes=(axis,), placement=placement, numel=grid.numel)
+        plan = shapes._plan_reshape(call, patches, torch.Size([1, 5120, 75600]))
+        counts = plan.placement.layout.counts
+        assert max(counts) - min(counts) <= 1 and sum(counts) == 75600
 
 
 @pytest.mark.parametrize("change, indices", [({"rank": 1}, [2, 3]), ({"size": 2}, [0, 1, 2])])

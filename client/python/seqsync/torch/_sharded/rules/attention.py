@@ -251,9 +251,10 @@ def _fill_hidden_padding(call: SplitCall, x: Tensor, mask: Tensor | None) -> Ten
         return x
     if mask is None or mask.ndim != 4 or is_split(mask):
         return x
-    is_seen = _seen_keys(full_tensor(mask))
+    whole = full_tensor(mask)
+    is_seen = call.readings.read("mask of cross-attention", [whole], lambda: _seen_keys(whole))
     is_skipped = token_placement(call, split_of(x), x.shape).ranks == NOBODY
-    if (is_seen & is_skipped).any():
+    if is_seen is None or (is_seen & is_skipped).any():
         return x
     result: Tensor = filled(x)
     return result
