@@ -51,10 +51,11 @@ pytestmark = pytest.mark.slow
 def on_own_gpu(function, *arguments):
     gpu.install()
     os.environ["LOCAL_RANK"] = os.environ["RANK"]
-    torch.cuda.set_device(int(os.environ["RANK"]))
+    torch.cuda.set_device(own := int(os.environ["RANK"]))
     torch.manual_seed(0)
     result = function(*arguments)
     assert not gpu.counters()["races"], gpu.last_race()
+    assert gpu.contexts.keys() <= {own, torch.cuda.current_device()}, gpu.contexts
     return result
 
 

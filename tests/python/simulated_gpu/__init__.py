@@ -13,6 +13,7 @@ import hashlib
 import importlib
 import os
 import subprocess
+import threading
 import types
 import warnings
 from pathlib import Path
@@ -22,6 +23,7 @@ import torch
 DEVICES = 8
 CAPABILITY = (ctypes.c_int * 2)(9, 0)  # device.cpp reads it too
 COUNTERS = "kernels syncs h2d d2h races written".split()
+contexts = {}  # the GPUs that torch.cuda has selected, each with the first thread that did
 _c, _libraries = None, []
 
 
@@ -152,19 +154,19 @@ def _index(device=None):
     return _c.sim_device(-1) if index is None else index
 
 
-@contextlib.contextmanager
-def _device(device):
-    old = _c.sim_device(_index(device))
-    try:
-        yield
-    finally:
-        _c.sim_device(old)
+def _select(device):
+    """Makes `device` the thread's current one, which creates a context there. Returns the last."""
+    index = _index(device)
+    if index < 0:
+        return -1
+    contexts.setdefault(index, threading.current_thread().name)
+    return _c.sim_device(index)
 
 
-@contextlib.contextmanager
-def _stream(stream):
-    with stream or contextlib.nullcontext():
-        yield
+def _set_stream(stream):
+    if stream is not None:
+        _select(stream.device_index)
+        torch.accelerator.set_stream(stream)
 
 
 def _generator(device=None):
@@ -190,9 +192,9 @@ _CUDA = {
     "is_initialized": lambda: True,
     "device_count": lambda: DEVICES,
     "current_device": _index,
-    "set_device": lambda device: (_c.sim_device(_index(device)), None)[1],
-    "_exchange_device": lambda index: _c.sim_device(index),
-    "_maybe_exchange_device": lambda index: _c.sim_device(index),
+    "set_device": lambda device: (_select(device), None)[1],
+    "_exchange_device": _select,
+    "_maybe_exchange_device": lambda index: _c.sim_device(index),  # which creates no context
     "get_device_capability": lambda device=None: tuple(CAPABILITY),
     "get_device_properties": _properties,
     "get_device_name": lambda device=None: "simulated",
@@ -201,7 +203,7 @@ _CUDA = {
     "empty_cache": lambda: None,
     "synchronize": lambda device=None: torch.accelerator.synchronize(_index(device)),
     "current_stream": lambda device=None: torch.accelerator.current_stream(_index(device)),
-    "stream": _stream,
+    "set_stream": _set_stream,
     "Stream": type(
         "Stream", (), {"__new__": staticmethod(lambda cls, *a, **k: _new_stream(*a, **k))}
     ),
@@ -210,7 +212,6 @@ _CUDA = {
     "set_rng_state": lambda state, device=None: _generator(device).set_state(state),
     "get_rng_state_all": lambda: [_generator(i).get_state() for i in range(DEVICES)],
     "set_rng_state_all": lambda states: [_generator(i).set_state(x) for i, x in enumerate(states)],
-    "device": _device,
     "manual_seed": lambda seed: _generator().manual_seed(seed),
     "manual_seed_all": lambda seed: [_generator(i).manual_seed(seed) for i in range(DEVICES)],
 }

@@ -31,6 +31,7 @@ from seqsync.torch._sharded.tensor import (
     local_template,
     split_of,
 )
+from seqsync.torch._transport.memory import on_stream
 
 
 class Name(NamedTuple):
@@ -97,7 +98,7 @@ class Shard:
             return
         stream = torch.cuda.Stream(self._tensor.device)
         stream.wait_event(self._written)
-        with torch.cuda.stream(stream):
+        with on_stream(stream):
             yield
 
     @_compat.unrecorded

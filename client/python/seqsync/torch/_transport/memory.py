@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import io
 import itertools
 import math
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import torch
 
@@ -32,6 +33,16 @@ def borrow(address: int | None, shape: tuple[int, ...], dtype: torch.dtype) -> t
 def on_host(tensor: torch.Tensor, dtype: torch.dtype | None = None) -> torch.Tensor:
     """`tensor` as contiguous host memory that C can read. It is copied only where necessary."""
     return tensor.detach().to("cpu", dtype).resolve_conj().resolve_neg().contiguous()
+
+
+@contextlib.contextmanager
+def on_stream(stream: torch.cuda.Stream) -> Iterator[None]:
+    """Runs the block on `stream`, also in a thread whose current GPU is another.
+
+    By itself, `torch.cuda.stream` ends by selecting that other GPU, which creates a context there.
+    """
+    with torch.cuda.device(stream.device), torch.cuda.stream(stream):
+        yield
 
 
 def upload(index: torch.Tensor, device: torch.device) -> torch.Tensor:

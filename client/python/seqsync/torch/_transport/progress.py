@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import contextlib
 import ctypes
 import dataclasses
 import heapq
@@ -75,10 +76,16 @@ class Work(dist.Work):
 
     def _resolve(self) -> None:
         assert self._future is not None
-        if self._error:
-            self._future.set_exception(self._error)
-        else:
-            self._future.set_result(self._tensors)
+        with self.on_device():  # for the callbacks, such as a communication hook of DDP
+            if self._error:
+                self._future.set_exception(self._error)
+            else:
+                self._future.set_result(self._tensors)
+
+    def on_device(self) -> contextlib.AbstractContextManager[object]:
+        """Selects the GPU of the tensors. A new thread has GPU 0, and would get a context there."""
+        gpus = [x.device for x in self._tensors if x.is_cuda]
+        return torch.cuda.device(gpus[0]) if gpus else contextlib.nullcontext()
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         # The progress thread reports the deadline; this limit applies if that thread is held up.
@@ -229,7 +236,8 @@ class Progress(Session):
     def _finish(self, operation: Operation) -> None:
         self.call("collective_wait", self._running.pop(operation), None)
         if operation.finish:
-            operation.finish()
+            with self._pending[operation][1].on_device():
+                operation.finish()
         self._free[operation.channel[0]] += 1
         channel = self._channels[operation.channel]
         channel.remove(operation)
