@@ -162,6 +162,7 @@ class SeparateAdapter(Adapter):
         self.rank_blocks.prepare()
         group = self.context.runtime.group
         with self.context.step([group.size], placement="contiguous") as step:
+            self.rank_blocks.open_communicators()
             planned = self._plan(own)
             owners = [owner for owner in plan.order(planned) if group.rank in planned[owner]]
             if owners:

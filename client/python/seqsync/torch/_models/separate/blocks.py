@@ -7,6 +7,7 @@ import copy
 
 from seqsync.errors import warn
 from seqsync.torch._core.context import Context
+from seqsync.torch._models.separate.plan import blocks_of
 from seqsync.torch._sharded.reads import Reads
 
 # A daemon admits 400 jobs of one user, and with the device transport a block has two.
@@ -32,13 +33,14 @@ class Block:
 
 
 class Blocks:
-    """Opens each block of a model when a plan first uses it."""
+    """Opens each block of a model when a plan first uses it, and on GPUs before training."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
         self._admitted: set[range] = set()  # equal on all ranks
         self._open: dict[range, Block] = {}  # those that have this rank
         self._generation = 0
+        self._has_communicators = False
         # What backward passes have changed in the model, and must undo even if they raise.
         self.after_backward = contextlib.ExitStack()
 
@@ -62,6 +64,24 @@ class Blocks:
             name = f"{model}.ranks{ranks[0]}-{ranks[-1]}.{self._generation}"
             self._open[ranks] = Block(self._context, ranks, name)
         return self._open[ranks]
+
+    def open_communicators(self) -> None:
+        """Lets NCCL take its memory before the model does, which it could not after hours of
+        training. Collective.
+
+        A job has one block less than it has ranks. If those are too many, none opens here.
+        """
+        runtime = self._context.runtime
+        if self._has_communicators:
+            return
+        device = runtime.device
+        group = runtime.group
+        if device.type != "cuda" or group.size - 1 > BLOCKS_MAX:
+            return
+        self._has_communicators = True
+        if group.transport.serves(device):
+            for ranks in blocks_of(group.rank, group.size):
+                self.open(ranks).group.transport.open_communicators(device)
 
     def prepare(self) -> None:
         """Ends the steps that have had no backward pass, which would time out. Collective."""

@@ -147,8 +147,8 @@ def broadcast(group: Group, source: int, packed: Packed | None, device: torch.de
             header.shape, header.strides, dtype=header.dtype, device=local(header.device)
         )
         if x.numel():
-            elements = packed.tensors[i].detach().flatten() if packed else x.new_empty(0)
-            counts = [x.numel() if rank == source else 0 for rank in range(group.size)]
-            x.copy_(group.transport.all_gather(elements, counts).view(x.shape))
+            if packed:
+                x.copy_(packed.tensors[i].detach())
+            group.transport.broadcast(x, source)
         tensors.append(x.requires_grad_(header.requires_grad))
     return Packed(data, tensors, list(map(local, devices)))

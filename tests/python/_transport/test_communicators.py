@@ -1,0 +1,182 @@
+"""Which communicator an exchange takes, when it opens, and which GPU a thread uses."""
+
+import contextlib
+import threading
+from unittest import mock
+
+import pytest
+import simulated_gpu as gpu
+import torch
+import torch.distributed as dist
+from _models import test_separate
+from _transport.test_device import random_layers
+from _transport.test_gpu import gpus, in_order, process_group  # noqa: F401
+from parity import pair
+from torch import nn
+
+from seqsync.torch import Context, rank
+from seqsync.torch._models.separate import packing
+from seqsync.torch._transport import communicator
+
+pytestmark = pytest.mark.slow
+
+
+@contextlib.contextmanager
+def recorded():
+    """The result gets the kind of each operation, the ranks of its group, and its messages."""
+    group = dist.ProcessGroupNCCL
+    run = group.run
+    transfer = group.transfer
+    operations = []
+
+    def noting_run(self, kind, *arguments):
+        operations.append((kind, self.ranks, []))
+        return run(self, kind, *arguments)
+
+    def noting_transfer(self, messages):
+        sizes = [(self.ranks[each.peer], each.tensor.nbytes) for each in messages]
+        operations.append(("transfer", self.ranks, sizes))
+        return transfer(self, messages)
+
+    with mock.patch.multiple(group, run=noting_run, transfer=noting_transfer):
+        yield operations
+
+
+def layer(context):
+    """Returns the kinds and groups of both passes of attention, but for sums."""
+    with recorded() as operations:
+        with context.step(64, placement="contiguous") as step:
+            qkv = torch.randn(3, len(step.indices), 4, 8, device="cuda", requires_grad=True)
+            loss = step.sum(step.attention(*qkv))
+        loss.backward()
+    assert all(size for _, _, messages in operations for _, size in messages)
+    return {(kind, tuple(ranks)) for kind, ranks, _ in operations if kind != "all-reduce"}
+
+
+def on_two_nodes(folder):
+    process_group("nccl", folder)
+    context = Context(nn.Module(), split="heads")
+    own = context.runtime.group.rank
+    node = (0, 1) if own < 2 else (2, 3)
+    same_heads = own % 2, own % 2 + 2
+    for transport in ("auto", dist.group.WORLD):
+        by_heads = Context(nn.Module(), split="heads", transport=transport)
+        assert layer(by_heads) == {("all-to-all", node), ("transfer", same_heads)}
+        by_keys = Context(nn.Module(), split="keys", transport=transport)
+        assert layer(by_keys) == {("transfer", node), ("transfer", (0, 1, 2, 3))}
+    assert len(communicator._backends) == 3
+
+    # Rank 0 sends to rank 1, and the other node has no part in it.
+    transport = context.runtime.group.transport
+    x = torch.ones(5 * (own == 0), device="cuda")
+    with recorded() as operations:
+        arrived = transport.all_to_all(x, [0, len(x), 0, 0], [5 * (own == 1), 0, 0, 0])
+    assert arrived.tolist() == [1] * 5 * (own == 1)
+    assert operations == [("transfer", [0, 1], [(1 - own, 20)])] * (own < 2)
+
+    # No rank makes a copy for each of the others.
+    for counts in ([1000] * 4, [1000, 0, 2000, 1000]):
+        x = torch.full((counts[own],), own, device="cuda")
+        with gpu.counting() as seen:
+            gathered = transport.all_gather(x, counts)
+        assert gathered.tolist() == [r for r, count in enumerate(counts) for _ in range(count)]
+        assert seen["written"] <= x.nbytes
+    x = torch.arange(1000.0, device="cuda").view(10, 100).t()
+    with gpu.counting() as seen:
+        packed = packing.pack(x, "x", to_send=True) if own == 2 else None
+        received = packing.broadcast(context.runtime.group, 2, packed, x.device).unpack()
+    assert received.equal(x) and received.stride() == x.stride()
+    assert seen["written"] <= 3 * x.nbytes  # two are for its strides
+
+
+def test_an_exchange_takes_a_communicator_of_its_own_ranks(gpus, tmp_path):  # noqa: F811
+    gpus(in_order, on_two_nodes, tmp_path, nodes=2, workers=4)
+
+
+@pytest.mark.thorough
+def test_head_groups_within_a_node(gpus):  # noqa: F811
+    gpus(in_order, random_layers, 14, "cuda", workers=4)
+
+
+def separate_calls(folder):
+    process_group("nccl", folder)
+    model, reference = test_separate.separate(lambda: test_separate.Encoder().cuda())
+    reference = nn.parallel.DistributedDataParallel(reference)
+
+    def step(net):
+        return test_separate.train(lambda x: net(x.cuda()).cpu())
+
+    with mock.patch.object(torch.cuda, "empty_cache") as empty_cache, recorded() as operations:
+        test_separate.compare(model, reference, step)  # the first call stays whole
+    opened = list(communicator._backends)
+    assert empty_cache.call_count >= len(opened)
+    blocks = {(0, 1, 2, 3), (0, 1) if rank() < 2 else (2, 3)}
+    assert {tuple(ranks) for kind, ranks, _ in operations if kind == "broadcast"} == blocks
+
+    test_separate.force([range(4), range(2), range(2, 4), range(3, 4)])
+    test_separate.compare(model, reference, step)
+    assert list(communicator._backends) == opened
+
+
+@pytest.mark.thorough
+def test_separate_opens_its_communicators_before_it_splits_a_call(gpus, tmp_path):  # noqa: F811
+    gpus(separate_calls, tmp_path, nodes=2, workers=4)
+
+
+def wrong_messages(folder):
+    process_group("nccl", folder)
+    group = dist.group.WORLD
+    own = dist.get_rank()
+    x = torch.ones(4 + own, device="cuda")
+
+    def batch():
+        group._start_coalescing()
+        (group.send if own else group.recv)([x], 1 - own, 0)
+        return group._end_coalescing()
+
+    with pytest.raises(AssertionError, match="the first call of a group needs all"):
+        batch()
+    dist.barrier()
+    with pytest.raises(AssertionError, match="the sizes differ"):
+        batch()
+    group.send([x], 1 - own, 0)  # neither receives
+
+
+def test_the_simulator_notices_wrong_sends_and_receives(gpus, tmp_path):  # noqa: F811
+    with pytest.raises(
+        pytest.fail.Exception, match=r"orders differ(. rank \d is in a message[^;]+){2}"
+    ):
+        gpus(wrong_messages, tmp_path)
+
+
+def threads(folder):
+    """The fixture checks that each rank has selected only its own GPU."""
+    process_group("seqsync", folder)
+    own = torch.cuda.current_device()
+    if own == 0:
+        dist.barrier(group=dist.new_group([0, 1]))
+        dist.all_reduce(torch.ones(1, device="cuda"))
+    else:  # it adds its callback before rank 0 lets the sum end
+        other = dist.new_group([0, 1])
+        future = dist.all_reduce(torch.ones(1, device="cuda"), async_op=True).get_future()
+        seen = future.then(lambda _: (torch.cuda.current_device(), threading.current_thread().name))
+        dist.barrier(group=other)
+        assert seen.wait() == (own, "seqsync")
+
+    model = pair(nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 4096)).cuda())[0]
+    with torch.no_grad():
+        output = model(torch.ones(1, 256, 8, device="cuda"))
+    if own == 0:
+        assert output.argmax(-1).shape == (1, 256)
+    dist.barrier()  # the background thread of rank 1 sends its shard
+
+
+def test_no_thread_selects_the_gpu_of_another_rank(gpus, tmp_path):  # noqa: F811
+    gpus(threads, tmp_path)
+
+
+@pytest.mark.thorough
+def test_the_simulator_notices_a_thread_on_another_gpu(gpus, tmp_path):  # noqa: F811
+    with mock.patch("seqsync.torch._sharded.shards.on_stream", torch.cuda.stream):
+        with pytest.raises(pytest.fail.Exception, match=r"\{1: 'MainThread', 0: 'seqsync"):
+            gpus(threads, tmp_path)
