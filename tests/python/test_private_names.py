@@ -221,6 +221,7 @@ def in_vmap(compat):
 USES = {
     "PROFILER": lambda compat: compat.is_profiling(),
     "RETAIN_GRAPH": lambda compat: compat.may_retain_graph(),
+    "STORAGE_USERS": lambda compat: compat.owns_storage(torch.ones(1)),
     "TRANSFORMS": in_vmap,
     # `train_without_optional_names` runs the callers of these.
     "ACTIVATIONS": lambda _: _private_names.ACTIVATIONS.check(),

@@ -69,6 +69,14 @@ def may_retain_graph() -> bool:
     return torch._C._autograd._get_current_graph_task_keep_graph()
 
 
+def owns_storage(x: Tensor) -> bool:
+    """Whether no other tensor is known to share the memory of `x`."""
+    if not _private_names.STORAGE_USERS.check():
+        return False
+    storage = x.untyped_storage()
+    return torch._C._storage_Use_Count(storage._cdata) == 2  # `x` and `storage`
+
+
 def after_backward(callback: Callable[[], object]) -> None:
     """Runs `callback` at the end of the backward pass that is under way."""
     engine: Any = torch.autograd.Variable._execution_engine

@@ -196,6 +196,12 @@ FSDP = Feature(
     },
 )
 
+STORAGE_USERS = Feature(
+    "averaging gradients in place",
+    {"torch._C": "_storage_Use_Count", "torch.UntypedStorage": "_cdata"},
+    fallback="the backward pass keeps a second copy of the gradients",
+)
+
 NCCL = Feature(
     "the transport between GPUs",
     {

@@ -73,8 +73,13 @@ class BackwardPasses:
             if passes := self_ref():
                 passes._compare_after_unsplit_pass()
 
+        def in_pass() -> bool:
+            passes = self_ref()
+            return passes is not None and passes.is_running
+
         averages = bool(self._context.average_gradients)
-        gradients = Gradients(self._runtime.everyone, self._runtime.group, averages, without_step)
+        runtime = self._runtime
+        gradients = Gradients(runtime.everyone, runtime.group, averages, without_step, in_pass)
         gradients.wire_format = self._context.wire_format
         return gradients
 
@@ -148,6 +153,7 @@ class BackwardPasses:
 
     def _begin(self, step: StepState | None) -> _Pass:
         self._runtime.serve_reads()
+        self.gradients.drop_stale_means()
         # Buckets can only be sent within a step of the daemon.
         if self._jobs.world:
             self._begin_world_step(self._jobs.world)

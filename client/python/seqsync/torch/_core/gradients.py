@@ -7,10 +7,13 @@ unused, or add to a gradient whose bucket has left. So the ranks agree at the en
     gradients.rewind(in_step=True)      # each bucket may now be sent once
     loss.backward()                     # the hooks send the full buckets
     gradients.finish()                  # sends the rest, and writes the means to `.grad`
+
+The daemon's means are read at the end. NCCL's and Gloo's are written as they arrive: see means.py.
 """
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Sequence
 
 import torch
@@ -20,7 +23,9 @@ from torch.utils.hooks import RemovableHandle
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch import _compat
 from seqsync.torch._core import owners
+from seqsync.torch._core.means import Means
 from seqsync.torch._plan.shapes import BUCKETS_MAX, SUMMABLE, Bucket
+from seqsync.torch._transport.base import Part
 from seqsync.torch._transport.group import Group
 
 BUCKET_BYTES = 25 << 20  # larger where the model would need more buckets than the library has
@@ -60,12 +65,18 @@ class Gradients:
     """
 
     def __init__(
-        self, group: Group, sharing: Group, averages: bool, without_step: Callable[[], None]
+        self,
+        group: Group,
+        sharing: Group,
+        averages: bool,
+        without_step: Callable[[], None],
+        in_pass: Callable[[], bool],
     ) -> None:
         self.group = group
         self._sharing = sharing  # those of its ranks that share this rank's batch
         self.averages = averages
         self._without_step = without_step  # at the first gradient of a pass outside any step
+        self._in_pass = in_pass  # whether a backward pass that has entered a step is running
         self._by_ddp: set[int] = set()
         self._by_ddp_is_spent = False  # the next forward pass replaces it
         self.enabled = True  # False inside `no_sync`
@@ -80,7 +91,9 @@ class Gradients:
         self._late: set[int] = set()  # those of them that their bucket does not carry
         self._absent: set[int] = set()  # autograd has last reached them with None for a gradient
         self._waiting: dict[int, set[int]] = {}  # unsent buckets and what they wait for
+        self._held: set[int] = set()  # buckets that wait for the end of the pass
         self._sent: list[int] = []
+        self._means = Means(group)
         self.queued = False  # whether autograd will call `finish` at the end of the running pass
         self.after_call = False  # whether a forward pass has begun since the last `finish`
         self.sharded = False  # the last step has shards, and no backward pass has entered it
@@ -165,11 +178,20 @@ class Gradients:
 
     def rewind(self, in_step: bool, overlap: bool = True) -> None:
         """Follows the daemon's steps, in each of which every bucket can be sent once."""
+        if self._in_pass() and _compat.in_backward():
+            self._means.take_all()
+        self._means.drop()
+        self._held = set()
         self._sent = []
         self._late = set()
         buckets = enumerate(self._members if in_step else ())
         self._waiting = {i: set(map(id, members)) for i, members in buckets}
         self.group.transport.expect_buckets(self.buckets if in_step else (), overlap)
+
+    def drop_stale_means(self) -> None:
+        """Forgets those of a pass that has raised, since the script may have reset `.grad`."""
+        if self._means.are_pending and not self._in_pass():
+            self.rewind(in_step=False)
 
     def reset(self) -> None:
         """Forgets a backward pass that has failed."""
@@ -182,8 +204,7 @@ class Gradients:
     def withdraw(self) -> None:
         """Lets the step end within a backward pass. Collective.
 
-        A bucket that one rank has sent needs all ranks. Its mean is not used: `finish` averages
-        `.grad` again.
+        A bucket that one rank has sent needs all ranks. `finish` averages `.grad` again.
         """
         if not (self.enabled and self.buckets):
             return
@@ -207,6 +228,8 @@ class Gradients:
                 return None
             self._absent.discard(id(leaf))
             if not _compat.is_returned_by_grad(leaf):
+                self.drop_stale_means()
+                self._means.take(leaf)  # before autograd adds to `.grad`
                 return None
             return self._sharing.mean(grad)
 
@@ -226,23 +249,39 @@ class Gradients:
         if not self.queued:
             self.queued = True
             self._without_step()
-        if _compat.hooks_of(parameter)[-1] != self._accumulated:  # a later hook may change `.grad`
-            self._late.add(key)
         index = self._bucket_of[key]
+        if _compat.hooks_of(parameter)[-1] != self._accumulated:  # a later hook may change `.grad`
+            if self.group.transport.orders_buckets:
+                self._held.add(index)
+            else:
+                self._late.add(key)
         if index not in self._waiting:
             self._late.add(key)
             return
         self._waiting[index].discard(key)
-        if not self._waiting[index]:
+        if not self._waiting[index] and index not in self._held:
             self._send(index)
 
     def _send(self, index: int) -> None:
         grads = [p.grad for p in self._members[index]]
         if any(grad is not None and grad.is_sparse for grad in grads):
             raise UnsupportedError("sparse gradients are not supported; set sparse=False")
-        self.group.transport.send_bucket(index, self.buckets[index], grads)
+        transport = self.group.transport
+        if transport.orders_buckets:
+            transport.queue_bucket(index, functools.partial(self._parts, index))
+        else:
+            transport.send_bucket(index, self.buckets[index], grads)
         del self._waiting[index]
         self._sent.append(index)
+
+    def _parts(self, index: int) -> list[Part]:
+        """Returns the present gradients of a queued bucket, when it starts."""
+        return [
+            Part(None, None)
+            if id(p) in self._by_ddp
+            else self._means.expect(p, id(p) in self._local)
+            for p in self._members[index]
+        ]
 
     def finish(self) -> None:
         """Completes every gradient. Collective, at the end of a backward pass."""
@@ -254,16 +293,16 @@ class Gradients:
         self._local -= self._by_ddp
         self._check_not_consumed()
         local_routes = [self._route(p) for p in self._parameters]
-        if self.group.transport.orders_buckets:  # before any wait for a group that has begun one
-            for index in list(self._waiting):
-                self._send(index)
-            self.group.transport.flush_buckets()
-        self._average(self._agree(local_routes))
+        if self.group.transport.orders_buckets:
+            routes = self._finish_queued(local_routes)
+        else:
+            routes = self._finish_sent(local_routes)
+        for p in self._parameters:
+            if routes[id(p)] == _LATE:
+                _grad(p).copy_(self.group.mean(_grad(p)))
         self._local = set()
         self._late = set()
         self._sent = []
-        if self.group.transport.orders_buckets:
-            self.rewind(in_step=False)
 
     def _check_not_consumed(self) -> None:
         if any(p.grad is None and self._has_left(p) for p in self._parameters):
@@ -292,17 +331,30 @@ class Gradients:
         self.after_call = False
         return dict(zip(map(id, self._parameters), routes, strict=True))
 
-    def _average(self, routes: dict[int, int]) -> None:
-        """Sends the remaining buckets that any rank needs, and writes the means. Collective."""
+    def _finish_sent(self, local_routes: list[int]) -> dict[int, int]:
+        """Sends the buckets that any rank needs, writes the means, and returns the routes."""
+        routes = self._agree(local_routes)
         for index in list(self._waiting):
             if any(routes[id(p)] != _UNUSED for p in self._members[index]):
                 self._send(index)
         for index in self._sent:
             grads = [_grad(p) if routes[id(p)] == _BUCKETED else None for p in self._members[index]]
             self.group.transport.receive_bucket(index, self.buckets[index], grads)
+        return routes
+
+    def _finish_queued(self, local_routes: list[int]) -> dict[int, int]:
+        """Likewise, but all buckets start first, since another group may be waiting in one."""
+        for index in list(self._waiting):
+            self._send(index)
+        self.group.transport.flush_buckets()
+        routes = self._agree(local_routes)
+        self.group.transport.wait_for_buckets()
         for p in self._parameters:
-            if routes[id(p)] == _LATE:
-                _grad(p).copy_(self.group.mean(_grad(p)))
+            if routes[id(p)] != _UNUSED:
+                self._means.take(p)
+        self._means.drop()
+        self.rewind(in_step=False)
+        return routes
 
     def end_delegation(self) -> None:
         """DDP averages only the first backward pass after a forward pass that fills `.grad`."""

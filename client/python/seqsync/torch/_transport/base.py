@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import abc
 import itertools
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import torch
 from torch import Tensor
@@ -14,6 +14,13 @@ from torch import Tensor
 from seqsync.torch._plan.shapes import Bucket, Layer, Tile
 
 _numbers = itertools.count()
+
+
+class Part(NamedTuple):
+    """One parameter's share of a bucket."""
+
+    gradient: Tensor | None  # None stands for zeros
+    mean: Tensor | None  # gets the mean over the ranks, and may be `gradient`
 
 
 class Exchange(abc.ABC):
@@ -109,14 +116,24 @@ class Transport(abc.ABC):
 
     @property
     def orders_buckets(self) -> bool:
-        """Whether every rank must send all buckets and then call `flush_buckets`."""
+        """Whether every rank must pass all buckets to `queue_bucket`, and then call
+        `flush_buckets`. If not, `send_bucket` and `receive_bucket` apply."""
         return False
+
+    def queue_bucket(self, index: int, read: Callable[[], Sequence[Part]]) -> None:  # noqa: B027
+        """Lets a bucket start at a later collective, which calls `read`.
+
+        A collective after that one writes its means, or else `wait_for_buckets` does.
+        """
 
     def advance_buckets(self) -> None:  # noqa: B027
         """Lets sent buckets start, as every collective of a backward pass does. Collective."""
 
     def flush_buckets(self) -> None:  # noqa: B027
         """Starts all buckets. Collective."""
+
+    def wait_for_buckets(self) -> None:  # noqa: B027
+        """Completes the means of the queued buckets that have started."""
 
     @abc.abstractmethod
     def send_bucket(self, index: int, bucket: Bucket, parts: Sequence[Tensor | None]) -> None:

@@ -6,7 +6,7 @@ a communicator of its own ranks. With two nodes and head groups of a node, rank 
     0 1 2 3 4 5 6 7     collectives of all ranks
     0 1 2 3             heads, and whatever else stays in the node
       1       5         K/V between the head groups
-    0 1 2 3 4 5 6 7     gradient buckets, on a stream of their own
+    0 1 2 3 4 5 6 7     gradient buckets, so that attention does not wait for them
 
 Each opens at its first use, and stays until the process ends. A size of head groups adds at most
 two, and these sizes divide that of a node.

@@ -20,9 +20,11 @@ import torch.distributed as dist
 from torch import Tensor
 
 from seqsync.errors import Error
-from seqsync.torch._compat import unrecorded
+from seqsync.torch._compat import in_backward, unrecorded
 from seqsync.torch._plan.shapes import Bucket
 from seqsync.torch._transport import communicator, exchanges
+from seqsync.torch._transport.base import Part
+from seqsync.torch._transport.buckets import BucketQueue
 from seqsync.torch._transport.communicator import Communicators
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.host import HostTransport, summable
@@ -41,10 +43,8 @@ class DeviceTransport(HostTransport):
         self._world = world
         self._is_world = is_world
         self._host = Group(HostTransport(job))
-        self._count = 0  # of the buckets that are averaged on the device in this step
-        self._flats: dict[int, tuple[Tensor, Any]] = {}  # sent buckets, each with its stream
-        self._waits: list[Callable[[], None]] = []  # of started ones, from the last bucket down
-        self._averaging: Communicators | None = None
+        self._orders_buckets = False
+        self._queue: BucketQueue | None = None  # of this step, if there are other ranks
         self._overlap = False  # whether buckets may start before the end of the backward pass
 
     def serves(self, device: torch.device) -> bool:
@@ -93,8 +93,8 @@ class DeviceTransport(HostTransport):
                 "an error in backward(); start the job again"
             )
         yield
-        if owner:
-            owner._start_buckets(min(readies))
+        if owner and owner._queue:
+            owner._queue.advance(min(readies))
 
     def _agree(self, links: Communicators | None, what: Any) -> None:
         with self._agreed(links, what):
@@ -219,83 +219,58 @@ class DeviceTransport(HostTransport):
             if self.rank != source and dense.data_ptr() != x.data_ptr():
                 write_words(x, dense)
 
-    # Gradient buckets. They start from the last one down, the order in which most are complete.
+    # Gradient buckets
 
     def expect_buckets(self, buckets: Sequence[Bucket], overlap: bool) -> None:
-        if self._averaging and self._averaging.holder is self:
-            self._averaging.holder = None
-        self._flats = {}
-        self._waits = []
-        self._averaging = None
+        if self._queue:
+            self._release(self._queue.links)
+        self._queue = None
         self._overlap = overlap
-        self._count = 0 if self._job.has_buckets else len(buckets)
-        if self._count and self.size > 1:
-            self._averaging = link = self._communicators(buckets[0].device)
-            if self._is_world and link.holder is None:
-                self._agree(link, "backward()")
-                link.holder = self
+        self._orders_buckets = bool(buckets) and not self._job.has_buckets
+        if not self._orders_buckets or self.size == 1:
+            return
+        links = self._communicators(buckets[0].device)
+        # With several groups, attention does not use the communicator of all ranks.
+        self._queue = BucketQueue(links, buckets, "exchanges" if self._is_world else "buckets")
+        if self._is_world and links.holder is None:
+            self._agree(links, "backward()")
+            links.holder = self
+
+    def _release(self, links: Communicators) -> None:
+        if links.holder is self:
+            links.holder = None
 
     @property
     def orders_buckets(self) -> bool:
-        return self._count > 0
+        return self._orders_buckets
 
     def _ready(self) -> int:
         """Groups start the buckets of all ranks without an agreement among them. That keeps one
         order only for one model at a time."""
-        if not (self._averaging and self._overlap):
+        if not (self._queue and self._overlap and in_backward()):  # a failed pass leaves its queue
             return 0
-        if self._is_world and self._averaging.holder is not self:
+        if self._is_world and self._queue.links.holder is not self:
             return 0
-        count = len(self._waits)
-        while self._count - 1 - count in self._flats:
-            count += 1
-        return count
+        return self._queue.ready
 
-    def _start_buckets(self, count: int) -> None:
-        while self._averaging and len(self._waits) < count:
-            flat, stream = self._flats[self._count - 1 - len(self._waits)]
-            if stream and (current := torch.cuda.current_stream(flat.device)) != stream:
-                current.wait_stream(stream)
-                flat.record_stream(current)
-            self._waits.append(
-                self._averaging.whole.start("allreduce", [flat], dist.AllreduceOptions())
-            )
+    def queue_bucket(self, index: int, read: Callable[[], Sequence[Part]]) -> None:
+        if self._queue:
+            self._queue.add(index, read)
 
     def advance_buckets(self) -> None:
-        if self._owner and self._owner._averaging:
+        if self._owner and self._owner._queue:
             self._agree(None, "backward()")
 
     def flush_buckets(self) -> None:
-        if (link := self._averaging) and link.holder is not self:
-            self._agree(link, "the end of backward()")
-        self._start_buckets(self._count)
-        if link and link.holder is self:
-            link.holder = None
+        if queue := self._queue:
+            if queue.links.holder is not self:
+                self._agree(queue.links, "the end of backward()")
+            queue.flush()
+            self._release(queue.links)
 
-    def send_bucket(self, index: int, bucket: Bucket, parts: Sequence[Tensor | None]) -> None:
-        if not self._count:
-            super().send_bucket(index, bucket, parts)
-        elif link := self._averaging:
-            like = torch.empty(0, dtype=bucket.dtype, device=link.device)
-            rows = [
-                like.new_zeros(size) if part is None else part.detach().to(like).flatten()
-                for size, part in zip(bucket.sizes, parts, strict=True)
-            ]
-            stream = torch.cuda.current_stream(link.device) if like.is_cuda else None
-            self._flats[index] = torch.cat(rows).to(_wide(bucket.dtype)), stream
-
-    def receive_bucket(self, index: int, bucket: Bucket, parts: Sequence[Tensor | None]) -> None:
-        if not self._count:
-            super().receive_bucket(index, bucket, parts)
-        elif self._averaging:
-            position = self._count - 1 - index
-            wait = self._waits[position]
-            self._waits[position] = lambda: None
-            wait()
-            means = self._flats.pop(index)[0].div_(self.size).split(bucket.sizes)
-            for mean, part in zip(means, parts, strict=True):
-                if part is not None:
-                    part.copy_(mean.view(part.shape))
+    def wait_for_buckets(self) -> None:
+        if self._queue:
+            self._queue.wait()
 
 
 def _has(group: Any, device: torch.device) -> bool:
