@@ -30,10 +30,11 @@ class Stack(nn.Module):
         self.layers = nn.ModuleList(nn.Linear(8, 8, bias=False) for _ in range(LAYERS))
 
     def forward(self, x, attention, order=range(LAYERS), run=lambda layer, x: layer(x)):
+        first = x
         for number in order:
             x = run(self.layers[number], x)
             x = x + attention(*[x.tanh().view(-1, 2, 4)] * 3).flatten(1)
-        return x
+        return x + first  # deep attention makes tokens alike, and so the ranks' gradients
 
 
 class Pair:
@@ -202,6 +203,9 @@ def failed_pass(pair):
 
 def two_steps(pair):
     """The daemon's step ends within the pass, when a checkpoint repeats a whole step."""
+    if rank() == 0:  # its mean is not written in place, unlike that of rank 1
+        shared = torch.zeros(2, 8, 8, device=pair.device)
+        pair.model.layers[-1].weight.grad = shared[0]
     x = torch.randn(TOKENS, 8).to(pair.device).requires_grad_()
 
     def split(x):
