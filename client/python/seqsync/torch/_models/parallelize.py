@@ -216,6 +216,8 @@ def explain(model: nn.Module) -> Report:
           largest first.
         - `unsplit` lists the `module`, `reason` and number of `calls` that ran unsplit.
         - `kernels` lists the gathers for custom kernels, whose FLOPs are unknown.
+        - `attention` lists, for the device transport, the `name` of each attention kernel of the
+          last split call, its `calls`, and in `is_own_call` whether the model's function called it.
         - `compiled` lists each `function` that ran under `torch.compile`, with its numbers of
           `stretches` and `calls`, and the operators `between` the stretches.
         - `other_layers` names the layers that were not part of the step's calls.

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -181,7 +181,7 @@ def _attend_shards(
 ) -> Tensor | None:
     """Moves the shards to the plan's ranks, attends there, and returns the result's local rows."""
     local_rows = [_as_rows(to_local(x, q.axes, q.placement)) for x in (q, k, v)]
-    planned_rows = [route.source.move(rows, route.layout) for rows in local_rows]
+    planned_rows = _move_to_plan(route, local_rows)
     out = _attend_rows(call, route, keys, planned_rows, options)
     if out is None:
         return None
@@ -196,6 +196,15 @@ def _attend_shards(
         if received := route.layout.received(route.target):
             call.bytes_moved += received * result[:1].nbytes
     return result
+
+
+def _move_to_plan(route: PlannedAttention, operands: list[Tensor]) -> Sequence[Tensor]:
+    """Moves the rows of Q, K and V. On GPUs, one collective is worth the copy that joins them."""
+    are_alike = len({(x.dtype, x.shape[2]) for x in operands}) == 1
+    if not (operands[0].is_cuda and are_alike and route.source.route(route.layout)):
+        return [route.source.move(rows, route.layout) for rows in operands]
+    joined = route.source.move(torch.cat(operands, 1), route.layout)
+    return torch.split(joined, [x.shape[1] for x in operands], 1)
 
 
 def _from_rows(
@@ -225,7 +234,7 @@ def _attend_rows(
     call: SplitCall,
     route: PlannedAttention,
     keys: Keys,
-    rows: list[Tensor],
+    rows: Sequence[Tensor],
     options: dict[str, Any],
 ) -> Tensor | None:
     """Returns attention on the rows of a plan, or None if a hidden key could have a weight."""
