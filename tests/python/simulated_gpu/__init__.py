@@ -11,10 +11,12 @@ import ctypes
 import fcntl
 import hashlib
 import importlib
+import json
 import os
 import subprocess
 import threading
 import types
+import typing
 import warnings
 from pathlib import Path
 
@@ -30,7 +32,8 @@ _c, _libraries = None, []
 def build():
     """The library for the installed PyTorch. It is compiled once."""
     source, root = Path(__file__).with_name("device.cpp"), Path(torch.__file__).parent
-    digest = hashlib.sha256(source.read_bytes() + torch.__version__.encode()).hexdigest()[:16]
+    text = source.read_bytes() + source.with_name("hollow.h").read_bytes()
+    digest = hashlib.sha256(text + torch.__version__.encode()).hexdigest()[:16]
     library = source.parents[3] / "build" / "simulated_gpu" / f"{digest}.so"
     library.parent.mkdir(parents=True, exist_ok=True)
     with library.with_suffix(".lock").open("w") as lock:
@@ -47,9 +50,12 @@ def build():
 def install():
     """For the rest of the process, which must not have run a backward pass."""
     global _c
+    if _c:
+        return
     _c = ctypes.PyDLL(str(build()))
     _c.sim_counter.restype = _c.sim_calls.restype = _c.sim_draw_seed.restype = ctypes.c_int64
-    _c.sim_last_race.restype = ctypes.c_char_p
+    _c.sim_peak_bytes.restype = ctypes.c_int64
+    _c.sim_last_race.restype = _c.sim_end_trace.restype = ctypes.c_char_p
     _c.sim_resize.argtypes = ctypes.c_void_p, ctypes.c_size_t
     warnings.filterwarnings("ignore", "Warning only once for all operators")
     cudnn_version = torch.backends.cudnn.version()
@@ -144,6 +150,42 @@ def hidden():
         _c.sim_hide(0)
 
 
+def drop_values():
+    """From now on, large tensors have shapes and addresses but no values. See `hollow.h`."""
+    _c.sim_drop_values()
+
+
+class Operand(typing.NamedTuple):
+    shape: list[int]
+    bytes: int  # without the repetitions of an expanded tensor
+    is_argument: bool
+    is_written: bool
+
+
+class Launch(typing.NamedTuple):
+    name: str
+    stream: int
+    clock: dict[int, int]  # for each stream, the number of the last launch that this one follows
+    operands: list[Operand]
+
+
+@contextlib.contextmanager
+def tracing():
+    """After the block, the result has its `launches`, and the `peak_bytes` of live tensors."""
+    _c.sim_begin_trace()
+    yield (trace := types.SimpleNamespace())
+    trace.peak_bytes = _c.sim_peak_bytes()
+    trace.launches = [
+        Launch(name.removeprefix("aten::"), stream, dict(clock), [Operand(*x) for x in operands])
+        for name, stream, clock, operands in map(json.loads, _c.sim_end_trace().splitlines())
+    ]
+
+
+def launch(name):
+    """Adds a library's work on the current stream to the trace."""
+    _c.sim_launch(name.encode())
+
+
 def hang():
     """From now on, this process's events never complete."""
     _c.sim_hang()
@@ -180,9 +222,8 @@ def _new_stream(device=None, priority=0):
 def _properties(device=None):
     sizes = {"total_memory": 80 << 30, "multi_processor_count": 132}
     major, minor = CAPABILITY
-    return types.SimpleNamespace(
-        name="simulated", uuid=_index(device), major=major, minor=minor, **sizes
-    )
+    uuid = int(os.environ.get("RANK", 0)) // DEVICES, _index(device)
+    return types.SimpleNamespace(name="simulated", uuid=uuid, major=major, minor=minor, **sizes)
 
 
 _CUDA = {
