@@ -1,0 +1,47 @@
+"""Runs training steps at real sizes on simulated GPUs without values, and estimates their time."""
+
+import argparse
+import dataclasses
+import json
+import platform
+import sys
+from pathlib import Path
+
+import simulated_gpu as gpu
+import torch
+
+from dry_run import costs, report
+
+
+def main():
+    parser = argparse.ArgumentParser(prog="dry-run", description=__doc__)
+    parser.add_argument("--only", nargs="+", choices=report.JOBS, default=report.JOBS)
+    parser.add_argument("--all-layers", action="store_true", help="do not extrapolate")
+    parser.add_argument("--json", metavar="FILE", help="also write the rows there")
+    args = parser.parse_args()
+    sys.stdout.reconfigure(line_buffering=True)
+    gpu.install()  # once for all ranks, which are forked
+    print(costs.ASSUMPTIONS)
+    if not args.all_layers:
+        print(
+            "  layers      extrapolated from models of 1 and 2 layers, and for buckets of 3 and 4"
+        )
+    rows = []
+    for name in args.only:
+        title, job = report.JOBS[name]
+        if args.all_layers:
+            job = dataclasses.replace(job, depths=(*job.depths[:-1], job.model.layers))
+        rows += report.run(name, title, job)
+    print()
+    for each in rows:
+        if each["target"] is not None:
+            verdict = f"target {each['target']}, {'met' if each['ok'] else 'MISSED'}"
+            print(f"{each['name']:56}{each['value']:10.3f}  {verdict}")
+    if args.json:
+        machine = {"system": platform.platform(), "torch": torch.__version__, "gpu": "simulated"}
+        Path(args.json).write_text(json.dumps({"machine": machine, "rows": rows}, indent=1))
+    return 1 if any(each["ok"] is False for each in rows) else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,79 @@
+"""The assumed time of each launch on H100s."""
+
+import math
+from typing import NamedTuple
+
+# FLOP/s, forward and backward. The first two are from the charts of FlashAttention 3, for heads
+# of 128 and 16k tokens. All other rates are assumed.
+ATTENTION = {"cudnn": (595e12, 516e12), "flash": (370e12, 322e12), "efficient": (185e12, 161e12)}
+MASKED = 0.9  # of those rates, with a causal mask
+PRODUCTS = 650e12
+MEMORY = 2.5e12  # bytes per second
+NVLINK = 300e9
+NETWORK = 50e9  # for each GPU
+KERNEL_SECONDS = 3e-6
+TRANSFER_SECONDS = 20e-6
+
+_RATES = ", ".join(f"{name} {a / 1e12:.0f} / {b / 1e12:.0f}" for name, (a, b) in ATTENTION.items())
+ASSUMPTIONS = f"""\
+All times are estimates for H100s in nodes of 8. No GPU has run these steps.
+  attention   TFLOP/s forward / backward: {_RATES};
+              {MASKED} of that with a causal mask; the same for every length and number of heads
+  products    {PRODUCTS / 1e12:.0f} TFLOP/s; other kernels move operands at {MEMORY / 1e12} TB/s
+  links       NVLink {NVLINK / 1e9:.0f} GB/s and network {NETWORK / 1e9:.0f} GB/s, for each GPU
+  latency     {KERNEL_SECONDS * 1e6:.0f} us a kernel, {TRANSFER_SECONDS * 1e6:.0f} us a transfer
+  overlap     wherever streams allow it, at no cost; a link carries one transfer at a time
+  ranks       a transfer starts when its last rank reaches it, and a step ends with its last rank
+  left out    the host's time, the optimizer, and the memory of NCCL and of PyTorch's cache"""
+
+_PRODUCTS = {"mm": 0, "bmm": 0, "addmm": 1, "baddbmm": 1}  # the place of the left factor
+_GATHERS = {"index", "index_select", "gather", "nll_loss_forward"}
+_SCATTERS = {"_index_put_impl_", "index_copy", "index_copy_", "index_add", "index_add_"}
+_OVERWRITES = {"copy_", "fill_", "zero_", "_foreach_copy_", "_chunk_cat", "split_with_sizes_copy"}
+
+
+class Cost(NamedTuple):
+    kind: str  # an attention kernel, "products", "memory", or the kind of a transfer
+    seconds: float
+
+
+def of_attention(launch, work):
+    _, kernel, _, direction = launch.name.split("_")
+    flops = work.full + work.masked / MASKED
+    forward, backward = ATTENTION[kernel]
+    seconds = flops / forward if direction == "forward" else 2.5 * flops / backward
+    return Cost(kernel, KERNEL_SECONDS + seconds)
+
+
+def of_transfer(transfer):
+    seconds = max(transfer.nvlink / NVLINK, transfer.network / NETWORK)
+    return Cost(transfer.kind, TRANSFER_SECONDS + seconds)
+
+
+def of_kernel(launch):
+    flops = _flops(launch)
+    seconds = max(flops / PRODUCTS, _bytes(launch) / MEMORY)
+    return Cost("products" if flops else "memory", KERNEL_SECONDS + seconds)
+
+
+def _flops(launch):
+    shapes = [x.shape for x in launch.operands]
+    if launch.name in _PRODUCTS:
+        return 2 * math.prod(shapes[-1]) * shapes[_PRODUCTS[launch.name]][-1]
+    if launch.name == "convolution":
+        return 2 * math.prod(shapes[-1]) * math.prod(shapes[1][1:])
+    if launch.name == "convolution_backward":
+        gradients = sum(not x.is_argument and len(x.shape) > 1 for x in launch.operands)
+        return 2 * gradients * math.prod(shapes[0]) * math.prod(shapes[2][1:])
+    return 0
+
+
+def _bytes(launch):
+    sizes = [x.bytes for x in launch.operands]
+    if launch.name in _GATHERS:  # which read only as much as they write
+        return sum(sizes[1:]) + min(sizes[0], sizes[-1])
+    if launch.name in _SCATTERS and launch.operands[0].is_written:
+        return sum(sizes[1:]) + min(sizes[0], sizes[-1])
+    if launch.name in _OVERWRITES or launch.name == "cat":
+        return sum(sizes)
+    return sum(sizes) + sum(x.bytes for x in launch.operands if x.is_argument and x.is_written)

@@ -1,0 +1,147 @@
+"""The models and their batches, each as a script has them and under a plain Ulysses."""
+
+import dataclasses
+
+import diffusers
+import torch
+import transformers
+from diffusers.models.transformers import transformer_wan
+from torch.nn.attention.varlen import varlen_attn
+from torch.nn.functional import scaled_dot_product_attention
+
+from dry_run import ulysses
+
+DTYPE = torch.bfloat16
+
+
+def zeros(*shape):
+    return torch.zeros(shape, dtype=DTYPE, device="cuda")
+
+
+@dataclasses.dataclass
+class Llama:
+    """Llama 3.1 8B. Each row of the batch has documents of these `lengths`, and then padding."""
+
+    lengths: list[list[int]]
+    layers: int = 32
+    heads: int = 32
+    kv_heads: int = 8
+    mlp_width: int = 14336
+    vocabulary: int = 128256
+
+    def build(self, layers):
+        config = transformers.LlamaConfig(
+            vocab_size=self.vocabulary,
+            hidden_size=128 * self.heads,
+            intermediate_size=self.mlp_width,
+            num_hidden_layers=layers,
+            num_attention_heads=self.heads,
+            num_key_value_heads=self.kv_heads,
+            max_position_embeddings=131072,
+            use_cache=False,
+        )
+        model = transformers.LlamaForCausalLM(config)
+        model.activation_checkpointing_enable()
+        return model, model.model.layers
+
+    def batch(self):
+        tokens = torch.tensor([sum(row) for row in self.lengths])
+        is_token = torch.arange(max(tokens)) < tokens[:, None]
+        ids = is_token.long()
+        batch = {"input_ids": ids, "labels": ids.masked_fill(~is_token, -100)}
+        if not is_token.all():
+            batch["attention_mask"] = is_token.long()
+        if len(self.lengths[0]) > 1:
+            batch["position_ids"] = self.positions()
+        return {name: x.cuda() for name, x in batch.items()}
+
+    def positions(self):
+        return torch.stack([torch.cat([*map(torch.arange, row)]) for row in self.lengths])
+
+    def script(self, model):
+        """Returns the function that computes the loss."""
+        batch = self.batch()
+        return lambda: model(**batch).loss
+
+    def with_ulysses(self, model):
+        (lengths,) = self.lengths
+        ends = torch.tensor([0, *lengths]).cumsum(0).int().cuda()
+
+        def kernel(q, k, v):
+            if len(lengths) > 1:
+                sizes = ends, ends, max(lengths), max(lengths)
+                return varlen_attn(q, k, v, *sizes, window_size=(-1, 0), enable_gqa=True)
+            return _dense(q, k, v, is_causal=True, enable_gqa=True)
+
+        def attention(module, q, k, v, mask, **_):
+            return ulysses.attention(kernel, *(x[0].transpose(0, 1) for x in (q, k, v)))[None], None
+
+        transformers.AttentionInterface.register("ulysses", attention)
+        model.set_attn_implementation("ulysses")
+        ids = ulysses.shard(self.batch()["input_ids"])
+        positions = ulysses.shard(self.positions().cuda())
+        return lambda: model(ids, position_ids=positions, labels=ids, shift_labels=ids).loss
+
+
+@dataclasses.dataclass
+class Wan:
+    """Wan 2.1 14B, with a clip of `grid` patches."""
+
+    grid: tuple[int, int, int] = (21, 45, 80)
+    layers: int = 40
+    heads: int = 40
+    mlp_width: int = 13824
+
+    def build(self, layers):
+        model = diffusers.WanTransformer3DModel(
+            num_attention_heads=self.heads, ffn_dim=self.mlp_width, num_layers=layers
+        )
+        model.enable_gradient_checkpointing()
+        return model, model.blocks
+
+    def script(self, model):
+        frames, height, width = self.grid
+        clip = zeros(1, 16, frames, 2 * height, 2 * width)
+        inputs = clip, torch.tensor([500]).cuda(), zeros(1, 512, 4096)
+        return lambda: (model(*inputs).sample.float() - clip).square().mean()
+
+    def with_ulysses(self, model):
+        """As in diffusers, every rank embeds the whole clip and gathers the whole output."""
+        original = transformer_wan.dispatch_attention_fn
+
+        def attention(q, k, v, **options):
+            if k.shape[1] != q.shape[1]:  # the text, which all ranks have
+                return original(q, k, v, **options)
+            return ulysses.attention(_dense, q[0], k[0], v[0])[None]
+
+        transformer_wan.dispatch_attention_fn = attention
+        model.rope.register_forward_hook(lambda _, __, out: tuple(map(ulysses.shard, out)))
+        model.blocks[0].register_forward_pre_hook(lambda _, x: (ulysses.shard(x[0]), *x[1:]))
+        model.proj_out.register_forward_hook(lambda _, __, out: ulysses.Gather.apply(out))
+        return self.script(model)
+
+
+@dataclasses.dataclass
+class HunyuanVideo:
+    """13B at 720p, with a padded prompt. A layer is a dual- and two single-stream blocks."""
+
+    layers: int = 20
+    mlp_width: int = 12288
+
+    def build(self, layers):
+        model = diffusers.HunyuanVideoTransformer3DModel(
+            num_layers=layers, num_single_layers=2 * layers
+        )
+        model.enable_gradient_checkpointing()
+        return model, [*model.transformer_blocks, *model.single_transformer_blocks]
+
+    def script(self, model):
+        clip = zeros(1, 16, 33, 90, 160)
+        mask = (torch.arange(256) < 100)[None].cuda()
+        inputs = clip, zeros(1), zeros(1, 256, 4096), mask, zeros(1, 768), zeros(1)
+        return lambda: (model(*inputs).sample.float() - clip).square().mean()
+
+
+def _dense(q, k, v, **options):
+    by_head = (x.transpose(0, 1)[None] for x in (q, k, v))
+    return scaled_dot_product_attention(*by_head, **options)[0].transpose(0, 1)
