@@ -66,7 +66,7 @@ def has_flash(device: torch.device, dtype: torch.dtype, width: int, dropout: flo
     return is_built and dtype != torch.float32 and capability >= (8, 0) and width <= 256
 
 
-def fits_cudnn(call: KernelCall, q: Tensor, dropout: float) -> bool:
+def fits_cudnn(call: KernelCall, q: Tensor, k: Tensor, dropout: float) -> bool:
     """Whether cuDNN serves a call for which SDPA would take it. It aligns masks at the top left.
 
     The conditions for several segments are those of torch/nn/attention/varlen.py.
@@ -74,9 +74,11 @@ def fits_cudnn(call: KernelCall, q: Tensor, dropout: float) -> bool:
     if call.window is not None or (call.causal and not call.is_square):
         return False
     if call.segments == 1:
-        return True
+        return _compat.has_version("torch", "2.5")  # before, the operator had other arguments
     if dropout or q.shape[2] > 128 or not _compat.has_version("torch", "2.16"):
         return False
+    if any(max(len(x) * x.stride(0), x.numel()) >= 2**31 for x in (q, k)):
+        return False  # the offsets of segments are int32
     major, _ = torch.cuda.get_device_capability(q.device)
     needed = 91800 if call.q_longest > 128 else 92400
     return major in (9, 10) and call.q_longest > 1 and _cudnn_version() >= needed
@@ -177,10 +179,18 @@ def _groups(x: Tensor, k: Tensor) -> tuple[Tensor, ...]:
 
 
 def efficient(call: KernelCall, q: Tensor, k: Tensor, v: Tensor, options: Options) -> Partial:
-    q_starts, k_starts = starts(call, q)
-    sizes = q_starts, k_starts, call.q_longest, call.k_longest
-    mask = _BOTTOM_RIGHT * call.causal
+    """With dropout, each segment is a dense call.
+
+    The kernel finds a head's random numbers from the longest segment's number of keys. With packed
+    segments, its forward pass takes 0 for that, and so drops other weights than its backward pass.
+    """
     dropout = options.dropout
+    if dropout and call.segments > 1:
+        return _efficient_by_segments(call, q, k, v, options)
+    q_starts, k_starts = starts(call, q)
+    bounds = (None, None) if dropout else (q_starts, k_starts)
+    sizes = *bounds, call.q_longest, call.k_longest
+    mask = _BOTTOM_RIGHT * call.causal
     keywords: dict[str, Any] = {"scale": options.scale, "window_size": call.window}
     parts = [
         _compat.efficient_varlen(
@@ -212,3 +222,30 @@ def efficient(call: KernelCall, q: Tensor, k: Tensor, v: Tensor, options: Option
     out = torch.stack([part[0][0] for part in parts], 2).flatten(1, 2)
     lse = torch.stack([part[1][segment, :, place] for part in parts], 2).flatten(1)
     return Partial(out, lse, backward)
+
+
+def _efficient_by_segments(
+    call: KernelCall, q: Tensor, k: Tensor, v: Tensor, options: Options
+) -> Partial:
+    q_counts = call.q_starts.diff().tolist()
+    k_counts = call.k_starts.diff().tolist()
+    operands = zip(q.split(q_counts), k.split(k_counts), v.split(k_counts), strict=True)
+    parts = [
+        efficient(_one_segment(call, len(q), len(k)), q, k, v, options) for q, k, v in operands
+    ]
+    backwards = [part.backward for part in parts]
+
+    def backward(rows: list[Tensor], k: Tensor, v: Tensor) -> Sequence[Tensor]:
+        segment_rows = zip(*(x.split(q_counts) for x in rows), strict=True)
+        segments = zip(backwards, segment_rows, k.split(k_counts), v.split(k_counts), strict=True)
+        grads = [run([*rows], k, v) for run, rows, k, v in segments]
+        return [torch.cat(each) for each in zip(*grads, strict=True)]
+
+    out = torch.cat([part.out for part in parts])
+    return Partial(out, torch.cat([part.lse for part in parts]), backward)
+
+
+def _one_segment(call: KernelCall, queries: int, keys: int) -> KernelCall:
+    """Returns a call with the mask of `call`, on so many queries and keys."""
+    q_starts, k_starts = torch.tensor([[0, queries], [0, keys]], dtype=torch.int32, device="cpu")
+    return KernelCall(None, None, q_starts, k_starts, queries, keys, call.causal, call.window)

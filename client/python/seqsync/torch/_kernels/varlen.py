@@ -43,7 +43,7 @@ def choose(call: KernelCall, q: Tensor, k: Tensor, v: Tensor, options: Options) 
     preferred = fused.sdpa_choice(
         q[: call.q_longest], k[: call.k_longest], v[: call.k_longest], options.dropout, is_causal
     )
-    if preferred == names.CUDNN and fused.fits_cudnn(call, q, options.dropout):
+    if preferred == names.CUDNN and fused.fits_cudnn(call, q, k, options.dropout):
         return VarlenKernel(names.CUDNN, fused.cudnn)
     if preferred != names.EFFICIENT and _takes_flash(q.device, q.dtype, q.shape[2], options):
         return VarlenKernel(fused.flash_name(), fused.flash)
