@@ -31,8 +31,9 @@ from transformers.integrations import hub_kernels
 import seqsync.torch
 from seqsync.torch import Speeds, rank
 from seqsync.torch._core import script_attention
-from seqsync.torch._kernels import blockwise, flash_library, names
+from seqsync.torch._kernels import blockwise, flash_library, fused, names
 from seqsync.torch._models.transformers import own_function
+from seqsync.torch._plan.segments import KernelCall
 from seqsync.torch._plan.whole import Run, WholeSequences
 
 pytestmark = pytest.mark.slow
@@ -140,6 +141,14 @@ def in_pytorch(is_whole):
     gpu.set_capability(8, 9)  # an L40S, whose flash kernel takes heads of 256
     runs(names.TORCH_FLASH, model=Layer(causal, width=256))
     gpu.set_capability(9, 0)
+
+    # cuDNN takes packed documents of up to 2**31 elements.
+    row = torch.empty(1, 8, 128, device="cuda")
+    for length, fits in ((2**20 - 1, True), (2**20, False)):
+        starts = torch.arange(3) * length
+        call = KernelCall(None, None, starts, starts, length, length, causal=True, window=None)
+        q = row.expand(2 * length, -1, -1)
+        assert fused.fits_cudnn(call, q, q, 0) == fits
 
 
 def in_libraries(is_whole):
@@ -342,6 +351,49 @@ def dropout():
             grad = model.v.weight.grad.float().view(2, TOKENS, TOKENS) * TOKENS * 0.75
             assert_close(grad, is_kept, 2e-2)
 
+    # In float32, documents of several lengths get the memory-efficient kernel. A rate that drops
+    # nothing lets the numbers be compared.
+    model = tiny(attention_dropout=1e-12, num_key_value_heads=4)
+    documents = packed(20, 1, 27)
+    assert_runs(names.EFFICIENT, False, model, documents, dtype=torch.float32, split="heads")
+
 
 def test_dropout_stays_on_the_gpu_with_one_mask_in_both_passes(gpus):  # noqa: F811
     gpus(dropout)
+
+
+def unusual_setups():
+    use_stand_ins()
+    x = tokens()["x"].to("cuda", torch.bfloat16)
+
+    # A build of FlashAttention for inference has no backward pass.
+    function = sys.modules["flash_attn_interface"].flash_attn_func
+    kernel = sys.modules["attention_formula"].Kernel
+    with mock.patch.object(kernel, "backward", side_effect=RuntimeError), torch.no_grad():
+        for split in ("heads", "keys"):
+            model, reference = pair(Layer(function).to(x), split=split)
+            assert_close(seqsync.torch.whole(model(x).sample), reference(x).sample, 5e-2)
+
+    # With the daemon's transport, the plan would compute soft-capping as matrix products.
+    capped = functools.partial(sys.modules["flash_attn"].flash_attn_func, softcap=0.7)
+    model, reference = pair(Layer(capped, heads=1, kv_heads=1).to(x), transport="daemon")
+    launches.clear()
+    out = seqsync.torch.whole(model(x).sample)
+    assert launches[names.FLASH_2]
+    assert_close(out, reference(x).sample, 5e-2)
+
+    model = tiny(num_hidden_layers=1)
+    model.model.layers[0].self_attn.scaling = torch.tensor(9.0)
+    assert_runs(names.CUDNN, True, model, text(1, TOKENS), split="heads")
+
+    # On the H100 alone, the kernel for merged results depends on the length.
+    gpu.set_capability(8 + rank(), 0)
+    model, reference = pair(Layer(causal).to(x))
+    with mock.patch.object(fused, "_cudnn_version", return_value=91900), torch.no_grad():
+        for sample in (x, x.repeat(1, 3, 1)):
+            assert_close(seqsync.torch.whole(model(sample).sample), reference(sample).sample, 5e-2)
+
+
+@pytest.mark.thorough
+def test_builds_for_inference_and_unequal_gpus(gpus):  # noqa: F811
+    gpus(unusual_setups)

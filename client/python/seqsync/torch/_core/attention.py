@@ -227,8 +227,7 @@ def _choose_on_device(
     kernel = script.kernel(problem)
     if script.is_callable and device.type == "cuda":
         slowdown = names.slowdown(problem.expected_kernel(), kernel, device) / script.excess_work
-        # Rounded, since each value makes another layer for the planner.
-        slowdown = round(slowdown, 1) if slowdown >= _NOTABLE_SLOWDOWN else MERGE_SLOWDOWN
+        slowdown = slowdown if slowdown >= _NOTABLE_SLOWDOWN else MERGE_SLOWDOWN
         problem = problem._replace(layer=dataclasses.replace(choice.layer, merge_slowdown=slowdown))
     site = DeviceSite.plan(step, problem)
     sequences = site.schedule.whole if script.is_callable else None

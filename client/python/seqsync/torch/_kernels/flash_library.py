@@ -171,13 +171,13 @@ def can_merge(
     call = KernelCall(None, None, starts, starts, len(q), len(q), causal=False, window=None)
     options = Options(width**-0.5, flash_varlen=function)
     exact = blockwise.products(call, q, k, v, options)
+    rows = [q, out, exact.lse + 1, grad]  # as if other keys had been merged in
     try:
         actual = run(call, q, k, v, options)
-    except UnsupportedError:
+        # A checkpoint must not see what this saves, since its recomputation does not come here.
+        with torch.autograd.graph.saved_tensors_hooks(Tensor.detach, lambda x: x):
+            results = [[x.out, x.lse, *x.backward(rows, k, v)] for x in (actual, exact)]
+    except Exception:  # the script may never make such a call, as with a build for inference
         return False
-    rows = [q, out, exact.lse + 1, grad]  # as if other keys had been merged in
-    # A checkpoint must not see what this saves, since its recomputation does not come here.
-    with torch.autograd.graph.saved_tensors_hooks(Tensor.detach, lambda x: x):
-        results = [[x.out, x.lse, *x.backward(rows, k, v)] for x in (actual, exact)]
     errors = [(x.float() - y).norm() / y.norm() for x, y in zip(*results, strict=True)]
     return bool(torch.stack(errors).max() < _TOLERANCE)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 import torch
@@ -40,7 +40,9 @@ class Layer:
     split: str = "auto"
     streams: bool = True  # whether the plan may stream remote K/V through a few buffers
     on_device: bool = False  # the device transport moves its tensors, and the daemon only plans
-    merge_slowdown: float = 1  # of attention with merged results, against the script's function
+    # Of attention with merged results, against the script's function. It depends on a rank's GPU,
+    # and all ranks must agree on whether a layer is new.
+    merge_slowdown: float = field(default=1, compare=False)
 
     @property
     def width(self) -> int:

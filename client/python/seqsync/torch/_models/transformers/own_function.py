@@ -25,7 +25,7 @@ from seqsync.torch._plan.whole import Run, WholeSequences
 from seqsync.torch._sharded.entry import entered
 
 _FLEX_BLOCK = 128  # the default of `BlockMask`
-# These describe the tokens of the whole batch, as do all options that are tensors.
+# These describe the tokens of the whole batch, as do all options that are tensors with an axis.
 _OF_BATCH = {"module", "max_length_q", "max_length_k", "is_causal"}
 
 
@@ -56,7 +56,7 @@ class Call:
         options = {
             name: value
             for name, value in self.options.items()
-            if name not in _OF_BATCH and not isinstance(value, Tensor)
+            if name not in _OF_BATCH and not (isinstance(value, Tensor) and value.ndim)
         }
         attributes: dict[str, object] = {"num_key_value_groups": q.shape[1] // k.shape[1]}
         if sinks is not None:

@@ -203,8 +203,11 @@ class _OwnCall(ScriptAttention):
 def _by_plan(kernel: KernelCall, arguments: _Arguments, window: Window) -> Tensor | None:
     """Returns the kernel's output from planned attention, or None if that does not apply."""
     call = kernel.op.call
-    if kernel.first.tensor.is_cuda and _uses(arguments, "alibi_slopes"):
+    q = kernel.first.tensor
+    if q.is_cuda and _uses(arguments, "alibi_slopes"):
         return None  # it would stage K/V through host memory
+    if _uses(arguments, "dropout_p", "softcap") and planned.is_staged(call, q):
+        return None
     slopes = full_tensor(arguments.get("alibi_slopes"))
     if slopes is not None and (slopes.ndim > 1 or slopes.requires_grad):
         return None

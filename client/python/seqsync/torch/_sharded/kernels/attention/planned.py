@@ -33,6 +33,11 @@ def is_preferred(call: SplitCall, heads: int) -> bool:
     return heads < call.group.size or len(set(nodes)) > 1
 
 
+def is_staged(call: SplitCall, q: Tensor) -> bool:
+    """Whether a GPU has the daemon's transport, where no fused kernel has dropout or a cap."""
+    return q.is_cuda and not call.group.transport.serves(q.device)
+
+
 def self_attention(
     call: SplitCall,
     operands: Sequence[Tensor],

@@ -110,7 +110,7 @@ def _by_plan(kernel: KernelCall, mask: Mask) -> Tensor | None:
     samples, _, *heads, _ = q.shape
     if mask.name not in _PLANNED_MASKS or "bias" in kernel.operands:
         return None
-    if arguments.get("output_dtype"):
+    if arguments.get("output_dtype") or (arguments["dropout_p"] and planned.is_staged(call, q)):
         return None
     # With three axes, the heads are usually among the samples.
     if not planned.is_preferred(call, max(heads, default=samples)):
