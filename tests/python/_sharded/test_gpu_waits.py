@@ -119,6 +119,13 @@ def changing_masks():
     waits_of_step(models, padding(), shortened)
     waits_of_step(models, padding(), overwritten, recomputes=False)
 
+    # A checkpoint around the model repeats the whole call within the backward pass.
+    x = tokens().requires_grad_()
+    for each in models:
+        out = checkpoint(each, x, padding(), shortened, 2, False, use_reentrant=True)
+        out.square().mean().backward()
+    assert_same_gradients(*models)
+
     with pytest.raises(seqsync.Error, match="the attention mask has changed"):
         model(tokens(), padding(), overwritten_unseen)
 

@@ -48,6 +48,8 @@ class Readings:
     def __init__(self) -> None:
         self._kinds: dict[Hashable, _Kind | None] = {}
         self._faults: dict[str, Tensor] = {}  # a flag on the GPU for each message
+        # The forward pass itself may run within a backward pass, by a checkpoint around the model.
+        self._has_ended_forward = False
 
     @_compat.unrecorded
     def read(
@@ -85,7 +87,8 @@ class Readings:
         known = kind.checksums.setdefault(tensors[0].untyped_storage(), {})
         state = tuple(map(_state_of, tensors))
         expected = known.get(state)
-        if expected is None and _compat.in_backward() and len(kind.results) == 1:
+        is_recomputation = self._has_ended_forward and _compat.in_backward()
+        if expected is None and is_recomputation and len(kind.results) == 1:
             # A checkpoint has built the tensors again, and the forward pass had only one value.
             (expected,) = kind.results
         if expected is None:
@@ -106,7 +109,8 @@ class Readings:
         self._faults[message] = flag if earlier is None else flag | earlier.to(flag.device)
 
     def verify(self) -> None:
-        """Raises if an assumption since the last `verify` was wrong."""
+        """Ends a pass. Raises if an assumption since the last `verify` was wrong."""
+        self._has_ended_forward = True
         faults = self._faults
         self._faults = {}
         for message, flag in faults.items():
