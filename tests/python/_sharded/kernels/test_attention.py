@@ -9,6 +9,7 @@ import torch
 from torch.utils.checkpoint import checkpoint
 
 import seqsync.torch
+from seqsync.torch._plan import schedule
 from seqsync.torch._samples.comparison import Comparison
 from seqsync.torch._samples.sample import Sample
 
@@ -58,6 +59,12 @@ def packed_kv(library, draw, heads):
 def joined_heads(library, draw, heads):
     qkv = draw.tokens(1, TOKENS, 2 * heads, 8)
     return library.flash_attn_qkvpacked_func(qkv, causal=True, num_heads_q=heads)
+
+
+def rotated_with_alibi(library, draw, heads):
+    """The first rank has the last tokens. ALiBi must not get them in the order of the ranks."""
+    q, k, v = (torch.cat([x[:, 20:], x[:, :20]], 1) for x in operands(draw, heads))
+    return library.flash_attn_func(q, k, v, alibi_slopes=draw.weight(heads).detach().abs())
 
 
 def padded(library, draw, heads):
@@ -115,6 +122,7 @@ PLANNABLE = [
     case(FLASH_2, batched, samples=2, softmax_scale=0.2),
     case(FLASH_2, batched, causal=True, window_size=(7, 7), softcap=2.0),
     case(FLASH_2, batched, slopes=()),
+    case(FLASH_2, rotated_with_alibi),
     case(FLASH_2, packed_kv),
     case(FLASH_2, padded),
     case(FLASH_3, batched, window_size=(-1, 3)),
@@ -148,7 +156,7 @@ SHORT_CONTEXT = [
 ]
 
 
-def run(sample, **options):
+def run(sample, transport="auto", **options):
     """Returns the operators that have gathered, and this rank's share of the kernel's queries."""
     from attention_formula import QUERIES
 
@@ -161,7 +169,7 @@ def run(sample, **options):
     sample = sample._replace(run=functools.partial(sample.run, **options))
     comparison = Comparison(sample, torch.device("cpu"))
     alone = work()
-    outcome = comparison.run_split()
+    outcome = comparison.run_split(transport)
     assert outcome.is_right, (sample, outcome)
     return outcome.gathers, work() / max(alone, 1)
 
@@ -180,6 +188,23 @@ def test_each_rank_runs_the_kernel_on_its_heads(libraries):
 def test_few_heads_and_several_nodes_take_the_plan(libraries, heads, nodes, workers):
     """The kernel sees at most the one token with which it shows what it returns."""
     libraries.ranks(shares, PLANNABLE, heads, 0, 1 / TOKENS, nodes=nodes, workers=workers)
+
+
+def own_calls():
+    """ALiBi and soft-capping are staged on CPUs, and so never reach the kernel."""
+    for sample in PLANNABLE:
+        keywords = sample.run.keywords
+        if sample.run.func is rotated_with_alibi or keywords.keys() & {"slopes", "softcap"}:
+            continue
+        with mock.patch.object(schedule, "_head_group_sizes", lambda *_: [2]):
+            gathers, share = run(sample, "device", heads=4)
+        has_one_head = sample.run.func is xformers_without_heads  # which goes to the second rank
+        least = seqsync.torch.rank() if has_one_head else 0.5
+        assert least <= share <= least + 1 / TOKENS and not gathers, (sample, share, gathers)
+
+
+def test_the_plan_calls_the_kernel_in_each_form_where_nothing_is_merged(libraries):
+    libraries.ranks(own_calls, nodes=2)
 
 
 def test_few_heads_are_still_split_where_no_plan_applies(libraries):

@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 # A function that stores its attention weights runs only while a rank has at most so many in a
 # layer. Beyond that, its memory would undo the split.
-STORED_WEIGHTS_MAX = 1 << 26
+STORED_WEIGHTS_MAX = 1 << 24
 
 
 class ScriptAttention(abc.ABC):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import math
+import os
 from collections.abc import Callable
 from typing import Any
 
@@ -130,10 +131,11 @@ class _Flash(ScriptAttention):
         return self._call.run(q, k, v, None, sinks, **changes).flatten(0, 1)
 
     def for_merging(self, options: Options) -> Options:
+        by_default = os.environ.get("FLASH_ATTENTION_DETERMINISTIC") == "1"  # as in transformers
         return dataclasses.replace(
             options,
             flash_varlen=flash_varlen_of(self._call.module),
-            deterministic=self._call.options.get("deterministic", False),
+            deterministic=self._call.options.get("deterministic", by_default),
         )
 
 
