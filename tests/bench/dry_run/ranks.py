@@ -2,6 +2,7 @@
 
 import collections
 import dataclasses
+import itertools
 import os
 import tempfile
 import warnings
@@ -52,13 +53,13 @@ def run(job):
     with torch.device("meta"):
         built = [job.model.build(layers) for layers in depths]
         whole, _ = job.model.build(job.model.layers)
-    of_layer = _parameters(whole) / job.model.layers
-    shares = [
-        of_layer * n / _parameters(model) for n, (model, _) in zip(depths, built, strict=True)
-    ]
+    factors = []
+    for layers, (model, _) in zip(depths, built, strict=True):
+        of_model = _parameters(whole) / _parameters(model)
+        factors.append((of_model, of_model * layers / job.model.layers))
     with tempfile.TemporaryDirectory() as folder:
         steps = conftest.run_ranks(
-            Path(folder), _rank, job, built, shares, folder, nodes=nodes, workers=workers
+            Path(folder), _rank, job, built, factors, folder, nodes=nodes, workers=workers
         )
     return list(zip(*steps, strict=True))
 
@@ -67,7 +68,7 @@ def _parameters(model):
     return sum(p.numel() for p in model.parameters())
 
 
-def _rank(job, built, shares, folder):
+def _rank(job, built, factors, folder):
     rank = int(os.environ["RANK"])
     os.environ["LOCAL_RANK"] = str(rank % gpu.DEVICES)
     gpu.install()
@@ -79,8 +80,8 @@ def _rank(job, built, shares, folder):
     store = dist.FileStore(f"{folder}/store", -1)
     dist.init_process_group("nccl", store=store, rank=rank, world_size=job.ranks)
     steps = []
-    for (model, blocks), share in zip(built, shares, strict=True):
-        with _planned_as_whole(share), warnings.catch_warnings(record=True) as caught:
+    for (model, blocks), own in zip(built, factors, strict=True):
+        with _planned_as_whole(*own), warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("ignore")
             warnings.simplefilter("always", seqsync.SeqsyncWarning)
             step = _train(job, model, blocks)
@@ -88,15 +89,17 @@ def _rank(job, built, shares, folder):
     return steps
 
 
-def _planned_as_whole(share):
-    """The planner weighs attention against the parameters for each layer. Those of the embedding
-    and the head would count for more in a model of few layers."""
+def _planned_as_whole(first_factor, later_factor):
+    """The planner weighs attention against the parameters for each layer, which differ in a model
+    of few layers. The first plan assumes that one layer has all parameters."""
     original = Session.call
+    factors = itertools.chain([first_factor], itertools.repeat(later_factor))
 
     def call(session, name, *arguments):
         if name == "step_begin":
             workload = arguments[1]._obj.workload
-            workload.token_work = min(round(workload.token_work * share), _c.TOKEN_WORK_MAX)
+            work = round(workload.token_work * next(factors))
+            workload.token_work = min(work, _c.TOKEN_WORK_MAX)
         return original(session, name, *arguments)
 
     return mock.patch.object(Session, "call", call)
