@@ -218,6 +218,28 @@ def dropout():
     assert not torch.equal(results[0] == 0, results[-1] == 0)
 
 
+def parameters_beside_the_model():
+    """As the LoRA weights of kohya's scripts. The ranks compare them, but only once in a call."""
+    scales = [nn.Parameter(torch.ones(16, device="cuda")) for _ in range(6)]
+
+    class Scaled(nn.Linear):
+        def forward(self, x, count):
+            return math.prod(scales[:count], start=super().forward(x)).sum()
+
+    model = seqsync.torch.parallelize(Scaled(16, 16).cuda())
+    x = tokens()
+    waits = []
+    for count in (2, 2, 6):
+        model._seqsync.context.runtime.step_count = 4
+        with gpu.counting() as seen:
+            model(x, count).backward()
+        waits.append(seen["syncs"])
+    assert waits[1] == waits[2]
+    scales[3].data += seqsync.torch.rank()
+    with pytest.raises(seqsync.Error, match="parameter outside the parallelized module"):
+        model(x, 6)
+
+
 def all_cases():
     for case in (
         padded_llama,
@@ -227,6 +249,7 @@ def all_cases():
         variable_lengths,
         layers_with_masks,
         changing_masks,
+        parameters_beside_the_model,
     ):
         case()
 

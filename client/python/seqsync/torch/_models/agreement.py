@@ -191,7 +191,7 @@ def end_call(call: SplitCall, module: nn.Module) -> None:
     """
     kept = outputs.kept_in_attributes(module)
     names_digest = zlib.crc32(repr(list(kept)).encode())
-    rows = call.group.numbers(call.digest, names_digest)
+    rows = call.group.numbers(call.outside_parameters.value(), names_digest)
     parameter_digests, name_digests = zip(*rows, strict=True)
     if len(set(parameter_digests)) > 1:
         raise Error(

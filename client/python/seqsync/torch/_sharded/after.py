@@ -23,6 +23,7 @@ from seqsync.torch._sharded import foreign, reads, views
 from seqsync.torch._sharded.call import MIN_TOKENS, agreed, running
 from seqsync.torch._sharded.operators import Op, each_tensor, tensors_in
 from seqsync.torch._sharded.tensor import Sharded, full_tensor, is_split
+from seqsync.torch._transport.memory import Digest
 
 GATHERED = object()
 
@@ -45,16 +46,15 @@ def _digest(op: Op, operands: list[Tensor]) -> int:
     device_type = operands[0].device.type
     is_autocast = device_type in ("cpu", "cuda") and torch.is_autocast_enabled(device_type)
     description = op.name, _comparable_arguments(op), torch.is_grad_enabled(), is_autocast
-    digest = zlib.crc32(repr(description).encode())
-    for x in operands:
-        if is_split(x):  # its shards differ, but its name is equal on all ranks
-            name = x.call.reads.name, x.shared_id
-            digest = zlib.crc32(repr(name).encode(), digest)
-            continue
+    names = []
+    values = Digest()
+    for position, x in enumerate(operands):
         is_deferred = getattr(x, "compute", None) is not None
-        if not _is_compared_elsewhere(op, x) and not is_deferred:
-            digest = foreign.digest(digest, full_tensor(x))
-    return digest
+        if is_split(x):  # its shards differ, but its name is equal on all ranks
+            names.append((position, x.call.reads.name, x.shared_id))
+        elif not _is_compared_elsewhere(op, x) and not is_deferred:
+            values.add(full_tensor(x))
+    return zlib.crc32(repr((description, names, values.value())).encode())
 
 
 def _comparable_arguments(op: Op) -> object:

@@ -27,6 +27,7 @@ from seqsync.torch._core.context import Context
 from seqsync.torch._plan.runs import Runs
 from seqsync.torch._plan.tables import Tables
 from seqsync.torch._sharded.placement import Basis, Placement
+from seqsync.torch._transport.memory import Digest
 
 if TYPE_CHECKING:
     from seqsync.torch._sharded.reads import Reads
@@ -90,7 +91,7 @@ class SplitCall(Call):
         self.gathers: Counter[tuple[str, str]] = Counter()  # bytes, by operator and source line
         # The runs of compiled graphs, by name, number of stretches, and operators outside them.
         self.graphs: Counter[tuple[str, int, tuple[str, ...]]] = Counter()
-        self.digest = 0  # of the parameters outside the model that the call has used
+        self.outside_parameters = Digest()  # those outside the model that the call has used
         self.parameters: set[int] = set()  # the ids of the model's
         self.hooked: set[int] = set()  # of those whose hooks need the whole gradient
         self.has_hooks = False  # of the script, on modules; they may differ between ranks

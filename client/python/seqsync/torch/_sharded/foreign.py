@@ -15,7 +15,6 @@ graph behind the operand, and leaves marks on the nodes so that later searches e
 from __future__ import annotations
 
 import weakref
-import zlib
 from typing import Any
 
 import torch
@@ -25,13 +24,11 @@ from torch.autograd.graph import Node
 from seqsync.torch import _compat
 from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._transport.group import linear_map
-from seqsync.torch._transport.memory import checksums
 
 _COVERED = "seqsync"  # marks an autograd node whose gradient needs no further averaging
 _AVERAGED = "seqsync averaged"  # marks one that `guard` has made
 _EXPOSED = "seqsync exposed"  # marks one whose gradient the script may read unseen
 _FROM_PARAMETERS = "seqsync whole"  # marks one that gets only the gradient of this rank's tokens
-_BLOCK = 1 << 22  # elements that a checksum copies at once
 
 
 def _marks(node: Any) -> dict[str, Any]:
@@ -82,7 +79,7 @@ def guard(call: SplitCall, x: Tensor, written: bool = False) -> Tensor:
     on_all_ranks = running.script_hook is None or running.script_hook.is_common
     is_outside_parameter = isinstance(x, nn.Parameter) and id(x) not in call.hooked
     if call.in_forward and on_all_ranks and is_outside_parameter:
-        call.digest = digest(call.digest, x)  # lets the ranks check that their values are equal
+        call.outside_parameters.add(x)  # lets the ranks check that their values are equal
     if written:
         if not is_exposed(_compat.base_of(x)):  # else its later uses average the gradient
             call.group.average_gradient(x)
@@ -92,17 +89,6 @@ def guard(call: SplitCall, x: Tensor, written: bool = False) -> Tensor:
     call.group.average_gradient(copy)
     _marks(copy.grad_fn)[_AVERAGED] = True
     return mark_covered(copy)
-
-
-@_compat.unrecorded
-def digest(previous: int, x: Tensor) -> int:
-    """Extends a checksum by the values of the plain `x`."""
-    # An expanded axis only repeats its first index.
-    unexpanded = tuple(slice(None) if stride else slice(1) for stride in x.stride())
-    values = torch.atleast_1d(x.detach()[unexpanded])
-    longest = values.shape.index(max(values.shape))
-    blocks = values.chunk(1 + values.numel() // _BLOCK, longest)
-    return zlib.crc32(repr((x.shape, checksums(blocks))).encode(), previous)
 
 
 def is_parameter(call: SplitCall, x: Tensor) -> bool:

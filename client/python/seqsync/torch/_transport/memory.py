@@ -20,6 +20,8 @@ _PART = 1 << 22
 _PRIME = 0xFFFFFFFB
 _MULTIPLIER = 0x9E3779B1
 
+StartedChecksum = list[int | torch.Tensor]  # of each part of a tensor; that of a GPU is still there
+
 
 def borrow(address: int | None, shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
     """A view of memory that a session owns. It may be read-only and must never reach the user."""
@@ -85,17 +87,47 @@ def checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
 
     Those of tensors on a GPU are computed there, and cost one wait for it together.
     """
-    parts_by_tensor = [parts_of(x) for x in tensors]
-    sums = [checksum_on_device(x) for parts in parts_by_tensor for x in parts if x.is_cuda]
+    return finish_checksums([start_checksum(x) for x in tensors])
+
+
+def start_checksum(tensor: torch.Tensor) -> StartedChecksum:
+    """Takes the checksum of the present bits of `tensor`, without a wait for its GPU."""
+    return [checksum_on_device(x) if x.is_cuda else checksum(x) for x in parts_of(tensor)]
+
+
+def finish_checksums(started: Sequence[StartedChecksum]) -> list[int]:
+    sums = [x for parts in started for x in parts if isinstance(x, torch.Tensor)]
     found = iter(torch.stack([x.to(sums[0].device) for x in sums]).tolist() if sums else ())
     results = []
-    for parts in parts_by_tensor:
+    for parts in started:
         total = 0
         for x in parts:
-            value = next(found) if x.is_cuda else checksum(x)
+            value = x if isinstance(x, int) else next(found)
             total = (total * _MULTIPLIER + value) % _PRIME
         results.append(total)
     return results
+
+
+class Digest:
+    """One checksum of the shapes and values of several tensors. Only `value` waits for a GPU."""
+
+    def __init__(self) -> None:
+        self._shapes: list[torch.Size] = []
+        self._checksums: list[StartedChecksum] = []
+
+    @unrecorded
+    def add(self, x: torch.Tensor) -> None:
+        # An expanded axis only repeats its first index.
+        unexpanded = tuple(slice(None) if stride else slice(1) for stride in x.stride())
+        values = torch.atleast_1d(x.detach()[unexpanded])
+        longest = values.shape.index(max(values.shape))
+        blocks = values.chunk(1 + values.numel() // _PART, longest)  # since a checksum may copy
+        self._shapes.append(x.shape)
+        self._checksums += map(start_checksum, blocks)
+
+    @unrecorded
+    def value(self) -> int:
+        return zlib.crc32(repr((self._shapes, finish_checksums(self._checksums))).encode())
 
 
 def read_bytes(rows: Sequence[torch.Tensor]) -> list[bytes]:
