@@ -13,16 +13,17 @@ VOCABULARY = 64
 
 class Llama:
     @staticmethod
-    def build(layers, width=32, mlp_width=48):
+    def build(layers, width=32, mlp_width=48, ranks=2):
+        """`width` is that for 2 ranks. The heads grow with the ranks."""
         from transformers import LlamaConfig, LlamaForCausalLM
 
         config = LlamaConfig(
             vocab_size=VOCABULARY,
-            hidden_size=width,
+            hidden_size=width * ranks // 2,
             intermediate_size=mlp_width,
             num_hidden_layers=layers,
-            num_attention_heads=4,
-            num_key_value_heads=2,
+            num_attention_heads=2 * ranks,
+            num_key_value_heads=ranks,
             use_cache=False,
         )
         return LlamaForCausalLM(config)
@@ -38,6 +39,10 @@ class Llama:
         return {"input_ids": ids, "labels": ids, "position_ids": positions}
 
     @staticmethod
+    def sample(tokens):
+        return Llama.packed([tokens])
+
+    @staticmethod
     def batch(size=0):
         """Each `size` gives another length, and each call another packing."""
         short = [random.randrange(5, 15) for _ in range(2)]
@@ -50,7 +55,7 @@ class Llama:
 
 class Wan:
     @staticmethod
-    def build(layers):
+    def build(layers, ranks=2):
         from diffusers import WanTransformer3DModel
 
         return WanTransformer3DModel(
@@ -59,7 +64,7 @@ class Wan:
             text_dim=20,
             freq_dim=16,
             ffn_dim=56,
-            num_attention_heads=2,
+            num_attention_heads=ranks,
             attention_head_dim=24,
             num_layers=layers,
         )
@@ -70,9 +75,14 @@ class Wan:
 
     @staticmethod
     def batch(size=0):
-        """Each `size` gives another number of frames, which have 4 tokens each."""
+        """Each `size` gives another number of frames."""
+        return Wan.sample(4 * (15 + size))
+
+    @staticmethod
+    def sample(tokens):
+        """A frame has 4 tokens."""
         return {
-            "hidden_states": torch.randn(1, 4, 15 + size, 4, 4),
+            "hidden_states": torch.randn(1, 4, tokens // 4, 4, 4),
             "encoder_hidden_states": torch.randn(1, 18, 20),
             "timestep": torch.tensor([1]),
         }
@@ -101,3 +111,25 @@ class Convolutions:
     @staticmethod
     def loss(output):
         return output.square().mean()
+
+
+FAMILIES = {"llama": Llama, "wan": Wan}
+
+
+class EmptyKernel:
+    """Stands for each fused kernel of Inductor."""
+
+    launches = 0
+
+    def __init__(self, *_source, **_options):
+        pass
+
+    def __call__(self, *_buffers):
+        EmptyKernel.launches += 1
+
+
+def use_empty_kernels():
+    from torch._inductor.async_compile import AsyncCompile
+
+    AsyncCompile.cpp_pybinding = EmptyKernel
+    torch.set_flush_denormal(True)  # uninitialized results would slow the matrix products down

@@ -1,11 +1,11 @@
 """Measures the host's time in split models, eager and compiled, against that of plain models.
 
 All times are CPU times. The models under comparison take turns, and a figure is the median of the
-rounds. Of 2 ranks, the one with the larger figure counts.
+rounds, except in `device`. Of several ranks, the one with the largest figure counts.
 
-    llama, wan    The main thread's time in a layer's forward pass, on one rank. The models are
-                  tiny, and Inductor's kernels are empty functions.
-    device        The same for both models on 2 ranks, with the device transport over Gloo.
+    device        Tiny models on 2 ranks against Ulysses written by hand: see host_device.py.
+    round-trips   How often a step on 8 ranks waits for the daemon or for another rank's host.
+    kernels       The fused kernels that Inductor launches, on one rank.
     scaling       One rank's work outside the layers in a large job: see host_scaling.py.
     convolutions  Both passes of convolutions on a waveform, on 2 ranks.
     step          Both passes of a Llama with real kernels, on 2 ranks.
@@ -17,41 +17,22 @@ import json
 import os
 import platform
 import random
-import statistics
 import subprocess
 import sys
 import tempfile
 import time
 from pathlib import Path
-from unittest import mock
 
+import host_device
 import torch
-from host_models import Convolutions, Llama, Wan
-from torch import nn
+from host_models import FAMILIES, Convolutions, EmptyKernel, Llama, use_empty_kernels
+from host_rows import ratio_row, row
 
 import seqsync.torch
 from seqsync import _library
 
 LAYERS = 6
 WARM_UP_STEPS = 4
-TARGETS = {Llama: {"eager": 3.5, "compiled": 2.0}, Wan: {"eager": 5, "compiled": 2.5}}
-
-
-def row(name, values, unit, target=None):
-    value = statistics.median(values)
-    return {
-        "name": name,
-        "value": value,
-        "unit": unit,
-        "spread": (max(values) - min(values)) / value if value else 0,
-        "target": target,
-        "ok": None if target is None else 0 < value <= target,
-    }
-
-
-def ratio_row(name, values, references, target=None):
-    ratios = [value / reference for value, reference in zip(values, references, strict=True)]
-    return row(name, ratios, "ratio", target)
 
 
 def build(family, *sizes, transport=None, mode="eager"):
@@ -86,41 +67,6 @@ def take_turns(measure, models, rounds):
 # Layers with empty kernels
 
 
-class EmptyKernel:
-    """Stands for each fused kernel of Inductor."""
-
-    launches = 0
-
-    def __init__(self, *_source, **_options):
-        pass
-
-    def __call__(self, *_buffers):
-        EmptyKernel.launches += 1
-
-
-def use_empty_kernels():
-    from torch._inductor.async_compile import AsyncCompile
-
-    AsyncCompile.cpp_pybinding = EmptyKernel
-    torch.set_flush_denormal(True)  # uninitialized results would slow the matrix products down
-
-
-def layer_time(family, model, batch):
-    """Runs a step, and returns the milliseconds of the median layer's forward pass."""
-    times = []
-
-    def timed_call(*args, **kwargs):
-        start = time.thread_time()
-        output = nn.Module.__call__(*args, **kwargs)
-        times.append(time.thread_time() - start)
-        return output
-
-    # Hooks would be compiled with the layer.
-    with mock.patch.object(type(family.layers(model)[0]), "__call__", timed_call):
-        step_time(family, model, batch)
-    return 1e3 * statistics.median(times)
-
-
 def fused_kernels(family, model, batch):
     """Returns the launches of fused kernels in both passes. Only the layers have any."""
     EmptyKernel.launches = 0
@@ -128,49 +74,24 @@ def fused_kernels(family, model, batch):
     return EmptyKernel.launches
 
 
-def new_length_row(family, model, rounds):
-    """Each length runs twice. The first few make it dynamic."""
-    new = []
-    known = []
-    for size in range(1, 1 + WARM_UP_STEPS + rounds):
-        new.append(step_time(family, model, family.batch(size)))
-        known.append(step_time(family, model, family.batch(size)))
-    name = f"{family.__name__}: compiled step, new length / known length"
-    return ratio_row(name, new[WARM_UP_STEPS:], known[WARM_UP_STEPS:], 1.2)
-
-
-def layer_rows(family, modes, rounds):
+def kernel_rows(modes, args):
+    """Compares the fused kernels of a compiled model with those of one that is not split."""
+    if "compiled" not in modes:
+        return
     use_empty_kernels()
-    name = family.__name__
-    models = {mode: build(family, LAYERS, transport="auto", mode=mode) for mode in modes}
-    models["plain"] = build(family, LAYERS)
-    batch = family.batch()
-    times = take_turns(lambda model: layer_time(family, model, batch), models, rounds)
-    yield row(f"{name}: plain layer", times["plain"], "ms")
-    for mode in modes:
-        target = TARGETS[family][mode]
-        yield ratio_row(f"{name}: {mode} layer / plain", times[mode], times["plain"], target)
-    if "compiled" in modes:
-        split = fused_kernels(family, models["compiled"], batch)
-        unsplit = fused_kernels(family, build(family, LAYERS, mode="compiled"), batch)
-        yield ratio_row(f"{name}: fused kernels / unsplit", [split], [unsplit], 1.1)
-        yield new_length_row(family, models["compiled"], rounds)
+    for name in args.family or FAMILIES:
+        family = FAMILIES[name]
+        batch = family.batch()
+        split = build(family, LAYERS, transport="auto", mode="compiled")
+        unsplit = build(family, LAYERS, mode="compiled")
+        for _ in range(WARM_UP_STEPS):
+            counts = [fused_kernels(family, model, batch) for model in (split, unsplit)]
+        yield row(
+            f"{family.__name__}: fused kernels / unsplit", [counts[0] / counts[1]], "ratio", 1.1
+        )
 
 
-def device_rows(modes, rounds):
-    use_empty_kernels()
-    for family in (Llama, Wan):
-        models = {mode: build(family, LAYERS, transport="device", mode=mode) for mode in modes}
-        models["plain"] = build(family, LAYERS)
-        measure = functools.partial(layer_time, family, batch=family.batch())
-        times = take_turns(measure, models, rounds)
-        for mode in modes:
-            name = f"{family.__name__}, device transport: {mode} layer"
-            yield row(name, times[mode], "ms")
-            yield ratio_row(f"{name} / plain", times[mode], times["plain"])
-
-
-def scaling_rows(_modes, _rounds):
+def scaling_rows(_modes, _args):
     import host_scaling
 
     return host_scaling.rows()
@@ -192,19 +113,19 @@ def process_times(family, models, batch, rounds):
     return times
 
 
-def convolution_rows(_modes, rounds):
+def convolution_rows(_modes, args):
     models = {"plain": build(Convolutions), "split": build(Convolutions, transport="auto")}
-    times = process_times(Convolutions, models, Convolutions.batch(), rounds)
+    times = process_times(Convolutions, models, Convolutions.batch(), args.rounds)
     yield ratio_row("convolutions: a rank / one process", times["split"], times["plain"], 0.65)
 
 
-def step_rows(modes, rounds):
+def step_rows(modes, args):
     llama = functools.partial(build, Llama, 2, 128, 384)
     models = {mode: llama(transport="auto", mode=mode) for mode in modes}
     models["plain"] = llama()
     if "compiled" in modes:
         models["plain, compiled"] = llama(mode="compiled")
-    times = process_times(Llama, models, Llama.packed([2048]), rounds)
+    times = process_times(Llama, models, Llama.packed([2048]), args.rounds)
     yield row("real step: eager process", times["plain"], "ms")
     for mode in modes:
         yield ratio_row(f"real step: {mode} rank / eager process", times[mode], times["plain"])
@@ -215,9 +136,9 @@ def step_rows(modes, rounds):
 
 # For each part, its function and its number of ranks.
 PARTS = {
-    "llama": (functools.partial(layer_rows, Llama), 1),
-    "wan": (functools.partial(layer_rows, Wan), 1),
-    "device": (device_rows, 2),
+    "device": (host_device.rows, 2),
+    "round-trips": (host_device.round_trip_rows, 8),
+    "kernels": (kernel_rows, 1),
     "scaling": (scaling_rows, None),  # it simulates its ranks
     "convolutions": (convolution_rows, 2),
     "step": (step_rows, 2),
@@ -229,7 +150,7 @@ def worker(args):
     function, _ = PARTS[part]
     random.seed(0)
     modes = ["eager"] if args.eager else ["eager", "compiled"]
-    rows = list(function(modes, args.rounds))
+    rows = list(function(modes, args))
     Path(folder, f"{os.getpid()}.json").write_text(json.dumps(rows))
 
 
@@ -240,7 +161,7 @@ def run_part(part):
         if ranks:
             command = [_library.NATIVE / "bin" / "seqctl", "run", "-w", str(ranks), "--", *command]
         subprocess.run(command, check=True, timeout=1800)
-        by_rank = [json.loads(path.read_text()) for path in Path(folder).iterdir()]
+        by_rank = [json.loads(path.read_text()) for path in Path(folder).glob("*.json")]
     return [max(rows, key=lambda each: each["value"]) for rows in zip(*by_rank, strict=True)]
 
 
@@ -248,12 +169,18 @@ def main():
     parser = argparse.ArgumentParser(prog="host-time", description=__doc__)
     parser.add_argument("--part", action="append", choices=PARTS)
     parser.add_argument("--eager", action="store_true", help="compile nothing")
+    parser.add_argument("--family", action="append", choices=FAMILIES)
+    parser.add_argument("--backend", default="inductor", help="of torch.compile, in `device`")
+    parser.add_argument("--layers", type=int, default=30, help="of the models in `device`")
+    parser.add_argument("--calls", action="store_true", help="count Python calls in `device`")
     parser.add_argument("--rounds", type=int, default=21, help="real kernels run a third of them")
     parser.add_argument("--json", metavar="FILE", help="also write the rows there")
     parser.add_argument("--worker", nargs=2, help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.rounds < 1:
         parser.error(f"--rounds is {args.rounds}; it must be at least 1")
+    if args.layers < 2:
+        parser.error(f"--layers is {args.layers}; it must be at least 2")
     if args.worker:
         return worker(args)
     rows = []
