@@ -14,6 +14,7 @@ from torch.utils._pytree import tree_leaves
 
 from seqsync.torch import Speeds
 from seqsync.torch._core.device_attention import DeviceAttention, DeviceSite
+from seqsync.torch._core.head_exchange import HeadExchanges
 from seqsync.torch._kernels.options import Options
 from seqsync.torch._plan.schedule import Plan, Schedule
 from seqsync.torch._plan.segments import FAR
@@ -49,8 +50,9 @@ def full_attention(ranks, tokens=RANK_TOKENS):
     q, k = torch.cartesian_prod(first, first).t()
     far = torch.full_like(q, FAR)
     tiles = torch.stack([q, q + tokens, k, k + tokens, -far, far, q // tokens], 1)
+    chunks = torch.stack([first // tokens, first, torch.full_like(first, tokens)], 1)
     nodes = [rank // NODE_RANKS for rank in range(ranks)]
-    return Plan(torch.arange(ranks * tokens).split(tokens), nodes, tiles, None, 0)
+    return Plan(chunks, nodes, tiles, None, 0)
 
 
 def peak_bytes(ranks):
@@ -68,7 +70,15 @@ def peak_bytes(ranks):
             return wait
 
     schedule = Schedule(full_attention(ranks), LAYER, Speeds(), 0, False)
-    site = Site(mock.Mock(kernel_backwards=[]), LAYER, None, schedule, Options(1.0), Counter())
+    site = Site(
+        mock.Mock(kernel_backwards=[]),
+        LAYER,
+        None,
+        schedule,
+        HeadExchanges.of(schedule),
+        Options(1.0),
+        Counter(),
+    )
     qkv = torch.randn(3, RANK_TOKENS, LAYER.heads, LAYER.dim, dtype=LAYER.dtype, requires_grad=True)
     with Peak() as everything:
         DeviceAttention.apply(*qkv, None, site).sum().backward()

@@ -8,7 +8,7 @@ import pytest
 import torch
 from _transport.test_device import dense, random_layers
 from _transport.test_gpu import gpu, gpus  # noqa: F401
-from device_memory import LAYER, full_attention, peak_bytes
+from device_memory import LAYER, Peak, full_attention, peak_bytes
 from parity import assert_close
 from torch import nn
 
@@ -16,6 +16,7 @@ from seqsync.torch import Context, Mask, Speeds
 from seqsync.torch._core.device_attention import DeviceSite
 from seqsync.torch._kernels import blockwise
 from seqsync.torch._plan import schedule, segments
+from seqsync.torch._plan.indices import Ranges
 
 
 @pytest.mark.parametrize("many", [128, pytest.param(512, marks=pytest.mark.thorough)])
@@ -74,12 +75,30 @@ def test_any_part_of_a_window_takes_few_segments():
         tiles = torch.tensor([[*q, *k, -left, right] for q in q_chunks for k in k_chunks])
         queries = torch.cat([torch.arange(*each) for each in q_chunks])
         keys = torch.cat([torch.arange(*each) for each in k_chunks])
-        calls = segments.calls(tiles, queries, keys, torch.tensor([[360, left, right]]))
+        ranges = (Ranges(x, torch.ones_like(x)) for x in (queries, keys))
+        calls = segments.calls(tiles, *ranges, torch.tensor([[360, left, right]]))
         distance = keys - queries[:, None]
         expected = (-left <= distance) & (distance <= right)
         assert torch.equal(pairs_of(calls, len(queries), len(keys)), expected.long())
         # Two chunks of queries, two sides, and a change where either edge enters another chunk
         assert sum(len(call.q_starts) - 1 for call in calls) <= 2 * 2 * 3
+
+
+def test_planning_touches_no_token():
+    """A plan of 2^28 tokens makes no larger tensor than one of 2^10."""
+
+    def largest_tensor(tokens):
+        plan = full_attention(16, tokens // 16)
+        causal = plan.tiles.clone()
+        causal[:, 5] = 0
+        plan = plan._replace(tiles=causal[causal[:, 2] <= causal[:, 0]])
+        with Peak() as peak:
+            found = schedule.Schedule(plan, LAYER, Speeds(), 15, False)
+            (own,) = found.own
+        assert own.causal and own.q_longest == own.k_longest == sum(found.counts)
+        return peak.bytes
+
+    assert largest_tensor(1 << 28) <= largest_tensor(1 << 10)
 
 
 def both_passes(context, lengths, mask, inputs, placement="zigzag", **options):

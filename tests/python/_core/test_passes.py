@@ -207,8 +207,8 @@ def changes_between_passes():
         assert not m.context or not all(
             map(
                 torch.equal,
-                step.state.layout.indices_by_rank,
-                m.context.runtime.jobs.current.layout.indices_by_rank,
+                step.state.layout.order.split(step.state.layout.counts),
+                (current := m.context.runtime.jobs.current.layout).order.split(current.counts),
             )
         )
 

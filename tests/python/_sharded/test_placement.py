@@ -82,7 +82,9 @@ def test_placements_equal_tables():
         assert placement.local_indices.tolist() == where(table == rank)
         assert placement.skipped.tolist() == where(table == NOBODY)
         by_rank = [where(table == each) for each in range(SIZE)]
-        assert [x.tolist() for x in placement.layout.indices_by_rank] == by_rank
+        assert [
+            x.tolist() for x in placement.layout.order.split(placement.layout.counts)
+        ] == by_rank
         assert placement.is_sorted == (placement.layout.order.tolist() == [*range(table.numel())])
 
         filled = table.clone()

@@ -21,6 +21,7 @@ from torch.nn import functional as F
 import seqsync.torch
 from seqsync.torch import Context, Mask, Speeds, rank, world_size
 from seqsync.torch._plan import segments
+from seqsync.torch._plan.indices import Ranges
 from seqsync.torch._transport.communicator import Communicator
 from seqsync.torch._transport.host import HostTransport
 
@@ -118,7 +119,8 @@ def test_random_layers_have_the_numbers_of_one_process(ranks, nodes, workers):
 def test_a_call_has_a_bounded_number_of_segments_and_of_copies_of_keys(monkeypatch):
     def calls(*rectangles, pads=False):
         tiles = [[*each, -segments.FAR, segments.FAR] for each in rectangles]
-        return segments.calls(torch.tensor(tiles), torch.arange(100), torch.arange(100), None, pads)
+        rows = Ranges.up_to(100)
+        return segments.calls(torch.tensor(tiles), rows, rows, None, pads)
 
     blocks = calls(*((i, i + 5, 0, i + 5) for i in range(0, 100, 5)))
     assert 1 < len(blocks) <= 6 and all(call.k_starts[-1] <= 300 for call in blocks)

@@ -231,7 +231,8 @@ def _choose_on_device(
         problem = problem._replace(layer=dataclasses.replace(choice.layer, merge_slowdown=slowdown))
     site = DeviceSite.plan(step, problem)
     sequences = site.schedule.whole if script.is_callable else None
-    runs_script = bool(sequences and script.serves(problem, sequences, max(site.query_heads())))
+    most_heads = max(len(queries) for queries, _ in site.schedule.heads)
+    runs_script = bool(sequences and script.serves(problem, sequences, most_heads))
     return Choice(problem.layer, choice.kernels, problem, kernel, runs_script)
 
 

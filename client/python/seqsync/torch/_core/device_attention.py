@@ -3,9 +3,9 @@
 The ranks form head groups. Within one they trade tokens for heads (Ulysses), and between them they
 pass K/V:
 
-    qkv = site.to_heads(qkv, counts)     # all tokens of the head group, this rank's heads
+    q, kv = site.qkv_to_heads(q, k, v)   # all tokens of the head group, this rank's heads
     out, lse = _attend(site, q, kv)      # fetches the K/V of other head groups
-    out = site.to_tokens(out, counts)    # this rank's tokens, all heads
+    out = site.out_to_tokens(out)        # this rank's tokens, all heads
 
 Autograd keeps this rank's heads of its head group's Q, K and V. The backward pass fetches the K/V
 of other head groups again. They come in rounds: while a rank computes on the K/V of one round,
@@ -26,6 +26,7 @@ from torch.nn import functional as F
 
 from seqsync.torch._compat import unrecorded
 from seqsync.torch._core.gradients import no_second_derivative
+from seqsync.torch._core.head_exchange import HeadExchanges, lasting_indices, new_indices
 from seqsync.torch._core.step_state import StepState
 from seqsync.torch._kernels import tiled, varlen
 from seqsync.torch._kernels.options import Backward, Options
@@ -46,6 +47,7 @@ class DeviceSite(NamedTuple):
     layer: Layer
     planned: Layout  # of the plan from which the schedule was made
     schedule: Schedule
+    exchanges: HeadExchanges
     options: Options
     pairs: Counter[str]  # of a query and a key that the call has computed, roughly, by kernel
 
@@ -59,9 +61,8 @@ class DeviceSite(NamedTuple):
         if layer not in step.schedules:
             job = step.resume(layer)
             schedule = job.schedule(layer, step.runtime.context.speeds, problem.pads())
-            step.schedules[layer] = (job.layout, schedule)
-        planned, schedule = step.schedules[layer]
-        return cls(step, layer, planned, schedule, problem.options, Counter())
+            step.schedules[layer] = (job.layout, schedule, HeadExchanges.of(schedule))
+        return cls(step, layer, *step.schedules[layer], problem.options, Counter())
 
     def run(self, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None) -> Tensor:
         layout = self.step.layout
@@ -94,83 +95,40 @@ class DeviceSite(NamedTuple):
         """Likewise for the sends and receives among the ranks that have the same heads."""
         return self.transport.start_transfers(x, send, receive, self.schedule.same_heads)
 
-    def _order(self, heads: int, device: torch.device) -> Tensor:
-        """Returns the index that picks [tokens of the head group, heads] from what arrives.
+    def qkv_to_heads(self, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
+        """Returns this rank's heads of the head group's Q, K and V, side by side."""
+        width = self.layer.kernel_width
+        operands = padded(q, width), padded(k, width), padded(v, width)
+        return self.exchanges.qkv.to_heads(self.start_heads, operands)
 
-        Each member sends [heads, its tokens]. All layers of the step share the index.
-        """
-        places = upload(self.schedule.places, device)  # each stream has a lasting copy
-        key = heads, id(places)
-        if key not in self.schedule.orders:
-            first, count, row = places[:, :, None].unbind(1)
-            order = torch.arange(heads, device=device) * count + row.add(first, alpha=heads)
-            self.schedule.orders[key] = order.flatten()
-        return self.schedule.orders[key]
-
-    def _split_sizes(self, heads: Sequence[int]) -> tuple[list[int], list[int]]:
-        """Returns the rows that `to_heads` sends to each member, and receives from each."""
-        plan = self.schedule
-        send = [member_heads * plan.counts[plan.member] for member_heads in heads]
-        receive = [heads[plan.member] * member_tokens for member_tokens in plan.counts]
-        return send, receive
-
-    def to_heads(self, x: Tensor, heads: Sequence[int]) -> Tensor:
-        """Turns [`heads` of each member, local tokens] into [the group's tokens, local heads]."""
-        local_heads = heads[self.schedule.member]
-        tokens = sum(self.schedule.counts)
-        wait = self.start_heads(x.flatten(0, 1), *self._split_sizes(heads))
-        order = self._order(local_heads, x.device)
-        return wait().index_select(0, order).view(tokens, local_heads, x.shape[2])
-
-    def to_tokens(self, x: Tensor, heads: Sequence[int]) -> Tensor:
-        """The inverse of `to_heads`."""
-        rows = x.flatten(0, 1)
-        tokens = self.schedule.counts[self.schedule.member]
-        leaving = rows.new_empty(rows.shape).index_copy_(0, self._order(x.shape[1], x.device), rows)
-        receive, send = self._split_sizes(heads)
-        wait = self.start_heads(leaving, send, receive)
-        return wait().view(sum(heads), tokens, x.shape[2])
-
-    def qkv_to_heads(self, q: Tensor, k: Tensor, v: Tensor) -> Sequence[Tensor]:
-        """Returns this rank's heads of the head group's Q, and of its K and V side by side."""
-        by_head = [padded(x, self.layer.kernel_width).transpose(0, 1) for x in (q, k, v)]
-        qkv = self.to_heads(_take(torch.cat(by_head), self.schedule.picked), self.qkv_heads())
-        return qkv.tensor_split([self.query_heads()[self.schedule.member]], 1)
-
-    def gradients_to_tokens(
-        self, grads: Sequence[Tensor], shapes: Sequence[torch.Size]
-    ) -> tuple[Tensor, ...]:
-        """The adjoint of `qkv_to_heads`, whose operands had these `shapes`."""
-        heads = [shape[1] for shape in shapes]
+    def gradients_to_tokens(self, grads: Sequence[Tensor]) -> tuple[Tensor, ...]:
+        """The adjoint of `qkv_to_heads`."""
         joined = torch.cat([x.to(self.layer.dtype) for x in grads], 1)
-        arrived = self.to_tokens(joined, self.qkv_heads())
-        total = arrived.new_empty(sum(heads), *arrived.shape[1:])
-        picked = upload(self.schedule.picked, arrived.device)
-        if len(arrived) == len(total):
-            total.index_copy_(0, picked, arrived)
-        else:  # several members have the same K/V head
-            total = _add(None, total, picked, arrived)
-        return _unpadded(torch.split(total.transpose(0, 1), heads, 1), shapes)
+        return self.unpadded(self.exchanges.qkv.to_tokens(self.start_heads, joined))
+
+    def out_to_tokens(self, out: Tensor) -> Tensor:
+        return self.exchanges.out.to_tokens(self.start_heads, out)[0]
+
+    def gradient_to_heads(self, grad: Tensor) -> Tensor:
+        """The adjoint of `out_to_tokens`."""
+        return self.exchanges.out.to_heads(self.start_heads, [grad])
+
+    def unpadded(self, qkv: Sequence[Tensor]) -> tuple[Tensor, ...]:
+        """Undoes `padded` for Q, K and V."""
+        layer = self.layer
+        if layer.dim == layer.value_dim == layer.kernel_width:
+            return tuple(qkv)
+        q, k, v = qkv
+        return q[:, :, : layer.dim], k[:, :, : layer.dim], v[:, :, : layer.value_dim]
 
     def index_of(self, rows: Ranges | None, device: torch.device) -> Tensor | None:
         """Returns the indices of `rows` on `device`. None stands for all rows."""
         if rows is None:
             return None
         if len(self.schedule.rounds) <= 1:
-            return upload(rows.indices, device)
+            return lasting_indices(rows, device)
         # Kept for all rounds, the indices would grow with the whole sequence.
-        position = torch.arange(rows.total, device=device)
-        at = torch.searchsorted(upload(rows.offsets, device)[1:], position, right=True)
-        index = position.add_(upload(rows.shifts, device).index_select(0, at))
-        return index.flip(0) if rows.is_reversed else index
-
-    def query_heads(self) -> list[int]:
-        """Returns each member's number of query heads."""
-        return [len(q) for q, _ in self.schedule.heads]
-
-    def qkv_heads(self) -> list[int]:
-        """Returns each member's number of heads of Q, K and V together."""
-        return [len(q) + 2 * len(kv) for q, kv in self.schedule.heads]
+        return new_indices(rows, device)
 
     def local_sinks(self, sinks: Tensor) -> Tensor:
         """Returns a view of the sinks of this rank's query heads."""
@@ -327,10 +285,6 @@ def padded(x: Tensor, width: int) -> Tensor:
     return x if x.shape[2] == width else F.pad(x, (0, width - x.shape[2]))
 
 
-def _unpadded(tensors: Sequence[Tensor], shapes: Sequence[torch.Size]) -> tuple[Tensor, ...]:
-    return tuple(x[:, :, : shape[2]] for x, shape in zip(tensors, shapes, strict=True))
-
-
 def _aligned(x: Tensor) -> Tensor:
     """The kernels load 16 bytes at a time."""
     *strides, last = x.stride()
@@ -354,15 +308,14 @@ class DeviceAttention(torch.autograd.Function):
         ctx: Any, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None, site: DeviceSite
     ) -> Tensor:
         ctx.site = site
-        ctx.shapes = [q.shape, k.shape, v.shape]
         value_dim = v.shape[2]
         width = site.layer.kernel_width
-        heads = site.query_heads()
         backwards: list[Backward] = []
 
         with _without_autocast(q.device.type):
             if site.splits_heads:
-                q, kv = site.qkv_to_heads(q, k, v)
+                query_heads, *_ = site.exchanges.qkv.local_heads
+                q, kv = site.qkv_to_heads(q, k, v).tensor_split([query_heads], 1)
             else:
                 q = _aligned(padded(q, width))
                 kv = _aligned(torch.cat([padded(k, width), padded(v, width)], 1))
@@ -370,7 +323,7 @@ class DeviceAttention(torch.autograd.Function):
             if sinks is not None:
                 out, lse = tiled.with_sinks(out, lse, site.local_sinks(sinks))
             out = out.to(q.dtype)
-            result = site.to_tokens(out, heads).transpose(0, 1) if site.splits_heads else out
+            result = site.out_to_tokens(out) if site.splits_heads else out
 
         if any(ctx.needs_input_grad):
             # As a saved tensor, the number is replaced by that of a checkpoint's recomputation,
@@ -386,7 +339,7 @@ class DeviceAttention(torch.autograd.Function):
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
         ctx.site.step.check_in_backward()
         anchor = grads[0].new_empty(0).requires_grad_()  # the saved tensors have no graph
-        return *_Gradients.apply(ctx.site, ctx.shapes, anchor, *grads, *ctx.saved_tensors), None
+        return *_Gradients.apply(ctx.site, anchor, *grads, *ctx.saved_tensors), None
 
 
 class _Gradients(torch.autograd.Function):
@@ -395,7 +348,7 @@ class _Gradients(torch.autograd.Function):
     @staticmethod
     @ranged("attention")
     def forward(
-        ctx: Any, site: DeviceSite, shapes: list[torch.Size], _: Tensor, *tensors: Tensor
+        ctx: Any, site: DeviceSite, _: Tensor, *tensors: Tensor
     ) -> tuple[Tensor | None, ...]:
         grad, kv, sinks, q, out, lse, number = tensors
         backwards = iter(site.step.kernel_backwards[int(number)])
@@ -403,16 +356,16 @@ class _Gradients(torch.autograd.Function):
         d_sinks = None
         with _without_autocast(q.device.type):
             if site.splits_heads:
-                grad = site.to_heads(grad.transpose(0, 1), site.query_heads())
+                grad = site.gradient_to_heads(grad)
             dq, dkv = _gradients(site, kv, [q, out, lse, _aligned(grad)], backwards)
             if sinks is not None:
                 d_sinks = torch.zeros_like(sinks)
                 local_d_sinks = tiled.sink_gradient(site.local_sinks(sinks), out, lse, grad)
                 site.local_sinks(d_sinks).copy_(local_d_sinks)
             if site.splits_heads:
-                dqkv = site.gradients_to_tokens([dq, dkv], shapes)
+                dqkv = site.gradients_to_tokens([dq, dkv])
             else:
-                dqkv = _unpadded([dq, *dkv.chunk(2, 1)], shapes)
+                dqkv = site.unpadded([dq, *dkv.chunk(2, 1)])
 
         has_communicated = site.splits_heads or site.schedule.rounds
         if not has_communicated:

@@ -157,27 +157,25 @@ class _ToHeads(torch.autograd.Function):
     @staticmethod
     @unrecorded
     @ranged("attention")
-    def forward(ctx: Any, site: DeviceSite, *shards: Tensor) -> tuple[Tensor, ...]:
+    def forward(ctx: Any, site: DeviceSite, q: Tensor, k: Tensor, v: Tensor) -> tuple[Tensor, ...]:
         ctx.site = site
-        ctx.shapes = [x.shape for x in shards]
         if not site.splits_heads:
-            return tuple(x.view_as(x) for x in shards)
-        q, kv = site.qkv_to_heads(*shards)
-        operands = zip((q, *kv.tensor_split(2, 1)), shards, strict=True)
-        return tuple(x[:, :, : shard.shape[2]] for x, shard in operands)
+            return q, k, v
+        qkv = site.qkv_to_heads(q, k, v)
+        return site.unpadded(qkv.split_with_sizes(site.exchanges.qkv.local_heads, 1))
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
-        site: DeviceSite = ctx.site
+        return None, *_adjoint(_gradients_to_tokens, ctx.site, grads)
 
-        def to_tokens(*grads: Tensor) -> tuple[Tensor, ...]:
-            if not site.splits_heads:
-                site.step.group.transport.advance_buckets()
-                return tuple(x.view_as(x) for x in grads)
-            widened = [padded(x, site.layer.kernel_width) for x in grads]
-            return site.gradients_to_tokens(widened, ctx.shapes)
 
-        return None, *_Adjoint.apply(to_tokens, _anchor(grads[0]), *grads)
+@ranged("attention")
+def _gradients_to_tokens(site: DeviceSite, *grads: Tensor) -> tuple[Tensor, ...]:
+    if not site.splits_heads:
+        site.transport.advance_buckets()
+        return grads
+    width = site.layer.kernel_width
+    return site.gradients_to_tokens([padded(x, width) for x in grads])
 
 
 class _ToTokens(torch.autograd.Function):
@@ -191,38 +189,41 @@ class _ToTokens(torch.autograd.Function):
         ctx.save_for_backward(out.new_empty(0))
         out = out.to(site.layer.dtype)
         if site.splits_heads:
-            out = site.to_tokens(out, site.query_heads()).transpose(0, 1)
+            # Autograd forbids a write to a view from here, but nothing else shares this memory.
+            return site.out_to_tokens(out).contiguous().detach()
         # The model may overwrite the result, which the script's kernel has saved.
         return out.clone(memory_format=torch.contiguous_format)
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
-        site: DeviceSite = ctx.site
-        site.step.check_in_backward()
-        (empty,) = ctx.saved_tensors
-
-        def to_heads(grad: Tensor) -> tuple[Tensor, ...]:
-            if not site.splits_heads:
-                return (grad.contiguous().view_as(grad),)
-            return (site.to_heads(grad.transpose(0, 1), site.query_heads()),)
-
-        return None, *_Adjoint.apply(to_heads, _anchor(empty), *grads)
+        ctx.site.step.check_in_backward()
+        _ = ctx.saved_tensors
+        return None, *_adjoint(_gradient_to_heads, ctx.site, grads)
 
 
-def _anchor(like: Tensor) -> Tensor:
-    """Returns an operand by which `_Adjoint` joins the graph even if no gradient has one."""
-    return like.new_empty(0).requires_grad_()
+@ranged("attention")
+def _gradient_to_heads(site: DeviceSite, grad: Tensor) -> tuple[Tensor, ...]:
+    return (site.gradient_to_heads(grad) if site.splits_heads else grad.contiguous(),)
+
+
+def _adjoint(
+    exchange: Callable[..., tuple[Tensor, ...]], site: DeviceSite, grads: tuple[Tensor, ...]
+) -> tuple[Tensor, ...]:
+    if not torch.is_grad_enabled():
+        return exchange(site, *grads)
+    anchor = grads[0].new_empty(0).requires_grad_()  # joins the graph even if no gradient has one
+    results: tuple[Tensor, ...] = _Adjoint.apply(anchor, exchange, site, *grads)
+    return results
 
 
 class _Adjoint(torch.autograd.Function):
     """Runs the backward pass of an exchange, and refuses its own, as fused kernels do."""
 
     @staticmethod
-    @ranged("attention")
     def forward(
-        ctx: Any, exchange: Callable[..., tuple[Tensor, ...]], _: Tensor, *grads: Tensor
+        ctx: Any, _: Tensor, exchange: Callable[..., tuple[Tensor, ...]], *arguments: object
     ) -> tuple[Tensor, ...]:
-        return exchange(*grads)
+        return exchange(*arguments)
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> None:

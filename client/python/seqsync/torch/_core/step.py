@@ -342,8 +342,8 @@ class Step:
     def _temporal(self) -> Layout:
         """The temporal layout. Its first use is collective."""
         self.state.check_open()
-        indices = self.state.resume().temporal_indices()
-        return Layout.of_ranks(self._group, indices, self._layout.total)
+        first, count = self.state.resume().temporal_ranges()
+        return Layout.of_ranks(self._group, first, count, self._layout.total)
 
     def __enter__(self) -> Step:
         return self

@@ -18,6 +18,7 @@ from torch import Tensor
 
 from seqsync.errors import Error
 from seqsync.torch._core.gradients import from_shard
+from seqsync.torch._core.head_exchange import HeadExchanges
 from seqsync.torch._kernels.options import Backward
 from seqsync.torch._plan.schedule import Schedule
 from seqsync.torch._plan.shapes import Batch, Layer
@@ -44,7 +45,7 @@ class StepState:
         self.kernel_backwards: list[list[Backward]] = []  # of each attention call on the device
         # Those calls, by their kernel and by whether the script's own function has called it.
         self.kernels: Counter[tuple[str, bool]] = Counter()
-        self.schedules: dict[Layer, tuple[Layout, Schedule]] = {}  # of attention on the device
+        self.schedules: dict[Layer, tuple[Layout, Schedule, HeadExchanges]] = {}  # on the device
         self.in_block = True
         self.awaits_backward = False
         self.aborted = False

@@ -23,8 +23,9 @@ class Ranges:
     """The list `expand(first, count)`, or its reverse. Its tensors are on the host."""
 
     def __init__(self, first: Tensor, count: Tensor, is_reversed: bool = False) -> None:
-        first = first[count > 0]
-        count = count[count > 0]
+        is_used = count > 0
+        first = first[is_used]
+        count = count[is_used]
         offsets = count.cumsum(0) - count
         follows_gap = F.pad(first.diff() != count[:-1], (1, 0), value=True)[: len(first)]
         self.is_reversed = is_reversed
@@ -35,10 +36,8 @@ class Ranges:
         self.shifts = self.first - self.offsets  # an index minus its position
 
     @classmethod
-    def of(cls, indices: Tensor) -> Ranges:
-        follows_gap = F.pad(indices.diff() != 1, (1, 0), value=True)[: len(indices)]
-        offsets = follows_gap.nonzero()[:, 0]
-        return cls(indices[offsets], offsets.diff(append=offsets.new_tensor([len(indices)])))
+    def up_to(cls, count: int) -> Ranges:
+        return cls(*torch.tensor([[0], [count]], device="cpu"))
 
     @functools.cached_property
     def indices(self) -> Tensor:
@@ -61,7 +60,9 @@ class Ranges:
         return Ranges(first, self.count[order]), Ranges(self.offsets[order], self.count[order])
 
     def count_below(self, values: Tensor) -> Tensor:
-        """As `torch.searchsorted`, for an ascending list that is not empty."""
+        """As `torch.searchsorted`, for an ascending list."""
+        if not self.total:
+            return torch.zeros_like(values)
         at = (torch.searchsorted(self.first, values, right=True) - 1).clamp(min=0)
         return self.offsets[at] + (values - self.first[at]).clamp(min=0).minimum(self.count[at])
 

@@ -10,6 +10,7 @@ K/V pass in rounds of a bounded size, so a rank's memory does not grow with the 
 
 from __future__ import annotations
 
+import functools
 import itertools
 import math
 from collections import Counter
@@ -40,13 +41,18 @@ ROUND_NODES = 2  # in a round, a rank sends and receives at most the tokens of s
 class Plan(NamedTuple):
     """The daemon's plan for one mask, of all ranks."""
 
-    indices_by_rank: Sequence[Tensor]  # the ascending global indices of each rank's tokens
+    chunks: Tensor  # rows (rank, first token, tokens), which ascend in that order
     nodes: Sequence[int]
     tiles: Tensor  # as for `segments.calls`, and then the rank that computes each
     windows: Tensor | None
     context_rows: int  # in cross-attention, of the keys that every rank has
     lengths: Sequence[int] = ()  # of the sequences, in self-attention
     masks: Sequence[Mask] = ()
+
+    def counts(self) -> Tensor:
+        """Returns the number of tokens of each rank."""
+        rank, _, tokens = self.chunks.unbind(1)
+        return tokens.new_zeros(len(self.nodes)).index_add_(0, rank, tokens)
 
 
 class Round(NamedTuple):
@@ -82,9 +88,8 @@ def _key_owners(plan: Plan) -> Tensor:
     rank = plan.tiles[:, 6]
     if plan.context_rows:
         return rank
-    chunks = [Ranges.of(indices).first for indices in plan.indices_by_rank]
-    owners = torch.repeat_interleave(rank.new_tensor([*map(len, chunks)]))
-    first, order = torch.cat(chunks).sort()
+    owners, first, _ = plan.chunks.unbind(1)
+    first, order = first.sort()
     return owners[order][torch.searchsorted(first, k0.contiguous(), right=True) - 1]
 
 
@@ -96,7 +101,7 @@ class _Needs:
         target = rank // members
         source = key_owners // members
         is_remote = source != target
-        self.head_groups = len(plan.indices_by_rank) // members
+        self.head_groups = len(plan.nodes) // members
         pair = (target * self.head_groups + source)[is_remote]
         start, order = (pair * FAR + k0[is_remote]).sort()
         end = (pair * FAR + k1[is_remote])[order].cummax(0).values
@@ -138,8 +143,7 @@ class _Needs:
 
 def _round_rows(plan: Plan, members: int) -> int:
     """Returns the most rows of a round. The traffic of a job on one node always fits."""
-    counts = torch.tensor([*map(len, plan.indices_by_rank)], device="cpu")
-    largest = int(counts.view(-1, members).sum(1).max())
+    largest = int(plan.counts().view(-1, members).sum(1).max())
     head_groups_on_node = max(Counter(plan.nodes[::members]).values())
     return ROUND_NODES * head_groups_on_node * largest
 
@@ -147,11 +151,11 @@ def _round_rows(plan: Plan, members: int) -> int:
 def _seconds(plan: Plan, layer: Layer, speeds: Speeds, needs: _Needs) -> float:
     """What the slowest rank spends in both passes on receiving, uneven heads and slow kernels."""
     flops, bandwidth, local_bandwidth = of_devices(speeds)
-    size = len(plan.indices_by_rank)
-    members = len(plan.indices_by_rank) // needs.head_groups
+    size = len(plan.nodes)
+    members = len(plan.nodes) // needs.head_groups
     sizes = [[*map(len, each)] for each in heads_of(layer, members)]
     q, kv = torch.tensor(sizes, dtype=torch.float64, device="cpu").t()
-    own = q.new_tensor([*map(len, plan.indices_by_rank)]).view(-1, members)
+    own = plan.counts().double().view(-1, members)
     width = 2 * q + 2 * kv  # Q, K and V, and the gradient of the output
     traded = (own.sum(1, keepdim=True) - own) * width + own * (width.sum() - width)
     on_node = size / len({*plan.nodes})
@@ -188,11 +192,12 @@ class Schedule:
     """All ranks choose the same head groups, since they have the same arguments but for `rank`."""
 
     def __init__(self, plan: Plan, layer: Layer, speeds: Speeds, rank: int, pads: bool) -> None:
-        size = len(plan.indices_by_rank)
-        counts = [*map(len, plan.indices_by_rank)]
+        size = len(plan.nodes)
         key_owners = _key_owners(plan)
-        options = (_Needs(plan, key_owners, members) for members in _head_group_sizes(plan, layer))
-        needs = min(options, key=lambda each: _seconds(plan, layer, speeds, each))
+        options = [_Needs(plan, key_owners, members) for members in _head_group_sizes(plan, layer)]
+        needs = options[0]
+        if len(options) > 1:
+            needs = min(options, key=lambda each: _seconds(plan, layer, speeds, each))
         members = size // needs.head_groups
         head_group, self.member = divmod(rank, members)
         self.head_group = range(head_group * members, (head_group + 1) * members)
@@ -200,18 +205,12 @@ class Schedule:
 
         # The all-to-all within the head group
         self.heads = heads_of(layer, members)
-        self.counts = [counts[each] for each in self.head_group]
-        queries, order = torch.cat([plan.indices_by_rank[each] for each in self.head_group]).sort()
-        rows = order.new_tensor(self.counts)
-        source = torch.repeat_interleave(rows)[order]
-        first = (rows.cumsum(0) - rows)[source]
-        # For each token of the head group: the rows of earlier members and of its own, and its row
-        # there.
-        self.places = torch.stack([first, rows[source], order - first], 1)
-        self.orders: dict[tuple[int, int], Tensor] = {}  # made from `places` on the device
-        offsets = layer.heads, layer.heads + layer.kv_heads
-        picked = [[*q, *(i + at for at in offsets for i in kv)] for q, kv in self.heads]
-        self.picked = order.new_tensor([*itertools.chain(*picked)])  # of Q, K and V, side by side
+        self.counts: list[int] = plan.counts().view(-1, members)[head_group].tolist()
+        _, first, count = plan.chunks[plan.chunks[:, 0] // members == head_group].t()
+        queries, order = Ranges(first, count).sort()
+        # The rows of the members' shards, end to end, in the order of the tokens; and the inverse.
+        self.order = order.unless_all(order.total) if order.total else None
+        self.inverse_order = self.order and order.sort()[1]
 
         # The tiles of the head group
         is_mine = plan.tiles[:, 6] // members == head_group
@@ -219,7 +218,7 @@ class Schedule:
         tiles = plan.tiles[is_mine, :6]
         tile_sources = key_owners[is_mine] // members
         is_own = tile_sources == head_group
-        own_keys = Ranges.of(arange(plan.context_rows) if layer.cross else queries)
+        own_keys = Ranges.up_to(plan.context_rows) if layer.cross else queries
 
         def calls(chosen: Tensor, keys: Ranges) -> list[KernelCall]:
             return segments.calls(tiles[chosen], queries, keys, plan.windows, pads)
@@ -231,9 +230,9 @@ class Schedule:
         if plan.lengths and not rounds:
             self.whole = WholeSequences.find(plan.lengths, plan.masks, queries)
         self.appends = plan.windows is not None and len(rounds) == 1
-        self.own = [] if self.appends else calls(is_own, own_keys)
+        self._find_own = list if self.appends else functools.partial(calls, is_own, own_keys)
         self.rounds: list[Round] = []
-        for distances in map(order.new_tensor, rounds):
+        for distances in map(count.new_tensor, rounds):
             targets = ((head_group + distances) % needs.head_groups).sort().values
             sources = ((head_group - distances) % needs.head_groups).sort().values
             first_sent, count_sent = needs.between(targets, head_group)
@@ -246,10 +245,15 @@ class Schedule:
                 Round(
                     send=self._by_head_group(targets, needs.rows[targets, head_group]),
                     receive=self._by_head_group(sources, needs.rows[head_group, sources]),
-                    sent=Ranges(torch.searchsorted(queries, first_sent), count_sent),
+                    sent=Ranges(queries.count_below(first_sent), count_sent),
                     calls=calls(chosen, keys),
                 )
             )
+
+    @functools.cached_property
+    def own(self) -> list[KernelCall]:
+        """The calls on the head group's own K/V. The script's function needs none."""
+        return self._find_own()
 
     def _by_head_group(self, head_groups: Tensor, rows: Tensor) -> list[int]:
         """Returns split sizes with `rows` for `head_groups`, and 0 for the others."""

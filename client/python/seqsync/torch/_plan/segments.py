@@ -22,6 +22,7 @@ FAR = 1 << 29  # more than any distance between two tokens
 _NO_WINDOW = FAR - 1
 SEGMENTS_MAX = 65535  # of a call: a dimension of CUDA's grid
 _PADDING = 4  # the most memory of a kernel that pads, against what its rows need
+_MARGIN = 3  # queries around a bend of the mask's edge that get a strip each
 _COPIES = 2  # segments cannot share keys; a call gets at most so many copies of them
 
 
@@ -48,12 +49,17 @@ class KernelCall(NamedTuple):
 
 
 class _Strips(NamedTuple):
-    """Each strip is a run of consecutive queries that all see the same range of keys."""
+    """Each strip is a run of consecutive queries, each of which sees one range of keys.
+
+    Either end of that range stays in place, or moves on by one key with each query.
+    """
 
     row: Tensor  # of the first query
     height: Tensor  # the number of queries
-    start: Tensor  # positions among the sorted keys
+    start: Tensor  # of the first query's range, among the sorted keys
     end: Tensor
+    last_start: Tensor  # of the last query's
+    last_end: Tensor
     width: Tensor  # of the window
     is_reversed: Tensor  # whether the kernel gets its queries and keys in reverse order
 
@@ -72,8 +78,8 @@ def windows_of(lengths: Sequence[int], masks: Sequence[Mask]) -> Tensor | None:
 
 def calls(
     tiles: Tensor,
-    queries: Tensor,
-    keys: Tensor | Ranges,
+    queries: Ranges,
+    keys: Ranges,
     windows: Tensor | None,
     pads: bool = False,
 ) -> list[KernelCall]:
@@ -84,7 +90,7 @@ def calls(
     """
     if not len(tiles):
         return []
-    keys, order = (Ranges.of(keys) if isinstance(keys, Tensor) else keys).sort()
+    keys, order = keys.sort()
     found: list[KernelCall] = []
     for side, is_right in _sides(tiles, windows):
         strips = _strips(side, queries, keys, is_right)
@@ -92,7 +98,7 @@ def calls(
         level = arange(len(strips.row)) - torch.searchsorted(strips.row, strips.row)
         kinds = 2 * level + strips.is_reversed
         for kind in kinds.unique().tolist():
-            found += _calls(strips.select(kinds == kind), len(queries), order, pads)
+            found += _calls(strips.select(kinds == kind), queries.total, order, pads)
     return found
 
 
@@ -115,7 +121,7 @@ def _sides(tiles: Tensor, windows: Tensor | None) -> Iterator[tuple[Tensor, bool
         yield torch.stack([q0, q1, k0, k1, torch.ones_like(low), right, right]), True
 
 
-def _strips(side: Tensor, queries: Tensor, keys: Ranges, is_right: bool) -> _Strips:
+def _strips(side: Tensor, queries: Ranges, keys: Ranges, is_right: bool) -> _Strips:
     """Cuts the tiles of one of `_sides` into strips, whose rows ascend."""
     # Tiles that differ only in their keys, with no other row of K between them, are one.
     q0, q1, k0, k1, low, high, _ = side
@@ -124,23 +130,27 @@ def _strips(side: Tensor, queries: Tensor, keys: Ranges, is_right: bool) -> _Str
     q0, q1, k0, _, low, high, width = side[:, first]
     k1 = k1[last]
 
-    # Only where its band crosses a tile does each query need a strip of its own.
     q0 = torch.maximum(q0, k0 - high)
     q1 = torch.minimum(q1, k1 - low).maximum(q0).where(low <= high, q0)
-    is_crossed = (k0 < q1 - 1 + low) | (k1 - 1 > q0 + high)
-    cuts = torch.cat([q0, q1, expand(q0, (q1 - q0) * is_crossed)]).unique()
+    cuts = _cuts(torch.stack([q0, q1, k0, k1, low, high]), keys)
     first_cut = torch.searchsorted(cuts, q0)
     count = torch.searchsorted(cuts, q1) - first_cut
     cut = expand(first_cut, count)
     tile = torch.repeat_interleave(count)
-    start = keys.count_below(torch.maximum(k0[tile], cuts[cut] + low[tile]))
-    end = keys.count_below(torch.minimum(k1[tile], cuts[cut] + high[tile] + 1))
+
+    def seen_by(query: Tensor) -> tuple[Tensor, Tensor]:
+        start = keys.count_below(torch.maximum(k0[tile], query + low[tile]))
+        return start, keys.count_below(torch.minimum(k1[tile], query + high[tile] + 1))
+
+    start, end = seen_by(cuts[cut])
+    last_start, last_end = seen_by(cuts[cut + 1] - 1)
     has_keys = start < end  # a window may fall into a gap of `keys`
-    cut, tile, start, end = (x[has_keys] for x in (cut, tile, start, end))
+    columns = torch.stack([cut, tile, start, last_start, end, last_end])[:, has_keys]
+    cut, _, start, _, end, _ = columns
 
     first, last = _joined(cut, start, end)
-    cut, tile, start = (x[first] for x in (cut, tile, start))
-    end = end[last]
+    cut, tile, start, last_start = columns[:4, first]
+    end, last_end = columns[4:, last]
     query = cuts[cut]
     width = width[tile]
 
@@ -152,8 +162,40 @@ def _strips(side: Tensor, queries: Tensor, keys: Ranges, is_right: bool) -> _Str
     has_far = (has_right if is_right else has_left) & (width != _NO_WINDOW)
     is_opposite = has_far & ~has_near
     width = torch.where(has_far, end - start, width).masked_fill(is_opposite, _NO_WINDOW)
-    row = torch.searchsorted(queries, query)
-    return _Strips(row, cuts[cut + 1] - query, start, end, width, is_opposite ^ is_right)
+    row = queries.count_below(query)
+    height = cuts[cut + 1] - query
+    return _Strips(row, height, start, end, last_start, last_end, width, is_opposite ^ is_right)
+
+
+def _cuts(tiles: Tensor, keys: Ranges) -> Tensor:
+    """Returns the ascending queries at which the strips of `tiles` begin or end.
+
+    Where the band crosses a tile, its edge bends at the ends of the tile and of each range of
+    `keys`. Only the queries next to a bend get a strip each, so the work does not grow with the
+    tokens.
+    """
+    q0, q1, k0, k1, low, high = tiles
+    is_crossed = ((k0 < q1 - 1 + low) | (k1 - 1 > q0 + high)) & (q0 < q1)
+    corners = torch.cat([q0, q1])
+    if not is_crossed.any():
+        return _distinct(corners)
+
+    q0, q1, k0, k1, low, high = tiles[:, is_crossed]
+    edges = torch.stack([keys.first, keys.first + keys.count], 1).flatten()
+    first_edge = torch.searchsorted(edges, k0)
+    count = torch.searchsorted(edges, k1) - first_edge
+    tile = torch.cat([arange(len(q0)).repeat(2), torch.repeat_interleave(count)])
+    key = torch.cat([k0, k1, edges[expand(first_edge, count)]])
+    bends = _distinct(corners, key - low[tile], key - high[tile])
+
+    near = (bends[:, None] + arange(2 * _MARGIN + 1) - _MARGIN).flatten()
+    begun, ended = (torch.searchsorted(x.sort().values, near, right=True) for x in (q0, q1))
+    return _distinct(corners, near[begun > ended])
+
+
+def _distinct(*values: Tensor) -> Tensor:
+    ascending: Tensor = torch.cat(values).unique()
+    return ascending
 
 
 def _joined(kind: Tensor, start: Tensor, end: Tensor) -> tuple[Tensor, Tensor]:
@@ -169,14 +211,15 @@ def _joined(kind: Tensor, start: Tensor, end: Tensor) -> tuple[Tensor, Tensor]:
 
 def _segments(strips: _Strips) -> tuple[Tensor, Tensor, Tensor]:
     """Returns the first and the last strip of each segment, and whether it is causal."""
-    _, height, start, end, width, is_reversed = strips
+    _, height, start, end, last_start, last_end, width, is_reversed = strips
     if is_reversed[0]:
-        start = -strips.end
-        end = -strips.start
-    slides = start[1:] == torch.maximum(start[:-1], end[1:] - width[1:])
-    is_causal = (end.diff() == 1) & slides & (width.diff() == 0)
-    is_causal &= (height[1:] == 1) & (height[:-1] == 1)
-    is_full = (end.diff() == 0) & (start.diff() == 0)
+        start, end, last_start, last_end = -last_end, -last_start, -end, -start
+    # These compare the first query of each strip with the last one of the strip before.
+    slides = start[1:] == torch.maximum(last_start[:-1], end[1:] - width[1:])
+    is_causal = (end[1:] - last_end[:-1] == 1) & slides & (width.diff() == 0)
+    is_diagonal = last_end - end == height - 1
+    is_causal &= is_diagonal[1:] & is_diagonal[:-1]
+    is_full = (end[1:] == last_end[:-1]) & (start[1:] == last_start[:-1])
     step = F.pad(is_causal + 2 * is_full, (1, 1))  # from the strip before; 0 ends a segment
     before = F.pad(step[:-2], (1, 0))
     first = ((step[:-1] == 0) | ((before != 0) & (before != step[:-1]))).nonzero()[:, 0]

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from seqsync.torch._plan.indices import Ranges
 from seqsync.torch._plan.mask import Mask, is_window
 
 _FULL = Mask.full()
@@ -45,11 +46,11 @@ class WholeSequences:
 
     @classmethod
     def find(
-        cls, lengths: Sequence[int], masks: Sequence[Mask], tokens: Tensor
+        cls, lengths: Sequence[int], masks: Sequence[Mask], tokens: Ranges
     ) -> WholeSequences | None:
         """Returns the sequences of the ascending `tokens`, unless one is cut or has other masks."""
         bounds = torch.tensor([0, *lengths], device="cpu").cumsum(0)
-        held = torch.searchsorted(tokens, bounds).diff()
+        held = tokens.count_below(bounds).diff()
         (numbers,) = held.nonzero(as_tuple=True)
         if not len(numbers) or not torch.equal(held[numbers], bounds.diff()[numbers]):
             return None

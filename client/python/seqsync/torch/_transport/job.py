@@ -10,6 +10,7 @@ import operator
 from collections.abc import Sequence
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -182,7 +183,7 @@ class Job:
             self._schedules = {}
             at = self.session.query("step_chunks", self.step, _c.SPACE_TOKENS, ctypes.byref(count))
             with torch.inference_mode(False):
-                self.layout = Layout.of_ranks(group, _indices(at, count.value), sum(batch.lengths))
+                self.layout = Layout.of_ranks(group, *_ranges(at, count.value), sum(batch.lengths))
             self._digest = digest
 
     def note_rounded(self, index: int, mean: Tensor) -> None:
@@ -224,7 +225,7 @@ class Job:
             )
             agreed = dataclasses.replace(layer, merge_slowdown=max(percents) / 100)
             plan = Plan(
-                self.layout.indices_by_rank,
+                torch.tensor(np.column_stack(self.layout.ranges), device="cpu"),
                 self.hardware(group).nodes,
                 group.gather(mine, counts),
                 None if layer.cross else windows_of(batch.lengths, masks),
@@ -242,19 +243,17 @@ class Job:
             tiles = (_c.Tile * count.value).from_address(at) if count.value else ()
             return [Tile(*_tile_fields(tile)) for tile in tiles]
 
-    def temporal_indices(self) -> Tensor:
+    def temporal_ranges(self) -> tuple[list[int], list[int]]:
         """The tokens of this rank in the temporal layout. Collective."""
         address = ctypes.c_void_p()
         count = ctypes.c_uint32()
         rows = ctypes.c_int64()
         self.session.call("places_chunks", self.step, *map(ctypes.byref, (address, count, rows)))
-        return _indices(address.value, count.value)
+        return _ranges(address.value, count.value)
 
     @ranged("wait")
     def commit(self, loss: float) -> None:
-        report = _c.Attestation(
-            ctypes.sizeof(_c.Attestation), len(self.layout.local_indices), -1, loss=loss
-        )
+        report = _c.Attestation(ctypes.sizeof(_c.Attestation), self.layout.count, -1, loss=loss)
         step = self.step
         self.step = ctypes.c_void_p()
         self.batch = None
@@ -282,8 +281,7 @@ def _shapes(buckets: Sequence[Bucket]) -> list[_c.BucketShape]:
     ]
 
 
-def _indices(address: int | None, count: int) -> Tensor:
-    """The global indices of the tokens in `count` C chunks."""
+def _ranges(address: int | None, count: int) -> tuple[list[int], list[int]]:
+    """The first tokens and the lengths of `count` C chunks."""
     chunks = (_c.Chunk * count).from_address(address) if address else ()
-    ranges = [(chunk.first, chunk.first + chunk.count) for chunk in chunks] or [(0, 0)]
-    return torch.cat([torch.arange(first, end, device="cpu") for first, end in ranges])
+    return [chunk.first for chunk in chunks], [chunk.count for chunk in chunks]

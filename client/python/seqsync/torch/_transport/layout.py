@@ -76,10 +76,10 @@ class Layout:
         return cls.of_ranges(group, holders, rows, np.ones_like(rows), total)
 
     @classmethod
-    def of_ranks(cls, group: Group, local_indices: Tensor, total: int) -> Layout:
-        """The layout in which each rank holds the rows that it passes. Collective."""
-        rows = as_array(local_indices)
-        local = _merged(HeldRanges(np.full_like(rows, group.rank), rows, np.ones_like(rows)))
+    def of_ranks(cls, group: Group, first: Integers, count: Integers, total: int) -> Layout:
+        """The layout in which each rank holds the ranges of rows that it passes. Collective."""
+        first = as_array(first)
+        local = _merged(HeldRanges(np.full_like(first, group.rank), first, as_array(count)))
         table = torch.tensor(np.column_stack(local), device="cpu")
         holders, first, count = as_array(group.gather(table, group.lengths(table))).T
         return cls.of_ranges(group, holders, first, count, total)
@@ -99,12 +99,6 @@ class Layout:
     def order(self) -> Tensor:
         """The rows of all ranks, end to end."""
         return self._indices(self.ranges.first, self.ranges.lengths)
-
-    @functools.cached_property
-    @unrecorded
-    @torch.inference_mode(False)
-    def indices_by_rank(self) -> Sequence[Tensor]:
-        return torch.split(self.order, self.counts)
 
     @unrecorded
     def _indices(self, first: Array, lengths: Array) -> Tensor:
