@@ -97,6 +97,10 @@ class SimulatedTransport(HostTransport):
     broadcast = send_bucket = receive_bucket = barrier
 
 
+def sum_of_qkv(q, k, v, *_):
+    return q + k + v
+
+
 @contextlib.contextmanager
 def simulated(size):
     with (
@@ -105,7 +109,7 @@ def simulated(size):
         # The logits stay sharded as with a real vocabulary, whose arithmetic would dominate.
         mock.patch.object(outputs, "_is_large", lambda path, *_: path == "logits"),
         mock.patch.object(rounds._background, "add", lambda _: None),
-        mock.patch.object(planned_attention, "self_attention", lambda _, q, k, v, **__: q + k + v),
+        mock.patch.object(planned_attention, "prepare_self_attention", lambda *_, **__: sum_of_qkv),
     ):
         yield
 

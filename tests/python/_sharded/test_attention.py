@@ -62,8 +62,8 @@ def compare(model, mask, axes, queries=TOKENS, **options):
     def run(prepare):
         return F.scaled_dot_product_attention(*map(prepare, leaves), mask, **options)
 
-    attention = planned_attention.self_attention
-    with mock.patch.object(planned_attention, "self_attention", wraps=attention) as step:
+    attention = planned_attention.prepare_self_attention
+    with mock.patch.object(planned_attention, "prepare_self_attention", wraps=attention) as step:
         outputs = model(lambda: run(lambda x: split(x, axes, 1))), run(torch.clone)
     wanted = leaves + [mask] * bool(mask is not None and mask.requires_grad)
     results = [(out, *torch.autograd.grad((out * weights).sum(), wanted)) for out in outputs]
@@ -109,3 +109,28 @@ def short_context():
 
 def test_cross_attention_gathers_keys_and_values_together(ranks):
     ranks(short_context, workers=2)
+
+
+def layers_that_differ():
+    """Only equal layers share what the first of them has prepared."""
+    torch.manual_seed(0)
+    x = torch.randn(1, 4, TOKENS, 8)
+    calls = [{}, {}, {"scale": 0.1}, {"is_causal": True}, {}, {"scale": 0.1}]
+
+    def run(x):
+        results = [F.scaled_dot_product_attention(x, x, x, **options) for options in calls]
+        results.append(F.scaled_dot_product_attention(*[x[:, :2]] * 3))
+        with torch.autocast("cpu"):
+            results.append(F.scaled_dot_product_attention(x, x, x))
+        return results
+
+    prepare = planned_attention.prepare_self_attention
+    with mock.patch.object(planned_attention, "prepare_self_attention", wraps=prepare) as prepared:
+        actual = host()(lambda: run(split(x, (2,), 1)))
+    assert prepared.call_count == 5
+    for found, expected in zip(actual, run(x), strict=True):
+        assert_close(found, expected, 1e-5 if expected.dtype == torch.float32 else 2e-2)
+
+
+def test_attention_is_prepared_once_for_each_kind_of_layer(ranks):
+    ranks(layers_that_differ)

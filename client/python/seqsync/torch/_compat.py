@@ -156,7 +156,7 @@ _apply = vars(torch.autograd.Function)["apply"]
 
 def raw_apply(function: type) -> Callable[..., Any]:
     """The `apply` method of an autograd function, without what `_patches.function_apply` adds."""
-    return cast(Callable[..., Any], _apply.__get__(None, function))
+    return cast("Callable[..., Any]", _apply.__get__(None, function))
 
 
 # Functions that return their tensor arguments, and only do bookkeeping in the backward pass.

@@ -1,6 +1,7 @@
 """Checks the arguments of an attention call, and chooses how it runs across the ranks.
 
-There are three implementations of `AttentionSite`:
+A call runs at one of three sites. Each takes and returns shards in the layout of the step and the
+dtype of the layer, and its autograd node keeps it for the backward pass:
 
     HostSite      K/V go through the daemon's shared memory. It serves every option.
     DeviceSite    Tensors stay on the device, and go through torch.distributed.
@@ -9,11 +10,10 @@ There are three implementations of `AttentionSite`:
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 from collections import Counter
 from collections.abc import Hashable
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -36,17 +36,6 @@ _NOTABLE_SLOWDOWN = 1.15  # smaller ones are within the error of the estimates
 _warned: set[Hashable] = set()
 
 
-class AttentionSite(Protocol):
-    """One attention call of a step. Its autograd node keeps it for the backward pass."""
-
-    def run(self, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None) -> Tensor:
-        """Returns the output, with a backward pass that needs all ranks. Collective.
-
-        The output, `q`, `k` and `v` are shards in the layout of the step and the dtype of the
-        layer. In cross-attention, `k` and `v` are whole.
-        """
-
-
 class Choice(NamedTuple):
     """How the calls of one kind run in a step."""
 
@@ -57,7 +46,7 @@ class Choice(NamedTuple):
     runs_script: bool = False
 
 
-def self_attention(
+def prepare_self_attention(
     step: StepState,
     q: Tensor,
     k: Tensor,
@@ -69,57 +58,124 @@ def self_attention(
     dropout: float = 0.0,
     softcap: float | None = None,
     alibi_slopes: Tensor | None = None,
-    sinks: Tensor | None = None,
-) -> Tensor:
-    """`Step.attention`. `script` is the function for which it stands in a parallelized model."""
+) -> Prepared:
+    """For `Step.attention`. `script` is the function for which it stands in a split model."""
     step.layout.check(k, "k")
     if mask is not None:
         check_is_mask(mask)
         if all(mask == batch_mask for batch_mask in step.batch.masks):
             mask = None
     options = checked_options(step, q, k, v, scale, dropout, softcap, alibi_slopes)
-    return attend(step, q, k, v, sinks, options, mask=mask, cross=False, script=script)
+    return Prepared(step, (q, k, v), options, mask=mask, cross=False, script=script)
 
 
-def attend(
-    step: StepState,
-    q: Tensor,
-    k: Tensor,
-    v: Tensor,
-    sinks: Tensor | None,
-    options: Options,
-    *,
-    mask: Mask | None,
-    cross: bool,
-    script: ScriptAttention | None = None,
-) -> Tensor:
-    """Returns this rank's shard of the output. `mask` replaces those of the batch. Collective."""
-    step.layout.check(q, "q")
-    if sinks is not None:
-        _check_per_head("sinks", sinks, q)
-    dtype, output_dtype = _dtypes(q, k, v)
+class Prepared:
+    """An attention call that has been checked and planned. Creating it is collective.
 
-    # The layers of a model repeat a few kinds of call.
-    shapes = q.shape[1:], v.shape[1:]
-    function = script and (type(script), script.is_callable, fused.enabled_kernels())
-    key = shapes, dtype, q.device, mask, cross, options.features, function
-    if key not in step.attention_choices:
-        layer = Layer(q.shape[1], v.shape[1], q.shape[2], v.shape[2], dtype, mask, cross)
-        step.attention_choices[key] = _choose(step, layer, q.device, options, script)
-    choice = step.attention_choices[key]
-    step.count_call(choice.layer)
+    It serves all layers of the step with such operands and options, while `torch_state` stays.
+    `mask` replaces those of the batch.
+    """
 
-    if not choice.runs_script:
-        q, options = _with_positive_scale(q, options)
-    if not q.dtype == k.dtype == v.dtype == dtype:
-        q, k, v = (x.to(dtype) for x in (q, k, v))
-    if choice.problem:
-        out = _on_device(step, choice, (q, k, v, sinks), options, script)
-    else:
-        number = step.layer_calls[choice.layer] - 1
-        site = HostSite(step, choice.layer, number, choice.kernels, _with_seed(step, options))
-        out = site.run(q, k, v, sinks)
-    return out if dtype == output_dtype else out.to(output_dtype)
+    def __init__(
+        self,
+        step: StepState,
+        operands: tuple[Tensor, Tensor, Tensor],
+        options: Options,
+        *,
+        mask: Mask | None,
+        cross: bool,
+        script: ScriptAttention | None = None,
+    ) -> None:
+        q, k, v = operands
+        step.layout.check(q, "q")
+        dtype, self._output_dtype = _dtypes(q, k, v)
+        self._converts = not q.dtype == k.dtype == v.dtype == dtype
+        self._step = step
+        self._options = options
+
+        # The layers of a model repeat a few kinds of call.
+        shapes = q.shape[1:], v.shape[1:]
+        function = script and (type(script), script.is_callable, fused.enabled_kernels())
+        key = shapes, dtype, q.device, mask, cross, options.features, function
+        if key not in step.attention_choices:
+            layer = Layer(q.shape[1], v.shape[1], q.shape[2], v.shape[2], dtype, mask, cross)
+            step.attention_choices[key] = _choose(step, layer, q.device, options, script)
+        self._choice = choice = step.attention_choices[key]
+        self._script_site: ScriptSite | None = None
+        if choice.problem and choice.runs_script:
+            self._script_site = ScriptSite(DeviceSite.plan(step, choice.problem))
+
+    def __call__(
+        self,
+        q: Tensor,
+        k: Tensor,
+        v: Tensor,
+        sinks: Tensor | None,
+        script: ScriptAttention | None = None,
+    ) -> Tensor:
+        """Returns this rank's shard of the output. Collective."""
+        step = self._step
+        layer = self._choice.layer
+        if sinks is not None:
+            _check_per_head("sinks", sinks, q)
+        options = self._options
+        if options.dropout:
+            # A checkpoint restores the random state, so its recomputation draws the same seed.
+            options = dataclasses.replace(options, seed=streams.draw_seed())
+            step.runtime.has_other_masks = True
+        step.count_call(layer)
+
+        if not self._script_site:
+            q, options = _with_positive_scale(q, options)
+        if self._converts:
+            q, k, v = (x.to(layer.dtype) for x in (q, k, v))
+        if not layer.on_device:
+            number = step.layer_calls[layer] - 1
+            site = HostSite(step, layer, number, self._choice.kernels, _with_seed(step, options))
+            out = site.run(q, k, v, sinks)
+        elif options.dropout:
+            # With one random stream, the heads of all ranks would get the same masks.
+            with streams.seeded(q.device, options.seed, step.group.rank):
+                out = self._on_device((q, k, v, sinks), options, script)
+        else:
+            out = self._on_device((q, k, v, sinks), options, script)
+        return out if layer.dtype == self._output_dtype else out.to(self._output_dtype)
+
+    def _on_device(
+        self,
+        operands: tuple[Tensor, Tensor, Tensor, Tensor | None],
+        options: Options,
+        script: ScriptAttention | None,
+    ) -> Tensor:
+        """Runs the call on the device transport, and notes its kernels."""
+        step = self._step
+        _, _, problem, script_kernel, _ = self._choice
+        if self._script_site:
+            assert script and script_kernel
+            step.kernels[script_kernel, True] += step.in_block
+            return self._script_site.run(script, *operands)
+
+        assert problem
+        if script:
+            options = script.for_merging(options)
+        site = DeviceSite.plan(step, problem._replace(options=options))
+        out = site.run(*operands)
+        if site.pairs and step.in_block:
+            step.kernels.update((name, False) for name in site.pairs)
+            excess_work = script.excess_work if script else 1
+            _warn_if_slow(site.pairs, script_kernel, excess_work, problem.device)
+        return out
+
+
+def torch_state(device: torch.device) -> Hashable:
+    """Returns the settings of PyTorch from which a `Prepared` follows."""
+    kind = device.type
+    is_autocast = kind in ("cpu", "cuda") and torch.is_autocast_enabled(kind)
+    return (
+        device,
+        is_autocast and torch.get_autocast_dtype(kind),
+        kind == "cuda" and fused.enabled_kernels(),
+    )
 
 
 def _with_seed(step: StepState, options: Options) -> Options:
@@ -128,37 +184,6 @@ def _with_seed(step: StepState, options: Options) -> Options:
         return options
     (seed,), *_ = step.group.numbers(options.seed)
     return dataclasses.replace(options, seed=seed)
-
-
-def _on_device(
-    step: StepState,
-    choice: Choice,
-    operands: tuple[Tensor, Tensor, Tensor, Tensor | None],
-    options: Options,
-    script: ScriptAttention | None,
-) -> Tensor:
-    """Runs a call on the device transport, and notes its kernels."""
-    assert choice.problem
-    device = choice.problem.device
-    if script and not choice.runs_script:
-        options = script.for_merging(options)
-    exchange = DeviceSite.plan(step, choice.problem._replace(options=options))
-    site: AttentionSite = exchange
-    if choice.runs_script:
-        assert script and choice.script_kernel and exchange.schedule.whole
-        site = ScriptSite(exchange, script, exchange.schedule.whole)
-        exchange.pairs[choice.script_kernel] = 1
-
-    # With one random stream, the heads of all ranks would get the same masks.
-    own_stream = streams.seeded(device, options.seed, step.group.rank)
-    with own_stream if options.dropout else contextlib.nullcontext():
-        out = site.run(*operands)
-    if not step.in_backward:
-        step.kernels.update((name, choice.runs_script) for name in exchange.pairs)
-    if exchange.pairs and not choice.runs_script:
-        excess_work = script.excess_work if script else 1
-        _warn_if_slow(exchange.pairs, choice.script_kernel, excess_work, device)
-    return out
 
 
 def _warn_if_slow(
@@ -323,14 +348,9 @@ def checked_options(
         if slopes.requires_grad and torch.is_grad_enabled():
             raise UnsupportedError("alibi_slopes get no gradient; detach them")
         slopes = on_host(slopes, torch.float32).clone()
-    seed = 0
-    if dropout:
-        # A checkpoint restores the random state, so its recomputation draws the same seed.
-        seed = streams.draw_seed()
-        step.runtime.has_other_masks = True
     if scale is None:
         scale = q.shape[2] ** -0.5
-    return Options(scale, dropout, seed, softcap or 0, slopes)
+    return Options(scale, dropout, softcap=softcap or 0, alibi_slopes=slopes)
 
 
 def _check_per_head(name: str, x: Tensor, q: Tensor) -> None:

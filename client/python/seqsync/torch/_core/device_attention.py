@@ -41,7 +41,7 @@ from seqsync.torch._transport.ranges import ranged
 
 
 class DeviceSite(NamedTuple):
-    """The `AttentionSite` of the device transport."""
+    """One attention call on the device transport."""
 
     step: StepState
     layer: Layer

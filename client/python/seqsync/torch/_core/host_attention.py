@@ -79,7 +79,7 @@ class HostKernels(NamedTuple):
 
 
 class HostSite(NamedTuple):
-    """The `AttentionSite` of the daemon's transport."""
+    """One attention call on the daemon's transport."""
 
     step: StepState
     layer: Layer

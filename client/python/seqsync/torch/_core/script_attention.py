@@ -10,8 +10,8 @@ That is plain Ulysses, and for a head group of one rank no exchange at all:
 from __future__ import annotations
 
 import abc
-from collections.abc import Callable, Hashable, Iterator
-from typing import Any, NamedTuple, TypeVar
+from collections.abc import Callable, Hashable
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
@@ -70,16 +70,16 @@ class DenseAttention(ScriptAttention):
     def __call__(
         self, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None, sequences: WholeSequences
     ) -> Tensor:
-        operands = zip(*(_batches(x, sequences) for x in (q, k, v)), sequences.runs, strict=True)
-        results = [self.on_batch(q, k, v, sinks, run).flatten(0, 1) for q, k, v, run in operands]
-        return torch.cat(results) if len(results) > 1 else results[0]
+        runs = sequences.runs
+        if len(runs) == 1:
+            return self._on_run(q, k, v, sinks, runs[0])
+        sizes = [run.samples * run.length for run in runs]
+        parts = zip(*(torch.split(x, sizes) for x in (q, k, v)), runs, strict=True)
+        return torch.cat([self._on_run(q, k, v, sinks, run) for q, k, v, run in parts])
 
-
-def _batches(x: Tensor, sequences: WholeSequences) -> Iterator[Tensor]:
-    runs = sequences.runs
-    parts = x.split([run.samples * run.length for run in runs]) if len(runs) > 1 else [x]
-    for part, run in zip(parts, runs, strict=True):
-        yield part.unflatten(0, (run.samples, run.length)).transpose(1, 2)
+    def _on_run(self, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None, run: Run) -> Tensor:
+        q, k, v = [x.view(run.samples, run.length, *x.shape[1:]).transpose(1, 2) for x in (q, k, v)]
+        return self.on_batch(q, k, v, sinks, run).flatten(0, 1)
 
 
 class Sdpa(DenseAttention):
@@ -127,24 +127,30 @@ def key_ranges(sequences: WholeSequences, device: torch.device) -> Tensor:
     return upload(sequences.key_ranges(), device)
 
 
-class ScriptSite(NamedTuple):
-    """The `AttentionSite` of the script's function."""
+class ScriptSite:
+    """The attention calls of one kind, in the script's function."""
 
-    exchange: DeviceSite
-    script: ScriptAttention
-    sequences: WholeSequences
+    def __init__(self, exchange: DeviceSite) -> None:
+        assert exchange.schedule.whole
+        self._exchange = exchange
+        self._sequences = exchange.schedule.whole
+        self._moves = exchange.step.layout.route(exchange.planned) is not None
 
-    def run(self, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None) -> Tensor:
-        site = self.exchange
-        layout = site.step.layout
-        q, k, v = _ToHeads.apply(site, *(layout.move(x, site.planned) for x in (q, k, v)))
+    def run(
+        self, script: ScriptAttention, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None
+    ) -> Tensor:
+        site = self._exchange
+        if self._moves:
+            q, k, v = (site.step.layout.move(x, site.planned) for x in (q, k, v))
+        q, k, v = _ToHeads.apply(site, q, k, v)
         if sinks is not None:
             sinks = site.local_sinks(sinks)
         if q.shape[1]:
-            out = self.script(q, k, v, sinks, self.sequences)
+            out = script(q, k, v, sinks, self._sequences)
         else:
             out = _without_heads(q, sinks, site.layer)
-        return site.planned.move(_ToTokens.apply(site, out), layout)
+        out = _ToTokens.apply(site, out)
+        return site.planned.move(out, site.step.layout) if self._moves else out
 
 
 def _without_heads(q: Tensor, sinks: Tensor | None, layer: Layer) -> Tensor:

@@ -13,7 +13,12 @@ from torch.nn import functional as F
 
 from seqsync.errors import Error
 from seqsync.torch._compat import unrecorded
-from seqsync.torch._core.attention import attend, check_heads, checked_options, self_attention
+from seqsync.torch._core.attention import (
+    Prepared,
+    check_heads,
+    checked_options,
+    prepare_self_attention,
+)
 from seqsync.torch._core.step_state import StepState
 from seqsync.torch._plan.mask import Mask, frame_size
 from seqsync.torch._plan.shapes import Batch
@@ -170,7 +175,7 @@ class Step:
             UnsupportedError: The dtype is not float32, bfloat16 or float16, the device is not the
                 CPU or CUDA, `alibi_slopes` require a gradient, or the model has a third `mask`.
         """
-        return self_attention(
+        prepared = prepare_self_attention(
             self.state,
             q,
             k,
@@ -180,8 +185,8 @@ class Step:
             dropout=dropout,
             softcap=softcap,
             alibi_slopes=alibi_slopes,
-            sinks=sinks,
         )
+        return prepared(q, k, v, sinks)
 
     def cross_attention(
         self,
@@ -218,7 +223,7 @@ class Step:
                 f"{sum(self.state.batch.context_lengths)}"
             )
         options = checked_options(self.state, q, k, v, scale, dropout, softcap, None)
-        return attend(self.state, q, k, v, sinks, options, mask=None, cross=True)
+        return Prepared(self.state, (q, k, v), options, mask=None, cross=True)(q, k, v, sinks)
 
     def convolve(
         self, function: Callable[[Tensor], Tensor], x: Tensor, left: int, right: int

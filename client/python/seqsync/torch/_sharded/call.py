@@ -87,6 +87,7 @@ class SplitCall(Call):
         self.operator = ""  # the name of the latest one, for messages
         self.flops: Counter[str] = Counter()  # "split" and "unsplit"
         self.decisions: dict[Hashable, Any] = {}  # see decisions.py
+        self.attention: dict[Hashable, Any] = {}  # see rules/planned_attention.py
         self.bytes_moved = 0
         self.gathers: Counter[tuple[str, str]] = Counter()  # bytes, by operator and source line
         # The runs of compiled graphs, by name, number of stretches, and operators outside them.

@@ -63,8 +63,7 @@ class Call:
         if sinks is not None:
             options["s_aux"] = attributes["sinks"] = sinks
         module = _ModuleOfRank(self.module, **attributes)
-        with entered(None):
-            output, _ = self.original(module, q, k, v, mask, **options, **changes)
+        output, _ = self.original(module, q, k, v, mask, **options, **changes)
         return output
 
 
@@ -128,7 +127,8 @@ class _Flash(ScriptAttention):
             changes.update(cu_seq_lens_q=bounds, cu_seq_lens_k=bounds)
             changes.update(max_length_q=sequences.longest, max_length_k=sequences.longest)
         q, k, v = (x.unflatten(0, (samples, -1)).transpose(1, 2) for x in (q, k, v))
-        return self._call.run(q, k, v, None, sinks, **changes).flatten(0, 1)
+        with entered(None):
+            return self._call.run(q, k, v, None, sinks, **changes).flatten(0, 1)
 
     def for_merging(self, options: Options) -> Options:
         by_default = os.environ.get("FLASH_ATTENTION_DETERMINISTIC") == "1"  # as in transformers
@@ -157,7 +157,8 @@ class _Flex(ScriptAttention):
         build = functools.partial(_block_mask, sequences, q.device)
         mask = mask_for(sequences, ("flex", q.device), build)
         q, k, v = (x.transpose(0, 1)[None] for x in (q, k, v))
-        return self._call.run(q, k, v, mask, sinks)[0]
+        with entered(None):  # so that its graph goes to the compiler unchanged
+            return self._call.run(q, k, v, mask, sinks)[0]
 
 
 def _block_mask(sequences: WholeSequences, device: torch.device) -> object:

@@ -8,21 +8,20 @@ translates between the two:
     out = attend(call, q, k, v, keys)                 # None if no plan gives the exact result
 
 `attend` flattens the shards to rows of [heads, head_dim], one for each token. It moves the rows to
-the ranks that the plan names, runs `self_attention`, and moves the result to its placement. Layers
-with the same mask and placement share one plan.
+the ranks that the plan names, attends there, and moves the result to its placement. The first layer
+of a call prepares all that, and later ones with the same mask, placements and options only launch.
 """
 
 from __future__ import annotations
 
-import functools
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Hashable, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from seqsync.torch._core.attention import self_attention
+from seqsync.torch._core.attention import Prepared, prepare_self_attention, torch_state
 from seqsync.torch._core.script_attention import ScriptAttention
 from seqsync.torch._sharded import masks, moves, scores
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
@@ -101,29 +100,48 @@ def attend(
     With `tokens_first`, the result is [samples, tokens, heads, head_dim]. `options` are those of
     `Step.attention`. `script` is the function that the model has called with them.
     """
-    if keys is None or not running.call or not can_plan(q, k, v):
+    if keys is None or not running.call:
         return None
-    if len({_placement_if_skipping(x) for x in (q, k, v)}) > 1:
-        return None  # cross-attention, where each side has its own padding
+    sinks = options.pop("sinks", None)
+    key = None
+    if options.get("alibi_slopes") is None:  # each layer may have its own
+        function = script and (type(script), script.has_dense_mask)
+        operands = _describe(q), _describe(k), _describe(v)
+        key = keys, operands, function, *options.items(), torch_state(q.device)
+    layer = call.attention.get(key)
+    if layer is None and not _may_plan(q, k, v):
+        return None
 
-    samples, _, tokens, _ = q.shape
     queries = _split_by_tokens(call, q)
-    if not _is_worth_planning(queries) or keys.samples not in (1, samples):
-        return None
-
-    any_order = not _depends_on_positions(call, q, script, options)
-    memo_key = "route", keys, queries.axes, queries.placement, samples, tokens, any_order
-    route = call.memo(memo_key, lambda: plan_attention(call, keys, queries, any_order))
-    if route is None:
-        return None
-    if script:
-        script.is_callable = route.padded is None
-        if script.has_dense_mask:
-            script.excess_work = samples * tokens**2 / max(route.pairs, 1)
-    rows = _attend_shards(call, route, keys, queries, k, v, options | {"script": script})
+    if layer is None:
+        route = _route(call, keys, queries, not _depends_on_positions(call, q, script, options))
+        if route is None:
+            return None
+        layer = _Layer(route, keys, queries, v, options)
+        if key:
+            call.attention[key] = layer
+    rows = layer.run(call, queries, k, v, sinks, script)
     if rows is None:
         return None
-    return _from_rows(call, rows, route.result_split, (samples, tokens), tokens_first)
+    samples, _, tokens, _ = q.shape
+    return _from_rows(call, rows, layer.route.result_split, (samples, tokens), tokens_first)
+
+
+def _describe(x: Tensor) -> Hashable:
+    return (x.shape, x.dtype, x.axes, x.placement) if is_split(x) else (x.shape, x.dtype)
+
+
+def _may_plan(q: Tensor, k: Tensor, v: Tensor) -> bool:
+    """In cross-attention, each side may have its own padding."""
+    return can_plan(q, k, v) and len({_placement_if_skipping(x) for x in (q, k, v)}) == 1
+
+
+def _route(call: SplitCall, keys: Keys, q: SplitTensor, any_order: bool) -> PlannedAttention | None:
+    samples, _, tokens, _ = q.shape
+    if not _is_worth_planning(q) or keys.samples not in (1, samples):
+        return None
+    memo_key = "route", keys, q.axes, q.placement, samples, tokens, any_order
+    return call.memo(memo_key, lambda: plan_attention(call, keys, q, any_order))
 
 
 def _depends_on_positions(
@@ -170,40 +188,127 @@ def _is_worth_planning(q: SplitTensor) -> bool:
 # Running the plan
 
 
-def _attend_shards(
-    call: SplitCall,
-    route: PlannedAttention,
-    keys: Keys,
-    q: SplitTensor,
-    k: Tensor,
-    v: Tensor,
-    options: dict[str, Any],
-) -> Tensor | None:
-    """Moves the shards to the plan's ranks, attends there, and returns the result's local rows."""
-    local_rows = [_as_rows(to_local(x, q.axes, q.placement)) for x in (q, k, v)]
-    planned_rows = _move_to_plan(route, local_rows)
-    out = _attend_rows(call, route, keys, planned_rows, options)
-    if out is None:
-        return None
-    call.watch(out)
-    result = route.layout.move(out, route.target)
+class _Layer:
+    """What the layers of a call share that have one mask, placement and set of options."""
 
-    if call.in_forward:
-        widths = q.shape[HEAD_DIM] + v.shape[HEAD_DIM]
-        call.flops["split"] += 2 * q.shape[HEADS] * route.pairs * widths
-        if received := route.source.received(route.layout):
-            call.bytes_moved += received * sum(rows[:1].nbytes for rows in planned_rows)
-        if received := route.layout.received(route.target):
-            call.bytes_moved += received * result[:1].nbytes
-    return result
+    def __init__(
+        self, route: PlannedAttention, keys: Keys, q: Tensor, v: Tensor, options: dict[str, Any]
+    ) -> None:
+        samples, heads, tokens, head_dim = q.shape
+        self.route = route
+        self._keys = keys
+        self._options = options
+        self._flops = 2 * heads * route.pairs * (head_dim + v.shape[HEAD_DIM])
+        self._dense_pairs = samples * tokens**2
+        self._is_exact = math.isinf(keys.margin) and route.padded is None
+        self._to_plan = route.source.route(route.layout)
+        self._from_plan = route.layout.route(route.target)
+        self._prepared: Prepared | None = None
+
+    def run(
+        self,
+        call: SplitCall,
+        q: SplitTensor,
+        k: Tensor,
+        v: Tensor,
+        sinks: Tensor | None,
+        script: ScriptAttention | None,
+    ) -> Tensor | None:
+        """Moves the shards to the plan's ranks, attends there, and returns the local rows.
+
+        Returns None if a hidden key could have a weight.
+        """
+        route = self.route
+        rows: Sequence[Tensor] = [
+            to_local(x, q.axes, q.placement).transpose(HEADS, TOKENS).flatten(0, 1)
+            for x in (q, k, v)
+        ]
+        if self._to_plan:
+            rows = _move_to_plan(route, rows)
+        if script:
+            script.is_callable = route.padded is None
+            if script.has_dense_mask:
+                script.excess_work = self._dense_pairs / max(route.pairs, 1)
+        if self._is_exact:
+            out: Tensor | None = self._attend(rows, sinks, script)
+        else:
+            out = self._attend_within_margin(call, rows, sinks, script)
+        if out is None:
+            return None
+        call.watch(out)
+        if self._from_plan:
+            out = route.layout.move(out, route.target)
+
+        if call.in_forward:
+            call.flops["split"] += self._flops
+            if self._to_plan:
+                call.bytes_moved += self._to_plan.received * sum(x[:1].nbytes for x in rows)
+            if self._from_plan:
+                call.bytes_moved += self._from_plan.received * out[:1].nbytes
+        return out
+
+    def _attend(
+        self,
+        rows: Sequence[Tensor],
+        sinks: Tensor | None,
+        script: ScriptAttention | None,
+        **changes: Any,
+    ) -> Tensor:
+        q, k, v = rows
+        step, _, mask = self.route.planned
+        if self._prepared is None:
+            options = self._options | changes
+            self._prepared = prepare_self_attention(
+                step.state, q, k, v, mask=mask, script=script, **options
+            )
+        step.state.check_open()
+        return self._prepared(q, k, v, sinks, script)
+
+    def _attend_within_margin(
+        self,
+        call: SplitCall,
+        rows: Sequence[Tensor],
+        sinks: Tensor | None,
+        script: ScriptAttention | None,
+    ) -> Tensor | None:
+        """Some keys are hidden only by a lowered score, which needs a bound on all scores."""
+        q, k, v = rows
+        route = self.route
+        allowed = self._keys.margin
+        omits_tokens = sum(route.layout.counts) < route.layout.total
+        if math.isfinite(allowed) and omits_tokens:
+            return None  # the bound would miss the keys outside the plan
+        head_dim = q.shape[-1]
+        scale = self._options.get("scale")
+        if scale is None:
+            scale = head_dim**-0.5
+        if q.is_cuda and math.isinf(allowed):
+            margin = scores.assumed_margin(call.readings, q, k, scale)
+        else:
+            margin = scores.needed_margin(call.group, q, k, scale)
+        if math.isnan(margin) or margin >= allowed:
+            return None
+        if route.padded is None:
+            return self._attend(rows, sinks, script)
+
+        # The planned mask shows the padding, so an extra channel lowers its scores.
+        changes_scores = (
+            self._options.get("softcap") or self._options.get("alibi_slopes") is not None
+        )
+        is_too_wide = head_dim + scores.EXTRA_CHANNELS > _HEAD_DIM_MAX
+        if changes_scores or is_too_wide or margin > _LOWERED_MAX * scale:
+            return None
+        q, k = scores.lower_padding(q, k, route.padded, margin / scale)
+        out = self._attend([q, k, v], sinks, script, scale=scale)
+        return out * upload(route.padded.has_keys, q.device)
 
 
-def _move_to_plan(route: PlannedAttention, operands: list[Tensor]) -> Sequence[Tensor]:
+def _move_to_plan(route: PlannedAttention, operands: Sequence[Tensor]) -> Sequence[Tensor]:
     """Moves the rows of Q, K and V. On GPUs, one collective is worth the copy that joins them."""
     are_alike = len({(x.dtype, x.shape[2]) for x in operands}) == 1
-    if not (operands[0].is_cuda and are_alike and route.source.route(route.layout)):
+    if not (operands[0].is_cuda and are_alike):
         return [route.source.move(rows, route.layout) for rows in operands]
-    joined = route.source.move(torch.cat(operands, 1), route.layout)
+    joined = route.source.move(torch.cat([*operands], 1), route.layout)
     return torch.split(joined, [x.shape[1] for x in operands], 1)
 
 
@@ -223,50 +328,3 @@ def _from_rows(
     if heads > 1:  # the heads of a token lie together, as after PyTorch's fused kernels
         result.strides = tokens * heads * value_dim, value_dim, heads * value_dim, 1
     return result
-
-
-def _as_rows(shard: Tensor) -> Tensor:
-    """Returns a shard as [samples * tokens, heads, head_dim]."""
-    return shard.transpose(HEADS, TOKENS).flatten(0, 1)
-
-
-def _attend_rows(
-    call: SplitCall,
-    route: PlannedAttention,
-    keys: Keys,
-    rows: Sequence[Tensor],
-    options: dict[str, Any],
-) -> Tensor | None:
-    """Returns attention on the rows of a plan, or None if a hidden key could have a weight."""
-    q, k, v = rows
-    step, _, mask = route.planned
-    kernel: Callable[..., Tensor] = self_attention
-    run = functools.partial(kernel, step.state, mask=mask, **options)
-    if math.isinf(keys.margin) and route.padded is None:
-        return run(q, k, v)
-
-    # Some keys are hidden only by a lowered score, so the result is exact only if the scores are
-    # bounded well enough.
-    omits_tokens = sum(route.layout.counts) < route.layout.total
-    if math.isfinite(keys.margin) and omits_tokens:
-        return None  # the bound would miss the keys outside the plan
-    head_dim = q.shape[-1]
-    scale = options.get("scale")
-    if scale is None:
-        scale = head_dim**-0.5
-    if q.is_cuda and math.isinf(keys.margin):
-        margin = scores.assumed_margin(call.readings, q, k, scale)
-    else:
-        margin = scores.needed_margin(call.group, q, k, scale)
-    if math.isnan(margin) or margin >= keys.margin:
-        return None
-    if route.padded is None:
-        return run(q, k, v)
-
-    # The planned mask shows the padding, so an extra channel lowers its scores.
-    changes_scores = options.get("softcap") or options.get("alibi_slopes") is not None
-    is_too_wide = head_dim + scores.EXTRA_CHANNELS > _HEAD_DIM_MAX
-    if changes_scores or is_too_wide or margin > _LOWERED_MAX * scale:
-        return None
-    q, k = scores.lower_padding(q, k, route.padded, margin / scale)
-    return run(q, k, v, scale=scale) * upload(route.padded.has_keys, q.device)
