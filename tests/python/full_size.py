@@ -1,4 +1,7 @@
-"""Variants that cost much and add little to their neighbours run only before a release."""
+"""Variants that cost much and add little to their neighbours run only before a release.
+
+The costliest of the other tests are in three shares, of which CI runs one for each commit.
+"""
 
 import os
 
@@ -11,3 +14,12 @@ only_at_full_size = pytest.mark.skipif(not IS_FULL_SIZE, reason="needs SEQSYNC_T
 def at_full_size(*values):
     """Returns a case for `parametrize`."""
     return pytest.param(*values, marks=[pytest.mark.thorough, only_at_full_size])
+
+
+def in_share(number):
+    """Returns the mark of a share, from 0 to 2. Without SEQSYNC_TEST_SHARE, all shares run."""
+    chosen = os.environ.get("SEQSYNC_TEST_SHARE", "")
+    return pytest.mark.skipif(
+        chosen not in ("", str(number)) and not IS_FULL_SIZE,
+        reason=f"it is in share {number}, and SEQSYNC_TEST_SHARE is {chosen}",
+    )

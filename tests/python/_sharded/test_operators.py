@@ -4,30 +4,32 @@ import os
 
 import pytest
 import torch
+from full_size import in_share
 
 from _sharded import operator_samples
 from seqsync.torch._sharded.tensor import Sharded
 
 
-def with_rules(is_short):
-    """`tests/bench/models` runs more samples, and the other operators too."""
+def with_rules(share):
+    """Without a `share`, every sixth. `tests/bench/models` runs more samples and operators."""
     from torch.testing._internal.common_methods_invocations import op_db
 
     ruled = [op for op in op_db if operator_samples.has_rule(op) and "masked." not in op.name]
-    chosen = [op for number, op in enumerate(ruled) if (number % 6 == 0) == is_short]
+    others = [op for number, op in enumerate(ruled) if number % 6]
+    chosen = ruled[::6] if share is None else others[share::3]
     return operator_samples.run(3, lambda op: any(op is x for x in chosen))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "is_short, least",
+    "share, least",
     [
-        pytest.param(True, 333, id="every sixth"),
-        pytest.param(False, 1667, id="the others", marks=pytest.mark.thorough),
+        pytest.param(None, 333, id="every sixth"),
+        *(pytest.param(n, 555, marks=[pytest.mark.thorough, in_share(n)]) for n in range(3)),
     ],
 )
-def test_pytorchs_operator_samples(ranks, is_short, least):
-    for counts, wrong in ranks(with_rules, is_short):
+def test_pytorchs_operator_samples(ranks, share, least):
+    for counts, wrong in ranks(with_rules, share):
         assert wrong == [] and counts["refused"] == 0 and counts["right"] > least, counts
 
 
