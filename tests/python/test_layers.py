@@ -53,6 +53,7 @@ FOREIGN = {
     "_patches": "_local_mapping _CheckpointFrame _NoopSaveInputs _global_forward_pre_hooks "
     "_engine_run_backward _has_any_global_hook",
     "torch._models.adapter": "_cp_plan",
+    "torch._models.wrap": "_gradient_checkpointing_func",
     "torch._models.frameworks": "_is_accelerate_prepared",
     "integrations.collectives": "_getframe",
     "integrations.split": "_optimizers _prepare_inputs _get_num_items_in_batch _exit",

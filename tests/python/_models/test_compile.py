@@ -1,10 +1,12 @@
 """The ways in which scripts use torch.compile on a parallelized model, against one process."""
 
 import copy
+import functools
 import os
 import pickle
 import sys
 import warnings
+from unittest import mock
 
 import pytest
 import torch
@@ -13,6 +15,7 @@ from parity import assert_close, assert_same_gradients, pair
 from tiny_models import compare, packed, text, tiny
 from torch import nn
 from torch._dynamo.utils import counters
+from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
 from versions import needs
 
 from seqsync.torch import _private_names, explain, parallelize
@@ -152,17 +155,19 @@ def test_a_mixture_of_experts(ranks):
 
 def _checkpoints(*ways):
     for way in ways:
-        for reentrant in False, True:
+        for reentrant, offload in (False, False), (True, False), (False, True):
             model, reference = pair(tiny(use_cache=False))
-            model.gradient_checkpointing_enable({"use_reentrant": reentrant})
-            compare(way(model, backend="aot_eager"), reference, packed(30, 21))
-            assert explain(model).compiled
+            model.gradient_checkpointing_enable({"use_reentrant": reentrant}, offload=offload)
+            backend = "eager" if offload else "aot_eager"
+            compare(
+                way(model, backend=backend, fullgraph=way is not whole), reference, packed(30, 21)
+            )
+            assert_compiled(model)
 
 
 def test_checkpoints_outside_and_inside_the_graph(ranks):
     # With the package "kernels", attention sets a variable inside the checkpoint.
-    with torch._dynamo.config.patch(skip_fwd_side_effects_in_bwd_under_checkpoint=True):
-        ranks(_checkpoints, whole, blocks, wrapped_blocks)
+    ranks(_checkpoints, whole, blocks, wrapped_blocks)
 
 
 def _autocast():
@@ -323,6 +328,91 @@ def _negative_length():
 
 def test_a_negated_length_stays_a_symbol_between_stretches(ranks):
     ranks(_negative_length)
+
+
+class _Offloaded(Block):
+    """Dynamo can trace neither `save_on_cpu`, nor a checkpoint that sets an attribute."""
+
+    def body(self, x):
+        self.is_used = True
+        return x + self.mlp(x)
+
+    def offloaded(self, x):
+        with torch.autograd.graph.save_on_cpu():
+            return checkpoint(self.body, x, use_reentrant=False)
+
+    def forward(self, x):
+        return self.offloaded(x)
+
+
+class _Thrice(Block):
+    def forward(self, x, y, z):
+        return self.mlp(x.sin()) * y.sin() * z.cos()
+
+
+class _Checkpointing(nn.Module):
+    """Its first layer gets the deferred result of a linear layer, as three arguments."""
+
+    def __init__(self):
+        super().__init__()
+        self.embed = nn.Linear(1, 8)
+        self.layers = nn.ModuleList([_Thrice(), _Thrice()])
+
+    def forward(self, x):
+        x = self.embed(x[..., :1])
+        for layer in self.layers:
+            x = checkpoint(layer, x, x, x, use_reentrant=False)
+        return x
+
+
+@mock.patch.multiple("seqsync.torch._sharded.head", SMALL_BYTES=0, _MIN_WIDENING=8)
+def _recomputations():
+    warnings.filterwarnings("error", ".*runs uncompiled")
+    torch.manual_seed(0)
+    for build, layers in (_Checkpointing, "layers"), (lambda: _stack(_Offloaded), "1"):
+        model, reference = pair(build())
+        for layer in model.get_submodule(layers):
+            layer.compile(backend="aot_eager")
+        # The second length makes the graphs dynamic before the first is recomputed.
+        inputs = [torch.randn(1, length, 8) for length in (40, 56)]
+        for each in model, reference:
+            sum(each(x).square().mean() for x in inputs).backward()
+        assert_same_gradients(model, reference)
+        assert any(x.stretches for x in explain(model).compiled)
+
+
+def test_a_recomputation_runs_the_stretches_of_its_forward_pass(ranks):
+    ranks(_recomputations)
+
+
+class _Untraceable(Block):
+    def forward(self, x):
+        for layer in self.mlp:
+            torch._dynamo.graph_break()  # in a loop, it makes Dynamo give up on the function
+            x = layer(x)
+        return x
+
+
+class _Selective(Block):
+    def forward(self, x):
+        saved = [torch.ops.aten.addmm.default]
+        contexts = functools.partial(create_selective_checkpoint_contexts, saved)
+        return checkpoint(self.mlp, x, use_reentrant=False, context_fn=contexts)
+
+
+def _uncompiled():
+    for block, cause in (_Untraceable, "graph_break"), (_Selective, "selective checkpoint"):
+        model, reference = pair(_stack(block))
+        for layer in model[1]:
+            layer.compile(backend="eager")
+        with pytest.warns(Warning, match=f"{block.__name__}.* runs uncompiled.*{cause}") as caught:
+            _compare(model, reference)
+            _compare(model, reference)
+        assert sum("runs uncompiled" in str(x.message) for x in caught) == 1
+
+
+def test_a_layer_that_runs_uncompiled_warns_once_with_the_cause(ranks):
+    ranks(_uncompiled)
 
 
 def _hooks():

@@ -8,10 +8,13 @@ from __future__ import annotations
 import dataclasses
 import functools
 import inspect
+import weakref
 from collections.abc import Callable
+from types import CodeType
 from typing import Any, NamedTuple, cast
 
 import torch
+import torch.utils.checkpoint
 from torch import Tensor, fx
 
 from seqsync import _patches
@@ -22,6 +25,9 @@ Function = Callable[..., Any]
 
 # Only these files of seqsync have functions in which a graph is meant to begin.
 _BEGIN_GRAPHS = "seqsync.torch._dynamo_nodes", "seqsync.torch._models.wrap"
+
+# Why Dynamo has given up on a function, which then runs uncompiled. The latest comes last.
+failures: weakref.WeakKeyDictionary[CodeType, str] = weakref.WeakKeyDictionary()
 
 
 def is_capturing() -> bool:
@@ -36,6 +42,25 @@ def is_disabled(function: Function) -> bool:
         return getattr(x, "_torchdynamo_disable_recursive", False)
 
     return is_marked(inspect.unwrap(function, stop=is_marked))
+
+
+@_compat.never_begins_graph
+def call_with_compiler(compiler: object, function: Function, /, *args: Any, **kwargs: Any) -> Any:
+    """Calls `function` under a `compiler` that `_compat.set_compiler` has returned."""
+    previous = _compat.set_compiler(compiler)
+    try:
+        return function(*args, **kwargs)
+    finally:
+        _compat.set_compiler(previous)
+
+
+def keep_order_of_graphs() -> None:
+    """Has Dynamo try the graphs of a function from the oldest on, and not from the latest.
+
+    Otherwise a call with another length, between a forward pass and its recomputation, would give
+    the recomputation a dynamic graph that saves other tensors.
+    """
+    torch._C._dynamo.eval_frame._set_lru_cache(False)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -113,6 +138,51 @@ def capture_methods(
         (VariableBuilder, "_wrap", wrap_input),
         (OutputGraph, "call_user_compiler", compile_graph),
     ]
+
+
+def checkpoint_entry(is_in_call: Callable[[], bool]) -> list[tuple[object, str, Function]]:
+    """Returns an entry to `checkpoint` that keeps the compiler on for the function inside.
+
+    If Dynamo cannot trace a checkpoint, it calls it, and PyTorch's entry switches the compiler off.
+    """
+    body = inspect.unwrap(torch.utils.checkpoint.checkpoint)
+    uncompiled = _compat.uncompiled(body)
+
+    @_compat.never_begins_graph
+    def enter(*args: Any, **kwargs: Any) -> Any:
+        compiler = _compat.set_compiler(None)
+        try:
+            if compiler and args and is_in_call():
+                args = functools.partial(call_with_compiler, compiler, args[0]), *args[1:]
+            return uncompiled(*args, **kwargs)
+        finally:
+            _compat.set_compiler(compiler)
+
+    return [(body, "__dynamo_disable", enter)]
+
+
+def failure_record() -> list[tuple[object, str, Function]]:
+    """Returns a function that compiles a frame as Dynamo's does, and keeps `failures` current."""
+    convert_frame = torch._dynamo.convert_frame
+    compile_frame = convert_frame._compile
+
+    @functools.wraps(compile_frame)
+    def compile_and_record(code: CodeType, *args: Any, **kwargs: Any) -> Any:
+        failures.pop(code, None)
+        try:
+            return compile_frame(code, *args, **kwargs)
+        except Exception as error:
+            failures[code] = _summary(error)
+            raise
+
+    return [(convert_frame, "_compile", compile_and_record)]
+
+
+def _summary(error: Exception) -> str:
+    """Returns the title and the explanation of Dynamo's message, without its hints."""
+    lines = [line.strip() for line in str(error).splitlines()] or [type(error).__name__]
+    explanations = [line for line in lines if line.startswith("Explanation: ")]
+    return ". ".join([lines[0], *explanations[:1]]).replace("Explanation: ", "").rstrip(".")
 
 
 def symbol_search(kind: type[Tensor]) -> list[tuple[object, str, Function]]:

@@ -92,6 +92,7 @@ def assumes_constants() -> bool:
 CHECKPOINTS = "tag_activation_checkpoint", "wrap_activation_checkpoint"
 # Those that only call their first argument, and the position at which its operands begin.
 PLAIN_CALLS = {"wrap": 1, "invoke_subgraph": 2}
+REGISTER_HOOK = "register_hook"
 TRITON_LAUNCH = "triton_kernel_wrapper_mutation"
 ALLOWED_FUNCTION = "trampoline_autograd_apply"  # calls a custom function with `allow_in_graph`
 

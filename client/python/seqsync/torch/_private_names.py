@@ -275,9 +275,10 @@ COMPILE = Feature(
     {
         "torch._C": """
             _autograd._saved_tensors_hooks_enable _autograd._saved_tensors_hooks_is_enabled
-            _is_torch_function_enabled""",
+            _dynamo.eval_frame._set_lru_cache _is_torch_function_enabled""",
         "torch._dispatch.python": "enable_python_dispatcher",
-        "torch._dynamo": "config.assume_static_by_default source.LocalSource",
+        "torch._dynamo": """
+            config.assume_static_by_default convert_frame._compile source.LocalSource""",
         "torch._dynamo.guards.GuardBuilder": """
             DICT_NOT_CONTAINS EMPTY_NN_MODULE_HOOKS_DICT SEQUENCE_LENGTH""",
         "torch._dynamo.variables": """
@@ -301,6 +302,7 @@ COMPILE = Feature(
 # Names that are only compared with text, asked for with a default, or set for PyTorch to read, by a
 # module or class that has them. Nothing raises if one is renamed, so only the tests notice that.
 MATCHED = {
+    "torch._compile": "__dynamo_disable",
     "torch._dynamo.decorators": "_dynamo_dynamic_indices",
     "torch._dynamo.eval_frame": """
         _orig_mod _torchdynamo_disable_recursive _torchdynamo_orig_backend""",

@@ -3,18 +3,25 @@
 The code around the layers describes masks, plans the step and defers the logits. A graph could hold
 none of that. So the compiler is switched off in the modules above the outermost stacks, and on
 again in their layers, which share one graph. A model without a stack is compiled as it is.
+
+Dynamo runs a function that it cannot trace uncompiled, and says nothing. `watch` warns of that.
 """
 
 from __future__ import annotations
 
+import inspect
 import weakref
+from collections.abc import Callable
+from typing import Any
 
+import torch
 from torch import nn
 
+from seqsync.errors import warn
 from seqsync.torch import _dynamo, _private_names
 from seqsync.torch._models.module_tree import is_stack
 from seqsync.torch._sharded import traced
-from seqsync.torch._sharded.call import SplitCall
+from seqsync.torch._sharded.call import SplitCall, is_bypassed
 
 
 class _Layers:
@@ -24,6 +31,7 @@ class _Layers:
         self.below: dict[int, list[int]] = {}  # for each module that is not in a layer
         self.compilers: dict[int, object] = {}  # kept for the recomputation of checkpoints
         self.disabled: set[int] = set()  # by `torch.compiler.disable` on a module above them
+        self.is_watching = False  # a compiled module is running
         self._find(model, in_stack=False)
 
     def _find(self, module: nn.Module, in_stack: bool) -> list[int]:
@@ -38,6 +46,7 @@ class _Layers:
 
 
 _by_call: weakref.WeakKeyDictionary[SplitCall, _Layers] = weakref.WeakKeyDictionary()
+_warned: weakref.WeakSet[type[nn.Module]] = weakref.WeakSet()
 
 
 def compiler_inside(call: SplitCall, module: nn.Module, compiler: object) -> object:
@@ -54,3 +63,68 @@ def compiler_inside(call: SplitCall, module: nn.Module, compiler: object) -> obj
         layers.compilers.update(dict.fromkeys(set(below) - layers.disabled, compiler))
         return None
     return compiler
+
+
+def checkpoints_itself(layer: nn.Module) -> bool:
+    """Whether transformers' wrapper of `forward` is about to call the layer's checkpoint."""
+    if not (vars(layer).get("gradient_checkpointing") and layer.training):
+        return False
+    code = getattr(type(layer).forward, "__code__", None)
+    is_wrapper = code is not None and code.co_name == "forward_with_checkpointing"
+    return is_wrapper and torch.is_grad_enabled() and "_gradient_checkpointing_func" in vars(layer)
+
+
+def watch(
+    call: SplitCall,
+    module: nn.Module,
+    forward: Callable[..., object],
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+) -> object:
+    """Calls the `forward` of a compiled module, and warns once if it has run uncompiled."""
+    layers = _by_call.get(call)
+    if layers is None or layers.is_watching or not call.in_forward:
+        return forward(*args, **kwargs)
+    stretches = call.stretches_run
+    flops = sum(call.flops.values())
+    layers.is_watching = True
+    try:
+        result = forward(*args, **kwargs)
+    finally:
+        layers.is_watching = False
+    # Without FLOPs, no rule has seen its work, which may have gone straight to the backend.
+    is_uncompiled = call.stretches_run == stretches and sum(call.flops.values()) > flops
+    if is_uncompiled or _dynamo.failures:
+        _warn_if_uncompiled(call, module, is_uncompiled)
+    return result
+
+
+def _warn_if_uncompiled(call: SplitCall, module: nn.Module, has_no_stretch: bool) -> None:
+    cls = type(module)
+    code = getattr(inspect.unwrap(cls.forward), "__code__", None)
+    failure = _dynamo.failures.get(code) if code else None
+    if not (failure or has_no_stretch) or cls in _warned:
+        return
+    if _dynamo.is_disabled(module.forward) or is_bypassed() or call.ranks_may_differ:
+        return
+    _warned.add(cls)
+    name = f"{cls.__name__}.forward"
+    extent = "" if has_no_stretch else ", apart from what it calls"
+    cause = f"Dynamo has given up on it: {failure}" if failure else _likely_cause(call, name)
+    warn(
+        f"{name} is under torch.compile, but runs uncompiled{extent}, which is right but costs "
+        f"the host more time; {cause}; fullgraph=True or TORCH_LOGS=graph_breaks,recompiles "
+        "shows where Dynamo stops"
+    )
+
+
+def _likely_cause(call: SplitCall, name: str) -> str:
+    """Says why no stretch has run, although Dynamo has not given up on the function `name`."""
+    reasons = [between for _, stretches, between in call.graphs if between and not stretches]
+    if reasons:
+        return f"no operator of its graph can be compiled, such as {reasons[0][0]}"
+    for code, failure in reversed(list(_dynamo.failures.items())):
+        return f"Dynamo has last given up on {code.co_name}: {failure}"
+    return (
+        f"Dynamo has skipped {name}, as it does under torch.compiler.disable or a TorchDispatchMode"
+    )

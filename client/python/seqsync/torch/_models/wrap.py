@@ -27,7 +27,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from seqsync.torch import _compat
+from seqsync.torch import _compat, _dynamo
 from seqsync.torch._models import compiled_layers
 from seqsync.torch._sharded import tracebacks, traced
 from seqsync.torch._sharded.call import running
@@ -144,11 +144,36 @@ def _call(compiler: object, module: nn.Module, inner: Method, args: Args, kwargs
     """Calls `inner` under torch.compile, if the script has asked for that."""
     if call := running.call:
         compiler = compiled_layers.compiler_inside(call, module, compiler)
+        function = getattr(inner, "func", None)
+        if compiler and function is not run and traced.is_enabled:  # it is the innermost wrapper
+            if function is class_forward and compiled_layers.checkpoints_itself(module):
+                inner = functools.partial(_compile_inside_checkpoint, compiler, module, inner)
+            else:
+                inner = functools.partial(_dynamo.call_with_compiler, compiler, inner)
+            return compiled_layers.watch(call, module, inner, args, kwargs)
     _compat.set_compiler(compiler)
     try:
         return inner(*args, **kwargs)
     finally:
         _compat.set_compiler(None)
+
+
+def _compile_inside_checkpoint(
+    compiler: object, layer: nn.Module, forward: Method, /, *args: object, **kwargs: object
+) -> object:
+    """Runs a layer of transformers that checkpoints itself, and compiles the function inside.
+
+    Dynamo traces neither a checkpoint that offloads, nor one whose function sets an attribute, as
+    attention does if the package `kernels` is installed.
+    """
+    checkpoint = vars(layer)["_gradient_checkpointing_func"]
+
+    def checkpoint_compiled(function: Method, *inputs: object, **options: object) -> object:
+        compiled = functools.partial(_dynamo.call_with_compiler, compiler, function)
+        return checkpoint(compiled, *inputs, **options)
+
+    with patched(layer, "_gradient_checkpointing_func", checkpoint_compiled):
+        return forward(*args, **kwargs)
 
 
 def _trace(wrapper: Wrapper, module: nn.Module, inner: Method, args: Args, kwargs: Kwargs) -> Any:

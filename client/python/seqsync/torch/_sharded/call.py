@@ -92,6 +92,7 @@ class SplitCall(Call):
         self.gathers: Counter[tuple[str, str]] = Counter()  # bytes, by operator and source line
         # The runs of compiled graphs, by name, number of stretches, and operators outside them.
         self.graphs: Counter[tuple[str, int, tuple[str, ...]]] = Counter()
+        self.stretches_run = 0  # of those graphs
         self.outside_parameters = Digest()  # those outside the model that the call has used
         self.parameters: set[int] = set()  # the ids of the model's
         self.hooked: set[int] = set()  # of those whose hooks need the whole gradient

@@ -37,6 +37,7 @@ from seqsync.torch._sharded.tensor import (
     full_tensor,
     is_split,
     to_local,
+    why_never_compiled,
 )
 
 _CHECKPOINT_PARAMETERS = inspect.signature(CheckpointFunction.forward).parameters
@@ -126,6 +127,9 @@ class _Resumed:
                 measurement.keep(local)
         return saved
 
+    def _restore(self, saved: Sequence[object]) -> list[Any]:
+        return rewrap(saved, self._specs)
+
     @functools.partial(_compat.uncompiled, recursive=False)
     def __call__(self, *args: object, **kwargs: object) -> object:
         call = self._call
@@ -140,7 +144,7 @@ class _Resumed:
                     stack.enter_context(watching_plain_tensors())
             stack.enter_context(trusted())
             stack.enter_context(entered(call, self._scope))
-            inputs = rewrap(args, self._specs)
+            inputs = self._restore(args)
             reads.share(_between_calls(inputs))
             if self._replay and self.has_run:
                 stack.enter_context(block.inside(copy.copy(self._replay)))
@@ -153,16 +157,32 @@ class Recomputed(_Resumed):
 
     Such a checkpoint demands that operators save the shapes that they saved before. So tensors
     that have become whole since the first run are split again for the second.
+
+    Its first run gets the script's own tensors, and the second new wrappers. These must agree in
+    all that decides how a compiled layer is cut into stretches.
     """
 
     def __init__(self, function: Callable[..., object]) -> None:
         super().__init__(function)
         self._first_run = views.now()
+        self._first_positions: list[int] = []  # of each argument, which may be passed twice
+        self._opaque: list[str | None] = []  # why no stretch can use it
 
     def strip(self, args: Sequence[object]) -> list[object]:
         saved = super().strip(args)
         self._first_run = views.now()  # another rank may just have had an input gathered
+        identities = list(map(id, args))
+        self._first_positions = list(map(identities.index, identities))
+        self._opaque = [why_never_compiled(x) if type(x) is Sharded else None for x in args]
         return saved
+
+    def _restore(self, saved: Sequence[object]) -> list[Any]:
+        inputs = super()._restore(saved)
+        for position, spec in enumerate(self._specs):
+            if spec:
+                inputs[position] = inputs[self._first_positions[position]]
+                inputs[position].why_opaque = self._opaque[position]
+        return inputs
 
     @functools.partial(_compat.uncompiled, recursive=False)
     def __call__(self, *args: object, **kwargs: object) -> object:

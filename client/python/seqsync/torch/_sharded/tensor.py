@@ -40,6 +40,7 @@ _NO_MEMORY = (
     "a sharded tensor has no memory that an extension or an assignment to .data could use; give "
     "the function a rule with seqsync.torch.register_rule, or pass seqsync.torch.whole(x) instead"
 )
+_DEFERRED = "reads a deferred mask or deferred logits"
 
 
 class Origin(NamedTuple):
@@ -93,7 +94,7 @@ class Sharded(Tensor):
     # A deferred value, such as an attention mask. See `defer`.
     compute: Callable[[], Tensor] | None = None
     mask_info: MaskInfo | None = None  # what is known of it
-    was_deferred = False
+    why_opaque: str | None = None  # see `why_never_compiled`
 
     # Deferred logits. See head.py.
     head: Head | None = None
@@ -199,6 +200,21 @@ def is_tracked(x: object) -> TypeGuard[Sharded]:
     return type(x) is Sharded and (x.placement is not None or bool(x.steps))
 
 
+def why_never_compiled(x: Sharded) -> str | None:
+    """Returns why compiled code cannot take `x.local` for `x`, if so. It updates a stale view.
+
+    A deferred tensor keeps its reason once it is computed, so that a checkpoint recomputes the
+    same stretches.
+    """
+    if x.why_opaque or x.template is not None:
+        return x.why_opaque or _DEFERRED
+    if x.is_stale:
+        current(x)
+    if x.steps and not x.placement:  # as `y[:, 0]`, whose own views must follow `y` too
+        return "reads a gathered view"
+    return None
+
+
 def local_template(x: Sharded) -> Tensor:
     """Returns a tensor with the type and the history of the shard. It may have no values."""
     return cast(Tensor, x.template) if x.head else x.local
@@ -298,7 +314,7 @@ def defer(
         x = _wrapper(torch.Size(shape), template.dtype, template.device)
     x.local = template
     x.call = call
-    x.was_deferred = True
+    x.why_opaque = _DEFERRED
     x.compute = functools.partial(_with_grad_mode, torch.is_grad_enabled(), compute)
     return x
 

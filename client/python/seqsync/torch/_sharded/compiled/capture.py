@@ -20,6 +20,7 @@ from torch import fx
 from seqsync import _patches
 from seqsync.torch import _compat, _dynamo, _dynamo_nodes, _private_names
 from seqsync.torch._sharded import traced
+from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.compiled import flex, special_calls
 from seqsync.torch._sharded.compiled.nodes import RUNS_ALONE
 from seqsync.torch._sharded.operators import Function
@@ -38,6 +39,8 @@ def install() -> None:
         _patches.graph_capture(_dynamo.symbol_search(Sharded))
     if traced.is_enabled:
         _patches.graph_capture(_dynamo_nodes.call_methods(_will_take, special_calls.kind_of))
+        _patches.graph_capture(_dynamo.checkpoint_entry(lambda: running.call is not None))
+        _patches.graph_capture(_dynamo.failure_record())
 
 
 def _will_take(graph: object) -> bool:
@@ -53,6 +56,8 @@ def _take(captured: _dynamo.Captured) -> Function | None:
         return None
     if captured.is_flex:  # it has nothing to fuse besides its kernel
         return flex.route_to_rule(captured.module, captured.compiler)
+    if traced.is_enabled:
+        _dynamo.keep_order_of_graphs()
     for node in own_nodes:
         if reason := traced.REASONS[node.target]:
             node.meta[RUNS_ALONE] = reason

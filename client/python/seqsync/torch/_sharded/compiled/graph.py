@@ -79,6 +79,7 @@ class SplitGraph:
             position = stretch.end + 1
         if call.in_forward:
             call.graphs[self._name, stretches, tuple(between)] += 1
+            call.stretches_run += stretches
 
     def _run_by_rule(self, position: int, values: Values) -> None:
         """Runs one node, and frees the values that no later one uses."""

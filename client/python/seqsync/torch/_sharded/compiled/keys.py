@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._sharded.placement import Placement
-from seqsync.torch._sharded.tensor import Sharded, current
+from seqsync.torch._sharded.tensor import Sharded, why_never_compiled
 
 CONSTANTS = bool, float, complex, str, torch.dtype, torch.device, torch.layout, type(None)
 
@@ -78,13 +78,8 @@ def why_opaque(call: SplitCall, x: Tensor) -> str | None:
         return (
             None if is_plain and not x.is_nested else "reads a tensor subclass or a sparse tensor"
         )
-    # This holds on after they are computed, so that a checkpoint recomputes the same stretches.
-    if x.was_deferred or x.template is not None:
-        return "reads a deferred mask or deferred logits"
-    if x.is_stale:
-        current(x)
-    if x.steps and not x.placement:  # as `y[:, 0]`, whose own views must follow `y` too
-        return "reads a gathered view"
+    if reason := why_never_compiled(x):
+        return reason
     if x.placement and x.placement.skips_padding:
         is_skipping = x.call is call and running.scope and running.scope.skips_padding
         return None if is_skipping else "reads skipped padding"

@@ -76,6 +76,10 @@ def _prepare_higher_order(
         node.target = functools.partial(split_graph(_body_of(module, node)))
         node.args = node.args[_dynamo_nodes.PLAIN_CALLS[name] :]
         node.meta[RUNS_ALONE] = "has a graph of its own"
+    elif name == _dynamo_nodes.REGISTER_HOOK:
+        node.target = functools.partial(node.target)  # it calls the method of the sharded tensor
+        node.meta[RUNS_ALONE] = "adds a hook"
+        _isolate_source(node.args[0])
     elif name == _dynamo_nodes.TRITON_LAUNCH:
         name = "a Triton kernel"
         node.target = functools.partial(_launch, name, node.target)
@@ -85,6 +89,18 @@ def _prepare_higher_order(
         node.target = functools.partial(functions.run_whole, name, node.target)
         node.meta[RUNS_ALONE] = "needs whole tensors"
     node.target.__name__ = name
+
+
+def _isolate_source(hooked: fx.Node) -> None:
+    """Keeps the operator that makes a tensor out of stretches.
+
+    A hook on a stretch's output would miss the gradient of the tensor's uses inside the stretch.
+    """
+    example = hooked.meta.get("example_value")
+    for node in hooked.graph.nodes:
+        results = tensors_in([node.meta.get("example_value")], [])
+        if node.op.startswith("call") and id(example) in map(id, results):
+            node.meta.setdefault(RUNS_ALONE, "gives a tensor that gets a hook")
 
 
 def _body_of(module: fx.GraphModule, node: Any) -> fx.GraphModule:
