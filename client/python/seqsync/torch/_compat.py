@@ -77,6 +77,18 @@ def owns_storage(x: Tensor) -> bool:
     return torch._C._storage_Use_Count(storage._cdata) == 2  # `x` and `storage`
 
 
+def copy_all(targets: list[Tensor], sources: list[Tensor]) -> None:
+    """Copies each source to its target, on a GPU usually in one kernel.
+
+    That kernel is trusted only with targets of one dtype, and with sizes that fit 32 bits.
+    """
+    if len({x.dtype for x in targets}) == 1 and max(map(Tensor.numel, targets)) < 1 << 31:
+        torch._foreach_copy_(targets, sources)
+        return
+    for target, source in zip(targets, sources, strict=True):
+        target.copy_(source)
+
+
 def after_backward(callback: Callable[[], object]) -> None:
     """Runs `callback` at the end of the backward pass that is under way."""
     engine: Any = torch.autograd.Variable._execution_engine
@@ -179,9 +191,12 @@ def in_non_reentrant_recomputation() -> bool:
 
 def is_returned_by_grad(leaf: Tensor) -> bool:
     """In a hook of `leaf`: whether `torch.autograd.grad` returns its gradient."""
+    node = running_node()
     try:
-        with torch.enable_grad():  # without which PyTorch 2.4 finds no node
-            torch._C._will_engine_execute_node(torch.autograd.graph.get_gradient_edge(leaf).node)
+        if getattr(node, "variable", None) is not leaf:  # otherwise it is the node of `leaf`
+            with torch.enable_grad():  # without which PyTorch 2.4 finds no node
+                node = torch.autograd.graph.get_gradient_edge(leaf).node
+        torch._C._will_engine_execute_node(node)
     except RuntimeError:  # which it raises in that case alone
         return True
     return False
@@ -285,6 +300,12 @@ def hooks_of(x: nn.Module | Tensor) -> list[Any]:
     names = "_forward_hooks _forward_pre_hooks _backward_hooks _backward_pre_hooks"
     names = "_backward_hooks _post_accumulate_grad_hooks" if isinstance(x, Tensor) else names
     return [hook for name in names.split() for hook in (getattr(x, name) or {}).values()]
+
+
+def last_accumulation_hook(parameter: Tensor) -> Any:
+    """The last of those from `register_post_accumulate_grad_hook`, of which there must be one."""
+    hooks: Any = parameter._post_accumulate_grad_hooks
+    return next(reversed(hooks.values()))
 
 
 def accumulation_hooks(parameter: Tensor) -> list[Any]:

@@ -132,6 +132,7 @@ class Feature:
 ESSENTIAL = Feature(
     "seqsync",
     {
+        "torch": "_foreach_copy_",
         "torch._C": """
             DisableTorchFunctionSubclass _are_functorch_transforms_active _current_autograd_node
             _current_graph_task_id _is_alias_of _is_fwd_grad_enabled _len_torch_dispatch_stack

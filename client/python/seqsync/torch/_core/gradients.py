@@ -250,7 +250,7 @@ class Gradients:
             self.queued = True
             self._without_step()
         index = self._bucket_of[key]
-        if _compat.hooks_of(parameter)[-1] != self._accumulated:  # a later hook may change `.grad`
+        if _compat.last_accumulation_hook(parameter) != self._accumulated:  # it may change `.grad`
             if self.group.transport.orders_buckets:
                 self._held.add(index)
             else:
@@ -348,10 +348,7 @@ class Gradients:
             self._send(index)
         self.group.transport.flush_buckets()
         routes = self._agree(local_routes)
-        self.group.transport.wait_for_buckets()
-        for p in self._parameters:
-            if routes[id(p)] != _UNUSED:
-                self._means.take(p)
+        self._means.take_each(p for p in self._parameters if routes[id(p)] != _UNUSED)
         self._means.drop()
         self.rewind(in_step=False)
         return routes

@@ -10,6 +10,8 @@ before autograd adds to that gradient:
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import torch
 from torch import Tensor, nn
 
@@ -46,20 +48,26 @@ class Means:
 
     def take(self, p: nn.Parameter) -> None:
         """Gives `.grad` its mean, if its bucket has started."""
-        if id(p) not in self._pending:
-            return
+        if id(p) in self._pending:
+            self.take_each([p])
+
+    def take_each(self, parameters: Iterable[nn.Parameter]) -> None:
+        """Waits once for all started buckets, and gives these parameters their means."""
         self._group.transport.wait_for_buckets()
-        _, mean = self._pending.pop(id(p))
-        if p.grad is None:  # only other ranks have used `p`
-            p.grad = mean
-        elif p.grad.data_ptr() != mean.data_ptr():  # also if a hook has moved or replaced it
-            p.grad.detach().copy_(mean)
+        for p in parameters:
+            if id(p) not in self._pending:
+                continue
+            _, mean = self._pending.pop(id(p))
+            grad = p.grad
+            if grad is None:  # only other ranks have used `p`
+                p.grad = mean
+            elif grad.data_ptr() != mean.data_ptr():  # also if a hook has moved or replaced it
+                grad.detach().copy_(mean)
 
     def take_all(self) -> None:
         """For a step that ends within a pass. A gradient that a hook has removed stays None."""
-        for p, _ in list(self._pending.values()):
-            if p.grad is not None:
-                self.take(p)
+        if parameters := [p for p, _ in self._pending.values() if p.grad is not None]:
+            self.take_each(parameters)
 
     def drop(self) -> None:
         self._pending = {}

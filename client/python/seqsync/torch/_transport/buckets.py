@@ -20,7 +20,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from seqsync.torch._compat import unrecorded
+from seqsync.torch._compat import copy_all, unrecorded
 from seqsync.torch._plan.shapes import Bucket
 from seqsync.torch._transport.base import Part
 from seqsync.torch._transport.communicator import Communicators
@@ -31,9 +31,9 @@ _IN_FLIGHT_AT_END = 3  # enough to keep NCCL busy
 
 
 class _InFlight(NamedTuple):
-    bucket: Bucket
     parts: Sequence[Part]
     total: Tensor
+    views: list[Tensor]  # of `total`, for each part
     wait: Callable[[], None]
 
 
@@ -106,27 +106,38 @@ class BucketQueue:
         self._started += 1
         bucket = self._buckets[index]
         parts = self._readers.pop(index)()
-        total = _wide_copy(bucket, parts, self.links.device)
+        total, views = _wide_copy(bucket, parts, self.links.device)
         wait = communicator.start("allreduce", [total], dist.AllreduceOptions())
-        self._in_flight.append(_InFlight(bucket, parts, total, wait))
+        self._in_flight.append(_InFlight(parts, total, views, wait))
 
     def _write_oldest_mean(self) -> None:
-        bucket, parts, total, wait = self._in_flight.popleft()
+        parts, total, views, wait = self._in_flight.popleft()
         wait()
         if len(self._streams) > 1:
             total.record_stream(torch.cuda.current_stream(total.device))
-        means = torch.split(total.div_(len(self.links.ranks)), bucket.sizes)
-        for mean, part in zip(means, parts, strict=True):
-            if part.mean is not None:
-                part.mean.copy_(mean.view(part.mean.shape))
+        total.div_(len(self.links.ranks))
+        targets = [part.mean for part in parts if part.mean is not None]
+        means = [view for view, part in zip(views, parts, strict=True) if part.mean is not None]
+        copy_all(targets, means)
 
 
-def _wide_copy(bucket: Bucket, parts: Sequence[Part], device: torch.device) -> Tensor:
-    """Returns the gradients end to end, in at least float32."""
-    like = torch.empty(0, dtype=bucket.dtype, device=device)
-    rows = [
-        like.new_zeros(size) if part.gradient is None else part.gradient.to(like).flatten()
-        for size, part in zip(bucket.sizes, parts, strict=True)
-    ]
+def _wide_copy(
+    bucket: Bucket, parts: Sequence[Part], device: torch.device
+) -> tuple[Tensor, list[Tensor]]:
+    """Returns the gradients end to end, in at least float32, and a view of that for each part."""
     wide = torch.promote_types(bucket.dtype, torch.float32)
-    return rows[0].to(wide, copy=True) if len(rows) == 1 else torch.cat(rows).to(wide)
+    total = torch.empty(sum(bucket.sizes), dtype=wide, device=device)
+    views = [
+        row if part.mean is None else row.view_as(part.mean)
+        for row, part in zip(torch.split(total, bucket.sizes), parts, strict=True)
+    ]
+    targets = []
+    gradients = []
+    for view, part in zip(views, parts, strict=True):
+        if part.gradient is None:
+            view.zero_()
+        else:
+            targets.append(view)
+            gradients.append(part.gradient)
+    copy_all(targets, gradients)
+    return total, views
