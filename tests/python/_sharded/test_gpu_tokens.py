@@ -13,6 +13,7 @@ from parity import pair
 from torch import nn
 from torch.nn import functional as F
 
+import seqsync.torch
 from seqsync.torch._transport.group import Group
 
 FRAMES, ROWS, COLUMNS = 8, 5, 5  # in patches
@@ -102,10 +103,10 @@ class Layers:
             yield
 
 
-def step(build, samples, device):
+def step(build, samples, device, **options):
     """Compares a checkpointed step with one process."""
     model, blocks, batch = build(samples)
-    model, reference = pair(model.to(device))
+    model, reference = pair(model.to(device), **options)
     layers = Layers(blocks)
     model.enable_gradient_checkpointing()
     with layers.counting():
@@ -119,7 +120,7 @@ def videos(device, *builds):
         layers = step(build, 1, device)
         assert max(layers.shares[0]) - min(layers.shares[0]) <= 2, layers.shares
         first, second, second_again, first_again = layers.collectives
-        if build is wan:  # on CPUs, each layer gathers the keys and values of the text
+        if build is wan:  # through the daemon, each layer gathers the keys and values of the text
             assert first == second == second_again == first_again == (device == "cpu")
         else:  # the first layer brings text and video to the plan
             assert second == second_again == 0, layers.collectives
@@ -140,9 +141,31 @@ def test_text_and_video_stay_on_gpus(gpus):  # noqa: F811
     gpus(joint_attention_on_gpus, workers=3)
 
 
+def videos_on_cpus():
+    videos("cpu", wan, hunyuan_video)
+    assert step(wan, 1, "cpu", transport="device").collectives == [0] * 4
+
+
 @pytest.mark.oldest
 def test_tokens_stay_on_cpus(ranks):
-    ranks(videos, "cpu", wan, hunyuan_video, workers=3)
+    ranks(videos_on_cpus, workers=3)
+
+
+def compiled_context():
+    torch.manual_seed(0)
+    model, blocks, batch = wan(1)
+    model, reference = pair(model, transport="device")
+    for block in blocks:
+        block.compile(backend="eager")
+    compare(model, reference, batch)
+    (compiled,) = seqsync.torch.explain(model).compiled
+    assert not [reason for reason in compiled.between if "linear" in reason], compiled.between
+    assert any(model._seqsync.latest.is_short_context(x) for x in batch.values())
+
+
+@pytest.mark.thorough
+def test_a_whole_context_does_not_cut_a_compiled_layer(ranks):
+    ranks(compiled_context, workers=2)
 
 
 class WithinFrames(nn.Module):

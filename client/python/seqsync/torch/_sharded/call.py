@@ -10,6 +10,7 @@ may be alone, so the ranks must compare before they communicate. See `ranks_may_
 from __future__ import annotations
 
 import contextlib
+import math
 import sys
 import threading
 from collections import Counter
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 MIN_TOKENS = 16  # a shorter axis is not worth splitting
+_CONTEXT_MAX = 1024  # tokens of a sample
 _LIBRARIES = "seqsync", "torch", "einops", "contextlib", "accelerate", "tqdm"
 READ_REMEDY = (
     "a sharded tensor is spread over the ranks, so all ranks must make the same uses of it, with "
@@ -127,6 +129,22 @@ class SplitCall(Call):
         if running.is_agreed:
             return False
         return running.script_hook is not None or not (running.call or self.in_forward)
+
+    def is_short_context(self, x: Tensor) -> bool:
+        """Returns whether the whole `x` should stay whole, as the prompt of a video.
+
+        Cross-attention needs all of it in every layer. While it has no more tokens than a shard of
+        the video, each rank computes its keys and values in less time than a gather takes. That
+        does not hold for CPUs that gather through the daemon's shared memory.
+        """
+        rows = x.shape[:-1]
+        if self.group.size == 1 or not MIN_TOKENS <= max(rows, default=0) <= _CONTEXT_MAX:
+            return False
+        if not (x.is_cuda or self.runtime.jobs.wants_device_transport(x.device)):
+            return False
+        # The first answer holds for the call, so that a checkpoint recomputes with the same.
+        is_short = math.prod(rows) * self.group.size <= self.most_tokens
+        return self.memo(("short context", rows), lambda: is_short)
 
     def place_in_script(self) -> list[tuple[str, int]]:
         """Returns the frames of the running code, without those that also led to this call.

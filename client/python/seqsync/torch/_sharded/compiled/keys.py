@@ -46,7 +46,9 @@ class Description:
             return x.ndim, x.dtype, x.requires_grad
         self.numbers += x.strides or ()
         placement = x.placement and self._describe_placement(x.placement)
-        return x.ndim, x.dtype, x.local.requires_grad, x.strides is None, x.axes, placement
+        is_context = not placement and self._call.is_short_context(x)
+        layout = x.strides is None, x.axes, placement, is_context
+        return x.ndim, x.dtype, x.local.requires_grad, *layout
 
     def _describe_placement(self, placement: Placement) -> Hashable:
         """Its number tells which operands are split alike."""

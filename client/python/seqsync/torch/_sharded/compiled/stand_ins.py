@@ -79,6 +79,7 @@ class _CallStandIn:
 
     in_forward = True
     is_part = False
+    most_tokens = 0
     ranks_may_differ = False
     parameters = _Everything()  # each real run guards its operands; see foreign.py
     hooked: frozenset[int] = frozenset()
@@ -89,6 +90,10 @@ class _CallStandIn:
         self.is_skipping = real.is_skipping
         self.flops: Counter[str] = Counter()
         self.blocks = blocks
+        self.context_rows: list[tuple[int, ...]] = []  # of the operands that are short contexts
+
+    def is_short_context(self, x: Tensor) -> bool:
+        return tuple(x.shape[:-1]) in self.context_rows
 
     def memo(self, key: Hashable, compute: Callable[[], T]) -> T:
         return compute()
@@ -163,6 +168,8 @@ class StandIns:
         if type(x) is not Sharded:
             return self._fake(x, shape, strides)
         if not is_split(x):
+            if self._real_call.is_short_context(x):
+                self.call.context_rows.append(tuple(shape[:-1]))
             return from_local(self.call, self._fake(x.local, shape, strides))
 
         placement: Any = self._placement_of(x, tuple(shape[axis] for axis in x.axes))

@@ -20,7 +20,7 @@ from torch import Tensor
 
 from seqsync.torch._compat import GROUPED_MM, PLAIN
 from seqsync.torch._sharded import head
-from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
+from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.placement import Axes, Split
 from seqsync.torch._sharded.rules.labels import (
@@ -33,8 +33,6 @@ from seqsync.torch._sharded.rules.labels import (
 from seqsync.torch._sharded.tensor import from_local, full_tensor, is_split, redistribute, to_local
 from seqsync.torch._transport.memory import upload
 
-_CONTEXT_MAX = 1024  # tokens of a sample
-
 
 @rule("linear", "own")
 def linear(op: Op) -> object:
@@ -45,7 +43,7 @@ def linear(op: Op) -> object:
     if x.ndim < 2 or weight.ndim != 2:
         return NotImplemented
 
-    if _stays_whole(op.call, x):
+    if running.call and not is_split(x) and op.call.is_short_context(x):
         return NotImplemented
 
     row_axes = range(x.ndim - 1)
@@ -56,29 +54,9 @@ def linear(op: Op) -> object:
         return NotImplemented
     split = Split(cast(Axes, choice.labels), choice.placement)  # each label is its axis
     if x is not op.args[0]:  # the split begins here
+        op.call.most_tokens = max(op.call.most_tokens, math.prod(x.shape[:-1]))
         return _linear_on_rows(op, split, x)
     return op.decide(_linear_on_rows, split)
-
-
-def _stays_whole(call: SplitCall, x: Tensor) -> bool:
-    """Returns whether `x` is a short context on a GPU, such as the prompt of a video.
-
-    Cross-attention needs all of it in every layer. While it has no more tokens than a shard of the
-    video, each rank computes its keys and values in less time than a gather takes.
-    """
-    if is_split(x) or x.device.type != "cuda" or not running.call:
-        return False
-    longest = max(x.shape[:-1])
-    if longest < MIN_TOKENS:
-        return False
-    tokens = math.prod(x.shape[:-1])
-
-    def decide() -> bool:
-        call.most_tokens = max(call.most_tokens, tokens)
-        return longest <= _CONTEXT_MAX and tokens * call.group.size <= call.most_tokens
-
-    # The first answer holds for the call, so that a checkpoint recomputes with the same.
-    return call.group.size > 1 and call.memo(("stays whole", x.shape[:-1]), decide)
 
 
 def _linear_on_rows(op: Op, split: Split, x: Tensor | None = None) -> Tensor:
