@@ -226,6 +226,29 @@ def _properties(device=None):
     return types.SimpleNamespace(name="simulated", uuid=uuid, major=major, minor=minor, **sizes)
 
 
+class Event(torch.Event):
+    """No time passes between two events, unless a test sets `milliseconds_between`."""
+
+    milliseconds_between = 0.0
+
+    def __new__(cls, enable_timing=False, *_, **__):
+        event = super().__new__(cls, "cuda")
+        event.has_timing = enable_timing
+        return event
+
+    def __init__(self, *_, **__):
+        pass
+
+    def record(self, *stream):
+        super().record(*stream)
+        self.milliseconds = Event.milliseconds_between
+
+    def elapsed_time(self, end):
+        if not (self.has_timing and end.has_timing and self.query() and end.query()):
+            raise RuntimeError("both events must have timing, and must have passed")
+        return end.milliseconds
+
+
 _CUDA = {
     "_lazy_init": lambda: None,
     "init": lambda: None,
@@ -248,7 +271,7 @@ _CUDA = {
     "Stream": type(
         "Stream", (), {"__new__": staticmethod(lambda cls, *a, **k: _new_stream(*a, **k))}
     ),
-    "Event": type("Event", (), {"__new__": staticmethod(lambda cls, *a, **k: torch.Event("cuda"))}),
+    "Event": Event,
     "get_rng_state": lambda device=None: _generator(device).get_state(),
     "set_rng_state": lambda state, device=None: _generator(device).set_state(state),
     "get_rng_state_all": lambda: [_generator(i).get_state() for i in range(DEVICES)],

@@ -123,7 +123,7 @@ class Prepared:
             # A checkpoint restores the random state, so its recomputation draws the same seed.
             options = dataclasses.replace(options, seed=streams.draw_seed())
             step.runtime.has_other_masks = True
-        step.count_call(layer)
+        step.count_call(layer, q.device)
 
         if not self._script_site:
             q, options = _with_positive_scale(q, options)

@@ -150,6 +150,9 @@ class Call:
         self._steps.append(self._exit.enter_context(step))
         return Planned(step, step.state.layout, None)
 
+    def before_attention(self, device: torch.device) -> None:
+        """Precedes the launches of each attention call, for a subclass that observes them."""
+
     def end(self, loss: Tensor | None) -> None:
         """Ends the forward pass. `seqctl` shows the `loss`."""
         self.readings.verify()

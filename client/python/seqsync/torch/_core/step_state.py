@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Hashable
 from typing import TYPE_CHECKING
 
+import torch
 from torch import Tensor
 
 from seqsync.errors import Error
@@ -59,12 +60,14 @@ class StepState:
             return self.runtime.jobs.plan(self.batch, layer)
         return job
 
-    def count_call(self, layer: Layer) -> None:
+    def count_call(self, layer: Layer, device: torch.device) -> None:
         """Counts an attention call, unless it is a recomputation, which needs no more memory."""
         if not self.in_backward:
             calls = self.layer_calls[layer] + 1
             self.layer_calls[layer] = calls
             self.runtime.jobs.record_layer(layer, calls)
+            if call := self.call_ref and self.call_ref():
+                call.before_attention(device)
 
     def check_open(self) -> None:
         if self.aborted or not (self.in_block or self.awaits_backward or self.in_backward):

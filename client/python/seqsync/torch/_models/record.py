@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from seqsync.errors import warn
 from seqsync.torch import _compat
 from seqsync.torch._core.context import Context
+from seqsync.torch._core.idle_gpu import IdleProbes
 from seqsync.torch._models.report import (
     NOTABLE_BYTES,
     AttentionKernel,
@@ -52,6 +53,7 @@ class StepRecord:
         self._step = 1  # counts training steps
         self._measured_step = 0
         self._activations: Totals | None = None  # of that step
+        self._probes = IdleProbes()
         self._flops_between = 0
         # Unsplit calls without gradients since the end of the step. They may be an evaluation after
         # it or a frozen encoder before the next, so they are reported with both.
@@ -86,6 +88,7 @@ class StepRecord:
         self._has_ended = True
         if self._on_end and (on_end := self._on_end()):
             on_end()
+        self._probes.evaluate(self._step)
         was_measured = self._is_measured_step
         self._step += 1
         was_split = bool(self._split) and self._ranks > 1
@@ -143,6 +146,10 @@ class StepRecord:
             self._activations = None
         return Measurement(module) if self._activations else None
 
+    def probe(self, device: torch.device) -> None:
+        """Notes whether the GPU has work left, in the training steps that look at that."""
+        self._probes.add(self._step, device)
+
     def add_activations(self, measurement: Measurement, outputs: Iterable[Tensor]) -> None:
         """Adds a call's activations. If they cannot be counted, the step has no figure."""
         plain: list[Tensor] = []
@@ -164,6 +171,8 @@ class StepRecord:
         if self._has_ended or is_next_evaluation:
             self._begin()
         self._trains |= torch.is_grad_enabled()
+        if call.graphs:  # the warning would advise what the script does already
+            self._probes.discard(self._step)
         self._split[id(module)] += 1
         self._flops.update(call.flops)
         self._gathers.update(call.gathers)
@@ -234,6 +243,11 @@ class RecordedCall(SplitCall):
     def __init__(self, context: Context, record: StepRecord) -> None:
         super().__init__(context)
         self._record = record
+        self._may_train = torch.is_grad_enabled()
+
+    def before_attention(self, device: torch.device) -> None:
+        if device.type == "cuda" and self.in_forward and self._may_train:
+            self._record.probe(device)
 
     def enter_backward(self) -> None:
         super().enter_backward()

@@ -9,6 +9,7 @@ import itertools
 import math
 import zlib
 from collections.abc import Iterator, Sequence
+from typing import Any
 
 import torch
 
@@ -160,3 +161,11 @@ def checksum(tensor: torch.Tensor) -> int:
     """The CRC-32 of a dense tensor."""
     host = dense_words(tensor, "cpu")
     return zlib.crc32((ctypes.c_char * host.nbytes).from_address(host.data_ptr() or 1))
+
+
+def has_passed(event: Any) -> bool:
+    """Returns, without a wait, whether its device has reached a CUDA event."""
+    try:
+        return event is None or bool(event.query())
+    except RuntimeError:  # as while another thread captures a CUDA graph
+        return False

@@ -18,6 +18,7 @@ from seqsync.errors import Error
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.host import HostTransport
 from seqsync.torch._transport.job import Job
+from seqsync.torch._transport.memory import has_passed
 from seqsync.torch._transport.ranges import ranged
 
 POLL_SECONDS = 0.25
@@ -35,7 +36,7 @@ class _Progress:
 
     def is_idle(self) -> bool:
         number, event = self.end
-        if number > self.ended and _has_passed(event):
+        if number > self.ended and has_passed(event):
             self.ended = number
         return self.ended == self.started
 
@@ -115,7 +116,7 @@ class Watch:
         least = 0
         try:
             while not self._stop.wait(POLL_SECONDS):
-                while self._marks and _has_passed(self._marks[0][1]):
+                while self._marks and has_passed(self._marks[0][1]):
                     reached = self._marks.popleft()[0]
                 if reached > least:
                     least = min(group.numbers(reached))[0]
@@ -151,10 +152,3 @@ class Watch:
         self._session.interrupt()
         self._thread.join(GRACE_SECONDS)
         self.has_finished = is_orderly and self._is_idle()
-
-
-def _has_passed(event: Any) -> bool:
-    try:
-        return event is None or bool(event.query())
-    except RuntimeError:  # as while another thread captures a CUDA graph
-        return False
