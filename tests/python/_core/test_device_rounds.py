@@ -84,6 +84,15 @@ def test_any_part_of_a_window_takes_few_segments():
         assert sum(len(call.q_starts) - 1 for call in calls) <= 2 * 2 * 3
 
 
+def test_a_band_outside_a_window_keeps_its_left_edge():
+    tokens = Ranges.up_to(20)
+    distance = torch.arange(20) - torch.arange(20)[:, None]
+    for low, high in ((0, 0), (-3, 0), (0, segments.FAR)):  # the first is `Mask.frames(1)`
+        calls = segments.calls(torch.tensor([[0, 20, 0, 20, low, high]]), tokens, tokens, None)
+        expected = (low <= distance) & (distance <= high)
+        assert torch.equal(pairs_of(calls, 20, 20), expected.long())
+
+
 def test_planning_touches_no_token():
     """A plan of 2^28 tokens makes no larger tensor than one of 2^10."""
 

@@ -133,6 +133,11 @@ def _strips(side: Tensor, queries: Ranges, keys: Ranges, is_right: bool) -> _Str
     q0 = torch.maximum(q0, k0 - high)
     q1 = torch.minimum(q1, k1 - low).maximum(q0).where(low <= high, q0)
     cuts = _cuts(torch.stack([q0, q1, k0, k1, low, high]), keys)
+    # Only a window's segments can move their first key. In the band of frames of one token, each
+    # query is a segment.
+    needs_single_queries = (width == _NO_WINDOW) & (k0 < q1 - 1 + low)
+    if needs_single_queries.any():
+        cuts = _distinct(cuts, expand(q0, (q1 - q0) * needs_single_queries))
     first_cut = torch.searchsorted(cuts, q0)
     count = torch.searchsorted(cuts, q1) - first_cut
     cut = expand(first_cut, count)
