@@ -42,12 +42,13 @@ _OPEN = "session_open_interruptible"
 _COUNTED = {"attention_backward_call": "return_publish"} | {
     name: name
     for name in f"""{_OPEN} session_register step_begin step_commit places_chunks kv_publish
-    return_publish gradient_contribute barrier_among broadcast all_reduce all_reduce_among
-    all_gather reduce_scatter all_to_all""".split()
+    layer_release return_publish gradient_contribute barrier_among broadcast all_reduce
+    all_reduce_among all_gather reduce_scatter all_to_all""".split()
 }
 # The kind that a C call waits for the other ranks to enter.
 _AWAITED = _COUNTED | {
     "attention_forward_call": "kv_publish",
+    "layer_buffer": "layer_release",
     "layer_wait": "kv_publish",
     "return_wait": "return_publish",
     "bucket_wait": "gradient_contribute",
