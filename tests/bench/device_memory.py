@@ -60,12 +60,12 @@ def peak_bytes(ranks):
     buffers = Peak()
 
     class Site(DeviceSite):
-        def start_heads(self, x, send, receive):
+        def start_heads(self, name, x, send, receive):
             result = x.new_zeros(sum(receive), *x.shape[1:])
             return lambda held=x: result  # the transport holds the send buffer as long
 
-        def start_round(self, x, send, receive):
-            wait = self.start_heads(x, send, receive)
+        def start_round(self, name, x, send, receive):
+            wait = self.start_heads(name, x, send, receive)
             buffers.note(x, wait())
             return wait
 

@@ -159,6 +159,7 @@ class BackwardPasses:
             self._begin_world_step(self._jobs.world)
         elif step and self._jobs.current.batch is None:
             self._jobs.plan(step.batch)
+        self._runtime.begin_log()
         running = _Pass(self._leave)
         self._pass_ref = weakref.ref(running)
         _compat.after_backward(running)
@@ -192,6 +193,7 @@ class BackwardPasses:
         steps = list(running.steps) if running else []
         self._pass_ref = None
         try:
+            self._runtime.group.transport.end_log()
             for step in steps:
                 step.leave_backward()
             self.gradients.finish()

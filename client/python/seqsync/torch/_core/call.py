@@ -3,7 +3,7 @@
 The explicit API names its batch first. A model shows its lengths and masks only at each attention
 call, and may have several kinds of them. So a call begins steps as it meets them:
 
-    with call.running(device):
+    with call.running(device, streams_differ):
         planned = call.plan(lengths, masks, "zigzag")   # at each attention call
         call.end(loss)
         call.watch(loss)                                # a backward pass enters all steps here
@@ -65,12 +65,12 @@ class Call:
         self._seed = checksum(torch.get_rng_state()) + (step_count << 32)
 
     @contextlib.contextmanager
-    def running(self, device: torch.device) -> Iterator[None]:
+    def running(self, device: torch.device, streams_differ: bool) -> Iterator[None]:
         """Encloses the forward pass. An exception in it ends the job on all ranks."""
         self.runtime.used_local_rng = False
         self.runtime.in_split_call = True
         try:
-            with streams.common(self.group, device), self._exit:
+            with streams.common(self.group, device, streams_differ), self._exit:
                 with out_of_memory.on_all_ranks(self.runtime, device):
                     yield
                 self.runtime.check_repeatable()

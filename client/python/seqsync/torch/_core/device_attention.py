@@ -16,8 +16,10 @@ from __future__ import annotations
 
 import contextlib
 import math
+import weakref
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -84,34 +86,40 @@ class DeviceSite(NamedTuple):
         return transport
 
     def start_heads(
-        self, x: Tensor, send: Sequence[int], receive: Sequence[int]
+        self, name: Hashable, x: Tensor, send: Sequence[int], receive: Sequence[int]
     ) -> Callable[[], Tensor]:
-        """Starts an all-to-all in the head group, and returns a function that waits for it."""
-        return self.transport.start_all_to_all(x, send, receive, self.schedule.head_group)
+        """Starts an all-to-all in the head group, and returns a function that waits for it.
+
+        `name` tells it from the other exchanges of the schedule.
+        """
+        key = weakref.ref(self.schedule), name
+        return self.transport.start_all_to_all(x, send, receive, self.schedule.head_group, key)
 
     def start_round(
-        self, x: Tensor, send: Sequence[int], receive: Sequence[int]
+        self, name: Hashable, x: Tensor, send: Sequence[int], receive: Sequence[int]
     ) -> Callable[[], Tensor]:
         """Likewise for the sends and receives among the ranks that have the same heads."""
-        return self.transport.start_transfers(x, send, receive, self.schedule.same_heads)
+        key = weakref.ref(self.schedule), name
+        return self.transport.start_transfers(x, send, receive, self.schedule.same_heads, key)
 
     def qkv_to_heads(self, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
         """Returns this rank's heads of the head group's Q, K and V, side by side."""
         width = self.layer.kernel_width
         operands = padded(q, width), padded(k, width), padded(v, width)
-        return self.exchanges.qkv.to_heads(self.start_heads, operands)
+        return self.exchanges.qkv.to_heads(partial(self.start_heads, "QKV"), operands)
 
     def gradients_to_tokens(self, grads: Sequence[Tensor]) -> tuple[Tensor, ...]:
         """The adjoint of `qkv_to_heads`."""
         joined = torch.cat([x.to(self.layer.dtype) for x in grads], 1)
-        return self.unpadded(self.exchanges.qkv.to_tokens(self.start_heads, joined))
+        start = partial(self.start_heads, "dQKV")
+        return self.unpadded(self.exchanges.qkv.to_tokens(start, joined))
 
     def out_to_tokens(self, out: Tensor) -> Tensor:
-        return self.exchanges.out.to_tokens(self.start_heads, out)[0]
+        return self.exchanges.out.to_tokens(partial(self.start_heads, "out"), out)[0]
 
     def gradient_to_heads(self, grad: Tensor) -> Tensor:
         """The adjoint of `out_to_tokens`."""
-        return self.exchanges.out.to_heads(self.start_heads, [grad])
+        return self.exchanges.out.to_heads(partial(self.start_heads, "dout"), [grad])
 
     def unpadded(self, qkv: Sequence[Tensor]) -> tuple[Tensor, ...]:
         """Undoes `padded` for Q, K and V."""
@@ -160,17 +168,21 @@ def _add(total: Tensor | None, template: Tensor, index: Tensor | None, term: Ten
 class _Prefetcher:
     """Fetches the K/V of the schedule's rounds, one round ahead of the kernels."""
 
-    def __init__(self, site: DeviceSite, kv: Tensor) -> None:
+    def __init__(self, site: DeviceSite, kv: Tensor, name: str) -> None:
         self._site = site
+        self._name = name
         self._kv = kv
         self._rounds = iter(site.schedule.rounds)
+        self._number = 0  # of the next round
         self._start_next()
 
     def _start_next(self) -> None:
         self._wait: Callable[[], Tensor] | None = None  # frees the previous send buffer
         if round_ := next(self._rounds, None):
             leaving = _take(self._kv, self._site.index_of(round_.sent, self._kv.device))
-            self._wait = self._site.start_round(leaving, round_.send, round_.receive)
+            name = self._name, self._number
+            self._wait = self._site.start_round(name, leaving, round_.send, round_.receive)
+            self._number += 1
 
     def take(self) -> Tensor:
         """Returns the K/V for the calls of the next round. Drop them before taking more."""
@@ -207,7 +219,7 @@ def _attend(
             merged = (out.float(), lse)
             _merge_rows(*merged, q_index, partial)
 
-    remote = _Prefetcher(site, kv)
+    remote = _Prefetcher(site, kv, "KV")
     run(site.schedule.own, kv)
     for round_ in site.schedule.rounds:
         run(round_.calls, remote.take())
@@ -264,17 +276,18 @@ def _gradients(
         for part, term in zip(torch.split(index, sizes), torch.split(wait(), sizes), strict=True):
             dkv = _add(dkv, kv, part, term)
 
-    remote = _Prefetcher(site, kv)
+    remote = _Prefetcher(site, kv, "KV again")
     if not plan.appends:
         dkv = run(plan.own, kv)
-    for round_ in plan.rounds:
+    for number, round_ in enumerate(plan.rounds):
         leaving = run(round_.calls, remote.take())
         if plan.appends:
             dkv, leaving = leaving.tensor_split([len(kv)])
         leaving = leaving.to(kv.dtype)
         add_returned()
         # The gradients of fetched K/V go back the way that those came.
-        returning.append((round_, site.start_round(leaving, round_.receive, round_.send)))
+        wait = site.start_round(("dKV", number), leaving, round_.receive, round_.send)
+        returning.append((round_, wait))
     add_returned()
     assert dkv is not None
     return torch.zeros_like(q) if dq is None else dq, dkv

@@ -103,12 +103,6 @@ def _word_sum(x: Tensor) -> tuple[Tensor, Tensor]:
     return data[:end].view(torch.int64).sum().view(1), data[end:]
 
 
-def all_agree(group: Group, value: object) -> bool:
-    """Whether `value` prints alike on all ranks. Collective."""
-    rows = group.numbers(zlib.crc32(repr(value).encode()))
-    return all(row == rows[0] for row in rows)
-
-
 def differing_names(tables: Sequence[Mapping[str, object]]) -> list[str]:
     """Returns the names that all ranks have, and for which they have different values."""
     first, *others = tables
@@ -181,7 +175,7 @@ def _suspects(
     if group.size == 1:
         return {}
     own = known_digests or digests(parts_by_name(weights), in_full=weights)
-    if all_agree(group, own):
+    if not group.compare(digests=own):
         return {}
     tables = group.objects(own)
     if any(table.keys() != own.keys() for table in tables):

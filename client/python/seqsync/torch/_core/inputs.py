@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import zlib
 from collections import OrderedDict
 from collections.abc import Mapping
 from typing import Any, NamedTuple
@@ -30,15 +29,9 @@ def named_leaves(batch: object) -> list[Leaf]:
     return sorted(leaves, key=lambda leaf: leaf.path.partition(".")[0])
 
 
-def have_equal_digests(group: Group, *values: object) -> bool:
-    """Returns whether `values` have the same `repr` on all ranks. Collective."""
-    digests = group.numbers(zlib.crc32(repr(values).encode()))
-    return all(digest == digests[0] for digest in digests)
-
-
 def are_equal(group: Group, batch: object) -> bool:
     """Whether all ranks pass equal values."""
-    return have_equal_digests(group, describe(named_leaves(batch)))
+    return not group.compare(batch=describe(named_leaves(batch)))
 
 
 def differences(group: Group, descriptions: Descriptions) -> list[Difference]:
@@ -76,7 +69,7 @@ def check_equal_leaves(
     group: Group, leaves: list[Leaf], remedy: str, code: str = "BATCH_MISMATCH"
 ) -> None:
     descriptions = describe(leaves)
-    if have_equal_digests(group, descriptions):
+    if not group.compare(batch=descriptions):
         return
     found = differences(group, descriptions)
     for difference in found:

@@ -146,7 +146,7 @@ def check_trainable(group: Group, parameters: Mapping[str, Tensor]) -> None:
     Otherwise the gradients of different parameters of one size would be averaged.
     """
     trainable = [name for name, p in parameters.items() if p.requires_grad]
-    if not differences.all_agree(group, trainable):
+    if group.compare(trainable=trainable):
         flags = {f"requires_grad of {name}": p.requires_grad for name, p in parameters.items()}
         check_equal(group, flags, "make it equal on every rank", "SCHEMA_MISMATCH")
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import functools
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
 import torch
@@ -141,11 +141,16 @@ class Runtime:
         replicas.equalize(self.everyone, [*named.values(), *module.buffers()])
         self.weights.remember(named)
 
-    def prepare(self, is_shared: bool = True) -> None:
+    def prepare(
+        self, is_shared: bool = True, compared: Callable[[], Mapping[str, object]] = dict
+    ) -> set[str]:
         """Ends the previous step, and follows what has changed since.
 
         It precedes all other collectives of a step or of a split call. Without `is_shared`, each
         rank will compute a call of its own, and so may have its own frozen weights. Collective.
+
+        A shared call has the result of `compared` compared in the same message as the weights.
+        Returns the names in it whose values differ between the ranks.
         """
         self._check_can_begin()
         self.serve_reads()
@@ -155,8 +160,11 @@ class Runtime:
         self.jobs.reopen_if_closed()
 
         parameters = self.parameters()
-        if not (self.block or self.in_split_call or self.is_decoding):  # which began with it
-            self._follow_weights(parameters, is_shared)
+        values = compared()
+        if self.block or self.in_split_call or self.is_decoding:  # which began with the weights
+            differing = set(self.group.compare(**values)) if values else set()
+        else:
+            differing = self._follow_weights(parameters, is_shared, values)
 
         self.is_training = torch.is_grad_enabled()
         gradients.after_call |= not _compat.in_backward()
@@ -168,12 +176,16 @@ class Runtime:
                 "the trainable parameters of a job with min_ranks cannot change; set "
                 "requires_grad and the dtype before Elastic.steps(), or go on from a checkpoint"
             )
+        return differing
 
-    def _follow_weights(self, parameters: dict[str, nn.Parameter], is_shared: bool) -> None:
+    def _follow_weights(
+        self, parameters: dict[str, nn.Parameter], is_shared: bool, others: Mapping[str, object]
+    ) -> set[str]:
         named = self._weights(parameters)
+        differing = set()
         try:
             if is_shared:
-                self.weights.compare(self.group, named, self.device)
+                differing = self.weights.compare(self.group, named, self.device, others)
             if new := self.weights.new(named):
                 weights.check_not_distributed(self.everyone, self.context.module, new)
                 replicas.equalize(self.everyone, new.values())
@@ -186,6 +198,7 @@ class Runtime:
             if self.jobs.world:  # or the other groups would wait for this one's gradients
                 self.jobs.world.abort(error)
             raise
+        return differing
 
     def _check_can_begin(self) -> None:
         if self.min_ranks:
@@ -215,6 +228,15 @@ class Runtime:
         self.backward.gradients.sharded = False
         self.used_local_rng = False
         return self.latest_step
+
+    def begin_log(self) -> None:
+        """Begins a pass that ends with the transport's `end_log`.
+
+        The explicit API gives the script results within a pass. The blocks of "separate" share
+        communicators, but no log.
+        """
+        if self.rounds and not self.block:
+            self.group.transport.begin_log()
 
     def serve_reads(self) -> None:
         """Waits for the ranks that still read a sharded tensor, and sends them its shards."""

@@ -128,26 +128,30 @@ def seeded(device: torch.device, *numbers: int) -> Iterator[Usage]:
         _restore(device, saved)
 
 
+def digests(device: torch.device) -> list[int]:
+    """Returns a checksum of the state of each stream."""
+    return list(map(_digest, get_states(device)))
+
+
 def differ(group: Group, device: torch.device) -> bool:
     """Returns whether any rank's streams are not those of rank 0. Collective."""
-    first, *others = group.numbers(*map(_digest, get_states(device)))
-    return any(digests != first for digests in others)
+    return bool(group.compare(streams=digests(device)))
 
 
-def lend(group: Group, device: torch.device) -> list[_Replaced]:
+def lend(group: Group, device: torch.device, are_different: bool = False) -> list[_Replaced]:
     """Gives all ranks rank 0's streams of torch, `random` and NumPy. Collective.
 
+    `are_different` says that the ranks have just compared their `digests`, and found that.
     Returns the streams that have changed on this rank.
     """
     streams = _streams(device)
     local_states = [stream.get() for stream in streams]
-    digests_by_rank = group.numbers(*map(_digest, local_states))
-    first_digests = digests_by_rank[0]
-    if all(digests == first_digests for digests in digests_by_rank):
+    local_digests = list(map(_digest, local_states))
+    if not (are_different or group.compare(streams=local_digests)):
         return []
 
-    first_states = group.objects(local_states if group.rank == 0 else None)[0]
-    local_digests = digests_by_rank[group.rank]
+    mine = (local_states, local_digests) if group.rank == 0 else None
+    first_states, first_digests = group.objects(mine)[0]
     replaced = []
     for i, stream in enumerate(streams):
         if first_digests[i] != local_digests[i] and first_states[i] is not None:
@@ -157,13 +161,13 @@ def lend(group: Group, device: torch.device) -> list[_Replaced]:
 
 
 @contextlib.contextmanager
-def common(group: Group, device: torch.device) -> Iterator[None]:
+def common(group: Group, device: torch.device, are_different: bool | None = None) -> Iterator[None]:
     """All ranks draw from rank 0's streams. Collective.
 
     Afterwards a rank whose stream differed has its own back, advanced by one number if rank 0's
-    was used.
+    was used. `are_different` is the result of comparing the `digests`, if that has just happened.
     """
-    lent = lend(group, device)
+    lent = [] if are_different is False else lend(group, device, bool(are_different))
     try:
         yield
     finally:

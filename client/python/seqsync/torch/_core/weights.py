@@ -12,7 +12,6 @@ They read all of a weight if PyTorch shows a change: another tensor, version cou
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
@@ -75,7 +74,7 @@ class Weights:
     def __init__(self) -> None:
         self.shapes: dict[str, tuple[int, ...]] = {}
         self._stamps: dict[str, _Stamp] = {}  # of the frozen ones, when the ranks last agreed
-        self._accepted: list[list[int]] = []  # digests that have differed only by rounding
+        self._accepted: list[int] = []  # digests that have differed only by rounding
 
     def new(self, weights: Named) -> dict[str, Tensor]:
         """Returns those that must come from rank 0: all that are added or trainable and unseen."""
@@ -97,13 +96,16 @@ class Weights:
         self._stamps = {}
         self._accepted = []
 
-    def compare(self, group: Group, weights: Named, device: torch.device) -> None:
+    def compare(
+        self, group: Group, weights: Named, device: torch.device, others: Mapping[str, object]
+    ) -> set[str]:
         """Raises on all ranks of `group` unless they can compute a call on `device` together.
 
-        They must have the same new, trainable and frozen weights. Collective.
+        They must have the same new, trainable and frozen weights. The same message compares
+        `others`, and the result names those of them that differ. Collective.
         """
         if group.size == 1:
-            return
+            return set()
         new = self.new(weights)
         frozen = {name: x for name, x in weights.items() if not (x.requires_grad or name in new)}
         parts = differences.parts_by_name(frozen)
@@ -114,13 +116,15 @@ class Weights:
         digests = differences.digests(parts, in_full=changed)
         trainable = [name for name, x in weights.items() if x.requires_grad]
 
-        rows = group.numbers(zlib.crc32(repr((list(new), trainable, digests)).encode()))
-        if any(row != rows[0] for row in rows) and rows != self._accepted:
+        differing = group.compare(weights=(list(new), trainable, digests), **others)
+        checksums = differing.pop("weights", None)
+        if checksums and checksums != self._accepted:
             replicas.check_trainable(group, weights)
             _check_equally_new(group, new)
             _check_frozen(group, frozen, digests)
-            self._accepted = rows
+            self._accepted = checksums
         self._stamps = stamps
+        return set(differing)
 
     def _has_changed(self, name: str, x: Tensor, stamp: _Stamp, device: torch.device) -> bool:
         earlier = self._stamps.get(name)

@@ -427,13 +427,14 @@ class Adapter:
             with patched(self, "outer_labels", labels):
                 return (yield args, kwargs)
 
-        if reason := agreement.begin_call(self, module, inputs):
+        start = agreement.begin_call(self, module, inputs)
+        if reason := start.options:
             return (yield from self._run_with_differing_options(module, args, kwargs, reason))
 
         family = family_of(module)
         batch = agreement.common_batch(self, family, module, inputs)
         if batch is not None:
-            return (yield from split_call.run(self, family, module, batch, positional=len(args)))
+            return (yield from split_call.run(self, family, module, batch, len(args), start))
 
         reason = f"the ranks call its {type(module).__name__} with inputs of different shapes"
         unsplit_call.prepare(self, inputs, reason)

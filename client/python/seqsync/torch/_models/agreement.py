@@ -6,28 +6,33 @@ to a wrong result without any error. So the inputs are either compared or joined
     parallelize(model)                         # all ranks pass [4, 1024], which must be equal
     parallelize(model, per_rank_batches=True)  # 2 ranks pass [2, 1024], and both go on with all 4
 
-All public functions of this file are collective.
+One message compares the inputs, and with them the weights, modes, random streams and hooks. Further
+ones follow only for what differs.
 """
 
 from __future__ import annotations
 
-import zlib
+import functools
+import itertools
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
+import torch
 from torch import Tensor, nn
 
 from seqsync.errors import Error, UnsupportedError, warn
+from seqsync.torch._core import streams
 from seqsync.torch._core.descriptions import Description, describe, warn_of_hidden_data
 from seqsync.torch._core.inputs import (
+    Descriptions,
     check_equal_leaves,
     differences,
-    have_equal_digests,
     named_leaves,
 )
 from seqsync.torch._core.rounds import Intent
 from seqsync.torch._core.runtime import Runtime
-from seqsync.torch._core.structure import Leaf, map_tensors
-from seqsync.torch._models import mismatches, outputs
+from seqsync.torch._core.structure import Leaf, map_tensors, tensors_of
+from seqsync.torch._models import hooks, mismatches, outputs
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.family import Family, Hints
 from seqsync.torch._models.mismatches import Modes
@@ -35,7 +40,6 @@ from seqsync.torch._sharded import block
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.reads import share
 from seqsync.torch._sharded.tensor import full_tensor, is_split
-from seqsync.torch._transport.group import Group
 
 if TYPE_CHECKING:
     from seqsync.torch._models.adapter import Adapter
@@ -48,8 +52,16 @@ class CommonBatch(NamedTuple):
     hints: Hints
 
 
-def begin_call(adapter: Adapter, module: nn.Module, inputs: Inputs) -> str | None:
-    """Begins a call on all ranks. If they differ in options, it says in which, with the remedy."""
+class Start(NamedTuple):
+    """What the ranks have found out at the start of a call."""
+
+    differing: set[str]  # of "inputs", "modes", "streams" and "hooks"
+    hook_counts: hooks.Counts  # of this rank
+    options: str | None = None  # if the ranks differ in options: in which, and the remedy
+
+
+def begin_call(adapter: Adapter, module: nn.Module, inputs: Inputs) -> Start:
+    """Begins a call on all ranks. Collective."""
     runtime = adapter.context.runtime
     # The script may have meant a direct call of a submodule for one rank alone.
     may_be_alone = module not in adapter.roots and not runtime.min_ranks
@@ -57,43 +69,84 @@ def begin_call(adapter: Adapter, module: nn.Module, inputs: Inputs) -> str | Non
         runtime.note_call(adapter.per_rank, inputs)
         if may_be_alone:
             adapter.reads.before_collective(Intent.CALL)
+        modes = Modes.of(module)
+        counts = _count_hooks(adapter)
+        compared = functools.partial(_compared_at_start, adapter, module, inputs, modes, counts)
         with block.planning_mode(module):
-            runtime.prepare()
+            differing = runtime.prepare(compared=compared)
+        if not differing & {"inputs", "modes"}:
+            return Start(differing, counts)
+        of_modes = mismatches.compare_modes(runtime.group, module, modes)
         if adapter.per_rank:
-            _compare_modes(runtime.group, module)
-            return None
-        return _compare_inputs(adapter, module, inputs)
+            warn(f"{of_modes}; each token is computed in the mode of the rank that holds it")
+            return Start(differing, counts)
+        return Start(differing, counts, _settle_inputs(adapter, module, inputs, of_modes))
     except Error as error:
         if message := mismatches.explain_absence(error, module, may_be_alone):
             raise type(error)(message, error.code) from None
         raise
 
 
-def _compare_modes(group: Group, module: nn.Module) -> None:
-    modes = Modes.of(module)
-    if not have_equal_digests(group, modes):
-        difference = mismatches.compare_modes(group, module, modes)
-        warn(f"{difference}; each token is computed in the mode of the rank that holds it")
+def begin_prepared_call(adapter: Adapter, device: torch.device) -> Start:
+    """Like `begin_call`, for ranks that have already agreed on weights and inputs. Collective."""
+    counts = _count_hooks(adapter)
+    group = adapter.context.runtime.group
+    return Start(set(group.compare(streams=streams.digests(device), hooks=counts)), counts)
 
 
-def _compare_inputs(adapter: Adapter, module: nn.Module, inputs: Inputs) -> str | None:
-    context = adapter.context
-    runtime = context.runtime
-    group = runtime.group
-    if group.size == 1:
-        return None
+def _count_hooks(adapter: Adapter) -> hooks.Counts:
+    return hooks.count_hooks(adapter.context.module, with_parameters=not adapter.per_rank)
+
+
+def _compared_at_start(
+    adapter: Adapter, module: nn.Module, inputs: Inputs, modes: Modes, counts: hooks.Counts
+) -> dict[str, object]:
+    if adapter.context.runtime.group.size == 1:
+        return {}
+    descriptions = None
+    if not adapter.per_rank:
+        leaves = _input_leaves(module, inputs)
+        warn_of_hidden_data(leaves, "it cannot check that all ranks pass the same batch")
+        descriptions = _describe_inputs(leaves, inputs)
+    return {
+        "inputs": descriptions,
+        "modes": modes,
+        "streams": streams.digests(device_of(module, tensors_of(inputs).values())),
+        "hooks": counts,
+    }
+
+
+def device_of(module: nn.Module, inputs: Iterable[Tensor]) -> torch.device:
+    """Returns the first accelerator that an input or a parameter is on, or else the CPU."""
+    for x in itertools.chain(inputs, module.parameters()):
+        if x.device.type not in ("cpu", "meta"):
+            return x.device
+    return torch.device("cpu")
+
+
+def _input_leaves(module: nn.Module, inputs: Inputs) -> list[Leaf]:
     # Inside a list, a name does not count as an option, so that a difference is an error.
-    leaves = _comparable_leaves(inputs | {"the called module": [type(module).__name__]})
-    warn_of_hidden_data(leaves, "it cannot check that all ranks pass the same batch")
-    modes = Modes.of(module)
+    return _comparable_leaves(inputs | {"the called module": [type(module).__name__]})
+
+
+def _describe_inputs(leaves: list[Leaf], inputs: Inputs) -> Descriptions:
     descriptions = describe(leaves)
     for name, x in inputs.items():
         if isinstance(x, int | float | str | None):  # such as `verbose`
             descriptions[name] = Description(repr(x), is_data=False)
-    if have_equal_digests(group, descriptions, modes):
-        return None
+    return descriptions
 
-    of_modes = mismatches.compare_modes(group, module, modes)
+
+def _settle_inputs(
+    adapter: Adapter, module: nn.Module, inputs: Inputs, of_modes: str | None
+) -> str | None:
+    """Removes differences of rounding, raises for other data, and names the options that differ."""
+    context = adapter.context
+    runtime = context.runtime
+    group = runtime.group
+    leaves = _input_leaves(module, inputs)
+    # An input may be a new parameter, which has got the values of rank 0 since the comparison.
+    descriptions = _describe_inputs(leaves, inputs)
     found = differences(group, descriptions)
     paths = {difference.path for difference in found}
     tensors = {path: x for path, x, _ in leaves if path in paths and isinstance(x, Tensor)}
@@ -185,21 +238,20 @@ def _labels_to_join(adapter: Adapter, inputs: Inputs) -> Inputs:
 
 
 def end_call(call: SplitCall, module: nn.Module) -> None:
-    """Compares the parameters outside the model that the call has used.
+    """Compares the call's exchanges, and the parameters outside the model that it has used.
 
     If all ranks have left the same sharded tensors in attributes, one rank may read them alone.
     """
+    call.group.transport.end_log()
     kept = outputs.kept_in_attributes(module)
-    names_digest = zlib.crc32(repr(list(kept)).encode())
-    rows = call.group.numbers(call.outside_parameters.value(), names_digest)
-    parameter_digests, name_digests = zip(*rows, strict=True)
-    if len(set(parameter_digests)) > 1:
+    differing = call.group.compare(parameters=call.outside_parameters.value(), kept=list(kept))
+    if "parameters" in differing:
         raise Error(
             "the call has used a parameter outside the parallelized module that differs "
             "between the ranks; parallelize a module that contains it",
             "PARAMETER_MISMATCH",
         )
-    if len(set(name_digests)) == 1:
+    if "kept" not in differing:
         share(kept.values())
 
 

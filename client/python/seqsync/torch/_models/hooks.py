@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import zlib
 from collections.abc import Callable, Iterator
 from types import FunctionType, MethodType
 from typing import NamedTuple
@@ -67,16 +66,19 @@ class _Place(NamedTuple):
     kind: str  # "parameter", or a key of `_compat.hook_tables`
 
 
+Counts = dict[_Place, int]
+
+
 class _Hooked(NamedTuple):
     module: nn.Module | None  # None for the hooks of every module
     kind: str
     is_common: bool  # all ranks have as many hooks there
 
 
-def compare(call: SplitCall, per_rank: bool) -> None:
-    """Compares the hooks of the ranks at the start of `call`. Collective."""
+def follow(call: SplitCall, counts: Counts, are_different: bool) -> None:
+    """Prepares `call` for the hooks of all ranks. `counts` are this rank's. Collective."""
     model = call.context.module
-    counts_by_rank = _exchange_counts(call, count_hooks(model, with_parameters=not per_rank))
+    counts_by_rank = call.group.objects(counts) if are_different else [counts]
     hooked = []
     for place in sorted({place for counts in counts_by_rank for place in counts}):
         if place.kind == "parameter":
@@ -88,15 +90,6 @@ def compare(call: SplitCall, per_rank: bool) -> None:
     call.has_hooks = bool(hooked)
     if hooked:
         call.surrounding_hooks = functools.partial(_surrounding, hooked)
-
-
-def _exchange_counts(call: SplitCall, counts: dict[_Place, int]) -> list[dict[_Place, int]]:
-    """Returns the counts of all ranks, or only these if a digest shows that all are equal."""
-    rows = call.group.numbers(zlib.crc32(repr(counts).encode()))
-    digests = {digest for (digest,) in rows}
-    if len(digests) == 1:
-        return [counts]
-    return call.group.objects(counts)
 
 
 def is_of_script(hook: object, sources: tuple[str, ...] = _MODULE_HOOK_SOURCES) -> bool:
@@ -118,7 +111,7 @@ def is_parameter_hook_of_script(hook: object) -> bool:
     return is_of_script(hook, _PARAMETER_HOOK_SOURCES)
 
 
-def count_hooks(model: nn.Module, with_parameters: bool) -> dict[_Place, int]:
+def count_hooks(model: nn.Module, with_parameters: bool) -> Counts:
     """Returns the number of the script's hooks at each place where this rank has any."""
     counts = {}
     for path, module in [(_EVERY_MODULE, None), *model.named_modules()]:

@@ -42,6 +42,7 @@ def run(
     module: nn.Module,
     batch: agreement.CommonBatch,
     positional: int,
+    start: agreement.Start | None = None,
 ) -> Wrapping:
     """Calls `module` with `batch`, whose first `positional` inputs go by position. Collective."""
     functions.install()
@@ -55,11 +56,14 @@ def run(
     call.reads = adapter.reads
     adapter.latest = call
     tensors = list(tensors_of(batch.inputs).values())
-    device = _device_of(module, tensors)
+    device = agreement.device_of(module, tensors)
     measurement = record.measurement(module)
+    start = start or agreement.begin_prepared_call(adapter, device)
+    streams_differ = "streams" in start.differing
 
-    with call.running(device), watching_plain_tensors(), observing(measurement):
-        hooks.compare(call, adapter.per_rank)
+    with call.running(device, streams_differ), watching_plain_tensors(), observing(measurement):
+        hooks.follow(call, start.hook_counts, "hooks" in start.differing)
+        call.runtime.begin_log()
         with trusted(), call.surrounding_hooks(), entered(call):
             result = yield from _forward(call, family, module, batch, positional)
         call.end(_loss_of(result))
@@ -88,7 +92,7 @@ def repeat(
     positional: int,
 ) -> Wrapping:
     """Recomputes a `call` of a `split` block, for the checkpoint around it. Collective."""
-    device = _device_of(module, list(tensors_of(batch.inputs).values()))
+    device = agreement.device_of(module, tensors_of(batch.inputs).values())
     call.enter_backward()
     call.reads.before_collective()
     with streams.common(call.group, device), watching_plain_tensors():
@@ -113,14 +117,6 @@ def _keep_inputs(measurement: Measurement, inputs: list[Tensor]) -> None:
         local = local_template(x) if type(x) is Sharded else x
         measurement.record(local, scale_of(x))
         measurement.keep(local)
-
-
-def _device_of(module: nn.Module, inputs: list[Tensor]) -> torch.device:
-    """Returns the first accelerator that an input or a parameter is on, or else the CPU."""
-    for x in (*inputs, *module.parameters()):
-        if x.device.type not in ("cpu", "meta"):
-            return x.device
-    return torch.device("cpu")
 
 
 def _forward(

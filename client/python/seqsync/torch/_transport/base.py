@@ -66,6 +66,12 @@ class Transport(abc.ABC):
     def open_communicators(self, device: torch.device) -> None:  # noqa: B027
         """Takes the memory of `device` now that exchanges would take at first use. Collective."""
 
+    def begin_log(self) -> None:  # noqa: B027
+        """Lets exchanges of attention start without a comparison of the ranks, until `end_log`."""
+
+    def end_log(self) -> None:  # noqa: B027
+        """Raises unless all ranks have made the same exchanges. Collective."""
+
     # Collectives. Counts are rows of the first dimension. Those that do not add move the bits of a
     # dense tensor of any dtype. The others refuse a dtype that is not in `SUMMABLE`.
 

@@ -24,6 +24,7 @@ from seqsync.torch._compat import copy_all, unrecorded
 from seqsync.torch._plan.shapes import Bucket
 from seqsync.torch._transport.base import Part
 from seqsync.torch._transport.communicator import Communicators
+from seqsync.torch._transport.log import Log
 
 # The most buckets that have a copy in float32. During the pass, those of a large layer must fit.
 IN_FLIGHT_MAX = 16
@@ -66,14 +67,21 @@ class BucketQueue:
             count += 1
         return count
 
+    @property
+    def has_communicator(self) -> bool:
+        return self.links.is_open(self.links.ranks, self._purpose)
+
     @unrecorded
-    def advance(self, ready: int) -> None:
-        """Starts further buckets, if so many are `ready` on all ranks. Collective."""
+    def advance(self, ready: int, log: Log | None = None) -> None:
+        """Starts further buckets, if so many are `ready` on all ranks. Collective.
+
+        They go into the `log` if no comparison shows that all ranks have come this far.
+        """
         if ready <= self._started:
             return
         self.wait()
         for _ in range(min(ready - self._started, IN_FLIGHT_MAX)):
-            self._start_next()
+            self._start_next(log)
 
     @unrecorded
     def flush(self) -> None:
@@ -100,13 +108,15 @@ class BucketQueue:
         for stream in self._streams - {current}:
             current.wait_stream(stream)
 
-    def _start_next(self) -> None:
+    def _start_next(self, log: Log | None = None) -> None:
         communicator = self.links.of(self.links.ranks, self._purpose)
         index = self._index(self._started)
         self._started += 1
         bucket = self._buckets[index]
         parts = self._readers.pop(index)()
         total, views = _wide_copy(bucket, parts, self.links.device)
+        if log:
+            log.append_bucket(total)
         wait = communicator.start("allreduce", [total], dist.AllreduceOptions())
         self._in_flight.append(_InFlight(parts, total, views, wait))
 

@@ -21,7 +21,7 @@ import os
 import socket
 from collections.abc import Callable, Mapping
 from datetime import timedelta
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -34,6 +34,7 @@ from seqsync.errors import warn
 from seqsync.torch import _compat
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.job import Job
+from seqsync.torch._transport.log import Entry, Log, Sum
 from seqsync.torch._transport.watch import GRACE_SECONDS, Watch
 
 _LOOPBACK = "127.0.0.1"
@@ -42,6 +43,16 @@ _open: dict[tuple[Any, ...], Communicators | None] = {}
 # By the type of device, the ranks in the whole run and the purpose. Jobs of different ranks share
 # them, as when the node of one job is all of another.
 _backends: dict[tuple[str, range, str], Any] = {}
+
+
+class Bytes(NamedTuple):
+    """This rank's side of an exchange among `ranks`."""
+
+    ranks: range
+    source: Tensor
+    leaving: list[int]  # the number of bytes, for each of `ranks`
+    result: Tensor
+    arriving: list[int]
 
 
 class Communicator:
@@ -108,6 +119,7 @@ class Communicators:
     ) -> None:
         self.device = device
         self.watch = Watch(device, session)
+        self.log = Log(store, device, self._make_with_zeros)
         self.holder: object | None = None  # may start buckets without an agreement of all ranks
         self.rank = session.rank
         self.ranks = range(session.world_size)
@@ -130,6 +142,19 @@ class Communicators:
         if (ranks, purpose) not in self._opened:
             self._opened[ranks, purpose] = self._open(ranks, purpose)
         return self._opened[ranks, purpose]
+
+    def is_open(self, ranks: range, purpose: str) -> bool:
+        return (ranks, purpose) in self._opened
+
+    def _make_with_zeros(self, missing: Entry | Sum) -> None:
+        """Makes a collective that other ranks wait in, and whose result nobody will use."""
+        if isinstance(missing, Sum):
+            total = torch.zeros(missing.elements, dtype=missing.dtype, device=self.device)
+            self.of(self.ranks, "buckets").start("allreduce", [total], dist.AllreduceOptions())()
+            return
+        _, launch, ranks, leaving, arriving = missing
+        source = torch.zeros(sum(leaving), dtype=torch.uint8, device=self.device)
+        launch(self, Bytes(ranks, source, leaving, source.new_empty(sum(arriving)), arriving))()
 
     def _open(self, ranks: range, purpose: str) -> Communicator:
         if self.device.type == "cuda":

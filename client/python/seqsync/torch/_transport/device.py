@@ -2,7 +2,8 @@
 
 All other tensors go through the daemon. The ranks also compare each collective there before they
 start it, which needs no wait for the device. So different calls give an error and not a hang, and
-the daemon names a rank that does not come.
+the daemon names a rank that does not come. Exchanges of attention that repeat an earlier order are
+only logged: see log.py.
 """
 
 from __future__ import annotations
@@ -12,8 +13,8 @@ import functools
 import math
 import operator
 import zlib
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Literal
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from typing import Any, Literal, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -25,13 +26,36 @@ from seqsync.torch._plan.shapes import Bucket
 from seqsync.torch._transport import communicator, exchanges
 from seqsync.torch._transport.base import Part
 from seqsync.torch._transport.buckets import BucketQueue
-from seqsync.torch._transport.communicator import Communicators
+from seqsync.torch._transport.communicator import Bytes, Communicators
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.host import HostTransport, summable
 from seqsync.torch._transport.job import Job
+from seqsync.torch._transport.log import SAME_CALLS, Entry, Log, Position, divergence
 from seqsync.torch._transport.parts import as_bytes, as_words, dense_words, write_words
 
 _PRIME = (1 << 31) - 1
+
+
+class _States(NamedTuple):
+    """What each rank says at a comparison.
+
+    With an odd number of 32-bit fields, the daemon tells this message from `Group.numbers`.
+    """
+
+    digests: list[int]  # of the kind of collective
+    balances: list[int]
+    keys: list[int]  # a hash of the rank's own
+    started: list[int]  # collectives
+    comparisons: list[int]  # this and the next are the position in the log
+    lengths: list[int]
+    ready: list[int]  # buckets
+
+
+class _Vote(NamedTuple):
+    """The ranks' numbers of complete buckets, on their way through the daemon."""
+
+    queue: BucketQueue
+    least: Callable[[], int]
 
 
 class DeviceTransport(HostTransport):
@@ -46,6 +70,10 @@ class DeviceTransport(HostTransport):
         self._orders_buckets = False
         self._queue: BucketQueue | None = None  # of this step, if there are other ranks
         self._overlap = False  # whether buckets may start before the end of the backward pass
+        self._links: Communicators | None = None  # of the latest comparison
+        self._may_log = False
+        self._vote: _Vote | None = None
+        self._since_vote: set[int] = set()  # the checksums of the exchanges
 
     def serves(self, device: torch.device) -> bool:
         if device.type != "cuda" and (device.type != "cpu" or self._choice == "auto"):
@@ -67,61 +95,150 @@ class DeviceTransport(HostTransport):
         owner = self._world.transport if self._world else self
         return owner if isinstance(owner, DeviceTransport) and not self._is_world else None
 
+    def _collective(self, name: str, *arguments: Any) -> None:
+        with self._leaving_on_error():
+            super()._collective(name, *arguments)
+
+    def _check_job(self) -> None:
+        """Raises if another rank has ended the job. It does not wait."""
+        with self._leaving_on_error():
+            self._session.call("collective_check", self._session)
+
     @contextlib.contextmanager
-    def _agreed(self, links: Communicators | None, what: Any, balance: int = 0) -> Iterator[None]:
-        """Checks that all ranks are at the collective `what`, and that `balance` adds up to 0.
+    def _leaving_on_error(self) -> Iterator[None]:
+        """Leaves a job that fails in a logged pass, so that the log's thread frees other ranks."""
+        try:
+            yield
+        except Error as error:
+            log = self._links.log if self._links else None
+            if not (self._may_log and log and log.belongs_to(self._session)):
+                raise
+            cause = Error(log.failure) if log.failure else error  # that thread may have ended it
+            self._session.fail(cause)
+            raise cause from None
+
+    def begin_log(self) -> None:
+        self._may_log = True
+
+    def end_log(self) -> None:
+        links = self._links
+        has_logged = links and links.log.belongs_to(self._session) and links.log.position.length
+        if has_logged or self._vote:
+            self._agree(links, "the end of a pass")
+        self._may_log = False
+
+    @contextlib.contextmanager
+    def _agreed(
+        self, links: Communicators | None, what: Any, entry: Entry | None = None
+    ) -> Iterator[None]:
+        """Checks that all ranks are at the collective `what`, and agree on the sizes in `entry`.
 
         The block launches it. The buckets that are complete on all ranks follow, and so do not
         delay it where NCCL keeps the order of launches.
         """
+        links = self._links = links or self._links
         owner = self._owner
-        started = links.watch.started % _PRIME if links else 0
-        ready = owner._ready() if owner else 0
-        mine = [zlib.crc32(repr(what).encode()) % _PRIME, balance % _PRIME, started, ready, 0]
-        digests, balances, counts, readies, _ = self.gather_integers(mine)
-        if len({*digests}) > 1 or sum(balances) % _PRIME:
-            others = [i + self.first_rank for i, each in enumerate(digests) if each != digests[0]]
-            who = f"ranks {self.first_rank} and {others[0]}" if others else "the ranks"
-            raise Error(
-                f"INVALID: {who} made different calls, here {what}; make the same model, Step and "
-                "backward() calls on every rank, in the same order and with the same shapes, "
-                "dtypes, requires_grad, no_grad() and no_sync()"
-            )
-        if len({*counts}) > 1:
+        self._take_vote()
+        self._since_vote.clear()
+        states = self._gather_states(links, what, entry)
+        if links and len(set(states.lengths)) > 1:
+            self._level_logs(links.log, states)
+            states = self._gather_states(links, what, entry)
+        self._check_equal(states, what, entry)
+        if links:
+            checksum = hash((states.digests[0], *states.keys))
+            has_key = entry is not None and entry.key is not None
+            number = max(states.comparisons) + 1
+            links.log.restart(self._session, number, checksum, entry if has_key else None)
+            if self._may_log:
+                links.log.start_thread()
+        yield
+        if owner and owner._queue:
+            owner._queue.advance(min(states.ready))
+
+    def _gather_states(
+        self, links: Communicators | None, what: Any, entry: Entry | None
+    ) -> _States:
+        """One round trip to the daemon."""
+        started = 0
+        position = Position(0, 0)
+        if links:
+            with links.log.lock:
+                started = links.watch.started % _PRIME
+                position = links.log.position
+        balance = self._balance(entry) % _PRIME if entry else 0
+        key = hash(entry.key) % _PRIME if entry else 0
+        queue = self._overlapping_queue()
+        ready = queue.ready if queue else 0
+        mine = [_digest(what), balance, key, started, *position, ready]
+        return _States(*self.gather_integers(mine))
+
+    def _level_logs(self, log: Log, states: _States) -> None:
+        """Logs of unequal lengths are an error, unless they are those of a job that has ended."""
+        if not log.belongs_to(self._session):
+            log.catch_up(max(self._host.objects(log.post())))
+            return
+        ahead = states.lengths.index(max(states.lengths))
+        behind = states.lengths.index(min(states.lengths))
+        error = divergence(self.first_rank + ahead, self.first_rank + behind)
+        self._session.fail(error)  # the log's thread then frees the devices that wait
+        raise error
+
+    def _check_equal(self, states: _States, what: Any, entry: Entry | None) -> None:
+        digests = states.digests
+        pair = next(((0, i) for i, each in enumerate(digests) if each != digests[0]), None)
+        if pair is None and entry and sum(states.balances) % _PRIME:
+            sides = self._host.objects((entry.ranks, entry.leaving, entry.arriving))
+            pair = _first_with_unequal_sizes(sides)
+        if pair:
+            first, second = sorted(self.first_rank + rank for rank in pair)
+            who = f"ranks {first} and {second}" if first != second else f"rank {first} and others"
+            raise Error(f"INVALID: {who} made different calls, here {what}; {SAME_CALLS}")
+        if len(set(states.started)) > 1:
             raise Error(
                 "INVALID: the ranks have started different numbers of device collectives, as after "
                 "an error in backward(); start the job again"
             )
-        yield
-        if owner and owner._queue:
-            owner._queue.advance(min(readies))
 
     def _agree(self, links: Communicators | None, what: Any) -> None:
         with self._agreed(links, what):
             pass
 
-    def _balance(self, ranks: range, leaving: Sequence[int], arriving: Sequence[int]) -> int:
+    def _balance(self, entry: Entry) -> int:
         """Returns a number that adds up to 0 over ranks that agree on the bytes between them."""
-        outgoing, incoming = _weights(self.rank, ranks)
-        sent = sum(map(operator.mul, outgoing, leaving))
-        return int(sent - sum(map(operator.mul, incoming, arriving)))
+        outgoing, incoming = _weights(self.rank, entry.ranks)
+        sent = sum(map(operator.mul, outgoing, entry.leaving))
+        return int(sent - sum(map(operator.mul, incoming, entry.arriving)))
 
     def start_all_to_all(
-        self, x: Tensor, send: Sequence[int], receive: Sequence[int], ranks: range
+        self,
+        x: Tensor,
+        send: Sequence[int],
+        receive: Sequence[int],
+        ranks: range,
+        key: Hashable = None,
     ) -> Callable[[], Tensor]:
         """Starts an all-to-all among `ranks`, on their own communicator. The result waits for it.
 
         `send` and `receive` have the rows for each of `ranks`. All ranks of the job call this, each
         with its part of one partition, such as its head group.
+
+        With a `key`, the exchange may be logged. Exchanges with equal keys and shapes of a row must
+        have equal sizes on every rank, and all ranks must find the same keys equal.
         """
-        return self._start_exchange(x, send, receive, ranks, exchanges.all_to_all)
+        return self._start_exchange(x, send, receive, ranks, exchanges.all_to_all, key)
 
     def start_transfers(
-        self, x: Tensor, send: Sequence[int], receive: Sequence[int], ranks: range
+        self,
+        x: Tensor,
+        send: Sequence[int],
+        receive: Sequence[int],
+        ranks: range,
+        key: Hashable = None,
     ) -> Callable[[], Tensor]:
         """Like `start_all_to_all`, by sends and receives. Ranks without rows for each other do not
         wait for each other, and rows that stay in a node take the communicator of that node."""
-        return self._start_exchange(x, send, receive, ranks, exchanges.transfers)
+        return self._start_exchange(x, send, receive, ranks, exchanges.transfers, key)
 
     @unrecorded
     def _start_exchange(
@@ -130,7 +247,8 @@ class DeviceTransport(HostTransport):
         send: Sequence[int],
         receive: Sequence[int],
         ranks: range,
-        launch: Callable[[Communicators, exchanges.Bytes], Callable[[], None]],
+        launch: Callable[[Communicators, Bytes], Callable[[], None]],
+        key: Hashable = None,
     ) -> Callable[[], Tensor]:
         if len(ranks) == 1:
             self._agree(None, None)
@@ -141,14 +259,28 @@ class DeviceTransport(HostTransport):
         result = source.new_empty(sum(receive), *x.shape[1:])
         leaving = [rows * width for rows in send]
         arriving = [rows * width for rows in receive]
-        kind = "an all-gather" if launch is exchanges.all_gather else "an all-to-all"
-        what = f"{kind} of {x.dtype} among {len(ranks)} ranks"
-        data = exchanges.Bytes(ranks, as_bytes(source), leaving, as_bytes(result), arriving)
-        with self._agreed(links, what, self._balance(ranks, leaving, arriving)):
+        data = Bytes(ranks, as_bytes(source), leaving, as_bytes(result), arriving)
+        has_key = self._may_log and key is not None
+        whole_key = (key, x.dtype, x.shape[1:], in_backward()) if has_key else None
+        entry = Entry(whole_key, launch, ranks, leaving, arriving)
+        is_logged = has_key and self._may_skip(links) and links.log.expects(entry)
+        if is_logged:
+            self._check_job()
+            links.log.append()
             wait = launch(links, data)
+            self._vote_once_a_layer(links.log)
+        else:
+            kind = "an all-gather" if launch is exchanges.all_gather else "an all-to-all"
+            with self._agreed(links, f"{kind} of {x.dtype} among {len(ranks)} ranks", entry):
+                wait = launch(links, data)
 
         def finish(device: torch.device = x.device, dtype: torch.dtype = x.dtype) -> Tensor:
-            wait()
+            try:
+                wait()
+            except Error:
+                if is_logged:  # a rank may have left because of an error, which says more
+                    self._check_job()
+                raise
             return result.to(device).view(dtype)
 
         return finish
@@ -244,21 +376,66 @@ class DeviceTransport(HostTransport):
     def orders_buckets(self) -> bool:
         return self._orders_buckets
 
-    def _ready(self) -> int:
-        """Groups start the buckets of all ranks without an agreement among them. That keeps one
-        order only for one model at a time."""
+    def _overlaps_now(self) -> bool:
+        """Whether buckets may start at the next comparison.
+
+        Groups start the buckets of all ranks without an agreement among them. That keeps one
+        order only for one model at a time.
+        """
         if not (self._queue and self._overlap and in_backward()):  # a failed pass leaves its queue
+            return False
+        return not self._is_world or self._queue.links.holder is self
+
+    def _overlapping_queue(self) -> BucketQueue | None:
+        owner = self._owner
+        return owner._queue if owner and owner._overlaps_now() else None
+
+    def _may_skip(self, links: Communicators) -> bool:
+        """Whether a comparison may be left out. A communicator opens only right after one."""
+        if not (self._may_log and links.log.belongs_to(self._session)):
+            return False
+        queue = self._overlapping_queue()
+        return queue is None or queue.has_communicator
+
+    def _vote_once_a_layer(self, log: Log) -> None:
+        """An exchange that repeats belongs to the next layer."""
+        queue = self._overlapping_queue()
+        if queue and (log.latest in self._since_vote or not self._since_vote):
+            self._since_vote.clear()
+            self._advance_by_vote(queue, log)
+        if queue:
+            self._since_vote.add(log.latest)
+
+    def _advance_by_vote(self, queue: BucketQueue, log: Log) -> None:
+        """Starts the buckets that were complete on all ranks a layer ago.
+
+        The ranks have sent their numbers then, so only one that is a layer ahead waits for them.
+        """
+        ready = self._take_vote(queue)
+        self._vote = _Vote(queue, self.start_minimum(queue.ready))
+        # The buckets of several groups have other communicators, and no log.
+        queue.advance(ready, log if queue.links.log is log else None)
+
+    def _take_vote(self, queue: BucketQueue | None = None) -> int:
+        """Ends the pending vote. Returns its result, or 0 unless it was about `queue`."""
+        vote = self._vote
+        self._vote = None
+        if vote is None:
             return 0
-        if self._is_world and self._queue.links.holder is not self:
-            return 0
-        return self._queue.ready
+        with self._leaving_on_error():
+            least = vote.least()
+        return least if vote.queue is queue else 0
 
     def queue_bucket(self, index: int, read: Callable[[], Sequence[Part]]) -> None:
         if self._queue:
             self._queue.add(index, read)
 
     def advance_buckets(self) -> None:
-        if self._owner and self._owner._queue:
+        links = self._links
+        if links and self._may_skip(links):
+            if queue := self._overlapping_queue():
+                self._advance_by_vote(queue, links.log)
+        elif self._owner and self._owner._queue:
             self._agree(None, "backward()")
 
     def flush_buckets(self) -> None:
@@ -286,6 +463,20 @@ def _weights(rank: int, ranks: range) -> tuple[list[int], list[int]]:
     outgoing = [zlib.crc32(b"%d %d" % (rank, other)) for other in ranks]
     incoming = [zlib.crc32(b"%d %d" % (other, rank)) for other in ranks]
     return outgoing, incoming
+
+
+def _first_with_unequal_sizes(sides: list[tuple[range, list[int], list[int]]]) -> tuple[int, int]:
+    """Takes each rank's peers and bytes to and from them. Returns a sender and its receiver."""
+    sent = {}
+    expected = {}
+    for rank, (peers, leaving, arriving) in enumerate(sides):
+        sent.update({(rank, peer): size for peer, size in zip(peers, leaving, strict=True)})
+        expected.update({(peer, rank): size for peer, size in zip(peers, arriving, strict=True)})
+    return min(pair for pair in sent | expected if sent.get(pair, 0) != expected.get(pair, 0))
+
+
+def _digest(value: object) -> int:
+    return zlib.crc32(repr(value).encode()) % _PRIME
 
 
 def _copy(x: Tensor) -> Tensor:

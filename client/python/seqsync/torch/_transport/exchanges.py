@@ -7,23 +7,12 @@ call the same one.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from seqsync.torch._transport.communicator import Communicators
-
-
-class Bytes(NamedTuple):
-    """This rank's side of an exchange among `ranks`."""
-
-    ranks: range
-    source: Tensor
-    leaving: list[int]  # the number of bytes, for each of `ranks`
-    result: Tensor
-    arriving: list[int]
+from seqsync.torch._transport.communicator import Bytes, Communicators
 
 
 def all_to_all(links: Communicators, data: Bytes) -> Callable[[], None]:

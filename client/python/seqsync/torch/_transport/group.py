@@ -9,6 +9,7 @@ No tensor needs to be classified as used before, inside or after the sharded reg
 from __future__ import annotations
 
 import pickle
+import zlib
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -72,6 +73,15 @@ class Group:
         """The `values` of every rank."""
         mine = torch.tensor([values], dtype=torch.int64, device="cpu")
         return self.transport.all_gather(mine, [1] * self.size).tolist()
+
+    def compare(self, **values: object) -> dict[str, list[int]]:
+        """Compares the `repr` of each of `values` between the ranks, in one message.
+
+        Returns those that differ, each with the checksum of every rank.
+        """
+        rows = self.numbers(*(zlib.crc32(repr(value).encode()) for value in values.values()))
+        columns = zip(values, zip(*rows, strict=True), strict=True)
+        return {name: list(column) for name, column in columns if len(set(column)) > 1}
 
     def objects(self, value: Any) -> list[Any]:
         """The picklable `value` of every rank."""

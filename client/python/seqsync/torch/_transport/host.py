@@ -7,7 +7,7 @@ import ctypes
 import functools
 import itertools
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Literal
 
@@ -121,6 +121,22 @@ class HostTransport(Transport):
         counts = _equal_counts(self.size, width)
         self._collective("all_gather", source, target, counts, None, _c.BF16)
         return [result[i :: len(local)].tolist() for i in range(len(local))]
+
+    def start_minimum(self, value: int) -> Callable[[], int]:
+        """Sends a 32-bit `value` without a wait. The result waits for the least of all ranks."""
+        local = array.array("i", [value])
+        result = local * self.size
+        counts = _equal_counts(self.size, local.itemsize // torch.bfloat16.itemsize)
+        handle = ctypes.c_void_p()
+        arguments = local.buffer_info()[0], result.buffer_info()[0], counts, None, _c.BF16
+        self._session.ledger.enter_call("all_gather")
+        self._collective("all_gather_begin", *arguments, ctypes.byref(handle))
+
+        def wait(_: object = local) -> int:
+            self._session.call("collective_wait", handle, None)
+            return min(result)
+
+        return wait
 
     def reduce_scatter(self, x: Tensor, counts: Sequence[int]) -> Tensor:
         dtype = summable(x.dtype)

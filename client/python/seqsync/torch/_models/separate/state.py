@@ -12,7 +12,6 @@ which a checkpoint may repeat a layer.
 from __future__ import annotations
 
 import contextlib
-import zlib
 from collections.abc import Iterator
 from typing import Any
 
@@ -187,8 +186,7 @@ def _is_comparable(value: Any) -> bool:
 def _differing(group: Group, values: Values) -> set[str]:
     """Returns the paths at which the ranks have different values. Collective."""
     local = sorted(describe_batch(values).items())
-    digests = group.numbers(zlib.crc32(repr(local).encode()))
-    if all(digest == digests[0] for digest in digests):
+    if not group.compare(values=local):
         return set()
     by_rank = list(map(set, group.objects(local)))
     return {path for path, _ in set.union(*by_rank) - set.intersection(*by_rank)}

@@ -104,7 +104,7 @@ def _begin(adapter: Adapter, model: nn.Module, inputs: Inputs, cache: Cache | No
     adapter.context.runtime.serve_reads()  # a rank may still be reading the cache alone
     kv.unshare(cache)
     state = {"the length of the KV cache": [0 if cache is None else cache.get_seq_length()]}
-    if difference := agreement.begin_call(adapter, model, inputs | state):
+    if difference := agreement.begin_call(adapter, model, inputs | state).options:
         raise Error(f"in a call with a sharded KV cache, {difference}", "BATCH_MISMATCH")
     call = SplitCall(adapter.context)
     call.reads = adapter.reads
