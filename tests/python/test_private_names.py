@@ -108,7 +108,7 @@ def test_the_table_has_every_private_name_of_the_source(module):
         "torch._C.new_function()",
         "from torch.utils._pytree import tree_any",
         "from torch.utils import _pytree\nx = _pytree.tree_any",
-        "def f():\n builder = torch._dynamo.guards.GuardBuilder\n builder.ID_MATCH",
+        "def f():\n builder = torch._dynamo.guards.GuardBuilder\n builder.NONE_MATCH",
         "module._state_dict_pre_hooks",
         "getattr(x, '_grad')",
     ],

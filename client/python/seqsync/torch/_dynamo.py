@@ -8,6 +8,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import inspect
+import operator
 import weakref
 from collections.abc import Callable
 from types import CodeType
@@ -69,6 +70,11 @@ class Compiler:
 
     backend: Function = dataclasses.field(hash=False)  # PyTorch's can be compared, but not hashed
 
+    @property
+    def is_eager(self) -> bool:
+        """Whether the backend is "eager", which runs a graph as it is."""
+        return getattr(self.backend, "compiler_fn", None) is torch._dynamo.lookup_backend("eager")
+
     def __call__(self, function: Function) -> Function:
         return cast(Function, torch._dynamo.optimize(self.backend)(function))
 
@@ -128,6 +134,7 @@ def capture_methods(
             return call_compiler(graph, module, *args, **kwargs)
         if not only_flex:
             _guard_absent_hooks(graph)
+            _guard_functions(graph, module)
         return function
 
     def skips(*args: Any, **kwargs: Any) -> bool:
@@ -159,6 +166,23 @@ def checkpoint_entry(is_in_call: Callable[[], bool]) -> list[tuple[object, str, 
             _compat.set_compiler(compiler)
 
     return [(body, "__dynamo_disable", enter)]
+
+
+def method_lookup(is_replaced: Callable[[str], bool]) -> list[tuple[object, str, Function]]:
+    """Returns a lookup with which Dynamo makes one node of a method that the script has replaced.
+
+    For an input of the graph, it would trace the replacement. The node for the original method
+    inside would then call the replacement once more, since a graph calls methods by name.
+    """
+    variable = torch._dynamo.variables.TensorVariable
+    look_up = variable.dynamic_getattr
+
+    def look_up_unless_replaced(tensor: Any, tx: Any, name: str) -> Any:
+        if is_replaced(name) and not is_disabled(getattr(Tensor, name)):
+            raise NotImplementedError  # as for a tensor that the graph has computed
+        return look_up(tensor, tx, name)
+
+    return [(variable, "dynamic_getattr", look_up_unless_replaced)]
 
 
 def failure_record() -> list[tuple[object, str, Function]]:
@@ -259,6 +283,40 @@ def _guard_absent_hooks(graph: Any) -> None:
     for guard in list(graph.guards):
         if guard.create_fn is builder.EMPTY_NN_MODULE_HOOKS_DICT:
             graph.guards.add(guard.originating_source.make_guard(builder.SEQUENCE_LENGTH))
+
+
+def public_names(node: fx.Node) -> list[tuple[object, str]]:
+    """Returns the namespaces and names under which a script could replace `node`'s function."""
+    names: list[tuple[object, str]]
+    if node.op == "call_method":
+        names = [(Tensor, str(node.target))]
+    elif node.op == "call_function":
+        name = getattr(node.target, "__name__", "")
+        is_operator = node.target is getattr(operator, name, None)
+        homes: list[object] = [Tensor] if is_operator else [torch, torch.nn.functional]
+        names = [(home, f"__{name}__" if is_operator else name) for home in homes]
+    else:
+        return []
+    return [(home, name) for home, name in names if callable(getattr(home, name, None))]
+
+
+def _guard_functions(graph: Any, module: fx.GraphModule) -> None:
+    """Dynamo assumes that PyTorch's functions never change, but a stretch calls them by name.
+
+    A function that the script has since replaced would then get this rank's tokens alone.
+    """
+    attribute = torch._dynamo.source.AttrSource
+    package = graph.root_tx.import_source("torch")
+    sources: dict[object, Any] = {
+        torch: package,
+        Tensor: attribute(package, "Tensor"),
+        torch.nn.functional: graph.root_tx.import_source("torch.nn.functional"),
+    }
+    graphs = [x.graph for x in module.modules() if isinstance(x, fx.GraphModule)]
+    names = {pair for inner in graphs for node in inner.nodes for pair in public_names(node)}
+    for home, name in names:
+        source = attribute(sources[home], name)
+        graph.guards.add(source.make_guard(torch._dynamo.guards.GuardBuilder.ID_MATCH))
 
 
 def _wrap_as_plain(builder: Any, x: Tensor) -> Any:

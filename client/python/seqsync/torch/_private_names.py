@@ -248,8 +248,8 @@ CAPTURE = Feature(
     {
         "torch._C": "DisableTorchFunction _dispatch_keys",
         "torch._dynamo": """
-        mark_static optimize output_graph.OutputGraph.call_user_compiler source.AttrSource
-        trace_rules.check""",
+        lookup_backend mark_static optimize output_graph.OutputGraph.call_user_compiler
+        source.AttrSource trace_rules.check""",
         "torch._dynamo.guards.GuardBuilder": "CONSTANT_MATCH TYPE_MATCH",
         "torch._dynamo.variables.builder.VariableBuilder": "_wrap wrap_tensor",
         "torch._subclasses": "FakeTensorMode",
@@ -281,12 +281,13 @@ COMPILE = Feature(
         "torch._dynamo": """
             config.assume_static_by_default convert_frame._compile source.LocalSource""",
         "torch._dynamo.guards.GuardBuilder": """
-            DICT_NOT_CONTAINS EMPTY_NN_MODULE_HOOKS_DICT SEQUENCE_LENGTH""",
+            DICT_NOT_CONTAINS EMPTY_NN_MODULE_HOOKS_DICT ID_MATCH SEQUENCE_LENGTH""",
         "torch._dynamo.variables": """
             AutogradFunctionVariable.call_apply BaseListVariable ConstantVariable
-            LazyVariableTracker.realize_all TensorVariable UserDefinedObjectVariable
-            UserFunctionVariable.call_function base.AttributeMutationExisting
-            base.ValueMutationExisting builder.GraphArg tensor.SymNodeVariable""",
+            LazyVariableTracker.realize_all TensorVariable.dynamic_getattr
+            UserDefinedObjectVariable UserFunctionVariable.call_function
+            base.AttributeMutationExisting base.ValueMutationExisting builder.GraphArg
+            tensor.SymNodeVariable""",
         "torch._guards": "TracingContext.try_get",
         "torch._subclasses.fake_tensor": "FakeTensor FakeTensorMode",
         "torch": "_check nn.attention._cur_sdpa_kernel_backends",

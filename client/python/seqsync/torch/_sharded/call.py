@@ -94,6 +94,7 @@ class SplitCall(Call):
         self.gathers: Counter[tuple[str, str]] = Counter()  # bytes, by operator and source line
         # The runs of compiled graphs, by name, number of stretches, and operators outside them.
         self.graphs: Counter[tuple[str, int, tuple[str, ...]]] = Counter()
+        self.stretches: dict[Hashable, Any] = {}  # the latest at each position of those graphs
         self.stretches_run = 0  # of those graphs
         self.outside_parameters = Digest()  # those outside the model that the call has used
         self.parameters: set[int] = set()  # the ids of the model's

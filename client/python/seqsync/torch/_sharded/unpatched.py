@@ -45,6 +45,12 @@ def may_be_patch(func: object) -> bool:
     return home != "builtins" and not _is_torch(home)
 
 
+def is_replaced_method(name: str) -> bool:
+    """Whether a function from outside PyTorch has taken the place of this method of `Tensor`."""
+    method = getattr(Tensor, name, None)
+    return name in _AT_IMPORT[Tensor] and callable(method) and may_be_patch(method)
+
+
 def replaced_by(func: Function) -> Replaced | None:
     """Returns the function of PyTorch whose place `func` has taken, if there is one."""
     for namespace, functions in _AT_IMPORT.items():

@@ -11,12 +11,13 @@ operators that they apply to the shards. So no rule is written twice.
     capture.py    takes the graph from Dynamo
     special.py    prepares its nodes that are no plain operators
     graph.py      runs a captured graph
-    nodes.py      runs one node of it
+    nodes.py      reads and calls one node of it
     keys.py       what a stretch may assume about its operands
     rehearsal.py  finds a stretch
     writes.py     ends it early if a later node overwrites what it reads
     stand_ins.py  the tensors, placements and call that the rules get meanwhile
     recorder.py   records the operators on shards
     functions.py  compiles what it has recorded
-    stretch.py    runs a stretch on real tensors
+    stretch.py    what a rehearsal has found
+    replay.py     runs it on real tensors
 """

@@ -19,7 +19,7 @@ from torch import fx
 
 from seqsync import _patches
 from seqsync.torch import _compat, _dynamo, _dynamo_nodes, _private_names
-from seqsync.torch._sharded import traced
+from seqsync.torch._sharded import traced, unpatched
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.compiled import flex, special_calls
 from seqsync.torch._sharded.compiled.nodes import RUNS_ALONE
@@ -41,6 +41,11 @@ def install() -> None:
         _patches.graph_capture(_dynamo_nodes.call_methods(_will_take, special_calls.kind_of))
         _patches.graph_capture(_dynamo.checkpoint_entry(lambda: running.call is not None))
         _patches.graph_capture(_dynamo.failure_record())
+        _patches.graph_capture(_dynamo.method_lookup(_is_replaced_in_call))
+
+
+def _is_replaced_in_call(method: str) -> bool:
+    return running.call is not None and unpatched.is_replaced_method(method)
 
 
 def _will_take(graph: object) -> bool:
@@ -98,4 +103,6 @@ def _split_graph(name: str, compiler: _dynamo.Compiler, module: fx.GraphModule) 
 
     split_body = functools.partial(_split_graph, name, compiler)
     decorate = special.prepare(module, compiler, split_body)
-    return decorate(SplitGraph(name, module, compiler).__call__)
+    # A stretch is a graph already. Dynamo would only add its guards before it runs it unchanged.
+    graph = SplitGraph(name, module, None if compiler.is_eager else compiler)
+    return decorate(graph.__call__)

@@ -17,10 +17,10 @@ _CACHED = 1024
 _compiled: dict[Hashable, Function] = {}
 
 
-def function_of(recorder: Recorder, compiler: Compiler) -> Function:
-    """Returns the function that runs the finished graph of `recorder`."""
+def function_of(recorder: Recorder, compiler: Compiler | None) -> Function:
+    """Returns the function that runs the finished graph of `recorder`, compiled or as it is."""
     module = fx.GraphModule(nn.Module(), recorder.graph)
-    if not recorder.operators:
+    if compiler is None or not recorder.operators:
         return module.forward
     inputs = [x.fake for x in recorder.used]
     # With the types in the key, Dynamo's limit on recompilations counts each kind of layer alone.

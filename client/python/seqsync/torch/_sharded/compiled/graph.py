@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Hashable
+from collections.abc import Hashable, Iterable
 from typing import Any
 
 from torch import fx, nn
@@ -15,11 +15,11 @@ from seqsync.torch._sharded.compiled.functions import Compiler
 from seqsync.torch._sharded.compiled.nodes import (
     RUNS_ALONE,
     Values,
+    filler,
     operator_name,
-    replace_leaves,
-    run_node,
 )
 from seqsync.torch._sharded.compiled.rehearsal import Rehearsed, rehearse
+from seqsync.torch._sharded.compiled.replay import NodeReplay, StretchReplay, wrap_all
 from seqsync.torch._sharded.compiled.stretch import Stretch
 from seqsync.torch._sharded.operators import each_tensor
 
@@ -29,7 +29,7 @@ _CACHED = 64  # kinds of operands, and sizes of them, at one position of a graph
 class SplitGraph:
     """Takes the place of the function that the user's backend would have made of `module`."""
 
-    def __init__(self, name: str, module: fx.GraphModule, compiler: Compiler) -> None:
+    def __init__(self, name: str, module: fx.GraphModule, compiler: Compiler | None) -> None:
         nodes = list(module.graph.nodes)
         self._name = name
         self._module = module
@@ -47,60 +47,69 @@ class SplitGraph:
         for position, node in enumerate([*self._nodes, self._output]):
             self._last_uses.update(dict.fromkeys(node.all_input_nodes, position))
         self._starts: dict[int, _Start] = {}
+        self._by_rule = [
+            NodeReplay(node, self._freed(node.all_input_nodes, end=position + 1))
+            for position, node in enumerate(self._nodes)
+        ]
+        self._results = filler(self._output.args[0], fx.Node)
 
     def __call__(self, *args: object) -> Any:
         if views.rewinding.period:  # a checkpoint is recomputing
             args = each_tensor(args, views.as_before)
-        values = dict(zip(self._arguments, args, strict=True)) | self._attributes
+        values = dict(zip(self._arguments, args, strict=True))
+        values.update(self._attributes)
         call = running.call
         if call is None or call.ranks_may_differ or is_bypassed():
-            for position in range(len(self._nodes)):
-                self._run_by_rule(position, values)
+            for node in self._by_rule:
+                node.run(call, values)
         else:
             self._run_in_stretches(call, values)
-        return replace_leaves(self._output.args[0], fx.Node, values.__getitem__)
+        return self._results(values)
 
     def _run_in_stretches(self, call: SplitCall, values: Values) -> None:
         stretches = 0
         between = []
         position = 0
         while position < len(self._nodes):
-            stretch = self._stretch_at(position, call, values)
-            if stretch.end > position:
-                stretch.run(call, values)
-                stretches += stretch.operators > 0
-                for node in stretch.inputs:
-                    if self._last_uses[node] < stretch.end:
-                        del values[node]
-            if stretch.reason:
-                name = operator_name(self._nodes[stretch.end])
-                between.append(f"{name}, which {stretch.reason}")
-                self._run_by_rule(stretch.end, values)
-            position = stretch.end + 1
+            end = position
+            reason = self._nodes[position].meta.get(RUNS_ALONE)
+            if not reason:
+                replay = self._stretch_at(position, call, values)
+                end = replay.stretch.end
+                reason = replay.stretch.reason
+                if end > position:
+                    replay.run(call, values)
+                    stretches += replay.stretch.operators > 0
+            if reason:
+                between.append(f"{operator_name(self._nodes[end])}, which {reason}")
+                self._by_rule[end].run(call, values)
+            position = end + 1
         if call.in_forward:
             call.graphs[self._name, stretches, tuple(between)] += 1
             call.stretches_run += stretches
 
-    def _run_by_rule(self, position: int, values: Values) -> None:
-        """Runs one node, and frees the values that no later one uses."""
-        node = self._nodes[position]
-        result = run_node(node, values.__getitem__)
-        if node.users:
-            values[node] = result
-        for operand in node.all_input_nodes:
-            if self._last_uses[operand] == position:
-                del values[operand]
-
-    def _stretch_at(self, position: int, call: SplitCall, values: Values) -> Stretch:
-        if reason := self._nodes[position].meta.get(RUNS_ALONE):
-            return Stretch(position, reason)
+    def _stretch_at(self, position: int, call: SplitCall, values: Values) -> StretchReplay:
+        """Returns the stretch of the previous layer if it fits, which it usually does."""
         if position not in self._starts:
             self._starts[position] = _Start(self._readable(position, values))
+        start = self._starts[position]
+        state = keys.describe_state(call)
+        signature = state, keys.signature(call, map(values.__getitem__, start.readable))
+        previous: tuple[object, StretchReplay] | None = call.stretches.get(start)
+        if previous is None or previous[0] != signature:
+            wrap_all(call, values)
+            previous = call.stretches[start] = signature, self._find(position, call, values)
+        return previous[1]
+
+    def _find(self, position: int, call: SplitCall, values: Values) -> StretchReplay:
+        """Returns a stretch of an earlier call that fits the operands, or rehearses one."""
         start = self._starts[position]
         description = keys.Description(call, map(values.__getitem__, start.readable))
         kinds = keys.describe_state(call), description.kinds
         key = kinds, *description.numbers
-        stretch = start.by_sizes.get(key) or start.fitting(kinds, call, values)
+        if replay := start.by_sizes.get(key):
+            return replay
+        stretch = start.fitting(kinds, call, values)
         if stretch is None:
             found = rehearse(call, self._nodes, position, values, self._examples, self._compiler)
             start.rehearsed = [*start.rehearsed[1 - _CACHED :], (kinds, found)]
@@ -108,8 +117,17 @@ class SplitGraph:
             assert stretch, "a stretch fits the values with which it was rehearsed"
         if len(start.by_sizes) >= _CACHED:
             start.by_sizes.clear()
-        start.by_sizes[key] = stretch
-        return stretch
+        replay = start.by_sizes[key] = self._replay_of(stretch)
+        return replay
+
+    def _replay_of(self, stretch: Stretch) -> StretchReplay:
+        outside = {self._output, *self._nodes[stretch.end : stretch.end + 1]}
+        outside.update(node for node in self._nodes if RUNS_ALONE in node.meta)
+        return StretchReplay(stretch, self._freed(stretch.inputs, stretch.end), outside)
+
+    def _freed(self, inputs: Iterable[fx.Node], end: int) -> list[fx.Node]:
+        """Returns the `inputs` that no node from the position `end` on uses."""
+        return [node for node in inputs if self._last_uses[node] < end]
 
     def _readable(self, position: int, values: Values) -> list[fx.Node]:
         """Returns the values that a stretch from `position` on may read, and that may change."""
@@ -134,7 +152,7 @@ class _Start:
     def __init__(self, readable: list[fx.Node]) -> None:
         self.readable = readable
         self.rehearsed: list[tuple[Hashable, Rehearsed]] = []  # with the kinds of its operands
-        self.by_sizes: dict[Hashable, Stretch] = {}
+        self.by_sizes: dict[Hashable, StretchReplay] = {}
 
     def fitting(self, kinds: Hashable, call: SplitCall, values: Values) -> Stretch | None:
         """Returns an earlier stretch whose conditions the sizes of `values` satisfy, if any."""

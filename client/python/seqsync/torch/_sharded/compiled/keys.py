@@ -7,11 +7,13 @@ axes. Their `numbers`, which are sizes and strides, need only satisfy its condit
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from seqsync.torch._sharded.call import SplitCall, running
+from seqsync.torch._sharded.compiled.stretch import Unwrapped
 from seqsync.torch._sharded.placement import Placement
 from seqsync.torch._sharded.tensor import Sharded, why_never_compiled
 
@@ -61,6 +63,31 @@ class Description:
                 is_blocks(self._call, placement),
             )
         return self._placements[placement]
+
+
+def signature(call: SplitCall, values: Iterable[Any]) -> list[object]:
+    """Within one call, values of equal signatures have equal descriptions.
+
+    It is much cheaper than a description, since it holds the placements themselves.
+    """
+    found: list[object] = []
+    for x in values:
+        if type(x) is Unwrapped:
+            local = x.local
+            memory = local.shape, local.stride(), local.dtype, local.requires_grad
+            found.append((x.output, x.placement, memory))
+        elif not isinstance(x, Tensor):
+            if isinstance(x, (tuple, list)):
+                found.append((type(x), signature(call, x)))
+            else:
+                found.append((type(x), x if isinstance(x, (int, *CONSTANTS)) else None))
+        elif why_opaque(call, x):
+            found.append(None)
+        elif type(x) is Sharded:
+            found.append((x.shape, x.strides, x.dtype, x.local.requires_grad, x.axes, x.placement))
+        else:
+            found.append((x.shape, x.stride(), x.dtype, x.requires_grad))
+    return found
 
 
 def describe_state(call: SplitCall) -> Hashable:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable
 from typing import Any
 
@@ -13,6 +14,8 @@ Values = dict[fx.Node, Any]  # the result of each node that has run and is still
 
 # The key in `node.meta` of the reason why a node is never part of a stretch.
 RUNS_ALONE = "seqsync_runs_alone"
+
+_CONTAINERS = tuple, list, dict, slice
 
 
 def replace_leaves(value: Any, kind: Any, function: Callable[[Any], Any]) -> Any:
@@ -30,10 +33,36 @@ def replace_leaves(value: Any, kind: Any, function: Callable[[Any], Any]) -> Any
     return value
 
 
+def filler(template: Any, kind: type) -> Callable[[Any], Any]:
+    """Returns a function of `source` that puts `source[leaf]` for each leaf of type `kind`.
+
+    It equals `replace_leaves`, but searches a tuple or a dict only once.
+    """
+    if isinstance(template, kind):
+        return operator.itemgetter(template)
+    is_tuple = type(template) is tuple
+    if not is_tuple and not isinstance(template, dict):
+        return lambda source: replace_leaves(template, kind, source.__getitem__)
+    items = list(template) if is_tuple else dict(template)
+    pairs = enumerate(template) if is_tuple else template.items()
+    holes = [(key, filler(x, kind)) for key, x in pairs if isinstance(x, (kind, *_CONTAINERS))]
+
+    def fill(source: Any) -> Any:
+        filled = items.copy()
+        for key, fill_hole in holes:
+            filled[key] = fill_hole(source)
+        return tuple(filled) if is_tuple else filled
+
+    return fill
+
+
 def run_node(node: fx.Node, value_of: Callable[[fx.Node], Any]) -> Any:
     """Calls the operator of `node` as the script would, so that sharded tensors find its rule."""
-    args = replace_leaves(node.args, fx.Node, value_of)
-    kwargs = replace_leaves(node.kwargs, fx.Node, value_of)
+    args, kwargs = replace_leaves((node.args, node.kwargs), fx.Node, value_of)
+    return call_node(node, args, kwargs)
+
+
+def call_node(node: fx.Node, args: Any, kwargs: Any) -> Any:
     if callable(node.target):
         return node.target(*args, **kwargs)
     if node.op == "call_method":

@@ -21,6 +21,7 @@ from seqsync.torch._sharded.tensor import Sharded
 from seqsync.torch._symbolic import NotLocal
 
 _METHODS = {id(x): name for name in dir(Tensor) if callable(x := getattr(Tensor, name, None))}
+_CASTS = "to", "type_as", "float"
 # Operators that return one of these only answer a question, and are not recorded.
 _ANSWERS = numbers.Number, tuple, list, *CONSTANTS, *_symbolic.SYMBOLIC
 
@@ -41,6 +42,7 @@ class Recorder(TorchFunctionMode):
         self.used: list[Input] = []  # in the order of the graph's arguments
         self._offered: dict[int, Input] = {}
         self._nodes: dict[int, fx.Node] = {}  # by the `id` of the tensor
+        self._symbols: dict[str, fx.Node] = {}
         self._alive: list[Tensor] = []  # so that no `id` is used again
         self._grad_enabled = torch.is_grad_enabled()
         self._end_of_arguments = self.graph.placeholder("end")
@@ -69,6 +71,8 @@ class Recorder(TorchFunctionMode):
                 return dispatch.on_function(func, args, kwargs)
         result = func(*args, **kwargs)
         is_attribute = getattr(func, "__name__", "") == "__get__"
+        if _changes_nothing(func, args, kwargs, result):
+            return result
         if _has_shard(result):
             self._record(func, args, kwargs, result)
         elif not is_attribute and _has_shard((args, kwargs)):
@@ -122,11 +126,21 @@ class Recorder(TorchFunctionMode):
 
     def _node_of_symbol(self, name: str) -> fx.Node:
         """Reads a symbol from the shape of an input, if possible one that is used anyway."""
+        if name in self._symbols:
+            return self._symbols[name]
         for fake, _, _ in (*self.used, *self._offered.values()):
             names = list(map(_symbolic.name_of, fake.shape))
             if name in names:
-                return self.graph.call_method("size", (self._node_of(fake), names.index(name)))
+                size = self.graph.call_method("size", (self._node_of(fake), names.index(name)))
+                self._symbols[name] = size
+                return size
         raise NotLocal("gives a shape that depends on values")
+
+
+def _changes_nothing(func: Function, args: Any, kwargs: Kwargs, result: object) -> bool:
+    """Whether it is a cast to the type that a tensor has. Types are the same in every run."""
+    is_cast = _METHODS.get(id(func)) in _CASTS and "memory_format" not in kwargs
+    return is_cast and result is args[0]
 
 
 def _has_shard(value: object) -> bool:

@@ -48,7 +48,7 @@ def rehearse(
     start: int,
     values: Values,
     examples: Values,
-    compiler: Compiler,
+    compiler: Compiler | None,
 ) -> Rehearsed:
     """Returns the longest stretch that begins at `nodes[start]`. It may be empty."""
     end = start
@@ -150,7 +150,7 @@ class _Rehearsal:
                     return node
         return None
 
-    def finish(self, stretch: Stretch, compiler: Compiler) -> Rehearsed:
+    def finish(self, stretch: Stretch, compiler: Compiler | None) -> Rehearsed:
         """Fills in `stretch`."""
         results = self._results()
         operands = self._stand_ins.operands

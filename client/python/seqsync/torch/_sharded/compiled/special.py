@@ -18,8 +18,8 @@ from typing import Any
 from torch import Tensor, fx
 from torch.utils.checkpoint import checkpoint, noop_context_fn
 
-from seqsync.torch import _dynamo_nodes
-from seqsync.torch._sharded import functions, views
+from seqsync.torch import _dynamo, _dynamo_nodes
+from seqsync.torch._sharded import functions, unpatched, views
 from seqsync.torch._sharded.compiled import flex, special_calls, special_floats, special_state
 from seqsync.torch._sharded.compiled.functions import Compiler
 from seqsync.torch._sharded.compiled.nodes import RUNS_ALONE
@@ -52,7 +52,15 @@ def prepare(
         elif _dynamo_nodes.torch_name(node) == _dynamo_nodes.ASSIGN_DATA:
             node.target = _assign_data
             node.meta[RUNS_ALONE] = "replaces the memory of a tensor"
+        elif _is_replaced(node):
+            node.meta.setdefault(RUNS_ALONE, "the script has replaced")
     return lambda run: passing_floats(restoring_state(run))
+
+
+def _is_replaced(node: fx.Node) -> bool:
+    """A stretch calls functions by name, and so would apply a replacement once more, to shards."""
+    functions = (getattr(home, name) for home, name in _dynamo.public_names(node))
+    return any(map(unpatched.may_be_patch, functions))
 
 
 def _assign_data(x: Tensor, value: Tensor) -> Tensor:

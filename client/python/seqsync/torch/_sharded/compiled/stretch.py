@@ -1,12 +1,11 @@
 """A stretch: how to unwrap its operands, call its compiled function, and wrap the results.
 
 It holds no tensor and no placement, only where to find them. So it serves every layer, plan and
-rank. Its sizes are symbols until `bound` replaces them.
+rank. Its sizes are symbols until `bound` replaces them. replay.py runs it.
 """
 
 from __future__ import annotations
 
-import dataclasses
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -16,22 +15,17 @@ from torch import Tensor, fx
 
 from seqsync.torch import _symbolic
 from seqsync.torch._sharded import foreign, views
-from seqsync.torch._sharded.activations import measuring
-from seqsync.torch._sharded.call import SplitCall, running
-from seqsync.torch._sharded.compiled.nodes import Values, replace_leaves
-from seqsync.torch._sharded.operators import tensors_in
+from seqsync.torch._sharded.call import SplitCall
+from seqsync.torch._sharded.compiled.nodes import replace_leaves
 from seqsync.torch._sharded.placement import Axes, Placement
-from seqsync.torch._sharded.tensor import Sharded, from_local, scale_of
+from seqsync.torch._sharded.tensor import Sharded, from_local
 from seqsync.torch._transport.memory import upload
 
 Tensors = list[Any]  # of one run: the operands, followed by the outputs
 
 
-@dataclasses.dataclass(frozen=True)
-class Slot:
+class Slot(int):
     """Stands for the tensor at this position of `Tensors`."""
-
-    position: int
 
 
 class PlacementSource(NamedTuple):
@@ -52,13 +46,6 @@ class Local(NamedTuple):
 
     operand: int
 
-    def find(self, call: SplitCall, tensors: Tensors) -> Tensor:
-        x = tensors[self.operand]
-        if type(x) is not Sharded:
-            return foreign.guard(call, x)
-        x.is_used |= torch.is_grad_enabled()
-        return x.local
-
 
 class Indices(NamedTuple):
     """This rank's indices in a placement, or their coordinates along one of its two axes."""
@@ -69,8 +56,13 @@ class Indices(NamedTuple):
 
     def find(self, call: SplitCall, tensors: Tensors) -> Tensor:
         placement = self.placement.find(call, tensors)
-        indices = placement.local_indices if self.axis is None else placement.coordinates[self.axis]
-        return upload(indices, self.device)
+
+        def upload_indices() -> Tensor:
+            axis = self.axis
+            indices = placement.local_indices if axis is None else placement.coordinates[axis]
+            return upload(indices, self.device)
+
+        return call.memo(("indices", placement, self.axis, self.device), upload_indices)
 
 
 class Length(NamedTuple):
@@ -94,10 +86,10 @@ class ShardedOutput(NamedTuple):
     placement: PlacementSource | None
     strides: tuple[int, ...] | None
 
-    def wrap(self, call: SplitCall, tensors: Tensors, local: Tensor) -> Tensor:
-        if self.placement is None:
+    def wrap(self, call: SplitCall, local: Tensor, placement: Placement | None) -> Sharded:
+        if placement is None:
             return from_local(call, local)
-        y = from_local(call, local, self.axes, self.placement.find(call, tensors))
+        y = from_local(call, local, self.axes, placement)
         y.strides = self.strides
         return y
 
@@ -105,9 +97,19 @@ class ShardedOutput(NamedTuple):
 class PlainOutput(NamedTuple):
     is_exposed: bool  # see foreign.py
 
-    def wrap(self, call: SplitCall, tensors: Tensors, local: Tensor) -> Tensor:
+    def wrap(self, local: Tensor) -> Tensor:
         # All outputs share one autograd node, so the mark goes on that of a view.
         return foreign.expose(local.view_as(local)) if self.is_exposed else local
+
+
+class Unwrapped:
+    """An output that only later stretches read, and that therefore needs no `Sharded`."""
+
+    def __init__(self, output: ShardedOutput, local: Tensor, placement: Placement | None) -> None:
+        self.output = output
+        self.local = local
+        self.placement = placement
+        self.is_used = False
 
 
 class View(NamedTuple):
@@ -136,31 +138,3 @@ class Stretch(NamedTuple):
         evaluate = functools.partial(_symbolic.evaluate, bindings=bindings)
         stretch: Stretch = replace_leaves(self, _symbolic.SYMBOLIC, evaluate)
         return stretch
-
-    def run(self, call: SplitCall, values: Values) -> None:
-        """Adds the results of its nodes to `values`."""
-        tensors: Tensors = tensors_in(map(values.__getitem__, self.inputs), [])
-        for output, local in zip(self.outputs, self._compute(call, tensors), strict=True):
-            tensors.append(output.wrap(call, tensors, local))
-        for view in self.views:
-            views.link(tensors[view.view], tensors[view.root], view.steps, view.detaches)
-        for node, result in self.results:
-            values[node] = replace_leaves(result, Slot, lambda slot: tensors[slot.position])
-        if call.in_forward:
-            for kind, flops in self.flops:
-                call.flops[kind] += flops
-
-    def _compute(self, call: SplitCall, operands: Tensors) -> Sequence[Tensor]:
-        assert self.compiled
-        arguments = [argument.find(call, operands) for argument in self.arguments]
-        measurement = measuring.current
-        if measurement:
-            measurement.end_span()
-        running.call = None  # so that Dynamo hands the function to the user's backend
-        try:
-            outputs = self.compiled(*arguments)
-        finally:
-            running.call = call
-        if measurement and (scale := max(map(scale_of, operands), default=1)) > 1:
-            measurement.end_span(scale)
-        return outputs
