@@ -121,7 +121,7 @@ def planted_faults(folder):
     with mock.patch("simulated_gpu.nccl.Work.wait"):
         random_layers(2, "cuda")
     assert gpu.counters()["races"]
-    with mock.patch("seqsync.torch._core.device_attention.upload", lambda x, _: x):
+    with mock.patch("seqsync.torch._core.head_exchange.upload", lambda x, _: x):
         with pytest.raises((RuntimeError, seqsync.Error), match="same device"):
             random_layers(6, "cuda")
 
