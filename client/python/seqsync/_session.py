@@ -182,6 +182,7 @@ class Session:
             raise Error(text)
         self.lost: Error | None = None
         self.remote_cause = ""  # "rank N: TypeName: message", if that exception has ended the job
+        self.has_failed = False  # whether this rank has left because of an exception
         self.progress = _progress.Reporter(launch_rank)
         self.refusal: str | None = None  # why no call may be made at present
         self.commit: Callable[[], None] | None = None  # ends the open step, see `finish`
@@ -396,6 +397,7 @@ class Session:
         text = None if cause is None else _describe(cause, self.first_rank + self.rank)
         reason = "the seqsync session is closed" + (f" after {text}" if text else "")
         was_open = self._ended is None
+        self.has_failed |= cause is not None
         self._ended = self._ended or Error(reason, "JOB_FAILED")
         self.lost = None
         self.ledger.close()

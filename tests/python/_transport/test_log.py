@@ -149,6 +149,25 @@ def test_round_trips_do_not_grow_with_the_depth(ranks, split, nodes, workers):
     ranks(counts, "cpu", split, nodes=nodes, workers=workers)
 
 
+def orderly_end():
+    pair = Pair(2, "cpu", transport="device")
+    pair.step()
+    runtime = pair.model._seqsync.context.runtime
+    log = runtime.group.transport._links.log
+    runtime.jobs.current.session.close()
+    log._close()
+    with mock.patch.object(log, "_stop") as stop, mock.patch.object(log, "_store") as store:
+        stop.wait.side_effect = [False, False, False, True]
+        store.check.return_value = False
+        log._run()
+    store.check.assert_not_called()
+
+
+def test_the_store_is_not_read_after_an_orderly_end(ranks):
+    """It ends with rank 0, and PyTorch would print a stack trace on each rank that runs longer."""
+    ranks(orderly_end)
+
+
 @mock.patch("seqsync.torch._core.gradients.BUCKET_BYTES", 200)
 def mistakes(device, transport, cases):
     """Each is an error on all ranks. All models use the same communicators, which stay usable."""

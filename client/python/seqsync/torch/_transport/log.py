@@ -196,7 +196,8 @@ class Log:
                     since = time.monotonic()
                 elif session.closed and time.monotonic() > since + GRACE_SECONDS:
                     continue  # no rank starts an exchange in a job that has ended
-                elif session.closed or position.length or _is_in_call(session):
+                # After an orderly end, the store may be gone, and PyTorch logs each failed read.
+                elif session.has_failed or position.length or _is_in_call(session):
                     with contextlib.suppress(torch.cuda.OutOfMemoryError):  # the script frees some
                         self._meet(session)
 
