@@ -45,9 +45,11 @@ def pytest_configure(config):
 def pytest_collection_modifyitems(items):
     """Slow tests go first, so that xdist's workers end at about the same time. Before them come
     the simulated GPUs, which cannot be added once a test has run a backward pass in pytest."""
-    items.sort(
-        key=lambda x: (not x.path.name.startswith("test_gpu"), not x.get_closest_marker("slow"))
-    )
+
+    def has_gpus(item):
+        return "gpus" in item.fixturenames or item.path.name.startswith("test_gpu")
+
+    items.sort(key=lambda item: (not has_gpus(item), not item.get_closest_marker("slow")))
 
 
 def fork(stack, main, *arguments):
