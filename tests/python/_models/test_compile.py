@@ -163,6 +163,7 @@ def _checkpoints(*ways):
                 way(model, backend=backend, fullgraph=way is not whole), reference, packed(30, 21)
             )
             assert_compiled(model)
+            assert explain(model).compiled[0].function == "LlamaDecoderLayer.forward"
 
 
 def test_checkpoints_outside_and_inside_the_graph(ranks):

@@ -244,8 +244,11 @@ def open_graphs(graph: Any) -> list[fx.Graph]:
 def _name_of(frame: Any) -> str:
     """Names a method by the class of its module, since it may be a library's decorator."""
     code = frame.f_code
-    first = frame.f_locals.get(code.co_varnames[0]) if code.co_argcount else None
-    if isinstance(first, torch.nn.Module) and "forward" in code.co_name:
+    first = frame.f_locals.get(code.co_varnames[0]) if code.co_varnames else None
+    is_decorator = not code.co_argcount and isinstance(first, tuple)  # it takes only `*args`
+    if is_decorator and first:
+        first = first[0]
+    if isinstance(first, torch.nn.Module) and (is_decorator or "forward" in code.co_name):
         return f"{type(first).__name__}.forward"
     return str(getattr(code, "co_qualname", code.co_name))
 
