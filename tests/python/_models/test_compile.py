@@ -15,7 +15,7 @@ from parity import assert_close, assert_same_gradients, pair
 from tiny_models import compare, packed, text, tiny
 from torch import nn
 from torch._dynamo.utils import counters
-from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
+from torch.utils.checkpoint import checkpoint
 from versions import needs
 
 from seqsync.torch import _private_names, explain, parallelize
@@ -397,7 +397,9 @@ class _Untraceable(Block):
 class _Selective(Block):
     def forward(self, x):
         saved = [torch.ops.aten.addmm.default]
-        contexts = functools.partial(create_selective_checkpoint_contexts, saved)
+        contexts = functools.partial(
+            torch.utils.checkpoint.create_selective_checkpoint_contexts, saved
+        )
         return checkpoint(self.mlp, x, use_reentrant=False, context_fn=contexts)
 
 

@@ -1,15 +1,16 @@
 """tests/bench/dry-run, on a small model whose figures can be calculated by hand."""
 
 import pytest
-from dry_run import costs, report
-from dry_run.models import Llama
-from dry_run.ranks import Job
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.mark.thorough
 def test_the_dry_run_counts_attention_and_its_exchanges():
+    from dry_run import costs, report  # these need a newer PyTorch than the oldest supported
+    from dry_run.models import Llama
+    from dry_run.ranks import Job
+
     tokens, layers, heads = 16384, 10, 4
     model = Llama([[tokens]], layers, heads, kv_heads=2, mlp_width=768, vocabulary=1024)
     rows = {row["name"]: row["value"] for row in report.run("llama", "small", Job(model, 2))}

@@ -21,8 +21,6 @@ from parity import assert_close, assert_same_gradients, pair
 from tiny_models import packed, text, tiny
 from torch import nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
-from torch.nn.attention.flex_attention import create_block_mask
-from torch.nn.attention.varlen import varlen_attn
 from torch.nn.functional import scaled_dot_product_attention as sdpa
 from torch.utils.checkpoint import checkpoint
 from transformers import modeling_flash_attention_utils
@@ -152,6 +150,8 @@ def in_pytorch(is_whole):
 
 
 def in_libraries(is_whole):
+    from torch.nn.attention.varlen import varlen_attn  # PyTorch 2.4 has none
+
     runs = functools.partial(assert_runs, is_own_call=is_whole, batch=tokens())
     for module, kernel in [*LIBRARIES.items()][:3]:
         function = importlib.import_module(module).flash_attn_func
@@ -238,6 +238,8 @@ def test_the_chosen_kernel_runs(gpus, function, nodes):  # noqa: F811
 
 
 def test_the_block_mask_has_the_blocks_that_pytorch_finds():
+    from torch.nn.attention.flex_attention import create_block_mask  # PyTorch 2.4 has none
+
     runs = [Run(2, 300, 299, 0), Run(1, 1, 0, 0), Run(1, 700, 290, 20), Run(1, 400, 399, 399)]
     sequences = WholeSequences(runs)
     mask = own_function._block_mask(sequences, torch.device("cpu"))
