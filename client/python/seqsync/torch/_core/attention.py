@@ -196,9 +196,9 @@ def _warn_if_slow(
     ((kernel, _),) = times.most_common(1)
     if script_kernel and slowdown >= _NOTABLE_SLOWDOWN:
         _warn_once(
-            f"attention runs in {kernel} instead of {script_kernel}, which cannot serve these "
-            f"parts of sequences; the kernel takes an estimated {round(slowdown, 1):g} times as "
-            "long",
+            f"attention runs in {kernel} instead of {script_kernel}, which does not support this "
+            f"split of the sequences; the kernel takes an estimated {round(slowdown, 1):g} times "
+            "as long",
             key=(kernel, script_kernel),
         )
     elif kernel == names.PRODUCTS:

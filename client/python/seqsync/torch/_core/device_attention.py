@@ -211,13 +211,13 @@ def _attend(
             site.pairs[kernel.name] += len(queries) * call.k_longest
             part, part_lse, backward = kernel.run(call, queries, k, v, site.options)
             backwards.append(backward)
-            partial = part, part_lse
+            result = part, part_lse
             if merged is None and q_index is None:  # the first call covers all rows
-                merged = partial
+                merged = result
                 continue
             out, lse = merged or tiled.nothing_seen(q)
             merged = (out.float(), lse)
-            _merge_rows(*merged, q_index, partial)
+            _merge_rows(*merged, q_index, result)
 
     remote = _Prefetcher(site, kv, "KV")
     run(site.schedule.own, kv)
@@ -227,12 +227,12 @@ def _attend(
 
 
 def _merge_rows(
-    out: Tensor, lse: Tensor, rows: Tensor | None, partial: tuple[Tensor, Tensor]
+    out: Tensor, lse: Tensor, rows: Tensor | None, result: tuple[Tensor, Tensor]
 ) -> None:
     """Merges the result of one kernel call into the `rows` of `out` and `lse`, in place."""
     out_rows = _take(out, rows)
     lse_rows = _take(lse, rows)
-    tiled.merge(out_rows, lse_rows, *partial)
+    tiled.merge(out_rows, lse_rows, *result)
     if rows is not None:
         out.index_copy_(0, rows, out_rows)
         lse.index_copy_(0, rows, lse_rows)

@@ -87,9 +87,9 @@ class Sdpa(DenseAttention):
 
     def kernel(self, problem: Problem) -> str:
         layer = problem.layer
-        q = problem.placeholder(layer.heads, layer.dim)
-        k = problem.placeholder(layer.kv_heads, layer.dim)
-        v = problem.placeholder(layer.kv_heads, layer.value_dim)
+        q = problem.example_rows(layer.heads, layer.dim)
+        k = problem.example_rows(layer.kv_heads, layer.dim)
+        v = problem.example_rows(layer.kv_heads, layer.value_dim)
         return fused.sdpa_choice(q, k, v, problem.options.dropout, causal=False)
 
     def serves(self, problem: Problem, sequences: WholeSequences, heads: int) -> bool:
@@ -203,7 +203,7 @@ class _ToTokens(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
         ctx.site.step.check_in_backward()
-        _ = ctx.saved_tensors
+        _ = ctx.saved_tensors  # starts a checkpoint's recomputation here on every rank
         return None, *_adjoint(_gradient_to_heads, ctx.site, grads)
 
 

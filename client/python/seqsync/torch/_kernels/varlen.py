@@ -70,7 +70,7 @@ class Problem(NamedTuple):
     window: int | None  # the most keys that a query sees
     is_dense: bool  # whether it has one sequence and no mask
 
-    def placeholder(self, heads: int, width: int) -> Tensor:
+    def example_rows(self, heads: int, width: int) -> Tensor:
         """Returns a tensor without memory for its rows, by which PyTorch can choose a kernel."""
         row = torch.empty(1, heads, width, dtype=self.layer.dtype, device=self.device)
         return row.expand(self.longest, -1, -1)
@@ -83,8 +83,8 @@ class Problem(NamedTuple):
         call = KernelCall(
             None, None, starts, starts, longest, longest, not self.is_dense, self.window
         )
-        q = self.placeholder(self.layer.heads, self.layer.kernel_width)
-        kv = self.placeholder(self.layer.kv_heads, self.layer.kernel_width)
+        q = self.example_rows(self.layer.heads, self.layer.kernel_width)
+        kv = self.example_rows(self.layer.kv_heads, self.layer.kernel_width)
         return choose(call, q, kv, kv, self.options).name
 
     def pads(self) -> bool:
