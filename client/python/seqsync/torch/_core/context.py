@@ -173,6 +173,8 @@ class Context:
             "layers": dict(self.runtime.jobs.layers),
             # Frozen weights of these names and shapes no longer come from rank 0.
             "weight_shapes": self.runtime.weights.shapes,
+            "keep_attention": self.runtime.keeps_attention,
+            "tile_tokens": self.runtime.tile_tokens,
             "transport": self.transport if isinstance(self.transport, str) else "device",
         }
 
@@ -180,8 +182,12 @@ class Context:
         options = _released.CONTEXT_DEFAULTS | state
         layers = options.pop("layers")
         weight_shapes = options.pop("weight_shapes", {})
+        keeps_attention = options.pop("keep_attention", False)
+        tile_tokens = options.pop("tile_tokens", None)
         vars(self).update(options)
         self.runtime = Runtime(self, Counter(layers))
+        self.runtime.keeps_attention = keeps_attention
+        self.runtime.tile_tokens = tile_tokens
         self.runtime.weights.shapes = weight_shapes
 
     def step(

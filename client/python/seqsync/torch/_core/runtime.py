@@ -60,6 +60,8 @@ class Runtime:
         self.tables = Tables()  # likewise
         self.min_ranks = 0  # not 0 in an elastic job
         self.per_rank = False  # whether the ranks pass their own samples
+        self.keeps_attention = False  # the option `keep_attention` of `parallelize`
+        self.tile_tokens: int | None = None  # likewise
         # If set, the context has only these ranks, and another one looks after the parameters.
         self.block: range | None = None
         self.has_rounded_inputs = False  # whether those of the ranks have differed by rounding

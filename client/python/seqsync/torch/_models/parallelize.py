@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import importlib
 import sys
 from typing import Any, Literal, TypeVar
@@ -15,6 +16,7 @@ from seqsync.torch._core import replicas
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.rounds import Intent
 from seqsync.torch._models.adapter import Adapter
+from seqsync.torch._models.memory_options import MemoryOptions
 from seqsync.torch._models.report import Report
 from seqsync.torch._models.separate.adapter import SeparateAdapter
 from seqsync.torch._plan.workload import Speeds
@@ -36,6 +38,8 @@ def parallelize(
     transport: Any = "auto",
     speeds: Speeds | None = None,
     wire_format: str = "f32",
+    keep_attention: bool = False,
+    tile_tokens: int | None = None,
 ) -> M:
     """Makes a model context-parallel: each rank computes a part of the tokens of every call.
 
@@ -92,6 +96,12 @@ def parallelize(
             - "f32" does not compress.
             - "bf16" sends half the bytes.
             - "int8" sends about a quarter of the bytes, with error feedback.
+        keep_attention: If True, an activation checkpoint keeps the output of attention, so that the
+            backward pass does not compute it again. That costs one more copy of the hidden states
+            for each layer.
+        tile_tokens: If given, all of a layer outside attention runs on at most this many of a
+            rank's tokens at a time, in both passes. That bounds the layer's memory, and costs one
+            more forward pass of a part of it. 4096 suits most GPUs. It needs PyTorch 2.12 or later.
 
     Returns:
         `model`, changed in place. A module gains a method `no_sync()`, which skips gradient
@@ -123,6 +133,7 @@ def parallelize(
         "speeds": speeds,
         "wire_format": wire_format,
     }
+    memory_options = MemoryOptions(keep_attention, tile_tokens)
     if isinstance(per_rank_batches, str) and per_rank_batches not in ("", "separate"):
         warn(f'per_rank_batches is {per_rank_batches!r}, which counts as True, not as "separate"')
     is_trainer = _is_trainer(model)
@@ -132,6 +143,7 @@ def parallelize(
             "per_rank_batches, pass the model alone"
         )
     if is_trainer:
+        options |= dataclasses.asdict(memory_options)
         importlib.import_module("seqsync.integrations.trainer").attach(model, **options)
         return model
     if not isinstance(model, nn.Module):
@@ -152,6 +164,7 @@ def parallelize(
             'per_rank_batches="separate" chooses the ranks of each call itself; remove cp_size'
         )
     context = Context(model, same_rng=not per_rank_batches, **options)
+    memory_options.apply(context)
     adapter_class = SeparateAdapter if is_separate else Adapter
     install_adapter(adapter_class(context, bool(per_rank_batches)), is_elastic=bool(min_ranks))
     if accelerator is not None:
