@@ -3,7 +3,6 @@
 import argparse
 import json
 import os
-import platform
 import subprocess
 import sys
 import tempfile
@@ -17,6 +16,7 @@ import torch.distributed as dist
 from _models.test_diffusion import wan
 from _transport.test_device import random_layers
 from device_memory import RANK_TOKENS, peak_bytes
+from result_rows import finish
 from tiny_models import text, tiny
 
 import seqsync.torch
@@ -155,10 +155,7 @@ def main():
     for each in rows:
         verdict = f"  target {each['target']}, {'met' if each['ok'] else 'MISSED'}"
         print(f"{each['name']:56}{each['value']:10.3g}{'' if each['ok'] is None else verdict}")
-    if args.json:
-        machine = {"system": platform.platform(), "torch": torch.__version__, "gpu": "simulated"}
-        Path(args.json).write_text(json.dumps({"machine": machine, "rows": rows}, indent=1))
-    return 1 if any(each["ok"] is False for each in rows) else 0
+    return finish(rows, args.json, gpu="simulated")
 
 
 if __name__ == "__main__":

@@ -30,7 +30,7 @@ import host_ulysses
 import torch
 import torch.distributed as dist
 from host_models import FAMILIES, Llama, use_empty_kernels
-from host_rows import ratio_row, row
+from result_rows import ratio_row, row
 from torch import nn
 
 import seqsync.torch

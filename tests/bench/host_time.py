@@ -15,7 +15,6 @@ import argparse
 import functools
 import json
 import os
-import platform
 import random
 import subprocess
 import sys
@@ -26,7 +25,7 @@ from pathlib import Path
 import host_device
 import torch
 from host_models import FAMILIES, Convolutions, EmptyKernel, Llama, use_empty_kernels
-from host_rows import ratio_row, row
+from result_rows import finish, print_row, ratio_row, row
 
 import seqsync.torch
 from seqsync import _library
@@ -186,16 +185,9 @@ def main():
     rows = []
     for part in args.part or PARTS:
         for each in run_part(part):
-            line = f"{each['name']:64}{each['value']:8.2f} {each['unit']:6}"
-            line += f"spread {each['spread']:4.0%}"
-            if each["target"] is not None:
-                line += f"  target {each['target']}, {'met' if each['ok'] else 'MISSED'}"
-            print(line, flush=True)
+            print_row(each)
             rows.append(each)
-    if args.json:
-        machine = {"system": platform.platform(), "torch": torch.__version__, "gpu": "none"}
-        Path(args.json).write_text(json.dumps({"machine": machine, "rows": rows}, indent=1))
-    return 1 if any(each["ok"] is False for each in rows) else 0
+    return finish(rows, args.json, gpu="none")
 
 
 if __name__ == "__main__":

@@ -12,12 +12,9 @@ libraries.enable()
 
 import argparse
 import functools
-import json
 import math
-import platform
 import sys
 from collections.abc import Callable
-from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
 
@@ -29,6 +26,7 @@ from fla.ops.gated_delta_rule import chunk_gated_delta_rule
 from flash_attn_interface import flash_attn_func
 from liger_kernel.ops import fused_linear_cross_entropy as liger
 from mamba_ssm.ops.triton.ssd_combined import mamba_chunk_scan_combined
+from result_rows import finish
 from torch import nn
 from torch.nn import functional as F
 from transformers.integrations import hub_kernels
@@ -201,10 +199,7 @@ def main():
             verdict = f"target {row['target']}, {'met' if row['ok'] else 'MISSED'}"
             print(f"{row['name']:48}{row['value']:6.3f}  {verdict}", flush=True)
             rows.append(row)
-    if args.json:
-        machine = {"system": platform.platform(), "torch": torch.__version__, "gpu": "none"}
-        Path(args.json).write_text(json.dumps({"machine": machine, "rows": rows}, indent=1))
-    return 0 if all(row["ok"] for row in rows) else 1
+    return finish(rows, args.json, gpu="none")
 
 
 if __name__ == "__main__":

@@ -2,13 +2,10 @@
 
 import argparse
 import dataclasses
-import json
-import platform
 import sys
-from pathlib import Path
 
 import simulated_gpu as gpu
-import torch
+from result_rows import finish
 
 from dry_run import costs, report
 
@@ -37,10 +34,7 @@ def main():
         if each["target"] is not None:
             verdict = f"target {each['target']}, {'met' if each['ok'] else 'MISSED'}"
             print(f"{each['name']:56}{each['value']:10.3f}  {verdict}")
-    if args.json:
-        machine = {"system": platform.platform(), "torch": torch.__version__, "gpu": "simulated"}
-        Path(args.json).write_text(json.dumps({"machine": machine, "rows": rows}, indent=1))
-    return 1 if any(each["ok"] is False for each in rows) else 0
+    return finish(rows, args.json, gpu="simulated")
 
 
 if __name__ == "__main__":

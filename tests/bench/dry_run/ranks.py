@@ -106,8 +106,7 @@ def _planned_as_whole(first_factor, later_factor):
 
 
 def _train(job, model, blocks):
-    with gpu.tracing() as before:  # an earlier model may still be alive
-        pass
+    before = gpu.live_bytes()  # an earlier model may still be alive
     torch.nn.Module.to(model, models.DTYPE).to_empty(device="cuda").train()
     if job.is_ulysses:
         loss = job.model.with_ulysses(model)
@@ -121,10 +120,10 @@ def _train(job, model, blocks):
     model.zero_grad()
     attention.calls.clear()
     network.transfers.clear()
-    with gpu.counting() as seen, gpu.tracing() as trace:
+    with gpu.counting() as seen, gpu.tracing() as trace, gpu.peak_memory() as memory:
         loss().backward()
     model.zero_grad()
-    peak = trace.peak_bytes - before.peak_bytes
+    peak = sum(memory.sizes) - before
     tokens = (_rows(each.launches, job.model.mlp_width) for each in (trace, first))
     return Step(_operations(trace.launches), seen["syncs"], peak, *tokens, [])
 

@@ -11,6 +11,7 @@ import ctypes
 import fcntl
 import hashlib
 import importlib
+import itertools
 import json
 import os
 import subprocess
@@ -54,7 +55,7 @@ def install():
         return
     _c = ctypes.PyDLL(str(build()))
     _c.sim_counter.restype = _c.sim_calls.restype = _c.sim_draw_seed.restype = ctypes.c_int64
-    _c.sim_peak_bytes.restype = ctypes.c_int64
+    _c.sim_live_bytes.restype = _c.sim_size_at_peak.restype = ctypes.c_int64
     _c.sim_last_race.restype = _c.sim_end_trace.restype = ctypes.c_char_p
     _c.sim_resize.argtypes = ctypes.c_void_p, ctypes.c_size_t
     warnings.filterwarnings("ignore", "Warning only once for all operators")
@@ -171,14 +172,30 @@ class Launch(typing.NamedTuple):
 
 @contextlib.contextmanager
 def tracing():
-    """After the block, the result has its `launches`, and the `peak_bytes` of live tensors."""
+    """After the block, the result has its `launches`."""
     _c.sim_begin_trace()
     yield (trace := types.SimpleNamespace())
-    trace.peak_bytes = _c.sim_peak_bytes()
     trace.launches = [
         Launch(name.removeprefix("aten::"), stream, dict(clock), [Operand(*x) for x in operands])
         for name, stream, clock, operands in map(json.loads, _c.sim_end_trace().splitlines())
     ]
+
+
+def live_bytes():
+    """Of all tensors on the device."""
+    return _c.sim_live_bytes()
+
+
+@contextlib.contextmanager
+def peak_memory():
+    """After the block, the result has the `sizes` of all that was on the device at the block's
+    peak, and by how many `bytes` that exceeds the block's start. Blocks cannot be nested."""
+    before = live_bytes()
+    _c.sim_reset_peak()
+    yield (peak := types.SimpleNamespace())
+    sizes = map(_c.sim_size_at_peak, itertools.count())
+    peak.sizes = sorted(itertools.takewhile(lambda size: size >= 0, sizes), reverse=True)
+    peak.bytes = sum(peak.sizes) - before
 
 
 def launch(name):

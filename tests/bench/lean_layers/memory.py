@@ -1,0 +1,215 @@
+"""Memory on the simulated GPU, in widths: the bytes of a rank's hidden states in bf16.
+
+The models have a quarter of the real width, and run on 2 ranks. A rank then has the heads that it
+has among 8 ranks of the real model, and tensors of the whole length weigh as much beside its own.
+Large tensors have no values, as in the dry run.
+"""
+
+import collections
+import contextlib
+import gc
+import os
+from typing import NamedTuple
+
+import simulated_gpu as gpu
+import torch
+from dry_run import attention, network
+from result_rows import row
+from simulated_gpu import kernels
+
+import seqsync.torch
+from lean_layers.ladder import RUNGS
+from lean_layers.models import RANKS, on_ranks
+
+DTYPE = torch.bfloat16
+GPUS = 8
+FREE_BYTES = 66.5e9  # of a GPU with 80 GB, beside weights, gradients, optimizer state and NCCL
+LAYERS = 2
+TILE_TOKENS = 4096
+# Of a rank. With fewer, the gradients of the weights could hide the peak of a layer.
+SHORT, LONG = 65536, 131072
+LEAST_LISTED = 0.05  # widths
+
+
+class Step(NamedTuple):
+    """The bytes that a step has added."""
+
+    peak: int
+    on_device: int  # after the forward pass
+    on_host: int
+    sizes_at_peak: list[int]
+
+
+class WithWorkspace(attention.Counted):
+    """As in FlashAttention 2, backward needs dQ in f32, and dK and dV for each head of Q."""
+
+    def backward(self, *arguments):
+        size = self.q.nbytes + self.k.nbytes + self.v.nbytes + 4 * self.q.numel()
+        if self.k.shape[-2] != self.q.shape[-2]:
+            size += 2 * self.k.nbytes * self.q.shape[-2] // self.k.shape[-2]
+        torch.empty(size, dtype=torch.uint8, device="cuda")
+        return super().backward(*arguments)
+
+
+def _fused_rms_norm(x, shape, weight=None, eps=None):
+    """Takes the memory of a GPU's one kernel. The simulator's own has copies in float32."""
+    return torch.nn.functional.layer_norm(x, shape, weight)
+
+
+def _as_gpu_rank(function, *arguments):
+    os.environ["LOCAL_RANK"] = os.environ["RANK"]
+    gpu.install()
+    gpu.drop_values()
+    network.install()
+    kernels.Attention = WithWorkspace
+    library = torch.library.Library("aten", "IMPL")
+    for key in ("AutogradCUDA", "CUDA"):
+        library.impl("rms_norm", _fused_rms_norm, key, allow_override=True)
+    torch.cuda.set_device(int(os.environ["RANK"]))
+    return function(*arguments)
+
+
+def _on_gpus(function, *arguments):
+    gpu.build()
+    return on_ranks(_as_gpu_rank, function, *arguments)
+
+
+def _width(family):
+    return family.WIDTH * RANKS // GPUS
+
+
+def _build(family, layers=LAYERS):
+    with torch.device("meta"):
+        model = family.build(_width(family), layers, head_dim=128)
+    return torch.nn.Module.to(model, DTYPE).to_empty(device="cuda")
+
+
+def _step(family, model, rank_tokens, context=contextlib.nullcontext):
+    model.zero_grad()
+    gc.collect()
+    before = gpu.live_bytes()
+    with gpu.peak_memory() as peak:
+        with gpu.counting() as forward, context():
+            loss = family.loss(model, rank_tokens * RANKS)
+        kept = gpu.live_bytes() - before
+        loss.backward()
+    return Step(peak.bytes, kept, forward["d2h"], peak.sizes)
+
+
+def _later_step(family, model, rank_tokens, context=contextlib.nullcontext):
+    """The first step of a model allocates buffers that stay."""
+    _step(family, model, 3 * TILE_TOKENS, context)
+    return _step(family, model, rank_tokens, context)
+
+
+def _steps_of_rung(family, rung):
+    shallow = rung.apply(family, _build(family, LAYERS - 1), TILE_TOKENS)
+    with_one_layer_less = _later_step(family, shallow, SHORT)
+    model = rung.apply(family, _build(family), TILE_TOKENS)
+    return with_one_layer_less, _later_step(family, model, SHORT), _step(family, model, LONG)
+
+
+def peak_rows(family, args):
+    """The peak is the slope between two lengths, so that weights and gradients drop out."""
+    token_bytes = _width(family) * DTYPE.itemsize
+    for name in args.rung:
+        rung = RUNGS[name]
+        by_rank = _on_gpus(_steps_of_rung, family, rung)
+        shallow, short, long = max(by_rank, key=lambda steps: steps[-1].peak)
+        peak = (long.peak - short.peak) / (LONG - SHORT) / token_bytes
+        on_device = (short.on_device - shallow.on_device) / SHORT / token_bytes
+        on_host = (short.on_host - shallow.on_host) / SHORT / token_bytes
+        real_peak = peak + (family.LAYERS - LAYERS) * on_device
+        tokens = GPUS * FREE_BYTES / (real_peak * family.WIDTH * DTYPE.itemsize)
+
+        title = f"{family.__name__}, {rung.title}"
+        has_targets = name == "tiles"
+        target = family.PEAK_TARGET if has_targets else None
+        yield row(f"{title}: peak with {LAYERS} layers", [peak], "widths", target)
+        if args.sizes:
+            _print_sizes(long.sizes_at_peak, LONG * token_bytes)
+        yield row(f"{title}: a layer keeps on the device", [on_device], "widths")
+        yield row(f"{title}: a layer keeps on the host", [on_host], "widths")
+        target = family.MILLION_TOKENS_TARGET if has_targets else None
+        name = f"{title}: estimated tokens on {GPUS} x 80 GB"
+        yield row(name, [tokens / 1e6], "million", target, is_minimum=True)
+
+
+def _print_sizes(sizes, width_bytes):
+    counts = collections.Counter(round(size / width_bytes, 2) for size in sizes)
+    listed = [f"{count} x {size}" for size, count in counts.items() if size >= LEAST_LISTED]
+    print(f"    at the peak of {LONG} tokens a rank, weights included:", ", ".join(listed))
+
+
+class HostCheckpoint(torch.autograd.Function):
+    """A reentrant checkpoint that keeps its first input on the host, as many trainers have one."""
+
+    @staticmethod
+    def forward(ctx, function, hidden, *rest):
+        ctx.function, ctx.rest, ctx.device = function, rest, hidden.device
+        ctx.save_for_backward(hidden.to("cpu", non_blocking=True))
+        return function(hidden, *rest)
+
+    @staticmethod
+    def backward(ctx, grad):
+        hidden = ctx.saved_tensors[0].to(ctx.device, non_blocking=True).detach().requires_grad_()
+        rest = [x.detach() if torch.is_tensor(x) else x for x in ctx.rest]
+        with torch.enable_grad():
+            ctx.function(hidden, *rest).backward(grad)
+        return None, hidden.grad, *(None for _ in rest)
+
+
+def _everything_on_the_host(family, model):
+    return lambda: torch.autograd.graph.save_on_cpu(pin_memory=True)
+
+
+def _checkpoints_on_the_host(family, model):
+    family.enable_checkpoints(model, offload=True)
+    return contextlib.nullcontext
+
+
+def _own_function(family, model):
+    family.set_checkpoint_function(model, HostCheckpoint.apply)
+    return contextlib.nullcontext
+
+
+def _block_swapping(family, model):
+    """Block swapping moves the weights in hooks that read no activations."""
+    family.enable_checkpoints(model, offload=False)
+    for layer in family.layers(model):
+        layer.register_full_backward_hook(lambda *_: None)
+    return contextlib.nullcontext
+
+
+def _kept_by_a_layer(family, prepare, field):
+    """Returns this rank's bytes over those of one process."""
+    kept = []
+    for wrap in (seqsync.torch.parallelize, lambda model: model):
+        steps = []
+        for layers in (LAYERS, LAYERS + 1):
+            model = _build(family, layers)
+            context = prepare(family, model)
+            steps.append(_later_step(family, wrap(model), SHORT, context))
+        fewer, more = (getattr(step, field) for step in steps)
+        kept.append(more - fewer)
+    return kept[0] / kept[1]
+
+
+def offloading_rows(family, args):
+    """What a layer moves to the host on all ranks, over what it moves in one process."""
+    ways = {
+        "save_on_cpu": _everything_on_the_host,
+        "checkpoints on the host": _checkpoints_on_the_host,
+        "a checkpoint function": _own_function,
+    }
+    for title, prepare in ways.items():
+        shares = _on_gpus(_kept_by_a_layer, family, prepare, "on_host")
+        yield row(
+            f"{family.__name__}, {title}: host bytes / one process", [sum(shares)], "ratio", 1.1
+        )
+
+
+def swapping_rows(family, args):
+    shares = _on_gpus(_kept_by_a_layer, family, _block_swapping, "on_device")
+    name = f"{family.__name__}, block swapping: activations of a rank / one process"
+    yield row(name, [max(shares)], "ratio", 0.55)
