@@ -178,6 +178,24 @@ def built_partitioned_and_offloaded():
     train(initialize(parallelize(model), config), reference)
 
 
+def in_tiles():
+    import deepspeed
+
+    reference = language_model(pad_token_id=None)
+    with deepspeed.zero.Init(config_dict_or_path=configuration()):  # which replaces `F.linear`
+        model = language_model(pad_token_id=None)
+    with gathered(model):
+        reference.load_state_dict(model.state_dict())
+    engine = initialize(checkpointed(parallelize(model, tile_tokens=32), reentrant=False))
+    train(engine, reference)
+    assert [(x.stretches, x.calls) for x in seqsync.torch.explain(engine).tiled] == [(2, 2)]
+
+    engine = initialize(language_model(intermediate_size=96))
+    parallelize(engine.module, tile_tokens=32)
+    with pytest.warns(Warning, match="tiles.*call parallelize before deepspeed.initialize"):
+        train(engine, language_model(intermediate_size=96))
+
+
 def parallelized_afterwards():
     engine = initialize(language_model("gpt2"))  # which passes its masks by position
     parallelize(engine.module)
@@ -358,6 +376,7 @@ def refusals():
         lora,
         at_full_size(built_partitioned_and_offloaded),
         at_full_size(parallelized_afterwards),
+        at_full_size(in_tiles),
         accumulated_loss_from_logits,
         at_full_size(unsplit_calls),
         refusals,

@@ -27,6 +27,8 @@ Function = Callable[..., Any]
 # Only these files of seqsync have functions in which a graph is meant to begin.
 _BEGIN_GRAPHS = "seqsync.torch._dynamo_nodes", "seqsync.torch._models.wrap"
 
+_CAPTURES_MAX = 256  # of one function for tiles; some versions capture it again for each layer
+
 # Why Dynamo has given up on a function, which then runs uncompiled. The latest comes last.
 failures: weakref.WeakKeyDictionary[CodeType, str] = weakref.WeakKeyDictionary()
 
@@ -73,6 +75,8 @@ class Compiler:
     @property
     def is_eager(self) -> bool:
         """Whether the backend is "eager", which runs a graph as it is."""
+        if self.backend is _run_as_it_is:
+            return True
         return getattr(self.backend, "compiler_fn", None) is torch._dynamo.lookup_backend("eager")
 
     def __call__(self, function: Function) -> Function:
@@ -85,6 +89,37 @@ class Compiler:
         dynamic = False if is_static else None
         optimize = torch._dynamo.optimize(self.backend, nopython=True, dynamic=dynamic)
         return cast(Function, optimize(function))
+
+
+def _run_as_it_is(module: fx.GraphModule, _inputs: object) -> Function:
+    """The backend of `capture_only`."""
+    return module.forward
+
+
+class _CaptureOnly:
+    """A compiler for `_compat.set_compiler`, which runs the captured graphs as they are.
+
+    The script has not asked for Dynamo, so a function on which it fails runs uncompiled.
+    """
+
+    def __init__(self) -> None:
+        context = torch._dynamo.optimize(_run_as_it_is)
+        # The script's calls that are not split stay uncompiled; see `_compat.uses_compile`.
+        torch._dynamo.eval_frame.cached_backends.pop(id(_run_as_it_is), None)
+        # By this name, Dynamo finds the backend. TORCHDYNAMO_DISABLE=1 leaves none.
+        self._torchdynamo_orig_backend = getattr(context, "callback", None)
+
+    def __call__(self, *frame: object) -> object:
+        limits = {"recompile_limit": _CAPTURES_MAX, "accumulated_recompile_limit": _CAPTURES_MAX}
+        with torch._dynamo.config.patch(suppress_errors=True, **limits):
+            return self._torchdynamo_orig_backend(*frame)  # type: ignore[misc]
+
+
+@functools.cache
+def capture_only() -> object:
+    """Returns the compiler for layers that run in tiles, unless the script has its own."""
+    compiler = _CaptureOnly()
+    return compiler if compiler._torchdynamo_orig_backend else None
 
 
 class Captured(NamedTuple):
@@ -116,6 +151,8 @@ def capture_methods(
             with CAPTURE.reading():
                 if not only_flex or _begins_in_flex(builder.tx.output):
                     return _wrap_as_plain(builder, value)
+        if isinstance(value, torch._ops.HigherOrderOperator) and value.name() == "flex_attention":
+            _leave_flex_to_script(builder.tx.output)
         return wrap(builder, value)
 
     @CAPTURE.reading()
@@ -145,6 +182,12 @@ def capture_methods(
         (VariableBuilder, "_wrap", wrap_input),
         (OutputGraph, "call_user_compiler", compile_graph),
     ]
+
+
+def _leave_flex_to_script(graph: Any) -> None:
+    """Breaks a graph of `capture_only`, in which FlexAttention would lose its compiled kernel."""
+    if _backend_of(graph) is _run_as_it_is and not _begins_in_flex(graph):
+        raise torch._dynamo.exc.Unsupported("FlexAttention runs with the script's own backend")
 
 
 def checkpoint_entry(is_in_call: Callable[[], bool]) -> list[tuple[object, str, Function]]:

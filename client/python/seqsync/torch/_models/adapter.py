@@ -32,7 +32,14 @@ from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch import _compat
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.structure import map_tensors
-from seqsync.torch._models import agreement, frameworks, model_state, split_call, unsplit_call
+from seqsync.torch._models import (
+    agreement,
+    compiled_layers,
+    frameworks,
+    model_state,
+    split_call,
+    unsplit_call,
+)
 from seqsync.torch._models.arguments import Inputs, by_name
 from seqsync.torch._models.comparison import Comparison, call_on_copies, step_of_call
 from seqsync.torch._models.family import Family, Hints
@@ -225,6 +232,8 @@ class Adapter:
         for root in self.roots:
             vars(root)["_seqsync"] = self
             wrap(root, _keep_wrapped, _compat.CALL_METHOD)
+        if self.context.runtime.tile_tokens:
+            compiled_layers.prepare_for_tiles(model)
         _adapters.add(self)
         if self.samples_differ:  # the script may never call the model itself
             self.context.runtime.note_call(self.per_rank)

@@ -4,6 +4,9 @@ The code around the layers describes masks, plans the step and defers the logits
 none of that. So the compiler is switched off in the modules above the outermost stacks, and on
 again in their layers, which share one graph. A model without a stack is compiled as it is.
 
+Tiles need the stretches of a graph. So with `tile_tokens`, every call begins as if the script had
+compiled the model with the backend "eager".
+
 Dynamo runs a function that it cannot trace uncompiled, and says nothing. `watch` warns of that.
 """
 
@@ -15,13 +18,17 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from seqsync.errors import warn
 from seqsync.torch import _dynamo, _private_names
 from seqsync.torch._models.module_tree import is_stack
 from seqsync.torch._sharded import traced
 from seqsync.torch._sharded.call import SplitCall, is_bypassed
+from seqsync.torch._sharded.operators import tensors_in
+from seqsync.torch._sharded.tensor import is_split
+
+_WIDTHS_MAX = 2  # of the hidden states; a wider tensor between two stretches draws a warning
 
 
 class _Layers:
@@ -52,6 +59,8 @@ _warned: weakref.WeakSet[type[nn.Module]] = weakref.WeakSet()
 def compiler_inside(call: SplitCall, module: nn.Module, compiler: object) -> object:
     """Returns the compiler for the code of `module`, given that of its caller. None is off."""
     layers = _by_call.get(call)
+    if not compiler and layers is None and call.runtime.tile_tokens:
+        return _begin_for_tiles(call, module)
     if not compiler:
         return layers.compilers.get(id(module), compiler) if layers else compiler
     if not traced.is_enabled:
@@ -63,6 +72,39 @@ def compiler_inside(call: SplitCall, module: nn.Module, compiler: object) -> obj
         layers.compilers.update(dict.fromkeys(set(below) - layers.disabled, compiler))
         return None
     return compiler
+
+
+def _begin_for_tiles(call: SplitCall, outermost: nn.Module) -> object:
+    compiler = _dynamo.capture_only() if traced.is_enabled else None
+    layers = _by_call[call] = _Layers(call.context.module)
+    if compiler is None:
+        cause = "TORCHDYNAMO_DISABLE is set" if traced.is_enabled else "they need PyTorch 2.12"
+        _warn_once(outermost, f"{type(outermost).__name__} runs without tiles: {cause}")
+    elif layers.disabled:
+        text = "has layers that run without tiles, since they are under torch.compiler.disable"
+        _warn_once(outermost, f"{type(outermost).__name__} {text}")
+    below = layers.below.get(id(outermost)) or [id(outermost)]
+    layers.compilers.update(dict.fromkeys(set(below) - layers.disabled, compiler))
+    return layers.compilers.get(id(outermost))
+
+
+def _warn_once(module: nn.Module, text: str) -> None:
+    if type(module) not in _warned:
+        _warned.add(type(module))
+        warn(text)
+
+
+def prepare_for_tiles(model: nn.Module) -> None:
+    """Has ZeRO-3 gather each layer as a whole. Its hooks inside would end every stretch."""
+    layers = set(_Layers(model).below[id(model)])
+    for module in model.modules():
+        if id(module) in layers and not _is_under_zero_3(module):
+            vars(module)["_z3_leaf"] = True
+
+
+def _is_under_zero_3(layer: nn.Module) -> bool:
+    """Whether DeepSpeed has put its hooks on the modules inside `layer`."""
+    return any("ds_id" in vars(child) for child in layer.children())
 
 
 def checkpoints_itself(layer: nn.Module) -> bool:
@@ -87,6 +129,7 @@ def watch(
         return forward(*args, **kwargs)
     stretches = call.stretches_run
     flops = sum(call.flops.values())
+    call.largest_untiled = 0, ""
     layers.is_watching = True
     try:
         result = forward(*args, **kwargs)
@@ -96,6 +139,12 @@ def watch(
     is_uncompiled = call.stretches_run == stretches and sum(call.flops.values()) > flops
     if is_uncompiled or _dynamo.failures:
         _warn_if_uncompiled(call, module, is_uncompiled)
+    if (
+        call.runtime.tile_tokens
+        and type(module) not in _warned
+        and module is not call.context.module
+    ):
+        _warn_if_partly_tiled(call, module, tensors_in([args, kwargs, result], []))
     return result
 
 
@@ -105,16 +154,41 @@ def _warn_if_uncompiled(call: SplitCall, module: nn.Module, has_no_stretch: bool
     failure = _dynamo.failures.get(code) if code else None
     if not (failure or has_no_stretch) or cls in _warned:
         return
-    if _dynamo.is_disabled(module.forward) or is_bypassed() or call.ranks_may_differ:
+    if is_bypassed() or call.ranks_may_differ:
         return
-    _warned.add(cls)
     name = f"{cls.__name__}.forward"
     extent = "" if has_no_stretch else ", apart from what it calls"
+    if call.runtime.tile_tokens:
+        effect = f"runs without tiles{extent}, which is right but needs more memory"
+    elif _dynamo.is_disabled(module.forward):
+        return
+    else:
+        effect = (
+            f"is under torch.compile, but runs uncompiled{extent}, which is right but costs the "
+            "host more time"
+        )
     cause = f"Dynamo has given up on it: {failure}" if failure else _likely_cause(call, name)
-    warn(
-        f"{name} is under torch.compile, but runs uncompiled{extent}, which is right but costs "
-        f"the host more time; {cause}; fullgraph=True or TORCH_LOGS=graph_breaks,recompiles "
-        "shows where Dynamo stops"
+    _warn_once(
+        module,
+        f"{name} {effect}; {cause}; fullgraph=True or TORCH_LOGS=graph_breaks,recompiles shows "
+        "where Dynamo stops",
+    )
+
+
+def _warn_if_partly_tiled(call: SplitCall, layer: nn.Module, hidden: list[Tensor]) -> None:
+    """Warns if a tensor as wide as that inside an MLP exists for all of a rank's tokens."""
+    name = type(layer).__name__
+    size, cause = call.largest_untiled
+    hidden_size = max((x.shape.numel() for x in hidden if is_split(x)), default=size)
+    if size <= _WIDTHS_MAX * hidden_size:
+        return
+    if _is_under_zero_3(layer):
+        cause = "ZeRO-3's hooks; call parallelize before deepspeed.initialize"
+    _warn_once(
+        layer,
+        f"{name} runs only partly in tiles, which is right but needs more memory: it holds a "
+        f"tensor {size / hidden_size:.1f} times as large as its hidden states, because of {cause}; "
+        "seqsync.torch.explain(model) lists what ends its stretches",
     )
 
 

@@ -233,6 +233,8 @@ def explain(model: nn.Module) -> Report:
           last split call, its `calls`, and in `is_own_call` whether the model's function called it.
         - `compiled` lists each `function` that ran under `torch.compile`, with its numbers of
           `stretches` and `calls`, and the operators `between` the stretches.
+        - `tiled` lists each `function` that ran in tiles, with its numbers of tiled `stretches`,
+          of `tiles` and of `calls`.
         - `other_layers` names the layers that were not part of the step's calls.
         - `activation_share` estimates the activations that this rank saves for the backward pass,
           as a share of those of one process. It is None if they were not counted.

@@ -26,6 +26,7 @@ from seqsync.torch._models.report import (
     Compiled,
     Gather,
     Report,
+    Tiled,
     Unsplit,
     format_size,
 )
@@ -208,6 +209,8 @@ class StepRecord:
             report = Report(share, latest.bytes_moved, gathers)
             report.gathered_afterwards = latest.gathered_afterwards
             report.compiled = [Compiled(*key, calls) for key, calls in latest.graphs.items()]
+            report.tiled = [Tiled(*key, calls) for key, calls in latest.tiled.items()]
+            report.tile_tokens = latest.runtime.tile_tokens
             kernels = latest.attention_kernels().most_common()
             report.attention = [AttentionKernel(*key, calls) for key, calls in kernels]
         report.split_calls = self._split.total()

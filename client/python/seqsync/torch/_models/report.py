@@ -32,6 +32,13 @@ class Compiled(NamedTuple):
     calls: int
 
 
+class Tiled(NamedTuple):
+    function: str
+    stretches: int  # that ran in tiles
+    tiles: int  # of the stretch that had the most, on this rank
+    calls: int
+
+
 class AttentionKernel(NamedTuple):
     name: str
     is_own_call: bool  # the script's function ran; otherwise seqsync called the kernel
@@ -51,6 +58,8 @@ class Report(_Figures):
     unsplit: Sequence[Unsplit] = ()
     kernels: Sequence[Gather] = ()
     compiled: Sequence[Compiled] = ()
+    tiled: Sequence[Tiled] = ()
+    tile_tokens: int | None = None
     attention: Sequence[AttentionKernel] = ()
     other_layers: Sequence[str] = ()
     activation_share: float | None = None
@@ -99,6 +108,7 @@ class Report(_Figures):
             lines.append(f"{x.calls} x attention ran in {x.name}, called by {caller}")
         lines += self._gather_lines()
         lines += self._compiled_lines()
+        lines += self._tiled_lines()
         return "\n".join(lines)
 
     def _compiled_lines(self) -> list[str]:
@@ -108,6 +118,17 @@ class Report(_Figures):
             lines.append(f"{x.calls} x {x.function} ran compiled, in {stretches}")
             for reason, count in Counter(x.between).items():
                 lines.append(f"  not compiled: {count} x {reason}")
+        return lines
+
+    def _tiled_lines(self) -> list[str]:
+        if self.tile_tokens and not self.tiled:
+            if any(x.stretches for x in self.compiled):
+                return [f"nothing ran in tiles: no stretch had over {self.tile_tokens} tokens"]
+            return ["nothing ran in tiles: no layer was captured"]
+        lines = []
+        for x in self.tiled:
+            stretches = "1 stretch" if x.stretches == 1 else f"{x.stretches} stretches"
+            lines.append(f"{x.calls} x {x.function} ran {stretches} in tiles, {x.tiles} at most")
         return lines
 
     def _gather_lines(self) -> list[str]:

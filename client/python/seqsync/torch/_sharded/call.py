@@ -96,6 +96,10 @@ class SplitCall(Call):
         self.graphs: Counter[tuple[str, int, tuple[str, ...]]] = Counter()
         self.stretches: dict[Hashable, Any] = {}  # the latest at each position of those graphs
         self.stretches_run = 0  # of those graphs
+        # The runs in tiles, by name, number of tiled stretches, and largest number of tiles.
+        self.tiled: Counter[tuple[str, int, int]] = Counter()
+        # The elements of the largest tensor between two stretches of a layer, and why it is there.
+        self.largest_untiled = 0, ""
         self.outside_parameters = Digest()  # those outside the model that the call has used
         self.parameters: set[int] = set()  # the ids of the model's
         self.hooked: set[int] = set()  # of those whose hooks need the whole gradient

@@ -356,16 +356,16 @@ def reattach(x: Sharded) -> None:
 def current(x: Sharded) -> Sharded:
     """Brings a stale view or a deferred tensor up to date."""
     if x.is_stale and x.family:
-        adopt(x, _repeat_view(x, x.family.root))
+        adopt(x, repeat_view(x.steps, x.family.root))
     elif x.compute:
         adopt(x, x.compute())
     return x
 
 
-def _repeat_view(view: Sharded, root: Tensor) -> Tensor:
-    """Applies to `root` the operators that made `view` from its own root."""
+def repeat_view(steps: Sequence[Step], root: Tensor) -> Tensor:
+    """Applies to `root` the operators that made a view from its own root."""
     result = root
-    for step in view.steps:
+    for step in steps:
         result = step.repeat(result)
     return result
 
@@ -411,7 +411,7 @@ def gathered_copy(x: Tensor) -> Tensor:
     hook = running.script_hook
     if hook is None or type(x) is not Sharded or x.family not in hook.copies:
         return x
-    return _repeat_view(x, hook.copies[x.family].whole)
+    return repeat_view(x.steps, hook.copies[x.family].whole)
 
 
 def redistribute(x: Tensor, call: SplitCall, axes: Axes, placement: Placement) -> Sharded:

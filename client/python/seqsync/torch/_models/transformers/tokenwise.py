@@ -30,6 +30,7 @@ from seqsync.torch._models.wrap import (
 )
 from seqsync.torch._sharded import foreign, traced
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
+from seqsync.torch._sharded.compiled import tiles
 from seqsync.torch._sharded.entry import entered
 from seqsync.torch._sharded.operators import Op
 from seqsync.torch._sharded.shape_errors import show_whole_shapes
@@ -149,7 +150,23 @@ def _example_output(handle: Tensor, hidden: Tensor, *args: object, **kwargs: obj
 @traced.node(example=_example_output, reason="routes this rank's tokens")
 def _experts(handle: Tensor, *args: object, **kwargs: object) -> object:
     module = handles.module_of(handle)
-    return run(_on_parts, module, functools.partial(class_forward, module), *args, **kwargs)
+    forward: Method = functools.partial(class_forward, module)
+    call, hidden = running.call, args[0]
+    if call and call.runtime.tile_tokens and not kwargs and is_split(hidden) and hidden.ndim == 2:
+        if max(hidden.placement.layout.counts) > call.runtime.tile_tokens:
+            forward = functools.partial(_in_tiles, call, module, forward)
+    return run(_on_parts, module, forward, *args, **kwargs)
+
+
+def _in_tiles(call: SplitCall, experts: nn.Module, forward: Any, *inputs: Tensor) -> object:
+    if running.call:  # `_on_parts` has left the operators to their rules
+        return forward(*inputs)
+    tile_tokens = call.runtime.tile_tokens
+    assert tile_tokens
+    count = tiles.count_for(len(inputs[0]), tile_tokens)
+    if call.in_forward:
+        call.tiled[f"{type(experts).__name__}.forward", 1, count] += 1
+    return tiles.run_module(experts, forward, inputs, count)
 
 
 def _local_input(call: SplitCall, value: Tensor, hidden: SplitTensor, adds_token: bool) -> Tensor:

@@ -20,4 +20,5 @@ operators that they apply to the shards. So no rule is written twice.
     functions.py  compiles what it has recorded
     stretch.py    what a rehearsal has found
     replay.py     runs it on real tensors
+    tiled_stretch.py and tiles.py run it on one tile of the tokens at a time
 """

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
 
-from torch import Tensor, fx, nn
+from torch import Tensor, fx
 
 from seqsync.torch import _symbolic
 from seqsync.torch._sharded.compiled.recorder import Recorder
@@ -17,9 +17,8 @@ _CACHED = 1024
 _compiled: dict[Hashable, Function] = {}
 
 
-def function_of(recorder: Recorder, compiler: Compiler | None) -> Function:
-    """Returns the function that runs the finished graph of `recorder`, compiled or as it is."""
-    module = fx.GraphModule(nn.Module(), recorder.graph)
+def function_of(module: fx.GraphModule, recorder: Recorder, compiler: Compiler | None) -> Function:
+    """Returns the function that runs the `module` that `recorder` has made, compiled or not."""
     if compiler is None or not recorder.operators:
         return module.forward
     inputs = [x.fake for x in recorder.used]

@@ -10,7 +10,7 @@ from torch import fx, nn
 
 from seqsync.torch._sharded import views
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
-from seqsync.torch._sharded.compiled import keys
+from seqsync.torch._sharded.compiled import keys, tiled_stretch
 from seqsync.torch._sharded.compiled.functions import Compiler
 from seqsync.torch._sharded.compiled.nodes import (
     RUNS_ALONE,
@@ -69,6 +69,7 @@ class SplitGraph:
     def _run_in_stretches(self, call: SplitCall, values: Values) -> None:
         stretches = 0
         between = []
+        tile_counts = []
         position = 0
         while position < len(self._nodes):
             end = position
@@ -78,7 +79,10 @@ class SplitGraph:
                 end = replay.stretch.end
                 reason = replay.stretch.reason
                 if end > position:
-                    replay.run(call, values)
+                    if tiles := replay.run(call, values):
+                        tile_counts.append(tiles)
+                    if call.runtime.tile_tokens and call.in_forward:
+                        self._note_results(call, replay.stretch, values)
                     stretches += replay.stretch.operators > 0
             if reason:
                 between.append(f"{operator_name(self._nodes[end])}, which {reason}")
@@ -87,6 +91,19 @@ class SplitGraph:
         if call.in_forward:
             call.graphs[self._name, stretches, tuple(between)] += 1
             call.stretches_run += stretches
+            if tile_counts:
+                call.tiled[self._name, len(tile_counts), max(tile_counts)] += 1
+
+    def _note_results(self, call: SplitCall, stretch: Stretch, values: Values) -> None:
+        """Keeps the size of the largest result that exists for all tokens, for a warning."""
+        size = tiled_stretch.largest_result(stretch, call, values)
+        if size <= call.largest_untiled[0]:
+            return
+        if stretch.reason:
+            cause = f"{operator_name(self._nodes[stretch.end])}, which {stretch.reason}"
+        else:
+            cause = f"a graph break in or after {self._name}"
+        call.largest_untiled = size, cause
 
     def _stretch_at(self, position: int, call: SplitCall, values: Values) -> StretchReplay:
         """Returns the stretch of the previous layer if it fits, which it usually does."""

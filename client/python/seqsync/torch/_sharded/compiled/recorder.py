@@ -8,11 +8,12 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor, fx
+from torch import Tensor, fx, nn
 from torch.overrides import TorchFunctionMode
 
 from seqsync.torch import _compat, _symbolic
 from seqsync.torch._sharded import dispatch
+from seqsync.torch._sharded.compiled import writes
 from seqsync.torch._sharded.compiled.keys import CONSTANTS
 from seqsync.torch._sharded.compiled.nodes import replace_leaves
 from seqsync.torch._sharded.compiled.stretch import Argument
@@ -60,9 +61,16 @@ class Recorder(TorchFunctionMode):
     def has_written_input(self) -> bool:
         return any(_compat.version(x.fake) != x.version for x in self.used)
 
-    def finish(self, outputs: Sequence[Tensor]) -> None:
+    def has_split_intermediates(self, outputs: Sequence[Tensor]) -> bool:
+        """Whether the graph makes a tensor with a row for each token that it does not return."""
+        lasting = [*(x.fake for x in self.used), *outputs]
+        split = (x for x in self._alive if any(map(_symbolic.is_unknown, x.shape)))
+        return not all(writes.shares_memory(x, lasting) for x in split)
+
+    def finish(self, outputs: Sequence[Tensor]) -> fx.GraphModule:
         self.graph.output(tuple(map(self._node_of, outputs)))
         self.graph.erase_node(self._end_of_arguments)
+        return fx.GraphModule(nn.Module(), self.graph)
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}

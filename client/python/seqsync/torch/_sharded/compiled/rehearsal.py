@@ -22,9 +22,19 @@ from seqsync.torch._sharded.compiled.functions import Compiler, function_of
 from seqsync.torch._sharded.compiled.nodes import RUNS_ALONE, Values, run_node
 from seqsync.torch._sharded.compiled.recorder import Recorder
 from seqsync.torch._sharded.compiled.stand_ins import ScopeStandIn, StandIns
-from seqsync.torch._sharded.compiled.stretch import PlainOutput, ShardedOutput, Slot, Stretch, View
+from seqsync.torch._sharded.compiled.stretch import (
+    Argument,
+    ForTiles,
+    Indices,
+    Local,
+    PlainOutput,
+    ShardedOutput,
+    Slot,
+    Stretch,
+    View,
+)
 from seqsync.torch._sharded.operators import each_tensor, tensors_in
-from seqsync.torch._sharded.tensor import Sharded, current
+from seqsync.torch._sharded.tensor import Sharded, current, is_split
 from seqsync.torch._symbolic import NotLocal
 
 
@@ -71,7 +81,10 @@ def rehearse(
             end = nodes.index(view)
             reason = "gives a view that outlives the stretch"
         else:
-            return rehearsal.finish(Stretch(end, reason), compiler)
+            found = rehearsal.finish(Stretch(end, reason), compiler)
+            if writes.overwrites(nodes[end:], found.stretch.inputs, examples):
+                return found._replace(stretch=found.stretch._replace(for_tiles=None))
+            return found
 
 
 class _Rehearsal:
@@ -165,18 +178,35 @@ class _Rehearsal:
             return positions[id(x)]
 
         recorder = self._recorder
-        recorder.finish([y.local if type(y) is Sharded else y for y in outputs])
+        plain_outputs = [y.local if type(y) is Sharded else y for y in outputs]
+        module = recorder.finish(plain_outputs)
         stretch = stretch._replace(
             inputs=list(self._inputs),
-            compiled=function_of(recorder, compiler),
+            compiled=function_of(module, recorder, compiler),
             arguments=[x.argument for x in recorder.used],
             outputs=list(map(_describe_output, outputs)),
             views=[_describe_view(view, position_of) for view in linked],
             results=list(each_tensor(results, lambda x: Slot(position_of(x))).items()),
             flops=list(self._stand_ins.call.flops.items()),
             operators=recorder.operators,
+            for_tiles=self._for_tiles(module, plain_outputs),
         )
         return Rehearsed(stretch, self._stand_ins.sizes.conditions(self._stand_ins.numbers))
+
+    def _for_tiles(self, module: fx.GraphModule, outputs: list[Tensor]) -> ForTiles | None:
+        """Tiles of a single operator, such as the sum of a residual, would only cost."""
+        if not self._recorder.has_split_intermediates(outputs):
+            return None
+        axes = [_token_axis(x.argument, self._stand_ins.operands) for x in self._recorder.used]
+        return ForTiles(axes, [y.requires_grad for y in outputs], module.forward)
+
+
+def _token_axis(argument: Argument, operands: Sequence[Tensor]) -> int | None:
+    if isinstance(argument, Indices):
+        return 0
+    if isinstance(argument, Local) and is_split(x := operands[argument.operand]):
+        return x.axes[-1]
+    return None
 
 
 def _linked_views(tensors: dict[int, Tensor]) -> list[Sharded]:

@@ -15,6 +15,7 @@ from torch import Tensor, fx, nn
 from seqsync.torch._sharded import foreign, views
 from seqsync.torch._sharded.activations import measuring
 from seqsync.torch._sharded.call import SplitCall, running
+from seqsync.torch._sharded.compiled import tiled_stretch
 from seqsync.torch._sharded.compiled.nodes import Values, call_node, filler, replace_leaves
 from seqsync.torch._sharded.compiled.stretch import (
     Local,
@@ -25,7 +26,7 @@ from seqsync.torch._sharded.compiled.stretch import (
     Unwrapped,
 )
 from seqsync.torch._sharded.operators import tensors_in
-from seqsync.torch._sharded.tensor import Sharded, scale_of
+from seqsync.torch._sharded.tensor import Sharded, repeat_view, scale_of
 
 
 class NodeReplay:
@@ -68,8 +69,8 @@ class StretchReplay:
                 self._wrapped.update(positions)
         self._first_shown = min(returned | self._wrapped, default=None)
 
-    def run(self, call: SplitCall, values: Values) -> None:
-        """Adds the results of its nodes to `values`."""
+    def run(self, call: SplitCall, values: Values) -> int:
+        """Adds the results of its nodes to `values`. Returns the number of tiles, or 0."""
         stretch = self.stretch
         tensors = self._operands(values)
         # An operand that becomes a result or the root of a view may reach a rule.
@@ -78,9 +79,14 @@ class StretchReplay:
             wrap_all(call, values)
             tensors = self._operands(values)
 
-        self._add_outputs(call, tensors, self._compute(call, tensors))
+        tiles = tiled_stretch.tile_count(stretch, call, tensors)
+        self._add_outputs(call, tensors, self._compute(call, tensors, tiles))
         for view in stretch.views:
-            views.link(tensors[view.view], tensors[view.root], view.steps, view.detaches)
+            root = tensors[view.root]
+            if tensors[view.view] is None:  # tiles would have made it a copy
+                tensors[view.view] = repeat_view(view.steps, root)
+            else:
+                views.link(tensors[view.view], root, view.steps, view.detaches)
         for node, fill in self._results:
             values[node] = fill(tensors)
         for node in self._freed:
@@ -88,6 +94,7 @@ class StretchReplay:
         if call.in_forward:
             for kind, flops in stretch.flops:
                 call.flops[kind] += flops
+        return tiles
 
     def _operands(self, values: Values) -> Tensors:
         tensors: Tensors = []
@@ -99,7 +106,7 @@ class StretchReplay:
                 tensors_in([x], tensors)
         return tensors
 
-    def _compute(self, call: SplitCall, operands: Tensors) -> Sequence[Tensor]:
+    def _compute(self, call: SplitCall, operands: Tensors, tiles: int) -> Sequence[Tensor | None]:
         grad_enabled = torch.is_grad_enabled()
         arguments = []
         for argument in self.stretch.arguments:
@@ -120,17 +127,26 @@ class StretchReplay:
         if measurement:
             measurement.end_span()
         running.call = None  # so that Dynamo hands the function to the user's backend
+        outputs: Sequence[Tensor | None]
         try:
-            outputs = self.stretch.compiled(*arguments)
+            if tiles:
+                outputs = tiled_stretch.compute(self.stretch, call, operands, arguments, tiles)
+            else:
+                outputs = self.stretch.compiled(*arguments)
         finally:
             running.call = call
         if measurement and (scale := max(map(scale_of, operands), default=1)) > 1:
             measurement.end_span(scale)
         return outputs
 
-    def _add_outputs(self, call: SplitCall, tensors: Tensors, outputs: Sequence[Tensor]) -> None:
+    def _add_outputs(
+        self, call: SplitCall, tensors: Tensors, outputs: Sequence[Tensor | None]
+    ) -> None:
         is_measuring = measuring.current is not None  # which counts a tensor when it is wrapped
         for output, local in zip(self.stretch.outputs, outputs, strict=True):
+            if local is None:
+                tensors.append(None)
+                continue
             if isinstance(output, PlainOutput):
                 tensors.append(output.wrap(local))
                 continue

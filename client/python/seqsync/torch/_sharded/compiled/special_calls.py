@@ -15,8 +15,9 @@ from typing import Any
 import torch
 from torch import fx
 
-from seqsync.torch import _dynamo_nodes
+from seqsync.torch import _compat, _dynamo_nodes
 from seqsync.torch._dynamo_nodes import TRACED_CALL, Kind, NewObject, TracedCall
+from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.compiled.nodes import RUNS_ALONE, replace_leaves
 from seqsync.torch._sharded.kernels import table
 from seqsync.torch._sharded.operators import BY_TARGET, Function, Kwargs
@@ -52,9 +53,12 @@ def _restore_call(graph: fx.Graph, marker: fx.Node, call: TracedCall) -> None:
             node.meta[FUNCTION_NAME] = call.name
         return
 
-    marker.target = _caller(call)
     marker.args = replace_leaves(marker.args, fx.Node, _inline_object)
-    marker.meta[RUNS_ALONE] = _REASON
+    if _is_linear_for_tiles(call):
+        marker.target = _linear_of_zero_3
+    else:
+        marker.target = _caller(call)
+        marker.meta[RUNS_ALONE] = _REASON
     marker.meta["example_value"] = [node.meta.get("example_value") for node in call.results]
     positions = {node: position for position, node in enumerate(call.results)}
     for node in reversed(call.nodes):
@@ -65,6 +69,16 @@ def _restore_call(graph: fx.Graph, marker: fx.Node, call: TracedCall) -> None:
             node.target = operator.getitem
             node.args = marker, positions[node]
             node.kwargs = {}
+
+
+def _is_linear_for_tiles(call: TracedCall) -> bool:
+    """ZeRO-3 replaces `F.linear` only so that no view of the weight is saved. Tiles save none."""
+    has_tiles = running.call is not None and running.call.runtime.tile_tokens is not None
+    return has_tiles and call.kind is Kind.LIBRARY and call.name == "LinearFunctionForZeroStage3"
+
+
+def _linear_of_zero_3(_function: object, args: tuple[object, ...], kwargs: Kwargs) -> list[object]:
+    return [_compat.linear(*args, **kwargs)]
 
 
 def _inline_object(node: fx.Node) -> object:

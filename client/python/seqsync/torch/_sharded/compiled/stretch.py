@@ -121,6 +121,14 @@ class View(NamedTuple):
     detaches: bool
 
 
+class ForTiles(NamedTuple):
+    """What tiled_stretch.py must know of a stretch."""
+
+    axes: Sequence[int | None]  # of the tokens in each argument, if it is split
+    requires_grad: Sequence[bool]  # of each output
+    uncompiled: Callable[..., Sequence[Tensor]]
+
+
 class Stretch(NamedTuple):
     end: int  # the position of the first node after it
     reason: str | None  # why that node is no part of it
@@ -132,6 +140,7 @@ class Stretch(NamedTuple):
     results: Sequence[tuple[fx.Node, object]] = ()  # with a `Slot` for each tensor
     flops: Sequence[tuple[str, int]] = ()
     operators: int = 0  # in `compiled`
+    for_tiles: ForTiles | None = None  # if tiles would save memory
 
     def bound(self, bindings: _symbolic.Bindings) -> Stretch:
         """Returns the stretch with numbers in the place of its symbols."""

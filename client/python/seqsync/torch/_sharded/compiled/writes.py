@@ -10,7 +10,7 @@ Autograd would raise then, or in a checkpoint use the new values.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 import torch
 from torch import Tensor, fx
@@ -22,9 +22,7 @@ from seqsync.torch._sharded.operators import tensors_in
 
 def first_reader(nodes: Sequence[fx.Node], start: int, end: int, examples: Values) -> int | None:
     """Returns the first position of a stretch that computes from a tensor written after it."""
-    if not torch.is_grad_enabled():
-        return None
-    written = [x for node in nodes[end:] for x in _written_by(node, examples)]
+    written = _written_later(nodes[end:], examples)
     for position in range(start, end):
         node = nodes[position]
         results = tensors_in([examples.get(node)], [])
@@ -34,6 +32,19 @@ def first_reader(nodes: Sequence[fx.Node], start: int, end: int, examples: Value
             if shares_memory(x, written) and not shares_memory(x, results):
                 return position
     return None
+
+
+def overwrites(later: Sequence[fx.Node], inputs: Iterable[fx.Node], examples: Values) -> bool:
+    """Whether one of the `later` nodes writes to any of `inputs`, all of which tiles would save."""
+    written = _written_later(later, examples)
+    return any(shares_memory(x, written) for x in tensors_in(map(examples.get, inputs), []))
+
+
+def _written_later(later: Sequence[fx.Node], examples: Values) -> list[Tensor]:
+    """Without gradients nothing is saved, so no write matters."""
+    if not torch.is_grad_enabled():
+        return []
+    return [x for node in later for x in _written_by(node, examples)]
 
 
 def shares_memory(x: Tensor, others: Sequence[Tensor]) -> bool:
