@@ -103,7 +103,10 @@ def language_model(kind, options):
 
 
 def llama(options):
-    return language_model("llama", options)
+    model = language_model("llama", options)
+    if "tile_tokens" in options:
+        assert [x.function for x in explain(model).tiled] == ["LlamaDecoderLayer.forward"]
+    return model
 
 
 def experts(options):
@@ -239,6 +242,10 @@ def warnings_and_errors():
             compare_plain(model, reference)
         assert sum("tiles" in str(x.message) for x in caught) == 1
 
+    model = parallelize(Model(), tile_tokens=TILE, per_rank_batches="separate")
+    with pytest.warns(SeqsyncWarning, match="tile_tokens and keep_attention apply only to split"):
+        model(torch.randn(1, 70, 2)).backward()
+
     model = parallelize(Model(Overwriting), tile_tokens=TILE)
     with pytest.raises(seqsync.UnsupportedError, match=r"x = x \+ y"):
         model(torch.randn(1, 70, 2)).backward()
@@ -335,6 +342,22 @@ def compiled_flex_attention():
     assert_tiled(model)
 
 
+@only_at_full_size
+def test_flex_attention_keeps_the_backend_of_the_script(ranks):
+    ranks(compiled_flex_attention)
+
+
+def generation():
+    model, reference = pair(tiny().eval(), tile_tokens=TILE)
+    prompt = text(1, 70)["input_ids"]
+    options = {"max_new_tokens": 4, "do_sample": False}
+    with seqsync.torch.split(model):
+        assert model.generate(prompt, **options).equal(reference.generate(prompt, **options))
+    with torch.no_grad():
+        assert_close(seqsync.torch.whole(model(prompt).logits), reference(prompt).logits)
+    assert_tiled(model)
+
+
 def without_warnings(case, *args):
     with warnings.catch_warnings():
         warnings.filterwarnings("error", ".*tiles")
@@ -347,7 +370,7 @@ def without_warnings(case, *args):
         gradient_penalty,
         at_full_size(autocast_and_lora),
         at_full_size(inductor),
-        at_full_size(compiled_flex_attention),
+        at_full_size(generation),
     ],
 )
 def test_tiles_with(ranks, case):

@@ -202,6 +202,7 @@ class Adapter:
     is_frozen = False  # a call with gradients enabled has built no graph, and none has since
     has_warned = False  # of a training call that is split too little
     has_warned_of_copy = False  # that `compile_regions` has made
+    has_warned_of_options = False  # for memory, which an unsplit call has lacked
     has_warned_of_method = False  # that calls a submodule unsplit, without gradients
 
     def __init__(self, context: Context, per_rank: bool) -> None:

@@ -83,6 +83,18 @@ def prepare(adapter: Adapter, inputs: Inputs, reason: str | None) -> None:
         adapter.warn_once(text, trains=_compat.in_backward())
 
 
+def _warn_of_memory_options(adapter: Adapter, module: nn.Module, reason: str) -> None:
+    runtime = adapter.context.runtime
+    if adapter.has_warned_of_options or not (runtime.tile_tokens or runtime.keeps_attention):
+        return
+    if has_stack(module):
+        adapter.has_warned_of_options = True
+        warn(
+            "tile_tokens and keep_attention apply only to split calls, and a training call of "
+            f"{type(module).__name__} runs unsplit: {reason}"
+        )
+
+
 def run(
     adapter: Adapter, module: nn.Module, args: Args, kwargs: Kwargs, reason: str | None
 ) -> Wrapping:
@@ -100,6 +112,8 @@ def run(
         reason = _reason_if_taken_for_frozen(adapter, module, {"args": args, "kwargs": kwargs})
     text = adapter.why_suspended if reason is None else _describe(reason, trains=bool(trained))
     record.add_unsplit(module, text, trained, flops.total)
+    if trained and reason is not None:
+        _warn_of_memory_options(adapter, module, text)
     if measurement and trained:
         if _compat.in_checkpoint():  # which keeps the inputs
             for x in tensors_of((args, kwargs)).values():

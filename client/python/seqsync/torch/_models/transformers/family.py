@@ -110,7 +110,7 @@ class Transformers(Family):
             routers.for_head(inner_outputs, running.scope.shared)
             return inner_outputs
 
-        if _compat.uses_compile():
+        if _compat.uses_compile() or call.runtime.tile_tokens:
             handles.attach(model)
         call.vocabulary = getattr(model.config.get_text_config(decoder=True), "vocab_size", 0)
         drops_cache = self._can_drop_cache(model, inputs, positional=len(args))
