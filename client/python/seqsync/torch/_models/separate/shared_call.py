@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
@@ -27,13 +28,14 @@ from seqsync.torch._models.adapter import family_of
 from seqsync.torch._models.agreement import CommonBatch
 from seqsync.torch._models.arguments import by_name
 from seqsync.torch._models.family import Family, Hints
-from seqsync.torch._models.separate import cost, graph, obstacles
+from seqsync.torch._models.separate import cost, graph, obstacles, own_logits
 from seqsync.torch._models.separate.blocks import Block, Blocks
 from seqsync.torch._models.separate.graph import Chain, Grads
 from seqsync.torch._models.separate.packing import Packed, Snapshot, broadcast, pack
 from seqsync.torch._models.separate.state import CallState
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, patched
 from seqsync.torch._sharded.call import running
+from seqsync.torch._sharded.head_blocks import Transform
 from seqsync.torch._sharded.tensor import full_tensor
 
 if TYPE_CHECKING:
@@ -108,7 +110,7 @@ def run(
     outputs = chain.link(outputs, outputs, backward)
     result = None
     if members.is_owner:
-        result, changes = family.results.unpack(outputs)
+        result, changes = family.unpack(outputs)
         state.keep(changes)
     state.end_forward()
     return result
@@ -137,22 +139,53 @@ def _own_autocast_cache() -> Iterator[None]:
 
 
 class _WithWholeResults(Family):
-    """Runs a model in the owner's state, and gathers all that it returns or leaves in there."""
+    """Runs a model in the owner's state, and gathers all that it returns or leaves in there.
 
-    results: Packed  # the model's result, and the changes of the state
+    In place of deferred logits, it gathers the operands of their head.
+    """
+
+    _results: Packed  # the model's result, and the changes of the state
 
     def __init__(self, state: CallState) -> None:
         self._state = state
+        # The steps and the number of operands of each head, by the position of its logits.
+        self._heads: dict[int, tuple[Sequence[Transform], int]] = {}
+        self._has_loss = False
 
     def forward(self, model: nn.Module, args: Args, kwargs: Kwargs, hints: Hints) -> Wrapping:
         with self._state.installed():
             result = yield from family_of(model).forward(model, args, kwargs, hints)
-        self.results = pack((result, self._state.changes()), "an output or a new attribute")
+        what = "an output or a new attribute"
+        changes = self._state.changes()
+        self._results = pack((result, changes), what)
+        self._has_loss = any(x.ndim == 0 and x.requires_grad for x in self._results.tensors)
         assert running.call
         running.call.operator = "the output"
+        in_state = set(map(id, pack(changes, what).tensors))  # later calls send those
+        outputs: list[Tensor] = []
+        for position, x in enumerate(self._results.tensors):
+            head = None if id(x) in in_state else own_logits.head_of(x)
+            if head:
+                self._heads[position] = head.steps, 1 + len(head.weights)
+                outputs += head.hidden, *head.weights
+            else:
+                outputs.append(x)
         # The view gives each output a node inside the call, even a parameter.
-        whole = map(full_tensor, self.results.tensors)
-        return [x.view_as(x) if x.requires_grad else x for x in whole]
+        return [x.view_as(x) if x.requires_grad else x for x in map(full_tensor, outputs)]
+
+    def unpack(self, outputs: Sequence[Tensor]) -> Any:
+        """Returns the result and the changes, which `forward` has turned into `outputs`."""
+        # Without a loss, the script is sure to read the logits.
+        logits_of = own_logits.defer if self._has_loss else own_logits.compute
+        remaining = iter(outputs)
+        tensors = []
+        for position in range(len(self._results.tensors)):
+            if position in self._heads:
+                steps, count = self._heads[position]
+                tensors.append(logits_of(steps, list(itertools.islice(remaining, count))))
+            else:
+                tensors.append(next(remaining))
+        return self._results.unpack(tensors)
 
 
 class _OutputGradients:
