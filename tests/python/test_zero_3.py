@@ -188,7 +188,8 @@ def in_tiles():
         reference.load_state_dict(model.state_dict())
     engine = initialize(checkpointed(parallelize(model, tile_tokens=32), reentrant=False))
     train(engine, reference)
-    assert [(x.stretches, x.calls) for x in seqsync.torch.explain(engine).tiled] == [(2, 2)]
+    report = seqsync.torch.explain(engine)
+    assert [(x.stretches, x.calls) for x in report.tiled] == [(2, 2)], str(report)
 
     engine = initialize(language_model(intermediate_size=96))
     parallelize(engine.module, tile_tokens=32)

@@ -56,6 +56,7 @@ def _restore_call(graph: fx.Graph, marker: fx.Node, call: TracedCall) -> None:
     marker.args = replace_leaves(marker.args, fx.Node, _inline_object)
     if _is_linear_for_tiles(call):
         marker.target = _linear_of_zero_3
+        marker.args = marker.args[1:]
     else:
         marker.target = _caller(call)
         marker.meta[RUNS_ALONE] = _REASON
@@ -77,7 +78,7 @@ def _is_linear_for_tiles(call: TracedCall) -> bool:
     return has_tiles and call.kind is Kind.LIBRARY and call.name == "LinearFunctionForZeroStage3"
 
 
-def _linear_of_zero_3(_function: object, args: tuple[object, ...], kwargs: Kwargs) -> list[object]:
+def _linear_of_zero_3(args: tuple[object, ...], kwargs: Kwargs) -> list[object]:
     return [_compat.linear(*args, **kwargs)]
 
 
