@@ -81,5 +81,5 @@ def peak_bytes(ranks):
     )
     qkv = torch.randn(3, RANK_TOKENS, LAYER.heads, LAYER.dim, dtype=LAYER.dtype, requires_grad=True)
     with Peak() as everything:
-        DeviceAttention.apply(*qkv, None, site).sum().backward()
+        DeviceAttention.apply(*qkv, None, site, None).sum().backward()
     return {"K/V": buffers.bytes, "all tensors of a layer": everything.bytes}

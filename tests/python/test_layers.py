@@ -50,7 +50,8 @@ FAMILIES = ("torch._models.transformers",)
 CALLS_C = "torch._transport", "torch._kernels.native"
 # Private names of other libraries than PyTorch, and of the standard library.
 FOREIGN = {
-    "_patches": "_local_mapping _CheckpointFrame _NoopSaveInputs _global_forward_pre_hooks "
+    "_patches": "_local_mapping _CheckpointFrame _NoopSaveInputs _checkpoint_hook "
+    "_global_forward_pre_hooks "
     "_engine_run_backward _has_any_global_hook",
     "torch._models.adapter": "_cp_plan",
     "torch._models.wrap": "_gradient_checkpointing_func",

@@ -17,6 +17,7 @@ from parity import assert_same_gradients, pair
 from test_layers import PRIVATE, SOURCES, USE_PRIVATE_TORCH, defined
 from tiny_models import compare, text, tiny
 from torch import nn
+from torch.utils.flop_counter import FlopCounterMode
 from versions import has, needs
 
 import seqsync.torch
@@ -217,10 +218,16 @@ def in_vmap(compat):
     return torch.vmap(function)(torch.ones(2))
 
 
+def in_dispatch_mode(compat):
+    with FlopCounterMode(display=False):
+        assert compat.selective_policies() == []
+
+
 # What needs each feature, given `_compat`.
 USES = {
     "PROFILER": lambda compat: compat.is_profiling(),
     "RETAIN_GRAPH": lambda compat: compat.may_retain_graph(),
+    "SELECTIVE": in_dispatch_mode,
     "STORAGE_USERS": lambda compat: compat.owns_storage(torch.ones(1)),
     "TRANSFORMS": in_vmap,
     # `train_without_optional_names` runs the callers of these.

@@ -154,11 +154,12 @@ def checkpoint_frames(wrap: Function, raw_apply: Callable[[type], Function]) -> 
     """Lets the recomputation of a non-reentrant checkpoint run as a part of its split call.
 
     `wrap` gets the function that is recomputed. The inputs that the checkpoint saves pass through
-    the method `strip` of the result.
+    the method `strip` of the result, and the first run is inside its context `first_run`.
     """
     checkpoint = sys.modules["torch.utils.checkpoint"]
     frame_class = checkpoint._CheckpointFrame
     initialize = frame_class.__init__
+    hook_class = checkpoint._checkpoint_hook
     save_inputs = getattr(frame_class, "save_inputs", None)
     latest = threading.local()  # older versions save the inputs in a function that has no frame
 
@@ -176,7 +177,13 @@ def checkpoint_frames(wrap: Function, raw_apply: Callable[[type], Function]) -> 
         assert save_inputs
         return save_inputs(frame, *frame.recompute_fn.strip(args))
 
+    @contextlib.contextmanager
+    def first_run(frame: Any) -> Iterator[None]:
+        with frame.recompute_fn.first_run(), hook_class(frame):
+            yield
+
     frame_class.__init__ = initialize_frame
+    vars(checkpoint).update(_checkpoint_hook=first_run)
     if save_inputs:
         frame_class.save_inputs = save_in_frame
     else:

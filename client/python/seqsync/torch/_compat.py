@@ -26,6 +26,7 @@ _versions.require_oldest("torch")
 _private_names.ESSENTIAL.check()  # before any of them is read
 
 from torch.utils import _pytree, checkpoint  # noqa: E402
+from torch.utils._python_dispatch import TorchDispatchMode as TorchDispatchMode  # noqa: E402
 from torch.utils._python_dispatch import _disable_current_modes  # noqa: E402
 
 tree_flatten = _pytree.tree_flatten
@@ -67,6 +68,11 @@ def may_retain_graph() -> bool:
     if not _private_names.RETAIN_GRAPH.check():
         return True
     return torch._C._autograd._get_current_graph_task_keep_graph()
+
+
+def surely_retains_graph() -> bool:
+    """Like `may_retain_graph`, but False if PyTorch is too old to tell."""
+    return not _private_names.RETAIN_GRAPH.missing and may_retain_graph()
 
 
 def owns_storage(x: Tensor) -> bool:
@@ -187,6 +193,25 @@ def in_checkpoint() -> bool:
 def in_non_reentrant_recomputation() -> bool:
     frames = traceback.walk_stack(None) if in_backward() else ()
     return any(frame.f_code.co_name == "recompute_fn" for frame, _ in frames)
+
+
+def selective_policies() -> list[Any]:
+    """The policies of the selective checkpoints whose first run is under way."""
+    count = torch._C._len_torch_dispatch_stack()
+    if not (count and has_version("torch", "2.5") and _private_names.SELECTIVE.check()):
+        return []
+    modes = map(torch._C._get_dispatch_stack_at, range(count))
+    with _private_names.SELECTIVE.reading():
+        return [x.policy_fn for x in modes if isinstance(x, checkpoint._CachingTorchDispatchMode)]
+
+
+def policy_saves(policy: Any, operator: Any, args: tuple[object, ...], result: object) -> bool:
+    """Whether one of `selective_policies` saves the `result` of this call."""
+    context = checkpoint.SelectiveCheckpointContext(is_recompute=False)
+    context.op_output = result
+    answer = unrecorded(policy)(context, operator, *args)
+    answers = checkpoint.CheckpointPolicy
+    return answer in (True, answers.MUST_SAVE, answers.PREFER_SAVE)
 
 
 def is_returned_by_grad(leaf: Tensor) -> bool:
@@ -365,9 +390,21 @@ cudnn_varlen = _kernel("_cudnn_attention_forward")
 cudnn_varlen_backward = _kernel("_cudnn_attention_backward")
 _fused_sdp_choice = _kernel("_fused_sdp_choice")
 
+ATTENTION_OPERATORS = (
+    "aten::_scaled_dot_product_flash_attention_for_cpu",
+    "aten::_scaled_dot_product_flash_attention",
+    "aten::_scaled_dot_product_efficient_attention",
+    "aten::_scaled_dot_product_cudnn_attention",
+    "aten::_flash_attention_forward",
+    "aten::_efficient_attention_forward",
+    "aten::_cudnn_attention_forward",
+)
+
 
 @torch.inference_mode(False)
-def sdpa_backend(q: Tensor, k: Tensor, v: Tensor, dropout: float, causal: bool) -> str:
+def sdpa_backend(
+    q: Tensor, k: Tensor, v: Tensor, dropout: float, causal: bool, mask: Tensor | None = None
+) -> str:
     """Returns the name of the `SDPBackend` that would run both passes on such operands."""
     is_grouped = q.shape[1] != k.shape[1]
     keywords = {"enable_gqa": is_grouped} if has_version("torch", "2.5") else {}
@@ -378,14 +415,27 @@ def sdpa_backend(q: Tensor, k: Tensor, v: Tensor, dropout: float, causal: bool) 
     with torch.enable_grad():
         flags = torch.backends.cuda
         if q.is_cuda and not flags.math_sdp_enabled():  # the choice would raise without a kernel
-            parameters = flags.SDPAParams(q, k, v, None, dropout, causal, *keywords.values())
+            parameters = flags.SDPAParams(q, k, v, mask, dropout, causal, *keywords.values())
             checks = [flags.can_use_flash_attention, flags.can_use_efficient_attention]
             if has_version("torch", "2.5"):
                 checks.append(flags.can_use_cudnn_attention)
             if not any(can_use(parameters) for can_use in checks):
                 return "MATH"
-        choice = _fused_sdp_choice(q, k, v, None, dropout, causal, **keywords)
+        choice = _fused_sdp_choice(q, k, v, mask, dropout, causal, **keywords)
     return str(torch.nn.attention.SDPBackend(choice).name)
+
+
+def sdpa_kernel_call(
+    q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None, dropout: float, causal: bool
+) -> tuple[Any, tuple[object, ...]] | None:
+    """Returns the fused operator that SDPA would call and its arguments, or None if it has none."""
+    backend = sdpa_backend(q, k, v, dropout, causal, mask)
+    if backend == "FLASH_ATTENTION":
+        return (flash_attention if q.is_cuda else cpu_attention).default, (q, k, v, dropout, causal)
+    kernel = {"EFFICIENT_ATTENTION": efficient_attention, "CUDNN_ATTENTION": cudnn_attention}
+    if backend in kernel:
+        return kernel[backend].default, (q, k, v, mask, True, dropout, causal)
+    return None
 
 
 # FlexAttention

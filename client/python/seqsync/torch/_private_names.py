@@ -157,9 +157,10 @@ ESSENTIAL = Feature(
             _global_forward_pre_hooks""",
         "torch.nn.parallel.DistributedDataParallel": "_get_active_ddp_module",
         "torch.ops.aten.add.Tensor": "_schema",
-        "torch.utils._python_dispatch": "_disable_current_modes",
+        "torch.utils._python_dispatch": "TorchDispatchMode _disable_current_modes",
         "torch.utils._pytree": "tree_flatten tree_leaves tree_map_only tree_unflatten",
-        "torch.utils.checkpoint": "_CheckpointFrame _CheckpointFrame.save_inputs|_NoopSaveInputs",
+        "torch.utils.checkpoint": """
+            _CheckpointFrame _CheckpointFrame.save_inputs|_NoopSaveInputs _checkpoint_hook""",
     },
 )
 
@@ -235,6 +236,13 @@ RETAIN_GRAPH = Feature(
     "a split fused loss",
     {"torch._C._autograd": "_get_current_graph_task_keep_graph"},
     fallback="its backward pass takes more memory, as with retain_graph=True",
+)
+
+SELECTIVE = Feature(
+    "attention in a selective checkpoint",
+    {"torch._C": "_get_dispatch_stack_at", "torch.utils.checkpoint": "_CachingTorchDispatchMode"},
+    attributes={"torch.utils.checkpoint": "policy_fn"},
+    fallback="the checkpoint may compute attention again, whatever its policy says",
 )
 
 TRANSFORMS = Feature(

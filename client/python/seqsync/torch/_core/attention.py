@@ -20,10 +20,10 @@ from torch import Tensor
 
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._compat import unrecorded
-from seqsync.torch._core import streams
+from seqsync.torch._core import kept, selective, streams
 from seqsync.torch._core.device_attention import DeviceSite
 from seqsync.torch._core.host_attention import HostKernels, HostSite
-from seqsync.torch._core.script_attention import ScriptAttention, ScriptSite
+from seqsync.torch._core.script_attention import ScriptAttention, ScriptSite, Sdpa
 from seqsync.torch._core.step_state import StepState
 from seqsync.torch._kernels import fused, names, varlen
 from seqsync.torch._kernels.options import Options
@@ -132,7 +132,7 @@ class Prepared:
         if not layer.on_device:
             number = step.layer_calls[layer] - 1
             site = HostSite(step, layer, number, self._choice.kernels, _with_seed(step, options))
-            out = site.run(q, k, v, sinks)
+            out = site.run(q, k, v, sinks, self._slot(script, q.device))
         elif options.dropout:
             # With one random stream, the heads of all ranks would get the same masks.
             with streams.seeded(q.device, options.seed, step.group.rank):
@@ -140,6 +140,14 @@ class Prepared:
         else:
             out = self._on_device((q, k, v, sinks), options, script)
         return out if layer.dtype == self._output_dtype else out.to(self._output_dtype)
+
+    def _slot(self, script: ScriptAttention | None, device: torch.device) -> kept.Slot | None:
+        """Returns where a checkpoint keeps the results of this call, if one does."""
+        step = self._step
+        if not step.runtime.keeps_attention:
+            call = script, step.batch, self._choice.layer, self._options, device
+            return kept.next_slot(lambda: selective.saves_attention(*call))
+        return kept.next_slot()
 
     def _on_device(
         self,
@@ -159,7 +167,7 @@ class Prepared:
         if script:
             options = script.for_merging(options)
         site = DeviceSite.plan(step, problem._replace(options=options))
-        out = site.run(*operands)
+        out = site.run(*operands, self._slot(script, problem.device))
         if site.pairs and step.in_block:
             step.kernels.update((name, False) for name in site.pairs)
             excess_work = script.excess_work if script else 1
@@ -258,6 +266,10 @@ def _choose_on_device(
     sequences = site.schedule.whole if script.is_callable else None
     most_heads = max(len(queries) for queries, _ in site.schedule.heads)
     runs_script = bool(sequences and script.serves(problem, sequences, most_heads))
+    if step.runtime.keeps_attention and not isinstance(script, Sdpa):
+        # Its kernels may be hidden from `kept_kernels.py`, so it runs only if it is much faster.
+        slowdown = names.slowdown(problem.expected_kernel(), kernel, device)
+        runs_script = runs_script and slowdown >= _NOTABLE_SLOWDOWN
     return Choice(problem.layer, choice.kernels, problem, kernel, runs_script)
 
 

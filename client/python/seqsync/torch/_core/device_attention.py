@@ -27,6 +27,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from seqsync.torch._compat import unrecorded
+from seqsync.torch._core import kept
 from seqsync.torch._core.gradients import no_second_derivative
 from seqsync.torch._core.head_exchange import HeadExchanges, lasting_indices, new_indices
 from seqsync.torch._core.step_state import StepState
@@ -66,13 +67,15 @@ class DeviceSite(NamedTuple):
             step.schedules[layer] = (job.layout, schedule, HeadExchanges.of(schedule))
         return cls(step, layer, *step.schedules[layer], problem.options, Counter())
 
-    def run(self, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None) -> Tensor:
+    def run(
+        self, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None, slot: kept.Slot | None
+    ) -> Tensor:
         layout = self.step.layout
         q = layout.move(q, self.planned)
         if not self.layer.cross:
             k = layout.move(k, self.planned)
             v = layout.move(v, self.planned)
-        out = DeviceAttention.apply(q, k, v, sinks, self)
+        out = DeviceAttention.apply(q, k, v, sinks, self, slot)
         return self.planned.move(out, layout)
 
     @property
@@ -193,12 +196,13 @@ class _Prefetcher:
 
 
 def _attend(
-    site: DeviceSite, q: Tensor, kv: Tensor, backwards: list[Backward]
-) -> tuple[Tensor, Tensor]:
+    site: DeviceSite, q: Tensor, kv: Tensor, sinks: Tensor | None
+) -> tuple[Tensor, Tensor, list[Backward]]:
     """Returns the output and the log-sum-exp, merged over all kernel calls of the schedule.
 
-    It appends the backward pass of each call to `backwards`.
+    The third result has the backward pass of each call.
     """
+    backwards: list[Backward] = []
     merged: tuple[Tensor, Tensor] | None = None
 
     def run(calls: Sequence[KernelCall], keys: Tensor) -> None:
@@ -223,7 +227,10 @@ def _attend(
     run(site.schedule.own, kv)
     for round_ in site.schedule.rounds:
         run(round_.calls, remote.take())
-    return merged or tiled.nothing_seen(q)
+    out, lse = merged or tiled.nothing_seen(q)
+    if sinks is not None:
+        out, lse = tiled.with_sinks(out, lse, site.local_sinks(sinks))
+    return out.to(q.dtype), lse, backwards
 
 
 def _merge_rows(
@@ -318,12 +325,17 @@ class DeviceAttention(torch.autograd.Function):
     @unrecorded
     @ranged("attention")
     def forward(
-        ctx: Any, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None, site: DeviceSite
+        ctx: Any,
+        q: Tensor,
+        k: Tensor,
+        v: Tensor,
+        sinks: Tensor | None,
+        site: DeviceSite,
+        slot: kept.Slot | None,
     ) -> Tensor:
         ctx.site = site
         value_dim = v.shape[2]
         width = site.layer.kernel_width
-        backwards: list[Backward] = []
 
         with _without_autocast(q.device.type):
             if site.splits_heads:
@@ -332,10 +344,9 @@ class DeviceAttention(torch.autograd.Function):
             else:
                 q = _aligned(padded(q, width))
                 kv = _aligned(torch.cat([padded(k, width), padded(v, width)], 1))
-            out, lse = _attend(site, q, kv, backwards)
-            if sinks is not None:
-                out, lse = tiled.with_sinks(out, lse, site.local_sinks(sinks))
-            out = out.to(q.dtype)
+            out, lse, backwards = kept.compute(
+                slot, (site.layer, site.schedule), lambda: _attend(site, q, kv, sinks)
+            )
             result = site.out_to_tokens(out) if site.splits_heads else out
 
         if any(ctx.needs_input_grad):
@@ -352,7 +363,7 @@ class DeviceAttention(torch.autograd.Function):
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
         ctx.site.step.check_in_backward()
         anchor = grads[0].new_empty(0).requires_grad_()  # the saved tensors have no graph
-        return *_Gradients.apply(ctx.site, anchor, *grads, *ctx.saved_tensors), None
+        return *_Gradients.apply(ctx.site, anchor, *grads, *ctx.saved_tensors), None, None
 
 
 class _Gradients(torch.autograd.Function):

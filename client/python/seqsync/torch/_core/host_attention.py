@@ -18,6 +18,7 @@ from torch import Tensor
 
 from seqsync.errors import UnsupportedError
 from seqsync.torch._compat import unrecorded
+from seqsync.torch._core import kept
 from seqsync.torch._core.gradients import no_second_derivative
 from seqsync.torch._core.step_state import StepState
 from seqsync.torch._kernels import Kernel, native, tiled
@@ -87,8 +88,10 @@ class HostSite(NamedTuple):
     kernels: HostKernels
     options: Options
 
-    def run(self, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None) -> Tensor:
-        out: Tensor = HostAttention.apply(q, k, v, sinks, self)
+    def run(
+        self, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None, slot: kept.Slot | None
+    ) -> Tensor:
+        out: Tensor = HostAttention.apply(q, k, v, sinks, self, slot)
         return out
 
     def publish(self, planned: Layout, k: Tensor, v: Tensor) -> Exchange:
@@ -97,6 +100,18 @@ class HostSite(NamedTuple):
             k = self.step.layout.move(k, planned)
             v = self.step.layout.move(v, planned)
         return planned.group.transport.publish(self.layer, self.number, k, v)
+
+
+def _attend(
+    site: HostSite, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None
+) -> tuple[Tensor, Tensor, int, Options]:
+    """Returns the output, the log-sum-exp, the number of the K/V's exchange, and the options."""
+    layout = site.step.layout
+    planned = site.step.resume(site.layer).layout
+    kv = site.publish(planned, k, v)
+    kernel = site.kernels.serving(kv)
+    out, lse = kernel.forward(kv, site.options, layout.move(q, planned), sinks)
+    return planned.move(out, layout), planned.move(lse, layout), kv.number, site.options
 
 
 class HostAttention(torch.autograd.Function):
@@ -110,24 +125,27 @@ class HostAttention(torch.autograd.Function):
     @unrecorded
     @ranged("attention")
     def forward(
-        ctx: Any, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None, site: HostSite
+        ctx: Any,
+        q: Tensor,
+        k: Tensor,
+        v: Tensor,
+        sinks: Tensor | None,
+        site: HostSite,
+        slot: kept.Slot | None,
     ) -> Tensor:
-        layout = site.step.layout
-        planned = site.step.resume(site.layer).layout
-        kv = site.publish(planned, k, v)
-        kernel = site.kernels.serving(kv)
-        out, lse = kernel.forward(kv, site.options, layout.move(q, planned), sinks)
-        out = planned.move(out, layout)
-        lse = planned.move(lse, layout)
+        # With kept results nothing is published: the daemon demands that the K/V are then read.
+        out, lse, number, options = kept.compute(
+            slot, (site.layer, site.step.layout), lambda: _attend(site, q, k, v, sinks)
+        )
         # As a saved tensor, the number is replaced by that of a checkpoint's recomputation.
-        ctx.save_for_backward(q, k, v, sinks, out, lse, torch.tensor(kv.number, device="cpu"))
-        ctx.site = site
+        ctx.save_for_backward(q, k, v, sinks, out, lse, torch.tensor(number, device="cpu"))
+        ctx.site = site._replace(options=options)  # with the seed from which `out` came
         return out
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
         ctx.site.step.check_in_backward()
-        return *_Gradients.apply(ctx.site, *grads, *ctx.saved_tensors), None
+        return *_Gradients.apply(ctx.site, *grads, *ctx.saved_tensors), None, None
 
 
 class _Gradients(torch.autograd.Function):

@@ -19,6 +19,7 @@ from torch import Tensor
 from seqsync.torch._compat import unrecorded
 from seqsync.torch._core.device_attention import DeviceSite, padded
 from seqsync.torch._core.gradients import no_second_derivative
+from seqsync.torch._core.kept_kernels import keeping
 from seqsync.torch._kernels import fused, names
 from seqsync.torch._kernels.options import Options
 from seqsync.torch._kernels.varlen import Problem
@@ -39,6 +40,7 @@ class ScriptAttention(abc.ABC):
 
     has_dense_mask = False  # so that it computes all pairs of a query and a key
     excess_work = 1.0  # those pairs, over the ones that are visible
+    is_flash = False  # whether it ends in the library FlashAttention
     is_callable = True  # False if the operands are no longer those that the script has passed
 
     @abc.abstractmethod
@@ -145,7 +147,9 @@ class ScriptSite:
         q, k, v = _ToHeads.apply(site, q, k, v)
         if sinks is not None:
             sinks = site.local_sinks(sinks)
-        if q.shape[1]:
+        if q.shape[1] and site.step.runtime.keeps_attention:
+            out = keeping(script, bool(site.options.dropout))(q, k, v, sinks, self._sequences)
+        elif q.shape[1]:  # a selective checkpoint sees these kernels itself
             out = script(q, k, v, sinks, self._sequences)
         else:
             out = _without_heads(q, sinks, site.layer)

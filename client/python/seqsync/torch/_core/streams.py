@@ -32,13 +32,13 @@ def draw_seed() -> int:
     return int(torch.randint(1 << 62, (), device="cpu"))
 
 
-def _states(device: torch.device) -> list[Tensor]:
+def torch_states(device: torch.device) -> list[Tensor]:
     """Returns the states of the generators of the CPU and of `device`."""
     others = [] if device.type == "cpu" else [torch.get_device_module(device).get_rng_state(device)]
     return [torch.get_rng_state(), *others]
 
 
-def _restore(device: torch.device, saved: list[Tensor]) -> None:
+def restore_torch(device: torch.device, saved: list[Tensor]) -> None:
     cpu_state, *device_states = saved
     torch.set_rng_state(cpu_state)
     for state in device_states:
@@ -114,18 +114,18 @@ def snapshot(device: torch.device) -> Callable[[], None]:
 def seeded(device: torch.device, *numbers: int) -> Iterator[Usage]:
     """Makes torch draw from a stream that follows from `numbers`, on the CPU and on `device`."""
     seed = zlib.crc32(repr(numbers).encode())
-    saved = _states(device)
+    saved = torch_states(device)
     devices = [torch.device("cpu")]
     if device.type != "cpu":
         devices.append(device)
     initial = [torch.Generator(x).manual_seed(seed).get_state() for x in devices]
-    _restore(device, initial)
+    restore_torch(device, initial)
     usage = Usage()
     try:
         yield usage
-        usage.was_used = not all(map(torch.equal, initial, _states(device)))
+        usage.was_used = not all(map(torch.equal, initial, torch_states(device)))
     finally:
-        _restore(device, saved)
+        restore_torch(device, saved)
 
 
 def digests(device: torch.device) -> list[int]:

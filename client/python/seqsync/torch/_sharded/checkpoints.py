@@ -23,6 +23,7 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import CheckpointFunction
 
 from seqsync.torch import _compat
+from seqsync.torch._core.kept import KeptAttention
 from seqsync.torch._sharded import block, foreign, reads, views
 from seqsync.torch._sharded.activations import measuring
 from seqsync.torch._sharded.call import SplitCall, running, trusted
@@ -108,6 +109,7 @@ class _Resumed:
         outer_block = None if running.call else block.current()
         self._replay = outer_block.begin_checkpoint() if outer_block else None
         self.has_run = True  # so that a call of this object is a recomputation
+        self._kept = KeptAttention()
         self._specs: list[Spec | None] = []
         self._masks: dict[int, Sharded] = {}  # by their position in the arguments
 
@@ -132,6 +134,14 @@ class _Resumed:
 
     @functools.partial(_compat.uncompiled, recursive=False)
     def __call__(self, *args: object, **kwargs: object) -> object:
+        with self._kept.recomputation() if self.has_run else self._kept.first_run():
+            try:
+                return self._run(*args, **kwargs)
+            finally:
+                self.has_run = True
+
+    @functools.partial(_compat.uncompiled, recursive=False)
+    def _run(self, /, *args: object, **kwargs: object) -> object:
         call = self._call
         args = tuple(self._masks.get(position, x) for position, x in enumerate(args))
         if not (call or self._replay or any(self._specs)):  # it has nothing to do with seqsync
@@ -148,7 +158,6 @@ class _Resumed:
             reads.share(_between_calls(inputs))
             if self._replay and self.has_run:
                 stack.enter_context(block.inside(copy.copy(self._replay)))
-            self.has_run = True
             return self._function(*inputs, **kwargs)
 
 
@@ -164,13 +173,14 @@ class Recomputed(_Resumed):
 
     def __init__(self, function: Callable[..., object]) -> None:
         super().__init__(function)
-        self._first_run = views.now()
+        self.first_run = self._kept.first_run  # the checkpoint calls the function itself then
+        self._first_views = views.now()
         self._first_positions: list[int] = []  # of each argument, which may be passed twice
         self._opaque: list[str | None] = []  # why no stretch can use it
 
     def strip(self, args: Sequence[object]) -> list[object]:
         saved = super().strip(args)
-        self._first_run = views.now()  # another rank may just have had an input gathered
+        self._first_views = views.now()  # another rank may just have had an input gathered
         identities = list(map(id, args))
         self._first_positions = list(map(identities.index, identities))
         self._opaque = [why_never_compiled(x) if type(x) is Sharded else None for x in args]
@@ -186,7 +196,7 @@ class Recomputed(_Resumed):
 
     @functools.partial(_compat.uncompiled, recursive=False)
     def __call__(self, *args: object, **kwargs: object) -> object:
-        with views.rewound(self._first_run):
+        with views.rewound(self._first_views):
             return super().__call__(*args, **kwargs)
 
 

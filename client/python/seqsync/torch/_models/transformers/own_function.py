@@ -105,6 +105,8 @@ class _Eager(DenseAttention):
 
 
 class _Flash(ScriptAttention):
+    is_flash = True
+
     def __init__(self, call: Call) -> None:
         self._call = call
 

@@ -17,11 +17,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from seqsync.torch._core.kept_kernels import keeping
 from seqsync.torch._core.script_attention import Sdpa
 from seqsync.torch._plan.whole import Run
 from seqsync.torch._sharded import masks
 from seqsync.torch._sharded.call import SplitCall
-from seqsync.torch._sharded.operators import Op, rule
+from seqsync.torch._sharded.operators import Function, Op, rule
 from seqsync.torch._sharded.placement import NOBODY
 from seqsync.torch._sharded.planning import HEADS, TOKEN_AXES, TOKENS
 from seqsync.torch._sharded.rules.labels import Labels, choose, run_with_choice, start_split
@@ -113,6 +114,14 @@ def _by_plan(
     )
 
 
+def _local_function(op: Op, options: _Options) -> Function:
+    """Returns the operator for this rank's operands. A checkpoint may keep its result."""
+    function: Function = op.func
+    if not op.call.runtime.keeps_attention:
+        return function
+    return keeping(function, has_dropout=bool(options.get("dropout_p")))
+
+
 def _asks_for_plan(x: Tensor) -> bool:
     """Returns whether `x` is split within its sequences, or follows a plan already."""
     if not is_split(x):
@@ -152,7 +161,7 @@ def _by_sample(
     for sample, queries in enumerate(local.split(counts, TOKENS)):
         if counts[sample]:
             sample_context = [x[sample : sample + 1] for x in context]
-            results.append(op.func(queries, *sample_context, **options))
+            results.append(_local_function(op, options)(queries, *sample_context, **options))
     if not results:
         results.append(_empty_result(local, *context))
     return from_local(op.call, torch.cat(results, TOKENS), q.axes, q.placement)
@@ -193,7 +202,7 @@ def _by_labels(
             local_options.update(is_causal=False, attn_mask=query_positions >= key_positions)
         if queries.numel() == 0:
             return _empty_result(queries, *context)
-        return op.func(queries, *context, **local_options)
+        return _local_function(op, options)(queries, *context, **local_options)
 
     with (
         per_rank_stream(op.call, q.device) if options.get("dropout_p") else contextlib.nullcontext()

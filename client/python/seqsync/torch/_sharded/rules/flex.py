@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, fx
 
 from seqsync.torch import _compat
+from seqsync.torch._core import kept
 from seqsync.torch._sharded import geometry
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.kernels.run import OPERAND_OF
@@ -56,6 +57,8 @@ def flex_attention(op: Op) -> object:
     if share is None:
         return NotImplemented
 
+    if op.call.runtime.keeps_attention and kept.in_checkpoint():
+        kept.warn_of_recomputation("the script calls FlexAttention, whose kernel is compiled")
     op.call.operator = OPERAND_OF + op.name
     local = given._replace(
         query=to_local(q, (share.axis,), share.placement),

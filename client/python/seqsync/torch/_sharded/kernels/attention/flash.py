@@ -65,6 +65,7 @@ def _attention(kernel: KernelCall) -> object:
         if out is not None:
             return _with_other_results(kernel, out)
 
+    planned.keep_local_result(kernel.op, has_dropout=bool(arguments.get("dropout_p")))
     kernel.op.flops = _estimate_flops(kernel, heads)
     if window == FULL and _keeps_queries(kernel, arguments):
         return _by_queries(kernel)
@@ -140,6 +141,7 @@ class _OwnCall(ScriptAttention):
         self._arguments = arguments
         self._window = window
         self._is_varlen = "b" not in kernel.first.labels
+        self.is_flash = "torch_attn" not in str(kernel.function)
 
     @property
     def _varlen_function(self) -> Callable[..., Any] | None:

@@ -8,8 +8,10 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from seqsync.torch._core.kept_kernels import keeping
 from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._sharded.masks import Keys, keys_in_documents
+from seqsync.torch._sharded.operators import Op
 from seqsync.torch._sharded.rules.planned_attention import attend
 from seqsync.torch._sharded.tensor import is_split, redistribute
 
@@ -26,9 +28,14 @@ CAUSAL = Window(right=0)
 
 
 def is_preferred(call: SplitCall, heads: int) -> bool:
-    """Whether a split by heads would leave ranks idle, or cross the network. Collective."""
+    """Whether a split by heads would leave ranks idle, or cross the network. Collective.
+
+    Planned attention can also keep its result whatever the library's version.
+    """
     if not running.call:
         return False
+    if call.runtime.keeps_attention:
+        return True
     nodes = call.runtime.jobs.current.hardware(call.group).nodes
     return heads < call.group.size or len(set(nodes)) > 1
 
@@ -36,6 +43,12 @@ def is_preferred(call: SplitCall, heads: int) -> bool:
 def is_staged(call: SplitCall, q: Tensor) -> bool:
     """Whether a GPU has the daemon's transport, where no fused kernel has dropout or a cap."""
     return q.is_cuda and not call.group.transport.serves(q.device)
+
+
+def keep_local_result(op: Op, has_dropout: bool) -> None:
+    """Lets a checkpoint keep the result of a kernel that runs on shards, without a plan."""
+    if op.call.runtime.keeps_attention:
+        op.func = keeping(op.func, has_dropout)
 
 
 def self_attention(

@@ -67,6 +67,7 @@ def _attention(kernel: KernelCall) -> object:
     split = choose_split(kernel)
     if split is None:
         return kernel.decline("it has one head and one sample")
+    planned.keep_local_result(kernel.op, has_dropout=bool(kernel.arguments.get("p")))
     changes = {"bias": _local_bias(kernel, split)} if "bias" in kernel.operands else {}
     return wrap_results(kernel, split, run_local(kernel, split, **changes))
 
