@@ -52,7 +52,7 @@ CALLS_C = "torch._transport", "torch._kernels.native"
 FOREIGN = {
     "_patches": "_local_mapping _CheckpointFrame _NoopSaveInputs _checkpoint_hook "
     "_global_forward_pre_hooks "
-    "_engine_run_backward _has_any_global_hook",
+    "_engine_run_backward _has_any_global_hook _gradient_checkpointing_func",
     "torch._models.adapter": "_cp_plan",
     "torch._models.wrap": "_gradient_checkpointing_func",
     "torch._models.frameworks": "_is_accelerate_prepared",
@@ -63,6 +63,7 @@ FOREIGN = {
     "integrations.accelerate": "_is_accelerate_prepared",
     "torch._core.containers": "_fields",
     "torch._sharded": "_fields _replace _getframe",
+    "torch._sharded.offloading.marks": "_consume_mark _current_manager",
     "torch._sharded.xformers": "_bias _subtensor",
     "torch._models.transformers.own_function": "_attn_implementation",
     "torch._models.transformers.generation": "_is_stateful _get_stopping_criteria",

@@ -33,6 +33,7 @@ NEWEST = _versions.NEWEST_TESTED["torch"]
 # Private names in these files that are not PyTorch's.
 NOT_OF_PYTORCH = {
     *"_local_mapping _memory_efficient_attention _memory_efficient_attention_forward".split(),
+    "_gradient_checkpointing_func",
     *(part for name in SOURCES for part in name.split(".")),
 }
 # Parts of names, which the code completes or compares with a beginning or an end.

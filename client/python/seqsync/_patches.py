@@ -138,16 +138,36 @@ def function_apply(apply: Function) -> None:
 
 def apply_aliases(has_rule: Callable[[Any], object]) -> None:
     """Renews globals such as `swiglu = SwiGLU.apply`, which go around `function_apply`."""
-    function_meta = type(sys.modules["torch.autograd"].Function)
     for module in list(sys.modules.values()):
         if type(module) is not ModuleType:  # a lazy module would load itself
             continue
         for name, value in vars(module).copy().items():
-            is_method = type(value) in (MethodType, BuiltinMethodType)
-            if not is_method or not issubclass(type(value.__self__), function_meta):
-                continue
-            if value.__name__ == "apply" and has_rule(value.__self__):
+            if _is_apply(value) and has_rule(value.__self__):
                 setattr(module, name, value.__self__.apply)
+
+
+def checkpoint_aliases(modules: Iterable[object]) -> None:
+    """Renews such an alias where transformers and diffusers keep a module's checkpoint function.
+
+    LLaMA-Factory keeps it in the closure of a wrapper.
+    """
+    name = "_gradient_checkpointing_func"
+    for module in modules:
+        function = vars(module).get(name)
+        if function and _is_apply(function):
+            setattr(module, name, function.__self__.apply)
+        for cell in getattr(function, "__closure__", None) or ():
+            with contextlib.suppress(ValueError):  # the cell is empty
+                if _is_apply(cell.cell_contents):
+                    cell.cell_contents = cell.cell_contents.__self__.apply
+
+
+def _is_apply(value: Any) -> bool:
+    """Whether `value` is the method `apply` of an autograd function."""
+    if type(value) not in (MethodType, BuiltinMethodType):
+        return False
+    function_meta = type(sys.modules["torch.autograd"].Function)
+    return issubclass(type(value.__self__), function_meta) and value.__name__ == "apply"
 
 
 def checkpoint_frames(wrap: Function, raw_apply: Callable[[type], Function]) -> None:

@@ -183,6 +183,8 @@ IDENTITY_FUNCTIONS = (
     "torch.distributed._composable.fsdp._fsdp_param_group.RegisterPostBackwardFunction",
     "torch.nn.parallel.distributed._DDPSink",
 )
+# The identity function from whose nodes a module's full backward hooks are called.
+BACKWARD_HOOK_FUNCTION = "torch.nn.modules._functions.BackwardHookFunction"
 
 
 def in_checkpoint() -> bool:
@@ -267,6 +269,7 @@ def unrecorded(function: F) -> F:
 
 PLAIN = Tensor, torch._subclasses.FakeTensor  # the latter stands for a plain tensor in a rehearsal
 make_wrapper_subclass = Tensor._make_wrapper_subclass
+no_torch_function: Any = torch._C._disabled_torch_function_impl
 without_subclasses = torch._C.DisableTorchFunctionSubclass
 is_alias: Callable[[Tensor, Tensor], bool] = torch._C._is_alias_of  # type: ignore[attr-defined]
 CALL_METHOD = "_call_impl"  # of a module: runs its hooks and its forward method

@@ -137,6 +137,7 @@ ESSENTIAL = Feature(
             DisableTorchFunctionSubclass _are_functorch_transforms_active _current_autograd_node
             _current_graph_task_id _is_alias_of _is_fwd_grad_enabled _len_torch_dispatch_stack
             _will_engine_execute_node _autograd._get_sequence_nr _dynamo.eval_frame.set_eval_frame
+            _disabled_torch_function_impl
             _nn.linear _set_storage_access_error_msg|_set_throw_on_mutable_data_ptr""",
         "torch._dynamo.eval_frame": "cached_backends skip_code",
         "torch._ops": "HigherOrderOperator OpOverload OpOverloadPacket",
@@ -335,6 +336,7 @@ MATCHED = {
     "torch.distributed.fsdp._fully_shard._fully_shard": "_is_fsdp_managed_module",
     "torch.distributed.fsdp._fully_shard._fsdp_param_group": "RegisterPostBackwardFunction",
     "torch.nn.attention.flex_attention": "_flex_attention_hop_wrapper",
+    "torch.nn.modules._functions": "BackwardHookFunction",
     "torch.nn.modules.module": "_has_any_global_hook",
     "torch.nn.parallel.distributed": "_DDPSink _ddp_params_and_buffers_to_ignore",
     "torch.utils.checkpoint": "recompute_fn",

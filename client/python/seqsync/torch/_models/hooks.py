@@ -136,7 +136,7 @@ def _surrounding(hooked: list[_Hooked]) -> Iterator[None]:
         for module, kind, is_common in hooked:
             if kind in ("forward", "forward_pre"):
                 _Brackets(kind, is_common).register(module, handles)
-            elif not is_common:  # PyTorch adds autograd nodes for it, which gather on all ranks
+            elif not is_common:  # PyTorch adds autograd nodes for it, at which all ranks meet
                 handles.enter_context(_register(module, "backward_pre", _do_nothing))
         try:
             yield

@@ -46,6 +46,7 @@ def run(
 ) -> Wrapping:
     """Calls `module` with `batch`, whose first `positional` inputs go by position. Collective."""
     functions.install()
+    functions.follow_checkpoints(module)
     capture.install()
     xformers.install()
     record = adapter.record

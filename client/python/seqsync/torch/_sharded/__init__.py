@@ -32,6 +32,7 @@ These follow it into code other than PyTorch's operators:
     entry.py         modules that get a plain tensor
     functions.py     custom autograd functions
     checkpoints.py   activation checkpoints
+    offloading/      other libraries' checkpoints, and the backward hooks of block swapping
     block.py         checkpoints around the calls in a `split` block
     plain.py         hooks on plain tensors
     unpatched.py     a script's wrappers of PyTorch's functions

@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.utils.checkpoint import CheckpointFunction
 
 from seqsync.torch import _compat
@@ -28,7 +28,8 @@ from seqsync.torch._sharded import block, foreign, reads, views
 from seqsync.torch._sharded.activations import measuring
 from seqsync.torch._sharded.call import SplitCall, running, trusted
 from seqsync.torch._sharded.entry import entered
-from seqsync.torch._sharded.operators import each_tensor, tensors_in
+from seqsync.torch._sharded.offloading import marks
+from seqsync.torch._sharded.operators import tensors_in
 from seqsync.torch._sharded.placement import Axes, Placement
 from seqsync.torch._sharded.plain import watching_plain_tensors
 from seqsync.torch._sharded.tensor import (
@@ -92,9 +93,9 @@ def _between_calls(values: Sequence[object]) -> list[Sharded]:
     return [x for x in values if is_split(x) and x.call.is_part and x.call.ranks_may_differ]
 
 
-def _agree_on_layouts(values: Sequence[object]) -> None:
+def agree_on_layouts(tensors: Sequence[Sharded]) -> None:
     """Precedes `unwrap`. Another rank may be reading a tensor alone, which gathers it on all."""
-    for x in _between_calls(values):
+    for x in tensors:
         if is_split(x):  # unless an earlier round has gathered it
             x.call.reads.agree(x.shared_id, [x])
 
@@ -115,7 +116,7 @@ class _Resumed:
 
     def strip(self, args: Sequence[object]) -> list[object]:
         """Returns the plain arguments that the checkpoint saves, and later passes to `__call__`."""
-        _agree_on_layouts(args)
+        agree_on_layouts(_between_calls(args))
         # A mask that has not been built is no input to save, since a checkpoint would detach it.
         self._masks = {}
         inputs = list(args)
@@ -124,6 +125,9 @@ class _Resumed:
                 self._masks[position] = x
                 inputs[position] = None
         saved, self._specs = unwrap(inputs)
+        for x, local in zip(inputs, saved, strict=True):
+            if type(x) is Sharded and isinstance(local, Tensor) and local is not x:
+                marks.pass_on(x, local)
         if measurement := measuring.current:
             for local in tensors_in(saved, []):
                 measurement.keep(local)
@@ -209,7 +213,6 @@ def is_reentrant(cls: type[torch.autograd.Function]) -> bool:
 def run_reentrant(
     apply: Callable[..., object],
     function: Callable[..., object],
-    preserve_rng_state: bool,
     *args: object,
 ) -> object:
     """Runs a reentrant checkpoint, whose `apply` sees only plain inputs and outputs."""
@@ -221,7 +224,7 @@ def run_reentrant(
         nonlocal output_specs
         result = resumed(*saved)
         outputs = list(result) if isinstance(result, tuple) else [result]
-        _agree_on_layouts(outputs)
+        agree_on_layouts(_between_calls(outputs))
         if output_specs is None:
             _, output_specs = unwrap(outputs)
         # A recomputation returns the layouts of the first run, which the gradients have.
@@ -234,19 +237,18 @@ def run_reentrant(
 
     if call := running.call:
         args = tuple(foreign.guard(call, x) if type(x) is Tensor else x for x in args)
-    result = apply(run, preserve_rng_state, *resumed.strip(args))
+    result = apply(run, *resumed.strip(args))
     assert output_specs is not None
     outputs = rewrap(result if isinstance(result, tuple) else [result], output_specs)
     reads.share(_between_calls(outputs))
     return tuple(outputs) if isinstance(result, tuple) else outputs[0]
 
 
-def with_whole_results(function: Callable[..., object]) -> Callable[..., object]:
-    """Wraps the body of an unknown checkpoint. It runs split, but its results are gathered."""
+def resume(function: Callable[..., object], keeps_attention: bool) -> Callable[..., object]:
+    """Returns the body of a checkpoint that passes it sharded tensors itself.
+
+    With `keeps_attention`, every later call must have the inputs of the first.
+    """
     resumed = _Resumed(function)
-
-    @functools.wraps(function, updated=() if isinstance(function, nn.Module) else ("__dict__",))
-    def run(*args: object, **kwargs: object) -> object:
-        return each_tensor(resumed(*args, **kwargs), full_tensor)
-
-    return run
+    resumed.has_run = not keeps_attention
+    return resumed

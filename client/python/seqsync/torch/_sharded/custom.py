@@ -30,6 +30,7 @@ from seqsync.torch._sharded.kernels import table
 from seqsync.torch._sharded.kernels.gradients import with_dense_gradients
 from seqsync.torch._sharded.kernels.pattern import TERM, parse
 from seqsync.torch._sharded.kernels.run import OPERAND_OF, estimate_flops
+from seqsync.torch._sharded.offloading import known, stored
 from seqsync.torch._sharded.operators import BY_TARGET, Op, Rule, tensors_in
 from seqsync.torch._sharded.placement import REPLICATED
 from seqsync.torch._sharded.rules.gradients import source_of
@@ -65,6 +66,7 @@ def local_part(x: Tensor) -> Tensor:
         )
         model(**next(iter(loader)))
     """
+    x = stored.unwrap(x)
     if type(x) is not Sharded:
         return x
     source = source_of(x)
@@ -89,6 +91,8 @@ def whole(x: Tensor) -> Tensor:
         if seqsync.torch.rank() == 0:
             print(logits.argmax(-1))
     """
+    if type(x) is stored.Stored:
+        return x.view_as(x)  # which gathers it
     if type(x) is not Sharded:
         return x
     x.call.operator = "whole"
@@ -112,7 +116,7 @@ def register_rule(function: T, rule: str | Callable[..., Any]) -> T:
     Args:
         function: A subclass of `torch.autograd.Function`, an operator of `torch.ops`, or a Python
             function.
-        rule: A pattern or a replacement.
+        rule: A pattern, a replacement, or `"checkpoint"`.
             - A pattern has one term for each tensor argument and result, as in `einsum`. Letters
               and `...` mark axes that may be split, because `function` treats their indices
               independently. `*` marks an axis that it needs whole. `function` must draw no random
@@ -122,6 +126,9 @@ def register_rule(function: T, rule: str | Callable[..., Any]) -> T:
               grouped. A call that uses an argument outside the pattern gathers and warns.
             - A replacement is a function that takes the same arguments and computes the same result
               from other operators, such as `scaled_dot_product_attention`.
+            - `"checkpoint"` declares an autograd function that only stores its other arguments and
+              calls the first with them, in both passes. It then gets plain shards, which it may
+              store in any way. Nothing checks this: other uses of them see one rank's tokens.
 
     Returns:
         `function`. For a Python function, a wrapper to call in its place.
@@ -144,6 +151,9 @@ def register_rule(function: T, rule: str | Callable[..., Any]) -> T:
         seqsync.torch.register_rule(Scale, "...*, * -> ...*")
         scan = seqsync.torch.register_rule(lambda x: x.cumsum(-1), "bc* -> bc*")
     """
+    if rule == "checkpoint":
+        _register_checkpoint(function)
+        return function
     if not isinstance(rule, str):
         apply = _by_function(rule)
     elif ":" in rule:
@@ -162,6 +172,15 @@ def register_rule(function: T, rule: str | Callable[..., Any]) -> T:
         BY_TARGET.update(dict.fromkeys(_compat.overloads_of(function), registered))
         return function
     return cast(T, _dispatching(function, registered))
+
+
+def _register_checkpoint(function: object) -> None:
+    if not (isinstance(function, type) and issubclass(function, torch.autograd.Function)):
+        raise Error(f'the rule "checkpoint" is for a torch.autograd.Function, not for {function}')
+    functions.install()
+    BY_TARGET.pop(function, None)
+    known.registered.add(function)
+    _patches.apply_aliases(known.is_checkpoint)
 
 
 def _dispatching(function: Callable[..., object], rule: Rule) -> Callable[..., object]:

@@ -4,8 +4,8 @@
 
 PyTorch does not consult `__torch_function__` here, and a kernel would get a wrapper without
 memory. So `Function.apply` is replaced. A function that has a rule (see kernels/) runs on
-shards, as do checkpoints and the identity functions of DDP and FSDP. Any other runs on gathered
-tensors.
+shards, as do checkpoints (see offloading/) and the identity functions of DDP, FSDP and backward
+hooks. Any other runs on gathered tensors.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from seqsync.torch._sharded.dispatch import dispatch
 from seqsync.torch._sharded.entry import entered
 from seqsync.torch._sharded.kernels import table
 from seqsync.torch._sharded.kernels.gradients import with_dense_gradients
+from seqsync.torch._sharded.offloading import backward_hooks, known, unknown
 from seqsync.torch._sharded.operators import BY_TARGET, Op, Rule, each_tensor, tensors_in
 from seqsync.torch._sharded.tensor import (
     Sharded,
@@ -40,6 +41,8 @@ from seqsync.torch._transport.memory import checksums
 
 _CALLABLES = types.FunctionType, types.MethodType, functools.partial
 
+_followed: weakref.WeakValueDictionary[int, nn.Module] = weakref.WeakValueDictionary()
+
 
 @functools.cache
 def install() -> None:
@@ -48,16 +51,23 @@ def install() -> None:
     This changes nothing for code that has no sharded tensor and runs outside a split call.
     """
     _patches.function_apply(apply)
-    _patches.apply_aliases(table.rule_of)
+    _patches.apply_aliases(lambda cls: table.rule_of(cls) or known.is_checkpoint(cls))
     _patches.checkpoint_frames(checkpoints.Recomputed, _compat.raw_apply)
     if not _compat.GUARDS_STORAGE:
         _patches.data_assignment(check_data_assignment)
 
 
+def follow_checkpoints(model: nn.Module) -> None:
+    """Follows `install`. The model may have got its checkpoint function before that."""
+    if id(model) not in _followed:
+        _followed[id(model)] = model
+        _patches.checkpoint_aliases(model.modules())
+
+
 def apply(cls: type[Function], *args: object, **kwargs: object) -> object:
     """Replaces `torch.autograd.Function.apply`."""
     is_own = str(cls.__module__).startswith("seqsync.")
-    is_followed = running.call or (block.current() and checkpoints.is_reentrant(cls))
+    is_followed = running.call or (block.current() and known.is_checkpoint(cls))
     if (is_own or not is_followed) and Sharded not in map(type, args):
         return _compat.raw_apply(cls)(*args, **kwargs)
     return _apply(cls, args, kwargs)
@@ -65,18 +75,30 @@ def apply(cls: type[Function], *args: object, **kwargs: object) -> object:
 
 @_compat.uncompiled
 def _apply(cls: type[Function], args: tuple[Any, ...], kwargs: dict[str, object]) -> object:
-    if checkpoints.is_reentrant(cls) and not is_bypassed():
-        return checkpoints.run_reentrant(_compat.raw_apply(cls), *args)
+    if known.is_checkpoint(cls) and cls not in BY_TARGET and not is_bypassed():
+        return known.run(cls, args, kwargs)
     operands = [x for x in tensors_in((args, kwargs), []) if type(x) is Sharded]
+    name = f"{cls.__module__}.{cls.__qualname__}"
+    if name == _compat.BACKWARD_HOOK_FUNCTION and not is_bypassed():
+        call = running.call or operands[0].call
+        return backward_hooks.apply(call, _compat.raw_apply(cls), args)
     if not operands:
         return _apply_to_plain(cls, args, kwargs)
-    name = f"{cls.__module__}.{cls.__qualname__}"
     if name in _compat.IDENTITY_FUNCTIONS:
         return _apply_identity(cls, *args)
-    if running.call and args and _is_body(args[0], name):
-        # Another kind of checkpoint keeps whole inputs, but its body is split.
-        args = (checkpoints.with_whole_results(args[0]), *args[1:])
+    return _apply_by_rule(cls, args, kwargs, operands)
+
+
+def _apply_by_rule(
+    cls: type[Function], args: tuple[Any, ...], kwargs: dict[str, object], operands: list[Sharded]
+) -> object:
     rule = BY_TARGET.get(cls) or table.rule_of(cls)
+    if running.call and args and _is_body(args[0], f"{cls.__module__}.{cls.__qualname__}"):
+        # Only the route below notices a write to the gathered view of a split tensor.
+        has_gathered_view = any(is_tracked(x) and not is_split(x) for x in operands)
+        if not (rule or has_gathered_view or is_bypassed()):
+            return unknown.run(running.call, cls, args, kwargs)
+        args = (unknown.with_whole_results(args[0]), *args[1:])
     return _FunctionCall(cls.__name__, _compat.raw_apply(cls), operands).run(args, kwargs, rule)
 
 
@@ -156,7 +178,7 @@ class _FunctionCall:
         run = functools.partial(dispatch, self._run_whole, args, kwargs, self._name, rule)
         result = observer.observe(self._name, (args, kwargs), run)
         for x, copy in self._written:
-            _keep_write(x, copy)
+            views.keep_write(x, copy)
         return result
 
     def _try_rule(self, rule: Rule, op: Op) -> object:
@@ -198,11 +220,3 @@ class _FunctionCall:
 
 
 _checksums = _compat.unrecorded(checksums)
-
-
-def _keep_write(x: Sharded, copy: Tensor) -> None:
-    """Gives `x` and its views the values that a kernel has written to its gathered `copy`."""
-    whole = views.make_whole(x)
-    if whole is not copy:
-        whole.data.copy_(copy.detach())
-    views.follow(x)

@@ -283,3 +283,11 @@ def follow(x: Sharded) -> None:
     else:
         vars(x).update(shape=local.shape, ndim=local.ndim, dtype=local.dtype)
         x.is_attached = False
+
+
+def keep_write(x: Sharded, copy: Tensor) -> None:
+    """Gives `x` and its views the values that a kernel has written to its gathered `copy`."""
+    whole = make_whole(x)
+    if whole is not copy:
+        whole.data.copy_(copy.detach())
+    follow(x)

@@ -1,0 +1,116 @@
+"""Other libraries' offloading copies only a rank's shard to the host. The GPUs are simulated."""
+
+import contextlib
+import copy
+import functools
+import importlib
+
+import pytest
+import simulated_gpu as gpu
+import torch
+from _transport.test_gpu import cuda, gpus  # noqa: F401
+from parity import assert_same_gradients
+from tiny_models import text, tiny
+from torch.autograd.graph import save_on_cpu
+from versions import needs
+
+import seqsync.torch
+
+pytestmark = [pytest.mark.slow, pytest.mark.thorough]
+
+
+class HostCheckpoint(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, function, hidden):
+        ctx.function, ctx.device = function, hidden.device
+        ctx.save_for_backward(hidden.to("cpu", non_blocking=True))
+        return function(hidden)
+
+    @staticmethod
+    def backward(ctx, grad):
+        hidden = ctx.saved_tensors[0].to(ctx.device, non_blocking=True).detach()
+        hidden.requires_grad = True
+        with torch.enable_grad():
+            torch.autograd.backward(ctx.function(hidden), grad)
+        return None, hidden.grad
+
+
+def early_alias(model):
+    """Takes `apply` before seqsync has replaced it, and wraps it, as LLaMA-Factory does."""
+    apply = HostCheckpoint.apply
+    model._set_gradient_checkpointing(True, lambda *args: apply(*args))
+
+
+def of_pytorch(model):
+    model.activation_checkpointing_enable({"use_reentrant": False})
+    return functools.partial(save_on_cpu, pin_memory=True)
+
+
+def of_transformers(model, reentrant):
+    model.activation_checkpointing_enable({"use_reentrant": reentrant}, offload=True)
+
+
+def of_trl(model):
+    offloading = importlib.import_module("trl.models.activation_offloading")
+    model.activation_checkpointing_enable({"use_reentrant": False})
+    manager = offloading.get_act_offloading_ctx_manager(model)
+    return lambda: manager
+
+
+def deepspeed_hooks(model):
+    name = "deepspeed.runtime.activation_checkpointing.offload_activations"
+    model.activation_checkpointing_enable({"use_reentrant": False})
+    offload = importlib.import_module(name).CheckpointHiddenStatesOffload
+    return functools.partial(offload, keep_last_count=0)
+
+
+def deepspeed_checkpoint(model):
+    checkpointing = importlib.import_module("deepspeed").checkpointing
+    checkpointing.CPU_CHECKPOINT = True  # as `configure` does, which needs a process group
+    checkpointing._set_cuda_rng_state = torch.cuda.set_rng_state  # the simulator has no generators
+    model._set_gradient_checkpointing(True, checkpointing.checkpoint)
+
+
+WAYS = (
+    early_alias,
+    of_pytorch,
+    functools.partial(of_transformers, reentrant=False),
+    functools.partial(of_transformers, reentrant=True),
+    of_trl,
+    deepspeed_hooks,
+    deepspeed_checkpoint,
+)
+
+
+def bytes_to_host(model, context, batch):
+    with (context or contextlib.nullcontext)():
+        with gpu.counting() as seen:
+            loss = model(**batch).loss
+        loss.backward()
+    return seen["d2h"]
+
+
+def offloading(ways=WAYS):
+    """Returns this rank's bytes over those of one process, for each of `ways`."""
+    shares = []
+    for way in ways:
+        model = tiny(num_hidden_layers=4, use_cache=False).cuda()
+        reference = copy.deepcopy(model)
+        contexts = way(model), way(reference)
+        seqsync.torch.parallelize(model)
+        # The difference between two lengths leaves out the weights.
+        growth = []
+        for each, context in zip((model, reference), contexts, strict=True):
+            torch.manual_seed(0)
+            sizes = [bytes_to_host(each, context, cuda(text(1, n))) for n in (64, 128, 256)]
+            growth.append(sizes[2] - sizes[1])
+        assert_same_gradients(model, reference)
+        shares.append(growth[0] / growth[1])
+    return shares
+
+
+@needs("transformers", "5.27", "this offloading")
+def test_all_ranks_together_offload_as_much_as_one_process(gpus, monkeypatch):  # noqa: F811
+    monkeypatch.setenv("DS_ACCELERATOR", "cuda")
+    totals = list(map(sum, zip(*gpus(offloading), strict=True)))
+    assert all(0.9 < total < 1.1 for total in totals), totals
