@@ -196,6 +196,8 @@ def unknown_checkpoints():
             step(model, reference)
         assert all(is_shard(local_part(x).numel()) for x in stored[:2])
         assert not explain(model).gathers and explain(model).gathered_afterwards == 0
+    with no_warning(), torch.inference_mode():
+        assert_close(*(m(torch.ones(1, TOKENS, 4)) for m in (model, reference)))
 
     def centered(x):  # it mixes the tokens, and writes through a view
         x[0] -= x.mean(1)

@@ -46,6 +46,12 @@ def of_pytorch(model):
     return functools.partial(save_on_cpu, pin_memory=True)
 
 
+def with_backward_hooks(model):
+    for layer in model.model.layers:
+        layer.register_full_backward_hook(lambda *_: None)
+    return of_pytorch(model)
+
+
 def of_transformers(model, reentrant):
     model.activation_checkpointing_enable({"use_reentrant": reentrant}, offload=True)
 
@@ -74,6 +80,7 @@ def deepspeed_checkpoint(model):
 WAYS = (
     early_alias,
     of_pytorch,
+    with_backward_hooks,
     functools.partial(of_transformers, reentrant=False),
     functools.partial(of_transformers, reentrant=True),
     of_trl,

@@ -126,9 +126,9 @@ def register_rule(function: T, rule: str | Callable[..., Any]) -> T:
               grouped. A call that uses an argument outside the pattern gathers and warns.
             - A replacement is a function that takes the same arguments and computes the same result
               from other operators, such as `scaled_dot_product_attention`.
-            - `"checkpoint"` declares an autograd function that only stores its other arguments and
-              calls the first with them, in both passes. It then gets plain shards, which it may
-              store in any way. Nothing checks this: other uses of them see one rank's tokens.
+            - `"checkpoint"` declares an autograd function that only stores its other arguments,
+              calls the first with them in both passes, and returns its results. It then gets plain
+              shards. Nothing checks this: any other use of them sees one rank's tokens.
 
     Returns:
         `function`. For a Python function, a wrapper to call in its place.

@@ -29,6 +29,7 @@ from seqsync.torch._transport.memory import checksums
 
 _ALIASES = "detach", "alias"
 _COPIES = "_to_copy", "clone", "_pin_memory", "empty_like"
+_COMPOSITES = "to", "contiguous", "pin_memory"  # only inference mode lets them get this far
 _QUERIES = "is_pinned", "record_stream"
 
 
@@ -185,6 +186,8 @@ def _on_shard(name: str, func: Any, args: Any, kwargs: dict[str, Any]) -> object
         return Stored.of(memory, x.shape, x.stride())
     if name in _QUERIES:
         return func(memory.local, *rest, **kwargs)
+    if name in _COMPOSITES:
+        return func.decompose(*args, **kwargs)
     if name == "copy_":
         return _copy(x, *rest, **kwargs)
 
