@@ -35,7 +35,7 @@ def assert_tiled(model, stretches=2):
 
 
 class Layer(nn.Module):
-    """Its MLP is no module, its queries and keys are views, and its gate is not split."""
+    """Its MLP is no module, its keys and values are views, and its gate is not split."""
 
     def __init__(self):
         super().__init__()
@@ -45,6 +45,7 @@ class Layer(nn.Module):
         self.modulation = nn.Parameter(torch.randn(2, WIDTH))
 
     def attend(self, q, k, v):
+        q = F.rms_norm(q.transpose(1, 2), q.shape[-1:]).transpose(1, 2)
         return F.scaled_dot_product_attention(q, k, v)
 
     def inside_mlp(self, x):
@@ -187,6 +188,7 @@ def tiles_of_one_model():
     with MostRows() as mode:
         loss.backward(retain_graph=True)
     assert mode.rows == TILE, "the tokens of all samples count"
+    assert [x.stretches for x in explain(model).compiled] == [2]
     assert "2 x Layer.forward ran 2 stretches in tiles, 5 at most" in str(explain(model))
     loss.backward()
     (2 * reference(x)).backward()
@@ -201,7 +203,9 @@ def tiles_of_one_model():
     assert_tiled(copied)
 
     compare_plain(model, reference, 1, 2 * TILE)
-    assert "nothing ran in tiles: no stretch had over 8 tokens" in str(explain(model))
+    assert "nothing ran in tiles: no stretch of several operators had over 8 tokens" in str(
+        explain(model)
+    )
 
 
 def test_tiles_bound_the_rows_in_the_backward_pass(ranks):
@@ -221,6 +225,11 @@ class WithDropout(Layer):
         return F.dropout(x, 0.1)
 
 
+class Scanning(Layer):
+    def forward(self, x):
+        return x.sin().cumsum(1).cos()
+
+
 class Overwriting(Layer):
     def forward(self, x):
         x = 2 * x
@@ -234,6 +243,7 @@ class Overwriting(Layer):
 def warnings_and_errors():
     for layer, message in (
         (Untraceable, "Untraceable.forward runs without tiles.*graph_break"),
+        (Scanning, "Scanning runs without tiles.*cumsum"),
         (WithDropout, "WithDropout runs only partly in tiles.* 4.0 times.*dropout"),
     ):
         model, reference = pair(Model(layer), tile_tokens=TILE)

@@ -129,6 +129,7 @@ def watch(
         return forward(*args, **kwargs)
     stretches = call.stretches_run
     flops = sum(call.flops.values())
+    tiled_runs = call.tiled.total()
     call.largest_untiled = 0, ""
     layers.is_watching = True
     try:
@@ -139,12 +140,9 @@ def watch(
     is_uncompiled = call.stretches_run == stretches and sum(call.flops.values()) > flops
     if is_uncompiled or _dynamo.failures:
         _warn_if_uncompiled(call, module, is_uncompiled)
-    if (
-        call.runtime.tile_tokens
-        and type(module) not in _warned
-        and module is not call.context.module
-    ):
-        _warn_if_partly_tiled(call, module, tensors_in([args, kwargs, result], []))
+    if call.runtime.tile_tokens and type(module) not in _warned:
+        hidden = tensors_in([args, kwargs, result], [])
+        _warn_if_partly_tiled(call, module, hidden, has_tiles=call.tiled.total() > tiled_runs)
     return result
 
 
@@ -175,20 +173,30 @@ def _warn_if_uncompiled(call: SplitCall, module: nn.Module, has_no_stretch: bool
     )
 
 
-def _warn_if_partly_tiled(call: SplitCall, layer: nn.Module, hidden: list[Tensor]) -> None:
-    """Warns if a tensor as wide as that inside an MLP exists for all of a rank's tokens."""
-    name = type(layer).__name__
+def _warn_if_partly_tiled(
+    call: SplitCall, layer: nn.Module, hidden: list[Tensor], has_tiles: bool
+) -> None:
+    """Warns if a long layer has no tiles, or holds all tokens of a tensor as wide as an MLP's."""
     size, cause = call.largest_untiled
+    if not size:  # no rank has more tokens than a tile
+        return
     hidden_size = max((x.shape.numel() for x in hidden if is_split(x)), default=size)
-    if size <= _WIDTHS_MAX * hidden_size:
+    is_whole_model = layer is call.context.module  # whose inputs are no hidden states
+    if not has_tiles:
+        effect = "runs without tiles, which is right but needs more memory: its stretches are short"
+    elif size > _WIDTHS_MAX * hidden_size and not is_whole_model:
+        effect = (
+            "runs only partly in tiles, which is right but needs more memory: it holds a tensor "
+            f"{size / hidden_size:.1f} times as large as its hidden states"
+        )
+    else:
         return
     if _is_under_zero_3(layer):
         cause = "ZeRO-3's hooks; call parallelize before deepspeed.initialize"
     _warn_once(
         layer,
-        f"{name} runs only partly in tiles, which is right but needs more memory: it holds a "
-        f"tensor {size / hidden_size:.1f} times as large as its hidden states, because of {cause}; "
-        "seqsync.torch.explain(model) lists what ends its stretches",
+        f"{type(layer).__name__} {effect}, because of {cause}; seqsync.torch.explain(model) lists "
+        "what ends its stretches",
     )
 
 

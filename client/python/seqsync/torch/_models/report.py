@@ -122,9 +122,12 @@ class Report(_Figures):
 
     def _tiled_lines(self) -> list[str]:
         if self.tile_tokens and not self.tiled:
-            if any(x.stretches for x in self.compiled):
-                return [f"nothing ran in tiles: no stretch had over {self.tile_tokens} tokens"]
-            return ["nothing ran in tiles: no layer was captured"]
+            if not any(x.stretches for x in self.compiled):
+                return ["nothing ran in tiles: no layer was captured"]
+            tokens = self.tile_tokens
+            return [
+                f"nothing ran in tiles: no stretch of several operators had over {tokens} tokens"
+            ]
         lines = []
         for x in self.tiled:
             stretches = "1 stretch" if x.stretches == 1 else f"{x.stretches} stretches"

@@ -22,6 +22,7 @@ from seqsync.torch._sharded.tensor import Sharded
 from seqsync.torch._symbolic import NotLocal
 
 _METHODS = {id(x): name for name in dir(Tensor) if callable(x := getattr(Tensor, name, None))}
+_RMS_NORMS = torch.rms_norm, nn.functional.rms_norm
 _CASTS = "to", "type_as", "float"
 # Operators that return one of these only answer a question, and are not recorded.
 _ANSWERS = numbers.Number, tuple, list, *CONSTANTS, *_symbolic.SYMBOLIC
@@ -77,7 +78,7 @@ class Recorder(TorchFunctionMode):
         if Sharded in types and _symbolic.consults_subclasses():
             with self:  # PyTorch has suspended the mode, but it must see what the rule does
                 return dispatch.on_function(func, args, kwargs)
-        result = func(*args, **kwargs)
+        result = _fake_result(func, args, kwargs)
         is_attribute = getattr(func, "__name__", "") == "__get__"
         if _changes_nothing(func, args, kwargs, result):
             return result
@@ -143,6 +144,13 @@ class Recorder(TorchFunctionMode):
                 self._symbols[name] = size
                 return size
         raise NotLocal("gives a shape that depends on values")
+
+
+def _fake_result(func: Function, args: Any, kwargs: Kwargs) -> Any:
+    if func in _RMS_NORMS and args and args[0].ndim in (4, 5):
+        # With these numbers of axes, its test for a channels-last layout needs the shard's size.
+        return func(args[0][None, None], *args[1:], **kwargs)[0, 0]
+    return func(*args, **kwargs)
 
 
 def _changes_nothing(func: Function, args: Any, kwargs: Kwargs, result: object) -> bool:
