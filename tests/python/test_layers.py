@@ -37,6 +37,7 @@ IMPORTS = {
     "torch._sharded": "torch._plan torch._core torch._transport.layout torch._transport.group "
     "torch._transport.memory torch._dynamo_nodes torch._dynamo torch._symbolic",
     "torch._models.separate.plan": "torch._plan torch._transport.group torch._transport.job",
+    "torch._models.compiled_layers": "_z3_leaf",
     "torch._models.transformers.own_function": "torch._plan torch._core torch._kernels "
     "torch._sharded",
     "torch._models.model_state": "torch._core torch._transport.parts",

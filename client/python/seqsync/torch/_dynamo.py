@@ -110,8 +110,11 @@ class _CaptureOnly:
         self._torchdynamo_orig_backend = getattr(context, "callback", None)
 
     def __call__(self, *frame: object) -> object:
-        limits = {"recompile_limit": _CAPTURES_MAX, "accumulated_recompile_limit": _CAPTURES_MAX}
-        with torch._dynamo.config.patch(suppress_errors=True, **limits):
+        with torch._dynamo.config.patch(
+            suppress_errors=True,
+            recompile_limit=_CAPTURES_MAX,
+            accumulated_recompile_limit=_CAPTURES_MAX,
+        ):
             return self._torchdynamo_orig_backend(*frame)  # type: ignore[misc]
 
 

@@ -289,8 +289,8 @@ COMPILE = Feature(
         "torch._dispatch.python": "enable_python_dispatcher",
         "torch._dynamo": """
             config.accumulated_recompile_limit config.assume_static_by_default
-            config.recompile_limit config.suppress_errors convert_frame._compile exc.Unsupported
-            source.LocalSource""",
+            config.patch config.recompile_limit config.suppress_errors convert_frame._compile
+            exc.Unsupported source.LocalSource""",
         "torch._dynamo.guards.GuardBuilder": """
             DICT_NOT_CONTAINS EMPTY_NN_MODULE_HOOKS_DICT ID_MATCH SEQUENCE_LENGTH""",
         "torch._dynamo.variables": """

@@ -32,7 +32,7 @@ class Result(NamedTuple):
 
 
 class Tiling(NamedTuple):
-    function: Callable[..., Sequence[Tensor]]
+    forward: Callable[..., Sequence[Tensor]]
     axes: Sequence[int | None]  # of the tokens in each argument; None if every tile needs all of it
     results: Sequence[Result]
     tiles: int
@@ -64,7 +64,7 @@ def _compute(tiling: Tiling, arguments: Sequence[Tensor]) -> list[Tensor]:
     arguments = [x.detach() for x in arguments]  # so that autocast keeps no copies of weights
     results: list[Tensor] = []
     for index in range(tiling.tiles):
-        parts = tiling.function(*tiling.parts(arguments, index))
+        parts = tiling.forward(*tiling.parts(arguments, index))
         if not results:
             results = [_allocate(parts[x.position], x.axis, x.length) for x in tiling.results]
         for y, result in zip(results, tiling.results, strict=True):
@@ -77,7 +77,7 @@ def _allocate(part: Tensor, axis: int, length: int) -> Tensor:
     """Returns memory for all tiles, whose axes are in the same order as those of `part`."""
     shape = list(part.shape)
     shape[axis] = length
-    order = sorted(range(part.ndim), key=lambda each: -part.stride(each))
+    order = sorted(range(part.ndim), key=part.stride().__getitem__, reverse=True)
     return torch.empty_permuted(shape, order, dtype=part.dtype, device=part.device)
 
 
@@ -179,7 +179,7 @@ class _Backward:
         self, inputs: Sequence[Tensor], grads: Sequence[Tensor | None]
     ) -> list[Tensor | None]:
         with self._as_in_forward_pass():
-            results = self._tiling.function(*inputs)
+            results = self._tiling.forward(*inputs)
         pairs = zip((results[x.position] for x in self._tiling.results), grads, strict=True)
         used = [(y, grad) for y, grad in pairs if grad is not None and y.requires_grad]
         if not used:
