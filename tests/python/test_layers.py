@@ -118,7 +118,7 @@ def import_faults(module, tree):
                 if folder(folder(target)) != folder(module):
                     yield f"imports the private name {name}"
         elif name != target and within(module, "integrations"):
-            allowed = ["errors", "_patches", "integrations"]
+            allowed = ["errors", "_option_variables", "_patches", "integrations"]
             if within(module, "integrations.split"):  # it drives the turns step by step
                 allowed += ["torch._models.turns", "torch._core.structure", "torch._sharded.call"]
             if not (target == "torch" or within(target, *allowed)):

@@ -248,10 +248,11 @@ def installed(command):
         ("python -c 'import torch, os; os.fork() and os.wait()'", 0, 1),
         ("python tool.py 'RANK=0 python loop.py; RANK=1 python loop.py'", 0, 1),
         ("python tool.py 'RANK=2 python loop.py; RANK=3 python loop.py'", 0, 0),
+        ("SEQSYNC_CP_SIZE= SEQSYNC_TILE_TOKENS=64 python loop.py", 0, 1),
         (f"{installed('seqctl')} run -w 2 -- python loop.py", 0, 1),
         (f"{installed('seqsync-run')} --nproc-per-node 2 loop.py", 0, 1),
     ],
-    ids="python rank-1 failure fork node-0 node-1 seqctl seqsync-run".split(),
+    ids="python rank-1 failure fork node-0 node-1 option-alone seqctl seqsync-run".split(),
 )
 def test_a_run_without_a_trainer_warns_once(place, command, status, warnings):
     (place.folder / "torch.py").touch()  # Only the name matters, and the real one takes seconds.
@@ -278,6 +279,7 @@ data = [{"input_ids": ids, "labels": ids} for ids in torch.randint(64, (4, 64))]
 arguments = transformers.TrainingArguments("out", dataloader_num_workers=1, **OPTIONS)
 trainer = transformers.Trainer(model, arguments, train_dataset=data)
 trainer.train()
+assert not os.environ.get("SEQSYNC_CP_SIZE") or os.environ["SEQSYNC_KEEP_ATTENTION"] == "1"
 if trainer.is_world_process_zero():
     losses = [log["loss"] for log in trainer.state.log_history[:-1]]
     pathlib.Path("losses.json").write_text(json.dumps(losses))
@@ -299,7 +301,7 @@ LAUNCHERS = {
 PDSH = """#!/bin/bash
 shift 5
 command=$*
-unset SEQSYNC_CP_SIZE _SEQSYNC_PROCESS_TREE
+unset SEQSYNC_CP_SIZE SEQSYNC_KEEP_ATTENTION _SEQSYNC_PROCESS_TREE
 exec bash -c "${command//%n/0}"
 """
 
@@ -320,6 +322,7 @@ def test_launchers(place, launch, launcher):
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
 
+    place.environment["SEQSYNC_KEEP_ATTENTION"] = "1"
     output = "".join(finish(place.start("sh", "-c", LAUNCHERS[launcher], PORT=port)))
     assert output.count("parallelized Trainer") == 1
     assert UNUSED not in output

@@ -1,8 +1,7 @@
-"""Checks that an environment variable has reached all ranks with one value."""
+"""Checks that environment variables have reached all ranks with the same values."""
 
 from __future__ import annotations
 
-import functools
 import os
 import socket
 from collections.abc import Callable
@@ -12,21 +11,29 @@ from seqsync._rendezvous import Rendezvous, distributed, group_store
 from seqsync.errors import Error
 
 
-@functools.lru_cache(maxsize=1)
-def check(name: str, value: str) -> None:
-    """Collective over the default process group, until it has succeeded once."""
+def check(name: str, values: dict[str, str]) -> None:
+    """Compares the `values` of variables, of which every rank has set `name`.
+
+    It is collective over the default process group.
+    """
     dist = distributed()
     if dist is None:
         return
-    ranks = _Comparison(name, dist).exchange(value.strip())
+    ranks = _Comparison(name, dist).exchange(values)
     first = ranks[0]
-    for rank, other in enumerate(ranks):
-        if other["value"] != first["value"]:
-            raise Error(
-                f"{name} is {first['value']!r} on rank 0 ({first['host']}) but {other['value']!r} "
-                f"on rank {rank} ({other['host']}); set the same value on all nodes",
-                "CONFIG",
-            )
+    for variable in values:
+        for rank, other in enumerate(ranks):
+            if other[variable] != first[variable]:
+                raise Error(
+                    f"{variable} is {_shown(first[variable])} on rank 0 ({first['host']}) but "
+                    f"{_shown(other[variable])} on rank {rank} ({other['host']}); set the same "
+                    "value on all nodes",
+                    "CONFIG",
+                )
+
+
+def _shown(value: str) -> str:
+    return repr(value) if value else "not set"
 
 
 class _Comparison(Rendezvous):
@@ -37,9 +44,9 @@ class _Comparison(Rendezvous):
         super().__init__(dist.get_rank(), size, dist.PrefixStore(name, group_store(size)), None)
         self._name = name
 
-    def exchange(self, value: str) -> list[dict[str, str]]:
+    def exchange(self, values: dict[str, str]) -> list[dict[str, str]]:
         nonce = os.urandom(6).hex()
-        ranks = self._meet({"nonce": nonce, "host": socket.gethostname(), "value": value})
+        ranks = self._meet({"nonce": nonce, "host": socket.gethostname(), **values})
         self._part()
         return ranks
 

@@ -1,4 +1,4 @@
-"""What seqsync.pth runs when Python starts with SEQSYNC_SPLIT or SEQSYNC_CP_SIZE set.
+"""What seqsync.pth runs when Python starts with SEQSYNC_SPLIT, SEQSYNC_CP_SIZE or an option set.
 
 Launchers and helper processes run it too, so it imports no other library. The value is checked
 only when a trainer needs it. If this module raises, seqsync.pth ends the process, since Python
@@ -15,7 +15,7 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-from seqsync import _patches
+from seqsync import _option_variables, _patches
 from seqsync._process_tree import Flag, ProcessTree
 from seqsync.errors import Error, warn
 
@@ -30,6 +30,10 @@ _WHY_UNUSED = {
     _CP_SIZE: "no Trainer of transformers or TRL ran in this process or its children; accelerate "
     f"scripts need {_SPLIT}, and other training loops seqsync.torch.parallelize(model)",
 }
+_NEEDS_VARIABLE = (
+    f"neither {_SPLIT} nor {_CP_SIZE} is set; a script that calls parallelize or turns passes "
+    "keep_attention and tile_tokens to that call"
+)
 _RANK_VARIABLES = (
     "SEQSYNC_RANK",
     "RANK",
@@ -45,20 +49,29 @@ def install() -> None:
     names = [name for name in (_SPLIT, _CP_SIZE) if os.environ.get(name)]
     if len(names) > 1:
         raise Error(f"{_SPLIT} and {_CP_SIZE} are both set; unset one of them", "CONFIG")
+    tree = ProcessTree()
+    # seqsync-run ends without exit handlers, so its rank 0 must warn in its place.
+    _patches.after_import("seqsync.run", lambda module: tree.exclude_children())
+    if not names:
+        atexit.register(
+            _warn_if_unused, tree, lambda: _option_variables.warn_if_set(_NEEDS_VARIABLE)
+        )
+        return
     (name,) = names
     value = os.environ[name]
-    tree = ProcessTree()
 
     @functools.cache
     def on_use() -> None:
         from seqsync import _same_variable
 
         tree.set(Flag.USED)
-        _same_variable.check(name, value)
+        _same_variable.check(name, {name: value.strip(), **_option_variables.values()})
 
     def export(runner: Any) -> None:
         tree.set(Flag.USED)  # The ranks are not below this process, and speak for themselves.
-        runner.add_export(name, value)
+        for variable, text in {name: value, **_option_variables.values()}.items():
+            if text:
+                runner.add_export(variable, text)
 
     before_use = _in_turns(value, on_use) if name == _SPLIT else _in_groups(value, on_use, tree)
     _patches.after_import(
@@ -68,9 +81,8 @@ def install() -> None:
         "deepspeed.launcher.multinode_runner",
         lambda module: _patches.deepspeed_runners(module, export),
     )
-    # seqsync-run ends without exit handlers, so its rank 0 must warn in its place.
-    _patches.after_import("seqsync.run", lambda module: tree.exclude_children())
-    atexit.register(_warn_if_unused, tree, name, value)
+    unused = f"{name}={value} had no effect: {_WHY_UNUSED[name]}"
+    atexit.register(_warn_if_unused, tree, lambda: warn(unused))
 
 
 def _in_groups(value: str, on_use: Callable[[], None], tree: ProcessTree) -> Callable[[Any], None]:
@@ -110,7 +122,7 @@ def _in_turns(value: str, on_use: Callable[[], None]) -> Callable[[Any], None]:
     return before_use
 
 
-def _warn_if_unused(tree: ProcessTree, name: str, value: str) -> None:
+def _warn_if_unused(tree: ProcessTree, report: Callable[[], None]) -> None:
     """Every process records what it saw. Only the outermost one on the node of rank 0 warns."""
     if hasattr(sys, "last_value"):  # an uncaught exception
         tree.set(Flag.FAILED)
@@ -124,5 +136,4 @@ def _warn_if_unused(tree: ProcessTree, name: str, value: str) -> None:
     if not tree.is_root or Flag.USED in flags or Flag.FAILED in flags:
         return
     if Flag.TORCH in flags and (Flag.RANK_0 in flags or Flag.OTHER_RANK not in flags):
-        text = f"{name}={value} had no effect: {_WHY_UNUSED[name]}"
-        warn(text)  # Python also prints this line
+        report()  # Python also prints this line

@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.distributed import ReduceOp
 
 import seqsync.torch
-from seqsync.errors import Error
+from seqsync.errors import Error, warn
 from seqsync.integrations import require
 
 require("lightning")
@@ -36,12 +36,23 @@ class SeqSyncStrategy(DDPStrategy):  # type: ignore[misc]
 
     Args:
         cp_size: As for `seqsync.torch.parallelize`, which it calls on the `LightningModule`.
+        keep_attention: As for `parallelize`.
+        tile_tokens: As for `parallelize`.
         kwargs: Those of `DDPStrategy`.
     """
 
-    def __init__(self, cp_size: int | None = None, **kwargs: Any) -> None:
+    def __init__(
+        self,
+        cp_size: int | None = None,
+        *,
+        keep_attention: bool = False,
+        tile_tokens: int | None = None,
+        **kwargs: Any,
+    ) -> None:
         super().__init__(**kwargs)
         self.cp_size = cp_size
+        self.keep_attention = keep_attention
+        self.tile_tokens = tile_tokens
 
     @property
     def _size(self) -> int:
@@ -60,13 +71,24 @@ class SeqSyncStrategy(DDPStrategy):  # type: ignore[misc]
             super().setup_distributed()
 
     def setup(self, trainer: Any) -> None:
+        module: torch.nn.Module = self.lightning_module
+        options: dict[str, Any] = {
+            "keep_attention": self.keep_attention,
+            "tile_tokens": self.tile_tokens,
+        }
         groups = None
         with contextlib.suppress(Error):  # after `fit`, or by the script
-            groups = seqsync.torch.data_parallel_size(self.lightning_module)
+            groups = seqsync.torch.data_parallel_size(module)
         if groups is None:
-            seqsync.torch.parallelize(self.lightning_module, cp_size=self.cp_size)
+            seqsync.torch.parallelize(module, cp_size=self.cp_size, **options)
+            vars(module)["_seqsync_options"] = options
         elif groups * self._size != self.world_size:
             raise Error("the script has parallelized the model for other groups; remove that call")
+        elif any(options.values()) and options != vars(module).get("_seqsync_options"):
+            warn(
+                "keep_attention and tile_tokens of SeqSyncStrategy have no effect, since the model "
+                "is already parallelized; pass them to the first strategy or call of parallelize"
+            )
         if not any(isinstance(each, _SharedRandomState) for each in trainer.callbacks):
             trainer.callbacks.append(_SharedRandomState())
         if self._size == self.world_size:  # a DistributedSampler would shuffle, unlike one process

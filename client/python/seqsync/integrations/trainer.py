@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from transformers import Trainer, TrainerCallback
 
 import seqsync.torch
-from seqsync import _patches
+from seqsync import _option_variables, _patches
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.integrations import require, trl
 from seqsync.integrations.accelerate import skip_first_batches
@@ -33,6 +33,7 @@ def attach(trainer: Any, **options: Any) -> None:
         adapt(trainer, functools.partial(seqsync.torch.parallelize, **options))
         return
     in_force = {**(seqsync.torch.parallelize.__kwdefaults__ or {}), "cp_size": cp_size}
+    in_force |= _option_variables.memory_options()
     options["cp_size"] = options["cp_size"] or seqsync.torch.world_size()
     if changed := [name for name, value in options.items() if value != in_force[name]]:
         raise Error(

@@ -9,6 +9,7 @@ from typing import Any
 from torch import nn
 
 import seqsync.torch
+from seqsync import _option_variables
 from seqsync.errors import Error
 from seqsync.integrations import accelerate, group_size
 from seqsync.integrations.trainer import _MODELS, adapt
@@ -30,6 +31,7 @@ def attach(trainer: Any, value: str, compare_ranks: Callable[[], None]) -> None:
     if any(map(_is_parallelized_by_script, _models(trainer))):
         trainer._seqsync_variable = None
         _report(trainer, f"SEQSYNC_CP_SIZE={value} is ignored, since the script calls parallelize")
+        _option_variables.warn_if_overruled()
         return
     compare_ranks()
     cp_size = group_size("SEQSYNC_CP_SIZE", value, trainer.accelerator.state.num_processes)
@@ -47,7 +49,8 @@ def _parallelize(model: nn.Module, accelerator: Any, cp_size: int) -> None:
     if _is_parallelized(model):  # for an earlier trainer, which had another accelerator
         accelerate.attach(accelerator, model)
     else:
-        seqsync.torch.parallelize(model, accelerator=accelerator, cp_size=cp_size)
+        options = _option_variables.memory_options()
+        seqsync.torch.parallelize(model, accelerator=accelerator, cp_size=cp_size, **options)
         # A copy stays parallelized, and so does the base model that PEFT returns after merging.
         for module in model.modules():
             vars(module)["_seqsync_by_variable"] = True

@@ -10,6 +10,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
+from seqsync import _option_variables
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.integrations import group_size, require
 
@@ -47,7 +48,10 @@ class Session:
             raise UnsupportedError(
                 f"with {VARIABLE}, remove tp_size, cp_size and sp_size from the parallelism_config"
             )
-        return group_size(VARIABLE, self._value, accelerator.state.num_processes)
+        size = group_size(VARIABLE, self._value, accelerator.state.num_processes)
+        if size == 1:
+            _option_variables.warn_if_set(f"with {VARIABLE}=1, seqsync leaves the script alone")
+        return size
 
     def is_overruled(self, accelerator: Any, models: Sequence[nn.Module]) -> bool:
         """Returns whether the script has parallelized one of `models` in its own way."""
@@ -58,6 +62,7 @@ class Session:
         if not any(map(is_parallelized_by_script, models)):
             return False
         self.report(accelerator, "is ignored, since the script calls parallelize")
+        _option_variables.warn_if_overruled()
         return True
 
     def begin(
@@ -76,7 +81,8 @@ class Session:
         size = self.group_size(accelerator)
         collectives.watch(self.note_collective)
         collectives.watch_differentiable(self.note_collective)
-        rotation = Rotation(models, size, remedy, optimizers)
+        options = _option_variables.memory_options()
+        rotation = Rotation(models, size, remedy, optimizers, **options)
         names = " and ".join(type(x.context.module).__name__ for x in rotation.adapters)
         self.report(
             accelerator,

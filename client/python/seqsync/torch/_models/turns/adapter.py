@@ -19,6 +19,7 @@ from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.comparison import Comparison
 from seqsync.torch._models.hooks import count_hooks
+from seqsync.torch._models.memory_options import MemoryOptions
 from seqsync.torch._models.module_tree import has_stack
 from seqsync.torch._models.parallelize import install_adapter
 from seqsync.torch._models.turns import wrappers
@@ -119,15 +120,22 @@ def is_parallelized_by_script(model: nn.Module) -> bool:
     return not isinstance(Adapter.of(model), TurnAdapter | None)
 
 
-def adapters_for(models: Iterable[nn.Module], cp_size: int | None, **options: Any) -> list[Adapter]:
+def adapters_for(
+    models: Iterable[nn.Module],
+    cp_size: int | None,
+    keep_attention: bool = False,
+    tile_tokens: int | None = None,
+    **options: Any,
+) -> list[Adapter]:
     """Returns the adapters of those `models` that can be called. Collective for a new model."""
     TURNS.check()
+    memory_options = MemoryOptions(keep_attention, tile_tokens)
     adapters: list[Adapter] = []
     # The largest come first, since one model may contain another.
     for model in sorted(models, key=lambda x: -len(list(wrappers.unwrap(x).modules()))):
         module = wrappers.unwrap(model)
         if _can_be_called(module):
-            adapter = _adapter_for(module, cp_size, options)
+            adapter = _adapter_for(module, cp_size, memory_options, options)
             adapter.is_in_zero |= wrappers.has_zero(model)
             adapters.append(adapter)
     return list(dict.fromkeys(adapters))
@@ -139,13 +147,16 @@ def _can_be_called(module: nn.Module) -> bool:
     return has_forward or has_stack(module)
 
 
-def _adapter_for(module: nn.Module, cp_size: int | None, options: dict[str, Any]) -> TurnAdapter:
+def _adapter_for(
+    module: nn.Module, cp_size: int | None, memory_options: MemoryOptions, options: dict[str, Any]
+) -> TurnAdapter:
     adapter = Adapter.of(module) or next(iter(Adapter.containing([module])), None)
     if adapter is None:
         # Whatever averages the gradients without turns also does so with them.
         context = Context(
             module, same_rng=False, average_gradients=False, cp_size=cp_size, **options
         )
+        memory_options.apply(context)
         adapter = TurnAdapter(context, per_rank=False)
         install_adapter(adapter, is_elastic=False)
     name = type(module).__name__

@@ -32,6 +32,8 @@ def turns(
     split: str = "auto",
     transport: Any = "auto",
     speeds: Speeds | None = None,
+    keep_attention: bool = False,
+    tile_tokens: int | None = None,
 ) -> Iterator[B]:
     """Yields the batch of each rank of a group, so that the group computes it split. Collective.
 
@@ -51,6 +53,8 @@ def turns(
         split: As for `parallelize`.
         transport: As for `parallelize`.
         speeds: As for `parallelize`.
+        keep_attention: As for `parallelize`.
+        tile_tokens: As for `parallelize`.
 
     Returns:
         An iterator over the batches of the group. That of its first rank comes last.
@@ -69,6 +73,7 @@ def turns(
     if not models or not all(isinstance(each, nn.Module) for each in models):
         raise Error(f"turns takes a torch.nn.Module or a list of them, not {type(model).__name__}")
     options = {"placement": placement, "split": split, "transport": transport, "speeds": speeds}
+    options |= {"keep_attention": keep_attention, "tile_tokens": tile_tokens}
     rotation = Rotation(models, cp_size, _REMEDY, **options)
     return _scaled_turns(rotation, batch)
 

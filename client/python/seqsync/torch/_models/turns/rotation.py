@@ -44,7 +44,7 @@ class Rotation:
         cp_size: The number of ranks in a group, or None for all.
         remedy: Says where the script must step its optimizer, for error messages.
         optimizers: Those whose learning rates must not change between turns.
-        options: Those of `Context`.
+        options: Those of `Context`, and `keep_attention` and `tile_tokens`.
     """
 
     def __init__(

@@ -1,0 +1,54 @@
+"""The variables that give options of `parallelize` to SEQSYNC_SPLIT and SEQSYNC_CP_SIZE.
+
+`_startup.py` imports this file, so it imports no other library.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+from typing import Any
+
+from seqsync.errors import Error, warn
+
+KEEP_ATTENTION = "SEQSYNC_KEEP_ATTENTION"
+TILE_TOKENS = "SEQSYNC_TILE_TOKENS"
+SPLIT_PREDICTIONS = "SEQSYNC_SPLIT_PREDICTIONS"  # `parallelize(trainer)` reads it too
+
+
+def values() -> dict[str, str]:
+    """Returns the variables that all ranks must share, with "" for one that is not set."""
+    names = KEEP_ATTENTION, TILE_TOKENS, SPLIT_PREDICTIONS
+    return {name: os.environ.get(name, "").strip() for name in names}
+
+
+def memory_options() -> dict[str, Any]:
+    """Returns the arguments of `parallelize` that the variables set."""
+    keep_attention = values()[KEEP_ATTENTION]
+    tile_tokens = values()[TILE_TOKENS]
+    if keep_attention not in ("", "0", "1"):
+        raise Error(f"{KEEP_ATTENTION} is {keep_attention!r}; set it to 1, or unset it", "CONFIG")
+    if tile_tokens and not (tile_tokens.isdecimal() and int(tile_tokens) > 0):
+        raise Error(
+            f"{TILE_TOKENS} is {tile_tokens!r}; set it to the number of tokens in a tile, such as "
+            "4096, or unset it",
+            "CONFIG",
+        )
+    return {
+        "keep_attention": keep_attention == "1",
+        "tile_tokens": int(tile_tokens) if tile_tokens else None,
+    }
+
+
+@functools.lru_cache(maxsize=8)
+def warn_if_set(reason: str) -> None:
+    """Says once that the memory options are ignored, and gives the `reason`."""
+    found = values()
+    settings = [f"{name}={found[name]}" for name in (KEEP_ATTENTION, TILE_TOKENS) if found[name]]
+    if settings:
+        text = f"{' and '.join(settings)} had no effect: {reason}"
+        warn(text)  # Python also prints this line
+
+
+def warn_if_overruled() -> None:
+    warn_if_set("the script calls parallelize; pass keep_attention and tile_tokens to that call")
