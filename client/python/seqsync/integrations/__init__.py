@@ -5,8 +5,11 @@ use only the public API of `seqsync.torch`, and make a group of ranks that share
 one process of plain data parallelism.
 """
 
+import functools
 import importlib.metadata
 import re
+from collections.abc import Callable
+from typing import Any
 
 from seqsync.errors import Error, UnsupportedError
 
@@ -49,3 +52,15 @@ def group_size(variable: str, value: str, processes: int) -> int:
             f"{variable} is {size}; it must divide the number of ranks, {processes}", "CONFIG"
         )
     return size
+
+
+def wrap_method(trainer: Any, name: str, wrapper: Callable[..., Any]) -> None:
+    """Has this trainer's method `name` call `wrapper(original, *args, **kwargs)`."""
+    original = vars(trainer).get(name) or functools.partial(_call_of_class, trainer, name)
+    method = functools.partial(wrapper, original)
+    setattr(trainer, name, functools.update_wrapper(method, getattr(trainer, name)))
+
+
+def _call_of_class(trainer: Any, name: str, /, *args: Any, **kwargs: Any) -> Any:
+    """A tool may patch the class after the trainer has built its loaders."""
+    return getattr(type(trainer), name)(trainer, *args, **kwargs)

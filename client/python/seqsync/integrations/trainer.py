@@ -19,7 +19,7 @@ from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.integrations import require, trl
 from seqsync.integrations.accelerate import skip_first_batches
 from seqsync.integrations.collectives import script
-from seqsync.integrations.generation import split_rollouts
+from seqsync.integrations.generation import split_predictions, split_rollouts
 from seqsync.integrations.max_steps import MaxStepsCheck
 
 _MODELS = "model", "ref_model", "teacher_model"
@@ -74,6 +74,8 @@ def adapt(trainer: Any, parallelize: Callable[[nn.Module], object]) -> None:
     if getattr(args, "generation_batch_size", None):  # GRPO and RLOO
         _count_generations(args, size, accelerator.num_processes)
         split_rollouts(trainer)
+    if size > 1:
+        split_predictions(trainer)
     for name in ("training_step", "prediction_step") if sources else ():
         setattr(trainer, name, _gathering_groups(getattr(trainer, name), accelerator, sources))
     if size > 1:

@@ -6,16 +6,17 @@ Its loaders, counters and callbacks see one step, with the result for the rank's
 from __future__ import annotations
 
 import contextlib
-import functools
 from collections.abc import Callable, Iterator
 from typing import Any
 
+import torch
 from torch import nn
 
 import seqsync.torch
 from seqsync import _patches
-from seqsync.errors import UnsupportedError, warn
-from seqsync.integrations import axolotl, trl
+from seqsync.errors import UnsupportedError
+from seqsync.integrations import axolotl, trl, wrap_method
+from seqsync.integrations.generation import Predictions
 from seqsync.integrations.split.session import VARIABLE, Session
 from seqsync.torch._core.structure import map_tensors
 
@@ -34,15 +35,8 @@ def attach(session: Session, trainer: Any) -> None:
         return
     trainer._seqsync_in_turns = True
     steps = _Steps(session, trainer)
-    for name, in_turns in ("training_step", steps.train), ("prediction_step", steps.predict):
-        step = vars(trainer).get(name) or functools.partial(_call_of_class, trainer, name)
-        wrapper = functools.partial(in_turns, step)
-        setattr(trainer, name, functools.update_wrapper(wrapper, getattr(trainer, name)))
-
-
-def _call_of_class(trainer: Any, name: str, /, *args: Any, **kwargs: Any) -> Any:
-    """A tool may patch the class after the trainer has built its loaders."""
-    return getattr(type(trainer), name)(trainer, *args, **kwargs)
+    wrap_method(trainer, "training_step", steps.train)
+    wrap_method(trainer, "prediction_step", steps.predict)
 
 
 class _Steps:
@@ -50,6 +44,7 @@ class _Steps:
         self._session = session
         self._trainer = trainer
         self._kinds = {x.__name__.removesuffix("Trainer") for x in trl.bases_of(trainer)}
+        self._predictions = Predictions(trainer)
 
     def _models(self, model: nn.Module) -> list[nn.Module]:
         others = (getattr(self._trainer, name, None) for name in ("ref_model", "teacher_model"))
@@ -90,17 +85,26 @@ class _Steps:
         trainer = self._trainer
         if not self._is_wanted(model):
             return step(model, inputs, prediction_loss_only, *others, **kwargs)
-        if getattr(trainer.args, "predict_with_generate", False) and not prediction_loss_only:
-            warn(f"with {VARIABLE}, evaluation runs unsplit under predict_with_generate")
+        generates = self._predictions.generates(prediction_loss_only)
+        if generates and not self._predictions.splits(inputs, self._of_any_rank):
             return step(model, inputs, prediction_loss_only, *others, **kwargs)
 
         def step_with_count(model: nn.Module, count: object, *args: Any, **kwargs: Any) -> Any:
-            with _patches.trainer_attribute(trainer, "_get_num_items_in_batch", lambda *_: count):
+            with (
+                _patches.trainer_attribute(trainer, "_get_num_items_in_batch", lambda *_: count),
+                # Not earlier, since the first turn parallelizes the model and wraps its `generate`.
+                self._predictions.splitting() if generates else contextlib.nullcontext(),
+            ):
                 return step(model, *args, **kwargs)
 
         with self._with_own_rollouts(inputs) as inputs:
             args = self._count_labels(inputs), inputs, prediction_loss_only, *others
             return self._in_turns(step_with_count, model, args, kwargs, trains=False)
+
+    def _of_any_rank(self, is_true: bool) -> bool:
+        """All groups must take as many turns, since FSDP2 and ZeRO-3 need all ranks in a call."""
+        own = torch.tensor([int(is_true)], device=self._trainer.args.device)
+        return bool(self._trainer.accelerator.gather(own).any())
 
     def _count_labels(self, inputs: Any) -> object:
         """The step would count them over the ranks when all of a group have one batch."""
