@@ -383,3 +383,28 @@ def packed_batch_on_each_rank():
 
 def test_joined_batches_keep_their_documents_apart(libraries):
     libraries.ranks(packed_batch_on_each_rank, imports=["tiny_models"])
+
+
+def kept_by_checkpoints():
+    from _core.test_kept import forward_kernels
+    from attention_formula import QUERIES
+    from parity import assert_same_gradients, pair
+    from tiny_models import packed, tiny
+    from transformers import modeling_flash_attention_utils
+
+    modeling_flash_attention_utils.lazy_import_flash_attention("flash_attention_4")
+    model = tiny("gpt_oss")
+    model.config._attn_implementation_internal = "flash_attention_4"
+    model, reference = pair(model, transport="device", split="heads", keep_attention=True)
+    model.gradient_checkpointing_enable({"use_reentrant": True})
+    batch = packed(31, 1, 48)
+    loss = model(**batch).loss
+    QUERIES.clear()
+    assert forward_kernels(loss.backward) == len(QUERIES) == 0
+    reference(**batch).loss.backward()
+    assert_same_gradients(model, reference)
+
+
+@pytest.mark.thorough
+def test_a_checkpoint_keeps_the_result_with_sinks_and_windows(libraries):
+    libraries.ranks(kept_by_checkpoints, imports=["tiny_models"])

@@ -111,14 +111,15 @@ class DeviceSite(NamedTuple):
         operands = padded(q, width), padded(k, width), padded(v, width)
         return self.exchanges.qkv.to_heads(partial(self.start_heads, "QKV"), operands)
 
-    def gradients_to_tokens(self, grads: Sequence[Tensor]) -> tuple[Tensor, ...]:
-        """The adjoint of `qkv_to_heads`."""
-        joined = torch.cat([x.to(self.layer.dtype) for x in grads], 1)
+    def gradients_to_tokens(self, grads: list[Tensor]) -> tuple[Tensor, ...]:
+        """The adjoint of `qkv_to_heads`. It empties `grads`, to free them before the exchange."""
+        for position in range(len(grads)):
+            grads[position] = grads[position].to(self.layer.dtype)
         start = partial(self.start_heads, "dQKV")
-        return self.unpadded(self.exchanges.qkv.to_tokens(start, joined))
+        return self.unpadded(self.exchanges.qkv.to_tokens(start, grads))
 
     def out_to_tokens(self, out: Tensor) -> Tensor:
-        return self.exchanges.out.to_tokens(partial(self.start_heads, "out"), out)[0]
+        return self.exchanges.out.to_tokens(partial(self.start_heads, "out"), [out])[0]
 
     def gradient_to_heads(self, grad: Tensor) -> Tensor:
         """The adjoint of `out_to_tokens`."""
@@ -215,13 +216,14 @@ def _attend(
             site.pairs[kernel.name] += len(queries) * call.k_longest
             part, part_lse, backward = kernel.run(call, queries, k, v, site.options)
             backwards.append(backward)
-            result = part, part_lse
+            del queries, k, v  # which may be copies
             if merged is None and q_index is None:  # the first call covers all rows
-                merged = result
-                continue
-            out, lse = merged or tiled.nothing_seen(q)
-            merged = (out.float(), lse)
-            _merge_rows(*merged, q_index, result)
+                merged = part, part_lse
+            else:
+                merged = merged or tiled.nothing_seen(q)
+                merged = merged[0].float(), merged[1]
+                _merge_rows(*merged, q_index, (part, part_lse))
+            del part  # before the next kernel allocates its own
 
     remote = _Prefetcher(site, kv, "KV")
     run(site.schedule.own, kv)
@@ -265,7 +267,11 @@ def _gradients(
             k, v = _take(keys, k_index).chunk(2, 1)
             call_dq, *call_dkv = next(backwards)([_take(x, q_index) for x in rows], k, v)
             dq = _add(dq, q, q_index, call_dq)
-            total = _add(total, keys, k_index, torch.cat(call_dkv, 1))
+            del call_dq, k, v
+            term = torch.cat(call_dkv, 1)
+            del call_dkv
+            total = _add(total, keys, k_index, term)
+            del term  # before the next kernel allocates its own
         return keys.new_zeros(keys.shape) if total is None else total
 
     def add_returned() -> None:
@@ -355,9 +361,10 @@ class DeviceAttention(torch.autograd.Function):
             number = torch.tensor(len(site.step.kernel_backwards), device="cpu")
             site.step.kernel_backwards.append(backwards)
             ctx.save_for_backward(kv, sinks, q, out, lse, number)
-        if not site.splits_heads and width == value_dim:
-            return result
-        return result[:, :, :value_dim].clone(memory_format=torch.contiguous_format)
+        if width != value_dim:
+            return result[:, :, :value_dim].clone(memory_format=torch.contiguous_format)
+        # Autograd forbids a write to a view from here, but nothing shares the exchange's result.
+        return result.contiguous().detach() if site.splits_heads else result
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
@@ -387,7 +394,9 @@ class _Gradients(torch.autograd.Function):
                 local_d_sinks = tiled.sink_gradient(site.local_sinks(sinks), out, lse, grad)
                 site.local_sinks(d_sinks).copy_(local_d_sinks)
             if site.splits_heads:
-                dqkv = site.gradients_to_tokens([dq, dkv])
+                grads = [dq, dkv]
+                del grad, dq, dkv
+                dqkv = site.gradients_to_tokens(grads)
             else:
                 dqkv = site.unpadded([dq, *dkv.chunk(2, 1)])
 

@@ -5,6 +5,8 @@
 A member sends its tokens to each other member with that member's heads side by side. What arrives
 is then in order, unless the members' tokens are interleaved. Sizes and indices are found once for
 all layers of a plan.
+
+The operands are the largest tensors of a layer, so each copy is freed as soon as the next exists.
 """
 
 from __future__ import annotations
@@ -103,28 +105,36 @@ class HeadExchange:
             leaving = torch.cat(tuple(operands), 1).reshape(-1, width)
             leaving = leaving.index_select(0, self._sent_rows(self._picked, device))
         arrived = start(leaving, self._leaving, self._arriving)()
+        del leaving
         arrived = arrived.view(self._group_tokens, sum(self.local_heads), width)
         if self._order is None:
             return arrived
         return arrived.index_select(0, lasting_indices(self._order, device))
 
-    def to_tokens(self, start: Start, x: Tensor) -> Sequence[Tensor]:
-        """The adjoint of `to_heads`, which without copies of a head is its inverse."""
+    def to_tokens(self, start: Start, operands: list[Tensor]) -> Sequence[Tensor]:
+        """The adjoint of `to_heads`, which without copies of a head is its inverse.
+
+        It empties `operands`, which frees those that the caller has not kept.
+        """
+        x = operands[0] if len(operands) == 1 else torch.cat(operands, 1)
+        operands.clear()
         width = x.shape[2]
         if self._inverse_order is not None:
             x = x.index_select(0, lasting_indices(self._inverse_order, x.device))
         arrived = start(x.reshape(-1, width), self._arriving, self._leaving)()
+        del x
         if self._picked is None:
             by_member = arrived.view(self._members, self._tokens, sum(self.local_heads), width)
             parts = by_member.transpose(0, 1).split_with_sizes(self.local_heads, 2)
             return [part.flatten(1, 2) for part in parts]
 
-        index = self._sent_rows(self._picked, x.device)
+        index = self._sent_rows(self._picked, arrived.device)
         shape = self._tokens * sum(self._totals), width
         if self._has_copies:
-            rows = x.new_zeros(shape, dtype=torch.float32).index_add_(0, index, arrived.float())
+            arrived = arrived.float()
+            rows = arrived.new_zeros(shape).index_add_(0, index, arrived)
         else:
-            rows = x.new_empty(shape).index_copy_(0, index, arrived)
+            rows = arrived.new_empty(shape).index_copy_(0, index, arrived)
         return rows.view(self._tokens, sum(self._totals), width).split_with_sizes(self._totals, 1)
 
 

@@ -169,6 +169,7 @@ class _Gradients(torch.autograd.Function):
         rows = [layout.move(x, planned) for x in (q, out, lse, grad)]
         dq, dk, dv, d_sinks = site.kernels.serving(kv).backward(kv, site.options, rows, sinks)
         transport.release(kv)
+        del rows  # copies, if the plan has changed
 
         if not site.layer.cross:
             dk = planned.move(dk, layout)
