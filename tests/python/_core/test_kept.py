@@ -244,7 +244,20 @@ def language_model(options):
         assert_same_gradients(model, reference)
 
 
+def in_a_block(options):
+    """Each call of a layer begins and ends inside its checkpoint."""
+    model, reference = pair(Model(), keep_attention=True, **options)
+    x = torch.randn(1, 70, WIDTH)
+    for run in (plain, reentrant):
+        with seqsync.torch.split(model):
+            loss = Model.forward(model, x, run=run)
+        assert forward_kernels(loss.backward) == 0
+        reference(x).backward()
+        assert_same_gradients(model, reference)
+
+
 def all_cases(options):
+    in_a_block(options)
     checkpoints(options)
     language_model(options)
     if has("torch", "2.5"):  # which brings selective checkpoints
