@@ -26,8 +26,10 @@ GPUS = 8
 FREE_BYTES = 66.5e9  # of a GPU with 80 GB, beside weights, gradients, optimizer state and NCCL
 LAYERS = 2
 TILE_TOKENS = 4096
-# Of a rank. With fewer, the gradients of the weights could hide the peak of a layer.
-SHORT, LONG = 65536, 131072
+# The tokens of a rank at which the peak is measured. With fewer, the peak lies in the loss, whose
+# blocks have a fixed size. With more, the simulator drops the values of the positions.
+SHORT, LONG = 163840, 245760
+FEW = 16384  # are enough to measure what a layer keeps
 LEAST_LISTED = 0.05  # widths
 
 
@@ -104,9 +106,10 @@ def _later_step(family, model, rank_tokens, context=contextlib.nullcontext):
 
 def _steps_of_rung(family, rung):
     shallow = rung.apply(family, _build(family, LAYERS - 1), TILE_TOKENS)
-    with_one_layer_less = _later_step(family, shallow, SHORT)
+    with_one_layer_less = _later_step(family, shallow, FEW)
     model = rung.apply(family, _build(family), TILE_TOKENS)
-    return with_one_layer_less, _later_step(family, model, SHORT), _step(family, model, LONG)
+    few = _later_step(family, model, FEW)
+    return with_one_layer_less, few, _step(family, model, SHORT), _step(family, model, LONG)
 
 
 def peak_rows(family, args):
@@ -115,10 +118,10 @@ def peak_rows(family, args):
     for name in args.rung:
         rung = RUNGS[name]
         by_rank = _on_gpus(_steps_of_rung, family, rung)
-        shallow, short, long = max(by_rank, key=lambda steps: steps[-1].peak)
+        shallow, few, short, long = max(by_rank, key=lambda steps: steps[-1].peak)
         peak = (long.peak - short.peak) / (LONG - SHORT) / token_bytes
-        on_device = (short.on_device - shallow.on_device) / SHORT / token_bytes
-        on_host = (short.on_host - shallow.on_host) / SHORT / token_bytes
+        on_device = (few.on_device - shallow.on_device) / FEW / token_bytes
+        on_host = (few.on_host - shallow.on_host) / FEW / token_bytes
         real_peak = peak + (family.LAYERS - LAYERS) * on_device
         tokens = GPUS * FREE_BYTES / (real_peak * family.WIDTH * DTYPE.itemsize)
 
@@ -189,7 +192,7 @@ def _kept_by_a_layer(family, prepare, field):
         for layers in (LAYERS, LAYERS + 1):
             model = _build(family, layers)
             context = prepare(family, model)
-            steps.append(_later_step(family, wrap(model), SHORT, context))
+            steps.append(_later_step(family, wrap(model), FEW, context))
         fewer, more = (getattr(step, field) for step in steps)
         kept.append(more - fewer)
     return kept[0] / kept[1]

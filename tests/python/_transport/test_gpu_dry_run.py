@@ -1,6 +1,8 @@
-"""tests/bench/dry-run, on a small model whose figures can be calculated by hand."""
+"""tests/bench/dry-run and its count of memory, at sizes that can be calculated by hand."""
 
 import pytest
+import simulated_gpu as gpu
+import torch
 
 pytestmark = pytest.mark.slow
 
@@ -23,3 +25,18 @@ def test_the_dry_run_counts_attention_and_its_exchanges():
         assert rows[f"llama, {side}: all-to-alls"] == 6 * layers
         parts = (rows[f"llama, {side}: {x}"] for x in ("attention", "products", "other kernels"))
         assert attention < sum(parts) < rows[f"llama, {side}: estimated step"]
+
+
+def allocations():
+    gpu.install()
+    earlier = torch.empty(10, dtype=torch.uint8, device="cuda")
+    with gpu.peak_memory() as peak:
+        x = torch.zeros(100, device="cuda")
+        y = torch.cat([x, x]).view(2, 100).add_(1)
+        del x
+    return peak.bytes, peak.sizes, gpu.live_bytes() - earlier.nbytes - y.nbytes
+
+
+@pytest.mark.thorough
+def test_the_peak_counts_each_allocation_once(ranks):
+    assert ranks(allocations, workers=1) == [(1200, [800, 400, 10], 0)]
