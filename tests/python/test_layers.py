@@ -37,7 +37,6 @@ IMPORTS = {
     "torch._sharded": "torch._plan torch._core torch._transport.layout torch._transport.group "
     "torch._transport.memory torch._dynamo_nodes torch._dynamo torch._symbolic",
     "torch._models.separate.plan": "torch._plan torch._transport.group torch._transport.job",
-    "torch._models.compiled_layers": "_z3_leaf",
     "torch._models.transformers.own_function": "torch._plan torch._core torch._kernels "
     "torch._sharded",
     "torch._models.model_state": "torch._core torch._transport.parts",
@@ -55,6 +54,7 @@ FOREIGN = {
     "_global_forward_pre_hooks "
     "_engine_run_backward _has_any_global_hook _gradient_checkpointing_func",
     "torch._models.adapter": "_cp_plan",
+    "torch._models.compiled_layers": "_z3_leaf",
     "torch._models.wrap": "_gradient_checkpointing_func",
     "torch._models.frameworks": "_is_accelerate_prepared",
     "integrations.collectives": "_getframe",

@@ -162,6 +162,18 @@ def from_bytes(data):
     return torch.load(io.BytesIO(data), weights_only=True)
 
 
+def assigning_data(x):
+    copy = x.detach()
+    copy.data = copy.data.clone()
+    return copy
+
+
+def read_on_one_rank(x):
+    if seqsync.torch.rank() == 0:
+        assert x.isfinite().all()
+    return x.clone()
+
+
 class Tiled(Function):
     """No checkpoint: it cuts its input, and has autograd write into views of one gradient."""
 
@@ -206,7 +218,13 @@ def unknown_checkpoints():
     others = (
         host_checkpoint(lambda x: x / x.abs().max())[0],
         host_checkpoint(lambda x: x.numpy(force=True).copy(), torch.from_numpy)[0],
+        host_checkpoint(lambda x: x - x[:, :1])[0],  # it has no call, and gathers when it indexes
         host_checkpoint(to_bytes, from_bytes)[0],
+        host_checkpoint(in_thread, from_bytes)[0],
+        host_checkpoint(assigning_data)[0],
+        host_checkpoint(lambda x: x.clone().unsqueeze_(0), lambda x: x[0])[0],
+        host_checkpoint(lambda x: torch.from_dlpack(torch.to_dlpack(x.detach())).clone())[0],
+        host_checkpoint(read_on_one_rank)[0],
         host_checkpoint(adjust=lambda grad: grad.clamp_(-1e-4, 1e-4))[0],
         host_checkpoint(lambda x: centered(x).clone())[0],
         Tiled,
@@ -227,7 +245,7 @@ def kept_attention():
 
 
 def declared_checkpoints():
-    """The remedy of the warning and of the error."""
+    """The remedy of the warning."""
     into_buffer = lambda x: torch.empty(x.shape).copy_(x)  # noqa: E731
     for store, load in (into_buffer, torch.clone), (in_thread, from_bytes):
         function, stored = host_checkpoint(store, load)
@@ -237,12 +255,6 @@ def declared_checkpoints():
         assert all(is_shard(load(x).numel()) for x in stored[:2])
     with pytest.raises(seqsync.Error, match=r"is for a torch\.autograd\.Function"):
         register_rule(checkpoint, "checkpoint")
-    function, _ = host_checkpoint(in_thread, from_bytes)
-    register_rule(function, "***, * -> ***")
-    step(*with_checkpoint(function))
-    model, _ = with_checkpoint(host_checkpoint(in_thread, from_bytes)[0])
-    with pytest.raises(seqsync.UnsupportedError, match=r'another thread.*"checkpoint"'):
-        model(torch.ones(1, TOKENS, 4))
 
 
 def marked_inputs():

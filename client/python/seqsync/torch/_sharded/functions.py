@@ -27,7 +27,7 @@ from seqsync.torch._sharded.dispatch import dispatch
 from seqsync.torch._sharded.entry import entered
 from seqsync.torch._sharded.kernels import table
 from seqsync.torch._sharded.kernels.gradients import with_dense_gradients
-from seqsync.torch._sharded.offloading import backward_hooks, known, unknown
+from seqsync.torch._sharded.offloading import backward_hooks, copying, known, unknown
 from seqsync.torch._sharded.operators import BY_TARGET, Op, Rule, each_tensor, tensors_in
 from seqsync.torch._sharded.tensor import (
     Sharded,
@@ -97,7 +97,9 @@ def _apply_by_rule(
         # Only the route below notices a write to the gathered view of a split tensor.
         has_gathered_view = any(is_tracked(x) and not is_split(x) for x in operands)
         if not (rule or has_gathered_view or is_bypassed()):
-            return unknown.run(running.call, cls, args, kwargs)
+            if copying.only_copies(cls):
+                return unknown.run(running.call, cls, args, kwargs)
+            unknown.warn_of_gather(running.call, cls, operands)
         args = (unknown.with_whole_results(args[0]), *args[1:])
     return _FunctionCall(cls.__name__, _compat.raw_apply(cls), operands).run(args, kwargs, rule)
 

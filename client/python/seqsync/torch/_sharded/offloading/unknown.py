@@ -2,8 +2,8 @@
 
     y = MyCheckpoint.apply(layer, x)  # most likely it stores `x`, and calls `layer` in both passes
 
-But it may do anything else, so it must see the tensors and gradients of one process. It gets a
-`Stored` for each split one, and the body gets them back as sharded tensors.
+copying.py has checked what it calls. But it may still index or scale its tensors, so it must see
+those of one process. It gets a `Stored` for each split one, and the body gets sharded tensors.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from torch.autograd import Function
 from torch.multiprocessing.reductions import StorageWeakRef
 
+from seqsync.errors import warn
 from seqsync.torch import _compat
 from seqsync.torch._sharded import checkpoints, views
 from seqsync.torch._sharded.activations import measuring
@@ -49,6 +50,15 @@ def run(
         if type(y) is not Sharded and y.requires_grad:
             call.group.average_gradient(y)  # the backward method may not be linear in it
     return result
+
+
+def warn_of_gather(call: SplitCall, cls: type[Function], operands: list[Sharded]) -> None:
+    """Says that a function gets whole tensors, since it does more than copy them."""
+    if call.group.size > 1 and any(map(is_split, operands)):
+        warn(
+            f"{cls.__name__} may do more than copy its inputs, so every rank gathers all of them; "
+            + Owner(cls.__name__, call).remedy
+        )
 
 
 def with_whole_results(function: Callable[..., object]) -> Callable[..., object]:
