@@ -64,6 +64,15 @@ def exported(logits):
     return (logits * torch.from_numpy(logits.detach().numpy())).mean()
 
 
+def compiled(logits):
+    def loss(x):
+        return x.log_softmax(-1).mean()
+
+    whole_graph = torch.compile(loss, backend="aot_eager", fullgraph=True)
+    of_views = whole_graph(logits.contiguous()) + whole_graph(logits[:, 1:])
+    return of_views + torch.compile(lambda x: loss(x), backend="aot_eager")(logits)
+
+
 USES = [
     lambda logits: logits.log_softmax(-1)[..., 0].mean(),
     lambda logits: logits.double().square().mean().float(),
@@ -71,6 +80,7 @@ USES = [
     changed_in_place,
     read_without_gradients_first,
     exported,
+    compiled,
 ]
 
 

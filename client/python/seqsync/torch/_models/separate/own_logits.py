@@ -61,6 +61,7 @@ class _Memory:
         self.compute: Values | None = values  # until the first read
         self._values: Tensor | None = None
 
+    @_compat.unrecorded
     def read(self) -> Tensor:
         if self._values is None:
             assert self.compute
@@ -73,6 +74,7 @@ class _Memory:
 def _on_plain_view(name: str) -> Any:
     """Returns the method `name` for `OwnLogits`. It needs a tensor with memory of its own."""
 
+    @_compat.unrecorded
     def method(self: OwnLogits, *args: object, **kwargs: object) -> Any:
         self.memory.read()
         with torch.inference_mode(False), torch.enable_grad():
@@ -103,6 +105,7 @@ class OwnLogits(Tensor):
         return x
 
     @functools.cached_property
+    @_compat.unrecorded
     def plain(self) -> Tensor:
         """The values. An operator such as `squeeze_` changes their shape for this view alone."""
         return self.memory.read().detach()
