@@ -20,7 +20,6 @@ from model_sweep import timing
 from model_sweep.ranks import Ranks
 from model_sweep.report import row
 from torch.nn import functional as F
-from torch.utils.checkpoint import checkpoint
 
 import seqsync.torch
 from seqsync import _library
@@ -47,13 +46,6 @@ def reset_peak():
 
 def peak_bytes():
     return _field("VmHWM")
-
-
-def _tiled(forward):
-    def run(x):
-        return torch.cat([checkpoint(forward, y, use_reentrant=False) for y in x.split(256, 1)], 1)
-
-    return seqsync.torch.register_rule(run, "...* -> ...*")
 
 
 def _join_gloo(store):
@@ -83,11 +75,9 @@ def _zero_3(model):
     return deepspeed.initialize(model=model, optimizer=optimizer, config=config)[0]
 
 
-def prepare(split, layers=2, tiles_mlp=False, per_rank=False, checkpoints=True, shard=None):
+def prepare(split, layers=2, per_rank=False, checkpoints=True, shard=None):
     ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 1 << 16)  # freed tensors go back to the system
     model = _state["model"] = timing.narrow_llama(layers)
-    for layer in model.model.layers if tiles_mlp else ():
-        layer.mlp.forward = _tiled(layer.mlp.forward)
     if split:
         seqsync.torch.parallelize(model, per_rank_batches=per_rank)
     if not checkpoints:
@@ -159,9 +149,9 @@ def measure(workers, use, tokens=TOKENS, batch="one", warm_up=None, **options):
     return private + shared, seconds
 
 
-def formula(tokens, workers, layers, tiles_mlp):
+def formula(tokens, workers, layers):
     """That of docs/guide/long-sequences.md, for an MLP of 3.5 times the width."""
-    per_token = (layers + 16) * WIDTH + (0 if tiles_mlp else 5 * 3.5 * WIDTH)
+    per_token = (layers + 34) * WIDTH
     return 4 * per_token * tokens / workers
 
 
@@ -183,11 +173,10 @@ def memory_rows():
     skewed = [TOKENS - 15 * 64] + [64] * 15
     ratio = measure(16, "built-in", skewed, per_rank=True)[0] / measure(16, "built-in")[0]
     yield row("memory, 1 long and 15 short samples against one", [ratio], "ratio", most=1.3)
-    for layers, tiles_mlp in ((2, False), (16, False), (2, True)):
-        options = {"layers": layers, "tiles_mlp": tiles_mlp}
-        peak = measure(2, "built-in", 2 * TOKENS, "packed", **options)[0]
-        ratio = peak / formula(2 * TOKENS, 2, **options)
-        name = f"memory against the formula, {layers} layers{', tiled MLP' * tiles_mlp}"
+    for layers in 2, 16:
+        peak = measure(2, "built-in", 2 * TOKENS, "packed", layers=layers)[0]
+        ratio = peak / formula(2 * TOKENS, 2, layers)
+        name = f"memory against the formula, {layers} layers"
         yield row(name, [max(ratio, 1 / ratio)], "ratio", most=1.15)
 
 

@@ -1,6 +1,4 @@
-"""With `per_rank_batches="separate"`, only a call's owner computes its logits, if it reads them."""
-
-import pickle
+"""With `per_rank_batches="separate"`, only a call's owner computes its logits."""
 
 import pytest
 import torch
@@ -32,18 +30,6 @@ class Model(nn.Module):
         return F.cross_entropy(logits.flatten(0, 1), ids.flatten()), logits
 
 
-class Square(torch.autograd.Function):
-    @staticmethod
-    def forward(ctx, x):
-        assert x.data_ptr() == x.untyped_storage().data_ptr() != 0  # as a Triton kernel asks
-        ctx.save_for_backward(x)
-        return x.square()
-
-    @staticmethod
-    def backward(ctx, grad):
-        return 2 * ctx.saved_tensors[0] * grad
-
-
 def changed_in_place(logits):
     view, copy = logits.detach(), logits.clone()
     logits[:, 3:9] *= 2
@@ -51,37 +37,7 @@ def changed_in_place(logits):
     return (logits[5] * view[0, 6] * copy[0, 7]).sum()
 
 
-def read_without_gradients_first(logits):
-    with torch.inference_mode():
-        best = logits[0].argmax(-1).tolist()
-    return F.cross_entropy(logits[0], torch.tensor(best))
-
-
-def exported(logits):
-    copy = pickle.loads(pickle.dumps(logits.detach()))
-    assert type(copy) is type(logits.contiguous()) is torch.Tensor
-    assert str(logits.detach()) == str(copy) and logits.detach().tolist() == copy.tolist()
-    return (logits * torch.from_numpy(logits.detach().numpy())).mean()
-
-
-def compiled(logits):
-    def loss(x):
-        return x.log_softmax(-1).mean()
-
-    whole_graph = torch.compile(loss, backend="aot_eager", fullgraph=True)
-    of_views = whole_graph(logits.contiguous()) + whole_graph(logits[:, 1:])
-    return of_views + torch.compile(lambda x: loss(x), backend="aot_eager")(logits)
-
-
-USES = [
-    lambda logits: logits.log_softmax(-1)[..., 0].mean(),
-    lambda logits: logits.double().square().mean().float(),
-    lambda logits: Square.apply(logits).mean(),
-    changed_in_place,
-    read_without_gradients_first,
-    exported,
-    compiled,
-]
+USES = [lambda logits: logits.log_softmax(-1)[..., 0].mean(), changed_in_place]
 
 
 def draw_ids():
@@ -104,6 +60,7 @@ def uses_of_logits(folder):
 
         def step(net, use=use):
             loss, logits = net(draw_ids())
+            assert type(logits) is torch.Tensor, "an extension needs a plain tensor"
             own_loss = use(logits) if rank() == 0 else loss
             (loss + own_loss).backward()
             return loss, own_loss
@@ -138,7 +95,7 @@ def test_a_loss_on_the_logits_has_the_gradient_of_ddp(ranks, tmp_path):
     ranks(uses_of_logits, tmp_path)
 
 
-def unread_logits(folder):
+def largest_allocations(folder):
     gloo(folder)
     model, _ = separate(Model)
     model = DistributedDataParallel(model, find_unused_parameters=True)
@@ -152,12 +109,11 @@ def unread_logits(folder):
         (loss + logits.mean() if reads else loss).backward()
 
     step(reads=False)
-    assert largest_allocation(lambda: step(reads=False)) < logits_bytes or rank() == 1
     return largest_allocation(lambda: step(reads=True)) / logits_bytes
 
 
-def test_only_an_owner_that_reads_its_logits_computes_them(ranks, tmp_path):
-    owner, helper = ranks(unread_logits, tmp_path)
+def test_only_the_owner_computes_the_logits(ranks, tmp_path):
+    owner, helper = ranks(largest_allocations, tmp_path)
     assert owner == 2
     assert helper <= 2 * TOKENS[1] / TOKENS[0]  # its own logits in float32
 

@@ -150,7 +150,6 @@ class _WithWholeResults(Family):
         self._state = state
         # The steps and the number of operands of each head, by the position of its logits.
         self._heads: dict[int, tuple[Sequence[Transform], int]] = {}
-        self._has_loss = False
 
     def forward(self, model: nn.Module, args: Args, kwargs: Kwargs, hints: Hints) -> Wrapping:
         with self._state.installed():
@@ -158,7 +157,6 @@ class _WithWholeResults(Family):
         what = "an output or a new attribute"
         changes = self._state.changes()
         self._results = pack((result, changes), what)
-        self._has_loss = any(x.ndim == 0 and x.requires_grad for x in self._results.tensors)
         assert running.call
         running.call.operator = "the output"
         in_state = set(map(id, pack(changes, what).tensors))  # later calls send those
@@ -175,14 +173,13 @@ class _WithWholeResults(Family):
 
     def unpack(self, outputs: Sequence[Tensor]) -> Any:
         """Returns the result and the changes, which `forward` has turned into `outputs`."""
-        # Without a loss, the script is sure to read the logits.
-        logits_of = own_logits.defer if self._has_loss else own_logits.compute
         remaining = iter(outputs)
         tensors = []
         for position in range(len(self._results.tensors)):
             if position in self._heads:
                 steps, count = self._heads[position]
-                tensors.append(logits_of(steps, list(itertools.islice(remaining, count))))
+                operands = list(itertools.islice(remaining, count))
+                tensors.append(own_logits.compute(steps, operands))
             else:
                 tensors.append(next(remaining))
         return self._results.unpack(tensors)
