@@ -3,6 +3,7 @@
 import copy
 import pickle
 import warnings
+from unittest import mock
 
 import pytest
 import torch
@@ -307,6 +308,24 @@ def autocast_and_lora():
     assert 0.2 * rounding < error(gradient(model), gradient(exact)) < 2 * rounding
 
 
+class LowRank(Layer):
+    """Adds a LoRA adapter, whose second matrix widens as much as a head does."""
+
+    def __init__(self):
+        super().__init__()
+        self.adapter = nn.Sequential(nn.Linear(4 * WIDTH, 2), nn.Linear(2, 4 * WIDTH))
+
+    def inside_mlp(self, x):
+        return x + self.adapter(x) * 0.5
+
+
+@mock.patch("seqsync.torch._sharded.head.SMALL_BYTES", 0)
+def adapter_without_checkpoints():
+    model, reference = pair(Model(LowRank, reentrant=None), tile_tokens=TILE)
+    compare_plain(model, reference)
+    assert [x.stretches for x in explain(model).tiled] == [2]
+
+
 def fsdp(folder):
     from torch.distributed.fsdp import fully_shard
 
@@ -378,6 +397,7 @@ def without_warnings(case, *args):
     "case",
     [
         gradient_penalty,
+        adapter_without_checkpoints,
         at_full_size(autocast_and_lora),
         at_full_size(inductor),
         at_full_size(generation),

@@ -108,6 +108,7 @@ class SplitCall(Call):
             contextlib.nullcontext
         )
         self.vocabulary = 0  # of the model, if it is known
+        self.result_is_added = False  # of the running operator; only a graph can tell
         self.samples = 0  # in the batch, if that is known
         self.most_tokens = 0  # with which a split has begun so far
         self.script_stack = script_stack()

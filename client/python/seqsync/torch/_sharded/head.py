@@ -145,6 +145,8 @@ def deferred_dtype(op: Op, x: Tensor, weights: Sequence[Tensor]) -> torch.dtype 
 
 def _is_worth_deferring(op: Op, x: Tensor, weight: Tensor) -> bool:
     """Whether the layer looks like a head, and a shard of its logits outweighs a copy of it."""
+    if op.call.result_is_added:  # the sum would compute it anyway
+        return False
     classes, width = weight.shape
     if classes < _MIN_WIDENING * width and classes != op.call.vocabulary:
         return False

@@ -73,3 +73,13 @@ def call_node(node: fx.Node, args: Any, kwargs: Any) -> Any:
 
 def operator_name(node: fx.Node) -> str:
     return str(getattr(node.target, "__name__", node.target))
+
+
+def is_added(node: fx.Node) -> bool:
+    """Whether the only use of a result is to be scaled and added, like a LoRA adapter's."""
+    while len(node.users) == 1:
+        (node,) = node.users
+        name = operator_name(node)
+        if name not in ("mul", "to"):
+            return name in ("add", "add_", "iadd")
+    return False

@@ -19,7 +19,7 @@ from seqsync.torch._sharded.activations import measuring
 from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._sharded.compiled import keys, writes
 from seqsync.torch._sharded.compiled.functions import Compiler, function_of
-from seqsync.torch._sharded.compiled.nodes import RUNS_ALONE, Values, run_node
+from seqsync.torch._sharded.compiled.nodes import RUNS_ALONE, Values, is_added, run_node
 from seqsync.torch._sharded.compiled.recorder import Recorder
 from seqsync.torch._sharded.compiled.stand_ins import ScopeStandIn, StandIns
 from seqsync.torch._sharded.compiled.stretch import (
@@ -116,6 +116,7 @@ class _Rehearsal:
         """Runs `nodes`. If one of them cannot be part of the stretch, it returns the reason."""
         try:
             for node in nodes:
+                self._stand_ins.call.result_is_added = is_added(node)
                 result = run_node(node, self._value_of)
                 self._check(result)
                 self.done[node] = result
