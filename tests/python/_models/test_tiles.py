@@ -241,6 +241,16 @@ class Overwriting(Layer):
         return x.sin()
 
 
+class OverwritingGate(Layer):
+    def forward(self, x):
+        gate = self.modulation.sum(0)
+        torch._dynamo.graph_break()
+        y = (x + gate).sin().cos()
+        torch._dynamo.graph_break()
+        gate += 1
+        return y * gate
+
+
 def warnings_and_errors():
     for layer, message in (
         (Untraceable, "Untraceable.forward runs without tiles.*graph_break"),
@@ -257,9 +267,10 @@ def warnings_and_errors():
     with pytest.warns(SeqsyncWarning, match="tile_tokens and keep_attention apply only to split"):
         model(torch.randn(1, 70, 2)).backward()
 
-    model = parallelize(Model(Overwriting), tile_tokens=TILE)
-    with pytest.raises(seqsync.UnsupportedError, match=r"x = x \+ y"):
-        model(torch.randn(1, 70, 2)).backward()
+    for layer in Overwriting, OverwritingGate:
+        model = parallelize(Model(layer), tile_tokens=TILE)
+        with pytest.raises(seqsync.UnsupportedError, match=r"x = x \+ y"):
+            model(torch.randn(1, 70, 2)).backward()
 
 
 def test_a_layer_without_tiles_warns_once_and_an_overwritten_input_raises(ranks):

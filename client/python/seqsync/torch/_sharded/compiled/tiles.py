@@ -105,8 +105,7 @@ class _Tiles(torch.autograd.Function):
         ctx.saver = saved.grad_fn
         devices = {x.device for x in arguments}
         ctx.autocasts = [Autocast.current(device) for device in devices]
-        pairs = zip(arguments, tiling.axes, strict=True)
-        ctx.versions = [_Version(x) for x, axis in pairs if axis is not None]
+        ctx.versions = [_Version(x) for x in arguments if not _is_weight(x)]
         ctx.set_materialize_grads(False)
         results = _compute(tiling, arguments)
         described = zip(results, tiling.results, strict=True)
@@ -124,6 +123,11 @@ class _Tiles(torch.autograd.Function):
         for index in range(ctx.tiling.tiles):
             backward.add_tile(index, grads)
         return None, None, *backward.totals
+
+
+def _is_weight(x: Tensor) -> bool:
+    """FSDP and ZeRO write the same values to a weight again when they gather it."""
+    return isinstance(x, nn.Parameter) or isinstance(_compat.base_of(x), nn.Parameter)
 
 
 class _Version:
