@@ -197,13 +197,23 @@ def checkpoint_frames(wrap: Function, raw_apply: Callable[[type], Function]) -> 
         assert save_inputs
         return save_inputs(frame, *frame.recompute_fn.strip(args))
 
-    @contextlib.contextmanager
-    def first_run(frame: Any) -> Iterator[None]:
-        with frame.recompute_fn.first_run(), hook_class(frame):
-            yield
+    class FirstRun(hook_class):  # type: ignore[misc, valid-type]
+        """It stays a class, from which other libraries may derive theirs."""
+
+        def __init__(self, frame: Any) -> None:
+            super().__init__(frame)
+            self._first_run = frame.recompute_fn.first_run()
+
+        def __enter__(self) -> None:
+            super().__enter__()
+            self._first_run.__enter__()
+
+        def __exit__(self, *error: object) -> None:
+            super().__exit__(*error)  # first, so that the kept results reach the outer hooks
+            self._first_run.__exit__(*error)
 
     frame_class.__init__ = initialize_frame
-    vars(checkpoint).update(_checkpoint_hook=first_run)
+    vars(checkpoint).update(_checkpoint_hook=FirstRun)
     if save_inputs:
         frame_class.save_inputs = save_in_frame
     else:

@@ -244,6 +244,29 @@ def kept_attention():
             step(*with_checkpoint(function, keep_attention=True))
 
 
+def changing_arguments():
+    """The body gets a tensor in its first call and a number in the next."""
+
+    class Twice(Function):
+        @staticmethod
+        def forward(ctx, function, x, scale):
+            return function(function(x, scale), 0.5)
+
+        @staticmethod
+        def backward(ctx, grad):
+            return None, grad, None
+
+    with torch.no_grad():
+        assert_close(*(m(torch.ones(1, TOKENS, 4)) for m in with_checkpoint(Twice)))
+
+
+def derived_hooks():
+    class Derived(torch.utils.checkpoint._checkpoint_hook):
+        pass
+
+    assert issubclass(Derived, saved_tensors_hooks)
+
+
 def declared_checkpoints():
     """The remedy of the warning."""
     into_buffer = lambda x: torch.empty(x.shape).copy_(x)  # noqa: E731
@@ -285,6 +308,8 @@ def all_of_pytorch():
     marked_inputs()
     unknown_checkpoints()
     kept_attention()
+    changing_arguments()
+    derived_hooks()
     declared_checkpoints()
 
 

@@ -92,7 +92,8 @@ def _identity(x: Any) -> object:
         return x.memory.values
     if type(x) in _compat.PLAIN and x.layout == torch.strided and not x.is_nested:
         view = x.storage_offset(), x.shape, x.stride(), x.dtype
-        return StorageWeakRef(x.untyped_storage()), view, _compat.version(x)
+        # The reference comes last, since it raises when it is compared with another type.
+        return view, _compat.version(x), StorageWeakRef(x.untyped_storage())
     if type(x) is Stored:
         return object()
     return id(x), x  # the reference keeps the id from being used again
