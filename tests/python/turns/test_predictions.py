@@ -7,13 +7,13 @@ import pytest
 import test_variable
 import torch
 import transformers
-import turns.support
 from full_size import at_full_size
 from test_integrations import launch as launch
 from test_integrations import padded
 from tiny_models import tiny
 
 import seqsync.torch
+import turns.support
 
 pytestmark = [pytest.mark.slow, pytest.mark.thorough, pytest.mark.oldest]
 LONG = 1030

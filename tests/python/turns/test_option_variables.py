@@ -6,13 +6,13 @@ import warnings
 import pytest
 import test_variable
 import torch
-import turns.support
 from test_integrations import launch as launch
 from test_variable import new_trainer
 from tiny_models import text, tiny
 from torch.utils.data import DataLoader
 
 import seqsync.torch
+import turns.support
 from seqsync import _option_variables
 from seqsync.torch._models.adapter import Adapter
 
