@@ -47,7 +47,7 @@ def shard(folder):
     fully_shard(second)
     assert _compat.is_marked_by_fsdp([first])
     assert _compat.is_marked_by_fsdp([second])
-    assert [ranks for _, ranks, _ in _compat.fsdp_parameters(second)] == [1, 1]
+    assert [x.ranks for x in _compat.fsdp_parameters(second)] == [1, 1]
 
 
 @needs("torch", "2.6", "fully_shard")

@@ -13,12 +13,13 @@ from seqsync.torch._models.data_parallel import (
 )
 from seqsync.torch._models.losses import token_log_probs
 from seqsync.torch._models.parallelize import explain, parallelize, unsplit
+from seqsync.torch._models.register import register_rule
 from seqsync.torch._models.split_block import split
 from seqsync.torch._models.turns.loop import turns
 from seqsync.torch._models.verify import verify
 from seqsync.torch._plan.mask import Mask
 from seqsync.torch._plan.workload import Speeds
-from seqsync.torch._sharded.custom import local_part, register_rule, whole
+from seqsync.torch._sharded.custom import local_part, whole
 
 __all__ = [
     "Context",

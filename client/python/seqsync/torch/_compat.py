@@ -498,8 +498,17 @@ def compiled_original(module: nn.Module) -> nn.Module | None:
     return module._modules.get("_orig_mod")
 
 
-def fsdp_parameters(root: nn.Module) -> Iterator[tuple[nn.Module, int, set[int]]]:
-    """For each parameter of FSDP2: its FSDP module, the size of its mesh and its tensors' ids."""
+class FsdpParameter(NamedTuple):
+    module: nn.Module  # that `fully_shard` was given
+    owner: nn.Module  # whose parameter it is
+    ranks: int  # over which FSDP sums its gradient
+    mesh_axes: int  # that those ranks form; the mesh of `sharded` begins with them
+    divisor: float | None  # of that sum, if it is not `ranks`
+    sharded: Tensor
+    ids: set[int]  # of the tensors that stand for it at different times
+
+
+def fsdp_parameters(root: nn.Module) -> Iterator[FsdpParameter]:
     sources = "torch.distributed.fsdp", "torch.distributed._composable.fsdp"  # before PyTorch 2.6
     fsdp = tuple(filter(None, (getattr(sys.modules.get(x), "FSDPModule", None) for x in sources)))
     for module in root.modules() if fsdp else ():
@@ -507,12 +516,24 @@ def fsdp_parameters(root: nn.Module) -> Iterator[tuple[nn.Module, int, set[int]]
             with _private_names.FSDP.reading():
                 state = module._get_fsdp_state()
                 groups = getattr(state, "_fsdp_param_groups", None) or [state._fsdp_param_group]
-                for entry in (entry for group in groups if group for entry in group.fsdp_params):
-                    # `from_pretrained` replaces it, which FSDP2 notices only at the first call.
-                    place = entry._module_info
-                    current = parameters_of(place.module).get(place.param_name)
-                    tensors = current, entry.sharded_param, getattr(entry, "_unsharded_param", None)
-                    yield module, entry.mesh_info.mesh.size(), set(map(id, tensors))
+                for group in filter(None, groups):
+                    yield from (_fsdp_parameter(module, group, x) for x in group.fsdp_params)
+
+
+def _fsdp_parameter(module: nn.Module, group: Any, entry: Any) -> FsdpParameter:
+    # `from_pretrained` replaces the parameter, which FSDP2 notices only at the first call.
+    place = entry._module_info
+    current = parameters_of(place.module).get(place.param_name)
+    tensors = current, entry.sharded_param, getattr(entry, "_unsharded_param", None)
+    return FsdpParameter(
+        module=module,
+        owner=place.module,
+        ranks=entry.mesh_info.mesh.size(),
+        mesh_axes=entry.mesh_info.mesh.ndim,
+        divisor=getattr(group, "gradient_divide_factor", None),
+        sharded=entry.sharded_param,
+        ids=set(map(id, tensors)),
+    )
 
 
 def is_marked_by_fsdp(modules: Iterable[nn.Module]) -> bool:

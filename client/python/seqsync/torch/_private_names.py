@@ -335,6 +335,7 @@ MATCHED = {
     "torch.distributed.ProcessGroup": "_allgather_base _get_backend _reduce_scatter_base",
     "torch.distributed.fsdp._fully_shard._fully_shard": "_is_fsdp_managed_module",
     "torch.distributed.fsdp._fully_shard._fsdp_param_group": "RegisterPostBackwardFunction",
+    "torch.distributed.fsdp._fully_shard._fsdp_collectives": "gradient_divide_factor",
     "torch.nn.attention.flex_attention": "_flex_attention_hop_wrapper",
     "torch.nn.modules._functions": "BackwardHookFunction",
     "torch.nn.modules.module": "_has_any_global_hook",

@@ -22,7 +22,7 @@ from torch import nn
 from seqsync import _launch
 from seqsync.errors import UnsupportedError
 from seqsync.torch import _compat
-from seqsync.torch._core import ddp_order, owners, replicas
+from seqsync.torch._core import ddp_order, experts, owners, replicas
 from seqsync.torch._core.gradients import Gradients
 from seqsync.torch._core.world import World
 
@@ -100,6 +100,8 @@ class BackwardPasses:
         by_ddp = owners.averaged_by_ddp(self._runtime.everyone.size)
         gradients.delegate(by_ddp, torch.is_grad_enabled())
         if torch.is_grad_enabled():
+            if gradients.averages and not by_ddp:
+                self._check_no_plain_experts()
             _differentiable.add(self)
             delays_ddp = bool(by_ddp) and self._graphs_may_differ_on_gpus()
             self._runtime.group.output_hook = ddp_order.delay_buckets() if delays_ddp else None
@@ -109,6 +111,15 @@ class BackwardPasses:
         if other := self._other_averager(bool(by_ddp)):
             raise UnsupportedError(
                 f"wire_format applies to gradients that the daemons average, but here {other}"
+            )
+
+    def _check_no_plain_experts(self) -> None:
+        """seqsync does not know which ranks have the same experts."""
+        if any(p.requires_grad for p in experts.plain_parameters(self._context.module)):
+            raise UnsupportedError(
+                "each rank has its own experts, but nothing averages their gradients; train with "
+                "DeepSpeed's ZeRO-1 or ZeRO-2 or with FSDP2, or pass average_gradients=False and "
+                "average all gradients as under data parallelism"
             )
 
     def _graphs_may_differ_on_gpus(self) -> bool:

@@ -18,7 +18,7 @@ from seqsync import _launch
 from seqsync._session import claim, launched_ranks
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch import _compat, _released
-from seqsync.torch._core import jobs, replicas, streams
+from seqsync.torch._core import experts, jobs, replicas, streams
 from seqsync.torch._core.inputs import check_equal
 from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._core.step import Step
@@ -124,6 +124,7 @@ class Context:
         self.split = split
         _compat.check_version("torch")
         _check_transport(transport)
+        experts.check_no_other_parallelism(module)
         if not isinstance(speeds, Speeds | None):
             raise Error(f"speeds is {speeds!r}; pass a seqsync.torch.Speeds")
         self.average_gradients = average_gradients

@@ -14,6 +14,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from seqsync import _launch
 from seqsync.errors import UnsupportedError
 from seqsync.torch import _compat
+from seqsync.torch._core import experts
 from seqsync.torch._core.structure import tensors_of
 
 # Attributes of a parameter of which each rank has a shard, or its own expert.
@@ -33,6 +34,7 @@ _has_owner = WeakIdKeyDictionary()  # by parameter
 def replicated_parameters(module: nn.Module, world_size: int) -> dict[str, nn.Parameter]:
     """Returns the parameters of `module` that every rank holds whole, by name."""
     managed = _managed_by_fsdp(module, world_size)
+    managed.update(map(id, experts.plain_parameters(module)))
     replicated = {}
     for name, parameter in module.named_parameters():
         if is_partitioned(parameter):
@@ -46,14 +48,9 @@ def replicated_parameters(module: nn.Module, world_size: int) -> dict[str, nn.Pa
 
 def _managed_by_fsdp(module: nn.Module, world_size: int) -> set[int]:
     """Returns the ids of the parameters that FSDP2 averages. Other uses of FSDP are refused."""
-    managed: set[int] = set()
-    for child, ranks, tensors in _compat.fsdp_parameters(module):
-        if ranks != world_size:
-            raise UnsupportedError(
-                f"FSDP shards {type(child).__name__} over {ranks} of {world_size} ranks; "
-                "pass fully_shard a mesh of all ranks"
-            )
-        managed |= tensors
+    sharded = list(_compat.fsdp_parameters(module))
+    experts.check_meshes(module, sharded, world_size)
+    managed = {key for entry in sharded for key in entry.ids}
     if not managed and _compat.is_marked_by_fsdp(module.modules()):
         raise UnsupportedError(
             "the model is sharded by FullyShardedDataParallel (FSDP1), or by fully_shard on a "
@@ -73,7 +70,9 @@ def uses_zero_3(module: nn.Module) -> bool:
 
 
 def has_sharded_weights(module: nn.Module) -> bool:
-    """Whether FSDP or ZeRO-3 has parameters of `module`, and so their gradients."""
+    """Whether FSDP, ZeRO-3 or expert parallelism has parameters of `module`, with gradients."""
+    if experts.plain_parameters(module):
+        return True
     return _compat.is_marked_by_fsdp(module.modules()) or uses_zero_3(module)
 
 
@@ -96,14 +95,9 @@ def _check_not_sharded(name: str, parameter: nn.Parameter) -> None:
     if hasattr(parameter, "device_mesh"):
         raise UnsupportedError(
             f"parameter {name} is a DTensor that no FSDP module inside the model manages; "
-            "remove tensor parallelism, or pass seqsync the module that fully_shard was given"
+            "pass seqsync the module that fully_shard was given. In place of tensor parallelism, "
+            + experts.SHARD_REMEDY
         )
-
-
-def is_expert(parameter: Tensor) -> bool:
-    """Whether DeepSpeed or Megatron has divided a layer's experts, and this is one rank's."""
-    is_alone = getattr(parameter, "group_name", None) == "ep_size_1"  # DeepSpeed marks those too
-    return getattr(parameter, "allreduce", True) is False and not is_alone
 
 
 def distribution_markers(module: nn.Module, weights: Mapping[str, Tensor]) -> dict[str, str]:
@@ -112,7 +106,7 @@ def distribution_markers(module: nn.Module, weights: Mapping[str, Tensor]) -> di
     markers = {}
     for name, x in weights.items():
         marker = next((each for each in _MARKERS if vars(x).get(each) not in (None, False)), None)
-        if is_expert(x):
+        if experts.is_expert(x):
             markers[name] = "allreduce=False"
         elif marker:
             markers[name] = f"its attribute {marker}"
@@ -171,7 +165,11 @@ def without_owner(parameters: Iterable[Tensor]) -> list[nn.Parameter]:
         wrapped = _wrapped_parameters()
         for p in unknown:
             _has_owner[p] = id(p) in wrapped
-    return [p for p in plain.values() if not (_has_owner[p] or is_partitioned(p))]
+    return [p for p in plain.values() if not (_has_owner[p] or _is_divided(p))]
+
+
+def _is_divided(parameter: Tensor) -> bool:
+    return is_partitioned(parameter) or experts.is_expert(parameter)
 
 
 def _wrapped_parameters() -> set[int]:
@@ -188,6 +186,6 @@ def _wrapped_parameters() -> set[int]:
             continue
         if issubclass(kind, DistributedDataParallel) or _compat.is_marked_by_fsdp([candidate]):
             wrapped.update(map(id, candidate.parameters()))
-            for _, _, managed in _compat.fsdp_parameters(candidate):
-                wrapped.update(managed)
+            for entry in _compat.fsdp_parameters(candidate):
+                wrapped.update(entry.ids)
     return wrapped

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch import _compat
-from seqsync.torch._core import differences, owners, replicas
+from seqsync.torch._core import differences, experts, owners, replicas
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.parts import is_wrapper
 
@@ -175,13 +175,14 @@ def check_not_distributed(group: Group, module: nn.Module, weights: Named) -> No
     if group.size == 1:
         return
     markers = owners.distribution_markers(module, weights)
-    names = [name for name in markers if owners.is_expert(weights[name])]
+    names = [name for name in markers if experts.is_expert(weights[name])]
     if markers and not names:
         marked = {name: weights[name] for name in markers}
         names = [difference.name for difference in differences.differences(group, marked)]
     if names:
         raise UnsupportedError(
             f"parameter {names[0]} is marked as differing between ranks ({markers[names[0]]}), but "
-            "seqsync would overwrite it with that of rank 0 and average its gradient; turn off "
-            "expert and tensor parallelism, and shard weights with FSDP2 or ZeRO-3"
+            "seqsync would overwrite it with that of rank 0 and average its gradient. If it "
+            f"is an expert with allreduce=False, {experts.MARK_REMEDY}. In place of tensor "
+            f"parallelism, {experts.SHARD_REMEDY}"
         )

@@ -37,6 +37,7 @@ from seqsync.torch._models import (
     compiled_layers,
     frameworks,
     model_state,
+    rows,
     split_call,
     unsplit_call,
 )
@@ -222,6 +223,7 @@ class Adapter:
         self.roots = _roots_of(model, self.per_rank)
         self.members = {*self.roots, *submodules_to_wrap(model, self.per_rank)}
         capture.install()
+        rows.prepare(model)
         for module in model.modules():
             family_of(module).prepare(module)
         for module in model.modules():

@@ -110,47 +110,8 @@ def whole(x: Tensor) -> Tensor:
     return result
 
 
-def register_rule(function: T, rule: str | Callable[..., Any]) -> T:
-    """Lets a fused kernel or a custom autograd function run on shards, instead of gathering.
-
-    Args:
-        function: A subclass of `torch.autograd.Function`, an operator of `torch.ops`, or a Python
-            function.
-        rule: A pattern, a replacement, or `"checkpoint"`.
-            - A pattern has one term for each tensor argument and result, as in `einsum`. Letters
-              and `...` mark axes that may be split, because `function` treats their indices
-              independently. `*` marks an axis that it needs whole. `function` must draw no random
-              numbers, and its backward pass must be linear in the gradient.
-            - A pattern may also name the arguments, as in `q:bTh* k:b*h* v:b*h* -> bTh* | causal`.
-              Capital letters then mark axes that `function` needs whole, and `h` heads that may be
-              grouped. A call that uses an argument outside the pattern gathers and warns.
-            - A replacement is a function that takes the same arguments and computes the same result
-              from other operators, such as `scaled_dot_product_attention`.
-            - `"checkpoint"` declares an autograd function that only stores its other arguments,
-              calls the first with them in both passes, and returns its results. It then gets plain
-              shards. Nothing checks this: any other use of them sees one rank's tokens.
-
-    Returns:
-        `function`. For a Python function, a wrapper to call in its place.
-
-    Raises:
-        Error: The pattern is malformed. A call raises it if the pattern does not fit its tensors.
-
-    Example:
-        class Scale(torch.autograd.Function):
-            @staticmethod
-            def forward(ctx, x, weight):
-                ctx.save_for_backward(x, weight)
-                return x * weight
-
-            @staticmethod
-            def backward(ctx, grad):
-                x, weight = ctx.saved_tensors
-                return grad * weight, (grad * x).flatten(0, -2).sum(0)
-
-        seqsync.torch.register_rule(Scale, "...*, * -> ...*")
-        scan = seqsync.torch.register_rule(lambda x: x.cumsum(-1), "bc* -> bc*")
-    """
+def register(function: T, rule: str | Callable[..., Any]) -> T:
+    """Serves `register_rule` for all but modules."""
     if rule == "checkpoint":
         _register_checkpoint(function)
         return function

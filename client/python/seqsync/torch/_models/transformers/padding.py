@@ -23,7 +23,7 @@ from transformers import GenerationMixin
 
 from seqsync.errors import UnsupportedError, warn
 from seqsync.torch import _compat
-from seqsync.torch._core import owners, streams
+from seqsync.torch._core import experts, owners, streams
 from seqsync.torch._core.structure import map_tensors, tensors_of
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.family import Hints
@@ -154,8 +154,13 @@ def _choose(call: SplitCall, model: nn.Module, inputs: Inputs, hints: Hints) -> 
 
 
 def groups_run_in_lockstep(call: SplitCall, module: nn.Module) -> bool:
-    """ZeRO-3 gathers weights from all groups in each module, so all must call the same ones."""
-    return call.runtime.groups.total > 1 and owners.uses_zero_3(module)
+    """Whether all groups must call the same modules.
+
+    ZeRO-3 gathers weights from all groups in each module, and experts get tokens from all.
+    """
+    if call.runtime.groups.total == 1:
+        return False
+    return owners.uses_zero_3(module) or bool(experts.layers_of(module))
 
 
 def _script_code(model: nn.Module, inputs: Inputs) -> str | None:

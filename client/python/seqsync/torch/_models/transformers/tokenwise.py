@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.torch import _compat
+from seqsync.torch._models.rows import count_flops
 from seqsync.torch._models.transformers import handles, script_code, sources
 from seqsync.torch._models.wrap import (
     Args,
@@ -125,7 +126,7 @@ def _on_parts(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) 
         show_whole_shapes(Op(type(module).__name__, module, args, kwargs, call), error)
         raise
     if call.in_forward:
-        call.flops["split"] += _flops(module, x, routing)
+        call.flops["split"] += count_flops(module, x, routing)
     if adds_token:
         result = result[:0]
     return from_local(call, result, x.axes, x.placement)
@@ -177,14 +178,3 @@ def _local_input(call: SplitCall, value: Tensor, hidden: SplitTensor, adds_token
     if adds_token:
         return torch.cat([local, local.new_zeros(1, *local.shape[1:])])
     return local
-
-
-def _flops(module: nn.Module, hidden: Tensor, routing: list[Tensor]) -> int:
-    """Returns the work of the module's matrix products, which no rule has seen and counted."""
-    weights = sum(p.numel() for p in module.parameters() if p.ndim > 1)
-    flops = 2 * hidden.shape[:-1].numel() * weights
-    if not routing:
-        return flops
-    experts_per_token = routing[0].shape[-1]
-    active_share = experts_per_token / getattr(module, "num_experts", 1)
-    return int(flops * active_share)
