@@ -16,7 +16,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from types import BuiltinMethodType, FrameType, MethodType, ModuleType, TracebackType
+from types import BuiltinMethodType, FrameType, FunctionType, MethodType, ModuleType, TracebackType
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -473,6 +473,28 @@ def xformers_attention(fmha: ModuleType, wrap: Callable[[Function], Function]) -
     for name in ("_memory_efficient_attention", "_memory_efficient_attention_forward"):
         if name in vars(fmha):
             setattr(fmha, name, wrap(getattr(fmha, name)))
+
+
+def kernel_function(function: FunctionType, wrap: Callable[[Function], Function]) -> None:
+    """Has a kernel that is a Python function call `wrap(original)`, as nothing dispatches it.
+
+    Scripts import such a function by name, and keep it in attributes, partials and registries.
+    Replacing its code reaches all of these. It must have no closure.
+    """
+    code = function.__code__
+    original = FunctionType(code, function.__globals__, function.__name__, function.__defaults__)
+    original.__kwdefaults__ = function.__kwdefaults__
+    original.__annotations__ = function.__annotations__
+
+    # This code will see the library's globals, so it gets the wrapper as a default. It is one line,
+    # which tracebacks and warnings show as the first line of the function.
+    forward = (lambda *args, seqsync_wrapper, **kwargs: seqsync_wrapper(*args, **kwargs)).__code__
+    function.__kwdefaults__ = {"seqsync_wrapper": wrap(original)}
+    function.__defaults__ = None
+    function.__code__ = forward.replace(
+        co_name=code.co_name, co_filename=code.co_filename, co_firstlineno=code.co_firstlineno
+    )
+    vars(function).update(__wrapped__=original, __signature__=inspect.signature(original))
 
 
 # accelerate and TRL

@@ -26,6 +26,7 @@ from seqsync.torch._sharded.activations import Measurement
 from seqsync.torch._sharded.call import SplitCall, trusted
 from seqsync.torch._sharded.compiled import capture
 from seqsync.torch._sharded.entry import entered, wrap_whole
+from seqsync.torch._sharded.kernels import python_functions
 from seqsync.torch._sharded.observer import observing
 from seqsync.torch._sharded.plain import watching_plain_tensors
 from seqsync.torch._sharded.tensor import Sharded, full_tensor, local_template, scale_of
@@ -49,6 +50,7 @@ def run(
     functions.follow_checkpoints(module)
     capture.install()
     xformers.install()
+    python_functions.install()
     record = adapter.record
     in_block = block.covering(module) is not None
     with block.planning_mode(module):

@@ -116,6 +116,14 @@ def run_whole(
     return each_tensor(with_dense_gradients(result), foreign.expose)
 
 
+def run_by_rule(
+    function: Callable[..., object], args: tuple[object, ...], kwargs: dict[str, object], rule: Rule
+) -> object:
+    """Runs a Python function that has a sharded operand as a custom function with this `rule`."""
+    operands = [x for x in tensors_in((args, kwargs), []) if type(x) is Sharded]
+    return _FunctionCall(function.__name__, function, operands).run(args, kwargs, rule)
+
+
 def _is_body(argument: object, function_name: str) -> bool:
     """Whether the first argument of a custom function is code that the function will call."""
     if isinstance(argument, nn.Module):

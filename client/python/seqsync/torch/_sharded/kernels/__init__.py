@@ -9,6 +9,8 @@ that may depend on the values. So each kernel needs an entry, and any other call
     run.py        calls the kernel, and wraps its results
     gradients.py  gives its backward pass dense gradients
 
+python_functions.py intercepts the kernels that are neither operators nor autograd functions.
+
 The other files have the entries. Importing them fills the table.
 """
 

@@ -2,7 +2,7 @@
 
 An autograd function is known by the last part of its module's name and by its class, so that a
 copy from the Hugging Face Hub fits too. Its package must be one of `_LIBRARIES`. An operator is
-known as "namespace::name".
+known as "namespace::name". A Python function is named like a class; see python_functions.py.
 """
 
 from __future__ import annotations
@@ -41,12 +41,20 @@ class Entry(NamedTuple):
 
 
 ENTRIES: dict[str, list[Entry]] = {}  # a call takes the first that it fits
+FUNCTIONS: dict[str, str] = {}  # for each Python function, its key in `ENTRIES`
 
 
 def entry(names: str, pattern: str, rule: KernelRule = run_split) -> None:
     """Adds an entry for each kernel in `names`, which spaces separate."""
     for name in names.split():
         ENTRIES.setdefault(name, []).append(Entry(parse(pattern), rule))
+
+
+def function_entry(names: str, pattern: str, rule: KernelRule = run_split) -> None:
+    """Adds one entry that the Python functions in `names` share, under the first name."""
+    key, *_ = names.split()
+    entry(key, pattern, rule)
+    FUNCTIONS.update(dict.fromkeys(names.split(), key))
 
 
 def name_of(kernel: object) -> str:
