@@ -23,6 +23,7 @@ from seqsync.torch._kernels.varlen import Problem
 from seqsync.torch._plan.whole import WholeSequences
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.kernels.attention import planned
+from seqsync.torch._sharded.kernels.attention.by_heads import estimate_flops
 from seqsync.torch._sharded.kernels.attention.planned import FULL, Window
 from seqsync.torch._sharded.kernels.pattern import KernelCall, Operand
 from seqsync.torch._sharded.kernels.run import begin_split, run_local, run_split, wrap_results
@@ -66,7 +67,7 @@ def _attention(kernel: KernelCall) -> object:
             return _with_other_results(kernel, out)
 
     planned.keep_local_result(kernel.op, has_dropout=bool(arguments.get("dropout_p")))
-    kernel.op.flops = _estimate_flops(kernel, heads)
+    kernel.op.flops = estimate_flops(kernel, heads)
     if window == FULL and _keeps_queries(kernel, arguments):
         return _by_queries(kernel)
     if _has_joined_heads(arguments):
@@ -278,19 +279,6 @@ def _run_on_one_token(kernel: KernelCall) -> Any:
 
 
 # The user's kernel
-
-
-def _estimate_flops(kernel: KernelCall, heads: int) -> int:
-    """Ignores the mask, and assumes equal documents, as reading their lengths waits for the GPU."""
-    sizes: dict[object, int] = {}
-    documents = 1
-    for name, (x, labels) in kernel.operands.items():
-        sizes.update(zip(labels, x.shape, strict=True))
-        if name.startswith("cu_seq"):
-            documents = max(len(x) - 1, 1)
-    queries = sizes.get("T", 1)
-    pairs = sizes.get("b", 1) * queries * sizes.get("K", queries) // documents
-    return 4 * pairs * heads * kernel.first.tensor.shape[-1]
 
 
 def _keeps_queries(kernel: KernelCall, arguments: _Arguments) -> bool:

@@ -1,0 +1,3 @@
+"""A stand-in with the signatures of SageAttention 2.2."""
+
+from .core import *  # noqa: F403
