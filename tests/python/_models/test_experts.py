@@ -116,6 +116,37 @@ def test_the_experts_of_transformers(ranks, tmp_path, kind, workers, ep_size):
     ranks(one_group, tmp_path, kind, ep_size, workers=workers)
 
 
+def saved_bytes(model, batch):
+    """Counts what autograd keeps besides weights, whose copies under FSDP have their shapes."""
+    shapes = {tuple(sorted(p.shape[-2:])) for p in model.parameters()}
+    storages = {}
+
+    def note(x):
+        if tuple(sorted(x.shape[-2:])) not in shapes:
+            storages[x.untyped_storage().data_ptr()] = x.untyped_storage().nbytes()
+        return x
+
+    with torch.autograd.graph.saved_tensors_hooks(note, lambda x: x):
+        loss = model(**batch).loss
+    loss.backward()
+    return sum(storages.values())
+
+
+def activations(folder):
+    gloo(folder)
+    model, reference = loaded(folder, ep_size=4)
+    torch.manual_seed(1)
+    batch = text(1, 2001)
+    return saved_bytes(parallelize(model), batch) / saved_bytes(reference, batch)
+
+
+@only_at_full_size
+def test_a_rank_keeps_its_share_of_the_activations(ranks, tmp_path):
+    shares = ranks(activations, tmp_path, workers=4)
+    print(shares)
+    assert max(shares) <= 0.3
+
+
 def two_groups(folder):
     gloo(folder)
     model, reference = loaded(folder, ep_size=4)

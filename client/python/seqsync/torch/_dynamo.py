@@ -125,6 +125,10 @@ def capture_only() -> object:
     return compiler if compiler._torchdynamo_orig_backend else None
 
 
+def is_capture_only(compiler: object) -> bool:
+    return type(compiler) is _CaptureOnly
+
+
 class Captured(NamedTuple):
     """A graph on its way from Dynamo to the backend."""
 

@@ -54,8 +54,8 @@ def plain_parameters(model: nn.Module) -> list[nn.Parameter]:
 
 def check_meshes(model: nn.Module, sharded: Iterable[FsdpParameter], world_size: int) -> None:
     """Raises unless FSDP2, with the exchange of the experts, averages over all ranks."""
-    others = []
-    partial = []
+    others: list[FsdpParameter] = []
+    partial: list[FsdpParameter] = []
     for entry in sharded:
         (others if entry.ranks == world_size else partial).append(entry)
     if not partial:

@@ -151,6 +151,8 @@ def _call(compiler: object, module: nn.Module, inner: Method, args: Args, kwargs
             else:
                 inner = functools.partial(_dynamo.call_with_compiler, compiler, inner)
             return compiled_layers.watch(call, module, inner, args, kwargs)
+    elif _dynamo.is_capture_only(compiler):  # a module on plain shards has no stretches
+        compiler = None
     _compat.set_compiler(compiler)
     try:
         return inner(*args, **kwargs)
