@@ -15,8 +15,10 @@ import sys
 import time
 import traceback
 import warnings
+import zlib
 
 import pytest
+from full_size import in_share, is_in_a_share
 from launch_support import Place
 
 from seqsync import SeqsyncWarning, _library, _session
@@ -50,6 +52,9 @@ def pytest_collection_modifyitems(items):
         return "gpus" in item.fixturenames or item.path.name.startswith("test_gpu")
 
     items.sort(key=lambda item: (not has_gpus(item), not item.get_closest_marker("slow")))
+    for item in items:
+        if is_in_a_share(item):
+            item.add_marker(in_share(zlib.crc32(item.name.encode()) % 3))
 
 
 def fork(stack, main, *arguments):

@@ -23,3 +23,19 @@ def in_share(number):
         chosen not in ("", str(number)) and not IS_FULL_SIZE,
         reason=f"it is in share {number}, and SEQSYNC_TEST_SHARE is {chosen}",
     )
+
+
+# Their thorough tests are dealt to the shares by their names.
+FILES_IN_SHARES = {
+    "test_elastic.py",
+    "test_flex.py",
+    "test_gpu.py",
+    "test_run_identity.py",
+    "test_run_outcome.py",
+    "test_separate.py",
+    "test_stretches.py",
+}
+
+
+def is_in_a_share(item):
+    return item.path.name in FILES_IN_SHARES and item.get_closest_marker("thorough") is not None

@@ -143,7 +143,6 @@ def activations(folder):
 @only_at_full_size
 def test_a_rank_keeps_its_share_of_the_activations(ranks, tmp_path):
     shares = ranks(activations, tmp_path, workers=4)
-    print(shares)
     assert max(shares) <= 0.3
 
 

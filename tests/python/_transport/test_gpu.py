@@ -27,7 +27,7 @@ from _models.test_diffusion import wan
 from _transport.test_device import buckets_in_one_order, random_layers
 from _transport.test_dtypes import checksums_of_every_dtype, every_dtype
 from device_counts import layer_rows, model_rows
-from full_size import at_full_size, in_share
+from full_size import at_full_size
 from parity import assert_close, assert_same_gradients, gradient, pair
 from simulated_gpu import order
 from test_integrations import SGD, padded, samples
@@ -649,7 +649,6 @@ def test_an_elastic_job_is_staged(gpus):
 
 
 @pytest.mark.thorough
-@in_share(2)
 def test_the_counts_of_a_layer_and_of_a_step(gpus):
     rows = gpus(lambda: layer_rows() + model_rows(), workers=4)[0]
     assert len(rows) > 15 and not [row for row in rows if row["ok"] is False]
