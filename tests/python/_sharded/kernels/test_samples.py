@@ -36,6 +36,7 @@ WITHOUT_LETTERS = (
     "linear.LinearFunctionForZeroStage3-0",
     "padding.IndexFirstAxis-0",
     "padding.IndexPutFirstAxis-0",
+    "quant_primitives._RoundToFloat8-0",
     "selective_scan_interface.MambaInnerFn-0",
     "ssd_combined.MambaSplitConv1dScanCombinedFn-0",
 )

@@ -8,6 +8,7 @@ ELEMENTWISE = (
     "kl_div.LigerKLDivLossFunction-0",
     "modeling_bloom.GeLUFunction-0",
     "ops.SwiGLUFunction-0",
+    "quant_primitives._Round-0",
     "swiglu.LigerSiLUMulFunction-0",
 )
 

@@ -34,6 +34,7 @@ from seqsync.torch._sharded.compiled.stretch import (
     View,
 )
 from seqsync.torch._sharded.operators import each_tensor, tensors_in
+from seqsync.torch._sharded.rules.float8 import is_float8
 from seqsync.torch._sharded.tensor import Sharded, current, is_split
 from seqsync.torch._symbolic import NotLocal
 
@@ -130,10 +131,12 @@ class _Rehearsal:
         if node in self.done:
             return self.done[node]
         if node not in self._inputs:
+            _refuse_float8(self._real[node])
             self._inputs[node] = self._stand_ins.make(self._real[node], self._examples.get(node))
         return self._inputs[node]
 
     def _check(self, result: object) -> None:
+        _refuse_float8(result)
         if self._recorder.has_written_input():  # of which the script may have views
             raise NotLocal("writes to a tensor from before the stretch")
         if self._stand_ins.sizes.has_fixed_symbol():
@@ -200,6 +203,13 @@ class _Rehearsal:
             return None
         axes = [_token_axis(x.argument, self._stand_ins.operands) for x in self._recorder.used]
         return ForTiles(axes, [y.requires_grad for y in outputs], module.forward)
+
+
+def _refuse_float8(value: object) -> None:
+    """A stretch would round this rank's gradient to float8, and not that of one process."""
+    for x in tensors_in([value], []):
+        if is_float8(x.dtype) and x.requires_grad and torch.is_grad_enabled():
+            raise NotLocal("rounds its gradient to float8")
 
 
 def _token_axis(argument: Argument, operands: Sequence[Tensor]) -> int | None:

@@ -30,7 +30,10 @@ _REASON = "is a custom function"
 def kind_of(function: Any) -> Kind:
     if function in BY_TARGET or not isinstance(function, type):
         return Kind.REGISTERED
-    return Kind.LIBRARY if table.rule_of(function) else Kind.UNKNOWN
+    if not table.rule_of(function):
+        return Kind.UNKNOWN
+    # Like the script's own, such a function must not run before Dynamo has set the attributes.
+    return Kind.REGISTERED if table.name_of(function) in table.READ_STATE else Kind.LIBRARY
 
 
 def restore(graph: fx.Graph) -> None:

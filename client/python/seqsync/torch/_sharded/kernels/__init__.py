@@ -11,7 +11,7 @@ that may depend on the values. So each kernel needs an entry, and any other call
 
 python_functions.py intercepts the kernels that are neither operators nor autograd functions.
 
-The other files have the entries. Importing them fills the table.
+The other files and the folders have the entries. Importing them fills the table.
 """
 
 from seqsync.torch._sharded.kernels import attention as attention
@@ -19,6 +19,7 @@ from seqsync.torch._sharded.kernels import deepspeed as deepspeed
 from seqsync.torch._sharded.kernels import liger as liger
 from seqsync.torch._sharded.kernels import linear as linear
 from seqsync.torch._sharded.kernels import losses as losses
+from seqsync.torch._sharded.kernels import low_precision as low_precision
 from seqsync.torch._sharded.kernels import mamba as mamba
 from seqsync.torch._sharded.kernels import norms as norms
 from seqsync.torch._sharded.kernels import scans as scans

@@ -1,7 +1,4 @@
-"""Entries for quantized linear layers and for activations.
-
-The 8-bit product of bitsandbytes has none: it chooses its outlier columns from all tokens.
-"""
+"""Entries for linear layers with 4-bit weights, and for activations."""
 
 from seqsync.torch._sharded.kernels.table import entry
 

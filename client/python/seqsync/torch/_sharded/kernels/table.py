@@ -31,7 +31,7 @@ from seqsync.torch._sharded.operators import Op, Rule
 KernelRule = Callable[[KernelCall], object]  # returns the result, or `NotImplemented`
 
 _LIBRARIES = """apex bitsandbytes causal_conv1d cut_cross_entropy deepspeed fla flash_attn liger
-    mamba_ssm modeling_bloom""".split()
+    mamba_ssm modeling_bloom torchao""".split()
 _HASH = re.compile("[0-9a-f]{8,}")
 
 
@@ -42,6 +42,8 @@ class Entry(NamedTuple):
 
 ENTRIES: dict[str, list[Entry]] = {}  # a call takes the first that it fits
 FUNCTIONS: dict[str, str] = {}  # for each Python function, its key in `ENTRIES`
+# These read attributes of an argument that their caller may have set just before.
+READ_STATE: set[str] = set()
 
 
 def entry(names: str, pattern: str, rule: KernelRule = run_split) -> None:

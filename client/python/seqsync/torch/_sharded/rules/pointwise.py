@@ -17,6 +17,7 @@ from seqsync.torch._sharded import geometry
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.operators import Op, Rule, query, rule
 from seqsync.torch._sharded.placement import REPLICATED, Axes, Placement, SplitOrWhole
+from seqsync.torch._sharded.rules import float8
 from seqsync.torch._sharded.rules.labels import (
     Choice,
     Labels,
@@ -77,6 +78,8 @@ def pointwise(op: Op) -> object:
     """Runs a pointwise operator on shards. Most calls need no move, and skip the labels."""
     if op.name == "where" and len(op.args) + len(op.kwargs) == 1:  # this is `nonzero`
         return NotImplemented
+    if op.name in float8.CASTS and float8.is_involved(op):
+        return float8.convert(op)
     tensors = op.tensors()
     first = tensors[0]
     are_positional = not any(isinstance(x, Tensor) for x in op.kwargs.values())
@@ -212,6 +215,8 @@ def convert(op: Op) -> object:
     x = op.args[0]
     if type(x) is Sharded and x.mask_info is not None:
         return _convert_deferred_mask(op, x)
+    if float8.is_involved(op):
+        return float8.convert(op)
     if not is_split(x):
         return NotImplemented
     if "memory_format" not in op.kwargs:

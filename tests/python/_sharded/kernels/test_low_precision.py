@@ -1,0 +1,302 @@
+"""Layers of torchao and bitsandbytes that quantize activations, against one process."""
+
+import dataclasses
+import functools
+import importlib
+import warnings
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from parity import assert_close, assert_same_gradients
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+import seqsync.torch
+from seqsync.torch import _compat, rank, world_size
+from seqsync.torch._sharded.call import running
+from seqsync.torch._sharded.entry import wrap_whole
+from seqsync.torch._sharded.kernels.low_precision import all_tokens
+from seqsync.torch._sharded.rules import float8 as float8_casts
+from seqsync.torch._sharded.tensor import redistribute
+
+pytestmark = [pytest.mark.thorough, pytest.mark.slow]
+
+IMPORTS = "torchao.float8", "torchao.quantization.qat", "bitsandbytes"
+WIDTH = 32
+TOKENS = 24
+UNEVEN = [0] * 3 + [1] * 14 + [2] * 6 + [0]  # the rank of each token
+WITH_EMPTY_SHARD = [0] * 5 + [2] * 19
+ON_TWO_RANKS = [0] * 5 + [1] * 19
+
+
+def float8(recipe, model, **changes):
+    from torchao.float8 import Float8LinearConfig, convert_to_float8_training
+
+    config = Float8LinearConfig.from_recipe_name(recipe)
+    config = dataclasses.replace(config, **{"emulate": True} | changes)
+    return convert_to_float8_training(model, config=config)
+
+
+def qat(name, model):
+    from torchao import quantization as q
+    from torchao.quantization.qat import QATConfig
+
+    float8_config = q.Float8DynamicActivationFloat8WeightConfig
+    bases = {
+        "int8": q.Int8DynamicActivationIntxWeightConfig(torch.int4, q.PerGroup(16)),
+        "int4 weights": q.Int4WeightOnlyConfig(group_size=16),
+        "float8 per token": float8_config(granularity=q.PerRow()),
+        "float8 per tensor": float8_config(granularity=q.PerTensor()),
+    }
+    q.quantize_(model, QATConfig(bases[name], step="prepare"))
+    return model
+
+
+class Lora(nn.Module):
+    def __init__(self, layer, threshold):
+        import bitsandbytes
+
+        super().__init__()
+        sizes = layer.in_features, layer.out_features
+        base = bitsandbytes.nn.Linear8bitLt(
+            *sizes, bias=layer.bias is not None, has_fp16_weights=False, threshold=threshold
+        )
+        base.load_state_dict(layer.state_dict())
+        self.base = base.requires_grad_(False).to("cpu")
+        self.adapter = nn.Sequential(nn.Linear(sizes[0], 4), nn.Linear(4, sizes[1]))
+
+    def forward(self, x):
+        return self.base(x) + self.adapter(x)
+
+
+def int8(threshold, training, model):
+    """Outside training, CPUs run the function that GPUs always run."""
+    return nn.Sequential(*(Lora(layer, threshold).train(training) for layer in model))
+
+
+class ThroughFloat8(nn.Module):
+    def forward(self, x):
+        return x.tanh().to(torch.float8_e5m2).float()
+
+
+LAYERS = {
+    "tensorwise": functools.partial(float8, "tensorwise"),
+    "rowwise": functools.partial(float8, "rowwise"),
+    "rowwise_with_gw_hp": functools.partial(float8, "rowwise_with_gw_hp"),
+    "QAT, int8": functools.partial(qat, "int8"),
+    "QAT, int4 weights": functools.partial(qat, "int4 weights"),
+    "QAT, float8 per token": functools.partial(qat, "float8 per token"),
+    "QAT, float8 per tensor": functools.partial(qat, "float8 per tensor"),
+    "int8 with outliers": functools.partial(int8, 6.0, False),
+    "int8 without outliers": functools.partial(int8, 0.0, False),
+    "int8, dequantized": functools.partial(int8, 6.0, True),
+    "casts": lambda model: model.insert(0, ThroughFloat8()),
+}
+WITH_MAXIMA = "tensorwise", "rowwise", "QAT, float8 per tensor", "int8 with outliers"
+
+COMPILED = (
+    "tensorwise",
+    "QAT, float8 per tensor",
+    "int8 with outliers",
+    "int8, dequantized",
+    "casts",
+)
+
+
+class Model(nn.Module):
+    def __init__(self, name, **options):
+        super().__init__()
+        torch.manual_seed(0)
+        x = torch.randn(2, TOKENS, WIDTH)
+        # Scales that are powers of two matter only if small values underflow. So one token has a
+        # huge input and no gradient, and another the reverse.
+        if name == "rowwise":
+            x[0, 4] *= 1e5
+            x[1, 20] = 0
+        x[0, 1, 3] = x[0, 2, 3] = x[1, 21, 5] = 9  # outliers, and equal maxima on two ranks
+        self.x = nn.Parameter(x)
+        self.grad = torch.randn(2, TOKENS, WIDTH) * 100
+        if name == "rowwise":
+            self.grad[0, 4] = 0
+            self.grad[1, 20] *= 1e5
+        self.layer = LAYERS[name](nn.Sequential(nn.Linear(WIDTH, WIDTH)), **options)
+
+    def forward(self, ranks, run):
+        y = run(self.layer, placed(self.x, ranks))
+        return y, (y * self.grad).sum()
+
+
+@_compat.uncompiled
+def placed(x, ranks):
+    call = running.call
+    if call is None:
+        return x.clone()
+    return redistribute(
+        wrap_whole(call, x.clone()), call, (1,), call.placement(torch.tensor(ranks))
+    )
+
+
+def directly(layer, x):
+    return layer(x)
+
+
+def gathered(model):
+    operators = {x.operator for x in seqsync.torch.explain(model).gathers}
+    return {name for name in operators if not name.startswith("the output")}
+
+
+def assert_equal_step(model, reference, *arguments):
+    """Returns the operators that have gathered."""
+    results = []
+    for each in reference, model:
+        each.zero_grad()
+        y, loss = each(*arguments)
+        loss.backward()
+        results.append(y)
+    expected, found = results
+    gathers = gathered(model)
+    assert_close(seqsync.torch.whole(found), expected)
+    for p, q in zip(model.parameters(), reference.parameters(), strict=True):
+        if q.requires_grad:
+            assert_close(p.grad, q.grad)
+    return gathers
+
+
+def pair(name, **options):
+    return seqsync.torch.parallelize(Model(name), **options), Model(name)
+
+
+def each_layer():
+    checkpoints = [functools.partial(checkpoint, use_reentrant=x) for x in (False, True)]
+    cases = [(WITH_EMPTY_SHARD, directly), *((UNEVEN, run) for run in checkpoints)]
+    for name in LAYERS:
+        models = pair(name)
+        for ranks, run in cases:
+            try:
+                assert not assert_equal_step(*models, ranks, run)
+            except AssertionError as error:
+                raise AssertionError(name, ranks, run) from error
+
+
+def test_each_layer_equals_one_process_on_uneven_shards_and_in_checkpoints(libraries):
+    libraries.ranks(each_layer, workers=3, imports=IMPORTS)
+
+
+def assert_fails(name):
+    models = pair(name)
+    with pytest.raises(AssertionError):
+        assert_equal_step(*models, UNEVEN, directly)
+
+
+def planted_faults():
+    with mock.patch.object(all_tokens, "max_over_ranks", lambda _, x: x):
+        for name in WITH_MAXIMA:
+            assert_fails(name)
+    with mock.patch.object(float8_casts, "_widened", lambda call, narrow, wide: wide):
+        assert_fails("QAT, float8 per token")
+        assert_fails("casts")
+
+
+def test_a_scale_of_one_rank_fails_the_comparison(libraries):
+    libraries.ranks(planted_faults, workers=3, imports=IMPORTS)
+
+
+def unknown_versions():
+    for name, library in ("tensorwise", "torchao"), ("int8 with outliers", "bitsandbytes"):
+        models = pair(name)
+        with (
+            mock.patch.object(importlib.import_module(library), "__version__", "9.1.0"),
+            warnings.catch_warnings(record=True) as caught,
+        ):
+            warnings.simplefilter("always")
+            assert assert_equal_step(*models, UNEVEN, directly)
+        assert rank() or any("and this is 9.1.0" in str(x.message) for x in caught)
+
+
+def test_an_unknown_version_gathers_and_warns(libraries):
+    libraries.ranks(unknown_versions, workers=3, imports=IMPORTS)
+
+
+def compiled_layers():
+    for name in COMPILED:
+        torch.compiler.reset()
+        model, reference = pair(name, tile_tokens=4)
+        model.compile(backend="eager")
+        try:
+            gathers = assert_equal_step(model, reference, ON_TWO_RANKS, directly)
+            # Dynamo sets the state of that function only after the graph, so its trace runs.
+            assert gathers == ({"MatMul8bitFp"} if name == "int8, dequantized" else set())
+        except AssertionError as error:
+            raise AssertionError(name) from error
+
+
+def test_compiled_layers_with_tiles(libraries):
+    libraries.ranks(compiled_layers, imports=[*IMPORTS, "torch._dynamo"])
+
+
+def with_fsdp2(store):
+    from torch.distributed.fsdp import fully_shard
+
+    dist.init_process_group("gloo", f"file://{store}", rank=rank(), world_size=world_size())
+    mesh = dist.init_device_mesh("cpu", (world_size(),))
+    cases = [(name, {}) for name in ("rowwise", "QAT, int8", "QAT, float8 per tensor")]
+    cases.append(("tensorwise", {"enable_fsdp_float8_all_gather": True}))
+    for name, options in cases:
+        model, reference = Model(name, **options), Model(name)
+        fully_shard(model.layer, mesh=mesh)
+        fully_shard(model, mesh=mesh)
+        seqsync.torch.parallelize(model)
+        for each in model, model, reference, reference:
+            each(ON_TWO_RANKS, directly)[1].backward()
+        assert not gathered(model), name
+        for p, q in zip(model.parameters(), reference.parameters(), strict=True):
+            assert_close(p.grad.full_tensor(), q.grad)
+    dist.destroy_process_group()
+
+
+def test_fsdp2_also_with_its_float8_all_gather(libraries, tmp_path):
+    environment = {"GLOO_SOCKET_IFNAME": "lo"}
+    libraries.ranks(with_fsdp2, tmp_path / "store", imports=IMPORTS, env=environment)
+
+
+def llama(name):
+    """Only the first products are quantized, since rounding would amplify other differences."""
+    from transformers import LlamaConfig, LlamaForCausalLM
+
+    torch.manual_seed(0)
+    sizes = {"vocab_size": 64, "hidden_size": WIDTH, "intermediate_size": WIDTH}
+    config = LlamaConfig(**sizes, num_hidden_layers=1, num_attention_heads=2, use_cache=False)
+    model = LlamaForCausalLM(config)
+    model.model.embed_tokens.weight.data[0, 7] = 10  # the padding has the largest activation
+    model.model.layers[0].input_layernorm.weight.data[7] = 1.2
+    attention = model.model.layers[0].self_attn
+    layer = LAYERS[name](nn.Sequential(attention.v_proj))[0]
+    attention.v_proj = layer.base if isinstance(layer, Lora) else layer
+    return model
+
+
+def padded_batch():
+    ids = torch.randint(1, 64, (2, 48), generator=torch.Generator().manual_seed(0))
+    ids[1, 20:] = 0
+    batch = {"input_ids": ids, "attention_mask": ids != 0, "labels": ids.where(ids != 0, -100)}
+    for name in (*WITH_MAXIMA, "rowwise_with_gw_hp", "QAT, int8"):
+        model, reference = seqsync.torch.parallelize(llama(name)), llama(name)
+        losses = [each(**batch).loss for each in (model, reference)]
+        for loss in losses:
+            loss.backward()
+        assert not gathered(model), name
+        assert_close(*losses)
+        assert_same_gradients(model, reference)
+
+    model, reference = seqsync.torch.parallelize(llama("tensorwise")), llama("tensorwise")
+    with mock.patch.object(all_tokens.moves, "with_padding", lambda _, placement: placement):
+        for each in model, reference:
+            each(**batch).loss.backward()
+    with pytest.raises(AssertionError):  # the scale lacks the padding
+        assert_same_gradients(model, reference)
+
+
+def test_padding_counts_for_a_maximum_as_in_one_process(libraries):
+    libraries.ranks(padded_batch, imports=[*IMPORTS, "transformers.models.llama.modeling_llama"])
