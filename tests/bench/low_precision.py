@@ -1,0 +1,103 @@
+"""Counts the FLOPs and the peak memory of a rank in a Llama with low-precision linear layers.
+
+It measures no time. A figure is the larger of 2 ranks over that of one process, in the second step.
+PyTorch's profiler counts the matrix products, and the bytes that the step allocates.
+"""
+
+# ruff: noqa: E402
+from _sharded.kernels import libraries
+
+libraries.enable()
+
+import argparse
+import itertools
+import math
+import sys
+
+import torch
+import transformers
+from _sharded.kernels.test_low_precision import IMPORTS, LAYERS
+from result_rows import finish, print_row, row
+from torch import nn
+
+import seqsync.torch
+
+RANKS = 2
+TOKENS = 2048
+WIDTH = 128
+VOCABULARY = 256
+TARGETS = {"FLOPs": 0.55, "peak memory": 0.6}
+CASES = {
+    "float8, tensorwise": "tensorwise",
+    "float8, rowwise": "rowwise",
+    "float8, rowwise_with_gw_hp": "rowwise_with_gw_hp",
+    "int8 with outliers, LoRA": "int8 with outliers",
+    "int8 as trained on CPUs, LoRA": "int8, dequantized",
+    "QAT, int8 per token": "QAT, int8",
+    "QAT, float8 per token": "QAT, float8 per token",
+    "QAT, float8 per tensor": "QAT, float8 per tensor",
+}
+
+
+def llama(convert):
+    torch.manual_seed(0)
+    config = transformers.LlamaConfig(
+        vocab_size=VOCABULARY,
+        hidden_size=WIDTH,
+        intermediate_size=3 * WIDTH,
+        num_hidden_layers=2,
+        num_attention_heads=4,
+        use_cache=False,
+    )
+    model = transformers.LlamaForCausalLM(config)
+    for parent in list(model.model.layers.modules()):
+        for name, child in list(parent.named_children()):
+            if isinstance(child, nn.Linear):
+                setattr(parent, name, convert(nn.Sequential(child))[0])
+    return model
+
+
+def measure(layer, is_split):
+    """Returns the counts and the loss."""
+    model = llama(LAYERS[layer])
+    ids = torch.randint(VOCABULARY, (1, TOKENS))
+    if is_split:
+        seqsync.torch.parallelize(model)
+    model(ids, labels=ids).loss.backward()
+    with torch.profiler.profile(profile_memory=True, with_flops=True) as profile:
+        loss = model(ids, labels=ids).loss
+        loss.backward()
+    events = sorted(profile.profiler.kineto_results.events(), key=lambda x: x.start_ns())
+    flops = sum(x.flops() for x in events if x.name().endswith("mm"))
+    peak = max(itertools.accumulate(x.nbytes() for x in events if x.name() == "[memory]"))
+    return {"FLOPs": flops, "peak memory": peak}, loss.item()
+
+
+def rows_of(name):
+    imports = *IMPORTS, "transformers.models.llama.modeling_llama"
+    ((whole, loss),) = libraries.fork_ranks(measure, CASES[name], False, workers=1, imports=imports)
+    ranks = libraries.fork_ranks(measure, CASES[name], True, workers=RANKS)
+    for _, rank_loss in ranks:
+        # Attention adds in another order, and so a few activations round to the next value.
+        if not math.isclose(rank_loss, loss, rel_tol=1e-3):
+            sys.exit(f"{name}: loss {rank_loss} against {loss}")
+    for counted, target in TARGETS.items():
+        value = max(counts[counted] for counts, _ in ranks) / whole[counted]
+        yield row(f"{name}: {counted} of a rank", [value], "ratio", target)
+
+
+def main():
+    parser = argparse.ArgumentParser(prog="kernels low-precision", description=__doc__)
+    parser.add_argument("--only", action="append", choices=CASES)
+    parser.add_argument("--json", metavar="FILE", help="also write the rows there")
+    args = parser.parse_args()
+    rows = []
+    for name in args.only or CASES:
+        for each in rows_of(name):
+            print_row(each)
+            rows.append(each)
+    return finish(rows, args.json, gpu="none")
+
+
+if __name__ == "__main__":
+    sys.exit(main())
