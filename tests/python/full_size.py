@@ -30,6 +30,7 @@ FILES_IN_SHARES = {
     "test_elastic.py",
     "test_flex.py",
     "test_gpu.py",
+    "test_low_precision.py",
     "test_run_identity.py",
     "test_run_outcome.py",
     "test_separate.py",
