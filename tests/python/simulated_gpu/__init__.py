@@ -1,8 +1,9 @@
 """Simulated GPUs for the pinned PyTorch. After `install()`, "cuda" is a working device.
 
 CPU kernels do the arithmetic. `device.cpp` refuses operators that mix devices, finds races between
-streams and counts the work. `kernels.py` has the rules of the attention kernels, and `nccl.py`
-those of NCCL. It knows only the rules that are written there, and has no caching allocator.
+streams and counts the work. `kernels.py` has the rules of the attention kernels,
+`grouped.py` those of grouped products, and `nccl.py` those of NCCL. It knows only the rules that
+are written there, and has no caching allocator.
 PyTorch's own code chooses among the attention kernels, for the GPU that `set_capability` names.
 """
 
@@ -87,6 +88,7 @@ def install():
     library.impl("native_dropout", _dropout, "CUDA", allow_override=True)
     library.impl("record_stream", lambda x, stream: None, "CUDA", allow_override=True)
     importlib.import_module("simulated_gpu.kernels")
+    importlib.import_module("simulated_gpu.grouped")
     importlib.import_module("simulated_gpu.nccl")
 
 
