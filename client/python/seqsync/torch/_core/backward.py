@@ -6,7 +6,8 @@ A script calls plain `loss.backward()`, so a context learns of the pass only fro
     a hook on each parameter           `Gradients` sends each bucket that is full
     autograd's callback at the end     _leave(): completes `.grad`, and commits
 
-The pass of an unsplit call meets no step. Its first parameter gradient announces it instead.
+The pass of an unsplit call meets no step. Its first parameter gradient announces it instead,
+unless `watch_unsplit` has put hooks on its outputs.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 import torch
-from torch import nn
+from torch import Tensor, nn
+from torch.utils.hooks import unserializable_hook
 
 from seqsync import _launch
 from seqsync.errors import UnsupportedError
@@ -161,6 +163,22 @@ class BackwardPasses:
         if step:
             running.steps[step] = None
             self.gradients.sharded = False
+
+    def watch_unsplit(self, module: nn.Module, outputs: list[Tensor]) -> None:
+        """Has the pass of an unsplit call begin at its `outputs`, if `module` has sharded weights.
+
+        A group that has split its call waits for all ranks there. This group's first parameter
+        gradient would be too late: it follows a collective of FSDP2, ZeRO-3 or the experts.
+        """
+
+        def enter(_: Tensor) -> None:
+            if self.gradients.is_due:
+                self.enter(None)
+
+        has_groups = self._jobs.has_joined and self._jobs.world
+        if outputs and has_groups and owners.has_sharded_weights(module):
+            for x in outputs:
+                x.register_hook(unserializable_hook(enter))
 
     def _begin(self, step: StepState | None) -> _Pass:
         self._runtime.serve_reads()

@@ -108,6 +108,7 @@ def run(
             result = yield args, kwargs
 
     trained = _outputs_with_graph(result)
+    adapter.context.runtime.backward.watch_unsplit(module, trained)
     if trained and reason == NO_WARNING:
         reason = _reason_if_taken_for_frozen(adapter, module, {"args": args, "kwargs": kwargs})
     text = adapter.why_suspended if reason is None else _describe(reason, trains=bool(trained))
