@@ -46,7 +46,9 @@ class Session:
             > 1
         ):
             raise UnsupportedError(
-                f"with {VARIABLE}, remove tp_size, cp_size and sp_size from the parallelism_config"
+                f"with {VARIABLE}, remove tp_size, cp_size and sp_size from the "
+                "parallelism_config, and tp_size from the model's DistributedConfig; shard the "
+                f"weights with FSDP2, since {VARIABLE} splits the tokens"
             )
         size = group_size(VARIABLE, self._value, accelerator.state.num_processes)
         if size == 1:
