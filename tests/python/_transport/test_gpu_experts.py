@@ -1,0 +1,200 @@
+"""transformers' expert parallelism on simulated GPUs.
+
+Its all-to-alls, FSDP2's collectives and those of seqsync use different communicators. All ranks
+must launch them in one order.
+"""
+
+import contextlib
+import copy
+import functools
+import math
+import os
+from unittest import mock
+
+import pytest
+import simulated_gpu as gpu
+import torch
+import torch.distributed as dist
+from _transport.test_gpu import cuda, in_order, process_group
+from _transport.test_gpu import gpus as gpus
+from full_size import at_full_size, only_at_full_size
+from parity import assert_close, assert_same_gradients
+from test_integrations import assert_same
+from test_integrations import launch as launch
+from tiny_models import text
+from torch.nn import functional as F
+from turns.support import set_variable
+from turns.test_experts import loaded, lora_run, with_lora
+from turns.test_experts import pretrained as pretrained
+
+import seqsync.torch
+
+pytestmark = pytest.mark.slow
+
+
+def grouped_products():
+    def ends(*offsets):
+        return torch.tensor(offsets, dtype=torch.int32, device="cuda")
+
+    x, weights, offsets = torch.randn(24, 16).cuda(), torch.randn(3, 16, 8).cuda(), ends(5, 5, 21)
+    for dtype, capability, syncs in (
+        (torch.float32, 9, 1),
+        (torch.bfloat16, 8, 1),
+        (torch.bfloat16, 9, 0),
+    ):
+        gpu.set_capability(capability, 0)
+        x, weights = x.to(dtype), weights.to(dtype)
+        with gpu.counting() as seen:
+            out = F.grouped_mm(x, weights, offs=offsets)
+        assert seen["syncs"] == syncs
+        assert out[:21].equal(torch.cat([x[:5] @ weights[0], x[5:21] @ weights[2]]))
+        assert all(map(math.isnan, out[21:].flatten().tolist()))
+
+    shifted = x.flatten()[1:-15].view(23, 16)
+    by_rows = x.t().contiguous()
+    for words, a, b, offs in (
+        ("same dtype", x.float(), weights, offsets),
+        ("int32", x, weights, offsets.long()),
+        ("same device", x, weights, offsets.cpu()),
+        ("multiple of 16 bytes", x[:, :12].contiguous(), weights[:, :12], offsets),
+        ("a tensor is not aligned", shifted, weights, offsets),
+        ("a group is not aligned", by_rows.t(), weights, offsets),
+        ("no group may be empty", by_rows, x, ends(8, 8, 24)),
+        ("must rise", x, weights, ends(5, 4, 21)),
+        ("within the operand", x, weights, ends(5, 5, 25)),
+    ):
+        with pytest.raises((AssertionError, RuntimeError), match=words):
+            F.grouped_mm(a, b, offs=offs)
+
+    counts = torch.histc(ends(0, 2, 2, 3), bins=3, min=0, max=2)
+    assert counts.dtype == torch.int32 and counts.tolist() == [1, 0, 2]
+
+
+def test_the_simulator_has_the_rules_of_grouped_products(gpus):
+    gpus(grouped_products, workers=1)
+
+
+def on_gpus(folder, ep_size, cp_size, adapt=lambda model: model, **options):
+    """The parallelized model, and the same one without any parallelism."""
+    process_group("nccl", folder)
+    model = adapt(loaded(folder, {"fsdp_size": 4, "ep_size": ep_size}, **options))
+    reference = adapt(loaded(folder, None, **options).cuda())
+    return seqsync.torch.parallelize(model, cp_size=cp_size), reference
+
+
+def train(model, reference, *batches, tolerance=1e-5):
+    """One step. With one group, it takes the first of `batches`."""
+    model.zero_grad()
+    reference.zero_grad()
+    batches = [*map(cuda, batches[: seqsync.torch.data_parallel_size(model)])]
+    own = seqsync.torch.data_parallel_rank(model)
+    loss = model(**batches[own]).loss
+    loss.backward()
+    expected = [reference(**batch).loss for batch in batches]
+    (sum(expected) / len(batches)).backward()
+    assert_close(loss, expected[own], tolerance)
+    gathered = copy.deepcopy(reference)
+    for p, copied in zip(model.parameters(), gathered.parameters(), strict=True):
+        copied.grad = p.grad.full_tensor() if hasattr(p.grad, "full_tensor") else p.grad
+    assert_same_gradients(gathered, reference, tolerance)
+
+
+def unequal_groups(model, reference):
+    too_short = text(1, 2)
+    positions = torch.cat([*map(torch.arange, (31, 1, 28))])[None]
+    train(model, reference, text(1, 60), text(1, 37))
+    train(model, reference, too_short, text(2, 40, left=(4,), right=(0, 19)))
+    for each in (model, reference):
+        each.gradient_checkpointing_enable({"use_reentrant": False})
+    train(model, reference, text(3, 30, right=(25, 0, 7)), too_short)
+    for each in (model, reference):
+        each.gradient_checkpointing_enable({"use_reentrant": True})
+    train(model, reference, text(1, 60) | {"position_ids": positions}, text(1, 50))
+    assert seqsync.torch.explain(model).split_share > 0.9
+
+
+def in_one_order(folder, ep_size, cp_size):
+    unequal_groups(*on_gpus(folder, ep_size, cp_size))
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    "ep_size, cp_size", [(4, 2), at_full_size(4, 4), at_full_size(2, 4), at_full_size(2, 2)]
+)
+def test_experts_keep_one_order(gpus, pretrained, ep_size, cp_size):
+    gpus(in_order, in_one_order, pretrained, ep_size, cp_size, workers=4)
+
+
+def beside_buckets(folder):
+    """FSDP2 does not have the weights of LoRA, so seqsync's buckets join the other collectives."""
+    model, reference = on_gpus(folder, 4, 2, with_lora)
+    train(model, reference, text(1, 60), text(1, 37))
+    with seqsync.torch.unsplit(model) if dist.get_rank() < 2 else contextlib.nullcontext():
+        train(model, reference, text(1, 60), text(1, 37))
+    unequal_groups(model, reference)
+
+
+@pytest.mark.thorough
+def test_experts_and_buckets_keep_one_order(gpus, pretrained):
+    gpus(in_order, beside_buckets, pretrained, workers=4)
+
+
+def with_a_wrong_order(folder):
+    """Rank 0 sums over its group before the experts' results return, and the others after it."""
+    from transformers.distributed.expert_parallel import AllToAllEP
+
+    def combine(*arguments, original=AllToAllEP._combine_tokens):
+        if dist.get_rank() == 0:
+            group.sum(torch.ones(1, device="cuda"))
+            return original(*arguments)
+        result = original(*arguments)
+        group.sum(torch.ones(1, device="cuda"))
+        return result
+
+    model, reference = on_gpus(folder, 4, 2)
+    group = model._seqsync.context.runtime.group
+    with mock.patch.object(AllToAllEP, "_combine_tokens", combine):
+        train(model, reference, text(1, 60), text(1, 37))
+
+
+@only_at_full_size
+@pytest.mark.thorough
+def test_the_simulator_notices_experts_in_a_wrong_order(gpus, pretrained):
+    words = r"orders differ.* rank 1 is in the all-to-all of [^;]* ranks .0, 1, 2, 3"
+    with pytest.raises(pytest.fail.Exception, match=words):
+        gpus(in_order, with_a_wrong_order, pretrained, workers=4)
+
+
+def in_bfloat16(folder):
+    """Every token goes to all experts, since rounding would change a choice among them."""
+    model, reference = on_gpus(folder, 2, 4, dtype=torch.bfloat16, num_experts_per_tok=4)
+    train(model, reference, text(2, 41, right=(0, 19)), tolerance=5e-2)
+
+
+@only_at_full_size
+@pytest.mark.thorough
+def test_the_grouped_kernel_takes_the_rows_of_a_rank(gpus, pretrained):
+    gpus(in_order, in_bfloat16, pretrained, workers=4)
+
+
+def under_trainer(folder, in_turns):
+    """Trainer's hooks add an all-reduce for each weight of LoRA to the backward pass."""
+    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="1")  # never used
+    os.environ["LOCAL_WORLD_SIZE"] = size = os.environ["WORLD_SIZE"]
+    process_group("nccl", folder / size)
+    added = functools.partial(seqsync.torch.parallelize, cp_size=2)
+    if in_turns:
+        set_variable(2)
+        added = id
+    sharding = {"fsdp_size": int(size), "ep_size": int(size)}
+    return lora_run(folder / size, folder, sharding, added, True, use_cpu=False, save_strategy="no")
+
+
+@only_at_full_size
+@pytest.mark.thorough
+def test_trainer_keeps_one_order(gpus, launch, pretrained):
+    expected = launch(lambda folder, added: lora_run(folder, pretrained, None, added, False), 2)
+    for workers, in_turns in ((4, False), (2, True)):
+        (pretrained / str(workers)).mkdir()
+        actual, *_ = gpus(in_order, under_trainer, pretrained, in_turns, workers=workers)
+        assert_same(actual, expected)
