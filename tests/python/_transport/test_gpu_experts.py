@@ -17,14 +17,14 @@ import torch
 import torch.distributed as dist
 from _transport.test_gpu import cuda, in_order, process_group
 from _transport.test_gpu import gpus as gpus
-from full_size import at_full_size, only_at_full_size
+from full_size import at_full_size, in_share, only_at_full_size
 from parity import assert_close, assert_same_gradients
 from test_integrations import assert_same
 from test_integrations import launch as launch
 from tiny_models import text
 from torch.nn import functional as F
 from turns.support import set_variable
-from turns.test_experts import loaded, lora_run, with_lora
+from turns.test_experts import loaded, lora_run, new_trainer, with_lora
 from turns.test_experts import pretrained as pretrained
 
 import seqsync.torch
@@ -118,6 +118,7 @@ def in_one_order(folder, ep_size, cp_size):
 
 
 @pytest.mark.thorough
+@in_share(0)
 @pytest.mark.parametrize(
     "ep_size, cp_size", [(4, 2), at_full_size(4, 4), at_full_size(2, 4), at_full_size(2, 2)]
 )
@@ -135,6 +136,7 @@ def beside_buckets(folder):
 
 
 @pytest.mark.thorough
+@in_share(1)
 def test_experts_and_buckets_keep_one_order(gpus, pretrained):
     gpus(in_order, beside_buckets, pretrained, workers=4)
 
@@ -177,11 +179,16 @@ def test_the_grouped_kernel_takes_the_rows_of_a_rank(gpus, pretrained):
     gpus(in_order, in_bfloat16, pretrained, workers=4)
 
 
+def as_under_torchrun(folder):
+    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="1")  # never used
+    os.environ["LOCAL_WORLD_SIZE"] = os.environ["WORLD_SIZE"]
+    process_group("nccl", folder)
+
+
 def under_trainer(folder, in_turns):
     """Trainer's hooks add an all-reduce for each weight of LoRA to the backward pass."""
-    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="1")  # never used
-    os.environ["LOCAL_WORLD_SIZE"] = size = os.environ["WORLD_SIZE"]
-    process_group("nccl", folder / size)
+    size = os.environ["WORLD_SIZE"]
+    as_under_torchrun(folder / size)
     added = functools.partial(seqsync.torch.parallelize, cp_size=2)
     if in_turns:
         set_variable(2)
@@ -198,3 +205,21 @@ def test_trainer_keeps_one_order(gpus, launch, pretrained):
         (pretrained / str(workers)).mkdir()
         actual, *_ = gpus(in_order, under_trainer, pretrained, in_turns, workers=workers)
         assert_same(actual, expected)
+
+
+def with_tensor_parallelism(folder):
+    """accelerate takes it only on GPUs."""
+    as_under_torchrun(folder)
+    model = loaded(folder, {"tp_size": 2, "ep_size": 2, "tp_plan": {}})
+    trainer = new_trainer(folder, model, use_cpu=False)
+    with pytest.raises(seqsync.UnsupportedError, match=r"tensor parallelism.*FSDP2.*cp_size"):
+        seqsync.torch.parallelize(trainer)
+    set_variable(2)
+    with pytest.raises(seqsync.UnsupportedError, match=r"DistributedConfig.*FSDP2"):
+        trainer.train()
+
+
+@only_at_full_size
+@pytest.mark.thorough
+def test_trainer_refuses_tensor_parallelism(gpus, pretrained):
+    gpus(with_tensor_parallelism, pretrained)

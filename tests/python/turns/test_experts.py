@@ -165,17 +165,3 @@ def test_lora(launch, pretrained):
     expected = launch(lambda folder, added: lora_run(folder, pretrained, None, added, False), 2)
     assert_same(launch(in_turns, 2), expected)
     assert_same(launch(run, 4, 2), expected)
-
-
-@only_at_full_size
-def test_tensor_parallelism_is_refused(launch, pretrained):
-    def run(folder, added):
-        sharding = {"tp_size": 2, "ep_size": 2, "tp_plan": {}}
-        trainer = new_trainer(folder, loaded(pretrained, sharding))
-        with pytest.raises(seqsync.UnsupportedError, match=r"tensor parallelism.*FSDP2.*cp_size"):
-            added(trainer)
-        support.set_variable(2)
-        with pytest.raises(seqsync.UnsupportedError, match=r"DistributedConfig.*FSDP2"):
-            trainer.train()
-
-    launch(run, 2, 2)
