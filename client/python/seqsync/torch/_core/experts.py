@@ -8,6 +8,7 @@ all ranks, and divides as it does for the other weights.
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterable
 from typing import Any
 
@@ -96,10 +97,16 @@ def _check_divided_by_experts(entry: FsdpParameter, is_marked: bool, world_size:
         )
 
 
+def _distributed_config(module: nn.Module) -> object:
+    """Returns that of transformers. A script's own config may answer any name, or raise."""
+    found = inspect.getattr_static(vars(module).get("config"), "distributed_config", None)
+    return found if type(found).__module__.startswith("transformers.") else None
+
+
 def check_no_other_parallelism(model: nn.Module) -> None:
     """Refuses the tensor and pipeline parallelism that a library says it has applied."""
     for module in model.modules():
-        config = getattr(vars(module).get("config"), "distributed_config", None)
+        config = _distributed_config(module)
         is_pipeline = (
             type(module).__name__ == "PipelineModule" and getattr(module, "num_stages", 1) > 1
         )
