@@ -1,6 +1,7 @@
 """Patterns that name the arguments of a kernel, in `register_rule` and the table of kernels."""
 
 import math
+import warnings
 
 import pytest
 import torch
@@ -10,7 +11,7 @@ from torch.nn import functional as F
 
 import seqsync.torch
 from seqsync.errors import SeqsyncWarning, UnsupportedError
-from seqsync.torch import explain, register_rule, whole
+from seqsync.torch import explain, rank, register_rule, whole
 
 TOKENS = 24
 ATTENTION = "q:bTh* k:b*h* gain:h/bh -> bTh* bh | causal dropout_p mode=plain"
@@ -154,3 +155,35 @@ def namesakes():
 
 def test_a_function_that_only_has_the_name_of_a_kernel_does_not_get_its_rule(ranks):
     ranks(namesakes)
+
+
+class Scaled(nn.Linear):
+    def __init__(self, scale):
+        super().__init__(4, 4)
+        self.scale = scale
+
+    def forward(self, x):
+        y = super().forward(x)
+        return (y * self.scale(y.detach(), self.bias.detach())).square().mean()
+
+
+def only_keywords():
+    def scale(x: torch.Tensor, gain: torch.Tensor) -> torch.Tensor:
+        return x * gain
+
+    operator = torch.library.custom_op("patterns::scale", scale, mutates_args=())
+    register_rule(torch.ops.patterns.scale, "...*, * -> ...*")
+    rules = "...*, * -> ...*", "x:...* gain:* -> ...*", scale
+    for kernel in operator, *(register_rule(scale, rule) for rule in rules):
+        assert not gathers(Scaled(lambda x, gain, kernel=kernel: kernel(x=x, gain=gain)))
+
+    for rule in "...*, * -> ...*", "...* -> ...*", lambda a, b: a * b:
+        kernel = register_rule(scale, rule)
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            assert gathers(Scaled(lambda x, gain, kernel=kernel: kernel(gain=gain, x=x)))
+        assert rank() or any("on the whole sequence" in str(x.message) for x in caught)
+
+
+def test_a_call_with_only_keywords_gets_its_rule_or_warns(ranks):
+    ranks(only_keywords)

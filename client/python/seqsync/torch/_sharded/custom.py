@@ -12,6 +12,7 @@ arguments runs as the built-in entries in kernels/ do.
 from __future__ import annotations
 
 import functools
+import inspect
 import re
 from collections.abc import Callable
 from typing import Any, TypeVar, cast
@@ -28,7 +29,7 @@ from seqsync.torch._sharded.dispatch import dispatch
 from seqsync.torch._sharded.entry import entered
 from seqsync.torch._sharded.kernels import table
 from seqsync.torch._sharded.kernels.gradients import with_dense_gradients
-from seqsync.torch._sharded.kernels.pattern import TERM, parse
+from seqsync.torch._sharded.kernels.pattern import TERM, decline, parse
 from seqsync.torch._sharded.kernels.run import OPERAND_OF, estimate_flops
 from seqsync.torch._sharded.offloading import known, stored
 from seqsync.torch._sharded.operators import BY_TARGET, Op, Rule, tensors_in
@@ -120,7 +121,7 @@ def register(function: T, rule: str | Callable[..., Any]) -> T:
     elif ":" in rule:
         apply = _by_names(function, rule)
     else:
-        apply = _by_pattern(rule)
+        apply = _by_pattern(function, rule)
     registered = Rule(apply, "own")
     functions.install()
     if isinstance(function, type):
@@ -172,7 +173,21 @@ def _has_sharded(values: tuple[object, ...]) -> bool:
 
 def _by_function(function: Callable[..., object]) -> Callable[[Op], object]:
     """Returns a rule that calls `function` on the sharded tensors, in place of the operator."""
-    return lambda op: function(*op.args, **op.kwargs)
+
+    def apply(op: Op) -> object:
+        if not op.args and not _accepts(function, op.kwargs):
+            return decline(op, "its replacement has other names for the arguments")
+        return function(*op.args, **op.kwargs)
+
+    return apply
+
+
+def _accepts(function: Callable[..., object], keywords: dict[str, Any]) -> bool:
+    try:
+        inspect.signature(function).bind(**keywords)
+    except (TypeError, ValueError):
+        return False
+    return True
 
 
 def _by_names(function: Callable[..., object], pattern: str) -> Callable[[Op], object]:
@@ -187,19 +202,34 @@ def _by_names(function: Callable[..., object], pattern: str) -> Callable[[Op], o
     return functools.partial(table.apply_entries, function, [entry])
 
 
-def _by_pattern(pattern: str) -> Callable[[Op], object]:
+def _by_pattern(function: object, pattern: str) -> Callable[[Op], object]:
     """Returns a rule that runs the operator on shards along an axis that `pattern` names."""
     text = pattern.replace(" ", "")
     if not _PATTERN.fullmatch(text):
         raise Error(f"the pattern {pattern!r} is not of the form '...*, * -> ...*'")
     inputs, results = text.split("->")
-    return functools.partial(_run_pattern, pattern, inputs.split(","), results.split(","))
+    return functools.partial(_run_pattern, function, pattern, inputs.split(","), results.split(","))
 
 
-def _run_pattern(pattern: str, input_terms: list[str], result_terms: list[str], op: Op) -> object:
+def _has_keywords_in_order(function: object, op: Op) -> bool:
+    """Whether the tensors of a call by keywords have the order of the parameters."""
+    try:
+        names = list(table.signature_of(function).defaults)
+    except (TypeError, ValueError):
+        return False
+    given = [name for name, x in op.kwargs.items() if isinstance(x, Tensor)]
+    return given == [name for name in names if name in given]
+
+
+def _run_pattern(
+    function: object, pattern: str, input_terms: list[str], result_terms: list[str], op: Op
+) -> object:
     tensors = op.tensors()
     labels, result_labels = parse_terms(input_terms, tensors, result_terms)
-    if list(map(len, labels)) != [x.ndim for x in tensors]:
+    fits = list(map(len, labels)) == [x.ndim for x in tensors]
+    if not op.args and not (fits and _has_keywords_in_order(function, op)):
+        return decline(op, "its keyword arguments do not follow its parameters and its pattern")
+    if not fits:
         shapes = ", ".join(str(tuple(x.shape)) for x in tensors)
         raise Error(f"the pattern {pattern!r} of {op.name} does not fit the shapes {shapes}")
     labels = [_splittable(operand, result_labels) for operand in labels]

@@ -32,7 +32,7 @@ def evaluate(op: Op, rule: Rule | None, operands: list[Tensor]) -> tuple[Any, li
     """Returns the result of `op`, and also the whole operands if it ran on those."""
     result = NotImplemented
     whole_operands = None
-    if rule and op.args:
+    if rule and (op.args or not is_builtin(op.func)):  # a built-in rule needs `op.args[0]`
         result = apply_rule(op, rule)
     if result is NotImplemented:
         result, whole_operands = run_whole(op, operands)
@@ -64,7 +64,7 @@ def _run_unwrapped(op: Op) -> object:
 
 def apply_rule(op: Op, rule: Rule, in_place: bool = False) -> Any:
     """Returns the result of `op` on shards, or `NotImplemented` if the rule declines."""
-    x = op.args[0]
+    x = op.args[0] if op.args else None
     try:
         if type(x) is Sharded and x.head and not in_place:  # deferred logits may stay deferred
             result = head.apply(op, x)
