@@ -296,6 +296,14 @@ def version(x: Tensor) -> int | None:
     return None if x.is_inference() else x._version
 
 
+def is_cast_to_float8(node: Any) -> bool:
+    """Whether this autograd node gets its gradient in float8. PyTorch 2.4 does not tell."""
+    if node.name() != "ToCopyBackward0":
+        return False
+    dtypes = [result.dtype for result in getattr(node, "_input_metadata", ())]
+    return any(dtype.is_floating_point and dtype.itemsize == 1 for dtype in dtypes)
+
+
 def base_of(x: Tensor) -> Tensor:
     return x if x._base is None else x._base
 

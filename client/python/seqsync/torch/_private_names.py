@@ -331,6 +331,7 @@ MATCHED = {
     "torch._dynamo.trace_rules": "_enter_dual_level _exit_dual_level _log_api_usage_once",
     "torch._library.custom_ops": "_opoverload",
     "torch._meta_registrations": "_grouped_mm",
+    "torch.autograd.graph": "_input_metadata",
     "torch.distributed": "fsdp._fully_shard|_composable.fsdp",
     "torch.distributed.ProcessGroup": "_allgather_base _get_backend _reduce_scatter_base",
     "torch.distributed.fsdp._fully_shard._fully_shard": "_is_fsdp_managed_module",

@@ -12,6 +12,7 @@ import torch.distributed as dist
 from parity import assert_close, assert_same_gradients
 from torch import nn
 from torch.utils.checkpoint import checkpoint
+from versions import needs
 
 import seqsync.torch
 from seqsync.torch import _compat, rank, world_size
@@ -79,6 +80,11 @@ def int8(threshold, training, model):
 class ThroughFloat8(nn.Module):
     def forward(self, x):
         return x.tanh().to(torch.float8_e5m2).float()
+
+
+class WeightThroughFloat8(nn.Linear):
+    def forward(self, x):
+        return nn.functional.linear(x, self.weight.to(torch.float8_e5m2).float())
 
 
 LAYERS = {
@@ -182,6 +188,16 @@ def each_layer():
 
 def test_each_layer_equals_one_process_on_uneven_shards_and_in_checkpoints(libraries):
     libraries.ranks(each_layer, workers=3, imports=IMPORTS)
+
+
+def cast_weight():
+    with mock.patch.dict(LAYERS, weight=lambda _: WeightThroughFloat8(WIDTH, WIDTH, bias=False)):
+        assert not assert_equal_step(*pair("weight"), ON_TWO_RANKS, directly)
+
+
+@needs("torch", "2.16", "the dtypes of an autograd node")
+def test_the_gradient_of_a_weight_is_averaged_before_float8_rounds_it(ranks):
+    ranks(cast_weight)
 
 
 def assert_fails(name):

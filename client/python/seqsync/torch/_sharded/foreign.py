@@ -129,7 +129,8 @@ def _is_node_covered(call: SplitCall, node: Node) -> bool | None:
     if _EXPOSED in marks:
         return False
     if _COVERED not in marks:
-        return None
+        # The mean of rounded parts is far from the rounded mean, so the mean must come first.
+        return False if _compat.is_cast_to_float8(node) else None
     if not running.call:
         return True
     # The output of another call is an input like any other.
