@@ -38,6 +38,11 @@ def torch_states(device: torch.device) -> list[Tensor]:
     return [torch.get_rng_state(), *others]
 
 
+def torch_digests(device: torch.device) -> list[int]:
+    """Returns numbers that change whenever torch draws on the CPU or on `device`."""
+    return list(map(checksum, torch_states(device)))
+
+
 def restore_torch(device: torch.device, saved: list[Tensor]) -> None:
     cpu_state, *device_states = saved
     torch.set_rng_state(cpu_state)

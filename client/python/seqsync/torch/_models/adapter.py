@@ -134,7 +134,7 @@ def enter(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
         )
     if adapter is None:
         adapter = _adapter_of_member(module)
-    if adapter is None or adapter.is_busy:
+    if adapter is None or adapter.is_busy or rows.is_recomputed_inside(module):
         return (yield args, kwargs)
     was_routed = _thread.is_routed
     _thread.is_routed = True

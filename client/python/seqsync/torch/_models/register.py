@@ -37,7 +37,9 @@ def register_rule(function: T, rule: str | Callable[..., Any], *, in_place: bool
             from now on gets this rank's tokens. It may exchange them with other ranks, as under
             expert parallelism; call this before `parallelize` then. In its pattern, `...` stands
             for the axes of the tokens, and the first term is `...*`. A result may also be `+`,
-            which the ranks add up, or `~`, which they average by their numbers of tokens.
+            which the ranks add up, or `~`, which they average by their numbers of tokens, or
+            `_`, which stays as it is. The module must draw no random numbers, write to no argument,
+            and train only the model's parameters.
 
     Returns:
         `function`. For a Python function, or a module without `in_place`, a wrapper to call in its

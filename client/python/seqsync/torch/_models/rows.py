@@ -10,6 +10,7 @@ Its collectives therefore have the same place among those of seqsync on all rank
 from __future__ import annotations
 
 import functools
+import inspect
 import weakref
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -19,7 +20,7 @@ from torch import Tensor, nn
 
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch import _compat
-from seqsync.torch._core import experts, owners
+from seqsync.torch._core import experts, owners, streams
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, wrap
 from seqsync.torch._sharded import foreign, moves
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
@@ -43,6 +44,8 @@ _MEAN = "~"
 _UNCHANGED = "_"
 
 _checked: weakref.WeakSet[nn.Module] = weakref.WeakSet()
+_checked_gradients: weakref.WeakSet[nn.Module] = weakref.WeakSet()
+_inside: weakref.WeakSet[nn.Module] = weakref.WeakSet()  # the submodules of those that have run
 _warned_of_tiles: weakref.WeakSet[type[nn.Module]] = weakref.WeakSet()
 
 
@@ -90,12 +93,18 @@ def prepare(model: nn.Module) -> None:
         wrap(layer, on_rows)
 
 
+def is_recomputed_inside(module: nn.Module) -> bool:
+    """Whether a checkpoint calls a part of a marked module again, which is no call of the model."""
+    return module in _inside and _compat.in_backward()
+
+
 def on_rows(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
     """Wraps `forward`. Pickled models name this."""
     call = running.call
-    tensors = tensors_in([args, kwargs], [])
-    if call is None or is_bypassed() or not tensors:
+    if call is None or is_bypassed() or not tensors_in([args, kwargs], []):
         return (yield args, kwargs)
+    kwargs = _in_order_of_parameters(module, kwargs)
+    tensors = tensors_in([args, kwargs], [])
     pattern = _parse(experts.pattern_of(module) or "")
     name = type(module).__name__
     if len(tensors) > len(pattern.arguments):
@@ -109,9 +118,17 @@ def on_rows(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
         arguments = rows.of_arguments((args, kwargs))
     else:
         arguments = each_tensor((args, kwargs), lambda x: full_tensor(_guarded(call, x)))
-    collectives = None if module in _checked else _compat.collectives_begun()
+    collectives = None
+    if module not in _checked:
+        collectives = _compat.collectives_begun()
+        _inside.update(inner for inner in module.modules() if inner is not module)
+    inputs = tensors_in([arguments], [])
+    before = _Effects.of(inputs)
     with entered(None):
         result = _compat.awaited((yield arguments))
+    if rows:
+        _check_no_effects(name, before, _Effects.of(inputs))
+        _check_own_gradients(call, module, inputs, result)
     if collectives is not None:
         _check_exchange(module, has_collectives=collectives != _compat.collectives_begun())
 
@@ -121,6 +138,14 @@ def on_rows(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
         return each_tensor(result, functools.partial(_whole_result, call))
     _warn_of_tiles(call, module, rows.hidden)
     return rows.of_results(result)
+
+
+def _in_order_of_parameters(module: nn.Module, kwargs: Kwargs) -> Kwargs:
+    """The terms of a pattern follow the parameters, in whatever order a call names them."""
+    if len(kwargs) < 2:
+        return kwargs
+    names = inspect.signature(type(module).forward).parameters
+    return {name: kwargs[name] for name in names if name in kwargs} | kwargs
 
 
 def _split_by_tokens(call: SplitCall, x: Tensor) -> SplitTensor | None:
@@ -197,7 +222,7 @@ class _Rows:
         return self._of_result(result, next(terms))
 
     def _of_result(self, y: object, term: str | None) -> object:
-        if term == _UNCHANGED or not tensors_in([y], []):
+        if term == _UNCHANGED or y is None:
             return y
         if term is None or not isinstance(y, Tensor):
             raise self._misfit()
@@ -215,8 +240,63 @@ class _Rows:
 
     def _misfit(self) -> UnsupportedError:
         return UnsupportedError(
-            f"the results of {self._name} do not fit its pattern {self._pattern.text!r}"
+            f"the results of {self._name} do not fit its pattern {self._pattern.text!r}; it must "
+            "return a tensor, or a tuple with a term for each item. An item that is equal on all "
+            "ranks has the term _, and any other must be a tensor"
         )
+
+
+class _Effects(NamedTuple):
+    """What a module may change besides its own state."""
+
+    random_states: list[int]
+    versions: list[int | None]  # of its arguments
+
+    @staticmethod
+    @_compat.unrecorded
+    def of(inputs: Sequence[Tensor]) -> _Effects:
+        states = streams.torch_digests(inputs[0].device)
+        return _Effects(states, list(map(_compat.version, inputs)))
+
+
+def _check_no_effects(name: str, before: _Effects, after: _Effects) -> None:
+    """Each rank would have another effect, on values that must be equal on all ranks."""
+    if before.random_states != after.random_states:
+        raise UnsupportedError(
+            f"{name} runs on each rank's own tokens and draws random numbers, so the ranks' "
+            "streams would differ from then on; turn off its dropout and its random routing"
+        )
+    if before.versions != after.versions:
+        raise UnsupportedError(
+            f"{name} runs on each rank's own tokens and writes to an argument, of which the other "
+            "ranks' tokens would stay unchanged; have it clone the argument first"
+        )
+
+
+def _check_own_gradients(
+    call: SplitCall, module: nn.Module, inputs: Sequence[Tensor], result: object
+) -> None:
+    """Raises in the first training call if a gradient leaves the model, where none is averaged."""
+    pending = [y.grad_fn for y in tensors_in([result], []) if y.grad_fn is not None]
+    if not pending or module in _checked_gradients:
+        return
+    model = call.context.module
+    known = {id(x) for x in (*inputs, *model.parameters())}
+    known.update(key for entry in _compat.fsdp_parameters(module) for key in entry.ids)
+    seen = {None, *(x.grad_fn for x in inputs)}
+    while pending:
+        node = pending.pop()
+        if node in seen:
+            continue
+        seen.add(node)
+        if hasattr(node, "variable") and id(node.variable) not in known:
+            raise UnsupportedError(
+                f"{type(module).__name__} runs on each rank's own tokens and uses a tensor from "
+                "outside the model, which would get only the gradient of those; pass it as an "
+                "argument, or make it a parameter of the model"
+            )
+        pending += [earlier for earlier, _ in node.next_functions if earlier is not None]
+    _checked_gradients.add(module)
 
 
 def _check_exchange(module: nn.Module, has_collectives: bool) -> None:
