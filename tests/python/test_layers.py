@@ -62,7 +62,7 @@ FOREIGN = {
     "integrations.trl": "_step _total_train_tokens _metrics",
     "integrations.lightning": "_accelerator_connector",
     "integrations.accelerate": "_is_accelerate_prepared",
-    "torch._core.experts": "_is_expert_parallel",
+    "torch._core.experts": "_is_expert_parallel _mesh_manager",
     "torch._core.containers": "_fields",
     "torch._sharded": "_fields _replace _getframe",
     "torch._sharded.offloading.marks": "_consume_mark _current_manager",

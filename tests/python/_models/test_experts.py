@@ -217,6 +217,7 @@ def refusals(folder):
         model, _ = loaded(folder, fsdp_size=1, **sharding)
         with pytest.raises(seqsync.UnsupportedError, match=r"tensor parallelism.*FSDP2.*cp_size"):
             parallelize(model)
+    parallelize(transformers.AutoModelForCausalLM.from_config(model.config))  # which is plain
     model, _ = loaded(folder, fsdp_size=1, pp_size=2)
     with pytest.raises(seqsync.UnsupportedError, match=r"pipeline parallelism.*FSDP2.*cp_size"):
         parallelize(model)

@@ -8,7 +8,6 @@ all ranks, and divides as it does for the other weights.
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Iterable
 from typing import Any
 
@@ -98,9 +97,9 @@ def _check_divided_by_experts(entry: FsdpParameter, is_marked: bool, world_size:
 
 
 def _distributed_config(module: nn.Module) -> object:
-    """Returns that of transformers. A script's own config may answer any name, or raise."""
-    found = inspect.getattr_static(vars(module).get("config"), "distributed_config", None)
-    return found if type(found).__module__.startswith("transformers.") else None
+    """A plain model may have the configuration of one that transformers has distributed."""
+    is_distributed = "_mesh_manager" in vars(module)
+    return getattr(module.config, "distributed_config", None) if is_distributed else None
 
 
 def check_no_other_parallelism(model: nn.Module) -> None:

@@ -35,6 +35,7 @@ from seqsync.torch._sharded.tensor import (
     from_local,
     full_tensor,
     is_split,
+    redistribute,
     to_local,
 )
 
@@ -111,7 +112,7 @@ def on_rows(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
         raise Error(f"the pattern {pattern.text!r} of {name} has no term for its last tensor")
 
     call.operator = name
-    hidden = _split_by_tokens(call, tensors[0])
+    hidden = _split_by_tokens(call, tensors[0], pattern)
     is_split_call = hidden is not None and _has_ordinary_weights(call, module)
     rows = _Rows(call, name, pattern, hidden) if hidden is not None and is_split_call else None
     if rows:
@@ -148,7 +149,7 @@ def _in_order_of_parameters(module: nn.Module, kwargs: Kwargs) -> Kwargs:
     return {name: kwargs[name] for name in names if name in kwargs} | kwargs
 
 
-def _split_by_tokens(call: SplitCall, x: Tensor) -> SplitTensor | None:
+def _split_by_tokens(call: SplitCall, x: Tensor, pattern: _Pattern) -> SplitTensor | None:
     """Returns `x` with whole tokens on each rank, or None if it stays whole."""
     x = wrap_whole(call, x)
     if type(x) is not Sharded:
@@ -156,6 +157,8 @@ def _split_by_tokens(call: SplitCall, x: Tensor) -> SplitTensor | None:
     x = start_split(call, current(x), range(x.ndim - 1))
     if not call.is_skipping:
         x = filled(x)
+    elif is_split(x) and {_SUM, _MEAN} & set(pattern.results):  # in which padding counts
+        x = redistribute(x, call, x.axes, moves.with_padding(call, x.placement))
     return x if is_split(x) and x.ndim - 1 not in x.axes else None
 
 
