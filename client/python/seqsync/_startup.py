@@ -136,4 +136,4 @@ def _warn_if_unused(tree: ProcessTree, report: Callable[[], None]) -> None:
     if not tree.is_root or Flag.USED in flags or Flag.FAILED in flags:
         return
     if Flag.TORCH in flags and (Flag.RANK_0 in flags or Flag.OTHER_RANK not in flags):
-        report()  # Python also prints this line
+        report()

@@ -102,14 +102,14 @@ def largest_allocations(folder):
     force(FIRST)
     logits_bytes = 2 * TOKENS[0] * CLASSES
 
-    def step(reads):
+    def step():
         with torch.autocast("cpu", torch.bfloat16):
             loss, logits = model(draw_ids())
         logits = logits.float()  # as accelerate does
-        (loss + logits.mean() if reads else loss).backward()
+        (loss + logits.mean()).backward()
 
-    step(reads=False)
-    return largest_allocation(lambda: step(reads=True)) / logits_bytes
+    step()  # the first call runs whole
+    return largest_allocation(step) / logits_bytes
 
 
 def test_only_the_owner_computes_the_logits(ranks, tmp_path):

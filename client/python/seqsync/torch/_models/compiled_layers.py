@@ -78,7 +78,7 @@ def _begin_for_tiles(call: SplitCall, outermost: nn.Module) -> object:
     compiler = _dynamo.capture_only() if traced.is_enabled else None
     layers = _by_call[call] = _Layers(call.context.module)
     if compiler is None:
-        cause = "TORCHDYNAMO_DISABLE is set" if traced.is_enabled else "they need PyTorch 2.12"
+        cause = "TORCHDYNAMO_DISABLE is set" if traced.is_enabled else "PyTorch is older than 2.12"
         _warn_once(outermost, f"{type(outermost).__name__} runs without tiles: {cause}")
     elif layers.disabled:
         text = "has layers that run without tiles, since they are under torch.compiler.disable"
@@ -183,7 +183,7 @@ def _warn_if_partly_tiled(
     hidden_size = max((x.shape.numel() for x in hidden if is_split(x)), default=size)
     is_whole_model = layer is call.context.module  # whose inputs are no hidden states
     if not has_tiles:
-        effect = "runs without tiles, which is right but needs more memory: its stretches are short"
+        effect = "runs without tiles, which is right but needs more memory"
     elif size > _WIDTHS_MAX * hidden_size and not is_whole_model:
         effect = (
             "runs only partly in tiles, which is right but needs more memory: it holds a tensor "
@@ -196,7 +196,7 @@ def _warn_if_partly_tiled(
     _warn_once(
         layer,
         f"{type(layer).__name__} {effect}, because of {cause}; seqsync.torch.explain(model) lists "
-        "what ends its stretches",
+        "the operators that cannot run in tiles",
     )
 
 

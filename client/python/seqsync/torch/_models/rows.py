@@ -113,9 +113,9 @@ def on_rows(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
 
     call.operator = name
     hidden = _split_by_tokens(call, tensors[0], pattern)
-    is_split_call = hidden is not None and _has_ordinary_weights(call, module)
-    rows = _Rows(call, name, pattern, hidden) if hidden is not None and is_split_call else None
-    if rows:
+    rows = None
+    if hidden is not None and _has_ordinary_weights(call, module):
+        rows = _Rows(call, name, pattern, hidden)
         arguments = rows.of_arguments((args, kwargs))
     else:
         arguments = each_tensor((args, kwargs), lambda x: full_tensor(_guarded(call, x)))

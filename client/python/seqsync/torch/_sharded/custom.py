@@ -32,7 +32,7 @@ from seqsync.torch._sharded.kernels.gradients import with_dense_gradients
 from seqsync.torch._sharded.kernels.pattern import TERM, decline, parse
 from seqsync.torch._sharded.kernels.run import OPERAND_OF, estimate_flops
 from seqsync.torch._sharded.offloading import known, stored
-from seqsync.torch._sharded.operators import BY_TARGET, Op, Rule, tensors_in
+from seqsync.torch._sharded.operators import BY_TARGET, Op, Rule
 from seqsync.torch._sharded.placement import REPLICATED
 from seqsync.torch._sharded.rules.gradients import source_of
 from seqsync.torch._sharded.rules.labels import (
@@ -112,7 +112,7 @@ def whole(x: Tensor) -> Tensor:
 
 
 def register(function: T, rule: str | Callable[..., Any]) -> T:
-    """Serves `register_rule` for all but modules."""
+    """Serves `register_rule` without `in_place`."""
     if rule == "checkpoint":
         _register_checkpoint(function)
         return function
@@ -158,17 +158,12 @@ def _dispatching(function: Callable[..., object], rule: Rule) -> Callable[..., o
 
     @functools.wraps(function)
     def wrapper(*args: object, **kwargs: object) -> object:
-        if torch.compiler.is_dynamo_compiling() or not _has_sharded((args, kwargs)):
+        if torch.compiler.is_dynamo_compiling() or not functions.has_sharded((args, kwargs)):
             return function(*args, **kwargs)
         return by_rule(args, kwargs)
 
     _dynamo_nodes.trace_as_operator(wrapper)  # see compiled/special_calls.py
     return wrapper
-
-
-@_compat.uncompiled
-def _has_sharded(values: tuple[object, ...]) -> bool:
-    return Sharded in map(type, tensors_in(values, []))
 
 
 def _by_function(function: Callable[..., object]) -> Callable[[Op], object]:

@@ -116,6 +116,11 @@ def run_whole(
     return each_tensor(with_dense_gradients(result), foreign.expose)
 
 
+@_compat.uncompiled
+def has_sharded(values: tuple[object, ...]) -> bool:
+    return Sharded in map(type, tensors_in(values, []))
+
+
 def run_by_rule(
     function: Callable[..., object], args: tuple[object, ...], kwargs: dict[str, object], rule: Rule
 ) -> object:

@@ -21,8 +21,7 @@ from seqsync import _patches
 from seqsync.torch import _compat, _dynamo_nodes
 from seqsync.torch._sharded import functions
 from seqsync.torch._sharded.kernels import table
-from seqsync.torch._sharded.operators import Op, Rule, tensors_in
-from seqsync.torch._sharded.tensor import Sharded
+from seqsync.torch._sharded.operators import Op, Rule
 
 _PACKAGES = "fastvideo_kernel sageattention sageattn3 spas_sage_attn st_attn vsa".split()
 # The Hub names a package after the library and a hash, or after the hash alone.
@@ -91,15 +90,10 @@ def _intercepting(key: str, original: _Kernel) -> _Kernel:
     def intercept(*args: object, **kwargs: object) -> object:
         if torch.compiler.is_dynamo_compiling():  # see compiled/special_calls.py
             return original(*args, **kwargs)
-        if not _has_sharded((args, kwargs)):
+        if not functions.has_sharded((args, kwargs)):
             return original(*args, **kwargs)
         return by_rule(args, kwargs)
 
     intercept.__name__ = original.__name__
     _dynamo_nodes.trace_as_operator(intercept)
     return intercept
-
-
-@_compat.uncompiled
-def _has_sharded(values: tuple[object, ...]) -> bool:
-    return Sharded in map(type, tensors_in(values, []))

@@ -70,7 +70,7 @@ def apply(
     """Returns `identity(*tensors)`, on whose node PyTorch is about to register a hook."""
     checkpoints.agree_on_layouts(_outside_call(tensors))
     # A tensor without a gradient goes around the function, so a deferred mask stays deferred.
-    passed = [_with_values(x) if x.requires_grad else _placeholder(x) for x in tensors]
+    passed = [_with_values(x) if x.requires_grad else _scalar_like(x) for x in tensors]
     inputs, specs = checkpoints.unwrap(passed)
     plain_outputs = identity(*inputs)
     operands = [
@@ -94,7 +94,8 @@ def _with_values(x: Tensor) -> Tensor:
     return current(x) if type(x) is Sharded else x
 
 
-def _placeholder(x: Tensor) -> Tensor:
+def _scalar_like(x: Tensor) -> Tensor:
+    """Keeps the position of `x` among the gradients that the hook gets. Nothing reads its value."""
     return torch.empty((), dtype=x.dtype, device=x.device)
 
 
