@@ -1,4 +1,4 @@
-"""The two plots of the README."""
+"""The two plots of docs/reference/performance.md."""
 
 import matplotlib
 
