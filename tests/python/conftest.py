@@ -76,12 +76,12 @@ def fork(stack, main, *arguments):
 
 def _take_warnings_of_older_pytorch():
     """They come once, and tests that allow no warning are not about them."""
-    from seqsync.torch import _private_names
+    from seqsync.torch._internals import private_names
 
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", SeqsyncWarning)
-        _private_names.ACTIVATIONS.check()
-        _private_names.RETAIN_GRAPH.check()
+        private_names.ACTIVATIONS.check()
+        private_names.RETAIN_GRAPH.check()
 
 
 def _rank_main(pipe, environment, function, arguments):

@@ -16,16 +16,11 @@ SOURCES = {
 }
 SESSION = "_session _launch _progress _waits"
 LAYERS = "torch._plan torch._transport torch._kernels torch._core"
-EVERYWHERE = "torch._compat", "torch._private_names"
+EVERYWHERE = "torch._internals.compat", "torch._internals.private_names"
 # What a module may import of the package besides `errors`, `_patches`, `EVERYWHERE` and its own
 # folder. The first match counts.
 IMPORTS = {
-    "torch._versions": "",
-    "torch._private_names": "torch._versions",
-    "torch._compat": "torch._versions",
-    "torch._dynamo": "",
-    "torch._symbolic": "",
-    "torch._dynamo_nodes": "",
+    "torch._internals": "",
     "torch._released": "torch._plan",
     "torch._plan": "_c",
     "torch._transport": f"_c {SESSION} torch._plan",
@@ -35,17 +30,20 @@ IMPORTS = {
     "torch._sharded.kernels.attention": "torch._plan torch._core torch._kernels "
     "torch._transport.memory",
     "torch._sharded": "torch._plan torch._core torch._transport.layout torch._transport.group "
-    "torch._transport.memory torch._dynamo_nodes torch._dynamo torch._symbolic",
+    "torch._transport.memory torch._internals",
     "torch._models.separate.plan": "torch._plan torch._transport.group torch._transport.job",
     "torch._models.transformers.own_function": "torch._plan torch._core torch._kernels "
     "torch._sharded",
     "torch._models.model_state": "torch._core torch._transport.parts",
-    "torch._models": "torch._dynamo torch._plan torch._core torch._sharded torch._transport.group",
+    "torch._models": "torch._internals.dynamo torch._plan torch._core torch._sharded "
+    "torch._transport.group",
     "torch._elastic": f"{SESSION} {LAYERS} torch._models torch._released",
     "torch._samples": "torch._core torch._sharded torch._models torch._transport.group",
     "torch": f"_c {SESSION} {LAYERS} torch._sharded torch._models torch._elastic torch._samples",
 }
-USE_PRIVATE_TORCH = "torch._compat", "torch._dynamo", "torch._dynamo_nodes", "torch._symbolic"
+USE_PRIVATE_TORCH = [
+    f"torch._internals.{name}" for name in ("compat", "dynamo", "dynamo_nodes", "symbolic")
+]
 FAMILIES = ("torch._models.transformers",)
 CALLS_C = "torch._transport", "torch._kernels.native"
 # Private names of other libraries than PyTorch, and of the standard library.
@@ -66,7 +64,7 @@ FOREIGN = {
     "torch._core.containers": "_fields",
     "torch._sharded": "_fields _replace _getframe",
     "torch._sharded.offloading.marks": "_consume_mark _current_manager",
-    "torch._sharded.xformers": "_bias _subtensor",
+    "torch._sharded.interop.xformers": "_bias _subtensor",
     "torch._models.transformers.own_function": "_attn_implementation",
     "torch._models.transformers.generation": "_is_stateful _get_stopping_criteria",
     "torch._samples.attention": "_diffusers_flash_attn_3 _flash_attn_forward",
@@ -124,7 +122,7 @@ def import_faults(module, tree):
                 allowed += ["torch._models.turns", "torch._core.structure", "torch._sharded.call"]
             if not (target == "torch" or within(target, *allowed)):
                 yield f"imports {name}, which is not public"
-        elif name != target and within(target, "torch") and not within(target, "torch._compat"):
+        elif name != target and within(target, "torch") and not within(target, EVERYWHERE[0]):
             yield f"imports {name}"
 
 

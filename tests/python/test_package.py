@@ -14,7 +14,7 @@ from launch_support import finish
 
 import seqsync
 from seqsync._library import NATIVE
-from seqsync.torch._versions import OLDEST
+from seqsync.torch._internals.versions import OLDEST
 
 TOP = Path(__file__).parents[2]
 PACKAGE = Path(seqsync.__file__).parent

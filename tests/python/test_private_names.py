@@ -23,13 +23,20 @@ from versions import has, needs
 import seqsync.torch
 from seqsync import SeqsyncWarning
 from seqsync.errors import UnsupportedError
-from seqsync.torch import _compat, _private_names, _versions
-from seqsync.torch._private_names import ESSENTIAL, MATCHED, Feature, exists, find, paths_of
-from seqsync.torch._sharded import functions, traced
+from seqsync.torch._internals import compat, private_names, versions
+from seqsync.torch._internals.private_names import (
+    ESSENTIAL,
+    MATCHED,
+    Feature,
+    exists,
+    find,
+    paths_of,
+)
 from seqsync.torch._sharded.compiled import capture
+from seqsync.torch._sharded.interop import functions, traced
 
-FEATURES = {name: x for name, x in vars(_private_names).items() if isinstance(x, Feature)}
-NEWEST = _versions.NEWEST_TESTED["torch"]
+FEATURES = {name: x for name, x in vars(private_names).items() if isinstance(x, Feature)}
+NEWEST = versions.NEWEST_TESTED["torch"]
 # Private names in these files that are not PyTorch's.
 NOT_OF_PYTORCH = {
     *"_local_mapping _memory_efficient_attention _memory_efficient_attention_forward".split(),
@@ -101,7 +108,7 @@ def unlisted(source):
 
 @pytest.mark.parametrize("module", [*USE_PRIVATE_TORCH, "_patches"])
 def test_the_table_has_every_private_name_of_the_source(module):
-    assert unlisted(SOURCES[module]) == set(), "add these to seqsync/torch/_private_names.py"
+    assert unlisted(SOURCES[module]) == set(), "add these to _internals/private_names.py"
 
 
 @pytest.mark.parametrize(
@@ -193,7 +200,7 @@ def hidden(path):
 
 @contextlib.contextmanager
 def imported_without(paths):
-    """Yields `_compat` as it is imported on a PyTorch that lacks `paths`."""
+    """Yields `compat` as it is imported on a PyTorch that lacks `paths`."""
     with contextlib.ExitStack() as stack:
         for path in filter(exists, paths):
             stack.enter_context(hidden(path))
@@ -202,8 +209,8 @@ def imported_without(paths):
             vars(feature).pop("missing", None)
         with warnings.catch_warnings():
             warnings.simplefilter("error", SeqsyncWarning)
-            compat = SimpleNamespace(**runpy.run_path(_compat.__file__))
-        yield compat
+            names = runpy.run_path(compat.__file__)
+        yield SimpleNamespace(**names)
 
 
 def message_for(paths):
@@ -224,7 +231,7 @@ def in_dispatch_mode(compat):
         assert compat.selective_policies() == []
 
 
-# What needs each feature, given `_compat`.
+# What needs each feature, given `compat`.
 USES = {
     "PROFILER": lambda compat: compat.is_profiling(),
     "RETAIN_GRAPH": lambda compat: compat.may_retain_graph(),
@@ -232,9 +239,9 @@ USES = {
     "STORAGE_USERS": lambda compat: compat.owns_storage(torch.ones(1)),
     "TRANSFORMS": in_vmap,
     # `train_without_optional_names` runs the callers of these.
-    "ACTIVATIONS": lambda _: _private_names.ACTIVATIONS.check(),
-    "CAPTURE": lambda _: _private_names.CAPTURE.check(),
-    "COMPILE": lambda _: _private_names.COMPILE.check(),
+    "ACTIVATIONS": lambda _: private_names.ACTIVATIONS.check(),
+    "CAPTURE": lambda _: private_names.CAPTURE.check(),
+    "COMPILE": lambda _: private_names.COMPILE.check(),
 }
 
 
@@ -243,14 +250,14 @@ def remove_each_name():
         with pytest.raises(UnsupportedError, match=message_for(paths)), imported_without(paths):
             pass
 
-    for paths in paths_of(_private_names.ATTENTION.names):
+    for paths in paths_of(private_names.ATTENTION.names):
         with imported_without(paths) as compat:
             functions = filter(inspect.isfunction, vars(compat).values())
             (refusing,) = (x for x in functions if x.__name__ == "refuse")
             with pytest.raises(UnsupportedError, match=message_for(paths)):
                 refusing()
 
-    for paths in paths_of(_private_names.NCCL.names):
+    for paths in paths_of(private_names.NCCL.names):
         with imported_without(paths) as compat:
             with pytest.raises(UnsupportedError, match=message_for(paths)):
                 compat.nccl_group(None, 0, 1, None, None)
@@ -271,8 +278,8 @@ def test_each_missing_name_gives_an_error_or_one_warning(ranks):
 
 def test_a_missing_attribute_of_an_object_gives_an_error():
     with pytest.raises(UnsupportedError, match=r"\(object\._get_zeros_like_grad_buckets\)"):
-        _compat.reduced_parameters(SimpleNamespace(reducer=object()))
-    with pytest.raises(AttributeError), _private_names.DDP.reading():
+        compat.reduced_parameters(SimpleNamespace(reducer=object()))
+    with pytest.raises(AttributeError), private_names.DDP.reading():
         object().of_the_script  # noqa: B018
 
 
@@ -284,8 +291,8 @@ def _stack():
 def train_without_optional_names():
     optional = (x for x in FEATURES.values() if x.fallback)
     paths = [path for x in optional for path in next(paths_of(x.names))]
-    with imported_without(paths) as compat, pytest.warns(SeqsyncWarning) as caught:
-        vars(_compat).update(vars(compat))
+    with imported_without(paths) as reduced, pytest.warns(SeqsyncWarning) as caught:
+        vars(compat).update(vars(reduced))
         capture.install.cache_clear()
         model, reference = pair(tiny())
         for _ in range(2):
@@ -319,8 +326,8 @@ def test_compiled_layers_are_split_since_2_12_and_warn_once_before(ranks):
 
 
 def read_storage():
-    with imported_without(["torch._C._set_storage_access_error_msg"]) as compat:
-        vars(_compat).update(vars(compat))
+    with imported_without(["torch._C._set_storage_access_error_msg"]) as reduced:
+        vars(compat).update(vars(reduced))
     functions.install.cache_clear()
     model, reference = pair(_stack())
     model[1].register_forward_hook(lambda module, _, y: setattr(module, "kept", y))
@@ -352,14 +359,14 @@ def test_without_the_guard_of_cuda_builds_a_read_of_the_storage_raises(ranks):
 
 def test_the_newest_tested_versions_are_those_of_the_constraints():
     pins = Path(__file__).with_name("constraints.txt").read_text()
-    for library, version in _versions.NEWEST_TESTED.items():
+    for library, version in versions.NEWEST_TESTED.items():
         pinned = re.findall(rf"^{library}==(\d+)\.(\d+)", pins, re.M)
         assert ".".join(max(pinned, key=lambda pair: [*map(int, pair)])) == version
 
 
 def parallelize_with_versions(**tested):
-    _versions.check_version.cache_clear()
-    _versions.NEWEST_TESTED.update(tested)
+    versions.check_version.cache_clear()
+    versions.NEWEST_TESTED.update(tested)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         for _ in range(2):

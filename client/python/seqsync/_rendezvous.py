@@ -79,7 +79,7 @@ def innermost(store: Any) -> Any:
 def group_store(world_size: int) -> Any:
     """The store of the default process group, if that has `world_size` ranks."""
     if (dist := distributed()) and dist.get_world_size() == world_size:
-        from seqsync.torch._compat import default_store
+        from seqsync.torch._internals.compat import default_store
 
         return default_store()
     return None

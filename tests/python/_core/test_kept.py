@@ -19,8 +19,8 @@ from versions import has, needs
 
 import seqsync.torch
 from seqsync.errors import SeqsyncWarning
-from seqsync.torch import _private_names
 from seqsync.torch._core import device_attention, host_attention, kept
+from seqsync.torch._internals import private_names
 
 CPU_KERNEL = "aten::_scaled_dot_product_flash_attention_for_cpu"
 WIDTH, HEADS = 16, 2
@@ -160,7 +160,7 @@ def repeats_and_frees(model, reference, run, x):
     with mock.patch.object(kept, "_Result", Noted):
         loss = model(x, run=run)
     assert forward_kernels(lambda: loss.backward(retain_graph=True)) == 0
-    if _private_names.RETAIN_GRAPH.missing:  # so that the first pass has freed the results
+    if private_names.RETAIN_GRAPH.missing:  # so that the first pass has freed the results
         with pytest.warns(SeqsyncWarning, match="an earlier backward pass"):
             kept.warn_of_recomputation.cache_clear()
             loss.backward()

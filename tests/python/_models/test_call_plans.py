@@ -13,7 +13,8 @@ from torch import nn
 from torch.utils.flop_counter import FlopCounterMode
 
 from seqsync.errors import Error
-from seqsync.torch import Context, Speeds, _compat
+from seqsync.torch import Context, Speeds
+from seqsync.torch._internals import compat
 from seqsync.torch._models.separate import plan
 from seqsync.torch._models.separate.cost import Cost, CostModel, Inputs
 from seqsync.torch._models.separate.counts import Counting
@@ -24,7 +25,7 @@ WIDTH = 8
 @pytest.fixture(autouse=True)
 def nothing_is_compiled(monkeypatch):
     """An earlier test of this process may have called `torch.compile`."""
-    monkeypatch.setattr(_compat, "uses_compile", lambda: False)
+    monkeypatch.setattr(compat, "uses_compile", lambda: False)
 
 
 class Attention(nn.Linear):
@@ -75,7 +76,7 @@ def test_new_sizes_are_predicted_from_the_input_that_has_the_tokens():
 
 
 def test_a_compiled_model_is_estimated_until_a_split_call_has_been_counted(monkeypatch):
-    monkeypatch.setattr(_compat, "uses_compile", lambda: True)
+    monkeypatch.setattr(compat, "uses_compile", lambda: True)
     costs = CostModel()
     model = nn.Linear(WIDTH, WIDTH)
     short, long = (Inputs.of("forward", {"x": torch.ones(1, n, WIDTH)}) for n in (64, 640))

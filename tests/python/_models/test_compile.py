@@ -18,7 +18,8 @@ from torch._dynamo.utils import counters
 from torch.utils.checkpoint import checkpoint
 from versions import needs
 
-from seqsync.torch import _private_names, explain, parallelize
+from seqsync.torch import explain, parallelize
+from seqsync.torch._internals import private_names
 from seqsync.torch._sharded.compiled import capture
 from seqsync.torch._sharded.tensor import is_split
 
@@ -366,7 +367,7 @@ class _Checkpointing(nn.Module):
         return x
 
 
-@mock.patch.multiple("seqsync.torch._sharded.head", SMALL_BYTES=0, _MIN_WIDENING=8)
+@mock.patch.multiple("seqsync.torch._sharded.logits.head", SMALL_BYTES=0, _MIN_WIDENING=8)
 def _recomputations():
     warnings.filterwarnings("error", ".*runs uncompiled")
     torch.manual_seed(0)
@@ -510,7 +511,7 @@ def test_a_graph_sees_the_strides_and_identities_of_one_process(ranks):
 
 
 def _missing_name():
-    _private_names.COMPILE.missing = "torch._dynamo.gone"
+    private_names.COMPILE.missing = "torch._dynamo.gone"
     capture.install.cache_clear()
     model, reference = pair(_stack())
     fast = method(model, backend="eager")

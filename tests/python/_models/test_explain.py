@@ -11,10 +11,11 @@ from torch.utils.checkpoint import checkpoint
 
 from _models.test_verify import Applies
 from seqsync import SeqsyncWarning
-from seqsync.torch import _compat, explain, parallelize
+from seqsync.torch import explain, parallelize
+from seqsync.torch._internals import compat
 
 counts_activations = pytest.mark.skipif(
-    not _compat.SHOWS_SAVED_TENSORS, reason="this PyTorch does not show saved tensors"
+    not compat.SHOWS_SAVED_TENSORS, reason="this PyTorch does not show saved tensors"
 )
 
 

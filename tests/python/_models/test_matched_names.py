@@ -14,8 +14,8 @@ from torch.utils.checkpoint import checkpoint
 from versions import needs
 
 from _models.test_scripts import gloo
-from seqsync.torch import _compat
 from seqsync.torch._core import owners
+from seqsync.torch._internals import compat
 from seqsync.torch._models.frameworks import scales_own_loss
 
 
@@ -24,7 +24,7 @@ def recompute():
         seen = []
 
         def function(x, seen=seen):
-            seen.append(_compat.in_non_reentrant_recomputation())
+            seen.append(compat.in_non_reentrant_recomputation())
             return x.sin()
 
         x = torch.ones(2, requires_grad=True)
@@ -42,12 +42,12 @@ def shard(folder):
 
     gloo(folder)
     first, second = nn.Linear(2, 2), nn.Linear(2, 2)
-    assert not _compat.is_marked_by_fsdp([first, second])
+    assert not compat.is_marked_by_fsdp([first, second])
     FullyShardedDataParallel(first, device_id=torch.device("cpu"))
     fully_shard(second)
-    assert _compat.is_marked_by_fsdp([first])
-    assert _compat.is_marked_by_fsdp([second])
-    assert [x.ranks for x in _compat.fsdp_parameters(second)] == [1, 1]
+    assert compat.is_marked_by_fsdp([first])
+    assert compat.is_marked_by_fsdp([second])
+    assert [x.ranks for x in compat.fsdp_parameters(second)] == [1, 1]
 
 
 @needs("torch", "2.6", "fully_shard")

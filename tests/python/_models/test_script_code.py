@@ -13,7 +13,7 @@ from transformers.models.llama import modeling_llama as llama
 
 import seqsync.torch
 from _models.test_patches import patching
-from seqsync.torch._sharded import unpatched
+from seqsync.torch._sharded.interop import unpatched
 
 pytestmark = pytest.mark.oldest
 

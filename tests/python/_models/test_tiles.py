@@ -330,7 +330,7 @@ class LowRank(Layer):
         return x + self.adapter(x) * 0.5
 
 
-@mock.patch("seqsync.torch._sharded.head.SMALL_BYTES", 0)
+@mock.patch("seqsync.torch._sharded.logits.head.SMALL_BYTES", 0)
 def adapter_without_checkpoints():
     model, reference = pair(Model(LowRank, reentrant=None), tile_tokens=TILE)
     compare_plain(model, reference)

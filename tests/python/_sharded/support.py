@@ -25,7 +25,7 @@ def split(x, axes, variant=0):
     call, sizes = running.call, [x.shape[axis] for axis in axes]
     index, size = torch.arange(torch.Size(sizes).numel()), call.group.size
     ranks = [index * (size + 1) // len(index) % size, index * size // len(index), index % size]
-    whole = seqsync.torch._sharded.entry.wrap_whole(call, x)
+    whole = seqsync.torch._sharded.interop.entry.wrap_whole(call, x)
     return redistribute(
         whole, call, tuple(axes), call.placement(ranks[variant].view(sizes))
     ).clone()

@@ -11,7 +11,8 @@ from versions import has
 
 from _sharded.support import host, split
 from seqsync.torch import Mask
-from seqsync.torch._sharded import masks, moves
+from seqsync.torch._sharded import moves
+from seqsync.torch._sharded.attention import masks
 from seqsync.torch._sharded.rules import planned_attention
 
 TOKENS = 48

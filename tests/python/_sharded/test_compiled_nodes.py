@@ -14,7 +14,7 @@ from torch.utils import checkpoint
 from versions import needs
 
 import seqsync.torch
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 
 pytestmark = [pytest.mark.thorough, needs("torch", "2.12", "capturing sharded tensors")]
 
@@ -106,7 +106,7 @@ def an_error_restores_the_state():
     with pytest.raises((IndexError, RuntimeError), match="out of"):
         model(torch.randn(1, 24, WIDTH), block)
     assert torch.is_grad_enabled() and torch.backends.cuda.flash_sdp_enabled()
-    assert not torch.is_autocast_enabled("cpu") and not _compat.in_transform()
+    assert not torch.is_autocast_enabled("cpu") and not compat.in_transform()
     assert_outside_autocast()
 
 

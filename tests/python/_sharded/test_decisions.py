@@ -13,9 +13,10 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from _sharded import operator_samples, test_operators, test_programs
 from _sharded.support import host, split
 from seqsync.torch import whole
-from seqsync.torch._sharded import decisions, results
+from seqsync.torch._sharded import decisions
 from seqsync.torch._sharded.call import running
-from seqsync.torch._sharded.entry import wrap_whole
+from seqsync.torch._sharded.interop.entry import wrap_whole
+from seqsync.torch._sharded.semantics import results
 
 
 class Operators(TorchDispatchMode):

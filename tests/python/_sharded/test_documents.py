@@ -8,8 +8,14 @@ from transformers import masking_utils
 
 from seqsync.torch._models.transformers import mask, scope
 from seqsync.torch._plan.runs import Runs
-from seqsync.torch._sharded import masks, planning
-from seqsync.torch._sharded.documents import Documents, Sequences, flags_of, mask_of, starts_of
+from seqsync.torch._sharded.attention import masks, planning
+from seqsync.torch._sharded.attention.documents import (
+    Documents,
+    Sequences,
+    flags_of,
+    mask_of,
+    starts_of,
+)
 
 
 def batches(count):

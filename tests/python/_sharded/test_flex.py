@@ -18,7 +18,7 @@ from torch import nn
 from torch._inductor.utils import run_and_get_code
 from torch.utils.checkpoint import checkpoint
 
-from seqsync.torch._compat import FlexMask
+from seqsync.torch._internals.compat import FlexMask
 from seqsync.torch._models.adapter import Adapter
 
 flex = pytest.importorskip("torch.nn.attention.flex_attention", reason="needs torch 2.5")

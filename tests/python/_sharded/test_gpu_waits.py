@@ -18,7 +18,7 @@ from torch.utils.checkpoint import checkpoint
 import seqsync.torch
 from _sharded.support import host, split
 from seqsync.torch._core.readings import LatestLoss, Readings
-from seqsync.torch._sharded import masks
+from seqsync.torch._sharded.attention import masks
 
 TOKENS = 41
 

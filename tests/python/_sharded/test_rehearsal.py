@@ -16,8 +16,8 @@ from seqsync.torch._sharded.rules.pointwise import is_pointwise
 
 def as_graph(operator, counts):
     """Runs `operator` as a captured graph of one node. Half of the graphs have symbolic lengths."""
+    from seqsync.torch._internals.symbolic import Sizes
     from seqsync.torch._sharded.compiled.graph import SplitGraph
-    from seqsync.torch._symbolic import Sizes
 
     sizes = Sizes()
     name = getattr(operator, "__name__", "")

@@ -177,6 +177,6 @@ def test_no_thread_selects_the_gpu_of_another_rank(gpus, tmp_path):  # noqa: F81
 
 @pytest.mark.thorough
 def test_the_simulator_notices_a_thread_on_another_gpu(gpus, tmp_path):  # noqa: F811
-    with mock.patch("seqsync.torch._sharded.shards.on_stream", torch.cuda.stream):
+    with mock.patch("seqsync.torch._sharded.lone_reads.shards.on_stream", torch.cuda.stream):
         with pytest.raises(pytest.fail.Exception, match=r"\{1: 'MainThread', 0: 'seqsync"):
             gpus(threads, tmp_path)

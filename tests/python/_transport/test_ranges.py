@@ -14,7 +14,8 @@ from torch.utils import checkpoint
 from versions import has
 
 import seqsync.torch
-from seqsync.torch import Context, Mask, _compat
+from seqsync.torch import Context, Mask
+from seqsync.torch._internals import compat
 
 NAMES = {f"seqsync::{name}" for name in ("plan", "exchange", "attention", "wait")}
 
@@ -26,7 +27,7 @@ def profiled(transport):
         create = checkpoint.create_selective_checkpoint_contexts
         options["context_fn"] = functools.partial(create, [torch.ops.aten.mm.default])
     model.gradient_checkpointing_enable(options)
-    with mock.patch.object(_compat, "profiler_range", side_effect=AssertionError):
+    with mock.patch.object(compat, "profiler_range", side_effect=AssertionError):
         compare(model, reference, text(1, 64))
     with profile(activities=[ProfilerActivity.CPU]) as profiler:
         compare(model, reference, text(1, 64))
@@ -44,7 +45,7 @@ def test_a_step_has_all_ranges_only_while_the_profiler_runs(ranks, transport):
 def late(folder):
     """Rank 0 publishes its keys only when rank 1 has begun to wait for them."""
     context, x = Context(torch.nn.Module(), placement="contiguous"), torch.randn(32, 2, 8)
-    make = _compat.profiler_range
+    make = compat.profiler_range
 
     def noted(name):
         if name == "seqsync::wait":
@@ -57,7 +58,7 @@ def late(folder):
                 until(lambda: not is_profiled or os.listdir(folder), "the wait")  # noqa: B023
                 step.attention(x, x, x)
                 continue
-            with mock.patch.object(_compat, "profiler_range", noted), profile() as profiler:
+            with mock.patch.object(compat, "profiler_range", noted), profile() as profiler:
                 step.attention(x, x, x)
             waits = [each for each in profiler.events() if each.name == "seqsync::wait"]
             assert waits and {each.cpu_parent.name for each in waits} == {"seqsync::attention"}

@@ -19,7 +19,7 @@ from seqsync.torch._models.turns.loop import turns
 from seqsync.torch._models.verify import verify
 from seqsync.torch._plan.mask import Mask
 from seqsync.torch._plan.workload import Speeds
-from seqsync.torch._sharded.custom import local_part, whole
+from seqsync.torch._sharded.interop.custom import local_part, whole
 
 __all__ = [
     "Context",

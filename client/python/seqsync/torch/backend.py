@@ -20,7 +20,7 @@ from torch import Tensor
 
 from seqsync import _c
 from seqsync.errors import Error, UnsupportedError
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 from seqsync.torch._transport.parts import as_words, dense_words, is_dense, write_words
 from seqsync.torch._transport.progress import Operation, Progress, Work
 
@@ -51,7 +51,7 @@ _REDUCTIONS = (
 
 def _plain(tensor: Tensor) -> Tensor:
     """`tensor` without autograd history, if it has dense memory of its own."""
-    tensor = _compat.awaited(tensor)
+    tensor = compat.awaited(tensor)
     if not is_dense(tensor):
         raise UnsupportedError(
             f"seqsync cannot communicate a {type(tensor).__name__} of {tensor.dtype} with layout "
@@ -475,7 +475,7 @@ class ProcessGroup(dist.ProcessGroup):
         return self._store
 
 
-_compat.add_private_methods(ProcessGroup)
+compat.add_private_methods(ProcessGroup)
 
 _sessions = itertools.count()
 _world: Progress | None = None
@@ -483,8 +483,8 @@ _world: Progress | None = None
 
 def _create(options: Any, _backend_options: Any) -> ProcessGroup:
     global _world
-    _compat.check_version("torch")
-    if not _compat.has_version("torch", "2.7"):  # older ones drop our Work objects
+    compat.check_version("torch")
+    if not compat.has_version("torch", "2.7"):  # older ones drop our Work objects
         raise UnsupportedError(
             f'the backend "seqsync" needs PyTorch 2.7 or later, not {torch.__version__}; use '
             '"gloo" or "nccl", beside which parallelize and Context work'

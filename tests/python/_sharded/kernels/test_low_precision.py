@@ -15,9 +15,10 @@ from torch.utils.checkpoint import checkpoint
 from versions import needs
 
 import seqsync.torch
-from seqsync.torch import _compat, rank, world_size
+from seqsync.torch import rank, world_size
+from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import running
-from seqsync.torch._sharded.entry import wrap_whole
+from seqsync.torch._sharded.interop.entry import wrap_whole
 from seqsync.torch._sharded.kernels.low_precision import all_tokens
 from seqsync.torch._sharded.rules import float8 as float8_casts
 from seqsync.torch._sharded.tensor import redistribute
@@ -134,7 +135,7 @@ class Model(nn.Module):
         return y, (y * self.grad).sum()
 
 
-@_compat.uncompiled
+@compat.uncompiled
 def placed(x, ranks):
     call = running.call
     if call is None:

@@ -19,12 +19,12 @@ import torch
 from torch import Tensor
 
 from seqsync.errors import Error, UnsupportedError, warn
-from seqsync.torch._compat import unrecorded
 from seqsync.torch._core import kept, selective, streams
 from seqsync.torch._core.device_attention import DeviceSite
 from seqsync.torch._core.host_attention import HostKernels, HostSite
 from seqsync.torch._core.script_attention import ScriptAttention, ScriptSite, Sdpa
 from seqsync.torch._core.step_state import StepState
+from seqsync.torch._internals.compat import unrecorded
 from seqsync.torch._kernels import fused, names, varlen
 from seqsync.torch._kernels.options import Options
 from seqsync.torch._plan.mask import Mask, check_is_mask, is_window

@@ -23,10 +23,10 @@ from torch.utils.hooks import unserializable_hook
 
 from seqsync import _launch
 from seqsync.errors import UnsupportedError
-from seqsync.torch import _compat
 from seqsync.torch._core import ddp_order, experts, owners, replicas
 from seqsync.torch._core.gradients import Gradients
 from seqsync.torch._core.world import World
+from seqsync.torch._internals import compat
 
 if TYPE_CHECKING:
     from seqsync.torch._core.runtime import Runtime
@@ -68,8 +68,8 @@ class BackwardPasses:
             if passes and passes._jobs.world:  # another group may have split its call
                 passes.enter(None)
             else:
-                _compat.after_backward(gradients.finish)
-                _compat.after_backward(compare)
+                compat.after_backward(gradients.finish)
+                compat.after_backward(compare)
 
         def compare() -> None:
             if passes := self_ref():
@@ -191,7 +191,7 @@ class BackwardPasses:
         self._runtime.begin_log()
         running = _Pass(self._leave)
         self._pass_ref = weakref.ref(running)
-        _compat.after_backward(running)
+        compat.after_backward(running)
         return running
 
     def _begin_world_step(self, world: World) -> None:

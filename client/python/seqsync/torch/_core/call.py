@@ -22,12 +22,12 @@ import torch
 from torch import Tensor
 from torch.utils.hooks import unserializable_hook
 
-from seqsync.torch import _compat
 from seqsync.torch._core import out_of_memory, replicas, streams
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.jobs import ZIGZAG_SEQUENCES
 from seqsync.torch._core.readings import Readings
 from seqsync.torch._core.step import Step
+from seqsync.torch._internals import compat
 from seqsync.torch._plan.mask import Mask, is_window
 from seqsync.torch._plan.shapes import LAYER_MASKS_MAX
 from seqsync.torch._transport.group import register_hook
@@ -92,7 +92,7 @@ class Call:
             yield
         self.runtime.used_local_rng |= usage.was_used
 
-    @_compat.unrecorded
+    @compat.unrecorded
     def plan(self, lengths: Sequence[int], masks: Sequence[Mask], placement: str) -> Planned:
         """Returns where attention over these sequences runs. Collective.
 
@@ -176,7 +176,7 @@ class Call:
             register_hook(x, unserializable_hook(lambda _: self.enter_backward()))
 
     def enter_backward(self) -> None:
-        if self._grad_enabled and _compat.in_backward():
+        if self._grad_enabled and compat.in_backward():
             self.runtime.overwrites.forget()
             for step in reversed(self._steps):
                 step.state.enter_backward()

@@ -17,11 +17,12 @@ from torch import Tensor, nn
 from seqsync import _launch
 from seqsync._session import claim, launched_ranks
 from seqsync.errors import Error, UnsupportedError
-from seqsync.torch import _compat, _released
+from seqsync.torch import _released
 from seqsync.torch._core import experts, jobs, replicas, streams
 from seqsync.torch._core.inputs import check_equal
 from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._core.step import Step
+from seqsync.torch._internals import compat
 from seqsync.torch._plan.mask import TOKENS_MAX, Mask, check_is_mask
 from seqsync.torch._plan.shapes import PLACEMENTS, SPLITS, WIRE_FORMATS
 from seqsync.torch._plan.workload import Speeds
@@ -122,7 +123,7 @@ class Context:
         self.module = module
         self.placement = placement
         self.split = split
-        _compat.check_version("torch")
+        compat.check_version("torch")
         _check_transport(transport)
         experts.check_no_other_parallelism(module)
         if not isinstance(speeds, Speeds | None):

@@ -19,7 +19,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 
 # In the order of the buckets, which DDP never changes while it looks for unused parameters.
 _parameters: weakref.WeakKeyDictionary[nn.Module, list[Tensor]] = weakref.WeakKeyDictionary()
@@ -53,20 +53,20 @@ class _Attach(torch.autograd.Function):
 
 def delay_buckets() -> Callable[[Tensor], Tensor] | None:
     """Returns a function for the outputs of the step that begins now, if its DDP needs one."""
-    ddp = _compat.running_ddp()
+    ddp = compat.running_ddp()
     if ddp is None or not ddp.find_unused_parameters or ddp.static_graph:
         return None
     if ddp not in _parameters:
-        _parameters[ddp] = _compat.reduced_parameters(ddp)
+        _parameters[ddp] = compat.reduced_parameters(ddp)
     first = next((p for p in _parameters[ddp] if p.requires_grad), None)
     if first is None:
         return None
     # Autograd runs newer nodes first, so this one follows all those of the step.
-    anchor = _compat.raw_apply(_Anchor)(first)
+    anchor = compat.raw_apply(_Anchor)(first)
 
     def attach(x: Tensor) -> Tensor:
-        if x.requires_grad and _compat.running_ddp() is not None:
-            x = _compat.raw_apply(_Attach)(x, anchor)
+        if x.requires_grad and compat.running_ddp() is not None:
+            x = compat.raw_apply(_Attach)(x, anchor)
         return x
 
     return attach

@@ -26,11 +26,11 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from seqsync.torch._compat import unrecorded
 from seqsync.torch._core import kept
 from seqsync.torch._core.gradients import no_second_derivative
 from seqsync.torch._core.head_exchange import HeadExchanges, lasting_indices, new_indices
 from seqsync.torch._core.step_state import StepState
+from seqsync.torch._internals.compat import unrecorded
 from seqsync.torch._kernels import tiled, varlen
 from seqsync.torch._kernels.options import Backward, Options
 from seqsync.torch._plan.indices import Ranges

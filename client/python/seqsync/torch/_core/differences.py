@@ -22,7 +22,7 @@ from typing import NamedTuple, TypeVar
 import torch
 from torch import Tensor, nn
 
-from seqsync.torch._compat import unrecorded
+from seqsync.torch._internals.compat import unrecorded
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.memory import read_bytes
 from seqsync.torch._transport.parts import as_bytes, as_words, dense_words, parts_of

@@ -19,8 +19,8 @@ import torch
 from torch import Tensor
 
 from seqsync.errors import Error
-from seqsync.torch import _compat
 from seqsync.torch._core import differences, replicas, streams
+from seqsync.torch._internals import compat
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.memory import checksum
 
@@ -61,14 +61,14 @@ class Drift:
             remedy = _STOCHASTIC_ROUNDING if is_stochastic else _ON_EVERY_RANK
             raise Error(f"{found[0].text}; {remedy}", "PARAMETER_MISMATCH")
         self._digests = digests
-        self._writes = {name: _compat.write_count(x) for name, x in weights.items()}
+        self._writes = {name: compat.write_count(x) for name, x in weights.items()}
         self._optimizer_steps = replicas.optimizer_steps()
 
     def _update(self, name: str, x: Tensor, digest: int) -> _Update | None:
         """Returns what has happened to the weight `x`, unless it is unchanged or unknown."""
         if self._digests.get(name, digest) == digest:
             return None
-        writes = _compat.write_count(x) - self._writes[name]
+        writes = compat.write_count(x) - self._writes[name]
         steps = replicas.optimizer_steps() - self._optimizer_steps
         states = [each for each in streams.get_states(x.device) if isinstance(each, Tensor)]
         return _Update((writes, steps, replicas.learning_rates()), tuple(map(checksum, states)))

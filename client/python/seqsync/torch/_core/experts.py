@@ -14,7 +14,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from seqsync.errors import UnsupportedError
-from seqsync.torch._compat import FsdpParameter
+from seqsync.torch._internals.compat import FsdpParameter
 
 SHARD_REMEDY = "shard the weights with FSDP2 and the tokens with cp_size"
 MARK_REMEDY = (

@@ -21,9 +21,9 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from seqsync.errors import Error, UnsupportedError
-from seqsync.torch import _compat
 from seqsync.torch._core import owners
 from seqsync.torch._core.means import Means
+from seqsync.torch._internals import compat
 from seqsync.torch._plan.shapes import BUCKETS_MAX, SUMMABLE, Bucket
 from seqsync.torch._transport.base import Part
 from seqsync.torch._transport.group import Group
@@ -173,12 +173,12 @@ class Gradients:
                 p.register_hook(self._interceptor(p)),
                 p.register_post_accumulate_grad_hook(self._accumulated),
             ]
-            if p.grad is not None and _compat.in_backward():
+            if p.grad is not None and compat.in_backward():
                 self._local.add(id(p))  # it may have arrived before the hooks
 
     def rewind(self, in_step: bool, overlap: bool = True) -> None:
         """Follows the daemon's steps, in each of which every bucket can be sent once."""
-        if self._in_pass() and _compat.in_backward():
+        if self._in_pass() and compat.in_backward():
             self._means.take_all()
         self._means.drop()
         self._held = set()
@@ -227,7 +227,7 @@ class Gradients:
                 self._absent.add(id(leaf))
                 return None
             self._absent.discard(id(leaf))
-            if not _compat.is_returned_by_grad(leaf):
+            if not compat.is_returned_by_grad(leaf):
                 self.drop_stale_means()
                 self._means.take(leaf)  # before autograd adds to `.grad`
                 return None
@@ -250,7 +250,7 @@ class Gradients:
             self.queued = True
             self._without_step()
         index = self._bucket_of[key]
-        if _compat.last_accumulation_hook(parameter) != self._accumulated:  # it may change `.grad`
+        if compat.last_accumulation_hook(parameter) != self._accumulated:  # it may change `.grad`
             if self.group.transport.orders_buckets:
                 self._held.add(index)
             else:

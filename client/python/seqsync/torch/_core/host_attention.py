@@ -17,10 +17,10 @@ import torch
 from torch import Tensor
 
 from seqsync.errors import UnsupportedError
-from seqsync.torch._compat import unrecorded
 from seqsync.torch._core import kept
 from seqsync.torch._core.gradients import no_second_derivative
 from seqsync.torch._core.step_state import StepState
+from seqsync.torch._internals.compat import unrecorded
 from seqsync.torch._kernels import Kernel, native, tiled
 from seqsync.torch._kernels.options import Options
 from seqsync.torch._plan.shapes import Layer

@@ -28,7 +28,7 @@ import torch
 from torch import Tensor
 
 from seqsync.errors import UnsupportedError, warn
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 
 Values = TypeVar("Values", bound=tuple[Any, ...])
 
@@ -63,17 +63,17 @@ class _Result:
                 self._strides[position] = copy.stride()
                 self._tensors.append(copy)
 
-    @_compat.unrecorded
+    @compat.unrecorded
     def save(self) -> None:
         """Hands the tensors to the hooks that are active now."""
         with torch.enable_grad():
             anchor = torch.empty(0, device="cpu", requires_grad=True)
-            self._saver = _compat.raw_apply(_Save)(anchor, self._tensors)
+            self._saver = compat.raw_apply(_Save)(anchor, self._tensors)
         self._tensors = []
 
     def values(self) -> list[Any]:
         tensors = self._saver.grad_fn.saved_tensors if self._saver is not None else self._tensors
-        if not _compat.surely_retains_graph():
+        if not compat.surely_retains_graph():
             # An inner checkpoint may follow, and some offloaders give a tensor back only once.
             self._tensors = tensors
             self._saver = None
@@ -161,7 +161,7 @@ class KeptAttention:
     def recomputation(self) -> Iterator[None]:
         recomputation = _Recomputation(list(self.slots))
         checks_calls = self._is_complete and any(self.slots)
-        if self._is_complete and not _compat.surely_retains_graph():
+        if self._is_complete and not compat.surely_retains_graph():
             self.slots = []  # a reentrant checkpoint lives as long as the loss does
         outer = _running.recomputation, _running.first_runs
         _running.recomputation = recomputation
@@ -193,7 +193,7 @@ def next_slot(policy: Callable[[], bool] | None = None) -> Slot | None:
         slot.is_first_run = False
     elif _running.first_runs and (policy is None or policy()):
         slot = Slot()
-    elif policy is None and _compat.in_backward():
+    elif policy is None and compat.in_backward():
         warn_of_recomputation(
             "an earlier backward pass has freed the result, or seqsync does not follow this kind "
             "of checkpoint, as it does torch.utils.checkpoint.checkpoint"

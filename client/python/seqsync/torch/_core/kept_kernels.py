@@ -14,8 +14,8 @@ from typing import Any, TypeVar, cast
 
 from torch import Tensor
 
-from seqsync.torch import _compat
 from seqsync.torch._core import kept, streams
+from seqsync.torch._internals import compat
 from seqsync.torch._transport.memory import checksum
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -26,10 +26,10 @@ FLASH_OPERATORS = (
     "flash_attn::_flash_attn_varlen_forward",
     "flash_attn_3::_flash_attn_forward",
 )
-_KERNELS = {*_compat.ATTENTION_OPERATORS, *FLASH_OPERATORS, "torch_attn::_varlen_attn"}
+_KERNELS = {*compat.ATTENTION_OPERATORS, *FLASH_OPERATORS, "torch_attn::_varlen_attn"}
 
 
-class _KeepingKernels(_compat.TorchDispatchMode):
+class _KeepingKernels(compat.TorchDispatchMode):
     def __init__(self, slot: kept.Slot, has_dropout: bool) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self._slot = slot
@@ -43,7 +43,7 @@ class _KeepingKernels(_compat.TorchDispatchMode):
             return func(*args, **kwargs or {})
         return self._run_kernel(func, _with_log_sum_exp(func, args), kwargs or {})
 
-    @_compat.unrecorded  # a selective checkpoint would miss the kernel in its recomputation
+    @compat.unrecorded  # a selective checkpoint would miss the kernel in its recomputation
     def _run_kernel(self, func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         tensors = [x for x in args if isinstance(x, Tensor)]
         device = tensors[0].device
@@ -65,13 +65,13 @@ class _KeepingKernels(_compat.TorchDispatchMode):
 
 @functools.lru_cache(1024)
 def _is_kernel(operator: Any) -> bool:
-    schema = _compat.schema_of(operator)
+    schema = compat.schema_of(operator)
     return schema is not None and schema.name in _KERNELS and not schema.is_mutable
 
 
 def _with_log_sum_exp(operator: Any, args: Sequence[Any]) -> list[Any]:
     """A reentrant checkpoint first runs without gradients, where SDPA would leave it out."""
-    parameters = _compat.schema_of(operator).arguments
+    parameters = compat.schema_of(operator).arguments
     return [
         True if parameter.name == "compute_log_sumexp" else value
         for parameter, value in zip(parameters, args, strict=False)

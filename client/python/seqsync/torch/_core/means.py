@@ -15,7 +15,7 @@ from collections.abc import Iterable
 import torch
 from torch import Tensor, nn
 
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 from seqsync.torch._transport.base import Part
 from seqsync.torch._transport.group import Group
 
@@ -38,7 +38,7 @@ class Means:
         `p`, and `.grad` must then stay as it is. And autograd may make `.grad` a view of a gradient
         that the backward pass still needs.
         """
-        is_in_place = p.grad is not None and is_local and _compat.owns_storage(p.grad)
+        is_in_place = p.grad is not None and is_local and compat.owns_storage(p.grad)
         gradient = None if p.grad is None else p.grad.detach()
         mean = p.detach() if gradient is None else gradient
         if not is_in_place:

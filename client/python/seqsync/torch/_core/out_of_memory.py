@@ -22,8 +22,8 @@ from torch.cuda import OutOfMemoryError  # PyTorch 2.4 has it only here
 
 from seqsync import _waits
 from seqsync.errors import Error
-from seqsync.torch import _compat
 from seqsync.torch._core import owners, streams
+from seqsync.torch._internals import compat
 
 if TYPE_CHECKING:
     from seqsync.torch._core.runtime import Runtime
@@ -84,7 +84,7 @@ def _is_one_call_of_all_ranks(runtime: Runtime) -> bool:
     """Other groups would not skip their batch, and a backward pass has changed some gradients."""
     if runtime.groups.total > 1 or runtime.block or runtime.min_ranks:
         return False
-    return runtime.group.size > 1 and not _compat.in_backward()
+    return runtime.group.size > 1 and not compat.in_backward()
 
 
 def _is_out_of_step(runtime: Runtime, before: dict[str, int]) -> bool:
@@ -97,7 +97,7 @@ def _is_out_of_step(runtime: Runtime, before: dict[str, int]) -> bool:
 def _other_collectives(runtime: Runtime) -> dict[str, int]:
     """Counts the collectives of process groups and other jobs, which outlast this one's end."""
     ledger = runtime.jobs.current.session.ledger
-    return _compat.collectives_begun() | _waits.collectives_begun(ledger)
+    return compat.collectives_begun() | _waits.collectives_begun(ledger)
 
 
 def _from_this_rank(error: RuntimeError) -> RuntimeError | None:

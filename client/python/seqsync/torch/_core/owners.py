@@ -13,9 +13,9 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from seqsync import _launch
 from seqsync.errors import UnsupportedError
-from seqsync.torch import _compat
 from seqsync.torch._core import experts
 from seqsync.torch._core.structure import tensors_of
+from seqsync.torch._internals import compat
 
 # Attributes of a parameter of which each rank has a shard, or its own expert.
 _MARKERS = (
@@ -48,10 +48,10 @@ def replicated_parameters(module: nn.Module, world_size: int) -> dict[str, nn.Pa
 
 def _managed_by_fsdp(module: nn.Module, world_size: int) -> set[int]:
     """Returns the ids of the parameters that FSDP2 averages. Other uses of FSDP are refused."""
-    sharded = list(_compat.fsdp_parameters(module))
+    sharded = list(compat.fsdp_parameters(module))
     experts.check_meshes(module, sharded, world_size)
     managed = {key for entry in sharded for key in entry.ids}
-    if not managed and _compat.is_marked_by_fsdp(module.modules()):
+    if not managed and compat.is_marked_by_fsdp(module.modules()):
         raise UnsupportedError(
             "the model is sharded by FullyShardedDataParallel (FSDP1), or by fully_shard on a "
             "module around it; use fully_shard (FSDP2), and pass seqsync the outermost module "
@@ -73,7 +73,7 @@ def has_sharded_weights(module: nn.Module) -> bool:
     """Whether FSDP, ZeRO-3 or expert parallelism has parameters of `module`, with gradients."""
     if experts.plain_parameters(module):
         return True
-    return _compat.is_marked_by_fsdp(module.modules()) or uses_zero_3(module)
+    return compat.is_marked_by_fsdp(module.modules()) or uses_zero_3(module)
 
 
 def full_shape(parameter: Tensor) -> torch.Size:
@@ -102,7 +102,7 @@ def _check_not_sharded(name: str, parameter: nn.Parameter) -> None:
 
 def distribution_markers(module: nn.Module, weights: Mapping[str, Tensor]) -> dict[str, str]:
     """Returns the marker of each weight that a library may give other values on each rank."""
-    ignored = _compat.ignored_by_ddp(module)
+    ignored = compat.ignored_by_ddp(module)
     markers = {}
     for name, x in weights.items():
         marker = next((each for each in _MARKERS if vars(x).get(each) not in (None, False)), None)
@@ -117,7 +117,7 @@ def distribution_markers(module: nn.Module, weights: Mapping[str, Tensor]) -> di
 
 def averaged_by_ddp(world_size: int) -> set[int]:
     """Returns the ids of the parameters of the DDP module whose forward pass is running, if any."""
-    ddp = _compat.running_ddp()
+    ddp = compat.running_ddp()
     if ddp is None:
         return set()
     if ddp.process_group.size() < world_size:
@@ -126,7 +126,7 @@ def averaged_by_ddp(world_size: int) -> set[int]:
             "group of all ranks, or remove it"
         )
     if ddp not in _reduced:
-        _reduced[ddp] = set(map(id, _compat.reduced_parameters(ddp)))
+        _reduced[ddp] = set(map(id, compat.reduced_parameters(ddp)))
     return _reduced[ddp]
 
 
@@ -184,8 +184,8 @@ def _wrapped_parameters() -> set[int]:
         kind = type(candidate)  # `isinstance` would run the code of proxies
         if not issubclass(kind, nn.Module):
             continue
-        if issubclass(kind, DistributedDataParallel) or _compat.is_marked_by_fsdp([candidate]):
+        if issubclass(kind, DistributedDataParallel) or compat.is_marked_by_fsdp([candidate]):
             wrapped.update(map(id, candidate.parameters()))
-            for entry in _compat.fsdp_parameters(candidate):
+            for entry in compat.fsdp_parameters(candidate):
                 wrapped.update(entry.ids)
     return wrapped

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from seqsync.errors import UnsupportedError
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 from seqsync.torch._transport.memory import Download, checksum_on_device
 
 T = TypeVar("T")
@@ -51,7 +51,7 @@ class Readings:
         # The forward pass itself may run within a backward pass, by a checkpoint around the model.
         self._has_ended_forward = False
 
-    @_compat.unrecorded
+    @compat.unrecorded
     def read(
         self, name: str, tensors: Sequence[Tensor], compute: Callable[[], T | None]
     ) -> T | None:
@@ -87,7 +87,7 @@ class Readings:
         known = kind.checksums.setdefault(tensors[0].untyped_storage(), {})
         state = tuple(map(_state_of, tensors))
         expected = known.get(state)
-        is_recomputation = self._has_ended_forward and _compat.in_backward()
+        is_recomputation = self._has_ended_forward and compat.in_backward()
         if expected is None and is_recomputation and len(kind.results) == 1:
             # A checkpoint has built the tensors again, and the forward pass had only one value.
             (expected,) = kind.results
@@ -102,7 +102,7 @@ class Readings:
         )
         return expected
 
-    @_compat.unrecorded
+    @compat.unrecorded
     def refuse_if(self, flag: Tensor, message: str) -> None:
         """Has `verify` raise `message` if `flag` is true."""
         earlier = self._faults.get(message)
@@ -123,7 +123,7 @@ def _state_of(x: Tensor) -> Hashable:
 
     A weak reference to a freed storage equals no other, even if the address is used again.
     """
-    return weakref.ref(x.untyped_storage()), x.storage_offset(), x.stride(), _compat.version(x)
+    return weakref.ref(x.untyped_storage()), x.storage_offset(), x.stride(), compat.version(x)
 
 
 class LatestLoss:

@@ -32,7 +32,7 @@ from torch import Tensor
 
 from seqsync import _session, _waits
 from seqsync.errors import Error
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 from seqsync.torch._transport.host import HostTransport
 
 if TYPE_CHECKING:
@@ -156,7 +156,7 @@ class Rounds(abc.ABC):
 
     def _collectives_begun(self) -> dict[str, int]:
         """Counts the collectives of each process group, and of each other job of seqsync."""
-        return _compat.collectives_begun() | _waits.collectives_begun(self._session.ledger)
+        return compat.collectives_begun() | _waits.collectives_begun(self._session.ledger)
 
     def _progress(self) -> dict[str, int]:
         """Counts the collectives that have begun since all ranks last agreed."""

@@ -20,7 +20,6 @@ from torch import Tensor, nn
 
 from seqsync._session import Session, launched_world_size
 from seqsync.errors import Error, UnsupportedError
-from seqsync.torch import _compat
 from seqsync.torch._core import owners, replicas, weights
 from seqsync.torch._core.backward import BackwardPasses
 from seqsync.torch._core.drift import Drift
@@ -29,6 +28,7 @@ from seqsync.torch._core.overwrites import Overwrites
 from seqsync.torch._core.readings import LatestLoss
 from seqsync.torch._core.rounds import Rounds
 from seqsync.torch._core.step import Step
+from seqsync.torch._internals import compat
 from seqsync.torch._plan.shapes import Batch, Layer
 from seqsync.torch._plan.tables import Tables
 from seqsync.torch._transport.group import Group
@@ -158,7 +158,7 @@ class Runtime:
         self.serve_reads()
         self.jobs.commit()
         gradients = self.backward.gradients
-        gradients.queued &= _compat.in_backward()  # a backward pass that raised leaves it set
+        gradients.queued &= compat.in_backward()  # a backward pass that raised leaves it set
         self.jobs.reopen_if_closed()
 
         parameters = self.parameters()
@@ -169,7 +169,7 @@ class Runtime:
             differing = self._follow_weights(parameters, is_shared, values)
 
         self.is_training = torch.is_grad_enabled()
-        gradients.after_call |= not _compat.in_backward()
+        gradients.after_call |= not compat.in_backward()
         # A head may be trained on outputs without gradients.
         if self.is_training or self._samples_differ:
             self.backward.track(list(parameters.values()))
@@ -209,7 +209,7 @@ class Runtime:
             self._check_world_size()
         if self.in_step_block and not self.jobs.current.session.closed:
             raise Error("the previous step is still open; steps of one context cannot be nested")
-        if _compat.in_non_reentrant_recomputation():
+        if compat.in_non_reentrant_recomputation():
             # Its tensors would go to the graph of the first step, whose plan may differ.
             raise _outer_checkpoint_error("needs use_reentrant=True")
 
@@ -307,7 +307,7 @@ class Runtime:
 
     def check_repeatable(self) -> None:
         """Raises if the forward pass that ends here is a recomputation with other dropout."""
-        if self.used_local_rng and _compat.in_backward():
+        if self.used_local_rng and compat.in_backward():
             error = _outer_checkpoint_error("cannot repeat its dropout")
             self.jobs.abort(error)  # a rank without tokens has drawn nothing
             raise error

@@ -16,10 +16,10 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor
 
-from seqsync.torch._compat import unrecorded
 from seqsync.torch._core.device_attention import DeviceSite, padded
 from seqsync.torch._core.gradients import no_second_derivative
 from seqsync.torch._core.kept_kernels import keeping
+from seqsync.torch._internals.compat import unrecorded
 from seqsync.torch._kernels import fused, names
 from seqsync.torch._kernels.options import Options
 from seqsync.torch._kernels.varlen import Problem

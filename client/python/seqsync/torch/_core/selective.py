@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from seqsync.torch import _compat
 from seqsync.torch._core.kept_kernels import FLASH_OPERATORS
 from seqsync.torch._core.script_attention import ScriptAttention, Sdpa
+from seqsync.torch._internals import compat
 from seqsync.torch._kernels.options import Options
 from seqsync.torch._plan.mask import Mask
 from seqsync.torch._plan.shapes import Batch, Layer
@@ -34,14 +34,14 @@ def saves_attention(
     device: torch.device,
 ) -> bool:
     """Returns whether a selective checkpoint around this call would save it in one process."""
-    policies = _compat.selective_policies()
+    policies = compat.selective_policies()
     if not policies or script is None:
         return False
     calls = _calls_of_one_process(script, batch, layer, options, device)
-    return any(_compat.policy_saves(policy, *call) for policy in policies for call in calls)
+    return any(compat.policy_saves(policy, *call) for policy in policies for call in calls)
 
 
-@_compat.unrecorded
+@compat.unrecorded
 def _calls_of_one_process(
     script: ScriptAttention, batch: Batch, layer: Layer, options: Options, device: torch.device
 ) -> list[_Call]:
@@ -68,7 +68,7 @@ def _calls_of_one_process(
         return []
     mask = example(1, tokens) if script.has_dense_mask else None
     is_causal = mask is None and (layer.mask or batch.masks[0]) != Mask.full()
-    kernel = _compat.sdpa_kernel_call(q, k, v, mask, options.dropout, is_causal)
+    kernel = compat.sdpa_kernel_call(q, k, v, mask, options.dropout, is_causal)
     return [_Call(*kernel, (out, lse))] if kernel else []
 
 

@@ -12,7 +12,6 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from seqsync.errors import Error
-from seqsync.torch._compat import unrecorded
 from seqsync.torch._core.attention import (
     Prepared,
     check_heads,
@@ -20,6 +19,7 @@ from seqsync.torch._core.attention import (
     prepare_self_attention,
 )
 from seqsync.torch._core.step_state import StepState
+from seqsync.torch._internals.compat import unrecorded
 from seqsync.torch._plan.mask import Mask, frame_size
 from seqsync.torch._plan.shapes import Batch
 from seqsync.torch._transport.layout import Layout

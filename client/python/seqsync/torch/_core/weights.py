@@ -19,8 +19,8 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.errors import Error, UnsupportedError
-from seqsync.torch import _compat
 from seqsync.torch._core import differences, experts, owners, replicas
+from seqsync.torch._internals import compat
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.parts import is_wrapper
 
@@ -44,12 +44,12 @@ def of_module(module: nn.Module, parameters: Mapping[str, nn.Parameter]) -> dict
     found: dict[str, Tensor] = dict(parameters)
     for path, child in module.named_modules(remove_duplicate=False):
         prefix = f"{path}." if path else ""
-        for name, parameter in _compat.parameters_of(child).items():
+        for name, parameter in compat.parameters_of(child).items():
             if parameter is not None and id(parameter) in kept:
                 found[prefix + name] = parameter
                 if (scales := _int8_scales(child, parameter)) is not None:
                     found[f"{prefix}{name}.SCB"] = scales
-        for name, buffer in _compat.buffers_of(child).items():
+        for name, buffer in compat.buffers_of(child).items():
             if buffer is not None and _is_quantized(buffer):
                 found[prefix + name] = buffer
     return {name: x for name, x in found.items() if replicas.has_values(x)}
@@ -136,7 +136,7 @@ class Weights:
 
 
 def _stamp(x: Tensor, parts: Sequence[Tensor]) -> _Stamp:
-    writes = [_compat.write_count(each) for each in (x, *parts)]
+    writes = [compat.write_count(each) for each in (x, *parts)]
     return _Stamp(id(x), writes, [part.data_ptr() for part in parts])
 
 

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from seqsync._session import Session
 from seqsync.errors import UnsupportedError
-from seqsync.torch._compat import tree_flatten, tree_leaves, tree_map_only, tree_unflatten
+from seqsync.torch._internals.compat import tree_flatten, tree_leaves, tree_map_only, tree_unflatten
 from seqsync.torch._transport.host import sync_replicas
 from seqsync.torch._transport.parts import dense_words, inner_tensors, is_dense, map_parts
 

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 from seqsync.torch._kernels import names
 from seqsync.torch._kernels.options import Options, Partial
 from seqsync.torch._plan.segments import KernelCall
@@ -31,7 +31,7 @@ _BY_BACKEND = {
 
 def sdpa_choice(q: Tensor, k: Tensor, v: Tensor, dropout: float, causal: bool) -> str:
     """Returns the kernel in which `scaled_dot_product_attention` would train on these rows."""
-    backend = _compat.sdpa_backend(_as_batch(q), _as_batch(k), _as_batch(v), dropout, causal)
+    backend = compat.sdpa_backend(_as_batch(q), _as_batch(k), _as_batch(v), dropout, causal)
     if backend in _BY_BACKEND:
         return _BY_BACKEND[backend]
     return flash_name() if q.is_cuda and not torch.version.hip else names.FUSED
@@ -56,7 +56,7 @@ def has_bfloat16(device: torch.device) -> bool:
 
 def has_flash(device: torch.device, dtype: torch.dtype, width: int, dropout: float) -> bool:
     """The conditions are those of PyTorch's sdp_utils.cpp, for training."""
-    if not _compat.has_version("torch", "2.7"):  # its log-sum-exp has another layout
+    if not compat.has_version("torch", "2.7"):  # its log-sum-exp has another layout
         return False
     capability = torch.cuda.get_device_capability(device)
     has_little_shared_memory = (8, 6) <= capability <= (8, 9) or capability[0] == 12
@@ -74,8 +74,8 @@ def fits_cudnn(call: KernelCall, q: Tensor, k: Tensor, dropout: float) -> bool:
     if call.window is not None or (call.causal and not call.is_square):
         return False
     if call.segments == 1:
-        return _compat.has_version("torch", "2.5")  # before, the operator had other arguments
-    if dropout or q.shape[2] > 128 or not _compat.has_version("torch", "2.16"):
+        return compat.has_version("torch", "2.5")  # before, the operator had other arguments
+    if dropout or q.shape[2] > 128 or not compat.has_version("torch", "2.16"):
         return False
     if any(max(len(x) * x.stride(0), x.numel()) >= 2**31 for x in (q, k)):
         return False  # the offsets of segments are int32
@@ -107,7 +107,7 @@ def cudnn(call: KernelCall, q: Tensor, k: Tensor, v: Tensor, options: Options) -
         return _cudnn_dense(call, q, k, v, options)
     sizes = *starts(call, q), call.q_longest, call.k_longest
     scale = options.scale
-    out, lse, *rest = _compat.cudnn_varlen(
+    out, lse, *rest = compat.cudnn_varlen(
         q, k, v, None, *sizes, True, 0.0, call.causal, False, scale=scale
     )
     state = rest[4:6]
@@ -116,7 +116,7 @@ def cudnn(call: KernelCall, q: Tensor, k: Tensor, v: Tensor, options: Options) -
         q, out, lse, grad = rows
         inputs = grad.contiguous(), q, k, v, out.contiguous(), lse.t().contiguous()
         return [
-            *_compat.cudnn_varlen_backward(
+            *compat.cudnn_varlen_backward(
                 *inputs, *state, None, *sizes, 0.0, call.causal, scale=scale
             )
         ]
@@ -127,7 +127,7 @@ def cudnn(call: KernelCall, q: Tensor, k: Tensor, v: Tensor, options: Options) -
 def _cudnn_dense(call: KernelCall, q: Tensor, k: Tensor, v: Tensor, options: Options) -> Partial:
     flags = options.dropout, call.causal
     scale = options.scale
-    out, lse, *rest = _compat.cudnn_attention(
+    out, lse, *rest = compat.cudnn_attention(
         *map(_as_batch, (q, k, v)), None, True, *flags, False, scale=scale
     )
     sizes = rest[:4]
@@ -138,7 +138,7 @@ def _cudnn_dense(call: KernelCall, q: Tensor, k: Tensor, v: Tensor, options: Opt
         q, out, lse, grad = rows
         inputs = map(_as_batch, (grad.contiguous(), q, k, v, out.contiguous()))
         lse = lse.t().contiguous().view(lse_shape)
-        grads = _compat.cudnn_attention_backward(
+        grads = compat.cudnn_attention_backward(
             *inputs, lse, *state, None, *sizes, *flags, scale=scale
         )
         return [*map(_as_rows, grads)]
@@ -155,13 +155,13 @@ def flash(call: KernelCall, q: Tensor, k: Tensor, v: Tensor, options: Options) -
         "window_size_left": -1 if call.window is None else call.window - 1,
         "window_size_right": 0 if call.causal else -1,
     }
-    out, lse, *rest = _compat.flash_varlen(q, k, v, *sizes, False, **keywords)
+    out, lse, *rest = compat.flash_varlen(q, k, v, *sizes, False, **keywords)
     state = rest[:2]
 
     def backward(rows: list[Tensor], k: Tensor, v: Tensor) -> Sequence[Tensor]:
         q, out, lse, grad = rows
         inputs = grad, q, k, v, out, lse.t().contiguous()
-        return [*_compat.flash_varlen_backward(*inputs, *sizes, *state, **keywords)]
+        return [*compat.flash_varlen_backward(*inputs, *sizes, *state, **keywords)]
 
     return Partial(out, lse.t(), backward)
 
@@ -193,7 +193,7 @@ def efficient(call: KernelCall, q: Tensor, k: Tensor, v: Tensor, options: Option
     mask = _BOTTOM_RIGHT * call.causal
     keywords: dict[str, Any] = {"scale": options.scale, "window_size": call.window}
     parts = [
-        _compat.efficient_varlen(
+        compat.efficient_varlen(
             x[None], k[None], v[None], None, *sizes, dropout, mask, True, **keywords
         )
         for x in _groups(q, k)
@@ -210,7 +210,7 @@ def efficient(call: KernelCall, q: Tensor, k: Tensor, v: Tensor, options: Option
             padded[segment, :, place] = lse
             q, out, grad = (x.contiguous()[None] for x in (q, out, grad))
             inputs = grad, q, k[None], v[None], None, out
-            grads = _compat.efficient_varlen_backward(
+            grads = compat.efficient_varlen_backward(
                 *inputs, *sizes, padded, dropout, *state, mask, False, **keywords
             )
             dq.append(grads[0][0])

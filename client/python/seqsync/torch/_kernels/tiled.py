@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 from seqsync.torch._kernels.options import Options
 from seqsync.torch._plan.segments import FAR
 from seqsync.torch._plan.shapes import Tile
@@ -116,11 +116,11 @@ def block_forward(
     inputs = [_to_kernel(rows, q, width) for rows in (q, k, v)]
     bias = _bias(block, inputs[0], inputs[1])
     if q.device.type == "cpu":
-        result = _compat.cpu_attention(*inputs, 0.0, block.causal, attn_mask=bias, scale=scale)
+        result = compat.cpu_attention(*inputs, 0.0, block.causal, attn_mask=bias, scale=scale)
     elif _has_flash(q, block, width):
-        result = _compat.flash_attention(*inputs, 0.0, block.causal, scale=scale)
+        result = compat.flash_attention(*inputs, 0.0, block.causal, scale=scale)
     else:
-        result = _compat.efficient_attention(*inputs, bias, True, 0.0, block.causal, scale=scale)
+        result = compat.efficient_attention(*inputs, bias, True, 0.0, block.causal, scale=scale)
     out = _from_kernel(result[0], q.new_empty(0, q.shape[1], v.shape[2]))
     return out, result[1].squeeze(0).narrow(1, 0, len(q)).t()
 
@@ -143,12 +143,12 @@ def block_backward(
     lse = lse.t().unsqueeze(0)
     rng = torch.zeros((), dtype=torch.int64, device="cpu")  # not read without dropout
     if q.device.type == "cpu":
-        dq, dk, dv = _compat.cpu_attention_backward(
+        dq, dk, dv = compat.cpu_attention_backward(
             *inputs, out, lse, 0.0, block.causal, attn_mask=bias, scale=scale
         )
     elif _has_flash(q, block, width):
         lse = lse.clone(memory_format=torch.contiguous_format)
-        dq, dk, dv = _compat.flash_attention_backward(
+        dq, dk, dv = compat.flash_attention_backward(
             *inputs, out, lse, None, None, len(q), len(k), 0.0, block.causal, rng, rng, scale=scale
         )
     else:
@@ -156,7 +156,7 @@ def block_backward(
         lse = pad(lse, (0, 0 if torch.version.hip else -len(q) % 32), value=math.inf)
         lse = lse.clone(memory_format=torch.contiguous_format)
         wanted = [True, True, True, False]
-        dq, dk, dv, _ = _compat.efficient_attention_backward(
+        dq, dk, dv, _ = compat.efficient_attention_backward(
             *inputs, bias, out, lse, rng, rng, 0.0, wanted, block.causal, scale=scale
         )
     return _from_kernel(dq, q), _from_kernel(dk, k), _from_kernel(dv, v)

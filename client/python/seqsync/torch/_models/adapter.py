@@ -29,9 +29,9 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.errors import Error, UnsupportedError, warn
-from seqsync.torch import _compat
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.structure import map_tensors
+from seqsync.torch._internals import compat
 from seqsync.torch._models import (
     agreement,
     compiled_layers,
@@ -62,11 +62,11 @@ from seqsync.torch._models.wrap import (
     wrap,
     wrapped,
 )
-from seqsync.torch._sharded import block
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
 from seqsync.torch._sharded.compiled import capture
-from seqsync.torch._sharded.entry import entered
-from seqsync.torch._sharded.reads import Reads
+from seqsync.torch._sharded.interop import block
+from seqsync.torch._sharded.interop.entry import entered
+from seqsync.torch._sharded.lone_reads.reads import Reads
 from seqsync.torch._sharded.tensor import full_tensor
 
 if TYPE_CHECKING:
@@ -91,7 +91,7 @@ def family_of(module: nn.Module) -> Family:
     base = getattr(sys.modules.get("transformers.modeling_utils"), "PreTrainedModel", None)
     if base is None or not isinstance(module, base):
         return _ANY_MODEL
-    _compat.check_version("transformers")
+    compat.check_version("transformers")
     from seqsync.torch._models.transformers.family import TRANSFORMERS
 
     return TRANSFORMERS
@@ -234,7 +234,7 @@ class Adapter:
                 wrap(module, self._generate, "generate")
         for root in self.roots:
             vars(root)["_seqsync"] = self
-            wrap(root, _keep_wrapped, _compat.CALL_METHOD)
+            wrap(root, _keep_wrapped, compat.CALL_METHOD)
         if self.context.runtime.tile_tokens:
             compiled_layers.prepare_for_tiles(model)
         _adapters.add(self)
@@ -392,7 +392,7 @@ class Adapter:
         """Runs an outermost call of `module`, split if that is possible."""
         if self._is_around_root(module):  # PEFT calls the root's `forward`, and not the root
             return (yield from _keep_wrapped(self.roots[0], args, kwargs))
-        if _compat.in_transform() or _compat.in_forward_ad():
+        if compat.in_transform() or compat.in_forward_ad():
             return (yield from unsplit_call.run_in_transform(self, module, args, kwargs))
 
         inputs = by_name(module.forward, args, kwargs)
@@ -480,7 +480,7 @@ class Adapter:
 
     def _shards_cache(self, model: nn.Module, inputs: Inputs) -> bool:
         """Returns whether a call is a part of a generation that all ranks run together."""
-        if torch.is_grad_enabled() or _compat.in_checkpoint():
+        if torch.is_grad_enabled() or compat.in_checkpoint():
             return False
         if self.search:
             return model is self.search.model
@@ -564,7 +564,7 @@ class Adapter:
             return
         if not torch.is_grad_enabled():
             return
-        if block.covering(module) and _compat.in_checkpoint():  # which would not repeat it
+        if block.covering(module) and compat.in_checkpoint():  # which would not repeat it
             return
         if not self._trains(module, args, kwargs):
             return

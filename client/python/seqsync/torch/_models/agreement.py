@@ -36,9 +36,9 @@ from seqsync.torch._models import hooks, mismatches, outputs
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.family import Family, Hints
 from seqsync.torch._models.mismatches import Modes
-from seqsync.torch._sharded import block
 from seqsync.torch._sharded.call import SplitCall
-from seqsync.torch._sharded.reads import share
+from seqsync.torch._sharded.interop import block
+from seqsync.torch._sharded.lone_reads.reads import share
 from seqsync.torch._sharded.tensor import full_tensor, is_split
 
 if TYPE_CHECKING:

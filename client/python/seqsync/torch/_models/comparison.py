@@ -27,7 +27,7 @@ from seqsync.torch._core.descriptions import describe_batch
 from seqsync.torch._core.structure import map_tensors, tensors_of
 from seqsync.torch._models import model_state
 from seqsync.torch._models.wrap import Args, Kwargs
-from seqsync.torch._sharded.custom import whole
+from seqsync.torch._sharded.interop.custom import whole
 from seqsync.torch._transport.group import Group
 
 # The relative difference of a gradient that counts as rounding. The loss gets a tenth of it.

@@ -21,10 +21,10 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.errors import warn
-from seqsync.torch import _dynamo, _private_names
+from seqsync.torch._internals import dynamo, private_names
 from seqsync.torch._models.module_tree import is_stack
-from seqsync.torch._sharded import traced
 from seqsync.torch._sharded.call import SplitCall, is_bypassed
+from seqsync.torch._sharded.interop import traced
 from seqsync.torch._sharded.operators import tensors_in
 from seqsync.torch._sharded.tensor import is_split
 
@@ -47,7 +47,7 @@ class _Layers:
         in_stack = in_stack or is_stack(module)
         layers = [layer for child in module.children() for layer in self._find(child, in_stack)]
         self.below[id(module)] = layers
-        if layers and _dynamo.is_disabled(module.forward):
+        if layers and dynamo.is_disabled(module.forward):
             self.disabled.update(layers)
         return layers
 
@@ -64,7 +64,7 @@ def compiler_inside(call: SplitCall, module: nn.Module, compiler: object) -> obj
     if not compiler:
         return layers.compilers.get(id(module), compiler) if layers else compiler
     if not traced.is_enabled:
-        _private_names.COMPILE.check()  # warns of the graph breaks
+        private_names.COMPILE.check()  # warns of the graph breaks
         return compiler
     if layers is None:
         layers = _by_call[call] = _Layers(call.context.module)
@@ -75,7 +75,7 @@ def compiler_inside(call: SplitCall, module: nn.Module, compiler: object) -> obj
 
 
 def _begin_for_tiles(call: SplitCall, outermost: nn.Module) -> object:
-    compiler = _dynamo.capture_only() if traced.is_enabled else None
+    compiler = dynamo.capture_only() if traced.is_enabled else None
     layers = _by_call[call] = _Layers(call.context.module)
     if compiler is None:
         cause = "TORCHDYNAMO_DISABLE is set" if traced.is_enabled else "PyTorch is older than 2.12"
@@ -138,7 +138,7 @@ def watch(
         layers.is_watching = False
     # Without FLOPs, no rule has seen its work, which may have gone straight to the backend.
     is_uncompiled = call.stretches_run == stretches and sum(call.flops.values()) > flops
-    if is_uncompiled or _dynamo.failures:
+    if is_uncompiled or dynamo.failures:
         _warn_if_uncompiled(call, module, is_uncompiled)
     if call.runtime.tile_tokens and type(module) not in _warned:
         hidden = tensors_in([args, kwargs, result], [])
@@ -149,7 +149,7 @@ def watch(
 def _warn_if_uncompiled(call: SplitCall, module: nn.Module, has_no_stretch: bool) -> None:
     cls = type(module)
     code = getattr(inspect.unwrap(cls.forward), "__code__", None)
-    failure = _dynamo.failures.get(code) if code else None
+    failure = dynamo.failures.get(code) if code else None
     if not (failure or has_no_stretch) or cls in _warned:
         return
     if is_bypassed() or call.ranks_may_differ:
@@ -158,7 +158,7 @@ def _warn_if_uncompiled(call: SplitCall, module: nn.Module, has_no_stretch: bool
     extent = "" if has_no_stretch else ", apart from what it calls"
     if call.runtime.tile_tokens:
         effect = f"runs without tiles{extent}, which is right but needs more memory"
-    elif _dynamo.is_disabled(module.forward):
+    elif dynamo.is_disabled(module.forward):
         return
     else:
         effect = (
@@ -205,7 +205,7 @@ def _likely_cause(call: SplitCall, name: str) -> str:
     reasons = [between for _, stretches, between in call.graphs if between and not stretches]
     if reasons:
         return f"no operator of its graph can be compiled, such as {reasons[0][0]}"
-    for code, failure in reversed(list(_dynamo.failures.items())):
+    for code, failure in reversed(list(dynamo.failures.items())):
         return f"Dynamo has last given up on {code.co_name}: {failure}"
     return (
         f"Dynamo has skipped {name}, as it does under torch.compiler.disable or a TorchDispatchMode"

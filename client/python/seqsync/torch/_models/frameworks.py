@@ -7,8 +7,8 @@ import traceback
 
 from torch import nn
 
-from seqsync.torch import _compat
 from seqsync.torch._core.context import Context
+from seqsync.torch._internals import compat
 
 # How to give the ranks one batch, by the module that calls the model. The first match counts.
 _REMEDIES = {
@@ -33,7 +33,7 @@ def scales_own_loss(*models: nn.Module) -> bool:
     """Returns whether Trainer, accelerate or DDP is calling. They expect each rank's loss."""
     sources = "transformers.trainer", "trl.", "accelerate.", "deepspeed.runtime"
     return bool(
-        _compat.running_ddp()
+        compat.running_ddp()
         or any(hasattr(model, "_is_accelerate_prepared") for model in models)
         or any(name.startswith(sources) for name in _callers())
     )

@@ -20,10 +20,10 @@ from torch import nn
 from torch.utils.hooks import RemovableHandle
 
 from seqsync import _patches
-from seqsync.torch import _compat
 from seqsync.torch._core.structure import tensors_of
+from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
-from seqsync.torch._sharded.script_hook import ScriptHook
+from seqsync.torch._sharded.lone_reads.script_hook import ScriptHook
 
 # The Python modules that define the hooks which libraries install. Those hooks are on all ranks,
 # and need no whole gradient. Any other function of a library is there because the script chose it,
@@ -63,7 +63,7 @@ _EVERY_MODULE = "*"
 
 class _Place(NamedTuple):
     path: str  # of a module or a parameter
-    kind: str  # "parameter", or a key of `_compat.hook_tables`
+    kind: str  # "parameter", or a key of `compat.hook_tables`
 
 
 Counts = dict[_Place, int]
@@ -115,7 +115,7 @@ def count_hooks(model: nn.Module, with_parameters: bool) -> Counts:
     """Returns the number of the script's hooks at each place where this rank has any."""
     counts = {}
     for path, module in [(_EVERY_MODULE, None), *model.named_modules()]:
-        for kind, table in _compat.hook_tables(module).items():
+        for kind, table in compat.hook_tables(module).items():
             if not table:
                 continue
             if count := sum(map(is_of_script, table.values())):
@@ -123,7 +123,7 @@ def count_hooks(model: nn.Module, with_parameters: bool) -> Counts:
     if not with_parameters:
         return counts
     for path, parameter in model.named_parameters():
-        if any(map(is_parameter_hook_of_script, _compat.hooks_of(parameter))):
+        if any(map(is_parameter_hook_of_script, compat.hooks_of(parameter))):
             counts[_Place(path, "parameter")] = 1
     return counts
 
@@ -169,7 +169,7 @@ class _Brackets:
         self._begun: list[ScriptHook | None] = []  # a hook may call its own module
 
     def register(self, module: nn.Module | None, handles: contextlib.ExitStack) -> None:
-        table = _compat.hook_tables(module)[self._kind]
+        table = compat.hook_tables(module)[self._kind]
         earlier = list(table.items())
         handles.enter_context(_register(module, self._kind, self._begin))
         # Those of a library that come first stay outside, since FSDP replaces the arguments.
@@ -180,14 +180,14 @@ class _Brackets:
                 table.move_to_end(key)
         handles.enter_context(_register(module, self._kind, self._end))
 
-    @_compat.uncompiled
+    @compat.uncompiled
     def _begin(self, module: nn.Module, *values: object) -> None:
         hook = None
         if running.call and not running.script_hook and not is_bypassed():
             hook = ScriptHook(running.call, [*tensors_of(values).values()], self._is_common)
         self._begun.append(hook)
 
-    @_compat.uncompiled
+    @compat.uncompiled
     def _end(self, module: nn.Module, *values: object) -> None:
         if hook := self._begun.pop():
             hook.end([*tensors_of(values).values()])

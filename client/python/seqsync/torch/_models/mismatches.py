@@ -18,7 +18,7 @@ from seqsync.errors import Error
 from seqsync.torch._core import streams
 from seqsync.torch._core.context import Context
 from seqsync.torch._models import frameworks
-from seqsync.torch._sharded import block
+from seqsync.torch._sharded.interop import block
 from seqsync.torch._transport.group import Group
 
 _ALONE = (

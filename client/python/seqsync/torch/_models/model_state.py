@@ -10,9 +10,9 @@ import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
-from seqsync.torch import _compat
 from seqsync.torch._core import streams
 from seqsync.torch._core.structure import map_tensors
+from seqsync.torch._internals import compat
 from seqsync.torch._models import leaves
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, patched, wrapped
 from seqsync.torch._transport.parts import as_words, parts_of
@@ -44,7 +44,7 @@ def widened(model: nn.Module) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         stack.enter_context(patched(model, "forward", wrapped(model, _with_wide_inputs)))
         for module in model.modules():
-            tables: list[Any] = [_compat.parameters_of(module), _compat.buffers_of(module)]
+            tables: list[Any] = [compat.parameters_of(module), compat.buffers_of(module)]
             for table in tables:
                 stack.callback(table.update, dict(table))
                 table.update({name: copies.get(id(x), x) for name, x in table.items()})
@@ -80,7 +80,7 @@ def evaluating(model: nn.Module) -> Iterator[None]:
 @contextlib.contextmanager
 def restoring(model: nn.Module, weights: bool) -> Iterator[None]:
     """Undoes the block's changes to the tensors of `model` and to the random streams."""
-    buffers = {module: dict(_compat.buffers_of(module)) for module in model.modules()}
+    buffers = {module: dict(compat.buffers_of(module)) for module in model.modules()}
     tensors = [*(model.parameters() if weights else []), *model.buffers()]
     values = list(map(_copy_values, tensors))
     device = torch.device("cuda" if torch.cuda.is_initialized() else "cpu")
@@ -90,7 +90,7 @@ def restoring(model: nn.Module, weights: bool) -> Iterator[None]:
     finally:
         rewind_streams()
         for module, table in buffers.items():
-            _compat.buffers_of(module).update(table)
+            compat.buffers_of(module).update(table)
         for x, saved in zip(tensors, values, strict=True):
             _restore_values(x, saved)
         torch.clear_autocast_cache()

@@ -18,15 +18,17 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.errors import warn
-from seqsync.torch._compat import buffers_of, parameters_of
 from seqsync.torch._core.descriptions import warn_of_hidden_data
 from seqsync.torch._core.structure import leaves_of, map_tensors
+from seqsync.torch._internals.compat import buffers_of, parameters_of
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.family import Samples
-from seqsync.torch._sharded import head, moves, reads
-from seqsync.torch._sharded.after import has_few_values
+from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall
-from seqsync.torch._sharded.entry import entered
+from seqsync.torch._sharded.interop.entry import entered
+from seqsync.torch._sharded.logits import head
+from seqsync.torch._sharded.lone_reads import reads
+from seqsync.torch._sharded.lone_reads.after import has_few_values
 from seqsync.torch._sharded.placement import NOBODY, Split
 from seqsync.torch._sharded.tensor import (
     Origin,

@@ -11,10 +11,10 @@ from typing import Any, Literal, TypeVar
 from torch import nn
 
 from seqsync.errors import Error, UnsupportedError, warn
-from seqsync.torch import _private_names
 from seqsync.torch._core import replicas
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.rounds import Intent
+from seqsync.torch._internals import private_names
 from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._models.memory_options import MemoryOptions
 from seqsync.torch._models.report import Report
@@ -252,5 +252,5 @@ def explain(model: nn.Module) -> Report:
     adapter = Adapter.needed(model)
     if adapter.record.is_empty:
         raise Error(f"{type(model).__name__} has had no split call yet")
-    _private_names.ACTIVATIONS.check()  # warns if they cannot be counted
+    private_names.ACTIVATIONS.check()  # warns if they cannot be counted
     return adapter.explain()

@@ -17,9 +17,9 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.errors import warn
-from seqsync.torch import _compat
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.idle_gpu import IdleProbes
+from seqsync.torch._internals import compat
 from seqsync.torch._models.report import (
     NOTABLE_BYTES,
     AttentionKernel,
@@ -31,10 +31,10 @@ from seqsync.torch._models.report import (
     format_size,
 )
 from seqsync.torch._models.unsplit_flops import LAYERS
-from seqsync.torch._sharded.activations import Measurement, Totals
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.kernels.run import OPERAND_OF
-from seqsync.torch._sharded.observer import RULE_REMEDY
+from seqsync.torch._sharded.reporting.activations import Measurement, Totals
+from seqsync.torch._sharded.reporting.observer import RULE_REMEDY
 from seqsync.torch._sharded.tensor import Sharded, entries
 
 _MEASURED_CALLS = 1024  # of one step, which never ends if the script runs no backward pass
@@ -135,7 +135,7 @@ class StepRecord:
 
     def measurement(self, module: nn.Module) -> Measurement | None:
         """Returns a measurement for the activations of a call, if this step is measured."""
-        if not self._is_measured_step or not torch.is_grad_enabled() or _compat.in_backward():
+        if not self._is_measured_step or not torch.is_grad_enabled() or compat.in_backward():
             return None
         calls = self._split.total() + self._unsplit.total()
         is_long = not self._has_ended and calls > _MEASURED_CALLS
@@ -143,7 +143,7 @@ class StepRecord:
         if self._measured_step != self._step:
             self._measured_step = self._step
             self._activations = Totals()
-        if is_long or is_lazy or not _compat.SHOWS_SAVED_TENSORS:
+        if is_long or is_lazy or not compat.SHOWS_SAVED_TENSORS:
             self._activations = None
         return Measurement(module) if self._activations else None
 
@@ -166,7 +166,7 @@ class StepRecord:
             self._activations = None
 
     def add_split(self, module: nn.Module, call: SplitCall) -> None:
-        if _compat.in_backward():  # a checkpoint repeats a call that has been counted
+        if compat.in_backward():  # a checkpoint repeats a call that has been counted
             return
         is_next_evaluation = id(module) in self._split and not self._trains
         if self._has_ended or is_next_evaluation:
@@ -184,7 +184,7 @@ class StepRecord:
         self, module: nn.Module, reason: str, trained: Sequence[Tensor] = (), flops: int = 0
     ) -> None:
         """`trained` are the outputs through which a backward pass may enter the call."""
-        if _compat.in_backward():
+        if compat.in_backward():
             return
         if self._has_ended and not trained:
             self._between[type(module).__name__, reason] += 1
@@ -254,5 +254,5 @@ class RecordedCall(SplitCall):
 
     def enter_backward(self) -> None:
         super().enter_backward()
-        if _compat.in_backward():
+        if compat.in_backward():
             self._record.end()

@@ -9,7 +9,7 @@ from torch import nn
 
 from seqsync.errors import Error
 from seqsync.torch._models import rows
-from seqsync.torch._sharded import custom
+from seqsync.torch._sharded.interop import custom
 
 T = TypeVar("T", bound=Callable[..., Any])
 

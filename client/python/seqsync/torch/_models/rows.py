@@ -19,14 +19,15 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.errors import Error, UnsupportedError, warn
-from seqsync.torch import _compat
 from seqsync.torch._core import experts, owners, streams
+from seqsync.torch._internals import compat
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, wrap
-from seqsync.torch._sharded import foreign, moves
+from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
-from seqsync.torch._sharded.entry import entered, wrap_whole
+from seqsync.torch._sharded.interop.entry import entered, wrap_whole
 from seqsync.torch._sharded.operators import each_item, each_tensor, tensors_in
 from seqsync.torch._sharded.rules.labels import start_split
+from seqsync.torch._sharded.semantics import foreign
 from seqsync.torch._sharded.tensor import (
     Sharded,
     SplitTensor,
@@ -96,7 +97,7 @@ def prepare(model: nn.Module) -> None:
 
 def is_recomputed_inside(module: nn.Module) -> bool:
     """Whether a checkpoint calls a part of a marked module again, which is no call of the model."""
-    return module in _inside and _compat.in_backward()
+    return module in _inside and compat.in_backward()
 
 
 def on_rows(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
@@ -121,17 +122,17 @@ def on_rows(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
         arguments = each_tensor((args, kwargs), lambda x: full_tensor(_guarded(call, x)))
     collectives = None
     if module not in _checked:
-        collectives = _compat.collectives_begun()
+        collectives = compat.collectives_begun()
         _inside.update(inner for inner in module.modules() if inner is not module)
     inputs = tensors_in([arguments], [])
     before = _Effects.of(inputs)
     with entered(None):
-        result = _compat.awaited((yield arguments))
+        result = compat.awaited((yield arguments))
     if rows:
         _check_no_effects(name, before, _Effects.of(inputs))
         _check_own_gradients(call, module, inputs, result)
     if collectives is not None:
-        _check_exchange(module, has_collectives=collectives != _compat.collectives_begun())
+        _check_exchange(module, has_collectives=collectives != compat.collectives_begun())
 
     if call.in_forward:
         call.flops["split" if rows else "unsplit"] += count_flops(module, tensors[0], tensors[1:])
@@ -229,7 +230,7 @@ class _Rows:
             return y
         if term is None or not isinstance(y, Tensor):
             raise self._misfit()
-        y = _compat.awaited(y)
+        y = compat.awaited(y)
         placement = self.hidden.placement
         if term == _MEAN:
             return moves.add_up(self._call, y * (placement.count / sum(placement.layout.counts)))
@@ -256,10 +257,10 @@ class _Effects(NamedTuple):
     versions: list[int | None]  # of its arguments
 
     @staticmethod
-    @_compat.unrecorded
+    @compat.unrecorded
     def of(inputs: Sequence[Tensor]) -> _Effects:
         states = streams.torch_digests(inputs[0].device)
-        return _Effects(states, list(map(_compat.version, inputs)))
+        return _Effects(states, list(map(compat.version, inputs)))
 
 
 def _check_no_effects(name: str, before: _Effects, after: _Effects) -> None:
@@ -285,7 +286,7 @@ def _check_own_gradients(
         return
     model = call.context.module
     known = {id(x) for x in (*inputs, *model.parameters())}
-    known.update(key for entry in _compat.fsdp_parameters(module) for key in entry.ids)
+    known.update(key for entry in compat.fsdp_parameters(module) for key in entry.ids)
     seen = {None, *(x.grad_fn for x in inputs)}
     while pending:
         node = pending.pop()

@@ -2,7 +2,8 @@
 
 A method such as `vae.decode` never runs `forward`, and one rank may call it alone. So its calls of
 submodules are split only if the script asks for that. Each is then a split call of its own, whose
-outputs stay sharded. The code between them is like any code after a call (`_sharded/after.py`).
+outputs stay sharded. The code between them is like any code after a call
+(`_sharded/lone_reads/after.py`).
 """
 
 from __future__ import annotations
@@ -14,11 +15,11 @@ from collections.abc import Iterator
 from torch import nn
 
 from seqsync.errors import Error, UnsupportedError
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._models.wrap import patched
-from seqsync.torch._sharded import block, functions
 from seqsync.torch._sharded.call import is_bypassed, running
+from seqsync.torch._sharded.interop import block, functions
 
 
 def split(model: nn.Module) -> contextlib.AbstractContextManager[None]:
@@ -76,7 +77,7 @@ def _splitting(modules: set[nn.Module], adapters: list[Adapter]) -> Iterator[Non
     if running.call or not added:  # an enclosing call or block has decided
         yield
         return
-    if _compat.in_checkpoint() or is_bypassed():
+    if compat.in_checkpoint() or is_bypassed():
         raise UnsupportedError(
             "split cannot begin inside a checkpoint, a custom autograd function or torch.func; "
             "put the block around the checkpoint"

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor, nn
 
-from seqsync.torch import _compat
 from seqsync.torch._core import streams
 from seqsync.torch._core.structure import tensors_of
+from seqsync.torch._internals import compat
 from seqsync.torch._models import agreement, hooks, outputs
 from seqsync.torch._models.arguments import as_arguments
 from seqsync.torch._models.family import Family
@@ -21,14 +21,15 @@ from seqsync.torch._models.record import RecordedCall
 from seqsync.torch._models.report import largest_gather
 from seqsync.torch._models.unsplit_call import has_graph, has_long_input
 from seqsync.torch._models.wrap import Wrapping
-from seqsync.torch._sharded import block, foreign, functions, xformers
-from seqsync.torch._sharded.activations import Measurement
 from seqsync.torch._sharded.call import SplitCall, trusted
 from seqsync.torch._sharded.compiled import capture
-from seqsync.torch._sharded.entry import entered, wrap_whole
+from seqsync.torch._sharded.interop import block, functions, xformers
+from seqsync.torch._sharded.interop.entry import entered, wrap_whole
+from seqsync.torch._sharded.interop.plain import watching_plain_tensors
 from seqsync.torch._sharded.kernels import python_functions
-from seqsync.torch._sharded.observer import observing
-from seqsync.torch._sharded.plain import watching_plain_tensors
+from seqsync.torch._sharded.reporting.activations import Measurement
+from seqsync.torch._sharded.reporting.observer import observing
+from seqsync.torch._sharded.semantics import foreign
 from seqsync.torch._sharded.tensor import Sharded, full_tensor, local_template, scale_of
 
 if TYPE_CHECKING:
@@ -79,7 +80,7 @@ def run(
     adapter.is_frozen &= not trains
     record.add_split(module, call)
     if measurement:
-        if in_block and _compat.in_checkpoint():  # which keeps the inputs
+        if in_block and compat.in_checkpoint():  # which keeps the inputs
             _keep_inputs(measurement, tensors)
         record.add_activations(measurement, tensors_of(result).values())
     if not in_block or has_long_input(batch.inputs):  # a block also splits a timestep's embedding

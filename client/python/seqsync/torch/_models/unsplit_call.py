@@ -16,16 +16,16 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.errors import warn
-from seqsync.torch import _compat
 from seqsync.torch._core.structure import tensors_of
+from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.module_tree import has_stack, is_trainable
 from seqsync.torch._models.unsplit_flops import LayerFlops
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, patched
-from seqsync.torch._sharded import block
 from seqsync.torch._sharded.call import MIN_TOKENS, is_bypassed
-from seqsync.torch._sharded.entry import entered
-from seqsync.torch._sharded.observer import observing
+from seqsync.torch._sharded.interop import block
+from seqsync.torch._sharded.interop.entry import entered
+from seqsync.torch._sharded.reporting.observer import observing
 
 if TYPE_CHECKING:
     from seqsync.torch._models.adapter import Adapter
@@ -42,14 +42,14 @@ def reason_for_submodule(adapter: Adapter, module: nn.Module, inputs: Inputs) ->
     if block.covering(module):
         return None
     name = type(module).__name__
-    is_recomputed = _compat.in_backward()
+    is_recomputed = compat.in_backward()
     if not _needs_gradient(module, inputs) and not is_recomputed:
         _warn_of_frozen(adapter, module, inputs)
         return NO_WARNING
     is_beside_backbone = adapter.outer_labels is not None
     if is_beside_backbone or not torch.is_grad_enabled() or is_bypassed():
         return _checkpointed(adapter, name) if is_recomputed else NO_WARNING
-    if is_recomputed or _compat.in_checkpoint():
+    if is_recomputed or compat.in_checkpoint():
         return _checkpointed(adapter, name)
     if not adapter.per_rank:
         return None if has_long_input(inputs) else NO_WARNING
@@ -72,15 +72,15 @@ def prepare(adapter: Adapter, inputs: Inputs, reason: str | None) -> None:
             runtime.track(collective=False)
         return
     adapter.was_asked |= is_asked
-    if _compat.in_backward():  # a reentrant checkpoint had no gradients in the forward pass
+    if compat.in_backward():  # a reentrant checkpoint had no gradients in the forward pass
         if adapter.was_asked:
             return
-    elif adapter.samples_differ or _compat.running_ddp():
+    elif adapter.samples_differ or compat.running_ddp():
         runtime.note_call(adapter.per_rank, None if is_asked else inputs)
         runtime.track(collective=adapter.samples_differ and bool(reason))
     if reason:
         text = f"runs unsplit and saves no memory or time: {reason}"
-        adapter.warn_once(text, trains=_compat.in_backward())
+        adapter.warn_once(text, trains=compat.in_backward())
 
 
 def _warn_of_memory_options(adapter: Adapter, module: nn.Module, reason: str) -> None:
@@ -116,7 +116,7 @@ def run(
     if trained and reason is not None:
         _warn_of_memory_options(adapter, module, text)
     if measurement and trained:
-        if _compat.in_checkpoint():  # which keeps the inputs
+        if compat.in_checkpoint():  # which keeps the inputs
             for x in tensors_of((args, kwargs)).values():
                 measurement.keep(x)
         record.add_activations(measurement, trained)
@@ -124,7 +124,7 @@ def run(
     if reason == NO_WARNING and not trained:
         _warn_of_large_call(adapter, module, (args, kwargs, result), flops.total)
     # The trainable parameters may be outside the model, as in prefix tuning.
-    if reason and trained and not _compat.in_backward():
+    if reason and trained and not compat.in_backward():
         adapter.warn_once(f"runs unsplit and saves no memory or time: {reason}", trains=True)
     return result
 

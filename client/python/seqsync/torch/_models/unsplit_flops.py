@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from seqsync import _patches
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 
 _CONVOLUTIONS = nn.Conv1d, nn.Conv2d, nn.Conv3d
 _TRANSPOSED = nn.ConvTranspose1d, nn.ConvTranspose2d, nn.ConvTranspose3d
@@ -23,7 +23,7 @@ class LayerFlops:
 
     @contextlib.contextmanager
     def counting(self) -> Iterator[None]:
-        if _compat.uses_compile():  # a new hook would have the model compiled again
+        if compat.uses_compile():  # a new hook would have the model compiled again
             yield
             return
         with _patches.global_module_hook("forward", self._add):

@@ -27,10 +27,11 @@ from typing import Any
 import torch
 from torch import nn
 
-from seqsync.torch import _compat, _dynamo
+from seqsync.torch._internals import compat, dynamo
 from seqsync.torch._models import compiled_layers
-from seqsync.torch._sharded import tracebacks, traced
 from seqsync.torch._sharded.call import running
+from seqsync.torch._sharded.interop import traced
+from seqsync.torch._sharded.semantics import tracebacks
 
 _COPIED = "__module__", "__name__", "__qualname__", "__doc__"  # attributes, all of which pickle
 _PYTORCH_LAYERS = (
@@ -62,7 +63,7 @@ def wrap(module: nn.Module, wrapper: Wrapper, method: str = "forward") -> None:
 def wrapped(module: nn.Module, wrapper: Wrapper, method: str = "forward") -> Method:
     """Returns `method` inside `wrapper`, as a partial, since a closure would not pickle."""
     inner = getattr(module, method)
-    kind = _CallMethod if method == _compat.CALL_METHOD else functools.partial
+    kind = _CallMethod if method == compat.CALL_METHOD else functools.partial
     outer = kind(run, wrapper, module, inner)
     return functools.update_wrapper(outer, inner, _COPIED, updated=())
 
@@ -74,7 +75,7 @@ def follow_class(module: nn.Module) -> None:
         module.forward = functools.update_wrapper(forward, module.forward, _COPIED, updated=())
 
 
-@_compat.never_begins_graph
+@compat.never_begins_graph
 def class_forward(module: nn.Module, /, *args: object, **kwargs: object) -> object:
     """Calls the `forward` that the module's class has now."""
     forward = type(module).forward
@@ -108,14 +109,14 @@ def is_wrapped(module: nn.Module, wrapper: Wrapper) -> bool:
     return bound_arguments[:1] == (wrapper,)
 
 
-@_compat.never_begins_graph
+@compat.never_begins_graph
 def run(
     wrapper: Wrapper, module: nn.Module, inner: Method, /, *args: object, **kwargs: object
 ) -> object:
     """Calls `inner` whenever `wrapper` yields, and returns what `wrapper` returns."""
     if torch.compiler.is_dynamo_compiling():
         return _trace(wrapper, module, inner, args, kwargs)
-    compiler = _compat.set_compiler(None)
+    compiler = compat.set_compiler(None)
     try:
         wrapping = wrapper(module, args, kwargs)
         is_done, value = _resume(wrapping.send, [None])
@@ -130,7 +131,7 @@ def run(
         tracebacks.shorten(error)
         raise
     finally:
-        _compat.set_compiler(compiler)
+        compat.set_compiler(compiler)
     return value
 
 
@@ -149,15 +150,15 @@ def _call(compiler: object, module: nn.Module, inner: Method, args: Args, kwargs
             if function is class_forward and compiled_layers.checkpoints_itself(module):
                 inner = functools.partial(_compile_inside_checkpoint, compiler, module, inner)
             else:
-                inner = functools.partial(_dynamo.call_with_compiler, compiler, inner)
+                inner = functools.partial(dynamo.call_with_compiler, compiler, inner)
             return compiled_layers.watch(call, module, inner, args, kwargs)
-    elif _dynamo.is_capture_only(compiler):  # a module on plain shards has no stretches
+    elif dynamo.is_capture_only(compiler):  # a module on plain shards has no stretches
         compiler = None
-    _compat.set_compiler(compiler)
+    compat.set_compiler(compiler)
     try:
         return inner(*args, **kwargs)
     finally:
-        _compat.set_compiler(None)
+        compat.set_compiler(None)
 
 
 def _compile_inside_checkpoint(
@@ -171,7 +172,7 @@ def _compile_inside_checkpoint(
     checkpoint = vars(layer)["_gradient_checkpointing_func"]
 
     def checkpoint_compiled(function: Method, *inputs: object, **options: object) -> object:
-        compiled = functools.partial(_dynamo.call_with_compiler, compiler, function)
+        compiled = functools.partial(dynamo.call_with_compiler, compiler, function)
         return checkpoint(compiled, *inputs, **options)
 
     with patched(layer, "_gradient_checkpointing_func", checkpoint_compiled):
@@ -187,7 +188,7 @@ def _trace(wrapper: Wrapper, module: nn.Module, inner: Method, args: Args, kwarg
     return _run_outside_graph(wrapper, module, inner, *args, **kwargs)
 
 
-@functools.partial(_compat.uncompiled, recursive=False)
+@functools.partial(compat.uncompiled, recursive=False)
 def _run_outside_graph(*args: Any, **kwargs: Any) -> object:
     return run(*args, **kwargs)
 
@@ -218,7 +219,7 @@ def unrecorded(wrapping: Wrapping) -> Wrapping:
     return value
 
 
-_resume_unrecorded = _compat.unrecorded(_resume)
+_resume_unrecorded = compat.unrecorded(_resume)
 
 
 @contextlib.contextmanager

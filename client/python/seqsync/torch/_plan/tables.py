@@ -9,7 +9,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from seqsync.torch._compat import unrecorded
+from seqsync.torch._internals.compat import unrecorded
 
 BYTES_MAX = 64 << 20
 _OBJECT_BYTES = 2048  # an estimate of the Python objects around a table

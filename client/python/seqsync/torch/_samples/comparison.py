@@ -14,7 +14,7 @@ from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._models.parallelize import parallelize
 from seqsync.torch._samples.sample import Draw, Sample
 from seqsync.torch._sharded.call import running
-from seqsync.torch._sharded.custom import whole
+from seqsync.torch._sharded.interop.custom import whole
 from seqsync.torch._sharded.operators import tensors_in
 
 

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.torch._sharded.call import running
-from seqsync.torch._sharded.entry import wrap_whole
+from seqsync.torch._sharded.interop.entry import wrap_whole
 from seqsync.torch._sharded.tensor import redistribute
 
 

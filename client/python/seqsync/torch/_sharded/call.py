@@ -22,17 +22,17 @@ import torch
 from torch import Tensor
 
 from seqsync.errors import Error
-from seqsync.torch import _compat
 from seqsync.torch._core.call import Call
 from seqsync.torch._core.context import Context
+from seqsync.torch._internals import compat
 from seqsync.torch._plan.runs import Runs
 from seqsync.torch._plan.tables import Tables
 from seqsync.torch._sharded.placement import Basis, Placement
 from seqsync.torch._transport.memory import Digest
 
 if TYPE_CHECKING:
-    from seqsync.torch._sharded.reads import Reads
-    from seqsync.torch._sharded.script_hook import ScriptHook
+    from seqsync.torch._sharded.lone_reads.reads import Reads
+    from seqsync.torch._sharded.lone_reads.script_hook import ScriptHook
 
 T = TypeVar("T")
 
@@ -189,7 +189,7 @@ class SplitCall(Call):
         result: T = tables.entries[key]
         return result
 
-    @_compat.unrecorded
+    @compat.unrecorded
     def placement(
         self, ranks: Runs | Tensor, basis: Basis = Basis.SHAPES, shape: Sequence[int] | None = None
     ) -> Placement:
@@ -276,7 +276,7 @@ def _in_library(frame: FrameType) -> bool:
     return package in _LIBRARIES
 
 
-@_compat.unrecorded
+@compat.unrecorded
 def _planning(compute: Callable[[], T]) -> T:
     """Computes indices that are cached, and so must also be usable outside inference mode."""
     with torch.inference_mode(False):
@@ -285,16 +285,16 @@ def _planning(compute: Callable[[], T]) -> T:
 
 def is_bypassed() -> bool:
     """Whether the caller is code that expects whole tensors and tracks their gradients itself."""
-    return _compat.in_transform() or _compat.in_custom_function(running.node)
+    return compat.in_transform() or compat.in_custom_function(running.node)
 
 
 @contextlib.contextmanager
 def trusted() -> Iterator[None]:
     """Marks code that may split even inside a custom autograd function, such as a checkpoint."""
     previous = running.node
-    running.node = _compat.running_node()
+    running.node = compat.running_node()
     try:
-        with _compat.outside_custom_forward():
+        with compat.outside_custom_forward():
             yield
     finally:
         running.node = previous

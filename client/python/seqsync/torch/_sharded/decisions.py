@@ -20,13 +20,13 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from seqsync.torch._sharded import geometry, results
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
 from seqsync.torch._sharded.evaluate import count_flops
 from seqsync.torch._sharded.operators import Decision, Op, Rule
 from seqsync.torch._sharded.placement import Placement
 from seqsync.torch._sharded.rules.pointwise import may_take_zeros
-from seqsync.torch._sharded.shape_errors import show_whole_shapes
+from seqsync.torch._sharded.semantics import geometry, results
+from seqsync.torch._sharded.semantics.shape_errors import show_whole_shapes
 from seqsync.torch._sharded.tensor import Sharded, is_split
 
 REMEMBERED_MAX = 4096

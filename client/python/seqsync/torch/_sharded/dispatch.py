@@ -32,20 +32,13 @@ from torch import Tensor
 
 from seqsync import _patches
 from seqsync.errors import warn
-from seqsync.torch import _compat
-from seqsync.torch._sharded import (
-    after,
-    bypass,
-    decisions,
-    foreign,
-    results,
-    tracebacks,
-    unpatched,
-    views,
-)
+from seqsync.torch._internals import compat
+from seqsync.torch._sharded import decisions
 from seqsync.torch._sharded import rules as rules  # importing them fills the tables
 from seqsync.torch._sharded.call import is_bypassed, may_split, running, source_line
+from seqsync.torch._sharded.interop import bypass, unpatched
 from seqsync.torch._sharded.kernels import table
+from seqsync.torch._sharded.lone_reads import after
 from seqsync.torch._sharded.operators import (
     BY_NAME,
     BY_TARGET,
@@ -61,6 +54,8 @@ from seqsync.torch._sharded.operators import (
     tensors_in,
 )
 from seqsync.torch._sharded.rules.pointwise import POINTWISE, is_pointwise, takes_zeros
+from seqsync.torch._sharded.semantics import foreign, results, tracebacks, views
+from seqsync.torch._sharded.semantics.writes import run_in_place, works_in_place, written_tensors
 from seqsync.torch._sharded.tensor import (
     Sharded,
     current,
@@ -69,7 +64,6 @@ from seqsync.torch._sharded.tensor import (
     gathered_copy,
     is_split,
 )
-from seqsync.torch._sharded.writes import run_in_place, works_in_place, written_tensors
 
 _FIRST_ARGUMENTS = {"input", "query", "tensors"}
 # These expose memory, which may be written unseen, or depend on where a tensor lies in it.
@@ -91,7 +85,7 @@ class _Entry(NamedTuple):
     may_be_patch: bool = False
 
 
-@_compat.uncompiled
+@compat.uncompiled
 def on_function(func: Function, args: Sequence[object], kwargs: Kwargs) -> Any:
     """Finds the rule of `func`, and returns the result of the call."""
     entry = _look_up(func)
@@ -157,7 +151,7 @@ def dispatch(
     operands = tensors_in((*args, *kwargs.values()), [])
     sharded = [x for x in operands if type(x) is Sharded]
     if not sharded:  # it is inside an argument of another type
-        with _compat.without_subclasses():
+        with compat.without_subclasses():
             return func(*args, **kwargs)
 
     op = Op(name, func, args, kwargs, call or sharded[0].call)

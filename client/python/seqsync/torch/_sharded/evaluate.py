@@ -7,10 +7,10 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from seqsync.torch import _compat
-from seqsync.torch._sharded import head, views
+from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._sharded.kernels.gradients import with_dense_gradients
+from seqsync.torch._sharded.logits import head
 from seqsync.torch._sharded.operators import (
     Decision,
     Op,
@@ -19,7 +19,8 @@ from seqsync.torch._sharded.operators import (
     is_builtin,
     replace_tensors,
 )
-from seqsync.torch._sharded.shape_errors import show_whole_shapes
+from seqsync.torch._sharded.semantics import views
+from seqsync.torch._sharded.semantics.shape_errors import show_whole_shapes
 from seqsync.torch._sharded.tensor import Sharded, full_tensor, is_tracked
 
 # These operators may take a weight matrix, but do not multiply by it.
@@ -79,7 +80,7 @@ def apply_rule(op: Op, rule: Rule, in_place: bool = False) -> Any:
 def run_whole(op: Op, operands: list[Tensor]) -> tuple[Any, list[Tensor]]:
     """Gathers the operands and runs `op` as one process would. Returns the result and them."""
     whole_operands = [full_tensor(x) for x in operands]
-    versions = [_compat.version(x) for x in whole_operands]
+    versions = [compat.version(x) for x in whole_operands]
     args, kwargs = each_tensor((op.args, op.kwargs), full_tensor)
     result = op.func(*args, **kwargs)
     if not is_builtin(op.func):
@@ -87,7 +88,7 @@ def run_whole(op: Op, operands: list[Tensor]) -> tuple[Any, list[Tensor]]:
 
     for x, whole, version in zip(operands, whole_operands, versions, strict=True):
         # A custom operator may write to an operand without saying so.
-        if type(x) is Sharded and _compat.version(whole) != version:
+        if type(x) is Sharded and compat.version(whole) != version:
             _write_back(x, whole)
     if op.flops is None and (op.call.in_forward or running.call):
         op.flops = _estimate_flops(op, operands)

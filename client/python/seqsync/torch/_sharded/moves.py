@@ -24,9 +24,8 @@ import torch
 from torch import Tensor
 
 from seqsync.errors import warn
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 from seqsync.torch._plan.runs import Runs
-from seqsync.torch._sharded import foreign, geometry
 from seqsync.torch._sharded.call import NeedsPadding, SplitCall, running, source_line
 from seqsync.torch._sharded.placement import (
     NOBODY,
@@ -36,6 +35,7 @@ from seqsync.torch._sharded.placement import (
     SplitOrWhole,
     broadcast_ranks,
 )
+from seqsync.torch._sharded.semantics import foreign, geometry
 from seqsync.torch._transport.group import linear_map
 from seqsync.torch._transport.memory import upload
 
@@ -59,7 +59,7 @@ def take(x: Tensor, axes: Axes, placement: Placement) -> Tensor:
     return _from_rows(rows, axes, placement.sizes)
 
 
-@_compat.unrecorded
+@compat.unrecorded
 def convert(
     call: SplitCall,
     x: Tensor,
@@ -86,7 +86,7 @@ def convert(
     source_call = call  # made `x`, and may have ended
     call = running.call or call
 
-    with _compat.outside_transforms(), torch.inference_mode(False), torch.enable_grad():
+    with compat.outside_transforms(), torch.inference_mode(False), torch.enable_grad():
         needs_two_moves = len(axes) + len(target_axes) > 2 and _union(axes, target_axes) is None
         if needs_two_moves:
             between = axes[-1] if len(axes) == 2 else target_axes[-1]
@@ -152,7 +152,7 @@ def add_up(call: SplitCall, x: Tensor) -> Tensor:
     wide = torch.promote_types(x.dtype, torch.float32) if x.is_floating_point() else torch.int64
     _count_bytes(call, x.nbytes)
     with call.reading():
-        total = linear_map(x.to(wide), _compat.unrecorded(call.group.sum), adjoint)
+        total = linear_map(x.to(wide), compat.unrecorded(call.group.sum), adjoint)
     return foreign.mark_covered(total).to(x.dtype)
 
 
@@ -194,7 +194,7 @@ def with_padding(call: SplitCall, placement: Placement) -> Placement:
 
 def _is_counted(call: SplitCall) -> bool:
     """Whether the report of the call includes the present traffic."""
-    return call.group.size > 1 and not _compat.in_backward()
+    return call.group.size > 1 and not compat.in_backward()
 
 
 def _count_bytes(call: SplitCall, nbytes: int) -> None:

@@ -19,7 +19,7 @@ from typing import NamedTuple
 import numpy as np
 from torch import Tensor
 
-from seqsync.torch._compat import unrecorded
+from seqsync.torch._internals.compat import unrecorded
 from seqsync.torch._plan.runs import Integers, Runs, as_array, indices_of, offsets_of
 from seqsync.torch._plan.tables import Meter
 from seqsync.torch._transport.group import Group

@@ -23,18 +23,19 @@ import torch
 from torch import Tensor
 
 from seqsync.errors import UnsupportedError
-from seqsync.torch import _compat
-from seqsync.torch._sharded import geometry, moves
-from seqsync.torch._sharded.activations import measuring
+from seqsync.torch._internals import compat
+from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._sharded.placement import Axes, Placement, Split, SplitOrWhole, deciding_axis
+from seqsync.torch._sharded.reporting.activations import measuring
+from seqsync.torch._sharded.semantics import geometry
 
 if TYPE_CHECKING:
-    from seqsync.torch._sharded.head import Head
-    from seqsync.torch._sharded.masks import MaskInfo
-    from seqsync.torch._sharded.shards import Shard
-    from seqsync.torch._sharded.trace import Trace
-    from seqsync.torch._sharded.views import Step
+    from seqsync.torch._sharded.attention.masks import MaskInfo
+    from seqsync.torch._sharded.logits.head import Head
+    from seqsync.torch._sharded.logits.trace import Trace
+    from seqsync.torch._sharded.lone_reads.shards import Shard
+    from seqsync.torch._sharded.semantics.views import Step
 
 _NO_MEMORY = (
     "a sharded tensor has no memory that an extension or an assignment to .data could use; give "
@@ -254,7 +255,7 @@ def from_local(
         x.placement = placement
     else:
         x.strides = None if local.is_contiguous() else local.stride()
-        x.version = _compat.version(local)
+        x.version = compat.version(local)
 
     measurement = measuring.current
     if measurement and not measurement.in_operator:
@@ -347,10 +348,10 @@ def adopt(x: Sharded, value: Tensor) -> None:
 def reattach(x: Sharded) -> None:
     """Leads the gradient of the wrapper into `x.local`, after that has got another history."""
     if x.local.requires_grad and not torch.is_inference_mode_enabled():
-        with torch.enable_grad(), _compat.without_subclasses():
+        with torch.enable_grad(), compat.without_subclasses():
             _attach(x, x.local, x.shape, x.call, (x.axes, x.placement))
     x.is_attached = True
-    x.version = None if x.placement else _compat.version(x.local)
+    x.version = None if x.placement else compat.version(x.local)
 
 
 def current(x: Sharded) -> Sharded:
@@ -456,8 +457,8 @@ def _fill(x: SplitTensor) -> Sharded:
 
 def _wrapper(shape: torch.Size, dtype: torch.dtype, device: torch.device) -> Sharded:
     """Returns a `Sharded` without memory and without a history."""
-    x: Sharded = _compat.make_wrapper_subclass(Sharded, shape, dtype=dtype, device=device)
-    _compat.forbid_storage(x, _NO_MEMORY)
+    x: Sharded = compat.make_wrapper_subclass(Sharded, shape, dtype=dtype, device=device)
+    compat.forbid_storage(x, _NO_MEMORY)
     vars(x).update(shape=shape, ndim=len(shape), dtype=dtype, device=device)
     return x
 
@@ -504,4 +505,4 @@ class _Attach(torch.autograd.Function):
         return None, grad, None, None, None
 
 
-_attach: Callable[..., Sharded] = _compat.raw_apply(_Attach)
+_attach: Callable[..., Sharded] = compat.raw_apply(_Attach)

@@ -20,7 +20,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from seqsync.torch._compat import copy_all, unrecorded
+from seqsync.torch._internals.compat import copy_all, unrecorded
 from seqsync.torch._plan.shapes import Bucket
 from seqsync.torch._transport.base import Part
 from seqsync.torch._transport.communicator import Communicators

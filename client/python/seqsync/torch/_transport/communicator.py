@@ -31,7 +31,7 @@ from torch.distributed import PrefixStore, TCPStore  # type: ignore[attr-defined
 from seqsync import _launch, _session
 from seqsync._session import Session
 from seqsync.errors import warn
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.job import Job
 from seqsync.torch._transport.log import Entry, Log, Sum
@@ -81,7 +81,7 @@ class Communicator:
         def launch() -> Any:
             if not (sends or receives):
                 return None
-            return _compat.start_batch(
+            return compat.start_batch(
                 self.backend,
                 self.device,
                 {self.ranks.index(peer): x for peer, x in sends.items()},
@@ -244,7 +244,7 @@ def _own_store(group: Group, job: Job) -> Any:
 def _store_of_script(group: Group) -> Any:
     """The prefix is random, since a restarted run may find the old store."""
     prefix = group.objects(os.urandom(8).hex())[0]
-    return PrefixStore(f"seqsync {prefix}", _compat.default_store())
+    return PrefixStore(f"seqsync {prefix}", compat.default_store())
 
 
 def _new_backend(store: Any, rank: int, size: int, timeout: timedelta, device: torch.device) -> Any:
@@ -252,7 +252,7 @@ def _new_backend(store: Any, rank: int, size: int, timeout: timedelta, device: t
     if device.type == "cpu":
         return dist.ProcessGroupGloo(store, rank, size, timeout)
     with torch.cuda.device(device):
-        return _compat.nccl_group(store, rank, size, timeout, device)
+        return compat.nccl_group(store, rank, size, timeout, device)
 
 
 def _shut_down() -> None:
@@ -260,7 +260,7 @@ def _shut_down() -> None:
     if all(each.watch.has_finished for each in _open.values() if each):
         for (device_type, _, _), backend in _backends.items():
             if device_type == "cuda":
-                _compat.shut_down(backend)
+                compat.shut_down(backend)
 
 
 def _after_fork() -> None:

@@ -21,7 +21,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from seqsync.errors import Error
-from seqsync.torch._compat import in_backward, unrecorded
+from seqsync.torch._internals.compat import in_backward, unrecorded
 from seqsync.torch._plan.shapes import Bucket
 from seqsync.torch._transport import communicator, exchanges
 from seqsync.torch._transport.base import Part

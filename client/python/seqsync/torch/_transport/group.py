@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from seqsync.torch._compat import raw_apply
+from seqsync.torch._internals.compat import raw_apply
 from seqsync.torch._transport.base import Transport
 
 # PyTorch's own method, which a split call replaces.

@@ -17,7 +17,7 @@ from torch import Tensor
 from seqsync import _c
 from seqsync._session import Session
 from seqsync.errors import UnsupportedError
-from seqsync.torch._compat import unrecorded
+from seqsync.torch._internals.compat import unrecorded
 from seqsync.torch._plan import workload
 from seqsync.torch._plan.mask import Mask, describe
 from seqsync.torch._plan.schedule import Plan, Schedule

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from seqsync.errors import Error
-from seqsync.torch._compat import unrecorded
+from seqsync.torch._internals.compat import unrecorded
 from seqsync.torch._plan.runs import (
     Array,
     Integers,

@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from seqsync.torch._compat import unrecorded
+from seqsync.torch._internals.compat import unrecorded
 from seqsync.torch._transport.parts import as_bytes, dense_words, parts_of
 
 _WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32}

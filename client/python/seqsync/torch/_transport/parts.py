@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.errors import UnsupportedError
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 
 _WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
@@ -42,14 +42,14 @@ def parts_of(x: Tensor) -> list[Tensor]:
     """
     if type(x) in (Tensor, nn.Parameter) and is_dense(x):
         return [x.detach()]
-    x = _compat.awaited(x)
+    x = compat.awaited(x)
     if x.is_meta:
         return []
     if x.is_nested:
         return list(x.detach().unbind())
     if is_wrapper(x):
         return _parts_of_wrapper(x)
-    with _compat.without_subclasses():
+    with compat.without_subclasses():
         plain = x.detach()
     return _parts_of_layout(plain) + _scales(getattr(x, "quant_state", None))
 

@@ -23,7 +23,7 @@ import torch.distributed as dist
 from seqsync import _c, _waits
 from seqsync._session import Session
 from seqsync.errors import Error
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 
 # Sends and receives have slots of their own, so that neither can keep the other from starting.
 _SLOTS = {
@@ -141,10 +141,10 @@ class Work(dist.Work):
                 self._future = torch.futures.Future()
                 if self._done.is_set():
                     self._resolve()
-        if _compat.in_backward():
+        if compat.in_backward():
             # DDP ends the backward pass by waiting for its futures in C++, where neither Ctrl-C nor
             # an Error gets through. This wait comes first.
-            _compat.after_backward(self.wait)
+            compat.after_backward(self.wait)
         return self._future
 
 

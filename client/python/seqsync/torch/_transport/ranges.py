@@ -10,7 +10,7 @@ from collections.abc import Callable, Generator, Iterator
 from typing import Any, Literal, TypeVar, cast
 
 from seqsync import _c
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -28,9 +28,9 @@ def ranged(name: Literal["plan", "exchange", "attention", "wait"]) -> Callable[[
     def decorate(function: F) -> F:
         @functools.wraps(function)
         def call(*args: Any, **kwargs: Any) -> Any:
-            if not _compat.is_profiling():
+            if not compat.is_profiling():
                 return function(*args, **kwargs)
-            with _compat.profiler_range(f"seqsync::{name}"), _observing():
+            with compat.profiler_range(f"seqsync::{name}"), _observing():
                 return function(*args, **kwargs)
 
         return cast(F, call)
@@ -63,7 +63,7 @@ def _waits(raised: list[BaseException]) -> Generator[None, None, None]:
     try:
         while True:
             yield
-            with _compat.profiler_range("seqsync::wait"):
+            with compat.profiler_range("seqsync::wait"):
                 yield
     except GeneratorExit:
         raise

@@ -28,9 +28,9 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.errors import UnsupportedError, warn
-from seqsync.torch import _compat
 from seqsync.torch._core import ddp_order
 from seqsync.torch._core.structure import tensors_of
+from seqsync.torch._internals import compat
 from seqsync.torch._models import unsplit_call
 from seqsync.torch._models.adapter import Adapter, family_of
 from seqsync.torch._models.arguments import by_name
@@ -100,11 +100,11 @@ class SeparateAdapter(Adapter):
         )
 
     def run(self, module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
-        if _compat.in_backward():  # a checkpoint repeats a part of a whole call
+        if compat.in_backward():  # a checkpoint repeats a part of a whole call
             with patched(self, "in_unsplit_call", True):
                 return (yield args, kwargs)
         self.rank_blocks.after_backward.close()
-        in_transform = _compat.in_transform() or _compat.in_forward_ad()
+        in_transform = compat.in_transform() or compat.in_forward_ad()
         is_around_root = module not in self.roots and self.roots[0] in module.modules()
         if self.suspended or in_transform or is_around_root:
             return (yield from super().run(module, args, kwargs))
@@ -114,7 +114,7 @@ class SeparateAdapter(Adapter):
             reason: str | None = unsplit_call.NO_WARNING
         elif module not in self.roots:
             reason = unsplit_call.reason_for_submodule(self, module, inputs)
-        elif _compat.in_checkpoint():
+        elif compat.in_checkpoint():
             reason = "it is checkpointed as a whole; checkpoint its layers"
         else:
             reason = None

@@ -11,7 +11,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 
 
 @dataclasses.dataclass
@@ -42,7 +42,7 @@ class Counts:
 
 def can_count(module: nn.Module) -> bool:
     """Returns whether `Counting` leaves a call of `module` as it is."""
-    if _compat.uses_compile():  # it would be compiled again
+    if compat.uses_compile():  # it would be compiled again
         return False
     # This one would leave its fast path, which gives zeros for padding.
     return not any(

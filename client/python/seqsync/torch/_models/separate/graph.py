@@ -19,7 +19,7 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import Node
 
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 from seqsync.torch._models import leaves
 from seqsync.torch._transport.group import register_hook
 
@@ -60,7 +60,7 @@ class Chain:
 
         Only the tensors that require a gradient pass through it, and are seen by `backward`.
         """
-        self._token, *linked = _compat.raw_apply(_Junction)(
+        self._token, *linked = compat.raw_apply(_Junction)(
             backward, trainable(outputs), self._token, *trainable(inputs)
         )
         return [linked.pop(0) if x.requires_grad else x for x in outputs]
@@ -68,7 +68,7 @@ class Chain:
     def end_in(self, x: Tensor) -> Tensor:
         """Returns `x` as a tensor whose backward pass also runs all links."""
         if x.requires_grad:
-            _, x = _compat.raw_apply(_Junction)(lambda grads, _: grads, [x], self._token, x)
+            _, x = compat.raw_apply(_Junction)(lambda grads, _: grads, [x], self._token, x)
         return x
 
 
@@ -78,7 +78,7 @@ def trainable(tensors: Iterable[Tensor]) -> list[Tensor]:
 
 def _is_inside(node: Node, first_number: int) -> bool:
     is_leaf = hasattr(node, "variable")
-    return not is_leaf and _compat.node_number(node) >= first_number
+    return not is_leaf and compat.node_number(node) >= first_number
 
 
 def nodes_behind(roots: Iterable[Node | None], first_number: int) -> dict[Node, list[int]]:
@@ -112,10 +112,10 @@ def dividing_gradients(
     Autograd also runs the nodes behind unused outputs, and collectives there make zeros. These are
     dropped, since an optimizer treats zeros differently from None.
     """
-    pass_id = _compat.backward_pass_id()
+    pass_id = compat.backward_pass_id()
 
     def divide(edges: list[int], is_used: bool, leaving: Grads, _: Grads) -> Grads:
-        if _compat.backward_pass_id() != pass_id:  # see `dividing_inner_passes`
+        if compat.backward_pass_id() != pass_id:  # see `dividing_inner_passes`
             return leaving
         divided = list(leaving)
         for edge in edges:
@@ -137,12 +137,12 @@ def dividing_gradients(
 @contextlib.contextmanager
 def dividing_inner_passes(model: nn.Module, ranks: int) -> Iterator[None]:
     """Does the same for reentrant checkpoints, which reach parameters in passes of their own."""
-    pass_id = _compat.backward_pass_id()
+    pass_id = compat.backward_pass_id()
 
     def divide(parameter: Tensor, grad: Tensor | None) -> Tensor | None:
-        if grad is None or _compat.backward_pass_id() == pass_id:
+        if grad is None or compat.backward_pass_id() == pass_id:
             return None
-        return None if _compat.is_returned_by_grad(parameter) else grad / ranks
+        return None if compat.is_returned_by_grad(parameter) else grad / ranks
 
     hooks = contextlib.ExitStack()
     watched = set()

@@ -17,9 +17,9 @@ from torch import Tensor, nn
 
 from seqsync import _patches
 from seqsync.errors import UnsupportedError, warn
-from seqsync.torch import _compat
 from seqsync.torch._core import owners
 from seqsync.torch._core.context import Context
+from seqsync.torch._internals import compat
 from seqsync.torch._models import hooks
 from seqsync.torch._models.separate import graph
 from seqsync.torch._models.separate.objects import holders_of
@@ -32,7 +32,7 @@ _REENTRANT = "DDP allows a reentrant checkpoint only one call; pass use_reentran
 
 
 def check_not_sharded(model: nn.Module) -> None:
-    if _compat.is_marked_by_fsdp(model.modules()):
+    if compat.is_marked_by_fsdp(model.modules()):
         reason = "FSDP needs all ranks in every call of a layer"
     elif owners.is_in_zero(list(model.parameters())) or owners.uses_zero_3(model):
         reason = "DeepSpeed's ZeRO waits for all ranks within the backward pass of a call"
@@ -60,7 +60,7 @@ def in_parameters(context: Context) -> str | None:
 
     It needs all ranks to reach the hooks equally often and in one order.
     """
-    if name := _hooked_parameter(context, _compat.hooks_of, _compat.accumulation_hooks):
+    if name := _hooked_parameter(context, compat.hooks_of, compat.accumulation_hooks):
         return (
             f"with average_gradients=False, the hook on {name} may reduce gradients, which the "
             "ranks would reach in different orders; use DDP, or average after backward()"
@@ -70,7 +70,7 @@ def in_parameters(context: Context) -> str | None:
 
 def _hooked_parameter(context: Context, *kinds: Callable[[Tensor], list[object]]) -> str | None:
     """Names a parameter with such a hook of the script, if the script averages the gradients."""
-    if context.average_gradients or _compat.running_ddp():
+    if context.average_gradients or compat.running_ddp():
         return None
     for name, p in context.module.named_parameters():
         found = (hook for kind in kinds for hook in kind(p))
@@ -94,8 +94,8 @@ class Trial:
         self._module = module
         self._unsent = Watch(holders_of(context.module), skips_attributes=True)
         self._arguments = Snapshot(arguments, "an argument")
-        self._collectives = _compat.collectives_begun()
-        self._first_number = _compat.next_node_number()
+        self._collectives = compat.collectives_begun()
+        self._first_number = compat.next_node_number()
 
     def obstacle(self, result: object) -> str | None:
         """Returns the reason if the call, which has now returned, could not have been split."""
@@ -105,12 +105,12 @@ class Trial:
                 return "it changes an argument in place"
         except UnsupportedError as error:
             return str(error)
-        if _compat.collectives_begun() != self._collectives:
+        if compat.collectives_begun() != self._collectives:
             return _COLLECTIVES
         if any(map(_has_generator, self._module.modules())):
             return "a module has a random generator of its own"
         if graph.has_reentrant_checkpoint(outputs, self._first_number):
-            if _compat.running_ddp():
+            if compat.running_ddp():
                 return _REENTRANT
             _check_no_reducing_hook(self._context)
         return _left_graph(self._unsent.writes())
@@ -118,7 +118,7 @@ class Trial:
 
 def _check_no_reducing_hook(context: Context) -> None:
     """With reentrant checkpoints, a hook would run once for each call that a rank computes."""
-    if name := _hooked_parameter(context, _compat.accumulation_hooks):
+    if name := _hooked_parameter(context, compat.accumulation_hooks):
         raise UnsupportedError(
             'per_rank_batches="separate" does not work with an optimizer that reduces gradients in '
             f"hooks, as ZeRO-2 does, since ranks compute different numbers of calls; {name} has "
@@ -138,7 +138,7 @@ def _left_graph(writes: list[Write]) -> str | None:
 def in_split_call(name: str, unsent: Watch, found: Callable[[str], None]) -> Iterator[None]:
     """Surrounds a split call of the module `name`, and tells `found` what the first call hid."""
     thread = threading.current_thread()
-    collectives = _compat.collectives_begun()
+    collectives = compat.collectives_begun()
     in_other_thread = threading.Event()  # such as one that saves a checkpoint
 
     def before_collective() -> None:
@@ -150,7 +150,7 @@ def in_split_call(name: str, unsent: Watch, found: Callable[[str], None]) -> Ite
 
     with _patches.collective_methods(before_collective):
         yield
-    if _compat.collectives_begun() != collectives and not in_other_thread.is_set():
+    if compat.collectives_begun() != collectives and not in_other_thread.is_set():
         found(_COLLECTIVES)  # one that passes no Python method, as a functional collective
         raise _late_collective(name)
 
@@ -177,7 +177,7 @@ def check_checkpoints(
     name: str, outputs: Iterable[Tensor], first_number: int, found: Callable[[str], None]
 ) -> None:
     """Raises if a split call under DDP has a reentrant checkpoint, which its first call had not."""
-    if _compat.running_ddp() and graph.has_reentrant_checkpoint(outputs, first_number):
+    if compat.running_ddp() and graph.has_reentrant_checkpoint(outputs, first_number):
         found(_REENTRANT)
         raise UnsupportedError(
             f'{name} has begun to use reentrant checkpoints, but with per_rank_batches="separate" '

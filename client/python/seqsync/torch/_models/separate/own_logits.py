@@ -1,8 +1,8 @@
 """Lets the owner of a split call compute its logits alone, from the gathered input of the head.
 
-Within the call, they are the deferred logits of `_sharded/head.py`. They cannot leave it as such:
-the gradient of a `Sharded` needs the other ranks, which run their own scripts by then. And as under
-DDP, the script may pass them to an extension, which needs a plain tensor.
+Within the call, they are the deferred logits of `_sharded/logits/head.py`. They cannot leave it as
+such: the gradient of a `Sharded` needs the other ranks, which run their own scripts by then. And as
+under DDP, the script may pass them to an extension, which needs a plain tensor.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from collections.abc import Sequence
 
 from torch import Tensor
 
-from seqsync.torch._sharded import head_blocks
-from seqsync.torch._sharded.head import Head
-from seqsync.torch._sharded.head_blocks import Transform
+from seqsync.torch._sharded.logits import head_blocks
+from seqsync.torch._sharded.logits.head import Head
+from seqsync.torch._sharded.logits.head_blocks import Transform
 from seqsync.torch._sharded.tensor import Sharded, current, filled
 
 

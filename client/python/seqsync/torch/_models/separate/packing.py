@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.errors import UnsupportedError
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 from seqsync.torch._transport.group import Group
 
 
@@ -70,7 +70,7 @@ class _Unpickler(pickle.Unpickler):
 
 def is_dense(x: Any) -> bool:
     """Returns whether `x` is an ordinary tensor, whose elements a transport can move."""
-    if type(x) not in _compat.PLAIN or x.layout != torch.strided:
+    if type(x) not in compat.PLAIN or x.layout != torch.strided:
         return False
     return not (x.is_nested or x.is_meta or x.is_quantized)
 
@@ -110,7 +110,7 @@ class Snapshot:
 
 
 def _writes(packed: Packed) -> list[tuple[int, int]]:
-    return [(id(x), _compat.write_count(x)) for x in packed.tensors]
+    return [(id(x), compat.write_count(x)) for x in packed.tensors]
 
 
 class _Header(NamedTuple):

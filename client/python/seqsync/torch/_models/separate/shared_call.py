@@ -20,9 +20,9 @@ from torch import Tensor, nn
 from torch.autograd.graph import Node
 
 from seqsync.errors import Error, UnsupportedError
-from seqsync.torch import _compat
 from seqsync.torch._core import streams
 from seqsync.torch._core.structure import tensors_of
+from seqsync.torch._internals import compat
 from seqsync.torch._models import split_call
 from seqsync.torch._models.adapter import family_of
 from seqsync.torch._models.agreement import CommonBatch
@@ -35,7 +35,7 @@ from seqsync.torch._models.separate.packing import Packed, Snapshot, broadcast, 
 from seqsync.torch._models.separate.state import CallState
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, patched
 from seqsync.torch._sharded.call import running
-from seqsync.torch._sharded.head_blocks import Transform
+from seqsync.torch._sharded.logits.head_blocks import Transform
 from seqsync.torch._sharded.tensor import full_tensor
 
 if TYPE_CHECKING:
@@ -77,7 +77,7 @@ def run(
         received.tensors,
         _InputGradients(adapter.rank_blocks, members, received.tensors),
     )
-    first_number = _compat.next_node_number()
+    first_number = compat.next_node_number()
     # A split call marks the autograd node of each input, so each gets its own.
     inputs = [x.clone() if x.requires_grad else x for x in inputs]
     args, kwargs = received.unpack(inputs)
@@ -206,13 +206,13 @@ class _OutputGradients:
         ranks = self._members.group.size
         hooks = contextlib.ExitStack()
         hooks.enter_context(graph.dividing_gradients(roots, grads, self._first_number, ranks))
-        _compat.after_backward(hooks.close)
+        compat.after_backward(hooks.close)
 
         changes = self._blocks.after_backward
         changes.close()
         changes.enter_context(self._state.installed())
         changes.enter_context(graph.dividing_inner_passes(self._module, ranks))
-        _compat.after_backward(changes.close)  # `autograd.grad` may stop before the inputs
+        compat.after_backward(changes.close)  # `autograd.grad` may stop before the inputs
         return grads
 
     def _from_owner(self, grads: Grads) -> Grads:

@@ -19,9 +19,9 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.errors import UnsupportedError, warn
-from seqsync.torch import _compat
 from seqsync.torch._core.descriptions import describe_batch
 from seqsync.torch._core.structure import map_tensors
+from seqsync.torch._internals import compat
 from seqsync.torch._models.separate.objects import attribute_names, holders_of
 from seqsync.torch._models.separate.packing import Snapshot, broadcast, pack
 from seqsync.torch._models.separate.unsent import Watch
@@ -147,7 +147,7 @@ class CallState:
                 if path in self._known_paths or not callable(attributes[name]):
                     values[path] = attributes[name]
             if isinstance(holder, nn.Module):
-                for name, buffer in _compat.buffers_of(holder).items():
+                for name, buffer in compat.buffers_of(holder).items():
                     values[f"{prefix}{_ARROW}{name}{_BUFFER}"] = buffer
         return values
 
@@ -155,7 +155,7 @@ class CallState:
         """Returns the table that holds the value at `path`, and its name there."""
         prefix, _, name = path.rpartition(_ARROW)
         if name.endswith(_BUFFER):
-            return _compat.buffers_of(self._holders[prefix]), name.removesuffix(_BUFFER)
+            return compat.buffers_of(self._holders[prefix]), name.removesuffix(_BUFFER)
         return vars(self._holders[prefix]), name
 
     def _replace(self, present: Values, wanted: Values) -> None:

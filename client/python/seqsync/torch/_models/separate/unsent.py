@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from torch import Tensor, nn
 
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 from seqsync.torch._models.separate import objects
 from seqsync.torch._models.separate.values import CONTAINERS, is_data, is_scalar
 
@@ -157,7 +157,7 @@ def _versions(contents: Contents) -> dict[str, object]:
 def _version(value: Any) -> object:
     """Returns something that changes with `value`, without reading a large one."""
     if type(value) is Tensor:
-        return id(value), _compat.write_count(value)
+        return id(value), compat.write_count(value)
     if isinstance(value, np.ndarray) and value.size <= _ITEMS_MAX:
         return value.tobytes()
     if isinstance(value, Tensor | np.ndarray):

@@ -21,13 +21,13 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from seqsync.torch._compat import CALL_METHOD, hooks_of, uncompiled, unrecorded
+from seqsync.torch._internals.compat import CALL_METHOD, hooks_of, uncompiled, unrecorded
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.transformers import padding, script_code, sources
 from seqsync.torch._models.transformers.scope import ModelScope
 from seqsync.torch._models.wrap import follow_class, patched
+from seqsync.torch._sharded.attention.masks import Keys, MaskInfo
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
-from seqsync.torch._sharded.masks import Keys, MaskInfo
 from seqsync.torch._sharded.rules.planned_attention import attend
 from seqsync.torch._sharded.tensor import full_tensor
 

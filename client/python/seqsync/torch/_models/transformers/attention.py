@@ -22,12 +22,12 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import by_name
 from seqsync.torch._models.transformers import own_function, script_code, sources
+from seqsync.torch._sharded.attention.masks import Keys, keys_in_documents
 from seqsync.torch._sharded.call import SplitCall
-from seqsync.torch._sharded.entry import entered
-from seqsync.torch._sharded.masks import Keys, keys_in_documents
+from seqsync.torch._sharded.interop.entry import entered
 from seqsync.torch._sharded.rules.planned_attention import (
     attend,
     can_plan,
@@ -42,7 +42,7 @@ _OriginalTokens = Callable[[tuple[int, int]], Tensor]  # see `Pass.original_toke
 
 # transformers copies the eager function of these models to most others.
 _EAGER_MODELS = ["llama", "gemma2", "gpt_oss", "whisper", "gpt_neox", "opt"]
-if _compat.has_version("transformers", "5.0"):
+if compat.has_version("transformers", "5.0"):
     _EAGER_MODELS.append("gpt2")
 
 _OPERANDS = "query", "key", "value", "attention_mask"
@@ -252,7 +252,7 @@ def _keys(
     return keys_of(call, arguments.mask, tokens, is_causal)
 
 
-@_compat.unrecorded
+@compat.unrecorded
 @torch.inference_mode(False)
 def _flash_keys(
     call: SplitCall, arguments: Arguments, original_tokens: _OriginalTokens | None
@@ -312,7 +312,7 @@ def _flash_starts(
     return is_start
 
 
-@_compat.unrecorded
+@compat.unrecorded
 def joined_documents(
     function: Function,
     module: nn.Module,

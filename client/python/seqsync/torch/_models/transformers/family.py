@@ -25,7 +25,7 @@ from transformers import PreTrainedModel
 from transformers.utils import ModelOutput
 
 from seqsync.errors import UnsupportedError, warn
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs, by_name
 from seqsync.torch._models.family import Family, Hints, Samples
 from seqsync.torch._models.transformers import alibi, batches, handles, padding, routers, tokenwise
@@ -33,9 +33,9 @@ from seqsync.torch._models.transformers.generation import cache as kv
 from seqsync.torch._models.transformers.generation import calls, search
 from seqsync.torch._models.transformers.scope import ModelScope, Pass
 from seqsync.torch._models.wrap import Args, Arguments, Kwargs, Method, Wrapping, in_graphs, wrap
-from seqsync.torch._sharded import traced
 from seqsync.torch._sharded.call import Scope, SplitCall, is_bypassed, running
-from seqsync.torch._sharded.entry import entered, wrap_whole
+from seqsync.torch._sharded.interop import traced
+from seqsync.torch._sharded.interop.entry import entered, wrap_whole
 from seqsync.torch._sharded.tensor import full_tensor, redistribute
 from seqsync.torch._transport.group import Group
 
@@ -110,7 +110,7 @@ class Transformers(Family):
             routers.for_head(inner_outputs, running.scope.shared)
             return inner_outputs
 
-        if _compat.uses_compile() or call.runtime.tile_tokens:
+        if compat.uses_compile() or call.runtime.tile_tokens:
             handles.attach(model)
         call.vocabulary = getattr(model.config.get_text_config(decoder=True), "vocab_size", 0)
         drops_cache = self._can_drop_cache(model, inputs, positional=len(args))

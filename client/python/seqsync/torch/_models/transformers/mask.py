@@ -25,12 +25,11 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 from transformers import PreTrainedModel, masking_utils
 
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 from seqsync.torch._models.transformers import script_code, sources
 from seqsync.torch._plan.runs import Runs
-from seqsync.torch._sharded import masks
-from seqsync.torch._sharded.call import SplitCall
-from seqsync.torch._sharded.documents import (
+from seqsync.torch._sharded.attention import masks
+from seqsync.torch._sharded.attention.documents import (
     Documents,
     combine,
     flags_of,
@@ -38,8 +37,9 @@ from seqsync.torch._sharded.documents import (
     runs_of,
     starts_of,
 )
-from seqsync.torch._sharded.entry import entered
-from seqsync.torch._sharded.masks import DocumentKeys, Keys
+from seqsync.torch._sharded.attention.masks import DocumentKeys, Keys
+from seqsync.torch._sharded.call import SplitCall
+from seqsync.torch._sharded.interop.entry import entered
 from seqsync.torch._sharded.tensor import full_tensor
 
 MaskArguments = dict[str, Any]
@@ -105,14 +105,14 @@ def device_of(options: MaskArguments) -> torch.device | str:
     return options.get("device") or default
 
 
-@_compat.unrecorded
+@compat.unrecorded
 def padding_on_host(options: MaskArguments) -> Tensor | None:
     """Returns the padding for `is_skipped` and `describe`, which then need not wait for a GPU."""
     padding = options.get("attention_mask")
     return None if padding is None else padding.cpu()
 
 
-@_compat.unrecorded
+@compat.unrecorded
 def is_skipped(builder: Builder, options: MaskArguments, padding: Tensor | None) -> bool:
     """Returns whether `builder` needs no tensor, as for causal attention without padding."""
     if not (
@@ -127,7 +127,7 @@ def is_skipped(builder: Builder, options: MaskArguments, padding: Tensor | None)
     return True
 
 
-@_compat.unrecorded
+@compat.unrecorded
 def build(builder: Builder, options: MaskArguments) -> Tensor:
     """Returns the full mask. It is built only once, so a checkpoint must not record that."""
     with entered(None), torch.no_grad():
@@ -165,7 +165,7 @@ def is_packed(predicate: object) -> bool:
     return "packed_sequence_mask_function" in _terms(predicate)
 
 
-@_compat.unrecorded
+@compat.unrecorded
 @torch.inference_mode(False)
 def describe(
     options: MaskArguments, padding: Tensor | None, original: Runs, gives_zeros: bool
@@ -302,7 +302,7 @@ def build_rows(builder: Builder, options: MaskArguments, first: int, end: int) -
     return build(builder, options | queries | no_shortcuts)
 
 
-@_compat.unrecorded
+@compat.unrecorded
 @torch.inference_mode(False)
 def likely_flags(call: SplitCall, padding: Tensor) -> Runs:
     """Returns `flags_of(padding)` as the call first saw it, for choices that change no number."""
@@ -313,7 +313,7 @@ def likely_flags(call: SplitCall, padding: Tensor) -> Runs:
     return flags
 
 
-@_compat.unrecorded
+@compat.unrecorded
 @torch.inference_mode(False)
 def guess(
     call: SplitCall,

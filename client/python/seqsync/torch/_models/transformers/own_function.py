@@ -23,7 +23,7 @@ from seqsync.torch._kernels import flash_library, names
 from seqsync.torch._kernels.options import Options
 from seqsync.torch._kernels.varlen import Problem
 from seqsync.torch._plan.whole import Run, WholeSequences
-from seqsync.torch._sharded.entry import entered
+from seqsync.torch._sharded.interop.entry import entered
 
 _FLEX_BLOCK = 128  # the default of `BlockMask`
 # These describe the tokens of the whole batch, as do all options that are tensors with an axis.

@@ -22,9 +22,9 @@ from torch import Tensor, nn
 from transformers import GenerationMixin
 
 from seqsync.errors import UnsupportedError, warn
-from seqsync.torch import _compat
 from seqsync.torch._core import experts, owners, streams
 from seqsync.torch._core.structure import map_tensors, tensors_of
+from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.family import Hints
 from seqsync.torch._models.transformers import script_code
@@ -119,7 +119,7 @@ def _for_caller(call: SplitCall, hints: Hints, outputs: object) -> object:
     return map_tensors(outputs, fill)
 
 
-@_compat.unrecorded
+@compat.unrecorded
 def _choose(call: SplitCall, model: nn.Module, inputs: Inputs, hints: Hints) -> Treatment:
     """Returns the treatment that skips the most padding and is safe on all ranks. Collective."""
     for name in _READ_PADDING:
@@ -137,7 +137,7 @@ def _choose(call: SplitCall, model: nn.Module, inputs: Inputs, hints: Hints) -> 
     else:
         treatment = Treatment.SKIP_ADDED
         skipped_share = added_share
-    if not skipped_share or _compat.in_checkpoint():  # which could not recompute a second start
+    if not skipped_share or compat.in_checkpoint():  # which could not recompute a second start
         return Treatment.COMPUTE
     if groups_run_in_lockstep(call, model):  # so one of them cannot start again
         return Treatment.COMPUTE
@@ -252,15 +252,15 @@ class _Snapshot:
         device = _compute_device([*tensors.values(), *model.parameters()])
         self._restore_streams = streams.snapshot(device)
         for module in model.modules():
-            if _compat.buffers_of(module):
+            if compat.buffers_of(module):
                 self._save(module)
 
     def _watch(self, name: str, x: Tensor) -> None:
-        self._watched.append((name, x, _compat.version(x)))
+        self._watched.append((name, x, compat.version(x)))
 
     def _save(self, module: nn.Module) -> None:
         # A module may also replace a buffer, and attributes such as its cached length.
-        for table in (_compat.buffers_of(module), vars(module)):
+        for table in (compat.buffers_of(module), vars(module)):
             self._tables.append((table, dict(table)))
         for name, buffer in module.named_buffers(recurse=False):
             if module.training and buffer.numel() <= _SAVED_ELEMENTS:
@@ -271,7 +271,7 @@ class _Snapshot:
     def restore(self) -> None:
         """Undoes what library code has done since the snapshot."""
         for name, x, version in self._watched:
-            if _compat.version(x) != version:
+            if compat.version(x) != version:
                 raise UnsupportedError(
                     f"{self._model_name} reads skipped padding after it has changed {name!r} "
                     "in place; pass output_hidden_states=True and batches of one length, so that "

@@ -18,10 +18,10 @@ from transformers.masking_utils import ALL_MASK_ATTENTION_FUNCTIONS
 from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 
 from seqsync import _patches
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 from seqsync.torch._models.transformers import attention, handles
-from seqsync.torch._sharded import traced
 from seqsync.torch._sharded.call import running
+from seqsync.torch._sharded.interop import traced
 from seqsync.torch._sharded.operators import Function
 
 _NODE_ARGUMENTS = Tensor, int, float, str, type(None)
@@ -60,7 +60,7 @@ def _is_known_eager(function: Function) -> bool:
     return isinstance(source, FunctionType) and attention._recognize("eager", source) is not None
 
 
-@_compat.never_begins_graph
+@compat.never_begins_graph
 def _attend_or_trace(
     attend: Function,
     kind: str,

@@ -25,7 +25,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.family import Hints
 from seqsync.torch._models.transformers import attention, mask, registries
@@ -33,16 +33,16 @@ from seqsync.torch._models.transformers.generation import cached_attention
 from seqsync.torch._models.transformers.padding import Treatment, option
 from seqsync.torch._plan.mask import is_window
 from seqsync.torch._plan.runs import Runs
-from seqsync.torch._sharded import masks
-from seqsync.torch._sharded.call import MIN_TOKENS, Scope, SplitCall, is_bypassed, running
-from seqsync.torch._sharded.documents import (
+from seqsync.torch._sharded.attention import masks
+from seqsync.torch._sharded.attention.documents import (
     combine,
     flags_of,
     mask_of,
 )
-from seqsync.torch._sharded.masks import Keys, MaskInfo
+from seqsync.torch._sharded.attention.masks import Keys, MaskInfo
+from seqsync.torch._sharded.attention.planning import find_sequences, plan
+from seqsync.torch._sharded.call import MIN_TOKENS, Scope, SplitCall, is_bypassed, running
 from seqsync.torch._sharded.placement import NOBODY, Basis, Split
-from seqsync.torch._sharded.planning import find_sequences, plan
 from seqsync.torch._sharded.tensor import defer, full_tensor, simplest
 
 IGNORE = -100  # the label of a token that has no loss
@@ -188,7 +188,7 @@ class ModelScope(Scope):
             self._layouts[stack, shape] = self._plan(call, (samples, tokens))
         return self._layouts[stack, shape]
 
-    @_compat.unrecorded
+    @compat.unrecorded
     @torch.inference_mode(False)
     def _plan(self, call: SplitCall, shape: tuple[int, int]) -> Split | None:
         """Takes the pending masks for a batch of `shape`, and returns the split for them."""
@@ -199,7 +199,7 @@ class ModelScope(Scope):
         known = [keys for keys in described if keys is not None]
         return self._place(call, known, shape) if known else None
 
-    @_compat.unrecorded
+    @compat.unrecorded
     @torch.inference_mode(False)
     def _place(self, call: SplitCall, known: list[Keys], shape: tuple[int, int]) -> Split | None:
         """Returns the daemon's split for a stack with the `known` masks, if it can plan them."""
@@ -251,7 +251,7 @@ def _active() -> tuple[SplitCall, Pass] | None:
     return None
 
 
-@_compat.uncompiled
+@compat.uncompiled
 def _attention(
     kind: str, original: attention.Function, module: nn.Module, *args: Any, **kwargs: Any
 ) -> attention.Result:
@@ -274,7 +274,7 @@ def _attention(
     return original(module, *args, **kwargs)
 
 
-@_compat.uncompiled
+@compat.uncompiled
 def _mask(kind: str, original: mask.Builder, *args: object, **options: Any) -> Tensor | None:
     """Stands for the mask function `original`, and returns a deferred mask where it can."""
     active = _active()

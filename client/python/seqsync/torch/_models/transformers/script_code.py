@@ -21,7 +21,7 @@ from typing import NamedTuple
 from torch import nn
 from transformers import GenerationMixin, PreTrainedModel
 
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 from seqsync.torch._models.hooks import is_of_script
 from seqsync.torch._models.transformers import sources
 from seqsync.torch._sharded.call import SplitCall
@@ -171,10 +171,10 @@ def in_model(model: nn.Module) -> str | None:
     functions = _methods(modules)
     for module in modules:
         functions += _attributes(module)
-    hooks = [hook for table in _compat.hook_tables(None).values() for hook in table.values()]
+    hooks = [hook for table in compat.hook_tables(None).values() for hook in table.values()]
     for module in modules:
         if module is not model:  # whose hooks run outside of its forward method
-            hooks += _compat.hooks_of(module)
+            hooks += compat.hooks_of(module)
         if isinstance(module, PreTrainedModel):
             functions += _registered(module.config, "_attn_implementation")
             functions += _registered(module.config, "_experts_implementation")

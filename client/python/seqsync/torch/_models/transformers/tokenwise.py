@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 from seqsync.torch._models.rows import count_flops
 from seqsync.torch._models.transformers import handles, script_code, sources
 from seqsync.torch._models.wrap import (
@@ -29,12 +29,13 @@ from seqsync.torch._models.wrap import (
     run,
     wrap,
 )
-from seqsync.torch._sharded import foreign, traced
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
 from seqsync.torch._sharded.compiled import tiles
-from seqsync.torch._sharded.entry import entered
+from seqsync.torch._sharded.interop import traced
+from seqsync.torch._sharded.interop.entry import entered
 from seqsync.torch._sharded.operators import Op
-from seqsync.torch._sharded.shape_errors import show_whole_shapes
+from seqsync.torch._sharded.semantics import foreign
+from seqsync.torch._sharded.semantics.shape_errors import show_whole_shapes
 from seqsync.torch._sharded.tensor import SplitTensor, current, from_local, is_split, to_local
 
 _TOKENWISE_CHILDREN = nn.Linear, nn.SiLU, nn.GELU, nn.ReLU
@@ -65,7 +66,7 @@ def _is_plain_child(child: nn.Module) -> bool:
     cls = type(child)
     if cls not in _TOKENWISE_CHILDREN and cls.__module__ != "transformers.activations":
         return False
-    return "forward" not in vars(child) and not _compat.hooks_of(child)
+    return "forward" not in vars(child) and not compat.hooks_of(child)
 
 
 def _is_unchanged(call: SplitCall, module: nn.Module) -> bool:
@@ -94,7 +95,7 @@ def _has_whole_tokens(x: SplitTensor, others: list[Tensor]) -> bool:
 
 def _can_run_locally(call: SplitCall, module: nn.Module) -> bool:
     """Returns whether nothing in `module` needs whole tensors or whole gradients."""
-    if is_bypassed() or _compat.has_global_hooks() or call.hooked:
+    if is_bypassed() or compat.has_global_hooks() or call.hooked:
         return False
     if not _is_unchanged(call, module):
         return False

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core.context import Context
+from seqsync.torch._internals.private_names import TURNS
 from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.comparison import Comparison
@@ -24,7 +25,6 @@ from seqsync.torch._models.module_tree import has_stack
 from seqsync.torch._models.parallelize import install_adapter
 from seqsync.torch._models.turns import wrappers
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, patched
-from seqsync.torch._private_names import TURNS
 
 
 @dataclasses.dataclass

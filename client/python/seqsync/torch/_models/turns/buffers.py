@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.errors import UnsupportedError
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 
 _COPIED_ELEMENTS = 1 << 16  # larger buffers are constants, as a rule
 
@@ -28,11 +28,11 @@ class _Saved(NamedTuple):
     @classmethod
     def of(cls, name: str, x: Tensor) -> _Saved:
         is_small = x.layout == torch.strided and x.numel() <= _COPIED_ELEMENTS
-        return cls(name, x, _compat.write_count(x), x.detach().clone() if is_small else None)
+        return cls(name, x, compat.write_count(x), x.detach().clone() if is_small else None)
 
     def has_changed(self, module: nn.Module) -> bool:
-        is_replaced = _compat.buffers_of(module).get(self.name) is not self.tensor
-        return is_replaced or _compat.write_count(self.tensor) != self.writes
+        is_replaced = compat.buffers_of(module).get(self.name) is not self.tensor
+        return is_replaced or compat.write_count(self.tensor) != self.writes
 
 
 _Table = dict[nn.Module, list[_Saved]]  # with the buffers that a checkpoint would store
@@ -69,7 +69,7 @@ class Buffers:
 def _save(modules: Iterable[nn.Module]) -> _Table:
     table = {}
     for module in modules:
-        if buffers := _compat.persistent_buffers(module):
+        if buffers := compat.persistent_buffers(module):
             table[module] = [_Saved.of(name, x) for name, x in buffers.items()]
     return table
 
@@ -77,10 +77,10 @@ def _save(modules: Iterable[nn.Module]) -> _Table:
 def _restore(table: _Table) -> None:
     for module, buffers in table.items():
         for saved in buffers:
-            _compat.buffers_of(module)[saved.name] = saved.tensor
+            compat.buffers_of(module)[saved.name] = saved.tensor
             if saved.values is not None:
                 saved.tensor.data.copy_(saved.values)
-            elif _compat.write_count(saved.tensor) != saved.writes:
+            elif compat.write_count(saved.tensor) != saved.writes:
                 raise UnsupportedError(
                     f"{type(module).__name__} changes its buffer {saved.name} in place, which has "
                     f"over {_COPIED_ELEMENTS} elements, so a turn cannot undo that for the ranks "

@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 
 from seqsync import _patches
 from seqsync.errors import UnsupportedError
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import source_line
 
 
@@ -47,7 +47,7 @@ class Accumulated:
         for model in models:
             for name, p in model.named_parameters():
                 if p.requires_grad and p.grad is not None:
-                    self._gradients.append((name, p, p.grad, _compat.write_count(p.grad)))
+                    self._gradients.append((name, p, p.grad, compat.write_count(p.grad)))
 
     def _read_rates(self) -> list[float]:
         groups = (group for optimizer in self._optimizers for group in optimizer.param_groups)
@@ -60,7 +60,7 @@ class Accumulated:
                 "the learning rate has changed since the last backward pass", remedy
             )
         for name, p, gradient, writes in self._gradients:
-            if p.grad is not gradient or _compat.write_count(gradient) != writes:
+            if p.grad is not gradient or compat.write_count(gradient) != writes:
                 raise between_turns(
                     f"the gradient of {name} has been cleared or changed since the last backward "
                     "pass",

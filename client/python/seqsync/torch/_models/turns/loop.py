@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from seqsync import _patches
 from seqsync.errors import Error, UnsupportedError
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 from seqsync.torch._models.turns import checks
 from seqsync.torch._models.turns.adapter import process
 from seqsync.torch._models.turns.rotation import Rotation
@@ -100,7 +100,7 @@ def _run_backward(
 ) -> object:
     """Divides the script's backward passes by the number of turns."""
     # The pass of a reentrant checkpoint starts from gradients that have been divided.
-    if not kwargs["accumulate_grad"] or _compat.in_backward() or process.is_verifying:
+    if not kwargs["accumulate_grad"] or compat.in_backward() or process.is_verifying:
         return run(roots, gradients, *args, **kwargs)
     if any(gradient is None or gradient.numel() != 1 for gradient in gradients):
         raise UnsupportedError(

@@ -9,7 +9,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from seqsync import _patches
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 
 _ENGINE = "DeepSpeedEngine"
 _ZERO_WRAPPERS = {_ENGINE, "ModelWrapper"}  # the latter is ColossalAI's
@@ -24,7 +24,7 @@ def _layers(model: nn.Module) -> Iterator[nn.Module]:
     """Yields `model`, and each module that it wraps, down to the script's own."""
     while True:
         yield model
-        if inner := _compat.compiled_original(model):
+        if inner := compat.compiled_original(model):
             model = inner
         elif _class_names(model) & _WRAPPERS:
             model = model.get_submodule("module")

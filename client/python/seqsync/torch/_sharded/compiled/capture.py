@@ -18,11 +18,11 @@ from typing import Any
 from torch import fx
 
 from seqsync import _patches
-from seqsync.torch import _compat, _dynamo, _dynamo_nodes, _private_names
-from seqsync.torch._sharded import traced, unpatched
+from seqsync.torch._internals import compat, dynamo, dynamo_nodes, private_names
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.compiled import flex, special_calls
 from seqsync.torch._sharded.compiled.nodes import RUNS_ALONE
+from seqsync.torch._sharded.interop import traced, unpatched
 from seqsync.torch._sharded.operators import Function
 from seqsync.torch._sharded.tensor import Sharded
 
@@ -30,18 +30,18 @@ from seqsync.torch._sharded.tensor import Sharded
 @functools.cache
 def install() -> None:
     """Without the names for compiled layers, only the graph of `flex_attention` is taken."""
-    _patches.global_hook_warning(_compat.has_global_hooks)
+    _patches.global_hook_warning(compat.has_global_hooks)
     # It warns now, since without these patches seqsync never sees a call of `flex_attention`.
-    can_capture = _private_names.CAPTURE.check()
-    traced.is_enabled = can_capture and not _private_names.COMPILE.missing
-    if can_capture and _compat.has_version("torch", "2.5"):  # the first with `flex_attention`
-        _patches.graph_capture(_dynamo.capture_methods(Sharded, not traced.is_enabled, _take))
-        _patches.graph_capture(_dynamo.symbol_search(Sharded))
+    can_capture = private_names.CAPTURE.check()
+    traced.is_enabled = can_capture and not private_names.COMPILE.missing
+    if can_capture and compat.has_version("torch", "2.5"):  # the first with `flex_attention`
+        _patches.graph_capture(dynamo.capture_methods(Sharded, not traced.is_enabled, _take))
+        _patches.graph_capture(dynamo.symbol_search(Sharded))
     if traced.is_enabled:
-        _patches.graph_capture(_dynamo_nodes.call_methods(_will_take, special_calls.kind_of))
-        _patches.graph_capture(_dynamo.checkpoint_entry(lambda: running.call is not None))
-        _patches.graph_capture(_dynamo.failure_record())
-        _patches.graph_capture(_dynamo.method_lookup(_is_replaced_in_call))
+        _patches.graph_capture(dynamo_nodes.call_methods(_will_take, special_calls.kind_of))
+        _patches.graph_capture(dynamo.checkpoint_entry(lambda: running.call is not None))
+        _patches.graph_capture(dynamo.failure_record())
+        _patches.graph_capture(dynamo.method_lookup(_is_replaced_in_call))
 
 
 def _is_replaced_in_call(method: str) -> bool:
@@ -50,10 +50,10 @@ def _is_replaced_in_call(method: str) -> bool:
 
 def _will_take(graph: object) -> bool:
     """Whether `_take` is already sure to take the graph that Dynamo is tracing."""
-    return _dynamo.has_sharded_input(graph) or bool(_own_nodes(_dynamo.open_graphs(graph)))
+    return dynamo.has_sharded_input(graph) or bool(_own_nodes(dynamo.open_graphs(graph)))
 
 
-def _take(captured: _dynamo.Captured) -> Function | None:
+def _take(captured: dynamo.Captured) -> Function | None:
     """Returns the function that runs a graph, or None if it has nothing to do with seqsync."""
     modules = captured.module.modules()  # with inner graphs, such as that of a checkpoint
     own_nodes = _own_nodes([x.graph for x in modules if isinstance(x, fx.GraphModule)])
@@ -62,7 +62,7 @@ def _take(captured: _dynamo.Captured) -> Function | None:
     if captured.is_flex:  # it has nothing to fuse besides its kernel
         return flex.route_to_rule(captured.module, captured.compiler)
     if traced.is_enabled:
-        _dynamo.keep_order_of_graphs()
+        dynamo.keep_order_of_graphs()
     for node in own_nodes:
         if reason := traced.REASONS[node.target]:
             node.meta[RUNS_ALONE] = reason
@@ -96,7 +96,7 @@ def _drop_unused_results(node: Any) -> None:
     node.target = run
 
 
-def _split_graph(name: str, compiler: _dynamo.Compiler, module: fx.GraphModule) -> Function:
+def _split_graph(name: str, compiler: dynamo.Compiler, module: fx.GraphModule) -> Function:
     # Not every version of PyTorch can import these.
     from seqsync.torch._sharded.compiled import special
     from seqsync.torch._sharded.compiled.graph import SplitGraph

@@ -18,20 +18,20 @@ import functools
 
 from torch import fx
 
-from seqsync.torch import _dynamo, _dynamo_nodes
-from seqsync.torch._sharded import observer
+from seqsync.torch._internals import dynamo, dynamo_nodes
 from seqsync.torch._sharded.dispatch import dispatch
-from seqsync.torch._sharded.entry import entered
+from seqsync.torch._sharded.interop.entry import entered
 from seqsync.torch._sharded.operators import BY_NAME, Function
+from seqsync.torch._sharded.reporting import observer
 
 _NAME = "flex_attention"
 
 
-def route_to_rule(module: fx.GraphModule, compiler: _dynamo.Compiler) -> Function:
+def route_to_rule(module: fx.GraphModule, compiler: dynamo.Compiler) -> Function:
     """Gives each FlexAttention in a captured graph a compiled kernel. Returns its `forward`."""
     for node in module.graph.nodes:
-        if _dynamo_nodes.higher_order_name(node) == _NAME:
-            kernel = compiler.kernel(_dynamo_nodes.flex_kernel(node), module.graph)
+        if dynamo_nodes.higher_order_name(node) == _NAME:
+            kernel = compiler.kernel(dynamo_nodes.flex_kernel(node), module.graph)
             node.target = dispatcher(kernel)
     module.recompile()
     return lambda *inputs: module.forward(*inputs)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Hashable, Sequence
 
 from torch import Tensor, fx
 
-from seqsync.torch import _symbolic
+from seqsync.torch._internals import symbolic
 from seqsync.torch._sharded.compiled.recorder import Recorder
 from seqsync.torch._sharded.operators import Function
 
@@ -43,10 +43,10 @@ class _WithVaryingAxes:
         self._function = function
         self._axes = {}
         for position, x in enumerate(inputs):
-            if axes := [axis for axis, size in enumerate(x.shape) if _symbolic.name_of(size)]:
+            if axes := [axis for axis, size in enumerate(x.shape) if symbolic.name_of(size)]:
                 self._axes[position] = axes
 
     def __call__(self, *arguments: Tensor) -> object:
         for position, axes in self._axes.items():
-            _symbolic.expect_other_sizes(arguments[position], axes)
+            symbolic.expect_other_sizes(arguments[position], axes)
         return self._function(*arguments)

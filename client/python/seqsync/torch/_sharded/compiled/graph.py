@@ -8,7 +8,6 @@ from typing import Any
 
 from torch import fx, nn
 
-from seqsync.torch._sharded import views
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
 from seqsync.torch._sharded.compiled import keys, tiled_stretch
 from seqsync.torch._sharded.compiled.functions import Compiler
@@ -22,6 +21,7 @@ from seqsync.torch._sharded.compiled.rehearsal import Rehearsed, rehearse
 from seqsync.torch._sharded.compiled.replay import NodeReplay, StretchReplay, wrap_all
 from seqsync.torch._sharded.compiled.stretch import Stretch
 from seqsync.torch._sharded.operators import each_tensor
+from seqsync.torch._sharded.semantics import views
 
 _CACHED = 64  # kinds of operands, and sizes of them, at one position of a graph
 

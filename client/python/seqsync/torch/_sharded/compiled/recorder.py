@@ -11,7 +11,8 @@ import torch
 from torch import Tensor, fx, nn
 from torch.overrides import TorchFunctionMode
 
-from seqsync.torch import _compat, _symbolic
+from seqsync.torch._internals import compat, symbolic
+from seqsync.torch._internals.symbolic import NotLocal
 from seqsync.torch._sharded import dispatch
 from seqsync.torch._sharded.compiled import writes
 from seqsync.torch._sharded.compiled.keys import CONSTANTS
@@ -19,13 +20,12 @@ from seqsync.torch._sharded.compiled.nodes import replace_leaves
 from seqsync.torch._sharded.compiled.stretch import Argument
 from seqsync.torch._sharded.operators import Function, Kwargs, tensors_in
 from seqsync.torch._sharded.tensor import Sharded
-from seqsync.torch._symbolic import NotLocal
 
 _METHODS = {id(x): name for name in dir(Tensor) if callable(x := getattr(Tensor, name, None))}
 _RMS_NORMS = torch.rms_norm, nn.functional.rms_norm
 _CASTS = "to", "type_as", "float"
 # Operators that return one of these only answer a question, and are not recorded.
-_ANSWERS = numbers.Number, tuple, list, *CONSTANTS, *_symbolic.SYMBOLIC
+_ANSWERS = numbers.Number, tuple, list, *CONSTANTS, *symbolic.SYMBOLIC
 
 
 class Input(NamedTuple):
@@ -51,7 +51,7 @@ class Recorder(TorchFunctionMode):
 
     def offer(self, fake: Tensor, argument: Argument) -> Tensor:
         """Lets operators use `fake`. A real run finds its value by `argument`."""
-        self._offered[id(fake)] = Input(fake, argument, _compat.version(fake))
+        self._offered[id(fake)] = Input(fake, argument, compat.version(fake))
         return fake
 
     def require(self, x: Tensor) -> None:
@@ -60,12 +60,12 @@ class Recorder(TorchFunctionMode):
             raise NotLocal("uses a tensor from outside the graph")
 
     def has_written_input(self) -> bool:
-        return any(_compat.version(x.fake) != x.version for x in self.used)
+        return any(compat.version(x.fake) != x.version for x in self.used)
 
     def has_split_intermediates(self, outputs: Sequence[Tensor]) -> bool:
         """Whether the graph makes a tensor with a row for each token that it does not return."""
         lasting = [*(x.fake for x in self.used), *outputs]
-        split = (x for x in self._alive if any(map(_symbolic.is_unknown, x.shape)))
+        split = (x for x in self._alive if any(map(symbolic.is_unknown, x.shape)))
         return not all(writes.shares_memory(x, lasting) for x in split)
 
     def finish(self, outputs: Sequence[Tensor]) -> fx.GraphModule:
@@ -75,7 +75,7 @@ class Recorder(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        if Sharded in types and _symbolic.consults_subclasses():
+        if Sharded in types and symbolic.consults_subclasses():
             with self:  # PyTorch has suspended the mode, but it must see what the rule does
                 return dispatch.on_function(func, args, kwargs)
         result = _fake_result(func, args, kwargs)
@@ -94,7 +94,7 @@ class Recorder(TorchFunctionMode):
     def _record(self, func: Function, args: Any, kwargs: Kwargs, result: Any) -> None:
         if torch.is_grad_enabled() != self._grad_enabled:
             raise NotLocal("has a backward pass of its own")
-        kinds = Tensor, torch.Size, *_symbolic.SYMBOLIC
+        kinds = Tensor, torch.Size, *symbolic.SYMBOLIC
         node = self._call(func, *replace_leaves((args, kwargs), kinds, self._argument_for))
         self.operators += 1
         if isinstance(result, Tensor):
@@ -123,7 +123,7 @@ class Recorder(TorchFunctionMode):
             return self._node_of(value)
         if isinstance(value, torch.Size):
             return tuple(map(self._argument_for, value))
-        return value if type(value) is int else _symbolic.emit(value, self._node_of_symbol)
+        return value if type(value) is int else symbolic.emit(value, self._node_of_symbol)
 
     def _node_of(self, x: Tensor) -> fx.Node:
         if id(x) not in self._nodes:
@@ -138,7 +138,7 @@ class Recorder(TorchFunctionMode):
         if name in self._symbols:
             return self._symbols[name]
         for fake, _, _ in (*self.used, *self._offered.values()):
-            names = list(map(_symbolic.name_of, fake.shape))
+            names = list(map(symbolic.name_of, fake.shape))
             if name in names:
                 size = self.graph.call_method("size", (self._node_of(fake), names.index(name)))
                 self._symbols[name] = size
@@ -161,4 +161,4 @@ def _changes_nothing(func: Function, args: Any, kwargs: Kwargs, result: object) 
 
 def _has_shard(value: object) -> bool:
     """Rules also compute with tensors on the meta device, to predict shapes and strides."""
-    return any(_symbolic.is_fake(x) and x.device.type != "meta" for x in tensors_in([value], []))
+    return any(symbolic.is_fake(x) and x.device.type != "meta" for x in tensors_in([value], []))

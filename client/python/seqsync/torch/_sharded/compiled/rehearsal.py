@@ -13,9 +13,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, fx
 
-from seqsync.torch import _compat, _symbolic
-from seqsync.torch._sharded import foreign, views
-from seqsync.torch._sharded.activations import measuring
+from seqsync.torch._internals import compat, symbolic
+from seqsync.torch._internals.symbolic import NotLocal
 from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._sharded.compiled import keys, writes
 from seqsync.torch._sharded.compiled.functions import Compiler, function_of
@@ -34,16 +33,17 @@ from seqsync.torch._sharded.compiled.stretch import (
     View,
 )
 from seqsync.torch._sharded.operators import each_tensor, tensors_in
+from seqsync.torch._sharded.reporting.activations import measuring
 from seqsync.torch._sharded.rules.float8 import is_float8
+from seqsync.torch._sharded.semantics import foreign, views
 from seqsync.torch._sharded.tensor import Sharded, current, is_split
-from seqsync.torch._symbolic import NotLocal
 
 
 class Rehearsed(NamedTuple):
     """A stretch for all lengths that satisfy `conditions`."""
 
     stretch: Stretch
-    conditions: _symbolic.Conditions
+    conditions: symbolic.Conditions
 
     def bound(self, call: SplitCall, values: Values) -> Stretch | None:
         """Returns the stretch for the sizes of `values`, if it fits them."""
@@ -52,7 +52,7 @@ class Rehearsed(NamedTuple):
         return None if bindings is None else self.stretch.bound(bindings)
 
 
-@_compat.unrecorded
+@compat.unrecorded
 def rehearse(
     call: SplitCall,
     nodes: Sequence[fx.Node],
@@ -141,10 +141,10 @@ class _Rehearsal:
             raise NotLocal("writes to a tensor from before the stretch")
         if self._stand_ins.sizes.has_fixed_symbol():
             raise NotLocal("would be compiled again for each length")
-        for y in _compat.tree_leaves(result):
+        for y in compat.tree_leaves(result):
             if type(y) is Sharded and keys.why_opaque(self._stand_ins.call, y):
                 raise NotLocal("defers its result")
-            if _symbolic.is_unknown(y):
+            if symbolic.is_unknown(y):
                 raise NotLocal("gives a number that differs between the ranks")
             if isinstance(y, Tensor):
                 self._recorder.require(y.local if type(y) is Sharded else y)

@@ -12,8 +12,6 @@ from typing import Any
 import torch
 from torch import Tensor, fx, nn
 
-from seqsync.torch._sharded import foreign, views
-from seqsync.torch._sharded.activations import measuring
 from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._sharded.compiled import tiled_stretch
 from seqsync.torch._sharded.compiled.nodes import Values, call_node, filler, replace_leaves
@@ -26,6 +24,8 @@ from seqsync.torch._sharded.compiled.stretch import (
     Unwrapped,
 )
 from seqsync.torch._sharded.operators import tensors_in
+from seqsync.torch._sharded.reporting.activations import measuring
+from seqsync.torch._sharded.semantics import foreign, views
 from seqsync.torch._sharded.tensor import Sharded, repeat_view, scale_of
 
 

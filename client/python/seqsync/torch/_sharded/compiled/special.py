@@ -18,12 +18,13 @@ from typing import Any
 from torch import Tensor, fx
 from torch.utils.checkpoint import checkpoint, noop_context_fn
 
-from seqsync.torch import _dynamo, _dynamo_nodes
-from seqsync.torch._sharded import functions, unpatched, views
+from seqsync.torch._internals import dynamo, dynamo_nodes
 from seqsync.torch._sharded.compiled import flex, special_calls, special_floats, special_state
 from seqsync.torch._sharded.compiled.functions import Compiler
 from seqsync.torch._sharded.compiled.nodes import RUNS_ALONE
+from seqsync.torch._sharded.interop import functions, unpatched
 from seqsync.torch._sharded.operators import Function, each_tensor, tensors_in
+from seqsync.torch._sharded.semantics import views
 from seqsync.torch._sharded.tensor import Sharded, full_tensor
 
 Splitter = Callable[[fx.GraphModule], Function]
@@ -41,15 +42,15 @@ def prepare(
     restoring_state = special_state.prepare(module.graph)
     split_graph = functools.cache(split_graph)  # several nodes may call one body
     for node in module.graph.nodes:
-        if name := _dynamo_nodes.higher_order_name(node):
+        if name := dynamo_nodes.higher_order_name(node):
             _prepare_higher_order(module, node, name, compiler, split_graph)
-        elif _dynamo_nodes.torch_name(node) == "scaled_dot_product_attention":
+        elif dynamo_nodes.torch_name(node) == "scaled_dot_product_attention":
             node.meta[RUNS_ALONE] = "is attention"
-        elif _dynamo_nodes.torch_name(node) == _dynamo_nodes.READ_DATA:
+        elif dynamo_nodes.torch_name(node) == dynamo_nodes.READ_DATA:
             node.target = getattr
             node.args = node.args[0], "data"
             node.meta[RUNS_ALONE] = "gives `.data`, whose writes PyTorch does not count"
-        elif _dynamo_nodes.torch_name(node) == _dynamo_nodes.ASSIGN_DATA:
+        elif dynamo_nodes.torch_name(node) == dynamo_nodes.ASSIGN_DATA:
             node.target = _assign_data
             node.meta[RUNS_ALONE] = "replaces the memory of a tensor"
         elif _is_replaced(node):
@@ -59,7 +60,7 @@ def prepare(
 
 def _is_replaced(node: fx.Node) -> bool:
     """A stretch calls functions by name, and so would apply a replacement once more, to shards."""
-    functions = (getattr(home, name) for home, name in _dynamo.public_names(node))
+    functions = (getattr(home, name) for home, name in dynamo.public_names(node))
     return any(map(unpatched.may_be_patch, functions))
 
 
@@ -72,23 +73,23 @@ def _prepare_higher_order(
     module: fx.GraphModule, node: Any, name: str, compiler: Compiler, split_graph: Splitter
 ) -> None:
     if name == "flex_attention":
-        node.target = flex.dispatcher(compiler(_dynamo_nodes.flex_kernel(node)))
+        node.target = flex.dispatcher(compiler(dynamo_nodes.flex_kernel(node)))
         node.meta[RUNS_ALONE] = "is attention"
-    elif name in _dynamo_nodes.CHECKPOINTS:
+    elif name in dynamo_nodes.CHECKPOINTS:
         node.target = _checkpointed(_body_of(module, node), split_graph)
         node.args = node.args[1:]
         node.kwargs = {}
         node.meta[RUNS_ALONE] = "has a graph of its own"
         name = "checkpoint"
-    elif name in _dynamo_nodes.PLAIN_CALLS:
+    elif name in dynamo_nodes.PLAIN_CALLS:
         node.target = functools.partial(split_graph(_body_of(module, node)))
-        node.args = node.args[_dynamo_nodes.PLAIN_CALLS[name] :]
+        node.args = node.args[dynamo_nodes.PLAIN_CALLS[name] :]
         node.meta[RUNS_ALONE] = "has a graph of its own"
-    elif name == _dynamo_nodes.REGISTER_HOOK:
+    elif name == dynamo_nodes.REGISTER_HOOK:
         node.target = functools.partial(node.target)  # it calls the method of the sharded tensor
         node.meta[RUNS_ALONE] = "adds a hook"
         _isolate_source(node.args[0])
-    elif name == _dynamo_nodes.TRITON_LAUNCH:
+    elif name == dynamo_nodes.TRITON_LAUNCH:
         name = "a Triton kernel"
         node.target = functools.partial(_launch, name, node.target)
         node.meta[RUNS_ALONE] = "needs whole tensors"
@@ -125,7 +126,7 @@ def _leave_uncompiled(body: fx.GraphModule, reason: str) -> None:
 
 def _checkpointed(body: fx.GraphModule, split_graph: Splitter) -> Function:
     """Like any compiled checkpoint, it is never reentrant and repeats its random numbers."""
-    context_fn = _dynamo_nodes.checkpoint_contexts(body) or noop_context_fn
+    context_fn = dynamo_nodes.checkpoint_contexts(body) or noop_context_fn
     if context_fn is not noop_context_fn:  # a policy cannot see into compiled code
         _leave_uncompiled(body, "is in a selective checkpoint")
     run = split_graph(body)

@@ -15,8 +15,8 @@ from typing import Any
 import torch
 from torch import fx
 
-from seqsync.torch import _compat, _dynamo_nodes
-from seqsync.torch._dynamo_nodes import TRACED_CALL, Kind, NewObject, TracedCall
+from seqsync.torch._internals import compat, dynamo_nodes
+from seqsync.torch._internals.dynamo_nodes import TRACED_CALL, Kind, NewObject, TracedCall
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.compiled.nodes import RUNS_ALONE, replace_leaves
 from seqsync.torch._sharded.kernels import table
@@ -38,7 +38,7 @@ def kind_of(function: Any) -> Kind:
 
 def restore(graph: fx.Graph) -> None:
     for node in graph.nodes:  # an outer call comes first, and erases those inside it
-        if _dynamo_nodes.torch_name(node) == _dynamo_nodes.ALLOWED_FUNCTION:
+        if dynamo_nodes.torch_name(node) == dynamo_nodes.ALLOWED_FUNCTION:
             node.meta[RUNS_ALONE] = _REASON
         elif call := node.meta.pop(TRACED_CALL, None):
             _restore_call(graph, node, call)
@@ -82,7 +82,7 @@ def _is_linear_for_tiles(call: TracedCall) -> bool:
 
 
 def _linear_of_zero_3(args: tuple[object, ...], kwargs: Kwargs) -> list[object]:
-    return [_compat.linear(*args, **kwargs)]
+    return [compat.linear(*args, **kwargs)]
 
 
 def _inline_object(node: fx.Node) -> object:
@@ -97,7 +97,7 @@ def _should_restore(call: TracedCall) -> bool:
     if call.has_pending_changes and call.kind is not Kind.LIBRARY:
         return False
     # Without gradients, a function may be nothing but operators, which have their own rules.
-    if call.kind is Kind.UNKNOWN and not any(map(_dynamo_nodes.higher_order_name, call.nodes)):
+    if call.kind is Kind.UNKNOWN and not any(map(dynamo_nodes.higher_order_name, call.nodes)):
         return False
     return not _leaks_tensor(call)
 

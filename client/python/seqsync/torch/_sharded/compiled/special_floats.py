@@ -12,20 +12,20 @@ from typing import Any
 import torch
 from torch import fx
 
-from seqsync.torch import _dynamo_nodes
+from seqsync.torch._internals import dynamo_nodes
 from seqsync.torch._sharded.compiled.nodes import RUNS_ALONE
 from seqsync.torch._sharded.operators import Function
 
 
 def prepare(graph: fx.Graph) -> Callable[[Function], Function]:
     """Removes the calls of `item`. Returns a decorator that makes them before the graph runs."""
-    if _dynamo_nodes.assumes_constants():
+    if dynamo_nodes.assumes_constants():
         _isolate_changing_floats(graph)
     arguments = [node for node in graph.nodes if node.op == "placeholder"]
     positions = []
     for position, argument in enumerate(arguments):
         readers = list(argument.users)
-        if _dynamo_nodes.is_wrapped_number(argument) and all(x.target == "item" for x in readers):
+        if dynamo_nodes.is_wrapped_number(argument) and all(x.target == "item" for x in readers):
             positions.append(position)
             for reader in readers:
                 reader.replace_all_uses_with(argument)
@@ -51,5 +51,5 @@ def _isolate_changing_floats(graph: fx.Graph) -> None:
         uses_one = not changing.isdisjoint(node.all_input_nodes)
         if is_float and (uses_one or node.op == "placeholder" or node.target == "item"):
             changing.add(node)
-        if uses_one and not _dynamo_nodes.higher_order_name(node):
+        if uses_one and not dynamo_nodes.higher_order_name(node):
             node.meta.setdefault(RUNS_ALONE, "takes a float that changes")

@@ -17,8 +17,8 @@ from typing import Any
 import torch
 from torch import Tensor, fx
 
-from seqsync.torch import _compat, _dynamo_nodes
-from seqsync.torch._dynamo_nodes import CONTEXTS, TRANSFORMS, torch_name
+from seqsync.torch._internals import compat, dynamo_nodes
+from seqsync.torch._internals.dynamo_nodes import CONTEXTS, TRANSFORMS, torch_name
 from seqsync.torch._sharded.compiled.nodes import RUNS_ALONE
 from seqsync.torch._sharded.operators import Function
 
@@ -36,7 +36,7 @@ _open = _OpenContexts()
 def prepare(graph: fx.Graph) -> Callable[[Function], Function]:
     """Marks the nodes of `graph`. Returns a decorator that restores the state after an error."""
     _mark(graph)
-    settings = list(filter(None, map(_dynamo_nodes.setting_of, graph.nodes)))
+    settings = list(filter(None, map(dynamo_nodes.setting_of, graph.nodes)))
     blocks = _blocks_of(graph)
     for enter, leave in blocks:
         _track(enter, leave)
@@ -59,10 +59,10 @@ def _mark(graph: fx.Graph) -> None:
 
 def _is_only_an_effect(node: fx.Node) -> bool:
     """Whether `node` calls a function of PyTorch that neither takes nor gives a value."""
-    if torch_name(node) in ("", _dynamo_nodes.WITHOUT_EFFECT):
+    if torch_name(node) in ("", dynamo_nodes.WITHOUT_EFFECT):
         return False
     examples = [each.meta.get("example_value") for each in (node, *node.all_input_nodes)]
-    return not any(isinstance(value, _VALUES) for value in _compat.tree_leaves(examples))
+    return not any(isinstance(value, _VALUES) for value in compat.tree_leaves(examples))
 
 
 def _blocks_of(graph: fx.Graph) -> list[tuple[fx.Node, fx.Node]]:
@@ -85,7 +85,7 @@ def _track(enter_node: Any, leave_node: Any) -> None:
     @functools.wraps(enter)
     def tracked_enter(*args: object, **kwargs: object) -> object:
         entered = enter(*args, **kwargs)
-        _open.exits.append(functools.partial(_dynamo_nodes.leave_context, leave, entered))
+        _open.exits.append(functools.partial(dynamo_nodes.leave_context, leave, entered))
         return entered
 
     @functools.wraps(leave)

@@ -16,16 +16,16 @@ from typing import Any, NoReturn, TypeVar
 import torch
 from torch import Tensor
 
-from seqsync.torch import _symbolic
-from seqsync.torch._sharded import geometry
+from seqsync.torch._internals import symbolic
+from seqsync.torch._internals.symbolic import NotLocal
 from seqsync.torch._sharded.call import Scope, SplitCall
 from seqsync.torch._sharded.compiled import keys
 from seqsync.torch._sharded.compiled.recorder import Recorder
 from seqsync.torch._sharded.compiled.stretch import Indices, Length, Local, PlacementSource
 from seqsync.torch._sharded.operators import each_item
 from seqsync.torch._sharded.placement import Basis, Placement, is_balanced
+from seqsync.torch._sharded.semantics import geometry
 from seqsync.torch._sharded.tensor import Sharded, SplitTensor, from_local, is_split
-from seqsync.torch._symbolic import NotLocal
 
 T = TypeVar("T")
 
@@ -115,7 +115,7 @@ class StandIns:
     """Makes the stand-ins of one rehearsal."""
 
     def __init__(self, call: SplitCall, recorder: Recorder, device: torch.device) -> None:
-        self.sizes = _symbolic.Sizes()
+        self.sizes = symbolic.Sizes()
         self.call: Any = _CallStandIn(call, self._blocks_of)
         self.operands: list[Tensor] = []
         self.numbers: list[Any] = []  # those of `keys.Description`, with symbols
@@ -128,7 +128,7 @@ class StandIns:
     def make(self, value: Any, example: Any) -> Any:
         """Returns the stand-in of a real value. Dynamo's `example` shows which sizes vary."""
         if isinstance(value, Tensor):
-            with _symbolic.without_torch_function():
+            with symbolic.without_torch_function():
                 self.operands.append(self._tensor(value, example))
             return self.operands[-1]
         if type(value) is int and value < 0:  # as in `table[-length:]`; symbols are positive
@@ -144,15 +144,15 @@ class StandIns:
         raise NotLocal(f"takes an object of the type {type(value).__name__}")
 
     def indices(self, placement: PlacementStandIn, axis: int | None) -> Tensor:
-        with _symbolic.without_torch_function():
+        with symbolic.without_torch_function():
             fake = torch.empty(placement.count, dtype=torch.int64, device=self._device)
             return self._recorder.offer(fake, Indices(placement.source, axis, self._device))
 
     def _size(self, value: int, example: object) -> Any:
         known = len(self.sizes.symbols)
-        size = self.sizes.symbol(_symbolic.name_of(example), value)
+        size = self.sizes.symbol(symbolic.name_of(example), value)
         if len(self.sizes.symbols) > known:
-            with _symbolic.without_torch_function():
+            with symbolic.without_torch_function():
                 carrier = torch.empty(size, 0, device=self._device)
                 self._recorder.offer(carrier, Length(size, self._device))
         return size

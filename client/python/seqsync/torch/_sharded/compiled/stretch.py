@@ -13,11 +13,11 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, fx
 
-from seqsync.torch import _symbolic
-from seqsync.torch._sharded import foreign, views
+from seqsync.torch._internals import symbolic
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.compiled.nodes import replace_leaves
 from seqsync.torch._sharded.placement import Axes, Placement
+from seqsync.torch._sharded.semantics import foreign, views
 from seqsync.torch._sharded.tensor import Sharded, from_local
 from seqsync.torch._transport.memory import upload
 
@@ -142,8 +142,8 @@ class Stretch(NamedTuple):
     operators: int = 0  # in `compiled`
     for_tiles: ForTiles | None = None  # if tiles would save memory
 
-    def bound(self, bindings: _symbolic.Bindings) -> Stretch:
+    def bound(self, bindings: symbolic.Bindings) -> Stretch:
         """Returns the stretch with numbers in the place of its symbols."""
-        evaluate = functools.partial(_symbolic.evaluate, bindings=bindings)
-        stretch: Stretch = replace_leaves(self, _symbolic.SYMBOLIC, evaluate)
+        evaluate = functools.partial(symbolic.evaluate, bindings=bindings)
+        stretch: Stretch = replace_leaves(self, symbolic.SYMBOLIC, evaluate)
         return stretch

@@ -17,9 +17,9 @@ from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 
 from seqsync.errors import UnsupportedError
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import running
-from seqsync.torch._sharded.head_blocks import Autocast
+from seqsync.torch._sharded.logits.head_blocks import Autocast
 
 
 class Result(NamedTuple):
@@ -54,8 +54,8 @@ def run(tiling: Tiling, arguments: Sequence[Tensor]) -> Sequence[Tensor]:
     """Returns the tensors of `tiling.results`."""
     if not (torch.is_grad_enabled() and any(x.requires_grad for x in tiling.results)):
         return _compute(tiling, arguments)
-    saved = _compat.raw_apply(_Save)(*arguments)
-    results: Sequence[Tensor] = _compat.raw_apply(_Tiles)(tiling, saved, *arguments)
+    saved = compat.raw_apply(_Save)(*arguments)
+    results: Sequence[Tensor] = compat.raw_apply(_Tiles)(tiling, saved, *arguments)
     return results
 
 
@@ -127,19 +127,19 @@ class _Tiles(torch.autograd.Function):
 
 def _is_weight(x: Tensor) -> bool:
     """FSDP and ZeRO write the same values to a weight again when they gather it."""
-    return isinstance(x, nn.Parameter) or isinstance(_compat.base_of(x), nn.Parameter)
+    return isinstance(x, nn.Parameter) or isinstance(compat.base_of(x), nn.Parameter)
 
 
 class _Version:
     """Notices a write to a saved tensor, which PyTorch does not inside a checkpoint."""
 
     def __init__(self, x: Tensor) -> None:
-        self._saved = _compat.version(x)
+        self._saved = compat.version(x)
         self._counter = x.detach()
         self._counter.data = x.new_empty(0)  # it still shares the count of writes, but no memory
 
     def check(self) -> None:
-        if _compat.version(self._counter) != self._saved:
+        if compat.version(self._counter) != self._saved:
             raise UnsupportedError(
                 "with tile_tokens, the backward pass computes parts of a layer again, but the "
                 "model has overwritten one of their inputs; write x = x + y in place of x += y"
@@ -232,7 +232,7 @@ def run_module(
     module: nn.Module, forward: Callable[..., Tensor], inputs: Sequence[Tensor], tiles: int
 ) -> Tensor:
     """Returns `forward(*inputs)`, whose operands and result have a row for each token."""
-    tables = [_compat.parameters_of(each) for each in module.modules()]
+    tables = [compat.parameters_of(each) for each in module.modules()]
     places = [(table, name) for table in tables for name in table if table[name] is not None]
 
     def function(*arguments: Tensor) -> tuple[Tensor]:

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Sequence
 import torch
 from torch import Tensor, fx
 
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 from seqsync.torch._sharded.compiled.nodes import Values
 from seqsync.torch._sharded.operators import tensors_in
 
@@ -51,7 +51,7 @@ def shares_memory(x: Tensor, others: Sequence[Tensor]) -> bool:
     for other in others:
         # Sparse tensors and those inside a transform of torch.func have no memory to compare.
         with contextlib.suppress(RuntimeError):
-            if _compat.is_alias(x, other):
+            if compat.is_alias(x, other):
                 return True
     return False
 
@@ -61,7 +61,7 @@ def _written_by(node: fx.Node, examples: Values) -> Iterator[Tensor]:
     result = examples.get(node)
     returned = tensors_in([result], [])
     for x in _operands(node, examples):
-        if _compat.version(x) and (result is None or id(x) in map(id, returned)):
+        if compat.version(x) and (result is None or id(x) in map(id, returned)):
             yield x
 
 

@@ -12,8 +12,8 @@ from typing import TypeVar
 import torch
 from torch import Tensor
 
-from seqsync.torch._sharded import geometry
 from seqsync.torch._sharded.operators import tensors_in
+from seqsync.torch._sharded.semantics import geometry
 from seqsync.torch._sharded.tensor import Sharded
 
 T = TypeVar("T")

@@ -18,8 +18,8 @@ from types import FunctionType, ModuleType
 import torch
 
 from seqsync import _patches
-from seqsync.torch import _compat, _dynamo_nodes
-from seqsync.torch._sharded import functions
+from seqsync.torch._internals import compat, dynamo_nodes
+from seqsync.torch._sharded.interop import functions
 from seqsync.torch._sharded.kernels import table
 from seqsync.torch._sharded.operators import Op, Rule
 
@@ -80,7 +80,7 @@ def _intercepting(key: str, original: _Kernel) -> _Kernel:
     def apply(op: Op) -> object:
         return table.apply_entries(original, table.ENTRIES[key], op)
 
-    @_compat.uncompiled
+    @compat.uncompiled
     def by_rule(args: tuple[object, ...], kwargs: dict[str, object]) -> object:
         first, *_ = table.signature_of(original).names(1)
         if not args and first in kwargs:  # a rule expects its first operand by position
@@ -95,5 +95,5 @@ def _intercepting(key: str, original: _Kernel) -> _Kernel:
         return by_rule(args, kwargs)
 
     intercept.__name__ = original.__name__
-    _dynamo_nodes.trace_as_operator(intercept)
+    dynamo_nodes.trace_as_operator(intercept)
     return intercept

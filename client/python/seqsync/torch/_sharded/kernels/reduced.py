@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.kernels.gradients import Gradients
 from seqsync.torch._sharded.kernels.pattern import SUMMED, UNCHANGED, KernelCall
@@ -90,12 +90,12 @@ def _protect_retained_graph(loss: Tensor, share: float, ranks: int) -> None:
     factor = (torch.full_like(_widened(loss), ranks) * share).to(loss.dtype)
 
     def remove_factor(grads: Gradients) -> Gradients:
-        if not _compat.may_retain_graph():
+        if not compat.may_retain_graph():
             return grads
         return tuple(None if grad is None else (grad / factor).to(grad.dtype) for grad in grads)
 
     def restore_factor(grads: Gradients, _: Gradients) -> Gradients:
-        if not _compat.may_retain_graph():
+        if not compat.may_retain_graph():
             return grads
         return tuple(None if grad is None else grad * factor for grad in grads)
 

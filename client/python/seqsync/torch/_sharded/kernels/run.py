@@ -9,7 +9,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from seqsync.errors import UnsupportedError
-from seqsync.torch._sharded import geometry, moves
+from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.kernels.pattern import SUMMED, UNCHANGED, KernelCall
 from seqsync.torch._sharded.kernels.split import (
     KernelSplit,
@@ -20,6 +20,7 @@ from seqsync.torch._sharded.kernels.split import (
 from seqsync.torch._sharded.operators import each_item, tensors_in
 from seqsync.torch._sharded.rules.labels import Choice, Labels, start_split
 from seqsync.torch._sharded.rules.random import per_rank_stream
+from seqsync.torch._sharded.semantics import geometry
 from seqsync.torch._sharded.tensor import SplitTensor, from_local, is_split, redistribute
 
 # Begins the name of a gather for a kernel that is split all the same, as with a short context.

@@ -21,11 +21,11 @@ import torch
 from torch import Tensor
 
 from seqsync.torch._plan.runs import Runs
-from seqsync.torch._sharded import geometry
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.kernels.pattern import SUMMED, UNCHANGED, KernelCall, Operand
 from seqsync.torch._sharded.placement import NOBODY, Placement
 from seqsync.torch._sharded.rules.labels import Choice, Labels, choose, local_operand
+from seqsync.torch._sharded.semantics import geometry
 from seqsync.torch._sharded.tensor import full_tensor, is_split, to_local
 
 _HEADS = "h"

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from torch.autograd import Function
 
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 from seqsync.torch._sharded.kernels.pattern import (
     NO_DEFAULT,
     KernelCall,
@@ -64,7 +64,7 @@ def name_of(kernel: object) -> str:
     if isinstance(kernel, type):
         _, _, module = kernel.__module__.rpartition(".")
         return f"{module}.{kernel.__name__}"
-    schema = _compat.schema_of(kernel)
+    schema = compat.schema_of(kernel)
     return str(schema.name) if schema else ""
 
 
@@ -108,7 +108,7 @@ def apply_entries(kernel: Any, entries: Sequence[Entry], op: Op) -> object:
 @functools.lru_cache(1024)
 def signature_of(kernel: Any) -> Signature:
     """Returns the parameters of an operator, an autograd function or a Python function."""
-    schema = _compat.schema_of(kernel)
+    schema = compat.schema_of(kernel)
     if schema:
         return _operator_signature(schema.arguments)
     if not (isinstance(kernel, type) and issubclass(kernel, Function)):

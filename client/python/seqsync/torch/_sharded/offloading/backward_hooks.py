@@ -17,10 +17,11 @@ from typing import Any, NamedTuple, cast
 import torch
 from torch import Tensor
 
-from seqsync.torch import _compat
-from seqsync.torch._sharded import checkpoints, reads
+from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import SplitCall, agreed, trusted
-from seqsync.torch._sharded.script_hook import ScriptHook
+from seqsync.torch._sharded.interop import checkpoints
+from seqsync.torch._sharded.lone_reads import reads
+from seqsync.torch._sharded.lone_reads.script_hook import ScriptHook
 from seqsync.torch._sharded.tensor import (
     Sharded,
     current,
@@ -108,7 +109,7 @@ def _register(
     return node.register_hook(functools.partial(_run, call, operands, hook))
 
 
-@_compat.uncompiled
+@compat.uncompiled
 def _run(
     call: SplitCall, operands: list[_Operand], hook: NodeHook, local: Gradients, incoming: Gradients
 ) -> Gradients | None:
@@ -153,4 +154,4 @@ def _tensors(grads: Gradients) -> list[Tensor]:
 def _version(x: Tensor | None) -> int | None:
     if x is None:
         return None
-    return _compat.version(x.local if type(x) is Sharded else x)
+    return compat.version(x.local if type(x) is Sharded else x)

@@ -14,8 +14,8 @@ from torch import Tensor
 from torch.autograd import Function
 
 from seqsync.errors import Error
-from seqsync.torch import _compat
-from seqsync.torch._sharded import checkpoints
+from seqsync.torch._internals import compat
+from seqsync.torch._sharded.interop import checkpoints
 
 # A function that stores with `to` or `detach` needs no entry (see unknown.py).
 _DEEPSPEED = "deepspeed.runtime.activation_checkpointing.checkpointing.CheckpointFunction"
@@ -37,7 +37,7 @@ def _name(cls: type[Function]) -> str:
 
 def run(cls: type[Function], args: tuple[Any, ...], kwargs: dict[str, object]) -> object:
     """Returns `cls.apply(*args, **kwargs)`."""
-    apply = functools.partial(_compat.raw_apply(cls), **kwargs)
+    apply = functools.partial(compat.raw_apply(cls), **kwargs)
     if not (args and callable(args[0])):
         raise Error(
             f"{cls.__name__} counts as a checkpoint, so its first argument must be the function "

@@ -19,11 +19,11 @@ import torch
 from torch import Tensor
 
 from seqsync.errors import UnsupportedError, warn
-from seqsync.torch import _compat
-from seqsync.torch._sharded import geometry
+from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import SplitCall, trusted
-from seqsync.torch._sharded.checkpoints import Spec
+from seqsync.torch._sharded.interop.checkpoints import Spec
 from seqsync.torch._sharded.operators import each_tensor
+from seqsync.torch._sharded.semantics import geometry
 from seqsync.torch._sharded.tensor import Sharded, current, full_tensor, to_local
 from seqsync.torch._transport.memory import checksums
 
@@ -76,7 +76,7 @@ class Memory:
         """Whether the function has changed the gathered tensor, even through a pointer."""
         return self.whole is not None and _checksums([self.whole]) != self.checksum
 
-    @_compat.unrecorded
+    @compat.unrecorded
     def gather(self, x: Stored, operator: str) -> Tensor:
         """Returns the plain tensor that stands for `x` from now on. Collective."""
         if self.whole is None:
@@ -90,7 +90,7 @@ class Memory:
 
     def _announce(self, operator: str) -> None:
         owner = self.owner
-        if threading.get_ident() != owner.thread and not _compat.in_backward():
+        if threading.get_ident() != owner.thread and not compat.in_backward():
             error = owner.refuse("reads a tensor in another thread")
             owner.call.abort(error)  # or the thread might swallow it
             raise error
@@ -103,7 +103,7 @@ class Memory:
         )
 
 
-_checksums = _compat.unrecorded(checksums)
+_checksums = compat.unrecorded(checksums)
 
 
 def _on_whole(name: str) -> Callable[..., Any]:
@@ -125,20 +125,20 @@ class Stored(Tensor):
 
     memory: Memory
 
-    __torch_function__ = _compat.no_torch_function
+    __torch_function__ = compat.no_torch_function
 
     @staticmethod
     def of(memory: Memory, shape: Sequence[int], strides: Sequence[int]) -> Stored:
         local = memory.local
-        x: Stored = _compat.make_wrapper_subclass(
+        x: Stored = compat.make_wrapper_subclass(
             Stored, shape, strides=strides, dtype=local.dtype, device=local.device
         )
-        _compat.forbid_storage(x, str(memory.owner.refuse("passes a tensor to an extension")))
+        compat.forbid_storage(x, str(memory.owner.refuse("passes a tensor to an extension")))
         x.memory = memory
         return x
 
     @classmethod
-    @_compat.uncompiled
+    @compat.uncompiled
     def __torch_dispatch__(  # type: ignore[override]
         cls, func: Any, types: object, args: Any = (), kwargs: Any = None
     ) -> Any:
@@ -290,5 +290,5 @@ class _Unwrap(torch.autograd.Function):
         return Stored.of(Memory(owner, spec, grad, size), shape, strides)
 
 
-_wrap = _compat.raw_apply(_Wrap)
-_unwrap = _compat.raw_apply(_Unwrap)
+_wrap = compat.raw_apply(_Wrap)
+_unwrap = compat.raw_apply(_Unwrap)

@@ -18,15 +18,16 @@ from torch.autograd import Function
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from seqsync.errors import warn
-from seqsync.torch import _compat
-from seqsync.torch._sharded import checkpoints, views
-from seqsync.torch._sharded.activations import measuring
+from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import SplitCall
-from seqsync.torch._sharded.entry import entered
+from seqsync.torch._sharded.interop import checkpoints
+from seqsync.torch._sharded.interop.entry import entered
 from seqsync.torch._sharded.kernels.gradients import with_dense_gradients
 from seqsync.torch._sharded.offloading import marks, stored
 from seqsync.torch._sharded.offloading.stored import Owner, Stored
 from seqsync.torch._sharded.operators import each_tensor, tensors_in
+from seqsync.torch._sharded.reporting.activations import measuring
+from seqsync.torch._sharded.semantics import views
 from seqsync.torch._sharded.tensor import Sharded, current, full_tensor, is_split
 
 
@@ -39,7 +40,7 @@ def run(
     inputs: list[tuple[Sharded, Stored]] = []
     rest, kwargs = each_tensor((args[1:], kwargs), functools.partial(_input, owner, inputs))
     with entered(None):
-        result = _compat.raw_apply(cls)(body, *rest, **kwargs)
+        result = compat.raw_apply(cls)(body, *rest, **kwargs)
 
     for x, seen in inputs:
         seen.memory.is_watched = False
@@ -76,24 +77,24 @@ def _body(function: Callable[..., object], convert: Callable[[Tensor], Any]) -> 
     def body(*args: object, **kwargs: object) -> object:
         # The function may call it on tiles, or on a rounded copy. Kept attention would be wrong.
         nonlocal first
-        inputs = list(map(_identity, _compat.tree_leaves((args, kwargs))))
+        inputs = list(map(_identity, compat.tree_leaves((args, kwargs))))
         resumed = repeated if first in (None, inputs) else other
         if first is None:
             first = inputs
         args, kwargs = each_tensor((args, kwargs), stored.unwrap)
         return each_tensor(resumed(*args, **kwargs), convert)
 
-    return _compat.uncompiled(body, recursive=False)
+    return compat.uncompiled(body, recursive=False)
 
 
 def _identity(x: Any) -> object:
     """Returns what is equal only for two arguments with equal values. It keeps no memory alive."""
     if stored.is_shard(x):
         return x.memory.values
-    if type(x) in _compat.PLAIN and x.layout == torch.strided and not x.is_nested:
+    if type(x) in compat.PLAIN and x.layout == torch.strided and not x.is_nested:
         view = x.storage_offset(), x.shape, x.stride(), x.dtype
         # The reference comes last, since it raises when it is compared with another type.
-        return view, _compat.version(x), StorageWeakRef(x.untyped_storage())
+        return view, compat.version(x), StorageWeakRef(x.untyped_storage())
     if type(x) is Stored:
         return object()
     return id(x), x  # the reference keeps the id from being used again

@@ -20,11 +20,11 @@ from torch import Tensor
 from seqsync.torch._core.kept_kernels import keeping
 from seqsync.torch._core.script_attention import Sdpa
 from seqsync.torch._plan.whole import Run
-from seqsync.torch._sharded import masks
+from seqsync.torch._sharded.attention import masks
+from seqsync.torch._sharded.attention.planning import HEADS, TOKEN_AXES, TOKENS
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.operators import Function, Op, rule
 from seqsync.torch._sharded.placement import NOBODY
-from seqsync.torch._sharded.planning import HEADS, TOKEN_AXES, TOKENS
 from seqsync.torch._sharded.rules.labels import Labels, choose, run_with_choice, start_split
 from seqsync.torch._sharded.rules.planned_attention import (
     attend,

@@ -18,13 +18,14 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from seqsync.torch._plan.runs import Runs, as_array, offsets_of
-from seqsync.torch._sharded import geometry, moves
+from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.placement import Placement, basis_of_parts
 from seqsync.torch._sharded.rules.labels import Choice, Labels, axes_of, choice_for, run_with_choice
 from seqsync.torch._sharded.rules.rows import sliced
 from seqsync.torch._sharded.rules.shapes import one_axis
+from seqsync.torch._sharded.semantics import geometry
 from seqsync.torch._sharded.tensor import (
     Sharded,
     SplitTensor,

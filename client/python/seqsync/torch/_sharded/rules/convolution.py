@@ -20,13 +20,14 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 from seqsync.torch._plan.runs import Array, Runs, as_array, indices_of, offsets_of
-from seqsync.torch._sharded import geometry, moves
+from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
-from seqsync.torch._sharded.halos import HaloConvolution
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.placement import Basis, Placement
+from seqsync.torch._sharded.rules.halos import HaloConvolution
+from seqsync.torch._sharded.semantics import geometry
 from seqsync.torch._sharded.tensor import Sharded, from_local, full_tensor, is_split, to_local
 from seqsync.torch._transport.layout import HeldRanges, Layout, Route
 from seqsync.torch._transport.memory import upload
@@ -258,7 +259,7 @@ def _cached_plan(
 def _fetch_halos(call: SplitCall, route: Route, local: Tensor, axis: int) -> Tensor | None:
     with call.reading():
         arrived = route.exchange(local, axis)
-    if arrived is not None and not _compat.in_backward():
+    if arrived is not None and not compat.in_backward():
         call.bytes_moved += arrived.nbytes
     return arrived
 

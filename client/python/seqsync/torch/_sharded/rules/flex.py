@@ -17,13 +17,13 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, fx
 
-from seqsync.torch import _compat
 from seqsync.torch._core import kept
-from seqsync.torch._sharded import geometry
+from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.kernels.run import OPERAND_OF
 from seqsync.torch._sharded.operators import Function, Op, each_tensor, rule
 from seqsync.torch._sharded.placement import Placement
+from seqsync.torch._sharded.semantics import geometry
 from seqsync.torch._sharded.tensor import from_local, full_tensor, is_split, redistribute, to_local
 
 SAMPLES, HEADS, QUERIES, FEATURES = range(4)
@@ -41,16 +41,16 @@ class _Share(NamedTuple):
 
 @rule("flex_attention", "own")
 def flex_attention(op: Op) -> object:
-    if op.kwargs or len(op.args) != len(_compat.FlexArguments._fields):
+    if op.kwargs or len(op.args) != len(compat.FlexArguments._fields):
         return NotImplemented
-    given = _compat.FlexArguments(*op.args)
+    given = compat.FlexArguments(*op.args)
     if not isinstance(given.score_mod, fx.GraphModule):  # it may capture tensors unseen
         return NotImplemented
     q, k, v = given[:3]
     pairs = q.shape[:-1].numel() * k.shape[-2]
     op.flops = 2 * pairs * (q.shape[-1] + v.shape[-1])
 
-    mask = _compat.FlexMask.unpack(each_tensor(given.block_mask, full_tensor))
+    mask = compat.FlexMask.unpack(each_tensor(given.block_mask, full_tensor))
     if mask is None or not _has_known_tables(mask, q):
         return NotImplemented
     share = _choose_share(op.call, q, mask)
@@ -72,7 +72,7 @@ def flex_attention(op: Op) -> object:
     return each_tensor(op.func(*local), lambda result: _wrap_result(op.call, result, q, share))
 
 
-def _has_known_tables(mask: _compat.FlexMask, q: Tensor) -> bool:
+def _has_known_tables(mask: compat.FlexMask, q: Tensor) -> bool:
     """Whether each table of the mask is for all samples and heads of `q`, or is broadcast."""
     for position, table in enumerate((*mask.by_query, *mask.by_key)):
         if table is None:
@@ -85,7 +85,7 @@ def _has_known_tables(mask: _compat.FlexMask, q: Tensor) -> bool:
     return True
 
 
-def _choose_share(call: SplitCall, q: Tensor, mask: _compat.FlexMask) -> _Share | None:
+def _choose_share(call: SplitCall, q: Tensor, mask: compat.FlexMask) -> _Share | None:
     """Returns a share that is empty on no rank. Queries come last, since they need all K/V."""
     ranks = call.group.size
     samples, heads, queries, _ = q.shape
@@ -147,7 +147,7 @@ def _with_whole_index(function: Function, share: _Share, leading: int = 0) -> Fu
     return with_whole_index
 
 
-def _local_mask(call: SplitCall, mask: _compat.FlexMask, share: _Share) -> _compat.FlexMask:
+def _local_mask(call: SplitCall, mask: compat.FlexMask, share: _Share) -> compat.FlexMask:
     mask = mask._replace(mask_mod=_with_whole_index(mask.mask_mod, share))
     if share.axis == QUERIES:
         return _local_rows(call, mask, share)
@@ -162,7 +162,7 @@ def _local_mask(call: SplitCall, mask: _compat.FlexMask, share: _Share) -> _comp
     )
 
 
-def _local_rows(call: SplitCall, mask: _compat.FlexMask, share: _Share) -> _compat.FlexMask:
+def _local_rows(call: SplitCall, mask: compat.FlexMask, share: _Share) -> compat.FlexMask:
     """Returns the mask of this rank's queries. The tables by key have to be built again."""
     from torch.nn.attention.flex_attention import BlockMask  # PyTorch 2.4 has none
 

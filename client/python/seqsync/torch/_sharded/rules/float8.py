@@ -15,9 +15,9 @@ import torch
 from torch import Tensor
 
 from seqsync.errors import warn
-from seqsync.torch._sharded import geometry
 from seqsync.torch._sharded.call import SplitCall, source_line
 from seqsync.torch._sharded.operators import Op
+from seqsync.torch._sharded.semantics import geometry
 from seqsync.torch._sharded.tensor import Sharded, SplitTensor, from_local, full_tensor, is_split
 from seqsync.torch._transport.group import linear_map
 

@@ -17,12 +17,13 @@ import torch
 from torch import Tensor
 
 from seqsync.errors import UnsupportedError
-from seqsync.torch import _compat
-from seqsync.torch._sharded import head, views
+from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import SplitCall, agreed, running, trusted
+from seqsync.torch._sharded.logits import head
+from seqsync.torch._sharded.lone_reads.reads import Reads, share
+from seqsync.torch._sharded.lone_reads.script_hook import ScriptHook
 from seqsync.torch._sharded.operators import Op, query
-from seqsync.torch._sharded.reads import Reads, share
-from seqsync.torch._sharded.script_hook import ScriptHook
+from seqsync.torch._sharded.semantics import views
 from seqsync.torch._sharded.tensor import (
     Sharded,
     current,
@@ -168,7 +169,7 @@ def _as_local_hook(x: Sharded, hook: Hook) -> Hook:
 
 
 def _version(x: Tensor) -> int | None:
-    return _compat.version(x.local if type(x) is Sharded else x)
+    return compat.version(x.local if type(x) is Sharded else x)
 
 
 @query("register_hook")
@@ -275,7 +276,7 @@ def backward(op: Op) -> object:
         # Each rank starts from its shard, as after a head that the script runs in chunks.
         args = (current(output).local,)
         kwargs["gradient"] = to_local(grad, output.axes, output.placement) * output.call.group.size
-    args, kwargs = _compat.tree_map_only(Sharded, full_tensor, (args, kwargs))
+    args, kwargs = compat.tree_map_only(Sharded, full_tensor, (args, kwargs))
     if inputs is not None:
         kwargs["inputs"] = _plain_inputs(inputs)
     return op.func(*args, **kwargs)
@@ -283,7 +284,7 @@ def backward(op: Op) -> object:
 
 def _autograd_grad(op: Op) -> tuple[Tensor | None, ...]:
     outputs, inputs = op.args
-    kwargs = _compat.tree_map_only(Sharded, full_tensor, op.kwargs)
+    kwargs = compat.tree_map_only(Sharded, full_tensor, op.kwargs)
     plain_inputs = _plain_inputs(inputs)
     grads = list(op.func(tuple(map(full_tensor, outputs)), plain_inputs, **kwargs))
     for position, x in enumerate(inputs):

@@ -23,7 +23,6 @@ from typing import NamedTuple, cast
 import torch
 from torch import Tensor
 
-from seqsync.torch._sharded import geometry, views
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
 from seqsync.torch._sharded.operators import Op, query, rule
 from seqsync.torch._sharded.placement import Axes, Split
@@ -41,6 +40,7 @@ from seqsync.torch._sharded.rules.rows import (
     sliced,
     view_along,
 )
+from seqsync.torch._sharded.semantics import geometry, views
 from seqsync.torch._sharded.tensor import (
     Sharded,
     SplitTensor,

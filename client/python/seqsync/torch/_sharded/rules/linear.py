@@ -18,9 +18,9 @@ from typing import cast
 import torch
 from torch import Tensor
 
-from seqsync.torch._compat import GROUPED_MM, PLAIN
-from seqsync.torch._sharded import head
+from seqsync.torch._internals.compat import GROUPED_MM, PLAIN
 from seqsync.torch._sharded.call import running
+from seqsync.torch._sharded.logits import head
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.placement import Axes, Split
 from seqsync.torch._sharded.rules.labels import (

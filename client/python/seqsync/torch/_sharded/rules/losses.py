@@ -14,8 +14,8 @@ from typing import Any
 from torch import Tensor
 from torch.nn import functional as F
 
-from seqsync.torch._compat import in_checkpoint
-from seqsync.torch._sharded import head
+from seqsync.torch._internals.compat import in_checkpoint
+from seqsync.torch._sharded.logits import head
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.rules.labels import run_on_shards
 from seqsync.torch._sharded.rules.reductions import total

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from torch import Tensor
 
-from seqsync.torch import _compat
-from seqsync.torch._sharded import geometry
+from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import is_bypassed, running
 from seqsync.torch._sharded.operators import Op, query
+from seqsync.torch._sharded.semantics import geometry
 from seqsync.torch._sharded.tensor import (
     Sharded,
     SplitTensor,
@@ -32,7 +32,7 @@ _FACTORIES = "new_empty", "new_zeros", "new_ones", "new_full"
 )
 def of_wrapper(op: Op) -> object:
     """The wrapper answers as a plain tensor would, since it has the whole shape and the type."""
-    with _compat.without_subclasses():
+    with compat.without_subclasses():
         return op.func(*op.args, **op.kwargs)
 
 
@@ -45,14 +45,14 @@ def of_strides(op: Op) -> object:
     return op.func(_meta(x), *op.args[1:], **op.kwargs)
 
 
-@_compat.unrecorded
+@compat.unrecorded
 def _meta(x: Tensor) -> Tensor:
     return geometry.stand_in(x, "meta")
 
 
 @query(
     f"""requires_grad is_leaf grad_fn output_nr is_inference is_conj is_neg is_pinned new new_zeros
-    new_ones new_empty new_full new_tensor new_empty_strided {_compat.SHARD_PROPERTIES}"""
+    new_ones new_empty new_full new_tensor new_empty_strided {compat.SHARD_PROPERTIES}"""
 )
 def of_shard(op: Op) -> object:
     """The local shard answers questions about autograd, and creates tensors of its type."""

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from seqsync.torch._sharded import masks
+from seqsync.torch._sharded.attention import masks
 from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._sharded.operators import Kwargs, Op, rule
 from seqsync.torch._sharded.rules.labels import start_split

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from seqsync.torch._compat import raw_apply
+from seqsync.torch._internals.compat import raw_apply
 from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.call import SplitCall
 

@@ -16,7 +16,7 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-from seqsync.torch._sharded.planning import HEADS, TOKENS
+from seqsync.torch._sharded.attention.planning import HEADS, TOKENS
 from seqsync.torch._sharded.tensor import SplitTensor, from_local, full_tensor, is_split
 from seqsync.torch._transport.memory import upload
 

@@ -23,11 +23,10 @@ from torch import Tensor
 
 from seqsync.torch._core.attention import Prepared, prepare_self_attention, torch_state
 from seqsync.torch._core.script_attention import ScriptAttention
-from seqsync.torch._sharded import masks, moves, scores
-from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
-from seqsync.torch._sharded.masks import Keys, MaskInfo
-from seqsync.torch._sharded.placement import Placement, Split
-from seqsync.torch._sharded.planning import (
+from seqsync.torch._sharded import moves
+from seqsync.torch._sharded.attention import masks, scores
+from seqsync.torch._sharded.attention.masks import Keys, MaskInfo
+from seqsync.torch._sharded.attention.planning import (
     HEAD_DIM,
     HEADS,
     SAMPLES,
@@ -36,6 +35,8 @@ from seqsync.torch._sharded.planning import (
     PlannedAttention,
     plan_attention,
 )
+from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
+from seqsync.torch._sharded.placement import Placement, Split
 from seqsync.torch._sharded.tensor import (
     SplitTensor,
     from_local,

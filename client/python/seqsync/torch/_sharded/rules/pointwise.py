@@ -13,7 +13,6 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from seqsync.torch._sharded import geometry
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.operators import Op, Rule, query, rule
 from seqsync.torch._sharded.placement import REPLICATED, Axes, Placement, SplitOrWhole
@@ -29,6 +28,7 @@ from seqsync.torch._sharded.rules.labels import (
     run_with_args,
     run_with_choice,
 )
+from seqsync.torch._sharded.semantics import geometry
 from seqsync.torch._sharded.tensor import (
     Sharded,
     SplitTensor,

@@ -13,9 +13,9 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from seqsync.torch._core import streams
-from seqsync.torch._sharded import geometry
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.operators import Op, rule
+from seqsync.torch._sharded.semantics import geometry
 from seqsync.torch._sharded.tensor import SplitTensor, from_local, is_split, to_local
 
 DRAWN_MAX = 1 << 24  # elements of a dropout mask; of a larger one, each rank draws only its shard

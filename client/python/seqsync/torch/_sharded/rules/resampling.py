@@ -11,11 +11,11 @@ import math
 import torch
 from torch import Tensor
 
-from seqsync.torch._sharded import geometry
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.placement import Split
 from seqsync.torch._sharded.rules.labels import label_axes, run_on_shards
+from seqsync.torch._sharded.semantics import geometry
 from seqsync.torch._sharded.tensor import from_local, is_split, split_of, to_local
 
 # The number of last axes that each operator mixes.

@@ -22,12 +22,12 @@ import torch
 from torch import Tensor
 
 from seqsync.torch._plan.runs import Runs
-from seqsync.torch._sharded import geometry
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.placement import Axes, Basis, Placement, broadcast_ranks, deciding_axis
 from seqsync.torch._sharded.rules.labels import along, run_on_shards
 from seqsync.torch._sharded.rules.rows import pick
+from seqsync.torch._sharded.semantics import geometry
 from seqsync.torch._sharded.tensor import (
     SplitTensor,
     from_local,

@@ -9,10 +9,10 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from seqsync.torch._sharded import geometry, views
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.rules.convolution import KernelAxis, run_with_halos
 from seqsync.torch._sharded.rules.labels import along, run_unmoved
+from seqsync.torch._sharded.semantics import geometry, views
 from seqsync.torch._sharded.tensor import Sharded, is_split
 
 

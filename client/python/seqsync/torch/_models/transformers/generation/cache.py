@@ -20,14 +20,14 @@ from torch import Tensor
 from transformers.cache_utils import DynamicCache, DynamicLayer, DynamicSlidingWindowLayer
 
 from seqsync.errors import warn
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._plan.runs import Runs
 from seqsync.torch._plan.tables import Meter
-from seqsync.torch._sharded import reads
+from seqsync.torch._sharded.attention.planning import TOKENS
 from seqsync.torch._sharded.call import SplitCall, agreed, running
+from seqsync.torch._sharded.lone_reads import reads
 from seqsync.torch._sharded.placement import Basis, Placement, Split
-from seqsync.torch._sharded.planning import TOKENS
 from seqsync.torch._sharded.tensor import (
     Origin,
     Sharded,
@@ -106,7 +106,7 @@ def _replace_sharded(cache: object, function: Callable[[Sharded], Tensor]) -> No
             setattr(layer, name, function(x))
 
 
-@_compat.uncompiled
+@compat.uncompiled
 def update(
     decoding: SplitCall,
     cache: Any,

@@ -19,8 +19,8 @@ from seqsync.torch._models.transformers.mask import (
     query_count,
 )
 from seqsync.torch._models.wrap import Args, Kwargs
+from seqsync.torch._sharded.attention.planning import TOKENS
 from seqsync.torch._sharded.call import SplitCall
-from seqsync.torch._sharded.planning import TOKENS
 from seqsync.torch._sharded.rules import partial_attention
 from seqsync.torch._sharded.rules.partial_attention import LocalMask, local_columns
 from seqsync.torch._sharded.tensor import SplitTensor, defer, full_tensor

@@ -21,9 +21,9 @@ from torch import Tensor, nn
 from transformers import Cache, PreTrainedModel
 
 from seqsync.errors import Error, warn
-from seqsync.torch import _compat
 from seqsync.torch._core import streams
 from seqsync.torch._core.structure import map_tensors
+from seqsync.torch._internals import compat
 from seqsync.torch._models import agreement, split_call, unsplit_call
 from seqsync.torch._models.arguments import Inputs, by_name
 from seqsync.torch._models.family import Family, Hints
@@ -32,8 +32,8 @@ from seqsync.torch._models.transformers.generation import cache as kv
 from seqsync.torch._models.transformers.generation import cached_attention
 from seqsync.torch._models.transformers.scope import batch_shape
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, patched
-from seqsync.torch._sharded import block
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall
+from seqsync.torch._sharded.interop import block
 from seqsync.torch._sharded.tensor import full_tensor
 
 if TYPE_CHECKING:
@@ -114,7 +114,7 @@ def _begin(adapter: Adapter, model: nn.Module, inputs: Inputs, cache: Cache | No
 
 def _without_compiler() -> contextlib.AbstractContextManager[object]:
     """A compiled layer would trace the library's own attention, and so gather the cache."""
-    if _compat.uses_compile() and hasattr(torch.compiler, "set_stance"):
+    if compat.uses_compile() and hasattr(torch.compiler, "set_stance"):
         stance: contextlib.AbstractContextManager[object] = torch.compiler.set_stance("force_eager")
         return stance
     return contextlib.nullcontext()
@@ -138,7 +138,7 @@ def _decode(
     return _plain(result)
 
 
-@_compat.uncompiled
+@compat.uncompiled
 def _attention(
     kind: str, original: attention.Function, module: nn.Module, *args: Any, **kwargs: Any
 ) -> attention.Result:

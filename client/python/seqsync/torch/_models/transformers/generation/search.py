@@ -21,7 +21,7 @@ from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._models.arguments import Inputs, by_name
 from seqsync.torch._models.transformers.generation import cache as kv
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, patched, wrapped
-from seqsync.torch._sharded import block
+from seqsync.torch._sharded.interop import block
 
 if TYPE_CHECKING:
     from seqsync.torch._models.adapter import Adapter

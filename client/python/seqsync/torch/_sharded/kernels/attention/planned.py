@@ -9,8 +9,8 @@ import torch
 from torch import Tensor
 
 from seqsync.torch._core.kept_kernels import keeping
+from seqsync.torch._sharded.attention.masks import Keys, keys_in_documents
 from seqsync.torch._sharded.call import SplitCall, running
-from seqsync.torch._sharded.masks import Keys, keys_in_documents
 from seqsync.torch._sharded.operators import Op
 from seqsync.torch._sharded.rules.planned_attention import attend
 from seqsync.torch._sharded.tensor import is_split, redistribute

@@ -9,7 +9,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 from seqsync.torch._sharded.kernels.attention.by_heads import count_heads, split_heads
 from seqsync.torch._sharded.kernels.pattern import KernelCall
 from seqsync.torch._sharded.kernels.run import run_local, wrap_results
@@ -27,10 +27,10 @@ def _sage(kernel: KernelCall) -> object:
         return NotImplemented
     k, labels = kernel.operands["k"]
     local = _versioned_copy(local_part(kernel.op.call, kernel.operands["k"], split))
-    version = _compat.version(local)
+    version = compat.version(local)
     aliases = {name: local for name in "qkv" if kernel.arguments[name] is kernel.arguments["k"]}
     result = wrap_results(kernel, split, run_local(kernel, split, **aliases))
-    if _compat.version(local) != version:
+    if compat.version(local) != version:
         k.sub_(k.mean(labels.index("K"), keepdim=True))
     return result
 

@@ -1,4 +1,4 @@
-"""The entry for xformers' `memory_efficient_attention`; see also `_sharded/xformers.py`."""
+"""The entry for xformers' `memory_efficient_attention`; see also `_sharded/interop/xformers.py`."""
 
 from __future__ import annotations
 

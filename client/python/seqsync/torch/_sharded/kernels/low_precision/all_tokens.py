@@ -7,7 +7,7 @@ import sys
 
 from torch import Tensor
 
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.kernels.pattern import KernelCall, Mismatch
@@ -46,7 +46,7 @@ def split_tokens(kernel: KernelCall, with_padding: bool) -> KernelSplit | None:
     return split._replace(choice=Choice(labels, moves.with_padding(kernel.op.call, placement)))
 
 
-@_compat.unrecorded
+@compat.unrecorded
 def max_over_ranks(call: SplitCall, x: Tensor) -> Tensor:
     """Returns the elementwise maximum of every rank's `x`, without a gradient. Collective."""
     with call.reading():

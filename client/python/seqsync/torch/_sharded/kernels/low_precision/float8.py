@@ -23,9 +23,9 @@ from torch import Tensor
 from torch.autograd import Function
 from torch.autograd.function import once_differentiable
 
-from seqsync.torch import _compat
+from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import SplitCall
-from seqsync.torch._sharded.entry import entered
+from seqsync.torch._sharded.interop.entry import entered
 from seqsync.torch._sharded.kernels.low_precision import all_tokens
 from seqsync.torch._sharded.kernels.pattern import KernelCall, Mismatch
 from seqsync.torch._sharded.kernels.run import wrap_results
@@ -148,7 +148,7 @@ def _describe(kernel: KernelCall) -> _Product:
 def _matmul(kernel: KernelCall) -> object:
     all_tokens.require_known_version("torchao")
     x = kernel.first.tensor
-    if type(x) not in (Sharded, *_compat.PLAIN):
+    if type(x) not in (Sharded, *compat.PLAIN):
         return kernel.decline(f"its input is a {type(x).__name__}")
     product = _describe(kernel)
     has_maxima = product.reduces_in_forward or product.reduces_in_backward
@@ -160,7 +160,7 @@ def _matmul(kernel: KernelCall) -> object:
     local, weight = (local_part(op.call, operand, split) for operand in kernel.operands.values())
     op.flops = 2 * x.numel() * weight.shape[-1]
     with entered(None):
-        y = _compat.raw_apply(_OnShard)(local, weight, product)
+        y = compat.raw_apply(_OnShard)(local, weight, product)
     return wrap_results(kernel, split, y)
 
 

@@ -1,0 +1,11 @@
+"""What seqsync uses of PyTorch's private names, and the versions that have them.
+
+    private_names.py  the table of these names, and what each feature does without one
+    versions.py       the oldest and the newest tested versions
+    compat.py         autograd, modules, dispatch, DDP and FSDP2
+    dynamo.py         how Dynamo captures a graph of sharded tensors
+    dynamo_nodes.py   single nodes of such a graph
+    symbolic.py       tensors without values, and sizes that are symbols
+
+Import the last three only where the user compiles, since they import Dynamo.
+"""

@@ -1,0 +1,637 @@
+"""The uses of PyTorch's private names, except those of torch.compile.
+
+Add each new name to the table in `private_names.py`, which says what happens without it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+import sys
+import traceback
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, NamedTuple, TypeVar, cast
+
+import torch
+from torch import Tensor, nn
+
+from seqsync.torch._internals import private_names, versions
+from seqsync.torch._internals.versions import check_version as check_version
+from seqsync.torch._internals.versions import has_version as has_version
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+versions.require_oldest("torch")
+private_names.ESSENTIAL.check()  # before any of them is read
+
+from torch.utils import _pytree, checkpoint  # noqa: E402
+from torch.utils._python_dispatch import TorchDispatchMode as TorchDispatchMode  # noqa: E402
+from torch.utils._python_dispatch import _disable_current_modes  # noqa: E402
+
+tree_flatten = _pytree.tree_flatten
+tree_unflatten = _pytree.tree_unflatten
+tree_leaves = _pytree.tree_leaves
+tree_map_only = _pytree.tree_map_only
+
+# The profiler. Unlike record_function, these ranges are no operators that dispatch modes would see.
+
+is_profiling: Callable[[], bool]
+profiler_range: Callable[[str], Any]
+
+if private_names.PROFILER.missing:
+    is_profiling = private_names.PROFILER.check  # warns once, and returns False
+    profiler_range = contextlib.nullcontext
+else:
+    is_profiling = torch._C._autograd._profiler_enabled
+    profiler_range = torch._C._profiler._RecordFunctionFast
+
+# Autograd
+
+
+def in_backward() -> bool:
+    return torch._C._current_graph_task_id() >= 0
+
+
+def backward_pass_id() -> int:
+    """Tells the running backward pass from one inside it, as that of a reentrant checkpoint."""
+    return torch._C._current_graph_task_id()
+
+
+def write_count(x: Tensor) -> int:
+    """A number that grows with each change of `x` in place."""
+    return 0 if x.is_inference() else x._version
+
+
+def may_retain_graph() -> bool:
+    """Whether the running backward pass has `retain_graph`, or PyTorch is too old to tell."""
+    if not private_names.RETAIN_GRAPH.check():
+        return True
+    return torch._C._autograd._get_current_graph_task_keep_graph()
+
+
+def surely_retains_graph() -> bool:
+    """Like `may_retain_graph`, but False if PyTorch is too old to tell."""
+    return not private_names.RETAIN_GRAPH.missing and may_retain_graph()
+
+
+def owns_storage(x: Tensor) -> bool:
+    """Whether no other tensor is known to share the memory of `x`."""
+    if not private_names.STORAGE_USERS.check():
+        return False
+    storage = x.untyped_storage()
+    return torch._C._storage_Use_Count(storage._cdata) == 2  # `x` and `storage`
+
+
+def copy_all(targets: list[Tensor], sources: list[Tensor]) -> None:
+    """Copies each source to its target, on a GPU usually in one kernel.
+
+    That kernel is trusted only with targets of one dtype, and with sizes that fit 32 bits.
+    """
+    if len({x.dtype for x in targets}) == 1 and max(map(Tensor.numel, targets)) < 1 << 31:
+        torch._foreach_copy_(targets, sources)
+        return
+    for target, source in zip(targets, sources, strict=True):
+        target.copy_(source)
+
+
+def after_backward(callback: Callable[[], object]) -> None:
+    """Runs `callback` at the end of the backward pass that is under way."""
+    engine: Any = torch.autograd.Variable._execution_engine
+    engine.queue_callback(callback)
+
+
+running_node: Callable[[], Any] = torch._C._current_autograd_node
+
+
+def in_custom_function(ignored_node: Any) -> bool:
+    """Whether the forward or backward method of a custom autograd function is running."""
+    if not (torch._C._is_fwd_grad_enabled() or torch.is_inference_mode_enabled()):
+        return True
+    node = running_node()
+    return node is not ignored_node and isinstance(node, torch.autograd.function.BackwardCFunction)
+
+
+def outside_custom_forward() -> contextlib.AbstractContextManager[Any]:
+    """Undoes the sign by which `in_custom_function` knows a forward method."""
+    return torch.autograd.forward_ad._set_fwd_grad_enabled(not torch.is_inference_mode_enabled())
+
+
+next_node_number: Callable[[], int] = torch._C._autograd._get_sequence_nr
+SHOWS_SAVED_TENSORS = not private_names.ACTIVATIONS.missing
+
+
+def node_number(node: Any) -> int:
+    """Each thread numbers its autograd nodes in the order of their creation."""
+    return int(node._sequence_nr())
+
+
+@functools.lru_cache(1024)
+def _saved_names(kind: type) -> list[str]:
+    return [name for name in dir(kind) if name.startswith("_raw_saved_")]
+
+
+def saved_by(node: Any) -> list[Tensor] | None:
+    """The tensors that `node` keeps, or None if a hook hides them. It runs no hook."""
+    tensors = []
+    for name in _saved_names(node.__class__):
+        try:
+            found = getattr(node, name)
+        except RuntimeError:  # a backward pass has freed them
+            continue
+        for saved in filter(None, found if isinstance(found, tuple) else [found]):
+            if getattr(saved.unpack_hook, "__module__", None) == checkpoint.__name__:
+                continue
+            if isinstance(saved.data, Tensor):
+                tensors.append(saved.data)
+            elif saved.unpack_hook is not None:
+                return None
+    return tensors
+
+
+def uses_compile() -> bool:
+    """Whether this process has called `torch.compile`."""
+    return any(torch._dynamo.eval_frame.cached_backends.values())
+
+
+def in_transform() -> bool:
+    """Whether the caller runs under `torch.vmap` or another transform of `torch.func`."""
+    return torch._C._are_functorch_transforms_active()
+
+
+def in_forward_ad() -> bool:
+    return torch.autograd.forward_ad._current_level >= 0
+
+
+def outside_transforms() -> contextlib.AbstractContextManager[Any]:
+    if in_transform() and private_names.TRANSFORMS.check():
+        return torch._functorch.pyfunctorch.temporarily_clear_interpreter_stack()
+    return contextlib.nullcontext()
+
+
+_apply = vars(torch.autograd.Function)["apply"]
+
+
+def raw_apply(function: type) -> Callable[..., Any]:
+    """The `apply` method of an autograd function, without what `_patches.function_apply` adds."""
+    return cast("Callable[..., Any]", _apply.__get__(None, function))
+
+
+# Functions that return their tensor arguments, and only do bookkeeping in the backward pass.
+IDENTITY_FUNCTIONS = (
+    "torch.distributed.fsdp._fully_shard._fsdp_param_group.RegisterPostBackwardFunction",
+    "torch.distributed._composable.fsdp._fsdp_param_group.RegisterPostBackwardFunction",
+    "torch.nn.parallel.distributed._DDPSink",
+)
+# The identity function from whose nodes a module's full backward hooks are called.
+BACKWARD_HOOK_FUNCTION = "torch.nn.modules._functions.BackwardHookFunction"
+
+
+def in_checkpoint() -> bool:
+    frames = traceback.walk_stack(None)
+    return any(frame.f_globals is vars(checkpoint) for frame, _ in frames)
+
+
+def in_non_reentrant_recomputation() -> bool:
+    frames = traceback.walk_stack(None) if in_backward() else ()
+    return any(frame.f_code.co_name == "recompute_fn" for frame, _ in frames)
+
+
+def selective_policies() -> list[Any]:
+    """The policies of the selective checkpoints whose first run is under way."""
+    count = torch._C._len_torch_dispatch_stack()
+    if not (count and has_version("torch", "2.5") and private_names.SELECTIVE.check()):
+        return []
+    modes = map(torch._C._get_dispatch_stack_at, range(count))
+    with private_names.SELECTIVE.reading():
+        return [x.policy_fn for x in modes if isinstance(x, checkpoint._CachingTorchDispatchMode)]
+
+
+def policy_saves(policy: Any, operator: Any, args: tuple[object, ...], result: object) -> bool:
+    """Whether one of `selective_policies` saves the `result` of this call."""
+    context = checkpoint.SelectiveCheckpointContext(is_recompute=False)
+    context.op_output = result
+    answer = unrecorded(policy)(context, operator, *args)
+    answers = checkpoint.CheckpointPolicy
+    return answer in (True, answers.MUST_SAVE, answers.PREFER_SAVE)
+
+
+def is_returned_by_grad(leaf: Tensor) -> bool:
+    """In a hook of `leaf`: whether `torch.autograd.grad` returns its gradient."""
+    node = running_node()
+    try:
+        if getattr(node, "variable", None) is not leaf:  # otherwise it is the node of `leaf`
+            with torch.enable_grad():  # without which PyTorch 2.4 finds no node
+                node = torch.autograd.graph.get_gradient_edge(leaf).node
+        torch._C._will_engine_execute_node(node)
+    except RuntimeError:  # which it raises in that case alone
+        return True
+    return False
+
+
+# torch.compile and dispatch
+
+
+def uncompiled(function: F, recursive: bool = True) -> F:
+    """Keeps torch.compile out of `function`, and with `recursive` out of what it calls."""
+    return cast(F, torch.compiler.disable(function, recursive=recursive))
+
+
+def never_begins_graph(function: F) -> F:
+    """torch.compile begins no graph in `function`, but follows a call of it from another.
+
+    Unlike `uncompiled`, this costs nothing at a call.
+    """
+    torch._dynamo.eval_frame.skip_code(function.__code__)
+    return function
+
+
+# Sets the callback to which this thread passes its frames, or None. Returns the previous one.
+set_compiler: Callable[[Any], object] = torch._C._dynamo.eval_frame.set_eval_frame
+
+
+def unrecorded(function: F) -> F:
+    """Hides the operations of `function` from dispatch modes.
+
+    Selective checkpointing expects a recomputation to repeat the operations of the forward pass.
+    Planning does not: it runs wherever a plan is needed.
+    """
+
+    @functools.wraps(function)
+    def hidden(*args: Any, **kwargs: Any) -> Any:
+        if not torch._C._len_torch_dispatch_stack():
+            return function(*args, **kwargs)
+        with _disable_current_modes():
+            return function(*args, **kwargs)
+
+    return cast(F, uncompiled(hidden))
+
+
+PLAIN = Tensor, torch._subclasses.FakeTensor  # the latter stands for a plain tensor in a rehearsal
+make_wrapper_subclass = Tensor._make_wrapper_subclass
+no_torch_function: Any = torch._C._disabled_torch_function_impl
+without_subclasses = torch._C.DisableTorchFunctionSubclass
+is_alias: Callable[[Tensor, Tensor], bool] = torch._C._is_alias_of  # type: ignore[attr-defined]
+CALL_METHOD = "_call_impl"  # of a module: runs its hooks and its forward method
+linear: Callable[..., Tensor] = torch._C._nn.linear  # `F.linear`, which ZeRO-3 replaces
+GROUPED_MM = "_grouped_mm"
+SHARD_PROPERTIES = "_version _base _backward_hooks"
+
+
+# Builds without CUDA lack this guard, at least up to PyTorch 2.13.
+GUARDS_STORAGE = hasattr(torch._C, "_set_storage_access_error_msg")
+
+
+def _forbid_data_pointer(x: Tensor, message: str) -> None:
+    """The weaker guard. It has PyTorch's message, and an assignment to `.data` gets around it."""
+    torch._C._set_throw_on_mutable_data_ptr(x)
+
+
+# Makes a read of a wrapper's storage raise. It would crash otherwise.
+forbid_storage = torch._C._set_storage_access_error_msg if GUARDS_STORAGE else _forbid_data_pointer
+
+
+def version(x: Tensor) -> int | None:
+    """The number of in-place writes to `x`, unless it is an inference tensor."""
+    return None if x.is_inference() else x._version
+
+
+def is_cast_to_float8(node: Any) -> bool:
+    """Whether this autograd node gets its gradient in float8. PyTorch 2.4 does not tell."""
+    if node.name() != "ToCopyBackward0":
+        return False
+    dtypes = [result.dtype for result in getattr(node, "_input_metadata", ())]
+    return any(dtype.is_floating_point and dtype.itemsize == 1 for dtype in dtypes)
+
+
+def base_of(x: Tensor) -> Tensor:
+    return x if x._base is None else x._base
+
+
+def written_arguments(operator: Any, args: Any, kwargs: Any) -> list[Any]:
+    """The arguments that a call of an ATen operator overwrites."""
+    return [
+        args[i] if i < len(args) else kwargs.get(each.name)
+        for i, each in enumerate(operator._schema.arguments)
+        if each.alias_info and each.alias_info.is_write
+    ]
+
+
+def overloads_of(operator: Any) -> list[Any]:
+    """All forms in which an operator of `torch.ops` or `torch.library.custom_op` is called."""
+    operator = getattr(operator, "_opoverload", operator)
+    packet = getattr(operator, "overloadpacket", operator)
+    return [packet, *(getattr(packet, name) for name in packet.overloads())]
+
+
+def schema_of(operator: Any) -> Any:
+    """The schema of an operator of `torch.ops` or `torch.library.custom_op`, if it has only one."""
+    operator = getattr(operator, "_opoverload", operator)
+    if isinstance(operator, torch._ops.OpOverloadPacket) and operator.overloads() == ["default"]:
+        operator = operator.default
+    return operator._schema if isinstance(operator, torch._ops.OpOverload) else None
+
+
+def hooks_of(x: nn.Module | Tensor) -> list[Any]:
+    names = "_forward_hooks _forward_pre_hooks _backward_hooks _backward_pre_hooks"
+    names = "_backward_hooks _post_accumulate_grad_hooks" if isinstance(x, Tensor) else names
+    return [hook for name in names.split() for hook in (getattr(x, name) or {}).values()]
+
+
+def last_accumulation_hook(parameter: Tensor) -> Any:
+    """The last of those from `register_post_accumulate_grad_hook`, of which there must be one."""
+    hooks: Any = parameter._post_accumulate_grad_hooks
+    return next(reversed(hooks.values()))
+
+
+def accumulation_hooks(parameter: Tensor) -> list[Any]:
+    """The Python hooks that follow a write to `.grad`, on `parameter` or on its autograd node."""
+    node = torch.autograd.graph.get_gradient_edge(parameter).node
+    handle: Any = node.register_hook(print)  # it leads to the table of all
+    with handle:
+        on_node = [hook for key, hook in handle.hooks_dict_ref().items() if key != handle.id]
+    return [*on_node, *(parameter._post_accumulate_grad_hooks or {}).values()]
+
+
+def hook_tables(module: nn.Module | None) -> dict[str, Any]:
+    """The ordered tables of a module's hooks, or with None of those that every module has."""
+    if module is None:
+        kinds = "forward_pre", "forward", "backward_pre", "backward"
+        return {kind: getattr(nn.modules.module, f"_global_{kind}_hooks") for kind in kinds}
+    return {
+        "forward_pre": module._forward_pre_hooks,
+        "forward": module._forward_hooks,
+        "backward_pre": module._backward_pre_hooks,
+        "backward": module._backward_hooks if module._is_full_backward_hook else {},
+    }
+
+
+def parameters_of(module: nn.Module) -> dict[str, nn.Parameter | None]:
+    """The module's own table of parameters."""
+    return module._parameters
+
+
+def has_global_hooks() -> bool:
+    """Whether every module has a hook besides one forward pre-hook."""
+    source = nn.modules.module
+    tables = source._global_forward_hooks, source._global_backward_hooks
+    return any(tables) or len(source._global_forward_pre_hooks) > 1
+
+
+# The fused attention kernels. Only these operators return the log-sum-exp.
+
+
+def _kernel(name: str) -> Any:
+    return private_names.ATTENTION.required_function(f"torch.ops.aten.{name}")
+
+
+cpu_attention = _kernel("_scaled_dot_product_flash_attention_for_cpu")
+cpu_attention_backward = _kernel("_scaled_dot_product_flash_attention_for_cpu_backward")
+flash_attention = _kernel("_scaled_dot_product_flash_attention")
+flash_attention_backward = _kernel("_scaled_dot_product_flash_attention_backward")
+efficient_attention = _kernel("_scaled_dot_product_efficient_attention")
+efficient_attention_backward = _kernel("_scaled_dot_product_efficient_attention_backward")
+flash_varlen = _kernel("_flash_attention_forward")
+flash_varlen_backward = _kernel("_flash_attention_backward")
+efficient_varlen = _kernel("_efficient_attention_forward")
+efficient_varlen_backward = _kernel("_efficient_attention_backward")
+cudnn_attention = _kernel("_scaled_dot_product_cudnn_attention")
+cudnn_attention_backward = _kernel("_scaled_dot_product_cudnn_attention_backward")
+cudnn_varlen = _kernel("_cudnn_attention_forward")
+cudnn_varlen_backward = _kernel("_cudnn_attention_backward")
+_fused_sdp_choice = _kernel("_fused_sdp_choice")
+
+ATTENTION_OPERATORS = (
+    "aten::_scaled_dot_product_flash_attention_for_cpu",
+    "aten::_scaled_dot_product_flash_attention",
+    "aten::_scaled_dot_product_efficient_attention",
+    "aten::_scaled_dot_product_cudnn_attention",
+    "aten::_flash_attention_forward",
+    "aten::_efficient_attention_forward",
+    "aten::_cudnn_attention_forward",
+)
+
+
+@torch.inference_mode(False)
+def sdpa_backend(
+    q: Tensor, k: Tensor, v: Tensor, dropout: float, causal: bool, mask: Tensor | None = None
+) -> str:
+    """Returns the name of the `SDPBackend` that would run both passes on such operands."""
+    is_grouped = q.shape[1] != k.shape[1]
+    keywords = {"enable_gqa": is_grouped} if has_version("torch", "2.5") else {}
+    if is_grouped and not keywords:  # the script has to repeat the heads
+        k = v = q
+    if not q.is_inference():  # some kernels lack only the backward pass
+        q = q.detach().requires_grad_()
+    with torch.enable_grad():
+        flags = torch.backends.cuda
+        if q.is_cuda and not flags.math_sdp_enabled():  # the choice would raise without a kernel
+            parameters = flags.SDPAParams(q, k, v, mask, dropout, causal, *keywords.values())
+            checks = [flags.can_use_flash_attention, flags.can_use_efficient_attention]
+            if has_version("torch", "2.5"):
+                checks.append(flags.can_use_cudnn_attention)
+            if not any(can_use(parameters) for can_use in checks):
+                return "MATH"
+        choice = _fused_sdp_choice(q, k, v, mask, dropout, causal, **keywords)
+    return str(torch.nn.attention.SDPBackend(choice).name)
+
+
+def sdpa_kernel_call(
+    q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None, dropout: float, causal: bool
+) -> tuple[Any, tuple[object, ...]] | None:
+    """Returns the fused operator that SDPA would call and its arguments, or None if it has none."""
+    backend = sdpa_backend(q, k, v, dropout, causal, mask)
+    if backend == "FLASH_ATTENTION":
+        return (flash_attention if q.is_cuda else cpu_attention).default, (q, k, v, dropout, causal)
+    kernel = {"EFFICIENT_ATTENTION": efficient_attention, "CUDNN_ATTENTION": cudnn_attention}
+    if backend in kernel:
+        return kernel[backend].default, (q, k, v, mask, True, dropout, causal)
+    return None
+
+
+# FlexAttention
+
+
+class FlexArguments(NamedTuple):
+    """The arguments of its operator. Each function gets its captures after the indices."""
+
+    query: Tensor
+    key: Tensor
+    value: Tensor
+    score_mod: Callable[..., Tensor]
+    block_mask: tuple[Any, ...]
+    scale: float
+    kernel_options: dict[str, object]
+    score_captures: tuple[object, ...]
+    mask_captures: tuple[object, ...]
+
+
+class FlexMask(NamedTuple):
+    """The parts of the flat tuple as which the operator gets a `BlockMask`."""
+
+    lengths: tuple[int, ...]  # of the queries and the keys
+    by_query: tuple[Tensor | None, ...]  # counts and indices of partial blocks, then of full ones
+    by_key: tuple[Tensor | None, ...]  # their transposes, for the backward pass
+    unused: tuple[None, ...]  # later additions, such as an order in which to write dQ
+    block_size: tuple[int, ...]
+    mask_mod: Callable[..., Tensor]
+
+    @classmethod
+    def unpack(cls, items: tuple[Any, ...]) -> FlexMask | None:
+        """Returns None for a mask with other parts, or without lengths as in PyTorch 2.5."""
+        mask = cls(items[:2], items[2:6], items[6:10], items[10:-3], items[-3:-1], items[-1])
+        has_sizes = all(type(size) is int for size in (*mask.lengths, *mask.block_size))
+        return mask if has_sizes and all(item is None for item in mask.unused) else None
+
+    def pack(self) -> tuple[Any, ...]:
+        return *itertools.chain(*self[:-1]), self.mask_mod
+
+
+# Modules
+
+
+def buffers_of(module: nn.Module) -> dict[str, Tensor | None]:
+    """The module's own table of buffers, with those that are None."""
+    return module._buffers
+
+
+def persistent_buffers(module: nn.Module) -> dict[str, Tensor]:
+    """The module's own buffers that its `state_dict` has."""
+    skipped = module._non_persistent_buffers_set
+    return {name: x for name, x in module._buffers.items() if x is not None and name not in skipped}
+
+
+def compiled_original(module: nn.Module) -> nn.Module | None:
+    """The module that `torch.compile` was given, if `module` is its result."""
+    return module._modules.get("_orig_mod")
+
+
+class FsdpParameter(NamedTuple):
+    module: nn.Module  # that `fully_shard` was given
+    owner: nn.Module  # whose parameter it is
+    ranks: int  # over which FSDP sums its gradient
+    mesh_axes: int  # that those ranks form; the mesh of `sharded` begins with them
+    divisor: float | None  # of that sum, if it is not `ranks`
+    sharded: Tensor
+    ids: set[int]  # of the tensors that stand for it at different times
+
+
+def fsdp_parameters(root: nn.Module) -> Iterator[FsdpParameter]:
+    sources = "torch.distributed.fsdp", "torch.distributed._composable.fsdp"  # before PyTorch 2.6
+    fsdp = tuple(filter(None, (getattr(sys.modules.get(x), "FSDPModule", None) for x in sources)))
+    for module in root.modules() if fsdp else ():
+        if isinstance(module, fsdp):
+            with private_names.FSDP.reading():
+                state = module._get_fsdp_state()
+                groups = getattr(state, "_fsdp_param_groups", None) or [state._fsdp_param_group]
+                for group in filter(None, groups):
+                    yield from (_fsdp_parameter(module, group, x) for x in group.fsdp_params)
+
+
+def _fsdp_parameter(module: nn.Module, group: Any, entry: Any) -> FsdpParameter:
+    # `from_pretrained` replaces the parameter, which FSDP2 notices only at the first call.
+    place = entry._module_info
+    current = parameters_of(place.module).get(place.param_name)
+    tensors = current, entry.sharded_param, getattr(entry, "_unsharded_param", None)
+    return FsdpParameter(
+        module=module,
+        owner=place.module,
+        ranks=entry.mesh_info.mesh.size(),
+        mesh_axes=entry.mesh_info.mesh.ndim,
+        divisor=getattr(group, "gradient_divide_factor", None),
+        sharded=entry.sharded_param,
+        ids=set(map(id, tensors)),
+    )
+
+
+def is_marked_by_fsdp(modules: Iterable[nn.Module]) -> bool:
+    """Whether FSDP1 or FSDP2 shards any of `modules`."""
+    return any("_is_fsdp_managed_module" in vars(module) for module in modules)
+
+
+# torch.distributed
+
+
+def ignored_by_ddp(root: nn.Module) -> set[str]:
+    """The names of the parameters and buffers that DDP would neither broadcast nor average."""
+    return {
+        f"{path}.{name}" if path else name
+        for path, module in root.named_modules()
+        for name in vars(module).get("_ddp_params_and_buffers_to_ignore", ())
+    }
+
+
+def running_ddp() -> Any:
+    """The DistributedDataParallel module whose forward pass is running, or None."""
+    return nn.parallel.DistributedDataParallel._get_active_ddp_module()
+
+
+def collectives_begun() -> dict[str, int]:
+    """Their number in each process group of Gloo or NCCL that this rank is a member of."""
+    counts = {}
+    if torch.distributed.is_available():
+        for group, name in list(torch.distributed.distributed_c10d._world.pg_names.items()):
+            if type(group) is torch.distributed.ProcessGroup:
+                with contextlib.suppress(RuntimeError):  # another backend does not count
+                    counts[f"group {name}"] = cast(Any, group)._get_sequence_number_for_group()
+    return counts
+
+
+def reduced_parameters(ddp: Any) -> list[Tensor]:
+    """Those that were trainable when `ddp` was built. It briefly allocates their size."""
+    with private_names.DDP.reading():
+        buckets = ddp.reducer._get_zeros_like_grad_buckets()
+    return [p for bucket in buckets for p in bucket.parameters()]
+
+
+def nccl_group(store: Any, rank: int, size: int, timeout: Any, device: torch.device) -> Any:
+    """A backend for the GPU `device`, outside the state of torch.distributed."""
+    private_names.NCCL.check()
+    backend: Any = torch.distributed.ProcessGroupNCCL
+    options = backend.Options()
+    options._timeout = timeout
+    options.is_high_priority_stream = True
+    try:  # without `device_id`, it would be bound to the GPU whose index is `rank`
+        return backend(store, rank, size, options, device_id=device)
+    except TypeError:  # an older backend, which takes the GPU of its first collective
+        return backend(store, rank, size, options)
+
+
+def start_batch(
+    group: Any, device: torch.device, sends: dict[int, Tensor], receives: dict[int, Tensor]
+) -> Any:
+    """Like `batch_isend_irecv`, for a NCCL group that torch.distributed need not know."""
+    private_names.NCCL.check()
+    is_backend = not isinstance(group, torch.distributed.ProcessGroup)
+    backend = group if is_backend else group._get_backend(device)
+    with torch.cuda.device(device):
+        backend._start_coalescing()
+        try:
+            for peer, x in sends.items():
+                backend.send([x], peer, 0)
+            for peer, x in receives.items():
+                backend.recv([x], peer, 0)
+        finally:
+            work = backend._end_coalescing()
+    return work
+
+
+def shut_down(backend: Any) -> None:
+    (getattr(backend, "shutdown", None) or backend._shutdown)()
+
+
+def default_store() -> Any:
+    return torch.distributed.distributed_c10d._get_default_store()
+
+
+def awaited(tensor: Tensor) -> Tensor:
+    """`tensor`, or its value if it is the pending result of a functional collective."""
+    return cast(Tensor, tensor.trigger_wait()) if hasattr(tensor, "trigger_wait") else tensor
+
+
+def add_private_methods(group: Any) -> None:
+    """Gives the process group class `group` the private methods that PyTorch calls."""
+    group._allgather_base = group.all_gather_single
+    group._reduce_scatter_base = group.reduce_scatter_single
+    group._get_backend = lambda self, device: self
+    group.supports_splitting = False  # asked of the result, with a `device_id`

@@ -1,0 +1,13 @@
+"""Follows a sharded tensor into code other than PyTorch's operators.
+
+entry.py        modules that get a plain tensor
+functions.py    custom autograd functions
+checkpoints.py  activation checkpoints
+block.py        checkpoints around the calls in a `split` block
+plain.py        hooks on plain tensors
+unpatched.py    a script's wrappers of PyTorch's functions
+traced.py       hooks and wrappers as nodes of a captured graph
+custom.py       the rules that users register
+bypass.py       C++ code and `torch.vmap`
+xformers.py     xformers' attention, as one operator
+"""

@@ -1,0 +1,56 @@
+"""Watches the methods of plain tensors that would go wrong unseen in a split call.
+
+    plain.data = sharded              # would leave `plain` without memory
+    (weight * 2).register_hook(hook)  # would see the gradient of this rank's tokens only
+
+Plain tensors consult no `__torch_function__`, so these methods are replaced while a call runs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from torch import Tensor
+
+from seqsync import _patches
+from seqsync.torch._internals import compat
+from seqsync.torch._sharded.semantics import foreign
+from seqsync.torch._sharded.tensor import (
+    full_tensor,
+    is_split,
+)
+from seqsync.torch._transport import group
+
+
+def data(x: Tensor) -> Tensor:
+    result: Tensor = _DATA.__get__(x)
+    return result
+
+
+def _set_data(x: Tensor, value: Tensor) -> None:
+    if is_split(value):  # the gathered tensor is cached, so `x` must not share its memory
+        _DATA.__set__(x, full_tensor(value).detach().clone())
+    else:
+        _DATA.__set__(x, full_tensor(value))
+
+
+def watching_plain_tensors() -> _patches.Patch:
+    return _patches.tensor_methods(_WATCHED_DATA, register_hook, retain_grad)
+
+
+@compat.uncompiled
+def register_hook(x: Tensor, hook: Callable[[Tensor], Tensor | None]) -> object:
+    foreign.before_hook(x)
+    return group.register_hook(x, hook)
+
+
+@compat.uncompiled
+def retain_grad(x: Tensor) -> None:
+    foreign.before_hook(x)
+    _RETAIN_GRAD(x)
+
+
+_RETAIN_GRAD = Tensor.retain_grad
+_DATA: Any = Tensor.data
+_WATCHED_DATA = property(data, _set_data)

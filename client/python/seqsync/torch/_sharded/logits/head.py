@@ -1,0 +1,324 @@
+"""Defers the logits of a language model, which are often its largest tensor.
+
+    logits = lm_head(hidden)                # `defer` computes nothing
+    logits = logits.float().flatten(0, 1)   # nor does `apply`
+    loss = F.cross_entropy(logits, labels)  # `reduce` computes a block of rows at a time
+
+Deferred logits are a `Sharded` with a `Head`, which says how to compute them. Scaling,
+soft-capping, conversions and a selection of tokens give deferred logits again. Cross-entropy and
+`argmax` run on blocks (see `head_blocks.py`). Any other operator reads `local`, which computes
+this rank's shard. That needs no communication.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from seqsync.torch._internals import compat
+from seqsync.torch._sharded.logits import head_blocks
+from seqsync.torch._sharded.logits.head_blocks import Autocast, Transform
+from seqsync.torch._sharded.logits.trace import Trace, Use
+from seqsync.torch._sharded.operators import Op
+from seqsync.torch._sharded.placement import REPLICATED, Axes, Placement
+from seqsync.torch._sharded.rules.indexing import normalize_index
+from seqsync.torch._sharded.semantics import geometry
+from seqsync.torch._sharded.tensor import (
+    Sharded,
+    filled,
+    from_local,
+    full_tensor,
+    is_split,
+    redistribute,
+    to_local,
+)
+
+SMALL_BYTES = 256 << 10  # of logits that are computed at once, and gathered if they are an output
+_MIN_WIDENING = 10  # a vocabulary over the hidden size; the layers of an MLP widen less
+_AUTOCAST_TYPES = {torch.float32, torch.bfloat16, torch.float16}
+_POINTWISE = """float double half bfloat16 to mul __mul__ __rmul__ div __truediv__ true_divide tanh
+    contiguous""".split()
+_RESHAPES = "view reshape flatten unflatten squeeze unsqueeze".split()
+
+
+class Head(NamedTuple):
+    """A linear layer on `hidden`, followed by the pointwise `steps`.
+
+    The tensors are copies, so that an optimizer, FSDP or ZeRO-3 may change or free the originals.
+    """
+
+    hidden: Sharded
+    weights: tuple[Tensor, ...]  # the weight, and the bias if there is one
+    steps: tuple[Transform, ...] = ()
+    trace: Trace | None = None
+
+    def tensors(self) -> list[Tensor]:
+        """Returns the plain operands of the linear layer on this rank."""
+        return [self.hidden.local, *self.weights]
+
+    def logits_of(self, hidden: Tensor) -> Tensor:
+        """Computes the logits of any plain rows of hidden states."""
+        return head_blocks.apply_steps(self.steps, head_blocks.linear(hidden, *self.weights))
+
+    @compat.unrecorded
+    def compute(self) -> Tensor:
+        """Computes this rank's shard, with a gradient in whatever mode the first reader runs."""
+        hooks: contextlib.AbstractContextManager[None] = contextlib.nullcontext()
+        if compat.in_checkpoint():  # it would not repeat this, so it must not see what is saved
+            hooks = torch.autograd.graph.saved_tensors_hooks(Tensor.detach, lambda x: x)
+        with compat.outside_transforms(), torch.inference_mode(False), torch.enable_grad(), hooks:
+            local = self.logits_of(self.hidden.local)
+            return self.trace.follow(local) if self.trace else local
+
+    def detached(self) -> Sharded:
+        """Returns the same deferred logits without a gradient."""
+        hidden = _with_local(self.hidden, self.hidden.local.detach())
+        weights = tuple(weight.detach() for weight in self.weights)
+        return _deferred_logits(Head(hidden, weights, self.steps))
+
+    def through(self, identity: Transform) -> Sharded:
+        """Returns these logits after an autograd function that only waits for their gradient.
+
+        One operand passes through it in their place. Autograd runs later nodes first, so its
+        backward method still precedes the gradients of the head's parameters.
+        """
+        if not torch.is_grad_enabled():
+            return self.detached()
+        operands = [x.view_as(x) for x in self.tensors()]  # a hook on these misses earlier uses
+        first = [x.requires_grad for x in operands].index(True)
+        operands[first] = identity(operands[first])
+        rows, *weights = operands
+        head = self._replace(hidden=_with_local(self.hidden, rows), weights=tuple(weights))
+        result = _deferred_logits(head, lambda logits: logits)
+        result.has_own_head = True
+        return result
+
+    def moved(self, axes: Axes, placement: Placement) -> Sharded:
+        """Returns these logits in another layout. Only the hidden states move. Collective."""
+        with torch.inference_mode(False), torch.enable_grad():
+            hidden = redistribute(self.hidden, self.hidden.call, axes, placement)
+            use = _on_shards(lambda y: y, self.hidden, hidden)
+            return _deferred_logits(self._replace(hidden=hidden), use)
+
+    def filled(self) -> Sharded | None:
+        """Returns these logits with zeros for skipped padding, or None if a step changes zeros."""
+        weight = self.weights[0]
+        if head_blocks.apply_steps(self.steps, weight.new_zeros(1, 1)).any():
+            return None
+        hidden = self.hidden
+        with torch.inference_mode(False), torch.enable_grad():
+            if len(self.weights) > 1:
+                # The bias becomes the weight of a further input, which is 0 in the padding.
+                _, bias = self.weights
+                hidden = _with_local(hidden, F.pad(hidden.local, (0, 1), value=1))
+                weight = torch.cat([weight, bias[:, None]], 1)
+            hidden = filled(hidden)
+            use = _on_shards(filled, self.hidden, hidden)
+            return _deferred_logits(self._replace(hidden=hidden, weights=(weight,)), use)
+
+
+def _with_local(x: Sharded, local: Tensor) -> Sharded:
+    """Wraps `local` as the shard of a tensor that is split like `x`."""
+    return from_local(x.call, local, x.axes, x.placement)
+
+
+def _head_of(logits: Sharded) -> Head:
+    assert logits.head is not None, "the logits have been computed"
+    return logits.head
+
+
+def deferred_dtype(op: Op, x: Tensor, weights: Sequence[Tensor]) -> torch.dtype | None:
+    """Returns the type in which a linear layer on `x` computes, or None if it is not deferred."""
+    if not _is_worth_deferring(op, x, weights[0]) or not _can_defer(x, weights):
+        return None
+    autocast = Autocast.current(x.device)
+    types = {operand.dtype for operand in (x, *weights)}
+    if autocast.enabled and types <= _AUTOCAST_TYPES:
+        return autocast.dtype
+    return x.dtype if len(types) == 1 else None
+
+
+def _is_worth_deferring(op: Op, x: Tensor, weight: Tensor) -> bool:
+    """Whether the layer looks like a head, and a shard of its logits outweighs a copy of it."""
+    if op.call.result_is_added:  # the sum would compute it anyway
+        return False
+    classes, width = weight.shape
+    if classes < _MIN_WIDENING * width and classes != op.call.vocabulary:
+        return False
+    rows = math.prod(x.shape[:-1])
+    return rows >= width * op.call.group.size and rows * classes * x.itemsize > SMALL_BYTES
+
+
+def _can_defer(x: Tensor, weights: Sequence[Tensor]) -> bool:
+    """Whether the operands are ordinary and valid. Others must run, or raise their error, now."""
+    weight, *biases = weights
+    classes, width = weight.shape
+    if x.device.type not in head_blocks.BLOCK_ELEMENTS or x.shape[-1] != width:
+        return False
+    if compat.in_checkpoint():
+        return False
+    for operand in weights:
+        if type(operand) not in (*compat.PLAIN, nn.Parameter) or operand.layout != torch.strided:
+            return False
+    return all(bias.shape == (classes,) for bias in biases) and x.is_floating_point()
+
+
+def defer(hidden: Sharded, weights: Sequence[Tensor]) -> Sharded:
+    """Returns `F.linear(hidden, *weights)` as deferred logits. `hidden` must be a copy."""
+    copies = tuple(weight.to(hidden.dtype, copy=True) for weight in weights)
+    return _deferred_logits(Head(hidden, copies))
+
+
+def _deferred_logits(head: Head, use: Use | None = None) -> Sharded:
+    """Wraps `head`. If it has the trace of other logits, `use` makes the new ones from those."""
+    inputs = head.tensors()
+    template = head_blocks.stand_in(head.steps, inputs)
+    trace = None
+    if template.requires_grad:
+        anchor = head_blocks.stand_in(head.steps, inputs)
+        trace = Trace(head.hidden.call, anchor, head.trace, use)
+        trace.node.kept = None  # or a loss would keep the inputs after its backward pass
+        template = trace.follow(template)
+    logits = _with_local(head.hidden, template)
+    logits.template = vars(logits).pop("local")  # so that the next read of `local` computes it
+    logits.head = head._replace(trace=trace)
+    logits.logits_trace = trace
+    return logits
+
+
+def _on_shards(function: Transform, source: Sharded, target: Tensor) -> Use:
+    """Turns a `function` of sharded logits into one from their local tensor to the result's.
+
+    The logits are split like `source`, and the result like `target`. Neither is kept alive.
+    """
+    call = source.call
+    before = source.axes, source.placement
+    after = (target.axes, target.placement) if is_split(target) else REPLICATED
+
+    def use(local: Tensor) -> Tensor:
+        result: Tensor = to_local(function(from_local(call, local, *before)), *after)
+        return result
+
+    return use
+
+
+def observe(x: Sharded) -> Tensor:
+    """Returns a tensor that gets the gradient from all uses of the logits `x`, even past ones."""
+    trace = x.logits_trace
+    assert trace is not None and x.template is not None
+    # The trace has dropped the inputs of the head, but the stand-in behind the template has them.
+    switch: Any = x.template.grad_fn
+    stand_in, _ = switch.next_functions[0]
+    inputs = stand_in.kept
+    finish = trace.node.finish
+    trace.node.kept = inputs
+    trace.compute = lambda: finish(head_blocks.linear(*inputs))
+    return trace.anchor
+
+
+def apply(op: Op, x: Sharded) -> Any:
+    """Runs an operator whose first argument `x` is deferred logits, without computing them.
+
+    Returns `NotImplemented` if the operator needs their values.
+    """
+    if compat.in_checkpoint() or "out" in op.kwargs:
+        return NotImplemented
+    head = _head_of(x)
+    if op.name == "detach":
+        return head.detached()
+    if op.name == "argmax" and op.get(1, "dim") in (-1, x.ndim - 1):
+        keepdim = op.get(2, "keepdim", False)
+        return reduce(x, lambda block: block.argmax(-1, keepdim))
+    if not torch.is_grad_enabled():
+        head = _head_of(head.detached())
+    if op.name in _POINTWISE and len(op.tensors()) == 1:
+        return _append_step(op, x, head)
+    hidden = _rearranged_rows(op, x, head.hidden)
+    if hidden is None:
+        return NotImplemented
+    return _result(op, x, head._replace(hidden=hidden))
+
+
+def _append_step(op: Op, x: Sharded, head: Head) -> object:
+    """Defers a pointwise operator too. A run on an empty tensor shows what it does."""
+    assert x.template is not None
+    probe = x.template.new_empty(0)
+    result = op.run(probe)
+    if result.device != probe.device or "memory_format" in op.kwargs:
+        return NotImplemented
+    if result is probe and op.name != "contiguous":  # a conversion to the type that it has
+        return x
+    return _result(op, x, head._replace(steps=(*head.steps, _as_function(op))))
+
+
+def _rearranged_rows(op: Op, x: Sharded, hidden: Sharded) -> Any:
+    """Applies a reshape or an index to `hidden` in place of the logits `x`.
+
+    Returns None for other operators, and for one that touches the axis of the classes.
+    """
+    if op.name == "__getitem__":
+        index = op.args[1]
+        return hidden[index] if _keeps_classes(x, index) else None
+    if op.name not in _RESHAPES:
+        return None
+    results = geometry.results(op.func, op.args, op.kwargs)
+    if not results:
+        return None
+    shape = results[0].shape
+    views_as_type = torch.dtype in map(type, (*op.args, *op.kwargs.values()))
+    if views_as_type or shape[-1:] != x.shape[-1:]:
+        return None
+    return hidden.reshape(*shape[:-1], hidden.shape[-1])
+
+
+def _keeps_classes(x: Sharded, index: object) -> bool:
+    items = normalize_index(x, index)
+    if not items:
+        return False
+    return type(items[-1]) is slice and items[-1] == slice(None)
+
+
+def _as_function(op: Op) -> Transform:
+    """Returns `op` as a function of its first argument, which it does not keep alive."""
+    func = op.func
+    rest = op.args[1:]
+    kwargs = op.kwargs
+    return lambda first: func(first, *rest, **kwargs)
+
+
+def _result(op: Op, x: Sharded, head: Head) -> Tensor:
+    """Returns the result of `op` on `x`, which `head` describes.
+
+    It is deferred if its rows are still split. Otherwise it is computed now.
+    """
+    x.misses_gradient |= torch.is_grad_enabled()
+    function = _as_function(op)
+    hidden = head.hidden
+    if is_split(hidden) and hidden.ndim - 1 not in hidden.axes:
+        return _deferred_logits(head, _on_shards(function, x, hidden))
+    whole = head.logits_of(full_tensor(hidden))
+    if head.trace:
+        return head.trace.follow(whole, _on_shards(function, x, whole))
+    return whole
+
+
+def reduce(x: Sharded, function: Transform, *others: Tensor) -> Sharded:
+    """Runs `function` on blocks of rows of `x` and of `others`, which have a value for each row."""
+    columns = [to_local(other, x.axes, x.placement).flatten() for other in others]
+    head = _head_of(x)
+    result = head_blocks.run(head.steps, head.tensors(), function, columns)
+    x.misses_gradient |= result.requires_grad
+    if x.logits_trace:
+        shape = result.shape
+
+        def on_all_rows(logits: Tensor) -> Tensor:
+            return function(logits.flatten(0, -2), *columns).view(shape)
+
+        result = x.logits_trace.follow(result, on_all_rows)
+    return _with_local(x, result)

@@ -1,0 +1,82 @@
+"""The time during which a hook of the script runs inside a pass of the model.
+
+    if rank() == 0:
+        layer.register_forward_hook(lambda module, args, output: print(output.norm()))
+
+As after a call, the ranks compare each operator then, and those without the hook serve the others
+until it ends (see `reads.py`). If they differ, the hook gets a whole copy of the tensor.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from seqsync.torch._internals import compat
+from seqsync.torch._sharded.call import SplitCall, running
+from seqsync.torch._sharded.lone_reads import reads
+from seqsync.torch._sharded.tensor import Sharded, ViewFamily, local_template
+
+
+class Copy(NamedTuple):
+    whole: Tensor
+    version: int | None  # when it was made
+
+
+class ScriptHook:
+    """Begins before the hook gets `tensors`. Unless `is_common`, some ranks lack the hook."""
+
+    def __init__(self, call: SplitCall, tensors: list[Tensor], is_common: bool) -> None:
+        self._call = call
+        self._tensors = tensors
+        self._versions = list(map(_version, tensors))
+        self.copies: dict[ViewFamily, Copy] = {}
+        self.is_common = True  # all ranks have made the same operators in it
+        self._exit = contextlib.ExitStack()
+        reads.share(tensors)
+        self._outer = running.script_hook  # a forward hook may start a backward pass
+        running.script_hook = self
+        call.reads.in_hook = True
+        if not is_common:
+            self._diverge()
+
+    def add_copy(self, family: ViewFamily, whole: Tensor) -> None:
+        self.copies[family] = Copy(whole, compat.version(whole))
+        self._diverge()
+
+    def _diverge(self) -> None:
+        """Notes that the ranks make different operators from here on."""
+        self.is_common = False
+        # A checkpoint recomputes up to the last tensor that it has seen saved. All ranks must stop
+        # at the same operator, so it must not see those of this hook.
+        hooks = torch.autograd.graph.saved_tensors_hooks(Tensor.detach, lambda x: x)
+        self._exit.enter_context(hooks)
+
+    def close(self) -> None:
+        running.script_hook = self._outer
+        self._call.reads.in_hook = self._outer is not None
+        self._exit.close()
+
+    def end(self, results: list[Tensor]) -> None:
+        """Checks that all ranks change the same. The model goes on with `results`. Collective."""
+        written = {
+            family: copy.whole
+            for family, copy in self.copies.items()
+            if compat.version(copy.whole) != copy.version
+        }
+        is_replaced = list(map(id, results)) != list(map(id, self._tensors))
+        is_written = list(map(_version, self._tensors)) != self._versions
+        try:
+            self._call.reads.end_hook((is_replaced, is_written, len(written)))
+        finally:
+            self.close()
+        for family, whole in written.items():
+            with torch.set_grad_enabled(torch.is_grad_enabled() and whole.requires_grad):
+                family.root.copy_(whole)
+
+
+def _version(x: Tensor) -> int | None:
+    return compat.version(local_template(x) if type(x) is Sharded else x)

@@ -1,0 +1,182 @@
+"""Counts what a call keeps for its backward pass, and estimates what one process would keep.
+
+It reads the finished autograd graph. Hooks on saved tensors would displace those of the script,
+and turn off autograd's version checks.
+"""
+
+from __future__ import annotations
+
+import bisect
+import dataclasses
+import threading
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.autograd.graph import Node
+from torch.multiprocessing.reductions import StorageWeakRef
+
+from seqsync.torch._core import owners
+from seqsync.torch._internals import compat
+
+
+class Cause(NamedTuple):
+    name: str
+    remedy: str
+
+
+WHOLE = Cause(
+    "whole inputs and code that runs on plain tensors",
+    "inputs stay whole, which matters less with more layers; for other code, run all layers inside "
+    "one call of the parallelized module's forward, or parallelize the module that calls them",
+)
+
+
+@dataclasses.dataclass
+class Totals:
+    """Bytes of activations. `unsplit` has those that are whole, or that one process lacks."""
+
+    kept: float = 0
+    in_one_process: float = 0
+    unsplit: Counter[Cause] = dataclasses.field(default_factory=Counter)
+
+    def add(self, other: Totals) -> None:
+        self.kept += other.kept
+        self.in_one_process += other.in_one_process
+        self.unsplit.update(other.unsplit)
+
+
+@dataclasses.dataclass
+class Value:
+    """The memory of a tensor in one process. A rank may have it in several layouts."""
+
+    nbytes: float
+    cause: Cause
+    counted: float = 0
+
+    def count(self, nbytes: float) -> float:
+        """Counts up to `nbytes` more of it as kept, and returns how many."""
+        added = min(nbytes, self.nbytes - self.counted)
+        self.counted += added
+        return added
+
+
+class Span(NamedTuple):
+    """The autograd nodes from the end of the previous span to the sequence number `end`."""
+
+    end: int
+    scale: float = 1  # all tokens over those that this rank has computed
+    cause: Cause = WHOLE
+    operands: list[Value] | None = None  # of a rule, whose own tensors stand for them
+
+
+class Measurement:
+    """Measures the activations of one outermost call. It keeps no tensor alive."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self.in_operator = False
+        self._start = compat.next_node_number()
+        self._spans: list[Span] = []
+        self._values: dict[StorageWeakRef, Value] = {}
+        self._kept: dict[StorageWeakRef, tuple[int, Span]] = {}
+        self._weights = {_storage(x) for x in (*model.parameters(), *model.buffers())}
+        self._weight_shapes = {tuple(sorted(owners.full_shape(x))) for x in model.parameters()}
+
+    def record(
+        self, x: Tensor, scale: float = 1, cause: Cause = WHOLE, copies: Iterable[Tensor] = ()
+    ) -> Value:
+        """One process has `x` too, `scale` times as large, but not its `copies`."""
+        storage = _storage(x)
+        if isinstance(x, nn.Parameter):
+            self._weights.add(storage)
+        if storage is None or storage in self._weights:
+            return Value(0, cause)
+        value = self._values.setdefault(storage, Value(x.untyped_storage().nbytes() * scale, cause))
+        for copy in filter(None, map(_storage, copies)):
+            if copy not in self._values:
+                self._values[copy] = value
+                value.cause = cause
+        return value
+
+    def end_span(
+        self, scale: float = 1, cause: Cause = WHOLE, operands: list[Value] | None = None
+    ) -> None:
+        self._spans.append(Span(compat.next_node_number(), scale, cause, operands))
+
+    def keep(self, x: Tensor, span: Span | None = None) -> None:
+        """Counts `x` as kept for the backward pass, unless it is a weight."""
+        storage = _storage(x)
+        if storage is None or storage in self._weights:
+            return
+        # Autocast and FSDP make copies of weights, which may be saved transposed.
+        if storage in self._values or tuple(sorted(x.shape)) not in self._weight_shapes:
+            self._kept.setdefault(storage, (x.untyped_storage().nbytes(), span or Span(0)))
+
+    def finish(self, outputs: Iterable[Tensor]) -> Totals | None:
+        """Counts what the graph of `outputs` keeps. Returns None if that cannot be read."""
+        self.end_span()
+        ends = [span.end for span in self._spans]
+        for node in _nodes(outputs, range(self._start, ends[-1])):
+            saved = compat.saved_by(node)
+            if saved is None:
+                return None
+            # A custom function may also keep tensors as attributes of its context.
+            attributes = compat.tree_leaves(getattr(node, "__dict__", {}))
+            saved += [x for x in attributes if isinstance(x, Tensor)]
+            for x in saved:
+                self.keep(x, self._spans[bisect.bisect(ends, compat.node_number(node))])
+        return self._totals()
+
+    def _totals(self) -> Totals:
+        totals = Totals()
+        # Known values come first, so that a rule's copy of one does not count it again.
+        for storage in sorted(self._kept, key=lambda storage: storage not in self._values):
+            nbytes, span = self._kept[storage]
+            value = self._values.get(storage)
+            whole = value.count(value.nbytes) if value else _count_internal(nbytes, span)
+            totals.kept += nbytes
+            totals.in_one_process += whole
+            if whole <= nbytes:
+                totals.unsplit[value.cause if value else span.cause] += nbytes
+        return totals
+
+
+class _Measuring(threading.local):
+    current: Measurement | None = None
+
+
+measuring = _Measuring()
+
+
+def _count_internal(nbytes: int, span: Span) -> float:
+    """Returns what one process keeps in place of a tensor that never leaves its operator."""
+    whole = nbytes * span.scale
+    if span.operands is None:
+        return whole
+    counted = 0.0
+    for value in span.operands:
+        counted += value.count(whole - counted)
+    return counted
+
+
+def _storage(x: Tensor) -> StorageWeakRef | None:
+    if type(x) not in (Tensor, nn.Parameter) or x.layout != torch.strided or x.is_nested:
+        return None
+    try:
+        return StorageWeakRef(x.untyped_storage())
+    except NotImplementedError:  # a tensor of torch.func
+        return None
+
+
+def _nodes(outputs: Iterable[Tensor], numbers: range) -> Iterator[Node]:
+    """Yields the autograd nodes behind `outputs` whose sequence numbers are in `numbers`."""
+    pending = [x.grad_fn for x in outputs]
+    seen = set()
+    while pending:
+        node = pending.pop()
+        if node is not None and node not in seen and compat.node_number(node) in numbers:
+            seen.add(node)
+            pending += [earlier for earlier, _ in node.next_functions]
+            yield node

@@ -1,0 +1,98 @@
+"""Tells a measurement of activations which operators ran on shards, and on which tensors."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import Any, TypeVar
+
+from torch import Tensor
+
+from seqsync.torch._internals import compat
+from seqsync.torch._sharded import dispatch
+from seqsync.torch._sharded.call import source_line
+from seqsync.torch._sharded.operators import tensors_in
+from seqsync.torch._sharded.placement import REPLICATED
+from seqsync.torch._sharded.reporting.activations import WHOLE, Cause, Measurement, Value, measuring
+from seqsync.torch._sharded.tensor import Sharded, is_split, scale_of
+
+T = TypeVar("T")
+
+RULE_REMEDY = "if it does not mix tokens, give it a rule with seqsync.torch.register_rule"
+_CHECKPOINT_REMEDY = "checkpoint the layers around it"
+
+
+@contextlib.contextmanager
+def observing(measurement: Measurement | None) -> Iterator[None]:
+    """Replaces the entry point of operators, so that calls without a measurement pay nothing."""
+    outer = measuring.current
+    entry = Sharded.on_function
+    measuring.current = measurement
+    if measurement:
+        Sharded.on_function = staticmethod(_on_function)
+    try:
+        yield
+    finally:
+        measuring.current = outer
+        if measurement:
+            Sharded.on_function = staticmethod(entry)
+
+
+@compat.uncompiled
+def _on_function(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+    name = getattr(func, "__name__", "an operator")
+    if name == "multi_head_attention_forward":  # it is several operators in one process too
+        return dispatch.on_function(func, args, kwargs)
+    return observe(name, (args, kwargs), lambda: dispatch.on_function(func, args, kwargs))
+
+
+def observe(name: str, arguments: object, run: Callable[[], T]) -> T:
+    """Runs an operator. Those that its rule calls count as a part of it."""
+    measurement = measuring.current
+    if measurement is None or measurement.in_operator:
+        return run()
+    operands = tensors_in([arguments], [])
+    values = [_record(measurement, x, WHOLE) for x in operands]
+    measurement.end_span()
+    measurement.in_operator = True
+    try:
+        result = run()
+    finally:
+        measurement.in_operator = False
+    _end_operator(measurement, name, operands, values, tensors_in([result], []))
+    return result
+
+
+def _end_operator(
+    measurement: Measurement,
+    name: str,
+    operands: list[Tensor],
+    values: list[Value],
+    results: list[Tensor],
+) -> None:
+    """Records whether an operator ran on shards. `values` are the memory of its `operands`."""
+    split_operands = list(filter(is_split, operands))
+    ungathered = [x for x in split_operands if REPLICATED not in (x.cached_layouts or ())]
+    split = next(filter(is_split, (*results, *ungathered)), None)
+    if split is not None:
+        cause = Cause(f"{name} at {source_line()}", _CHECKPOINT_REMEDY)
+    elif split_operands:  # all of them were gathered
+        cause = Cause(f"{name} at {source_line()}", RULE_REMEDY)
+    else:
+        cause = WHOLE
+    for x in (*operands, *results):
+        _record(measurement, x, cause)
+    if split is None:
+        measurement.end_span(1, cause)
+    elif name == "dropout":  # one process keeps a mask too, beside the operand
+        measurement.end_span(scale_of(split), cause)
+    else:
+        measurement.end_span(scale_of(split), cause, values)
+
+
+def _record(measurement: Measurement, x: Tensor, cause: Cause) -> Value:
+    if type(x) is not Sharded:
+        return measurement.record(x, 1, cause)
+    if x.head or x.compute:  # it has no memory yet
+        return Value(x.numel() * x.dtype.itemsize, cause)
+    return measurement.record(x.local, scale_of(x), cause, (x.cached_layouts or {}).values())
