@@ -417,7 +417,7 @@ def mistakes(folder, added):
 
     arguments = transformers.TrainingArguments(folder, **SGD)
     trainer = transformers.Trainer(added(tiny()), arguments, padded, samples())
-    with pytest.raises(seqsync.Error, match=r"call seqsync.torch.parallelize\(trainer\)"):
+    with pytest.raises(seqsync.Error, match=r"SEQSYNC_SPLIT.*parallelize\(trainer\)"):
         trainer.train()
     trainer = transformers.Trainer(None, arguments, padded, samples(), model_init=lambda: tiny())
     with pytest.raises(seqsync.UnsupportedError, match="model_init"):
@@ -425,7 +425,7 @@ def mistakes(folder, added):
 
     accelerator = accelerate.Accelerator(cpu=True)
     model, loader = accelerator.prepare(added(tiny()), DataLoader(samples()))
-    with pytest.raises(seqsync.Error, match=r"parallelize\(model, accelerator=accelerator\)"):
+    with pytest.raises(seqsync.Error, match=r"SEQSYNC_SPLIT.*\(model, accelerator=accelerator\)"):
         model(**next(iter(loader)))
 
     optimizer = torch.optim.SGD((model := tiny()).parameters(), 0.5)

@@ -10,17 +10,18 @@ from torch import nn
 from seqsync.torch._core.context import Context
 from seqsync.torch._internals import compat
 
+_USE_VARIABLE = "remove parallelize and set SEQSYNC_SPLIT to keep each rank's own batch"
 # How to give the ranks one batch, by the module that calls the model. The first match counts.
 _REMEDIES = {
-    "transformers.trainer": "under Trainer or TRL, call seqsync.torch.parallelize(trainer) before "
-    "train(), in place of parallelize(model)",
+    "transformers.trainer": f"under Trainer or TRL, {_USE_VARIABLE}, or else call "
+    "seqsync.torch.parallelize(trainer) before train(), in place of parallelize(model)",
     "lightning.fabric": "under Fabric, pass use_distributed_sampler=False to setup_dataloaders()",
     "pytorch_lightning": "under Lightning, import lightning.pytorch and not pytorch_lightning, and "
     "pass strategy=SeqSyncStrategy() from seqsync.integrations.lightning",
     "lightning": "under Lightning, pass strategy=SeqSyncStrategy() from "
     "seqsync.integrations.lightning, in place of parallelize(model)",
-    "accelerate": "under accelerate, call seqsync.torch.parallelize(model, "
-    "accelerator=accelerator) before accelerator.prepare()",
+    "accelerate": f"under accelerate, {_USE_VARIABLE}, or else call "
+    "seqsync.torch.parallelize(model, accelerator=accelerator) before accelerator.prepare()",
 }
 
 
@@ -66,5 +67,8 @@ def same_batch(context: Context) -> str:
             "give the sampler seqsync.torch.data_parallel_rank(model) and data_parallel_size(model)"
         )
     else:
-        how = "remove any DistributedSampler or else pass per_rank_batches=True"
+        how = (
+            "remove any DistributedSampler; to keep each rank's own batch, use seqsync.torch.turns "
+            'instead, or pass per_rank_batches=True, or "separate" for inputs of any shapes'
+        )
     return f"{who} must pass the same whole batch: call parallelize before drawing data, and {how}"
