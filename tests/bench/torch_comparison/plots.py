@@ -42,14 +42,14 @@ def packs(path, drawn, medians):
     _save(figure, path)
 
 
-def memory(path, tokens, workers, mebibytes):
-    """`mebibytes` has a list over `workers` for each kind of loss. 0 workers are one process."""
+def memory(path, tokens, ranks, mebibytes):
+    """`mebibytes` has a list over `ranks` for each kind of loss. 0 ranks are one process."""
     figure, axis = pyplot.subplots(figsize=(10, 2.8), layout="constrained")
     series = [*zip(mebibytes, ("tab:blue", "lightsteelblue"), mebibytes.values(), strict=True)]
-    ticks = [f"seqsync, {n} workers" if n else "one process without seqsync" for n in workers]
+    ticks = [f"seqsync, {n} ranks" if n else "one process without seqsync" for n in ranks]
     for bars in [*_bars(axis, series, ticks)]:
         axis.bar_label(bars, fmt="%.0f")
-    axis.set(title=f"Peak memory of a worker for one sequence of {tokens:,} tokens", ylabel="MiB")
+    axis.set(title=f"Peak memory of a rank for one sequence of {tokens:,} tokens", ylabel="MiB")
     axis.margins(y=0.12)
     axis.legend(frameon=False)
     _save(figure, path)
