@@ -16,7 +16,7 @@ import torch.distributed as dist
 from _models.test_diffusion import wan
 from _transport.test_device import random_layers
 from device_memory import RANK_TOKENS, peak_bytes
-from result_rows import finish
+from result_rows import argument_parser, exact_row, finish, print_rows
 from tiny_models import text, tiny
 
 import seqsync.torch
@@ -35,11 +35,6 @@ BATCHES = {
 }
 LAUNCHES = {"full": 32, "causal": 32, "packed": 43, "few documents": 43}
 TRAFFIC = {"full": 1, "causal": 1, "packed": 0.5}  # what the last batch saves is only shown
-
-
-def row(name, value, unit, target=None):
-    ok = None if target is None else value <= target
-    return {"name": name, "value": value, "unit": unit, "spread": 0, "target": target, "ok": ok}
 
 
 def largest(context, counts):
@@ -78,11 +73,11 @@ def layer_rows():
         seen = layer(context, *batch)
         ratio = seen["received"] / sum(batch[0]) / (ulysses["received"] / 512)  # per token
         rows += [
-            row(f"{name}: attention calls", seen["attention"], "calls", 4),
-            row(f"{name}: kernel launches", seen["kernels"], "launches", LAUNCHES[name]),
-            row(f"{name}: host synchronizations", seen["syncs"], "waits", 0),
-            row(f"{name}: bytes over PCIe", seen["h2d"] + seen["d2h"], "bytes", 0),
-            row(f"{name}: bytes received / Ulysses", ratio, "ratio", TRAFFIC.get(name)),
+            exact_row(f"{name}: attention calls", seen["attention"], "calls", 4),
+            exact_row(f"{name}: kernel launches", seen["kernels"], "launches", LAUNCHES[name]),
+            exact_row(f"{name}: host synchronizations", seen["syncs"], "waits", 0),
+            exact_row(f"{name}: bytes over PCIe", seen["h2d"] + seen["d2h"], "bytes", 0),
+            exact_row(f"{name}: bytes received / Ulysses", ratio, "ratio", TRAFFIC.get(name)),
         ]
     return rows
 
@@ -106,8 +101,10 @@ def model_rows():
         ("Wan", lambda n: type(video).from_config(video.config, num_layers=n), inputs(1, 4, 5)),
     ):
         few, many = (step_syncs(build(layers), batch) for layers in (2, 8))
-        rows.append(row(f"{name}, 2 layers: host synchronizations in a step", few, "waits", 10))
-        rows.append(row(f"{name}, 8 layers: the same", many, "waits", min(few, 10)))
+        rows.append(
+            exact_row(f"{name}, 2 layers: host synchronizations in a step", few, "waits", 10)
+        )
+        rows.append(exact_row(f"{name}, 8 layers: the same", many, "waits", min(few, 10)))
     return rows
 
 
@@ -118,8 +115,8 @@ def memory_rows():
     rows = []
     for name in few:
         rows += [
-            row(f"{name}, 512 ranks, scaled to 16K each", many[name] * scale, "GiB"),
-            row(f"{name} held at once, 512 ranks / 64", many[name] / few[name], "ratio", 2),
+            exact_row(f"{name}, 512 ranks, scaled to 16K each", many[name] * scale, "GiB"),
+            exact_row(f"{name} held at once, 512 ranks / 64", many[name] / few[name], "ratio", 2),
         ]
     return rows
 
@@ -132,14 +129,13 @@ def worker(part, path):
     else:
         error = random_layers(28)
         name = f"relative error in f32 over Gloo, {seqsync.torch.world_size()} ranks"
-        rows = [row(name, largest(Context(torch.nn.Module()), {0: error})[0], "ratio", 1e-5)]
+        rows = [exact_row(name, largest(Context(torch.nn.Module()), {0: error})[0], "ratio", 1e-5)]
     if seqsync.torch.rank() == 0:
         Path(path).write_text(json.dumps(rows))
 
 
 def main():
-    parser = argparse.ArgumentParser(prog="device-counts", description=__doc__)
-    parser.add_argument("--json", metavar="FILE", help="also write the rows there")
+    parser = argument_parser("device-counts", __doc__)
     parser.add_argument("--worker", nargs=2, help=argparse.SUPPRESS)
     args, rows = parser.parse_args(), []
     if args.worker:
@@ -152,9 +148,7 @@ def main():
             subprocess.run(command, check=True, timeout=900)
             rows += json.loads(Path(result.name).read_text())
     rows += memory_rows()
-    for each in rows:
-        verdict = f"  target {each['target']}, {'met' if each['ok'] else 'MISSED'}"
-        print(f"{each['name']:56}{each['value']:10.3g}{'' if each['ok'] is None else verdict}")
+    print_rows(rows)
     return finish(rows, args.json, gpu="simulated")
 
 

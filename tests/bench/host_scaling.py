@@ -17,6 +17,7 @@ import types
 from unittest import mock
 
 import torch
+from result_rows import exact_row
 from transformers import LlamaConfig, LlamaForCausalLM
 
 import seqsync.torch
@@ -165,14 +166,9 @@ def rows(steps=15):
         seconds = seconds_outside_layers(make_batch, steps)
         small = statistics.median(seconds[SMALL_JOB])
         lower, large, upper = statistics.quantiles(seconds[LARGE_JOB])
-        row = {
-            "name": f"step outside layers, {LARGE_JOB} simulated ranks over {SMALL_JOB}, {name}",
-            "value": large / small,
-            "unit": "x",
-            "spread": (upper - lower) / small,
-            "target": TARGET,
-            "ok": large / small <= TARGET,
-            "seconds": {SMALL_JOB: small, LARGE_JOB: large},
-        }
+        title = f"step outside layers, {LARGE_JOB} simulated ranks over {SMALL_JOB}, {name}"
+        row = exact_row(title, large / small, "x", TARGET)
+        row["spread"] = (upper - lower) / small
+        row["seconds"] = {SMALL_JOB: small, LARGE_JOB: large}
         results.append(row)
     return results

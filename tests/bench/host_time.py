@@ -25,7 +25,7 @@ from pathlib import Path
 import host_device
 import torch
 from host_models import FAMILIES, Convolutions, EmptyKernel, Llama, use_empty_kernels
-from result_rows import finish, print_row, ratio_row, row
+from result_rows import argument_parser, at_least, finish, print_rows, ratio_row, row
 
 import seqsync.torch
 from seqsync import _library
@@ -165,28 +165,23 @@ def run_part(part):
 
 
 def main():
-    parser = argparse.ArgumentParser(prog="host-time", description=__doc__)
+    parser = argument_parser("host-time", __doc__)
     parser.add_argument("--part", action="append", choices=PARTS)
     parser.add_argument("--eager", action="store_true", help="compile nothing")
     parser.add_argument("--family", action="append", choices=FAMILIES)
     parser.add_argument("--backend", default="inductor", help="of torch.compile, in `device`")
-    parser.add_argument("--layers", type=int, default=30, help="of the models in `device`")
+    parser.add_argument("--layers", type=at_least(2), default=30, help="of the models in `device`")
     parser.add_argument("--calls", action="store_true", help="count Python calls in `device`")
-    parser.add_argument("--rounds", type=int, default=21, help="real kernels run a third of them")
-    parser.add_argument("--json", metavar="FILE", help="also write the rows there")
+    parser.add_argument(
+        "--rounds", type=at_least(1), default=21, help="real kernels run a third of them"
+    )
     parser.add_argument("--worker", nargs=2, help=argparse.SUPPRESS)
     args = parser.parse_args()
-    if args.rounds < 1:
-        parser.error(f"--rounds is {args.rounds}; it must be at least 1")
-    if args.layers < 2:
-        parser.error(f"--layers is {args.layers}; it must be at least 2")
     if args.worker:
         return worker(args)
     rows = []
     for part in args.part or PARTS:
-        for each in run_part(part):
-            print_row(each)
-            rows.append(each)
+        rows += print_rows(run_part(part))
     return finish(rows, args.json, gpu="none")
 
 

@@ -10,7 +10,6 @@ from _sharded.kernels import libraries
 
 libraries.enable()
 
-import argparse
 import functools
 import math
 import sys
@@ -26,7 +25,7 @@ from fla.ops.gated_delta_rule import chunk_gated_delta_rule
 from flash_attn_interface import flash_attn_func
 from liger_kernel.ops import fused_linear_cross_entropy as liger
 from mamba_ssm.ops.triton.ssd_combined import mamba_chunk_scan_combined
-from result_rows import finish
+from result_rows import argument_parser, finish, print_rows, row
 from torch import nn
 from torch.nn import functional as F
 from transformers.integrations import hub_kernels
@@ -178,27 +177,16 @@ def rows_of(name, case):
 
     for counted, target in case.targets.items():
         value = max(counts[counted] for counts, _ in ranks) / whole[counted]
-        yield {
-            "name": f"{name}: {counted} of a rank",
-            "value": value,
-            "unit": "ratio",
-            "spread": 0,
-            "target": target,
-            "ok": 0 < value <= target,  # 0 if the ranks have not called the kernel
-        }
+        yield row(f"{name}: {counted} of a rank", [value], "ratio", target)
 
 
 def main():
-    parser = argparse.ArgumentParser(prog="kernels", description=__doc__)
+    parser = argument_parser("kernels", __doc__)
     parser.add_argument("--only", action="append", choices=CASES)
-    parser.add_argument("--json", metavar="FILE", help="also write the rows there")
     args = parser.parse_args()
     rows = []
     for name in args.only or CASES:
-        for row in rows_of(name, CASES[name]):
-            verdict = f"target {row['target']}, {'met' if row['ok'] else 'MISSED'}"
-            print(f"{row['name']:48}{row['value']:6.3f}  {verdict}", flush=True)
-            rows.append(row)
+        rows += print_rows(rows_of(name, CASES[name]))
     return finish(rows, args.json, gpu="none")
 
 

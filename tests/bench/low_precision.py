@@ -9,7 +9,6 @@ from _sharded.kernels import libraries
 
 libraries.enable()
 
-import argparse
 import itertools
 import math
 import sys
@@ -17,7 +16,7 @@ import sys
 import torch
 import transformers
 from _sharded.kernels.test_low_precision import IMPORTS, LAYERS
-from result_rows import finish, print_row, row
+from result_rows import argument_parser, finish, print_rows, row
 from torch import nn
 
 import seqsync.torch
@@ -87,15 +86,12 @@ def rows_of(name):
 
 
 def main():
-    parser = argparse.ArgumentParser(prog="kernels low-precision", description=__doc__)
+    parser = argument_parser("kernels low-precision", __doc__)
     parser.add_argument("--only", action="append", choices=CASES)
-    parser.add_argument("--json", metavar="FILE", help="also write the rows there")
     args = parser.parse_args()
     rows = []
     for name in args.only or CASES:
-        for each in rows_of(name):
-            print_row(each)
-            rows.append(each)
+        rows += print_rows(rows_of(name))
     return finish(rows, args.json, gpu="none")
 
 

@@ -1,20 +1,18 @@
 """Runs training steps at real sizes on simulated GPUs without values, and estimates their time."""
 
-import argparse
 import dataclasses
 import sys
 
 import simulated_gpu as gpu
-from result_rows import finish
+from result_rows import argument_parser, finish, print_rows
 
 from dry_run import costs, report
 
 
 def main():
-    parser = argparse.ArgumentParser(prog="dry-run", description=__doc__)
+    parser = argument_parser("dry-run", __doc__)
     parser.add_argument("--only", nargs="+", choices=report.JOBS, default=report.JOBS)
     parser.add_argument("--all-layers", action="store_true", help="do not extrapolate")
-    parser.add_argument("--json", metavar="FILE", help="also write the rows there")
     args = parser.parse_args()
     sys.stdout.reconfigure(line_buffering=True)
     gpu.install()  # once for all ranks, which are forked
@@ -30,10 +28,7 @@ def main():
             job = dataclasses.replace(job, depths=(*job.depths[:-1], job.model.layers))
         rows += report.run(name, title, job)
     print()
-    for each in rows:
-        if each["target"] is not None:
-            verdict = f"target {each['target']}, {'met' if each['ok'] else 'MISSED'}"
-            print(f"{each['name']:56}{each['value']:10.3f}  {verdict}")
+    print_rows(each for each in rows if each["target"] is not None)
     return finish(rows, args.json, gpu="simulated")
 
 

@@ -2,6 +2,8 @@
 
 import dataclasses
 
+from result_rows import exact_row
+
 from dry_run import costs
 from dry_run.figures import measure
 from dry_run.models import HunyuanVideo, Llama, Wan
@@ -24,11 +26,6 @@ JOBS = {
 OVER_ULYSSES = {"llama": 1.05, "packed": 0.95, "wan": 1.05, "llama-64": 0.7}
 
 
-def row(name, value, unit, target=None, is_minimum=False):
-    ok = None if target is None else value >= target if is_minimum else value <= target
-    return {"name": name, "value": value, "unit": unit, "spread": 0, "target": target, "ok": ok}
-
-
 def run(name, title, job):
     """Prints the figures of a job, and returns them as rows."""
     sides = {"seqsync": measure(job)}
@@ -40,7 +37,7 @@ def run(name, title, job):
         sides[f"Ulysses on {ranks}"] = measure(ulysses)
     _print_table(title, sides)
     rows = [
-        row(f"{name}, {side}: {label}", value, unit)
+        exact_row(f"{name}, {side}: {label}", value, unit)
         for side, figures in sides.items()
         for label, value, unit in _details(figures)
     ]
@@ -71,18 +68,24 @@ def _targets(name, own, ulysses=None):
     rows = []
     if ulysses:
         ratio = own.step["seconds"] / ulysses.step["seconds"]
-        rows.append(row("estimated step over Ulysses'", ratio, "ratio", OVER_ULYSSES[name]))
+        rows.append(exact_row("estimated step over Ulysses'", ratio, "ratio", OVER_ULYSSES[name]))
     if name == "wan":
-        rows.append(row("all-to-alls of a layer", own.layer["all-to-all"], "calls", 6))
+        rows.append(exact_row("all-to-alls of a layer", own.layer["all-to-all"], "calls", 6))
     if name in ("wan", "wan-64"):
-        rows.append(row("tokens of the fullest rank over the mean", own.fullest, "ratio", 1.01))
+        rows.append(
+            exact_row("tokens of the fullest rank over the mean", own.fullest, "ratio", 1.01)
+        )
     if name == "padded":
-        rows.append(row("waits of the host in a step", own.step["waits"], "waits", 8))
+        rows.append(exact_row("waits of the host in a step", own.step["waits"], "waits", 8))
     if name == "hunyuan":
-        rows.append(row("waits of the host in each block", own.layer["waits"] / 3, "waits", 0))
+        rows.append(
+            exact_row("waits of the host in each block", own.layer["waits"] / 3, "waits", 0)
+        )
     if name == "buckets":
         share = 100 * own.step["overlapped"] / own.step["all-reduce bytes"]
-        rows.append(row("bytes that overlap with computation", share, "%", 80, is_minimum=True))
+        rows.append(
+            exact_row("bytes that overlap with computation", share, "%", 80, is_minimum=True)
+        )
     return [each | {"name": f"{name}: {each['name']}"} for each in rows]
 
 

@@ -4,18 +4,14 @@ A speed is the time of the plain run over that of the split one, for all steps a
 two. The runs alternate, and the row has the median of the rounds and their range over it.
 """
 
-import argparse
-import json
 import os
-import platform
-import statistics
 import subprocess
 import sys
 import tempfile
-from importlib.metadata import version
 from pathlib import Path
 
 import torch
+from result_rows import argument_parser, at_least, exact_row, finish, print_rows, row, versions_of
 
 WARM_UP = 2  # steps
 DEADLINE_S = 900
@@ -35,23 +31,11 @@ def train(ranks, is_split, *arguments):
         return torch.load(file.name)
 
 
-def row(name, values, unit, target, is_upper_limit):
-    value = statistics.median(values)
-    return {
-        "name": name,
-        "value": value,
-        "unit": unit,
-        "spread": (max(values) - min(values)) / value if value else 0,
-        "target": target,
-        "ok": value <= target if is_upper_limit else value >= target,
-    }
-
-
 def weights(rounds):
     plain, split = (train(2, is_split, "--steps", 4)["change"] for is_split in (False, True))
     print(f"an epoch changes a weight by up to {plain.abs().max():.1e}")
     error = (split - plain).abs().max().item()
-    yield row("error of a weight after an epoch", [error], "absolute", 1e-5, True)
+    yield exact_row("error of a weight after an epoch", error, "absolute", 1e-5)
 
 
 def memory(rounds):
@@ -59,7 +43,7 @@ def memory(rounds):
         runs = (train(ranks, is_split, "--steps", 3, "--activations") for is_split in (False, True))
         plain, split = (run["activations"] for run in runs)
         name = f"activations of the fullest of {ranks} ranks"
-        yield row(name, [split / plain], "ratio", target, True)
+        yield row(name, [split / plain], "ratio", target)
 
 
 def speeds(rounds, *arguments):
@@ -72,39 +56,25 @@ def speeds(rounds, *arguments):
 
 def mixed(rounds):
     ratios = speeds(rounds, "--steps", 18)
-    yield row("speed on 2 ranks, images and clips", ratios, "ratio", 1.25, False)
+    yield row("speed on 2 ranks, images and clips", ratios, "ratio", 1.25, is_minimum=True)
 
 
 def equal(rounds):
     ratios = speeds(rounds, "--steps", 6, "--frames", 13)
-    yield row("speed on 2 ranks, equal clips", ratios, "ratio", 0.9, False)
+    yield row("speed on 2 ranks, equal clips", ratios, "ratio", 0.9, is_minimum=True)
 
 
 def main():
     parts = {part.__name__: part for part in (weights, memory, mixed, equal)}
-    parser = argparse.ArgumentParser(prog="turns", description=__doc__)
+    parser = argument_parser("turns", __doc__)
     parser.add_argument("--part", action="append", choices=parts)
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--json", metavar="FILE", help="also write the rows there")
+    parser.add_argument("--rounds", type=at_least(1), default=3)
     args = parser.parse_args()
-
     rows = []
     for name in args.part or parts:
-        for each in parts[name](args.rounds):
-            verdict = f"target {each['target']}, {'met' if each['ok'] else 'MISSED'}"
-            figure = f"{each['value']:9.3g} {each['unit']:9}spread {each['spread']:4.0%}"
-            print(f"{each['name']:42}{figure}  {verdict}", flush=True)
-            rows.append(each)
-    if args.json:
-        versions = {name: version(name) for name in ("torch", "accelerate", "diffusers")}
-        machine = {
-            "system": platform.platform(),
-            "cores": os.cpu_count(),
-            "gpu": "none",
-            **versions,
-        }
-        Path(args.json).write_text(json.dumps({"machine": machine, "rows": rows}, indent=1))
-    return 0 if all(each["ok"] for each in rows) else 1
+        rows += print_rows(parts[name](args.rounds))
+    versions = versions_of("torch", "accelerate", "diffusers")
+    return finish(rows, args.json, gpu="none", versions=versions)
 
 
 if __name__ == "__main__":

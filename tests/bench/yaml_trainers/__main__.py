@@ -6,17 +6,15 @@ saves. The rows from `explain` are the worst of any rank after any step, also of
 CPU time is that of both ranks from the start to the end of training.
 """
 
-import argparse
 import fnmatch
-import json
 import math
 import os
-import platform
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
+from result_rows import argument_parser, exact_row, finish, print_rows
 from runs import HERE, Runner, read_weights
 from tools import RANKS, SPLIT, TOOLS
 
@@ -114,30 +112,16 @@ def rows_of(runner, tool_name, case_name):
     run = runner.train(case_name, case.settings, RANKS, case.variable)
     check(run, RANKS, case.settings)
     for name, value, unit, target in measure(case, run, reference):
-        yield {
-            "name": f"{tool_name}, {case_name}: {name}",
-            "value": value,
-            "unit": unit,
-            "spread": 0,
-            "target": target,
-            "ok": target is None or value <= target,
-        }
-
-
-def print_row(row):
-    verdict = f"target {row['target']}, {'met' if row['ok'] else 'MISSED'}"
-    line = f"{row['name']:64}{row['value']:10.4g} {row['unit']:9}"
-    print(line.rstrip() if row["target"] is None else line + verdict, flush=True)
+        yield exact_row(f"{tool_name}, {case_name}: {name}", value, unit, target)
 
 
 def parse_arguments():
     """Returns the options, and the names of the selected cases for each tool that has any."""
-    parser = argparse.ArgumentParser(prog="trainers", description=__doc__)
+    parser = argument_parser("trainers", __doc__)
     parser.add_argument("--only", action="append", choices=TOOLS)
     parser.add_argument("--case", action="append", metavar="PATTERN")
     parser.add_argument("--list", action="store_true", help="print the cases, and run none")
     parser.add_argument("--keep", metavar="FOLDER", type=Path, help="leave the runs there")
-    parser.add_argument("--json", metavar="FILE", help="also write the rows there")
     args = parser.parse_args()
     if args.keep and args.keep.exists():
         parser.error(f"--keep needs a new folder, but {args.keep} exists")
@@ -163,23 +147,19 @@ def main():
             print(f"{name}:", *cases)
         return 0
 
-    machine = {"system": platform.platform(), "gpu": "none"}
+    installed = {}
     rows = []
     with tempfile.TemporaryDirectory() as temporary:
         for name, cases in selected.items():
             runner = Runner(
                 TOOLS[name], install(name), Path(args.keep or temporary, name).resolve()
             )
-            machine[name] = versions(runner.tool, runner.python)
-            print(machine[name], flush=True)
+            installed[name] = versions(runner.tool, runner.python)
+            print(installed[name], flush=True)
             runner.write_inputs()
             for case in cases:
-                for row in rows_of(runner, name, case):
-                    print_row(row)
-                    rows.append(row)
-    if args.json:
-        Path(args.json).write_text(json.dumps({"machine": machine, "rows": rows}, indent=1))
-    return 0 if all(row["ok"] for row in rows) else 1
+                rows += print_rows(rows_of(runner, name, case))
+    return finish(rows, args.json, gpu="none", versions=installed)
 
 
 if __name__ == "__main__":
