@@ -31,13 +31,15 @@ SHARDED = {
     "mmdit": "img_in",
     "explicit": "",
     "plain": "0",
+    "checkpointed": "model.layers.1.mlp.up_proj",
 }
 JOBS = [
     *(("a3e76d3", name) for name in ("llama", "bloom", "wan", "mmdit", "explicit")),
     *(("5f1cce2", name) for name in ("llama", "bloom", "plain", "mmdit")),
+    *(("022cc5ab", name) for name in ("llama", "bloom", "plain", "mmdit", "checkpointed")),
 ]
 # For each release, the file that says how its jobs went on.
-CONTINUED = {"a3e76d3": "continued.pt", "5f1cce2": "5f1cce2.pt"}
+CONTINUED = {"a3e76d3": "continued.pt", "5f1cce2": "5f1cce2.pt", "022cc5ab": "022cc5ab.pt"}
 
 
 def numbers(name):
@@ -100,12 +102,30 @@ def go_on(release, name):
     return own
 
 
-@pytest.mark.parametrize(("release", "name"), JOBS)
-def test_a_pickled_job_goes_on(ranks, release, name):
+def skip_with_older_libraries(release):
     for library, version in numbers(CONTINUED[release])["versions"].items():
         if Version(importlib.metadata.version(library)) < Version(version):
             pytest.skip(f"the pickles hold objects of {library} {version}; this one is older")
+
+
+@pytest.mark.parametrize(("release", "name"), JOBS)
+def test_a_pickled_job_goes_on(ranks, release, name):
+    skip_with_older_libraries(release)
     assert_split(ranks(go_on, release, name))
+
+
+def go_on_with_separate_batches():
+    job = unpickled("022cc5ab", "separate")
+    expected = numbers("022cc5ab.pt")["separate"]
+    losses = train(job, expected["batches"])
+    assert_close(parameters(job["model"]), expected["parameters"])
+    if seqsync.torch.rank() == 0:  # each rank has its own loss, and this one has stored it
+        assert_close(torch.tensor(losses), torch.tensor(expected["losses"]))
+
+
+def test_a_pickled_job_with_separate_batches_goes_on(ranks):
+    skip_with_older_libraries("022cc5ab")
+    ranks(go_on_with_separate_batches)
 
 
 def resume():

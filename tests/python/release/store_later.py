@@ -1,18 +1,19 @@
-"""Writes 5f1cce2.pt. Run it with the package of commit 5f1cce2, never a later one:
+"""Writes COMMIT.pt for a release after a3e76d3. Run it with the package of that commit:
 
-    seqctl run -n 1 -w 2 -- python tests/python/release/store_5f1cce2.py
+    seqctl run -n 1 -w 2 -- python tests/python/release/store_later.py 022cc5ab
 
-Between them, its jobs have every name that this release puts into a pickled model. The other
+Between them, the jobs have every name that the release puts into a pickled model. The other
 packages are those of tests/python/constraints.txt.
 """
 
 import io
+import sys
 import zlib
 
 import torch
 import transformers
-from release_jobs import FOLDER, STEPS, TOKENS, parameters, sgd, train
-from store import bloom, llama, save
+from release_jobs import DECODER, FOLDER, STEPS, TOKENS, parameters, sgd, train
+from store import bloom, llama, save, text
 from torch import nn
 
 from seqsync.torch import parallelize
@@ -29,6 +30,25 @@ def mmdit():
     return job, lambda: {"img": torch.randn(1, TOKENS, 4)}
 
 
+def checkpointed():
+    job, draw = llama()
+    job["model"].gradient_checkpointing_enable()
+    job["model"].disable_input_require_grads()  # its hook is a closure, which does not pickle
+    return job, draw
+
+
+def separate():
+    model = transformers.LlamaForCausalLM(transformers.LlamaConfig(**DECODER))
+    parallelize(model, per_rank_batches="separate")
+    return {"model": model}, lambda: [text(TOKENS - 4), text(4)]
+
+
+JOBS = {
+    "5f1cce2": (llama, bloom, plain, mmdit),
+    "022cc5ab": (llama, bloom, plain, mmdit, checkpointed, separate),
+}
+
+
 def compressed(job):
     """The pickle as a tensor of bytes, so that a test can load one job without the others."""
     file = io.BytesIO()
@@ -36,10 +56,10 @@ def compressed(job):
     return torch.frombuffer(bytearray(zlib.compress(file.getvalue())), dtype=torch.uint8)
 
 
-def main():
+def main(release):
     libraries = torch, transformers
     stored = {"versions": {x.__name__: x.__version__.partition("+")[0] for x in libraries}}
-    for build in llama, bloom, plain, mmdit:
+    for build in JOBS[release]:
         torch.manual_seed(0)
         job, draw = build()
         job["optimizer"] = sgd(job["model"])
@@ -52,9 +72,9 @@ def main():
             "losses": train(job, batches),
             "parameters": parameters(job["model"]),
         }
-    save(stored, "5f1cce2.pt")
+    save(stored, f"{release}.pt")
 
 
 if __name__ == "__main__":
     torch.set_num_threads(1)
-    main()
+    main(sys.argv[1])
