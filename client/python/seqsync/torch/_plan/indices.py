@@ -8,15 +8,16 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from seqsync.torch._plan.runs import as_array, cut_ranges, indices_of
+
 
 def arange(count: int) -> Tensor:
     return torch.arange(count, device="cpu")
 
 
 def expand(first: Tensor, count: Tensor) -> Tensor:
-    """The integers of the ranges that begin at `first`, end to end."""
-    shifts = (first - count.cumsum(0) + count).repeat_interleave(count)
-    return arange(len(shifts)) + shifts
+    """As `indices_of`, for tensors."""
+    return torch.from_numpy(indices_of(as_array(first), as_array(count)))
 
 
 class Ranges:
@@ -68,10 +69,7 @@ class Ranges:
 
     def take(self, positions: Ranges) -> Ranges:
         """As `self.indices[positions.indices]`."""
-        ends = positions.first + positions.count
-        first = torch.searchsorted(self.offsets, positions.first, right=True) - 1
-        overlapped = torch.searchsorted(self.offsets, ends) - first
-        at = expand(first, overlapped)
-        start = positions.first.repeat_interleave(overlapped).maximum(self.offsets[at])
-        end = ends.repeat_interleave(overlapped).minimum(self.offsets[at] + self.count[at])
-        return Ranges(start + self.shifts[at], end - start, positions.is_reversed)
+        wanted = as_array(positions.first), as_array(positions.count)
+        own = as_array(self.offsets), as_array(self.offsets + self.count)
+        _, at, start, count = map(torch.from_numpy, cut_ranges(*wanted, *own))
+        return Ranges(start + self.shifts[at], count, positions.is_reversed)

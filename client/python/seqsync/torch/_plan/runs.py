@@ -44,6 +44,23 @@ def changes(*columns: Array) -> Array:
     return differs.nonzero()[0]
 
 
+def cut_ranges(
+    first: Array, count: Array, starts: Array, ends: Array
+) -> tuple[Array, Array, Array, Array]:
+    """Cuts ranges at the bounds of runs that lie end to end, from `starts` to `ends`.
+
+    For each piece, it returns the numbers of its range and its run, its start and its length.
+    """
+    stop = first + count
+    first_run = ends.searchsorted(first, "right")
+    run_count = np.where(count > 0, starts.searchsorted(stop) - first_run, 0)
+    runs = indices_of(first_run, run_count)
+    ranges = np.arange(len(first)).repeat(run_count)
+    start = np.maximum(first[ranges], starts[runs])
+    end = np.minimum(stop[ranges], ends[runs])
+    return ranges, runs, start, end - start
+
+
 class Pieces(NamedTuple):
     """Ranges that are cut so that each piece lies within one run."""
 
@@ -126,14 +143,8 @@ class Runs:
 
     def cut(self, first: Array, count: Array) -> Pieces:
         """Cuts ranges of positions wherever the value changes."""
-        ends = first + count
-        first_run = self.ends.searchsorted(first, "right")
-        run_count = np.where(count > 0, self.starts.searchsorted(ends) - first_run, 0)
-        runs = indices_of(first_run, run_count)
-        ranges = np.arange(len(first)).repeat(run_count)
-        start = np.maximum(first[ranges], self.starts[runs])
-        end = np.minimum(ends[ranges], self.ends[runs])
-        return Pieces(ranges, self.values[runs], start, end - start)
+        ranges, runs, start, lengths = cut_ranges(first, count, self.starts, self.ends)
+        return Pieces(ranges, self.values[runs], start, lengths)
 
     def take(self, first: Integers, count: Integers) -> Runs:
         """As `table[indices_of(first, count)]`."""
