@@ -22,7 +22,6 @@ from seqsync.errors import Error
 from seqsync.torch._core import differences, replicas, streams
 from seqsync.torch._internals import compat
 from seqsync.torch._transport.group import Group
-from seqsync.torch._transport.memory import checksum
 
 # Stochastic rounding adds at most a last place in each step, so it stays within this multiple of
 # the tolerance until the next comparison.
@@ -70,8 +69,8 @@ class Drift:
             return None
         writes = compat.write_count(x) - self._writes[name]
         steps = replicas.optimizer_steps() - self._optimizer_steps
-        states = [each for each in streams.get_states(x.device) if isinstance(each, Tensor)]
-        return _Update((writes, steps, replicas.learning_rates()), tuple(map(checksum, states)))
+        random_states = tuple(streams.torch_digests(x.device))
+        return _Update((writes, steps, replicas.learning_rates()), random_states)
 
 
 class _Update(NamedTuple):

@@ -7,10 +7,9 @@ So all begin with the weights of rank 0. From then on, weights.py and drift.py c
 from __future__ import annotations
 
 import functools
-import random
-import sys
 import weakref
 from collections.abc import Iterable, Mapping
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -18,7 +17,7 @@ from torch.optim.optimizer import Optimizer
 
 from seqsync import _patches
 from seqsync.errors import Error, UnsupportedError, warn
-from seqsync.torch._core import differences, owners
+from seqsync.torch._core import differences, owners, streams
 from seqsync.torch._core.inputs import check_equal
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.parts import is_wrapper, parts_of
@@ -86,32 +85,21 @@ def _broadcast(group: Group, x: Tensor) -> None:
 
 def equalize_rng(group: Group, device: torch.device) -> None:
     """Gives every rank the random state of rank 0, whose module is on `device`."""
-    numpy = sys.modules.get("numpy")
-    _equalize_seed_and_gpu_rng(group, device)
+    streams.load_numpy()
+    first: Any = None
+    if group.rank == 0:
+        first = torch.initial_seed(), streams.get_states(streams.gpu_in_use(device))
+    seed, (cpu_state, *gpu_states, python_state, numpy_state) = group.objects(first)[0]
+    if group.rank == 0:
+        return
 
-    state = torch.get_rng_state()
-    group.transport.broadcast(state)
-    torch.set_rng_state(state)
-
-    states = random.getstate(), numpy.random.get_state() if numpy else None
-    python_state, numpy_state = group.objects(states if group.rank == 0 else None)[0]
-    random.setstate(python_state)
-    if numpy and numpy_state:
-        numpy.random.set_state(numpy_state)
-
-
-def _equalize_seed_and_gpu_rng(group: Group, device: torch.device) -> None:
-    gpu_state = None
-    if group.rank == 0 and torch.cuda.is_initialized():
-        gpu_state = torch.cuda.get_rng_state(device if device.type == "cuda" else "cuda").tolist()
-    seed, gpu_state = group.objects((torch.initial_seed(), gpu_state))[0]
     if seed != torch.initial_seed():
         torch.manual_seed(seed)  # which also seeds accelerators that rank 0 has not used yet
-    if gpu_state and group.rank != 0:
+    streams.set_states(torch.device("cpu"), [cpu_state, python_state, numpy_state])
+    if gpu_states:
         torch.cuda.init()  # or a deferred seed would come last
-        state = torch.tensor(gpu_state, dtype=torch.uint8, device="cpu")
         # The script may not have chosen this rank's GPU yet.
-        torch.cuda.set_rng_state_all([state] * torch.cuda.device_count())
+        torch.cuda.set_rng_state_all(gpu_states * torch.cuda.device_count())
 
 
 @functools.cache

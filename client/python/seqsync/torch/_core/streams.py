@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
+import importlib
 import pickle
 import random
 import sys
@@ -34,8 +35,7 @@ def draw_seed() -> int:
 
 def torch_states(device: torch.device) -> list[Tensor]:
     """Returns the states of the generators of the CPU and of `device`."""
-    others = [] if device.type == "cpu" else [torch.get_device_module(device).get_rng_state(device)]
-    return [torch.get_rng_state(), *others]
+    return [stream.get() for stream in _torch_streams(device)]
 
 
 def torch_digests(device: torch.device) -> list[int]:
@@ -44,16 +44,26 @@ def torch_digests(device: torch.device) -> list[int]:
 
 
 def restore_torch(device: torch.device, saved: list[Tensor]) -> None:
-    cpu_state, *device_states = saved
-    torch.set_rng_state(cpu_state)
-    for state in device_states:
-        torch.get_device_module(device).set_rng_state(state, device)
+    for stream, state in zip(_torch_streams(device), saved, strict=True):
+        stream.put(state)
+
+
+def gpu_in_use(device: torch.device) -> torch.device:
+    """Returns the GPU on which a model on `device` may draw, or the CPU if none is in use yet."""
+    if not torch.cuda.is_initialized():
+        return torch.device("cpu")
+    return device if device.type == "cuda" else torch.device("cuda")
+
+
+def load_numpy() -> None:
+    """Makes NumPy's stream count from now on. NumPy creates it only when it is first used."""
+    importlib.import_module("numpy.random")
 
 
 class _Stream(NamedTuple):
     """The global generator of one library."""
 
-    get: Callable[[], object]
+    get: Callable[[], Any]
     put: Callable[[Any], object]
     advance: Callable[[], object]
 
@@ -73,8 +83,7 @@ class Usage:
     was_used: bool = False
 
 
-def _streams(device: torch.device) -> list[_Stream]:
-    """Returns the streams of torch on the CPU and on `device`, of `random`, and of NumPy."""
+def _torch_streams(device: torch.device) -> list[_Stream]:
     found = [_Stream(torch.get_rng_state, torch.set_rng_state, lambda: torch.rand(1, device="cpu"))]
     if device.type != "cpu":
         module = torch.get_device_module(device)
@@ -85,9 +94,15 @@ def _streams(device: torch.device) -> list[_Stream]:
                 lambda: torch.rand(1, device=device),
             )
         )
-    found.append(_Stream(random.getstate, random.setstate, random.random))
+    return found
+
+
+def _streams(device: torch.device) -> list[_Stream]:
+    """Returns the streams of torch on the CPU and on `device`, of `random`, and of NumPy."""
+    found = [*_torch_streams(device), _Stream(random.getstate, random.setstate, random.random)]
     if numpy := sys.modules.get("numpy.random"):
-        return [*found, _Stream(numpy.get_state, numpy.set_state, numpy.random)]
+        get = functools.partial(numpy.get_state, legacy=False)  # which suits every bit generator
+        return [*found, _Stream(get, numpy.set_state, numpy.random)]
     # Another rank may have loaded NumPy, and all must have as many streams.
     return [*found, _Stream(lambda: None, lambda _: None, lambda: None)]
 
@@ -98,8 +113,8 @@ def _digest(state: object) -> int:
     return zlib.crc32(pickle.dumps(state))
 
 
-def get_states(device: torch.device) -> list[object]:
-    """Returns the states of the streams of torch, `random` and NumPy."""
+def get_states(device: torch.device) -> list[Any]:
+    """Returns the states of torch on the CPU and on `device`, of `random`, and of NumPy."""
     return [stream.get() for stream in _streams(device)]
 
 

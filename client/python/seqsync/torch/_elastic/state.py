@@ -15,7 +15,6 @@ from __future__ import annotations
 import copy
 import dataclasses
 import functools
-import random
 import sys
 import warnings
 from collections import Counter
@@ -29,6 +28,7 @@ from torch.utils.data import DataLoader
 
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch import _released
+from seqsync.torch._core import streams
 from seqsync.torch._core.runtime import History, Runtime
 from seqsync.torch._elastic import replica
 from seqsync.torch._internals.compat import buffers_of, tree_leaves, tree_map_only
@@ -217,22 +217,21 @@ class TrainingState:
         return sorted(devices, key=str)
 
     def _random(self) -> StateDict:
-        numpy = sys.modules.get("numpy")
+        streams.load_numpy()
+        cpu_state, python_state, numpy_state = streams.get_states(torch.device("cpu"))
         return {
-            "torch": torch.get_rng_state(),
-            "devices": [torch.get_device_module(x).get_rng_state(x) for x in self._accelerators],
-            "python": random.getstate(),
-            "numpy": numpy.random.get_state(legacy=False) if numpy else None,
+            "torch": cpu_state,
+            "devices": [streams.torch_states(device)[-1] for device in self._accelerators],
+            "python": python_state,
+            "numpy": numpy_state,
         }
 
     def _set_random(self, state: Mapping[str, Any]) -> None:
-        torch.set_rng_state(state["torch"].cpu())
-        for device, stream in zip(self._accelerators, state["devices"], strict=False):
-            torch.get_device_module(device).set_rng_state(stream.cpu(), device)
-        random.setstate(state["python"])
-        numpy = sys.modules.get("numpy")
-        if state["numpy"] and numpy:
-            numpy.random.set_state(state["numpy"])
+        streams.load_numpy()
+        cpu_state = state["torch"].cpu()
+        streams.set_states(torch.device("cpu"), [cpu_state, state["python"], state["numpy"]])
+        for device, device_state in zip(self._accelerators, state["devices"], strict=False):
+            streams.restore_torch(device, [cpu_state, device_state.cpu()])
 
 
 def _layer(mask: StateDict | None, **fields: Any) -> Layer:

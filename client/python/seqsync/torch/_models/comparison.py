@@ -21,7 +21,7 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.errors import Error, UnsupportedError, warn
-from seqsync.torch._core import owners, replicas
+from seqsync.torch._core import owners, replicas, streams
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.descriptions import describe_batch
 from seqsync.torch._core.structure import map_tensors, tensors_of
@@ -197,11 +197,12 @@ class Comparison:
             self._trial(split),
             torch.set_grad_enabled(is_separate or not self._compares_only_loss),
         ):
-            before = _random_states()
+            device = streams.gpu_in_use(self.context.runtime.device)
+            before = streams.torch_digests(device)
             loss = self.step()
             if not isinstance(loss, Tensor) or loss.numel() != 1:
                 raise Error("the step of verify must return the loss, a tensor of one element")
-            has_drawn = not all(map(torch.equal, before, _random_states()))
+            has_drawn = streams.torch_digests(device) != before
             gradients, outside = ({}, {}) if self._compares_only_loss else self._gradients(loss)
             value = whole(loss).item()
         if self.per_rank and not is_separate:  # a split call may return the loss of all samples
@@ -387,8 +388,3 @@ def _as_leaf(_: str, x: Tensor) -> Tensor:
 
 def _norm(x: Tensor) -> float:
     return float(x.abs().double().norm())
-
-
-def _random_states() -> list[Tensor]:
-    on_gpu = [torch.cuda.get_rng_state()] if torch.cuda.is_initialized() else []
-    return [torch.get_rng_state(), *on_gpu]
