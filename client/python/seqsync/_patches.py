@@ -1,7 +1,8 @@
 """Every change that seqsync makes to Python, PyTorch and other libraries.
 
 Each function installs one patch, and says why no public interface would do. The replacements come
-from the callers, so this module imports no library until it is patched.
+from the callers, so this module imports no library until it is patched. The exception is `patched`,
+with which the whole package sets an attribute for a while.
 docs/development/architecture.md lists how long each patch lasts.
 """
 
@@ -32,17 +33,30 @@ _COLLECTIVES = tuple("allgather allreduce alltoall barrier broadcast gather redu
 
 
 @contextlib.contextmanager
-def _replaced(target: object, name: str, replacement: object) -> Iterator[None]:
-    is_inherited = name not in vars(target)
+def patched(target: object, name: str, value: object) -> Iterator[None]:
+    """Sets an attribute of `target` itself for the duration of the block.
+
+    It goes around `__setattr__`, with which a wrapper of a module would pass the value on.
+    """
+    is_own = name in vars(target)
     original = vars(target).get(name)
-    setattr(target, name, replacement)
+    _set_own(target, name, value)
     try:
         yield
     finally:
-        if is_inherited:
+        if is_own:
+            _set_own(target, name, original)
+        elif isinstance(target, type):
             delattr(target, name)
         else:
-            setattr(target, name, original)
+            del vars(target)[name]
+
+
+def _set_own(target: object, name: str, value: object) -> None:
+    if isinstance(target, type):  # whose `vars` are read-only
+        setattr(target, name, value)
+    else:
+        vars(target)[name] = value
 
 
 def _around(original: Function, wrapper: Function) -> Function:
@@ -112,7 +126,7 @@ class _PatchingFinder:
     def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
         if name != self._name or self._is_searching:
             return None
-        with _replaced(self, "_is_searching", True):
+        with patched(self, "_is_searching", True):
             spec = importlib.util.find_spec(name)
         if spec is None or spec.loader is None:
             return spec
@@ -230,9 +244,9 @@ def tensor_methods(
         yield
         return
     with (
-        _replaced(tensor_class, "data", data),
-        _replaced(tensor_class, "register_hook", register_hook),
-        _replaced(tensor_class, "retain_grad", retain_grad),
+        patched(tensor_class, "data", data),
+        patched(tensor_class, "register_hook", register_hook),
+        patched(tensor_class, "retain_grad", retain_grad),
     ):
         yield
 
@@ -254,7 +268,7 @@ def data_assignment(check: Callable[[Any, Any], None]) -> None:
 
 def autograd_backward(backward: Function) -> Patch:
     """Replaces `torch.autograd.backward`, since no hook announces a reentrant checkpoint's pass."""
-    return _replaced(sys.modules["torch.autograd"], "backward", backward)
+    return patched(sys.modules["torch.autograd"], "backward", backward)
 
 
 def graph_capture(methods: Iterable[tuple[object, str, Function]]) -> None:
@@ -265,7 +279,7 @@ def graph_capture(methods: Iterable[tuple[object, str, Function]]) -> None:
 
 def original_function(namespace: object, name: str, original: Function) -> Patch:
     """Undoes a script's patch while its operator runs, since a rule may call it by its name."""
-    return _replaced(namespace, name, original)
+    return patched(namespace, name, original)
 
 
 def global_module_hook(kind: str, hook: Function) -> RemovableHandle:
@@ -323,7 +337,7 @@ def collective_methods(notice: Callable[[], None]) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         for name in list(vars(group_class)):
             if name.replace("_", "").startswith(_COLLECTIVES) and not name.startswith("__"):
-                stack.enter_context(_replaced(group_class, name, wrap(getattr(group_class, name))))
+                stack.enter_context(patched(group_class, name, wrap(getattr(group_class, name))))
         yield
 
 
@@ -343,7 +357,7 @@ def before_steps(check: Callable[[object], None]) -> Iterator[None]:
             cls = pending.pop()
             pending += cls.__subclasses__()
             if step := vars(cls).get("step"):
-                stack.enter_context(_replaced(cls, "step", _around(step, check_and_step)))
+                stack.enter_context(patched(cls, "step", _around(step, check_and_step)))
         yield
 
 
@@ -353,7 +367,7 @@ def autograd_engine(run: Function) -> Patch:
     `run` gets the original function and its arguments.
     """
     autograd = sys.modules["torch.autograd"]
-    return _replaced(autograd, "_engine_run_backward", _around(autograd._engine_run_backward, run))
+    return patched(autograd, "_engine_run_backward", _around(autograd._engine_run_backward, run))
 
 
 def collectives_and_save(modules: Iterable[ModuleType], wrappers: Mapping[int, Function]) -> None:
@@ -374,12 +388,12 @@ def collectives_and_save(modules: Iterable[ModuleType], wrappers: Mapping[int, F
 
 def registry_entry(registry: Any, name: str, function: Function) -> Patch:
     """Replaces an attention or a mask function. Models branch on its name, so that must stay."""
-    return _replaced(registry, "_local_mapping", {**registry._local_mapping, name: function})
+    return patched(registry, "_local_mapping", {**registry._local_mapping, name: function})
 
 
 def eager_attention(modeling: ModuleType, function: Function) -> Patch:
     """Replaces eager attention, which is in no registry but in the file of each model."""
-    return _replaced(modeling, "eager_attention_forward", function)
+    return patched(modeling, "eager_attention_forward", function)
 
 
 def skip_first_batches(function: Function) -> None:
@@ -425,7 +439,7 @@ def trainer_methods(module: ModuleType, before_use: Callable[[Any], None]) -> No
 
 def trainer_attribute(trainer: object, name: str, value: object) -> Patch:
     """Replaces a method of one trainer whose result must be that for the batch's own rank."""
-    return _replaced(trainer, name, value)
+    return patched(trainer, name, value)
 
 
 # DeepSpeed
@@ -435,8 +449,8 @@ def trainer_attribute(trainer: object, name: str, value: object) -> Patch:
 def deepspeed_boundary(engine: object) -> Iterator[None]:
     """Has an engine accumulate, and not count that. It has no `no_sync` for ZeRO-2 and ZeRO-3."""
     with (
-        _replaced(engine, "is_gradient_accumulation_boundary", lambda: False),
-        _replaced(engine, "step", lambda *_, **__: None),
+        patched(engine, "is_gradient_accumulation_boundary", lambda: False),
+        patched(engine, "step", lambda *_, **__: None),
     ):
         yield
 
@@ -447,7 +461,7 @@ def deepspeed_accumulation(optimizer: Any) -> Patch:
     With offloading, DeepSpeed 0.16 would otherwise keep only the gradients of the last one.
     """
     steps = max(optimizer.gradient_accumulation_steps, 2)
-    return _replaced(optimizer, "gradient_accumulation_steps", steps)
+    return patched(optimizer, "gradient_accumulation_steps", steps)
 
 
 def deepspeed_runners(module: ModuleType, export: Callable[[Any], None]) -> None:
@@ -535,5 +549,5 @@ def trl_gathers(module_names: Iterable[str], accelerator: object) -> Iterator[No
             for name in ("gather", "gather_object"):
                 function = getattr(module, name, None)
                 if function and inspect.unwrap(function) is inspect.unwrap(getattr(utils, name)):
-                    stack.enter_context(_replaced(module, name, getattr(accelerator, name)))
+                    stack.enter_context(patched(module, name, getattr(accelerator, name)))
         yield

@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor, nn
 
+from seqsync._patches import patched
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.structure import map_tensors
@@ -57,7 +58,6 @@ from seqsync.torch._models.wrap import (
     Wrapping,
     in_graphs,
     is_wrapped,
-    patched,
     unrecorded,
     wrap,
     wrapped,

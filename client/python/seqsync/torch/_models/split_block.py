@@ -14,10 +14,10 @@ from collections.abc import Iterator
 
 from torch import nn
 
+from seqsync._patches import patched
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._internals import compat
 from seqsync.torch._models.adapter import Adapter
-from seqsync.torch._models.wrap import patched
 from seqsync.torch._sharded.call import is_bypassed, running
 from seqsync.torch._sharded.interop import block, functions
 

@@ -15,13 +15,14 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor, nn
 
+from seqsync._patches import patched
 from seqsync.errors import warn
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.module_tree import has_stack, is_trainable
 from seqsync.torch._models.unsplit_flops import LayerFlops
-from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, patched
+from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
 from seqsync.torch._sharded.call import MIN_TOKENS, is_bypassed
 from seqsync.torch._sharded.interop import block
 from seqsync.torch._sharded.interop.entry import entered

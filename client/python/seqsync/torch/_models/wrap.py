@@ -18,15 +18,15 @@ Dynamo can trace. See `in_graphs`.
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import inspect
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator
 from typing import Any
 
 import torch
 from torch import nn
 
+from seqsync._patches import patched
 from seqsync.torch._internals import compat, dynamo
 from seqsync.torch._models import compiled_layers
 from seqsync.torch._sharded.call import running
@@ -220,16 +220,3 @@ def unrecorded(wrapping: Wrapping) -> Wrapping:
 
 
 _resume_unrecorded = compat.unrecorded(_resume)
-
-
-@contextlib.contextmanager
-def patched(target: object, name: str, value: object) -> Iterator[None]:
-    """Sets an attribute of `target` itself for the duration of the block."""
-    attributes = vars(target)
-    previous = {name: attributes[name]} if name in attributes else {}
-    attributes[name] = value
-    try:
-        yield
-    finally:
-        del attributes[name]
-        attributes.update(previous)

@@ -27,6 +27,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
+from seqsync._patches import patched
 from seqsync.errors import UnsupportedError, warn
 from seqsync.torch._core import ddp_order
 from seqsync.torch._core.structure import tensors_of
@@ -40,7 +41,7 @@ from seqsync.torch._models.separate import cost, obstacles, plan, shared_call
 from seqsync.torch._models.separate.blocks import Blocks
 from seqsync.torch._models.separate.graph import Chain
 from seqsync.torch._models.separate.packing import Packed, pack
-from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, patched
+from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
 
 
 class _OwnCall(NamedTuple):

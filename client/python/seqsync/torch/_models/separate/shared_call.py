@@ -19,6 +19,7 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import Node
 
+from seqsync._patches import patched
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._core import streams
 from seqsync.torch._core.structure import tensors_of
@@ -33,7 +34,7 @@ from seqsync.torch._models.separate.blocks import Block, Blocks
 from seqsync.torch._models.separate.graph import Chain, Grads
 from seqsync.torch._models.separate.packing import Packed, Snapshot, broadcast, pack
 from seqsync.torch._models.separate.state import CallState
-from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, patched
+from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.logits.head_blocks import Transform
 from seqsync.torch._sharded.tensor import full_tensor

@@ -21,11 +21,12 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from seqsync._patches import patched
 from seqsync.torch._internals.compat import CALL_METHOD, hooks_of, uncompiled, unrecorded
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.transformers import padding, script_code, sources
 from seqsync.torch._models.transformers.scope import ModelScope
-from seqsync.torch._models.wrap import follow_class, patched
+from seqsync.torch._models.wrap import follow_class
 from seqsync.torch._sharded.attention.masks import Keys, MaskInfo
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
 from seqsync.torch._sharded.rules.planned_attention import attend

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from seqsync._patches import patched
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core.context import Context
 from seqsync.torch._internals.private_names import TURNS
@@ -24,7 +25,7 @@ from seqsync.torch._models.memory_options import MemoryOptions
 from seqsync.torch._models.module_tree import has_stack
 from seqsync.torch._models.parallelize import install_adapter
 from seqsync.torch._models.turns import wrappers
-from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, patched
+from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
 
 
 @dataclasses.dataclass

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, fx
 
+from seqsync._patches import patched
 from seqsync.torch._internals import compat, symbolic
 from seqsync.torch._internals.symbolic import NotLocal
 from seqsync.torch._sharded.call import SplitCall, running
@@ -102,9 +103,9 @@ class _Rehearsal:
         """Puts the stand-ins in place, and hides the rehearsal from checkpoints and reports."""
         grad_enabled = torch.is_grad_enabled()
         with (
-            _set(running, "call", self._stand_ins.call),
-            _set(running, "scope", running.scope and ScopeStandIn(running.scope)),
-            _set(measuring, "current", None),
+            patched(running, "call", self._stand_ins.call),
+            patched(running, "scope", running.scope and ScopeStandIn(running.scope)),
+            patched(measuring, "current", None),
             torch.inference_mode(False),  # whose tensors do not count writes
             torch.set_grad_enabled(grad_enabled),
             torch.autograd.graph.saved_tensors_hooks(lambda _: None, lambda x: x),
@@ -245,13 +246,3 @@ def _describe_output(y: Tensor) -> ShardedOutput | PlainOutput:
 def _device_of(values: Values) -> torch.device:
     devices = (x.device for x in tensors_in(values.values(), []))
     return next((x for x in devices if x.type != "cpu"), torch.device("cpu"))
-
-
-@contextlib.contextmanager
-def _set(target: object, name: str, value: object) -> Iterator[None]:
-    previous = getattr(target, name)
-    setattr(target, name, value)
-    try:
-        yield
-    finally:
-        setattr(target, name, previous)

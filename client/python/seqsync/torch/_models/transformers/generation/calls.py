@@ -20,6 +20,7 @@ import torch
 from torch import Tensor, nn
 from transformers import Cache, PreTrainedModel
 
+from seqsync._patches import patched
 from seqsync.errors import Error, warn
 from seqsync.torch._core import streams
 from seqsync.torch._core.structure import map_tensors
@@ -31,7 +32,7 @@ from seqsync.torch._models.transformers import attention, mask, padding, registr
 from seqsync.torch._models.transformers.generation import cache as kv
 from seqsync.torch._models.transformers.generation import cached_attention
 from seqsync.torch._models.transformers.scope import batch_shape
-from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, patched
+from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall
 from seqsync.torch._sharded.interop import block
 from seqsync.torch._sharded.tensor import full_tensor

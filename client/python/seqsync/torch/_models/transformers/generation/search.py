@@ -14,13 +14,14 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor, nn
 from transformers import Cache, PreTrainedModel, StoppingCriteriaList
 
+from seqsync._patches import patched
 from seqsync.errors import Error
 from seqsync.torch._core import streams
 from seqsync.torch._core.rounds import Intent
 from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._models.arguments import Inputs, by_name
 from seqsync.torch._models.transformers.generation import cache as kv
-from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, patched, wrapped
+from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, wrapped
 from seqsync.torch._sharded.interop import block
 
 if TYPE_CHECKING:
