@@ -101,7 +101,9 @@ def import_faults(module, tree):
         elif within(name, "torch") and "._" in name and module not in USE_PRIVATE_TORCH:
             yield f"imports the private name {name}"
         elif (
-            name != target and within(module, "torch") and not within(target, "errors", "_patches")
+            name != target
+            and within(module, "torch")
+            and not within(target, "errors", "_packages", "_patches")
         ):
             layer = next(layer for layer in IMPORTS if within(module, layer))
             own = ".".join(layer.split(".")[:2])
@@ -117,7 +119,7 @@ def import_faults(module, tree):
                 if folder(folder(target)) != folder(module):
                     yield f"imports the private name {name}"
         elif name != target and within(module, "integrations"):
-            allowed = ["errors", "_option_variables", "_patches", "integrations"]
+            allowed = ["errors", "_option_variables", "_packages", "_patches", "integrations"]
             if within(module, "integrations.split"):  # it drives the turns step by step
                 allowed += ["torch._models.turns", "torch._core.structure", "torch._sharded.call"]
             if not (target == "torch" or within(target, *allowed)):

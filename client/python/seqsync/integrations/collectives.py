@@ -21,13 +21,10 @@ import torch
 import torch.distributed as dist
 from accelerate import utils
 
-from seqsync import _patches
+from seqsync import _packages, _patches
 from seqsync.errors import UnsupportedError, warn
 
 Check = Callable[[str, str, dict[str, Any]], None]  # gets a title, a name and the arguments
-
-# These packages count processes throughout, or `trainer.py` adapts them.
-_LIBRARIES = {"accelerate", "deepspeed", "seqsync", "torch", "transformers", "trl"}
 
 # The functions that take the number of a process, or combine the values of all processes. `isend`
 # and `irecv` must stay as they are, since `P2POp` recognizes them by identity.
@@ -88,7 +85,7 @@ script = Script()
 
 
 def is_script(package: str) -> bool:
-    return package not in _LIBRARIES
+    return package not in _packages.KNOWN_COLLECTIVES
 
 
 def calling_package() -> str:

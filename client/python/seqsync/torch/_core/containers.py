@@ -14,14 +14,11 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
+from seqsync import _packages
+
 Items = Mapping[Any, object]  # the contents of a container, by key, index or `Attribute`
 
 SCALARS = frozenset({type(None), bool, int, float, str})
-# Their objects, such as data sets, loggers and trainers, belong to the process and not to a batch.
-PROCESS_PACKAGES = frozenset(
-    "torch seqsync accelerate deepspeed datasets tokenizers tqdm wandb "
-    "lightning lightning_fabric pytorch_lightning".split()
-)
 _PLAIN_MODULES = "abc", "typing", "collections", "collections.abc", "argparse"
 _PLAIN_BASES = object, types.SimpleNamespace
 _LONG = 16  # a longer list or dict of scalars, such as a vocabulary, is not entered
@@ -101,7 +98,7 @@ def _is_plain_base(base: type) -> bool:
     if module in _PLAIN_MODULES or module.startswith("torch.distributions."):
         return True
     package = package_of(base)
-    if package in PROCESS_PACKAGES or package in sys.stdlib_module_names:
+    if package in _packages.PROCESS_OBJECTS or package in sys.stdlib_module_names:
         return False
     # A class of an extension keeps its state where Python does not see it.
     is_native = isinstance(vars(base).get("__new__"), types.BuiltinFunctionType)

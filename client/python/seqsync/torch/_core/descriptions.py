@@ -19,6 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from seqsync import _packages
 from seqsync.errors import warn
 from seqsync.torch._core import containers
 from seqsync.torch._core.structure import Leaf, leaves_of, tensors_of
@@ -34,7 +35,7 @@ _COLLECTIONS = Mapping, list, tuple, deque
 _FUNCTIONS = types.FunctionType, types.MethodType, functools.partial
 # They hold nothing of a batch.
 _NO_DATA = nn.Module, io.IOBase, types.ModuleType, types.BuiltinFunctionType, types.EllipsisType
-_NO_DATA_PACKAGES = containers.PROCESS_PACKAGES | {"logging", "threading", "_thread", "re"}
+_NO_DATA_PACKAGES = _packages.PROCESS_OBJECTS | {"logging", "threading", "_thread", "re"}
 # Scripts pass their parsed arguments to models, and these differ in every process.
 _OF_PROCESS = frozenset(
     "rank local_rank global_rank node_rank process_index local_process_index "

@@ -19,7 +19,7 @@ from typing import NamedTuple
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
-from seqsync import _patches
+from seqsync import _packages, _patches
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
@@ -40,11 +40,7 @@ _PARAMETER_HOOK_SOURCES = (
     "transformers.trainer",
 )
 _MODULE_HOOK_SOURCES = (
-    "accelerate.",
-    "deepspeed.",
-    "diffusers.",
-    "peft.",
-    "seqsync.",
+    *(f"{package}." for package in _packages.KNOWN_HOOKS),
     "torch.ao.",
     "torch.distributed.",
     "torch.export.",
@@ -54,7 +50,6 @@ _MODULE_HOOK_SOURCES = (
     "torch.nn.utils.spectral_norm",
     "torch.nn.utils.weight_norm",
     "torch.utils.module_tracker",
-    "transformers.",
 )
 # Their decorators, such as `torch.no_grad()` and `torch.compiler.disable`, may be around any hook.
 _DECORATOR_SOURCES = "torch.", "contextlib"

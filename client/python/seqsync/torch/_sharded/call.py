@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import torch
 from torch import Tensor
 
+from seqsync import _packages
 from seqsync.errors import Error
 from seqsync.torch._core.call import Call
 from seqsync.torch._core.context import Context
@@ -38,7 +39,6 @@ T = TypeVar("T")
 
 MIN_TOKENS = 16  # a shorter axis is not worth splitting
 _CONTEXT_MAX = 1024  # tokens of a sample
-_LIBRARIES = "seqsync", "torch", "einops", "contextlib", "accelerate", "tqdm"
 READ_REMEDY = (
     "a sharded tensor is spread over the ranks, so all ranks must make the same uses of it, with "
     "equal operands; call seqsync.torch.whole(x) on every rank and use its result on one, or use "
@@ -273,7 +273,7 @@ def source_line() -> str:
 
 def _in_library(frame: FrameType) -> bool:
     package, _, _ = str(frame.f_globals.get("__name__")).partition(".")
-    return package in _LIBRARIES
+    return package in _packages.SKIPPED_FRAMES
 
 
 @compat.unrecorded

@@ -21,12 +21,13 @@ from typing import Any
 
 from torch import nn
 
+from seqsync import _packages
 from seqsync.torch._core import containers
 from seqsync.torch._models.separate.values import CONTAINERS
 
 _OF_EVERY_MODULE = frozenset(vars(nn.Module())) - {"training"}
 
-PROCESS_PACKAGES = containers.PROCESS_PACKAGES | sys.stdlib_module_names
+_PROCESS_PACKAGES = _packages.PROCESS_OBJECTS | sys.stdlib_module_names
 _PLAIN_BASES = object, abc.ABC, typing.Generic, types.SimpleNamespace, argparse.Namespace
 _FUNCTIONS = types.FunctionType, types.MethodType, functools.partial
 DEPTH_MAX = 3  # attributes and items between a module and an object
@@ -122,4 +123,4 @@ def _bound_directly(function: Any) -> list[Any]:
 def is_plain(kind: type) -> bool:
     """Returns whether `kind` is a class of the script, or of a library of models."""
     bases = [base for base in kind.__mro__ if base not in _PLAIN_BASES]
-    return PROCESS_PACKAGES.isdisjoint(str(base.__module__).partition(".")[0] for base in bases)
+    return _PROCESS_PACKAGES.isdisjoint(str(base.__module__).partition(".")[0] for base in bases)

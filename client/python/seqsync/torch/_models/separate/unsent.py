@@ -20,19 +20,13 @@ from typing import Any, NamedTuple
 import numpy as np
 from torch import Tensor, nn
 
+from seqsync import _packages
 from seqsync.torch._internals import compat
 from seqsync.torch._models.separate import objects
 from seqsync.torch._models.separate.values import CONTAINERS, is_data, is_scalar
 
 _ITEMS_MAX = 1024  # that are read of one variable; of larger containers, only the length is
-_LIBRARIES = objects.PROCESS_PACKAGES | {
-    "transformers",
-    "diffusers",
-    "peft",
-    "timm",
-    "torchvision",
-    "numpy",
-}
+_LIBRARIES = _packages.UNWATCHED_GLOBALS | sys.stdlib_module_names
 
 Contents = dict[str, Any]  # scalars, arrays and tensors, by their path inside one variable
 

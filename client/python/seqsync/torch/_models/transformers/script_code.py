@@ -21,16 +21,13 @@ from typing import NamedTuple
 from torch import nn
 from transformers import GenerationMixin, PreTrainedModel
 
+from seqsync import _packages
 from seqsync.torch._internals import compat
 from seqsync.torch._models.hooks import is_of_script
 from seqsync.torch._models.transformers import sources
 from seqsync.torch._sharded.call import SplitCall
 
-_LIBRARIES = {
-    *"seqsync torch transformers accelerate peft trl deepspeed".split(),
-    *"bitsandbytes torchao kernels liger_kernel numpy typing_extensions".split(),
-    *(sys.stdlib_module_names - {"unittest"}),
-}
+_LIBRARIES = _packages.KNOWN_FUNCTIONS | (sys.stdlib_module_names - {"unittest"})
 # In these modules, the search also follows the global functions that a function names.
 _MODEL_CODE = (
     "torch.nn.modules.activation",

@@ -1,0 +1,55 @@
+"""Tells the code of libraries from that of the script.
+
+The answer depends on the use: TRL's collectives are known, but its hooks count as the script's.
+So the table has a column for each use, and the constants below say what a mark means.
+"""
+
+from __future__ import annotations
+
+_TABLE = """
+package             frames  collectives  hooks  functions  objects  globals
+seqsync             x       x            x      x          x        x
+torch               x       x            -      x          x        x
+accelerate          x       x            x      x          x        x
+deepspeed           -       x            x      x          x        x
+transformers        -       x            x      x          -        x
+trl                 -       x            -      x          -        -
+peft                -       -            x      x          -        x
+diffusers           -       -            x      -          -        x
+timm                -       -            -      -          -        x
+torchvision         -       -            -      -          -        x
+numpy               -       -            -      x          -        x
+bitsandbytes        -       -            -      x          -        -
+kernels             -       -            -      x          -        -
+liger_kernel        -       -            -      x          -        -
+torchao             -       -            -      x          -        -
+typing_extensions   -       -            -      x          -        -
+lightning           -       -            -      -          x        x
+lightning_fabric    -       -            -      -          x        x
+pytorch_lightning   -       -            -      -          x        x
+datasets            -       -            -      -          x        x
+tokenizers          -       -            -      -          x        x
+wandb               -       -            -      -          x        x
+tqdm                x       -            -      -          x        x
+contextlib          x       -            -      -          -        -
+einops              x       -            -      -          -        -
+"""
+
+
+def _marked(column: str) -> frozenset[str]:
+    header, *rows = map(str.split, _TABLE.strip().splitlines())
+    return frozenset(row[0] for row in rows if row[header.index(column)] == "x")
+
+
+# Their frames only pass on a call of the script, so a message names the line of their caller.
+SKIPPED_FRAMES = _marked("frames")
+# They count processes throughout, or integrations/trainer.py adapts them.
+KNOWN_COLLECTIVES = _marked("collectives")
+# Their hooks on modules are known. For PyTorch, _models/hooks.py names single modules.
+KNOWN_HOOKS = _marked("hooks")
+# Inside a model of transformers, their functions do not rule out a shortcut.
+KNOWN_FUNCTIONS = _marked("functions")
+# Their objects, such as data sets, loggers and trainers, belong to the process and not to a batch.
+PROCESS_OBJECTS = _marked("objects")
+# Their global variables are not watched for the writes of a call.
+UNWATCHED_GLOBALS = _marked("globals")
