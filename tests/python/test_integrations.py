@@ -615,10 +615,8 @@ def collectives_of_processes(folder, added):
         torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))(torch.ones(2))
         dcp.save({"x": x}, checkpoint_id=folder / "checkpoint")
 
-    from seqsync.integrations.collectives import script
-
     for call in (all_reduce, utils.gather, lambda x: utils.reduce(x, "sum")):
-        script.warnings.clear()
+        seqsync.errors._issued.clear()
         with pytest.warns(seqsync.SeqsyncWarning, match="once for every rank") as caught:
             call(x)
             call(x)

@@ -204,8 +204,9 @@ def imported_without(paths):
     with contextlib.ExitStack() as stack:
         for path in filter(exists, paths):
             stack.enter_context(hidden(path))
+        stack.enter_context(mock.patch("seqsync.errors._issued", {}))
         for feature in FEATURES.values():
-            stack.enter_context(mock.patch.dict(vars(feature), _has_warned=False))
+            stack.enter_context(mock.patch.dict(vars(feature)))
             vars(feature).pop("missing", None)
         with warnings.catch_warnings():
             warnings.simplefilter("error", SeqsyncWarning)

@@ -1,6 +1,7 @@
 """seqsync's warnings pass the filters that ignore all warnings, but not those that name them."""
 
 import warnings
+import weakref
 
 import pytest
 
@@ -39,3 +40,27 @@ def test_a_filter_that_names_a_warning_silences_it(named):
     assert shown("silenced", named) == []
     assert shown("silenced", named, {"category": UserWarning}) == []
     assert shown("silenced", {"category": UserWarning}, named) == []
+
+
+def test_a_key_warns_once_for_each_scope_and_memory_is_bounded():
+    class Model:
+        pass
+
+    def is_issued(key, *scope):
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            errors.warn("text", key, *scope)
+        return bool(caught)
+
+    first, second = Model(), Model()
+    assert is_issued(None) and is_issued(None)
+    for scope in ([], [first], [second]):
+        assert is_issued("key of a test", *scope)
+        assert errors.has_warned("key of a test", *scope)
+        assert not is_issued("key of a test", *scope)
+
+    assert all(is_issued(number, first) for number in range(errors._KEYS_MAX))
+    assert not errors.has_warned("key of a test", first)
+    reference = weakref.ref(first)
+    del first
+    assert reference() is None

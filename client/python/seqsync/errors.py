@@ -5,6 +5,9 @@ from __future__ import annotations
 import functools
 import re
 import warnings
+import weakref
+from collections import deque
+from collections.abc import Hashable
 
 # Scripts, accelerate and Lightning skip or shrink a batch after a RuntimeError with such a phrase.
 # They would swallow an error that quotes one, and the ranks would go on out of step. Where all
@@ -86,8 +89,30 @@ class SeqsyncWarning(UserWarning):
         super().__init__(message)
 
 
-def warn(text: str) -> None:
-    """Issues a `SeqsyncWarning`, which only a filter that names it can silence."""
+class _Process:
+    """The scope of a warning that comes once in each process."""
+
+
+_KEYS_MAX = 256  # of one scope; beyond that, the oldest warning may come again
+_issued: weakref.WeakKeyDictionary[object, deque[Hashable]] = weakref.WeakKeyDictionary()
+
+
+def has_warned(key: Hashable, scope: object = _Process) -> bool:
+    """Lets a caller skip a costly check whose warning `warn` would drop."""
+    return key in _issued.get(scope, ())
+
+
+def warn(text: str, key: Hashable = None, scope: object = _Process) -> None:
+    """Issues a `SeqsyncWarning`, which only a filter that names it can silence.
+
+    Of the warnings with one `key`, only the first is issued for each `scope`, such as a model or a
+    class. The scope is not kept alive.
+    """
+    if key is not None:
+        if has_warned(key, scope):
+            return
+        _issued.setdefault(scope, deque(maxlen=_KEYS_MAX)).append(key)
+
     is_ignored = None  # by the first filter that matches, which is the one that Python obeys
     for action, message, category, module, _ in warnings.filters:
         names_module = "seqsync" in str(getattr(module, "pattern", module))

@@ -18,6 +18,7 @@ from torch.utils.checkpoint import checkpoint
 from versions import has, needs
 
 import seqsync.torch
+from seqsync import errors
 from seqsync.errors import SeqsyncWarning
 from seqsync.torch._core import device_attention, host_attention, kept
 from seqsync.torch._internals import private_names
@@ -162,7 +163,7 @@ def repeats_and_frees(model, reference, run, x):
     assert forward_kernels(lambda: loss.backward(retain_graph=True)) == 0
     if private_names.RETAIN_GRAPH.missing:  # so that the first pass has freed the results
         with pytest.warns(SeqsyncWarning, match="an earlier backward pass"):
-            kept.warn_of_recomputation.cache_clear()
+            errors._issued.clear()
             loss.backward()
     else:
         assert len(results) == len(model.layers)

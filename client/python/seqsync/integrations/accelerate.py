@@ -160,7 +160,7 @@ class Groups:
         if self.cp_size > 1:
             script.has_split = True
             script.has_shares = True
-            script.warn_once("shares", _SHARES)
+            warn(_SHARES, key="shares")
         return super().split_between_processes(inputs, apply_padding)  # type: ignore[misc]
 
     def prepare_data_loader(

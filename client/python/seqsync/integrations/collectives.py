@@ -73,12 +73,6 @@ class Script:
     knows_group: bool = False  # it has read `process_index`
     has_split: bool = False  # it has called `split_between_processes`
     has_shares: bool = False  # and has not collected the results yet
-    warnings: set[str] = dataclasses.field(default_factory=set)
-
-    def warn_once(self, kind: str, text: str) -> None:
-        if kind not in self.warnings:
-            self.warnings.add(kind)
-            warn(text)
 
 
 script = Script()
@@ -193,7 +187,7 @@ def _check_address(title: str, arguments: dict[str, Any]) -> None:
     # A script that knows its group may have produced the data on the ranks of that group.
     if type(number) is GroupNumber and script.knows_group:
         raise UnsupportedError(text)
-    script.warn_once("address", text)
+    warn(text, key="number of a group")
 
 
 def _check_combination(title: str, name: str, arguments: dict[str, Any]) -> None:
@@ -201,10 +195,10 @@ def _check_combination(title: str, name: str, arguments: dict[str, Any]) -> None
     is_sum = arguments.get("op") == dist.ReduceOp.SUM or arguments.get("reduction") == "sum"
     is_gather = name in _GATHERS and not script.has_split  # which gives each rank its own share
     if is_sum or is_gather:
-        script.warn_once(
-            "combination",
+        warn(
             f"{title} counts each batch once for every rank of its group, but "
             "accelerator.num_processes counts groups; use accelerator.gather() or reduce(). If all "
             "ranks are meant, count them with accelerator.state.num_processes, and pass the "
             "function of torch.distributed group=torch.distributed.group.WORLD",
+            key="combination",
         )

@@ -109,7 +109,6 @@ class Predictions:
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self._in_loop = False  # of Trainer, whose steps all ranks make
-        self._has_warned = False
         wrap_method(trainer, "evaluation_loop", self._loop)
 
     def _loop(self, loop: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -136,11 +135,12 @@ class Predictions:
         obstacle = self._obstacle(is_asked=setting == "1")
         if obstacle is None:
             return setting == "1" or of_any_rank(is_long)
-        if is_long and not self._has_warned:
-            self._has_warned = True
+        if is_long:
             warn(
                 f"with predict_with_generate, every rank computes whole prompts, since {obstacle}; "
-                f"{SPLIT_PREDICTIONS}=0 silences this warning"
+                f"{SPLIT_PREDICTIONS}=0 silences this warning",
+                key="whole prompts",
+                scope=self,
             )
         return False
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from seqsync import _option_variables
-from seqsync.errors import Error, UnsupportedError, warn
+from seqsync.errors import Error, UnsupportedError, has_warned, warn
 from seqsync.integrations import group_size, require
 
 if TYPE_CHECKING:
@@ -35,7 +35,6 @@ class Session:
         self.error: Error | None = None  # found where it could not be raised
         self.gathers_for_logs = False  # the running trainer's collectives do not change its loss
         self._reported: set[str] = set()
-        self._has_warned_of_collective = False
 
     def group_size(self, accelerator: Any) -> int:
         """Returns the number of ranks in a group. Collective the first time."""
@@ -111,16 +110,17 @@ class Session:
     def note_collective(self, title: str, *_: object) -> None:
         """Warns of a collective whose result may go into the loss of a turn."""
         is_before_backward = self.rotation is not None and self.rotation.passes == 0
-        if not is_before_backward or self.gathers_for_logs or self._has_warned_of_collective:
+        if not is_before_backward or self.gathers_for_logs or has_warned("collective", self):
             return
         from seqsync.torch._sharded.call import source_line
 
-        self._has_warned_of_collective = True
         warn(
             f"with {VARIABLE}, {title} at {source_line()} gets the same batch from all ranks of a "
             "group. If its result only goes to a log, the weights are right, but a sum over the "
             "iterations is too large. If the loss depends on it, the weights are not those of the "
-            "run without the variable"
+            "run without the variable",
+            key="collective",
+            scope=self,
         )
 
     def raise_pending(self) -> None:

@@ -33,7 +33,6 @@ from seqsync.torch._plan.workload import MERGE_SLOWDOWN
 from seqsync.torch._transport.memory import on_host
 
 _NOTABLE_SLOWDOWN = 1.15  # smaller ones are within the error of the estimates
-_warned: set[Hashable] = set()
 
 
 class Choice(NamedTuple):
@@ -203,17 +202,17 @@ def _warn_if_slow(
     slowdown = times.total() / pairs.total() / excess_work
     ((kernel, _),) = times.most_common(1)
     if script_kernel and slowdown >= _NOTABLE_SLOWDOWN:
-        _warn_once(
+        warn(
             f"attention runs in {kernel} instead of {script_kernel}, which does not support this "
             f"split of the sequences; the kernel takes an estimated {round(slowdown, 1):g} times "
             "as long",
-            key=(kernel, script_kernel),
+            key=("slow kernel", kernel, script_kernel),
         )
     elif kernel == names.PRODUCTS:
-        _warn_once(
+        warn(
             f"attention runs as {names.PRODUCTS}, which is far slower than a fused kernel; for "
             "soft-capping, choose FlashAttention",
-            key=kernel,
+            key=("slow kernel", kernel),
         )
 
 
@@ -325,17 +324,11 @@ def _stays_on_device(
 
 
 def _warn_of_staging(reason: str) -> None:
-    _warn_once(
+    warn(
         f"with {reason}, attention stages K/V through the daemon's host memory, which on GPUs is "
         "far slower than the device transport",
-        key=reason,
+        key=("staging", reason),
     )
-
-
-def _warn_once(text: str, key: Hashable) -> None:
-    if key not in _warned:
-        _warned.add(key)
-        warn(text)
 
 
 def checked_options(

@@ -19,7 +19,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import functools
 import threading
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Any, TypeVar, cast
@@ -33,10 +32,10 @@ from seqsync.torch._internals import compat
 Values = TypeVar("Values", bound=tuple[Any, ...])
 
 
-@functools.cache
 def warn_of_recomputation(reason: str) -> None:
     """Says once that attention which should be kept runs twice."""
-    warn(f"a checkpoint cannot keep the result of attention, and computes it again: {reason}")
+    text = f"a checkpoint cannot keep the result of attention, and computes it again: {reason}"
+    warn(text, key=text)
 
 
 class _Save(torch.autograd.Function):

@@ -78,7 +78,6 @@ class Feature:
         self.names = names or {}
         self.attributes = attributes or {}
         self.fallback = fallback
-        self._has_warned = False
 
     @functools.cached_property
     def missing(self) -> str | None:
@@ -94,9 +93,7 @@ class Feature:
             return True
         if self.fallback is None:
             raise UnsupportedError(self._message(self.missing))
-        if not self._has_warned:
-            self._has_warned = True
-            warn(self._message(self.missing, self.fallback))
+        warn(self._message(self.missing, self.fallback), key="fallback", scope=self)
         return False
 
     def required_function(self, path: str) -> Any:

@@ -202,9 +202,6 @@ class Adapter:
     is_verified = False  # a comparison with the unsplit model has begun
     is_frozen = False  # a call with gradients enabled has built no graph, and none has since
     has_warned = False  # of a training call that is split too little
-    has_warned_of_copy = False  # that `compile_regions` has made
-    has_warned_of_options = False  # for memory, which an unsplit call has lacked
-    has_warned_of_method = False  # that calls a submodule unsplit, without gradients
 
     def __init__(self, context: Context, per_rank: bool) -> None:
         self.context = context
@@ -379,12 +376,12 @@ class Adapter:
             original = originals.get(id(vars(module).get("_seqsync_wrappers")))
             if original is not None:
                 original.training = module.training
-        if not self.has_warned_of_copy:
-            self.has_warned_of_copy = True
-            warn(
-                "accelerate's regional compilation has no effect after parallelize; use "
-                "torch.compile(model), which compiles a split model layer by layer"
-            )
+        warn(
+            "accelerate's regional compilation has no effect after parallelize; use "
+            "torch.compile(model), which compiles a split model layer by layer",
+            key="regional compilation",
+            scope=self,
+        )
 
     # The route of a call
 

@@ -20,7 +20,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from seqsync.errors import warn
+from seqsync.errors import has_warned, warn
 from seqsync.torch._internals import dynamo, private_names
 from seqsync.torch._models.module_tree import is_stack
 from seqsync.torch._sharded.call import SplitCall, is_bypassed
@@ -53,7 +53,7 @@ class _Layers:
 
 
 _by_call: weakref.WeakKeyDictionary[SplitCall, _Layers] = weakref.WeakKeyDictionary()
-_warned: weakref.WeakSet[type[nn.Module]] = weakref.WeakSet()
+_WARNING = "uncompiled or untiled"
 
 
 def compiler_inside(call: SplitCall, module: nn.Module, compiler: object) -> object:
@@ -89,9 +89,8 @@ def _begin_for_tiles(call: SplitCall, outermost: nn.Module) -> object:
 
 
 def _warn_once(module: nn.Module, text: str) -> None:
-    if type(module) not in _warned:
-        _warned.add(type(module))
-        warn(text)
+    """One of this file's warnings is enough for a class."""
+    warn(text, key=_WARNING, scope=type(module))
 
 
 def prepare_for_tiles(model: nn.Module) -> None:
@@ -140,7 +139,7 @@ def watch(
     is_uncompiled = call.stretches_run == stretches and sum(call.flops.values()) > flops
     if is_uncompiled or dynamo.failures:
         _warn_if_uncompiled(call, module, is_uncompiled)
-    if call.runtime.tile_tokens and type(module) not in _warned:
+    if call.runtime.tile_tokens and not has_warned(_WARNING, type(module)):
         hidden = tensors_in([args, kwargs, result], [])
         _warn_if_partly_tiled(call, module, hidden, has_tiles=call.tiled.total() > tiled_runs)
     return result
@@ -150,7 +149,7 @@ def _warn_if_uncompiled(call: SplitCall, module: nn.Module, has_no_stretch: bool
     cls = type(module)
     code = getattr(inspect.unwrap(cls.forward), "__code__", None)
     failure = dynamo.failures.get(code) if code else None
-    if not (failure or has_no_stretch) or cls in _warned:
+    if not (failure or has_no_stretch) or has_warned(_WARNING, cls):
         return
     if is_bypassed() or call.ranks_may_differ:
         return

@@ -48,7 +48,6 @@ _UNCHANGED = "_"
 _checked: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 _checked_gradients: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 _inside: weakref.WeakSet[nn.Module] = weakref.WeakSet()  # the submodules of those that have run
-_warned_of_tiles: weakref.WeakSet[type[nn.Module]] = weakref.WeakSet()
 
 
 class _Pattern(NamedTuple):
@@ -319,9 +318,8 @@ def _warn_of_tiles(call: SplitCall, module: nn.Module, hidden: SplitTensor) -> N
     """Tiles would repeat the module's collectives, as often as each rank has tiles."""
     tile_tokens = call.runtime.tile_tokens
     if tile_tokens and max(hidden.placement.layout.counts) > tile_tokens:
-        if type(module) not in _warned_of_tiles:
-            _warned_of_tiles.add(type(module))
-            warn(f"{type(module).__name__} runs without tiles, since it may exchange its tokens")
+        text = f"{type(module).__name__} runs without tiles, since it may exchange its tokens"
+        warn(text, key="rows without tiles", scope=type(module))
 
 
 def count_flops(module: nn.Module, hidden: Tensor, routing: Sequence[Tensor]) -> int:

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from seqsync._patches import patched
-from seqsync.errors import warn
+from seqsync.errors import has_warned, warn
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs
@@ -86,13 +86,16 @@ def prepare(adapter: Adapter, inputs: Inputs, reason: str | None) -> None:
 
 def _warn_of_memory_options(adapter: Adapter, module: nn.Module, reason: str) -> None:
     runtime = adapter.context.runtime
-    if adapter.has_warned_of_options or not (runtime.tile_tokens or runtime.keeps_attention):
+    if has_warned("memory options", adapter) or not (
+        runtime.tile_tokens or runtime.keeps_attention
+    ):
         return
     if has_stack(module):
-        adapter.has_warned_of_options = True
         warn(
             "tile_tokens and keep_attention apply only to split calls, and a training call of "
-            f"{type(module).__name__} runs unsplit: {reason}"
+            f"{type(module).__name__} runs unsplit: {reason}",
+            key="memory options",
+            scope=adapter,
         )
 
 
@@ -204,7 +207,7 @@ def _warn_of_frozen(adapter: Adapter, module: nn.Module, inputs: Inputs) -> None
 
 def _warn_of_large_call(adapter: Adapter, module: nn.Module, values: object, flops: int) -> None:
     """Methods such as `vae.encode` bypass `forward`. `values` are the inputs and the outputs."""
-    if adapter.has_warned_of_method or adapter.per_rank or is_bypassed():
+    if has_warned("unsplit method", adapter) or adapter.per_rank or is_bypassed():
         return
     if torch.is_grad_enabled() and adapter.has_warned:  # as of a frozen backbone
         return
@@ -213,10 +216,11 @@ def _warn_of_large_call(adapter: Adapter, module: nn.Module, values: object, flo
     # At any size, the script should learn that its autoencoder may never be split.
     is_autoencoder = adapter.latest is None and any(x.ndim > 3 for x in tensors)
     if is_large or (is_autoencoder and has_stack(module)):
-        adapter.has_warned_of_method = True
         warn(
             f"{type(module).__name__} runs unsplit and saves no memory or time, since it is "
             "called without gradients and outside the model's forward; if all ranks make this "
             f"call with the same input, put it {_IN_BLOCK}, and otherwise inside "
-            "`with seqsync.torch.unsplit(model):`"
+            "`with seqsync.torch.unsplit(model):`",
+            key="unsplit method",
+            scope=adapter,
         )

@@ -16,7 +16,6 @@ A stack is the `nn.ModuleList` of a model's layers. Pickled models name `_layer`
 from __future__ import annotations
 
 import inspect
-import weakref
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
@@ -24,7 +23,7 @@ from torch import Tensor, nn
 from transformers import PreTrainedModel
 from transformers.utils import ModelOutput
 
-from seqsync.errors import UnsupportedError, warn
+from seqsync.errors import UnsupportedError, has_warned, warn
 from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs, by_name
 from seqsync.torch._models.family import Family, Hints, Samples
@@ -41,8 +40,6 @@ from seqsync.torch._transport.group import Group
 
 if TYPE_CHECKING:
     from seqsync.torch._models.adapter import Adapter
-
-_warned_of_cache: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 
 
 class NoCache:
@@ -163,7 +160,7 @@ def _warn_of_cache(model: nn.Module, shared: Pass, positions: Tensor | None) -> 
 
     transformers looks for packed documents only if it has no cache, as in a split call.
     """
-    if positions is None or model in _warned_of_cache:
+    if positions is None or has_warned("dropped cache", model):
         return
     if model.training and model.is_gradient_checkpointing:  # which turns the cache off as well
         return
@@ -172,11 +169,12 @@ def _warn_of_cache(model: nn.Module, shared: Pass, positions: Tensor | None) -> 
         rows = rows[0]  # the first axis has the positions in the text
     starts_document = (rows.diff() != 1) & shared.original_tokens(rows.shape)[:, 1:]
     if starts_document.any():
-        _warned_of_cache.add(model)
         warn(
             "position_ids mark packed documents, which a split call keeps apart; without seqsync, "
             f"{type(model).__name__} would build a KV cache and attend across them; pass "
-            "use_cache=False to get the same numbers from both"
+            "use_cache=False to get the same numbers from both",
+            key="dropped cache",
+            scope=model,
         )
 
 

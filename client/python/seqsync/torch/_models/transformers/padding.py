@@ -58,12 +58,11 @@ class Treatment(enum.IntEnum):
     SKIP_ALL = 3
 
 
-@dataclass
+@dataclass(eq=False)
 class _History:
-    """What earlier calls of a model have shown, so that it restarts and warns only once."""
+    """What earlier calls of a model have shown, so that it restarts only once."""
 
     readers: set[Hashable] = field(default_factory=set)  # the kinds of call that have read padding
-    has_warned: bool = False
 
 
 _histories: weakref.WeakKeyDictionary[nn.Module, _History] = weakref.WeakKeyDictionary()
@@ -170,13 +169,14 @@ def _script_code(model: nn.Module, inputs: Inputs) -> str | None:
 
 def _warn_of_cost(history: _History, model: nn.Module, code: str, share: float) -> None:
     """Warns once if the script's `code` makes the model compute much padding."""
-    if share < _MUCH_PADDING or history.has_warned:
+    if share < _MUCH_PADDING:
         return
-    history.has_warned = True
     warn(
         f"{type(model).__name__} computes its padding, {share:.0%} of this batch, "
         f"because {code} runs inside it and may read padded positions; to save that "
-        "time and memory, remove the hook or patch, or pack the documents"
+        "time and memory, remove the hook or patch, or pack the documents",
+        key="cost of padding",
+        scope=history,
     )
 
 

@@ -51,7 +51,6 @@ class TurnAdapter(Adapter):
     """Routes the calls of a model that trains in turns."""
 
     is_in_zero = False  # the model is in a wrapper of DeepSpeed or ColossalAI
-    has_warned_of_masks = False
     why_suspended = "it is outside a turn, needs no gradient, or is inside unsplit() or generate()"
     remedy_for_inputs = (
         "in a turn, all ranks of a group run the script's code on one rank's batch and global "
@@ -98,13 +97,14 @@ class TurnAdapter(Adapter):
         return result
 
     def _warn_of_other_masks(self) -> None:
-        if self.context.runtime.has_other_masks and not self.has_warned_of_masks:
-            self.has_warned_of_masks = True
+        if self.context.runtime.has_other_masks:
             warn(
                 f"{type(self.context.module).__name__} has attention dropout, or a dropout mask of "
                 "over 2^24 elements, which a split call draws in its own way. The run is like one "
                 "with another seed, also in later random numbers; to compare its weights with "
-                "those of an unsplit run, set that dropout to 0"
+                "those of an unsplit run, set that dropout to 0",
+                key="other masks",
+                scope=self,
             )
 
 

@@ -66,7 +66,6 @@ class Reads(Rounds):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._runtime = context.runtime
-        self._has_warned = False
         self.reset()
 
     def reset(self) -> None:
@@ -266,15 +265,15 @@ class Reads(Rounds):
         self.is_needed = any(name.model == self.name for name in alive)
 
     def _warn_of_gather(self, x: Sharded) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            mebibytes = x.numel() * x.dtype.itemsize / (1 << 20)
-            warn(
-                f"the ranks make different uses of a sharded tensor at {source_line()}, or pass "
-                f"different operands, so each gathers all {mebibytes:.1f} MiB of it through host "
-                "memory; to avoid that, reduce it on every rank first, or call "
-                "seqsync.torch.whole(x) on every rank and use the result on one"
-            )
+        mebibytes = x.numel() * x.dtype.itemsize / (1 << 20)
+        warn(
+            f"the ranks make different uses of a sharded tensor at {source_line()}, or pass "
+            f"different operands, so each gathers all {mebibytes:.1f} MiB of it through host "
+            "memory; to avoid that, reduce it on every rank first, or call "
+            "seqsync.torch.whole(x) on every rank and use the result on one",
+            key="gather",
+            scope=self,
+        )
 
 
 def share(tensors: Iterable[Tensor]) -> None:
