@@ -63,7 +63,16 @@ def of_trl(model):
     return lambda: manager
 
 
+def deepspeed_on_cuda():
+    """An earlier test may have imported DeepSpeed, as `save_pretrained` does. It has then chosen
+    the CPU as its accelerator, and would offload nothing."""
+    from deepspeed.accelerator import cuda_accelerator, set_accelerator
+
+    set_accelerator(cuda_accelerator.CUDA_Accelerator())
+
+
 def deepspeed_hooks(model):
+    deepspeed_on_cuda()
     name = "deepspeed.runtime.activation_checkpointing.offload_activations"
     model.activation_checkpointing_enable({"use_reentrant": False})
     offload = importlib.import_module(name).CheckpointHiddenStatesOffload
@@ -71,6 +80,7 @@ def deepspeed_hooks(model):
 
 
 def deepspeed_checkpoint(model):
+    deepspeed_on_cuda()
     checkpointing = importlib.import_module("deepspeed").checkpointing
     checkpointing.CPU_CHECKPOINT = True  # as `configure` does, which needs a process group
     checkpointing._set_cuda_rng_state = torch.cuda.set_rng_state  # the simulator has no generators
@@ -112,6 +122,7 @@ def offloading(ways=WAYS):
             sizes = [bytes_to_host(each, context, cuda(text(1, n))) for n in (64, 128, 256)]
             growth.append(sizes[2] - sizes[1])
         assert_same_gradients(model, reference)
+        assert growth[1] > 0, f"one process offloads nothing with {way}"
         shares.append(growth[0] / growth[1])
     return shares
 
