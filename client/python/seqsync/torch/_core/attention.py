@@ -226,7 +226,7 @@ def _choose(
     """Completes `layer` for the planner, and decides how its calls run. Collective."""
     on_device = _stays_on_device(step, device, options, script is not None)
     kernels = HostKernels.for_call(step, device, layer.dtype, options)
-    split = step.runtime.context.split
+    split = step.runtime.settings.split
     if not on_device and split not in kernels.splits:
         split = "keys"
     layer = dataclasses.replace(layer, split=split, streams=kernels.can_stream, on_device=on_device)

@@ -53,7 +53,7 @@ class BackwardPasses:
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
-        self._context = runtime.context
+        self._settings = runtime.settings
         self._jobs = runtime.jobs
         self._pass_ref: weakref.ref[_Pass] | None = None
         self._count = 0  # of passes through unsplit calls, or of all with several groups
@@ -79,10 +79,10 @@ class BackwardPasses:
             passes = self_ref()
             return passes is not None and passes.is_running
 
-        averages = bool(self._context.average_gradients)
+        averages = bool(self._settings.average_gradients)
         runtime = self._runtime
         gradients = Gradients(runtime.everyone, runtime.group, averages, without_step, in_pass)
-        gradients.wire_format = self._context.wire_format
+        gradients.wire_format = self._settings.wire_format
         return gradients
 
     def _compare_after_unsplit_pass(self) -> None:
@@ -108,7 +108,7 @@ class BackwardPasses:
             delays_ddp = bool(by_ddp) and self._graphs_may_differ_on_gpus()
             self._runtime.group.output_hook = ddp_order.delay_buckets() if delays_ddp else None
 
-        if self._context.wire_format == "f32":
+        if self._settings.wire_format == "f32":
             return
         if other := self._other_averager(bool(by_ddp)):
             raise UnsupportedError(
@@ -117,7 +117,7 @@ class BackwardPasses:
 
     def _check_no_plain_experts(self) -> None:
         """seqsync does not know which ranks have the same experts."""
-        if any(p.requires_grad for p in experts.plain_parameters(self._context.module)):
+        if any(p.requires_grad for p in experts.plain_parameters(self._settings.module)):
             raise UnsupportedError(
                 "each rank has its own experts, but nothing averages their gradients; train with "
                 "DeepSpeed's ZeRO-1 or ZeRO-2 or with FSDP2, or pass average_gradients=False and "
@@ -134,7 +134,7 @@ class BackwardPasses:
         """Returns who averages in place of the daemons, and the remedy, for an error message."""
         if by_ddp:
             return "DDP does; remove wire_format, and register a compression hook with DDP"
-        if not self.gradients.averages or owners.has_sharded_weights(self._context.module):
+        if not self.gradients.averages or owners.has_sharded_weights(self._settings.module):
             return "FSDP or the optimizer does; remove wire_format, and set the dtype of its sums"
         if self._jobs.wants_device_transport(self._runtime.device) and not self._runtime.min_ranks:
             return "the device transport does; remove wire_format, or pass transport='daemon'"

@@ -143,7 +143,7 @@ class Call:
                 batch = self.runtime.jobs.describe(
                     list(lengths), list(masks), context_lengths, placement
                 )
-                step = Step(context, batch)
+                step = Step(self.runtime, batch)
             else:
                 step = context.step(lengths, masks, placement=placement)
         step.state.call_ref = weakref.ref(self)

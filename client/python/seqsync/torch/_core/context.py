@@ -21,6 +21,7 @@ from seqsync.torch import _released
 from seqsync.torch._core import experts, jobs, replicas, streams
 from seqsync.torch._core.inputs import check_equal
 from seqsync.torch._core.runtime import Runtime
+from seqsync.torch._core.settings import Settings
 from seqsync.torch._core.step import Step
 from seqsync.torch._internals import compat
 from seqsync.torch._plan.mask import TOKENS_MAX, Mask, check_is_mask
@@ -58,7 +59,7 @@ def _process_rank() -> jobs.ProcessRank:
     return jobs.process_rank
 
 
-class Context:
+class Context(Settings):
     """The explicit API, for a module that shards its inputs and calls seqsync's attention itself.
 
     A context plans each batch and averages the module's gradients. Create it on all ranks. They all

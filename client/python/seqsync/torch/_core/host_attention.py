@@ -41,7 +41,7 @@ class HostKernels(NamedTuple):
     ) -> HostKernels:
         """Returns the fastest kernels for a call. It may ask all ranks for their hardware."""
         is_cpu_bfloat16 = device.type == "cpu" and dtype == torch.bfloat16
-        may_pass_keys = step.runtime.context.split in ("auto", "keys")
+        may_pass_keys = step.runtime.settings.split in ("auto", "keys")
         torch_is_faster = False
         if is_cpu_bfloat16 and options.is_plain and may_pass_keys:
             torch_is_faster = step.runtime.jobs.current.hardware(step.group).torch_bfloat16

@@ -85,7 +85,7 @@ class Jobs:
 
     def __init__(self, runtime: Runtime, layers: Counter[Layer]) -> None:
         self._runtime = runtime
-        self._context = runtime.context
+        self._settings = runtime.settings
         self._session_numbers = itertools.count()
         self.layers = layers  # each shape of attention so far, with its calls in one step
         self.has_stale_buckets = False  # whether the job's buckets are not those of the gradients
@@ -117,9 +117,9 @@ class Jobs:
         """The job of all ranks, which has the gradient buckets if there are several groups."""
         if self._runtime.groups.total == 1:
             return None
-        make_transport = functools.partial(_world_transport, self._context.transport)
+        make_transport = functools.partial(_world_transport, self._settings.transport)
         _, size = launched_ranks()
-        return World(self.name, type(self._context.module).__name__, size, make_transport)
+        return World(self.name, type(self._settings.module).__name__, size, make_transport)
 
     @functools.cached_property
     def group(self) -> Group:
@@ -146,9 +146,9 @@ class Jobs:
         if self.world:
             name = f"{name}.group{self._runtime.groups.number}"
             buckets = ()
-            cp_size = self._context.cp_size or 0
+            cp_size = self._settings.cp_size or 0
         name = f"{name}.{next(self._session_numbers)}"
-        owner = type(self._context.module).__name__
+        owner = type(self._settings.module).__name__
         if block := self._runtime.block:
             job = Job(Session(name, owner=owner, cp_size=len(block), first_rank=block.start))
         else:
@@ -160,16 +160,16 @@ class Jobs:
     def _make_transport(self) -> Transport:
         """Chooses how the tensors of the current job move."""
         job = self.current
-        choice = self._context.transport
+        choice = self._settings.transport
         if self._runtime.min_ranks or choice == "daemon":
             return HostTransport(job)
         return DeviceTransport(job, choice, world=self.world.group if self.world else None)
 
     def wants_device_transport(self, device: torch.device) -> bool:
         """Returns whether the user has chosen the device transport for tensors on `device`."""
-        if self._context.transport == "auto":
+        if self._settings.transport == "auto":
             return device.type == "cuda"
-        return self._context.transport != "daemon"
+        return self._settings.transport != "daemon"
 
     def _reopen(self, buckets: Sequence[Bucket]) -> None:
         self._closer.detach()
@@ -253,7 +253,7 @@ class Jobs:
             assumed = _ASSUMED_LAYER
         # With "measured", the daemons follow the speed of each rank and link themselves.
         self.planned_for = None if batch.placement == "measured" else self._cpu_speeds()
-        speeds = self.planned_for or self._context.speeds
+        speeds = self.planned_for or self._settings.speeds
         self.current.begin(batch, self.group, self._work_per_token, speeds, assumed)
 
     def commit(self) -> None:
@@ -299,7 +299,7 @@ class Jobs:
         """Returns the speeds of CPUs with a link between their nodes, or else None. Collective."""
         if self._attends_on_device() or self._runtime.device.type != "cpu":
             return None
-        return self.current.cpu_speeds(self.group, self._context.speeds)
+        return self.current.cpu_speeds(self.group, self._settings.speeds)
 
     def _attends_on_device(self) -> bool:
         if not self.layers:
@@ -314,7 +314,7 @@ class Jobs:
     def _work_per_token(self) -> int:
         """The work of a token outside attention, as the parameters that it is multiplied with."""
         work = 0
-        for module in self._context.module.modules():
+        for module in self._settings.module.modules():
             if isinstance(module, nn.Embedding):
                 continue
             for parameter in module.parameters(recurse=False):

@@ -15,7 +15,6 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 import torch
 from torch.cuda import OutOfMemoryError  # PyTorch 2.4 has it only here
@@ -23,10 +22,8 @@ from torch.cuda import OutOfMemoryError  # PyTorch 2.4 has it only here
 from seqsync import _waits
 from seqsync.errors import Error
 from seqsync.torch._core import owners, streams
+from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._internals import compat
-
-if TYPE_CHECKING:
-    from seqsync.torch._core.runtime import Runtime
 
 _PHRASES = re.compile("out of memory|can't allocate memory")
 
@@ -91,7 +88,7 @@ def _is_out_of_step(runtime: Runtime, before: dict[str, int]) -> bool:
     """Whether the ranks may have begun different collectives, as FSDP does for each layer."""
     begun = _other_collectives(runtime)
     has_begun = any(count > before.get(name, 0) for name, count in begun.items())
-    return has_begun or owners.has_sharded_weights(runtime.context.module)
+    return has_begun or owners.has_sharded_weights(runtime.settings.module)
 
 
 def _other_collectives(runtime: Runtime) -> dict[str, int]:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import functools
 from collections import Counter
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -27,14 +27,12 @@ from seqsync.torch._core.jobs import GroupPosition, Jobs
 from seqsync.torch._core.overwrites import Overwrites
 from seqsync.torch._core.readings import LatestLoss
 from seqsync.torch._core.rounds import Rounds
+from seqsync.torch._core.settings import Settings
 from seqsync.torch._core.step import Step
 from seqsync.torch._internals import compat
 from seqsync.torch._plan.shapes import Batch, Layer
 from seqsync.torch._plan.tables import Tables
 from seqsync.torch._transport.group import Group
-
-if TYPE_CHECKING:
-    from seqsync.torch._core.context import Context
 
 _CHECK_INTERVAL = 3  # steps between two comparisons of the ranks
 
@@ -52,8 +50,8 @@ class Runtime:
     Creating it is local. The first use of `group` opens a job, and is collective.
     """
 
-    def __init__(self, context: Context, layers: Counter[Layer]) -> None:
-        self.context = context
+    def __init__(self, settings: Settings, layers: Counter[Layer]) -> None:
+        self.settings = settings
         self.jobs: Jobs = Jobs(self, layers)
         self.backward: BackwardPasses = BackwardPasses(self)
         self.rounds: Rounds | None = None  # of a parallelized model
@@ -95,12 +93,12 @@ class Runtime:
     @functools.cached_property
     def groups(self) -> GroupPosition:
         """The number of this rank's group, and how many there are."""
-        return GroupPosition.of_size(self.context.cp_size)
+        return GroupPosition.of_size(self.settings.cp_size)
 
     @property
     def device(self) -> torch.device:
         """The module's accelerator, or else the CPU."""
-        for parameter in self.context.module.parameters():
+        for parameter in self.settings.module.parameters():
             if not (parameter.is_cpu or parameter.is_meta):
                 return parameter.device
         return torch.device("cpu")
@@ -130,14 +128,14 @@ class Runtime:
         if self.block:
             return {}
         upstream = {replicas.outside(i, p): p for i, p in enumerate(self._upstream)}
-        return owners.replicated_parameters(self.context.module, self.everyone.size) | upstream
+        return owners.replicated_parameters(self.settings.module, self.everyone.size) | upstream
 
     def _weights(self, parameters: dict[str, nn.Parameter]) -> dict[str, Tensor]:
-        return weights.of_module(self.context.module, parameters)
+        return weights.of_module(self.settings.module, parameters)
 
     def equalize(self) -> None:
         """Gives all ranks the parameters and buffers of rank 0. Collective."""
-        module = self.context.module
+        module = self.settings.module
         named = self._weights(self.parameters())
         weights.check_not_distributed(self.everyone, module, named)
         replicas.equalize(self.everyone, [*named.values(), *module.buffers()])
@@ -189,7 +187,7 @@ class Runtime:
             if is_shared:
                 differing = self.weights.compare(self.group, named, self.device, others)
             if new := self.weights.new(named):
-                weights.check_not_distributed(self.everyone, self.context.module, new)
+                weights.check_not_distributed(self.everyone, self.settings.module, new)
                 replicas.equalize(self.everyone, new.values())
             self.weights.remember(named)
             # Calls with a KV cache begin no step, and must not all read every weight.
@@ -225,7 +223,7 @@ class Runtime:
 
     def begin_step(self, batch: Batch) -> Step:
         """Plans `batch` after `prepare`, and returns its step. Collective."""
-        self.latest_step = Step(self.context, batch)
+        self.latest_step = Step(self, batch)
         self.step_count += 1
         self.backward.gradients.sharded = False
         self.used_local_rng = False
@@ -256,7 +254,7 @@ class Runtime:
         replicas.watch_optimizers()
         self._has_adapter = True
         self.per_rank = per_rank
-        if self._samples_differ and self.context.average_gradients:
+        if self._samples_differ and self.settings.average_gradients:
             self._adopt_upstream(inputs)
 
     def _adopt_upstream(self, inputs: object) -> None:
@@ -264,7 +262,7 @@ class Runtime:
         unclaimed = owners.without_owner(owners.upstream(inputs))
         if not unclaimed:
             return
-        inside = set(map(id, self.context.module.parameters()))
+        inside = set(map(id, self.settings.module.parameters()))
         for parameter in unclaimed:
             if id(parameter) not in inside:
                 replicas.mark_equal(parameter)  # it is too late to overwrite it
@@ -277,7 +275,7 @@ class Runtime:
         With `collective`, all ranks are known to make this call, and so they also get rank 0's
         values of new parameters.
         """
-        trains = self._upstream or any(p.requires_grad for p in self.context.module.parameters())
+        trains = self._upstream or any(p.requires_grad for p in self.settings.module.parameters())
         if not trains or not (collective or self.jobs.has_joined):
             return
         parameters = list(self.parameters().values())

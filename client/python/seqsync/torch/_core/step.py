@@ -26,7 +26,7 @@ from seqsync.torch._transport.layout import Layout
 from seqsync.torch._transport.memory import upload
 
 if TYPE_CHECKING:
-    from seqsync.torch._core.context import Context
+    from seqsync.torch._core.runtime import Runtime
 
 
 class Step:
@@ -37,9 +37,9 @@ class Step:
     the same calls in the same order. Every method is differentiable.
     """
 
-    def __init__(self, context: Context, batch: Batch) -> None:
+    def __init__(self, runtime: Runtime, batch: Batch) -> None:
         # For the rest of the package. It is no part of the public API.
-        self.state: StepState = StepState(context.runtime, batch)
+        self.state: StepState = StepState(runtime, batch)
         self._group = self.state.group
         self._layout = self.state.layout
         self._halos: dict[tuple[int, int], tuple[Layout, Tensor]] = {}
