@@ -127,7 +127,7 @@ class BackwardPasses:
     def _graphs_may_differ_on_gpus(self) -> bool:
         """Under `parallelize`, the ranks of a group use the same parameters."""
         runtime = self._runtime
-        is_explicit = runtime.rounds is None
+        is_explicit = self._jobs.before_collective is None
         return is_explicit and runtime.group.size > 1 and runtime.device.type == "cuda"
 
     def _other_averager(self, by_ddp: bool) -> str | None:
@@ -181,14 +181,14 @@ class BackwardPasses:
                 x.register_hook(unserializable_hook(enter))
 
     def _begin(self, step: StepState | None) -> _Pass:
-        self._runtime.serve_reads()
+        self._jobs.serve_reads()
         self.gradients.drop_stale_means()
         # Buckets can only be sent within a step of the daemon.
         if self._jobs.world:
             self._begin_world_step(self._jobs.world)
         elif step and self._jobs.current.batch is None:
             self._jobs.plan(step.batch)
-        self._runtime.begin_log()
+        self._jobs.begin_log()
         running = _Pass(self._leave)
         self._pass_ref = weakref.ref(running)
         compat.after_backward(running)

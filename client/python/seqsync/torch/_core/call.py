@@ -159,7 +159,7 @@ class Call:
         if not self._steps:  # for the gradient buckets
             self.plan([self.group.size], [Mask.full()], "contiguous")
         if loss is not None:
-            self.runtime.loss.add(loss)
+            self.runtime.jobs.loss.add(loss)
 
     def attention_kernels(self) -> Counter[tuple[str, bool]]:
         """Returns the sum of `StepState.kernels` over this call's steps."""

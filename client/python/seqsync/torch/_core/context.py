@@ -142,7 +142,7 @@ class Context(Settings):
         if min_ranks:
             self._check_elastic_options(same_rng)
             claim(elastic=True)
-            self.runtime.min_ranks = min_ranks
+            self.runtime.jobs.min_ranks = min_ranks
             return
 
         if cp_size is not None:

@@ -18,7 +18,7 @@ import itertools
 import weakref
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import nn
@@ -27,6 +27,8 @@ from seqsync._session import Session, launched_ranks
 from seqsync.errors import Error
 from seqsync.torch._core import owners
 from seqsync.torch._core.gradients import Gradients
+from seqsync.torch._core.readings import LatestLoss
+from seqsync.torch._core.settings import Settings
 from seqsync.torch._core.world import World
 from seqsync.torch._plan.mask import Mask
 from seqsync.torch._plan.shapes import Batch, Bucket, Layer
@@ -36,9 +38,6 @@ from seqsync.torch._transport.device import DeviceTransport
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.host import HostTransport
 from seqsync.torch._transport.job import Job
-
-if TYPE_CHECKING:
-    from seqsync.torch._core.runtime import Runtime
 
 _CALLS_COUNTED = 256  # of one shape: their number only weighs the layers in the planner
 _OUTPUT_WEIGHTS = 100  # on a CPU, the element-wise work on one output of a layer takes as long
@@ -83,16 +82,30 @@ class Jobs:
     Both open on first use, so that one rank alone can copy or unpickle a model.
     """
 
-    def __init__(self, runtime: Runtime, layers: Counter[Layer]) -> None:
-        self._runtime = runtime
-        self._settings = runtime.settings
+    def __init__(
+        self,
+        settings: Settings,
+        layers: Counter[Layer],
+        gradients: Callable[[], Gradients],
+        on_abort: Callable[[], None],
+    ) -> None:
+        self._settings = settings
+        self._get_gradients = gradients  # they need the groups, and so are created later
+        self._on_abort = on_abort
         self._session_numbers = itertools.count()
+        self.min_ranks = 0  # not 0 in an elastic job
+        # If set, the context has only these ranks, and another one looks after the parameters.
+        self.block: range | None = None
+        self.is_training = False  # whether the latest step has gradients
+        self.loss = LatestLoss()
         self.layers = layers  # each shape of attention so far, with its calls in one step
         self.has_stale_buckets = False  # whether the job's buckets are not those of the gradients
         # What the latest plan has assumed, if it was for CPUs with a link between their nodes.
         self.planned_for: Speeds | None = None
         # Gives what the other ranks learn of an exception that ends the job. See out_of_memory.py.
         self.reword_cause: Callable[[BaseException], BaseException] | None = None
+        # Only a parallelized model has it, whose outputs one rank may read alone. See rounds.py.
+        self.before_collective: Callable[[], None] | None = None
 
     @functools.cached_property
     def name(self) -> str:
@@ -101,6 +114,11 @@ class Jobs:
         if number % 8 == 7:  # a daemon admits few jobs, and discarded models still hold theirs
             gc.collect()
         return f"model{number}"
+
+    @functools.cached_property
+    def groups(self) -> GroupPosition:
+        """The number of this rank's group, and how many there are."""
+        return GroupPosition.of_size(self._settings.cp_size)
 
     @functools.cached_property
     def current(self) -> Job:
@@ -115,7 +133,7 @@ class Jobs:
     @functools.cached_property
     def world(self) -> World | None:
         """The job of all ranks, which has the gradient buckets if there are several groups."""
-        if self._runtime.groups.total == 1:
+        if self.groups.total == 1:
             return None
         make_transport = functools.partial(_world_transport, self._settings.transport)
         _, size = launched_ranks()
@@ -128,28 +146,43 @@ class Jobs:
         world = self.world
         group = Group(self._make_transport())
         everyone = world.group if world else group
-        if self._runtime.block is None:
+        if self.block is None:
             process_rank = ProcessRank(everyone.rank, everyone.size)
         return group
 
     @property
-    def _gradients(self) -> Gradients:
-        return self._runtime.backward.gradients
+    def everyone(self) -> Group:
+        """The ranks of all groups."""
+        group = self.group  # all ranks open the jobs of both at the same point
+        return self.world.group if self.world else group
+
+    @property
+    def gradients(self) -> Gradients:
+        """The gradients whose buckets the jobs carry."""
+        return self._get_gradients()
+
+    @property
+    def device(self) -> torch.device:
+        """The module's accelerator, or else the CPU."""
+        for parameter in self._settings.module.parameters():
+            if not (parameter.is_cpu or parameter.is_meta):
+                return parameter.device
+        return torch.device("cpu")
 
     # Opening and closing
 
     def _open(self, buckets: Sequence[Bucket] = ()) -> Job:
-        if self._runtime.min_ranks:
+        if self.min_ranks:
             raise Error(OUTSIDE)
         name = self.name
         cp_size = 0
         if self.world:
-            name = f"{name}.group{self._runtime.groups.number}"
+            name = f"{name}.group{self.groups.number}"
             buckets = ()
             cp_size = self._settings.cp_size or 0
         name = f"{name}.{next(self._session_numbers)}"
         owner = type(self._settings.module).__name__
-        if block := self._runtime.block:
+        if block := self.block:
             job = Job(Session(name, owner=owner, cp_size=len(block), first_rank=block.start))
         else:
             job = Job.open(name, buckets, owner, cp_size)
@@ -161,7 +194,7 @@ class Jobs:
         """Chooses how the tensors of the current job move."""
         job = self.current
         choice = self._settings.transport
-        if self._runtime.min_ranks or choice == "daemon":
+        if self.min_ranks or choice == "daemon":
             return HostTransport(job)
         return DeviceTransport(job, choice, world=self.world.group if self.world else None)
 
@@ -176,7 +209,7 @@ class Jobs:
         self.current.session.close()
         self.current = self._open(buckets)
         self.group.transport = self._make_transport()
-        self._gradients.rewind(in_step=False)
+        self.gradients.rewind(in_step=False)
 
     def reopen_if_closed(self) -> None:
         """Opens new jobs after an error or `close`. Collective."""
@@ -184,7 +217,7 @@ class Jobs:
             self.world.revive()
         if not self.current.session.closed:
             return
-        buckets = self._gradients.buckets
+        buckets = self.gradients.buckets
         # Only the new transport can tell which of such buckets the daemon must average.
         is_undecided = any(self.wants_device_transport(bucket.device) for bucket in buckets)
         self._reopen(() if is_undecided else buckets)
@@ -201,8 +234,8 @@ class Jobs:
         """Ends the jobs on all ranks, so that none waits for this one."""
         if self.reword_cause:
             cause = self.reword_cause(cause)
-        self._runtime.backward.abandon()
-        self._gradients.rewind(in_step=False)
+        self._on_abort()
+        self.gradients.rewind(in_step=False)
         self.current.session.abort(cause)
         if self.world:
             self.world.abort(cause)
@@ -214,6 +247,22 @@ class Jobs:
         if self.world:
             self.world.close()
 
+    # The beginning of a pass
+
+    def serve_reads(self) -> None:
+        """Waits for the ranks that still read a sharded tensor, and sends them its shards."""
+        if self.before_collective:
+            self.before_collective()
+
+    def begin_log(self) -> None:
+        """Begins a pass that ends with the transport's `end_log`.
+
+        The explicit API gives the script results within a pass. The blocks of "separate" share
+        communicators, but no log.
+        """
+        if self.before_collective and not self.block:
+            self.group.transport.begin_log()
+
     # The steps of the daemon
 
     def plan(self, batch: Batch, layer: Layer | None = None) -> Job:
@@ -224,7 +273,7 @@ class Jobs:
         """
         self.commit()
         try:
-            if self.has_stale_buckets and self._runtime.is_training:
+            if self.has_stale_buckets and self.is_training:
                 self._replace_buckets()
             if layer:
                 self.record_layer(layer, 1)
@@ -235,12 +284,12 @@ class Jobs:
             self.abort(error)
             raise
         if not self.world:
-            self._gradients.rewind(in_step=not self.has_stale_buckets)
+            self.gradients.rewind(in_step=not self.has_stale_buckets)
         return self.current
 
     def _replace_buckets(self) -> None:
         self.group.transport.barrier()
-        buckets = self.group.transport.staged(self._gradients.buckets)
+        buckets = self.group.transport.staged(self.gradients.buckets)
         if buckets or self.current.has_buckets:
             self._reopen(buckets)
         self.has_stale_buckets = False
@@ -261,12 +310,12 @@ class Jobs:
         job = self.current
         if job.batch is None or job.session.closed:
             return
-        loss = self._runtime.loss.take()
+        loss = self.loss.take()
         try:
             if not self.world:
-                if self._gradients.queued:
-                    self._gradients.withdraw()
-                self._gradients.rewind(in_step=False)
+                if self.gradients.queued:
+                    self.gradients.withdraw()
+                self.gradients.rewind(in_step=False)
             job.commit(loss)
         except BaseException as error:
             self.abort(error)
@@ -297,13 +346,13 @@ class Jobs:
 
     def _cpu_speeds(self) -> Speeds | None:
         """Returns the speeds of CPUs with a link between their nodes, or else None. Collective."""
-        if self._attends_on_device() or self._runtime.device.type != "cpu":
+        if self._attends_on_device() or self.device.type != "cpu":
             return None
         return self.current.cpu_speeds(self.group, self._settings.speeds)
 
     def _attends_on_device(self) -> bool:
         if not self.layers:
-            return self.group.transport.serves(self._runtime.device)
+            return self.group.transport.serves(self.device)
         return any(layer.on_device for layer in self.layers)
 
     def _devices_span_nodes(self) -> bool:

@@ -26,17 +26,15 @@ import threading
 import time
 import weakref
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from torch import Tensor
 
 from seqsync import _session, _waits
 from seqsync.errors import Error
+from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._internals import compat
 from seqsync.torch._transport.host import HostTransport
-
-if TYPE_CHECKING:
-    from seqsync.torch._core.context import Context
 
 ABSENCE_SECONDS = 30.0  # after which a rank that has not joined a round counts as being elsewhere
 _POLL_SECONDS = 0.05
@@ -73,8 +71,8 @@ class _Waiting(NamedTuple):
 class Rounds(abc.ABC):
     """The rounds of one context. A subclass knows the tensors, and settles a disagreement."""
 
-    def __init__(self, context: Context) -> None:
-        self.context = context
+    def __init__(self, runtime: Runtime) -> None:
+        self.runtime = runtime
         self.is_needed = False  # whether some rank may hold a sharded tensor; equal on all ranks
         self.in_hook = False  # of the script, which may wait for other ranks in its own way
         self._key = 0  # in the store. It is random, since a restarted run may find the old store.
@@ -83,7 +81,7 @@ class Rounds(abc.ABC):
         self._latest_time = time.monotonic()
         self._polled_time = 0.0
         self._begun_before: dict[str, int] = {}  # collectives, when all ranks last agreed
-        context.runtime.rounds = self
+        runtime.jobs.before_collective = self.before_collective
 
     @abc.abstractmethod
     def serve(self, intent: Intent) -> None:
@@ -95,11 +93,11 @@ class Rounds(abc.ABC):
 
     @property
     def name(self) -> str:
-        return self.context.runtime.jobs.name
+        return self.runtime.jobs.name
 
     @property
     def _session(self) -> _session.Session:
-        return self.context.runtime.jobs.current.session
+        return self.runtime.jobs.current.session
 
     @contextlib.contextmanager
     def exclusive(self) -> Iterator[None]:
@@ -117,7 +115,7 @@ class Rounds(abc.ABC):
     def require(self) -> None:
         """Notes that the script has got a sharded tensor."""
         self.is_needed = True
-        if not self.context.runtime.min_ranks:
+        if not self.runtime.min_ranks:
             self._session.before_finish = weakref.WeakMethod(self._before_exit)
 
     def _before_exit(self) -> None:
@@ -126,13 +124,13 @@ class Rounds(abc.ABC):
     def exchange(self, message: Message) -> list[Message]:
         """Runs a round, and returns the message of each rank."""
         ledger = self._session.ledger
-        is_elastic = bool(self.context.runtime.min_ranks)
+        is_elastic = bool(self.runtime.min_ranks)
         if message.intent in (Intent.USE, Intent.EXIT) and not is_elastic:
             ledger.deadline = 2 * ABSENCE_SECONDS, "for the other ranks"
         key = self._key or int.from_bytes(os.urandom(7), "little")
         self._waiting = _Waiting(message.intent, self._count, time.monotonic())
         try:
-            rows = self.context.runtime.group.numbers(_MARKER, key, self._count, *message)
+            rows = self.runtime.group.numbers(_MARKER, key, self._count, *message)
         finally:
             self._waiting = None
             ledger.deadline = None
@@ -150,7 +148,7 @@ class Rounds(abc.ABC):
 
     def gather_on_host(self, rows: Tensor, counts: Sequence[int]) -> Tensor:
         """An all-gather through the daemon, since a rank's GPU may be waiting in NCCL."""
-        return HostTransport(self.context.runtime.jobs.current).all_gather(rows, counts)
+        return HostTransport(self.runtime.jobs.current).all_gather(rows, counts)
 
     # The rest runs on the background thread.
 
@@ -165,7 +163,7 @@ class Rounds(abc.ABC):
 
     def poll(self) -> None:
         """Asks the other ranks to join the round in which this one waits, or joins theirs."""
-        runtime = self.context.runtime
+        runtime = self.runtime
         in_pass = runtime.backward.is_running or runtime.in_step_block
         if self._session.closed or (in_pass and not self.in_hook):
             return  # there, all ranks come to each round by themselves

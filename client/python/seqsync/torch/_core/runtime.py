@@ -10,7 +10,6 @@ on one rank. So each step first catches up with it:
 
 from __future__ import annotations
 
-import functools
 from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
@@ -25,8 +24,6 @@ from seqsync.torch._core.backward import BackwardPasses
 from seqsync.torch._core.drift import Drift
 from seqsync.torch._core.jobs import GroupPosition, Jobs
 from seqsync.torch._core.overwrites import Overwrites
-from seqsync.torch._core.readings import LatestLoss
-from seqsync.torch._core.rounds import Rounds
 from seqsync.torch._core.settings import Settings
 from seqsync.torch._core.step import Step
 from seqsync.torch._internals import compat
@@ -52,22 +49,21 @@ class Runtime:
 
     def __init__(self, settings: Settings, layers: Counter[Layer]) -> None:
         self.settings = settings
-        self.jobs: Jobs = Jobs(self, layers)
+        self.jobs: Jobs = Jobs(
+            settings,
+            layers,
+            gradients=lambda: self.backward.gradients,
+            on_abort=lambda: self.backward.abandon(),
+        )
         self.backward: BackwardPasses = BackwardPasses(self)
-        self.rounds: Rounds | None = None  # of a parallelized model
-        self.tables = Tables()  # likewise
-        self.min_ranks = 0  # not 0 in an elastic job
+        self.tables = Tables()  # of a parallelized model
         self.per_rank = False  # whether the ranks pass their own samples
         self.keeps_attention = False  # the option `keep_attention` of `parallelize`
         self.tile_tokens: int | None = None  # likewise
-        # If set, the context has only these ranks, and another one looks after the parameters.
-        self.block: range | None = None
         self.has_rounded_inputs = False  # whether those of the ranks have differed by rounding
         self.overwrites = Overwrites()  # of such inputs
         self.step_count = 0
         self.latest_step: Step | None = None
-        self.loss = LatestLoss()
-        self.is_training = False  # whether the latest step has gradients
         self.used_local_rng = False  # in the latest forward pass
         self.has_other_masks = False  # whether any dropout has differed from that of one process
         self.in_split_call = False  # whether a model's split forward pass is running
@@ -87,21 +83,22 @@ class Runtime:
     @property
     def everyone(self) -> Group:
         """The ranks of all groups."""
-        group = self.jobs.group  # all ranks open the jobs of both at the same point
-        return self.jobs.world.group if self.jobs.world else group
+        return self.jobs.everyone
 
-    @functools.cached_property
+    @property
     def groups(self) -> GroupPosition:
         """The number of this rank's group, and how many there are."""
-        return GroupPosition.of_size(self.settings.cp_size)
+        return self.jobs.groups
+
+    @property
+    def min_ranks(self) -> int:
+        """Not 0 in an elastic job."""
+        return self.jobs.min_ranks
 
     @property
     def device(self) -> torch.device:
         """The module's accelerator, or else the CPU."""
-        for parameter in self.settings.module.parameters():
-            if not (parameter.is_cpu or parameter.is_meta):
-                return parameter.device
-        return torch.device("cpu")
+        return self.jobs.device
 
     @property
     def in_step_block(self) -> bool:
@@ -125,7 +122,7 @@ class Runtime:
 
     def parameters(self) -> dict[str, nn.Parameter]:
         """Returns the parameters that this context keeps equal on all ranks, by name."""
-        if self.block:
+        if self.jobs.block:
             return {}
         upstream = {replicas.outside(i, p): p for i, p in enumerate(self._upstream)}
         return owners.replicated_parameters(self.settings.module, self.everyone.size) | upstream
@@ -161,15 +158,17 @@ class Runtime:
 
         parameters = self.parameters()
         values = compared()
-        if self.block or self.in_split_call or self.is_decoding:  # which began with the weights
+        if (
+            self.jobs.block or self.in_split_call or self.is_decoding
+        ):  # which began with the weights
             differing = set(self.group.compare(**values)) if values else set()
         else:
             differing = self._follow_weights(parameters, is_shared, values)
 
-        self.is_training = torch.is_grad_enabled()
+        self.jobs.is_training = torch.is_grad_enabled()
         gradients.after_call |= not compat.in_backward()
         # A head may be trained on outputs without gradients.
-        if self.is_training or self._samples_differ:
+        if self.jobs.is_training or self._samples_differ:
             self.backward.track(list(parameters.values()))
         if self.min_ranks and self.jobs.has_stale_buckets:
             raise UnsupportedError(
@@ -203,7 +202,7 @@ class Runtime:
     def _check_can_begin(self) -> None:
         if self.min_ranks:
             self.jobs.current.session.check_usable()
-        elif not self.block:
+        elif not self.jobs.block:
             self._check_world_size()
         if self.in_step_block and not self.jobs.current.session.closed:
             raise Error("the previous step is still open; steps of one context cannot be nested")
@@ -229,19 +228,9 @@ class Runtime:
         self.used_local_rng = False
         return self.latest_step
 
-    def begin_log(self) -> None:
-        """Begins a pass that ends with the transport's `end_log`.
-
-        The explicit API gives the script results within a pass. The blocks of "separate" share
-        communicators, but no log.
-        """
-        if self.rounds and not self.block:
-            self.group.transport.begin_log()
-
     def serve_reads(self) -> None:
         """Waits for the ranks that still read a sharded tensor, and sends them its shards."""
-        if self.rounds:
-            self.rounds.before_collective()
+        self.jobs.serve_reads()
 
     def revive(self) -> None:
         """Makes the groups ready for a collective outside a call. Collective."""

@@ -67,7 +67,7 @@ def run(
 
     with call.running(device, streams_differ), watching_plain_tensors(), observing(measurement):
         hooks.follow(call, start.hook_counts, "hooks" in start.differing)
-        call.runtime.begin_log()
+        call.runtime.jobs.begin_log()
         with trusted(), call.surrounding_hooks(), entered(call):
             result = yield from _forward(call, family, module, batch, positional)
         call.end(_loss_of(result))

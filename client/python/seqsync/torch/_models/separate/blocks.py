@@ -25,7 +25,7 @@ class Block:
         if not isinstance(parent.transport, str):  # a process group, which stays the script's
             self.context.transport = "device"
         runtime = self.context.runtime
-        runtime.block = ranks
+        runtime.jobs.block = ranks
         runtime.jobs.name = name
         self.reads = Reads(self.context)
         self.group = runtime.group  # collective

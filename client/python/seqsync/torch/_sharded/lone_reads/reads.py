@@ -64,8 +64,7 @@ class Reads(Rounds):
     add_idle_hook: Callable[[Sharded], object]
 
     def __init__(self, context: Context) -> None:
-        super().__init__(context)
-        self._runtime = context.runtime
+        super().__init__(context.runtime)
         self.reset()
 
     def reset(self) -> None:
@@ -166,7 +165,7 @@ class Reads(Rounds):
                 name = _shard_name(x)
                 if name and name.number > since and _is_final(views.root_of(x)):
                     results[name] = x
-            on_all_ranks = set.intersection(*self._runtime.group.objects(set(results)))
+            on_all_ranks = set.intersection(*self.runtime.group.objects(set(results)))
             for name in sorted(on_all_ranks):
                 root = views.root_of(results[name])
                 root.family = results[name].family  # the base of detached views is in none
@@ -204,7 +203,7 @@ class Reads(Rounds):
                 alive = self._alive_anywhere()
             self._keep_only(alive)
         elif any(message.intent == Intent.USE for message in messages):
-            self._grant(self._runtime.group.objects(request), request)
+            self._grant(self.runtime.group.objects(request), request)
         return messages
 
     def _grant(self, requests: list[_Request], local: _Request) -> None:
@@ -222,7 +221,7 @@ class Reads(Rounds):
 
     def _match_hook(self, name: Name, has_hook: bool) -> None:
         x = self._tensors.get(name.number)
-        if not all(self._runtime.group.objects(x is not None)):
+        if not all(self.runtime.group.objects(x is not None)):
             raise _unavailable()
         if x is not None and not has_hook:
             _pending.append(functools.partial(Reads.add_idle_hook, x))
@@ -233,7 +232,7 @@ class Reads(Rounds):
         shard = None
         if reads is not None and reads in self._of_same_ranks():
             shard = reads._shards.get(name.number)
-        states = self._runtime.group.objects(shard.state() if shard else None)
+        states = self.runtime.group.objects(shard.state() if shard else None)
         if any(state and state.is_fetched for state in states):
             return None
         if shard is None or None in states or len({state.layout for state in states}) > 1:
@@ -242,8 +241,8 @@ class Reads(Rounds):
         return shard
 
     def _of_same_ranks(self) -> list[Reads]:
-        groups = self._runtime.groups
-        return [reads for reads in list(_of_model.values()) if reads._runtime.groups == groups]
+        groups = self.runtime.groups
+        return [reads for reads in list(_of_model.values()) if reads.runtime.groups == groups]
 
     def _alive_here(self) -> set[Name]:
         """Returns the names of what this rank's script still has."""
@@ -255,7 +254,7 @@ class Reads(Rounds):
         return names
 
     def _alive_anywhere(self) -> set[Name]:
-        return set().union(*self._runtime.group.objects(self._alive_here()))
+        return set().union(*self.runtime.group.objects(self._alive_here()))
 
     def _keep_only(self, alive: set[Name]) -> None:
         for reads in self._of_same_ranks():
