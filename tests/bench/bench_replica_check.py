@@ -16,7 +16,7 @@ import torch
 from transformers import LlamaConfig, LlamaForCausalLM
 
 import seqsync.torch
-from seqsync.torch._core.runtime import Runtime
+from seqsync.torch._core.parameters import Parameters
 
 ROUNDS, TARGET = 7, 0.01
 CASES = [(64, 2, 256), (512, 4, 512)]  # width, layers, tokens
@@ -24,15 +24,15 @@ CASES = [(64, 2, 256), (512, 4, 512)]  # width, layers, tokens
 
 def main():
     torch.set_num_threads(1)
-    check, spent, rows = Runtime.compare_replicas, [], []
+    check, spent, rows = Parameters.compare, [], []
 
-    def timed(runtime, *arguments):
-        runtime.group.transport.barrier()
+    def timed(self, number, parameters, group):
+        group.transport.barrier()
         start = time.perf_counter()
-        check(runtime, *arguments)
+        check(self, number, parameters, group)
         spent.append(time.perf_counter() - start)
 
-    Runtime.compare_replicas = timed
+    Parameters.compare = timed
     for width, layers, tokens in CASES:
         sizes = {"hidden_size": width, "intermediate_size": 4 * width, "num_hidden_layers": layers}
         model = LlamaForCausalLM(LlamaConfig(vocab_size=8192, num_attention_heads=4, **sizes))

@@ -15,7 +15,7 @@ from __future__ import annotations
 import functools
 import weakref
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import torch
 from torch import Tensor, nn
@@ -25,15 +25,23 @@ from seqsync import _launch
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core import ddp_order, experts, owners, replicas
 from seqsync.torch._core.gradients import Gradients
+from seqsync.torch._core.jobs import Jobs
+from seqsync.torch._core.parameters import Parameters
+from seqsync.torch._core.settings import Settings
 from seqsync.torch._core.world import World
 from seqsync.torch._internals import compat
-
-if TYPE_CHECKING:
-    from seqsync.torch._core.runtime import Runtime
-    from seqsync.torch._core.step_state import StepState
+from seqsync.torch._plan.shapes import Batch
 
 # Those of all contexts that have run a forward pass with gradients.
 _differentiable: weakref.WeakSet[BackwardPasses] = weakref.WeakSet()
+
+
+class EnteredStep(Protocol):
+    """What a backward pass needs of a step whose output it has reached."""
+
+    batch: Batch
+
+    def leave_backward(self) -> None: ...
 
 
 class _Pass:
@@ -42,7 +50,7 @@ class _Pass:
 
     def __init__(self, leave: Callable[[], None]) -> None:
         self.leave = leave
-        self.steps: dict[StepState, None] = {}  # a set in the order of entry
+        self.steps: dict[EnteredStep, None] = {}  # a set in the order of entry
 
     def __call__(self) -> None:
         self.leave()
@@ -51,10 +59,17 @@ class _Pass:
 class BackwardPasses:
     """The backward passes through one context, of which one runs at a time."""
 
-    def __init__(self, runtime: Runtime) -> None:
-        self._runtime = runtime
-        self._settings = runtime.settings
-        self._jobs = runtime.jobs
+    def __init__(
+        self,
+        settings: Settings,
+        jobs: Jobs,
+        parameters: Parameters,
+        in_step_block: Callable[[], bool],
+    ) -> None:
+        self._settings = settings
+        self._jobs = jobs
+        self._parameters = parameters
+        self._in_step_block = in_step_block  # whether the `with` block of a step is running
         self._pass_ref: weakref.ref[_Pass] | None = None
         self._count = 0  # of passes through unsplit calls, or of all with several groups
 
@@ -80,16 +95,15 @@ class BackwardPasses:
             return passes is not None and passes.is_running
 
         averages = bool(self._settings.average_gradients)
-        runtime = self._runtime
-        gradients = Gradients(runtime.everyone, runtime.group, averages, without_step, in_pass)
+        jobs = self._jobs
+        gradients = Gradients(jobs.everyone, jobs.group, averages, without_step, in_pass)
         gradients.wire_format = self._settings.wire_format
         return gradients
 
     def _compare_after_unsplit_pass(self) -> None:
-        runtime = self._runtime
-        if runtime.per_rank and not self.is_running:
+        if self._parameters.per_rank and not self.is_running:
             self._count += 1
-            runtime.compare_trained(self._count)
+            self._parameters.compare_trained(self._count)
 
     def track(self, parameters: list[nn.Parameter]) -> None:
         """Decides, at a forward pass, who will average the gradient of each parameter."""
@@ -99,14 +113,14 @@ class BackwardPasses:
         buckets_changed = gradients.track(parameters)
         if buckets_changed and not self._jobs.world:
             self._jobs.has_stale_buckets = True
-        by_ddp = owners.averaged_by_ddp(self._runtime.everyone.size)
+        by_ddp = owners.averaged_by_ddp(self._jobs.everyone.size)
         gradients.delegate(by_ddp, torch.is_grad_enabled())
         if torch.is_grad_enabled():
             if gradients.averages and not by_ddp:
                 self._check_no_plain_experts()
             _differentiable.add(self)
             delays_ddp = bool(by_ddp) and self._graphs_may_differ_on_gpus()
-            self._runtime.group.output_hook = ddp_order.delay_buckets() if delays_ddp else None
+            self._jobs.group.output_hook = ddp_order.delay_buckets() if delays_ddp else None
 
         if self._settings.wire_format == "f32":
             return
@@ -126,9 +140,9 @@ class BackwardPasses:
 
     def _graphs_may_differ_on_gpus(self) -> bool:
         """Under `parallelize`, the ranks of a group use the same parameters."""
-        runtime = self._runtime
-        is_explicit = self._jobs.before_collective is None
-        return is_explicit and runtime.group.size > 1 and runtime.device.type == "cuda"
+        jobs = self._jobs
+        is_explicit = jobs.before_collective is None
+        return is_explicit and jobs.group.size > 1 and jobs.device.type == "cuda"
 
     def _other_averager(self, by_ddp: bool) -> str | None:
         """Returns who averages in place of the daemons, and the remedy, for an error message."""
@@ -136,7 +150,7 @@ class BackwardPasses:
             return "DDP does; remove wire_format, and register a compression hook with DDP"
         if not self.gradients.averages or owners.has_sharded_weights(self._settings.module):
             return "FSDP or the optimizer does; remove wire_format, and set the dtype of its sums"
-        if self._jobs.wants_device_transport(self._runtime.device) and not self._runtime.min_ranks:
+        if self._jobs.wants_device_transport(self._jobs.device) and not self._jobs.min_ranks:
             return "the device transport does; remove wire_format, or pass transport='daemon'"
         return None
 
@@ -147,7 +161,7 @@ class BackwardPasses:
     def is_running(self) -> bool:
         return self._running_pass() is not None
 
-    def has_entered(self, step: StepState) -> bool:
+    def has_entered(self, step: EnteredStep) -> bool:
         """Returns whether a running pass has reached an output of `step`."""
         running = self._running_pass()
         return running is not None and step in running.steps
@@ -156,7 +170,7 @@ class BackwardPasses:
         """Forgets the running pass, whose job has ended."""
         self._pass_ref = None
 
-    def enter(self, step: StepState | None) -> None:
+    def enter(self, step: EnteredStep | None) -> None:
         """Records that autograd has reached `step`. The first call of a pass is collective."""
         running = self._running_pass() or self._begin(step)
         self.gradients.queued = True
@@ -180,7 +194,7 @@ class BackwardPasses:
             for x in outputs:
                 x.register_hook(unserializable_hook(enter))
 
-    def _begin(self, step: StepState | None) -> _Pass:
+    def _begin(self, step: EnteredStep | None) -> _Pass:
         self._jobs.serve_reads()
         self.gradients.drop_stale_means()
         # Buckets can only be sent within a step of the daemon.
@@ -198,8 +212,8 @@ class BackwardPasses:
         if not self.gradients.is_due:
             return
         try:
-            replicas.check_trainable(world.group, self._runtime.parameters())
-            self._runtime.compare_trained(self._count)
+            replicas.check_trainable(world.group, self._parameters.by_name())
+            self._parameters.compare_trained(self._count)
             world.begin(self.gradients.buckets)
         except BaseException as error:
             self._jobs.abort(error)
@@ -222,7 +236,7 @@ class BackwardPasses:
         steps = list(running.steps) if running else []
         self._pass_ref = None
         try:
-            self._runtime.group.transport.end_log()
+            self._jobs.group.transport.end_log()
             for step in steps:
                 step.leave_backward()
             self.gradients.finish()
@@ -233,5 +247,5 @@ class BackwardPasses:
         except BaseException as error:
             self._jobs.abort(error)
             raise
-        if not self._runtime.in_step_block:
+        if not self._in_step_block():
             self._jobs.commit()

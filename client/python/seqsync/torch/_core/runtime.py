@@ -19,19 +19,17 @@ from torch import Tensor, nn
 
 from seqsync._session import Session, launched_world_size
 from seqsync.errors import Error, UnsupportedError
-from seqsync.torch._core import owners, replicas, weights
+from seqsync.torch._core import replicas, weights
 from seqsync.torch._core.backward import BackwardPasses
-from seqsync.torch._core.drift import Drift
 from seqsync.torch._core.jobs import GroupPosition, Jobs
 from seqsync.torch._core.overwrites import Overwrites
+from seqsync.torch._core.parameters import Parameters
 from seqsync.torch._core.settings import Settings
 from seqsync.torch._core.step import Step
 from seqsync.torch._internals import compat
 from seqsync.torch._plan.shapes import Batch, Layer
 from seqsync.torch._plan.tables import Tables
 from seqsync.torch._transport.group import Group
-
-_CHECK_INTERVAL = 3  # steps between two comparisons of the ranks
 
 
 class History(NamedTuple):
@@ -55,9 +53,11 @@ class Runtime:
             gradients=lambda: self.backward.gradients,
             on_abort=lambda: self.backward.abandon(),
         )
-        self.backward: BackwardPasses = BackwardPasses(self)
+        self.parameters = Parameters(settings, self.jobs)
+        self.backward: BackwardPasses = BackwardPasses(
+            settings, self.jobs, self.parameters, in_step_block=lambda: self.in_step_block
+        )
         self.tables = Tables()  # of a parallelized model
-        self.per_rank = False  # whether the ranks pass their own samples
         self.keeps_attention = False  # the option `keep_attention` of `parallelize`
         self.tile_tokens: int | None = None  # likewise
         self.has_rounded_inputs = False  # whether those of the ranks have differed by rounding
@@ -69,11 +69,7 @@ class Runtime:
         self.in_split_call = False  # whether a model's split forward pass is running
         self.is_decoding = False  # whether `generate` is running, and has made its first call
         self.weights = weights.Weights()
-        self._drift_in_group = Drift()
-        self._drift_between_groups = Drift()
         self._compared_step: int | None = None  # at which the group last compared all weights
-        self._has_adapter = False
-        self._upstream: list[nn.Parameter] = []  # outside the module, but averaged with it
 
     @property
     def group(self) -> Group:
@@ -115,25 +111,13 @@ class Runtime:
         self.step_count = history.steps
         self.jobs.layers = history.layers
 
-    @property
-    def _samples_differ(self) -> bool:
-        """Whether ranks have different samples, so that even unsplit calls need averaging."""
-        return self.per_rank or self.groups.total > 1
-
-    def parameters(self) -> dict[str, nn.Parameter]:
-        """Returns the parameters that this context keeps equal on all ranks, by name."""
-        if self.jobs.block:
-            return {}
-        upstream = {replicas.outside(i, p): p for i, p in enumerate(self._upstream)}
-        return owners.replicated_parameters(self.settings.module, self.everyone.size) | upstream
-
     def _weights(self, parameters: dict[str, nn.Parameter]) -> dict[str, Tensor]:
         return weights.of_module(self.settings.module, parameters)
 
     def equalize(self) -> None:
         """Gives all ranks the parameters and buffers of rank 0. Collective."""
         module = self.settings.module
-        named = self._weights(self.parameters())
+        named = self._weights(self.parameters.by_name())
         weights.check_not_distributed(self.everyone, module, named)
         replicas.equalize(self.everyone, [*named.values(), *module.buffers()])
         self.weights.remember(named)
@@ -156,7 +140,7 @@ class Runtime:
         gradients.queued &= compat.in_backward()  # a backward pass that raised leaves it set
         self.jobs.reopen_if_closed()
 
-        parameters = self.parameters()
+        parameters = self.parameters.by_name()
         values = compared()
         if (
             self.jobs.block or self.in_split_call or self.is_decoding
@@ -168,7 +152,7 @@ class Runtime:
         self.jobs.is_training = torch.is_grad_enabled()
         gradients.after_call |= not compat.in_backward()
         # A head may be trained on outputs without gradients.
-        if self.jobs.is_training or self._samples_differ:
+        if self.jobs.is_training or self.parameters.samples_differ:
             self.backward.track(list(parameters.values()))
         if self.min_ranks and self.jobs.has_stale_buckets:
             raise UnsupportedError(
@@ -191,7 +175,7 @@ class Runtime:
             self.weights.remember(named)
             # Calls with a KV cache begin no step, and must not all read every weight.
             if is_shared and self._compared_step != self.step_count:
-                self.compare_replicas(self.step_count, named, self.group)
+                self.parameters.compare(self.step_count, named, self.group)
                 self._compared_step = self.step_count
         except Error as error:
             if self.jobs.world:  # or the other groups would wait for this one's gradients
@@ -241,22 +225,10 @@ class Runtime:
     def note_call(self, per_rank: bool, inputs: object = None) -> None:
         """Precedes each call of a model. With `per_rank`, each rank passes its own `inputs`."""
         replicas.watch_optimizers()
-        self._has_adapter = True
-        self.per_rank = per_rank
-        if self._samples_differ and self.settings.average_gradients:
-            self._adopt_upstream(inputs)
-
-    def _adopt_upstream(self, inputs: object) -> None:
-        """Takes on the parameters that `inputs` come from, if nothing else averages them."""
-        unclaimed = owners.without_owner(owners.upstream(inputs))
-        if not unclaimed:
-            return
-        inside = set(map(id, self.settings.module.parameters()))
-        for parameter in unclaimed:
-            if id(parameter) not in inside:
-                replicas.mark_equal(parameter)  # it is too late to overwrite it
-                self._upstream.append(parameter)
-        owners.claim(unclaimed)
+        self.parameters.has_adapter = True
+        self.parameters.per_rank = per_rank
+        if self.parameters.samples_differ and self.settings.average_gradients:
+            self.parameters.adopt_upstream(inputs)
 
     def track(self, collective: bool) -> None:
         """Has the gradients of an unsplit call averaged.
@@ -264,33 +236,16 @@ class Runtime:
         With `collective`, all ranks are known to make this call, and so they also get rank 0's
         values of new parameters.
         """
-        trains = self._upstream or any(p.requires_grad for p in self.settings.module.parameters())
+        module = self.settings.module
+        trains = self.parameters.upstream or any(p.requires_grad for p in module.parameters())
         if not trains or not (collective or self.jobs.has_joined):
             return
-        parameters = list(self.parameters().values())
+        parameters = list(self.parameters.by_name().values())
         gradients = self.backward.gradients
         if collective and not gradients.tracks(parameters):
             self.prepare(is_shared=False)
         self.backward.track(parameters)
         gradients.after_call |= collective or self.groups.total > 1
-
-    def compare_replicas(self, number: int, parameters: Mapping[str, Tensor], group: Group) -> None:
-        """Compares the ranks' parameters, if that is due at the step with `number`. Collective."""
-        if number % _CHECK_INTERVAL != 0:
-            return
-        drift = self._drift_in_group if group is self.group else self._drift_between_groups
-        drift.check(group, parameters, self.device)
-        if self._has_adapter and self.backward.gradients.averages:
-            samples_differ = self.per_rank or group is not self.group
-            replicas.check_outside(group, parameters.values(), samples_differ)
-            is_frozen = not any(p.requires_grad for p in parameters.values())
-            if is_frozen and self.groups.total > 1:  # the groups never meet in a backward pass
-                replicas.warn_of_unaveraged()
-
-    def compare_trained(self, number: int) -> None:
-        """Like `compare_replicas`, for all ranks, which may have different frozen weights."""
-        trained = {name: p for name, p in self.parameters().items() if p.requires_grad}
-        self.compare_replicas(number, trained, self.everyone)
 
     def check_repeatable(self) -> None:
         """Raises if the forward pass that ends here is a recomputation with other dropout."""
@@ -309,7 +264,7 @@ class Runtime:
 
         gradients = self.backward.gradients
         gradients.reset()
-        parameters = self.parameters()
+        parameters = self.parameters.by_name()
         gradients.track(list(parameters.values()))
         self.weights.remember(self._weights(parameters))  # `Elastic` synchronizes them
         self.weights.forget_comparisons()
