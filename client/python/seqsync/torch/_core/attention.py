@@ -13,15 +13,15 @@ from __future__ import annotations
 import dataclasses
 from collections import Counter
 from collections.abc import Hashable
-from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core import kept, selective, streams
+from seqsync.torch._core.attention_choice import Choice, HostKernels
 from seqsync.torch._core.device_attention import DeviceSite
-from seqsync.torch._core.host_attention import HostKernels, HostSite
+from seqsync.torch._core.host_attention import HostSite
 from seqsync.torch._core.script_attention import ScriptAttention, ScriptSite, Sdpa
 from seqsync.torch._core.step_state import StepState
 from seqsync.torch._internals.compat import unrecorded
@@ -33,16 +33,6 @@ from seqsync.torch._plan.workload import MERGE_SLOWDOWN
 from seqsync.torch._transport.memory import on_host
 
 _NOTABLE_SLOWDOWN = 1.15  # smaller ones are within the error of the estimates
-
-
-class Choice(NamedTuple):
-    """How the calls of one kind run in a step."""
-
-    layer: Layer  # as the planner gets it
-    kernels: HostKernels  # if it takes the host transport
-    problem: varlen.Problem | None = None  # if it takes the device transport
-    script_kernel: str | None = None  # that the script's function runs there
-    runs_script: bool = False
 
 
 def prepare_self_attention(
@@ -225,7 +215,7 @@ def _choose(
 ) -> Choice:
     """Completes `layer` for the planner, and decides how its calls run. Collective."""
     on_device = _stays_on_device(step, device, options, script is not None)
-    kernels = HostKernels.for_call(step, device, layer.dtype, options)
+    kernels = _host_kernels(step, device, layer.dtype, options)
     split = step.runtime.settings.split
     if not on_device and split not in kernels.splits:
         split = "keys"
@@ -233,6 +223,18 @@ def _choose(
     if not on_device:
         return Choice(layer, kernels)
     return _choose_on_device(step, Choice(layer, kernels), device, options, script)
+
+
+def _host_kernels(
+    step: StepState, device: torch.device, dtype: torch.dtype, options: Options
+) -> HostKernels:
+    """Returns the fastest kernels for a call. It may ask all ranks for their hardware."""
+    is_cpu_bfloat16 = device.type == "cpu" and dtype == torch.bfloat16
+    may_pass_keys = step.runtime.settings.split in ("auto", "keys")
+    torch_is_faster = False
+    if is_cpu_bfloat16 and options.is_plain and may_pass_keys:
+        torch_is_faster = step.runtime.jobs.current.hardware(step.group).torch_bfloat16
+    return HostKernels.choose(device, step.group.transport, torch_is_faster)
 
 
 @unrecorded

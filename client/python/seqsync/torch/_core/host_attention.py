@@ -10,73 +10,21 @@ checkpointing therefore free them without a word from the caller.
 
 from __future__ import annotations
 
-import os
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
-from seqsync.errors import UnsupportedError
 from seqsync.torch._core import kept
+from seqsync.torch._core.attention_choice import HostKernels
 from seqsync.torch._core.gradients import no_second_derivative
 from seqsync.torch._core.step_state import StepState
 from seqsync.torch._internals.compat import unrecorded
-from seqsync.torch._kernels import Kernel, native, tiled
 from seqsync.torch._kernels.options import Options
 from seqsync.torch._plan.shapes import Layer
-from seqsync.torch._transport.base import Exchange, Transport
+from seqsync.torch._transport.base import Exchange
 from seqsync.torch._transport.layout import Layout
 from seqsync.torch._transport.ranges import ranged
-
-
-class HostKernels(NamedTuple):
-    """The kernels of a call. Only the plan of each pass tells whether its K/V are streamed."""
-
-    default: Kernel
-    streamed: Kernel | None = None  # replaces a default that cannot take streamed K/V
-
-    @classmethod
-    def for_call(
-        cls, step: StepState, device: torch.device, dtype: torch.dtype, options: Options
-    ) -> HostKernels:
-        """Returns the fastest kernels for a call. It may ask all ranks for their hardware."""
-        is_cpu_bfloat16 = device.type == "cpu" and dtype == torch.bfloat16
-        may_pass_keys = step.runtime.settings.split in ("auto", "keys")
-        torch_is_faster = False
-        if is_cpu_bfloat16 and options.is_plain and may_pass_keys:
-            torch_is_faster = step.runtime.jobs.current.hardware(step.group).torch_bfloat16
-        return cls.choose(device, step.group.transport, torch_is_faster)
-
-    @classmethod
-    def choose(
-        cls, device: torch.device, transport: Transport, torch_is_faster: bool
-    ) -> HostKernels:
-        """Returns PyTorch's kernels (`tiled`), the C library's (`native`), or both."""
-        if device.type not in ("cpu", "cuda"):
-            raise UnsupportedError(
-                f"attention on device '{device.type}' is not supported: use CUDA or the CPU"
-            )
-        if not native.serves(device, transport) or os.environ.get("SEQSYNC_STAGING") == "1":
-            return cls(tiled)
-        requested = os.environ.get("SEQSYNC_KERNELS")
-        prefers_torch = requested == "torch" if requested else torch_is_faster
-        if prefers_torch:
-            return cls(tiled, streamed=native)
-        return cls(native)
-
-    @property
-    def splits(self) -> tuple[str, ...]:
-        return self.default.SPLITS
-
-    @property
-    def can_stream(self) -> bool:
-        return self.default.STREAMS or self.streamed is not None
-
-    def serving(self, kv: Exchange) -> Kernel:
-        """Returns the kernel for the pass that reads `kv`."""
-        if self.streamed is not None and native.is_streamed(kv):
-            return self.streamed
-        return self.default
 
 
 class HostSite(NamedTuple):

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 
 from seqsync.errors import Error
+from seqsync.torch._core.attention_choice import Choice
 from seqsync.torch._core.gradients import from_shard
 from seqsync.torch._core.head_exchange import HeadExchanges
 from seqsync.torch._kernels.options import Backward
@@ -27,7 +28,6 @@ from seqsync.torch._transport.job import Job
 from seqsync.torch._transport.layout import Layout
 
 if TYPE_CHECKING:
-    from seqsync.torch._core.attention import Choice
     from seqsync.torch._core.call import Call
     from seqsync.torch._core.runtime import Runtime
 
