@@ -133,7 +133,7 @@ def on_a_host(host):
             results.append((gradient(model), printed.getvalue().splitlines()[-1]))
             assert len(holders(model._seqsync.context)[0]) == 1
     with Context(nn.Module(), placement="measured").step(64) as step:
-        assert step.state.runtime.jobs.planned_for is None
+        assert step.state.jobs.planned_for is None
     assert measure.call_count == 1
     assert results[0][0].equal(results[1][0]) and results[0][0].equal(results[2][0])
     return [line for _, line in results]

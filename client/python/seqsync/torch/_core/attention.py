@@ -111,7 +111,7 @@ class Prepared:
         if options.dropout:
             # A checkpoint restores the random state, so its recomputation draws the same seed.
             options = dataclasses.replace(options, seed=streams.draw_seed())
-            step.runtime.has_other_masks = True
+            step.dropout.has_other_masks = True
         step.count_call(layer, q.device)
 
         if not self._script_site:
@@ -133,7 +133,7 @@ class Prepared:
     def _slot(self, script: ScriptAttention | None, device: torch.device) -> kept.Slot | None:
         """Returns where a checkpoint keeps the results of this call, if one does."""
         step = self._step
-        if not step.runtime.keeps_attention:
+        if not step.keeps_attention:
             call = script, step.batch, self._choice.layer, self._options, device
             return kept.next_slot(lambda: selective.saves_attention(*call))
         return kept.next_slot()
@@ -216,7 +216,7 @@ def _choose(
     """Completes `layer` for the planner, and decides how its calls run. Collective."""
     on_device = _stays_on_device(step, device, options, script is not None)
     kernels = _host_kernels(step, device, layer.dtype, options)
-    split = step.runtime.settings.split
+    split = step.settings.split
     if not on_device and split not in kernels.splits:
         split = "keys"
     layer = dataclasses.replace(layer, split=split, streams=kernels.can_stream, on_device=on_device)
@@ -230,10 +230,10 @@ def _host_kernels(
 ) -> HostKernels:
     """Returns the fastest kernels for a call. It may ask all ranks for their hardware."""
     is_cpu_bfloat16 = device.type == "cpu" and dtype == torch.bfloat16
-    may_pass_keys = step.runtime.settings.split in ("auto", "keys")
+    may_pass_keys = step.settings.split in ("auto", "keys")
     torch_is_faster = False
     if is_cpu_bfloat16 and options.is_plain and may_pass_keys:
-        torch_is_faster = step.runtime.jobs.current.hardware(step.group).torch_bfloat16
+        torch_is_faster = step.jobs.current.hardware(step.group).torch_bfloat16
     return HostKernels.choose(device, step.group.transport, torch_is_faster)
 
 
@@ -267,7 +267,7 @@ def _choose_on_device(
     sequences = site.schedule.whole if script.is_callable else None
     most_heads = max(len(queries) for queries, _ in site.schedule.heads)
     runs_script = bool(sequences and script.serves(problem, sequences, most_heads))
-    if step.runtime.keeps_attention and not isinstance(script, Sdpa):
+    if step.keeps_attention and not isinstance(script, Sdpa):
         # Its kernels may be hidden from `kept_kernels.py`, so it runs only if it is much faster.
         slowdown = names.slowdown(problem.expected_kernel(), kernel, device)
         runs_script = runs_script and slowdown >= _NOTABLE_SLOWDOWN
@@ -305,8 +305,8 @@ def _stays_on_device(
     step: StepState, device: torch.device, options: Options, has_script: bool
 ) -> bool:
     """Returns whether attention takes the device transport. Says once why it cannot."""
-    if step.runtime.min_ranks:
-        if step.runtime.jobs.wants_device_transport(device):
+    if step.jobs.min_ranks:
+        if step.jobs.wants_device_transport(device):
             _warn_of_staging("an elastic job")
         return False
     if not step.group.transport.serves(device):

@@ -67,13 +67,13 @@ class Call:
     @contextlib.contextmanager
     def running(self, device: torch.device, streams_differ: bool) -> Iterator[None]:
         """Encloses the forward pass. An exception in it ends the job on all ranks."""
-        self.runtime.used_local_rng = False
+        self.runtime.dropout.used_local_rng = False
         self.runtime.in_split_call = True
         try:
             with streams.common(self.group, device, streams_differ), self._exit:
                 with out_of_memory.on_all_ranks(self.runtime, device):
                     yield
-                self.runtime.check_repeatable()
+                self.runtime.dropout.check_repeatable(self.runtime.jobs)
         except BaseException as error:
             self.abort(error)
             raise
@@ -90,7 +90,7 @@ class Call:
             return
         with streams.seeded(device, self._seed + layer, 0) as usage:
             yield
-        self.runtime.used_local_rng |= usage.was_used
+        self.runtime.dropout.used_local_rng |= usage.was_used
 
     @compat.unrecorded
     def plan(self, lengths: Sequence[int], masks: Sequence[Mask], placement: str) -> Planned:
@@ -143,7 +143,7 @@ class Call:
                 batch = self.runtime.jobs.describe(
                     list(lengths), list(masks), context_lengths, placement
                 )
-                step = Step(self.runtime, batch)
+                step = self.runtime.plan_step(batch)
             else:
                 step = context.step(lengths, masks, placement=placement)
         step.state.call_ref = weakref.ref(self)

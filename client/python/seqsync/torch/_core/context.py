@@ -277,7 +277,7 @@ class Context(Settings):
             seed = streams.draw_seed()
         with streams.seeded(torch.device(device), seed, self.runtime.group.rank) as usage:
             yield
-        self.runtime.used_local_rng |= usage.was_used
+        self.runtime.dropout.used_local_rng |= usage.was_used
 
     def close(self) -> None:
         """Releases the shared memory of this context. A later step opens a new session.

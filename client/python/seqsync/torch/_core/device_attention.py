@@ -63,7 +63,7 @@ class DeviceSite(NamedTuple):
         layer = problem.layer
         if layer not in step.schedules:
             job = step.resume(layer)
-            schedule = job.schedule(layer, step.runtime.settings.speeds, problem.pads())
+            schedule = job.schedule(layer, step.settings.speeds, problem.pads())
             step.schedules[layer] = (job.layout, schedule, HeadExchanges.of(schedule))
         return cls(step, layer, *step.schedules[layer], problem.options, Counter())
 

@@ -26,6 +26,7 @@ from seqsync.torch._core.overwrites import Overwrites
 from seqsync.torch._core.parameters import Parameters
 from seqsync.torch._core.settings import Settings
 from seqsync.torch._core.step import Step
+from seqsync.torch._core.step_state import Dropout, StepState, outer_checkpoint_error
 from seqsync.torch._internals import compat
 from seqsync.torch._plan.shapes import Batch, Layer
 from seqsync.torch._plan.tables import Tables
@@ -64,8 +65,7 @@ class Runtime:
         self.overwrites = Overwrites()  # of such inputs
         self.step_count = 0
         self.latest_step: Step | None = None
-        self.used_local_rng = False  # in the latest forward pass
-        self.has_other_masks = False  # whether any dropout has differed from that of one process
+        self.dropout = Dropout()
         self.in_split_call = False  # whether a model's split forward pass is running
         self.is_decoding = False  # whether `generate` is running, and has made its first call
         self.weights = weights.Weights()
@@ -192,7 +192,7 @@ class Runtime:
             raise Error("the previous step is still open; steps of one context cannot be nested")
         if compat.in_non_reentrant_recomputation():
             # Its tensors would go to the graph of the first step, whose plan may differ.
-            raise _outer_checkpoint_error("needs use_reentrant=True")
+            raise outer_checkpoint_error("needs use_reentrant=True")
 
     def _check_world_size(self) -> None:
         size = launched_world_size()
@@ -206,11 +206,18 @@ class Runtime:
 
     def begin_step(self, batch: Batch) -> Step:
         """Plans `batch` after `prepare`, and returns its step. Collective."""
-        self.latest_step = Step(self, batch)
+        self.latest_step = self.plan_step(batch)
         self.step_count += 1
         self.backward.gradients.sharded = False
-        self.used_local_rng = False
+        self.dropout.used_local_rng = False
         return self.latest_step
+
+    def plan_step(self, batch: Batch) -> Step:
+        """Returns a step that is not counted, as the further steps of a call are. Collective."""
+        state = StepState(
+            batch, self.settings, self.jobs, self.backward, self.dropout, self.keeps_attention
+        )
+        return Step(state)
 
     def serve_reads(self) -> None:
         """Waits for the ranks that still read a sharded tensor, and sends them its shards."""
@@ -247,13 +254,6 @@ class Runtime:
         self.backward.track(parameters)
         gradients.after_call |= collective or self.groups.total > 1
 
-    def check_repeatable(self) -> None:
-        """Raises if the forward pass that ends here is a recomputation with other dropout."""
-        if self.used_local_rng and compat.in_backward():
-            error = _outer_checkpoint_error("cannot repeat its dropout")
-            self.jobs.abort(error)  # a rank without tokens has drawn nothing
-            raise error
-
     def join(self, session: Session) -> None:
         """Starts afresh in the generation of an elastic job that `session` has joined."""
         if self.latest_step:
@@ -270,10 +270,3 @@ class Runtime:
         self.weights.forget_comparisons()
         self._compared_step = None
         self.jobs.current.register(gradients.buckets)
-
-
-def _outer_checkpoint_error(problem: str) -> UnsupportedError:
-    return UnsupportedError(
-        f"a checkpoint around the whole model or step {problem}; checkpoint its layers, for "
-        "example with gradient_checkpointing_enable()"
-    )

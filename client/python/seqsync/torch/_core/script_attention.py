@@ -147,7 +147,7 @@ class ScriptSite:
         q, k, v = _ToHeads.apply(site, q, k, v)
         if sinks is not None:
             sinks = site.local_sinks(sinks)
-        if q.shape[1] and site.step.runtime.keeps_attention:
+        if q.shape[1] and site.step.keeps_attention:
             out = keeping(script, bool(site.options.dropout))(q, k, v, sinks, self._sequences)
         elif q.shape[1]:  # a selective checkpoint sees these kernels itself
             out = script(q, k, v, sinks, self._sequences)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable
 from types import TracebackType
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -21,12 +20,8 @@ from seqsync.torch._core.attention import (
 from seqsync.torch._core.step_state import StepState
 from seqsync.torch._internals.compat import unrecorded
 from seqsync.torch._plan.mask import Mask, frame_size
-from seqsync.torch._plan.shapes import Batch
 from seqsync.torch._transport.layout import Layout
 from seqsync.torch._transport.memory import upload
-
-if TYPE_CHECKING:
-    from seqsync.torch._core.runtime import Runtime
 
 
 class Step:
@@ -37,9 +32,9 @@ class Step:
     the same calls in the same order. Every method is differentiable.
     """
 
-    def __init__(self, runtime: Runtime, batch: Batch) -> None:
+    def __init__(self, state: StepState) -> None:
         # For the rest of the package. It is no part of the public API.
-        self.state: StepState = StepState(runtime, batch)
+        self.state = state
         self._group = self.state.group
         self._layout = self.state.layout
         self._halos: dict[tuple[int, int], tuple[Layout, Tensor]] = {}
@@ -78,7 +73,7 @@ class Step:
             Error: `x` does not have one row for each token of the batch.
         """
         if torch.is_grad_enabled() and not self.state.in_backward:
-            self.state.runtime.backward.gradients.sharded = True
+            self.state.backward.gradients.sharded = True
         return self._layout.shard(self.replicate(x))
 
     def replicate(self, x: Tensor) -> Tensor:

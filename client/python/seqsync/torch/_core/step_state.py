@@ -12,35 +12,77 @@ from __future__ import annotations
 import weakref
 from collections import Counter
 from collections.abc import Hashable
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import torch
 from torch import Tensor
 
-from seqsync.errors import Error
+from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._core.attention_choice import Choice
+from seqsync.torch._core.backward import BackwardPasses
 from seqsync.torch._core.gradients import from_shard
 from seqsync.torch._core.head_exchange import HeadExchanges
+from seqsync.torch._core.jobs import Jobs
+from seqsync.torch._core.settings import Settings
+from seqsync.torch._internals import compat
 from seqsync.torch._kernels.options import Backward
 from seqsync.torch._plan.schedule import Schedule
 from seqsync.torch._plan.shapes import Batch, Layer
 from seqsync.torch._transport.job import Job
 from seqsync.torch._transport.layout import Layout
 
-if TYPE_CHECKING:
-    from seqsync.torch._core.call import Call
-    from seqsync.torch._core.runtime import Runtime
+
+class CallHooks(Protocol):
+    """The points at which a step returns to the call of a parallelized model that has begun it."""
+
+    def before_attention(self, device: torch.device) -> None: ...
+
+    def after_backward(self) -> None: ...
+
+
+class Dropout:
+    """What the steps of one context have drawn."""
+
+    def __init__(self) -> None:
+        self.used_local_rng = False  # in the latest forward pass
+        self.has_other_masks = False  # whether any mask has differed from that of one process
+
+    def check_repeatable(self, jobs: Jobs) -> None:
+        """Raises if the forward pass that ends here is a recomputation with other dropout."""
+        if self.used_local_rng and compat.in_backward():
+            error = outer_checkpoint_error("cannot repeat its dropout")
+            jobs.abort(error)  # a rank without tokens has drawn nothing
+            raise error
+
+
+def outer_checkpoint_error(problem: str) -> UnsupportedError:
+    return UnsupportedError(
+        f"a checkpoint around the whole model or step {problem}; checkpoint its layers, for "
+        "example with gradient_checkpointing_enable()"
+    )
 
 
 class StepState:
     """A batch, its layout, and how far its passes have come. Creating it is collective."""
 
-    def __init__(self, runtime: Runtime, batch: Batch) -> None:
-        self.runtime = runtime
-        self.group = runtime.group
+    def __init__(
+        self,
+        batch: Batch,
+        settings: Settings,
+        jobs: Jobs,
+        backward: BackwardPasses,
+        dropout: Dropout,
+        keeps_attention: bool,
+    ) -> None:
+        self.settings = settings
+        self.jobs = jobs
+        self.backward = backward
+        self.dropout = dropout
+        self.keeps_attention = keeps_attention
+        self.group = jobs.group
         self.batch = batch
         # Shards keep the layout of the first plan, even if a later plan has another.
-        self.layout = runtime.jobs.plan(batch).layout
+        self.layout = jobs.plan(batch).layout
         self.layer_calls: Counter[Layer] = Counter()  # of the forward pass
         self.attention_choices: dict[Hashable, Choice] = {}
         self.kernel_backwards: list[list[Backward]] = []  # of each attention call on the device
@@ -50,14 +92,14 @@ class StepState:
         self.in_block = True
         self.awaits_backward = False
         self.aborted = False
-        self.call_ref: weakref.ref[Call] | None = None  # of a parallelized model
+        self.call_ref: weakref.ref[CallHooks] | None = None  # of a parallelized model
 
     def resume(self, layer: Layer | None = None) -> Job:
         """Returns the job, with this step's batch planned and `layer` registered. Collective."""
-        job = self.runtime.jobs.current
+        job = self.jobs.current
         is_new_layer = layer is not None and layer not in job.layers
         if job.batch != self.batch or is_new_layer:
-            return self.runtime.jobs.plan(self.batch, layer)
+            return self.jobs.plan(self.batch, layer)
         return job
 
     def count_call(self, layer: Layer, device: torch.device) -> None:
@@ -65,7 +107,7 @@ class StepState:
         if not self.in_backward:
             calls = self.layer_calls[layer] + 1
             self.layer_calls[layer] = calls
-            self.runtime.jobs.record_layer(layer, calls)
+            self.jobs.record_layer(layer, calls)
             if call := self.call_ref and self.call_ref():
                 call.before_attention(device)
 
@@ -78,15 +120,15 @@ class StepState:
         self.in_block = False
         if error is not None:
             self.aborted = True
-            self.runtime.jobs.abort(error)
+            self.jobs.abort(error)
             return
         if not self.awaits_backward:
-            self.runtime.jobs.commit()
-        self.runtime.check_repeatable()
+            self.jobs.commit()
+        self.dropout.check_repeatable(self.jobs)
 
     @property
     def in_backward(self) -> bool:
-        return self.runtime.backward.has_entered(self)
+        return self.backward.has_entered(self)
 
     def check_in_backward(self) -> None:
         """Raises if autograd has got inside the step without passing one of its outputs."""
@@ -101,9 +143,9 @@ class StepState:
         return output
 
     def enter_backward(self, _: Tensor | None = None) -> None:
-        if self.aborted or self.runtime.jobs.current.session.closed:
+        if self.aborted or self.jobs.current.session.closed:
             raise Error("backward() reached a step that has failed, or whose context was closed")
-        self.runtime.backward.enter(self)
+        self.backward.enter(self)
 
     def leave_backward(self) -> None:
         self.awaits_backward = False

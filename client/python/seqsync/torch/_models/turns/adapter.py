@@ -97,7 +97,7 @@ class TurnAdapter(Adapter):
         return result
 
     def _warn_of_other_masks(self) -> None:
-        if self.context.runtime.has_other_masks:
+        if self.context.runtime.dropout.has_other_masks:
             warn(
                 f"{type(self.context.module).__name__} has attention dropout, or a dropout mask of "
                 "over 2^24 elements, which a split call draws in its own way. The run is like one "
