@@ -9,7 +9,7 @@ A script does more with a model than to call it, and must keep working as in one
 
 So `parallelize` wraps the model and its larger modules in `enter`, and the outermost wrapped call
 goes to `Adapter.run`. There the ranks agree on their inputs (agreement.py), and the call runs split
-(split_call.py) or whole on each rank (unsplit_call.py).
+(split_call.py) or whole on each rank (unsplit_call.py). These files see only adapter_state.py.
 
 Pickled models contain the names `Adapter`, `Adapter._generate`, `enter` and `_keep_wrapped`.
 """
@@ -23,14 +23,12 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor, nn
 
 from seqsync._patches import patched
 from seqsync.errors import Error, UnsupportedError, warn
-from seqsync.torch._core.context import Context
 from seqsync.torch._core.structure import map_tensors
 from seqsync.torch._internals import compat
 from seqsync.torch._models import (
@@ -42,13 +40,12 @@ from seqsync.torch._models import (
     split_call,
     unsplit_call,
 )
+from seqsync.torch._models.adapter_state import AdapterState
 from seqsync.torch._models.arguments import Inputs, by_name
 from seqsync.torch._models.comparison import Comparison, call_on_copies, step_of_call
 from seqsync.torch._models.family import Family, Hints
 from seqsync.torch._models.global_loss import with_global_loss
-from seqsync.torch._models.module_tree import is_trainable, listed_modules, submodules_to_wrap
-from seqsync.torch._models.record import StepRecord
-from seqsync.torch._models.report import Report, describe_link
+from seqsync.torch._models.module_tree import is_trainable, submodules_to_wrap
 from seqsync.torch._models.unsplit_call import has_graph
 from seqsync.torch._models.unsplit_flops import LAYERS
 from seqsync.torch._models.wrap import (
@@ -62,15 +59,10 @@ from seqsync.torch._models.wrap import (
     wrap,
     wrapped,
 )
-from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
+from seqsync.torch._sharded.call import is_bypassed, running
 from seqsync.torch._sharded.compiled import capture
 from seqsync.torch._sharded.interop import block
-from seqsync.torch._sharded.interop.entry import entered
-from seqsync.torch._sharded.lone_reads.reads import Reads
 from seqsync.torch._sharded.tensor import full_tensor
-
-if TYPE_CHECKING:
-    from seqsync.torch._models.transformers.generation.search import Search
 
 _LABELS = "labels", "shift_labels"
 _PICKLED_ATTRIBUTES = "context", "per_rank", "has_warned", "was_asked", "roots", "members"
@@ -183,29 +175,13 @@ def _is_lightning_step(module: nn.Module) -> bool:
     return package in ("lightning", "pytorch_lightning") and "forward" in vars(module)
 
 
-class Adapter:
-    """Routes the calls of one parallelized model, and keeps its state between them."""
+class Adapter(AdapterState):
+    """Routes the calls of one parallelized model."""
 
     # These defaults belong to the class, since a copy or a pickle does not run `__init__`.
-    roots: tuple[nn.Module, ...] = ()  # the modules whose calls are split also without gradients
     members: frozenset[nn.Module] | set[nn.Module] = frozenset()  # all wrapped modules
     single_layers: frozenset[nn.Module] = frozenset()  # wrapped for `split` alone
-    latest: SplitCall | None = None
-    outer_labels: Inputs | None = None  # set during a call that splits only the model's backbone
-    suspended = False  # the script is inside `unsplit` or `generate`
-    search: Search | None = None  # set while `generate` runs inside `split`
-    was_asked = False  # the script has made a call with gradients inside `unsplit`
-    in_unsplit_call = False
-    why_suspended = "it is inside unsplit() or generate()"
-    remedy_for_inputs: str | None = None  # that differ, if the mode has only one
-    is_explained = False
     is_verified = False  # a comparison with the unsplit model has begun
-    is_frozen = False  # a call with gradients enabled has built no graph, and none has since
-    has_warned = False  # of a training call that is split too little
-
-    def __init__(self, context: Context, per_rank: bool) -> None:
-        self.context = context
-        self.per_rank = per_rank
 
     def __getstate__(self) -> dict[str, object]:
         return _pickled_attributes(vars(self))
@@ -279,43 +255,15 @@ class Adapter:
         raise Error(f"{type(model).__name__} is not parallelized")
 
     @functools.cached_property
-    def record(self) -> StepRecord:
-        return StepRecord(on_end=weakref.WeakMethod(self.explain_first_step))
-
-    @functools.cached_property
-    def reads(self) -> Reads:
-        return Reads(self.context)
-
-    @functools.cached_property
-    def blocks(self) -> set[nn.Module]:
-        """The submodules whose outputs are hidden states, if a method calls them one by one."""
-        if self.per_rank:  # each rank gets its own samples back
-            return set()
-        return listed_modules(self.context.module).difference(self.roots)
-
-    @functools.cached_property
     def block_threads(self) -> set[threading.Thread]:
         """The threads that are inside a `split` block."""
         return set()
-
-    @property
-    def samples_differ(self) -> bool:
-        """Whether ranks have different samples, so that even unsplit calls need averaging."""
-        if self.per_rank:
-            return True
-        _, group_count = self.context.runtime.groups
-        return group_count > 1
 
     @property
     def is_busy(self) -> bool:
         """Whether an outermost call is running, which has decided for all modules inside it."""
         in_split_call = self.latest is not None and self.latest.in_forward
         return in_split_call or self.in_unsplit_call
-
-    @contextlib.contextmanager
-    def unsplit(self) -> Iterator[None]:
-        with patched(self, "suspended", True), patched(self, "search", None), entered(None):
-            yield
 
     def _generate(self, model: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
         """Wraps `generate`, which is split only inside a `split` block."""
@@ -337,33 +285,6 @@ class Adapter:
         if self.suspended or block.current() is None:
             return False
         return all(map(block.covering, model.children())) and self.context.runtime.group.size > 1
-
-    def explain(self) -> Report:
-        """Prints and returns the report of the latest step."""
-        call = self.latest
-        report = self.record.report(self.context.module, call)
-        print(report)
-        if call and (speeds := call.runtime.jobs.planned_for):
-            print(describe_link(speeds, is_given=bool(call.context.speeds.bandwidth)))
-        return report
-
-    def explain_first_step(self) -> None:
-        """With SEQSYNC_EXPLAIN, rank 0 reports on the first call that is trained."""
-        if self.is_explained or os.environ.get("SEQSYNC_EXPLAIN") != "1":
-            return
-        self.is_explained = True
-        if self.context.runtime.everyone.rank == 0:
-            print(f"seqsync: the first training step of {type(self.context.module).__name__}")
-            self.explain()
-
-    def warn_once(self, text: str, trains: bool = False) -> None:
-        """Warns of a training call. `trains` says that it has a graph, as a frozen model may."""
-        if self.has_warned:
-            return
-        if trains or is_trainable(self.context.module):
-            self.has_warned = True
-            self.record.has_warned = True
-            warn(f"a training call of {type(self.roots[-1]).__name__} {text}")
 
     def follow_copy(self, copy: nn.Module) -> None:
         """Precedes a call of the shallow copy that accelerate's `compile_regions` makes of a root.

@@ -15,7 +15,7 @@ from __future__ import annotations
 import functools
 import itertools
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -33,6 +33,7 @@ from seqsync.torch._core.rounds import Intent
 from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._core.structure import Leaf, map_tensors, tensors_of
 from seqsync.torch._models import hooks, mismatches, outputs
+from seqsync.torch._models.adapter_state import AdapterState
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.family import Family, Hints
 from seqsync.torch._models.mismatches import Modes
@@ -40,9 +41,6 @@ from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.interop import block
 from seqsync.torch._sharded.lone_reads.reads import share
 from seqsync.torch._sharded.tensor import full_tensor, is_split
-
-if TYPE_CHECKING:
-    from seqsync.torch._models.adapter import Adapter
 
 
 class CommonBatch(NamedTuple):
@@ -60,7 +58,7 @@ class Start(NamedTuple):
     options: str | None = None  # if the ranks differ in options: in which, and the remedy
 
 
-def begin_call(adapter: Adapter, module: nn.Module, inputs: Inputs) -> Start:
+def begin_call(adapter: AdapterState, module: nn.Module, inputs: Inputs) -> Start:
     """Begins a call on all ranks. Collective."""
     runtime = adapter.context.runtime
     # The script may have meant a direct call of a submodule for one rank alone.
@@ -87,19 +85,19 @@ def begin_call(adapter: Adapter, module: nn.Module, inputs: Inputs) -> Start:
         raise
 
 
-def begin_prepared_call(adapter: Adapter, device: torch.device) -> Start:
+def begin_prepared_call(adapter: AdapterState, device: torch.device) -> Start:
     """Like `begin_call`, for ranks that have already agreed on weights and inputs. Collective."""
     counts = _count_hooks(adapter)
     group = adapter.context.runtime.group
     return Start(set(group.compare(streams=streams.digests(device), hooks=counts)), counts)
 
 
-def _count_hooks(adapter: Adapter) -> hooks.Counts:
+def _count_hooks(adapter: AdapterState) -> hooks.Counts:
     return hooks.count_hooks(adapter.context.module, with_parameters=not adapter.per_rank)
 
 
 def _compared_at_start(
-    adapter: Adapter, module: nn.Module, inputs: Inputs, modes: Modes, counts: hooks.Counts
+    adapter: AdapterState, module: nn.Module, inputs: Inputs, modes: Modes, counts: hooks.Counts
 ) -> dict[str, object]:
     if adapter.context.runtime.group.size == 1:
         return {}
@@ -138,7 +136,7 @@ def _describe_inputs(leaves: list[Leaf], inputs: Inputs) -> Descriptions:
 
 
 def _settle_inputs(
-    adapter: Adapter, module: nn.Module, inputs: Inputs, of_modes: str | None
+    adapter: AdapterState, module: nn.Module, inputs: Inputs, of_modes: str | None
 ) -> str | None:
     """Removes differences of rounding, raises for other data, and names the options that differ."""
     context = adapter.context
@@ -191,7 +189,7 @@ def _warn_of_rounding(runtime: Runtime, names: list[str]) -> None:
 
 
 def common_batch(
-    adapter: Adapter, family: Family, module: nn.Module, inputs: Inputs
+    adapter: AdapterState, family: Family, module: nn.Module, inputs: Inputs
 ) -> CommonBatch | None:
     """Returns the batch to split, or None if the inputs of a direct call cannot be joined."""
     if adapter.per_rank:
@@ -205,7 +203,7 @@ def common_batch(
 
 
 def _joined_batch(
-    adapter: Adapter, family: Family, module: nn.Module, inputs: Inputs
+    adapter: AdapterState, family: Family, module: nn.Module, inputs: Inputs
 ) -> CommonBatch | None:
     group = adapter.context.runtime.group
     is_submodule = module not in adapter.roots
@@ -226,7 +224,7 @@ def _joined_batch(
     return CommonBatch(joined, Hints(samples, joined_labels or None, is_submodule))
 
 
-def _labels_to_join(adapter: Adapter, inputs: Inputs) -> Inputs:
+def _labels_to_join(adapter: AdapterState, inputs: Inputs) -> Inputs:
     """Returns the per-token labels of the model's call that its backbone does not get."""
     if adapter.outer_labels is None:
         return {}
@@ -255,7 +253,7 @@ def end_call(call: SplitCall, module: nn.Module) -> None:
         share(kept.values())
 
 
-def check_equal_results(adapter: Adapter, result: object, reason: str) -> None:
+def check_equal_results(adapter: AdapterState, result: object, reason: str) -> None:
     """Raises if the options in which the ranks differ have changed the result of a call."""
     adapter.reads.before_collective()
     leaves = _comparable_leaves({"the result": result})

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from torch import Tensor, nn
 
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core.inputs import concatenate
 from seqsync.torch._core.structure import tensors_of
+from seqsync.torch._models.adapter_state import AdapterState
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
 from seqsync.torch._transport.group import Group
-
-if TYPE_CHECKING:
-    from seqsync.torch._models.adapter import Adapter
 
 
 class Samples(NamedTuple):
@@ -70,12 +68,14 @@ class Family:
         """Makes the KV cache of a call whole, if a `split` block has left it sharded."""
 
     def run_with_cache(
-        self, adapter: Adapter, model: nn.Module, args: Args, kwargs: Kwargs
+        self, adapter: AdapterState, model: nn.Module, args: Args, kwargs: Kwargs
     ) -> Wrapping:
         """Runs a call that uses a cache, inside a `split` block."""
         return (yield args, kwargs)
 
-    def generate(self, adapter: Adapter, model: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
+    def generate(
+        self, adapter: AdapterState, model: nn.Module, args: Args, kwargs: Kwargs
+    ) -> Wrapping:
         """Runs the model's `generate` inside a `split` block."""
         return (yield args, kwargs)
 

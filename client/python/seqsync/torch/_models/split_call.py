@@ -6,8 +6,6 @@ operators. This file sets up what they need, and hands the outputs back to the s
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import torch
 from torch import Tensor, nn
 
@@ -15,6 +13,7 @@ from seqsync.torch._core import streams
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
 from seqsync.torch._models import agreement, hooks, outputs
+from seqsync.torch._models.adapter_state import AdapterState
 from seqsync.torch._models.arguments import as_arguments
 from seqsync.torch._models.family import Family
 from seqsync.torch._models.record import RecordedCall
@@ -32,14 +31,11 @@ from seqsync.torch._sharded.reporting.observer import observing
 from seqsync.torch._sharded.semantics import foreign
 from seqsync.torch._sharded.tensor import Sharded, full_tensor, local_template, scale_of
 
-if TYPE_CHECKING:
-    from seqsync.torch._models.adapter import Adapter
-
 _LEAST_SPLIT_SHARE = 0.5  # of the FLOPs of a training call; less draws a warning
 
 
 def run(
-    adapter: Adapter,
+    adapter: AdapterState,
     family: Family,
     module: nn.Module,
     batch: agreement.CommonBatch,
@@ -156,7 +152,7 @@ def _loss_of(result: object) -> Tensor | None:
 
 
 def _warn_if_barely_split(
-    adapter: Adapter, call: SplitCall, inputs: list[Tensor], trains: bool
+    adapter: AdapterState, call: SplitCall, inputs: list[Tensor], trains: bool
 ) -> None:
     split_share = call.flops["split"] / max(call.flops.total(), 1)
     if split_share >= _LEAST_SPLIT_SHARE or not torch.is_grad_enabled() or call.group.size == 1:

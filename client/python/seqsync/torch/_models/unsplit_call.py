@@ -10,7 +10,6 @@ Such a call is exact, but saves neither memory nor time. Its `reason` is of one 
 from __future__ import annotations
 
 import contextlib
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor, nn
@@ -19,6 +18,7 @@ from seqsync._patches import patched
 from seqsync.errors import has_warned, warn
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
+from seqsync.torch._models.adapter_state import AdapterState
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.module_tree import has_stack, is_trainable
 from seqsync.torch._models.unsplit_flops import LayerFlops
@@ -28,9 +28,6 @@ from seqsync.torch._sharded.interop import block
 from seqsync.torch._sharded.interop.entry import entered
 from seqsync.torch._sharded.reporting.observer import observing
 
-if TYPE_CHECKING:
-    from seqsync.torch._models.adapter import Adapter
-
 NO_WARNING = ""
 _WAVEFORM_LENGTH = 1 << 13  # rows of at least this length are taken for audio, not for features
 _LARGE_FLOPS = 1 << 32  # of a call that is worth a warning
@@ -38,7 +35,7 @@ _LARGE_ELEMENTS = 1 << 22  # likewise, of one of its inputs or outputs
 _IN_BLOCK = "inside `with seqsync.torch.split(model):`"
 
 
-def reason_for_submodule(adapter: Adapter, module: nn.Module, inputs: Inputs) -> str | None:
+def reason_for_submodule(adapter: AdapterState, module: nn.Module, inputs: Inputs) -> str | None:
     """Returns the reason to run a direct call of a submodule whole, or None to split it."""
     if block.covering(module):
         return None
@@ -59,12 +56,12 @@ def reason_for_submodule(adapter: Adapter, module: nn.Module, inputs: Inputs) ->
     return f"its {name} is called directly; call the model itself"
 
 
-def _checkpointed(adapter: Adapter, name: str) -> str:
+def _checkpointed(adapter: AdapterState, name: str) -> str:
     reason = f"its {name} is checkpointed on its own; checkpoint it inside the model's call"
     return reason if adapter.per_rank else f"{reason}, or with torch.utils.checkpoint {_IN_BLOCK}"
 
 
-def prepare(adapter: Adapter, inputs: Inputs, reason: str | None) -> None:
+def prepare(adapter: AdapterState, inputs: Inputs, reason: str | None) -> None:
     """Arranges for the gradients of the coming call to be averaged, if the ranks need that."""
     runtime = adapter.context.runtime
     is_asked = reason is None
@@ -84,7 +81,7 @@ def prepare(adapter: Adapter, inputs: Inputs, reason: str | None) -> None:
         adapter.warn_once(text, trains=compat.in_backward())
 
 
-def _warn_of_memory_options(adapter: Adapter, module: nn.Module, reason: str) -> None:
+def _warn_of_memory_options(adapter: AdapterState, module: nn.Module, reason: str) -> None:
     runtime = adapter.context.runtime
     if has_warned("memory options", adapter) or not (
         runtime.tile_tokens or runtime.keeps_attention
@@ -100,7 +97,7 @@ def _warn_of_memory_options(adapter: Adapter, module: nn.Module, reason: str) ->
 
 
 def run(
-    adapter: Adapter, module: nn.Module, args: Args, kwargs: Kwargs, reason: str | None
+    adapter: AdapterState, module: nn.Module, args: Args, kwargs: Kwargs, reason: str | None
 ) -> Wrapping:
     """Calls `module` as one process would, and records the cost for `explain`."""
     record = adapter.record
@@ -133,7 +130,9 @@ def run(
     return result
 
 
-def run_in_transform(adapter: Adapter, module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
+def run_in_transform(
+    adapter: AdapterState, module: nn.Module, args: Args, kwargs: Kwargs
+) -> Wrapping:
     """Calls `module` inside `torch.func` or forward-mode AD, which need whole tensors."""
     text = "runs unsplit: it is inside torch.func or forward-mode differentiation"
     if not adapter.suspended:
@@ -168,7 +167,7 @@ def _needs_gradient(module: nn.Module, inputs: Inputs) -> bool:
     return any(x.requires_grad for x in tensors_of(inputs).values()) or is_trainable(module)
 
 
-def _reason_if_taken_for_frozen(adapter: Adapter, module: nn.Module, inputs: Inputs) -> str:
+def _reason_if_taken_for_frozen(adapter: AdapterState, module: nn.Module, inputs: Inputs) -> str:
     """Returns the reason for a direct call that has built a graph, if nothing had foretold that."""
     is_worth_splitting = has_stack(module) if adapter.per_rank else has_long_input(inputs)
     if _needs_gradient(module, inputs) or not is_worth_splitting:
@@ -192,7 +191,7 @@ def _is_long(x: Tensor) -> bool:
     return tokens >= MIN_TOKENS
 
 
-def _warn_of_frozen(adapter: Adapter, module: nn.Module, inputs: Inputs) -> None:
+def _warn_of_frozen(adapter: AdapterState, module: nn.Module, inputs: Inputs) -> None:
     """One rank may call a frozen submodule alone, so it is not split. A backbone is costly."""
     if adapter.per_rank or not torch.is_grad_enabled():
         return
@@ -205,7 +204,9 @@ def _warn_of_frozen(adapter: Adapter, module: nn.Module, inputs: Inputs) -> None
         )
 
 
-def _warn_of_large_call(adapter: Adapter, module: nn.Module, values: object, flops: int) -> None:
+def _warn_of_large_call(
+    adapter: AdapterState, module: nn.Module, values: object, flops: int
+) -> None:
     """Methods such as `vae.encode` bypass `forward`. `values` are the inputs and the outputs."""
     if has_warned("unsplit method", adapter) or adapter.per_rank or is_bypassed():
         return

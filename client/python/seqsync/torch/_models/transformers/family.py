@@ -16,7 +16,7 @@ A stack is the `nn.ModuleList` of a model's layers. Pickled models name `_layer`
 from __future__ import annotations
 
 import inspect
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 import torch
 from torch import Tensor, nn
@@ -25,6 +25,7 @@ from transformers.utils import ModelOutput
 
 from seqsync.errors import UnsupportedError, has_warned, warn
 from seqsync.torch._internals import compat
+from seqsync.torch._models.adapter_state import AdapterState
 from seqsync.torch._models.arguments import Inputs, by_name
 from seqsync.torch._models.family import Family, Hints, Samples
 from seqsync.torch._models.transformers import alibi, batches, handles, padding, routers, tokenwise
@@ -37,9 +38,6 @@ from seqsync.torch._sharded.interop import traced
 from seqsync.torch._sharded.interop.entry import entered, wrap_whole
 from seqsync.torch._sharded.tensor import full_tensor, redistribute
 from seqsync.torch._transport.group import Group
-
-if TYPE_CHECKING:
-    from seqsync.torch._models.adapter import Adapter
 
 
 class NoCache:
@@ -85,11 +83,13 @@ class Transformers(Family):
         kv.gather(kv.argument_of(inputs))
 
     def run_with_cache(
-        self, adapter: Adapter, model: nn.Module, args: Args, kwargs: Kwargs
+        self, adapter: AdapterState, model: nn.Module, args: Args, kwargs: Kwargs
     ) -> Wrapping:
         return calls.run(adapter, self, model, args, kwargs)
 
-    def generate(self, adapter: Adapter, model: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
+    def generate(
+        self, adapter: AdapterState, model: nn.Module, args: Args, kwargs: Kwargs
+    ) -> Wrapping:
         return search.generate(adapter, model, args, kwargs)
 
     def join(self, group: Group, model: PreTrainedModel, inputs: Inputs) -> tuple[Inputs, Samples]:

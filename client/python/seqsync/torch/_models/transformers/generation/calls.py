@@ -14,7 +14,7 @@ import contextlib
 import functools
 import sys
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -26,6 +26,7 @@ from seqsync.torch._core import streams
 from seqsync.torch._core.structure import map_tensors
 from seqsync.torch._internals import compat
 from seqsync.torch._models import agreement, split_call, unsplit_call
+from seqsync.torch._models.adapter_state import AdapterState
 from seqsync.torch._models.arguments import Inputs, by_name
 from seqsync.torch._models.family import Family, Hints
 from seqsync.torch._models.transformers import attention, mask, padding, registries
@@ -37,14 +38,11 @@ from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall
 from seqsync.torch._sharded.interop import block
 from seqsync.torch._sharded.tensor import full_tensor
 
-if TYPE_CHECKING:
-    from seqsync.torch._models.adapter import Adapter
-
 _ATTENTION_LAYERS = {"full_attention", "sliding_attention", "chunked_attention"}
 
 
 def run(
-    adapter: Adapter, family: Family, model: PreTrainedModel, args: Args, kwargs: Kwargs
+    adapter: AdapterState, family: Family, model: PreTrainedModel, args: Args, kwargs: Kwargs
 ) -> Wrapping:
     """Calls `model`, and leaves its cache sharded if that is possible. Collective."""
     inputs = by_name(model.forward, args, kwargs)
@@ -93,14 +91,16 @@ def _why_unsplit(model: PreTrainedModel, inputs: Inputs, cache: object) -> str |
     return None if cache is None else kv.why_whole(cache)
 
 
-def _why_search_gathers(adapter: Adapter, cache: Cache | None) -> str | None:
+def _why_search_gathers(adapter: AdapterState, cache: Cache | None) -> str | None:
     """The prompt is split in any search."""
     if adapter.search is None or cache is None or cache.get_seq_length() == 0:
         return None
     return adapter.search.why_gathered
 
 
-def _begin(adapter: Adapter, model: nn.Module, inputs: Inputs, cache: Cache | None) -> SplitCall:
+def _begin(
+    adapter: AdapterState, model: nn.Module, inputs: Inputs, cache: Cache | None
+) -> SplitCall:
     """Compares the ranks' inputs, and returns a call without a step, to own the new shards."""
     adapter.context.runtime.serve_reads()  # a rank may still be reading the cache alone
     kv.unshare(cache)
@@ -122,7 +122,7 @@ def _without_compiler() -> contextlib.AbstractContextManager[object]:
 
 
 def _decode(
-    adapter: Adapter, call: SplitCall, model: nn.Module, args: Args, kwargs: Kwargs
+    adapter: AdapterState, call: SplitCall, model: nn.Module, args: Args, kwargs: Kwargs
 ) -> Wrapping:
     python_modules = {sys.modules.get(type(module).__module__) for module in model.modules()}
     with contextlib.ExitStack() as stack:

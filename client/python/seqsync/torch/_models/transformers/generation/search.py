@@ -7,40 +7,28 @@ also draw the same tokens and stop at the same one.
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import functools
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import Tensor, nn
-from transformers import Cache, PreTrainedModel, StoppingCriteriaList
+from transformers import PreTrainedModel, StoppingCriteriaList
 
 from seqsync._patches import patched
 from seqsync.errors import Error
 from seqsync.torch._core import streams
 from seqsync.torch._core.rounds import Intent
 from seqsync.torch._core.runtime import Runtime
+from seqsync.torch._models.adapter_state import AdapterState, Search
 from seqsync.torch._models.arguments import Inputs, by_name
 from seqsync.torch._models.transformers.generation import cache as kv
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, wrapped
 from seqsync.torch._sharded.interop import block
 
-if TYPE_CHECKING:
-    from seqsync.torch._models.adapter import Adapter
-
 # The one method that sees the final configuration, and all criteria, such as that for `max_time`.
 _CRITERIA_METHOD = "_get_stopping_criteria"
 
 
-@dataclasses.dataclass
-class Search:
-    """One call of `generate`."""
-
-    model: nn.Module
-    why_gathered: str | None = None  # if the cache is gathered after the prompt
-    caches: dict[int, Cache] = dataclasses.field(default_factory=dict)  # that it has filled, by id
-
-
-def generate(adapter: Adapter, model: PreTrainedModel, args: Args, kwargs: Kwargs) -> Wrapping:
+def generate(adapter: AdapterState, model: PreTrainedModel, args: Args, kwargs: Kwargs) -> Wrapping:
     """Wraps `generate` inside a `split` block. Collective."""
     runtime = adapter.context.runtime
     _meet(adapter)
@@ -64,7 +52,7 @@ def generate(adapter: Adapter, model: PreTrainedModel, args: Args, kwargs: Kwarg
     return result
 
 
-def _meet(adapter: Adapter) -> None:
+def _meet(adapter: AdapterState) -> None:
     """Waits for all ranks, and raises if some have gone on without this call."""
     runtime = adapter.context.runtime
     try:
@@ -80,7 +68,7 @@ def _meet(adapter: Adapter) -> None:
 
 
 def _configure(
-    adapter: Adapter, inputs: Inputs, model: nn.Module, args: Args, kwargs: Kwargs
+    adapter: AdapterState, inputs: Inputs, model: nn.Module, args: Args, kwargs: Kwargs
 ) -> Wrapping:
     """Notes the kind of search, and returns stopping criteria that hold for all ranks."""
     criteria = yield args, kwargs
