@@ -207,9 +207,10 @@ class SeparateAdapter(Adapter):
         # A call may skip a parameter that another uses, so that the ranks' graphs differ.
         delay_buckets = ddp_order.delay_buckets() if runtime.device.type == "cuda" else None
         chain = Chain(own.packed.tensors, runtime.device)
+        model = shared_call.SharedModel(self, self.rank_blocks, self.costs, self.keep_whole)
         results = {}
         for owner, block in zip(owners, blocks, strict=True):
-            call = shared_call.run(self, own.module, own.path, block, owner, own.packed, chain)
+            call = shared_call.run(model, own.module, own.path, block, owner, own.packed, chain)
             with patched(self, "is_helping", owner != rank):
                 results[owner] = yield from call
         if rank not in results:

@@ -12,8 +12,8 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
-from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -26,6 +26,7 @@ from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
 from seqsync.torch._models import split_call
 from seqsync.torch._models.adapter import family_of
+from seqsync.torch._models.adapter_state import AdapterState
 from seqsync.torch._models.agreement import CommonBatch
 from seqsync.torch._models.arguments import by_name
 from seqsync.torch._models.family import Family, Hints
@@ -39,8 +40,14 @@ from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.logits.head_blocks import Transform
 from seqsync.torch._sharded.tensor import full_tensor
 
-if TYPE_CHECKING:
-    from seqsync.torch._models.separate.adapter import SeparateAdapter
+
+class SharedModel(NamedTuple):
+    """The model whose calls the ranks share, and where a call reports what it has shown."""
+
+    adapter: AdapterState
+    blocks: Blocks
+    costs: cost.CostModel
+    keep_whole: Callable[[str, nn.Module, str], None]  # takes a module's path, itself, an obstacle
 
 
 class _Members:
@@ -60,7 +67,7 @@ class _Members:
 
 
 def run(
-    adapter: SeparateAdapter,
+    model: SharedModel,
     module: nn.Module,
     path: str,
     block: Block,
@@ -69,6 +76,7 @@ def run(
     chain: Chain,
 ) -> Wrapping:
     """Returns the result on the owner, and None elsewhere. `arguments` are this rank's own."""
+    adapter = model.adapter
     block.context.runtime.prepare()
     members = _Members(block, owner)
     state = CallState(adapter.context.module, members.group, members.owner, members.device)
@@ -76,7 +84,7 @@ def run(
     inputs = chain.link(
         arguments.tensors if members.is_owner else [],
         received.tensors,
-        _InputGradients(adapter.rank_blocks, members, received.tensors),
+        _InputGradients(model.blocks, members, received.tensors),
     )
     first_number = compat.next_node_number()
     # A split call marks the autograd node of each input, so each gets its own.
@@ -88,7 +96,7 @@ def run(
     hints = Hints(is_submodule=module not in adapter.roots)
     batch = CommonBatch(by_name(module.forward, args, kwargs), hints)
     name = type(module).__name__
-    keep_whole = functools.partial(adapter.keep_whole, path, module)
+    keep_whole = functools.partial(model.keep_whole, path, module)
     with (
         patched(adapter, "context", block.context),
         patched(adapter, "reads", block.reads),
@@ -100,14 +108,14 @@ def run(
     obstacles.check_checkpoints(name, outputs, first_number, keep_whole)
     # All members learn from the call. Otherwise, some would go on with a rough first estimate.
     assert adapter.latest
-    adapter.costs.add_split(cost.Inputs.of(path, tensors_of(batch.inputs)), adapter.latest)
+    model.costs.add_split(cost.Inputs.of(path, tensors_of(batch.inputs)), adapter.latest)
     if snapshot.has_changed():
         raise UnsupportedError(
             f"{name} has changed an argument in place, which a split call with "
             'per_rank_batches="separate" cannot pass back; change a copy, and return it'
         )
 
-    backward = _OutputGradients(adapter.rank_blocks, members, module, state, first_number)
+    backward = _OutputGradients(model.blocks, members, module, state, first_number)
     outputs = chain.link(outputs, outputs, backward)
     result = None
     if members.is_owner:
