@@ -298,6 +298,26 @@ def gradient_penalty():
     assert_tiled(model, stretches=1)
 
 
+class WithSideOutput(Layer):
+    def __init__(self):
+        super().__init__()
+        self.side = nn.Linear(WIDTH, WIDTH)
+
+    def forward(self, x):
+        x = super().forward(x)
+        self.unused = self.side(x)
+        return x
+
+
+def hooked_weight_that_the_loss_does_not_use():
+    model, reference = pair(Model(WithSideOutput, reentrant=None), tile_tokens=TILE)
+    weight = model.layers[0].side.weight
+    weight.register_post_accumulate_grad_hook(lambda _: None)
+    compare_plain(model, reference)
+    assert_tiled(model)
+    assert weight.grad is None
+
+
 def autocast_and_lora():
     import peft
 
@@ -408,6 +428,7 @@ def without_warnings(case, *args):
     "case",
     [
         gradient_penalty,
+        hooked_weight_that_the_loss_does_not_use,
         adapter_without_checkpoints,
         at_full_size(autocast_and_lora),
         at_full_size(inductor),

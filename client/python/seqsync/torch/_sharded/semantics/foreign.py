@@ -23,7 +23,6 @@ from torch.autograd.graph import Node
 
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import SplitCall, running
-from seqsync.torch._transport.group import linear_map
 
 _COVERED = "seqsync"  # marks an autograd node whose gradient needs no further averaging
 _AVERAGED = "seqsync averaged"  # marks one that `guard` has made
@@ -85,7 +84,8 @@ def guard(call: SplitCall, x: Tensor, written: bool = False) -> Tensor:
             call.group.average_gradient(x)
         return x
     # A hook, unlike the backward pass of `replicate`, also averages a second derivative.
-    copy = linear_map(x, torch.clone, torch.clone)
+    # And a custom function would turn a missing gradient into zeros, which weight decay acts on.
+    copy = torch.clone(x)
     call.group.average_gradient(copy)
     _marks(copy.grad_fn)[_AVERAGED] = True
     return mark_covered(copy)
