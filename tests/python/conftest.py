@@ -15,11 +15,10 @@ import sys
 import time
 import traceback
 import warnings
-import zlib
 
 import pytest
-from full_size import in_share, is_in_a_share
 from launch_support import Place
+from suite import shares
 
 from seqsync import SeqsyncWarning, _library, _session
 
@@ -44,7 +43,11 @@ def pytest_configure(config):
     config.addinivalue_line("markers", "xdist_group: run by one worker, if xdist is in use")
 
 
-def pytest_collection_modifyitems(items):
+def pytest_report_header():
+    return f"shares of tests/shares.txt: {' '.join(map(str, sorted(shares.chosen())))}"
+
+
+def pytest_collection_modifyitems(config, items):
     """Slow tests go first, so that xdist's workers end at about the same time. Before them come
     the simulated GPUs, which cannot be added once a test has run a backward pass in pytest."""
 
@@ -52,9 +55,7 @@ def pytest_collection_modifyitems(items):
         return "gpus" in item.fixturenames or item.path.name.startswith("test_gpu")
 
     items.sort(key=lambda item: (not has_gpus(item), not item.get_closest_marker("slow")))
-    for item in items:
-        if is_in_a_share(item):
-            item.add_marker(in_share(zlib.crc32(item.name.encode()) % 3))
+    shares.select(config, items)
 
 
 def fork(stack, main, *arguments):

@@ -18,7 +18,6 @@ import torch.distributed as dist
 import torch.distributed._functional_collectives as functional
 import torch.distributed.fsdp
 from _transport.test_dtypes import DTYPES, assert_bytes, random_bytes, typed
-from full_size import in_share
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.distributed.device_mesh import init_device_mesh
@@ -487,7 +486,6 @@ def test_timeouts_reach_the_daemon(server):
 
 
 @pytest.mark.thorough
-@in_share(0)
 def test_group_beside_another_backend(server):
     codes, output = server.run("beside_gloo", [0, 0])
     assert codes == [0, 0], output

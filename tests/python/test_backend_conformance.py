@@ -4,14 +4,12 @@ import collections
 
 import backend_ranks
 import pytest
-from full_size import in_share
 from versions import has, needs
 
 
 @pytest.mark.thorough
 @needs("torch", "2.7", 'the backend "seqsync"')
 @pytest.mark.slow
-@in_share(0)
 def test_conformance(capsys):
     passed, failed, skipped = [], {}, collections.Counter()
     with backend_ranks.start("backend_suite", BACKEND="seqsync", WORLD_SIZE="4") as ranks:

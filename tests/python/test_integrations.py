@@ -23,7 +23,6 @@ import transformers
 import yaml
 from _models.test_diffusion import attention_of_pytorch_2_4, wan  # noqa: F401
 from _models.test_scripts import gloo
-from full_size import in_share
 from launch_support import TORCHRUN, Place
 from parity import assert_close
 from tiny_models import PACKS, text, tiny
@@ -251,7 +250,6 @@ def with_trl(folder, added):
 
 
 @pytest.mark.thorough
-@in_share(2)
 def test_sft_and_dpo(launch):
     for kind in ("sft", "dpo"):
         importlib.import_module(f"trl.trainer.{kind}_trainer")
@@ -550,7 +548,6 @@ def test_seqsync_verify_leaves_the_training_of_frameworks_alone(launch, monkeypa
 
 
 @pytest.mark.thorough
-@in_share(0)
 def test_the_sft_example_has_the_losses_of_one_process(launch, tmp_path):
     script = (Path(__file__).parents[2] / "client/python/examples/sft.py").read_text()
     tokenizer = transformers.AutoTokenizer.from_pretrained("HuggingFaceTB/SmolLM2-135M-Instruct")

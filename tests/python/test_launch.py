@@ -8,7 +8,6 @@ import sys
 from pathlib import Path
 
 import pytest
-from full_size import in_share
 from launch_support import SEQCTL, TORCHRUN, finish, line, network, until
 
 from seqsync._library import NATIVE
@@ -281,7 +280,6 @@ def test_pods_of_an_indexed_job_are_ranks(place):
 
 @pytest.mark.thorough
 @pytest.mark.slow
-@in_share(2)
 def test_torchrun_on_two_hosts_restarts_after_sigkill(place, hosts):
     script = place.script("""
         session = Session("a")

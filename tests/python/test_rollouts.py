@@ -6,7 +6,6 @@ import os
 
 import pytest
 import torch
-from full_size import at_full_size
 from test_integrations import SGD, assert_same, launch, trained, trl_parts  # noqa: F401
 from tiny_models import tiny
 
@@ -45,7 +44,7 @@ def grpo(folder, added, lengths, **options):
     return {"GRPO": trained(trainer, seeded)}, list(is_sharded.values())
 
 
-@pytest.mark.parametrize("lengths", [(30, 1030), at_full_size((30, 1030, 1040, 40))])
+@pytest.mark.parametrize("lengths", [(30, 1030), (30, 1030, 1040, 40)])
 def test_only_long_prompts_are_split(launch, lengths):  # noqa: F811
     importlib.import_module("trl.trainer.grpo_trainer")
     groups = len(lengths) // 2
@@ -58,7 +57,7 @@ def test_only_long_prompts_are_split(launch, lengths):  # noqa: F811
 
 @pytest.mark.parametrize(
     ("setting", "bf16", "is_split"),
-    [("", True, False), at_full_size("1", True, True), at_full_size("0", False, False)],
+    [("", True, False), ("1", True, True), ("0", False, False)],
 )
 def test_the_variable_decides_in_16_bits(launch, setting, bf16, is_split):  # noqa: F811
     def train(folder, added):

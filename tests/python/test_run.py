@@ -10,7 +10,6 @@ import sys
 from pathlib import Path
 
 import pytest
-from full_size import only_at_full_size
 from launch_support import DEADLINE, SEQCTL, finish, line, network, until
 
 EXAMPLE = Path(__file__).parents[2] / "client" / "python" / "examples" / "elastic.py"
@@ -97,7 +96,6 @@ def present(place):
 
 @pytest.mark.thorough
 @pytest.mark.slow
-@only_at_full_size
 def test_the_example_survives_the_death_and_return_of_a_node(place):
     """The job needs all its ranks, and both runs plan for one link speed, so the bits stay."""
     command = EXAMPLE, "--steps", 30, "--tokens", 256, "--min-ranks", 3, "--bandwidth", 1e8

@@ -7,7 +7,6 @@ import sys
 import textwrap
 
 import pytest
-from full_size import at_full_size
 from launch_support import DEADLINE, SEQCTL, finish, line, network
 
 # A test defines any of `in_function`, `in_body` and `after_loop`.
@@ -37,8 +36,6 @@ say("finished with step", step, "on", seqsync.torch.world_size())
 """
 BOTH = ["seqsync-run", "seqctl"]
 both_launchers = pytest.mark.parametrize("launcher", BOTH)
-# For what the worker decides, which does not depend on its launcher.
-one_launcher = pytest.mark.parametrize("launcher", [BOTH[0], at_full_size(BOTH[1])])
 
 
 def start(place, launcher, script, *arguments, restarts=0):
@@ -70,7 +67,7 @@ def failure(run):
 
 @pytest.mark.thorough
 @both_launchers
-@pytest.mark.parametrize("restarts", [0, at_full_size(1)])
+@pytest.mark.parametrize("restarts", [0, 1])
 def test_a_worker_that_exits_early_does_not_finish_the_run(place, launcher, restarts):
     functions = """
         def in_function(step):
@@ -110,7 +107,7 @@ def test_early_stopping_after_a_preemption_is_a_success(place, launcher):
 
 @pytest.mark.thorough
 @both_launchers
-@pytest.mark.parametrize("where", [at_full_size("after_loop"), "in_body"])
+@pytest.mark.parametrize("where", ["after_loop", "in_body"])
 def test_a_run_fails_if_rank_0_dies_while_it_saves(place, launcher, where):
     functions = f"""
         def {where}(*_):
@@ -134,7 +131,7 @@ def test_a_killed_worker_fails_a_run_without_a_job(place, launcher, restarts):
 @pytest.mark.thorough
 @pytest.mark.parametrize(
     "victim, steps",
-    [("os.getpid()", 0), at_full_size("os.getppid()", 0), ("os.getpid()", 8)],
+    [("os.getpid()", 0), ("os.getppid()", 0), ("os.getpid()", 8)],
     ids=["worker", "launcher", "rank-0-of-elastic-job"],
 )
 def test_node_0_fails_if_work_is_lost_on_another_node(place, victim, steps):
@@ -181,10 +178,10 @@ def test_a_worker_that_raises_alone_is_restarted(place, launcher, fault):
 
 
 @pytest.mark.thorough
-@one_launcher
+@both_launchers
 @pytest.mark.parametrize(
     "condition, exception",
-    [("True", "KeyError"), at_full_size("RANK", "KeyboardInterrupt"), ("RANK", "seqsync.Error")],
+    [("True", "KeyError"), ("RANK", "KeyboardInterrupt"), ("RANK", "seqsync.Error")],
 )
 def test_other_exceptions_end_the_job(place, launcher, condition, exception):
     functions = f"""
@@ -211,7 +208,7 @@ def test_an_exception_ends_the_job_once_no_restart_is_left(place, launcher):
 
 
 @pytest.mark.thorough
-@one_launcher
+@both_launchers
 def test_an_exception_after_the_end_of_the_job_restarts_nothing(place, launcher):
     script = """
         session = Session("a", min_ranks=1)

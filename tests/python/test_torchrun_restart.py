@@ -9,7 +9,6 @@ import sys
 from pathlib import Path
 
 import pytest
-from full_size import in_share
 from launch_support import TORCHRUN, Place, finish
 from versions import needs
 
@@ -66,10 +65,8 @@ def check_resumed(results, undisturbed, saved_step):
     "script, library, victim, fatal_step, saved_step",
     [
         pytest.param("with_loop.py", "torch", 1, 15, 10, id="fsdp2"),
-        pytest.param(
-            "with_trainer.py", "transformers.trainer", 1, 15, 10, id="trainer", marks=in_share(0)
-        ),
-        pytest.param("with_lightning.py", "lightning", 0, 16, 8, id="lightning", marks=in_share(2)),
+        pytest.param("with_trainer.py", "transformers.trainer", 1, 15, 10, id="trainer"),
+        pytest.param("with_lightning.py", "lightning", 0, 16, 8, id="lightning"),
     ],
 )
 def test_a_rank_is_killed_while_it_saves(forked, script, library, victim, fatal_step, saved_step):

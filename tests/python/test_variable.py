@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 import torch.distributed as dist
 import transformers
-from full_size import at_full_size
 from launch_support import Place, finish
 from test_integrations import SGD, assert_same, padded, samples, weights
 from test_integrations import launch as launch
@@ -116,7 +115,7 @@ def test_subclasses(launch):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("groups", [1, at_full_size(2)])
+@pytest.mark.parametrize("groups", [1, 2])
 def test_several_trainers(launch, groups):
     import peft
 
@@ -307,7 +306,7 @@ exec bash -c "${command//%n/0}"
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("launcher", [x if x == "python" else at_full_size(x) for x in LAUNCHERS])
+@pytest.mark.parametrize("launcher", LAUNCHERS)
 def test_launchers(place, launch, launcher):
     def one_process(folder, _):
         os.chdir(folder)

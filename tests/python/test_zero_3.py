@@ -15,7 +15,6 @@ import torch
 import transformers
 from _models import test_generation as generation
 from _models.test_scripts import gloo
-from full_size import at_full_size, only_at_full_size
 from test_frameworks import PLAIN_SGD, phrases, weights, word_tokenizer
 from tiny_models import text, tiny
 from versions import has, needs
@@ -134,7 +133,7 @@ def own_loop():
         torch.testing.assert_close(seqsync.torch.whole(logits), reference(**batch).logits)
 
 
-@pytest.mark.parametrize("size", [at_full_size(2), 4])
+@pytest.mark.parametrize("size", [2, 4])
 def test_own_loop_with_biases_and_tied_weights(launched, size):
     launched(own_loop, size=size)
 
@@ -373,20 +372,20 @@ def refusals():
 @pytest.mark.parametrize(
     "case",
     [
-        at_full_size(checkpoints),
+        checkpoints,
         lora,
-        at_full_size(built_partitioned_and_offloaded),
-        at_full_size(parallelized_afterwards),
-        at_full_size(in_tiles),
+        built_partitioned_and_offloaded,
+        parallelized_afterwards,
+        in_tiles,
         accumulated_loss_from_logits,
-        at_full_size(unsplit_calls),
+        unsplit_calls,
         refusals,
-        at_full_size(only_the_head),
-        at_full_size(parallelized_engine),
-        at_full_size(per_rank_batches),
-        at_full_size(hooks_and_reads_on_one_rank),
-        at_full_size(bfloat16),
-        at_full_size(compiled),
+        only_the_head,
+        parallelized_engine,
+        per_rank_batches,
+        hooks_and_reads_on_one_rank,
+        bfloat16,
+        compiled,
     ],
 )
 def test_variants_of_the_loop(launched, case):
@@ -397,10 +396,10 @@ def test_variants_of_the_loop(launched, case):
     ("kind", "cp_size"),
     [
         ("llama", 2),
-        at_full_size("llama", 4),
-        at_full_size("gpt_oss", 2),
-        at_full_size("mixtral", 4),
-        at_full_size("bloom", 2),
+        ("llama", 4),
+        ("gpt_oss", 2),
+        ("mixtral", 4),
+        ("bloom", 2),
     ],
 )
 def test_all_ranks_gather_weights_in_one_order(launched, kind, cp_size):
@@ -458,7 +457,6 @@ def with_accelerate():
     assert_same_weights(model, reference)
 
 
-@only_at_full_size
 def test_accelerate(launched):
     launched(with_accelerate)
 
@@ -525,7 +523,6 @@ def with_scheduler_of_deepspeed(folder):
     assert trainer.model_wrapped.lr_scheduler.total_num_steps == STEPS
 
 
-@only_at_full_size
 def test_a_scheduler_in_the_configuration_counts_groups(launched, tmp_path):
     launched(with_scheduler_of_deepspeed, tmp_path)
 
@@ -570,7 +567,7 @@ def with_trl(folder, kind, is_split):
         return weights(trainer.model).numpy()
 
 
-@pytest.mark.parametrize("kind", ["DPO", at_full_size("SFT")])
+@pytest.mark.parametrize("kind", ["DPO", "SFT"])
 def test_trl(launched, ranks, tmp_path, kind):
     importlib.import_module(f"trl.trainer.{kind.lower()}_trainer")
     (expected,) = ranks(with_trl, tmp_path, kind, False, workers=1)

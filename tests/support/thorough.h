@@ -1,4 +1,4 @@
-/* Whether the longest exhaustive tests run at their full size: see docs/development/testing.md. */
+/* Whether a test runs at its full size. A test that asks belongs in tests/shares.txt. */
 #ifndef SEQSYNC_TESTS_THOROUGH_H
 #define SEQSYNC_TESTS_THOROUGH_H
 

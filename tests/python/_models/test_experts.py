@@ -7,7 +7,6 @@ import pytest
 import torch
 import torch.distributed as dist
 import transformers
-from full_size import at_full_size, only_at_full_size
 from parity import assert_close
 from safetensors.torch import load_file
 from test_zero_3 import launched as launched
@@ -107,9 +106,9 @@ def one_group(folder, kind, ep_size):
     "kind, workers, ep_size",
     [
         ("qwen3_moe", 4, 4),
-        at_full_size("mixtral", 4, 2),
-        at_full_size("gpt_oss", 2, 2),
-        at_full_size("deepseek_v3", 2, 2),
+        ("mixtral", 4, 2),
+        ("gpt_oss", 2, 2),
+        ("deepseek_v3", 2, 2),
     ],
 )
 def test_the_experts_of_transformers(ranks, tmp_path, kind, workers, ep_size):
@@ -140,7 +139,6 @@ def activations(folder):
     return saved_bytes(parallelize(model), batch) / saved_bytes(reference, batch)
 
 
-@only_at_full_size
 def test_a_rank_keeps_its_share_of_the_activations(ranks, tmp_path):
     shares = ranks(activations, tmp_path, workers=4)
     assert max(shares) <= 0.3
@@ -158,7 +156,6 @@ def two_groups(folder):
     step(model, reference, batches[1], batches[2], output_router_logits=True)
 
 
-@only_at_full_size
 def test_groups_send_their_tokens_to_each_other(ranks, tmp_path):
     ranks(two_groups, tmp_path, workers=4)
 
@@ -178,7 +175,6 @@ def without_tokens(folder):
     return rows[0]
 
 
-@only_at_full_size
 def test_a_rank_without_tokens_and_one_whose_experts_get_none(ranks, tmp_path):
     assert sorted(ranks(without_tokens, tmp_path)) == [0, 64]
 
@@ -206,7 +202,6 @@ def clipping_and_saving(folder):
     torch.testing.assert_close(actual, expected)
 
 
-@only_at_full_size
 def test_clipping_and_saving_with_tiles(ranks, tmp_path):
     ranks(clipping_and_saving, tmp_path)
 
@@ -406,7 +401,6 @@ def deepspeed_moe():
     assert not all(x.weight.equal(y.weight) for x, y in zip(model.experts, before, strict=True))
 
 
-@only_at_full_size
 @pytest.mark.xdist_group("frameworks")
 def test_the_moe_layer_of_deepspeed(launched):
     launched(deepspeed_moe)

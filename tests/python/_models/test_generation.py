@@ -10,7 +10,6 @@ from unittest import mock
 
 import pytest
 import torch
-from full_size import at_full_size, only_at_full_size
 from parity import assert_close, pair
 from tiny_models import LARGE, text, tiny
 from transformers import AutoModelForSeq2SeqLM
@@ -114,10 +113,10 @@ def architecture(kind, attention):
         ("qwen2", None),
         ("gemma2", "eager"),
         ("gpt_oss", "eager"),
-        at_full_size("gpt2", None),
-        at_full_size("gpt_neox", None),
-        at_full_size("gemma3_text", None),
-        at_full_size("mixtral", None),
+        ("gpt2", None),
+        ("gpt_neox", None),
+        ("gemma3_text", None),
+        ("mixtral", None),
     ],
 )
 def test_windows_softcaps_and_sinks(ranks, kind, attention):
@@ -269,7 +268,6 @@ def compiled_and_autocast():
 
 
 @pytest.mark.thorough
-@only_at_full_size
 @needs("torch", "2.6", "torch.compiler.set_stance")
 def test_autocast_and_compiled_layers(ranks):
     ranks(compiled_and_autocast)
@@ -367,6 +365,6 @@ def groups(transport):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("transport", ["device", at_full_size("daemon")])
+@pytest.mark.parametrize("transport", ["device", "daemon"])
 def test_each_group_generates_from_its_own_prompts(ranks, transport):
     ranks(groups, transport, workers=4)

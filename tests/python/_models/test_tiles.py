@@ -8,7 +8,6 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from full_size import at_full_size, only_at_full_size
 from parity import assert_close, assert_same_gradients, error, gradient, pair
 from tiny_models import compare, packed, text, tiny
 from torch import nn
@@ -154,17 +153,8 @@ def each_option(train):
     assert_tiled(train({"tile_tokens": TILE, "keep_attention": True, "transport": "device"}))
 
 
-IN_CI = {(plain_module, 1), (llama, 2)}
-
-
-@pytest.mark.parametrize(
-    "train, workers",
-    [
-        (train, workers) if (train, workers) in IN_CI else at_full_size(train, workers)
-        for train in (plain_module, llama, experts, wan, speech)
-        for workers in (1, 2, 4)
-    ],
-)
+@pytest.mark.parametrize("workers", [1, 2, 4])
+@pytest.mark.parametrize("train", [plain_module, llama, experts, wan, speech])
 def test_each_option_equals_one_process_over_changing_lengths(ranks, train, workers):
     ranks(each_option, train, workers=workers)
 
@@ -402,7 +392,6 @@ def compiled_flex_attention():
     assert_tiled(model)
 
 
-@only_at_full_size
 def test_flex_attention_keeps_the_backend_of_the_script(ranks):
     ranks(compiled_flex_attention)
 
@@ -430,15 +419,14 @@ def without_warnings(case, *args):
         gradient_penalty,
         hooked_weight_that_the_loss_does_not_use,
         adapter_without_checkpoints,
-        at_full_size(autocast_and_lora),
-        at_full_size(inductor),
-        at_full_size(generation),
+        autocast_and_lora,
+        inductor,
+        generation,
     ],
 )
 def test_tiles_with(ranks, case):
     ranks(without_warnings, case)
 
 
-@only_at_full_size
 def test_tiles_with_fsdp(ranks, tmp_path):
     ranks(without_warnings, fsdp, tmp_path)

@@ -8,7 +8,6 @@ from unittest import mock
 import pytest
 import torch
 import transformers
-from full_size import in_share
 from huggingface_hub import snapshot_download
 from parity import TOLERANCE, assert_close, assert_same_gradients, error, gradient, pair
 from tiny_models import (
@@ -192,7 +191,6 @@ def compare_pretrained(ranks, reference, both_passes):
 @pytest.mark.thorough
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["distilbert/distilgpt2", "HuggingFaceTB/SmolLM2-135M-Instruct"])
-@in_share(1)
 def test_pretrained(ranks, name):
     folder = download(name)
     words = "Long sequences are split over the ranks, and every rank gets the same numbers. " * 5

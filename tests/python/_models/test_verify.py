@@ -7,7 +7,6 @@ import random
 
 import pytest
 import torch
-from full_size import only_at_full_size
 from model_sweep import catalogue, measure
 from parity import assert_close, assert_same_gradients, gradient, pair
 from tiny_models import DECODERS, WITH_OPTIONS, text, tiny
@@ -91,7 +90,6 @@ def first_calls_of_the_catalogue(names):
 
 
 @pytest.mark.thorough
-@only_at_full_size
 def test_the_models_of_the_catalogue_pass(ranks):
     names = sorted({name for each in CASES.values() for name in each.split()})
     assert set(names) <= set(catalogue.cases())  # This imports the libraries before the fork.

@@ -6,7 +6,6 @@ from unittest import mock
 
 import pytest
 import torch
-from full_size import only_at_full_size
 from torch.nn import functional as F
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -121,7 +120,6 @@ def repeated_samples():
 
 @pytest.mark.slow
 @pytest.mark.thorough
-@only_at_full_size
 def test_repeated_operator_samples(ranks):
     for counts, wrong in ranks(repeated_samples):
         assert wrong == [] and counts["refused"] == 0 and counts["right"] > 333, counts

@@ -12,7 +12,6 @@ import pytest
 import tiny_models
 import torch
 from _models import test_diffusion
-from full_size import at_full_size, only_at_full_size
 from parity import assert_close, assert_same_gradients, pair
 from torch import nn
 from torch._inductor.utils import run_and_get_code
@@ -169,7 +168,7 @@ def _thorough(*values):
     "sizes, shares",  # samples, heads and K/V heads; a share also has its queries in third place
     [
         ((2, 4, 2), [(2, 2, 72, 1)] * 2),
-        at_full_size((1, 12, 3), [(1, 6, 72, 3)] * 2),
+        ((1, 12, 3), [(1, 6, 72, 3)] * 2),
         _thorough((1, 4, 2), [(1, 2, 72, 2), (1, 1, 72, 1), (1, 1, 72, 1)]),
         _thorough((2, 1, 1), [(1, 1, 72, 1)] * 2),
         _thorough((2, 2, 1), [(2, 2, 32, 1), (2, 2, 24, 1), (2, 2, 16, 1)]),
@@ -259,7 +258,6 @@ def _fused():
     assert "cpp_fused" in code and "kv_indices" in code
 
 
-@only_at_full_size
 @pytest.mark.thorough
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("g++"), reason="Inductor needs g++")

@@ -4,32 +4,31 @@ import os
 
 import pytest
 import torch
-from full_size import in_share
 
 from _sharded import operator_samples
 from seqsync.torch._sharded.tensor import Sharded
 
 
-def with_rules(share):
+def with_rules(part):
     """Without a `share`, every sixth. `tests/bench/models` runs more samples and operators."""
     from torch.testing._internal.common_methods_invocations import op_db
 
     ruled = [op for op in op_db if operator_samples.has_rule(op) and "masked." not in op.name]
     others = [op for number, op in enumerate(ruled) if number % 6]
-    chosen = ruled[::6] if share is None else others[share::3]
+    chosen = ruled[::6] if part is None else others[part::3]
     return operator_samples.run(3, lambda op: any(op is x for x in chosen))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "share, least",
+    "part, least",
     [
         pytest.param(None, 333, id="every sixth"),
-        *(pytest.param(n, 555, marks=[pytest.mark.thorough, in_share(n)]) for n in range(3)),
+        *(pytest.param(n, 555, marks=pytest.mark.thorough) for n in range(3)),
     ],
 )
-def test_pytorchs_operator_samples(ranks, share, least):
-    for counts, wrong in ranks(with_rules, share):
+def test_pytorchs_operator_samples(ranks, part, least):
+    for counts, wrong in ranks(with_rules, part):
         assert wrong == [] and counts["refused"] == 0 and counts["right"] > least, counts
 
 

@@ -4,7 +4,6 @@ import random
 
 import pytest
 import torch
-from full_size import at_full_size
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
@@ -184,6 +183,6 @@ def programs(seeds):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("workers", [pytest.param(2, marks=pytest.mark.oldest), at_full_size(3)])
+@pytest.mark.parametrize("workers", [pytest.param(2, marks=pytest.mark.oldest), 3])
 def test_random_programs(ranks, workers):
     ranks(programs, range(workers * PROGRAMS, (workers + 1) * PROGRAMS), workers=workers)

@@ -5,7 +5,6 @@ import os
 
 import pytest
 import torch
-from full_size import in_share
 from torch import fx, nn
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
@@ -72,7 +71,6 @@ def rehearsed_samples(every):
 
 @pytest.mark.slow
 @pytest.mark.thorough
-@in_share(1)
 def test_pytorchs_operator_samples_through_a_rehearsal(ranks):
     """It takes every third operator, and with EVERY=1 all."""
     ranks(rehearsed_samples, int(os.environ.get("EVERY", "3")))

@@ -5,7 +5,6 @@ from unittest import mock
 
 import pytest
 import torch
-from full_size import at_full_size
 from parity import assert_close, assert_same_gradients
 from torch import nn
 from torch.nn import functional as F
@@ -262,9 +261,9 @@ def with_inductor(build, kind):
     "kind, build, stretches",
     [
         ("llama", language_model, 2),
-        at_full_size("mixtral", language_model, 3),
-        at_full_size("wan", wan, 3),
-        at_full_size("wav2vec2", wav2vec2, 2),
+        ("mixtral", language_model, 3),
+        ("wan", wan, 3),
+        ("wav2vec2", wav2vec2, 2),
     ],
 )
 def test_models_under_inductor(ranks, tmp_path_factory, kind, build, stretches):

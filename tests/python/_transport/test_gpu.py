@@ -27,7 +27,6 @@ from _models.test_diffusion import wan
 from _transport.test_device import buckets_in_one_order, random_layers
 from _transport.test_dtypes import checksums_of_every_dtype, every_dtype
 from device_counts import layer_rows, model_rows
-from full_size import at_full_size
 from parity import assert_close, assert_same_gradients, gradient, pair
 from simulated_gpu import order
 from test_integrations import SGD, padded, samples
@@ -146,7 +145,7 @@ def kernels():
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("nodes, workers", [at_full_size(1, 3), (2, 4)])
+@pytest.mark.parametrize("nodes, workers", [(1, 3), (2, 4)])
 def test_the_explicit_api(gpus, nodes, workers):
     gpus(kernels, nodes=nodes, workers=workers)
 

@@ -17,7 +17,6 @@ import torch
 import torch.distributed as dist
 from _transport.test_gpu import cuda, in_order, process_group
 from _transport.test_gpu import gpus as gpus
-from full_size import at_full_size, in_share, only_at_full_size
 from parity import assert_close, assert_same_gradients
 from test_integrations import assert_same
 from test_integrations import launch as launch
@@ -118,10 +117,7 @@ def in_one_order(folder, ep_size, cp_size):
 
 
 @pytest.mark.thorough
-@in_share(0)
-@pytest.mark.parametrize(
-    "ep_size, cp_size", [(4, 2), at_full_size(4, 4), at_full_size(2, 4), at_full_size(2, 2)]
-)
+@pytest.mark.parametrize("ep_size, cp_size", [(4, 2), (4, 4), (2, 4), (2, 2)])
 def test_experts_keep_one_order(gpus, pretrained, ep_size, cp_size):
     gpus(in_order, in_one_order, pretrained, ep_size, cp_size, workers=4)
 
@@ -136,7 +132,6 @@ def beside_buckets(folder):
 
 
 @pytest.mark.thorough
-@in_share(1)
 def test_experts_and_buckets_keep_one_order(gpus, pretrained):
     gpus(in_order, beside_buckets, pretrained, workers=4)
 
@@ -159,7 +154,6 @@ def with_a_wrong_order(folder):
         train(model, reference, text(1, 60), text(1, 37))
 
 
-@only_at_full_size
 @pytest.mark.thorough
 def test_the_simulator_notices_experts_in_a_wrong_order(gpus, pretrained):
     words = r"orders differ.* rank 1 is in the all-to-all of [^;]* ranks .0, 1, 2, 3"
@@ -173,7 +167,6 @@ def in_bfloat16(folder):
     train(model, reference, text(2, 41, right=(0, 19)), tolerance=5e-2)
 
 
-@only_at_full_size
 @pytest.mark.thorough
 def test_the_grouped_kernel_takes_the_rows_of_a_rank(gpus, pretrained):
     gpus(in_order, in_bfloat16, pretrained, workers=4)
@@ -197,7 +190,6 @@ def under_trainer(folder, in_turns):
     return lora_run(folder / size, folder, sharding, added, True, use_cpu=False, save_strategy="no")
 
 
-@only_at_full_size
 @pytest.mark.thorough
 def test_trainer_keeps_one_order(gpus, launch, pretrained):
     expected = launch(lambda folder, added: lora_run(folder, pretrained, None, added, False), 2)
@@ -219,7 +211,6 @@ def with_tensor_parallelism(folder):
         trainer.train()
 
 
-@only_at_full_size
 @pytest.mark.thorough
 def test_trainer_refuses_tensor_parallelism(gpus, pretrained):
     gpus(with_tensor_parallelism, pretrained)

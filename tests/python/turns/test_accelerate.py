@@ -12,7 +12,6 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from full_size import at_full_size
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
@@ -233,7 +232,7 @@ def drawn_setups(seed, count, wrappers):
         (2, 2),
         pytest.param(3, 3, marks=pytest.mark.thorough),
         pytest.param(4, 2, marks=pytest.mark.thorough),
-        at_full_size(4, 4),
+        (4, 4),
     ],
 )
 def test_drawn_scripts(launch, workers, size):

@@ -11,7 +11,6 @@ import test_variable
 import torch
 import torch.distributed as dist
 import transformers
-from full_size import at_full_size, only_at_full_size
 from test_integrations import SGD, accuracy, assert_same, padded, samples
 from test_integrations import launch as launch
 from tiny_models import tiny
@@ -110,8 +109,8 @@ def in_plain_processes(launch, pretrained, count):
     "cp_size, sharding",
     [
         (2, {"fsdp_size": 2, "ep_size": 2}),
-        at_full_size(2, {"fsdp_size": 4, "ep_size": 4}),
-        at_full_size(4, {"dp_replicate_size": 2, "fsdp_size": 2, "ep_size": 2}),
+        (2, {"fsdp_size": 4, "ep_size": 4}),
+        (4, {"dp_replicate_size": 2, "fsdp_size": 2, "ep_size": 2}),
     ],
 )
 def test_the_added_line(launch, pretrained, cp_size, sharding):
@@ -123,7 +122,6 @@ def test_the_added_line(launch, pretrained, cp_size, sharding):
     assert_same(launch(run, workers, cp_size), expected)
 
 
-@only_at_full_size
 def test_seqsync_cp_size(launch, pretrained):
     def run(folder, added):
         test_variable.set_variable("2")
@@ -132,7 +130,6 @@ def test_seqsync_cp_size(launch, pretrained):
     assert_same(launch(run, 4), in_plain_processes(launch, pretrained, 2))
 
 
-@only_at_full_size
 def test_seqsync_split(launch, pretrained):
     def run(folder, added):
         sharding = {"fsdp_size": 4, "ep_size": 4}
@@ -152,7 +149,6 @@ def lora_run(folder, pretrained, sharding, added, is_split, **options):
     return {"LoRA": trained(trainer, added, is_split)}
 
 
-@only_at_full_size
 def test_lora(launch, pretrained):
     def run(folder, added):
         return lora_run(folder, pretrained, {"fsdp_size": 4, "ep_size": 4}, added, True)

@@ -7,7 +7,6 @@ import pytest
 import test_variable
 import torch
 import transformers
-from full_size import at_full_size
 from test_integrations import launch as launch
 from test_integrations import padded
 from tiny_models import tiny
@@ -49,8 +48,8 @@ def predict(folder, added, model=None, cls=None, lengths=(30, 40, LONG, 50), **o
     return (output.predictions.tolist(), output.metrics["test_loss"]), max(rows), said
 
 
-@pytest.mark.parametrize("groups", [1, at_full_size(2)])
-@pytest.mark.parametrize("way", ["parallelize", "SEQSYNC_SPLIT", at_full_size("SEQSYNC_CP_SIZE")])
+@pytest.mark.parametrize("groups", [1, 2])
+@pytest.mark.parametrize("way", ["parallelize", "SEQSYNC_SPLIT", "SEQSYNC_CP_SIZE"])
 def test_long_prompts_are_split_and_give_the_same_tokens(launch, way, groups):
     def cases(folder, added):
         return [predict(folder, added, do_sample=samples) for samples in (False, True)]
@@ -67,7 +66,7 @@ def test_long_prompts_are_split_and_give_the_same_tokens(launch, way, groups):
         assert said == []
 
 
-@pytest.mark.parametrize("way", ["parallelize", at_full_size("SEQSYNC_SPLIT")])
+@pytest.mark.parametrize("way", ["parallelize", "SEQSYNC_SPLIT"])
 def test_whole_prompts_draw_one_warning_whose_remedy_works(launch, way):
     def main(folder, added):
         class Overriding(transformers.Seq2SeqTrainer):

@@ -89,9 +89,13 @@ cd "$tmp/top"
 cp "$top/deploy/test" deploy
 ln -s /bin/true deploy/install-deps
 touch tests/python/folder/test_x.py
+printf '%s\n' '# share, CPU seconds, test' '0 1 tests/python/folder/test_x.py::test_c' '1 1 one' '2 1 one_more' \
+    >tests/shares.txt
+unset SEQSYNC_TEST_THOROUGH
+export SEQSYNC_TEST_SHARE=0
 cat >probe <<END
 #!/bin/sh
-echo "\$1" >>$PWD/ran
+echo "\$1\${SEQSYNC_TEST_THOROUGH:+-full}" >>$PWD/ran
 [ ! -e "$PWD/broken/\$1" ]
 END
 for preset in release asan; do
@@ -126,7 +130,7 @@ expect_run() {
         set +eu
         # shellcheck source=/dev/null
         . deploy/test
-        build_now() { ./probe "build-$1"; }
+        build_now() { SEQSYNC_TEST_THOROUGH='' ./probe "build-$1"; }
         venv_make() { :; }
         kernel_libraries() { :; }
         wheel_make() { :; }
@@ -169,6 +173,20 @@ expect_run '' failed 0 'lint package python_lint'
 
 expect_run test_a quick 1 'build-release check release-one release-one_more style test_a test_b'
 expect_run '' failed 0 'build-release test_a'
+
+# The C tests of the chosen shares run at full size, and are repeated at that size.
+SEQSYNC_TEST_SHARE=1 expect_run release-one release 1 'build-release release-one-full release-one_more'
+expect_run '' failed 0 'build-release release-one-full'
+SEQSYNC_TEST_SHARE=2 expect_run '' shares 0 'build-release release-one_more-full test_a test_b'
+SEQSYNC_TEST_SHARE='1 2' expect_run '' shares 0 'build-release release-one-full release-one_more-full test_a test_b'
+SEQSYNC_TEST_THOROUGH=1 expect_run '' shares 0 \
+    'build-release release-one-full release-one_more-full test_a-full test_b-full'
+SEQSYNC_TEST_SHARE=3 expect_run '' shares 64 ''
+(
+    unset SEQSYNC_TEST_SHARE
+    git() { echo 000000e1; } # 14, which leaves 2
+    expect_run '' release 0 'build-release release-one release-one_more-full'
+)
 
 # A failed build keeps all tests of its part pending.
 expect_run build-asan 'docs asan' 1 'build-asan check'

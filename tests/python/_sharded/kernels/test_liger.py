@@ -4,7 +4,6 @@ from unittest import mock
 
 import pytest
 import torch
-from full_size import at_full_size
 from parity import assert_close, assert_same_gradients, pair
 
 import seqsync.torch
@@ -50,7 +49,7 @@ def with_noise(model):
     return model
 
 
-@pytest.mark.parametrize("kind, tokens", [at_full_size("right", 20), ("left", 21), ("packed", 20)])
+@pytest.mark.parametrize("kind, tokens", [("right", 20), ("left", 21), ("packed", 20)])
 def test_a_patched_llama_computes_each_token_once(libraries, kind, tokens):
     imports = [f"{LIGER}.monkey_patch", "transformers.models.llama.modeling_llama", "tiny_models"]
     assert sum(libraries.ranks(patched_llama, kind, imports=imports)) == tokens

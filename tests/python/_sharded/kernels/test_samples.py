@@ -7,7 +7,6 @@ import functools
 import itertools
 
 import pytest
-from full_size import IS_FULL_SIZE
 
 from _sharded.kernels.trials import PATTERNS, Trial, run_trials
 from _sharded.kernels.wrong_letters import with_wrong_letter
@@ -15,20 +14,7 @@ from seqsync.torch._samples import all_samples
 
 pytestmark = [pytest.mark.thorough, pytest.mark.slow]
 PLANTED_RANKS = 3  # 2 would cut a norm with two groups between them, which is right
-# One for each way to split. They also run on 2 and 4 ranks, as all samples do at full size.
-REPRESENTATIVES = (
-    "causal_conv1d",
-    "flash_attention_2",
-    "flash_attention_3_varlen",
-    "flash_attention_rotary",
-    "liger_linear_cross_entropy",
-    "liger_rms_norm",
-    "mamba_scan",
-)
-CASES = [
-    *itertools.product(all_samples(), [PLANTED_RANKS]),
-    *itertools.product(all_samples() if IS_FULL_SIZE else REPRESENTATIVES, [2, 4]),
-]
+CASES = list(itertools.product(all_samples(), [PLANTED_RANKS, 2, 4]))
 # The rules of these only call other kernels or operators, and read no letters.
 WITHOUT_LETTERS = (
     "bert_padding.IndexFirstAxis-0",

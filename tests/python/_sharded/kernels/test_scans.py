@@ -4,7 +4,6 @@ from functools import partial
 
 import pytest
 import torch
-from full_size import at_full_size
 from parity import pair
 from versions import needs
 
@@ -127,11 +126,9 @@ CASES = {
     "Mamba 2 layer, MLP": (MAMBA2, partial(scans.mamba2_layer, mlp_width=8), 2),
     "Mamba 2 layer, no norm": (MAMBA2, mamba2_layer_without_norm, 2),
 }
-# These repeat a sample with other sizes.
-RESIZED = "delta rule, by rows", "KDA, grouped", "Mamba 2, by rows"
 
 
-@pytest.mark.parametrize("case", [at_full_size(x) if x in RESIZED else x for x in CASES])
+@pytest.mark.parametrize("case", CASES)
 def test_a_kernel_is_split(libraries, case):
     library, function, workers = CASES[case]
     libraries.assert_split(Sample(library, function), workers=workers)
@@ -213,8 +210,8 @@ def train(kind, layout):
     [
         ("Qwen3_5ForCausalLM", "packed"),
         ("MambaForCausalLM", "padded"),
-        at_full_size("Qwen3_5ForCausalLM", "padded"),
-        at_full_size("Mamba2ForCausalLM", "padded"),
+        ("Qwen3_5ForCausalLM", "padded"),
+        ("Mamba2ForCausalLM", "padded"),
     ],
 )
 def test_a_model_of_transformers_gathers_only_its_output(libraries, kind, layout):
