@@ -27,8 +27,8 @@ from seqsync.torch._sharded.logits.head_blocks import Autocast, Transform
 from seqsync.torch._sharded.logits.trace import Trace, Use
 from seqsync.torch._sharded.operators import Op
 from seqsync.torch._sharded.placement import REPLICATED, Axes, Placement
-from seqsync.torch._sharded.rules.indexing import normalize_index
 from seqsync.torch._sharded.semantics import geometry
+from seqsync.torch._sharded.semantics.subscripts import normalize_index
 from seqsync.torch._sharded.tensor import (
     Sharded,
     filled,

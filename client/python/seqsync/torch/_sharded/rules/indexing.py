@@ -15,10 +15,8 @@ As in NumPy, numbers, slices and None are *basic* indices, and tensors are *adva
 from __future__ import annotations
 
 import math
-import operator
 from collections.abc import Sequence
-from types import EllipsisType
-from typing import NamedTuple, cast
+from typing import cast
 
 import torch
 from torch import Tensor
@@ -33,14 +31,18 @@ from seqsync.torch._sharded.rules.labels import (
     local_operand,
 )
 from seqsync.torch._sharded.rules.rows import (
-    ALL,
-    INDEX_DTYPES,
     is_outside,
     locate_rows,
     sliced,
     view_along,
 )
 from seqsync.torch._sharded.semantics import geometry, views
+from seqsync.torch._sharded.semantics.subscripts import (
+    ALL,
+    Item,
+    normalize_index,
+    positions_of,
+)
 from seqsync.torch._sharded.tensor import (
     Sharded,
     SplitTensor,
@@ -51,92 +53,6 @@ from seqsync.torch._sharded.tensor import (
     redistribute,
     to_local,
 )
-
-Item = int | slice | Tensor | None  # indexes one axis; None adds a new one
-
-
-class _MaskAxis(NamedTuple):
-    """One axis of a boolean mask, with the indices of the true entries along it."""
-
-    size: int
-    indices: Tensor
-
-
-_ParsedItem = Item | _MaskAxis | EllipsisType
-
-
-def normalize_index(x: Tensor, index: object) -> list[Item] | None:
-    """Returns an item for each axis of `x`, and None for each new axis.
-
-    A mask becomes its indices. The result is None if `index` is invalid or of an unknown type.
-    """
-    parsed: list[_ParsedItem] = []
-    for entry in index if type(index) is tuple else (index,):
-        entry_items = _parse(entry)
-        if entry_items is None:
-            return None
-        parsed += entry_items
-    expanded = _expand_ellipsis(parsed, x.ndim)
-    if expanded is None:
-        return None
-
-    for size, position in zip(x.shape, _positions(expanded), strict=True):
-        item = expanded[position]
-        if item is not ALL and not _is_valid(item, size):
-            return None
-        if type(item) is _MaskAxis:
-            expanded[position] = item.indices
-    return cast("list[Item]", expanded)
-
-
-def _parse(entry: object) -> Sequence[_ParsedItem] | None:
-    """Returns the items for one entry of an index, or None if its type is unknown."""
-    if entry is None or entry is ... or type(entry) is int:
-        return [entry]
-    if type(entry) is slice:
-        bounds = entry.start, entry.stop, entry.step
-        return [slice(*[None if bound is None else operator.index(bound) for bound in bounds])]
-    if isinstance(entry, Tensor):
-        return _parse_tensor(entry)
-    if type(entry) is list and set(map(type, entry)) == {int}:
-        return _parse_tensor(torch.tensor(entry, device="cpu"))
-    return None
-
-
-def _parse_tensor(entry: Tensor) -> Sequence[_ParsedItem] | None:
-    """Returns an item for each axis of a mask, or a single one for a tensor of indices."""
-    if entry.dtype == torch.bool and entry.ndim:
-        return list(map(_MaskAxis, entry.shape, full_tensor(entry).nonzero(as_tuple=True)))
-    if entry.dtype in INDEX_DTYPES:
-        return [full_tensor(entry) if entry.ndim else int(entry)]
-    return None
-
-
-def _expand_ellipsis(items: list[_ParsedItem], ndim: int) -> list[_ParsedItem] | None:
-    """Returns `items` with a full slice for each omitted axis, or None if they are invalid."""
-    ellipses = [position for position, item in enumerate(items) if item is ...]
-    indexed_axes = len(_positions(items)) - len(ellipses)
-    if indexed_axes > ndim or len(ellipses) > 1:
-        return None
-    position = ellipses[0] if ellipses else len(items)
-    omitted = [ALL] * (ndim - indexed_axes)
-    return [*items[:position], *omitted, *items[position + 1 :]]
-
-
-def _is_valid(item: _ParsedItem, size: int) -> bool:
-    """Returns whether `item` fits an axis of length `size`. Tensors are checked at their use."""
-    if type(item) is slice:
-        return item.step is None or item.step >= 1
-    if type(item) is int:
-        return -size <= item < size
-    if type(item) is _MaskAxis:
-        return item.size == size
-    return True
-
-
-def _positions(items: Sequence[_ParsedItem]) -> list[int]:
-    """Returns, for each axis of the indexed tensor, the position of its item in `items`."""
-    return [position for position, item in enumerate(items) if item is not None]
 
 
 def _result_axis(items: list[Item], position: int) -> int:
@@ -164,7 +80,7 @@ def _split_for_loop(call: SplitCall, x: SplitTensor, items: list[Item]) -> Split
     A loop over tokens then runs on shards of that axis, and does not gather each token.
     """
     labels = []
-    for axis, position in enumerate(_positions(items)):
+    for axis, position in enumerate(positions_of(items)):
         can_split = type(items[position]) is slice and axis not in x.axes
         labels.append(axis if can_split else None)
     key = "loop", x.shape, x.axes, x.placement, *labels
@@ -176,7 +92,7 @@ def _split_for_loop(call: SplitCall, x: SplitTensor, items: list[Item]) -> Split
 
 def _basic_index(call: SplitCall, x: SplitTensor, items: list[Item]) -> Tensor:
     """Returns `x[items]`, where the items are numbers, slices and new axes."""
-    positions = _positions(items)
+    positions = positions_of(items)
     token = items[positions[x.axes[-1]]]
     if not _is_token_loop(x, token) or not running.call or x.placement.skips_padding:
         return _index_shards(call, x, items, positions)
@@ -245,7 +161,7 @@ def getitem(op: Op) -> object:
         return NotImplemented
     if any(isinstance(item, Tensor) for item in items):
         return _advanced_index(op.call, x, items)
-    positions = _positions(items)
+    positions = positions_of(items)
     if all(items[positions[axis]] == ALL for axis in x.axes):
         axes = tuple(_result_axis(items, positions[axis]) for axis in x.axes)
         return op.decide(_index_other_axes, tuple(items), axes)
@@ -383,7 +299,7 @@ def _fill_masked(x: Tensor, mask: Tensor, value: Tensor | float) -> object:
 
 def _put_slice(call: SplitCall, x: SplitTensor, items: list[Item], value: Tensor | float) -> object:
     """Runs `x[items] = value` for basic items, by writing to a view of the shard."""
-    positions = _positions(items)
+    positions = positions_of(items)
     if _drops_split_axis(x, items, positions):
         # A loop fills `x` token by token. Unless it is a view, it can change its split axis.
         split = None if x.steps else _split_for_loop(call, x, items)

@@ -26,6 +26,7 @@ from seqsync.torch._sharded.rules.labels import (
     run_on_shards,
     start_split,
 )
+from seqsync.torch._sharded.semantics.subscripts import ALL, INDEX_DTYPES
 from seqsync.torch._sharded.tensor import (
     Sharded,
     SplitTensor,
@@ -39,9 +40,6 @@ from seqsync.torch._sharded.tensor import (
 )
 from seqsync.torch._transport.group import linear_map
 from seqsync.torch._transport.memory import upload
-
-ALL = slice(None)
-INDEX_DTYPES = torch.int64, torch.int32
 
 
 def pick(
