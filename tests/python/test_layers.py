@@ -74,6 +74,20 @@ FOREIGN = {
     "run": "_exit",
     "_waits": "_replace",
 }
+# The only modules that may import each other in a circle, even for types or inside functions.
+CIRCLES = [
+    {
+        f"torch._sharded.{name}"
+        for name in (
+            # A tensor belongs to a call, which keeps the tensors that the script may read alone.
+            "tensor call lone_reads.reads lone_reads.script_hook lone_reads.shards "
+            # Its attributes say what is known of it, in terms of other tensors and their call.
+            "attention.masks logits.head logits.trace semantics.views "
+            # The files above call these, which take such a tensor or call.
+            "moves operators semantics.foreign semantics.subscripts"
+        ).split()
+    }
+]
 PRIVATE = re.compile(r"_[A-Za-z]\w*")
 
 
@@ -128,6 +142,42 @@ def import_faults(module, tree):
             yield f"imports {name}"
 
 
+def imported_modules(tree, modules):
+    """For each import, the one of `modules` that is imported or that has the imported name."""
+    for name in imports(tree):
+        if within(name, "seqsync"):
+            path = name.removeprefix("seqsync").removeprefix(".")
+            candidates = [
+                module
+                for prefix in (path, folder(path))
+                for module in (prefix, f"{prefix}.__init__".removeprefix("."))
+            ]
+            yield from [module for module in candidates if module in modules][:1]
+
+
+def circles(trees):
+    """The largest sets of modules in which each imports all others, directly or not."""
+    edges = {module: set(imported_modules(tree, trees)) for module, tree in trees.items()}
+    reached = {module: reachable(module, edges) for module in edges}
+    found = {frozenset(x for x in reached[module] if module in reached[x]) for module in edges}
+    return [circle for circle in found if len(circle) > 1]
+
+
+def reachable(start, edges):
+    found, pending = set(), [start]
+    while pending:
+        new = edges[pending.pop()] - found
+        found |= new
+        pending += new
+    return found
+
+
+def circle_faults(trees):
+    for circle in circles(trees):
+        if circle not in CIRCLES:
+            yield f"these import each other in a circle that is not listed: {sorted(circle)}"
+
+
 def named_attributes(call):
     """The strings by which `getattr`, `patched` and the like name an attribute."""
     name = getattr(call.func, "attr", getattr(call.func, "id", ""))
@@ -171,6 +221,7 @@ def branches(function):
 
 def faults(sources):
     trees = {module: ast.parse(text) for module, text in sources.items()}
+    yield from circle_faults(trees)
     own, users = defaultdict(set), defaultdict(set)
     for module, tree in trees.items():
         own[folder(module)] |= set(defined(tree))
@@ -220,6 +271,25 @@ def test_a_broken_rule_is_found(module, line, fault):
     sources = dict.fromkeys(SOURCES, "") | near
     assert not any(fault in found for found in faults(sources))
     assert any(fault in found for found in faults(sources | {module: line}))
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "import seqsync.torch._core.runtime",
+        "if TYPE_CHECKING:\n    from seqsync.torch._core.runtime import Runtime",
+        "def f():\n    from seqsync.torch._core import runtime",
+    ],
+)
+def test_a_circle_of_imports_is_found(line):
+    sources = {
+        "torch._core.runtime": "from seqsync.torch._core.backward import BackwardPasses",
+        "torch._core.backward": "from seqsync.torch._core import jobs",
+        "torch._core.jobs": "",
+    }
+    assert list(faults(sources)) == []
+    (fault,) = faults(sources | {"torch._core.jobs": line})
+    assert "circle" in fault and str(sorted(sources)) in fault
 
 
 def test_the_architecture_page_lists_every_patch():
