@@ -4,6 +4,7 @@ import warnings
 
 import pytest
 import torch
+import torch.nn.functional as F
 from parity import assert_same_gradients, pair
 from tiny_models import text, tiny
 from torch import nn
@@ -11,7 +12,7 @@ from torch.utils.checkpoint import checkpoint
 
 from _models.test_verify import Applies
 from seqsync import SeqsyncWarning
-from seqsync.torch import explain, parallelize
+from seqsync.torch import explain, parallelize, world_size
 from seqsync.torch._internals import compat
 
 counts_activations = pytest.mark.skipif(
@@ -57,7 +58,9 @@ def well_split():
             batch = text(4, 120)
             check_share(model, lambda model, batch=batch: model(**batch).loss)
     layer = nn.TransformerEncoderLayer(32, 4, 64, batch_first=True)
-    layer.self_attn.dropout = 0.0  # with which one process would keep all scores
+    check_share(layer, lambda model: model(torch.ones(1, 1024, 32)).sum())
+    layer = nn.TransformerEncoderLayer(32, 4, 64, batch_first=True)
+    layer.self_attn.dropout = 0.0  # so that one process keeps no scores
     check_share(layer, lambda model: model(torch.ones(1, 1024, 32)).sum())
 
 
@@ -65,6 +68,66 @@ def well_split():
 @pytest.mark.thorough
 def test_the_share_of_activations_is_the_measured_one(ranks):
     ranks(well_split)
+
+
+class Attention(nn.Linear):
+    def forward(self, x, mask=None, dropout=0.0):
+        q, k, v = super().forward(x).unflatten(2, (3, 4, -1)).permute(2, 0, 3, 1, 4)
+        return F.scaled_dot_product_attention(q, k, v, mask, dropout)
+
+
+def check_estimate(model, step):
+    """Returns the measured share, which `explain` must hit within 10 points."""
+    model, reference = pair(model)
+    step(model).backward()
+    claimed = explain(model).activation_share
+    measured = saved_bytes(model, step) / saved_bytes(reference, step)
+    assert abs(claimed - measured) <= 0.1, (claimed, measured)
+    return measured
+
+
+def masks_and_dropout():
+    torch.manual_seed(0)
+    x = torch.randn(2, 256, 16)
+    hidden = torch.ones(256, 256, dtype=torch.bool).triu(1)
+    padding = torch.arange(256) >= torch.tensor([[256], [240]])
+    both = {"src_mask": hidden, "src_key_padding_mask": padding}
+    for masks, dropout in [({"src_mask": hidden}, 0), (both, 0), ({}, 0.1), (both, 0.1)]:
+        layer = nn.TransformerEncoderLayer(16, 4, 16, dropout, batch_first=True)
+        measured = check_estimate(layer, lambda model, masks=masks: model(x, **masks).sum())
+        assert measured < 0.7 / world_size()  # or the case would not need a model of attention
+    # No plan takes a bias, so each rank runs PyTorch's own kernel, and stores its weights.
+    for options in [(~hidden, 0), (torch.randn(256, 256), 0.1)]:
+        check_estimate(Attention(16, 48), lambda model, options=options: model(x, *options).sum())
+
+
+@counts_activations
+@pytest.mark.parametrize("workers", [2, 4])
+def test_the_share_is_close_with_masks_and_attention_dropout(ranks, workers):
+    ranks(masks_and_dropout, workers=workers)
+
+
+def library_attention():
+    torch.manual_seed(0)
+    batch = text(2, 192, right=(0, 9))
+    checkpointed = tiny(attention_dropout=0.1)
+    checkpointed.gradient_checkpointing_enable({"use_reentrant": False})
+    for model in (
+        tiny(),
+        tiny(attention_dropout=0.1),
+        tiny(attn_implementation="eager").bfloat16(),
+        tiny("bloom"),
+        checkpointed,
+    ):
+        check_estimate(model, lambda model: model(**batch).loss)
+
+
+@counts_activations
+@pytest.mark.thorough
+@pytest.mark.parametrize("workers", [2, 4])
+def test_the_share_is_close_for_the_attention_of_transformers(ranks, workers):
+    tiny(), tiny("bloom")  # their imports, once for all ranks
+    ranks(library_attention, workers=workers)
 
 
 def badly_split():

@@ -15,7 +15,7 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import torch
 from torch import Tensor, nn
@@ -29,6 +29,8 @@ from seqsync.torch._models.transformers.scope import ModelScope
 from seqsync.torch._models.wrap import follow_class
 from seqsync.torch._sharded.attention.masks import Keys, MaskInfo
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
+from seqsync.torch._sharded.reporting import attention_memory
+from seqsync.torch._sharded.reporting.observer import observe
 from seqsync.torch._sharded.rules.planned_attention import attend
 from seqsync.torch._sharded.tensor import full_tensor
 
@@ -178,11 +180,23 @@ def forward(
     hidden, *others = args
     projection = getattr(module, replacement.projection)
     qkv = projection(hidden)
-    planned = functools.partial(attend, call, keys=keys)
+    planned = functools.partial(_attend, call, keys)
     if result := replacement.forward(planned, module, qkv, *others, **kwargs):
         return result
     with patched(projection, CALL_METHOD, lambda _: qkv):  # it and its hooks must not run twice
         return original(*args, **kwargs)
+
+
+def _attend(
+    call: SplitCall, keys: Keys, q: Tensor, k: Tensor, v: Tensor, **options: Any
+) -> Tensor | None:
+    """Runs planned attention, and tells `explain` that the module itself stores its weights."""
+    return observe(
+        "attention",
+        (q, k, v),
+        lambda: attend(call, q, k, v, keys, **options),
+        lambda _: attention_memory.of_eager(q, k, v, options["dropout"], upcasts=True),
+    )
 
 
 def _keys(call: SplitCall, mask: object) -> Keys | None:

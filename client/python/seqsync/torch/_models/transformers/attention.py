@@ -28,6 +28,9 @@ from seqsync.torch._models.transformers import own_function, script_code, source
 from seqsync.torch._sharded.attention.masks import Keys, keys_in_documents
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.interop.entry import entered
+from seqsync.torch._sharded.reporting import attention_memory
+from seqsync.torch._sharded.reporting.activations import Measurement, Value
+from seqsync.torch._sharded.reporting.observer import observe
 from seqsync.torch._sharded.rules.planned_attention import (
     attend,
     can_plan,
@@ -61,6 +64,7 @@ class _Known(NamedTuple):
     unsupported: frozenset[str]  # the options that its source names and planned attention lacks
     has_softcap: bool
     has_sinks: bool  # which it reads from the module
+    upcasts: bool  # the scores to float32 for the softmax, if it is eager
 
 
 def _unwrapped(function: object) -> object:
@@ -107,7 +111,8 @@ def _recognize(kind: str, function: FunctionType) -> _Known | None:
     has_softcap = "softcap" in parameters
     if has_softcap:
         supported.add("softcap")
-    return _Known(named - supported, has_softcap, has_sinks=model == "gpt_oss")
+    upcasts = model in ("llama", "gemma2", "gpt_neox", "opt")
+    return _Known(named - supported, has_softcap, has_sinks=model == "gpt_oss", upcasts=upcasts)
 
 
 class Arguments(NamedTuple):
@@ -166,7 +171,12 @@ def planned(
     own_call = own_function.Call(original, module, arguments.options, arguments.is_causal)
     script = own_function.BY_KIND[kind](own_call)
     script.has_dense_mask = kind == "sdpa" and arguments.mask is not None
-    output = attend(call, *operands, keys, script=script, tokens_first=True, **options)
+    output = observe(
+        "attention",
+        operands,
+        lambda: attend(call, *operands, keys, script=script, tokens_first=True, **options),
+        functools.partial(_kept_in_one_process, kind, known, arguments, options),
+    )
     if output is None:
         return None
 
@@ -177,6 +187,21 @@ def planned(
         compute_weights = functools.partial(weights_of, original, module, args, kwargs)
         weights = defer(call, template, (samples, heads, tokens, tokens), compute_weights)
     return output, weights
+
+
+def _kept_in_one_process(
+    kind: str, known: _Known, arguments: Arguments, options: _Options, measurement: Measurement
+) -> list[Value]:
+    """Returns what the function itself would keep besides its operands, for `explain`."""
+    q, k, v, mask, *_ = arguments
+    dropout = options["dropout"]
+    if kind == "eager":
+        return attention_memory.of_eager(q, k, v, dropout, known.upcasts, bool(options["softcap"]))
+    if kind != "sdpa":
+        return attention_memory.of_fused(q)
+    return attention_memory.of_sdpa(
+        measurement, q, k, v, mask, dropout, enable_gqa=True, repeats_heads=mask is not None
+    )
 
 
 def weights_of(

@@ -157,6 +157,7 @@ class MaskInfo(NamedTuple):
 
     keys: Callable[[], Keys | None]
     is_bool: bool  # after a conversion between bool and float, it means something else
+    copies: int = 1  # that one process builds, such as one for each head
 
 
 def keys_in_documents(is_start: Tensor, valid: Tensor, left: int, right: int) -> Keys:

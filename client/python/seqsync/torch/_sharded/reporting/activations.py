@@ -10,7 +10,7 @@ import bisect
 import dataclasses
 import threading
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 import torch
@@ -70,6 +70,7 @@ class Span(NamedTuple):
     scale: float = 1  # all tokens over those that this rank has computed
     cause: Cause = WHOLE
     operands: list[Value] | None = None  # of a rule, whose own tensors stand for them
+    further: Sequence[Value] = ()  # that one process keeps for the operator, and a rank need not
 
 
 class Measurement:
@@ -101,9 +102,13 @@ class Measurement:
         return value
 
     def end_span(
-        self, scale: float = 1, cause: Cause = WHOLE, operands: list[Value] | None = None
+        self,
+        scale: float = 1,
+        cause: Cause = WHOLE,
+        operands: list[Value] | None = None,
+        further: Sequence[Value] = (),
     ) -> None:
-        self._spans.append(Span(compat.next_node_number(), scale, cause, operands))
+        self._spans.append(Span(compat.next_node_number(), scale, cause, operands, further))
 
     def keep(self, x: Tensor, span: Span | None = None) -> None:
         """Counts `x` as kept for the backward pass, unless it is a weight."""
@@ -118,18 +123,22 @@ class Measurement:
         """Counts what the graph of `outputs` keeps. Returns None if that cannot be read."""
         self.end_span()
         ends = [span.end for span in self._spans]
+        further: list[Value] = []
         for node in _nodes(outputs, range(self._start, ends[-1])):
             saved = compat.saved_by(node)
             if saved is None:
                 return None
+            span = self._spans[bisect.bisect(ends, compat.node_number(node))]
+            if saved:  # inside a checkpoint, one process keeps nothing either
+                further += span.further
             # A custom function may also keep tensors as attributes of its context.
             attributes = compat.tree_leaves(getattr(node, "__dict__", {}))
             saved += [x for x in attributes if isinstance(x, Tensor)]
             for x in saved:
-                self.keep(x, self._spans[bisect.bisect(ends, compat.node_number(node))])
-        return self._totals()
+                self.keep(x, span)
+        return self._totals(further)
 
-    def _totals(self) -> Totals:
+    def _totals(self, further: list[Value]) -> Totals:
         totals = Totals()
         # Known values come first, so that a rule's copy of one does not count it again.
         for storage in sorted(self._kept, key=lambda storage: storage not in self._values):
@@ -140,6 +149,7 @@ class Measurement:
             totals.in_one_process += whole
             if whole <= nbytes:
                 totals.unsplit[value.cause if value else span.cause] += nbytes
+        totals.in_one_process += sum(value.count(value.nbytes) for value in further)
         return totals
 
 
@@ -156,7 +166,7 @@ def _count_internal(nbytes: int, span: Span) -> float:
     if span.operands is None:
         return whole
     counted = 0.0
-    for value in span.operands:
+    for value in (*span.operands, *span.further):
         counted += value.count(whole - counted)
     return counted
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+import functools
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, TypeVar
 
 from torch import Tensor
@@ -11,12 +12,14 @@ from torch import Tensor
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded import dispatch
 from seqsync.torch._sharded.call import source_line
-from seqsync.torch._sharded.operators import tensors_in
+from seqsync.torch._sharded.operators import is_builtin, tensors_in
 from seqsync.torch._sharded.placement import REPLICATED
+from seqsync.torch._sharded.reporting import attention_memory
 from seqsync.torch._sharded.reporting.activations import WHOLE, Cause, Measurement, Value, measuring
 from seqsync.torch._sharded.tensor import Sharded, is_split, scale_of
 
 T = TypeVar("T")
+_Further = Callable[[Measurement], Sequence[Value]]  # see `Span.further`
 
 RULE_REMEDY = "if it does not mix tokens, give it a rule with seqsync.torch.register_rule"
 _CHECKPOINT_REMEDY = "checkpoint the layers around it"
@@ -43,11 +46,21 @@ def _on_function(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     name = getattr(func, "__name__", "an operator")
     if name == "multi_head_attention_forward":  # it is several operators in one process too
         return dispatch.on_function(func, args, kwargs)
-    return observe(name, (args, kwargs), lambda: dispatch.on_function(func, args, kwargs))
+    run = functools.partial(dispatch.on_function, func, args, kwargs)
+    if name != "scaled_dot_product_attention" or not is_builtin(func):
+        return observe(name, (args, kwargs), run)
+    # The mask is left out of the operands, since one process may keep it in another type.
+    operands = args[:3], [kwargs.get(x) for x in ("query", "key", "value")]
+    return observe(name, operands, run, lambda m: attention_memory.of_sdpa(m, *args, **kwargs))
 
 
-def observe(name: str, arguments: object, run: Callable[[], T]) -> T:
-    """Runs an operator. Those that its rule calls count as a part of it."""
+def observe(
+    name: str, arguments: object, run: Callable[[], T], further: _Further | None = None
+) -> T:
+    """Runs an operator. Those that its rule calls count as a part of it.
+
+    `further` returns what one process keeps for it besides the `arguments` and the result.
+    """
     measurement = measuring.current
     if measurement is None or measurement.in_operator:
         return run()
@@ -57,9 +70,11 @@ def observe(name: str, arguments: object, run: Callable[[], T]) -> T:
     measurement.in_operator = True
     try:
         result = run()
+        results = tensors_in([result], [])
+        further_values = further(measurement) if further and any(map(is_split, results)) else ()
     finally:
         measurement.in_operator = False
-    _end_operator(measurement, name, operands, values, tensors_in([result], []))
+    _end_operator(measurement, name, operands, values, results, further_values)
     return result
 
 
@@ -69,6 +84,7 @@ def _end_operator(
     operands: list[Tensor],
     values: list[Value],
     results: list[Tensor],
+    further: Sequence[Value],
 ) -> None:
     """Records whether an operator ran on shards. `values` are the memory of its `operands`."""
     split_operands = list(filter(is_split, operands))
@@ -87,7 +103,7 @@ def _end_operator(
     elif name == "dropout":  # one process keeps a mask too, beside the operand
         measurement.end_span(scale_of(split), cause)
     else:
-        measurement.end_span(scale_of(split), cause, values)
+        measurement.end_span(scale_of(split), cause, values, further)
 
 
 def _record(measurement: Measurement, x: Tensor, cause: Cause) -> Value:

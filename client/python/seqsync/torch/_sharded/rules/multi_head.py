@@ -78,5 +78,5 @@ def _attend_with_both(
     template = masks.merge(mask[:0], padding)
     merged = defer(call, template, shape, lambda: masks.merge(mask, padding))
     keys = functools.partial(masks.keys_of_tensor, mask, mask.shape[-1], padding)
-    merged.mask_info = masks.MaskInfo(keys, is_bool=False)
+    merged.mask_info = masks.MaskInfo(keys, is_bool=False, copies=q.shape[1])
     return F.scaled_dot_product_attention(q, k, v, merged, *options)
