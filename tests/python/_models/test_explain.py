@@ -1,5 +1,6 @@
 """`explain` and the warning on small savings agree with what a step really keeps and computes."""
 
+import re
 import warnings
 
 import pytest
@@ -47,6 +48,7 @@ def check_share(model, step, cause=None):
     said = [str(x.message) for x in caught if x.category is SeqsyncWarning]
     assert len(said) == bool(cause), said
     assert all("saves little memory" in each and cause in each for each in said), said
+    assert not cause or cause in explain(model).memory_cause in str(explain(model))
 
 
 def well_split():
@@ -166,6 +168,8 @@ def undisturbed():
             each(x).sum().backward()
     assert_same_gradients(model, reference)
     assert explain(model).activation_share is None
+    reason = "save_on_cpu" if compat.SHOWS_SAVED_TENSORS else "does not show"
+    assert re.search(f"activations were not counted: .*{reason}", str(explain(model)))
     model = parallelize(nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 8)))
     loss = model(x).sum()
     nn.init.zeros_(model[1].weight)
@@ -175,6 +179,77 @@ def undisturbed():
 
 def test_counting_leaves_offloading_and_version_checks_alone(ranks):
     ranks(undisturbed)
+
+
+class Checkpointed(nn.Module):
+    def __init__(self, reentrant):
+        super().__init__()
+        self.first = nn.Linear(16, 16)
+        self.attention = Attention(16, 48)
+        self.reentrant = reentrant
+
+    def forward(self, x):
+        return checkpoint(self.attention, self.first(x), use_reentrant=self.reentrant)
+
+
+def kept_attention():
+    x = torch.ones(1, 256, 16)
+    for reentrant in (False, True):
+        shares = []
+        for keeps in (False, True):
+            model = parallelize(Checkpointed(reentrant), keep_attention=keeps)
+            model(x).sum().backward()
+            report = explain(model)
+            assert ("keep_attention=True" in str(report)) == keeps
+            shares.append(report.activation_share)
+        # A rank keeps all of `x`, and half of the checkpoint's input. The option adds its half of
+        # the output, and one float for each of the 4 heads of its 128 tokens.
+        random_state = torch.get_rng_state().nbytes if reentrant else 0
+        kept = 1.5 * x.nbytes + random_state
+        assert shares[1] / shares[0] == pytest.approx(1 + (x.nbytes / 2 + 128 * 4 * 4) / kept)
+
+
+@counts_activations
+def test_the_share_includes_kept_attention(ranks):
+    ranks(kept_attention)
+
+
+class FirstTokens(nn.Linear):
+    def forward(self, x):
+        first = super().forward(x)[:, :12]  # which all lie on rank 0
+        for _ in range(100):
+            first = super().forward(first).tanh()
+        return first
+
+
+def reasons():
+    model = parallelize(nn.Sequential(nn.Linear(32, 32)))
+    with pytest.warns(SeqsyncWarning, match="splits only 0%.*says why"):
+        model(torch.ones(2, 15, 32)).sum().backward()
+    assert (
+        "100.0% ran whole in linear: its input of shape (2, 15, 32) has no axis of at least 16"
+        in str(explain(model))
+    )
+    with torch.no_grad():
+        model(torch.ones(2, 16, 32))
+    text = str(explain(model))
+    assert "100.0% of the FLOPs were split\n" in text and "ran whole" not in text
+    assert "activations were not counted: the step's calls ran without gradients" in text
+
+    model = parallelize(nn.Sequential(nn.LayerNorm(8)))
+    with pytest.warns(SeqsyncWarning, match="splits only 0%.*says why"):
+        model(torch.ones(2, 64, 8)).sum().backward()
+    assert "no matrix product, convolution or attention" in str(explain(model))
+
+    model = parallelize(FirstTokens(8, 8))
+    model(torch.ones(1, 32, 8)).sum().backward()
+    text = str(explain(model))
+    assert "were split" not in text
+    assert re.search("one rank of 2 computed 99% .* held 12 of 12 samples or tokens", text), text
+
+
+def test_the_report_gives_reasons(ranks):
+    ranks(reasons)
 
 
 class Double(torch.autograd.Function):

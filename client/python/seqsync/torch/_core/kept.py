@@ -85,7 +85,8 @@ class _Result:
 class Slot:
     """The results of one attention call, which may run several kernels."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_extra: bool) -> None:
+        self._is_extra = is_extra  # one process would not keep them
         self.results: dict[Hashable, _Result] = {}
         self.is_first_run = True
 
@@ -94,6 +95,8 @@ class Slot:
         if self.is_first_run:
             values = kernel()
             self.results[key] = _Result(values)
+            if self._is_extra:
+                _running.extra_bytes += sum(x.nbytes for x in values if isinstance(x, Tensor))
             return values
         if key in self.results:
             return self.results[key].values()
@@ -126,6 +129,7 @@ class _Running(threading.local):
 
     recomputation: _Recomputation | None = None
     first_runs: tuple[KeptAttention, ...] = ()
+    extra_bytes = 0
 
 
 _running = _Running()
@@ -182,6 +186,11 @@ def in_checkpoint() -> bool:
     return bool(_running.first_runs or _running.recomputation)
 
 
+def extra_bytes() -> int:
+    """Returns how many bytes `keep_attention=True` has kept in this thread so far."""
+    return _running.extra_bytes
+
+
 def next_slot(policy: Callable[[], bool] | None = None) -> Slot | None:
     """Returns the slot of an attention call, or None if no checkpoint keeps its result.
 
@@ -191,7 +200,7 @@ def next_slot(policy: Callable[[], bool] | None = None) -> Slot | None:
     if slot:
         slot.is_first_run = False
     elif _running.first_runs and (policy is None or policy()):
-        slot = Slot()
+        slot = Slot(is_extra=policy is None)
     elif policy is None and compat.in_backward():
         warn_of_recomputation(
             "an earlier backward pass has freed the result, or seqsync does not follow this kind "

@@ -28,17 +28,24 @@ from seqsync.torch._models.report import (
     Report,
     Tiled,
     Unsplit,
+    WholeOperator,
     format_size,
 )
 from seqsync.torch._models.unsplit_flops import LAYERS
-from seqsync.torch._sharded.call import SplitCall
+from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall
 from seqsync.torch._sharded.kernels.run import OPERAND_OF
 from seqsync.torch._sharded.reporting.activations import Measurement, Totals
+from seqsync.torch._sharded.reporting.flops import imbalance
 from seqsync.torch._sharded.reporting.observer import RULE_REMEDY
 from seqsync.torch._sharded.tensor import Sharded, entries
 
 _MEASURED_CALLS = 1024  # of one step, which never ends if the script runs no backward pass
 _LOST_SHARE = 0.4  # of the memory that splitting could save; losing more draws a warning
+_NOTHING_KEPT = "the measured step kept none for a backward pass"
+_OTHER_WHOLE_CODE = (
+    "compiled layers or marked modules",
+    f"their input had no axis of at least {MIN_TOKENS} tokens, or was whole for another reason",
+)
 
 
 class StepRecord:
@@ -54,6 +61,7 @@ class StepRecord:
         self._step = 1  # counts training steps
         self._measured_step = 0
         self._activations: Totals | None = None  # of that step
+        self._why_uncounted = _NOTHING_KEPT
         self._probes = IdleProbes()
         self._flops_between = 0
         # Unsplit calls without gradients since the end of the step. They may be an evaluation after
@@ -67,6 +75,7 @@ class StepRecord:
         self._flops: Counter[str] = Counter()  # "split" and "unsplit"
         self._flops["unsplit"] = self._flops_between
         self._flops_between = 0
+        self._whole: Counter[tuple[str, str]] = Counter()  # FLOPs, by operator and reason
         self._gathers: Counter[tuple[str, str]] = Counter()  # bytes, by operator and source line
         self._called: weakref.WeakSet[nn.Module] = weakref.WeakSet()
         self._split: Counter[int] = Counter()  # calls, by the id of the module
@@ -102,7 +111,17 @@ class StepRecord:
     def _lost_memory(self) -> str | None:
         """Returns a warning if this rank keeps far more activations than its share."""
         totals = self._activations
-        if totals is None or totals.in_one_process < NOTABLE_BYTES:
+        if totals is None or not (cause := self._memory_cause()):
+            return None
+        return (
+            f"saves little memory: this rank of {self._ranks} keeps about {totals.share:.0%} of "
+            f"the activations of one process; {cause}"
+        )
+
+    def _memory_cause(self) -> str | None:
+        """The script has asked for kept attention, so that does not count as a loss."""
+        totals = self._activations
+        if totals is None or totals.in_one_process < NOTABLE_BYTES or self._ranks == 1:
             return None
         share = totals.kept / totals.in_one_process
         best = 1 / self._ranks
@@ -111,11 +130,7 @@ class StepRecord:
         if totals.unsplit.total() < _LOST_SHARE * totals.kept:  # the plan gave it more tokens
             return None
         ((cause, nbytes),) = totals.unsplit.most_common(1)
-        return (
-            f"saves little memory: this rank of {self._ranks} keeps about {share:.0%} of the "
-            f"activations of one process; the largest cause is {format_size(nbytes)} for "
-            f"{cause.name}; {cause.remedy}"
-        )
+        return f"the largest cause is {format_size(nbytes)} for {cause.name}; {cause.remedy}"
 
     def _lost_time(self) -> str | None:
         """Returns a warning if all ranks have run a kernel on large gathered operands."""
@@ -137,15 +152,27 @@ class StepRecord:
         """Returns a measurement for the activations of a call, if this step is measured."""
         if not self._is_measured_step or not torch.is_grad_enabled() or compat.in_backward():
             return None
-        calls = self._split.total() + self._unsplit.total()
-        is_long = not self._has_ended and calls > _MEASURED_CALLS
-        is_lazy = any(map(nn.parameter.is_lazy, module.parameters()))
         if self._measured_step != self._step:
             self._measured_step = self._step
             self._activations = Totals()
-        if is_long or is_lazy or not compat.SHOWS_SAVED_TENSORS:
-            self._activations = None
+            self._why_uncounted = _NOTHING_KEPT
+        if reason := self._why_unmeasurable(module):
+            self._give_up(reason)
         return Measurement(module) if self._activations else None
+
+    def _why_unmeasurable(self, module: nn.Module) -> str | None:
+        if not compat.SHOWS_SAVED_TENSORS:
+            return f"PyTorch {torch.__version__} does not show the tensors that autograd saves"
+        if not self._has_ended and self._split.total() + self._unsplit.total() > _MEASURED_CALLS:
+            return f"the step had over {_MEASURED_CALLS} calls without a backward pass"
+        if any(map(nn.parameter.is_lazy, module.parameters())):
+            return "a lazy layer had no weights yet"
+        return None
+
+    def _give_up(self, reason: str) -> None:
+        """Leaves the measured step without a figure for its activations."""
+        self._activations = None
+        self._why_uncounted = f"{reason} (training step {self._measured_step})"
 
     def probe(self, device: torch.device) -> None:
         """Notes whether the GPU has work left, in the training steps that look at that."""
@@ -160,10 +187,10 @@ class StepRecord:
             else:
                 plain.append(x)
         totals = measurement.finish(plain)
-        if totals and self._activations:
+        if totals is None:
+            self._give_up("hooks on saved tensors, such as those of save_on_cpu, hide them")
+        elif self._activations:
             self._activations.add(totals)
-        else:
-            self._activations = None
 
     def add_split(self, module: nn.Module, call: SplitCall) -> None:
         if compat.in_backward():  # a checkpoint repeats a call that has been counted
@@ -176,6 +203,9 @@ class StepRecord:
             self._probes.discard(self._step)
         self._split[id(module)] += 1
         self._flops.update(call.flops)
+        self._whole.update(call.whole_flops)
+        if other := call.flops["unsplit"] - call.whole_flops.total():
+            self._whole[_OTHER_WHOLE_CODE] += other
         self._gathers.update(call.gathers)
         self._called.add(module)
         self._ranks = call.group.size
@@ -201,13 +231,15 @@ class StepRecord:
 
     def report(self, model: nn.Module, latest: SplitCall | None) -> Report:
         """Traffic and gathers are those of the `latest` split call, with later reads of it."""
-        share = self._flops["split"] / max(self._flops.total(), 1)
+        flops = max(self._flops.total(), 1)
+        share = self._flops["split"] / flops
         if latest is None or not self._split:
             report = Report(share, 0, [])
         else:
             gathers = [Gather(*where, nbytes) for where, nbytes in latest.gathers.most_common()]
             report = Report(share, latest.bytes_moved, gathers)
             report.gathered_afterwards = latest.gathered_afterwards
+            report.imbalance = imbalance(latest)
             report.compiled = [Compiled(*key, calls) for key, calls in latest.graphs.items()]
             report.tiled = [Tiled(*key, calls) for key, calls in latest.tiled.items()]
             report.tile_tokens = latest.runtime.tile_tokens
@@ -218,10 +250,22 @@ class StepRecord:
         report.unsplit = [Unsplit(*key, calls) for key, calls in unsplit.most_common()]
         report.kernels = self._kernels()
         report.other_layers = self._other_layers(model)
-        if self._trains and self._activations and self._activations.in_one_process:
-            report.activation_share = self._activations.kept / self._activations.in_one_process
-            report.measured_step = self._measured_step
+        whole = self._whole.most_common()
+        report.whole_operators = [WholeOperator(*key, count / flops) for key, count in whole]
+        self._add_activation_figures(report)
         return report
+
+    def _add_activation_figures(self, report: Report) -> None:
+        totals = self._activations
+        if not self._trains:
+            report.why_no_activation_share = "the step's calls ran without gradients"
+        elif totals is None or not totals.in_one_process:
+            report.why_no_activation_share = self._why_uncounted
+        else:
+            report.activation_share = totals.share
+            report.kept_attention_share = totals.kept_attention / totals.in_one_process
+            report.memory_cause = self._memory_cause() or ""
+            report.measured_step = self._measured_step
 
     def _other_layers(self, model: nn.Module) -> list[str]:
         """Returns the layers outside the step's calls, since calls of one layer go unseen."""

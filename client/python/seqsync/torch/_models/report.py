@@ -8,8 +8,10 @@ from typing import NamedTuple
 
 from seqsync.torch._plan.workload import Speeds
 from seqsync.torch._sharded.call import SplitCall
+from seqsync.torch._sharded.reporting.flops import Imbalance
 
 _LISTED = 5  # the text names so many gathers and layers
+_NOTABLE_SHARE = 0.01  # of the FLOPs; the text does not explain fewer
 NOTABLE_BYTES = 512 << 10  # fewer are not worth a warning
 
 
@@ -23,6 +25,12 @@ class Unsplit(NamedTuple):
     module: str
     reason: str
     calls: int
+
+
+class WholeOperator(NamedTuple):
+    operator: str
+    reason: str
+    share: float  # of the counted FLOPs
 
 
 class Compiled(NamedTuple):
@@ -63,14 +71,20 @@ class Report(_Figures):
     attention: Sequence[AttentionKernel] = ()
     other_layers: Sequence[str] = ()
     activation_share: float | None = None
+    why_no_activation_share: str = ""
+    kept_attention_share: float = 0  # the part of `activation_share` for `keep_attention=True`
+    memory_cause: str = ""  # of an `activation_share` that is far above this rank's share
+    whole_operators: Sequence[WholeOperator] = ()
+    imbalance: Imbalance | None = None
     measured_step: int = 0
     gathered_afterwards: int = 0
 
     def _share_lines(self) -> list[str]:
+        verb = "ran on uneven shards" if self.imbalance else "were split"
         if self.kernels or self.unsplit or self.other_layers:
-            lines = [f"{self.split_share:.1%} of the counted FLOPs were split; not counted are:"]
+            lines = [f"{self.split_share:.1%} of the counted FLOPs {verb}; not counted are:"]
         else:
-            lines = [f"{self.split_share:.1%} of the FLOPs were split"]
+            lines = [f"{self.split_share:.1%} of the FLOPs {verb}"]
         for x in self.kernels:
             lines.append(f"  {x.operator} at {x.source}, which ran whole on gathered operands")
         if self.unsplit:
@@ -79,13 +93,41 @@ class Report(_Figures):
             names = ", ".join(self.other_layers[:_LISTED])
             more = " and others" if len(self.other_layers) > _LISTED else ""
             lines.append(f"  any direct calls of the layers {names}{more}")
+        return lines
+
+    def _lost_flops_lines(self) -> list[str]:
+        lines = []
+        if x := self.imbalance:
+            lines.append(
+                f"one rank of {x.ranks} computed {x.share:.0%} of the FLOPs on shards in the last "
+                f"split call: it held {x.own_rows} of {x.rows} samples or tokens"
+            )
+        if not self.split_share and not self.whole_operators:
+            lines.append(
+                "no matrix product, convolution or attention of a split call got a tensor that "
+                "seqsync can split; it follows the floating-point inputs of the call, and the "
+                "inputs of layers with a weight matrix"
+            )
+        if sum(whole.share for whole in self.whole_operators) >= _NOTABLE_SHARE:
+            for whole in self.whole_operators[:_LISTED]:
+                lines.append(f"{whole.share:.1%} ran whole in {whole.operator}: {whole.reason}")
+        return lines
+
+    def _activation_lines(self) -> list[str]:
         if self.activation_share is None:
-            return [*lines, "the activations were not counted"]
-        return [
-            *lines,
+            return [f"the activations were not counted: {self.why_no_activation_share}"]
+        lines = [
             f"this rank keeps about {self.activation_share:.0%} of the activations of one process "
             f"for the backward pass (training step {self.measured_step})",
         ]
+        if self.kept_attention_share:
+            lines.append(
+                f"  {100 * self.kept_attention_share:.0f} points of that are the outputs of "
+                "attention, for keep_attention=True"
+            )
+        if self.memory_cause:
+            lines.append(f"  {self.memory_cause}")
+        return lines
 
     def __str__(self) -> str:
         unsplit_calls = sum(entry.calls for entry in self.unsplit)
@@ -94,6 +136,8 @@ class Report(_Figures):
         if not self.split_calls:
             return "\n".join(lines)
         lines += self._share_lines()
+        lines += self._lost_flops_lines()
+        lines += self._activation_lines()
         if self.gathered_afterwards >= NOTABLE_BYTES:
             lines.append(
                 f"the step saves less than that: {format_size(self.gathered_afterwards)} were "

@@ -88,6 +88,9 @@ class SplitCall(Call):
         super().__init__(context)
         self.operator = ""  # the name of the latest one, for messages
         self.flops: Counter[str] = Counter()  # "split" and "unsplit"
+        # These two have only the FLOPs of single operators; see reporting/flops.py.
+        self.flops_by_placement: Counter[Placement] = Counter()
+        self.whole_flops: Counter[tuple[str, str]] = Counter()  # by operator and reason
         self.decisions: dict[Hashable, Any] = {}  # see decisions.py
         self.attention: dict[Hashable, Any] = {}  # see rules/planned_attention.py
         self.bytes_moved = 0

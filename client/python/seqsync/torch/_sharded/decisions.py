@@ -133,5 +133,5 @@ def repeat(op: Op, operands: list[Tensor], remembered: Remembered) -> object:
             show_whole_shapes(op, error)
         raise
     if remembered.flops:
-        count_flops(op.call, remembered.flops, remembered.ran_on_shards)
+        count_flops(op, remembered.flops, result, remembered.ran_on_shards)
     return results.finish(op, operands, None, result, remembered.expected)

@@ -21,7 +21,8 @@ from seqsync.torch._sharded.operators import (
 )
 from seqsync.torch._sharded.semantics import views
 from seqsync.torch._sharded.semantics.shape_errors import show_whole_shapes
-from seqsync.torch._sharded.tensor import Sharded, full_tensor, is_tracked
+from seqsync.torch._sharded.reporting.flops import why_whole
+from seqsync.torch._sharded.tensor import Sharded, full_tensor, is_split, is_tracked
 
 # These operators may take a weight matrix, but do not multiply by it.
 _WITHOUT_FLOPS = (
@@ -39,13 +40,22 @@ def evaluate(op: Op, rule: Rule | None, operands: list[Tensor]) -> tuple[Any, li
         result, whole_operands = run_whole(op, operands)
         op.decision = _decision_for_whole(rule, operands)
     if op.flops:
-        count_flops(op.call, op.flops, ran_on_shards=whole_operands is None)
+        count_flops(op, op.flops, result, ran_on_shards=whole_operands is None)
     return result, whole_operands
 
 
-def count_flops(call: SplitCall, flops: int, ran_on_shards: bool) -> None:
-    if call.in_forward:
-        call.flops["split" if ran_on_shards else "unsplit"] += flops
+def count_flops(op: Op, flops: int, result: object, ran_on_shards: bool) -> None:
+    call = op.call
+    if not call.in_forward:
+        return
+    call.flops["split" if ran_on_shards else "unsplit"] += flops
+    is_rehearsal = not isinstance(call, SplitCall)
+    if is_rehearsal:
+        return
+    if not ran_on_shards:
+        call.whole_flops[op.name, why_whole(op)] += flops
+    elif is_split(result):
+        call.flops_by_placement[result.placement] += flops
 
 
 def _decision_for_whole(rule: Rule | None, operands: list[Tensor]) -> Decision | None:

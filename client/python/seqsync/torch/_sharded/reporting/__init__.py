@@ -1,5 +1,7 @@
-"""Counts the activations that `explain` reports.
+"""Counts the activations and the FLOPs that `explain` reports.
 
-activations.py  what a call keeps, and what one process would keep
-observer.py     which operators ran on shards
+activations.py       what a call keeps, and what one process would keep
+attention_memory.py  what attention keeps in one process
+flops.py             why FLOPs ran whole, and how evenly the others were split
+observer.py          which operators ran on shards
 """

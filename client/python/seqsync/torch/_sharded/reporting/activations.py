@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.autograd.graph import Node
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from seqsync.torch._core import owners
+from seqsync.torch._core import kept, owners
 from seqsync.torch._internals import compat
 
 
@@ -39,11 +39,17 @@ class Totals:
     """Bytes of activations. `unsplit` has those that are whole, or that one process lacks."""
 
     kept: float = 0
+    kept_attention: float = 0  # in addition, for `keep_attention=True`
     in_one_process: float = 0
     unsplit: Counter[Cause] = dataclasses.field(default_factory=Counter)
 
+    @property
+    def share(self) -> float:
+        return (self.kept + self.kept_attention) / self.in_one_process
+
     def add(self, other: Totals) -> None:
         self.kept += other.kept
+        self.kept_attention += other.kept_attention
         self.in_one_process += other.in_one_process
         self.unsplit.update(other.unsplit)
 
@@ -79,6 +85,7 @@ class Measurement:
     def __init__(self, model: nn.Module) -> None:
         self.in_operator = False
         self._start = compat.next_node_number()
+        self._attention_before = kept.extra_bytes()
         self._spans: list[Span] = []
         self._values: dict[StorageWeakRef, Value] = {}
         self._kept: dict[StorageWeakRef, tuple[int, Span]] = {}
@@ -99,6 +106,12 @@ class Measurement:
             if copy not in self._values:
                 self._values[copy] = value
                 value.cause = cause
+        return value
+
+    def record_empty(self, shard: Tensor, nbytes: int, cause: Cause) -> Value:
+        """One process has `nbytes` in place of this empty `shard`."""
+        value = self.record(shard, cause=cause)
+        value.nbytes = max(value.nbytes, nbytes)
         return value
 
     def end_span(
@@ -139,7 +152,7 @@ class Measurement:
         return self._totals(further)
 
     def _totals(self, further: list[Value]) -> Totals:
-        totals = Totals()
+        totals = Totals(kept_attention=kept.extra_bytes() - self._attention_before)
         # Known values come first, so that a rule's copy of one does not count it again.
         for storage in sorted(self._kept, key=lambda storage: storage not in self._values):
             nbytes, span = self._kept[storage]

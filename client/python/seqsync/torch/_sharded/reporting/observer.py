@@ -111,4 +111,6 @@ def _record(measurement: Measurement, x: Tensor, cause: Cause) -> Value:
         return measurement.record(x, 1, cause)
     if x.head or x.compute:  # it has no memory yet
         return Value(x.numel() * x.dtype.itemsize, cause)
+    if is_split(x) and not x.placement.count:  # an empty shard does not show the whole size
+        return measurement.record_empty(x.local, x.numel() * x.dtype.itemsize, cause)
     return measurement.record(x.local, scale_of(x), cause, (x.cached_layouts or {}).values())
