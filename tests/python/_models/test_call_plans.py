@@ -13,19 +13,12 @@ from torch import nn
 from torch.utils.flop_counter import FlopCounterMode
 
 from seqsync.errors import Error
-from seqsync.torch import Context, Speeds
-from seqsync.torch._internals import compat
+from seqsync.torch import Context, Speeds, parallelize, unsplit
 from seqsync.torch._models.separate import plan
 from seqsync.torch._models.separate.cost import Cost, CostModel, Inputs
-from seqsync.torch._models.separate.counts import Counting
+from seqsync.torch._models.separate.counts import Counting, can_count
 
 WIDTH = 8
-
-
-@pytest.fixture(autouse=True)
-def nothing_is_compiled(monkeypatch):
-    """An earlier test of this process may have called `torch.compile`."""
-    monkeypatch.setattr(compat, "uses_compile", lambda: False)
 
 
 class Attention(nn.Linear):
@@ -75,16 +68,71 @@ def test_new_sizes_are_predicted_from_the_input_that_has_the_tokens():
         assert cost.exchanged_bytes == 3 * 2 * 4 * elements
 
 
-def test_a_compiled_model_is_estimated_until_a_split_call_has_been_counted(monkeypatch):
-    monkeypatch.setattr(compat, "uses_compile", lambda: True)
+def test_a_compiled_model_is_estimated_until_a_split_call_has_been_counted():
     costs = CostModel()
     model = nn.Linear(WIDTH, WIDTH)
+    model.compile(backend="eager")
     short, long = (Inputs.of("forward", {"x": torch.ones(1, n, WIDTH)}) for n in (64, 640))
     assert costs.predict(long, model).flops > 10 * costs.predict(short, model).flops > 0
     with costs.counting(long, model):
         assert not torch.overrides.has_torch_function([model.weight])
     costs.add_split(long, SimpleNamespace(flops=Counter(split=700, unsplit=50), bytes_moved=0))
     assert costs.predict(long, model)[:2] == (3 * 700, 3 * 50)
+
+
+def test_only_the_models_own_compiled_code_stops_the_counting():
+    torch.compile(torch.sin, backend="eager")
+    costs = CostModel()
+    assert call(costs, 1, 40) == Cost()  # and no estimate
+    assert call(costs, 1, 40).flops == 3 * 40 * WIDTH * (2 * WIDTH + 4 * 40)
+
+    assert not can_count(nn.Sequential(torch.compile(nn.Linear(1, 1), backend="eager")))
+    layer = nn.Linear(1, 1)
+    layer.forward = torch.compile(layer.forward, backend="eager")
+    assert not can_count(nn.Sequential(layer))
+
+
+def compiled_calls():
+    graphs = []
+
+    def backend(graph, _inputs):
+        graphs.append(graph)
+        return graph.forward
+
+    class Scaled(nn.Linear):
+        def forward(self, x):
+            return 2 * super().forward(x)
+
+    double = torch.compile(lambda x: 2 * x, backend=backend, fullgraph=True)
+
+    class Calls(nn.Linear):
+        def forward(self, x):
+            return double(super().forward(x))
+
+    # A model under torch.compile is never counted, so it is compiled only once.
+    model = parallelize(Scaled(WIDTH, WIDTH))
+    for _ in range(2):
+        with unsplit(model):
+            torch.compile(model, backend=backend)(torch.ones(4, WIDTH))
+    assert len(graphs) == 1 and not can_count(model)
+
+    # A compiled function shows only in a call.
+    model = parallelize(Calls(WIDTH, WIDTH))
+    assert can_count(model)
+    with unsplit(model):
+        model(torch.ones(4, WIDTH))
+    assert not can_count(model)
+
+
+def test_a_call_shows_whether_it_runs_compiled_code(ranks):
+    ranks(compiled_calls, workers=1)
+
+
+def test_counting_leaves_the_fast_path_of_attention_alone():
+    model = nn.MultiheadAttention(WIDTH, 2, batch_first=True).eval()
+    assert can_count(model)
+    with torch.no_grad():
+        assert not can_count(model)
 
 
 def test_blocks_are_cut_off_at_the_last_rank():

@@ -277,7 +277,7 @@ def test_kernels_on_gathered_operands_are_listed(ranks):
 
 
 def direct_calls():
-    torch.compiler.reset()
+    torch.compile(torch.sin, backend="eager")  # which is no part of the model
     model = nn.Module()
     model.encoder = nn.Sequential(nn.Sequential(nn.Conv2d(8, 8, 1)))
     model.block = nn.Sequential(nn.Linear(8, 16))

@@ -192,10 +192,10 @@ def test_nested_blocks(ranks, tmp_path):
 
 
 def planned_by_daemon(folder, compiles):
-    if compiles:  # whole calls are not counted then
-        torch.compile(torch.sin, backend="eager")
     gloo(folder)
     model, reference = separate(Encoder, speeds=Speeds(flops=1e3))
+    if compiles:  # whole calls are not counted then
+        model.layers[0].linear1.compile(backend="eager")
     for lengths, split_calls in [((64, 64), 0), ((20, 400), 1), ((64, 64), 0)]:
 
         def step(net, lengths=lengths):

@@ -154,6 +154,16 @@ def uses_compile() -> bool:
     return any(torch._dynamo.eval_frame.cached_backends.values())
 
 
+def is_compiled_in_place(module: torch.nn.Module) -> bool:
+    """Whether the script has called `module.compile()`."""
+    return module._compiled_call_impl is not None
+
+
+def graphs_compiled() -> int:
+    """The number of graphs that Dynamo has compiled in this process."""
+    return int(torch._dynamo.utils.counters["stats"]["unique_graphs"])
+
+
 def in_transform() -> bool:
     """Whether the caller runs under `torch.vmap` or another transform of `torch.func`."""
     return torch._C._are_functorch_transforms_active()

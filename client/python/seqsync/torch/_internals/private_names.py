@@ -137,6 +137,7 @@ ESSENTIAL = Feature(
             _disabled_torch_function_impl
             _nn.linear _set_storage_access_error_msg|_set_throw_on_mutable_data_ptr""",
         "torch._dynamo.eval_frame": "cached_backends skip_code",
+        "torch._dynamo.utils": "counters",
         "torch._ops": "HigherOrderOperator OpOverload OpOverloadPacket",
         "torch._subclasses": "FakeTensor",
         "torch.Tensor": """
@@ -148,8 +149,8 @@ ESSENTIAL = Feature(
             ProcessGroup._get_sequence_number_for_group distributed_c10d._get_default_store
             distributed_c10d._world.pg_names""",
         "torch.nn.Module()": """
-            _backward_hooks _backward_pre_hooks _buffers _call_impl _forward_hooks
-            _forward_pre_hooks _is_full_backward_hook _parameters""",
+            _backward_hooks _backward_pre_hooks _buffers _call_impl _compiled_call_impl
+            _forward_hooks _forward_pre_hooks _is_full_backward_hook _parameters""",
         "torch.nn.modules.module": """
             _global_backward_hooks _global_backward_pre_hooks _global_forward_hooks
             _global_forward_pre_hooks""",

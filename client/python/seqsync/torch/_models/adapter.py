@@ -45,9 +45,8 @@ from seqsync.torch._models.arguments import Inputs, by_name
 from seqsync.torch._models.comparison import Comparison, call_on_copies, step_of_call
 from seqsync.torch._models.family import Family, Hints
 from seqsync.torch._models.global_loss import with_global_loss
-from seqsync.torch._models.module_tree import is_trainable, submodules_to_wrap
+from seqsync.torch._models.module_tree import LAYERS, is_trainable, submodules_to_wrap
 from seqsync.torch._models.unsplit_call import has_graph
-from seqsync.torch._models.unsplit_flops import LAYERS
 from seqsync.torch._models.wrap import (
     Args,
     Kwargs,

@@ -6,6 +6,12 @@ import torch
 from torch import nn
 
 _NOT_WRAPPED = nn.ModuleList, nn.ModuleDict, nn.ParameterList, torch.jit.ScriptModule
+# The layers whose weights cost FLOPs for each token.
+LAYERS = (
+    nn.Linear,
+    *(nn.Conv1d, nn.Conv2d, nn.Conv3d),
+    *(nn.ConvTranspose1d, nn.ConvTranspose2d, nn.ConvTranspose3d),
+)
 
 
 def has_stack(module: nn.Module) -> bool:

@@ -20,6 +20,7 @@ from seqsync.errors import warn
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.idle_gpu import IdleProbes
 from seqsync.torch._internals import compat
+from seqsync.torch._models.module_tree import LAYERS
 from seqsync.torch._models.report import (
     NOTABLE_BYTES,
     AttentionKernel,
@@ -31,7 +32,6 @@ from seqsync.torch._models.report import (
     WholeOperator,
     format_size,
 )
-from seqsync.torch._models.unsplit_flops import LAYERS
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall
 from seqsync.torch._sharded.kernels.run import OPERAND_OF
 from seqsync.torch._sharded.reporting.activations import Measurement, Totals

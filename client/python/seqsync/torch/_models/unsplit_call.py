@@ -21,7 +21,7 @@ from seqsync.torch._internals import compat
 from seqsync.torch._models.adapter_state import AdapterState
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.module_tree import has_stack, is_trainable
-from seqsync.torch._models.unsplit_flops import LayerFlops
+from seqsync.torch._models.separate.counts import Counts, counting
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
 from seqsync.torch._sharded.call import MIN_TOKENS, is_bypassed
 from seqsync.torch._sharded.interop import block
@@ -97,15 +97,25 @@ def _warn_of_memory_options(adapter: AdapterState, module: nn.Module, reason: st
 
 
 def run(
-    adapter: AdapterState, module: nn.Module, args: Args, kwargs: Kwargs, reason: str | None
+    adapter: AdapterState,
+    module: nn.Module,
+    args: Args,
+    kwargs: Kwargs,
+    reason: str | None,
+    counter: contextlib.AbstractContextManager[Counts] | None = None,
 ) -> Wrapping:
-    """Calls `module` as one process would, and records the cost for `explain`."""
+    """Calls `module` as one process would, and records the cost for `explain`.
+
+    A `counter` replaces `counting`, for a caller that knows the counts of earlier calls.
+    """
     record = adapter.record
-    flops = LayerFlops()
     is_inference = reason is None and not torch.is_grad_enabled()  # such as generate()
+    if counter is None:
+        is_reported = not (is_inference or compat.in_backward())
+        counter = counting(module) if is_reported else contextlib.nullcontext(Counts())
     measurement = record.measurement(module)
     with patched(adapter, "in_unsplit_call", True), entered(None), observing(measurement):
-        with block.inside(None), contextlib.nullcontext() if is_inference else flops.counting():
+        with block.inside(None), counter as counts:
             result = yield args, kwargs
 
     trained = _outputs_with_graph(result)
@@ -113,7 +123,7 @@ def run(
     if trained and reason == NO_WARNING:
         reason = _reason_if_taken_for_frozen(adapter, module, {"args": args, "kwargs": kwargs})
     text = adapter.why_suspended if reason is None else _describe(reason, trains=bool(trained))
-    record.add_unsplit(module, text, trained, flops.total)
+    record.add_unsplit(module, text, trained, counts.flops)
     if trained and reason is not None:
         _warn_of_memory_options(adapter, module, text)
     if measurement and trained:
@@ -123,7 +133,7 @@ def run(
         record.add_activations(measurement, trained)
 
     if reason == NO_WARNING and not trained:
-        _warn_of_large_call(adapter, module, (args, kwargs, result), flops.total)
+        _warn_of_large_call(adapter, module, (args, kwargs, result), counts.flops)
     # The trainable parameters may be outside the model, as in prefix tuning.
     if reason and trained and not compat.in_backward():
         adapter.warn_once(f"runs unsplit and saves no memory or time: {reason}", trains=True)

@@ -29,6 +29,7 @@ from torch import nn
 from seqsync._patches import patched
 from seqsync.torch._internals import compat, dynamo
 from seqsync.torch._models import compiled_layers
+from seqsync.torch._models.separate.counts import compiled_modules
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.interop import traced
 from seqsync.torch._sharded.semantics import tracebacks
@@ -118,6 +119,8 @@ def run(
         return _trace(wrapper, module, inner, args, kwargs)
     compiler = compat.set_compiler(None)
     try:
+        if compiler and running.call is None:
+            compiled_modules.add(module)
         wrapping = wrapper(module, args, kwargs)
         is_done, value = _resume(wrapping.send, [None])
         while not is_done:

@@ -19,9 +19,9 @@ from seqsync.torch._sharded.operators import (
     is_builtin,
     replace_tensors,
 )
+from seqsync.torch._sharded.reporting.flops import why_whole
 from seqsync.torch._sharded.semantics import views
 from seqsync.torch._sharded.semantics.shape_errors import show_whole_shapes
-from seqsync.torch._sharded.reporting.flops import why_whole
 from seqsync.torch._sharded.tensor import Sharded, full_tensor, is_split, is_tracked
 
 # These operators may take a weight matrix, but do not multiply by it.

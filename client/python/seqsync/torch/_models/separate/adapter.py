@@ -232,8 +232,10 @@ class SeparateAdapter(Adapter):
             reason = "the first call counts the work"
         else:
             reason = "the plan leaves it on this rank"
-        with patched(self, "has_warned", True), self.costs.counting(own.sizes, own.module):
-            result = yield from unsplit_call.run(self, own.module, own.args, own.kwargs, reason)
+        counter = self.costs.counting(own.sizes, own.module)
+        with patched(self, "has_warned", True):
+            call = unsplit_call.run(self, own.module, own.args, own.kwargs, reason, counter)
+            result = yield from call
         if own.obstacle:
             text = f"runs unsplit on all ranks, as under DDP: {own.obstacle}"
             self.warn_once(text, trains=unsplit_call.has_graph(result))

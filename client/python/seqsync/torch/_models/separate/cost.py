@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from seqsync.torch._models.separate.counts import Counting, Counts, can_count
+from seqsync.torch._models.separate.counts import Counts, can_count, counting
 from seqsync.torch._sharded.call import SplitCall
 
 _CALLS_KEPT = 128
@@ -108,15 +108,15 @@ class CostModel:
         )
 
     @contextlib.contextmanager
-    def counting(self, inputs: Inputs, module: nn.Module) -> Iterator[None]:
+    def counting(self, inputs: Inputs, module: nn.Module) -> Iterator[Counts]:
         """Surrounds a call that runs whole, and counts it if its size is new."""
-        if inputs.bin in self._calls or not can_count(module):
-            yield
+        if inputs.bin in self._calls:
+            yield self._counts(inputs) or Counts()
             return
-        mode = Counting()
-        with mode:
-            yield
-        self._keep(inputs, mode.counts)
+        with counting(module) as counts:
+            yield counts
+        if can_count(module):
+            self._keep(inputs, counts)
 
     def add_split(self, inputs: Inputs, call: SplitCall) -> None:
         """Corrects the prediction for `inputs` by what their split call has counted."""

@@ -1,9 +1,15 @@
-"""Counts the work of a forward pass that runs whole, and the bytes that splitting would move."""
+"""Counts the work of a forward pass that runs whole, and the bytes that splitting would move.
+
+The plans of `per_rank_batches="separate"` use all counts, and `explain` uses the FLOPs.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
-from collections.abc import Callable
+import inspect
+import weakref
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
@@ -27,6 +33,10 @@ class Counts:
     repeated_flops: float = 0  # of operators that every rank ran whole
     moved_bytes: float = 0  # that a rank received besides K/V
 
+    @property
+    def flops(self) -> int:
+        return round(self.dense_flops + self.attention_flops + self.repeated_flops)
+
     def scaled(self, tokens: float, pairs: float) -> Counts:
         """Returns the counts for so many times the `tokens` and the `pairs`."""
         return Counts(
@@ -40,14 +50,49 @@ class Counts:
         )
 
 
+# The modules that have been called under torch.compile, or have called a compiled function.
+compiled_modules: weakref.WeakSet[nn.Module] = weakref.WeakSet()
+
+
 def can_count(module: nn.Module) -> bool:
     """Returns whether `Counting` leaves a call of `module` as it is."""
-    if compat.uses_compile():  # it would be compiled again
+    return not any(_is_compiled(x) or _has_fast_path(x) for x in module.modules())
+
+
+def _is_compiled(module: nn.Module) -> bool:
+    """Dynamo would compile such a module again for the mode, which would not see its operators."""
+
+    def is_marked(function: object) -> bool:
+        return hasattr(function, "get_compiler_config")
+
+    if module in compiled_modules or compat.is_compiled_in_place(module):
+        return True
+    forward: Any = getattr(module, "forward", None)  # a scripted container has none
+    return is_marked(inspect.unwrap(forward, stop=is_marked))
+
+
+def _has_fast_path(module: nn.Module) -> bool:
+    """These would leave it under the mode. It needs less memory, and gives zeros for padding."""
+    if module.training:
         return False
-    # This one would leave its fast path, which gives zeros for padding.
-    return not any(
-        isinstance(x, nn.TransformerEncoder) and not x.training for x in module.modules()
-    )
+    if isinstance(module, nn.MultiheadAttention):
+        is_frozen = not module.out_proj.weight.requires_grad
+        return module.batch_first and (is_frozen or not torch.is_grad_enabled())
+    return isinstance(module, nn.TransformerEncoder)
+
+
+@contextlib.contextmanager
+def counting(module: nn.Module) -> Iterator[Counts]:
+    """Surrounds a whole call, and fills the counts that it yields if `can_count` allows that."""
+    if not can_count(module):
+        yield Counts()
+        return
+    graphs = compat.graphs_compiled()
+    mode = Counting()
+    with mode:
+        yield mode.counts
+    if compat.graphs_compiled() != graphs:  # only a call shows that it uses a compiled function
+        compiled_modules.add(module)
 
 
 class Counting(TorchFunctionMode):
@@ -95,6 +140,8 @@ def _transposed(counts: Counts, _output: Tensor, x: Tensor, weight: Tensor) -> N
 
 def _product(counts: Counts, output: Tensor, a: Tensor, b: Tensor) -> None:
     """A batch of square matrices is taken for the scores of attention, and `b` for K or V."""
+    if not (isinstance(a, Tensor) and isinstance(b, Tensor)):  # a deprecated form of `addmm`
+        return
     if b.ndim > 2 and a.ndim > 2 and a.shape[-2] in b.shape[-2:]:
         counts.attention_flops += 2 * output.numel() * a.shape[-1]
         counts.kv_bytes += _bytes(b)
