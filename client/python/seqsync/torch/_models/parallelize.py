@@ -228,6 +228,8 @@ def explain(model: nn.Module) -> Report:
         - `gathers` lists the `operator`, `source` line and `bytes` of each gather in that call, the
           largest first.
         - `unsplit` lists the `module`, `reason` and number of `calls` that ran unsplit.
+        - `whole_operators` lists each `operator` that ran whole in a split call, with its `reason`
+          and its `share` of the FLOPs.
         - `kernels` lists the gathers for custom kernels, whose FLOPs are unknown.
         - `attention` lists, for the device transport, the `name` of each attention kernel of the
           last split call, its `calls`, and in `is_own_call` whether the model's function called it.
@@ -237,7 +239,7 @@ def explain(model: nn.Module) -> Report:
           of `tiles` and of `calls`.
         - `other_layers` names the layers that were not part of the step's calls.
         - `activation_share` estimates the activations that this rank saves for the backward pass,
-          as a share of those of one process. It is None if they were not counted.
+          as a share of those of one process. If it is None, `why_no_activation_share` says why.
         - `measured_step` is the training step of that estimate, which is renewed in steps 1, 2, 4,
           8 and so on.
 
