@@ -87,7 +87,8 @@ def _take_warnings_of_older_pytorch():
 
 def _rank_main(pipe, environment, function, arguments):
     os.environ.update(environment)
-    # seqsync counts less once a process has called torch.compile, as the parent may have.
+    # seqsync prepares for compiled layers once a process has called torch.compile, as the parent
+    # may have. A rank should not depend on the tests that ran before it.
     if dynamo := sys.modules.get("torch._dynamo.eval_frame"):
         dynamo.cached_backends.clear()
     _take_warnings_of_older_pytorch()
