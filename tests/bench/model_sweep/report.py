@@ -44,6 +44,11 @@ EXAMPLES = """llama qwen3_5 mamba2 deepseek_v3 bert:masked modernbert:masked t5:
     whisper:speech wav2vec2 parakeet_ctc vits llava:image qwen3_vl:image gemma3:image HunyuanVideo
     CogVideoX Wan LTX2Video StableAudioDiT AceStep Flux SD3 QwenImage plain:nanogpt plain:conformer
     plain:unet""".split()
+# Why a case has a low share, where its largest gather does not show that.
+CAUSES = {
+    "HunyuanVideo15": "Its ByT5 projection keeps a width of 2,048 in the tiny model, and so has "
+    "most of the FLOPs. The prompt of 11 tokens is too short to be split.",
+}
 
 
 def row(name, values, unit, least=None, most=None):
@@ -109,7 +114,9 @@ def _cells(*cells):
 
 
 def _reason(outcome):
-    """The first sentence of the note, without this machine's folders."""
+    """The known cause, or else the first sentence of the note, without this machine's folders."""
+    if outcome.verdict == "right" and outcome.case.name in CAUSES:
+        return CAUSES[outcome.case.name]
     sentence = re.sub(r"(?<![\w.])/\S*/", "", outcome.note).split(". ")[0]
     return textwrap.shorten(sentence, 160)
 
