@@ -2,7 +2,7 @@
 
 import ast
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from pathlib import Path
 
 import pytest
@@ -290,6 +290,15 @@ def test_a_circle_of_imports_is_found(line):
     assert list(faults(sources)) == []
     (fault,) = faults(sources | {"torch._core.jobs": line})
     assert "circle" in fault and str(sorted(sources)) in fault
+
+
+def test_no_two_classes_share_a_name():
+    """The binding is exempt, since it names the structs of C."""
+    sources = (text for module, text in SOURCES.items() if module != "_c")
+    names = Counter(
+        name for text in sources for name in re.findall(r"^class ([A-Z]\w*)", text, re.M)
+    )
+    assert [name for name, count in names.items() if count > 1] == []
 
 
 def test_the_architecture_page_lists_every_patch():

@@ -20,7 +20,7 @@ from seqsync._process_tree import Flag, ProcessTree
 from seqsync.errors import Error, warn
 
 if TYPE_CHECKING:
-    from seqsync.integrations.split.session import Session
+    from seqsync.integrations.split.session import SplitRun
 
 _SPLIT = "SEQSYNC_SPLIT"
 _CP_SIZE = "SEQSYNC_CP_SIZE"
@@ -101,10 +101,10 @@ def _in_turns(value: str, on_use: Callable[[], None]) -> Callable[[Any], None]:
     """Likewise under SEQSYNC_SPLIT, which also patches accelerate."""
 
     @functools.cache
-    def session() -> Session:
-        from seqsync.integrations.split.session import Session
+    def session() -> SplitRun:
+        from seqsync.integrations.split.session import SplitRun
 
-        created = Session(value, on_use)
+        created = SplitRun(value, on_use)
         atexit.register(created.fail_if_pending)
         return created
 

@@ -136,10 +136,10 @@ def test_counting_leaves_the_fast_path_of_attention_alone():
 
 
 def test_blocks_are_cut_off_at_the_last_rank():
-    assert plan.blocks_of(0, 1) == []
-    assert plan.blocks_of(4, 5) == [range(5)]
-    assert plan.blocks_of(4, 6) == [range(6), range(4, 6)]
-    assert plan.blocks_of(3, 6) == [range(6), range(4), range(2, 4)]
+    assert plan.subgroups_of(0, 1) == []
+    assert plan.subgroups_of(4, 5) == [range(5)]
+    assert plan.subgroups_of(4, 6) == [range(6), range(4, 6)]
+    assert plan.subgroups_of(3, 6) == [range(6), range(4), range(2, 4)]
     assert plan.order([range(2), range(1, 2), range(3)]) == [2, 0]
 
 

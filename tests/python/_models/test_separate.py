@@ -32,7 +32,7 @@ from _models.test_diffusion import attention_of_pytorch_2_4, wan  # noqa: F401
 from _models.test_scripts import gloo
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch import Speeds, explain, parallelize, rank, world_size
-from seqsync.torch._models.separate import blocks, plan
+from seqsync.torch._models.separate import plan, subgroups
 from seqsync.torch._models.separate.state import CallState
 
 BOTH = [range(2), range(2)]
@@ -46,7 +46,7 @@ def force(planned):
 
 def draw_plan(rng):
     size = world_size()
-    return [rng.choice([range(r, r + 1), *plan.blocks_of(r, size)]) for r in range(size)]
+    return [rng.choice([range(r, r + 1), *plan.subgroups_of(r, size)]) for r in range(size)]
 
 
 def separate(build, **options):
@@ -503,7 +503,7 @@ def calls_that_stay_whole(folder):
         assert not explain(model).split_calls
         assert reason in explain(model).unsplit[0].reason
 
-    blocks.BLOCKS_MAX = 0
+    subgroups.SUBGROUPS_MAX = 0
     model, reference = separate(Encoder)
     compare(model, reference, accumulate)
     assert not explain(model).split_calls

@@ -31,7 +31,7 @@ from seqsync.torch import Speeds, rank
 from seqsync.torch._core import script_attention
 from seqsync.torch._kernels import blockwise, flash_library, fused, names
 from seqsync.torch._models.transformers import own_function
-from seqsync.torch._plan.segments import KernelCall
+from seqsync.torch._plan.segments import VarlenCall
 from seqsync.torch._plan.whole import Run, WholeSequences
 
 pytestmark = pytest.mark.slow
@@ -144,7 +144,7 @@ def in_pytorch(is_whole):
     row = torch.empty(1, 8, 128, device="cuda")
     for length, fits in ((2**20 - 1, True), (2**20, False)):
         starts = torch.arange(3) * length
-        call = KernelCall(None, None, starts, starts, length, length, causal=True, window=None)
+        call = VarlenCall(None, None, starts, starts, length, length, causal=True, window=None)
         q = row.expand(2 * length, -1, -1)
         assert fused.fits_cudnn(call, q, q, 0) == fits
 

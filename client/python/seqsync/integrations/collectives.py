@@ -66,7 +66,7 @@ class GroupNumber(int, metaclass=_EqualToInt):
 
 
 @dataclasses.dataclass
-class Script:
+class ScriptHistory:
     """What the script has done since the accelerator began to count groups."""
 
     groups: int = 1
@@ -75,7 +75,7 @@ class Script:
     has_shares: bool = False  # and has not collected the results yet
 
 
-script = Script()
+script = ScriptHistory()
 
 
 def is_script(package: str) -> bool:

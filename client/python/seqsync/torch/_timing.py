@@ -16,7 +16,7 @@ from torch.nn import functional as F
 from seqsync.torch._core.context import Context
 from seqsync.torch._kernels import tiled, varlen
 from seqsync.torch._kernels.options import Options
-from seqsync.torch._plan.segments import KernelCall
+from seqsync.torch._plan.segments import VarlenCall
 from seqsync.torch._transport.group import linear_map
 
 _ROUNDS = 5
@@ -67,7 +67,7 @@ class Ring(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
         ends = torch.tensor([0, len(q)], dtype=torch.int32, device="cpu")
-        call = KernelCall(None, None, ends, ends, len(q), len(q), False, None)
+        call = VarlenCall(None, None, ends, ends, len(q), len(q), False, None)
         options = Options(q.shape[2] ** -0.5)
         kernel = varlen.choose(call, q, k, v, options)
         own = kv = torch.cat([k, v], 1)

@@ -22,7 +22,7 @@ from seqsync import _c
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._internals import compat
 from seqsync.torch._transport.parts import as_words, dense_words, is_dense, write_words
-from seqsync.torch._transport.progress import Operation, Progress, Work
+from seqsync.torch._transport.progress import AsyncSession, Operation, Work
 
 _FLOATS = {
     torch.float16: _c.F16,
@@ -166,7 +166,7 @@ def _chosen_timeout(options: Any) -> float | None:
 class ProcessGroup(dist.ProcessGroup):
     """A process group over libseqsync. All groups of a process share one session."""
 
-    def __init__(self, options: Any, progress: Progress, owner: bool) -> None:
+    def __init__(self, options: Any, progress: AsyncSession, owner: bool) -> None:
         super().__init__(options.group_rank, options.group_size)
         self._progress = progress
         self._owner = owner
@@ -478,7 +478,7 @@ class ProcessGroup(dist.ProcessGroup):
 compat.add_private_methods(ProcessGroup)
 
 _sessions = itertools.count()
-_world: Progress | None = None
+_world: AsyncSession | None = None
 
 
 def _create(options: Any, _backend_options: Any) -> ProcessGroup:
@@ -496,7 +496,7 @@ def _create(options: Any, _backend_options: Any) -> ProcessGroup:
         raise UnsupportedError(
             'a "seqsync" subgroup needs a "seqsync" group of all ranks; create that first'
         )
-    _world = Progress(
+    _world = AsyncSession(
         f"dist{next(_sessions)}",
         options.group_rank,
         options.group_size,

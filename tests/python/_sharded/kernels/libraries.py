@@ -42,9 +42,9 @@ def comparison_of(sample):
     """Forked ranks inherit it, so one run in one process serves all launches."""
     import torch
 
-    from seqsync.torch._samples.comparison import Comparison
+    from seqsync.torch._samples.comparison import SampleComparison
 
-    return Comparison(sample, torch.device("cpu"))
+    return SampleComparison(sample, torch.device("cpu"))
 
 
 def compare(sample, transport="auto", **options):

@@ -10,7 +10,7 @@ from torch.utils.checkpoint import checkpoint
 
 import seqsync.torch
 from seqsync.torch._plan import schedule
-from seqsync.torch._samples.comparison import Comparison
+from seqsync.torch._samples.comparison import SampleComparison
 from seqsync.torch._samples.sample import Sample
 
 pytestmark = pytest.mark.thorough
@@ -167,7 +167,7 @@ def run(sample, transport="auto", **options):
 
     work()
     sample = sample._replace(run=functools.partial(sample.run, **options))
-    comparison = Comparison(sample, torch.device("cpu"))
+    comparison = SampleComparison(sample, torch.device("cpu"))
     alone = work()
     outcome = comparison.run_split(transport)
     assert outcome.is_right, (sample, outcome)

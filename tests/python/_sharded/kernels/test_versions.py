@@ -7,7 +7,7 @@ import torch
 from torch.autograd import Function
 
 import seqsync.torch
-from seqsync.torch._samples.comparison import Comparison
+from seqsync.torch._samples.comparison import SampleComparison
 from seqsync.torch._samples.sample import Sample
 from seqsync.torch._sharded.kernels.table import ENTRIES
 
@@ -51,7 +51,7 @@ def assert_gathers(path, forward, ndim):
     module, _, name = path.rpartition(".")
     kernel = type(name, (Function,), {"__module__": module, "forward": staticmethod(forward)})
     sample = Sample("torch", lambda _, draw: kernel.apply(draw.tokens(*[4] * ndim).detach()))
-    outcome = Comparison(sample, torch.device("cpu")).run_split()
+    outcome = SampleComparison(sample, torch.device("cpu")).run_split()
     assert outcome.is_right and outcome.gathers == [name], (name, outcome)
 
 

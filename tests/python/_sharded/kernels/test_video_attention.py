@@ -18,7 +18,7 @@ from versions import needs
 from _sharded.kernels.libraries import STAND_INS
 from _sharded.test_compiled_nodes import assert_split
 from seqsync.torch._samples import all_samples
-from seqsync.torch._samples.comparison import Comparison
+from seqsync.torch._samples.comparison import SampleComparison
 from seqsync.torch._samples.sample import Sample
 from seqsync.torch._samples.video_attention import WINDOWS
 from seqsync.torch._sharded.kernels.attention import fastvideo
@@ -38,7 +38,7 @@ def run(library, function, **options):
 
     seen.clear()
     sample = Sample(library, functools.partial(function, **options))
-    comparison = Comparison(sample, torch.device("cpu"))
+    comparison = SampleComparison(sample, torch.device("cpu"))
     alone = sum(seen)
     seen.clear()
     outcome = comparison.run_split()
@@ -112,7 +112,7 @@ def first_windows_on_all_ranks():
     def first_heads(*arguments):
         return torch.arange(len(local_part(*arguments)))
 
-    comparison = Comparison(all_samples()["fastvideo_sta"], torch.device("cpu"))
+    comparison = SampleComparison(all_samples()["fastvideo_sta"], torch.device("cpu"))
     with mock.patch.object(fastvideo, "local_part", first_heads):
         assert not comparison.run_split().is_right
 

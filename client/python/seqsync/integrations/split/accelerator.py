@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader
 
 from seqsync import _patches
 from seqsync.integrations.split.loaders import Script
-from seqsync.integrations.split.session import Session
+from seqsync.integrations.split.session import SplitRun
 
 Method = Callable[..., Any]
 
@@ -25,7 +25,7 @@ _OWN_WRAPPERS = "prepare prepare_model prepare_data_loader accumulate backward s
 _AFTER_LOOP = "wait_for_everyone unwrap_model get_state_dict save save_model end_training".split()
 
 
-def install(session: Session, module: ModuleType) -> None:
+def install(session: SplitRun, module: ModuleType) -> None:
     """`module` is `accelerate.accelerator`, which has just been imported."""
     from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
     from accelerate.optimizer import AcceleratedOptimizer
@@ -45,7 +45,7 @@ def install(session: Session, module: ModuleType) -> None:
 
 
 class Methods:
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: SplitRun) -> None:
         self._session = session
         self._script = Script(session)
 

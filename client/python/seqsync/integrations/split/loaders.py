@@ -19,7 +19,7 @@ from torch import nn
 from torch.utils.data import SequentialSampler, get_worker_info
 
 from seqsync.errors import UnsupportedError, warn
-from seqsync.integrations.split.session import VARIABLE, Session
+from seqsync.integrations.split.session import VARIABLE, SplitRun
 
 if TYPE_CHECKING:
     from seqsync.torch._models.turns.rotation import Rotation
@@ -30,7 +30,7 @@ _REMEDY = "put it under `if accelerator.sync_gradients:`, or let accelerator.pre
 class Script:
     """The objects that the script has given to its accelerators, and what it does with them."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: SplitRun) -> None:
         self._session = session
         self._prepared: weakref.WeakKeyDictionary[Any, list[weakref.ref[nn.Module]]]
         self._prepared = weakref.WeakKeyDictionary()  # the models of each accelerator

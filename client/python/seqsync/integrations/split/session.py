@@ -25,7 +25,7 @@ _OLDEST_ACCELERATE = "1.6"
 _log = logging.getLogger("seqsync")
 
 
-class Session:
+class SplitRun:
     """`value` is that of the variable. `on_use` raises unless all ranks have the same one."""
 
     def __init__(self, value: str, on_use: Callable[[], None]) -> None:

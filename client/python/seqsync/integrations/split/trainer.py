@@ -17,7 +17,7 @@ from seqsync import _patches
 from seqsync.errors import UnsupportedError
 from seqsync.integrations import axolotl, trl, wrap_method
 from seqsync.integrations.generation import Predictions
-from seqsync.integrations.split.session import VARIABLE, Session
+from seqsync.integrations.split.session import VARIABLE, SplitRun
 from seqsync.torch._core.structure import map_tensors
 
 Step = Callable[..., Any]
@@ -28,7 +28,7 @@ _GATHER_FOR_LOGS = {"SFT", "DPO", "Reward", "ORPO", "CPO", "GRPO", "RLOO"}
 _GATHER_FOR_LOSS = {"KTO", "BCO"}
 
 
-def attach(session: Session, trainer: Any) -> None:
+def attach(session: SplitRun, trainer: Any) -> None:
     """Precedes each use of `trainer`."""
     vars(trainer.accelerator)["_seqsync_of_trainer"] = True
     if hasattr(trainer, "_seqsync_in_turns"):
@@ -40,7 +40,7 @@ def attach(session: Session, trainer: Any) -> None:
 
 
 class _Steps:
-    def __init__(self, session: Session, trainer: Any) -> None:
+    def __init__(self, session: SplitRun, trainer: Any) -> None:
         self._session = session
         self._trainer = trainer
         self._kinds = {x.__name__.removesuffix("Trainer") for x in trl.bases_of(trainer)}

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core import kept, selective, streams
-from seqsync.torch._core.attention_choice import Choice, HostKernels
+from seqsync.torch._core.attention_choice import AttentionChoice, HostKernels
 from seqsync.torch._core.device_attention import DeviceSite
 from seqsync.torch._core.host_attention import HostSite
 from seqsync.torch._core.script_attention import ScriptAttention, ScriptSite, Sdpa
@@ -130,7 +130,7 @@ class Prepared:
             out = self._on_device((q, k, v, sinks), options, script)
         return out if layer.dtype == self._output_dtype else out.to(self._output_dtype)
 
-    def _slot(self, script: ScriptAttention | None, device: torch.device) -> kept.Slot | None:
+    def _slot(self, script: ScriptAttention | None, device: torch.device) -> kept.KeptCall | None:
         """Returns where a checkpoint keeps the results of this call, if one does."""
         step = self._step
         if not step.keeps_attention:
@@ -212,7 +212,7 @@ def _choose(
     device: torch.device,
     options: Options,
     script: ScriptAttention | None,
-) -> Choice:
+) -> AttentionChoice:
     """Completes `layer` for the planner, and decides how its calls run. Collective."""
     on_device = _stays_on_device(step, device, options, script is not None)
     kernels = _host_kernels(step, device, layer.dtype, options)
@@ -221,8 +221,8 @@ def _choose(
         split = "keys"
     layer = dataclasses.replace(layer, split=split, streams=kernels.can_stream, on_device=on_device)
     if not on_device:
-        return Choice(layer, kernels)
-    return _choose_on_device(step, Choice(layer, kernels), device, options, script)
+        return AttentionChoice(layer, kernels)
+    return _choose_on_device(step, AttentionChoice(layer, kernels), device, options, script)
 
 
 def _host_kernels(
@@ -240,11 +240,11 @@ def _host_kernels(
 @unrecorded
 def _choose_on_device(
     step: StepState,
-    choice: Choice,
+    choice: AttentionChoice,
     device: torch.device,
     options: Options,
     script: ScriptAttention | None,
-) -> Choice:
+) -> AttentionChoice:
     lengths = step.batch.lengths
     mask = choice.layer.mask or step.batch.masks[0]
     problem = varlen.Problem(
@@ -271,7 +271,7 @@ def _choose_on_device(
         # Its kernels may be hidden from `kept_kernels.py`, so it runs only if it is much faster.
         slowdown = names.slowdown(problem.expected_kernel(), kernel, device)
         runs_script = runs_script and slowdown >= _NOTABLE_SLOWDOWN
-    return Choice(problem.layer, choice.kernels, problem, kernel, runs_script)
+    return AttentionChoice(problem.layer, choice.kernels, problem, kernel, runs_script)
 
 
 def _dtypes(q: Tensor, k: Tensor, v: Tensor) -> tuple[torch.dtype, torch.dtype]:

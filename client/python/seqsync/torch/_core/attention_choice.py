@@ -51,7 +51,7 @@ class HostKernels(NamedTuple):
         return self.default
 
 
-class Choice(NamedTuple):
+class AttentionChoice(NamedTuple):
     """How the calls of one kind run in a step."""
 
     layer: Layer  # as the planner gets it

@@ -35,7 +35,7 @@ from seqsync.torch._kernels import tiled, varlen
 from seqsync.torch._kernels.options import Backward, Options
 from seqsync.torch._plan.indices import Ranges
 from seqsync.torch._plan.schedule import Round, Schedule
-from seqsync.torch._plan.segments import KernelCall
+from seqsync.torch._plan.segments import VarlenCall
 from seqsync.torch._plan.shapes import Layer
 from seqsync.torch._transport.device import DeviceTransport
 from seqsync.torch._transport.layout import Layout
@@ -68,7 +68,7 @@ class DeviceSite(NamedTuple):
         return cls(step, layer, *step.schedules[layer], problem.options, Counter())
 
     def run(
-        self, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None, slot: kept.Slot | None
+        self, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None, slot: kept.KeptCall | None
     ) -> Tensor:
         layout = self.step.layout
         q = layout.move(q, self.planned)
@@ -206,7 +206,7 @@ def _attend(
     backwards: list[Backward] = []
     merged: tuple[Tensor, Tensor] | None = None
 
-    def run(calls: Sequence[KernelCall], keys: Tensor) -> None:
+    def run(calls: Sequence[VarlenCall], keys: Tensor) -> None:
         nonlocal merged
         for call in calls:
             q_index = site.index_of(call.rows, q.device)
@@ -257,7 +257,7 @@ def _gradients(
     dkv: Tensor | None = None
     returning: list[tuple[Round, Callable[[], Tensor]]] = []  # at most one
 
-    def run(calls: Sequence[KernelCall], keys: Tensor) -> Tensor:
+    def run(calls: Sequence[VarlenCall], keys: Tensor) -> Tensor:
         """Adds to `dq`, and returns the gradient of `keys`."""
         nonlocal dq
         total = None
@@ -337,7 +337,7 @@ class DeviceAttention(torch.autograd.Function):
         v: Tensor,
         sinks: Tensor | None,
         site: DeviceSite,
-        slot: kept.Slot | None,
+        slot: kept.KeptCall | None,
     ) -> Tensor:
         ctx.site = site
         value_dim = v.shape[2]

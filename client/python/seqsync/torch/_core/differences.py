@@ -38,7 +38,7 @@ T = TypeVar("T")
 Parts = Mapping[str, Sequence[Tensor]]  # those of each weight, by its name
 
 
-class Difference(NamedTuple):
+class WeightDifference(NamedTuple):
     """A weight that differs by more than rounding. It is equal on all ranks."""
 
     name: str
@@ -120,7 +120,7 @@ def is_offloaded(x: Tensor, device: torch.device) -> bool:
 
 def differences(
     group: Group, weights: Mapping[str, Tensor], known_digests: Mapping[str, int] | None = None
-) -> list[Difference]:
+) -> list[WeightDifference]:
     """Returns the weights whose sample or sum differs by more than rounding. Collective."""
     suspects = _suspects(group, weights, known_digests)
     if not suspects:
@@ -134,7 +134,7 @@ def differences(
     return found
 
 
-def first_difference(group: Group, weights: Mapping[str, Tensor]) -> Difference | None:
+def first_difference(group: Group, weights: Mapping[str, Tensor]) -> WeightDifference | None:
     """Like `differences`, but it overlooks no element, and so may send weights. Collective."""
     suspects = _suspects(group, weights)
     if found := differences(group, suspects):
@@ -183,10 +183,10 @@ def _suspects(
     return {name: weights[name] for name in differing_names(tables)}
 
 
-def _difference(group: Group, name: str, x: Tensor, excess: Tensor) -> Difference:
+def _difference(group: Group, name: str, x: Tensor, excess: Tensor) -> WeightDifference:
     kind = "parameter" if isinstance(x, nn.Parameter) else "tensor"
     text = f"{kind} {name} differs between {name_ranks(group, excess > 1)}"
-    return Difference(name, text, float(excess.max()))
+    return WeightDifference(name, text, float(excess.max()))
 
 
 @unrecorded

@@ -37,7 +37,7 @@ class HostSite(NamedTuple):
     options: Options
 
     def run(
-        self, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None, slot: kept.Slot | None
+        self, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None, slot: kept.KeptCall | None
     ) -> Tensor:
         out: Tensor = HostAttention.apply(q, k, v, sinks, self, slot)
         return out
@@ -79,7 +79,7 @@ class HostAttention(torch.autograd.Function):
         v: Tensor,
         sinks: Tensor | None,
         site: HostSite,
-        slot: kept.Slot | None,
+        slot: kept.KeptCall | None,
     ) -> Tensor:
         # With kept results nothing is published: the daemon demands that the K/V are then read.
         out, lse, number, options = kept.compute(

@@ -16,7 +16,7 @@ Descriptions = dict[str, Description]  # by path
 _MISSING = Description("missing", is_data=False)
 
 
-class Difference(NamedTuple):
+class InputDifference(NamedTuple):
     path: str
     text: str  # says on which ranks, and shows both values
     is_data: bool
@@ -34,7 +34,7 @@ def are_equal(group: Group, batch: object) -> bool:
     return not group.compare(batch=describe(named_leaves(batch)))
 
 
-def differences(group: Group, descriptions: Descriptions) -> list[Difference]:
+def differences(group: Group, descriptions: Descriptions) -> list[InputDifference]:
     """Returns where the ranks differ from the first, and the same list on all. Collective."""
     first, *others = group.objects(descriptions)
     base = group.transport.first_rank
@@ -46,10 +46,10 @@ def differences(group: Group, descriptions: Descriptions) -> list[Difference]:
             theirs = other.get(path, _MISSING)
             if ours.text != theirs.text:
                 text = f"{ranks} {path} ({ours.text:.100} and {theirs.text:.100})"
-                found.append(Difference(path, text, ours.is_data or theirs.is_data))
+                found.append(InputDifference(path, text, ours.is_data or theirs.is_data))
         if path := _first_out_of_order(first, other):
             name = f"the position of {path}"
-            found.append(Difference(name, f"{ranks} {name}", is_data=True))
+            found.append(InputDifference(name, f"{ranks} {name}", is_data=True))
     return found
 
 

@@ -95,7 +95,7 @@ class Jobs:
         self._session_numbers = itertools.count()
         self.min_ranks = 0  # not 0 in an elastic job
         # If set, the context has only these ranks, and another one looks after the parameters.
-        self.block: range | None = None
+        self.subgroup: range | None = None
         self.is_training = False  # whether the latest step has gradients
         self.loss = LatestLoss()
         self.layers = layers  # each shape of attention so far, with its calls in one step
@@ -104,7 +104,7 @@ class Jobs:
         self.planned_for: Speeds | None = None
         # Gives what the other ranks learn of an exception that ends the job. See out_of_memory.py.
         self.reword_cause: Callable[[BaseException], BaseException] | None = None
-        # Only a parallelized model has it, whose outputs one rank may read alone. See rounds.py.
+        # Only a parallelized model has it, whose outputs one rank may read alone (handshakes.py).
         self.before_collective: Callable[[], None] | None = None
 
     @functools.cached_property
@@ -146,7 +146,7 @@ class Jobs:
         world = self.world
         group = Group(self._make_transport())
         everyone = world.group if world else group
-        if self.block is None:
+        if self.subgroup is None:
             process_rank = ProcessRank(everyone.rank, everyone.size)
         return group
 
@@ -182,8 +182,8 @@ class Jobs:
             cp_size = self._settings.cp_size or 0
         name = f"{name}.{next(self._session_numbers)}"
         owner = type(self._settings.module).__name__
-        if block := self.block:
-            job = Job(Session(name, owner=owner, cp_size=len(block), first_rank=block.start))
+        if ranks := self.subgroup:
+            job = Job(Session(name, owner=owner, cp_size=len(ranks), first_rank=ranks.start))
         else:
             job = Job.open(name, buckets, owner, cp_size)
         self._closer = weakref.finalize(self, job.session.close)
@@ -257,10 +257,10 @@ class Jobs:
     def begin_log(self) -> None:
         """Begins a pass that ends with the transport's `end_log`.
 
-        The explicit API gives the script results within a pass. The blocks of "separate" share
+        The explicit API gives the script results within a pass. The subgroups of "separate" share
         communicators, but no log.
         """
-        if self.before_collective and not self.block:
+        if self.before_collective and not self.subgroup:
             self.group.transport.begin_log()
 
     # The steps of the daemon

@@ -2,7 +2,7 @@
 
     kept = KeptAttention()          # one for each checkpoint
     with kept.first_run():
-        layer(x)                    # each attention call gets a `Slot`, and fills it
+        layer(x)                    # each attention call gets a `KeptCall`, and fills it
     with kept.recomputation():
         layer(x)                    # the calls get the same slots, in the same order
 
@@ -82,7 +82,7 @@ class _Result:
         return values
 
 
-class Slot:
+class KeptCall:
     """The results of one attention call, which may run several kernels."""
 
     def __init__(self, is_extra: bool) -> None:
@@ -104,17 +104,17 @@ class Slot:
         return kernel()
 
 
-def compute(slot: Slot | None, key: Hashable, kernel: Callable[[], Values]) -> Values:
-    """Like `Slot.compute`, for a call that may have no slot. It belongs in `unrecorded` code."""
+def compute(slot: KeptCall | None, key: Hashable, kernel: Callable[[], Values]) -> Values:
+    """Like `KeptCall.compute`, for a call that may not be kept. It belongs in `unrecorded` code."""
     return cast(Values, tuple(slot.compute(key, kernel))) if slot else kernel()
 
 
 @dataclasses.dataclass
 class _Recomputation:
-    slots: list[Slot | None]  # of the first run; None for a call that was not kept
+    slots: list[KeptCall | None]  # of the first run; None for a call that was not kept
     calls: int = 0
 
-    def take(self) -> Slot | None:
+    def take(self) -> KeptCall | None:
         position = self.calls
         self.calls += 1
         if position >= len(self.slots):
@@ -139,7 +139,7 @@ class KeptAttention:
     """The slots of one checkpoint. Create it where the script calls the checkpoint."""
 
     def __init__(self) -> None:
-        self.slots: list[Slot | None] = []
+        self.slots: list[KeptCall | None] = []
         self._has_backward = torch.is_grad_enabled()
         self._is_complete = False  # the function may start a backward pass during its first run
 
@@ -191,7 +191,7 @@ def extra_bytes() -> int:
     return _running.extra_bytes
 
 
-def next_slot(policy: Callable[[], bool] | None = None) -> Slot | None:
+def next_slot(policy: Callable[[], bool] | None = None) -> KeptCall | None:
     """Returns the slot of an attention call, or None if no checkpoint keeps its result.
 
     A `policy` decides that in the first run. Without one, every result should be kept.
@@ -200,7 +200,7 @@ def next_slot(policy: Callable[[], bool] | None = None) -> Slot | None:
     if slot:
         slot.is_first_run = False
     elif _running.first_runs and (policy is None or policy()):
-        slot = Slot(is_extra=policy is None)
+        slot = KeptCall(is_extra=policy is None)
     elif policy is None and compat.in_backward():
         warn_of_recomputation(
             "an earlier backward pass has freed the result, or seqsync does not follow this kind "

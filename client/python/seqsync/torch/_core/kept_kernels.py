@@ -30,7 +30,7 @@ _KERNELS = {*compat.ATTENTION_OPERATORS, *FLASH_OPERATORS, "torch_attn::_varlen_
 
 
 class _KeepingKernels(compat.TorchDispatchMode):
-    def __init__(self, slot: kept.Slot, has_dropout: bool) -> None:
+    def __init__(self, slot: kept.KeptCall, has_dropout: bool) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self._slot = slot
         self._has_dropout = has_dropout

@@ -79,7 +79,7 @@ def on_all_ranks(runtime: Runtime, device: torch.device) -> Iterator[None]:
 
 def _is_one_call_of_all_ranks(runtime: Runtime) -> bool:
     """Other groups would not skip their batch, and a backward pass has changed some gradients."""
-    if runtime.groups.total > 1 or runtime.jobs.block or runtime.min_ranks:
+    if runtime.groups.total > 1 or runtime.jobs.subgroup or runtime.min_ranks:
         return False
     return runtime.group.size > 1 and not compat.in_backward()
 

@@ -34,7 +34,7 @@ class Parameters:
 
     def by_name(self) -> dict[str, nn.Parameter]:
         """Returns the parameters that this context keeps equal on all ranks, by name."""
-        if self._jobs.block:
+        if self._jobs.subgroup:
             return {}
         upstream = {replicas.outside(i, p): p for i, p in enumerate(self.upstream)}
         world_size = self._jobs.everyone.size

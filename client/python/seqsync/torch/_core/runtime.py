@@ -143,7 +143,7 @@ class Runtime:
         parameters = self.parameters.by_name()
         values = compared()
         if (
-            self.jobs.block or self.in_split_call or self.is_decoding
+            self.jobs.subgroup or self.in_split_call or self.is_decoding
         ):  # which began with the weights
             differing = set(self.group.compare(**values)) if values else set()
         else:
@@ -186,7 +186,7 @@ class Runtime:
     def _check_can_begin(self) -> None:
         if self.min_ranks:
             self.jobs.current.session.check_usable()
-        elif not self.jobs.block:
+        elif not self.jobs.subgroup:
             self._check_world_size()
         if self.in_step_block and not self.jobs.current.session.closed:
             raise Error("the previous step is still open; steps of one context cannot be nested")

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from seqsync.errors import Error, UnsupportedError
-from seqsync.torch._core.attention_choice import Choice
+from seqsync.torch._core.attention_choice import AttentionChoice
 from seqsync.torch._core.backward import BackwardPasses
 from seqsync.torch._core.gradients import from_shard
 from seqsync.torch._core.head_exchange import HeadExchanges
@@ -84,7 +84,7 @@ class StepState:
         # Shards keep the layout of the first plan, even if a later plan has another.
         self.layout = jobs.plan(batch).layout
         self.layer_calls: Counter[Layer] = Counter()  # of the forward pass
-        self.attention_choices: dict[Hashable, Choice] = {}
+        self.attention_choices: dict[Hashable, AttentionChoice] = {}
         self.kernel_backwards: list[list[Backward]] = []  # of each attention call on the device
         # Those calls, by their kernel and by whether the script's own function has called it.
         self.kernels: Counter[tuple[str, bool]] = Counter()

@@ -15,14 +15,14 @@ from torch import Tensor
 
 from seqsync.torch._kernels import tiled
 from seqsync.torch._kernels.options import Options, Partial
-from seqsync.torch._plan.segments import FAR, KernelCall
+from seqsync.torch._plan.segments import FAR, VarlenCall
 
 _SCORES_MAX = 1 << 25  # of a block of products, over all heads
 
 _Band = tuple[int, int]  # query i sees key j if low <= j - i <= high
 
 
-def _segments(call: KernelCall) -> Iterator[tuple[range, range, _Band]]:
+def _segments(call: VarlenCall) -> Iterator[tuple[range, range, _Band]]:
     ends = (itertools.pairwise(x.tolist()) for x in (call.q_starts, call.k_starts))
     for (q0, q1), (k0, k1) in zip(*ends, strict=True):
         high = k1 - q1 if call.causal else 2 * FAR
@@ -58,7 +58,7 @@ def _by_blocks(
     return Partial(out, lse, backward)
 
 
-def dense_kernels(call: KernelCall, q: Tensor, k: Tensor, v: Tensor, options: Options) -> Partial:
+def dense_kernels(call: VarlenCall, q: Tensor, k: Tensor, v: Tensor, options: Options) -> Partial:
     """PyTorch's fused kernels for one sequence, as CPUs and ROCm have them."""
     blocks = [
         block
@@ -76,7 +76,7 @@ def dense_kernels(call: KernelCall, q: Tensor, k: Tensor, v: Tensor, options: Op
     return _by_blocks(blocks, (q, k, v), forward, backward)
 
 
-def products(call: KernelCall, q: Tensor, k: Tensor, v: Tensor, options: Options) -> Partial:
+def products(call: VarlenCall, q: Tensor, k: Tensor, v: Tensor, options: Options) -> Partial:
     """Matrix products in float32, which serve soft-capping and dropout on any device."""
     side = max(math.isqrt(_SCORES_MAX // q.shape[1]), 1)
     blocks = [

@@ -23,7 +23,7 @@ from torch import Tensor
 from seqsync.errors import UnsupportedError
 from seqsync.torch._kernels import blockwise, fused, names
 from seqsync.torch._kernels.options import Options, Partial
-from seqsync.torch._plan.segments import KernelCall
+from seqsync.torch._plan.segments import VarlenCall
 
 _TOLERANCE = 0.05  # far above the rounding of bfloat16, and far below the effect of another lse
 
@@ -107,7 +107,7 @@ class _Result(torch.autograd.Function):
         return grad, None
 
 
-def _arguments(call: KernelCall, q: Tensor, options: Options) -> dict[str, Any]:
+def _arguments(call: VarlenCall, q: Tensor, options: Options) -> dict[str, Any]:
     """Returns the keywords of the call. Unused ones are left out, since versions differ in them."""
     q_starts, k_starts = fused.starts(call, q)
     optional = {
@@ -127,7 +127,7 @@ def _arguments(call: KernelCall, q: Tensor, options: Options) -> dict[str, Any]:
     }
 
 
-def run(call: KernelCall, q: Tensor, k: Tensor, v: Tensor, options: Options) -> Partial:
+def run(call: VarlenCall, q: Tensor, k: Tensor, v: Tensor, options: Options) -> Partial:
     assert options.flash_varlen
     graph = _Graph()
     # The library saves the log-sum-exp only for a backward pass, so inference has a graph too.
@@ -168,7 +168,7 @@ def can_merge(
     numbers = torch.randn(5, 16, 1, width, generator=generator, device="cpu")
     q, k, v, out, grad = numbers.to(device, dtype)
     starts = torch.tensor([0, len(q)], dtype=torch.int32, device="cpu")
-    call = KernelCall(None, None, starts, starts, len(q), len(q), causal=False, window=None)
+    call = VarlenCall(None, None, starts, starts, len(q), len(q), causal=False, window=None)
     options = Options(width**-0.5, flash_varlen=function)
     exact = blockwise.products(call, q, k, v, options)
     rows = [q, out, exact.lse + 1, grad]  # as if other keys had been merged in

@@ -18,7 +18,7 @@ from torch import Tensor
 from seqsync.torch._internals import compat
 from seqsync.torch._kernels import names
 from seqsync.torch._kernels.options import Options, Partial
-from seqsync.torch._plan.segments import KernelCall
+from seqsync.torch._plan.segments import VarlenCall
 from seqsync.torch._transport.memory import upload
 
 _BOTTOM_RIGHT = 2  # the memory-efficient kernel's number for that causal mask
@@ -66,7 +66,7 @@ def has_flash(device: torch.device, dtype: torch.dtype, width: int, dropout: flo
     return is_built and dtype != torch.float32 and capability >= (8, 0) and width <= 256
 
 
-def fits_cudnn(call: KernelCall, q: Tensor, k: Tensor, dropout: float) -> bool:
+def fits_cudnn(call: VarlenCall, q: Tensor, k: Tensor, dropout: float) -> bool:
     """Whether cuDNN serves a call for which SDPA would take it. It aligns masks at the top left.
 
     The conditions for several segments are those of torch/nn/attention/varlen.py.
@@ -97,12 +97,12 @@ def _as_rows(batch: Tensor) -> Tensor:
     return batch[0].transpose(0, 1)
 
 
-def starts(call: KernelCall, q: Tensor) -> list[Tensor]:
+def starts(call: VarlenCall, q: Tensor) -> list[Tensor]:
     """Returns the first rows of the segments' queries and keys, on the device."""
     return [upload(x, q.device) for x in (call.q_starts, call.k_starts)]
 
 
-def cudnn(call: KernelCall, q: Tensor, k: Tensor, v: Tensor, options: Options) -> Partial:
+def cudnn(call: VarlenCall, q: Tensor, k: Tensor, v: Tensor, options: Options) -> Partial:
     if call.segments == 1:
         return _cudnn_dense(call, q, k, v, options)
     sizes = *starts(call, q), call.q_longest, call.k_longest
@@ -124,7 +124,7 @@ def cudnn(call: KernelCall, q: Tensor, k: Tensor, v: Tensor, options: Options) -
     return Partial(out, lse.t(), backward)
 
 
-def _cudnn_dense(call: KernelCall, q: Tensor, k: Tensor, v: Tensor, options: Options) -> Partial:
+def _cudnn_dense(call: VarlenCall, q: Tensor, k: Tensor, v: Tensor, options: Options) -> Partial:
     flags = options.dropout, call.causal
     scale = options.scale
     out, lse, *rest = compat.cudnn_attention(
@@ -146,7 +146,7 @@ def _cudnn_dense(call: KernelCall, q: Tensor, k: Tensor, v: Tensor, options: Opt
     return Partial(_as_rows(out), lse.view(q.shape[1], len(q)).t(), backward)
 
 
-def flash(call: KernelCall, q: Tensor, k: Tensor, v: Tensor, options: Options) -> Partial:
+def flash(call: VarlenCall, q: Tensor, k: Tensor, v: Tensor, options: Options) -> Partial:
     # For a longest segment of one query, it would take the path for decoding and drop the mask.
     longest = max(call.q_longest, 2), call.k_longest
     sizes = *starts(call, q), *longest, options.dropout, call.causal
@@ -178,7 +178,7 @@ def _groups(x: Tensor, k: Tensor) -> tuple[Tensor, ...]:
     return torch.unflatten(x, 1, (k.shape[1], -1)).unbind(2)
 
 
-def efficient(call: KernelCall, q: Tensor, k: Tensor, v: Tensor, options: Options) -> Partial:
+def efficient(call: VarlenCall, q: Tensor, k: Tensor, v: Tensor, options: Options) -> Partial:
     """With dropout, each segment is a dense call.
 
     The kernel finds a head's random numbers from the longest segment's number of keys. With packed
@@ -225,7 +225,7 @@ def efficient(call: KernelCall, q: Tensor, k: Tensor, v: Tensor, options: Option
 
 
 def _efficient_by_segments(
-    call: KernelCall, q: Tensor, k: Tensor, v: Tensor, options: Options
+    call: VarlenCall, q: Tensor, k: Tensor, v: Tensor, options: Options
 ) -> Partial:
     q_counts = call.q_starts.diff().tolist()
     k_counts = call.k_starts.diff().tolist()
@@ -245,7 +245,7 @@ def _efficient_by_segments(
     return Partial(out, torch.cat([part.lse for part in parts]), backward)
 
 
-def _one_segment(call: KernelCall, queries: int, keys: int) -> KernelCall:
+def _one_segment(call: VarlenCall, queries: int, keys: int) -> VarlenCall:
     """Returns a call with the mask of `call`, on so many queries and keys."""
     q_starts, k_starts = torch.tensor([[0, queries], [0, keys]], dtype=torch.int32, device="cpu")
-    return KernelCall(None, None, q_starts, k_starts, queries, keys, call.causal, call.window)
+    return VarlenCall(None, None, q_starts, k_starts, queries, keys, call.causal, call.window)

@@ -17,19 +17,19 @@ from torch import Tensor
 
 from seqsync.torch._kernels import blockwise, flash_library, fused, names
 from seqsync.torch._kernels.options import Options, Partial
-from seqsync.torch._plan.segments import KernelCall
+from seqsync.torch._plan.segments import VarlenCall
 from seqsync.torch._plan.shapes import Layer
 
 
 class VarlenKernel(NamedTuple):
     name: str
-    run: Callable[[KernelCall, Tensor, Tensor, Tensor, Options], Partial]
+    run: Callable[[VarlenCall, Tensor, Tensor, Tensor, Options], Partial]
 
 
 _PRODUCTS = VarlenKernel(names.PRODUCTS, blockwise.products)
 
 
-def choose(call: KernelCall, q: Tensor, k: Tensor, v: Tensor, options: Options) -> VarlenKernel:
+def choose(call: VarlenCall, q: Tensor, k: Tensor, v: Tensor, options: Options) -> VarlenKernel:
     library = options.flash_varlen
     is_16_bits = q.dtype != torch.float32
     if library and is_16_bits and flash_library.can_merge(library, q.device, q.dtype, q.shape[2]):
@@ -80,7 +80,7 @@ class Problem(NamedTuple):
         longest = self.longest
         segments = 1 if self.is_dense else 2
         starts = torch.arange(segments + 1, device="cpu") * longest
-        call = KernelCall(
+        call = VarlenCall(
             None, None, starts, starts, longest, longest, not self.is_dense, self.window
         )
         q = self.example_rows(self.layer.heads, self.layer.kernel_width)

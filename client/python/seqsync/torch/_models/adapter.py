@@ -330,7 +330,7 @@ class Adapter(AdapterState):
         return (yield from unsplit_call.run(self, module, args, kwargs, reason))
 
     def run_in_block(
-        self, outer: block.Block, module: nn.Module, args: Args, kwargs: Kwargs
+        self, outer: block.SplitBlock, module: nn.Module, args: Args, kwargs: Kwargs
     ) -> Wrapping:
         """Runs a direct call of a submodule inside `split`, or repeats it for a checkpoint."""
         if not outer.is_replay:

@@ -70,7 +70,7 @@ class AdapterState:
         return Reads(self.context)
 
     @functools.cached_property
-    def blocks(self) -> set[nn.Module]:
+    def inner_layers(self) -> set[nn.Module]:
         """The submodules whose outputs are hidden states, if a method calls them one by one."""
         if self.per_rank:  # each rank gets its own samples back
             return set()

@@ -13,7 +13,7 @@ from torch import nn
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core import replicas
 from seqsync.torch._core.context import Context
-from seqsync.torch._core.rounds import Intent
+from seqsync.torch._core.handshakes import Intent
 from seqsync.torch._internals import private_names
 from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._models.memory_options import MemoryOptions
@@ -184,7 +184,9 @@ def install_adapter(adapter: Adapter, is_elastic: bool) -> None:
     if adapter.samples_differ:
         replicas.check_not_lazy(model, "ranks that have different samples")
     adapter.install()
-    if not is_elastic:  # a first round, after which a rank that calls a submodule alone is noticed
+    if (
+        not is_elastic
+    ):  # a first handshake, after which a rank that calls a submodule alone is noticed
         adapter.reads.serve(Intent.CONTINUE)
     if not hasattr(model, "no_sync"):
         vars(model)["no_sync"] = context.no_sync

@@ -70,7 +70,7 @@ def split(model: nn.Module) -> contextlib.AbstractContextManager[None]:
 
 @contextlib.contextmanager
 def _splitting(modules: set[nn.Module], adapters: list[Adapter]) -> Iterator[None]:
-    current = block.current() or block.Block()
+    current = block.current() or block.SplitBlock()
     adapters = [each for each in adapters if not (each.suspended or each.is_busy)]
     submodules = {module for adapter in adapters for module in adapter.submodules()}
     added = (modules & submodules) - current.modules

@@ -52,7 +52,7 @@ def run(
     in_block = block.covering(module) is not None
     with block.planning_mode(module):
         call = RecordedCall(adapter.context, record)
-    call.is_part = in_block or module in adapter.blocks
+    call.is_part = in_block or module in adapter.inner_layers
     call.reads = adapter.reads
     adapter.latest = call
     tensors = list(tensors_of(batch.inputs).values())

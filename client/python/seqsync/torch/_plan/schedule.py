@@ -24,7 +24,7 @@ from torch.nn import functional as F
 from seqsync.torch._plan import segments
 from seqsync.torch._plan.indices import Ranges, arange, expand
 from seqsync.torch._plan.mask import Mask
-from seqsync.torch._plan.segments import FAR, KernelCall
+from seqsync.torch._plan.segments import FAR, VarlenCall
 from seqsync.torch._plan.shapes import Layer
 from seqsync.torch._plan.whole import WholeSequences
 from seqsync.torch._plan.workload import (
@@ -61,7 +61,7 @@ class Round(NamedTuple):
     send: list[int]  # the number of rows, for each head group
     receive: list[int]
     sent: Ranges  # the rows of this rank's K/V
-    calls: list[KernelCall]
+    calls: list[VarlenCall]
 
 
 def heads_of(layer: Layer, members: int) -> list[tuple[range, range]]:
@@ -220,7 +220,7 @@ class Schedule:
         is_own = tile_sources == head_group
         own_keys = Ranges.up_to(plan.context_rows) if layer.cross else queries
 
-        def calls(chosen: Tensor, keys: Ranges) -> list[KernelCall]:
+        def calls(chosen: Tensor, keys: Ranges) -> list[VarlenCall]:
             return segments.calls(tiles[chosen], queries, keys, plan.windows, pads)
 
         # K/V between the head groups. A window that is cut takes more kernel calls, so if one
@@ -251,7 +251,7 @@ class Schedule:
             )
 
     @functools.cached_property
-    def own(self) -> list[KernelCall]:
+    def own(self) -> list[VarlenCall]:
         """The calls on the head group's own K/V. The script's function needs none."""
         return self._find_own()
 

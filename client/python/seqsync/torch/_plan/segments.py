@@ -26,7 +26,7 @@ _MARGIN = 3  # queries around a bend of the mask's edge that get a strip each
 _COPIES = 2  # segments cannot share keys; a call gets at most so many copies of them
 
 
-class KernelCall(NamedTuple):
+class VarlenCall(NamedTuple):
     """Its tensors are on the host."""
 
     rows: Ranges | None  # of the queries, each at most once; None for all in order
@@ -82,7 +82,7 @@ def calls(
     keys: Ranges,
     windows: Tensor | None,
     pads: bool = False,
-) -> list[KernelCall]:
+) -> list[VarlenCall]:
     """`tiles` has rows (first query, end, first key, end, lowest and highest key minus query).
 
     `queries` and `keys` are the global indices of the rows of Q and of K. `queries` ascend.
@@ -91,7 +91,7 @@ def calls(
     if not len(tiles):
         return []
     keys, order = keys.sort()
-    found: list[KernelCall] = []
+    found: list[VarlenCall] = []
     for side, is_right in _sides(tiles, windows):
         strips = _strips(side, queries, keys, is_right)
         # A query with several ranges of keys is in several calls.
@@ -232,7 +232,7 @@ def _segments(strips: _Strips) -> tuple[Tensor, Tensor, Tensor]:
     return first, last, (step[first + 1] == 1) & (last > first)
 
 
-def _calls(strips: _Strips, queries: int, order: Ranges, pads: bool) -> Iterator[KernelCall]:
+def _calls(strips: _Strips, queries: int, order: Ranges, pads: bool) -> Iterator[VarlenCall]:
     """`strips` have one direction and share no query. `order` has the rows of the sorted keys."""
     is_reversed = bool(strips.is_reversed[0])
     if is_reversed:
@@ -255,7 +255,7 @@ def _calls(strips: _Strips, queries: int, order: Ranges, pads: bool) -> Iterator
         k_rows = order.take(_directed(start[chosen], keys[chosen], is_reversed))
         sees_all = width == 0 and len(chosen) == 1 and longest == order.total  # in any order
         q_starts, k_starts = (F.pad(x[chosen].cumsum(0), (1, 0)).int() for x in (rows, keys))
-        yield KernelCall(
+        yield VarlenCall(
             q_rows.unless_all(queries),
             None if sees_all else k_rows.unless_all(order.total),
             q_starts,

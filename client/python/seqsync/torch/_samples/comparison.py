@@ -18,7 +18,7 @@ from seqsync.torch._sharded.interop.custom import whole
 from seqsync.torch._sharded.operators import tensors_in
 
 
-class Outcome(NamedTuple):
+class SampleOutcome(NamedTuple):
     error: float  # the largest relative error
     worst: str  # the tensor that has it
     tolerance: float
@@ -44,7 +44,7 @@ class _Model(nn.Module):
         return [whole(x) for x in tensors_in([results], [])]
 
 
-class Comparison:
+class SampleComparison:
     """The constructor runs the sample in this process alone, and raises what the kernel raises."""
 
     def __init__(self, sample: Sample, device: torch.device) -> None:
@@ -54,7 +54,7 @@ class Comparison:
             if x.isnan().any():
                 raise FloatingPointError(f"{name} has NaNs")
 
-    def run_split(self, transport: str = "auto") -> Outcome:
+    def run_split(self, transport: str = "auto") -> SampleOutcome:
         """Runs the sample on all ranks. It is collective, and can be called once."""
         model = parallelize(self._model, transport=transport)
         with warnings.catch_warnings():
@@ -69,7 +69,7 @@ class Comparison:
         worst = max(errors, key=errors.__getitem__)
         # Both runs round, and they add up the gradient of a weight in different orders.
         tolerance = max(1e-4, 4 * torch.finfo(model.draw.dtype).eps)
-        return Outcome(errors[worst], worst, tolerance, model.gathers)
+        return SampleOutcome(errors[worst], worst, tolerance, model.gathers)
 
 
 def _results_and_gradients(model: _Model) -> dict[str, Tensor]:

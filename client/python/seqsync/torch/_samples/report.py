@@ -11,7 +11,7 @@ from typing import NamedTuple
 import torch
 
 from seqsync.torch._core.context import Context
-from seqsync.torch._samples.comparison import Comparison, Outcome
+from seqsync.torch._samples.comparison import SampleComparison, SampleOutcome
 from seqsync.torch._samples.sample import Sample
 from seqsync.torch._transport.group import Group
 
@@ -69,7 +69,7 @@ def _judge(group: Group, sample: Sample, device: torch.device, transport: str) -
     """Returns the same verdict on all ranks, even if their GPUs or libraries differ."""
     obstacle = None
     try:
-        comparison = Comparison(sample, device)
+        comparison = SampleComparison(sample, device)
     except Exception as error:
         obstacle = _obstacle(sample, error)
     obstacles: list[Verdict | None] = group.objects(obstacle)
@@ -78,7 +78,7 @@ def _judge(group: Group, sample: Sample, device: torch.device, transport: str) -
             where = "" if all(obstacles) else f" (rank {rank})"
             return Verdict(obstacle.kind, obstacle.detail + where)
 
-    outcomes: list[Outcome] = group.objects(comparison.run_split(transport))
+    outcomes: list[SampleOutcome] = group.objects(comparison.run_split(transport))
     outcome = max(outcomes, key=lambda x: x.error)
     if not outcome.is_right:
         where = f"on rank {outcomes.index(outcome)}, in {outcome.worst}"

@@ -39,7 +39,7 @@ class Remembered(NamedTuple):
     """What all calls with one signature have in common. It has no tensor of theirs."""
 
     decision: Decision
-    expected: list[geometry.Result] | None
+    expected: list[geometry.ResultGeometry] | None
     flops: int | None
     ran_on_shards: bool
     placements: list[Placement]  # kept alive, since the signature has their ids

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from seqsync.torch._sharded.logits.head import Head
     from seqsync.torch._sharded.logits.trace import Trace
     from seqsync.torch._sharded.lone_reads.shards import Shard
-    from seqsync.torch._sharded.semantics.views import Step
+    from seqsync.torch._sharded.semantics.views import ViewStep
 
 _NO_MEMORY = (
     "a sharded tensor has no memory that an extension or an assignment to .data could use; give "
@@ -117,7 +117,7 @@ class Sharded(Tensor):
 
     # A view is computed again after a write. See views.py.
     family: ViewFamily | None = None
-    steps: tuple[Step, ...] = ()  # from the root to this view
+    steps: tuple[ViewStep, ...] = ()  # from the root to this view
     base: Sharded | None = None  # the root, unless this view is detached
     is_stale = False
     whole_since = 0  # see `views.now`
@@ -363,7 +363,7 @@ def current(x: Sharded) -> Sharded:
     return x
 
 
-def repeat_view(steps: Sequence[Step], root: Tensor) -> Tensor:
+def repeat_view(steps: Sequence[ViewStep], root: Tensor) -> Tensor:
     """Applies to `root` the operators that made a view from its own root."""
     result = root
     for step in steps:

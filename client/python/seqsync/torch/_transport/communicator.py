@@ -34,7 +34,7 @@ from seqsync.errors import warn
 from seqsync.torch._internals import compat
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.job import Job
-from seqsync.torch._transport.log import Entry, Log, Sum
+from seqsync.torch._transport.log import Log, LogEntry, Sum
 from seqsync.torch._transport.watch import GRACE_SECONDS, Watch
 
 _LOOPBACK = "127.0.0.1"
@@ -146,7 +146,7 @@ class Communicators:
     def is_open(self, ranks: range, purpose: str) -> bool:
         return (ranks, purpose) in self._opened
 
-    def _make_with_zeros(self, missing: Entry | Sum) -> None:
+    def _make_with_zeros(self, missing: LogEntry | Sum) -> None:
         """Makes a collective that other ranks wait in, and whose result nobody will use."""
         if isinstance(missing, Sum):
             total = torch.zeros(missing.elements, dtype=missing.dtype, device=self.device)

@@ -30,7 +30,7 @@ from seqsync.torch._transport.communicator import Bytes, Communicators
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.host import HostTransport, summable
 from seqsync.torch._transport.job import Job
-from seqsync.torch._transport.log import SAME_CALLS, Entry, Log, Position, divergence
+from seqsync.torch._transport.log import SAME_CALLS, Log, LogEntry, Position, divergence
 from seqsync.torch._transport.parts import as_bytes, as_words, dense_words, write_words
 
 _PRIME = (1 << 31) - 1
@@ -129,7 +129,7 @@ class DeviceTransport(HostTransport):
 
     @contextlib.contextmanager
     def _agreed(
-        self, links: Communicators | None, what: Any, entry: Entry | None = None
+        self, links: Communicators | None, what: Any, entry: LogEntry | None = None
     ) -> Iterator[None]:
         """Checks that all ranks are at the collective `what`, and agree on the sizes in `entry`.
 
@@ -157,7 +157,7 @@ class DeviceTransport(HostTransport):
             owner._queue.advance(min(states.ready))
 
     def _gather_states(
-        self, links: Communicators | None, what: Any, entry: Entry | None
+        self, links: Communicators | None, what: Any, entry: LogEntry | None
     ) -> _States:
         """One round trip to the daemon."""
         started = 0
@@ -184,7 +184,7 @@ class DeviceTransport(HostTransport):
         self._session.fail(error)  # the log's thread then frees the devices that wait
         raise error
 
-    def _check_equal(self, states: _States, what: Any, entry: Entry | None) -> None:
+    def _check_equal(self, states: _States, what: Any, entry: LogEntry | None) -> None:
         digests = states.digests
         pair = next(((0, i) for i, each in enumerate(digests) if each != digests[0]), None)
         if pair is None and entry and sum(states.balances) % _PRIME:
@@ -204,7 +204,7 @@ class DeviceTransport(HostTransport):
         with self._agreed(links, what):
             pass
 
-    def _balance(self, entry: Entry) -> int:
+    def _balance(self, entry: LogEntry) -> int:
         """Returns a number that adds up to 0 over ranks that agree on the bytes between them."""
         outgoing, incoming = _weights(self.rank, entry.ranks)
         sent = sum(map(operator.mul, outgoing, entry.leaving))
@@ -262,7 +262,7 @@ class DeviceTransport(HostTransport):
         data = Bytes(ranks, as_bytes(source), leaving, as_bytes(result), arriving)
         has_key = self._may_log and key is not None
         whole_key = (key, x.dtype, x.shape[1:], in_backward()) if has_key else None
-        entry = Entry(whole_key, launch, ranks, leaving, arriving)
+        entry = LogEntry(whole_key, launch, ranks, leaving, arriving)
         is_logged = has_key and self._may_skip(links) and links.log.expects(entry)
         if is_logged:
             self._check_job()

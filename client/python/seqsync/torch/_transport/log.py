@@ -48,7 +48,7 @@ _BLOCKING_CALLS = (
 )
 
 
-class Entry(NamedTuple):
+class LogEntry(NamedTuple):
     """This rank's side of an exchange, without its data."""
 
     key: Hashable  # in a correct script, it equals an earlier key on all ranks or on none
@@ -92,7 +92,7 @@ class Log:
     """
 
     def __init__(
-        self, store: Any, device: torch.device, make: Callable[[Entry | Sum], None]
+        self, store: Any, device: torch.device, make: Callable[[LogEntry | Sum], None]
     ) -> None:
         self.position = Position(0, 0)
         self.latest = 0  # the checksum of the latest collective, other than a bucket
@@ -102,7 +102,7 @@ class Log:
         self._device = device
         self._make = make
         self._session: Session | None = None  # of the latest comparison
-        self._successors: dict[int, tuple[Entry, int]] = {}  # by a checksum, each with its own
+        self._successors: dict[int, tuple[LogEntry, int]] = {}  # by a checksum, each with its own
         self._sums: list[tuple[int, Sum]] = []
         self._daemon_calls = 0
         self._stop = threading.Event()
@@ -112,7 +112,7 @@ class Log:
         """Whether the latest comparison was one of `session`."""
         return session is self._session
 
-    def expects(self, entry: Entry) -> bool:
+    def expects(self, entry: LogEntry) -> bool:
         """Whether `entry` has followed the latest collective before, and so needs no comparison."""
         expected, _ = self._successors.get(self.latest, (None, 0))
         return entry == expected
@@ -141,7 +141,7 @@ class Log:
             rank = self._session.first_rank + self._session.rank if self._session else 0
             return Post(position, list(self._sums), self._daemon_calls, rank)
 
-    def restart(self, session: Session, number: int, checksum: int, entry: Entry | None) -> None:
+    def restart(self, session: Session, number: int, checksum: int, entry: LogEntry | None) -> None:
         """Follows the comparison with `number`, of the collective with `checksum`.
 
         With an `entry`, that collective may follow the previous one from now on.

@@ -52,7 +52,7 @@ class Operation:
 class Work(dist.Work):
     """The handle of one or more operations."""
 
-    def __init__(self, progress: Progress, tensors: list[torch.Tensor], timeout: float) -> None:
+    def __init__(self, progress: AsyncSession, tensors: list[torch.Tensor], timeout: float) -> None:
         super().__init__()
         self.remaining = 0
         self.operation = ""  # the last one, and what it needs of other ranks
@@ -148,7 +148,7 @@ class Work(dist.Work):
         return self._future
 
 
-class Progress(Session):
+class AsyncSession(Session):
     """A session whose operations start when a slot is free and finish on a background thread."""
 
     def __init__(self, name: str, rank: int, size: int, store: Any, timeout: float | None) -> None:
@@ -313,7 +313,7 @@ class Progress(Session):
                 thread.join(5)
 
 
-_all: weakref.WeakSet[Progress] = weakref.WeakSet()
+_all: weakref.WeakSet[AsyncSession] = weakref.WeakSet()
 
 
 @atexit.register

@@ -1,16 +1,16 @@
 """Balances the calls of ranks whose inputs have different sizes.
 
 At each training call, the ranks exchange what their calls will cost (cost.py), and the daemon gives
-each call a block of ranks (plan.py). A rank then computes its part of the split calls in its blocks
-(shared_call.py), and last its own call, if that stays whole:
+each call a subgroup of ranks (plan.py). A rank then computes its part of the split calls in its
+subgroups (shared_call.py), and last its own call, if that stays whole:
 
     rank 0, a long clip:   | clip of rank 0 | clip of rank 1 |
     rank 1, a short clip:  | clip of rank 0 | clip of rank 1 |
     rank 2, an image:      | clip of rank 0 | image |
     rank 3, an image:      | clip of rank 0 | image |
 
-The backward pass has the opposite order. So the ranks of a block complete each gradient in the same
-call, and start to average it at the same point between their collectives.
+The backward pass has the opposite order. So the ranks of a subgroup complete each gradient in the
+same call, and start to average it at the same point between their collectives.
 
 Pickled models contain the name `SeparateAdapter`.
 """
@@ -38,9 +38,9 @@ from seqsync.torch._models.arguments import by_name
 from seqsync.torch._models.comparison import Comparison, NothingSplitError
 from seqsync.torch._models.record import StepRecord
 from seqsync.torch._models.separate import cost, obstacles, plan, shared_call
-from seqsync.torch._models.separate.blocks import Blocks
 from seqsync.torch._models.separate.graph import Chain
 from seqsync.torch._models.separate.packing import Packed, pack
+from seqsync.torch._models.separate.subgroups import Subgroups
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
 
 
@@ -64,8 +64,8 @@ class SeparateAdapter(Adapter):
     _splits_all: bool | None = None  # `verify` sets it, in place of the daemon's plan
 
     @functools.cached_property
-    def rank_blocks(self) -> Blocks:
-        return Blocks(self.context)
+    def subgroups(self) -> Subgroups:
+        return Subgroups(self.context)
 
     @functools.cached_property
     def record(self) -> StepRecord:
@@ -104,7 +104,7 @@ class SeparateAdapter(Adapter):
         if compat.in_backward():  # a checkpoint repeats a part of a whole call
             with patched(self, "in_unsplit_call", True):
                 return (yield args, kwargs)
-        self.rank_blocks.after_backward.close()
+        self.subgroups.after_backward.close()
         in_transform = compat.in_transform() or compat.in_forward_ad()
         is_around_root = module not in self.roots and self.roots[0] in module.modules()
         if self.suspended or in_transform or is_around_root:
@@ -132,7 +132,7 @@ class SeparateAdapter(Adapter):
         try:
             return (yield from self._run_step(self._describe(module, args, kwargs)))
         except BaseException as error:
-            self.rank_blocks.abort(error)
+            self.subgroups.abort(error)
             raise
 
     def keep_whole(self, path: str, module: nn.Module, obstacle: str) -> None:
@@ -160,10 +160,10 @@ class SeparateAdapter(Adapter):
 
     def _run_step(self, own: _OwnCall) -> Wrapping:
         """Runs the calls of all ranks, in a step that carries the gradient buckets. Collective."""
-        self.rank_blocks.prepare()
+        self.subgroups.prepare()
         group = self.context.runtime.group
         with self.context.step([group.size], placement="contiguous") as step:
-            self.rank_blocks.open_communicators()
+            self.subgroups.open_communicators()
             planned = self._plan(own)
             owners = [owner for owner in plan.order(planned) if group.rank in planned[owner]]
             if owners:
@@ -178,7 +178,7 @@ class SeparateAdapter(Adapter):
         return result
 
     def _plan(self, own: _OwnCall) -> list[range]:
-        """Returns the block that computes the call of each rank. Collective."""
+        """Returns the subgroup that computes the call of each rank. Collective."""
         runtime = self.context.runtime
         group = runtime.group
         is_ready = own.obstacle is None and (own.path, own.module.training) in self._trials
@@ -192,10 +192,10 @@ class SeparateAdapter(Adapter):
         if group.size == 1 or not is_uniform or not all(readiness) or self._splits_all is False:
             return [range(rank, rank + 1) for rank in range(group.size)]
         if self._splits_all:
-            return self.rank_blocks.admit([range(group.size)] * group.size)
+            return self.subgroups.admit([range(group.size)] * group.size)
         costs = [cost.Cost(*row[2:]) for row in rows]
         planned = plan.plan(runtime.jobs.current, group, costs, self.context.speeds, runtime.device)
-        return self.rank_blocks.admit(planned)
+        return self.subgroups.admit(planned)
 
     def _run_with_others(self, own: _OwnCall, planned: list[range], owners: list[int]) -> Wrapping:
         """Takes part in the split calls of `owners`, and returns the result of this rank's call."""
@@ -203,14 +203,14 @@ class SeparateAdapter(Adapter):
         runtime = self.context.runtime
         rank = runtime.group.rank
         # No code of the model runs in between, so no rank waits to join one that has failed.
-        blocks = [self.rank_blocks.open(planned[owner]) for owner in owners]
+        subgroups = [self.subgroups.open(planned[owner]) for owner in owners]
         # A call may skip a parameter that another uses, so that the ranks' graphs differ.
         delay_buckets = ddp_order.delay_buckets() if runtime.device.type == "cuda" else None
         chain = Chain(own.packed.tensors, runtime.device)
-        model = shared_call.SharedModel(self, self.rank_blocks, self.costs, self.keep_whole)
+        model = shared_call.SharedModel(self, self.subgroups, self.costs, self.keep_whole)
         results = {}
-        for owner, block in zip(owners, blocks, strict=True):
-            call = shared_call.run(model, own.module, own.path, block, owner, own.packed, chain)
+        for owner, subgroup in zip(owners, subgroups, strict=True):
+            call = shared_call.run(model, own.module, own.path, subgroup, owner, own.packed, chain)
             with patched(self, "is_helping", owner != rank):
                 results[owner] = yield from call
         if rank not in results:

@@ -23,8 +23,8 @@ from seqsync.torch._internals import compat
 from seqsync.torch._models import hooks
 from seqsync.torch._models.separate import graph
 from seqsync.torch._models.separate.objects import holders_of
-from seqsync.torch._models.separate.packing import Snapshot, pack
-from seqsync.torch._models.separate.unsent import Watch, Write
+from seqsync.torch._models.separate.packing import ValueWatch, pack
+from seqsync.torch._models.separate.unsent import UnsentWatch, Write
 from seqsync.torch._models.wrap import Arguments
 
 _COLLECTIVES = "it calls collectives of torch.distributed"
@@ -92,8 +92,8 @@ class Trial:
     def __init__(self, context: Context, module: nn.Module, arguments: Arguments) -> None:
         self._context = context
         self._module = module
-        self._unsent = Watch(holders_of(context.module), skips_attributes=True)
-        self._arguments = Snapshot(arguments, "an argument")
+        self._unsent = UnsentWatch(holders_of(context.module), skips_attributes=True)
+        self._arguments = ValueWatch(arguments, "an argument")
         self._collectives = compat.collectives_begun()
         self._first_number = compat.next_node_number()
 
@@ -135,7 +135,7 @@ def _left_graph(writes: list[Write]) -> str | None:
 
 
 @contextlib.contextmanager
-def in_split_call(name: str, unsent: Watch, found: Callable[[str], None]) -> Iterator[None]:
+def in_split_call(name: str, unsent: UnsentWatch, found: Callable[[str], None]) -> Iterator[None]:
     """Surrounds a split call of the module `name`, and tells `found` what the first call hid."""
     thread = threading.current_thread()
     collectives = compat.collectives_begun()

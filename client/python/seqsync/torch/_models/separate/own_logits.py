@@ -11,9 +11,9 @@ from collections.abc import Sequence
 
 from torch import Tensor
 
-from seqsync.torch._sharded.logits import head_blocks
+from seqsync.torch._sharded.logits import head_chunks
 from seqsync.torch._sharded.logits.head import Head
-from seqsync.torch._sharded.logits.head_blocks import Transform
+from seqsync.torch._sharded.logits.head_chunks import Transform
 from seqsync.torch._sharded.tensor import Sharded, current, filled
 
 
@@ -29,4 +29,4 @@ def head_of(x: Tensor) -> Head | None:
 
 def compute(steps: Sequence[Transform], operands: Sequence[Tensor]) -> Tensor:
     """Returns the logits of a head, whose `operands` are its whole input and its weights."""
-    return head_blocks.apply_steps(steps, head_blocks.linear(*operands))
+    return head_chunks.apply_steps(steps, head_chunks.linear(*operands))

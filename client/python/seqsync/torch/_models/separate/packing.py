@@ -95,7 +95,7 @@ def can_send(value: object) -> bool:
     return True
 
 
-class Snapshot:
+class ValueWatch:
     """Tells later whether a value, or anything in it, has been changed in place."""
 
     def __init__(self, value: object, what: str) -> None:

@@ -1,4 +1,4 @@
-"""Computes the call of one rank, its owner, split over a block of ranks.
+"""Computes the call of one rank, its owner, split over a subgroup of ranks.
 
     forward     the owner broadcasts its arguments and its random state, and keeps the outputs
     backward    it broadcasts the gradients of the outputs, and gets those of the arguments
@@ -31,13 +31,13 @@ from seqsync.torch._models.agreement import CommonBatch
 from seqsync.torch._models.arguments import by_name
 from seqsync.torch._models.family import Family, Hints
 from seqsync.torch._models.separate import cost, graph, obstacles, own_logits
-from seqsync.torch._models.separate.blocks import Block, Blocks
 from seqsync.torch._models.separate.graph import Chain, Grads
-from seqsync.torch._models.separate.packing import Packed, Snapshot, broadcast, pack
+from seqsync.torch._models.separate.packing import Packed, ValueWatch, broadcast, pack
 from seqsync.torch._models.separate.state import CallState
+from seqsync.torch._models.separate.subgroups import Subgroup, Subgroups
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
 from seqsync.torch._sharded.call import running
-from seqsync.torch._sharded.logits.head_blocks import Transform
+from seqsync.torch._sharded.logits.head_chunks import Transform
 from seqsync.torch._sharded.tensor import full_tensor
 
 
@@ -45,7 +45,7 @@ class SharedModel(NamedTuple):
     """The model whose calls the ranks share, and where a call reports what it has shown."""
 
     adapter: AdapterState
-    blocks: Blocks
+    subgroups: Subgroups
     costs: cost.CostModel
     keep_whole: Callable[[str, nn.Module, str], None]  # takes a module's path, itself, an obstacle
 
@@ -53,13 +53,13 @@ class SharedModel(NamedTuple):
 class _Members:
     """The ranks of one call."""
 
-    def __init__(self, block: Block, owner: int) -> None:
-        self.group = block.group
-        self.owner = owner - block.ranks.start
+    def __init__(self, subgroup: Subgroup, owner: int) -> None:
+        self.group = subgroup.group
+        self.owner = owner - subgroup.ranks.start
         self.is_owner = self.group.rank == self.owner
-        self.device = block.context.runtime.device
-        block.call_count += 1
-        self.call_number = block.call_count
+        self.device = subgroup.context.runtime.device
+        subgroup.call_count += 1
+        self.call_number = subgroup.call_count
 
     def broadcast(self, packed: Packed) -> Packed:
         """Returns a copy of the owner's `packed`. Collective."""
@@ -70,27 +70,27 @@ def run(
     model: SharedModel,
     module: nn.Module,
     path: str,
-    block: Block,
+    subgroup: Subgroup,
     owner: int,
     arguments: Packed,
     chain: Chain,
 ) -> Wrapping:
     """Returns the result on the owner, and None elsewhere. `arguments` are this rank's own."""
     adapter = model.adapter
-    block.context.runtime.prepare()
-    members = _Members(block, owner)
+    subgroup.context.runtime.prepare()
+    members = _Members(subgroup, owner)
     state = CallState(adapter.context.module, members.group, members.owner, members.device)
     received = members.broadcast(arguments)
     inputs = chain.link(
         arguments.tensors if members.is_owner else [],
         received.tensors,
-        _InputGradients(model.blocks, members, received.tensors),
+        _InputGradients(model.subgroups, members, received.tensors),
     )
     first_number = compat.next_node_number()
     # A split call marks the autograd node of each input, so each gets its own.
     inputs = [x.clone() if x.requires_grad else x for x in inputs]
     args, kwargs = received.unpack(inputs)
-    snapshot = Snapshot((args, kwargs), "an argument")
+    snapshot = ValueWatch((args, kwargs), "an argument")
 
     family = _WithWholeResults(state)
     hints = Hints(is_submodule=module not in adapter.roots)
@@ -98,8 +98,8 @@ def run(
     name = type(module).__name__
     keep_whole = functools.partial(model.keep_whole, path, module)
     with (
-        patched(adapter, "context", block.context),
-        patched(adapter, "reads", block.reads),
+        patched(adapter, "context", subgroup.context),
+        patched(adapter, "reads", subgroup.reads),
         _random_state_of_owner(members),
         _own_autocast_cache(),
         obstacles.in_split_call(name, state.unsent, keep_whole),
@@ -115,7 +115,7 @@ def run(
             'per_rank_batches="separate" cannot pass back; change a copy, and return it'
         )
 
-    backward = _OutputGradients(model.blocks, members, module, state, first_number)
+    backward = _OutputGradients(model.subgroups, members, module, state, first_number)
     outputs = chain.link(outputs, outputs, backward)
     result = None
     if members.is_owner:
@@ -198,9 +198,14 @@ class _OutputGradients:
     """Begins the backward pass of a call."""
 
     def __init__(
-        self, blocks: Blocks, members: _Members, module: nn.Module, state: CallState, first: int
+        self,
+        subgroups: Subgroups,
+        members: _Members,
+        module: nn.Module,
+        state: CallState,
+        first: int,
     ) -> None:
-        self._blocks = blocks
+        self._subgroups = subgroups
         self._members = members
         self._module = module
         self._state = state
@@ -210,14 +215,14 @@ class _OutputGradients:
         try:
             grads = self._from_owner(grads)
         except BaseException as error:
-            self._blocks.abort(error)
+            self._subgroups.abort(error)
             raise
         ranks = self._members.group.size
         hooks = contextlib.ExitStack()
         hooks.enter_context(graph.dividing_gradients(roots, grads, self._first_number, ranks))
         compat.after_backward(hooks.close)
 
-        changes = self._blocks.after_backward
+        changes = self._subgroups.after_backward
         changes.close()
         changes.enter_context(self._state.installed())
         changes.enter_context(graph.dividing_inner_passes(self._module, ranks))
@@ -242,13 +247,13 @@ class _OutputGradients:
 class _InputGradients:
     """Ends the backward pass of a call."""
 
-    def __init__(self, blocks: Blocks, members: _Members, inputs: Sequence[Tensor]) -> None:
-        self._blocks = blocks
+    def __init__(self, subgroups: Subgroups, members: _Members, inputs: Sequence[Tensor]) -> None:
+        self._subgroups = subgroups
         self._members = members
         self._zeros = [x.new_zeros(()).expand(x.shape) for x in graph.trainable(inputs)]
 
     def __call__(self, grads: Grads, _: Sequence[Node]) -> Grads:
-        self._blocks.after_backward.close()
+        self._subgroups.after_backward.close()
         if not grads:
             return []
         group = self._members.group

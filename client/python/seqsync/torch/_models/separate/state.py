@@ -1,4 +1,4 @@
-"""Lets the ranks of a block compute a call with the buffers and attributes of its owner.
+"""Lets the ranks of a subgroup compute a call with the buffers and attributes of its owner.
 
 Under DDP, each rank has its own, and a call may both read and write them:
 
@@ -23,8 +23,8 @@ from seqsync.torch._core.descriptions import describe_batch
 from seqsync.torch._core.structure import map_tensors
 from seqsync.torch._internals import compat
 from seqsync.torch._models.separate.objects import attribute_names, holders_of
-from seqsync.torch._models.separate.packing import Snapshot, broadcast, pack
-from seqsync.torch._models.separate.unsent import Watch
+from seqsync.torch._models.separate.packing import ValueWatch, broadcast, pack
+from seqsync.torch._models.separate.unsent import UnsentWatch
 from seqsync.torch._models.separate.values import is_data, is_mutable, refill
 from seqsync.torch._transport.group import Group
 
@@ -42,7 +42,7 @@ class CallState:
     def __init__(self, model: nn.Module, group: Group, owner: int, device: torch.device) -> None:
         self._model = model
         holders = holders_of(model)
-        self.unsent = Watch(holders)
+        self.unsent = UnsentWatch(holders)
         self._holders = _common_holders(group, holders)
         # Other callables are left alone, since seqsync wraps methods during a call.
         self._known_paths: set[str] = set()
@@ -63,7 +63,7 @@ class CallState:
                     self._values.setdefault(path, value)
         self._initial = self._values
         self._containers = {
-            path: Snapshot(value, _WHAT)
+            path: ValueWatch(value, _WHAT)
             for path, value in self._values.items()
             if not isinstance(value, Tensor) and is_mutable(value) and is_data(value)
         }

@@ -36,7 +36,7 @@ class Write(NamedTuple):
     has_graph: bool  # it has left a tensor that needs a gradient, such as an auxiliary loss
 
 
-class Watch:
+class UnsentWatch:
     """Tells later which of these places have changed."""
 
     def __init__(self, holders: Mapping[str, object], skips_attributes: bool = False) -> None:

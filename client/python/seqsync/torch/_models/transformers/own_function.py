@@ -42,7 +42,7 @@ class _ModuleOfRank:
 
 
 @dataclasses.dataclass
-class Call:
+class AttentionCall:
     """A call of an attention function, without its operands."""
 
     original: Callable[..., tuple[Tensor, Tensor | None]]
@@ -76,7 +76,7 @@ def flash_varlen_of(module: Any) -> Callable[..., Any]:
 
 
 class _Sdpa(Sdpa):
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: AttentionCall) -> None:
         self._call = call
 
     def on_batch(self, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None, run: Run) -> Tensor:
@@ -86,7 +86,7 @@ class _Sdpa(Sdpa):
 class _Eager(DenseAttention):
     """It stores its weights, so fused kernels replace it on long sequences, and on CPUs."""
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: AttentionCall) -> None:
         self._call = call
 
     def kernel(self, problem: Problem) -> str:
@@ -107,7 +107,7 @@ class _Eager(DenseAttention):
 class _Flash(ScriptAttention):
     is_flash = True
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: AttentionCall) -> None:
         self._call = call
 
     def kernel(self, problem: Problem) -> str:
@@ -144,7 +144,7 @@ class _Flash(ScriptAttention):
 class _Flex(ScriptAttention):
     """FlexAttention has no backward pass on CPUs."""
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: AttentionCall) -> None:
         self._call = call
 
     def kernel(self, problem: Problem) -> str:
@@ -192,7 +192,7 @@ def _block_mask(sequences: WholeSequences, device: torch.device) -> object:
     return BlockMask.from_kv_blocks(*tables, **options)
 
 
-BY_KIND: dict[str, Callable[[Call], ScriptAttention]] = {
+BY_KIND: dict[str, Callable[[AttentionCall], ScriptAttention]] = {
     "sdpa": _Sdpa,
     "eager": _Eager,
     "flash": _Flash,

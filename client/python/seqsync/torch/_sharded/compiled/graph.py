@@ -121,7 +121,7 @@ class SplitGraph:
     def _find(self, position: int, call: SplitCall, values: Values) -> StretchReplay:
         """Returns a stretch of an earlier call that fits the operands, or rehearses one."""
         start = self._starts[position]
-        description = keys.Description(call, map(values.__getitem__, start.readable))
+        description = keys.OperandKinds(call, map(values.__getitem__, start.readable))
         kinds = keys.describe_state(call), description.kinds
         key = kinds, *description.numbers
         if replay := start.by_sizes.get(key):

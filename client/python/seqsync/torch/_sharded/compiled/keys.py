@@ -20,7 +20,7 @@ from seqsync.torch._sharded.tensor import Sharded, why_never_compiled
 CONSTANTS = bool, float, complex, str, torch.dtype, torch.device, torch.layout, type(None)
 
 
-class Description:
+class OperandKinds:
     def __init__(self, call: SplitCall, values: Iterable[object] = ()) -> None:
         self._call = call
         self._placements: dict[Placement, Hashable] = {}

@@ -48,7 +48,7 @@ class Rehearsed(NamedTuple):
 
     def bound(self, call: SplitCall, values: Values) -> Stretch | None:
         """Returns the stretch for the sizes of `values`, if it fits them."""
-        description = keys.Description(call, map(values.__getitem__, self.stretch.inputs))
+        description = keys.OperandKinds(call, map(values.__getitem__, self.stretch.inputs))
         bindings = self.conditions.bind(description.numbers)
         return None if bindings is None else self.stretch.bound(bindings)
 

@@ -118,7 +118,7 @@ class StandIns:
         self.sizes = symbolic.Sizes()
         self.call: Any = _CallStandIn(call, self._blocks_of)
         self.operands: list[Tensor] = []
-        self.numbers: list[Any] = []  # those of `keys.Description`, with symbols
+        self.numbers: list[Any] = []  # those of `keys.OperandKinds`, with symbols
         self._real_call = call
         self._recorder = recorder
         self._device = device

@@ -117,7 +117,7 @@ class View(NamedTuple):
 
     view: int
     root: int
-    steps: tuple[views.Step, ...]
+    steps: tuple[views.ViewStep, ...]
     detaches: bool
 
 

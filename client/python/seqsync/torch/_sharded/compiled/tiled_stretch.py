@@ -86,7 +86,7 @@ def compute(
         elif position not in views:
             length = output.placement.find(call, operands).count
             requires_grad = for_tiles.requires_grad[position]
-            results.append(tiles.Result(position, output.axes[-1], length, requires_grad))
+            results.append(tiles.TiledResult(position, output.axes[-1], length, requires_grad))
 
     outputs: list[Tensor | None] = [None] * len(stretch.outputs)
     if whole:  # they depend on no token, and may have to share the memory of an operand

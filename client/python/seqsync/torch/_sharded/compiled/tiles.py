@@ -19,10 +19,10 @@ from torch.autograd.graph import saved_tensors_hooks
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import running
-from seqsync.torch._sharded.logits.head_blocks import Autocast
+from seqsync.torch._sharded.logits.head_chunks import Autocast
 
 
-class Result(NamedTuple):
+class TiledResult(NamedTuple):
     """One of the results of the function, which is put together from the tiles."""
 
     position: int
@@ -34,7 +34,7 @@ class Result(NamedTuple):
 class Tiling(NamedTuple):
     forward: Callable[..., Sequence[Tensor]]
     axes: Sequence[int | None]  # of the tokens in each argument; None if every tile needs all of it
-    results: Sequence[Result]
+    results: Sequence[TiledResult]
     tiles: int
 
     def part(self, x: Tensor, axis: int | None, index: int) -> Tensor:
@@ -244,7 +244,7 @@ def run_module(
 
     arguments: list[Any] = [*inputs, *(table[name] for table, name in places)]
     rows = len(inputs[0])
-    result = Result(0, 0, rows, any(x.requires_grad for x in arguments))
+    result = TiledResult(0, 0, rows, any(x.requires_grad for x in arguments))
     axes = [0] * len(inputs) + [None] * len(places)
     (output,) = run(Tiling(function, axes, [result], tiles), arguments)
     return output

@@ -26,29 +26,29 @@ from seqsync.torch._sharded.call import SplitCall, is_bypassed
 
 
 @dataclasses.dataclass(eq=False)
-class Entry:
+class DirectCall:
     """A direct call of a submodule."""
 
     module: nn.Module | None = None
     call: SplitCall | None = None  # None if it ran unsplit
-    following: Entry | None = None
+    following: DirectCall | None = None
 
 
 @dataclasses.dataclass
-class Block:
+class SplitBlock:
     """Nested blocks share one of these."""
 
     modules: Set[nn.Module] = frozenset()  # whose direct calls are split
-    latest: Entry = dataclasses.field(default_factory=Entry)
+    latest: DirectCall = dataclasses.field(default_factory=DirectCall)
     has_checkpoints = False  # with gradients, so a backward pass may repeat any later call
     is_replay: bool = False  # a checkpoint is recomputing
 
     def append(self, module: nn.Module, call: SplitCall | None) -> None:
-        entry = Entry(module, call)
+        entry = DirectCall(module, call)
         self.latest.following = entry
         self.latest = entry
 
-    def begin_checkpoint(self) -> Block:
+    def begin_checkpoint(self) -> SplitBlock:
         """Returns a copy that repeats the calls from here on."""
         self.has_checkpoints |= torch.is_grad_enabled()
         return dataclasses.replace(self, is_replay=True)
@@ -66,13 +66,13 @@ class Block:
 
 
 class _Thread(threading.local):
-    block: Block | None = None
+    block: SplitBlock | None = None
 
 
 _thread = _Thread()
 
 
-def current() -> Block | None:
+def current() -> SplitBlock | None:
     """Returns the block of the running code. A backward pass is in one only for a replay."""
     block = _thread.block
     if block is None or is_bypassed():
@@ -80,14 +80,14 @@ def current() -> Block | None:
     return block if block.is_replay or not compat.in_backward() else None
 
 
-def covering(module: nn.Module) -> Block | None:
+def covering(module: nn.Module) -> SplitBlock | None:
     """Returns the current block, if it splits the direct calls of `module`."""
     block = current()
     return block if block and module in block.modules else None
 
 
 @contextlib.contextmanager
-def inside(block: Block | None) -> Iterator[None]:
+def inside(block: SplitBlock | None) -> Iterator[None]:
     """Makes `block` the current one. None suspends the current block."""
     outer = _thread.block
     _thread.block = block

@@ -20,7 +20,7 @@ from seqsync.torch._internals import compat, dynamo_nodes
 from seqsync.torch._sharded.dispatch import dispatch
 from seqsync.torch._sharded.interop.entry import entered
 from seqsync.torch._sharded.kernels import table
-from seqsync.torch._sharded.kernels.attention.xformers import CAUSAL_WITH_BIAS, NAME, Mask
+from seqsync.torch._sharded.kernels.attention.xformers import CAUSAL_WITH_BIAS, NAME, Bias
 from seqsync.torch._sharded.operators import Op, Rule
 from seqsync.torch._sharded.tensor import Sharded
 
@@ -42,7 +42,7 @@ def _patch(module: ModuleType) -> None:
 
 def _intercepting(module: ModuleType, original: _Attention) -> _Attention:
     def memory_efficient_attention(
-        query: Tensor, bias: Tensor | None, mask: Mask, dropout_p: float, op: object, **fields: Any
+        query: Tensor, bias: Tensor | None, mask: Bias, dropout_p: float, op: object, **fields: Any
     ) -> object:
         inputs = module.Inputs(query, attn_bias=_join_bias(bias, mask), p=dropout_p, **fields)
         with entered(None):
@@ -72,18 +72,18 @@ def _dispatch_fields(function: _Attention, rule: Rule, inputs: Any, op: object) 
     return dispatch(function, (query, bias, mask, dropout, op), fields, function.__name__, rule)
 
 
-def _separate_bias(attn_bias: Any) -> tuple[Tensor | None, Mask]:
+def _separate_bias(attn_bias: Any) -> tuple[Tensor | None, Bias]:
     """Returns the tensor in a bias, which has to be split like the heads, and the rest."""
     if type(attn_bias) in (Tensor, Sharded, nn.Parameter):
-        return attn_bias, Mask()
-    mask = Mask(attn_bias)
+        return attn_bias, Bias()
+    mask = Bias(attn_bias)
     if mask.name != CAUSAL_WITH_BIAS:
         return None, mask
     is_subclass = isinstance(mask.value, Tensor)  # as in xformers 0.0.28
     return attn_bias._subtensor if is_subclass else attn_bias._bias, mask
 
 
-def _join_bias(bias: Tensor | None, mask: Mask) -> object:
+def _join_bias(bias: Tensor | None, mask: Bias) -> object:
     if mask.name == CAUSAL_WITH_BIAS:
         return type(mask.value)(bias)
     return mask.value if bias is None else bias

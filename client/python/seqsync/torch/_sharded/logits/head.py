@@ -2,11 +2,11 @@
 
     logits = lm_head(hidden)                # `defer` computes nothing
     logits = logits.float().flatten(0, 1)   # nor does `apply`
-    loss = F.cross_entropy(logits, labels)  # `reduce` computes a block of rows at a time
+    loss = F.cross_entropy(logits, labels)  # `reduce` computes a chunk of rows at a time
 
 Deferred logits are a `Sharded` with a `Head`, which says how to compute them. Scaling,
 soft-capping, conversions and a selection of tokens give deferred logits again. Cross-entropy and
-`argmax` run on blocks (see `head_blocks.py`). Any other operator reads `local`, which computes
+`argmax` run on chunks (see `head_chunks.py`). Any other operator reads `local`, which computes
 this rank's shard. That needs no communication.
 """
 
@@ -22,8 +22,8 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from seqsync.torch._internals import compat
-from seqsync.torch._sharded.logits import head_blocks
-from seqsync.torch._sharded.logits.head_blocks import Autocast, Transform
+from seqsync.torch._sharded.logits import head_chunks
+from seqsync.torch._sharded.logits.head_chunks import Autocast, Transform
 from seqsync.torch._sharded.logits.trace import Trace, Use
 from seqsync.torch._sharded.operators import Op
 from seqsync.torch._sharded.placement import REPLICATED, Axes, Placement
@@ -64,7 +64,7 @@ class Head(NamedTuple):
 
     def logits_of(self, hidden: Tensor) -> Tensor:
         """Computes the logits of any plain rows of hidden states."""
-        return head_blocks.apply_steps(self.steps, head_blocks.linear(hidden, *self.weights))
+        return head_chunks.apply_steps(self.steps, head_chunks.linear(hidden, *self.weights))
 
     @compat.unrecorded
     def compute(self) -> Tensor:
@@ -109,7 +109,7 @@ class Head(NamedTuple):
     def filled(self) -> Sharded | None:
         """Returns these logits with zeros for skipped padding, or None if a step changes zeros."""
         weight = self.weights[0]
-        if head_blocks.apply_steps(self.steps, weight.new_zeros(1, 1)).any():
+        if head_chunks.apply_steps(self.steps, weight.new_zeros(1, 1)).any():
             return None
         hidden = self.hidden
         with torch.inference_mode(False), torch.enable_grad():
@@ -159,7 +159,7 @@ def _can_defer(x: Tensor, weights: Sequence[Tensor]) -> bool:
     """Whether the operands are ordinary and valid. Others must run, or raise their error, now."""
     weight, *biases = weights
     classes, width = weight.shape
-    if x.device.type not in head_blocks.BLOCK_ELEMENTS or x.shape[-1] != width:
+    if x.device.type not in head_chunks.CHUNK_ELEMENTS or x.shape[-1] != width:
         return False
     if compat.in_checkpoint():
         return False
@@ -178,10 +178,10 @@ def defer(hidden: Sharded, weights: Sequence[Tensor]) -> Sharded:
 def _deferred_logits(head: Head, use: Use | None = None) -> Sharded:
     """Wraps `head`. If it has the trace of other logits, `use` makes the new ones from those."""
     inputs = head.tensors()
-    template = head_blocks.stand_in(head.steps, inputs)
+    template = head_chunks.stand_in(head.steps, inputs)
     trace = None
     if template.requires_grad:
-        anchor = head_blocks.stand_in(head.steps, inputs)
+        anchor = head_chunks.stand_in(head.steps, inputs)
         trace = Trace(head.hidden.call, anchor, head.trace, use)
         trace.node.kept = None  # or a loss would keep the inputs after its backward pass
         template = trace.follow(template)
@@ -218,7 +218,7 @@ def observe(x: Sharded) -> Tensor:
     inputs = stand_in.kept
     finish = trace.node.finish
     trace.node.kept = inputs
-    trace.compute = lambda: finish(head_blocks.linear(*inputs))
+    trace.compute = lambda: finish(head_chunks.linear(*inputs))
     return trace.anchor
 
 
@@ -234,7 +234,7 @@ def apply(op: Op, x: Sharded) -> Any:
         return head.detached()
     if op.name == "argmax" and op.get(1, "dim") in (-1, x.ndim - 1):
         keepdim = op.get(2, "keepdim", False)
-        return reduce(x, lambda block: block.argmax(-1, keepdim))
+        return reduce(x, lambda chunk: chunk.argmax(-1, keepdim))
     if not torch.is_grad_enabled():
         head = _head_of(head.detached())
     if op.name in _POINTWISE and len(op.tensors()) == 1:
@@ -309,10 +309,10 @@ def _result(op: Op, x: Sharded, head: Head) -> Tensor:
 
 
 def reduce(x: Sharded, function: Transform, *others: Tensor) -> Sharded:
-    """Runs `function` on blocks of rows of `x` and of `others`, which have a value for each row."""
+    """Runs `function` on chunks of rows of `x` and of `others`, which have a value for each row."""
     columns = [to_local(other, x.axes, x.placement).flatten() for other in others]
     head = _head_of(x)
-    result = head_blocks.run(head.steps, head.tensors(), function, columns)
+    result = head_chunks.run(head.steps, head.tensors(), function, columns)
     x.misses_gradient |= result.requires_grad
     if x.logits_trace:
         shape = result.shape

@@ -1,6 +1,6 @@
 """Gives logits their gradient if the script asks for it after uses that never computed them.
 
-    loss = F.cross_entropy(logits, labels)  # runs on blocks, so the logits are not in its graph
+    loss = F.cross_entropy(logits, labels)  # runs on chunks, so the logits are not in its graph
     torch.autograd.grad(loss, logits)       # must work all the same
 
 Such a use passes its gradient straight to the head's input and weights. It also has an idle edge to
@@ -18,7 +18,7 @@ from torch import Tensor
 
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import SplitCall, running, trusted
-from seqsync.torch._sharded.logits.head_blocks import Autocast
+from seqsync.torch._sharded.logits.head_chunks import Autocast
 
 Use = Callable[[Tensor], Tensor]  # from this rank's shard of the logits to a plain result
 

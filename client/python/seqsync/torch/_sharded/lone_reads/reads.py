@@ -6,11 +6,12 @@
         print(logits.argmax(-1))                    # on one rank: they are gathered
 
 Such tensors have names that are equal on all ranks. Before each operator on one, the ranks compare
-the operator and its operands in a round (see `_core/rounds.py`). If they differ, no rank can tell
-who is alone, so the operands of all are gathered on every rank and need no further round.
+the operator and its operands in a handshake (see `_core/handshakes.py`). If they differ, no rank
+can tell who is alone, so the operands of all are gathered on every rank and need no further
+handshake.
 
-A rank keeps the shard of a tensor that its script has dropped until a round shows that all ranks
-have dropped it.
+A rank keeps the shard of a tensor that its script has dropped until a handshake shows that all
+ranks have dropped it.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from torch import Tensor
 
 from seqsync.errors import Error, warn
 from seqsync.torch._core.context import Context
-from seqsync.torch._core.rounds import Intent, Message, Rounds
+from seqsync.torch._core.handshakes import Handshakes, Intent, Message
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import READ_REMEDY, agreed, running, source_line, trusted
 from seqsync.torch._sharded.lone_reads.shards import Name, Shard
@@ -43,7 +44,7 @@ _ONE_RANK_CHANGES = (
 
 # An operator may combine the outputs of several models.
 _of_model: weakref.WeakValueDictionary[str, Reads] = weakref.WeakValueDictionary()
-# What a round has left for the script's own thread, which alone may change tensors.
+# What a handshake has left for the script's own thread, which alone may change tensors.
 _pending: deque[Callable[[], object]] = deque()
 
 
@@ -57,7 +58,7 @@ class _Request(NamedTuple):
 _NOTHING = _Request()
 
 
-class Reads(Rounds):
+class Reads(Handshakes):
     """The sharded tensors of one model that are in the hands of the script."""
 
     # Registers a gradient hook that does nothing. `rules/gradients.py` sets it.
@@ -100,7 +101,7 @@ class Reads(Rounds):
         with operands[0].call.reading(), self._talking():
             while all(is_split(x) and gathered_copy(x) is x for x in operands):
                 request = _Request(shards=tuple(map(_shard_name, operands)))
-                if _is_unanimous(self._round(Intent.USE, digest, request)):
+                if _is_unanimous(self._handshake(Intent.USE, digest, request)):
                     return True
                 _apply_pending()
         self._warn_of_gather(operands[0])
@@ -114,7 +115,7 @@ class Reads(Rounds):
         is_named = self._tensors.get(x.shared_id) is x
         request = _Request(hooked=Name(self.name, x.shared_id)) if is_named else _Request((None,))
         with x.call.reading(), self._talking():
-            while not _is_unanimous(self._round(Intent.USE, -1 - x.shared_id, request)):
+            while not _is_unanimous(self._handshake(Intent.USE, -1 - x.shared_id, request)):
                 _apply_pending()
                 if is_named:
                     return False
@@ -130,7 +131,7 @@ class Reads(Rounds):
             raise Error("INVALID: other ranks have gone on to a collective without this call")
 
     def serve_in_background(self) -> None:
-        if any(message.intent == Intent.EXIT for message in self._round(Intent.AWAY)):
+        if any(message.intent == Intent.EXIT for message in self._handshake(Intent.AWAY)):
             self.is_needed = False
 
     def end_hook(self, changes: object) -> None:
@@ -174,10 +175,10 @@ class Reads(Rounds):
         self.before_collective()  # frees the shards
 
     def _serve_all(self, intent: Intent, digest: int = 0) -> list[Message]:
-        """Returns the messages of the first round in which no rank uses a tensor."""
+        """Returns the messages of the first handshake in which no rank uses a tensor."""
         with self._talking():
             while True:
-                messages = self._round(intent, digest)
+                messages = self._handshake(intent, digest)
                 _apply_pending()
                 intents = {message.intent for message in messages}
                 # A rank that is away has still to come, unless it was asked to say just that.
@@ -192,7 +193,7 @@ class Reads(Rounds):
             yield
 
     @compat.unrecorded
-    def _round(
+    def _handshake(
         self, intent: Intent, digest: int = 0, request: _Request = _NOTHING
     ) -> list[Message]:
         """Exchanges a message with all ranks. If they differ, their requests are granted."""
@@ -227,7 +228,7 @@ class Reads(Rounds):
             _pending.append(functools.partial(Reads.add_idle_hook, x))
 
     def _fetch(self, name: Name) -> Shard | None:
-        """Gives every rank the shards of all, unless a round of another model has just done so."""
+        """Gives every rank the shards of all, unless another model's handshake just did."""
         reads = _of_model.get(name.model)
         shard = None
         if reads is not None and reads in self._of_same_ranks():

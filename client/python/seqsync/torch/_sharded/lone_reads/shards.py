@@ -42,7 +42,7 @@ class Name(NamedTuple):
     number: int
 
 
-class State(NamedTuple):
+class ShardState(NamedTuple):
     """What the ranks compare before a transfer."""
 
     layout: str
@@ -72,10 +72,10 @@ class Shard:
         """Whether this rank's script still has the tensor or a view of it."""
         return self._family() is not None
 
-    def state(self) -> State:
+    def state(self) -> ShardState:
         x = self._tensor
         layout = repr((x.shape, x.dtype, x.axes, zlib.crc32(x.placement.runs.key)))
-        return State(layout, x.head is not None, self._is_fetched)
+        return ShardState(layout, x.head is not None, self._is_fetched)
 
     def fetch(self, gather: Callable[[Tensor, Sequence[int]], Tensor], from_head: bool) -> None:
         """Receives the rows of all ranks. For logits, the far smaller input of the head will do."""
@@ -154,5 +154,5 @@ def _check_common(call: SplitCall, name: Name, _gradients: object) -> None:
             raise Error("the losses of the ranks come from different sharded tensors")
 
 
-def _view_of(values: Callable[[], Tensor], steps: Sequence[views.Step]) -> Tensor:
+def _view_of(values: Callable[[], Tensor], steps: Sequence[views.ViewStep]) -> Tensor:
     return functools.reduce(lambda x, step: step.repeat(x), steps, values())

@@ -52,7 +52,7 @@ def one_axis(call: SplitCall, x: SplitTensor) -> SplitTensor:
     return cast(SplitTensor, redistribute(x, call, (axis,), call.blocks(x.shape[axis])))
 
 
-def _expected(op: Op, func: Callable[..., Tensor] | None = None) -> geometry.Result | None:
+def _expected(op: Op, func: Callable[..., Tensor] | None = None) -> geometry.ResultGeometry | None:
     """Describes the result in one process of the operator, or of `func` on its arguments.
 
     Returns None if the arguments are invalid or the first is not split, so that the rule declines.

@@ -25,10 +25,10 @@ from seqsync.torch._internals import compat
 Strides = tuple[int, ...]
 
 _CACHED = 4096
-_results: dict[object, list[Result] | None] = {}
+_results: dict[object, list[ResultGeometry] | None] = {}
 
 
-class Result(NamedTuple):
+class ResultGeometry(NamedTuple):
     """Describes a tensor that an operator returns in one process."""
 
     shape: torch.Size
@@ -101,7 +101,7 @@ def stand_in(x: Tensor, device: torch.device | str | None = None) -> Tensor:
 
 def results(
     func: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]
-) -> list[Result] | None:
+) -> list[ResultGeometry] | None:
     """Describes the results of a call, or returns None if it cannot run on the meta device."""
     key = func, _key(args), _key(list(kwargs.items())) if kwargs else None
     try:
@@ -136,7 +136,7 @@ _SCALARS = numbers.Number, str, torch.dtype, torch.memory_format, torch.device, 
 
 def _run(
     func: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]
-) -> list[Result] | None:
+) -> list[ResultGeometry] | None:
     operands: list[Tensor] = []
 
     def meta(x: Tensor) -> Tensor:
@@ -160,9 +160,9 @@ def _run(
 _run_unrecorded = compat.unrecorded(_run)
 
 
-def _describe(y: Tensor, operands: list[Tensor]) -> Result:
+def _describe(y: Tensor, operands: list[Tensor]) -> ResultGeometry:
     strides = None if y.is_contiguous() else y.stride()
     for i, x in enumerate(operands):
         if compat.is_alias(x, y):
-            return Result(y.shape, strides, view_of=i, is_operand=y is x)
-    return Result(y.shape, strides, view_of=None, is_operand=False)
+            return ResultGeometry(y.shape, strides, view_of=i, is_operand=y is x)
+    return ResultGeometry(y.shape, strides, view_of=None, is_operand=False)

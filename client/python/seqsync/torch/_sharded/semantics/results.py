@@ -29,7 +29,7 @@ class Outcome(NamedTuple):
     """The result of an operator, and what decisions.py needs to repeat it."""
 
     result: object
-    expected: list[geometry.Result] | None = None
+    expected: list[geometry.ResultGeometry] | None = None
     ran_on_shards: bool = True
 
 
@@ -81,7 +81,7 @@ def _as_int(value: object) -> object:
     return value
 
 
-def _predict_views(op: Op, operands: list[Tensor]) -> list[geometry.Result] | None:
+def _predict_views(op: Op, operands: list[Tensor]) -> list[geometry.ResultGeometry] | None:
     if op.name == "__getitem__" and len(operands) != 1:  # indexing with a tensor copies
         return None
     expected = geometry.results(op.func, op.args, op.kwargs)
@@ -92,7 +92,7 @@ def _predict_views(op: Op, operands: list[Tensor]) -> list[geometry.Result] | No
     return expected
 
 
-def _returns_its_operand(op: Op, expected: list[geometry.Result]) -> bool:
+def _returns_its_operand(op: Op, expected: list[geometry.ResultGeometry]) -> bool:
     """Whether `op` does nothing, as `contiguous` on a contiguous tensor."""
     if len(expected) != 1 or not expected[0].is_operand:
         return False
@@ -101,7 +101,7 @@ def _returns_its_operand(op: Op, expected: list[geometry.Result]) -> bool:
 
 def _predict_pointwise(
     op: Op, operands: list[Tensor], result: object
-) -> list[geometry.Result] | None:
+) -> list[geometry.ResultGeometry] | None:
     """Returns None if `result` needs no prediction, as it is whole or contiguous."""
     if not is_split(result):
         return None
@@ -111,7 +111,7 @@ def _predict_pointwise(
         return None
     layouts = tuple((tuple(x.shape), x.stride()) for x in operands)
     strides = geometry.elementwise(tuple(result.shape), layouts)
-    return [geometry.Result(result.shape, strides, view_of=None, is_operand=False)]
+    return [geometry.ResultGeometry(result.shape, strides, view_of=None, is_operand=False)]
 
 
 def _is_contiguous(x: Tensor) -> bool:
@@ -123,7 +123,7 @@ def finish(
     operands: list[Tensor],
     whole_operands: list[Tensor] | None,
     result: Any,
-    expected: list[geometry.Result] | None,
+    expected: list[geometry.ResultGeometry] | None,
 ) -> object:
     """Applies `_finish_one` to `result`, which is one value or a sequence."""
     if expected is None and whole_operands is None and type(result) is Sharded:  # the common case
@@ -148,7 +148,7 @@ def _finish_one(
     whole_operands: list[Tensor] | None,
     y: object,
     index: int | None,
-    expected: geometry.Result | None,
+    expected: geometry.ResultGeometry | None,
 ) -> object:
     """Returns `y` as the program gets it. `index` is its position among several results."""
     if not isinstance(y, Tensor) or id(y) in map(id, operands):
@@ -188,7 +188,7 @@ def _aliased_operand(y: Tensor, operands: list[Tensor], whole_operands: list[Ten
     return None
 
 
-def _predict_unknown_view(op: Op, index: int | None) -> geometry.Result | None:
+def _predict_unknown_view(op: Op, index: int | None) -> geometry.ResultGeometry | None:
     """Predicts the strides of a result that has turned out to be a view."""
     if not hasattr(torch.ops.aten, op.name):
         return None
@@ -196,13 +196,13 @@ def _predict_unknown_view(op: Op, index: int | None) -> geometry.Result | None:
     return expected[index or 0] if expected else None
 
 
-def _view_step(op: Op, source: Tensor, index: int | None) -> views.Step:
+def _view_step(op: Op, source: Tensor, index: int | None) -> views.ViewStep:
     """Returns what repeats `op` on another tensor. It does not keep `source` alive."""
     if op.args[0] is source:
         arguments = (views.SOURCE, *op.args[1:]), op.kwargs
     else:
         arguments = replace_tensors((op.args, op.kwargs), {id(source): views.SOURCE})
-    return views.Step(op.func, arguments, index, torch.is_grad_enabled())
+    return views.ViewStep(op.func, arguments, index, torch.is_grad_enabled())
 
 
 def _wrap_plain(call: SplitCall, x: Tensor) -> Tensor:

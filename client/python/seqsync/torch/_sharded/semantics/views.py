@@ -43,7 +43,7 @@ _PRUNE_EVERY = 64  # views, after which a family forgets the dead ones
 SOURCE = torch.empty(0, device="meta")  # marks the place of a view's source among arguments
 
 
-class Step(NamedTuple):
+class ViewStep(NamedTuple):
     """An operator that has made a view. `repeat` makes the same view of another source."""
 
     func: Function
@@ -100,7 +100,7 @@ def as_before(x: Tensor) -> Tensor:
     return rewinding.copies[id(x)].split
 
 
-def link(view: Sharded, source: Sharded, steps: Sequence[Step], detaches: bool) -> None:
+def link(view: Sharded, source: Sharded, steps: Sequence[ViewStep], detaches: bool) -> None:
     """Records that `steps` make `view` from `source`.
 
     A view keeps its root alive, but a detached one must not keep the root's graph.

@@ -44,7 +44,7 @@ _BIAS_ALIGNMENT = 8  # elements, for each row
 
 
 @dataclasses.dataclass(frozen=True)
-class Mask:
+class Bias:
     """Holds a bias object, which in some releases is a tensor subclass but must be no operand."""
 
     value: Any = None
@@ -75,7 +75,7 @@ def _attention(kernel: KernelCall) -> object:
 class _OwnCall(ScriptAttention):
     """The script's call, on other operands."""
 
-    def __init__(self, kernel: KernelCall, mask: Mask, bounds: Sequence[int] | None) -> None:
+    def __init__(self, kernel: KernelCall, mask: Bias, bounds: Sequence[int] | None) -> None:
         self._call = kernel
         self._mask = mask
         self._is_packed = bounds is not None
@@ -95,7 +95,7 @@ class _OwnCall(ScriptAttention):
         if self._is_packed:
             samples = 1
             kind = type(mask.value)
-            mask = Mask(
+            mask = Bias(
                 mask_for(sequences, mask.name, lambda: kind.from_seqlens(sequences.lengths))
             )
         q, k, v = (x.unflatten(0, (samples, -1)) for x in (q, k, v))
@@ -103,7 +103,7 @@ class _OwnCall(ScriptAttention):
         return out.flatten(0, 1)
 
 
-def _by_plan(kernel: KernelCall, mask: Mask) -> Tensor | None:
+def _by_plan(kernel: KernelCall, mask: Bias) -> Tensor | None:
     """Returns the kernel's output from planned attention, or None if that does not apply."""
     call = kernel.op.call
     arguments = kernel.arguments

@@ -7,12 +7,12 @@ Between two calls of a model, one rank may do what the others do not:
         print(logits.mean())        # needs the shards of all ranks
     dist.barrier()
 
-So ranks say what they are about to do, in a *round*: an all-gather of a few numbers. A rank joins
-one before it uses a sharded tensor, and before a forward pass, a backward pass and its exit.
+So ranks say what they are about to do, in a *handshake*: an all-gather of a few numbers. A rank
+joins one before it uses a sharded tensor, and before a forward pass, a backward pass and its exit.
 
-Above, rank 1 is in the barrier and joins no round. Rank 0 then posts in the launcher's store how
-many collectives it has begun. A background thread of rank 1 sees that its own process has begun
-one more, and so has passed the line at which rank 0 waits. That thread joins the round instead.
+Above, rank 1 is in the barrier and joins no handshake. Rank 0 then posts in the launcher's store
+how many collectives it has begun. A background thread of rank 1 sees that its own process has begun
+one more, and so has passed the line at which rank 0 waits. That thread joins the handshake instead.
 """
 
 from __future__ import annotations
@@ -36,14 +36,16 @@ from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._internals import compat
 from seqsync.torch._transport.host import HostTransport
 
-ABSENCE_SECONDS = 30.0  # after which a rank that has not joined a round counts as being elsewhere
+ABSENCE_SECONDS = (
+    30.0  # after which a rank that has not joined a handshake counts as being elsewhere
+)
 _POLL_SECONDS = 0.05
 _JOIN_SECONDS = 5.0
-_MARKER = 0x726F756E64  # tells a round from other all-gathers of as many numbers
+_MARKER = 0x726F756E64  # tells a handshake from other all-gathers of as many numbers
 
 
 class Intent(enum.IntEnum):
-    """Why a rank joins a round."""
+    """Why a rank joins a handshake."""
 
     USE = 0  # it is about to use a sharded tensor
     CONTINUE = 1  # it goes on with a pass of the model once no rank needs its shards
@@ -52,7 +54,7 @@ class Intent(enum.IntEnum):
     AWAY = 4  # its script is elsewhere, and the background thread answers
 
 
-# How long a rank waits in a round before it asks the background threads of the others.
+# How long a rank waits in a handshake before it asks the background threads of the others.
 _POST_AFTER_SECONDS = {Intent.USE: _POLL_SECONDS, Intent.EXIT: 2.0, Intent.CALL: 10.0}
 
 
@@ -64,12 +66,12 @@ class Message(NamedTuple):
 
 class _Waiting(NamedTuple):
     intent: Intent
-    round: int
+    handshake: int
     since: float
 
 
-class Rounds(abc.ABC):
-    """The rounds of one context. A subclass knows the tensors, and settles a disagreement."""
+class Handshakes(abc.ABC):
+    """The handshakes of one context. A subclass knows the tensors, and settles a disagreement."""
 
     def __init__(self, runtime: Runtime) -> None:
         self.runtime = runtime
@@ -89,7 +91,7 @@ class Rounds(abc.ABC):
 
     @abc.abstractmethod
     def serve_in_background(self) -> None:
-        """Joins one round as `AWAY`. The script runs meanwhile, so no tensor may change."""
+        """Joins one handshake as `AWAY`. The script runs meanwhile, so no tensor may change."""
 
     @property
     def name(self) -> str:
@@ -101,7 +103,7 @@ class Rounds(abc.ABC):
 
     @contextlib.contextmanager
     def exclusive(self) -> Iterator[None]:
-        """Keeps the background thread out of a round and of the transfers that follow it."""
+        """Keeps the background thread out of a handshake and of the transfers that follow it."""
         with self._session.lock:
             yield
 
@@ -122,7 +124,7 @@ class Rounds(abc.ABC):
         self.before_collective(Intent.EXIT)
 
     def exchange(self, message: Message) -> list[Message]:
-        """Runs a round, and returns the message of each rank."""
+        """Runs a handshake, and returns the message of each rank."""
         ledger = self._session.ledger
         is_elastic = bool(self.runtime.min_ranks)
         if message.intent in (Intent.USE, Intent.EXIT) and not is_elastic:
@@ -162,11 +164,11 @@ class Rounds(abc.ABC):
         return {name: count - self._begun_before.get(name, 0) for name, count in begun.items()}
 
     def poll(self) -> None:
-        """Asks the other ranks to join the round in which this one waits, or joins theirs."""
+        """Asks the other ranks to join the handshake in which this one waits, or joins theirs."""
         runtime = self.runtime
         in_pass = runtime.backward.is_running or runtime.in_step_block
         if self._session.closed or (in_pass and not self.in_hook):
-            return  # there, all ranks come to each round by themselves
+            return  # there, all ranks come to each handshake by themselves
         now = time.monotonic()
         if waiting := self._waiting:
             self._post(waiting, now - waiting.since)
@@ -188,16 +190,16 @@ class Rounds(abc.ABC):
             return
         self._polled_time = time.monotonic()
         post = {
-            "round": waiting.round,
+            "handshake": waiting.handshake,
             "progress": self._progress(),
             # A rank may take any time to reach a call, as when it loads data.
             "is_overdue": seconds > ABSENCE_SECONDS and waiting.intent != Intent.CALL,
         }
-        self._session.ledger.post(f"round/{self._key}", json.dumps(post))
+        self._session.ledger.post(f"handshake/{self._key}", json.dumps(post))
 
     def _answer(self) -> None:
-        """Joins a posted round, if the script has passed it or has stayed away for too long."""
-        text = self._session.ledger.read_post(f"round/{self._key}")
+        """Joins a posted handshake, if the script has passed it or has stayed away for too long."""
+        text = self._session.ledger.read_post(f"handshake/{self._key}")
         if text is None:
             return
         post = json.loads(text)
@@ -206,7 +208,7 @@ class Rounds(abc.ABC):
         lock = self._session.lock
         if (is_ahead or post["is_overdue"]) and lock.acquire(blocking=False):
             try:
-                if post["round"] == self._count:  # or the script has joined it meanwhile
+                if post["handshake"] == self._count:  # or the script has joined it meanwhile
                     self.serve_in_background()
             except Exception as error:
                 self._session.fail(error)
@@ -221,12 +223,12 @@ class _Background:
         self.reset()
 
     def reset(self) -> None:
-        self._polled: weakref.WeakValueDictionary[int, Rounds] = weakref.WeakValueDictionary()
+        self._polled: weakref.WeakValueDictionary[int, Handshakes] = weakref.WeakValueDictionary()
         self._stopped = threading.Event()
         self._thread: threading.Thread | None = None
 
-    def add(self, rounds: Rounds) -> None:
-        self._polled[id(rounds)] = rounds
+    def add(self, handshakes: Handshakes) -> None:
+        self._polled[id(handshakes)] = handshakes
         if self._thread is None and threading.main_thread().is_alive():
             self._thread = threading.Thread(target=self._run, name=_waits.SERVER, daemon=True)
             self._thread.start()
@@ -237,9 +239,9 @@ class _Background:
 
     def _poll_all(self) -> None:
         for reference in self._polled.valuerefs():
-            if rounds := reference():
+            if handshakes := reference():
                 with contextlib.suppress(RuntimeError):  # the script has destroyed a process group
-                    rounds.poll()
+                    handshakes.poll()
 
     def stop(self) -> None:
         """A thread that is inside PyTorch when the interpreter ends would abort the process."""

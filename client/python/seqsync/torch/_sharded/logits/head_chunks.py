@@ -1,9 +1,9 @@
-"""Runs a language model's head and a function of its logits on one block of rows at a time.
+"""Runs a language model's head and a function of its logits on one chunk of rows at a time.
 
-    torch.cat([loss(F.linear(hidden[block], weight), labels[block]) for block in blocks])
+    torch.cat([loss(F.linear(hidden[chunk], weight), labels[chunk]) for chunk in chunks])
 
-This is the forward pass. It saves no logits, and the backward pass computes each block again, so
-only one block of logits exists at any time. `head.py` decides when this happens.
+This is the forward pass. It saves no logits, and the backward pass computes each chunk again, so
+only one chunk of logits exists at any time. `head.py` decides when this happens.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from torch import Tensor
 
 from seqsync.torch._internals import compat
 
-BLOCK_ELEMENTS = {"cpu": 1 << 18, "cuda": 1 << 26}  # by the type of the device
+CHUNK_ELEMENTS = {"cpu": 1 << 18, "cuda": 1 << 26}  # by the type of the device
 
 Transform = Callable[..., Tensor]
 
@@ -68,16 +68,16 @@ def run(
     return _apply(steps, function, columns, *inputs)
 
 
-def _blocks_of(rows: Tensor, weight: Tensor) -> list[slice]:
-    """Returns the range of rows of each block. A rank without rows has one empty block."""
+def _chunks_of(rows: Tensor, weight: Tensor) -> list[slice]:
+    """Returns the range of rows of each chunk. A rank without rows has one empty chunk."""
     classes, width = weight.shape
-    # Each block adds to the whole gradient of the weight, so it cannot be much smaller than that.
-    size = max(width // 4, BLOCK_ELEMENTS[rows.device.type] // classes, 1)
+    # Each chunk adds to the whole gradient of the weight, so it cannot be much smaller than that.
+    size = max(width // 4, CHUNK_ELEMENTS[rows.device.type] // classes, 1)
     size = min(size, max(len(rows) // 4, 1))
     return [slice(first, first + size) for first in range(0, max(len(rows), 1), size)]
 
 
-class _Blocks(torch.autograd.Function):
+class _Chunks(torch.autograd.Function):
     """Implements `run` and, without a `function`, `stand_in`."""
 
     @staticmethod
@@ -101,9 +101,9 @@ class _Blocks(torch.autograd.Function):
         ctx.save_for_backward(*inputs, *columns)
         rows = hidden.flatten(0, -2)
         results = []
-        for block in _blocks_of(rows, weights[0]):
-            others = [column[block] for column in columns]
-            results.append(function(finish(linear(rows[block], *weights)), *others))
+        for chunk in _chunks_of(rows, weights[0]):
+            others = [column[chunk] for column in columns]
+            results.append(function(finish(linear(rows[chunk], *weights)), *others))
         return torch.cat(results).view(*hidden.shape[:-1], *results[0].shape[1:])
 
     @staticmethod
@@ -115,14 +115,14 @@ class _Blocks(torch.autograd.Function):
         inputs = saved[: len(needs_grad)]
         columns = saved[len(needs_grad) :]
 
-        def from_logits(logits: Tensor, block: slice) -> Tensor:
+        def from_logits(logits: Tensor, chunk: slice) -> Tensor:
             with torch.enable_grad(), ctx.autocast.restored():
                 result: Tensor = ctx.finish(logits)
                 if ctx.reduce:
-                    result = ctx.reduce(result, *(column[block] for column in columns))
+                    result = ctx.reduce(result, *(column[chunk] for column in columns))
                 return result
 
-        differentiate = _gradients_with_graph if torch.is_grad_enabled() else _gradients_by_block
+        differentiate = _gradients_with_graph if torch.is_grad_enabled() else _gradients_by_chunk
         return None, None, None, *differentiate(from_logits, inputs, needs_grad, grad)
 
 
@@ -132,7 +132,7 @@ def _gradients_with_graph(
     needs_grad: Sequence[bool],
     grad: Tensor,
 ) -> list[Tensor | None]:
-    """Differentiates all rows at once, since a second derivative needs the graph of all blocks."""
+    """Differentiates all rows at once, since a second derivative needs the graph of all chunks."""
     hidden, *weights = inputs
     rows = hidden.flatten(0, -2)
     grad = grad.flatten(0, hidden.ndim - 2)
@@ -142,13 +142,13 @@ def _gradients_with_graph(
     return [next(grads) if is_needed else None for is_needed in needs_grad]
 
 
-def _gradients_by_block(
+def _gradients_by_chunk(
     from_logits: Callable[[Tensor, slice], Tensor],
     inputs: Sequence[Tensor],
     needs_grad: Sequence[bool],
     grad: Tensor,
 ) -> list[Tensor | None]:
-    """Returns the gradients of `inputs`. Sums over the blocks have at least float32."""
+    """Returns the gradients of `inputs`. Sums over the chunks have at least float32."""
     hidden, *weights = inputs
     hidden_needs_grad, *weights_need_grad = needs_grad
     rows = hidden.flatten(0, -2)
@@ -159,14 +159,14 @@ def _gradients_by_block(
         torch.zeros_like(weight, dtype=sum_type) if is_needed else None
         for weight, is_needed in zip(weights, weights_need_grad, strict=True)
     ]
-    for block in _blocks_of(rows, weights[0]):
-        logits = linear(rows[block], *weights).requires_grad_()
-        result = from_logits(logits, block)
+    for chunk in _chunks_of(rows, weights[0]):
+        logits = linear(rows[chunk], *weights).requires_grad_()
+        result = from_logits(logits, chunk)
         with torch.autocast(rows.device.type, enabled=False):
-            (grad_logits,) = torch.autograd.grad(result, logits, grad[block])
+            (grad_logits,) = torch.autograd.grad(result, logits, grad[chunk])
             if grad_rows is not None:
-                torch.mm(grad_logits, weights[0], out=grad_rows[block])
-            _accumulate(grad_logits, rows[block], *grad_weights)
+                torch.mm(grad_logits, weights[0], out=grad_rows[chunk])
+            _accumulate(grad_logits, rows[chunk], *grad_weights)
     grad_hidden = None if grad_rows is None else grad_rows.view(hidden.shape)
     return [grad_hidden, *grad_weights]
 
@@ -174,7 +174,7 @@ def _gradients_by_block(
 def _accumulate(
     grad_logits: Tensor, rows: Tensor, grad_weight: Tensor | None, grad_bias: Tensor | None = None
 ) -> None:
-    """Adds the contribution of one block to `grad_weight` and `grad_bias`."""
+    """Adds the contribution of one chunk to `grad_weight` and `grad_bias`."""
     if grad_weight is not None:
         if grad_logits.dtype == grad_weight.dtype:
             grad_weight.addmm_(grad_logits.T, rows)
@@ -184,4 +184,4 @@ def _accumulate(
         grad_bias += grad_logits.sum(0, dtype=grad_bias.dtype)
 
 
-_apply: Callable[..., Tensor] = compat.raw_apply(_Blocks)
+_apply: Callable[..., Tensor] = compat.raw_apply(_Chunks)
