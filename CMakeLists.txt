@@ -1,5 +1,5 @@
 cmake_minimum_required(VERSION 3.25)
-project(seqsync VERSION 0.4.0 LANGUAGES C)
+project(seqsync VERSION 0.5.0 LANGUAGES C)
 
 # deploy/build-wheel packs the files of another build tree.
 if(SEQSYNC_WHEEL_FROM)
