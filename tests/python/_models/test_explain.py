@@ -13,7 +13,7 @@ from torch.utils.checkpoint import checkpoint
 
 from _models.test_verify import Applies
 from seqsync import SeqsyncWarning
-from seqsync.torch import explain, parallelize, world_size
+from seqsync.torch import explain, parallelize, unsplit, world_size
 from seqsync.torch._internals import compat
 
 counts_activations = pytest.mark.skipif(
@@ -292,6 +292,26 @@ def direct_calls():
     report = explain(model)
     assert report.split_share == 16 * 4 / (8 * 8 + 8 * 16 + 16 * 4)
     assert report.other_layers == ["last"]
+
+
+class Notes(nn.Linear):
+    def forward(self, x):
+        self.was_counted = torch.overrides.has_torch_function([x])
+        return super().forward(x)
+
+
+def repeated_calls():
+    model = parallelize(Notes(8, 8))
+    counted = []
+    for tokens in (4, 4, 4, 4, 4, 5):
+        with unsplit(model):
+            model(torch.ones(tokens, 8)).sum().backward()
+        counted.append(model.was_counted)
+    assert counted == [True, True, False, True, False, True]
+
+
+def test_unsplit_calls_are_counted_only_in_measured_steps_and_at_new_sizes(ranks):
+    ranks(repeated_calls, workers=1)
 
 
 def test_unsplit_calls_and_single_layers_are_in_the_report(ranks):

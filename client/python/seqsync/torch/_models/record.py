@@ -9,9 +9,10 @@ One call says too little, since a step may have several, and the script does not
 
 from __future__ import annotations
 
+import contextlib
 import weakref
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 
 import torch
 from torch import Tensor, nn
@@ -32,6 +33,7 @@ from seqsync.torch._models.report import (
     WholeOperator,
     format_size,
 )
+from seqsync.torch._models.separate.counts import Counts, counting
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall
 from seqsync.torch._sharded.kernels.run import OPERAND_OF
 from seqsync.torch._sharded.reporting.activations import Measurement, Totals
@@ -40,6 +42,7 @@ from seqsync.torch._sharded.reporting.observer import RULE_REMEDY
 from seqsync.torch._sharded.tensor import Sharded, entries
 
 _MEASURED_CALLS = 1024  # of one step, which never ends if the script runs no backward pass
+_COUNTS_KEPT = 256
 _LOST_SHARE = 0.4  # of the memory that splitting could save; losing more draws a warning
 _NOTHING_KEPT = "the measured step kept none for a backward pass"
 _OTHER_WHOLE_CODE = (
@@ -63,6 +66,7 @@ class StepRecord:
         self._activations: Totals | None = None  # of that step
         self._why_uncounted = _NOTHING_KEPT
         self._probes = IdleProbes()
+        self._counts: dict[Hashable, Counts] = {}  # of unsplit calls, the oldest first
         self._flops_between = 0
         # Unsplit calls without gradients since the end of the step. They may be an evaluation after
         # it or a frozen encoder before the next, so they are reported with both.
@@ -173,6 +177,19 @@ class StepRecord:
         """Leaves the measured step without a figure for its activations."""
         self._activations = None
         self._why_uncounted = f"{reason} (training step {self._measured_step})"
+
+    @contextlib.contextmanager
+    def counting(self, module: nn.Module, inputs: Iterable[Tensor]) -> Iterator[Counts]:
+        """Surrounds an unsplit call. Counting slows it, so most steps reuse earlier counts."""
+        key = id(module), *(x.numel() for x in inputs)
+        if key in self._counts and not self._is_measured_step:
+            yield self._counts[key]
+            return
+        with counting(module) as counts:
+            yield counts
+        self._counts[key] = counts
+        if len(self._counts) > _COUNTS_KEPT:
+            del self._counts[next(iter(self._counts))]
 
     def probe(self, device: torch.device) -> None:
         """Notes whether the GPU has work left, in the training steps that look at that."""

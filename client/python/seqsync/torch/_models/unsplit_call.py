@@ -21,7 +21,7 @@ from seqsync.torch._internals import compat
 from seqsync.torch._models.adapter_state import AdapterState
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.module_tree import has_stack, is_trainable
-from seqsync.torch._models.separate.counts import Counts, counting
+from seqsync.torch._models.separate.counts import Counts
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
 from seqsync.torch._sharded.call import MIN_TOKENS, is_bypassed
 from seqsync.torch._sharded.interop import block
@@ -106,13 +106,15 @@ def run(
 ) -> Wrapping:
     """Calls `module` as one process would, and records the cost for `explain`.
 
-    A `counter` replaces `counting`, for a caller that knows the counts of earlier calls.
+    A `counter` replaces that of the record, for a caller that needs the counts itself.
     """
     record = adapter.record
     is_inference = reason is None and not torch.is_grad_enabled()  # such as generate()
-    if counter is None:
-        is_reported = not (is_inference or compat.in_backward())
-        counter = counting(module) if is_reported else contextlib.nullcontext(Counts())
+    is_traced = torch.jit.is_tracing()  # type: ignore[attr-defined,no-untyped-call]
+    if counter is None and (is_inference or is_traced or compat.in_backward()):
+        counter = contextlib.nullcontext(Counts())
+    elif counter is None:
+        counter = record.counting(module, tensors_of((args, kwargs)).values())
     measurement = record.measurement(module)
     with patched(adapter, "in_unsplit_call", True), entered(None), observing(measurement):
         with block.inside(None), counter as counts:

@@ -35,7 +35,7 @@ class Counts:
 
     @property
     def flops(self) -> int:
-        return round(self.dense_flops + self.attention_flops + self.repeated_flops)
+        return int(self.dense_flops + self.attention_flops + self.repeated_flops)
 
     def scaled(self, tokens: float, pairs: float) -> Counts:
         """Returns the counts for so many times the `tokens` and the `pairs`."""
