@@ -1,11 +1,7 @@
-"""Modules whose code is known to treat each token alone run on plain local shards.
+"""Runs the experts of transformers on this rank's rows, as rows.py does for a marked module.
 
-That saves the work of the rules, and experts neither read padding nor move tokens. For Llama's MLP
-and RMSNorm, their copies in other models, and experts, `mlp(x)` amounts to:
-
-    from_local(call, mlp(x.local), x.axes, x.placement)
-
-If the script has changed such a module in any way, its operators run on the sharded tensor.
+Their code is known to treat each token alone, and so they neither read padding nor move tokens.
+If the script has changed them in any way, their operators run on the sharded tensor.
 """
 
 from __future__ import annotations
@@ -40,7 +36,6 @@ from seqsync.torch._sharded.tensor import SplitTensor, current, from_local, is_s
 
 _TOKENWISE_CHILDREN = nn.Linear, nn.SiLU, nn.GELU, nn.ReLU
 _ACTIVATIONS = nn.functional.silu, nn.functional.gelu, nn.functional.relu
-_LLAMA_METHODS = "LlamaMLP.forward", "LlamaRMSNorm.forward"
 
 
 def _is_experts(forward: object) -> bool:
@@ -48,16 +43,9 @@ def _is_experts(forward: object) -> bool:
     return sources.home(forward) == "transformers.integrations.moe"
 
 
-def _is_tokenwise(forward: object) -> bool:
-    """Returns whether the source of a forward method is known to treat each token alone."""
-    if _is_experts(forward):
-        return True
-    return any(sources.is_copy(forward, "llama", name) for name in _LLAMA_METHODS)
-
-
 def prepare(module: nn.Module) -> None:
-    """Wraps a known module, unless its forward method is already replaced."""
-    if _is_tokenwise(type(module).forward) and "forward" not in vars(module):
+    """Wraps experts, unless their forward method is already replaced."""
+    if _is_experts(type(module).forward) and "forward" not in vars(module):
         wrap(module, _on_parts)
 
 
@@ -77,10 +65,7 @@ def _is_unchanged(call: SplitCall, module: nn.Module) -> bool:
     for name, function in script_code.callables_of(module).items():
         if name != "forward" and function not in _ACTIVATIONS:
             return False
-    if script_code.in_forward(call, module, *children):
-        return False
-    forward = type(module).forward
-    return call.memo(("tokenwise", forward), lambda: _is_tokenwise(forward))
+    return not script_code.in_forward(call, module, *children)
 
 
 def _has_whole_tokens(x: SplitTensor, others: list[Tensor]) -> bool:
@@ -106,12 +91,13 @@ def _can_run_locally(call: SplitCall, module: nn.Module) -> bool:
 def _on_parts(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Wrapping:
     """Runs `module` on the local shards of its inputs, if it can. Pickled models name this."""
     call = running.call
-    if call is None or not args:
+    # A released version has also wrapped the MLPs and norms of the models that it has pickled.
+    if call is None or not args or not _is_experts(type(module).forward):
         return (yield args, kwargs)
     x = args[0]
     if not is_split(x) or not is_split(current(x)):
         return (yield args, kwargs)
-    routing = [*args[1:], *kwargs.values()]  # for experts: each token's choices and their weights
+    routing = [*args[1:], *kwargs.values()]  # each token's choices and their weights
     if not _has_whole_tokens(x, routing) or not _can_run_locally(call, module):
         return (yield args, kwargs)
 
