@@ -9,11 +9,10 @@ from __future__ import annotations
 import functools
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 
 from seqsync.torch._internals import compat
-from seqsync.torch._models.rows import count_flops
+from seqsync.torch._models.rows import Rows, count_flops, has_ordinary_weights
 from seqsync.torch._models.transformers import handles, script_code, sources
 from seqsync.torch._models.wrap import (
     Args,
@@ -30,9 +29,8 @@ from seqsync.torch._sharded.compiled import tiles
 from seqsync.torch._sharded.interop import traced
 from seqsync.torch._sharded.interop.entry import entered
 from seqsync.torch._sharded.operators import Op
-from seqsync.torch._sharded.semantics import foreign
 from seqsync.torch._sharded.semantics.shape_errors import show_whole_shapes
-from seqsync.torch._sharded.tensor import SplitTensor, current, from_local, is_split, to_local
+from seqsync.torch._sharded.tensor import SplitTensor, current, is_split
 
 _TOKENWISE_CHILDREN = nn.Linear, nn.SiLU, nn.GELU, nn.ReLU
 _ACTIVATIONS = nn.functional.silu, nn.functional.gelu, nn.functional.relu
@@ -80,12 +78,9 @@ def _has_whole_tokens(x: SplitTensor, others: list[Tensor]) -> bool:
 
 def _can_run_locally(call: SplitCall, module: nn.Module) -> bool:
     """Returns whether nothing in `module` needs whole tensors or whole gradients."""
-    if is_bypassed() or compat.has_global_hooks() or call.hooked:
+    if is_bypassed() or compat.has_global_hooks():
         return False
-    if not _is_unchanged(call, module):
-        return False
-    # functional_call puts other tensors in place of the parameters.
-    return all(isinstance(p, nn.Parameter) for p in module.parameters())
+    return has_ordinary_weights(call, module) and _is_unchanged(call, module)
 
 
 def _on_parts(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Wrapping:
@@ -101,22 +96,18 @@ def _on_parts(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) 
     if not _has_whole_tokens(x, routing) or not _can_run_locally(call, module):
         return (yield args, kwargs)
 
-    x.is_used |= torch.is_grad_enabled()
-    # Experts need a token to stay in the autograd graph.
-    adds_token = _is_experts(type(module).forward) and not x.local.numel()
-    local_args = tuple(_local_input(call, y, x, adds_token) for y in args)
-    local_kwargs = {name: _local_input(call, y, x, adds_token) for name, y in kwargs.items()}
+    name = type(module).__name__
+    rows = Rows(call, name, f"...*{', ...*' * len(routing)} -> ...*", x)
+    arguments = rows.of_arguments((args, kwargs))
     try:
         with entered(None):
-            result = yield local_args, local_kwargs
+            result = yield arguments
     except RuntimeError as error:
-        show_whole_shapes(Op(type(module).__name__, module, args, kwargs, call), error)
+        show_whole_shapes(Op(name, module, args, kwargs, call), error)
         raise
     if call.in_forward:
         call.flops["split"] += count_flops(module, x, routing)
-    if adds_token:
-        result = result[:0]
-    return from_local(call, result, x.axes, x.placement)
+    return rows.of_results(result)
 
 
 @in_graphs(_on_parts)
@@ -155,13 +146,3 @@ def _in_tiles(call: SplitCall, experts: nn.Module, forward: Any, *inputs: Tensor
     if call.in_forward:
         call.tiled[f"{type(experts).__name__}.forward", 1, count] += 1
     return tiles.run_module(experts, forward, inputs, count)
-
-
-def _local_input(call: SplitCall, value: Tensor, hidden: SplitTensor, adds_token: bool) -> Tensor:
-    """Returns the rows of `value` for this rank's tokens of `hidden`."""
-    if type(value) is not type(hidden):
-        value = foreign.guard(call, value)
-    local: Tensor = to_local(value, hidden.axes, hidden.placement)
-    if adds_token:
-        return torch.cat([local, local.new_zeros(1, *local.shape[1:])])
-    return local
