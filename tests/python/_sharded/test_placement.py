@@ -121,11 +121,13 @@ def test_moves_equal_indexing():
         for rank, start, length in zip(holders, first, lengths, strict=True):
             expected[rank] += [values.get(row, 0) for row in range(start, start + length)]
 
+        held_rows = torch.cat(held)
+        owners = [rank for rank in range(SIZE) for _ in held[rank]]
         sent = {}
         actual = {}
         for rank in [*range(SIZE)] * 2:
             group = Rank(rank, sent=sent)
-            source = Layout.of_indices(group, held, total)
+            source = Layout.of_ranges(group, owners, held_rows, [1] * len(owners), total)
             target = Layout.of_ranges(group, holders, first, lengths, total)
             actual[rank] = source.move(held[rank] + 1, target).tolist()
         assert actual == expected

@@ -149,7 +149,8 @@ class Prepared:
         _, _, problem, script_kernel, _ = self._choice
         if self._script_site:
             assert script and script_kernel
-            step.kernels[script_kernel, True] += step.in_block
+            if step.in_block:
+                step.kernels[script_kernel, True] += 1
             return self._script_site.run(script, *operands)
 
         assert problem

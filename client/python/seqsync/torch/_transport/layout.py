@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import weakref
-from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -67,13 +66,6 @@ class Layout:
     ) -> Layout:
         """The layout in which the ascending `holders` have `count` rows from `first` on."""
         return cls(group, HeldRanges(as_array(holders), as_array(first), as_array(count)), total)
-
-    @classmethod
-    def of_indices(cls, group: Group, indices_by_rank: Sequence[Tensor], total: int) -> Layout:
-        """The layout in which rank r holds the rows `indices_by_rank[r]`."""
-        rows = as_array(torch.cat(list(indices_by_rank)))
-        holders = np.arange(group.size).repeat([len(each) for each in indices_by_rank])
-        return cls.of_ranges(group, holders, rows, np.ones_like(rows), total)
 
     @classmethod
     def of_ranks(cls, group: Group, first: Integers, count: Integers, total: int) -> Layout:

@@ -82,9 +82,6 @@ def _intercepting(key: str, original: _Kernel) -> _Kernel:
 
     @compat.uncompiled
     def by_rule(args: tuple[object, ...], kwargs: dict[str, object]) -> object:
-        first, *_ = table.signature_of(original).names(1)
-        if not args and first in kwargs:  # a rule expects its first operand by position
-            args = (kwargs.pop(first),)
         return functions.run_by_rule(original, args, kwargs, Rule(apply, "own"))
 
     def intercept(*args: object, **kwargs: object) -> object:
