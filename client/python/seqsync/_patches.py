@@ -503,8 +503,7 @@ def kernel_function(function: FunctionType, wrap: Callable[[Function], Function]
     # This code will see the library's globals, so it gets the wrapper as a default. It is one line,
     # which tracebacks and warnings show as the first line of the function.
     forward = (lambda *args, seqsync_wrapper, **kwargs: seqsync_wrapper(*args, **kwargs)).__code__
-    function.__kwdefaults__ = {"seqsync_wrapper": wrap(original)}
-    function.__defaults__ = None
+    function.__kwdefaults__ = {**(original.__kwdefaults__ or {}), "seqsync_wrapper": wrap(original)}
     function.__code__ = forward.replace(
         co_name=code.co_name, co_filename=code.co_filename, co_firstlineno=code.co_firstlineno
     )

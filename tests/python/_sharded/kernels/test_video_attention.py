@@ -187,9 +187,11 @@ def names():
     from fastvideo_kernel import sliding_tile_attention
 
     signature = inspect.signature(sliding_tile_attention)
+    defaults = sliding_tile_attention.__defaults__
     kept = functools.partial(sliding_tile_attention, has_text=False, seq_shape="18x48x80")
     assert_share(3 / 5, "torch", lambda _, draw: kept(*operands(draw, tokens=180), WINDOWS, 0))
     assert inspect.signature(sliding_tile_attention) == signature
+    assert defaults and sliding_tile_attention.__defaults__ == defaults
     assert pickle.loads(pickle.dumps(kept)).func is sliding_tile_attention
 
     assert_share(3 / 5, "torch", imported_in_forward)
