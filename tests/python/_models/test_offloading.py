@@ -4,6 +4,7 @@ import concurrent.futures
 import contextlib
 import functools
 import io
+import types
 import warnings
 
 import pytest
@@ -232,6 +233,26 @@ def unknown_checkpoints():
     for function in others:
         with pytest.warns(seqsync.SeqsyncWarning, match=f'{function.__name__}, "checkpoint"'):
             step(*with_checkpoint(function))
+
+
+def hidden_in_a_method(store, message):
+    """The source of the function shows only a call of `append`, so it gets a shard."""
+    keeper = types.SimpleNamespace(append=store)
+    function, _ = host_checkpoint(lambda x: keeper.append(x))
+    with pytest.raises(seqsync.UnsupportedError, match=message):
+        step(*with_checkpoint(function))
+
+
+@pytest.mark.parametrize(
+    "store, message",
+    [
+        (in_thread, "reads a tensor in another thread"),
+        (assigning_data, "assigns to the .data"),
+        (lambda x: x.clone().unsqueeze_(0), "changes the shape"),
+    ],
+)
+def test_what_a_shard_cannot_do_is_refused(ranks, store, message):
+    ranks(hidden_in_a_method, store, message)
 
 
 def kept_attention():
