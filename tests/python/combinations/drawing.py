@@ -1,0 +1,85 @@
+"""Draws a combination of features from a seed."""
+
+import dataclasses
+import random
+
+VALUES = {
+    "model": ["llama", "qwen2", "wan", "encoder"],
+    "mode": ["parallelize", "cp_size", "separate", "turns"],
+    "wrapper": ["none", "ddp", "fsdp2", "zero2", "zero3"],
+    "transport": ["daemon", "device"],
+    "compiler": ["none", "aot_eager"],
+    "checkpoints": ["none", "reentrant", "non_reentrant", "selective"],
+    "tile_tokens": [None, 8],
+    "keep_attention": [False, True],
+    "precision": ["float32", "bfloat16"],
+    "accumulation": ["none", "synced", "no_sync"],
+}
+# DeepSpeed turns off an autocast around its engine, and decides itself when to reduce.
+IMPOSSIBLE = [
+    {("wrapper", zero), other}
+    for zero in ("zero2", "zero3")
+    for other in (("precision", "bfloat16"), ("accumulation", "no_sync"))
+]
+
+
+@dataclasses.dataclass(frozen=True)
+class Combination:
+    seed: int
+    model: str
+    mode: str
+    wrapper: str
+    transport: str
+    compiler: str
+    checkpoints: str
+    tile_tokens: int | None
+    keep_attention: bool
+    precision: str
+    accumulation: str
+
+    def __str__(self):
+        return ",".join([str(self.seed), *(f"{name}={value}" for name, value in self.choices())])
+
+    def choices(self):
+        return [(name, getattr(self, name)) for name in VALUES]
+
+    @property
+    def has_zero(self):
+        return self.wrapper in ("zero2", "zero3")
+
+    @property
+    def ranks(self):
+        return 4 if self.mode == "cp_size" else 2
+
+    @property
+    def data_parallel_size(self):
+        """The number of different batches that the ranks have at a time."""
+        return 1 if self.mode == "parallelize" else 2
+
+    @property
+    def micro_batches(self):
+        return 1 if self.accumulation == "none" else 2
+
+    @property
+    def refusal(self):
+        """A pattern of the message with which seqsync refuses this combination, or None."""
+        if self.mode == "separate" and self.wrapper == "fsdp2":
+            return "FSDP needs all ranks in every call of a layer"
+        if self.mode == "separate" and self.has_zero:
+            return "ZeRO waits for all ranks within the backward pass"
+        return None
+
+    @property
+    def stays_whole(self):
+        """A pattern of the warning that no call of this combination is split, or None."""
+        if (self.mode, self.wrapper, self.checkpoints) == ("separate", "ddp", "reentrant"):
+            return "DDP allows a reentrant checkpoint only one call"
+        return None
+
+
+def draw(seed):
+    rng = random.Random(seed)
+    while True:
+        choices = {name: rng.choice(values) for name, values in VALUES.items()}
+        if not any(pair <= set(choices.items()) for pair in IMPOSSIBLE):
+            return Combination(seed, **choices)

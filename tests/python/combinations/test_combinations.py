@@ -1,0 +1,78 @@
+"""Combinations of features train as one process does, over steps of changing shapes.
+
+To try other seeds, give a range: SEQSYNC_TEST_SEEDS=100-119 pytest tests/python/combinations
+"""
+
+import contextlib
+import dataclasses
+import os
+
+import pytest
+from turns.support import launch as launch
+from turns.support import with_deepspeed as with_deepspeed
+from versions import needs
+
+import seqsync.torch
+from combinations import drawing, training
+
+pytestmark = needs("torch", "2.12", "tiles and compiled layers")
+
+# Each has a line in tests/shares.txt.
+SEEDS = [
+    5, 9, 13, 31, 49, 67, 99, 180, 196, 197, 215, 238, 270, 301, 335, 353, 369, 491, 519, 971,
+]  # fmt: skip
+
+
+def cases():
+    seeds = SEEDS
+    if given := os.environ.get("SEQSYNC_TEST_SEEDS"):
+        first, _, last = given.partition("-")
+        seeds = range(int(first), int(last or first) + 1)
+    for combination in map(drawing.draw, seeds):
+        marks = [pytest.mark.xdist_group("frameworks")] if combination.has_zero else []
+        yield pytest.param(combination, id=str(combination), marks=marks)
+
+
+def train_and_compare(combination):
+    if combination.refusal:
+        with pytest.raises(seqsync.UnsupportedError, match=combination.refusal):
+            training.train_ranks(combination, *training.prepare(combination))
+        return
+    warning = contextlib.nullcontext()
+    if combination.stays_whole:
+        warning = pytest.warns(seqsync.SeqsyncWarning, match=combination.stays_whole)
+    with warning:
+        module, wrapper = training.prepare(combination)
+        result = training.train_ranks(combination, module, wrapper)
+    training.assert_as_in_one_process(combination, result)
+    report = seqsync.torch.explain(module)
+    assert (report.split_calls == 0) == bool(combination.stays_whole), str(report)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("combination", list(cases()))
+def test_a_combination_trains_as_one_process(request, launch, combination):
+    if combination.has_zero:
+        request.getfixturevalue("with_deepspeed")
+    training.build(combination)  # its imports, once for all ranks
+    launch(train_and_compare, combination, workers=combination.ranks)
+
+
+def train_with_a_doubled_gradient():
+    plain = dataclasses.replace(drawing.draw(0), **{k: v[0] for k, v in drawing.VALUES.items()})
+    combination = dataclasses.replace(plain, model="encoder", precision="bfloat16")
+    module, wrapper = training.prepare(combination)
+    parameter = module.layers[0].linear1.bias
+
+    def double(*_):
+        parameter.grad *= 2
+
+    wrapper.optimizer.register_step_pre_hook(double)
+    result = training.train_ranks(combination, module, wrapper)
+    with pytest.raises(AssertionError, match="update of layers.0.linear1.bias"):
+        training.assert_as_in_one_process(combination, result)
+
+
+@pytest.mark.thorough
+def test_the_widest_tolerance_notices_one_doubled_gradient(launch):
+    launch(train_with_a_doubled_gradient)
