@@ -612,12 +612,13 @@ def collectives_of_processes(folder, added):
         torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))(torch.ones(2))
         dcp.save({"x": x}, checkpoint_id=folder / "checkpoint")
 
-    for call in (all_reduce, utils.gather, lambda x: utils.reduce(x, "sum")):
+    differentiable = importlib.import_module("torch.distributed.nn").all_gather
+    for call in (all_reduce, utils.gather, lambda x: utils.reduce(x, "sum"), differentiable):
         seqsync.errors._issued.clear()
         with pytest.warns(seqsync.SeqsyncWarning, match="once for every rank") as caught:
             call(x)
             call(x)
-        assert len(caught) == 1
+        assert sum(each.category is seqsync.SeqsyncWarning for each in caught) == 1
 
     with pytest.warns(seqsync.SeqsyncWarning, match="gives each rank a share"):
         with accelerator.split_between_processes([0, 1, 2, 3]) as share:

@@ -216,6 +216,9 @@ def _suspicious_scripts():
         script.run(loader=itertools.islice(script.loader, 2))
     with pytest.warns(seqsync.SeqsyncWarning, match=r"distributed.nn.all_gather\(\) at"):
         script.run(before=lambda: torch.distributed.nn.all_gather(torch.ones(1)))
+    embeddings = torch.ones(1, requires_grad=True)
+    with pytest.raises(seqsync.errors.UnsupportedError, match="depends on it would be wrong"):
+        script.run(before=lambda: torch.distributed.nn.all_gather(embeddings))
 
 
 def test_scripts_that_may_get_other_weights_are_warned(launch):

@@ -114,6 +114,7 @@ def watch_differentiable(check: Check) -> None:
 def watch_for_groups() -> None:
     """Watches the script from the moment at which its accelerator counts groups."""
     watch(_check_counts)
+    watch_differentiable(_check_counts)
     _replace_everywhere({id(torch.save): _saving_plain_ints(torch.save)})
 
 
@@ -159,8 +160,9 @@ def _watched(
     def watched(*args: Any, **kwargs: Any) -> Any:
         if not torch.compiler.is_compiling() and is_script(calling_package()):
             call = signature.bind(*args, **kwargs)
+            group = call.arguments.get("group")  # the default may be the group of all ranks
             call.apply_defaults()
-            check(f"{module.__name__}.{name}()", name, call.arguments)
+            check(f"{module.__name__}.{name}()", name, call.arguments | {"group": group})
         return collective(*args, **kwargs)
 
     return watched

@@ -81,7 +81,7 @@ class SplitRun:
         self.raise_pending()
         size = self.group_size(accelerator)
         collectives.watch(self.note_collective)
-        collectives.watch_differentiable(self.note_collective)
+        collectives.watch_differentiable(self.check_differentiable)
         options = _option_variables.memory_options()
         rotation = Rotation(models, size, remedy, optimizers, **options)
         names = " and ".join(type(x.context.module).__name__ for x in rotation.adapters)
@@ -107,10 +107,31 @@ class SplitRun:
             # Python hides lower levels by default.
             _log.warning("seqsync: %s=%s %s", VARIABLE, self._value, text)
 
+    @property
+    def is_before_backward(self) -> bool:
+        return self.rotation is not None and self.rotation.passes == 0
+
+    def check_differentiable(self, title: str, name: str, arguments: dict[str, Any]) -> None:
+        """Refuses a loss over the batches of all ranks, of which a turn has only one."""
+        import torch
+
+        from seqsync.torch._sharded.call import running, source_line
+
+        operand = arguments.get("tensor")
+        has_gradient = operand is not None and operand.requires_grad and torch.is_grad_enabled()
+        # Inside the model, distributed experts exchange their tokens with these functions.
+        if has_gradient and self.is_before_backward and running.call is None:
+            raise UnsupportedError(
+                f"with {VARIABLE}, {title} at {source_line()} gets the same batch from all ranks "
+                "of a group, so a loss that depends on it would be wrong. Compute the loss from "
+                "this rank's batch alone, and enlarge that batch. If the result only goes to a "
+                "log, detach the tensor"
+            )
+        self.note_collective(title)
+
     def note_collective(self, title: str, *_: object) -> None:
         """Warns of a collective whose result may go into the loss of a turn."""
-        is_before_backward = self.rotation is not None and self.rotation.passes == 0
-        if not is_before_backward or self.gathers_for_logs or has_warned("collective", self):
+        if not self.is_before_backward or self.gathers_for_logs or has_warned("collective", self):
             return
         from seqsync.torch._sharded.call import source_line
 
