@@ -1,6 +1,7 @@
 """Draws a combination of features from a seed."""
 
 import dataclasses
+import itertools
 import random
 
 VALUES = {
@@ -43,6 +44,9 @@ class Combination:
     def choices(self):
         return [(name, getattr(self, name)) for name in VALUES]
 
+    def pairs(self):
+        return set(itertools.combinations(self.choices(), 2))
+
     @property
     def has_zero(self):
         return self.wrapper in ("zero2", "zero3")
@@ -83,3 +87,19 @@ def draw(seed):
         choices = {name: rng.choice(values) for name, values in VALUES.items()}
         if not any(pair <= set(choices.items()) for pair in IMPOSSIBLE):
             return Combination(seed, **choices)
+
+
+def possible_pairs():
+    choices = [(name, value) for name, values in VALUES.items() for value in values]
+    return {
+        (first, second)
+        for first, second in itertools.combinations(choices, 2)
+        if first[0] != second[0] and {first, second} not in IMPOSSIBLE
+    }
+
+
+def covered_pairs(combination):
+    """If nothing is split, only the pair that has the explicit rule has been tested."""
+    if combination.refusal or combination.stays_whole:
+        return {(("mode", combination.mode), ("wrapper", combination.wrapper))}
+    return combination.pairs()

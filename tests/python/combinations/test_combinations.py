@@ -17,9 +17,10 @@ from combinations import drawing, training
 
 pytestmark = needs("torch", "2.12", "tiles and compiled layers")
 
-# Each has a line in tests/shares.txt.
+# Few seeds that cover every pair of values. Each has a line in tests/shares.txt.
 SEEDS = [
-    5, 9, 13, 31, 49, 67, 99, 180, 196, 197, 215, 238, 270, 301, 335, 353, 369, 491, 519, 971,
+    5, 9, 13, 31, 49, 66, 67, 75, 78, 98, 99, 128, 133, 180, 196, 197, 215, 228, 238, 247, 270,
+    301, 305, 335, 353, 369, 491, 519, 552, 612, 662, 904, 971,
 ]  # fmt: skip
 
 
@@ -56,6 +57,11 @@ def test_a_combination_trains_as_one_process(request, launch, combination):
         request.getfixturevalue("with_deepspeed")
     training.build(combination)  # its imports, once for all ranks
     launch(train_and_compare, combination, workers=combination.ranks)
+
+
+def test_the_seeds_cover_every_pair_of_values():
+    covered = set().union(*(drawing.covered_pairs(drawing.draw(seed)) for seed in SEEDS))
+    assert drawing.possible_pairs() - covered == set()
 
 
 def train_with_a_doubled_gradient():
