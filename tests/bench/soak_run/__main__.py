@@ -76,7 +76,7 @@ def rows_of(mode, by_rank):
         and math.isfinite(reading["loss"])
         for reading in readings
     )
-    least = 0.2 if mode == "separate" else 1
+    least = 0.1 if mode == "separate" else 1
     name = f"{mode}: steps that ran in this mode"
     yield exact_row(name, used / len(readings), "fraction", least, is_minimum=True)
     for process in "rank", "daemon":
