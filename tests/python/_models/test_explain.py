@@ -10,6 +10,7 @@ from parity import assert_same_gradients, pair
 from tiny_models import text, tiny
 from torch import nn
 from torch.utils.checkpoint import checkpoint
+from versions import needs
 
 from _models.test_verify import Applies
 from seqsync import SeqsyncWarning
@@ -312,6 +313,20 @@ def repeated_calls():
 
 def test_unsplit_calls_are_counted_only_in_measured_steps_and_at_new_sizes(ranks):
     ranks(repeated_calls, workers=1)
+
+
+def exported():
+    model = parallelize(nn.Sequential(nn.Linear(8, 8)))
+    tokens = {0: torch.export.Dim("tokens")}
+    x = torch.randn(5, 8)
+    with unsplit(model):
+        program = torch.export.export(model, (torch.randn(4, 8),), dynamic_shapes=(tokens,))
+        assert torch.equal(program.module()(x), model(x))
+
+
+@needs("torch", "2.12", "this export")
+def test_a_call_with_symbolic_sizes_is_not_counted(ranks):
+    ranks(exported, workers=1)
 
 
 def test_unsplit_calls_and_single_layers_are_in_the_report(ranks):

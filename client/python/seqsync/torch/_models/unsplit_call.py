@@ -10,6 +10,7 @@ Such a call is exact, but saves neither memory nor time. Its `reason` is of one 
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterable
 
 import torch
 from torch import Tensor, nn
@@ -96,6 +97,13 @@ def _warn_of_memory_options(adapter: AdapterState, module: nn.Module, reason: st
         )
 
 
+def _is_traced(inputs: Iterable[Tensor]) -> bool:
+    """Whether torch.export, torch.jit.trace or the like runs the call, whose sizes are symbols."""
+    is_jit: bool = torch.jit.is_tracing()  # type: ignore[attr-defined,no-untyped-call]
+    has_symbols = any(isinstance(x.numel(), torch.SymInt) for x in inputs)
+    return is_jit or has_symbols or torch.compiler.is_compiling()
+
+
 def run(
     adapter: AdapterState,
     module: nn.Module,
@@ -110,11 +118,11 @@ def run(
     """
     record = adapter.record
     is_inference = reason is None and not torch.is_grad_enabled()  # such as generate()
-    is_traced = torch.jit.is_tracing()  # type: ignore[attr-defined,no-untyped-call]
-    if counter is None and (is_inference or is_traced or compat.in_backward()):
+    inputs = tensors_of((args, kwargs)).values()
+    if counter is None and (is_inference or _is_traced(inputs) or compat.in_backward()):
         counter = contextlib.nullcontext(Counts())
     elif counter is None:
-        counter = record.counting(module, tensors_of((args, kwargs)).values())
+        counter = record.counting(module, inputs)
     measurement = record.measurement(module)
     with patched(adapter, "in_unsplit_call", True), entered(None), observing(measurement):
         with block.inside(None), counter as counts:

@@ -76,8 +76,7 @@ def _has_fast_path(module: nn.Module) -> bool:
     if module.training:
         return False
     if isinstance(module, nn.MultiheadAttention):
-        is_frozen = not module.out_proj.weight.requires_grad
-        return module.batch_first and (is_frozen or not torch.is_grad_enabled())
+        return module.batch_first and not torch.is_grad_enabled()  # a plan needs the counts
     return isinstance(module, nn.TransformerEncoder)
 
 
