@@ -217,7 +217,7 @@ def _suspicious_scripts():
     with pytest.warns(seqsync.SeqsyncWarning, match=r"distributed.nn.all_gather\(\) at"):
         script.run(before=lambda: torch.distributed.nn.all_gather(torch.ones(1)))
     embeddings = torch.ones(1, requires_grad=True)
-    with pytest.raises(seqsync.errors.UnsupportedError, match="depends on it would be wrong"):
+    with pytest.raises(seqsync.errors.UnsupportedError, match="depends on it may be wrong"):
         script.run(before=lambda: torch.distributed.nn.all_gather(embeddings))
 
 

@@ -115,15 +115,17 @@ class SplitRun:
         """Refuses a loss over the batches of all ranks, of which a turn has only one."""
         import torch
 
+        from seqsync.torch._core.structure import tensors_of
         from seqsync.torch._sharded.call import running, source_line
 
-        operand = arguments.get("tensor")
-        has_gradient = operand is not None and operand.requires_grad and torch.is_grad_enabled()
+        operands = [arguments.get("tensor"), arguments.get("input_list")]
+        tensors = tensors_of(operands).values()
+        has_gradient = torch.is_grad_enabled() and any(x.requires_grad for x in tensors)
         # Inside the model, distributed experts exchange their tokens with these functions.
         if has_gradient and self.is_before_backward and running.call is None:
             raise UnsupportedError(
                 f"with {VARIABLE}, {title} at {source_line()} gets the same batch from all ranks "
-                "of a group, so a loss that depends on it would be wrong. Compute the loss from "
+                "of a group, so a loss that depends on it may be wrong. Compute the loss from "
                 "this rank's batch alone, and enlarge that batch. If the result only goes to a "
                 "log, detach the tensor"
             )
