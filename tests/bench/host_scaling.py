@@ -22,7 +22,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 
 import seqsync.torch
 from seqsync import _c
-from seqsync.torch._core import jobs, rounds
+from seqsync.torch._core import handshakes, jobs
 from seqsync.torch._models import outputs
 from seqsync.torch._sharded.rules import planned_attention
 from seqsync.torch._transport.host import HostTransport
@@ -109,7 +109,7 @@ def simulated(size):
         mock.patch.object(jobs.Jobs, "_make_transport", lambda x: SimulatedTransport(x.current)),
         # The logits stay sharded as with a real vocabulary, whose arithmetic would dominate.
         mock.patch.object(outputs, "_is_large", lambda path, *_: path == "logits"),
-        mock.patch.object(rounds._background, "add", lambda _: None),
+        mock.patch.object(handshakes._background, "add", lambda _: None),
         mock.patch.object(planned_attention, "prepare_self_attention", lambda *_, **__: sum_of_qkv),
     ):
         yield
