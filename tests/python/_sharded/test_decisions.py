@@ -115,7 +115,7 @@ def test_repeated_random_programs(ranks):
 
 def repeated_samples():
     with mock.patch.object(operator_samples, "outcome", twice(operator_samples.outcome)):
-        return test_operators.with_rules(is_short=True)
+        return test_operators.with_rules(part=None)
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ from seqsync.torch._sharded.tensor import Sharded
 
 
 def with_rules(part):
-    """Without a `share`, every sixth. `tests/bench/models` runs more samples and operators."""
+    """Without a `part`, every sixth. `tests/bench/models` runs more samples and operators."""
     from torch.testing._internal.common_methods_invocations import op_db
 
     ruled = [op for op in op_db if operator_samples.has_rule(op) and "masked." not in op.name]
