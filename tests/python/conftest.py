@@ -91,6 +91,7 @@ def _rank_main(pipe, environment, function, arguments):
     # may have. A rank should not depend on the tests that ran before it.
     if dynamo := sys.modules.get("torch._dynamo.eval_frame"):
         dynamo.cached_backends.clear()
+        sys.modules["torch._dynamo.utils"].counters.clear()  # tests count their own graphs
     _take_warnings_of_older_pytorch()
     try:
         outcome = True, function(*arguments)
