@@ -207,12 +207,23 @@ def in_non_reentrant_recomputation() -> bool:
     return any(frame.f_code.co_name == "recompute_fn" for frame, _ in frames)
 
 
-def selective_policies() -> list[Any]:
-    """The policies of the selective checkpoints whose first run is under way."""
+def _selective_modes() -> list[Any]:
     count = torch._C._len_torch_dispatch_stack()
     if not (count and has_version("torch", "2.5") and private_names.SELECTIVE.check()):
         return []
+    kinds = checkpoint._CachingTorchDispatchMode, checkpoint._CachedTorchDispatchMode
     modes = map(torch._C._get_dispatch_stack_at, range(count))
+    return [x for x in modes if isinstance(x, kinds)]
+
+
+def in_selective_checkpoint() -> bool:
+    """Whether the first run or the recomputation of a selective checkpoint is under way."""
+    return bool(_selective_modes())
+
+
+def selective_policies() -> list[Any]:
+    """The policies of the selective checkpoints whose first run is under way."""
+    modes = _selective_modes()
     with private_names.SELECTIVE.reading():
         return [x.policy_fn for x in modes if isinstance(x, checkpoint._CachingTorchDispatchMode)]
 

@@ -239,7 +239,10 @@ RETAIN_GRAPH = Feature(
 
 SELECTIVE = Feature(
     "attention in a selective checkpoint",
-    {"torch._C": "_get_dispatch_stack_at", "torch.utils.checkpoint": "_CachingTorchDispatchMode"},
+    {
+        "torch._C": "_get_dispatch_stack_at",
+        "torch.utils.checkpoint": "_CachedTorchDispatchMode _CachingTorchDispatchMode",
+    },
     attributes={"torch.utils.checkpoint": "policy_fn"},
     fallback="the checkpoint may compute attention again, whatever its policy says",
 )

@@ -80,6 +80,10 @@ def apply(cls: type[Function], *args: object, **kwargs: object) -> object:
 def _apply(cls: type[Function], args: tuple[Any, ...], kwargs: dict[str, object]) -> object:
     if known.is_checkpoint(cls) and cls not in BY_TARGET and not is_bypassed():
         return known.run(cls, args, kwargs)
+    if _overwrites_saved_product(cls, args):
+        x, weight, bias = args
+        product: Any = _apply(cls, (x, weight, None), kwargs)
+        return (product + bias).to(product.dtype)
     operands = [x for x in tensors_in((args, kwargs), []) if type(x) is Sharded]
     name = f"{cls.__module__}.{cls.__qualname__}"
     if name == compat.BACKWARD_HOOK_FUNCTION and not is_bypassed():
@@ -90,6 +94,15 @@ def _apply(cls: type[Function], args: tuple[Any, ...], kwargs: dict[str, object]
     if name in compat.IDENTITY_FUNCTIONS:
         return _apply_identity(cls, *args)
     return _apply_by_rule(cls, args, kwargs, operands)
+
+
+def _overwrites_saved_product(cls: type[Function], args: tuple[Any, ...]) -> bool:
+    """ZeRO-3's linear function adds its bias in place. If a selective checkpoint has saved that
+    product, the recomputation would add the bias a second time, and PyTorch does not notice."""
+    if cls.__name__ != "LinearFunctionForZeroStage3" or len(args) != 3:
+        return False
+    x, _, bias = args
+    return bias is not None and x.ndim != 2 and compat.in_selective_checkpoint()
 
 
 def _apply_by_rule(
