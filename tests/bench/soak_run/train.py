@@ -42,8 +42,9 @@ def draw_batches(steps):
     """Returns a batch for each step and rank, as the lengths of its one or two samples.
 
     The first batches cause what happens only once. Each rank gets the largest one while the other
-    has the smallest, so that buffers reach their final size. The rare batch of two samples without
-    padding comes in a second length, so that it is compiled. All later batches differ in length.
+    has the smallest, so that buffers reach their final size. Two samples without padding are rare,
+    and each kind of their plans is compiled once, so those batches come here too. All later batches
+    differ in length.
     """
     generator = random.Random(0)
     lengths = list(range(SHORTEST, SHORTEST + steps * RANKS))
@@ -53,7 +54,9 @@ def draw_batches(steps):
         [length, generator.randint(2, length)] if generator.random() < 0.5 else [length]
         for length in lengths
     ]
-    first = [largest, smallest, smallest, largest] * 2 + [[100, 100]] * RANKS
+    first = [largest, smallest, smallest, largest] * 2
+    for unpadded in [100, 100], *(batch for batch in batches if batch[1:] == batch[:1]):
+        first += [unpadded] * RANKS
     return first + batches[len(first) :]
 
 
