@@ -4,7 +4,6 @@ import pytest
 import torch
 from tiny_models import text, tiny
 from torch.nn import functional as F
-from versions import needs
 
 import seqsync.torch
 from _sharded.support import host, split
@@ -79,13 +78,12 @@ def test_custom_code_gets_a_note_and_other_errors_pass(ranks):
     ranks(other_errors, workers=2)
 
 
-def wrong_experts():
-    model = tiny("mixtral", experts_implementation="eager")
-    model.model.layers[0].mlp.experts.down_proj = torch.nn.Parameter(torch.zeros(4, 32, 9))
-    with pytest.raises(RuntimeError, match=r"Experts on shards; the whole shapes are .64, 32"):
+def wrong_mlp():
+    model = tiny()
+    model.model.layers[0].mlp.down_proj = torch.nn.Linear(9, 32)
+    with pytest.raises(RuntimeError, match=r"LlamaMLP on shards; the whole shapes are .1, 64, 32"):
         seqsync.torch.parallelize(model)(**text(1, 64))
 
 
-@needs("transformers", "5.0", "the interface of experts")
 def test_a_module_that_runs_on_plain_shards_names_the_whole_shapes(ranks):
-    ranks(wrong_experts)
+    ranks(wrong_mlp)

@@ -114,8 +114,8 @@ def on_rows(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
     call.operator = name
     hidden = _split_by_tokens(call, tensors[0], pattern)
     rows = None
-    if hidden is not None and has_ordinary_weights(call, module):
-        rows = Rows(call, name, pattern.text, hidden)
+    if hidden is not None and _has_ordinary_weights(call, module):
+        rows = _Rows(call, name, pattern, hidden)
         arguments = rows.of_arguments((args, kwargs))
     else:
         arguments = each_tensor((args, kwargs), lambda x: full_tensor(_guarded(call, x)))
@@ -162,7 +162,7 @@ def _split_by_tokens(call: SplitCall, x: Tensor, pattern: _Pattern) -> SplitTens
     return x if is_split(x) and x.ndim - 1 not in x.axes else None
 
 
-def has_ordinary_weights(call: SplitCall, module: nn.Module) -> bool:
+def _has_ordinary_weights(call: SplitCall, module: nn.Module) -> bool:
     """A hook on a weight, or a tensor that `functional_call` puts there, needs a whole gradient."""
     parameters = module.parameters()
     return all(isinstance(p, nn.Parameter) and id(p) not in call.hooked for p in parameters)
@@ -181,14 +181,14 @@ def _whole_result(call: SplitCall, y: Tensor) -> Any:
     return wrap_whole(call, foreign.mark_covered(y)) if y.ndim > 1 else y
 
 
-class Rows:
+class _Rows:
     """One call of a module on this rank's tokens of `hidden`."""
 
-    def __init__(self, call: SplitCall, name: str, pattern: str, hidden: SplitTensor) -> None:
+    def __init__(self, call: SplitCall, name: str, pattern: _Pattern, hidden: SplitTensor) -> None:
         self.hidden = hidden
         self._call = call
         self._name = name
-        self._pattern = _parse(pattern)
+        self._pattern = pattern
         self._token_axis = hidden.axes[-1]
         # Many layers cannot take no tokens, and must stay in the autograd graph all the same.
         self._adds_token = hidden.placement.count == 0

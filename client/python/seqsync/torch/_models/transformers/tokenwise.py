@@ -1,7 +1,11 @@
-"""Runs the experts of transformers on this rank's rows, as rows.py does for a marked module.
+"""Modules whose code is known to treat each token alone run on plain local shards.
 
-Their code is known to treat each token alone, and so they neither read padding nor move tokens.
-If the script has changed them in any way, their operators run on the sharded tensor.
+That saves the work of the rules, and experts neither read padding nor move tokens. For Llama's MLP
+and RMSNorm, their copies in other models, and experts, `mlp(x)` amounts to:
+
+    from_local(call, mlp(x.local), x.axes, x.placement)
+
+If the script has changed such a module in any way, its operators run on the sharded tensor.
 """
 
 from __future__ import annotations
@@ -9,10 +13,11 @@ from __future__ import annotations
 import functools
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from seqsync.torch._internals import compat
-from seqsync.torch._models.rows import Rows, count_flops, has_ordinary_weights
+from seqsync.torch._models.rows import count_flops
 from seqsync.torch._models.transformers import handles, script_code, sources
 from seqsync.torch._models.wrap import (
     Args,
@@ -29,11 +34,13 @@ from seqsync.torch._sharded.compiled import tiles
 from seqsync.torch._sharded.interop import traced
 from seqsync.torch._sharded.interop.entry import entered
 from seqsync.torch._sharded.operators import Op
+from seqsync.torch._sharded.semantics import foreign
 from seqsync.torch._sharded.semantics.shape_errors import show_whole_shapes
-from seqsync.torch._sharded.tensor import SplitTensor, current, is_split
+from seqsync.torch._sharded.tensor import SplitTensor, current, from_local, is_split, to_local
 
 _TOKENWISE_CHILDREN = nn.Linear, nn.SiLU, nn.GELU, nn.ReLU
 _ACTIVATIONS = nn.functional.silu, nn.functional.gelu, nn.functional.relu
+_LLAMA_METHODS = "LlamaMLP.forward", "LlamaRMSNorm.forward"
 
 
 def _is_experts(forward: object) -> bool:
@@ -41,9 +48,16 @@ def _is_experts(forward: object) -> bool:
     return sources.home(forward) == "transformers.integrations.moe"
 
 
+def _is_tokenwise(forward: object) -> bool:
+    """Returns whether the source of a forward method is known to treat each token alone."""
+    if _is_experts(forward):
+        return True
+    return any(sources.is_copy(forward, "llama", name) for name in _LLAMA_METHODS)
+
+
 def prepare(module: nn.Module) -> None:
-    """Wraps experts, unless their forward method is already replaced."""
-    if _is_experts(type(module).forward) and "forward" not in vars(module):
+    """Wraps a known module, unless its forward method is already replaced."""
+    if _is_tokenwise(type(module).forward) and "forward" not in vars(module):
         wrap(module, _on_parts)
 
 
@@ -63,7 +77,10 @@ def _is_unchanged(call: SplitCall, module: nn.Module) -> bool:
     for name, function in script_code.callables_of(module).items():
         if name != "forward" and function not in _ACTIVATIONS:
             return False
-    return not script_code.in_forward(call, module, *children)
+    if script_code.in_forward(call, module, *children):
+        return False
+    forward = type(module).forward
+    return call.memo(("tokenwise", forward), lambda: _is_tokenwise(forward))
 
 
 def _has_whole_tokens(x: SplitTensor, others: list[Tensor]) -> bool:
@@ -78,36 +95,42 @@ def _has_whole_tokens(x: SplitTensor, others: list[Tensor]) -> bool:
 
 def _can_run_locally(call: SplitCall, module: nn.Module) -> bool:
     """Returns whether nothing in `module` needs whole tensors or whole gradients."""
-    if is_bypassed() or compat.has_global_hooks():
+    if is_bypassed() or compat.has_global_hooks() or call.hooked:
         return False
-    return has_ordinary_weights(call, module) and _is_unchanged(call, module)
+    if not _is_unchanged(call, module):
+        return False
+    # functional_call puts other tensors in place of the parameters.
+    return all(isinstance(p, nn.Parameter) for p in module.parameters())
 
 
 def _on_parts(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Wrapping:
     """Runs `module` on the local shards of its inputs, if it can. Pickled models name this."""
     call = running.call
-    # A released version has also wrapped the MLPs and norms of the models that it has pickled.
-    if call is None or not args or not _is_experts(type(module).forward):
+    if call is None or not args:
         return (yield args, kwargs)
     x = args[0]
     if not is_split(x) or not is_split(current(x)):
         return (yield args, kwargs)
-    routing = [*args[1:], *kwargs.values()]  # each token's choices and their weights
+    routing = [*args[1:], *kwargs.values()]  # for experts: each token's choices and their weights
     if not _has_whole_tokens(x, routing) or not _can_run_locally(call, module):
         return (yield args, kwargs)
 
-    name = type(module).__name__
-    rows = Rows(call, name, f"...*{', ...*' * len(routing)} -> ...*", x)
-    arguments = rows.of_arguments((args, kwargs))
+    x.is_used |= torch.is_grad_enabled()
+    # Experts need a token to stay in the autograd graph.
+    adds_token = _is_experts(type(module).forward) and not x.local.numel()
+    local_args = tuple(_local_input(call, y, x, adds_token) for y in args)
+    local_kwargs = {name: _local_input(call, y, x, adds_token) for name, y in kwargs.items()}
     try:
         with entered(None):
-            result = yield arguments
+            result = yield local_args, local_kwargs
     except RuntimeError as error:
-        show_whole_shapes(Op(name, module, args, kwargs, call), error)
+        show_whole_shapes(Op(type(module).__name__, module, args, kwargs, call), error)
         raise
     if call.in_forward:
         call.flops["split"] += count_flops(module, x, routing)
-    return rows.of_results(result)
+    if adds_token:
+        result = result[:0]
+    return from_local(call, result, x.axes, x.placement)
 
 
 @in_graphs(_on_parts)
@@ -146,3 +169,13 @@ def _in_tiles(call: SplitCall, experts: nn.Module, forward: Any, *inputs: Tensor
     if call.in_forward:
         call.tiled[f"{type(experts).__name__}.forward", 1, count] += 1
     return tiles.run_module(experts, forward, inputs, count)
+
+
+def _local_input(call: SplitCall, value: Tensor, hidden: SplitTensor, adds_token: bool) -> Tensor:
+    """Returns the rows of `value` for this rank's tokens of `hidden`."""
+    if type(value) is not type(hidden):
+        value = foreign.guard(call, value)
+    local: Tensor = to_local(value, hidden.axes, hidden.placement)
+    if adds_token:
+        return torch.cat([local, local.new_zeros(1, *local.shape[1:])])
+    return local
