@@ -158,6 +158,20 @@ def ranks(tmp_path):
     return functools.partial(run_ranks, tmp_path)
 
 
+def _is_pytorch_patched():
+    autograd = sys.modules.get("torch.autograd")
+    return "seqsync" in str(autograd and getattr(autograd.Function.apply, "__module__", ""))
+
+
+@pytest.fixture(autouse=True)
+def _leaves_pytorch_unpatched():
+    """Ranks inherit the patches of pytest's process, so a later test would fail now and then."""
+    was_patched = _is_pytorch_patched()
+    yield
+    if _is_pytorch_patched() and not was_patched:
+        pytest.fail("seqsync has patched PyTorch in pytest's process; run this code with `ranks`")
+
+
 @pytest.fixture
 def place():
     place = Place()

@@ -335,7 +335,7 @@ def test_a_layer_that_the_script_marks(ranks, tmp_path):
     ranks(marked_layer, tmp_path)
 
 
-def test_bad_marks_are_refused():
+def bad_marks():
     for pattern in "bt* -> bt*", "...* -> ", "...* -> ...*, x":
         with pytest.raises(seqsync.Error, match="of a module is not of the form"):
             register_rule(Mixture(), pattern, in_place=True)
@@ -343,6 +343,10 @@ def test_bad_marks_are_refused():
         register_rule(Mixture, PATTERN, in_place=True)
     module = Mixture()
     assert register_rule(module, "bt* -> bt*") is not module, "it returns a wrapper, as in 0.4"
+
+
+def test_bad_marks_are_refused(ranks):
+    ranks(bad_marks, workers=1)
 
 
 class WithDeepSpeed(nn.Module):
