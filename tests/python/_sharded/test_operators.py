@@ -20,12 +20,9 @@ def with_rules(part):
 
 
 @pytest.mark.slow
+@pytest.mark.thorough
 @pytest.mark.parametrize(
-    "part, least",
-    [
-        pytest.param(None, 333, id="every sixth"),
-        *(pytest.param(n, 555, marks=pytest.mark.thorough) for n in range(3)),
-    ],
+    "part, least", [pytest.param(None, 333, id="every sixth"), (0, 555), (1, 555), (2, 555)]
 )
 def test_pytorchs_operator_samples(ranks, part, least):
     for counts, wrong in ranks(with_rules, part):
