@@ -25,10 +25,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.oldest]
 
 
 class Script:
-    def __init__(self):
+    def __init__(self, new_model=Denoiser):
         self.accelerator = new_accelerator(Setup())
         torch.manual_seed(0)
-        self.raw_model = Denoiser()
+        self.raw_model = new_model()
         self.raw_optimizer = torch.optim.SGD(self.raw_model.parameters(), 0.1)
         self.raw_scheduler = torch.optim.lr_scheduler.StepLR(self.raw_optimizer, 100)
         loaders = (DataLoader(torch.randn(4, 20, 4)) for _ in range(2))
@@ -223,6 +223,47 @@ def _suspicious_scripts():
 
 def test_scripts_that_may_get_other_weights_are_warned(launch):
     launch(_suspicious_scripts)
+
+
+class Contrastive(Denoiser):
+    def forward(self, *args):
+        y = super().forward(*args)
+        return y - torch.stack(torch.distributed.nn.all_gather(y.mean())).mean()
+
+
+class GatheringExperts(torch.nn.Linear):
+    """Gets the tokens of all ranks and returns each to its own, as Megatron's experts can."""
+
+    def forward(self, x):
+        tokens = super().forward(torch.stack(torch.distributed.nn.all_gather(x)))
+        return tokens[dist.get_rank()]
+
+
+def with_experts():
+    model = Denoiser()
+    model.experts = GatheringExperts(4, 4)
+    seqsync.torch.register_rule(model.experts, "...* -> ...*", in_place=True)
+    model.register_forward_hook(lambda module, _, y: module.experts(y))
+    return model
+
+
+def _gathers_inside_the_model():
+    def run(new_model):
+        script = Script(new_model)
+        script.run()
+        return flat_state(script.raw_model)
+
+    expected = run(with_experts)
+    set_variable(2)
+    with warnings.catch_warnings():
+        warnings.filterwarnings("error", ".*gets the same batch")
+        torch.testing.assert_close(run(with_experts), expected, atol=1e-5, rtol=0)
+    with pytest.raises(seqsync.errors.UnsupportedError, match="depends on it may be wrong"):
+        run(Contrastive)
+
+
+def test_inside_the_model_only_experts_may_gather_with_a_gradient(launch):
+    launch(_gathers_inside_the_model)
 
 
 def _python(code, **variables):

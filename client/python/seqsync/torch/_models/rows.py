@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from seqsync._patches import patched
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core import experts, owners, streams
 from seqsync.torch._internals import compat
@@ -101,6 +102,11 @@ def is_recomputed_inside(module: nn.Module) -> bool:
 
 def on_rows(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
     """Wraps `forward`. Pickled models name this."""
+    with patched(running, "in_marked_module", True):
+        return (yield from _run(module, args, kwargs))
+
+
+def _run(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
     call = running.call
     if call is None or is_bypassed() or not tensors_in([args, kwargs], []):
         return (yield args, kwargs)
