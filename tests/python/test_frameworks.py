@@ -79,6 +79,7 @@ def trainer(folder):
         assert_same_training(train)
 
 
+@pytest.mark.thorough
 def test_trainer_with_a_batch_for_each_rank(launched):
     launched(trainer, "transformers.trainer")
 

@@ -72,6 +72,7 @@ def compiled_layers():
     assert not steps
 
 
+@pytest.mark.thorough
 def test_a_step_that_is_bound_by_the_host_warns_once(gpus):  # noqa: F811
     gpus(only_a_slow_host_warns, workers=2)
 

@@ -395,6 +395,7 @@ def drift():
             run(update)
 
 
+@pytest.mark.thorough
 def test_stochastic_rounding_is_told_apart_from_other_drift(ranks):
     ranks(drift)
 

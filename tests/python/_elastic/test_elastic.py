@@ -521,6 +521,7 @@ def example(pipe, *arguments):
     return result["elastic"].step, result.get("step")
 
 
+@pytest.mark.thorough
 def test_the_example_resumes_from_its_checkpoint(workers, tmp_path):
     arguments = "--steps", 2, "--checkpoint", tmp_path / "new" / "state.pt"
     assert workers.run(example, *arguments) == [(3, 1)] * 3

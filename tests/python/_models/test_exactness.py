@@ -486,5 +486,6 @@ def three_axes():
     assert_close(own.hidden_states[1].grad, outputs[rank()].hidden_states[1].grad)
 
 
+@pytest.mark.thorough
 def test_per_rank_batches_with_positions_along_three_axes_and_large_logits(ranks):
     ranks(three_axes)

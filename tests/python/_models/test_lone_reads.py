@@ -165,6 +165,7 @@ def own_losses():
         assert_close(logits.amax(-1), reference(ids[:1]).logits.amax(-1))
 
 
+@pytest.mark.thorough
 def test_each_rank_may_use_its_own_samples(ranks):
     ranks(own_losses)
 
@@ -355,6 +356,7 @@ def lone_hooks():
         model(**batch)
 
 
+@pytest.mark.thorough
 @pytest.mark.oldest
 def test_hooks_on_one_rank_see_the_tensors_of_one_process(ranks):
     ranks(lone_hooks)
@@ -380,6 +382,7 @@ def elastic_body():
             assert_close(probs, expected.softmax(-1))
 
 
+@pytest.mark.thorough
 def test_the_body_of_an_elastic_loop_reads_large_results(ranks):
     ranks(elastic_body)
 

@@ -158,6 +158,7 @@ def modules_outside(folder):
         assert_same_gradients(model, reference)
 
 
+@pytest.mark.thorough
 def test_per_rank_modules_outside_are_averaged_or_named(ranks, tmp_path):
     ranks(modules_outside, tmp_path)
 

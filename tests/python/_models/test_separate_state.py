@@ -125,6 +125,7 @@ def state_is_sent(folder):
         lora_has_its_strength()
 
 
+@pytest.mark.thorough
 def test_scalars_containers_and_modules_beside_the_call_are_sent(ranks, tmp_path):
     ranks(state_is_sent, tmp_path)
 
@@ -183,6 +184,7 @@ def state_is_named(folder):
         train(model)
 
 
+@pytest.mark.thorough
 def test_state_that_is_not_sent_is_named(ranks, tmp_path):
     ranks(state_is_named, tmp_path)
 
@@ -288,6 +290,7 @@ def verified(folder):
         verify(model, step)
 
 
+@pytest.mark.thorough
 def test_verify_compares_split_calls_with_whole_ones(ranks, tmp_path):
     ranks(verified, tmp_path)
 

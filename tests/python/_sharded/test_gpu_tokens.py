@@ -132,6 +132,7 @@ def joint_attention_on_gpus():
     assert second == second_again == 0
 
 
+@pytest.mark.thorough
 def test_a_layer_of_wan_communicates_only_in_self_attention(gpus):  # noqa: F811
     gpus(videos, "cuda", wan, workers=3)
 
@@ -146,6 +147,7 @@ def videos_on_cpus():
     assert step(wan, 1, "cpu", transport="device").collectives == [0] * 4
 
 
+@pytest.mark.thorough
 @pytest.mark.oldest
 def test_tokens_stay_on_cpus(ranks):
     ranks(videos_on_cpus, workers=3)

@@ -254,5 +254,6 @@ def all_cases():
         case()
 
 
+@pytest.mark.thorough
 def test_waits_and_dropout(gpus):  # noqa: F811
     gpus(all_cases)

@@ -280,6 +280,7 @@ def all_cases(device):
         assert not seen["syncs"]
 
 
+@pytest.mark.thorough
 @pytest.mark.oldest
 def test_means_arrive_during_the_pass_over_gloo(ranks):
     ranks(all_cases, "cpu")

@@ -89,6 +89,7 @@ def on_two_nodes(folder):
     assert seen["written"] <= 3 * x.nbytes  # two are for its strides
 
 
+@pytest.mark.thorough
 def test_an_exchange_takes_a_communicator_of_its_own_ranks(gpus, tmp_path):  # noqa: F811
     gpus(in_order, on_two_nodes, tmp_path, nodes=2, workers=4)
 

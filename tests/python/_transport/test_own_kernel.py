@@ -270,6 +270,7 @@ def documents_and_heads():
     assert_runs(names.CUDNN, True, tiny(), text(3, 20), placement="whole", speeds=None)
 
 
+@pytest.mark.thorough
 def test_documents_and_uneven_heads(gpus):  # noqa: F811
     gpus(documents_and_heads, workers=3)
 
@@ -303,6 +304,7 @@ def slower_kernels():
         assert_runs(names.FLASH_3, True, layer(), tokens())
 
 
+@pytest.mark.thorough
 def test_a_slower_kernel_warns_once_and_the_planner_avoids_it(gpus):  # noqa: F811
     gpus(slower_kernels, nodes=2)
 
