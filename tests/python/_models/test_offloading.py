@@ -216,7 +216,13 @@ def unknown_checkpoints():
         x[0] -= x.mean(1)
         return x
 
+    class Offloader:
+        def append(self, x):  # which has the name of a harmless method
+            return in_thread(x)
+
+    offloader = Offloader()
     others = (
+        host_checkpoint(lambda x: offloader.append(x), from_bytes)[0],
         host_checkpoint(lambda x: x / x.abs().max())[0],
         host_checkpoint(lambda x: x.numpy(force=True).copy(), torch.from_numpy)[0],
         host_checkpoint(lambda x: x - x[:, :1])[0],  # it has no call, and gathers when it indexes
@@ -236,9 +242,9 @@ def unknown_checkpoints():
 
 
 def hidden_in_a_method(store, message):
-    """The source of the function shows only a call of `append`, so it gets a shard."""
+    """The source shows only a call of `append` on some argument, so the function gets a shard."""
     keeper = types.SimpleNamespace(append=store)
-    function, _ = host_checkpoint(lambda x: keeper.append(x))
+    function, _ = host_checkpoint(lambda x, keeper=keeper: keeper.append(x))
     with pytest.raises(seqsync.UnsupportedError, match=message):
         step(*with_checkpoint(function))
 

@@ -72,11 +72,30 @@ def _is_harmless(function: object, bodies: set[str], depth: int) -> bool:
         if isinstance(node, ast.Attribute) and node.attr == "data":
             if isinstance(node.ctx, ast.Store):
                 return False
-        elif isinstance(node, ast.Call) and _last_name(node.func) not in _HARMLESS | bodies:
-            helper = helpers.get(node.func.id) if isinstance(node.func, ast.Name) else None
-            if not _is_harmless(helper, set(), depth - 1):
+        elif isinstance(node, ast.Call) and _last_name(node.func) not in bodies:
+            if not _is_harmless_call(node.func, helpers, depth):
                 return False
     return True
+
+
+def _is_harmless_call(callee: ast.expr, variables: dict[str, object], depth: int) -> bool:
+    """A name such as `append` says nothing if the script has defined that function itself."""
+    function = _look_up(callee, variables)
+    if _last_name(callee) in _HARMLESS:
+        package, _, _ = (getattr(function, "__module__", None) or "builtins").partition(".")
+        if package in ("builtins", "seqsync", "torch"):
+            return True
+    elif not isinstance(callee, ast.Name):
+        return False
+    return _is_harmless(function, set(), depth - 1)
+
+
+def _look_up(node: ast.expr, variables: dict[str, object]) -> object:
+    """Returns the value of `offloader.append`, or None if it does not begin with a variable."""
+    if isinstance(node, ast.Attribute):
+        value = inspect.getattr_static(_look_up(node.value, variables), node.attr, None)
+        return getattr(value, "__func__", value)
+    return variables.get(node.id) if isinstance(node, ast.Name) else None
 
 
 def _last_name(node: ast.expr) -> str:
