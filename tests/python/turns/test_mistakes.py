@@ -255,8 +255,7 @@ def _gathers_inside_the_model():
 
     expected = run(with_experts)
     set_variable(2)
-    with warnings.catch_warnings():
-        warnings.filterwarnings("error", ".*gets the same batch")
+    with pytest.warns(seqsync.SeqsyncWarning, match="gets the same batch"):
         torch.testing.assert_close(run(with_experts), expected, atol=1e-5, rtol=0)
     with pytest.raises(seqsync.errors.UnsupportedError, match="depends on it may be wrong"):
         run(Contrastive)

@@ -116,12 +116,13 @@ class SplitRun:
         import torch
 
         from seqsync.torch._core.structure import tensors_of
-        from seqsync.torch._sharded.call import source_line
+        from seqsync.torch._sharded.call import running, source_line
 
         operands = [arguments.get("tensor"), arguments.get("input_list")]
         tensors = tensors_of(operands).values()
         has_gradient = torch.is_grad_enabled() and any(x.requires_grad for x in tensors)
-        if has_gradient and self._may_reach_loss():
+        # Distributed experts exchange their tokens with these functions, so they get the warning.
+        if has_gradient and self.is_before_backward and not running.in_marked_module:
             raise UnsupportedError(
                 f"with {VARIABLE}, {title} at {source_line()} gets the same batch from all ranks "
                 "of a group, so a loss that depends on it may be wrong. Compute the loss from "
@@ -132,7 +133,7 @@ class SplitRun:
 
     def note_collective(self, title: str, *_: object) -> None:
         """Warns of a collective whose result may go into the loss of a turn."""
-        if not self._may_reach_loss() or self.gathers_for_logs or has_warned("collective", self):
+        if not self.is_before_backward or self.gathers_for_logs or has_warned("collective", self):
             return
         from seqsync.torch._sharded.call import source_line
 
@@ -144,14 +145,6 @@ class SplitRun:
             key="collective",
             scope=self,
         )
-
-    def _may_reach_loss(self) -> bool:
-        """Whether a collective that begins now may bring other ranks' batches into the loss."""
-        if not self.is_before_backward:
-            return False
-        from seqsync.torch._sharded.call import running
-
-        return not running.in_marked_module  # distributed experts return each token to its rank
 
     def raise_pending(self) -> None:
         error, self.error = self.error, None

@@ -73,7 +73,7 @@ class _Running(threading.local):
     node: object = None  # of autograd, whose backward method `trusted` has entered
     script_hook: ScriptHook | None = None
     is_agreed = False  # all ranks are known to run the present operator
-    in_marked_module = False  # whose collectives only exchange tokens; see _models/rows.py
+    in_marked_module = False  # which may exchange its tokens; see _models/rows.py
 
 
 running = _Running()
