@@ -143,7 +143,7 @@ def run(call: VarlenCall, q: Tensor, k: Tensor, v: Tensor, options: Options) -> 
 
     def backward(rows: list[Tensor], k: Tensor, v: Tensor) -> Sequence[Tensor]:
         q, out, lse, grad = rows
-        graph.replace(q=q, k=k, v=v, out=out, lse=lse.t().contiguous())
+        graph.replace(q=q, k=k, v=v, out=out, lse=fused.dense(lse.t()))
         graph.gradients = [grad]
         torch.autograd.grad(end, anchor, end.detach(), retain_graph=True)
         grads = graph.gradients

@@ -97,6 +97,17 @@ def _as_rows(batch: Tensor) -> Tensor:
     return batch[0].transpose(0, 1)
 
 
+def dense(x: Tensor) -> Tensor:
+    """Like `contiguous()`, which however keeps any stride along an axis of size 1.
+
+    cuDNN checks those strides too, and a call may have a single query or a single head.
+    """
+    x = x.contiguous()
+    if 1 not in x.shape:
+        return x
+    return x.as_strided(x.shape, [math.prod(x.shape[axis + 1 :]) for axis in range(x.ndim)])
+
+
 def starts(call: VarlenCall, q: Tensor) -> list[Tensor]:
     """Returns the first rows of the segments' queries and keys, on the device."""
     return [upload(x, q.device) for x in (call.q_starts, call.k_starts)]
@@ -114,7 +125,7 @@ def cudnn(call: VarlenCall, q: Tensor, k: Tensor, v: Tensor, options: Options) -
 
     def backward(rows: list[Tensor], k: Tensor, v: Tensor) -> Sequence[Tensor]:
         q, out, lse, grad = rows
-        inputs = grad.contiguous(), q, k, v, out.contiguous(), lse.t().contiguous()
+        inputs = dense(grad), q, k, v, dense(out), dense(lse.t())
         return [
             *compat.cudnn_varlen_backward(
                 *inputs, *state, None, *sizes, 0.0, call.causal, scale=scale
@@ -136,8 +147,8 @@ def _cudnn_dense(call: VarlenCall, q: Tensor, k: Tensor, v: Tensor, options: Opt
 
     def backward(rows: list[Tensor], k: Tensor, v: Tensor) -> Sequence[Tensor]:
         q, out, lse, grad = rows
-        inputs = map(_as_batch, (grad.contiguous(), q, k, v, out.contiguous()))
-        lse = lse.t().contiguous().view(lse_shape)
+        inputs = map(_as_batch, (dense(grad), q, k, v, dense(out)))
+        lse = dense(lse.t()).view(lse_shape)
         grads = compat.cudnn_attention_backward(
             *inputs, lse, *state, None, *sizes, *flags, scale=scale
         )
@@ -160,7 +171,7 @@ def flash(call: VarlenCall, q: Tensor, k: Tensor, v: Tensor, options: Options) -
 
     def backward(rows: list[Tensor], k: Tensor, v: Tensor) -> Sequence[Tensor]:
         q, out, lse, grad = rows
-        inputs = grad, q, k, v, out, lse.t().contiguous()
+        inputs = grad, q, k, v, out, dense(lse.t())
         return [*compat.flash_varlen_backward(*inputs, *sizes, *state, **keywords)]
 
     return Partial(out, lse.t(), backward)
@@ -208,7 +219,7 @@ def efficient(call: VarlenCall, q: Tensor, k: Tensor, v: Tensor, options: Option
         for state, q, out, lse, grad in zip(states, *(_groups(x, k) for x in rows), strict=True):
             padded = lse.new_full(shape, math.inf)  # as the forward kernel leaves it
             padded[segment, :, place] = lse
-            q, out, grad = (x.contiguous()[None] for x in (q, out, grad))
+            q, out, grad = (dense(x)[None] for x in (q, out, grad))
             inputs = grad, q, k[None], v[None], None, out
             grads = compat.efficient_varlen_backward(
                 *inputs, *sizes, padded, dropout, *state, mask, False, **keywords
