@@ -149,9 +149,10 @@ class Prepared:
         _, _, problem, script_kernel, _ = self._choice
         if self._script_site:
             assert script and script_kernel
+            out, other_kernel = self._script_site.run(script, *operands)
             if step.in_block:
-                step.kernels[script_kernel, True] += 1
-            return self._script_site.run(script, *operands)
+                step.kernels[other_kernel or script_kernel, True] += 1
+            return out
 
         assert problem
         if script:
@@ -159,7 +160,7 @@ class Prepared:
         site = DeviceSite.plan(step, problem._replace(options=options))
         out = site.run(*operands, self._slot(script, problem.device))
         if site.pairs and step.in_block:
-            step.kernels.update((name, False) for name in site.pairs)
+            step.kernels.update((name, False) for name in site.kernels)
             excess_work = script.excess_work if script else 1
             _warn_if_slow(site.pairs, script_kernel, excess_work, problem.device)
         return out

@@ -31,7 +31,7 @@ from seqsync.torch._core.gradients import no_second_derivative
 from seqsync.torch._core.head_exchange import HeadExchanges, lasting_indices, new_indices
 from seqsync.torch._core.step_state import StepState
 from seqsync.torch._internals.compat import unrecorded
-from seqsync.torch._kernels import tiled, varlen
+from seqsync.torch._kernels import names, tiled, varlen
 from seqsync.torch._kernels.options import Backward, Options
 from seqsync.torch._plan.indices import Ranges
 from seqsync.torch._plan.schedule import Round, Schedule
@@ -52,7 +52,8 @@ class DeviceSite(NamedTuple):
     schedule: Schedule
     exchanges: HeadExchanges
     options: Options
-    pairs: Counter[str]  # of a query and a key that the call has computed, roughly, by kernel
+    pairs: Counter[str]  # of a query and a key, roughly, by the fastest kernel that serves them
+    kernels: Counter[str]  # the calls of those that have run
 
     @classmethod
     def plan(cls, step: StepState, problem: varlen.Problem) -> DeviceSite:
@@ -65,7 +66,7 @@ class DeviceSite(NamedTuple):
             job = step.resume(layer)
             schedule = job.schedule(layer, step.settings.speeds, problem.pads())
             step.schedules[layer] = (job.layout, schedule, HeadExchanges.of(schedule))
-        return cls(step, layer, *step.schedules[layer], problem.options, Counter())
+        return cls(step, layer, *step.schedules[layer], problem.options, Counter(), Counter())
 
     def run(
         self, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None, slot: kept.KeptCall | None
@@ -214,6 +215,10 @@ def _attend(
             queries = _take(q, q_index)
             kernel = varlen.choose(call, queries, k, v, site.options)
             site.pairs[kernel.name] += len(queries) * call.k_longest
+            if kernel.name == names.CUDNN:
+                choices = site.step.kernel_choices
+                kernel = choices.instead_of_cudnn(site.layer, call, queries, k, site.options)
+            site.kernels[kernel.name] += 1
             part, part_lse, backward = kernel.run(call, queries, k, v, site.options)
             backwards.append(backward)
             del queries, k, v  # which may be copies

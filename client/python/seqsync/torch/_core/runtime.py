@@ -21,6 +21,7 @@ from seqsync._session import Session, launched_world_size
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._core import replicas, weights
 from seqsync.torch._core.backward import BackwardPasses
+from seqsync.torch._core.cudnn_plans import KernelChoices, PlanHistory
 from seqsync.torch._core.jobs import GroupPosition, Jobs
 from seqsync.torch._core.overwrites import Overwrites
 from seqsync.torch._core.parameters import Parameters
@@ -66,6 +67,8 @@ class Runtime:
         self.step_count = 0
         self.latest_step: Step | None = None
         self.dropout = Dropout()
+        self.cudnn_plans = PlanHistory()
+        self._kernel_choices = KernelChoices(self.cudnn_plans)  # for all steps of the latest call
         self.in_split_call = False  # whether a model's split forward pass is running
         self.is_decoding = False  # whether `generate` is running, and has made its first call
         self.weights = weights.Weights()
@@ -206,6 +209,7 @@ class Runtime:
 
     def begin_step(self, batch: Batch) -> Step:
         """Plans `batch` after `prepare`, and returns its step. Collective."""
+        self._kernel_choices = KernelChoices(self.cudnn_plans)
         self.latest_step = self.plan_step(batch)
         self.step_count += 1
         self.backward.gradients.sharded = False
@@ -215,7 +219,13 @@ class Runtime:
     def plan_step(self, batch: Batch) -> Step:
         """Returns a step that is not counted, as the further steps of a call are. Collective."""
         state = StepState(
-            batch, self.settings, self.jobs, self.backward, self.dropout, self.keeps_attention
+            batch,
+            self.settings,
+            self.jobs,
+            self.backward,
+            self.dropout,
+            self.keeps_attention,
+            self._kernel_choices,
         )
         return Step(state)
 

@@ -57,6 +57,18 @@ class ScriptAttention(abc.ABC):
     ) -> Tensor:
         """Takes and returns [tokens, heads, head_dim], with some of the script's heads."""
 
+    def run(
+        self,
+        site: DeviceSite,
+        q: Tensor,
+        k: Tensor,
+        v: Tensor,
+        sinks: Tensor | None,
+        sequences: WholeSequences,
+    ) -> tuple[Tensor, str | None]:
+        """Calls it. The second result names the kernel, if that is another than `kernel` says."""
+        return self(q, k, v, sinks, sequences), None
+
     def for_merging(self, options: Options) -> Options:
         """Adds the script's FlashAttention, if it uses one."""
         return options
@@ -80,8 +92,12 @@ class DenseAttention(ScriptAttention):
         return torch.cat([self._on_run(q, k, v, sinks, run) for q, k, v, run in parts])
 
     def _on_run(self, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None, run: Run) -> Tensor:
-        q, k, v = [x.view(run.samples, run.length, *x.shape[1:]).transpose(1, 2) for x in (q, k, v)]
+        q, k, v = (_as_batch(x, run) for x in (q, k, v))
         return self.on_batch(q, k, v, sinks, run).flatten(0, 1)
+
+
+def _as_batch(rows: Tensor, run: Run) -> Tensor:
+    return rows.view(run.samples, run.length, *rows.shape[1:]).transpose(1, 2)
 
 
 class Sdpa(DenseAttention):
@@ -103,6 +119,28 @@ class Sdpa(DenseAttention):
             return True
         # One variable-length call beats one for each length, for which cuDNN would build a graph.
         return problem.expected_kernel() in (names.PRODUCTS, names.FUSED)
+
+    def run(
+        self,
+        site: DeviceSite,
+        q: Tensor,
+        k: Tensor,
+        v: Tensor,
+        sinks: Tensor | None,
+        sequences: WholeSequences,
+    ) -> tuple[Tensor, str | None]:
+        if not q.is_cuda or len(sequences.runs) > 1:
+            return super().run(site, q, k, v, sinks, sequences)
+        (run,) = sequences.runs
+
+        def function(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
+            return self.on_batch(q, k, v, sinks, run).transpose(1, 2)
+
+        q, k, v = (_as_batch(x, run) for x in (q, k, v))
+        out, kernel = site.step.kernel_choices.sdpa(
+            function, q, k, v, causal=run.is_causal, dropout=site.options.dropout, layer=site.layer
+        )
+        return out.transpose(1, 2).flatten(0, 1), kernel
 
 
 def can_store_weights(sequences: WholeSequences, heads: int) -> bool:
@@ -140,21 +178,25 @@ class ScriptSite:
 
     def run(
         self, script: ScriptAttention, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None
-    ) -> Tensor:
+    ) -> tuple[Tensor, str | None]:
+        """The results are those of `ScriptAttention.run`."""
         site = self._exchange
         if self._moves:
             q, k, v = (site.step.layout.move(x, site.planned) for x in (q, k, v))
         q, k, v = _ToHeads.apply(site, q, k, v)
         if sinks is not None:
             sinks = site.local_sinks(sinks)
-        if q.shape[1] and site.step.keeps_attention:
-            out = keeping(script, bool(site.options.dropout))(q, k, v, sinks, self._sequences)
-        elif q.shape[1]:  # a selective checkpoint sees these kernels itself
-            out = script(q, k, v, sinks, self._sequences)
+        function = script.run  # a selective checkpoint sees its kernels itself
+        if site.step.keeps_attention:
+            function = keeping(function, bool(site.options.dropout))
+        if q.shape[1]:
+            out, kernel = function(site, q, k, v, sinks, self._sequences)
         else:
-            out = _without_heads(q, sinks, site.layer)
+            out, kernel = _without_heads(q, sinks, site.layer), None
         out = _ToTokens.apply(site, out)
-        return site.planned.move(out, site.step.layout) if self._moves else out
+        if self._moves:
+            out = site.planned.move(out, site.step.layout)
+        return out, kernel
 
 
 def _without_heads(q: Tensor, sinks: Tensor | None, layer: Layer) -> Tensor:

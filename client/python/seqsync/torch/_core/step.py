@@ -319,7 +319,8 @@ class Step:
         sequences = zip(q.split(counts), k.split(counts), v.split(counts), strict=True)
         for sequence, qkv in enumerate(sequences):
             if counts[sequence] > 0:
-                results.append(_attend_across_frames(*qkv, self._frames(sequence), causal, scale))
+                frames = self._frames(sequence)
+                results.append(_attend_across_frames(self.state, *qkv, frames, causal, scale))
         return torch.cat(results)
 
     @unrecorded
@@ -355,7 +356,7 @@ class Step:
 
 
 def _attend_across_frames(
-    q: Tensor, k: Tensor, v: Tensor, frames: int, causal: bool, scale: float | None
+    step: StepState, q: Tensor, k: Tensor, v: Tensor, frames: int, causal: bool, scale: float | None
 ) -> Tensor:
     """Returns the temporal attention of one sequence, with its spatial positions as the batch."""
     # From [frames * positions, heads, head_dim] to [positions, heads, frames, head_dim].
@@ -364,5 +365,6 @@ def _attend_across_frames(
     if repeats > 1:  # PyTorch 2.4 has no enable_gqa
         k = k.repeat_interleave(repeats, 1)
         v = v.repeat_interleave(repeats, 1)
-    out = F.scaled_dot_product_attention(q, k, v, is_causal=causal, scale=scale)
+    function = functools.partial(F.scaled_dot_product_attention, is_causal=causal, scale=scale)
+    out, _ = step.kernel_choices.sdpa(function, q, k, v, causal=causal)
     return out.permute(2, 0, 1, 3).flatten(0, 1)

@@ -20,6 +20,7 @@ from torch import Tensor
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._core.attention_choice import AttentionChoice
 from seqsync.torch._core.backward import BackwardPasses
+from seqsync.torch._core.cudnn_plans import KernelChoices
 from seqsync.torch._core.gradients import from_shard
 from seqsync.torch._core.head_exchange import HeadExchanges
 from seqsync.torch._core.jobs import Jobs
@@ -73,12 +74,14 @@ class StepState:
         backward: BackwardPasses,
         dropout: Dropout,
         keeps_attention: bool,
+        kernel_choices: KernelChoices,
     ) -> None:
         self.settings = settings
         self.jobs = jobs
         self.backward = backward
         self.dropout = dropout
         self.keeps_attention = keeps_attention
+        self.kernel_choices = kernel_choices
         self.group = jobs.group
         self.batch = batch
         # Shards keep the layout of the first plan, even if a later plan has another.

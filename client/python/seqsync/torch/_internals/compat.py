@@ -457,6 +457,14 @@ def sdpa_backend(
     return str(torch.nn.attention.SDPBackend(choice).name)
 
 
+def has_sdpa_priority() -> bool:
+    """Whether the script has likely ordered SDPA's kernels, if cuDNN comes first among them."""
+    if is_active := getattr(torch.nn.attention, "_is_sdp_priority_order_active", None):
+        return bool(is_active())
+    # Before 2.9, flash comes first by default. Later, only the switches show a `sdpa_kernel`.
+    return not has_version("torch", "2.9") or not torch.backends.cuda.math_sdp_enabled()
+
+
 def sdpa_kernel_call(
     q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None, dropout: float, causal: bool
 ) -> tuple[Any, tuple[object, ...]] | None:

@@ -338,6 +338,7 @@ MATCHED = {
     "torch.distributed.fsdp._fully_shard._fully_shard": "_is_fsdp_managed_module",
     "torch.distributed.fsdp._fully_shard._fsdp_param_group": "RegisterPostBackwardFunction",
     "torch.distributed.fsdp._fully_shard._fsdp_collectives": "gradient_divide_factor",
+    "torch.nn.attention": "_is_sdp_priority_order_active",
     "torch.nn.attention.flex_attention": "_flex_attention_hop_wrapper",
     "torch.nn.modules._functions": "BackwardHookFunction",
     "torch.nn.modules.module": "_has_any_global_hook",

@@ -11,12 +11,14 @@ routes that applies:
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from seqsync.torch._core.cudnn_plans import KernelChoices
 from seqsync.torch._core.kept_kernels import keeping
 from seqsync.torch._core.script_attention import Sdpa
 from seqsync.torch._plan.whole import Run
@@ -114,12 +116,19 @@ def _by_plan(
     )
 
 
-def _local_function(op: Op, options: _Options) -> Function:
-    """Returns the operator for this rank's operands. A checkpoint may keep its result."""
-    function: Function = op.func
-    if not op.call.runtime.keeps_attention:
-        return function
-    return keeping(function, has_dropout=bool(options.get("dropout_p")))
+def _run_local(
+    op: Op, options: _Options, q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None = None
+) -> Tensor:
+    """Runs the operator on this rank's operands. A checkpoint may keep its result."""
+    runtime = op.call.runtime
+    dropout = options.get("dropout_p") or 0
+    function: Function = functools.partial(op.func, attn_mask=mask, **options)
+    if runtime.keeps_attention:
+        function = keeping(function, has_dropout=bool(dropout))
+    choices = op.call.memo("kernel choices", lambda: KernelChoices(runtime.cudnn_plans))
+    causal = bool(options.get("is_causal"))
+    out, _ = choices.sdpa(function, q, k, v, mask=mask, causal=causal, dropout=dropout)
+    return out
 
 
 def _asks_for_plan(x: Tensor) -> bool:
@@ -161,7 +170,7 @@ def _by_sample(
     for sample, queries in enumerate(local.split(counts, TOKENS)):
         if counts[sample]:
             sample_context = [x[sample : sample + 1] for x in context]
-            results.append(_local_function(op, options)(queries, *sample_context, **options))
+            results.append(_run_local(op, options, queries, *sample_context))
     if not results:
         results.append(_empty_result(local, *context))
     return from_local(op.call, torch.cat(results, TOKENS), q.axes, q.placement)
@@ -193,16 +202,16 @@ def _by_labels(
         tensors[1:3] = _whole_context(op.call, k, v)
 
     def run(queries: Tensor, *context: Tensor) -> object:
-        local_options = dict(options)
-        if is_causal and "queries" in choice.labels:
-            # The kernel would take the local queries for the first ones of the sequence.
-            _, positions = choice.placement.coordinates
-            query_positions = upload(positions, q.device)[:, None]
-            key_positions = torch.arange(k.shape[-2], device=q.device)
-            local_options.update(is_causal=False, attn_mask=query_positions >= key_positions)
         if queries.numel() == 0:
             return _empty_result(queries, *context)
-        return _local_function(op, options)(queries, *context, **local_options)
+        if not (is_causal and "queries" in choice.labels):
+            return _run_local(op, options, queries, *context)
+        # The kernel would take the local queries for the first ones of the sequence.
+        _, positions = choice.placement.coordinates
+        query_positions = upload(positions, q.device)[:, None]
+        is_seen = query_positions >= torch.arange(k.shape[-2], device=q.device)
+        keys, values = context
+        return _run_local(op, options | {"is_causal": False}, queries, keys, values, is_seen)
 
     with (
         per_rank_stream(op.call, q.device) if options.get("dropout_p") else contextlib.nullcontext()
