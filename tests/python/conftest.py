@@ -16,15 +16,18 @@ import time
 import traceback
 import warnings
 
+import mock_gpu
 import pytest
 from launch_support import Place
 from suite import shares
+from suite.server import Server
 
 from seqsync import SeqsyncWarning, _library, _session
 
 # Neither a thread pool nor a CUDA context survives a fork.
-os.environ.update(OMP_NUM_THREADS="1", TOKENIZERS_PARALLELISM="false", CUDA_VISIBLE_DEVICES="")
-os.environ["TORCH_DISABLE_NATIVE_JIT"] = "1"  # its CUDA kernels would bypass the simulated GPU
+os.environ.update(OMP_NUM_THREADS="1", TOKENIZERS_PARALLELISM="false")
+if "MOCK_GPU_BUILD" not in os.environ:
+    os.environ["CUDA_VISIBLE_DEVICES"] = ""
 
 DEADLINE_SECONDS = 600
 # What most ranks would import at its first use.
@@ -48,13 +51,8 @@ def pytest_report_header():
 
 
 def pytest_collection_modifyitems(config, items):
-    """Slow tests go first, so that xdist's workers end at about the same time. Before them come
-    the simulated GPUs, which cannot be added once a test has run a backward pass in pytest."""
-
-    def has_gpus(item):
-        return "gpus" in item.fixturenames or item.path.name.startswith("test_gpu")
-
-    items.sort(key=lambda item: (not has_gpus(item), not item.get_closest_marker("slow")))
+    """Slow tests go first, so that xdist's workers end at about the same time."""
+    items.sort(key=lambda item: not item.get_closest_marker("slow"))
     shares.select(config, items)
 
 
@@ -134,6 +132,7 @@ def run_ranks(folder, function, *arguments, nodes=1, workers=2, env=()):
         for rank, socket in enumerate(sockets):
             environment = dict(env, SEQSYNC_SOCKET=socket, SEQSYNC_JOB="test")
             environment.update(RANK=str(rank), WORLD_SIZE=str(workers))
+            environment.update(TEST_NODE=str([*dict.fromkeys(sockets)].index(socket)))
             pipes.append(fork(stack, _rank_main, environment, function, arguments)[1])
         deadline, outcomes = time.monotonic() + DEADLINE_SECONDS, {}
         while waiting := [pipe for pipe in pipes if pipe not in outcomes]:
@@ -156,6 +155,22 @@ def ranks(tmp_path):
     Results are pickled and hold no tensors.
     """
     return functools.partial(run_ranks, tmp_path)
+
+
+@pytest.fixture(scope="session")
+def gpus():
+    """Like `ranks`, with a mock GPU for each rank; see `suite.gpu_ranks.run_on_gpus`.
+
+    The ranks are forked from another process, since the mock must be loaded before PyTorch. So the
+    function is pickled, and must make its patches itself.
+    """
+    from mock_gpu import build
+    from suite import gpu_ranks
+
+    devices = ",".join(map(str, range(mock_gpu.DEVICES)))
+    variables = build.environment() | {"CUDA_VISIBLE_DEVICES": devices}
+    with contextlib.closing(Server(gpu_ranks.prepare_to_fork, variables)) as server:
+        yield functools.partial(server.call, gpu_ranks.run_on_gpus)
 
 
 def _is_pytorch_patched():

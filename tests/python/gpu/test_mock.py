@@ -1,0 +1,207 @@
+"""The mock GPUs without seqsync: plain PyTorch is right there, and planted faults are found."""
+
+import copy
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import mock_gpu
+import pytest
+import torch
+import torch.distributed as dist
+from parity import assert_close
+from torch import nn
+
+from gpu.support import fully_shard, process_group
+
+pytestmark = [pytest.mark.slow, pytest.mark.oldest]
+
+
+def data_parallel(folder):
+    process_group("nccl", folder)
+    layers = nn.Conv1d(4, 4, 3, padding=1), nn.Linear(16, 32), nn.LayerNorm(32), nn.GELU()
+    reference = nn.Sequential(*layers, nn.RMSNorm(32), nn.Linear(32, 4))
+    models = [
+        wrap(copy.deepcopy(reference).cuda())
+        for wrap in (nn.parallel.DistributedDataParallel, fully_shard)
+    ]
+    x = torch.randn(dist.get_world_size(), 3, 4, 16)
+    reference(x.flatten(0, 1)).square().mean().backward()
+    for model in models:
+        model(x[dist.get_rank()].cuda()).square().mean().backward()
+        for actual, expected in zip(model.parameters(), reference.parameters(), strict=True):
+            grad = actual.grad.full_tensor() if hasattr(actual, "full_tensor") else actual.grad
+            assert_close(grad.cpu(), expected.grad)
+
+    for dtype in (torch.float16, torch.bfloat16, torch.float64, torch.int32, torch.int64):
+        parts = torch.randn(2, 500) * torch.logspace(-9, 4, 500)
+        parts = parts.to(dtype) * (2**40 + 1 if dtype == torch.int64 else 1)
+        dist.all_reduce(total := parts[dist.get_rank()].cuda())
+        assert total.cpu().equal(parts[0] + parts[1]), dtype
+
+
+def test_ddp_and_fsdp2_have_the_gradients_of_one_process(gpus, tmp_path):
+    gpus(data_parallel, tmp_path)
+
+
+def reuse_a_block_that_another_stream_reads(records_stream):
+    torch.cuda.synchronize()
+    torch.cuda.empty_cache()
+    side = torch.cuda.Stream()
+    x = torch.ones(1 << 22, device="cuda")
+    side.wait_stream(torch.cuda.current_stream())
+    with torch.cuda.stream(side):
+        x.sum()
+    if records_stream:
+        x.record_stream(side)
+    del x
+    torch.zeros(1 << 22, device="cuda")
+
+
+def faults_of_one_rank():
+    reuse_a_block_that_another_stream_reads(records_stream=True)
+    with mock_gpu.planted_faults() as findings:
+        reuse_a_block_that_another_stream_reads(records_stream=False)
+    assert len(findings) == 1 and "is not ordered after sum" in findings[0], findings
+
+    x = torch.ones(4, device="cuda")
+    with mock_gpu.planted_faults() as findings:
+        for other in (x.cpu(), x.to("cuda:7")):
+            with pytest.raises(RuntimeError, match="same device"):
+                x + other
+    assert "a context on GPU 7" in findings[0], findings
+
+    early = x.to("cpu", non_blocking=True)
+    assert early.isnan().all()
+    torch.cuda.synchronize()
+    assert early.eq(1).all()
+    assert torch.empty(4, device="cuda").isnan().all()
+
+    for syncs, use in (
+        (1, lambda: x.sum().item()),
+        (1, lambda: x.nonzero()),
+        (1, lambda: torch.ones(4).cuda()),
+        (1, lambda: torch.ones(4).to("cuda", non_blocking=True)),
+        (0, lambda: torch.ones(4).pin_memory().to("cuda", non_blocking=True)),
+    ):
+        with mock_gpu.counting() as seen:
+            use()
+        assert seen["syncs"] == syncs
+
+    with pytest.raises(torch.cuda.OutOfMemoryError):
+        torch.empty(81 << 30, dtype=torch.uint8, device="cuda")
+
+
+def test_it_finds_races_and_mixed_devices_and_counts_waits(gpus):
+    gpus(faults_of_one_rank, workers=1)
+
+
+def no_wait(x):
+    dist.all_reduce(x, async_op=True)
+    x.add_(1)
+
+
+def other_calls(x):
+    if dist.get_rank():
+        dist.all_reduce(x)
+    else:
+        dist.broadcast(x, 0)
+
+
+def other_sizes(x):
+    dist.all_to_all_single(x.clone(), x, [2, 2], [1, 3])
+
+
+def one_gpu(x):
+    dist.all_reduce(x.to("cuda:0"))
+
+
+def both_send(x):
+    dist.barrier()
+    dist.send(x, 1 - dist.get_rank())
+
+
+def crossed(x):
+    """Any two of three ranks share one collective, so only all three together disagree."""
+    groups = [dist.new_group([i, (i + 1) % 3]) for i in range(3)]
+    own = [dist.get_rank(), (dist.get_rank() - 1) % 3]
+    for i in sorted(own):
+        dist.all_reduce(x, group=groups[i])
+    for i in own:
+        dist.all_reduce(x.clone(), group=groups[i], async_op=True)
+
+
+def planted(fault, folder):
+    process_group("nccl", folder)
+    fault(torch.ones(4, device="cuda"))
+
+
+@pytest.mark.parametrize(
+    "fault, workers, finding",
+    [
+        (no_wait, 2, "race: add_ .* is not ordered after NCCL's all-reduce"),
+        (other_calls, 2, "the calls differ: (all-reduce .* broadcast|broadcast .* all-reduce)"),
+        (other_sizes, 2, r"the calls differ: a message of \d+ bytes"),
+        (one_gpu, 2, "has the same GPU|a context on GPU 0"),
+        (both_send, 2, r"orders differ(. rank \d is in a message[^;]+){2}"),
+        (crossed, 3, r"orders differ(. rank \d is in all-reduce[^;]+){3}"),
+    ],
+)
+def test_it_finds_wrong_collectives(gpus, tmp_path, fault, workers, finding):
+    with pytest.raises(pytest.fail.Exception, match=f"(?s)mock GPUs have found.*({finding})"):
+        gpus(planted, fault, tmp_path, workers=workers)
+
+
+def traits():
+    """Returns the error of a product with and without TF32, a small draw and a large one."""
+    a, b = torch.randn(2, 64, 64)
+    errors = []
+    for precision in ("high", "highest"):
+        torch.set_float32_matmul_precision(precision)
+        errors.append(float(((a.cuda() @ b.cuda()).cpu() - a @ b).abs().max()))
+    return errors, [torch.randn(n, device="cuda")[-1].item() for n in (100, 400000)]
+
+
+def test_it_has_tf32_and_noise_that_depends_on_the_gpu(gpus):
+    models = [mock_gpu.settings(capability=80), mock_gpu.settings(capability=90)]
+    ((with_tf32, without), (small, large)), (_, draws) = gpus(traits, env=models)
+    assert without < 1e-4 < with_tf32 < 0.1
+    assert small == draws[0] and large != draws[1]
+
+
+def resident_bytes():
+    return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+
+
+def at_real_sizes(folder):
+    process_group("nccl", folder)
+    before = resident_bytes()
+    weight = torch.randn(1 << 15, 1 << 15, device="cuda")
+    with mock_gpu.tracing() as trace:
+        dist.all_reduce(product := weight @ weight)
+        dist.all_reduce(count := torch.ones(1, device="cuda"))
+    assert count.item() == 2 and product[5, 5].item() == 0
+    assert torch.cuda.max_memory_allocated() > 8 << 30 > 8 * (resident_bytes() - before)
+
+    mm, large, _ = (each for each in trace.launches if each.name in ("mm", "nccl"))
+    assert [x.shape for x in mm.operands] == [[1 << 15, 1 << 15]] * 3
+    assert large.clock[mm.stream] >= mm.clock[mm.stream]
+    assert [(x.kind, x.ranks, x.bytes) for x in large.calls] == [("all-reduce", [0, 1], 4 << 30)]
+    assert (large.local_bytes, large.network_bytes) == (4 << 30, 0)
+
+
+def test_large_tensors_without_values_take_no_ram(gpus, tmp_path):
+    gpus(at_real_sizes, tmp_path, env=mock_gpu.settings(without_values=True))
+
+
+@pytest.mark.thorough
+def test_the_command_runs_a_script_and_fails_on_a_finding():
+    script = "import torch; print(torch.ones(3, device='cuda:1').sum().item())"
+    command = [sys.executable, Path(mock_gpu.__file__).with_name("run"), sys.executable]
+    variables = os.environ | {"LOCAL_RANK": "0", "CUDA_VISIBLE_DEVICES": "0,1"}
+    run = subprocess.run(
+        [*command, "-c", script], env=variables, capture_output=True, text=True, timeout=900
+    )
+    assert (run.returncode, run.stdout) == (70, "3.0\n"), run.stderr
+    assert "a context on GPU 1, which is another rank's" in run.stderr

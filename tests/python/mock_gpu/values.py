@@ -1,0 +1,160 @@
+"""The values of the CUDA operators that have no CPU kernel, or one that differs.
+
+operators.cpp calls a function here after the real host code. The function has the operator's name,
+and gets the host's view of the arguments by their names. It also gets these:
+
+    results       the tensors that the host code has allocated, which the function fills
+    seed          for its random numbers
+    has_values    False if the operands are too large to have any
+"""
+
+import contextlib
+import ctypes
+import itertools
+import math
+import os
+import re
+
+import torch
+
+from mock_gpu import attention
+
+GROUPS_MAX = 1023  # of the one kernel for grouped products
+
+_libraries = []  # their registrations last as long as they do
+
+
+def native_dropout(input, p, train, results, seed, has_values):
+    if not has_values:
+        return
+    output, mask = results
+    p = 0 if train is False else p
+    generator = torch.Generator().manual_seed(seed)
+    mask.copy_(torch.rand(input.shape, generator=generator, device="cpu") >= p)
+    output.copy_(input.float() * mask * (1 / (1 - p) if p < 1 else 0))
+
+
+def _fused_rms_norm(input, normalized_shape, weight, eps, results, has_values, **_):
+    if not has_values:
+        return
+    output, rstd = results
+    x = input.to(rstd.dtype)
+    mean_square = x.square().mean(tuple(range(-len(normalized_shape), 0)), keepdim=True)
+    factor = torch.rsqrt(mean_square + (torch.finfo(x.dtype).eps if eps is None else eps))
+    output.copy_(x * factor * (1 if weight is None else weight))
+    rstd.copy_(factor.view_as(rstd))
+
+
+def _fused_rms_norm_backward(
+    grad_out, input, normalized_shape, rstd, weight, results, has_values, **_
+):
+    if not has_values:
+        return
+    grad_input, grad_weight = results
+    axes = tuple(range(-len(normalized_shape), 0))
+    rstd = rstd.reshape(*input.shape[: axes[0]], *[1] * len(axes))
+    normalized = input * rstd
+    grad = grad_out.to(rstd.dtype)
+    if grad_input is not None:
+        inner = grad * (1 if weight is None else weight)
+        grad_input.copy_(rstd * (inner - normalized * (inner * normalized).mean(axes, True)))
+    if grad_weight is not None:
+        grad_weight.copy_((grad * normalized).reshape(-1, *normalized_shape).sum(0))
+
+
+def _grouped_mm(self, mat2, offs, results, has_values, **_):
+    """No kernel writes the results beyond the last offset, so they are NaN."""
+    (out,) = results
+    ends = [] if offs is None else offs.tolist()
+    if ends and has_values:
+        axis = 0 if mat2.dim() == 3 else 1
+        length = (mat2 if self.dim() == 3 else self).shape[axis]
+        bounds = [0, *ends, length]
+        assert bounds == sorted(bounds), "the offsets must rise, and stay within the operand"
+    major, _ = torch.cuda.get_device_capability()
+    if ends and self.dtype == torch.bfloat16 and major in (9, 10):
+        _check_groups(self, mat2, [end - start for start, end in itertools.pairwise([0, *ends])])
+    if not has_values:
+        return
+    out.copy_(torch._grouped_mm(self, mat2, offs))
+    if ends and out.dim() == 2:
+        (out if self.dim() == 2 else out.t())[ends[-1] :].fill_(math.nan)
+
+
+def _check_groups(a, b, sizes):
+    """These are the assertions in the device code of GroupMMCommon.cuh."""
+    assert len(sizes) <= GROUPS_MAX, f"the kernel takes at most {GROUPS_MAX} groups"
+    is_a_by_rows, is_b_by_rows = (x.stride(-1) == 1 for x in (a, b))
+    if b.dim() == 3:
+        divides_dense_axis = not is_a_by_rows
+    elif a.dim() == 3:
+        divides_dense_axis = True  # that of the result
+    else:
+        divides_dense_axis = is_a_by_rows or not is_b_by_rows
+        assert all(sizes) or not divides_dense_axis, "in this layout, no group may be empty"
+    is_aligned = all(size * a.itemsize % 16 == 0 for size in sizes[:-1])
+    assert is_aligned or not divides_dense_axis, "a group is not aligned to 16 bytes"
+
+
+def histc(self, bins, min, max, results, has_values, **_):
+    """Unlike the CPU's kernel, it takes integers."""
+    if has_values:
+        results[0].copy_(torch.histc(self.double(), bins, min, max))
+
+
+def _register(library, function):
+    name = function.__name__
+    if not hasattr(torch.ops.aten, name):
+        return  # this PyTorch is older than the operator
+    schema = getattr(torch.ops.aten, name).default._schema
+    parameters = str(schema).partition("(")[2].rpartition(") -> ")[0]
+    positional = re.sub(r"=[^,]*|\*, ", "", parameters)
+    library.define(f"{name}({positional}, Tensor?[] results, int seed, bool has_values) -> ()")
+    names = [argument.name for argument in schema.arguments] + ["results", "seed", "has_values"]
+
+    def call(*arguments):
+        with torch._C._DisableTorchDispatch():
+            function(**dict(zip(names, arguments, strict=True)))
+
+    library.impl(name, call, "CPU")
+
+
+def _register_mixed_products(library):
+    """Only CUDA has products with `out_dtype`. Their factors arrive in float32."""
+
+    def product_of(name):
+        def product(*arguments, out=None, **keywords):
+            result = getattr(torch, name)(*arguments[:-1], **keywords)
+            return result if out is None else out.copy_(result)
+
+        return product
+
+    for name in ("mm", "bmm", "addmm", "baddbmm"):
+        for overload in {"dtype", "dtype_out"} & {*getattr(torch.ops.aten, name).overloads()}:
+            library.impl(f"{name}.{overload}", product_of(name), "CPU")
+
+
+@contextlib.contextmanager
+def _without_stderr():
+    """PyTorch warns once that a kernel is replaced."""
+    stderr = os.dup(2)
+    with open(os.devnull, "w") as null:
+        os.dup2(null.fileno(), 2)
+    try:
+        yield
+    finally:
+        os.dup2(stderr, 2)
+        os.close(stderr)
+
+
+def install():
+    own = torch.library.Library("mock_gpu", "DEF")
+    aten = torch.library.Library("aten", "IMPL")
+    _libraries.extend([own, aten])
+    norms = _fused_rms_norm, _fused_rms_norm_backward
+    for function in (native_dropout, *norms, _grouped_mm, histc, *attention.OPERATORS):
+        _register(own, function)
+    _register_mixed_products(aten)
+    operators = ctypes.PyDLL(os.environ["MOCK_GPU_BUILD"])
+    with _without_stderr():
+        operators.mock_gpu_wrap_kernels()
