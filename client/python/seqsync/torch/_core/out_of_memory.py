@@ -21,7 +21,7 @@ from torch.cuda import OutOfMemoryError  # PyTorch 2.4 has it only here
 
 from seqsync import _waits
 from seqsync.errors import Error
-from seqsync.torch._core import owners, streams
+from seqsync.torch._core import allocator, owners, streams
 from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._internals import compat
 
@@ -100,6 +100,7 @@ def _other_collectives(runtime: Runtime) -> dict[str, int]:
 def _from_this_rank(error: RuntimeError) -> RuntimeError | None:
     """The CPU's allocator raises a plain `RuntimeError`, but all ranks need the same handler."""
     if isinstance(error, OutOfMemoryError):
+        error.args = (allocator.with_advice(str(error)),)
         return error
     if _PHRASES.search(str(error)):
         return OutOfMemoryError(f"The call ran out of memory. {error}")
@@ -112,4 +113,5 @@ def _from_other_rank(runtime: Runtime) -> RuntimeError | None:
     if failure is None:
         return None
     rank, message = failure.groups()
-    return OutOfMemoryError(f"{message} (on rank {rank}, which shares this call)")
+    message = f"{message} (on rank {rank}, which shares this call)"
+    return OutOfMemoryError(allocator.with_advice(message))  # a long message arrives cut short
