@@ -34,7 +34,7 @@ IMPORTS = {
     "torch._models.separate.plan": "torch._plan torch._transport.group torch._transport.job",
     "torch._models.transformers.own_function": "torch._plan torch._core torch._kernels "
     "torch._sharded",
-    "torch._models.model_state": "torch._core torch._transport.parts",
+    "torch._models.model_state": "torch._core torch._transport.group torch._transport.parts",
     "torch._models": "torch._internals.dynamo torch._plan torch._core torch._sharded "
     "torch._transport.group",
     "torch._elastic": f"{SESSION} {LAYERS} torch._models torch._released",

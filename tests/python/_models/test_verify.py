@@ -4,6 +4,7 @@ import contextlib
 import functools
 import io
 import random
+from unittest import mock
 
 import pytest
 import torch
@@ -18,6 +19,8 @@ import seqsync.torch
 from _models.test_catalogue import CASES
 from _models.test_scripts import gloo
 from seqsync.torch import parallelize, rank, verify
+from seqsync.torch._models import model_state
+from seqsync.torch._models.adapter import Adapter
 
 
 class Applies(nn.Module):
@@ -217,3 +220,82 @@ def lazy_layers():
 
 def test_lazy_layers_are_split_after_their_first_call(ranks):
     ranks(lazy_layers)
+
+
+def one_wrong_element():
+    """Only one rank keeps the slice with that element."""
+    for position in (0, -1):
+        model = around(nn.Tanh())
+
+        def spoil(gradient, model=model, position=position):
+            if Adapter.needed(model).suspended:
+                return gradient
+            gradient = gradient.clone()
+            gradient.view(-1)[position] += 0.25 * gradient.norm()
+            return gradient
+
+        model[0].weight.register_hook(spoil)
+        with pytest.raises(seqsync.Error, match=r"gradient of 0\.weight is off by 2\d\.\d\d%"):
+            verify(model, step)
+
+
+def test_a_fault_in_any_slice_of_a_gradient_is_found(ranks):
+    ranks(one_wrong_element)
+
+
+def private_bytes():
+    with open("/proc/self/status") as lines:
+        return next(1024 * int(line.split()[1]) for line in lines if line.startswith("RssAnon"))
+
+
+def host_memory():
+    """The weight is so large that the C library gives each copy back when it is freed."""
+    model = around(nn.Tanh())
+    model.register_parameter("large", nn.Parameter(torch.ones(9 << 20)))
+    step(model).backward()
+    model.zero_grad()
+    before = private_bytes()
+    held = []
+
+    def measuring_step(model):
+        held.append((private_bytes() - before) / model.large.nbytes)
+        return step(model)
+
+    verify(model, measuring_step)
+    return held
+
+
+@pytest.mark.thorough
+def test_ranks_share_the_copy_of_the_weights_and_slice_the_gradients(ranks):
+    for in_unsplit_run, in_split_run in ranks(host_memory):
+        assert in_unsplit_run < 0.25
+        assert in_split_run < 0.75  # half of the gradient
+
+
+def changed_weights(can_share):
+    model = around(nn.Tanh())
+    model[2].bias.data += rank()
+    before = [p.clone() for p in model.parameters()]
+    group = Adapter.needed(model).context.runtime.group
+    no_file = mock.patch("os.memfd_create", side_effect=OSError)
+    with contextlib.nullcontext() if can_share else no_file:
+        with contextlib.suppress(KeyError), model_state.restoring(model, True, group):
+            for p in model.parameters():
+                p.data.mul_(2 + rank())
+            if rank() == 1:
+                raise KeyError
+    assert all(map(torch.equal, model.parameters(), before))
+
+    def changing_step(model):
+        model[0].weight.data.mul_(2)
+        return step(model)
+
+    model = around(nn.Tanh())
+    before = model[0].weight.clone()
+    verify(model, changing_step)
+    assert model[0].weight.equal(before)
+
+
+@pytest.mark.parametrize("can_share", [True, False])
+def test_each_rank_gets_its_own_weights_back_even_if_it_fails_alone(ranks, can_share):
+    ranks(changed_weights, can_share)

@@ -48,9 +48,20 @@ class NothingSplitError(Error):
 @dataclasses.dataclass
 class _Result:
     loss: float
-    gradients: dict[str, Tensor]  # of the model's parameters, by name
+    # All ranks have the same gradients of the model's parameters, so each keeps one slice of each.
+    # A run that is compared with an earlier one keeps only the distances from its slices.
+    slices: dict[str, Tensor]
+    distances: dict[str, float]
     outside: dict[Tensor, Tensor]  # this rank's gradient of each other leaf
     has_drawn: bool  # random numbers
+
+
+class _Squares(NamedTuple):
+    """Sums of squares over one gradient."""
+
+    expected: float
+    error: float
+    elements: float
 
 
 class _OutputKey(NamedTuple):
@@ -85,12 +96,13 @@ class Comparison:
         expected, difference = self._compare()
         if difference is None:
             return self._summary()
-        between_unsplit_runs = self._difference(self._run(split=False), expected)
-        if self._of_any_rank(between_unsplit_runs):
+        repeated = self._run(split=False, expected=expected)
+        if self._of_any_rank(self._difference(repeated, expected)):
             raise Error(
                 "verify cannot compare this step, since two unsplit runs of it differ; let it "
                 "use a fresh copy of one batch, and change no other state"
             )
+        expected.slices.clear()  # the next runs have their own
         wide = dataclasses.replace(self)
         if wide._agrees_in_f32():
             warn(
@@ -151,7 +163,7 @@ class Comparison:
             dtypes.add(torch.float16)  # which is as precise as TF32
         self.tolerance = max(_TOLERANCES.get(dtype, 0.0) for dtype in dtypes)
         before = self.latest_split()
-        actual = self._run(split=True)
+        actual = self._run(split=True, expected=expected)
         if any(self._everyone.objects(self.latest_split() is before)):
             raise NothingSplitError(
                 "verify has nothing to compare, since the step splits no call of the model"
@@ -183,7 +195,7 @@ class Comparison:
         runtime = self.context.runtime
         history = runtime.history
         with (
-            model_state.restoring(self.model, weights=not self._compares_only_loss),
+            model_state.restoring(self.model, not self._compares_only_loss, self._everyone),
             torch.enable_grad(),
         ):
             with self.split() if split else self.unsplit():
@@ -191,7 +203,7 @@ class Comparison:
         runtime.jobs.commit()
         runtime.history = history  # later dropout masks depend on it
 
-    def _run(self, split: bool) -> _Result:
+    def _run(self, split: bool, expected: _Result | None = None) -> _Result:
         is_separate = self.is_own_call is not None  # then only a call with gradients is split
         with (
             self._trial(split),
@@ -202,26 +214,35 @@ class Comparison:
             loss = self.step()
             if not isinstance(loss, Tensor) or loss.numel() != 1:
                 raise Error("the step of verify must return the loss, a tensor of one element")
-            has_drawn = streams.torch_digests(device) != before
-            gradients, outside = ({}, {}) if self._compares_only_loss else self._gradients(loss)
-            value = whole(loss).item()
+            result = _Result(math.nan, {}, {}, {}, streams.torch_digests(device) != before)
+            if not self._compares_only_loss:
+                self._add_gradients(result, loss, expected)
+            result.loss = whole(loss).item()
         if self.per_rank and not is_separate:  # a split call may return the loss of all samples
-            value = sum(self._everyone.objects(value)) / self._everyone.size
-        return _Result(value, gradients, outside, has_drawn)
+            result.loss = sum(self._everyone.objects(result.loss)) / self._everyone.size
+        return result
 
-    def _gradients(self, loss: Tensor) -> tuple[dict[str, Tensor], dict[Tensor, Tensor]]:
-        """Returns those of a `_Result`. It averages the model's, which DDP may put off."""
+    def _add_gradients(self, result: _Result, loss: Tensor, expected: _Result | None) -> None:
+        """Runs the backward pass. It averages the model's gradients, which DDP may put off."""
         if not all(self._everyone.objects(loss.requires_grad)):
             raise Error(_NO_GRADIENT)
         with model_state.fresh_gradients(self.model) as reached:
             loss.backward()
-            outside = {x: x.grad.to_dense().cpu() for x in reached if x.grad is not None}
-            gradients = {}
+            result.outside = {x: x.grad.to_dense().cpu() for x in reached if x.grad is not None}
             for name, p in self.model.named_parameters():
-                if p.requires_grad:
-                    local = torch.zeros_like(p) if p.grad is None else p.grad
-                    gradients[name] = self._everyone.mean(local).cpu()
-        return gradients, outside
+                if not p.requires_grad:
+                    continue
+                own = self._own_slice(torch.zeros_like(p) if p.grad is None else p.grad)
+                if expected:
+                    result.distances[name] = _norm(own - expected.slices[name])
+                else:
+                    result.slices[name] = own
+
+    def _own_slice(self, gradient: Tensor) -> Tensor:
+        """Returns this rank's part of the mean of `gradient`, on the host. Collective."""
+        ranks = self._everyone
+        slices = ranks.mean(gradient).flatten().tensor_split(ranks.size)
+        return slices[ranks.rank].to("cpu", copy=True)
 
     def _named_outside(self, result: _Result, leaves: list[Tensor]) -> dict[str, Tensor]:
         """Returns the gradients of `leaves` by names, averaged if need be. Collective."""
@@ -268,18 +289,28 @@ class Comparison:
             for x in expected.outside | actual.outside
             if isinstance(x, nn.Parameter) or (x in expected.outside and x in actual.outside)
         ]
-        self.gradient_count = len(expected.gradients) + len(leaves)
-        right = self._named_outside(expected, leaves) | expected.gradients
-        computed = self._named_outside(actual, leaves) | actual.gradients
-        squares = sum(_norm(x) ** 2 for x in right.values())
-        elements = sum(x.numel() for x in right.values())
-        for name, gradient in reversed(right.items()):  # as the backward pass goes
-            least = _LEAST_SHARE * math.sqrt(squares * gradient.numel() / max(elements, 1))
-            scale = max(_norm(gradient), least, sys.float_info.min)
-            error = _norm(computed[name] - gradient) / scale
+        self.gradient_count = len(expected.slices) + len(leaves)
+        right = self._named_outside(expected, leaves)
+        computed = self._named_outside(actual, leaves)
+        by_name = {name: _squares(x, _norm(computed[name] - x)) for name, x in right.items()}
+        by_name |= self._squares_of_model(actual, expected)
+        total = sum(each.expected for each in by_name.values())
+        elements = sum(each.elements for each in by_name.values())
+        for name, squares in reversed(by_name.items()):  # as the backward pass goes
+            least = _LEAST_SHARE * math.sqrt(total * squares.elements / max(elements, 1))
+            scale = max(math.sqrt(squares.expected), least, sys.float_info.min)
+            error = math.sqrt(squares.error) / scale
             if not error <= self.tolerance:
                 return f"the gradient of {name} is off by {error:.2%}"
         return None
+
+    def _squares_of_model(self, actual: _Result, expected: _Result) -> dict[str, _Squares]:
+        """Adds up those of all ranks' slices. Collective."""
+        if not expected.slices:
+            return {}
+        own = [_squares(x, actual.distances[name]) for name, x in expected.slices.items()]
+        sums = self._everyone.sum(torch.tensor(own, dtype=torch.float64, device="cpu")).tolist()
+        return {name: _Squares(*row) for name, row in zip(expected.slices, sums, strict=True)}
 
     def _mismatch(self, difference: str) -> Error:
         """Returns the error for a real difference, with the module where it begins."""
@@ -292,16 +323,19 @@ class Comparison:
 
     def _first_different_module(self) -> str | None:
         """Hooks may change the route of a split call, so they get runs of their own."""
-        expected = self._outputs(split=False)
-        actual = self._outputs(split=True)
+        expected: dict[_OutputKey, Tensor] = {}  # in the order in which the modules return
+        errors: dict[_OutputKey, float] = {}
+
+        def compare(key: _OutputKey, x: Tensor) -> None:
+            if key in expected:  # skipped padding is zeros
+                is_computed = x.ne(0).any(-1, keepdim=True) if x.ndim > 1 else torch.tensor(True)
+                errors[key] = _norm((x - expected[key]).where(is_computed, 0))
+
+        self._visit_outputs(split=False, visit=expected.__setitem__)
+        self._visit_outputs(split=True, visit=compare)
         found = []
         for position, (key, reference) in enumerate(expected.items()):
-            x = actual.get(key)
-            if x is None:
-                continue
-            is_computed = x.ne(0).any(-1, keepdim=True) if x.ndim > 1 else torch.tensor(True)
-            error = _norm((x - reference).where(is_computed, 0))  # skipped padding is zeros
-            if not error <= self.tolerance * _norm(reference):
+            if key in errors and not errors[key] <= self.tolerance * _norm(reference):
                 name = key.module
                 kind = type(self.model.get_submodule(name)).__name__
                 found.append((position, f"{name or 'the model itself'} ({kind})"))
@@ -309,9 +343,8 @@ class Comparison:
         _, first = min(itertools.chain(*first_by_rank), default=(0, None))
         return first
 
-    def _outputs(self, split: bool) -> dict[_OutputKey, Tensor]:
-        """Returns the outputs of the modules, in the order in which they return."""
-        outputs = {}
+    def _visit_outputs(self, split: bool, visit: Callable[[_OutputKey, Tensor], None]) -> None:
+        """Runs the step, and passes a copy of each output of a module to `visit`."""
 
         def record(name: str, output: object) -> None:
             for path, x in tensors_of(output).items():
@@ -320,11 +353,10 @@ class Comparison:
                     dtype = x.dtype if x.itemsize > 1 else torch.float32  # float8 has no operators
                     copy = whole(x).detach().to("cpu", dtype, copy=True)
                     if self.is_own_call is None or self.is_own_call():
-                        outputs[key] = copy
+                        visit(key, copy)
 
         with self._trial(split), model_state.watching(self.model, record):
             self.step()
-        return outputs
 
 
 def step_of_call(
@@ -372,10 +404,10 @@ def _may_use_tf32(model: nn.Module) -> bool:
     if not torch.cuda.is_initialized():
         return False
     has_convolution = any("Conv" in type(module).__name__ for module in model.modules())
-    return has_convolution or _has_tf32_products()
+    return has_convolution or has_tf32_products()
 
 
-def _has_tf32_products() -> bool:
+def has_tf32_products() -> bool:
     """The newer setting also shows the older ones, which raise once the newer one is used."""
     if hasattr(torch.backends, "fp32_precision"):
         return bool(torch.backends.cuda.matmul.fp32_precision == "tf32")
@@ -384,6 +416,11 @@ def _has_tf32_products() -> bool:
 
 def _as_leaf(_: str, x: Tensor) -> Tensor:
     return whole(x).detach().requires_grad_(x.requires_grad)
+
+
+def _squares(expected: Tensor, distance: float) -> _Squares:
+    norm = _norm(expected)
+    return _Squares(norm * norm, distance * distance, expected.numel())
 
 
 def _norm(x: Tensor) -> float:

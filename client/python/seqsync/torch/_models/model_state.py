@@ -11,11 +11,12 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from seqsync._patches import patched
-from seqsync.torch._core import streams
+from seqsync.torch._core import host_copies, streams
 from seqsync.torch._core.structure import map_tensors
 from seqsync.torch._internals import compat
 from seqsync.torch._models import leaves
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, wrapped
+from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.parts import as_words, parts_of
 
 
@@ -79,11 +80,14 @@ def evaluating(model: nn.Module) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def restoring(model: nn.Module, weights: bool) -> Iterator[None]:
-    """Undoes the block's changes to the tensors of `model` and to the random streams."""
+def restoring(model: nn.Module, weights: bool, group: Group | None = None) -> Iterator[None]:
+    """Undoes the block's changes to the tensors of `model` and to the random streams.
+
+    With a `group`, entering it is collective, and the ranks of a host share their equal copies.
+    """
     buffers = {module: dict(compat.buffers_of(module)) for module in model.modules()}
     tensors = [*(model.parameters() if weights else []), *model.buffers()]
-    values = list(map(_copy_values, tensors))
+    values = _share_values(group, tensors) if group else list(map(_copy_values, tensors))
     device = torch.device("cuda" if torch.cuda.is_initialized() else "cpu")
     rewind_streams = streams.snapshot(device)
     try:
@@ -136,6 +140,13 @@ def _stored_words(x: Tensor) -> list[Tensor]:
 
 def _copy_values(x: Tensor) -> list[Tensor]:
     return [words.to("cpu", copy=True) for words in _stored_words(x)]
+
+
+def _share_values(group: Group, tensors: list[Tensor]) -> list[list[Tensor]]:
+    """Like `_copy_values` of each tensor, with one copy for the ranks of a host. Collective."""
+    words = list(map(_stored_words, tensors))
+    copies = iter(host_copies.shared(group, [x for parts in words for x in parts]))
+    return [[next(copies) for _ in parts] for parts in words]
 
 
 def _restore_values(x: Tensor, saved: list[Tensor]) -> None:
