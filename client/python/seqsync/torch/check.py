@@ -3,9 +3,9 @@
     torchrun --nproc-per-node 8 -m seqsync.torch.check [--bench]
 
 Starts two ranks unless a launcher has started it. Prints the largest relative error of the output
-and the gradients against float64. Exits with 1 if one is above 1e-5 in float32, or, in half
-precision, above both the dtype's epsilon and twice the error of PyTorch's own attention. On the
-device transport, each line ends with the attention kernels that rank 0 has run.
+and the gradients against float64. Exits with 1 if one is above twice the error of one process, and
+also above 1e-5 and the epsilon of the dtype, or of TF32 if that is on. On the device transport,
+each line ends with the attention kernels that rank 0 has run.
 
 Each kernel of an installed library, such as FlashAttention or Liger, is compared with itself in one
 process. It fails above 1e-4, or 4 times the dtype's epsilon in half precision. A kernel that
@@ -26,9 +26,11 @@ from typing import NamedTuple
 
 import torch
 from torch import Tensor
+from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from seqsync.torch import Context, Mask, _timing, parallelize, rank, world_size
 from seqsync.torch._kernels.options import Options
+from seqsync.torch._models.comparison import has_tf32_products
 from seqsync.torch._samples import all_samples
 from seqsync.torch._samples.report import check_kernels
 
@@ -39,6 +41,7 @@ DROPOUT = 0.25
 SOFTCAP = 2.0
 SLOPES = torch.linspace(0, 0.1, HEADS)
 SINKS = torch.linspace(-1, 3, HEADS)
+LEAST_LIMIT = 1e-5  # of an error, since long sums in float32 depend on their order
 
 
 class Case(NamedTuple):
@@ -174,10 +177,39 @@ def _kernels(context: Context) -> str:
     return ", ".join(name for name, _ in step.state.kernels) if step else ""
 
 
+def _takes_tf32(dtype: torch.dtype, device: torch.device) -> bool:
+    if dtype != torch.float32 or device.type != "cuda":
+        return False
+    return has_tf32_products() and torch.cuda.get_device_capability(device) >= (8, 0)
+
+
+def _error_of_one_process(case: Case, inputs: list[Tensor], exact: list[Tensor]) -> float:
+    """Returns the largest error of the ways in which PyTorch may compute the attention."""
+    whole = functools.partial(_whole, case)
+    # Fused kernels differentiate from a rounded output. The device may not choose one.
+    results = [_run(whole, inputs), _run(whole, [x.cpu() for x in inputs])]
+    if _takes_tf32(inputs[0].dtype, inputs[0].device):
+        with sdpa_kernel(SDPBackend.MATH):  # only plain products round to it
+            results.append(_run(whole, inputs))
+    return max(_error(each, exact) for each in results)
+
+
+def _limit(own: float, dtype: torch.dtype, device: torch.device) -> float:
+    """Returns the largest error that counts as rounding, if one process has the error `own`."""
+    precision = torch.float16 if _takes_tf32(dtype, device) else dtype  # both keep 10 bits
+    return max(2 * own, torch.finfo(precision).eps, LEAST_LIMIT)
+
+
 def _report(
-    name: str, dtype: torch.dtype, split: str, error: float, own: float, kernels: str = ""
+    name: str,
+    dtype: torch.dtype,
+    device: torch.device,
+    split: str,
+    error: float,
+    own: float,
+    kernels: str = "",
 ) -> bool:
-    right = error <= (1e-5 if dtype == torch.float32 else max(2 * own, torch.finfo(dtype).eps))
+    right = error <= _limit(own, dtype, device)
     if rank() == 0 or not right:
         verdict = "ok" if right else f"FAILED on rank {rank()}"
         line = f"{name:12}{dtype!s:16}{split:7}{error:<10.1e}{own:<13.1e}{verdict}  {kernels}"
@@ -205,20 +237,18 @@ def check(device: torch.device, transport: str = "auto") -> bool:
         keys = sum(case.context_lengths or case.lengths), KV_HEADS, HEAD_DIM
         inputs = [torch.randn(size, generator=generator) for size in (queries, keys, keys, queries)]
         inputs = [x.bfloat16().half() for x in inputs]  # exact in every dtype
-        whole = functools.partial(_whole, case)
-        exact = _run(whole, [x.double() for x in inputs])
+        exact = _run(functools.partial(_whole, case), [x.double() for x in inputs])
         for dtype in dtypes:
             converted = [x.to(device, dtype) for x in inputs]
-            # Fused kernels differentiate from a rounded output. The device may not choose one.
-            places = converted, [x.cpu() for x in converted]
-            own = max(_error(_run(whole, each), exact) for each in places)
+            own = _error_of_one_process(case, converted, exact)
             for context in contexts:
                 error = _error(_run(functools.partial(_split, context, case), converted), exact)
-                passed &= _report(case.name, dtype, context.split, error, own, _kernels(context))
+                kernels = _kernels(context)
+                passed &= _report(case.name, dtype, device, context.split, error, own, kernels)
     for context in contexts:
         context.close()
     error, own = _model_errors(device, transport)
-    return _report("model", torch.float32, "auto", error, own) and passed
+    return _report("model", torch.float32, device, "auto", error, own) and passed
 
 
 def main() -> int:
