@@ -15,6 +15,9 @@ _PARAMETER_FLOPS = 3 * 2  # of a token and a parameter, likewise
 # What a GPU loses by merging partial results, even with the script's kernel. Both are estimates.
 MERGE_SLOWDOWN = 1.05  # for its smaller kernel calls, and its copies and sums in float32
 MERGE_SECONDS = 3e-4  # in each layer, for its further launches
+# The bandwidths of GPUs, unless they are given or are measured to be lower.
+NVLINK = 2e11
+NETWORK = 5e10
 
 
 @dataclasses.dataclass(frozen=True)
@@ -27,11 +30,12 @@ class Speeds:
         flops: The floating-point operations per second that a rank reaches in attention. The
             default is 3e14 with the device transport, and 5e10 with the daemon's. If the daemons
             are on several hosts, it is 5e10 for each thread, or 1e11 with AVX-512.
-        bandwidth: The bytes per second that a node receives from other nodes. The default is 5e10
-            with the device transport. On CPUs it is measured once, and rounded to a power of ten
-            in bits per second.
+        bandwidth: The bytes per second that a node receives from other nodes. By default it is
+            measured once. Between GPUs it is rounded to 5e10, 1e10, 2e9 or 1e8, and between CPUs to
+            a power of ten in bits per second. With Gloo, the default is 5e10.
         local_bandwidth: The bytes per second that a rank receives from others on its node, with
-            the device transport. The default is 2e11.
+            the device transport. Between GPUs it is measured once by default, and rounded to 2e11,
+            2e10 or 4e9. With Gloo, the default is 2e11.
 
     Raises:
         Error: A speed is not a number from 1 to 1e18.
@@ -52,7 +56,7 @@ class Speeds:
 
 
 def of_devices(speeds: Speeds) -> tuple[float, float, float]:
-    return speeds.flops or 3e14, speeds.bandwidth or 5e10, speeds.local_bandwidth or 2e11
+    return speeds.flops or 3e14, speeds.bandwidth or NETWORK, speeds.local_bandwidth or NVLINK
 
 
 def describe(

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from seqsync.torch._plan.shapes import Bucket, Layer, Tile
+from seqsync.torch._plan.workload import Speeds
 
 _numbers = itertools.count()
 
@@ -65,6 +66,10 @@ class Transport(abc.ABC):
 
     def open_communicators(self, device: torch.device) -> None:  # noqa: B027
         """Takes the memory of `device` now that exchanges would take at first use. Collective."""
+
+    def complete_speeds(self, given: Speeds) -> Speeds:
+        """Adds the measured bandwidths between GPUs that `given` lacks. Collective at first."""
+        return given
 
     def begin_log(self) -> None:  # noqa: B027
         """Lets exchanges of attention start without a comparison of the ranks, until `end_log`."""

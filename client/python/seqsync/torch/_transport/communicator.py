@@ -162,10 +162,22 @@ class Communicators:
                 torch.cuda.empty_cache()  # NCCL allocates outside of PyTorch's cache
         communicator = Communicator(self._backend(ranks, purpose), ranks, self.watch)
         if self.device.type == "cuda":
-            # NCCL connects at the first call, which needs all ranks. Transfers may lack some.
-            one = torch.zeros(1, dtype=torch.float32, device=self.device)
-            communicator.start("allreduce", [one], dist.AllreduceOptions())()
+            self._warm_up(communicator, purpose)
         return communicator
+
+    def _warm_up(self, communicator: Communicator, purpose: str) -> None:
+        """Has NCCL allocate its buffers now. It does that at the first use of each connection.
+
+        The first call also needs all ranks, of which later transfers may lack some.
+        """
+        ones = [1] * len(communicator.ranks)
+        x = torch.zeros(len(ones), dtype=torch.float32, device=self.device)
+        if purpose == "exchanges":  # every pair of ranks
+            options = dist.AllToAllOptions()
+            communicator.start("alltoall_base", torch.empty_like(x), x, ones, ones, options)()
+        if communicator.ranks == self.ranks:  # the trees and rings of collectives
+            communicator.start("allreduce", [x], dist.AllreduceOptions())()
+            communicator.start("broadcast", [x], dist.BroadcastOptions())()
 
     def _backend(self, ranks: range, purpose: str) -> Any:
         if self._given and (ranks, purpose) == (self.ranks, "exchanges"):
@@ -199,6 +211,12 @@ def connect(group: Group, job: Job, device: torch.device, given: Any) -> Communi
         store = _store_of_script(group) if given else _own_store(group, job)
         _open[key] = Communicators(session, device, store, _node_size(group, job), given)
     return _open[key]
+
+
+def of_gpus(group: Group) -> Communicators | None:
+    """Returns NCCL's communicators for the ranks of `group`, if they have connected."""
+    ranks = "cuda", group.transport.first_rank, group.size
+    return next((links for key, links in _open.items() if key[:3] == ranks), None)
 
 
 def _why_not(group: Group, job: Job, device: torch.device) -> str | None:

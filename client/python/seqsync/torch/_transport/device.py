@@ -23,7 +23,8 @@ from torch import Tensor
 from seqsync.errors import Error
 from seqsync.torch._internals.compat import in_backward, unrecorded
 from seqsync.torch._plan.shapes import Bucket
-from seqsync.torch._transport import communicator, exchanges
+from seqsync.torch._plan.workload import Speeds
+from seqsync.torch._transport import communicator, exchanges, gpu_links
 from seqsync.torch._transport.base import Part
 from seqsync.torch._transport.buckets import BucketQueue
 from seqsync.torch._transport.communicator import Bytes, Communicators
@@ -74,6 +75,7 @@ class DeviceTransport(HostTransport):
         self._may_log = False
         self._vote: _Vote | None = None
         self._since_vote: set[int] = set()  # the checksums of the exchanges
+        self._speeds: dict[Speeds, Speeds] = {}  # the latest that were given, and completed
 
     def serves(self, device: torch.device) -> bool:
         if device.type != "cuda" and (device.type != "cpu" or self._choice == "auto"):
@@ -289,15 +291,23 @@ class DeviceTransport(HostTransport):
     def open_communicators(self, device: torch.device) -> None:
         if self.size == 1 or not self.serves(device):
             return
-        # NCCL connects two ranks at their first message, and a ring at its first broadcast.
         links = self._communicators(device)
-        ones = [1] * self.size
-        x = torch.zeros(self.size, dtype=torch.float32, device=device)
-        self.all_to_all(x, ones, ones)
-        self.broadcast(x)
         same_heads = links.ranks[links.node.index(self.rank) :: len(links.node)]
-        count = len(same_heads)
-        self.start_transfers(x[:count], ones[:count], ones[:count], same_heads)()
+        with self._agreed(links, "the opening of communicators"):
+            for ranks in (links.ranks, links.node, same_heads):
+                if len(ranks) > 1:
+                    links.of(ranks)
+
+    @unrecorded
+    def complete_speeds(self, given: Speeds) -> Speeds:
+        links = communicator.of_gpus(self._host)
+        if links is None:
+            return given
+        if given not in self._speeds:
+            nodes = self._job.hardware(self._host).nodes
+            with self._agreed(links, "the measurement of the links"):
+                self._speeds = {given: gpu_links.complete(given, links, self._host, nodes)}
+        return self._speeds[given]
 
     def all_to_all(self, x: Tensor, send: Sequence[int], receive: Sequence[int]) -> Tensor:
         if not self._moves(x):

@@ -111,7 +111,7 @@ class Job:
     ) -> tuple[float, float, float]:
         """The fields of `_c.CallRates` for ranks that compute on `device`. Collective at first."""
         if device.type != "cpu":
-            return workload.of_devices(given)
+            return workload.of_devices(group.transport.complete_speeds(given))
         speeds = self.cpu_speeds(group, given) or given
         flops = speeds.flops or self.hardware(group).flops
         return flops, speeds.bandwidth or hardware.FAST, _MEMORY_BANDWIDTH
@@ -233,6 +233,7 @@ class Job:
                 () if layer.cross else batch.lengths,
                 masks,
             )
+            speeds = group.transport.complete_speeds(speeds)
             self._schedules[layer] = Schedule(plan, agreed, speeds, group.rank, pads)
         return self._schedules[layer]
 
