@@ -317,6 +317,28 @@ def global_hook_warning(has_other_hooks: Callable[[], bool]) -> None:
     names["_has_any_global_hook"] = has_hooks_of_script
 
 
+def operator_results(names: Iterable[str], check: Callable[[str, Any], None]) -> object:
+    """Passes the name and the first result of these ATen operators to `check`, while the returned
+    library lives. A dispatch mode would slow down all operators, and turn off `torch.compile`."""
+    import torch
+
+    library = torch.library.Library("aten", "IMPL")  # type: ignore[no-untyped-call]
+    key = torch.DispatchKey.BackendSelect  # type: ignore[attr-defined]
+
+    def kernel(name: str, overload: Any, keys: Any, *args: Any, **kwargs: Any) -> Any:
+        result = overload.redispatch(keys.remove(key), *args, **kwargs)
+        check(name, result[0] if isinstance(result, tuple) else result)
+        return result
+
+    for name in names:
+        operator = getattr(torch.ops.aten, name)
+        for overload in (getattr(operator, each) for each in operator.overloads()):
+            if overload.has_kernel_for_dispatch_key(torch.DispatchKey.CUDA):  # type: ignore[attr-defined]
+                checked = functools.partial(kernel, name, overload)
+                library.impl(overload, checked, key.name, with_keyset=True)  # type: ignore[no-untyped-call]
+    return library
+
+
 def global_optimizer_hook(hook: Function) -> None:
     """Calls `hook` after each step of any optimizer, since the script passes none to seqsync."""
     sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook(hook)

@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 from torch.utils.hooks import unserializable_hook
 
-from seqsync.torch._core import out_of_memory, replicas, streams
+from seqsync.torch._core import out_of_memory, replicas, streams, unlike_gpus
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.jobs import ZIGZAG_SEQUENCES
 from seqsync.torch._core.readings import Readings
@@ -89,7 +89,8 @@ class Call:
             yield
             return
         with streams.seeded(device, self._seed + layer, 0) as usage:
-            yield
+            with unlike_gpus.shared_draws(self.group, device):
+                yield
         self.runtime.dropout.used_local_rng |= usage.was_used
 
     @compat.unrecorded

@@ -136,6 +136,7 @@ class Context(Settings):
         self.wire_format = wire_format
         # For the rest of the package. It is no part of the public API.
         self.runtime: Runtime = Runtime(self, Counter())
+        self.runtime.jobs.shares_streams = same_rng
 
         if isinstance(min_ranks, bool) or not isinstance(min_ranks, int) or min_ranks < 0:
             raise Error(f"min_ranks is {min_ranks!r}; it must be an int from 0 to the world size")
@@ -152,6 +153,7 @@ class Context(Settings):
         runtime.equalize()
         if same_rng:
             replicas.equalize_rng(runtime.group, runtime.device)
+        runtime.jobs.compare_gpus()
 
     def _check_elastic_options(self, same_rng: bool) -> None:
         if not same_rng:

@@ -25,7 +25,7 @@ from torch import nn
 
 from seqsync._session import Session, launched_ranks
 from seqsync.errors import Error
-from seqsync.torch._core import owners
+from seqsync.torch._core import owners, unlike_gpus
 from seqsync.torch._core.gradients import Gradients
 from seqsync.torch._core.readings import LatestLoss
 from seqsync.torch._core.settings import Settings
@@ -96,6 +96,7 @@ class Jobs:
         self.min_ranks = 0  # not 0 in an elastic job
         # If set, the context has only these ranks, and another one looks after the parameters.
         self.subgroup: range | None = None
+        self.shares_streams = False  # whether the script draws the same numbers on all ranks
         self.is_training = False  # whether the latest step has gradients
         self.loss = LatestLoss()
         self.layers = layers  # each shape of attention so far, with its calls in one step
@@ -243,6 +244,7 @@ class Jobs:
     def close(self) -> None:
         """Ends the open step, and releases the shared memory."""
         self.commit()
+        unlike_gpus.share_script(self, None)
         self.current.session.close()
         if self.world:
             self.world.close()
@@ -253,6 +255,11 @@ class Jobs:
         """Waits for the ranks that still read a sharded tensor, and sends them its shards."""
         if self.before_collective:
             self.before_collective()
+
+    def compare_gpus(self) -> None:
+        """Has later random numbers refused if the group cannot share them. Collective at first."""
+        if self.shares_streams:
+            unlike_gpus.share_script(self, unlike_gpus.find(self.group, self.device))
 
     def begin_log(self) -> None:
         """Begins a pass that ends with the transport's `end_log`.
@@ -303,6 +310,8 @@ class Jobs:
         # With "measured", the daemons follow the speed of each rank and link themselves.
         self.planned_for = None if batch.placement == "measured" else self._cpu_speeds()
         speeds = self.planned_for or self._settings.speeds
+        if self._attends_on_device():
+            speeds = self.group.transport.complete_speeds(speeds)
         self.current.begin(batch, self.group, self._work_per_token, speeds, assumed)
 
     def commit(self) -> None:

@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from seqsync._session import Session, launched_world_size
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._core import replicas, weights
+from seqsync.torch._core.allocator import LargestShard
 from seqsync.torch._core.backward import BackwardPasses
 from seqsync.torch._core.cudnn_plans import KernelChoices, PlanHistory
 from seqsync.torch._core.jobs import GroupPosition, Jobs
@@ -69,6 +70,7 @@ class Runtime:
         self.dropout = Dropout()
         self.cudnn_plans = PlanHistory()
         self._kernel_choices = KernelChoices(self.cudnn_plans)  # for all steps of the latest call
+        self._largest_shard = LargestShard()
         self.in_split_call = False  # whether a model's split forward pass is running
         self.is_decoding = False  # whether `generate` is running, and has made its first call
         self.weights = weights.Weights()
@@ -152,6 +154,8 @@ class Runtime:
         else:
             differing = self._follow_weights(parameters, is_shared, values)
 
+        if is_shared:
+            self.jobs.compare_gpus()  # the model may have moved
         self.jobs.is_training = torch.is_grad_enabled()
         gradients.after_call |= not compat.in_backward()
         # A head may be trained on outputs without gradients.
@@ -227,6 +231,7 @@ class Runtime:
             self.keeps_attention,
             self._kernel_choices,
         )
+        self._largest_shard.prepare_for(state.layout.count)
         return Step(state)
 
     def serve_reads(self) -> None:

@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from seqsync.torch._core import unlike_gpus
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.memory import checksum
 
@@ -142,7 +143,8 @@ def seeded(device: torch.device, *numbers: int) -> Iterator[Usage]:
     restore_torch(device, initial)
     usage = Usage()
     try:
-        yield usage
+        with unlike_gpus.own_draws():
+            yield usage
         usage.was_used = not all(map(torch.equal, initial, torch_states(device)))
     finally:
         restore_torch(device, saved)
@@ -189,7 +191,8 @@ def common(group: Group, device: torch.device, are_different: bool | None = None
     """
     lent = [] if are_different is False else lend(group, device, bool(are_different))
     try:
-        yield
+        with unlike_gpus.shared_draws(group, device):
+            yield
     finally:
         for stream, earlier_state, digest in lent:
             was_used = _digest(stream.get()) != digest

@@ -18,6 +18,7 @@ from torch import nn
 
 from seqsync._patches import patched
 from seqsync.errors import warn
+from seqsync.torch._core import unlike_gpus
 from seqsync.torch._core.context import Context
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.module_tree import is_trainable, listed_modules
@@ -87,7 +88,8 @@ class AdapterState:
     @contextlib.contextmanager
     def unsplit(self) -> Iterator[None]:
         with patched(self, "suspended", True), patched(self, "search", None), entered(None):
-            yield
+            with unlike_gpus.own_draws():
+                yield
 
     def explain(self) -> Report:
         """Prints and returns the report of the latest step."""

@@ -21,7 +21,7 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.errors import Error, UnsupportedError, warn
-from seqsync.torch._core import streams
+from seqsync.torch._core import streams, unlike_gpus
 from seqsync.torch._core.descriptions import Description, describe, warn_of_hidden_data
 from seqsync.torch._core.handshakes import Intent
 from seqsync.torch._core.inputs import (
@@ -155,6 +155,8 @@ def _settle_inputs(
             cause = (
                 of_modes or adapter.remedy_for_inputs or mismatches.explain_inputs(context, module)
             )
+            if gpus := unlike_gpus.find(group, device_of(module, tensors_of(inputs).values())):
+                cause = f"{gpus}, so draw noise on the CPU; if the input has none, {cause}"
             raise Error(f"{difference.text}; {cause}", "BATCH_MISMATCH")
     if rounded:
         _warn_of_rounding(runtime, rounded)

@@ -24,7 +24,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from seqsync.errors import Error, UnsupportedError, warn
-from seqsync.torch._core import streams
+from seqsync.torch._core import streams, unlike_gpus
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._models.separate.packing import broadcast, pack
 from seqsync.torch._models.turns import checks, wrappers
@@ -107,6 +107,9 @@ class Rotation:
             for index in range(self.size):
                 self.index = index
                 self._serve_reads()
+                if index == 0:
+                    shared = unlike_gpus.shared_draws(self._runtime.group, self._device)
+                    self._changes.enter_context(shared)
                 sent = own if self.is_own else None
                 received = broadcast(self._runtime.group, self.owner, sent, self._device)
                 theirs, their_streams = received.unpack()

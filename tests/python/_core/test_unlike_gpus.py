@@ -1,0 +1,166 @@
+"""GPUs of different models draw different large tensors from one random state."""
+
+import copy
+import functools
+import re
+
+import mock_gpu
+import pytest
+import torch
+import torch.distributed as dist
+from parity import assert_same_gradients, pair
+from torch import nn
+
+import seqsync.torch
+from seqsync.torch import Context, parallelize, rank, turns, unsplit
+from seqsync.torch._models.separate.adapter import SeparateAdapter
+
+UNLIKE = [mock_gpu.settings(capability=86), mock_gpu.settings(capability=89)]
+ALIKE = 72 * 1536  # the threads of the smaller GPU, and so the elements that both draw alike
+LARGE = 2 * ALIKE
+NAMES = re.escape("rank 0 (NVIDIA A10 (mock)) and rank 1 (NVIDIA L40S (mock))")
+
+
+def refused():
+    return pytest.raises(seqsync.Error, match=NAMES)
+
+
+def noise(elements):
+    """Returns the last numbers of a draw, which are the first to differ."""
+    return torch.randn(elements, device="cuda")[-2048:].view(1, 256, 8)
+
+
+class Denoiser(nn.Module):
+    def __init__(self, draws=0):
+        super().__init__()
+        self.draws = draws
+        self.qkv = nn.Linear(8, 96, device="cuda")
+        self.out = nn.Linear(32, 8, device="cuda")
+
+    def forward(self, x):
+        if self.draws:
+            x = x + noise(self.draws)
+        q, k, v = self.qkv(x).unflatten(-1, (3, 4, 8)).permute(2, 0, 3, 1, 4)
+        mixed = nn.functional.scaled_dot_product_attention(q, k, v)
+        return self.out(mixed.transpose(1, 2).flatten(2))
+
+
+def in_turns(folder):
+    dist.init_process_group("nccl", f"file://{folder}/store", rank=rank(), world_size=2)
+
+    def trained(loop, elements):
+        torch.manual_seed(0)
+        model = nn.parallel.DistributedDataParallel(Denoiser())
+        torch.manual_seed(rank())
+        for latents in loop(model, noise(LARGE)):  # which is this rank's own
+            target = noise(elements)
+            (model(latents + 1e-6 * target) - target).square().mean().backward()
+        return model
+
+    assert_same_gradients(trained(turns, ALIKE), trained(lambda _, batch: [batch], ALIKE))
+    with refused():
+        trained(turns, ALIKE + 1)
+    noise(LARGE)
+
+
+def test_turns_share_small_draws_and_refuse_large_ones(gpus, tmp_path):
+    gpus(in_turns, tmp_path, env=UNLIKE)
+
+
+def every_operator():
+    ones = torch.ones(LARGE, device="cuda")
+    draws = [
+        lambda: torch.rand(LARGE, device="cuda"),
+        lambda: torch.randint(9, (LARGE,), device="cuda"),
+        lambda: torch.randn(LARGE, device="cuda", generator=torch.Generator("cuda")),
+        lambda: torch.normal(ones, 1.0),
+        lambda: torch.normal(0.0, ones),
+        lambda: torch.normal(0, 1, (LARGE,), device="cuda"),
+        lambda: torch.bernoulli(ones / 2),
+        lambda: torch.bernoulli(ones, 0.5),
+        lambda: torch.multinomial(ones, 1),
+        lambda: nn.functional.dropout(ones),
+        lambda: nn.functional.dropout(ones.clone(), inplace=True),
+        lambda: nn.functional.gumbel_softmax(ones),
+        lambda: nn.functional.rrelu(-ones, training=True),
+        lambda: ones.clone().cauchy_(),
+        lambda: ones.clone().geometric_(0.5),
+        lambda: ones.clone().log_normal_(),
+        torch.inference_mode()(lambda: torch.randn_like(ones)),
+    ]
+    context = Context(Denoiser())
+    for number, draw in enumerate(draws):
+        with refused():
+            draw()
+            pytest.fail(f"draw {number} has passed")
+        with context.local_rng("cuda"):
+            draw()
+    with refused():
+        torch.randperm(LARGE, device="cuda")
+    torch.randn(LARGE)
+    context.close()
+    noise(LARGE)
+
+
+def test_every_random_operator_is_refused(gpus):
+    gpus(every_operator, env=UNLIKE)
+
+
+def one_batch():
+    model, reference = pair(Denoiser(draws=ALIKE))
+    for each in (model, reference):
+        torch.manual_seed(1)
+        each(noise(ALIKE)).square().mean().backward()
+    assert_same_gradients(model, reference)
+    if rank() == 0:
+        with unsplit(model):
+            noise(LARGE)
+    with refused():
+        noise(LARGE)
+
+
+def moved_later():
+    model = parallelize(Denoiser().cpu()).cuda()
+    x = noise(LARGE)  # before the ranks know their GPUs
+    with refused():
+        model(x)
+    with refused():
+        noise(LARGE)
+
+
+@pytest.mark.parametrize("script", [one_batch, moved_later])
+def test_a_script_with_one_batch_shares_all_its_draws(gpus, script):
+    gpus(script, env=UNLIKE)
+
+
+def own_batches(kind):
+    model = parallelize(Denoiser(), per_rank_batches=kind)
+    torch.manual_seed(rank())
+    model(noise(LARGE)).sum().backward()
+    if kind == "separate":
+        SeparateAdapter.needed(model)._splits_all = True
+    x = noise(LARGE)
+    model.draws = LARGE
+    with refused():
+        model(x)
+
+
+@pytest.mark.parametrize("kind", [True, "separate"])
+def test_ranks_with_their_own_batches_share_only_the_draws_of_a_call(gpus, kind):
+    gpus(own_batches, kind, env=UNLIKE)
+
+
+def large_draws(**options):
+    reference = Denoiser(draws=LARGE)
+    model = parallelize(copy.deepcopy(reference), **options)
+    outputs = []
+    for each in (model, reference):
+        torch.manual_seed(1)
+        outputs.append(each(noise(LARGE)))
+    torch.testing.assert_close(*outputs)
+
+
+@pytest.mark.thorough
+def test_groups_of_equal_gpus_draw_what_they_like(gpus):
+    in_pairs = [UNLIKE[0], UNLIKE[0], UNLIKE[1], UNLIKE[1]]
+    gpus(functools.partial(large_draws, cp_size=2), workers=4, env=in_pairs)
