@@ -1,4 +1,4 @@
-"""Counts the work of the device transport on simulated GPUs. It measures no time."""
+"""Counts the work of the device transport on mock GPUs. It measures no time."""
 
 import argparse
 import json
@@ -8,9 +8,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-os.environ["TORCH_DISABLE_NATIVE_JIT"] = "1"
-
-import simulated_gpu as gpu
+import mock_gpu
 import torch
 import torch.distributed as dist
 from _models.test_diffusion import wan
@@ -53,7 +51,7 @@ def layer(context, lengths, mask):
     for layers in (1, 1, 1, 2):
         with context.step(lengths, mask) as step:
             inputs = [shards(len(step.indices)) for _ in range(layers)]
-            with gpu.counting() as seen:
+            with mock_gpu.counting() as seen:
                 outputs = [step.attention(*each) for each in inputs]
                 step.sum(torch.cat(outputs)).backward()
         totals.append(seen)
@@ -66,7 +64,7 @@ def layer_rows():
     store = dist.FileStore(str(folder), RANKS)  # which removes its file
     dist.init_process_group("nccl", store=store, rank=seqsync.torch.rank(), world_size=RANKS)
     inputs = shards(512 // RANKS)
-    with gpu.counting() as ulysses:
+    with mock_gpu.counting() as ulysses:
         _timing.ulysses(*inputs).sum().backward()
     dist.destroy_process_group()
     for name, batch in BATCHES.items():
@@ -87,7 +85,7 @@ def step_syncs(model, batch):
     model, counts = seqsync.torch.parallelize(model.cuda()), []
     batch = {name: x.cuda() for name, x in batch.items()}
     for _ in range(4):
-        with gpu.counting() as seen, torch.autocast("cuda", torch.bfloat16):
+        with mock_gpu.counting() as seen, torch.autocast("cuda", torch.bfloat16):
             out = model(**batch)
             (out.loss if "labels" in batch else out.sample.float().square().mean()).backward()
         counts.append(seen["syncs"])
@@ -108,6 +106,10 @@ def model_rows():
     return rows
 
 
+def count_rows():
+    return layer_rows() + model_rows()
+
+
 def memory_rows():
     few = peak_bytes(64)
     many = peak_bytes(512)
@@ -123,9 +125,8 @@ def memory_rows():
 
 def worker(part, path):
     if part == "counts":
-        gpu.install()
-        torch.cuda.set_device(int(os.environ["RANK"]))
-        rows = layer_rows() + model_rows()
+        torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+        rows = count_rows()
     else:
         error = random_layers(28)
         name = f"relative error in f32 over Gloo, {seqsync.torch.world_size()} ranks"
@@ -140,16 +141,17 @@ def main():
     args, rows = parser.parse_args(), []
     if args.worker:
         return worker(*args.worker)
-    gpu.build()
     with tempfile.NamedTemporaryFile("r") as result:
         for part, ranks in (("counts", RANKS), *(("error", n) for n in range(1, 6))):
             command = [_library.NATIVE / "bin" / "seqctl", "run", "-w", str(ranks), "--"]
             command += [sys.executable, __file__, "--worker", part, result.name]
+            if part == "counts":
+                command = [sys.executable, Path(mock_gpu.__file__).with_name("run"), *command]
             subprocess.run(command, check=True, timeout=900)
             rows += json.loads(Path(result.name).read_text())
     rows += memory_rows()
     print_rows(rows)
-    return finish(rows, args.json, gpu="simulated")
+    return finish(rows, args.json, gpu="mock")
 
 
 if __name__ == "__main__":

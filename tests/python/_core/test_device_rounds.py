@@ -4,10 +4,10 @@ import itertools
 import random
 from unittest import mock
 
+import mock_gpu
 import pytest
 import torch
 from _transport.test_device import dense, random_layers
-from _transport.test_gpu import gpu, gpus  # noqa: F401
 from device_memory import LAYER, Peak, full_attention, peak_bytes
 from parity import assert_close
 from torch import nn
@@ -231,12 +231,12 @@ def on_gpus():
     for _ in range(2):  # the first step connects
         with context.step(100, Mask.causal(), placement="zigzag") as step:
             x = torch.randn(len(step.indices), 2, 8, device="cuda", requires_grad=True)
-            with gpu.counting() as seen:
+            with mock_gpu.counting() as seen:
                 step.sum(step.attention(x, x, x)).backward()
     assert seen["syncs"] == 0
 
 
 @pytest.mark.slow
 @pytest.mark.thorough
-def test_rounds_on_simulated_gpus_have_no_race_and_no_host_wait(gpus):  # noqa: F811
+def test_rounds_on_gpus_have_no_race_and_no_host_wait(gpus):
     gpus(on_gpus, nodes=5, workers=5)

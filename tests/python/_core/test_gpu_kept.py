@@ -1,11 +1,10 @@
-"""Kept attention in each kernel of the simulated GPU."""
+"""Kept attention in each kernel of the mock GPU."""
 
 import itertools
 
+import mock_gpu
 import pytest
-import simulated_gpu
 import torch
-from _transport.test_gpu import gpus  # noqa: F401
 from parity import gradient
 from torch import nn
 
@@ -22,7 +21,7 @@ def step_on_gpu(split, backend, run, keeps):
     with nn.attention.sdpa_kernel(backend), no_warning():
         with torch.autograd.graph.save_on_cpu():
             loss = model(x, context, run)
-        with simulated_gpu.counting() as counts:
+        with mock_gpu.counting() as counts:
             loss.backward()
     return counts["attention"], [loss, gradient(model), torch.rand(1, device="cuda")]
 
@@ -40,5 +39,5 @@ def on_gpus():
 
 
 @pytest.mark.thorough
-def test_kernels_of_gpus_with_dropout(gpus):  # noqa: F811
+def test_kernels_of_gpus_with_dropout(gpus):
     gpus(on_gpus)

@@ -1,19 +1,20 @@
-"""A model warns once if its GPU runs out of work in each layer. The simulator says when it does."""
+"""A model warns once if its GPU runs out of work in each layer. The mock says when it does."""
 
+import mock_gpu
 import pytest
-import simulated_gpu as gpu
 import torch
-from _transport.test_gpu import gpus, warned  # noqa: F401
+from gpu.support import warned
 from torch import nn
 from torch.nn import functional as F
 
 import seqsync.torch
-from seqsync.torch._core.idle_gpu import PAUSE_SECONDS, PROBED_STEPS
+from seqsync.torch._core.idle_gpu import PROBED_STEPS
 
 pytestmark = pytest.mark.slow
 
 LAYERS = 5
 STEPS = PROBED_STEPS[-1] + 2
+PROMPT_GPU = mock_gpu.settings(lag=0)  # its events pass before the host asks for them
 
 
 class Layer(nn.Module):
@@ -34,7 +35,7 @@ class Model(nn.Module):
 
     def forward(self, x, step):
         for number, layer in enumerate(self.layers):
-            gpu.Event.milliseconds_between = 1e3 * PAUSE_SECONDS * self.is_idle(step, number)
+            mock_gpu.set_idle(self.is_idle(step, number))
             x = layer(x)
         return x.square().mean()
 
@@ -48,7 +49,7 @@ def train(is_idle, compiles=False):
     steps = []
     waits = []
     for step in range(1, STEPS + 1):
-        with warned() as texts, gpu.counting() as seen:
+        with warned() as texts, mock_gpu.counting() as seen:
             model(x, step).backward()
         steps += [step for text in texts if "bound by the host" in text and "torch.compile" in text]
         waits.append(seen["syncs"])
@@ -73,10 +74,10 @@ def compiled_layers():
 
 
 @pytest.mark.thorough
-def test_a_step_that_is_bound_by_the_host_warns_once(gpus):  # noqa: F811
-    gpus(only_a_slow_host_warns, workers=2)
+def test_a_step_that_is_bound_by_the_host_warns_once(gpus):
+    gpus(only_a_slow_host_warns, workers=2, env=PROMPT_GPU)
 
 
 @pytest.mark.thorough
-def test_compiled_layers_get_no_advice_to_compile(gpus):  # noqa: F811
-    gpus(compiled_layers, workers=1)
+def test_compiled_layers_get_no_advice_to_compile(gpus):
+    gpus(compiled_layers, workers=1, env=PROMPT_GPU)

@@ -1,9 +1,9 @@
-"""Speech models on simulated GPUs, against one process: depthwise convolutions and CTC loss."""
+"""Speech models on mock GPUs, against one process: depthwise convolutions and CTC loss."""
 
 import pytest
 import torch
 import transformers
-from _transport.test_gpu import cuda, gpus  # noqa: F401
+from gpu.support import cuda
 from parity import assert_close, assert_same_gradients, pair
 
 import seqsync.torch
@@ -60,5 +60,5 @@ def train():
 
 
 @pytest.mark.thorough
-def test_conformers_with_ctc_loss_equal_one_process(gpus):  # noqa: F811
+def test_conformers_with_ctc_loss_equal_one_process(gpus):
     gpus(train)

@@ -8,7 +8,6 @@ import diffusers
 import pytest
 import torch
 from _models.test_diffusion import attention_of_pytorch_2_4, compare  # noqa: F401
-from _transport.test_gpu import gpus  # noqa: F401
 from parity import pair
 from torch import nn
 from torch.nn import functional as F
@@ -133,12 +132,12 @@ def joint_attention_on_gpus():
 
 
 @pytest.mark.thorough
-def test_a_layer_of_wan_communicates_only_in_self_attention(gpus):  # noqa: F811
+def test_a_layer_of_wan_communicates_only_in_self_attention(gpus):
     gpus(videos, "cuda", wan, workers=3)
 
 
 @pytest.mark.thorough
-def test_text_and_video_stay_on_gpus(gpus):  # noqa: F811
+def test_text_and_video_stay_on_gpus(gpus):
     gpus(joint_attention_on_gpus, workers=3)
 
 

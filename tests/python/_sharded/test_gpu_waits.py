@@ -1,14 +1,14 @@
-"""On simulated GPUs, the host's waits do not grow with the layers, and dropout is as unsplit."""
+"""On mock GPUs, the host's waits do not grow with the layers, and dropout is as unsplit."""
 
 import json
 import math
 from unittest import mock
 
+import mock_gpu
 import pytest
-import simulated_gpu as gpu
 import torch
 from _core.test_groups import seqctl
-from _transport.test_gpu import cuda, gpus, loss_of  # noqa: F401
+from gpu.support import cuda, loss_of
 from parity import assert_close, assert_same_gradients, pair
 from tiny_models import text, tiny
 from torch import nn
@@ -72,7 +72,7 @@ def waits_of_step(models, mask, mask_of, **options):
     expected = reference(x, mask.clone(), mask_of, **options)
     expected.square().mean().backward()
     model._seqsync.context.runtime.step_count = 4  # a step without the periodic comparisons
-    with gpu.counting() as seen:
+    with mock_gpu.counting() as seen:
         actual = model(x, mask.clone(), mask_of, **options)
         actual.square().mean().backward()
     assert_close(actual, expected)
@@ -151,7 +151,7 @@ def variable_lengths():
 
     waits = []
     for layers in (2, 2, 3):
-        with gpu.counting() as seen:
+        with mock_gpu.counting() as seen:
             y = model(lambda: run(split(x, (0,), 1), layers))  # noqa: B023
         waits.append(seen["syncs"])
     assert waits[1] == waits[2], waits
@@ -167,7 +167,7 @@ def padded_llama():
     expected = loss_of(reference, batch)
     waits = []
     for _ in range(4):
-        with gpu.counting() as seen:
+        with mock_gpu.counting() as seen:
             loss = loss_of(model, batch)
             loss.backward()
         waits.append(seen["syncs"])
@@ -180,7 +180,7 @@ def padded_llama():
 def losses_on_their_way():
     latest = LatestLoss()
     first, second = torch.tensor([1.0, 2.0]).cuda()
-    with gpu.counting() as seen:
+    with mock_gpu.counting() as seen:
         latest.add(first)
         with mock.patch.object(torch.cuda, "Event") as event:
             event().query.return_value = False
@@ -231,7 +231,7 @@ def parameters_beside_the_model():
     waits = []
     for count in (2, 2, 6):
         model._seqsync.context.runtime.step_count = 4
-        with gpu.counting() as seen:
+        with mock_gpu.counting() as seen:
             model(x, count).backward()
         waits.append(seen["syncs"])
     assert waits[1] == waits[2]
@@ -255,5 +255,5 @@ def all_cases():
 
 
 @pytest.mark.thorough
-def test_waits_and_dropout(gpus):  # noqa: F811
+def test_waits_and_dropout(gpus):
     gpus(all_cases)

@@ -5,10 +5,10 @@ import copy
 import weakref
 from unittest import mock
 
+import mock_gpu
 import pytest
-import simulated_gpu as gpu
 import torch
-from _transport.test_gpu import Blocks, gpus  # noqa: F401
+from _transport.test_gpu import Blocks
 from parity import assert_close
 from torch import nn
 from torch.utils.checkpoint import checkpoint
@@ -275,7 +275,7 @@ def all_cases(device):
         case(pair)
     if device == "cuda":
         loss, _ = pair.losses()
-        with gpu.counting() as seen:
+        with mock_gpu.counting() as seen:
             loss.backward()
         assert not seen["syncs"]
 
@@ -288,5 +288,5 @@ def test_means_arrive_during_the_pass_over_gloo(ranks):
 
 @pytest.mark.slow
 @pytest.mark.thorough
-def test_means_arrive_during_the_pass_on_gpus(gpus):  # noqa: F811
+def test_means_arrive_during_the_pass_on_gpus(gpus):
     gpus(all_cases, "cuda")

@@ -4,13 +4,13 @@ import contextlib
 import threading
 from unittest import mock
 
+import mock_gpu
 import pytest
-import simulated_gpu as gpu
 import torch
 import torch.distributed as dist
 from _models import test_separate
 from _transport.test_device import random_layers
-from _transport.test_gpu import gpus, in_order, process_group  # noqa: F401
+from gpu.support import process_group, with_small_buckets
 from parity import pair
 from torch import nn
 
@@ -21,34 +21,32 @@ from seqsync.torch._transport import communicator
 pytestmark = pytest.mark.slow
 
 
+def described(calls):
+    """An all-to-all with sizes is a batch of messages too, but has one for the rank itself."""
+    first = calls[0]
+    if first.peer is None:
+        return first.kind, first.ranks, []
+    if any(call.peer == rank() for call in calls):
+        return "all-to-all", first.ranks, []
+    return "transfer", first.ranks, [(call.peer, call.bytes) for call in calls]
+
+
 @contextlib.contextmanager
 def recorded():
     """The result gets the kind of each operation, the ranks of its group, and its messages."""
-    group = dist.ProcessGroupNCCL
-    run = group.run
-    transfer = group.transfer
-    operations = []
-
-    def noting_run(self, kind, *arguments):
-        operations.append((kind, self.ranks, []))
-        return run(self, kind, *arguments)
-
-    def noting_transfer(self, messages):
-        sizes = [(self.ranks[each.peer], each.tensor.nbytes) for each in messages]
-        operations.append(("transfer", self.ranks, sizes))
-        return transfer(self, messages)
-
-    with mock.patch.multiple(group, run=noting_run, transfer=noting_transfer):
-        yield operations
+    with mock_gpu.tracing() as trace:
+        yield (operations := [])
+    operations += [described(launch.calls) for launch in trace.launches if launch.calls]
 
 
 def layer(context):
     """Returns the kinds and groups of both passes of attention, but for sums."""
-    with recorded() as operations:
-        with context.step(64, placement="contiguous") as step:
-            qkv = torch.randn(3, len(step.indices), 4, 8, device="cuda", requires_grad=True)
-            loss = step.sum(step.attention(*qkv))
-        loss.backward()
+    for _ in range(2):  # the first step also warms up the communicators
+        with recorded() as operations:
+            with context.step(64, placement="contiguous") as step:
+                qkv = torch.randn(3, len(step.indices), 4, 8, device="cuda", requires_grad=True)
+                loss = step.sum(step.attention(*qkv))
+            loss.backward()
     assert all(size for _, _, messages in operations for _, size in messages)
     return {(kind, tuple(ranks)) for kind, ranks, _ in operations if kind != "all-reduce"}
 
@@ -77,12 +75,12 @@ def on_two_nodes(folder):
     # No rank makes a copy for each of the others.
     for counts in ([1000] * 4, [1000, 0, 2000, 1000]):
         x = torch.full((counts[own],), own, device="cuda")
-        with gpu.counting() as seen:
+        with mock_gpu.counting() as seen:
             gathered = transport.all_gather(x, counts)
         assert gathered.tolist() == [r for r, count in enumerate(counts) for _ in range(count)]
         assert seen["written"] <= x.nbytes
     x = torch.arange(1000.0, device="cuda").view(10, 100).t()
-    with gpu.counting() as seen:
+    with mock_gpu.counting() as seen:
         packed = packing.pack(x, "x", to_send=True) if own == 2 else None
         received = packing.broadcast(context.runtime.group, 2, packed, x.device).unpack()
     assert received.equal(x) and received.stride() == x.stride()
@@ -90,13 +88,13 @@ def on_two_nodes(folder):
 
 
 @pytest.mark.thorough
-def test_an_exchange_takes_a_communicator_of_its_own_ranks(gpus, tmp_path):  # noqa: F811
-    gpus(in_order, on_two_nodes, tmp_path, nodes=2, workers=4)
+def test_an_exchange_takes_a_communicator_of_its_own_ranks(gpus, tmp_path):
+    gpus(with_small_buckets, on_two_nodes, tmp_path, nodes=2, workers=4)
 
 
 @pytest.mark.thorough
-def test_head_groups_within_a_node(gpus):  # noqa: F811
-    gpus(in_order, random_layers, 14, "cuda", workers=4)
+def test_head_groups_within_a_node(gpus):
+    gpus(with_small_buckets, random_layers, 14, "cuda", workers=4)
 
 
 def separate_calls(folder):
@@ -120,38 +118,12 @@ def separate_calls(folder):
 
 
 @pytest.mark.thorough
-def test_separate_opens_its_communicators_before_it_splits_a_call(gpus, tmp_path):  # noqa: F811
+def test_separate_opens_its_communicators_before_it_splits_a_call(gpus, tmp_path):
     gpus(separate_calls, tmp_path, nodes=2, workers=4)
 
 
-def wrong_messages(folder):
-    process_group("nccl", folder)
-    group = dist.group.WORLD
-    own = dist.get_rank()
-    x = torch.ones(4 + own, device="cuda")
-
-    def batch():
-        group._start_coalescing()
-        (group.send if own else group.recv)([x], 1 - own, 0)
-        return group._end_coalescing()
-
-    with pytest.raises(AssertionError, match="the first call of a group needs all"):
-        batch()
-    dist.barrier()
-    with pytest.raises(AssertionError, match="the sizes differ"):
-        batch()
-    group.send([x], 1 - own, 0)  # neither receives
-
-
-def test_the_simulator_notices_wrong_sends_and_receives(gpus, tmp_path):  # noqa: F811
-    with pytest.raises(
-        pytest.fail.Exception, match=r"orders differ(. rank \d is in a message[^;]+){2}"
-    ):
-        gpus(wrong_messages, tmp_path)
-
-
 def threads(folder):
-    """The fixture checks that each rank has selected only its own GPU."""
+    """The mock checks that each rank has a context only on its own GPU."""
     process_group("seqsync", folder)
     own = torch.cuda.current_device()
     if own == 0:
@@ -172,12 +144,16 @@ def threads(folder):
     dist.barrier()  # the background thread of rank 1 sends its shard
 
 
-def test_no_thread_selects_the_gpu_of_another_rank(gpus, tmp_path):  # noqa: F811
+def test_no_thread_selects_the_gpu_of_another_rank(gpus, tmp_path):
     gpus(threads, tmp_path)
 
 
-@pytest.mark.thorough
-def test_the_simulator_notices_a_thread_on_another_gpu(gpus, tmp_path):  # noqa: F811
+def thread_without_its_gpu(folder):
     with mock.patch("seqsync.torch._sharded.lone_reads.shards.on_stream", torch.cuda.stream):
-        with pytest.raises(pytest.fail.Exception, match=r"\{1: 'MainThread', 0: 'seqsync"):
-            gpus(threads, tmp_path)
+        threads(folder)
+
+
+@pytest.mark.thorough
+def test_the_mock_notices_a_thread_on_another_gpu(gpus, tmp_path):
+    with pytest.raises(pytest.fail.Exception, match=r"rank 1: \w+ opens a context on GPU 0"):
+        gpus(thread_without_its_gpu, tmp_path)

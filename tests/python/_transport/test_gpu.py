@@ -1,22 +1,20 @@
-"""seqsync on simulated GPUs, against one process on the same device."""
+"""seqsync on mock GPUs, against one process on the same device."""
 
 import contextlib
 import copy
 import functools
-import importlib
+import io
 import logging
-import multiprocessing
 import os
 import re
 import socket
 import sys
 import threading
 import time
-import warnings
 from unittest import mock
 
+import mock_gpu
 import pytest
-import simulated_gpu as gpu
 import torch
 import torch.distributed as dist
 import transformers
@@ -26,9 +24,9 @@ from _models import test_generation, test_separate
 from _models.test_diffusion import wan
 from _transport.test_device import buckets_in_one_order, random_layers
 from _transport.test_dtypes import checksums_of_every_dtype, every_dtype
-from device_counts import layer_rows, model_rows
+from device_counts import count_rows
+from gpu.support import cuda, loss_of, process_group, warned, with_small_buckets
 from parity import assert_close, assert_same_gradients, gradient, pair
-from simulated_gpu import order
 from test_integrations import SGD, padded, samples
 from tiny_models import LARGE, text, tiny
 from torch import nn
@@ -40,105 +38,36 @@ from torch.nn.utils import parameters_to_vector
 import seqsync.torch
 from seqsync import _session
 from seqsync.torch import Context, Mask, check, data_parallel_rank, rank
-from seqsync.torch._kernels import fused
+from seqsync.torch._internals import compat
 from seqsync.torch._transport import communicator, watch
-from seqsync.torch._transport.host import HostTransport
 
 pytestmark = pytest.mark.slow
 
 
-def on_own_gpu(function, *arguments):
-    gpu.install()
-    os.environ["LOCAL_RANK"] = os.environ["RANK"]
-    torch.cuda.set_device(own := int(os.environ["RANK"]))
-    torch.manual_seed(0)
-    result = function(*arguments)
-    assert not gpu.counters()["races"], gpu.last_race()
-    assert gpu.contexts.keys() <= {own, torch.cuda.current_device()}, gpu.contexts
-    return result
-
-
-@pytest.fixture
-def gpus(ranks, tmp_path, monkeypatch):
-    def run(*arguments, **options):
-        (tmp_path / "order").write_text("")
-        return ranks(on_own_gpu, *arguments, **options)
-
-    gpu.build()
-    monkeypatch.setenv(order.VARIABLE, str(tmp_path / "order"))
-    return run
-
-
-def cuda(batch):
-    return {name: x.cuda() for name, x in batch.items()}
-
-
-def process_group(backend, folder, **options):
-    store, size = dist.FileStore(str(folder / backend), -1), int(os.environ["WORLD_SIZE"])
-    dist.init_process_group(
-        backend, store=store, rank=int(os.environ["RANK"]), world_size=size, **options
-    )
-
-
-@contextlib.contextmanager
-def warned():
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        yield (texts := [])
-    texts += [str(each.message) for each in caught if "seqsync" in each.filename]
-
-
-def planted_faults(folder):
-    x = torch.ones(4, device="cuda")
-    for fault in (lambda: x + x.cpu(), lambda: x + x.to("cuda:7")):
-        with pytest.raises(RuntimeError, match="same device"):
-            fault()
-    for syncs, use in (
-        (1, lambda: x.sum().item()),
-        (1, lambda: torch.ones(4).to("cuda", non_blocking=True)),
-        (0, lambda: torch.ones(4).pin_memory().to("cuda", non_blocking=True)),
-    ):
-        with gpu.counting() as seen:
-            use()
-        assert seen["syncs"] == syncs
-    process_group("nccl", folder)
-    mine = dist.get_rank()
-    for words, fault in {
-        "different calls": lambda: dist.all_reduce(x) if mine else dist.broadcast(x, 0),
-        "sizes differ": lambda: dist.all_to_all_single(x.clone(), x, [2, 2], [1, 3]),
-        "same GPU": lambda: dist.all_reduce(x.to("cuda:0")),
-    }.items():
-        with pytest.raises(AssertionError, match=words):
-            fault()
-    q, ends = x.new_ones(4, 2, 8), torch.tensor([0, 4], dtype=torch.int32, device="cuda")
-    with pytest.raises(AssertionError, match=r"does not take torch\.float32"):
-        torch.ops.aten._flash_attention_forward(q, q, q, ends, ends, 4, 4, 0.0, False, False)
-
-    # Faults in seqsync itself
-    random_layers(6, "cuda", torch.bfloat16, 3e-2)
-    assert not gpu.counters()["races"]
-    with mock.patch("simulated_gpu.nccl.Work.wait"):
+def without_waits():
+    with mock.patch.object(dist.Work, "wait"):
         random_layers(2, "cuda")
-    assert gpu.counters()["races"]
+
+
+def without_uploads():
+    random_layers(6, "cuda", torch.bfloat16, 3e-2)
     with mock.patch("seqsync.torch._core.head_exchange.upload", lambda x, _: x):
         with pytest.raises((RuntimeError, seqsync.Error), match="same device"):
             random_layers(6, "cuda")
 
 
-def test_the_simulator_notices_planted_faults(ranks, tmp_path):
-    def run(folder):
-        with pytest.raises(AssertionError, match="is not ordered after"):
-            on_own_gpu(planted_faults, folder)
-
-    gpu.build()
-    ranks(run, tmp_path)
+def test_the_mock_notices_planted_faults(gpus):
+    with pytest.raises(pytest.fail.Exception, match=r"race: .* is not ordered after NCCL's"):
+        gpus(without_waits)
+    gpus(without_uploads)
 
 
 def kernels():
     for dtype, tolerance in ((torch.float32, 1e-5), (torch.bfloat16, 3e-2)):
         random_layers(28, "cuda", dtype, tolerance, "auto")
-    gpu.set_capability(7, 5)  # which has no flash kernel
-    fused.has_bfloat16.cache_clear()
+
+
+def kernels_without_flash():
     random_layers(8, "cuda", torch.float16, 4e-3, "auto")
     random_layers(3, "cuda", torch.bfloat16, 3e-2, "auto")
     buckets_in_one_order("cuda")
@@ -148,6 +77,7 @@ def kernels():
 @pytest.mark.parametrize("nodes, workers", [(1, 3), (2, 4)])
 def test_the_explicit_api(gpus, nodes, workers):
     gpus(kernels, nodes=nodes, workers=workers)
+    gpus(kernels_without_flash, nodes=nodes, workers=workers, env=mock_gpu.settings(capability=75))
 
 
 def dtypes():
@@ -162,12 +92,6 @@ def test_every_dtype(gpus):
 
 def test_block_swapping_reads_no_offloaded_weight_in_full(gpus):
     gpus(block_swapping)
-
-
-def loss_of(model, batch, autocast=False):
-    with torch.autocast("cuda", torch.bfloat16, enabled=autocast):
-        out = model(**batch)
-    return out.loss if "labels" in batch else out.sample.float().square().mean()
 
 
 def compare(model, batch, autocast=False, around=contextlib.nullcontext, **options):
@@ -278,41 +202,6 @@ def test_fsdp2_on_the_backend_and_on_nccl(gpus, tmp_path):
     gpus(sharded, tmp_path)
 
 
-def crossed(folder):
-    """Any two of three ranks share one collective, so only all three together disagree."""
-    process_group("nccl", folder)
-    groups = [dist.new_group([i, (i + 1) % 3]) for i in range(3)]
-    for i in (dist.get_rank(), dist.get_rank() - 1):
-        dist.all_reduce(torch.ones(1, device="cuda"), group=groups[i], async_op=True)
-
-
-def test_the_simulator_notices_a_wrong_order_across_communicators(gpus, tmp_path):
-    with pytest.raises(pytest.fail.Exception, match=r"orders differ(. rank \d is in [^;]+){3}"):
-        gpus(crossed, tmp_path, workers=3)
-
-
-def in_order(function, *arguments):
-    """Runs `function` with small buckets. Waits in the daemon count as collectives too, since
-    seqsync waits there before it launches one."""
-
-    def recorded(self, gather, *arguments):
-        if not threading.current_thread().name.startswith("seqsync"):
-            ranks = list(range(self.first_rank, self.first_rank + self.size))
-            order.launch(f"the daemon with the ranks {ranks}", ranks, "the all-gather")
-        return gather(self, *arguments)
-
-    def recording(name):
-        method = functools.partialmethod(recorded, getattr(HostTransport, name))
-        return mock.patch.object(HostTransport, name, method)
-
-    with (
-        recording("all_gather"),
-        recording("gather_integers"),
-        mock.patch("seqsync.torch._core.gradients.BUCKET_BYTES", 200),
-    ):
-        return function(*arguments)
-
-
 class Blocks(nn.Module):
     """Only the tokens from `first` on pass the experts, so some ranks or groups use none."""
 
@@ -374,10 +263,10 @@ def one_model(_):
     split = functools.partial(model, context=in_groups(model))
     train_groups(model, reference, split, reference)
     loss = split(torch.randn(24, 8).cuda(), 0).sum()
-    with mock.patch.object(order, "launch", wraps=order.launch) as launch:
+    with mock_gpu.tracing() as trace:
         loss.backward()
-    operations = [call.args[2] for call in launch.call_args_list]
-    assert "the all-to-all" in operations[operations.index("the all-reduce") :], "none overlaps"
+    kinds = [call.kind for launch in trace.launches for call in launch.calls]
+    assert {"all-to-all", "send"} & {*kinds[kinds.index("all-reduce") :]}, "none overlaps"
 
 
 def two_models(_):
@@ -429,7 +318,12 @@ def experts_in_ddp(folder):
 )
 @pytest.mark.thorough
 def test_groups_with_unused_parameters_keep_one_order(gpus, tmp_path, case):
-    gpus(in_order, case, tmp_path, workers=4)
+    gpus(with_small_buckets, case, tmp_path, workers=4)
+
+
+def without_safeguard(case, safeguard, result, folder):
+    with mock.patch(f"seqsync.torch._core.{safeguard}", return_value=result):
+        with_small_buckets(case, folder)
 
 
 @pytest.mark.thorough
@@ -441,9 +335,8 @@ def test_groups_with_unused_parameters_keep_one_order(gpus, tmp_path, case):
     ],
 )
 def test_buckets_that_leave_early_break_the_order(gpus, tmp_path, case, safeguard, result):
-    with mock.patch(f"seqsync.torch._core.{safeguard}", return_value=result):
-        with pytest.raises(pytest.fail.Exception, match="NCCL could deadlock"):
-            gpus(in_order, case, tmp_path, workers=4)
+    with pytest.raises(pytest.fail.Exception, match="NCCL could deadlock"):
+        gpus(without_safeguard, case, safeguard, result, tmp_path, workers=4)
 
 
 def wrapped_groups(folder):
@@ -471,7 +364,7 @@ def wrapped_groups(folder):
 
 @pytest.mark.thorough
 def test_groups_in_ddp_fsdp2_and_hsdp(gpus, tmp_path):
-    gpus(in_order, wrapped_groups, tmp_path, workers=4)
+    gpus(with_small_buckets, wrapped_groups, tmp_path, workers=4)
 
 
 def with_trainer(model, folder, is_split):
@@ -525,13 +418,12 @@ def change_of_weights(train, folder):
         process_group("nccl", folder)
     else:
         del os.environ["RANK"], os.environ["LOCAL_RANK"], os.environ["WORLD_SIZE"]
-        gpu.DEVICES = 1  # or Trainer would use DataParallel
     model = tiny()
     start = parameters_to_vector(model.parameters())
     trained = train(model, folder, is_split)
     if is_split:
         assert seqsync.torch.explain(trained).split_share > 0.9
-        assert gpu.counters()["received"]
+        assert mock_gpu.counters()["received"]
     return (parameters_to_vector(model.parameters()).cpu() - start).tolist()
 
 
@@ -540,10 +432,12 @@ def change_of_weights(train, folder):
     "train, library", [(with_trainer, "transformers.trainer"), (with_lightning, "lightning")]
 )
 def test_two_groups_in_a_framework_train_as_one_process(gpus, tmp_path, train, library):
-    importlib.import_module(library)
-    (expected,) = gpus(change_of_weights, train, tmp_path, workers=1)
+    one_gpu = {"CUDA_VISIBLE_DEVICES": "0"}  # or Trainer would use DataParallel
+    (expected,) = gpus(
+        change_of_weights, train, tmp_path, workers=1, env=one_gpu, imports=[library]
+    )
     assert max(expected) > 1e-3
-    for change in gpus(in_order, change_of_weights, train, tmp_path, workers=4):
+    for change in gpus(with_small_buckets, change_of_weights, train, tmp_path, workers=4):
         assert_close(torch.tensor(change), torch.tensor(expected), 1e-4)
 
 
@@ -552,7 +446,6 @@ def in_turns(folder):
         torch.manual_seed(0)
         model = DistributedDataParallel(tiny().cuda())
         torch.manual_seed(dist.get_rank())
-        torch.cuda.manual_seed(dist.get_rank())  # which that skips in a forked process
         own = torch.randn(1, 30 + 20 * dist.get_rank(), model.module.config.hidden_size).cuda()
         for x in turns(model, own):
             assert x.device == own.device
@@ -566,7 +459,7 @@ def in_turns(folder):
     assert numbers == expected_numbers
 
     latents = torch.ones(1 << 18, device="cuda")
-    with gpu.counting() as seen:
+    with mock_gpu.counting() as seen:
         list(seqsync.torch.turns(model, latents))
     assert seen["received"] >= latents.nbytes and not seen["syncs"], seen
 
@@ -612,18 +505,17 @@ def test_random_states_and_a_default_device(gpus):
     gpus(first_steps)
 
 
-def one_gpu():
-    torch.cuda.set_device(0)
+def shared_gpu():
     with warned() as texts:
         compare(tiny(), text(1, 60))
         assert check.check(torch.device("cuda", 0), "daemon")
     assert len(texts) == 1 and "ranks 0 and 1 share a GPU" in texts[0] and "LOCAL_RANK" in texts[0]
-    assert not gpu.counters()["collectives"]
+    assert not mock_gpu.counters()["collectives"]
 
 
 @pytest.mark.thorough
 def test_ranks_that_share_a_gpu_are_warned_and_staged(gpus):
-    gpus(one_gpu)
+    gpus(shared_gpu, env={"LOCAL_RANK": "0"})
 
 
 def elastic():
@@ -640,7 +532,7 @@ def elastic():
         for _, loss in loop.steps(2, step):
             assert loss == pytest.approx(reference(**batch).loss.item(), rel=1e-5)
     assert len(texts) == 1 and "with an elastic job" in texts[0]
-    assert not gpu.counters()["collectives"]
+    assert not mock_gpu.counters()["collectives"]
 
 
 def test_an_elastic_job_is_staged(gpus):
@@ -649,22 +541,25 @@ def test_an_elastic_job_is_staged(gpus):
 
 @pytest.mark.thorough
 def test_the_counts_of_a_layer_and_of_a_step(gpus):
-    rows = gpus(lambda: layer_rows() + model_rows(), workers=4)[0]
-    assert len(rows) > 15 and not [row for row in rows if row["ok"] is False]
+    rows = gpus(count_rows, workers=4)[0]
+    assert len(rows) > 15
+    assert not [row for row in rows if row["ok"] is False]
 
 
 def checked(port):
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port))
     sys.argv = ["check", "--bench", "--tokens", "96"]
-    return check.main(), gpu.counters()["collectives"] > 200
+    with contextlib.redirect_stdout(io.StringIO()) as output:
+        assert check.main() == 0, output.getvalue()
+    assert mock_gpu.counters()["collectives"] > 200
+    return output.getvalue()
 
 
 @pytest.mark.thorough
-def test_the_check_passes_and_times_its_peers(gpus, capfd):
+def test_the_check_passes_and_times_its_peers(gpus):
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    assert gpus(checked, port) == [(0, True)] * 2
-    assert re.search(r"seqsync +[\d.]+ ms\nUlysses .*\nring ", capfd.readouterr().out)
+    assert re.search(r"seqsync +[\d.]+ ms\nUlysses .*\nring ", gpus(checked, port)[0])
 
 
 def leaving():
@@ -676,50 +571,51 @@ def leaving():
     progress = links.watch._progress[links.whole]
     progress.end = progress.started, mock.Mock(query=passed.is_set)
     progress.ended = 0
-    for each in (links.whole, other):
-        each.backend.shutdown = lambda: calls.append(passed.is_set())
     threading.Timer(0.3, passed.set).start()
-    _session._at_exit()
-    return calls
+    with mock.patch.object(compat, "shut_down", lambda x: calls.append((x, passed.is_set()))):
+        _session._at_exit()
+    assert calls == [(links.whole.backend, True), (other.backend, True)], calls
 
 
 def test_a_rank_exits_only_after_its_collectives(gpus):
-    assert gpus(leaving) == [[True, True]] * 2
+    gpus(leaving)
 
 
-def hung(said):
+def hung():
     """Rank 1's GPU never reaches a collective, and the others' hosts wait for their GPUs."""
     watch.GRACE_SECONDS, watch.POLL_SECONDS = 1, 0.001
     context = Context(nn.Linear(2, 2).cuda())
     for _ in range(200):  # the daemon gives a job that has just begun a minute
         context.runtime.group.sum(torch.ones(1, device="cuda"))
-    logging.getLogger("seqsync").addFilter(lambda record: said.put(record.getMessage()))
-    watch.os = mock.Mock(wraps=os, _exit=lambda code: (said.put(code), sys.exit()))
+    said = []
+    logging.getLogger("seqsync").addFilter(lambda record: said.append(record.getMessage()))
+    watch.os = mock.Mock(wraps=os, _exit=lambda code: (said.append(code), sys.exit()))
 
-    def enqueue():
+    def enqueue(x):
+        torch.cuda.set_device(x.device)
         if rank() == 1:
-            gpu.hang()
-            mock.patch("simulated_gpu.nccl.Strict.allreduce", lambda *_: time.sleep(600)).start()
-        context.runtime.group.sum(torch.ones(1, device="cuda:" + os.environ["RANK"]))
+            mock_gpu.hang()
+        context.runtime.group.sum(x).item()
 
-    threading.Thread(target=enqueue, daemon=True).start()
-    if rank() != 1:
-        next(iter(communicator._open.values())).watch._thread.join(60)
-        return None
+    threading.Thread(target=enqueue, args=[torch.ones(1, device="cuda")], daemon=True).start()
+    status = None
     deadline = time.monotonic() + 60
-    while "rank 1" not in (status := seqctl("status", check=False)):
+    while rank() == 1 and "rank 1" not in (status := seqctl("status", check=False)):
         assert time.monotonic() < deadline, status
         time.sleep(0.2)  # seqctl cannot wait for a finding
-    return status, [said.get(timeout=60) for _ in range(6)]
+    next(iter(communicator._open.values())).watch._thread.join(60)
+    return status, said
 
 
 @pytest.mark.thorough
 def test_a_rank_whose_gpu_hangs_is_named(gpus):
-    said = multiprocessing.get_context("fork").Queue()
-    status, said = gpus(hung, said, nodes=2, workers=3, env={"SEQSYNC_STEP_TIMEOUT": "14s"})[1]
+    variables = {"SEQSYNC_STEP_TIMEOUT": "14s"} | mock_gpu.settings(lag=0)
+    results = gpus(hung, nodes=2, workers=3, env=variables, synchronizes=False)
+    status, _ = results[1]
     assert "JOB_STALLED" in status, status
-    errors = [each for each in said if each != 1]
-    assert len(errors) == 3 and all("TIMEOUT" in each and "rank 1" in each for each in errors)
+    for _, (error, exit_status) in results:
+        assert "TIMEOUT" in error and "rank 1" in error
+        assert exit_status == 1
 
 
 def lone_reads():

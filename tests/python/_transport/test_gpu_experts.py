@@ -1,4 +1,4 @@
-"""transformers' expert parallelism on simulated GPUs.
+"""transformers' expert parallelism on mock GPUs.
 
 Its all-to-alls, FSDP2's collectives and those of seqsync use different communicators. All ranks
 must launch them in one order.
@@ -11,12 +11,11 @@ import math
 import os
 from unittest import mock
 
+import mock_gpu
 import pytest
-import simulated_gpu as gpu
 import torch
 import torch.distributed as dist
-from _transport.test_gpu import cuda, in_order, process_group
-from _transport.test_gpu import gpus as gpus
+from gpu.support import cuda, process_group, with_small_buckets
 from parity import assert_close, assert_same_gradients
 from test_integrations import assert_same
 from test_integrations import launch as launch
@@ -31,24 +30,26 @@ import seqsync.torch
 pytestmark = pytest.mark.slow
 
 
-def grouped_products():
-    def ends(*offsets):
-        return torch.tensor(offsets, dtype=torch.int32, device="cuda")
+def ends(*offsets):
+    return torch.tensor(offsets, dtype=torch.int32, device="cuda")
 
-    x, weights, offsets = torch.randn(24, 16).cuda(), torch.randn(3, 16, 8).cuda(), ends(5, 5, 21)
-    for dtype, capability, syncs in (
-        (torch.float32, 9, 1),
-        (torch.bfloat16, 8, 1),
-        (torch.bfloat16, 9, 0),
-    ):
-        gpu.set_capability(capability, 0)
-        x, weights = x.to(dtype), weights.to(dtype)
-        with gpu.counting() as seen:
-            out = F.grouped_mm(x, weights, offs=offsets)
-        assert seen["syncs"] == syncs
-        assert out[:21].equal(torch.cat([x[:5] @ weights[0], x[5:21] @ weights[2]]))
-        assert all(map(math.isnan, out[21:].flatten().tolist()))
 
+def grouped_operands(dtype):
+    x = torch.randn(24, 16).to("cuda", dtype)
+    return x, torch.randn(3, 16, 8).to(x), ends(5, 5, 21)
+
+
+def grouped_product(dtype, syncs):
+    x, weights, offsets = grouped_operands(dtype)
+    with mock_gpu.counting() as seen:
+        out = F.grouped_mm(x, weights, offs=offsets)
+    assert seen["syncs"] == syncs, seen
+    assert out[:21].equal(torch.cat([x[:5] @ weights[0], x[5:21] @ weights[2]]))
+    assert all(map(math.isnan, out[21:].flatten().tolist()))
+
+
+def wrong_grouped_products():
+    x, weights, offsets = grouped_operands(torch.bfloat16)
     shifted = x.flatten()[1:-15].view(23, 16)
     by_rows = x.t().contiguous()
     for words, a, b, offs in (
@@ -56,7 +57,7 @@ def grouped_products():
         ("int32", x, weights, offsets.long()),
         ("same device", x, weights, offsets.cpu()),
         ("multiple of 16 bytes", x[:, :12].contiguous(), weights[:, :12], offsets),
-        ("a tensor is not aligned", shifted, weights, offsets),
+        ("data_ptr to be aligned", shifted, weights, offsets),
         ("a group is not aligned", by_rows.t(), weights, offsets),
         ("no group may be empty", by_rows, x, ends(8, 8, 24)),
         ("must rise", x, weights, ends(5, 4, 21)),
@@ -69,8 +70,14 @@ def grouped_products():
     assert counts.dtype == torch.int32 and counts.tolist() == [1, 0, 2]
 
 
-def test_the_simulator_has_the_rules_of_grouped_products(gpus):
-    gpus(grouped_products, workers=1)
+def test_the_mock_has_the_rules_of_grouped_products(gpus):
+    for dtype, capability, syncs in (
+        (torch.float32, 90, 1),
+        (torch.bfloat16, 80, 1),
+        (torch.bfloat16, 90, 0),
+    ):
+        gpus(grouped_product, dtype, syncs, workers=1, env=mock_gpu.settings(capability=capability))
+    gpus(wrong_grouped_products, workers=1)
 
 
 def on_gpus(folder, ep_size, cp_size, adapt=lambda model: model, **options):
@@ -119,7 +126,7 @@ def in_one_order(folder, ep_size, cp_size):
 @pytest.mark.thorough
 @pytest.mark.parametrize("ep_size, cp_size", [(4, 2), (4, 4), (2, 4), (2, 2)])
 def test_experts_keep_one_order(gpus, pretrained, ep_size, cp_size):
-    gpus(in_order, in_one_order, pretrained, ep_size, cp_size, workers=4)
+    gpus(with_small_buckets, in_one_order, pretrained, ep_size, cp_size, workers=4)
 
 
 def beside_buckets(folder):
@@ -133,7 +140,7 @@ def beside_buckets(folder):
 
 @pytest.mark.thorough
 def test_experts_and_buckets_keep_one_order(gpus, pretrained):
-    gpus(in_order, beside_buckets, pretrained, workers=4)
+    gpus(with_small_buckets, beside_buckets, pretrained, workers=4)
 
 
 def with_a_wrong_order(folder):
@@ -155,10 +162,10 @@ def with_a_wrong_order(folder):
 
 
 @pytest.mark.thorough
-def test_the_simulator_notices_experts_in_a_wrong_order(gpus, pretrained):
+def test_the_mock_notices_experts_in_a_wrong_order(gpus, pretrained):
     words = r"orders differ.* rank 1 is in the all-to-all of [^;]* ranks .0, 1, 2, 3"
     with pytest.raises(pytest.fail.Exception, match=words):
-        gpus(in_order, with_a_wrong_order, pretrained, workers=4)
+        gpus(with_small_buckets, with_a_wrong_order, pretrained, workers=4)
 
 
 def in_bfloat16(folder):
@@ -169,7 +176,7 @@ def in_bfloat16(folder):
 
 @pytest.mark.thorough
 def test_the_grouped_kernel_takes_the_rows_of_a_rank(gpus, pretrained):
-    gpus(in_order, in_bfloat16, pretrained, workers=4)
+    gpus(with_small_buckets, in_bfloat16, pretrained, workers=4)
 
 
 def as_under_torchrun(folder):
@@ -195,7 +202,7 @@ def test_trainer_keeps_one_order(gpus, launch, pretrained):
     expected = launch(lambda folder, added: lora_run(folder, pretrained, None, added, False), 2)
     for workers, in_turns in ((4, False), (2, True)):
         (pretrained / str(workers)).mkdir()
-        actual, *_ = gpus(in_order, under_trainer, pretrained, in_turns, workers=workers)
+        actual, *_ = gpus(with_small_buckets, under_trainer, pretrained, in_turns, workers=workers)
         assert_same(actual, expected)
 
 

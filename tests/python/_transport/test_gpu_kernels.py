@@ -1,17 +1,16 @@
-"""The simulated GPU runs the attention kernel that PyTorch chooses, with the formula's results."""
+"""The mock GPU runs the attention kernel that PyTorch chooses, with the formula's results."""
 
 import contextlib
 
+import mock_gpu
 import pytest
-import simulated_gpu as gpu
 import torch
-from _transport.test_gpu import gpus  # noqa: F401
 from parity import assert_close
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.nn.functional import scaled_dot_product_attention as sdpa
 
 pytestmark = pytest.mark.slow
-KERNELS = "cudnn", "flash", "efficient"
+KERNELS = mock_gpu.ATTENTION_KERNELS
 
 
 def inputs(dtype=torch.bfloat16, width=8, key_heads=4, keys=12):
@@ -26,7 +25,7 @@ def results(function, tensors):
 
 
 def assert_runs(kernel, function, tensors, reference=None):
-    with gpu.counting() as seen:
+    with mock_gpu.counting() as seen:
         actual = results(function, tensors)
     assert {name: seen[name] for name in KERNELS if seen[name]} == ({kernel: 2} if kernel else {})
     with sdpa_kernel(SDPBackend.MATH):
@@ -46,19 +45,20 @@ def deterministic():
     torch.use_deterministic_algorithms(False)
 
 
-def choices():
-    mask = torch.rand(12, 12, device="cuda").fill_diagonal_(1) > 0.5
-    for capability, plain, masked in (
-        ((9, 0), "cudnn", "cudnn"),
-        ((10, 0), "cudnn", "cudnn"),
-        ((8, 0), "flash", "efficient"),
-        ((7, 5), "efficient", "efficient"),
-    ):
-        gpu.set_capability(*capability)
-        assert_runs(plain, causal, inputs(torch.float16))
-        assert_runs(masked, causal, inputs(torch.float16, keys=20))
-        assert_runs(masked, lambda *qkv: sdpa(*qkv, mask), inputs(torch.float16))
-    gpu.set_capability(9, 0)
+def random_mask():
+    return torch.rand(12, 12, device="cuda").fill_diagonal_(1) > 0.5
+
+
+def choices_of_a_gpu(plain, masked, of_documents):
+    mask = random_mask()
+    assert_runs(plain, causal, inputs(torch.float16))
+    assert_runs(masked, causal, inputs(torch.float16, keys=20))
+    assert_runs(masked, lambda *qkv: sdpa(*qkv, mask), inputs(torch.float16))
+    if of_documents:
+        assert_runs(of_documents, packed, inputs(), causal)
+
+
+def choices_of_an_h100():
     assert_runs("cudnn", causal, inputs(key_heads=2))
     assert_runs("flash", causal, inputs(width=12, key_heads=2))
     assert_runs("efficient", causal, inputs(torch.float32))
@@ -68,25 +68,19 @@ def choices():
         assert_runs("flash", causal, inputs())
     with sdpa_kernel([SDPBackend.EFFICIENT_ATTENTION, SDPBackend.MATH], set_priority=True):
         assert_runs("efficient", causal, inputs())
-    parameters = torch.backends.cuda.SDPAParams(*inputs(), mask, 0.0, False, False)
+    parameters = torch.backends.cuda.SDPAParams(*inputs(), random_mask(), 0.0, False, False)
     assert torch.backends.cuda.can_use_cudnn_attention(parameters)
     assert not torch.backends.cuda.can_use_flash_attention(parameters)
     assert torch._fused_sdp_choice(*inputs()) == int(SDPBackend.CUDNN_ATTENTION)
 
 
-def packed():
+def packed(*qkv):
     from torch.nn.attention.varlen import varlen_attn
 
     ends = torch.tensor([0, 12, 24], dtype=torch.int32, device="cuda")
-
-    def attention(*qkv):
-        rows = [x.transpose(1, 2).flatten(0, 1) for x in qkv]
-        out = varlen_attn(*rows, ends, ends, 12, 12, window_size=(-1, 0))
-        return out.unflatten(0, (2, 12)).transpose(1, 2)
-
-    for capability, kernel in (((8, 0), "flash"), ((9, 0), "cudnn")):
-        gpu.set_capability(*capability)
-        assert_runs(kernel, attention, inputs(), causal)
+    rows = [x.transpose(1, 2).flatten(0, 1) for x in qkv]
+    out = varlen_attn(*rows, ends, ends, 12, 12, window_size=(-1, 0))
+    return out.unflatten(0, (2, 12)).transpose(1, 2)
 
 
 def dropout():
@@ -107,5 +101,13 @@ def dropout():
             )
 
 
-def test_attention_runs_the_kernel_that_pytorch_chooses(gpus):  # noqa: F811
-    gpus(lambda: (choices(), packed(), dropout()), workers=1)
+def test_attention_runs_the_kernel_that_pytorch_chooses(gpus):
+    for capability, *kernels in (
+        (90, "cudnn", "cudnn", "cudnn"),
+        (100, "cudnn", "cudnn", None),
+        (80, "flash", "efficient", "flash"),
+        (75, "efficient", "efficient", None),
+    ):
+        gpus(choices_of_a_gpu, *kernels, workers=1, env=mock_gpu.settings(capability=capability))
+    gpus(choices_of_an_h100, workers=1)
+    gpus(dropout, workers=1)

@@ -1,14 +1,14 @@
-"""Other libraries' offloading copies only a rank's shard to the host. The GPUs are simulated."""
+"""Other libraries' offloading copies only a rank's shard to the host. The GPUs are mocks."""
 
 import contextlib
 import copy
 import functools
 import importlib
 
+import mock_gpu
 import pytest
-import simulated_gpu as gpu
 import torch
-from _transport.test_gpu import cuda, gpus  # noqa: F401
+from gpu.support import cuda
 from parity import assert_same_gradients
 from tiny_models import text, tiny
 from torch.autograd.graph import save_on_cpu
@@ -83,7 +83,6 @@ def deepspeed_checkpoint(model):
     deepspeed_on_cuda()
     checkpointing = importlib.import_module("deepspeed").checkpointing
     checkpointing.CPU_CHECKPOINT = True  # as `configure` does, which needs a process group
-    checkpointing._set_cuda_rng_state = torch.cuda.set_rng_state  # the simulator has no generators
     model._set_gradient_checkpointing(True, checkpointing.checkpoint)
 
 
@@ -101,7 +100,7 @@ WAYS = (
 
 def bytes_to_host(model, context, batch):
     with (context or contextlib.nullcontext)():
-        with gpu.counting() as seen:
+        with mock_gpu.counting() as seen:
             loss = model(**batch).loss
         loss.backward()
     return seen["d2h"]
@@ -128,7 +127,7 @@ def offloading(ways=WAYS):
 
 
 @needs("transformers", "5.27", "this offloading")
-def test_all_ranks_together_offload_as_much_as_one_process(gpus, monkeypatch):  # noqa: F811
-    monkeypatch.setenv("DS_ACCELERATOR", "cuda")
-    totals = list(map(sum, zip(*gpus(offloading), strict=True)))
+def test_all_ranks_together_offload_as_much_as_one_process(gpus):
+    shares = gpus(offloading, env={"DS_ACCELERATOR": "cuda"})
+    totals = list(map(sum, zip(*shares, strict=True)))
     assert all(0.9 < total < 1.1 for total in totals), totals

@@ -9,7 +9,6 @@ from unittest import mock
 import pytest
 import torch
 from _models.test_scripts import gloo
-from _transport.test_gpu import gpus  # noqa: F401
 from parity import assert_same_gradients
 from torch import nn
 from torch.nn import functional as F
@@ -221,5 +220,5 @@ def test_every_divergence_is_an_error_through_the_daemon(ranks, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.thorough
-def test_every_divergence_is_an_error_on_gpus(gpus):  # noqa: F811
+def test_every_divergence_is_an_error_on_gpus(gpus):
     gpus(mistakes, "cuda", "auto", [*ALL, ("memory", "forward")])

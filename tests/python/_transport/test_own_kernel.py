@@ -1,4 +1,4 @@
-"""Which attention kernel runs on simulated GPUs, for each way of choosing one.
+"""Which attention kernel runs on mock GPUs, for each way of choosing one.
 
 FlashAttention and xformers are stand-ins. Each case is compared with one process.
 """
@@ -11,12 +11,13 @@ import sys
 from unittest import mock
 
 import diffusers.models.attention_dispatch as dispatch
+import mock_gpu
 import pytest
-import simulated_gpu as gpu
 import torch
 from _models.test_diffusion import wan
 from _sharded.kernels.libraries import STAND_INS
-from _transport.test_gpu import checkpointed, cuda, gpus, loss_of, warned  # noqa: F401
+from _transport.test_gpu import checkpointed
+from gpu.support import loss_of, warned
 from parity import assert_close, assert_same_gradients, pair
 from tiny_models import packed, text, tiny
 from torch import nn
@@ -74,7 +75,7 @@ def assert_runs(kernel, is_own_call, model, batch, warning=None, dtype=torch.bfl
     batch = {name: x.cuda() if torch.is_tensor(x) else x for name, x in batch.items()}
     is_16_bits = dtype == torch.bfloat16
     launches.clear()
-    with gpu.counting() as seen, warned() as texts:
+    with mock_gpu.counting() as seen, warned() as texts:
         (loss := loss_of(model, batch, is_16_bits)).backward()
     ran = {*launches, *(name for key, name in OPERATORS.items() if seen[key])}
     (expected := loss_of(reference, batch, is_16_bits)).backward()
@@ -136,9 +137,6 @@ def in_pytorch(is_whole):
     slow = None if is_whole else "far slower than a fused kernel"
     runs(names.PRODUCTS, model=Layer(only(SDPBackend.MATH)), warning=slow, dtype=torch.float32)
     runs(names.EFFICIENT, model=Layer(causal, kv_heads=4), dtype=torch.float32)
-    gpu.set_capability(8, 9)  # an L40S, whose flash kernel takes heads of 256
-    runs(names.TORCH_FLASH, model=Layer(causal, width=256))
-    gpu.set_capability(9, 0)
 
     # cuDNN takes packed documents of up to 2**31 elements.
     row = torch.empty(1, 8, 128, device="cuda")
@@ -147,6 +145,11 @@ def in_pytorch(is_whole):
         call = VarlenCall(None, None, starts, starts, length, length, causal=True, window=None)
         q = row.expand(2 * length, -1, -1)
         assert fused.fits_cudnn(call, q, q, 0) == fits
+
+
+def on_an_l40s(is_whole):
+    """Its flash kernel takes heads of 256."""
+    assert_runs(names.TORCH_FLASH, is_whole, Layer(causal, width=256), tokens())
 
 
 def in_libraries(is_whole):
@@ -174,7 +177,7 @@ def in_libraries(is_whole):
 def implemented(name, kind="llama", **options):
     if "flash" in name:
         modeling_flash_attention_utils.lazy_import_flash_attention(name)
-    if kind == "gpt_oss":  # the simulator has no grouped products
+    if kind == "gpt_oss":  # rounding would change a choice among the experts
         options |= {"experts_implementation": "eager", "num_experts_per_tok": 4}
     model = tiny(kind, **options)
     model.config._attn_implementation_internal = name
@@ -190,7 +193,7 @@ def in_transformers(is_whole):
     runs(names.FLASH_3, model=implemented("kernels-community/vllm-flash-attn3"))
     runs(names.PRODUCTS if is_whole else names.CUDNN, model=implemented("eager"))
 
-    compile_ = torch.compile  # the simulator cannot run Inductor's kernels
+    compile_ = torch.compile  # the mock cannot run Inductor's kernels
     with mock.patch.object(torch, "compile", lambda f, **_: compile_(f, backend="eager")):
         runs(names.FLEX if is_whole else names.CUDNN, model=implemented("flex_attention"))
 
@@ -233,8 +236,10 @@ def choices(function, is_whole):
         ),
     ],
 )
-def test_the_chosen_kernel_runs(gpus, function, nodes):  # noqa: F811
+def test_the_chosen_kernel_runs(gpus, function, nodes):
     gpus(choices, function, nodes == 1, nodes=nodes)
+    if function is in_pytorch:
+        gpus(choices, on_an_l40s, nodes == 1, nodes=nodes, env=mock_gpu.settings(capability=89))
 
 
 def test_the_block_mask_has_the_blocks_that_pytorch_finds():
@@ -271,7 +276,7 @@ def documents_and_heads():
 
 
 @pytest.mark.thorough
-def test_documents_and_uneven_heads(gpus):  # noqa: F811
+def test_documents_and_uneven_heads(gpus):
     gpus(documents_and_heads, workers=3)
 
 
@@ -305,7 +310,7 @@ def slower_kernels():
 
 
 @pytest.mark.thorough
-def test_a_slower_kernel_warns_once_and_the_planner_avoids_it(gpus):  # noqa: F811
+def test_a_slower_kernel_warns_once_and_the_planner_avoids_it(gpus):
     gpus(slower_kernels, nodes=2)
 
 
@@ -341,7 +346,7 @@ def dropout():
         for split in ("heads", "keys"):
             model = seqsync.torch.parallelize(Dropped(attention).to("cuda", dtype), split=split)
             x = torch.eye(TOKENS)[None].to("cuda", dtype)
-            with gpu.counting() as seen, warned() as texts:
+            with mock_gpu.counting() as seen, warned() as texts:
                 out = seqsync.torch.whole(model(x))
                 (out.float() * x[:, :, None]).sum().backward()
             assert seen["d2h"] < 1000 and not any("stages" in text for text in texts)
@@ -362,7 +367,7 @@ def dropout():
     assert_runs(names.EFFICIENT, False, model, documents, dtype=torch.float32, split="heads")
 
 
-def test_dropout_stays_on_the_gpu_with_one_mask_in_both_passes(gpus):  # noqa: F811
+def test_dropout_stays_on_the_gpu_with_one_mask_in_both_passes(gpus):
     gpus(dropout)
 
 
@@ -390,8 +395,10 @@ def unusual_setups():
     model.model.layers[0].self_attn.scaling = torch.tensor(9.0)
     assert_runs(names.CUDNN, True, model, text(1, TOKENS), split="heads")
 
-    # On the H100 alone, the kernel for merged results depends on the length.
-    gpu.set_capability(8 + rank(), 0)
+
+def unequal_gpus():
+    """On the H100 alone, the kernel for merged results depends on the length."""
+    x = tokens()["x"].to("cuda", torch.bfloat16)
     model, reference = pair(Layer(causal).to(x))
     with mock.patch.object(fused, "_cudnn_version", return_value=91900), torch.no_grad():
         for sample in (x, x.repeat(1, 3, 1)):
@@ -399,5 +406,6 @@ def unusual_setups():
 
 
 @pytest.mark.thorough
-def test_builds_for_inference_and_unequal_gpus(gpus):  # noqa: F811
+def test_builds_for_inference_and_unequal_gpus(gpus):
     gpus(unusual_setups)
+    gpus(unequal_gpus, env=[mock_gpu.settings(capability=each) for each in (80, 90)])

@@ -1,7 +1,11 @@
 """What the tests on mock GPUs share."""
 
+import contextlib
 import os
+import warnings
+from unittest import mock
 
+import torch
 import torch.distributed as dist
 
 
@@ -16,3 +20,28 @@ def fully_shard(module, **options):
 
     fully_shard(module, **options)
     return module
+
+
+def cuda(batch):
+    return {name: x.cuda() for name, x in batch.items()}
+
+
+def loss_of(model, batch, autocast=False):
+    with torch.autocast("cuda", torch.bfloat16, enabled=autocast):
+        out = model(**batch)
+    return out.loss if "labels" in batch else out.sample.float().square().mean()
+
+
+@contextlib.contextmanager
+def warned():
+    """After the block, the result has the texts of seqsync's warnings."""
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        yield (texts := [])
+    texts += [str(each.message) for each in caught if "seqsync" in each.filename]
+
+
+def with_small_buckets(function, *arguments):
+    """Even a tiny model then sends gradients between its other collectives."""
+    with mock.patch("seqsync.torch._core.gradients.BUCKET_BYTES", 200):
+        return function(*arguments)
