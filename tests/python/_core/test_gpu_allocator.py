@@ -1,0 +1,70 @@
+"""Shards that change their size, in PyTorch's caching allocator."""
+
+import os
+from unittest import mock
+
+import mock_gpu
+import pytest
+import torch
+from torch import nn
+from torch.cuda import OutOfMemoryError
+
+import seqsync.torch
+from _core.test_out_of_memory import failing
+from seqsync.torch import Context, Mask
+from seqsync.torch._core import allocator
+
+SETTING = "PYTORCH_CUDA_ALLOC_CONF=expandable_segments:True"
+WITHOUT_VALUES = mock_gpu.settings(without_values=1)
+
+
+def growing_shards():
+    context = Context(nn.Module())
+
+    def step(tokens):
+        """Returns whether it has emptied the cache. A token's activations take 1 MiB."""
+        with mock.patch.object(torch.cuda, "empty_cache", wraps=torch.cuda.empty_cache) as empty:
+            with context.step([tokens], Mask.causal()) as step:
+                torch.empty(len(step.indices), 1 << 20, dtype=torch.uint8, device="cuda")
+        return empty.called
+
+    lengths = 4000, 3000, 4000, 5000, 4500, 6000
+    assert [n for n in lengths if step(n)] == [5000, 6000]
+    assert torch.cuda.max_memory_reserved() <= 1.05 * torch.cuda.max_memory_allocated()
+
+    with torch.no_grad():
+        assert not step(7000)
+    with mock.patch.dict(os.environ, [SETTING.split("=")]):
+        assert not step(8000)
+    torch.cuda.empty_cache()
+    assert not step(9000), "a small cache is not worth the wait"
+
+
+def test_the_cache_is_emptied_for_the_largest_shard_so_far(gpus):
+    gpus(growing_shards, env=WITHOUT_VALUES)
+
+
+def out_of_memory():
+    model = seqsync.torch.parallelize(nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 8)).cuda())
+    x = torch.ones(1, 64, 8, device="cuda")
+
+    def allocate_too_much(*_):
+        torch.empty(1 << 40, dtype=torch.uint8, device="cuda")
+
+    with failing(model[1], allocate_too_much, 1), pytest.raises(OutOfMemoryError) as raised:
+        model(x)
+    return str(raised.value), [name for name in os.environ if name.endswith("ALLOC_CONF")]
+
+
+def test_the_error_for_memory_names_the_setting_on_all_ranks(gpus):
+    for message, variables in gpus(out_of_memory, env=WITHOUT_VALUES):
+        assert message.startswith("CUDA out of memory.")
+        assert message.count(f"Set {SETTING}") == 1
+        assert not variables
+
+
+def test_the_error_names_no_setting_that_is_on_or_does_not_apply(monkeypatch):
+    on_cpu = "DefaultCPUAllocator: can't allocate memory"
+    assert allocator.with_advice(on_cpu) == on_cpu
+    monkeypatch.setenv(*SETTING.split("="))
+    assert allocator.with_advice("CUDA out of memory.") == "CUDA out of memory."
