@@ -1,1 +1,1 @@
-"""Training steps at real sizes on simulated GPUs. tests/bench/README.md has the method."""
+"""Training steps at real sizes on mock GPUs. tests/bench/README.md has the method."""

@@ -1,4 +1,4 @@
-"""The assumed time of each launch on H100s."""
+"""The assumed time of each launch on H100s, and of their host."""
 
 import math
 from typing import NamedTuple
@@ -11,8 +11,12 @@ PRODUCTS = 650e12
 MEMORY = 2.5e12  # bytes per second
 NVLINK = 300e9
 NETWORK = 50e9  # for each GPU
+PCIE = 25e9
 KERNEL_SECONDS = 3e-6
 TRANSFER_SECONDS = 20e-6
+PLAN_SECONDS = 0.25  # of the host, for one of cuDNN's graphs
+LAUNCH_SECONDS = 15e-6  # of the host, for a kernel of a plain model; see host.py
+QUEUED_LAUNCHES = 1024  # by which the host can be ahead of its GPU
 
 _RATES = ", ".join(f"{name} {a / 1e12:.0f} / {b / 1e12:.0f}" for name, (a, b) in ATTENTION.items())
 ASSUMPTIONS = f"""\
@@ -20,11 +24,14 @@ All times are estimates for H100s in nodes of 8. No GPU has run these steps.
   attention   TFLOP/s forward / backward: {_RATES};
               {MASKED} of that with a causal mask; the same for every length and number of heads
   products    {PRODUCTS / 1e12:.0f} TFLOP/s; other kernels move operands at {MEMORY / 1e12} TB/s
-  links       NVLink {NVLINK / 1e9:.0f} GB/s and network {NETWORK / 1e9:.0f} GB/s, for each GPU
+  links       NVLink {NVLINK / 1e9:.0f} GB/s and network {NETWORK / 1e9:.0f} GB/s, for each GPU;
+              {PCIE / 1e9:.0f} GB/s to and from the host
   latency     {KERNEL_SECONDS * 1e6:.0f} us a kernel, {TRANSFER_SECONDS * 1e6:.0f} us a transfer
   overlap     wherever streams allow it, at no cost; a link carries one transfer at a time
   ranks       a transfer starts when its last rank reaches it, and a step ends with its last rank
-  left out    the host's time, the optimizer, and the memory of NCCL and of PyTorch's cache"""
+  host        CPU times, scaled so that a plain model takes {LAUNCH_SECONDS * 1e6:.0f} us a kernel;
+              {PLAN_SECONDS} s for each plan of cuDNN; at most {QUEUED_LAUNCHES} launches ahead
+  left out    the optimizer, cudaMalloc, and the host's waits for the daemon"""
 
 _PRODUCTS = {"mm": 0, "bmm": 0, "addmm": 1, "baddbmm": 1}  # the place of the left factor
 _GATHERS = {"index", "index_select", "gather", "nll_loss_forward"}
@@ -33,16 +40,25 @@ _OVERWRITES = {"copy_", "fill_", "zero_", "_foreach_copy_", "_chunk_cat", "split
 
 
 class Cost(NamedTuple):
-    kind: str  # an attention kernel, "products", "memory", or the kind of a transfer
+    # An attention kernel, "products", "memory", "download", "upload" or the kind of a transfer.
+    # The host alone has "plan", "wait" and "mark".
+    kind: str
     seconds: float
 
 
-def of_attention(launch, work):
-    _, kernel, _, direction = launch.name.split("_")
-    flops = work.full + work.masked / MASKED
-    forward, backward = ATTENTION[kernel]
-    seconds = flops / forward if direction == "forward" else 2.5 * flops / backward
-    return Cost(kernel, KERNEL_SECONDS + seconds)
+class Attention(NamedTuple):
+    is_backward: bool
+    flops: float  # of the forward pass without a mask that takes as long
+
+    @classmethod
+    def of(cls, launch):
+        flops = launch.work.full + launch.work.masked / MASKED
+        return cls(launch.name.endswith("backward"), flops)
+
+    def cost(self, kernel):
+        forward, backward = ATTENTION[kernel]
+        seconds = 2.5 * self.flops / backward if self.is_backward else self.flops / forward
+        return Cost(kernel, KERNEL_SECONDS + seconds)
 
 
 def of_transfer(transfer):
@@ -51,6 +67,11 @@ def of_transfer(transfer):
 
 
 def of_kernel(launch):
+    if launch.name == "copy_":
+        target, source = launch.operands[0], launch.operands[1]
+        if target.is_on_device != source.is_on_device:
+            kind = "upload" if target.is_on_device else "download"
+            return Cost(kind, KERNEL_SECONDS + source.bytes / PCIE)
     flops = _flops(launch)
     seconds = max(flops / PRODUCTS, _bytes(launch) / MEMORY)
     return Cost("products" if flops else "memory", KERNEL_SECONDS + seconds)

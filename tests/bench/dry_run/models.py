@@ -1,6 +1,8 @@
 """The models and their batches, each as a script has them and under a plain Ulysses."""
 
 import dataclasses
+import functools
+import math
 
 import diffusers
 import torch
@@ -20,9 +22,8 @@ def zeros(*shape):
 
 @dataclasses.dataclass
 class Llama:
-    """Llama 3.1 8B. Each row of the batch has documents of these `lengths`, and then padding."""
+    """Llama 3.1 8B. A batch is a list of rows, each with the lengths of its documents."""
 
-    lengths: list[list[int]]
     layers: int = 32
     heads: int = 32
     kv_heads: int = 8
@@ -41,66 +42,89 @@ class Llama:
             use_cache=False,
         )
         model = transformers.LlamaForCausalLM(config)
-        model.activation_checkpointing_enable()
         return model, model.model.layers
 
-    def batch(self):
-        tokens = torch.tensor([sum(row) for row in self.lengths])
+    @staticmethod
+    def enable_checkpoints(model, offload=False):
+        model.activation_checkpointing_enable(offload=offload)
+
+    @staticmethod
+    def longest_batch(tokens):
+        """Returns one sample of at most so many tokens, and its tokens."""
+        return [[tokens]], tokens
+
+    def script(self, model, rows):
+        """Returns the function that computes the loss."""
+        tokens = torch.tensor([sum(row) for row in rows])
         is_token = torch.arange(max(tokens)) < tokens[:, None]
         ids = is_token.long()
-        batch = {"input_ids": ids, "labels": ids.masked_fill(~is_token, -100)}
+        inputs = {"input_ids": ids, "labels": ids.masked_fill(~is_token, -100)}
         if not is_token.all():
-            batch["attention_mask"] = is_token.long()
-        if len(self.lengths[0]) > 1:
-            batch["position_ids"] = self.positions()
-        return {name: x.cuda() for name, x in batch.items()}
-
-    def positions(self):
-        return torch.stack([torch.cat([*map(torch.arange, row)]) for row in self.lengths])
-
-    def script(self, model):
-        """Returns the function that computes the loss."""
-        batch = self.batch()
-        return lambda: model(**batch).loss
+            inputs["attention_mask"] = is_token.long()
+        if len(rows[0]) > 1:
+            inputs["position_ids"] = _positions(rows)
+        inputs = {name: x.cuda() for name, x in inputs.items()}
+        return lambda: model(**inputs).loss
 
     def with_ulysses(self, model):
-        (lengths,) = self.lengths
-        ends = torch.tensor([0, *lengths]).cumsum(0).int().cuda()
+        """Changes the model, and returns what stands for `script`."""
 
-        def kernel(q, k, v):
-            if len(lengths) > 1:
-                sizes = ends, ends, max(lengths), max(lengths)
-                return varlen_attn(q, k, v, *sizes, window_size=(-1, 0), enable_gqa=True)
-            return _dense(q, k, v, is_causal=True, enable_gqa=True)
-
-        def attention(module, q, k, v, mask, **_):
+        def attention(module, q, k, v, mask, kernel, **_):
             return ulysses.attention(kernel, *(x[0].transpose(0, 1) for x in (q, k, v)))[None], None
+
+        def script(model, rows):
+            (lengths,) = rows
+            positions = ulysses.shard(_positions(rows)).cuda()
+            ids = torch.ones_like(positions)
+            inputs = {"position_ids": positions, "labels": ids, "shift_labels": ids}
+            kernel = _causal_kernel(lengths)
+            return lambda: model(ids, **inputs, kernel=kernel).loss
 
         transformers.AttentionInterface.register("ulysses", attention)
         model.set_attn_implementation("ulysses")
-        ids = ulysses.shard(self.batch()["input_ids"])
-        positions = ulysses.shard(self.positions().cuda())
-        return lambda: model(ids, position_ids=positions, labels=ids, shift_labels=ids).loss
+        return script
+
+
+def _positions(rows):
+    return torch.stack([torch.cat([*map(torch.arange, row)]) for row in rows])
+
+
+def _causal_kernel(lengths):
+    if len(lengths) == 1:
+        return functools.partial(_dense, is_causal=True, enable_gqa=True)
+    ends = torch.tensor([0, *lengths]).cumsum(0).int().cuda()
+    sizes = ends, ends, max(lengths), max(lengths)
+    return lambda q, k, v: varlen_attn(q, k, v, *sizes, window_size=(-1, 0), enable_gqa=True)
 
 
 @dataclasses.dataclass
 class Wan:
-    """Wan 2.1 14B, with a clip of `grid` patches."""
+    """Wan 2.1 14B, at 720p. A batch is the number of latent frames of one clip."""
 
-    grid: tuple[int, int, int] = (21, 45, 80)
+    frame: tuple[int, int] = (45, 80)  # in patches
     layers: int = 40
     heads: int = 40
     mlp_width: int = 13824
 
     def build(self, layers):
         model = diffusers.WanTransformer3DModel(
-            num_attention_heads=self.heads, ffn_dim=self.mlp_width, num_layers=layers
+            num_attention_heads=self.heads,
+            ffn_dim=self.mlp_width,
+            num_layers=layers,
+            rope_max_seq_len=2048,  # frames
         )
-        model.enable_gradient_checkpointing()
         return model, model.blocks
 
-    def script(self, model):
-        frames, height, width = self.grid
+    @staticmethod
+    def enable_checkpoints(model, offload=False):
+        model.enable_gradient_checkpointing(_checkpoint_on_host if offload else None)
+
+    def longest_batch(self, tokens):
+        frames = max(tokens // math.prod(self.frame), 1)
+        return frames, frames * math.prod(self.frame)
+
+    def script(self, model, frames):
+        height, width = self.frame
         clip = zeros(1, 16, frames, 2 * height, 2 * width)
         inputs = clip, torch.tensor([500]).cuda(), zeros(1, 512, 4096)
         return lambda: (model(*inputs).sample.float() - clip).square().mean()
@@ -118,12 +142,15 @@ class Wan:
         model.rope.register_forward_hook(lambda _, __, out: tuple(map(ulysses.shard, out)))
         model.blocks[0].register_forward_pre_hook(lambda _, x: (ulysses.shard(x[0]), *x[1:]))
         model.proj_out.register_forward_hook(lambda _, __, out: ulysses.Gather.apply(out))
-        return self.script(model)
+        return self.script
 
 
 @dataclasses.dataclass
 class HunyuanVideo:
-    """13B at 720p, with a padded prompt. A layer is a dual- and two single-stream blocks."""
+    """13B at 720p, with a padded prompt. A layer is a dual- and two single-stream blocks.
+
+    A batch is the number of latent frames of one clip.
+    """
 
     layers: int = 20
     mlp_width: int = 12288
@@ -132,14 +159,22 @@ class HunyuanVideo:
         model = diffusers.HunyuanVideoTransformer3DModel(
             num_layers=layers, num_single_layers=2 * layers
         )
-        model.enable_gradient_checkpointing()
         return model, [*model.transformer_blocks, *model.single_transformer_blocks]
 
-    def script(self, model):
-        clip = zeros(1, 16, 33, 90, 160)
+    @staticmethod
+    def enable_checkpoints(model):
+        model.enable_gradient_checkpointing()
+
+    def script(self, model, frames):
+        clip = zeros(1, 16, frames, 90, 160)
         mask = (torch.arange(256) < 100)[None].cuda()
         inputs = clip, zeros(1), zeros(1, 256, 4096), mask, zeros(1, 768), zeros(1)
         return lambda: (model(*inputs).sample.float() - clip).square().mean()
+
+
+def _checkpoint_on_host(layer, *args):
+    with torch.autograd.graph.save_on_cpu(pin_memory=True):
+        return torch.utils.checkpoint.checkpoint(layer, *args, use_reentrant=False)
 
 
 def _dense(q, k, v, **options):

@@ -1,99 +1,117 @@
-"""Runs a job with a process for each rank and a daemon for each node, and records one step."""
+"""Runs a job with a process for each rank and a daemon for each node, and records its steps."""
 
-import collections
+import contextlib
 import dataclasses
+import datetime
 import itertools
 import os
 import tempfile
 import warnings
-from pathlib import Path
 from typing import Any, NamedTuple
 from unittest import mock
 
-import conftest
-import simulated_gpu as gpu
+import mock_gpu
 import torch
 import torch.distributed as dist
+from suite.gpu_ranks import run_on_gpus
 from torch.distributed.fsdp import fully_shard
 
 import seqsync.torch
-from dry_run import attention, costs, models, network
-from dry_run.timeline import Operation
+from dry_run import costs, host, models, operations, ulysses
 from seqsync import _c
 from seqsync._session import Session
+from seqsync.torch._core import cudnn_plans
+
+DEADLINE_SECONDS = 3600
+# A step may need more memory than an H100 has, which its figures then show. A poll of an event
+# never succeeds by itself, or a slow machine would order more work after it than a fast one.
+SETTINGS = mock_gpu.settings(
+    without_values=True,
+    memory_mib=256 << 10,
+    lag=DEADLINE_SECONDS,
+    link=costs.NVLINK,
+    network=costs.NETWORK,
+)
 
 
 @dataclasses.dataclass
 class Job:
     model: Any  # one of models.py
+    batches: list  # of each step
     ranks: int
-    is_ulysses: bool = False
+    ulysses_ranks: int | None = None  # of a replica, if Ulysses runs in place of seqsync
     has_fsdp: bool = True
-    depths: tuple[int, ...] = 1, 2  # of the models that run; each further layer must add the same
+    depth: int = 4  # the layers that run; each further one must do the same
+    warm_up: int = 2  # seqsync learns the layers in these steps, and makes further checks
 
 
-class Step(NamedTuple):
-    """What a rank has done in its second step. The first one shows seqsync the layers."""
+class Run(NamedTuple):
+    """What a rank has done after its warm-up."""
 
-    operations: list[Operation]
-    waits: int
-    peak_bytes: int
-    tokens: int  # in the first MLP
-    first_tokens: int  # the same in the first step
+    steps: list[list[operations.Operation]]
+    tokens: list[int]  # in the first MLP, in each step
+    first_tokens: int  # the same in the first step of the warm-up
+    allocated: int  # the most bytes
+    reserved: int
+    pinned: int
     warnings: list[str]
 
 
-def run(job):
-    """For each of the job's depths, the `Step` of each rank."""
-    depths = job.depths
-    gpu.build()
-    # All ranks of Ulysses do the same, so one stands for them.
-    workers = 1 if job.is_ulysses else job.ranks
-    nodes = -(-workers // gpu.DEVICES)
-    with torch.device("meta"):
-        built = [job.model.build(layers) for layers in depths]
-        whole, _ = job.model.build(job.model.layers)
-    factors = []
-    for layers, (model, _) in zip(depths, built, strict=True):
-        of_model = _parameters(whole) / _parameters(model)
-        factors.append((of_model, of_model * layers / job.model.layers))
+def run(job, gpus=run_on_gpus, train=None):
+    """Returns the result of `train(job)` on each rank, by default its `Run`."""
     with tempfile.TemporaryDirectory() as folder:
-        steps = conftest.run_ranks(
-            Path(folder), _rank, job, built, factors, folder, nodes=nodes, workers=workers
+        return gpus(
+            _rank,
+            train or _train,
+            job,
+            folder,
+            nodes=-(-job.ranks // mock_gpu.DEVICES),
+            workers=job.ranks,
+            env=SETTINGS,
         )
-    return list(zip(*steps, strict=True))
 
 
-def _parameters(model):
+def _rank(train, job, folder):
+    dist.init_process_group(
+        "nccl",
+        store=dist.FileStore(f"{folder}/store", -1),
+        rank=int(os.environ["RANK"]),
+        world_size=job.ranks,
+        timeout=datetime.timedelta(seconds=DEADLINE_SECONDS),
+    )
+    return train(job)
+
+
+def build(job):
+    """Returns the model on the GPU, its blocks, and the parameters that all layers would have."""
+    with torch.device("meta"):
+        model, blocks = job.model.build(job.depth)
+    torch.nn.Module.to(model, models.DTYPE).to_empty(device="cuda").train()
+    operations.mark_layers(blocks)
+    of_layer = sum(map(parameters, blocks)) // job.depth
+    return model, blocks, parameters(model) + of_layer * (job.model.layers - job.depth)
+
+
+def parameters(model):
     return sum(p.numel() for p in model.parameters())
 
 
-def _rank(job, built, factors, folder):
-    rank = int(os.environ["RANK"])
-    os.environ["LOCAL_RANK"] = str(rank % gpu.DEVICES)
-    gpu.install()
-    gpu.drop_values()
-    attention.install()
-    network.install()
-    torch.cuda.set_device(rank % gpu.DEVICES)
-    network.Recording.is_alone = job.is_ulysses
-    store = dist.FileStore(f"{folder}/store", -1)
-    dist.init_process_group("nccl", store=store, rank=rank, world_size=job.ranks)
-    steps = []
-    for (model, blocks), own in zip(built, factors, strict=True):
-        with _planned_as_whole(*own), warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("ignore")
-            warnings.simplefilter("always", seqsync.SeqsyncWarning)
-            step = _train(job, model, blocks)
-        steps.append(step._replace(warnings=[str(each.message) for each in caught]))
-    return steps
+def shard_weights(model, blocks):
+    for module in (*blocks, model):
+        fully_shard(module)
 
 
-def _planned_as_whole(first_factor, later_factor):
-    """The planner weighs attention against the parameters for each layer, which differ in a model
-    of few layers. The first plan assumes that one layer has all parameters."""
+@contextlib.contextmanager
+def planned_as_whole(job, model, all_parameters):
+    """Has seqsync decide for few layers as it would for all.
+
+    The planner weighs attention against the parameters for each layer, and its first plan assumes
+    that one layer has them all. A plan of cuDNN must pay for itself in the layers of a step.
+    """
+    share = job.depth / job.model.layers
+    of_model = all_parameters / parameters(model)
+    factors = itertools.chain([of_model], itertools.repeat(of_model * share))
     original = Session.call
-    factors = itertools.chain([first_factor], itertools.repeat(later_factor))
 
     def call(session, name, *arguments):
         if name == "step_begin":
@@ -102,49 +120,64 @@ def _planned_as_whole(first_factor, later_factor):
             workload.token_work = min(work, _c.TOKEN_WORK_MAX)
         return original(session, name, *arguments)
 
-    return mock.patch.object(Session, "call", call)
+    with (
+        mock.patch.object(Session, "call", call),
+        mock.patch.object(cudnn_plans, "PLAN_SECONDS", cudnn_plans.PLAN_SECONDS * share),
+    ):
+        yield
 
 
-def _train(job, model, blocks):
-    before = gpu.live_bytes()  # an earlier model may still be alive
-    torch.nn.Module.to(model, models.DTYPE).to_empty(device="cuda").train()
-    if job.is_ulysses:
-        loss = job.model.with_ulysses(model)
+def traced_step(model, loss, reference):
+    """Returns the launches of both passes, and their operations."""
+    factor = reference.factor()
+    torch.cuda.synchronize()
+    with mock_gpu.tracing() as trace:
+        loss().backward()
+    torch.cuda.synchronize()
+    model.zero_grad()
+    factor = (factor + reference.factor()) / 2
+    return trace.launches, operations.of_trace(trace.launches, factor)
+
+
+def _train(job):
+    model, blocks, all_parameters = build(job)
+    job.model.enable_checkpoints(model)
+    if job.ulysses_ranks:
+        ulysses.form_groups(job.ulysses_ranks)
+        script = job.model.with_ulysses(model)
     else:
-        loss = job.model.script(seqsync.torch.parallelize(model))
+        seqsync.torch.parallelize(model)
+        script = job.model.script
     if job.has_fsdp:
-        for module in (*blocks, model):
-            fully_shard(module)
-    with gpu.tracing() as first:
-        loss().backward()
-    model.zero_grad()
-    attention.calls.clear()
-    network.transfers.clear()
-    with gpu.counting() as seen, gpu.tracing() as trace, gpu.peak_memory() as memory:
-        loss().backward()
-    model.zero_grad()
-    peak = sum(memory.sizes) - before
-    tokens = (_rows(each.launches, job.model.mlp_width) for each in (trace, first))
-    return Step(_operations(trace.launches), seen["syncs"], peak, *tokens, [])
+        shard_weights(model, blocks)
+    torch.cuda.empty_cache()  # of the whole weights
+    torch.cuda.reset_peak_memory_stats()
+
+    reference = host.Reference()
+    steps = []
+    tokens = []
+    with (
+        planned_as_whole(job, model, all_parameters),
+        warnings.catch_warnings(record=True) as caught,
+    ):
+        warnings.simplefilter("ignore")
+        warnings.simplefilter("always", seqsync.SeqsyncWarning)
+        for batch in job.batches:
+            launches, step = traced_step(model, script(model, batch), reference)
+            steps.append(step)
+            tokens.append(_rows(launches, job.model.mlp_width))
+    return Run(
+        steps[job.warm_up :],
+        tokens[job.warm_up :],
+        tokens[0],
+        torch.cuda.max_memory_allocated(),
+        torch.cuda.max_memory_reserved(),
+        mock_gpu.pinned_peak(),
+        [str(each.message) for each in caught],
+    )
 
 
 def _rows(launches, width):
     """Of the first product whose result has `width` columns."""
     results = (each.operands[-1].shape for each in launches if each.name in ("mm", "addmm"))
     return next((rows for rows, columns in results if columns == width), 0)
-
-
-def _operations(launches):
-    calls, transfers = collections.deque(attention.calls), collections.deque(network.transfers)
-    operations = []
-    for launch in launches:
-        transfer = transfers.popleft() if launch.name == "nccl" else None
-        if transfer:
-            cost = costs.of_transfer(transfer)
-        elif "_attention_" in launch.name:
-            cost = costs.of_attention(launch, calls.popleft())
-        else:
-            cost = costs.of_kernel(launch)
-        operations.append(Operation(launch.stream, launch.clock, cost, transfer))
-    assert not calls and not transfers
-    return operations

@@ -1,102 +1,158 @@
 """The jobs of the dry run, and the rows that have targets."""
 
 import dataclasses
+import math
+import random
 
 from result_rows import exact_row
 
-from dry_run import costs
-from dry_run.figures import measure
+from dry_run import operations
+from dry_run.figures import Figures
 from dry_run.models import HunyuanVideo, Llama, Wan
 from dry_run.ranks import Job
 
-TOKENS = 131072
+K = 1024
+
+
+def documents(steps):
+    """Returns batches of one document. All ranks of Ulysses can take as many of its tokens."""
+    draw = random.Random(0)
+    return [[[draw.randrange(96 * K, 128 * K, 64)]] for _ in range(steps)]
+
+
+def packs(steps, tokens, draw_length):
+    """Returns batches of one row, whose last document is cut to fit."""
+    draw = random.Random(0)
+    batches = []
+    for _ in range(steps):
+        row = []
+        while room := tokens - sum(row):
+            row.append(min(math.ceil(draw_length(draw)), room))
+        batches.append([row])
+    return batches
+
+
 JOBS = {
-    "llama": ("Llama 8B, one document of 128k, 8 GPUs", Job(Llama([[TOKENS]]), 8)),
-    "packed": ("Llama 8B, 16 packed documents of 8k, 8 GPUs", Job(Llama([[8192] * 16]), 8)),
-    "wan": ("Wan 14B, 21 x 45 x 80 tokens, 8 GPUs", Job(Wan(), 8)),
-    "llama-64": ("Llama 8B, one document of 128k, 64 GPUs", Job(Llama([[TOKENS]]), 64)),
-    "wan-64": ("Wan 14B, 21 x 45 x 80 tokens, 64 GPUs", Job(Wan(), 64, depths=(1,))),
-    "padded": ("Llama 8B, 2 padded rows of 16k, 2 GPUs", Job(Llama([[16384], [10000]]), 2)),
-    "hunyuan": ("HunyuanVideo with a padded prompt, 2 GPUs", Job(HunyuanVideo(), 2)),
-    "buckets": (
-        "Llama 8B without FSDP2, 8 GPUs",
-        Job(Llama([[TOKENS]]), 8, has_fsdp=False, depths=(3, 4)),
+    "llama": ("Llama 8B, a document of 96k to 128k, 8 GPUs", Job(Llama(), documents(6), 8)),
+    "packed": (
+        "Llama 8B, documents of 4k to 12k in 128k, 8 GPUs",
+        Job(Llama(), packs(6, 128 * K, lambda draw: draw.uniform(4 * K, 12 * K)), 8),
     ),
+    "mixed": (
+        "Llama 8B, documents of mixed lengths in 32k, 8 GPUs",
+        Job(Llama(), packs(14, 32 * K, lambda draw: draw.lognormvariate(math.log(K), 1.2)), 8),
+    ),
+    "wan": ("Wan 14B, 17 to 21 frames of 45 x 80, 8 GPUs", Job(Wan(), [20, 18, 21, 17, 19], 8)),
+    "llama-64": ("Llama 8B, a document of 96k to 128k, 64 GPUs", Job(Llama(), documents(4), 64)),
+    "wan-64": (
+        "Wan 14B, 21 frames of 45 x 80, 64 GPUs",
+        Job(Wan(), [19, 21], 64, depth=1, warm_up=1),
+    ),
+    "padded": (
+        "Llama 8B, 2 padded rows of up to 16k, 2 GPUs",
+        Job(Llama(), [[[16 * K - 900 * i], [10000 - 700 * i]] for i in range(5)], 2),
+    ),
+    "hunyuan": (
+        "2 layers of HunyuanVideo, a padded prompt, 2 GPUs",
+        Job(HunyuanVideo(layers=2), [31, 29, 33, 27], 2, depth=2),
+    ),
+    "buckets": ("Llama 8B without FSDP2, 8 GPUs", Job(Llama(), documents(4), 8, has_fsdp=False)),
 }
-OVER_ULYSSES = {"llama": 1.05, "packed": 0.95, "wan": 1.05, "llama-64": 0.7}
+OVER_ULYSSES = {"llama": 1.05, "packed": 0.95, "mixed": None, "wan": 1.05, "llama-64": 1.05}
 
 
-def run(name, title, job):
-    """Prints the figures of a job, and returns them as rows."""
-    sides = {"seqsync": measure(job)}
-    if len(job.depths) == 1:
-        return _targets(name, *sides.values())
+def run(name, title, job, run_job):
+    """Prints the figures of a job, and returns them as rows. `run_job` is like `ranks.run`."""
+    own = Figures(job, run_job(job))
+    if name == "wan-64":  # whose one layer shows only the plan
+        return _named(name, _targets(name, own))
+    sides = {"seqsync": own}
     if name in OVER_ULYSSES:
-        ranks = max(n for n in range(1, job.ranks + 1) if job.model.heads % n == 0)
-        ulysses = dataclasses.replace(job, ranks=ranks, is_ulysses=True)
-        sides[f"Ulysses on {ranks}"] = measure(ulysses)
-    _print_table(title, sides)
+        job = dataclasses.replace(job, ulysses_ranks=math.gcd(job.ranks, job.model.heads))
+        sides["Ulysses"] = Figures(job, run_job(job))
+    details = {side: _details(figures) for side, figures in sides.items()}
+    _print_table(title, sides, details)
     rows = [
         exact_row(f"{name}, {side}: {label}", value, unit)
-        for side, figures in sides.items()
-        for label, value, unit in _details(figures)
+        for side, lines in details.items()
+        for label, (value, unit) in lines.items()
     ]
-    return rows + _targets(name, *sides.values())
+    if name in OVER_ULYSSES:
+        rows += _named(name, _comparisons(name, sides, details))
+    return rows + _named(name, _targets(name, own))
 
 
-def _details(figures):
-    step = figures.step
-    return [
-        ("estimated step", step["seconds"], "s"),
-        ("attention", sum(step[kernel] for kernel in costs.ATTENTION), "s"),
-        ("products", step["products"], "s"),
-        ("other kernels", step["memory"], "s"),
-        ("transfers without overlap, and other ranks", max(step["seconds"] - step["busy"], 0), "s"),
-        ("kernel launches", step["launches"], "launches"),
-        ("waits of the host", step["waits"], "waits"),
-        ("collectives, and batches of sends", step["collectives"], "calls"),
-        ("all-to-alls", step["all-to-all"], "calls"),
-        ("bytes on NVLink", step["nvlink"] / 1e9, "GB"),
-        ("bytes on the network", step["network"] / 1e9, "GB"),
-        ("peak memory", step["peak"] / 2**30, "GiB"),
-        ("tokens of the fullest rank over the mean", figures.fullest, "ratio"),
-        ("the same in the first step", figures.fullest_at_first, "ratio"),
-    ]
-
-
-def _targets(name, own, ulysses=None):
-    rows = []
-    if ulysses:
-        ratio = own.step["seconds"] / ulysses.step["seconds"]
-        rows.append(exact_row("estimated step over Ulysses'", ratio, "ratio", OVER_ULYSSES[name]))
-    if name == "wan":
-        rows.append(exact_row("all-to-alls of a layer", own.layer["all-to-all"], "calls", 6))
-    if name in ("wan", "wan-64"):
-        rows.append(
-            exact_row("tokens of the fullest rank over the mean", own.fullest, "ratio", 1.01)
-        )
-    if name == "padded":
-        rows.append(exact_row("waits of the host in a step", own.step["waits"], "waits", 8))
-    if name == "hunyuan":
-        rows.append(
-            exact_row("waits of the host in each block", own.layer["waits"] / 3, "waits", 0)
-        )
-    if name == "buckets":
-        share = 100 * own.step["overlapped"] / own.step["all-reduce bytes"]
-        rows.append(
-            exact_row("bytes that overlap with computation", share, "%", 80, is_minimum=True)
-        )
+def _named(name, rows):
     return [each | {"name": f"{name}: {each['name']}"} for each in rows]
 
 
-def _print_table(title, sides):
+def _details(figures):
+    job = figures.job
+    step = figures.totals()
+    depth = f"with {job.depth} layers"
+    return {
+        "batches in a step": (job.ranks // (job.ulysses_ranks or job.ranks), "batches"),
+        "estimated step": (figures.seconds(), "s"),
+        "the same without cuDNN's plans": (figures.seconds(operations.without_plans), "s"),
+        "attention": (step["attention"], "s"),
+        "products": (step["products"], "s"),
+        "other kernels": (step["memory"] + step["upload"] + step["download"], "s"),
+        "the host, besides plans": (step["host"], "s"),
+        "new plans of cuDNN": (step["plan"], "plans"),
+        "kernel launches": (step["launches"], "launches"),
+        "waits of the host": (step["wait"], "waits"),
+        "collectives, and batches of sends": (step["collectives"], "calls"),
+        "all-to-alls": (step["all-to-all"], "calls"),
+        "bytes on NVLink": (step["nvlink"] / 1e9, "GB"),
+        "bytes on the network": (step["network"] / 1e9, "GB"),
+        f"allocated memory {depth}": (figures.most_bytes("allocated") / 2**30, "GiB"),
+        f"reserved memory {depth}": (figures.most_bytes("reserved") / 2**30, "GiB"),
+        "pinned memory": (figures.most_bytes("pinned") / 2**20, "MiB"),
+        "tokens of the fullest rank over the mean": (figures.fullest, "ratio"),
+        "the same in the first step": (figures.fullest_at_first, "ratio"),
+    }
+
+
+def _comparisons(name, sides, details):
+    """Both sides have all GPUs, so the seconds for a batch compare their GPU-seconds."""
+    own, _ = details["seqsync"]["estimated step"]
+    theirs = {label: value for label, (value, _) in details["Ulysses"].items()}
+
+    def row(label, seconds, target=None):
+        ratio = own / (seconds / theirs["batches in a step"])
+        return exact_row(f"estimated step over {label}", ratio, "ratio", target)
+
+    yield row("Ulysses'", theirs["estimated step"], OVER_ULYSSES[name])
+    yield row("Ulysses' if that built no plans", theirs["the same without cuDNN's plans"])
+    if name == "mixed":
+        kernel = sides["seqsync"].main_kernel
+        seconds = sides["Ulysses"].seconds(
+            lambda step: operations.with_kernel(operations.without_plans(step), kernel)
+        )
+        yield row("Ulysses' with the same kernel, for packs that change, with plans", seconds, 1.0)
+
+
+def _targets(name, own):
+    if name == "wan":
+        yield exact_row("all-to-alls of a layer", own.in_a_block("all-to-all"), "calls", 6)
+    if name in ("wan", "wan-64"):
+        yield exact_row("tokens of the fullest rank over the mean", own.fullest, "ratio", 1.01)
+    if name == "padded":
+        yield exact_row("waits of the host in a step", own.totals()["wait"], "waits", 8)
+    if name == "hunyuan":
+        yield exact_row("waits of the host in each block", own.in_a_block("wait"), "waits", 0)
+    if name == "buckets":
+        share = 100 * own.overlapped_share("all-reduce")
+        yield exact_row("bytes that overlap with computation", share, "%", 80, is_minimum=True)
+
+
+def _print_table(title, sides, details):
     print(f"\n{title:56}" + "".join(f"{side:>16}" for side in sides))
-    kernels = (", ".join(figures.kernels) or "math" for figures in sides.values())
-    print(f"  {'attention kernel':54}" + "".join(f"{each:>16}" for each in kernels))
-    for line in zip(*map(_details, sides.values()), strict=True):
-        label, _, unit = line[0]
-        is_count = unit in ("launches", "waits", "calls")
-        values = "".join(f"{value:16.{0 if is_count else 2}f}" for _, value, _ in line)
+    kernels = (figures.main_kernel for figures in sides.values())
+    print(f"  {'main attention kernel':54}" + "".join(f"{each:>16}" for each in kernels))
+    for label, (_, unit) in details["seqsync"].items():
+        is_count = unit in ("batches", "launches", "waits", "calls")
+        values = "".join(f"{x[label][0]:16.{0 if is_count else 2}f}" for x in details.values())
         print(f"  {label if is_count else f'{label}, {unit}':54}{values}")
     for text in sides["seqsync"].warnings:
         print(f"  warning: {text}")

@@ -1,25 +1,21 @@
-"""Replays the launches of all ranks with their costs, as if no GPU ever waited for its host."""
+"""Replays the operations of all ranks with their costs.
 
-import bisect
+A kernel starts once the host has launched it and its streams allow it. The host waits for its GPU
+where the trace does, and when the queue of launches is full. All ranks begin a step together and
+with idle GPUs, as in a script that reads each loss.
+"""
+
 import collections
-from typing import NamedTuple
 
-from dry_run.costs import Cost
-from dry_run.network import Transfer
-
-
-class Operation(NamedTuple):
-    stream: int
-    clock: dict[int, int]  # as in `simulated_gpu.Launch`
-    cost: Cost
-    transfer: Transfer | None
+from dry_run import costs
 
 
 class Rank:
     def __init__(self, operations):
         self.operations = operations
         self.spans = []  # the start and the end of each operation so far
-        self._numbers = collections.defaultdict(list)  # of each stream's operations so far
+        self._host = 0.0  # when it has dealt with the latest one
+        self._starts = collections.defaultdict(list)  # of each stream's operations so far
         self._ends = collections.defaultdict(list)
         self._free = {"nvlink": 0.0, "network": 0.0}
 
@@ -31,63 +27,81 @@ class Rank:
     def seconds(self):
         return max(end for _, end in self.spans)
 
-    def ready(self):
+    def _launched(self, operation):
+        starts = self._starts[operation.stream]
+        has_room = starts[-costs.QUEUED_LAUNCHES] if len(starts) >= costs.QUEUED_LAUNCHES else 0
+        return max(self._host + operation.host_seconds, has_room)
+
+    def ready(self, operation):
         """When the next operation could start on this rank."""
-        times = [0.0, *(self._free[link] for link in self._links())]
-        for stream, number in self.next.clock.items():
-            if count := bisect.bisect(self._numbers[stream], number):
-                times.append(self._ends[stream][count - 1])
+        times = [self._launched(operation), *self._ends[operation.stream][-1:]]
+        times += [self._ends[stream][-1 - lag] for stream, lag in operation.lags]
+        times += [self._free[link] for link in self._links(operation)]
         return max(times)
 
-    def run(self, start):
-        stream, clock, cost, _ = self.next
-        end = start + cost.seconds
-        for link in self._links():
-            self._free[link] = end
-        self._numbers[stream].append(clock[stream])
-        self._ends[stream].append(end)
+    def run(self, operation, start):
+        end = start + operation.cost.seconds
         self.spans.append((start, end))
+        if operation.stream is None:
+            self._host = end
+            return
+        self._host = self._launched(operation)
+        self._starts[operation.stream].append(start)
+        self._ends[operation.stream].append(end)
+        for link in self._links(operation):
+            self._free[link] = end
 
-    def _links(self):
-        transfer = self.next.transfer
-        return [link for link in self._free if transfer and getattr(transfer, link)]
+    def _links(self, operation):
+        transfer = operation.transfer
+        return [link for link in self._free if getattr(transfer, link)] if transfer else ()
 
     def overlapped_bytes(self, kind):
         """The bytes of the transfers of `kind` that move while products or attention run."""
         timed = list(zip(self.operations, self.spans, strict=True))
-        busy = [span for each, span in timed if not each.transfer and each.cost.kind != "memory"]
+        busy = [span for each, span in timed if each.attention or each.cost.kind == "products"]
         total = 0
         for each, (start, end) in timed:
             if each.cost.kind == kind:
                 shared = sum(max(0, min(end, b) - max(start, a)) for a, b in busy)
-                total += each.transfer.size * min(1, shared / (end - start))
+                total += each.size * min(1, shared / (end - start))
         return total
+
+
+def _meetings(operation):
+    return [(operation.copy, each) for each in operation.transfer.meetings]
 
 
 def replay(operations_by_rank):
     """Returns a finished `Rank` for each list of operations."""
     ranks = [Rank(operations) for operations in operations_by_rank]
-    expected = collections.defaultdict(set)
+    missing = collections.Counter()  # the ranks that have not reached a meeting
     for rank in ranks:
         for each in rank.operations:
-            for meeting in each.transfer.meetings if each.transfer else ():
-                expected[meeting].add(rank)
-    arrivals = collections.defaultdict(dict)
+            if each.transfer:
+                missing.update(_meetings(each))
+    latest = collections.Counter()  # arrival at a meeting
+    awaited = {}  # the meetings at which a rank stands
 
     def advance(rank):
+        """Returns whether the rank has run an operation or has reached a meeting."""
+        has_moved = False
         while operation := rank.next:
-            start = rank.ready()
-            meetings = operation.transfer.meetings if operation.transfer else ()
-            for meeting in meetings:
-                arrivals[meeting][rank] = start
-            if any(len(arrivals[meeting]) < len(expected[meeting]) for meeting in meetings):
-                return
-            rank.run(max([start, *(max(arrivals[meeting].values()) for meeting in meetings)]))
+            start = rank.ready(operation)
+            if operation.transfer:
+                if rank not in awaited:
+                    has_moved = True
+                    awaited[rank] = _meetings(operation)
+                    for meeting in awaited[rank]:
+                        missing[meeting] -= 1
+                        latest[meeting] = max(latest[meeting], start)
+                if any(missing[meeting] for meeting in awaited[rank]):
+                    break
+                start = max(latest[meeting] for meeting in awaited.pop(rank))
+            rank.run(operation, start)
+            has_moved = True
+        return has_moved
 
     while any(rank.next for rank in ranks):
-        before = sum(len(rank.spans) for rank in ranks), sum(map(len, arrivals.values()))
-        for rank in ranks:
-            advance(rank)
-        after = sum(len(rank.spans) for rank in ranks), sum(map(len, arrivals.values()))
-        assert after != before, "the ranks' transfers have no common order"
+        moves = [advance(rank) for rank in ranks]
+        assert any(moves), "the ranks' transfers have no common order"
     return ranks

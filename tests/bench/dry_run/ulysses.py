@@ -1,14 +1,23 @@
-"""A plain Ulysses over all ranks. Q, K and V share one all-to-all, and the output takes another."""
+"""A plain Ulysses. Q, K and V share one all-to-all, and the output takes another."""
 
 import torch
 import torch.distributed as dist
+
+_group = None  # the ranks that share a batch
+
+
+def form_groups(size):
+    """Each group of `size` ranks is a replica with a batch of its own."""
+    global _group
+    if size < dist.get_world_size():
+        _group, _ = dist.new_subgroups(size)
 
 
 class AllToAll(torch.autograd.Function):
     @staticmethod
     def forward(ctx, x):
         x = x.contiguous()
-        dist.all_to_all_single(result := torch.empty_like(x), x)
+        dist.all_to_all_single(result := torch.empty_like(x), x, group=_group)
         return result
 
     @staticmethod
@@ -21,22 +30,22 @@ class Gather(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx, x):
-        whole = x.new_empty(dist.get_world_size() * x.shape[1], x.shape[2])
-        dist.all_gather_single(whole, x[0].contiguous())
+        whole = x.new_empty(dist.get_world_size(_group) * x.shape[1], x.shape[2])
+        dist.all_gather_single(whole, x[0].contiguous(), group=_group)
         return whole[None]
 
     @staticmethod
     def backward(ctx, grad):
-        return shard(grad) * dist.get_world_size()
+        return shard(grad) * dist.get_world_size(_group)
 
 
 def shard(x):
-    return x.chunk(dist.get_world_size(), 1)[dist.get_rank()]
+    return x.chunk(dist.get_world_size(_group), 1)[dist.get_rank(_group)]
 
 
 def attention(kernel, q, k, v):
     """All tensors are [tokens, heads, width]. Ranks share K/V heads if there are too few."""
-    ranks = dist.get_world_size()
+    ranks = dist.get_world_size(_group)
     if k.shape[1] < ranks:
         k, v = (x.repeat_interleave(ranks // x.shape[1], 1) for x in (k, v))
     by_rank = [x.unflatten(1, (ranks, -1)).transpose(0, 1) for x in (q, k, v)]

@@ -4,6 +4,8 @@ from typing import NamedTuple
 
 import seqsync.torch
 
+TILE_TOKENS = 4096  # for real lengths
+
 
 class Rung(NamedTuple):
     title: str

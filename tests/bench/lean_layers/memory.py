@@ -1,4 +1,4 @@
-"""Memory on the simulated GPU, in widths: the bytes of a rank's hidden states in bf16.
+"""Memory on mock GPUs, in widths: the bytes of a rank's hidden states in bf16.
 
 The models have a quarter of the real width, and run on 2 ranks. A rank then has the heads that it
 has among 8 ranks of the real model, and tensors of the whole length weigh as much beside its own.
@@ -8,26 +8,24 @@ Large tensors have no values, as in the dry run.
 import collections
 import contextlib
 import gc
-import os
 from typing import NamedTuple
 
-import simulated_gpu as gpu
+import mock_gpu
 import torch
-from dry_run import attention, network
+from dry_run.ranks import SETTINGS
 from result_rows import row
-from simulated_gpu import kernels
+from suite.gpu_ranks import run_on_gpus
 
 import seqsync.torch
-from lean_layers.ladder import RUNGS
-from lean_layers.models import RANKS, on_ranks
+from lean_layers import allocations
+from lean_layers.ladder import RUNGS, TILE_TOKENS
+from lean_layers.models import RANKS
 
 DTYPE = torch.bfloat16
 GPUS = 8
-FREE_BYTES = 66.5e9  # of a GPU with 80 GB, beside weights, gradients, optimizer state and NCCL
 LAYERS = 2
-TILE_TOKENS = 4096
 # The tokens of a rank at which the peak is measured. With fewer, the peak lies in the loss, whose
-# blocks have a fixed size. With more, the simulator drops the values of the positions.
+# blocks have a fixed size.
 SHORT, LONG = 163840, 245760
 FEW = 16384  # are enough to measure what a layer keeps
 LEAST_LISTED = 0.05  # widths
@@ -42,38 +40,8 @@ class Step(NamedTuple):
     sizes_at_peak: list[int]
 
 
-class WithWorkspace(attention.Counted):
-    """As in FlashAttention 2, backward needs dQ in f32, and dK and dV for each head of Q."""
-
-    def backward(self, *arguments):
-        size = self.q.nbytes + self.k.nbytes + self.v.nbytes + 4 * self.q.numel()
-        if self.k.shape[-2] != self.q.shape[-2]:
-            size += 2 * self.k.nbytes * self.q.shape[-2] // self.k.shape[-2]
-        torch.empty(size, dtype=torch.uint8, device="cuda")
-        return super().backward(*arguments)
-
-
-def _fused_rms_norm(x, shape, weight=None, eps=None):
-    """Takes the memory of a GPU's one kernel. The simulator's own has copies in float32."""
-    return torch.nn.functional.layer_norm(x, shape, weight)
-
-
-def _as_gpu_rank(function, *arguments):
-    os.environ["LOCAL_RANK"] = os.environ["RANK"]
-    gpu.install()
-    gpu.drop_values()
-    network.install()
-    kernels.Attention = WithWorkspace
-    library = torch.library.Library("aten", "IMPL")
-    for key in ("AutogradCUDA", "CUDA"):
-        library.impl("rms_norm", _fused_rms_norm, key, allow_override=True)
-    torch.cuda.set_device(int(os.environ["RANK"]))
-    return function(*arguments)
-
-
 def _on_gpus(function, *arguments):
-    gpu.build()
-    return on_ranks(_as_gpu_rank, function, *arguments)
+    return run_on_gpus(function, *arguments, workers=RANKS, env=SETTINGS)
 
 
 def _width(family):
@@ -89,13 +57,15 @@ def _build(family, layers=LAYERS):
 def _step(family, model, rank_tokens, context=contextlib.nullcontext):
     model.zero_grad()
     gc.collect()
-    before = gpu.live_bytes()
-    with gpu.peak_memory() as peak:
-        with gpu.counting() as forward, context():
+    torch.cuda.synchronize()
+    before = allocations.live_bytes()
+    with allocations.recording() as events:
+        with mock_gpu.counting() as forward, context():
             loss = family.loss(model, rank_tokens * RANKS)
-        kept = gpu.live_bytes() - before
+        kept = allocations.live_bytes() - before
         loss.backward()
-    return Step(peak.bytes, kept, forward["d2h"], peak.sizes)
+    sizes = allocations.at_peak(events)
+    return Step(sum(sizes), kept, forward["d2h"], sizes)
 
 
 def _later_step(family, model, rank_tokens, context=contextlib.nullcontext):
@@ -122,26 +92,20 @@ def peak_rows(family, args):
         peak = (long.peak - short.peak) / (LONG - SHORT) / token_bytes
         on_device = (few.on_device - shallow.on_device) / FEW / token_bytes
         on_host = (few.on_host - shallow.on_host) / FEW / token_bytes
-        real_peak = peak + (family.LAYERS - LAYERS) * on_device
-        tokens = GPUS * FREE_BYTES / (real_peak * family.WIDTH * DTYPE.itemsize)
 
         title = f"{family.__name__}, {rung.title}"
-        has_targets = name == "tiles"
-        target = family.PEAK_TARGET if has_targets else None
+        target = family.PEAK_TARGET if name == "tiles" else None
         yield row(f"{title}: peak with {LAYERS} layers", [peak], "widths", target)
         if args.sizes:
             _print_sizes(long.sizes_at_peak, LONG * token_bytes)
         yield row(f"{title}: a layer keeps on the device", [on_device], "widths")
         yield row(f"{title}: a layer keeps on the host", [on_host], "widths")
-        target = family.MILLION_TOKENS_TARGET if has_targets else None
-        name = f"{title}: estimated tokens on {GPUS} x 80 GB"
-        yield row(name, [tokens / 1e6], "million", target, is_minimum=True)
 
 
 def _print_sizes(sizes, width_bytes):
     counts = collections.Counter(round(size / width_bytes, 2) for size in sizes)
     listed = [f"{count} x {size}" for size, count in counts.items() if size >= LEAST_LISTED]
-    print(f"    at the peak of {LONG} tokens a rank, weights included:", ", ".join(listed))
+    print(f"    at the peak of {LONG} tokens a rank:", ", ".join(listed))
 
 
 class HostCheckpoint(torch.autograd.Function):

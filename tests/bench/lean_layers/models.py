@@ -6,6 +6,7 @@ from pathlib import Path
 import conftest
 import torch
 from diffusers import WanTransformer3DModel
+from dry_run import models as real
 from torch.nn.functional import mse_loss
 from transformers import LlamaConfig, LlamaForCausalLM
 
@@ -13,16 +14,19 @@ RANKS = 2
 
 
 def on_ranks(function, *arguments):
-    """Returns the result of `function` on each of two forked ranks."""
+    """Returns the result of `function` on each of two forked ranks, which see no GPU."""
     with tempfile.TemporaryDirectory() as folder:
-        return conftest.run_ranks(Path(folder), function, *arguments, workers=RANKS)
+        env = {"CUDA_VISIBLE_DEVICES": ""}
+        return conftest.run_ranks(Path(folder), function, *arguments, workers=RANKS, env=env)
 
 
 class Llama:
+    REAL = real.Llama()
     WIDTH = 4096
-    LAYERS = 32
     PEAK_TARGET = 12
     MILLION_TOKENS_TARGET = 5
+    # Where the search for the tokens that fit begins, by rung.
+    TOKENS = {"plain": 70e3, "checkpoints": 8e5, "host": 15e5, "tiles": 45e5, "attention": 45e5}
 
     @staticmethod
     def build(width, layers, head_dim):
@@ -43,9 +47,7 @@ class Llama:
     def layers(model):
         return model.model.layers
 
-    @staticmethod
-    def enable_checkpoints(model, offload):
-        model.activation_checkpointing_enable(offload=offload)
+    enable_checkpoints = staticmethod(REAL.enable_checkpoints)
 
     @staticmethod
     def set_checkpoint_function(model, function):
@@ -58,10 +60,11 @@ class Llama:
 
 
 class Wan:
+    REAL = real.Wan()
     WIDTH = 5120
-    LAYERS = 40
     PEAK_TARGET = 22
     MILLION_TOKENS_TARGET = None
+    TOKENS = {"plain": 30e3, "checkpoints": 45e4, "host": 8e5, "tiles": 23e5, "attention": 23e5}
     FRAME_SIDE = 32  # in patches of 2 x 2
 
     @staticmethod
@@ -78,13 +81,7 @@ class Wan:
     def layers(model):
         return model.blocks
 
-    @staticmethod
-    def enable_checkpoints(model, offload):
-        def checkpoint_on_host(layer, *args):
-            with torch.autograd.graph.save_on_cpu(pin_memory=True):
-                return torch.utils.checkpoint.checkpoint(layer, *args, use_reentrant=False)
-
-        model.enable_gradient_checkpointing(checkpoint_on_host if offload else None)
+    enable_checkpoints = staticmethod(REAL.enable_checkpoints)
 
     @staticmethod
     def set_checkpoint_function(model, function):

@@ -1,42 +1,121 @@
-"""tests/bench/dry-run and its count of memory, at sizes that can be calculated by hand."""
+"""tests/bench/dry-run and its counts of memory, at sizes that can be calculated by hand.
 
+The tests import the benchmarks late, since those need a newer PyTorch than the oldest supported.
+"""
+
+import contextlib
+import dataclasses
+import functools
+
+import mock_gpu
 import pytest
-import simulated_gpu as gpu
 import torch
+from mock_gpu import build
+from suite import gpu_ranks
+from suite.server import Server
 
 pytestmark = pytest.mark.slow
 
+MIB = 1 << 20
 
-@pytest.mark.thorough
-def test_the_dry_run_counts_attention_and_its_exchanges():
-    from dry_run import costs, report  # these need a newer PyTorch than the oldest supported
+
+def small_job(**options):
     from dry_run.models import Llama
     from dry_run.ranks import Job
 
-    tokens, layers, heads = 16384, 10, 4
-    model = Llama([[tokens]], layers, heads, kv_heads=2, mlp_width=768, vocabulary=1024)
-    rows = {row["name"]: row["value"] for row in report.run("llama", "small", Job(model, 2))}
-
-    flops = 4 * 128 * tokens**2 / 2 * heads / 2 * layers / costs.MASKED
-    forward, backward = costs.ATTENTION["cudnn"]
-    attention = 2 * flops / forward + 2.5 * flops / backward
-    assert rows["llama, Ulysses on 2: attention"] == pytest.approx(attention, rel=0.02)
-    for side in ("seqsync", "Ulysses on 2"):
-        assert rows[f"llama, {side}: all-to-alls"] == 6 * layers
-        parts = (rows[f"llama, {side}: {x}"] for x in ("attention", "products", "other kernels"))
-        assert attention < sum(parts) < rows[f"llama, {side}: estimated step"]
-
-
-def allocations():
-    gpu.install()
-    earlier = torch.empty(10, dtype=torch.uint8, device="cuda")
-    with gpu.peak_memory() as peak:
-        x = torch.zeros(100, device="cuda")
-        y = torch.cat([x, x]).view(2, 100).add_(1)
-        del x
-    return peak.bytes, peak.sizes, gpu.live_bytes() - earlier.nbytes - y.nbytes
+    model = Llama(layers=6, heads=4, kv_heads=2, mlp_width=768, vocabulary=1024)
+    return Job(model, [[[15360]], [[16384]]], ranks=2, warm_up=1, **options)
 
 
 @pytest.mark.thorough
-def test_the_peak_counts_each_allocation_once(ranks):
-    assert ranks(allocations, workers=1) == [(1200, [800, 400, 10], 0)]
+def test_the_dry_run_counts_attention_its_plans_and_its_exchanges(gpus):
+    from dry_run import costs, ranks, report
+
+    job = small_job()
+    rows = report.run("llama", "small", job, functools.partial(ranks.run, gpus=gpus))
+    rows = {row["name"]: row["value"] for row in rows}
+
+    layers = job.model.layers
+    flops = 4 * 128 * 16384**2 / 2 * job.model.heads / 2 * layers / costs.MASKED
+    forward, backward = costs.ATTENTION["cudnn"]
+    attention = 2 * flops / forward + 2.5 * flops / backward
+    assert rows["llama, Ulysses: attention"] == pytest.approx(attention, rel=0.02)
+    # One for each pass, and one for the checkpoint, which runs in autograd's thread.
+    assert rows["llama, Ulysses: new plans of cuDNN"] == 3
+    assert rows["llama, Ulysses: estimated step"] > 3 * costs.PLAN_SECONDS
+    for side in ("seqsync", "Ulysses"):
+        assert rows[f"llama, {side}: all-to-alls"] == 6 * layers
+        parts = (rows[f"llama, {side}: {x}"] for x in ("attention", "products", "other kernels"))
+        assert attention < sum(parts) < rows[f"llama, {side}: the same without cuDNN's plans"]
+
+
+@pytest.mark.thorough
+def test_repeated_layers_give_the_figures_of_all_layers(gpus):
+    from dry_run import operations, ranks
+    from dry_run.figures import Figures
+
+    def without_host(step):
+        return [each._replace(host_seconds=0) for each in operations.without_plans(step)]
+
+    def figures(job):
+        result = Figures(job, ranks.run(job, gpus))
+        return {**result.totals(), "host": 0, "seconds": result.seconds(without_host)}
+
+    job = small_job()
+    whole = dataclasses.replace(job, depth=job.model.layers)
+    assert figures(job) == pytest.approx(figures(whole), rel=0.02)
+
+
+def test_the_gpu_and_its_host_wait_for_each_other():
+    from dry_run.costs import QUEUED_LAUNCHES, Cost
+    from dry_run.operations import Operation, Transfer
+    from dry_run.timeline import replay
+
+    def seconds(*by_rank):
+        return [rank.seconds for rank in replay(by_rank)]
+
+    kernel = Operation(1, Cost("products", 10), stream=0)
+    plan = Operation(0, Cost("plan", 4))
+    wait = Operation(0, Cost("wait", 0), lags=((0, 0),))
+    assert seconds([plan, kernel]) == [4 + 1 + 10]
+    assert seconds([kernel, plan, kernel]) == [1 + 10 + 10]
+    assert seconds([kernel, wait, plan, kernel]) == [1 + 10 + 4 + 1 + 10]
+
+    short = [Operation(0, Cost("memory", 0), stream=0)] * (QUEUED_LAUNCHES + 1)
+    assert seconds([kernel, *short, plan]) == [1 + 10 + 4]
+
+    transfer = Operation(0, Cost("sum", 2), stream=0, transfer=Transfer("sum", ["first"], 1, 0))
+    assert seconds([plan, transfer], [transfer, kernel]) == [4 + 2, 4 + 2 + 10]
+
+
+def fragmented():
+    """The small tensor stays in the segment of the first, which is too short for the last."""
+    from lean_layers import allocations
+
+    def tensor(mib):
+        return torch.empty(mib * MIB, dtype=torch.uint8, device="cuda")
+
+    earlier = tensor(12)
+    with allocations.recording() as events:
+        tensor(1000)
+        _kept = tensor(100), tensor(1200)
+        del earlier
+    return events
+
+
+def memory_of(events):
+    from lean_layers import allocations
+
+    least = [allocations.least_memory(events, each) / MIB for each in (False, True)]
+    return allocations.at_peak(events), least, allocations.pinned_bytes([5 * MIB, 8 * MIB])
+
+
+@pytest.mark.thorough
+def test_the_memory_is_that_which_the_allocators_reserve(gpus):
+    (events,) = gpus(fragmented, workers=1, env=mock_gpu.settings(without_values=True))
+    variables = build.environment() | {"CUDA_VISIBLE_DEVICES": "0"}
+    with contextlib.closing(Server(gpu_ranks.prepare_to_fork, variables)) as server:
+        sizes, least, pinned = server.call(memory_of, events)
+    assert sizes == [1200 * MIB, 100 * MIB]
+    assert least == pytest.approx([1000 + 1200, 100 + 1200], rel=0.03)
+    assert pinned == 16 * MIB
