@@ -322,9 +322,10 @@ def operator_results(names: Iterable[str], check: Callable[[str, Any], None]) ->
     library lives. A dispatch mode would slow down all operators, and turn off `torch.compile`."""
     import torch
 
-    library = torch.library.Library("aten", "IMPL")  # type: ignore[no-untyped-call]
-    key = torch.DispatchKey.BackendSelect  # type: ignore[attr-defined]
+    library = torch.library.Library("aten", "IMPL")
+    key = torch.DispatchKey.BackendSelect
 
+    @torch.compiler.disable
     def kernel(name: str, overload: Any, keys: Any, *args: Any, **kwargs: Any) -> Any:
         result = overload.redispatch(keys.remove(key), *args, **kwargs)
         check(name, result[0] if isinstance(result, tuple) else result)
@@ -333,9 +334,9 @@ def operator_results(names: Iterable[str], check: Callable[[str, Any], None]) ->
     for name in names:
         operator = getattr(torch.ops.aten, name)
         for overload in (getattr(operator, each) for each in operator.overloads()):
-            if overload.has_kernel_for_dispatch_key(torch.DispatchKey.CUDA):  # type: ignore[attr-defined]
+            if overload.has_kernel_for_dispatch_key(torch.DispatchKey.CUDA):
                 checked = functools.partial(kernel, name, overload)
-                library.impl(overload, checked, key.name, with_keyset=True)  # type: ignore[no-untyped-call]
+                library.impl(overload, checked, key.name, with_keyset=True)
     return library
 
 

@@ -1,7 +1,6 @@
 """GPUs of different models draw different large tensors from one random state."""
 
 import copy
-import functools
 import re
 
 import mock_gpu
@@ -133,6 +132,24 @@ def test_a_script_with_one_batch_shares_all_its_draws(gpus, script):
     gpus(script, env=UNLIKE)
 
 
+def compiled():
+    model = parallelize(Denoiser())
+    generator = torch.Generator("cuda")
+
+    @torch.compile(backend="aot_eager")
+    def with_noise(x):
+        return torch.randn_like(x) + torch.randn(x.shape, device="cuda", generator=generator)
+
+    model(with_noise(noise(ALIKE))).sum().backward()
+    with refused():
+        with_noise(torch.ones(LARGE, device="cuda"))
+
+
+@pytest.mark.thorough
+def test_so_does_compiled_code_that_calls_pytorchs_kernels(gpus):
+    gpus(compiled, env=UNLIKE)
+
+
 def own_batches(kind):
     model = parallelize(Denoiser(), per_rank_batches=kind)
     torch.manual_seed(rank())
@@ -150,9 +167,9 @@ def test_ranks_with_their_own_batches_share_only_the_draws_of_a_call(gpus, kind)
     gpus(own_batches, kind, env=UNLIKE)
 
 
-def large_draws(**options):
+def large_draws():
     reference = Denoiser(draws=LARGE)
-    model = parallelize(copy.deepcopy(reference), **options)
+    model = parallelize(copy.deepcopy(reference), cp_size=2)
     outputs = []
     for each in (model, reference):
         torch.manual_seed(1)
@@ -163,4 +180,4 @@ def large_draws(**options):
 @pytest.mark.thorough
 def test_groups_of_equal_gpus_draw_what_they_like(gpus):
     in_pairs = [UNLIKE[0], UNLIKE[0], UNLIKE[1], UNLIKE[1]]
-    gpus(functools.partial(large_draws, cp_size=2), workers=4, env=in_pairs)
+    gpus(large_draws, workers=4, env=in_pairs)

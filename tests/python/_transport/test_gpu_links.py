@@ -32,7 +32,7 @@ def connections(call):
 
 
 def validates_first(split):
-    """Each emptying of the cache leaves a mark in the trace, and so does each other kernel."""
+    """Returns the peers of this rank. A cosine marks each emptying of the cache in the trace."""
     empty_cache = torch.cuda.empty_cache
     mark = torch.zeros(1, device="cuda")
 
@@ -54,8 +54,8 @@ def validates_first(split):
     for launch in trace.launches:
         if launch.name.startswith("cos"):
             is_empty = True
-        elif launch.name not in ("nccl", "synchronize") and not launch.name.startswith("fill"):
-            is_empty &= launch.name.startswith("zero")
+        elif not launch.name.startswith(("nccl", "synchronize", "fill", "zero")):
+            is_empty = False
         for call in launch.calls:
             needed = {(call.communicator, *each) for each in connections(call)}
             assert is_empty or needed <= connected, call
@@ -74,12 +74,9 @@ def test_so_it_does_on_two_nodes(gpus, split):
     assert peers == [{0, 1, 2, 3} - {own} for own in range(4)]
 
 
-def attend(context, lengths=(64,)):
-    """Returns the schedule of the layer."""
-    with context.step(lengths, Mask.causal(), placement="contiguous") as step, torch.no_grad():
+def attend(context):
+    with context.step(64, Mask.causal(), placement="contiguous") as step, torch.no_grad():
         step.attention(*torch.randn(3, len(step.indices), 2, 8, device="cuda"))
-        ((_, schedule, _),) = step.state.schedules.values()
-    return schedule
 
 
 def planned_speeds(given=None):

@@ -93,7 +93,7 @@ def _seconds(communicator: Communicator, leaving: list[int], arriving: list[int]
     result = source.new_empty(sum(arriving))
     arguments = result, source, arriving, leaving, dist.AllToAllOptions()
     stream = torch.cuda.current_stream(device)
-    events = [torch.cuda.Event(enable_timing=True) for _ in range(_ROUNDS + 1)]  # type: ignore[no-untyped-call]
+    events = [torch.cuda.Event(enable_timing=True) for _ in range(_ROUNDS + 1)]
     events[0].record(stream)
     for event in events[1:]:
         communicator.start("alltoall_base", *arguments)()
