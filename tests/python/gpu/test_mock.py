@@ -10,7 +10,7 @@ import mock_gpu
 import pytest
 import torch
 import torch.distributed as dist
-from parity import assert_close
+from parity import assert_close, gradient
 from torch import nn
 
 from gpu.support import fully_shard, process_group
@@ -43,6 +43,21 @@ def data_parallel(folder):
 
 def test_ddp_and_fsdp2_have_the_gradients_of_one_process(gpus, tmp_path):
     gpus(data_parallel, tmp_path)
+
+
+def operators_without_a_cpu_kernel():
+    reference = nn.Sequential(nn.BatchNorm1d(4), nn.RMSNorm(16))
+    model = copy.deepcopy(reference).cuda()
+    x = torch.randn(3, 4, 16)
+    for module, operand in ((model, x.cuda()), (reference, x)):
+        module(operand).exp().sum().backward()
+    assert_close(gradient(model).cpu(), gradient(reference))
+    assert_close(model[0].running_var.cpu(), reference[0].running_var)
+    assert_close(torch.fft.rfft(x.cuda()).abs().cpu(), torch.fft.rfft(x).abs())
+
+
+def test_norms_and_transforms_have_the_values_of_the_cpu(gpus):
+    gpus(operators_without_a_cpu_kernel, workers=1)
 
 
 def reuse_a_block_that_another_stream_reads(records_stream):

@@ -1,5 +1,8 @@
 """Compiles the mock for the PyTorch of this interpreter, and says how a process loads it.
 
+    python build.py                  compiles it; `run` and the tests do that when they need it
+    python build.py clang-tidy ...   lints it
+
 It needs g++ and binutils. The headers of CUDA, cuDNN and NCCL come from PyTorch's own wheels.
 This module does not import PyTorch, which must be loaded after the mock.
 """
@@ -12,6 +15,8 @@ import importlib.util
 import os
 import re
 import subprocess
+import sys
+import tempfile
 from pathlib import Path
 
 SOURCES = Path(__file__).resolve().parent
@@ -41,7 +46,8 @@ def compiler_flags():
     headers += [torch.parent / "triton/backends/nvidia/include", torch / "include"]
     release = tuple(map(int, importlib.metadata.version("torch").split(".")[:2]))
     standard = "-std=c++20" if release >= (2, 10) else "-std=c++17"
-    return [standard, *(f"-isystem{folder}" for folder in headers)]
+    abi = f"-D_GLIBCXX_USE_CXX11_ABI={int(release >= (2, 7))}"
+    return [standard, abi, *(f"-isystem{folder}" for folder in headers)]
 
 
 def _imported_functions():
@@ -59,7 +65,9 @@ def _imported_functions():
 
 def all_libraries():
     """Returns one source for them, which compiles several times as fast as each file alone."""
-    return "".join(f'#include "{path}"\n' for path in sorted(SOURCES.glob("libraries/*.cpp")))
+    return "".join(
+        f'#include "{path}" // NOLINT\n' for path in sorted(SOURCES.glob("libraries/*.cpp"))
+    )
 
 
 def _compile_libraries(folder):
@@ -68,7 +76,7 @@ def _compile_libraries(folder):
     stubs.write_text("".join(map(stub.format, _imported_functions())))
     flags = "-O1", "-Wall", "-shared", "-fPIC", f"-Wl,-soname,{LIBRARIES}", *compiler_flags()
     sources = stubs, "-x", "c++", "-"
-    _output_of("g++", *flags, _abi_flag(), *sources, "-o", folder / LIBRARIES, text=all_libraries())
+    _output_of("g++", *flags, *sources, "-o", folder / LIBRARIES, text=all_libraries())
     (folder / "libnvidia-ml.so.1").unlink(missing_ok=True)
     (folder / "libnvidia-ml.so.1").symlink_to(LIBRARIES)
 
@@ -77,13 +85,7 @@ def _compile_operators(folder):
     flags = "-O0", "-Wall", "-shared", "-fPIC", "-fno-access-control", *compiler_flags()
     linked = f"-L{_torch_folder() / 'lib'}", "-ltorch_cpu", "-lc10", "-lc10_cuda"
     source = SOURCES / "operators.cpp"
-    _output_of("g++", *flags, _abi_flag(), source, *linked, "-o", folder / OPERATORS)
-
-
-def _abi_flag():
-    """Wheels before PyTorch 2.7 have the older `std::string`."""
-    is_new = b"__cxx11" in (_torch_folder() / "lib/libc10.so").read_bytes()
-    return f"-D_GLIBCXX_USE_CXX11_ABI={int(is_new)}"
+    _output_of("g++", *flags, source, *linked, "-o", folder / OPERATORS)
 
 
 def _once(compile_into, *patterns):
@@ -131,5 +133,18 @@ def variables_of_run(folder):
     return {"MOCK_GPU_FOLDER": str(folder), "MOCK_GPU_FINDINGS": f"{folder}/findings"}
 
 
+def lint(*command):
+    """Runs `command`, which is clang-tidy, on the C++ files. Returns whether they pass."""
+    with tempfile.NamedTemporaryFile("w", suffix=".cpp") as libraries:
+        libraries.write(all_libraries())
+        libraries.flush()
+        options = f"--config-file={SOURCES.parents[2] / '.clang-tidy'}", "--header-filter=mock_gpu/"
+        sources = libraries.name, SOURCES / "operators.cpp"
+        arguments = *options, *sources, "--", "-fno-access-control", *compiler_flags()
+        return not subprocess.run([*command, *arguments], timeout=COMPILE_SECONDS).returncode
+
+
 if __name__ == "__main__":
+    if sys.argv[1:]:
+        sys.exit(not lint(*sys.argv[1:]))
     build()

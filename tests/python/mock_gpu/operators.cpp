@@ -285,6 +285,8 @@ class Launch
         if (!has_values)
             return;
 
+        TORCH_CHECK(handle.hasComputedKernelForDispatchKey(DispatchKey::CPU), "mock GPU: ", op.name,
+                    " has no CPU kernel; give it values in values.py");
         Stack on_host = arguments_for_cpu();
         handle.redispatchBoxed(c10::DispatchKeySet(DispatchKey::CPU), &on_host);
         for (const Operand &x : operands)

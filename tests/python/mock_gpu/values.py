@@ -62,6 +62,29 @@ def _fused_rms_norm_backward(
         grad_weight.copy_((grad * normalized).reshape(-1, *normalized_shape).sum(0))
 
 
+def cudnn_batch_norm(input, weight, bias, running_mean, running_var, results, has_values, **others):
+    if has_values:
+        statistics = running_mean, running_var, others["training"]
+        factors = others["exponential_average_factor"], others["epsilon"]
+        _fill(
+            results, torch.native_batch_norm(input.to(weight), weight, bias, *statistics, *factors)
+        )
+
+
+def cudnn_batch_norm_backward(input, grad_output, weight, epsilon, results, has_values, **others):
+    if has_values:
+        operands = grad_output.to(weight), input.to(weight), weight, None, None
+        saved = others["save_mean"], others["save_var"]  # which is the inverse deviation
+        backward = torch.ops.aten.native_batch_norm_backward
+        _fill(results, backward(*operands, *saved, True, epsilon, [True] * 3))
+
+
+def _fill(results, values):
+    for result, value in zip(results, values, strict=False):  # cuDNN adds a workspace
+        if result.numel():
+            result.copy_(value)
+
+
 def _grouped_mm(self, mat2, offs, results, has_values, **_):
     """No kernel writes the results beyond the last offset, so they are NaN."""
     (out,) = results
@@ -151,7 +174,7 @@ def install():
     own = torch.library.Library("mock_gpu", "DEF")
     aten = torch.library.Library("aten", "IMPL")
     _libraries.extend([own, aten])
-    norms = _fused_rms_norm, _fused_rms_norm_backward
+    norms = _fused_rms_norm, _fused_rms_norm_backward, cudnn_batch_norm, cudnn_batch_norm_backward
     for function in (native_dropout, *norms, _grouped_mm, histc, *attention.OPERATORS):
         _register(own, function)
     _register_mixed_products(aten)

@@ -316,6 +316,13 @@ extern "C" int cuGetErrorString(cudaError_t error, const char **text)
     return 0;
 }
 
+// NVRTC, which is the real one, would keep its results in the driver's cache.
+extern "C" int cuGetExportTable(const void **table, const void *)
+{
+    *table = nullptr;
+    return cudaErrorNotSupported;
+}
+
 // NVML
 
 extern "C" int nvmlDeviceGetCount_v2(unsigned *count)

@@ -1,4 +1,4 @@
-// Launches of kernels, and cuBLAS and cuDNN. They check sizes and count, but compute nothing.
+// Launches of kernels, and the libraries of kernels. They check and count, but compute nothing.
 // build.py adds a stub that returns success for every other function that PyTorch imports.
 #include <cuda_runtime_api.h>
 #include <cudnn_version.h>
@@ -209,6 +209,16 @@ extern "C" int cublasLtMatmulAlgoGetHeuristic(void *, void *, void *, void *, vo
     return 0;
 }
 
+// cuFFT
+
+extern "C" int cufftXtMakePlanMany(int, int, long long *, long long *, long long, long long, int,
+                                   long long *, long long, long long, int, long long,
+                                   size_t *workspace_bytes, int)
+{
+    *workspace_bytes = 0;
+    return 0;
+}
+
 // cuDNN. Its frontend is compiled into PyTorch, and runs. The backend accepts every plan.
 
 extern "C" int cudnnCreate(void **handle)
@@ -249,6 +259,29 @@ extern "C" const char *cudnnGetErrorString(int)
 extern "C" void cudnnGetLastErrorString(char *text, size_t)
 {
     *text = 0;
+}
+
+extern "C" int cudnnGetBatchNormalizationForwardTrainingExWorkspaceSize(void *, int, int, void *,
+                                                                        void *, void *, void *,
+                                                                        void *, size_t *bytes)
+{
+    *bytes = 0;
+    return 0;
+}
+
+extern "C" int cudnnGetBatchNormalizationTrainingExReserveSpaceSize(void *, int, int, void *,
+                                                                    void *, size_t *bytes)
+{
+    *bytes = 0;
+    return 0;
+}
+
+extern "C" int cudnnGetBatchNormalizationBackwardExWorkspaceSize(void *, int, int, void *, void *,
+                                                                 void *, void *, void *, void *,
+                                                                 void *, size_t *bytes)
+{
+    *bytes = 0;
+    return 0;
 }
 
 extern "C" int cudnnBackendCreateDescriptor(int type, void **descriptor)

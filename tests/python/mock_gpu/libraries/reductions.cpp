@@ -100,7 +100,7 @@ void reduce_as(const Reduction &reduction, const T *parts, int count, size_t len
 {
     using Wide = std::conditional_t<std::is_integral_v<T>, int64_t, double>;
     for (size_t i = 0; i < length; i++) {
-        Wide total = (Wide)parts[i];
+        Wide total = (Wide)parts[i]; // NOLINT(bugprone-signed-char-misuse): int8 is a number
         for (int part = 1; part < count; part++)
             total = combine(reduction.op, total, (Wide)parts[part * length + i]);
         result[i] = T(reduction.op == ncclAvg ? total / count : total * (Wide)reduction.factor);
