@@ -4,7 +4,6 @@ from unittest import mock
 
 import pytest
 import torch
-from _models.test_verify import Applies
 from torch import nn
 
 import seqsync
@@ -45,17 +44,26 @@ def test_check_allows_for_tf32_only_if_it_is_on(gpus):
     gpus(with_and_without_tf32)
 
 
+class Scales(nn.Module):
+    def __init__(self, factor):
+        super().__init__()
+        self.factor = factor
+
+    def forward(self, x):
+        return x * self.factor
+
+
 def verified():
     torch.set_float32_matmul_precision("high")
     x = torch.randn(1, 200, 16, device="cuda")
 
-    def run(function):
-        model = nn.Sequential(nn.Linear(16, 16), Applies(function), nn.Linear(16, 16))
+    def run(factor):
+        model = nn.Sequential(nn.Linear(16, 16), Scales(factor), nn.Linear(16, 16))
         return verify(parallelize(model.cuda()), lambda model: model(x).square().mean())
 
-    assert "within 1e-02" in run(torch.tanh)
+    assert "within 1e-02" in run(1.1)
     with pytest.raises(seqsync.Error, match="differs from the unsplit"):
-        run(lambda x: x * (1 + rank() / 10))
+        run(1 + rank() / 10)
 
 
 def test_verify_allows_for_tf32(gpus):
