@@ -325,7 +325,6 @@ def operator_results(names: Iterable[str], check: Callable[[str, Any], None]) ->
     library = torch.library.Library("aten", "IMPL")
     key = torch.DispatchKey.BackendSelect
 
-    @torch.compiler.disable
     def kernel(name: str, overload: Any, keys: Any, *args: Any, **kwargs: Any) -> Any:
         result = overload.redispatch(keys.remove(key), *args, **kwargs)
         check(name, result[0] if isinstance(result, tuple) else result)
@@ -335,7 +334,7 @@ def operator_results(names: Iterable[str], check: Callable[[str, Any], None]) ->
         operator = getattr(torch.ops.aten, name)
         for overload in (getattr(operator, each) for each in operator.overloads()):
             if overload.has_kernel_for_dispatch_key(torch.DispatchKey.CUDA):
-                checked = functools.partial(kernel, name, overload)
+                checked = functools.partial(torch.compiler.disable(kernel), name, overload)
                 library.impl(overload, checked, key.name, with_keyset=True)
     return library
 
