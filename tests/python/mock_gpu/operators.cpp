@@ -305,6 +305,12 @@ class Launch
     void clear_results()
     {
         for (const Tensor &x : tensors_in(results())) {
+            // cuDNN's attention also returns the offsets of its sequences, which it only reads.
+            auto writes = [&](const Operand &each) {
+                return each.is_written && each.tensor.is_same(x);
+            };
+            if (std::none_of(operands.begin(), operands.end(), writes))
+                continue;
             if (!x.is_non_overlapping_and_dense())
                 continue;
             if (is_large(x))
