@@ -182,14 +182,15 @@ def losses_on_their_way():
     first, second = torch.tensor([1.0, 2.0]).cuda()
     with mock_gpu.counting() as seen:
         latest.add(first)
-        with mock.patch.object(torch.cuda, "Event") as event:
-            event().query.return_value = False
-            latest.add(second)
+        after_first = torch.cuda.current_stream().record_event()
+        latest.add(second)
+        assert math.isnan(latest.take())
+        after_first.synchronize()
         assert latest.take() == 1
         assert math.isnan(latest.take())
-        event().query.return_value = True
+        torch.cuda.synchronize()
         assert latest.take() == 2
-    assert not seen["syncs"]
+    assert seen["syncs"] == 2  # those of this function
 
 
 def inference_tensors():
@@ -243,7 +244,6 @@ def parameters_beside_the_model():
 def all_cases():
     for case in (
         padded_llama,
-        losses_on_their_way,
         inference_tensors,
         dropout,
         variable_lengths,
@@ -256,4 +256,5 @@ def all_cases():
 
 @pytest.mark.thorough
 def test_waits_and_dropout(gpus):
+    gpus(losses_on_their_way, workers=1, env=mock_gpu.settings(lag=3600))
     gpus(all_cases)

@@ -68,6 +68,7 @@ def wrong_grouped_products():
 
     counts = torch.histc(ends(0, 2, 2, 3), bins=3, min=0, max=2)
     assert counts.dtype == torch.int32 and counts.tolist() == [1, 0, 2]
+    assert torch.histc(ends(0, 0, 0), bins=1, min=0, max=0).tolist() == [3]  # one expert
 
 
 def test_the_mock_has_the_rules_of_grouped_products(gpus):
@@ -147,23 +148,27 @@ def with_a_wrong_order(folder):
     """Rank 0 sums over its group before the experts' results return, and the others after it."""
     from transformers.distributed.expert_parallel import AllToAllEP
 
+    def sum_over_group():
+        """`Group.sum` would first wait in the daemon, where the mock sees no deadlock."""
+        whole = model._seqsync.context.runtime.group.transport._links.whole
+        whole.start("allreduce", [torch.ones(1, device="cuda")], dist.AllreduceOptions())()
+
     def combine(*arguments, original=AllToAllEP._combine_tokens):
         if dist.get_rank() == 0:
-            group.sum(torch.ones(1, device="cuda"))
+            sum_over_group()
             return original(*arguments)
         result = original(*arguments)
-        group.sum(torch.ones(1, device="cuda"))
+        sum_over_group()
         return result
 
     model, reference = on_gpus(folder, 4, 2)
-    group = model._seqsync.context.runtime.group
     with mock.patch.object(AllToAllEP, "_combine_tokens", combine):
         train(model, reference, text(1, 60), text(1, 37))
 
 
 @pytest.mark.thorough
 def test_the_mock_notices_experts_in_a_wrong_order(gpus, pretrained):
-    words = r"orders differ.* rank 1 is in the all-to-all of [^;]* ranks .0, 1, 2, 3"
+    words = r"orders differ(?=.* rank 0 is in all-reduce).* rank 1 is in a message"
     with pytest.raises(pytest.fail.Exception, match=words):
         gpus(with_small_buckets, with_a_wrong_order, pretrained, workers=4)
 

@@ -125,6 +125,16 @@ def histc(self, bins, min, max, results, has_values, **_):
         results[0].copy_(torch.histc(self.double(), bins, min, max))
 
 
+def _histc_with_range(keys, x, bins=100, min=0, max=0):
+    """Without a range, the host code would read that of `x` from kernels that compute nothing."""
+    if x.is_cuda and min == max and x.numel():
+        min, max = x.min().item(), x.max().item()
+        if min == max:
+            min, max = min - 1, max + 1
+    below = keys.remove(torch._C.DispatchKey.BackendSelect)
+    return torch.ops.aten.histc.default.redispatch(below, x, bins, min, max)
+
+
 def _register(library, function):
     name = function.__name__
     if not hasattr(torch.ops.aten, name):
@@ -178,6 +188,7 @@ def install():
     for function in (native_dropout, *norms, _grouped_mm, histc, *attention.OPERATORS):
         _register(own, function)
     _register_mixed_products(aten)
+    aten.impl("histc", _histc_with_range, "BackendSelect", with_keyset=True)
     operators = ctypes.PyDLL(os.environ["MOCK_GPU_BUILD"])
     with _without_stderr():
         operators.mock_gpu_wrap_kernels()
