@@ -19,7 +19,7 @@ from torch import Tensor
 from seqsync.torch._core.device_attention import DeviceSite, padded
 from seqsync.torch._core.gradients import no_second_derivative
 from seqsync.torch._core.kept_kernels import keeping
-from seqsync.torch._internals.compat import unrecorded
+from seqsync.torch._internals.compat import sdpa_backend, unrecorded
 from seqsync.torch._kernels import fused, names
 from seqsync.torch._kernels.options import Options
 from seqsync.torch._kernels.varlen import Problem
@@ -115,10 +115,11 @@ class Sdpa(DenseAttention):
             return False
         if self.kernel(problem) == names.PRODUCTS and not can_store_weights(sequences, heads):
             return False
-        if len(sequences.runs) == 1:
-            return True
         # One variable-length call beats one for each length, for which cuDNN would build a graph.
-        return problem.expected_kernel() in (names.PRODUCTS, names.FUSED)
+        runs = sequences.runs
+        if len(runs) > 1 and problem.expected_kernel() not in (names.PRODUCTS, names.FUSED):
+            return False
+        return all(_has_kernel(problem, run) for run in {*runs})
 
     def run(
         self,
@@ -141,6 +142,25 @@ class Sdpa(DenseAttention):
             function, q, k, v, causal=run.is_causal, dropout=site.options.dropout, layer=site.layer
         )
         return out.transpose(1, 2).flatten(0, 1), kernel
+
+
+def _has_kernel(problem: Problem, run: Run) -> bool:
+    """A kernel that the script has named may take the whole batch, but not this part of it.
+
+    For example, cuDNN takes a pack with a mask, but not its documents of one token as a batch.
+    """
+    if problem.device.type != "cuda" or torch.backends.cuda.math_sdp_enabled():
+        return True
+    layer = problem.layer
+
+    def example(heads: int, width: int) -> Tensor:
+        rows = problem.example_rows(heads, width)[: run.length]
+        return rows.transpose(0, 1).expand(run.samples, -1, -1, -1)
+
+    q = example(layer.heads, layer.dim)
+    k = example(layer.kv_heads, layer.dim)
+    v = example(layer.kv_heads, layer.value_dim)
+    return sdpa_backend(q, k, v, problem.options.dropout, run.is_causal) != "MATH"
 
 
 def can_store_weights(sequences: WholeSequences, heads: int) -> bool:
