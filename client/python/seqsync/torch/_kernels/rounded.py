@@ -44,7 +44,7 @@ def call_for(call: VarlenCall, q: Tensor, k: Tensor, dropout: float) -> VarlenCa
     if call.segments == 1 and call.causal:
         rows = _round_up(len(q))
         starts = call.q_starts.new_tensor([0, rows])
-        return call._replace(q_starts=starts, k_starts=starts, q_longest=rows, k_longest=rows)
+        return VarlenCall(None, None, starts, starts, rows, rows, call.causal, call.window)
 
     segments = _power_of_two(call.segments + _ADDED_SEGMENTS_MIN)
     if segments > SEGMENTS_MAX:
@@ -53,8 +53,8 @@ def call_for(call: VarlenCall, q: Tensor, k: Tensor, dropout: float) -> VarlenCa
     k_starts, k_longest = q_starts, q_longest
     if not call.is_square:
         k_starts, k_longest = _with_segments(call.k_starts, segments)
-    longer = call._replace(
-        q_starts=q_starts, k_starts=k_starts, q_longest=q_longest, k_longest=k_longest
+    longer = VarlenCall(
+        None, None, q_starts, k_starts, q_longest, k_longest, call.causal, call.window
     )
     q = q[:1].expand(int(q_starts[-1]), -1, -1)
     k = k[:1].expand(int(k_starts[-1]), -1, -1)
