@@ -21,7 +21,7 @@ from result_rows import argument_parser, exact_row, finish, print_rows
 
 import seqsync.torch
 from seqsync import _library
-from seqsync.torch._core import cudnn_plans
+from seqsync.torch._core.gpu import cudnn_plans
 
 LAYERS, WIDTH, PARAMETERS, VOCABULARY = 32, 4096, 8e9, 128256
 PLAN_SECONDS = cudnn_plans.PLAN_SECONDS

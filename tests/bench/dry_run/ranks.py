@@ -20,7 +20,7 @@ import seqsync.torch
 from dry_run import costs, host, models, operations, ulysses
 from seqsync import _c
 from seqsync._session import Session
-from seqsync.torch._core import cudnn_plans
+from seqsync.torch._core.gpu import cudnn_plans
 
 DEADLINE_SECONDS = 3600
 # A step may need more memory than an H100 has, which its figures then show. A poll of an event

@@ -12,7 +12,7 @@ from torch.cuda import OutOfMemoryError
 import seqsync.torch
 from _core.test_out_of_memory import failing
 from seqsync.torch import Context, Mask
-from seqsync.torch._core import allocator
+from seqsync.torch._core.gpu import allocator
 
 SETTING = "PYTORCH_CUDA_ALLOC_CONF=expandable_segments:True"
 WITHOUT_VALUES = mock_gpu.settings(without_values=1)

@@ -16,7 +16,7 @@ from versions import needs
 import seqsync.torch
 from _core.test_kept import no_warning, plain, reentrant, selective
 from seqsync.torch import Context, Mask
-from seqsync.torch._core import cudnn_plans
+from seqsync.torch._core.gpu import cudnn_plans
 from seqsync.torch._kernels import names
 
 pytestmark = needs("torch", "2.16", "cuDNN for several sequences")

@@ -8,7 +8,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import seqsync.torch
-from seqsync.torch._core.idle_gpu import PROBED_STEPS
+from seqsync.torch._core.gpu.idle_gpu import PROBED_STEPS
 
 pytestmark = pytest.mark.slow
 

@@ -13,7 +13,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 import seqsync.torch
 from gpu.random_batches import drawing, models
-from seqsync.torch._core import cudnn_plans
+from seqsync.torch._core.gpu import cudnn_plans
 from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._transport import memory
 

@@ -22,8 +22,9 @@ import torch
 from torch import Tensor
 from torch.utils.hooks import unserializable_hook
 
-from seqsync.torch._core import out_of_memory, replicas, streams, unlike_gpus
+from seqsync.torch._core import out_of_memory, replicas, streams
 from seqsync.torch._core.context import Context
+from seqsync.torch._core.gpu import unlike_gpus
 from seqsync.torch._core.jobs import ZIGZAG_SEQUENCES
 from seqsync.torch._core.readings import Readings
 from seqsync.torch._core.step import Step

@@ -20,7 +20,7 @@ from torch import Tensor
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._core.attention_choice import AttentionChoice
 from seqsync.torch._core.backward import BackwardPasses
-from seqsync.torch._core.cudnn_plans import KernelChoices
+from seqsync.torch._core.gpu.cudnn_plans import KernelChoices
 from seqsync.torch._core.gradients import from_shard
 from seqsync.torch._core.head_exchange import HeadExchanges
 from seqsync.torch._core.jobs import Jobs

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from seqsync.torch._core import unlike_gpus
+from seqsync.torch._core.gpu import unlike_gpus
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.memory import checksum
 

@@ -18,8 +18,8 @@ from torch import nn
 
 from seqsync._patches import patched
 from seqsync.errors import warn
-from seqsync.torch._core import unlike_gpus
 from seqsync.torch._core.context import Context
+from seqsync.torch._core.gpu import unlike_gpus
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.module_tree import is_trainable, listed_modules
 from seqsync.torch._models.record import StepRecord

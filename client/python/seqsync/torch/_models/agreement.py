@@ -21,8 +21,9 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.errors import Error, UnsupportedError, warn
-from seqsync.torch._core import streams, unlike_gpus
+from seqsync.torch._core import streams
 from seqsync.torch._core.descriptions import Description, describe, warn_of_hidden_data
+from seqsync.torch._core.gpu import unlike_gpus
 from seqsync.torch._core.handshakes import Intent
 from seqsync.torch._core.inputs import (
     Descriptions,

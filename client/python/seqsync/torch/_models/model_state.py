@@ -11,10 +11,10 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from seqsync._patches import patched
-from seqsync.torch._core import host_copies, streams
+from seqsync.torch._core import streams
 from seqsync.torch._core.structure import map_tensors
 from seqsync.torch._internals import compat
-from seqsync.torch._models import leaves
+from seqsync.torch._models import host_copies, leaves
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, wrapped
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.parts import as_words, parts_of

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 
 from seqsync.errors import warn
 from seqsync.torch._core.context import Context
-from seqsync.torch._core.idle_gpu import IdleProbes
+from seqsync.torch._core.gpu.idle_gpu import IdleProbes
 from seqsync.torch._internals import compat
 from seqsync.torch._models.module_tree import LAYERS
 from seqsync.torch._models.report import (

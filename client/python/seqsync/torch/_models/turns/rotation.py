@@ -24,7 +24,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from seqsync.errors import Error, UnsupportedError, warn
-from seqsync.torch._core import streams, unlike_gpus
+from seqsync.torch._core import streams
+from seqsync.torch._core.gpu import unlike_gpus
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._models.separate.packing import broadcast, pack
 from seqsync.torch._models.turns import checks, wrappers

@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from seqsync.torch._core.cudnn_plans import KernelChoices
+from seqsync.torch._core.gpu.cudnn_plans import KernelChoices
 from seqsync.torch._core.kept_kernels import keeping
 from seqsync.torch._core.script_attention import Sdpa
 from seqsync.torch._plan.whole import Run

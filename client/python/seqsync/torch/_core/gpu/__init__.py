@@ -1,0 +1,1 @@
+"""What only GPUs need: cuDNN's plans, the allocator's cache, idle time, and unlike models."""
