@@ -21,7 +21,8 @@ import functools
 import math
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from typing import NamedTuple
 
 import torch
@@ -29,6 +30,7 @@ from torch import Tensor
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from seqsync.torch import Context, Mask, _timing, parallelize, rank, world_size
+from seqsync.torch._kernels import fused, names
 from seqsync.torch._kernels.options import Options
 from seqsync.torch._models.comparison import has_tf32_products
 from seqsync.torch._samples import all_samples
@@ -177,6 +179,16 @@ def _kernels(context: Context) -> str:
     return ", ".join(name for name, _ in step.state.kernels) if step else ""
 
 
+def _kernel_choices(context: Context, q: Tensor) -> Iterator[AbstractContextManager[object]]:
+    """Yields the settings of a case's runs. Training takes cuDNN only where its plans pay, which
+    for these small cases they do not. So a second run asks for it."""
+    yield nullcontext()
+    if not q.is_cuda or _kernels(context) in ("", names.CUDNN):
+        return
+    if fused.sdpa_choice(q, q, q, dropout=0, causal=False) == names.CUDNN:
+        yield sdpa_kernel(SDPBackend.CUDNN_ATTENTION)
+
+
 def _takes_tf32(dtype: torch.dtype, device: torch.device) -> bool:
     if dtype != torch.float32 or device.type != "cuda":
         return False
@@ -242,9 +254,12 @@ def check(device: torch.device, transport: str = "auto") -> bool:
             converted = [x.to(device, dtype) for x in inputs]
             own = _error_of_one_process(case, converted, exact)
             for context in contexts:
-                error = _error(_run(functools.partial(_split, context, case), converted), exact)
-                kernels = _kernels(context)
-                passed &= _report(case.name, dtype, device, context.split, error, own, kernels)
+                attention = functools.partial(_split, context, case)
+                for choice in _kernel_choices(context, converted[0]):
+                    with choice:
+                        error = _error(_run(attention, converted), exact)
+                    kernels = _kernels(context)
+                    passed &= _report(case.name, dtype, device, context.split, error, own, kernels)
     for context in contexts:
         context.close()
     error, own = _model_errors(device, transport)
