@@ -82,7 +82,7 @@ def _compile_libraries(folder):
 
 
 def _compile_operators(folder):
-    flags = "-O0", "-Wall", "-shared", "-fPIC", "-fno-access-control", *compiler_flags()
+    flags = "-O1", "-Wall", "-shared", "-fPIC", "-fno-access-control", *compiler_flags()
     linked = f"-L{_torch_folder() / 'lib'}", "-ltorch_cpu", "-lc10", "-lc10_cuda"
     source = SOURCES / "operators.cpp"
     _output_of("g++", *flags, source, *linked, "-o", folder / OPERATORS)
