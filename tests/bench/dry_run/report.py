@@ -33,17 +33,20 @@ def packs(steps, tokens, draw_length):
 
 
 JOBS = {
-    "llama": ("Llama 8B, a document of 96k to 128k, 8 GPUs", Job(Llama(), documents(6), 8)),
+    "llama": ("Llama 8B, a document of 96k to 128k, 8 GPUs", Job(Llama(), documents(5), 8)),
     "packed": (
         "Llama 8B, documents of 4k to 12k in 128k, 8 GPUs",
-        Job(Llama(), packs(6, 128 * K, lambda draw: draw.uniform(4 * K, 12 * K)), 8),
+        Job(Llama(), packs(5, 128 * K, lambda draw: draw.uniform(4 * K, 12 * K)), 8),
     ),
     "mixed": (
         "Llama 8B, documents of mixed lengths in 32k, 8 GPUs",
-        Job(Llama(), packs(14, 32 * K, lambda draw: draw.lognormvariate(math.log(K), 1.2)), 8),
+        Job(Llama(), packs(10, 32 * K, lambda draw: draw.lognormvariate(math.log(K), 1.2)), 8),
     ),
-    "wan": ("Wan 14B, 17 to 21 frames of 45 x 80, 8 GPUs", Job(Wan(), [20, 18, 21, 17, 19], 8)),
-    "llama-64": ("Llama 8B, a document of 96k to 128k, 64 GPUs", Job(Llama(), documents(4), 64)),
+    "wan": ("Wan 14B, 17 to 21 frames of 45 x 80, 8 GPUs", Job(Wan(), [20, 18, 21, 17], 8)),
+    "llama-64": (
+        "Llama 8B, a document of 96k to 128k, 64 GPUs",
+        Job(Llama(), documents(3), 64, warm_up=1),
+    ),
     "wan-64": (
         "Wan 14B, 21 frames of 45 x 80, 64 GPUs",
         Job(Wan(), [19, 21], 64, depth=1, warm_up=1),

@@ -22,13 +22,19 @@ class Event(NamedTuple):
     stream: int
 
 
+EMPTY_CACHE = Event(0, 0, 0)
+
+
 def live_bytes():
     return torch.cuda.memory_stats()["requested_bytes.all.current"]
 
 
 @contextlib.contextmanager
 def recording():
-    """After the block, the result has the events of the tensors that it has allocated."""
+    """After the block, the result has the events of the tensors that it has allocated.
+
+    The GPU must have room, so that the cache is emptied only where the program asks for it.
+    """
     torch.cuda.memory._record_memory_history(
         context=None, max_entries=EVENTS_MAX, clear_history=True
     )
@@ -44,6 +50,8 @@ def recording():
         elif each["action"] == "free_requested" and each["addr"] in live:
             live.remove(each["addr"])
             events.append(Event(each["addr"], -each["size"], each["stream"]))
+        elif each["action"] == "segment_free":
+            events.append(EMPTY_CACHE)
 
 
 def at_peak(events):
@@ -87,6 +95,7 @@ def _in_new_process(function, argument, variables):
 
 def _set_up(variables):
     os.environ.update(variables)
+    os.dup2(os.open(os.devnull, os.O_WRONLY), 2)  # the allocator warns each time that it fails
     # PyTorch has read this one before the fork.
     torch._C._accelerator_setAllocatorSettings(variables.get("PYTORCH_CUDA_ALLOC_CONF", ""))
 
@@ -98,8 +107,10 @@ def _fits(events):
         for address, size, stream in events:
             if size > 0:
                 pointers[address] = torch.cuda.caching_allocator_alloc(size, 0, streams[stream])
-            else:
+            elif size < 0:
                 torch.cuda.caching_allocator_delete(pointers.pop(address))
+            else:
+                torch.cuda.empty_cache()
     except torch.OutOfMemoryError:
         return False
     return True

@@ -25,7 +25,7 @@ LIBRARY_BYTES = 3 << 30  # assumed, for CUDA's context, NCCL and the workspaces 
 # Adam's two moments.
 WEIGHT_BYTES, GRADIENT_BYTES, OPTIMIZER_BYTES = 2, 2, 12
 OFFLOADED_DEPTH = 3  # enough, since a layer then leaves only its gradients on the device
-FIRST_LENGTH = 0.6  # of the second step's
+FIRST_LENGTH = 0.1  # of the second step, before which seqsync empties the cache anyway
 SCALE_MAX = 1.3
 RUNS_MAX = 4
 DEFAULT_TIMEOUT_SECONDS = 1800

@@ -19,32 +19,32 @@ pytestmark = pytest.mark.slow
 MIB = 1 << 20
 
 
-def small_job(**options):
+def small_job(documents=1):
     from dry_run.models import Llama
     from dry_run.ranks import Job
 
     model = Llama(layers=6, heads=4, kv_heads=2, mlp_width=768, vocabulary=1024)
-    return Job(model, [[[15360]], [[16384]]], ranks=2, warm_up=1, **options)
+    return Job(model, [[[15360] * documents], [[16384] * documents]], ranks=2, warm_up=1)
 
 
 @pytest.mark.thorough
 def test_the_dry_run_counts_attention_its_plans_and_its_exchanges(gpus):
     from dry_run import costs, ranks, report
 
-    job = small_job()
+    job = small_job(documents=2)
     rows = report.run("llama", "small", job, functools.partial(ranks.run, gpus=gpus))
     rows = {row["name"]: row["value"] for row in rows}
 
     layers = job.model.layers
-    flops = 4 * 128 * 16384**2 / 2 * job.model.heads / 2 * layers / costs.MASKED
+    flops = 2 * 4 * 128 * 16384**2 / 2 * job.model.heads / 2 * layers / costs.MASKED
     forward, backward = costs.ATTENTION["cudnn"]
     attention = 2 * flops / forward + 2.5 * flops / backward
     assert rows["llama, Ulysses: attention"] == pytest.approx(attention, rel=0.02)
     # One for each pass, and one for the checkpoint, which runs in autograd's thread.
     assert rows["llama, Ulysses: new plans of cuDNN"] == 3
     assert rows["llama, Ulysses: estimated step"] > 3 * costs.PLAN_SECONDS
+    assert rows["llama, Ulysses: all-to-alls"] == 6 * layers
     for side in ("seqsync", "Ulysses"):
-        assert rows[f"llama, {side}: all-to-alls"] == 6 * layers
         parts = (rows[f"llama, {side}: {x}"] for x in ("attention", "products", "other kernels"))
         assert attention < sum(parts) < rows[f"llama, {side}: the same without cuDNN's plans"]
 
@@ -63,7 +63,9 @@ def test_repeated_layers_give_the_figures_of_all_layers(gpus):
 
     job = small_job()
     whole = dataclasses.replace(job, depth=job.model.layers)
-    assert figures(job) == pytest.approx(figures(whole), rel=0.02)
+    repeated = figures(job)
+    assert repeated == pytest.approx(figures(whole), rel=0.02)
+    assert repeated["all-to-all"] == 6 * job.model.layers
 
 
 def test_the_gpu_and_its_host_wait_for_each_other():
