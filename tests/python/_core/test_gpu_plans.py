@@ -38,12 +38,11 @@ def kernels_of(counts):
 def test_a_shape_gets_its_plans_once_it_has_lost_their_time():
     history = cudnn_plans.PlanHistory()
     saving = 0.7 * cudnn_plans.PLAN_SECONDS
-    assert [history.pays("shape", saving, False) for _ in range(4)] == [False, False, True, True]
-    assert not any(history.pays("with dropout", saving, True) for _ in range(4))
+    assert [history.pays("shape", saving) for _ in range(4)] == [False, False, True, True]
 
     for shape in range(cudnn_plans._SHAPES_MAX):
-        history.pays(shape, saving, False)
-    assert not history.pays("shape", 0, False), "the history has no bound"
+        history.pays(shape, saving)
+    assert not history.pays("shape", 0), "the history has no bound"
 
 
 # The kernels that seqsync calls
@@ -261,3 +260,35 @@ def recomputations(split):
 @pytest.mark.parametrize("split", ["heads", "keys"])
 def test_a_recomputation_takes_the_kernel_of_its_forward_pass(gpus, split):
     gpus(recomputations, split)
+
+
+class WithDropout(nn.Module):
+    """Its two layers have one shape, and only the second has dropout."""
+
+    def __init__(self):
+        super().__init__()
+        self.qkv = nn.Linear(8, 3 * WIDTH)
+
+    def forward(self, x):
+        q, k, v = self.qkv(x).unflatten(-1, (3, HEADS, HEAD_DIM)).permute(2, 0, 3, 1, 4)
+        q = F.scaled_dot_product_attention(q, k, v)
+        return F.scaled_dot_product_attention(q, k, v, dropout_p=0.125).float().square().mean()
+
+
+def with_dropout():
+    def kernels_of_steps(lengths):
+        torch.manual_seed(0)
+        model = seqsync.torch.parallelize(WithDropout().to("cuda", torch.bfloat16), split="keys")
+        for length in lengths:
+            with mock_gpu.counting() as counts:
+                model(torch.randn(1, length, 8).to("cuda", torch.bfloat16))
+            yield kernels_of(counts)
+
+    # A first step takes cuDNN only without dropout.
+    assert [*kernels_of_steps([64, 200])] == [{"cudnn", "flash"}, {"flash"}]
+    with sdpa_kernel(CUDNN):
+        assert [*kernels_of_steps([64, 200])] == [{"cudnn"}] * 2
+
+
+def test_with_dropout_the_kernel_does_not_depend_on_earlier_steps(gpus):
+    gpus(with_dropout)

@@ -85,7 +85,7 @@ def every_operator():
         lambda: ones.clone().cauchy_(),
         lambda: ones.clone().geometric_(0.5),
         lambda: ones.clone().log_normal_(),
-        torch.inference_mode()(lambda: torch.randn_like(ones)),
+        lambda: torch.randn_like(ones),
     ]
     context = Context(Denoiser())
     for number, draw in enumerate(draws):
@@ -127,7 +127,37 @@ def moved_later():
         noise(LARGE)
 
 
-@pytest.mark.parametrize("script", [one_batch, moved_later])
+def copied():
+    model = parallelize(Denoiser())
+    duplicate = copy.deepcopy(model)
+    model._seqsync.context.close()
+    duplicate(noise(ALIKE))
+    with refused():
+        noise(LARGE)
+
+
+def without_gradients():
+    model = parallelize(Denoiser())
+    nn.Linear(512, 512, device="cuda")
+    with torch.no_grad():
+        x = noise(LARGE)
+    with refused():
+        model(x)
+
+
+def large_dropout():
+    model = parallelize(nn.Sequential(nn.Linear(8, 1024), nn.Dropout(0.25)).cuda())
+    out = seqsync.torch.whole(model(noise(ALIKE)))
+    assert out.numel() > LARGE and 0.24 < (out == 0).float().mean() < 0.26
+    return noise(ALIKE).sum().item()
+
+
+def test_each_rank_draws_its_part_of_a_large_dropout_mask(gpus):
+    first, second = gpus(large_dropout, env=UNLIKE)
+    assert first == second, "the ranks' generators are out of step"
+
+
+@pytest.mark.parametrize("script", [one_batch, moved_later, copied, without_gradients])
 def test_a_script_with_one_batch_shares_all_its_draws(gpus, script):
     gpus(script, env=UNLIKE)
 

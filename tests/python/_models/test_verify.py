@@ -277,7 +277,7 @@ def changed_weights(can_share):
     model[2].bias.data += rank()
     before = [p.clone() for p in model.parameters()]
     group = Adapter.needed(model).context.runtime.group
-    no_file = mock.patch("os.memfd_create", side_effect=OSError)
+    no_file = mock.patch("seqsync.torch._models.host_copies._file_in_memory", side_effect=OSError)
     with contextlib.nullcontext() if can_share else no_file:
         with contextlib.suppress(KeyError), model_state.restoring(model, True, group):
             for p in model.parameters():

@@ -56,6 +56,7 @@ class Call:
         self.group = self.runtime.group
         self.in_forward = True
         self.readings = Readings()
+        self.unlike_gpus: unlike_gpus.UnlikeGpus | None = None
         self._grad_enabled = torch.is_grad_enabled()
         self._steps: list[Step] = []
         self._planned: dict[tuple[tuple[int, ...], Mask | tuple[Mask, ...]], Planned] = {}
@@ -72,6 +73,7 @@ class Call:
         self.runtime.in_split_call = True
         try:
             with streams.common(self.group, device, streams_differ), self._exit:
+                self.unlike_gpus = unlike_gpus.find(self.group, device)
                 with out_of_memory.on_all_ranks(self.runtime, device):
                     yield
                 self.runtime.dropout.check_repeatable(self.runtime.jobs)

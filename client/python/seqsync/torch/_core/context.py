@@ -180,6 +180,7 @@ class Context(Settings):
             "weight_shapes": self.runtime.weights.shapes,
             "keep_attention": self.runtime.keeps_attention,
             "tile_tokens": self.runtime.tile_tokens,
+            "same_rng": self.runtime.jobs.shares_streams,
             "transport": self.transport if isinstance(self.transport, str) else "device",
         }
 
@@ -189,8 +190,10 @@ class Context(Settings):
         weight_shapes = options.pop("weight_shapes", {})
         keeps_attention = options.pop("keep_attention", False)
         tile_tokens = options.pop("tile_tokens", None)
+        same_rng = options.pop("same_rng", False)
         vars(self).update(options)
         self.runtime = Runtime(self, Counter(layers))
+        self.runtime.jobs.shares_streams = same_rng
         self.runtime.keeps_attention = keeps_attention
         self.runtime.tile_tokens = tile_tokens
         self.runtime.weights.shapes = weight_shapes

@@ -8,6 +8,7 @@ others, as it must after an error.
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import itertools
 import mmap
 import os
@@ -21,6 +22,7 @@ from torch import Tensor
 from seqsync.torch._transport.group import Group
 
 _ALIGNMENT = 64
+_CLOSE_ON_EXEC = 1  # MFD_CLOEXEC
 
 
 class _File(NamedTuple):
@@ -50,7 +52,7 @@ def shared(group: Group, tensors: Sequence[Tensor]) -> list[Tensor]:
 
 def _write(tensors: Sequence[Tensor], stack: contextlib.ExitStack) -> tuple[_File, list[Tensor]]:
     name = f"seqsync-verify-{os.urandom(8).hex()}"
-    descriptor = os.memfd_create(name)
+    descriptor = _file_in_memory(name)
     stack.callback(os.close, descriptor)
     sizes = [x.nbytes for x in tensors]
     os.ftruncate(descriptor, _offsets(sizes)[-1])
@@ -58,6 +60,15 @@ def _write(tensors: Sequence[Tensor], stack: contextlib.ExitStack) -> tuple[_Fil
     for x, part in zip(tensors, parts, strict=True):
         _viewed_as(part, x).copy_(x)
     return _File(f"/proc/{os.getpid()}/fd/{descriptor}", name, sizes), parts
+
+
+def _file_in_memory(name: str) -> int:
+    """conda's Python has no `os.memfd_create`, since it was built for an old glibc."""
+    create = getattr(ctypes.CDLL(None), "memfd_create", None)
+    descriptor: int = create(name.encode(), _CLOSE_ON_EXEC) if create else -1
+    if descriptor < 0:
+        raise OSError("memfd_create has failed")
+    return descriptor
 
 
 def _read(file: _File) -> list[Tensor]:

@@ -115,7 +115,13 @@ class Communicators:
     """All jobs of the same ranks share these, so that their collectives have one order."""
 
     def __init__(
-        self, session: Session, device: torch.device, store: Any, node_size: int, given: Any
+        self,
+        session: Session,
+        device: torch.device,
+        store: Any,
+        node_size: int,
+        given: Any,
+        is_world: bool,
     ) -> None:
         self.device = device
         self.watch = Watch(device, session)
@@ -128,6 +134,7 @@ class Communicators:
         self._session = session
         self._store = store
         self._given = given
+        self._is_world = is_world
         self._opened: dict[tuple[range, str], Communicator] = {}
 
     @property
@@ -172,7 +179,9 @@ class Communicators:
         """
         ones = [1] * len(communicator.ranks)
         x = torch.zeros(len(ones), dtype=torch.float32, device=self.device)
-        if purpose == "exchanges":  # every pair of ranks
+        # Tokens move between any two ranks of a group. Buffers for all pairs of a large run would
+        # take gigabytes, and the groups of `cp_size` share only weights and gradients.
+        if purpose == "exchanges" and not (self._is_world and communicator.ranks == self.ranks):
             options = dist.AllToAllOptions()
             communicator.start("alltoall_base", torch.empty_like(x), x, ones, ones, options)()
         if communicator.ranks == self.ranks:  # the trees and rings of collectives
@@ -192,7 +201,9 @@ class Communicators:
         return _backends[key]
 
 
-def connect(group: Group, job: Job, device: torch.device, given: Any) -> Communicators | None:
+def connect(
+    group: Group, job: Job, device: torch.device, given: Any, is_world: bool
+) -> Communicators | None:
     """None if the ranks cannot have any. `group` is that of the daemon's transport. Collective."""
     first = group.transport.first_rank
     key = device.type, first, group.size, given
@@ -209,7 +220,7 @@ def connect(group: Group, job: Job, device: torch.device, given: Any) -> Communi
         )
         session.ledger.close()  # its waits are no part of a deadlock of the script
         store = _store_of_script(group) if given else _own_store(group, job)
-        _open[key] = Communicators(session, device, store, _node_size(group, job), given)
+        _open[key] = Communicators(session, device, store, _node_size(group, job), given, is_world)
     return _open[key]
 
 

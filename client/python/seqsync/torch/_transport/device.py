@@ -85,7 +85,8 @@ class DeviceTransport(HostTransport):
     def _communicators(self, device: torch.device) -> Any:
         given = None if isinstance(self._choice, str) else self._choice
         is_usable = given is not None and given.size() == self.size and _has(given, device)
-        return communicator.connect(self._host, self._job, device, given if is_usable else None)
+        given = given if is_usable else None
+        return communicator.connect(self._host, self._job, device, given, self._is_world)
 
     def _moves(self, x: Tensor) -> bool:
         """Integers on the host are seqsync's own messages."""

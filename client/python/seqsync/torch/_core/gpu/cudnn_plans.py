@@ -42,13 +42,13 @@ class PlanHistory:
         self.layers: dict[Hashable, int] = {}  # the calls of a step with one shape, by their kind
         self._lost: OrderedDict[Hashable, float] = OrderedDict()  # seconds, by shape
 
-    def pays(self, shape: Hashable, saving: float, has_dropout: bool) -> bool:
+    def pays(self, shape: Hashable, saving: float) -> bool:
         """Returns whether to use a plan for `shape`, which saves so many seconds in this step.
 
         A checkpoint around a whole model begins a new step in the backward pass. That adds no
-        saving. Nor does a known shape with dropout, since another kernel would draw other masks.
+        saving.
         """
-        if compat.in_backward() or (has_dropout and shape in self._lost):
+        if compat.in_backward():
             saving = 0
         lost = self._lost.pop(shape, 0) + saving
         self._lost[shape] = lost
@@ -96,6 +96,11 @@ class KernelChoices:
         return self._choices[key]
 
     def _weigh(self, call: _Candidate) -> _Choice:
+        other = None if _is_cudnn_named() else call.other_kernel
+        if call.dropout:
+            # Each kernel draws other masks, and a resumed run must draw the same without a history.
+            return _Choice(other_kernel=other)
+
         # The first step builds its plans as one process does. Most scripts repeat its shapes.
         layers = self._layers.get(call.kind)
         flops = (layers or 0) * call.elements * PAIR_FLOPS
@@ -103,17 +108,14 @@ class KernelChoices:
 
         def pays(shape: Hashable, slowdown: float) -> bool:
             saving = seconds * (slowdown - 1) if layers else math.inf
-            return self._history.pays((call.kind, shape), saving, bool(call.dropout))
+            return self._history.pays((call.kind, shape), saving)
 
         with_plan, shape = _UNCHANGED, call.shape
         if call.rounded_shape not in (None, call.shape):
             if pays(call.shape, rounded.SLOWDOWN):
                 return _UNCHANGED
             with_plan, shape = _Choice(is_rounded=True), call.rounded_shape
-        other = call.other_kernel
-        if other is None or _is_cudnn_named():
-            return with_plan
-        if pays(shape, names.slowdown(other, names.CUDNN, call.device)):
+        if other is None or pays(shape, names.slowdown(other, names.CUDNN, call.device)):
             return with_plan
         return _Choice(other_kernel=other)
 
@@ -126,7 +128,8 @@ class KernelChoices:
         def shape_of(call: VarlenCall) -> Hashable:
             rows = int(call.q_starts[-1]), int(call.k_starts[-1])
             longest = call.q_longest, call.k_longest
-            return rows, longest, call.segments, call.causal, q.shape[1:], k.shape[1:], q.dtype
+            heads = q.shape[1:], k.shape[1:]
+            return rows, longest, call.segments, call.causal, heads, q.dtype, options.dropout
 
         def choose() -> _Choice:
             longer = rounded.call_for(call, q, k, options.dropout)
@@ -173,11 +176,11 @@ class KernelChoices:
 
         def shape_of(tokens: tuple[int, int]) -> Hashable:
             mask_shape = None if mask is None else mask.shape
-            return tokens, q.shape[:2], k.shape[:2], v.shape[3], mask_shape, causal, dtype
+            return tokens, q.shape[:2], k.shape[:2], v.shape[3], mask_shape, causal, dtype, dropout
 
         def choose() -> _Choice:
-            examples = [x.new_empty(x.shape[3], dtype=dtype).expand(x.shape) for x in (q, k, v)]
-            backend = functools.partial(compat.sdpa_backend, *examples, dropout, causal, mask)
+            a, b, c = (x.new_empty(x.shape[3], dtype=dtype).expand(x.shape) for x in (q, k, v))
+            backend = functools.partial(compat.sdpa_backend, a, b, c, dropout, causal, mask)
             if backend() != "CUDNN_ATTENTION":
                 return _UNCHANGED
             others = {"FLASH_ATTENTION": fused.flash_name(), "EFFICIENT_ATTENTION": names.EFFICIENT}

@@ -117,13 +117,17 @@ def _watch_operators() -> object:
 
 def _check(operator: str, result: Tensor) -> None:
     *_, block = _Block(), *_blocks.values()
-    gpus = block.gpus or next(iter(_of_scripts.values()), None)
+    gpus = block.gpus
+    # Without gradients, a script initializes weights or samples on one rank. If it makes the noise
+    # of a batch, the call compares its inputs.
+    if gpus is None and torch.is_grad_enabled():
+        gpus = next(iter(_of_scripts.values()), None)
     # A backward pass only repeats the draws of a checkpoint, which the forward pass has checked.
     if gpus is None or block.is_own or compat.in_backward():
         return
     if result.is_cuda and result.numel() > gpus.elements:
         raise UnsupportedError(
             f"{gpus}, but need the same {result.numel():,} from {operator}; give each group of "
-            "cp_size ranks GPUs of one model, or draw noise on the CPU and set dropout to 0. Draw "
+            "cp_size ranks GPUs of one model, or draw noise on the CPU. Draw "
             "numbers that only one rank needs inside `with seqsync.torch.unsplit(model)`"
         )

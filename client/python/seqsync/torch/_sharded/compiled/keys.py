@@ -92,7 +92,8 @@ def signature(call: SplitCall, values: Iterable[Any]) -> list[object]:
 
 def describe_state(call: SplitCall) -> Hashable:
     """Returns what rules can read besides their operands. Dynamo guards PyTorch's own state."""
-    return call.group.size, call.vocabulary, running.scope is None, call.is_skipping
+    of_ranks = call.group.size, call.unlike_gpus
+    return of_ranks, call.vocabulary, running.scope is None, call.is_skipping
 
 
 def is_blocks(call: SplitCall, placement: Placement) -> bool:

@@ -1,7 +1,7 @@
 """Random operators. Every rank draws the numbers of one process, and keeps its shard of them.
 
 The generators of all ranks so stay in step. The exception is a dropout mask that is too large to
-draw whole: its numbers differ from those of one process.
+draw whole, or to draw alike on unlike GPUs: its numbers differ from those of one process.
 """
 
 from __future__ import annotations
@@ -49,7 +49,8 @@ def dropout(op: Op) -> object:
     is_training = op.get(2, "training", op.kwargs.get("train", True))
     if not p or not is_training:
         return x
-    if x.numel() > DRAWN_MAX:
+    unlike = op.call.unlike_gpus
+    if x.numel() > (min(DRAWN_MAX, unlike.elements) if unlike else DRAWN_MAX):
         with per_rank_stream(op.call, x.device):
             local = F.dropout(x.local, p, inplace=op.writes)
     elif x.device.type == "cuda" and not op.writes and p < 1:
