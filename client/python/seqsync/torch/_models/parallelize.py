@@ -235,6 +235,7 @@ def explain(model: nn.Module) -> Report:
         - `kernels` lists the gathers for custom kernels, whose FLOPs are unknown.
         - `attention` lists, for the device transport, the `name` of each attention kernel of the
           last split call, its `calls`, and in `is_own_call` whether the model's function called it.
+          Attention that needs no exchange, as over a whole context, is left out.
         - `compiled` lists each `function` that ran under `torch.compile`, with its numbers of
           `stretches` and `calls`, and the operators `between` the stretches.
         - `tiled` lists each `function` that ran in tiles, with its numbers of tiled `stretches`,
