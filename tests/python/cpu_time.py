@@ -2,22 +2,21 @@
 
 `pytest -p cpu_time --cpu-times=FILE` prints the costliest tests and writes all of them to FILE.
 A child counts once it has been waited for. So a shared fixture's own time goes to the first test
-that uses it, and that of its lasting processes to the last.
+that uses it, and that of its lasting processes to the last. Only a `Server` reports its own.
 """
 
 import collections
-import os
 from collections.abc import Generator
 from pathlib import Path
 
 import pytest
+from suite import server
 
 PRINTED_TESTS = 15
 
 
 def cpu_seconds() -> float:
-    times = os.times()
-    return times.user + times.system + times.children_user + times.children_system
+    return server.own_cpu_seconds() + sum(server.cpu_seconds.values())
 
 
 class CpuTimes:

@@ -11,6 +11,13 @@ import pytest
 
 ANSWER_SECONDS = 1200
 
+cpu_seconds = {}  # of each running server, which the system adds to this process's only at its end
+
+
+def own_cpu_seconds():
+    times = os.times()
+    return times.user + times.system + times.children_user + times.children_system
+
 
 def _serve(pipe, prepare):
     os.setpgid(0, 0)  # so that its ranks and daemons can be ended with it
@@ -19,9 +26,9 @@ def _serve(pipe, prepare):
         while True:
             function, arguments, options = pipe.recv()
             try:
-                pipe.send((True, function(*arguments, **options)))
+                pipe.send((True, function(*arguments, **options), own_cpu_seconds()))
             except (Exception, pytest.fail.Exception):
-                pipe.send((False, traceback.format_exc()))
+                pipe.send((False, traceback.format_exc(), own_cpu_seconds()))
 
 
 class Server:
@@ -49,7 +56,7 @@ class Server:
         try:
             self._pipe.send((function, arguments, options))
             assert self._pipe.poll(ANSWER_SECONDS), "the server does not answer"
-            succeeded, value = self._pipe.recv()
+            succeeded, value, cpu_seconds[self] = self._pipe.recv()
         except BaseException:
             self.close()  # the next test gets a new one
             raise
@@ -63,5 +70,6 @@ class Server:
                 os.killpg(self._process.pid, signal.SIGTERM)
             self._process.kill()
             self._process.join()
+            cpu_seconds.pop(self, None)
             self._pipe.close()
             self._process = None
