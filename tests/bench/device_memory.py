@@ -78,6 +78,7 @@ def peak_bytes(ranks):
         HeadExchanges.of(schedule),
         Options(1.0),
         Counter(),
+        Counter(),
     )
     qkv = torch.randn(3, RANK_TOKENS, LAYER.heads, LAYER.dim, dtype=LAYER.dtype, requires_grad=True)
     with Peak() as everything:

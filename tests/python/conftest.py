@@ -50,8 +50,13 @@ def pytest_report_header():
     return f"shares of tests/shares.txt: {' '.join(map(str, sorted(shares.chosen())))}"
 
 
+@pytest.hookimpl(tryfirst=True)  # before xdist reads the groups
 def pytest_collection_modifyitems(config, items):
-    """Slow tests go first, so that xdist's workers end at about the same time."""
+    """Slow tests go first, so that xdist's workers end at about the same time. One worker runs all
+    tests on mock GPUs, whose server is slow to start."""
+    for item in items:
+        if "gpus" in item.fixturenames:
+            item.add_marker(pytest.mark.xdist_group("gpus"))
     items.sort(key=lambda item: not item.get_closest_marker("slow"))
     shares.select(config, items)
 

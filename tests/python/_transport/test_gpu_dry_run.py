@@ -50,6 +50,19 @@ def test_the_dry_run_counts_attention_its_plans_and_its_exchanges(gpus):
 
 
 @pytest.mark.thorough
+def test_with_more_gpus_than_heads_ulysses_forms_replicas(gpus):
+    from dry_run import ranks, report
+
+    job = small_job()
+    job = dataclasses.replace(job, model=dataclasses.replace(job.model, heads=2), ranks=4)
+    rows = report.run("llama", "small", job, functools.partial(ranks.run, gpus=gpus))
+    rows = {row["name"]: row["value"] for row in rows}
+    assert rows["llama, Ulysses: batches in a step"] == 2
+    own, theirs = (rows[f"llama, {side}: estimated step"] for side in ("seqsync", "Ulysses"))
+    assert rows["llama: estimated step over Ulysses'"] == pytest.approx(own / (theirs / 2))
+
+
+@pytest.mark.thorough
 def test_repeated_layers_give_the_figures_of_all_layers(gpus):
     from dry_run import operations, ranks
     from dry_run.figures import Figures
