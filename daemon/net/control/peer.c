@@ -107,20 +107,11 @@ static void peer_rise(struct peer *peer)
 
 void peer_reset(struct peer *peer)
 {
-    struct peer_port *port = peer->port;
-    const bool known = peer->link.stranded;
     peer->answered = false;
     if (peer->address[0] == '\0') {
         return; /* peer_seek() comes back */
     }
-    const int r = peer_link_reset(&peer->link, peer->address);
-    if (r < 0 && !port->closing) {
-        if (!known) {
-            log_msg(LOG_LEVEL_WARNING, "node %s: cannot connect: %s, trying on",
-                    port->config.names[peer->node], zmq_strerror(-r));
-        }
-        peer_port_try_again(port);
-    }
+    peer_link_reset(&peer->link, peer->address);
 }
 
 static struct peer *peer_of(struct peer_link *link)
@@ -183,6 +174,16 @@ static void peer_on_unreachable(struct peer_link *link, const char *text, bool d
     }
 }
 
+static void peer_on_stranded(struct peer_link *link, int r, bool again)
+{
+    struct peer *peer = peer_of(link);
+    if (!again) {
+        log_msg(LOG_LEVEL_WARNING, "node %s: cannot connect: %s, trying on",
+                peer->port->config.names[peer->node], zmq_strerror(-r));
+    }
+    peer_port_try_again(peer->port);
+}
+
 static void peer_on_closed(struct peer_link *link)
 {
     peer_port_one_closed(peer_of(link)->port);
@@ -232,7 +233,6 @@ int peer_open(struct peer *peer)
             .zmq = config->zmq,
             .curve = config->curve,
             .node = peer->node,
-            .endpoint = peer->address,
             .handshake_ms = config->handshake_ms,
             .out_max = PEER_GIVEN_MAX + PEER_LOOSE_MAX,
             .out_bytes_max = PEER_PORT_OUT_BYTES_MAX + PEER_LOOSE_MAX * PEER_LOOSE_BYTES_MAX,
@@ -240,8 +240,10 @@ int peer_open(struct peer *peer)
                     .on_disconnected = peer_on_disconnected,
                     .on_failed = peer_on_failed,
                     .on_unreachable = peer_on_unreachable,
+                    .on_stranded = peer_on_stranded,
                     .on_closed = peer_on_closed},
-        }));
+        },
+        peer->address));
 }
 
 /* ---- receiving ---- */

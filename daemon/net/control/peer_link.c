@@ -97,7 +97,7 @@ static void link_look(struct peer_link *link, zmq_msg_t *address)
              (const char *)zmq_msg_data(address));
     int r = peer_probe_look(&link->probe, endpoint);
     if (r < 0) {
-        link->ops.on_unreachable(link, strerror(-r), r == -ECONNREFUSED || r == -ENOENT);
+        link->config.ops.on_unreachable(link, strerror(-r), r == -ECONNREFUSED || r == -ENOENT);
     }
 }
 
@@ -121,19 +121,19 @@ static void link_on_event(struct zsock *zsock, zmq_msg_t *parts, uint32_t part_c
         zsock_discard(&link->out);
         if (link->connected) {
             link->connected = false;
-            link->ops.on_disconnected(link);
+            link->config.ops.on_disconnected(link);
         }
         peer_probe_deinit(&link->probe); /* what it finds out would be of the time before */
         if (event == ZMQ_EVENT_HANDSHAKE_SUCCEEDED && !link->closing) {
             link->connected = true;
             link->connected_ns = loop_now_ns();
-            link->ops.on_connected(link);
+            link->config.ops.on_connected(link);
         }
         break;
     case ZMQ_EVENT_HANDSHAKE_FAILED_NO_DETAIL:
     case ZMQ_EVENT_HANDSHAKE_FAILED_PROTOCOL:
     case ZMQ_EVENT_HANDSHAKE_FAILED_AUTH:
-        link->ops.on_failed(link, failure_text(event, value));
+        link->config.ops.on_failed(link, failure_text(event, value));
         break;
     case ZMQ_EVENT_CONNECT_RETRIED:
         link_look(link, &parts[1]);
@@ -151,33 +151,31 @@ static void link_on_message(struct zsock *zsock, zmq_msg_t *parts, uint32_t part
     (void)part_count;
 }
 
-static void link_one_closed(struct peer_link *link)
+static void link_reopen(struct peer_link *link);
+
+static void link_one_closed(struct peer_link *link, struct zsock *zsock)
 {
+    link->rescues += zsock->rescues;
+    zsock->rescues = 0;
     link->open--;
-    if (link->open == 0) {
-        link->ops.on_closed(link);
+    if (link->open > 0) {
+        return;
+    }
+    if (link->closing) {
+        link->config.ops.on_closed(link);
+    } else {
+        link_reopen(link);
     }
 }
 
 static void link_on_out_closed(struct zsock *zsock)
 {
-    link_one_closed(loop_owner(zsock, struct peer_link, out));
+    link_one_closed(loop_owner(zsock, struct peer_link, out), zsock);
 }
 
 static void link_on_monitor_closed(struct zsock *zsock)
 {
-    link_one_closed(link_of_monitor(zsock));
-}
-
-static int link_connect(struct peer_link *link, const char *endpoint)
-{
-    size_t size = sizeof(link->endpoint);
-    zsock_touched(&link->out);
-    if (zmq_connect(link->out.config.socket, endpoint) != 0 ||
-        zmq_getsockopt(link->out.config.socket, ZMQ_LAST_ENDPOINT, link->endpoint, &size) != 0) {
-        return err_origin(-zmq_errno());
-    }
-    return 0;
+    link_one_closed(link_of_monitor(zsock), zsock);
 }
 
 static int link_open_out(struct peer_link *link, const struct peer_link_config *config)
@@ -253,19 +251,56 @@ static int link_open_monitor(struct peer_link *link, const struct peer_link_conf
     return 0;
 }
 
-int peer_link_open(struct peer_link *link, const struct peer_link_config *config)
+/* Makes the sockets and starts connecting. After a failure, those that were made stay open. */
+static int link_connect(struct peer_link *link)
+{
+    int r = link_open_out(link, &link->config);
+    if (r == 0) {
+        r = link_open_monitor(link, &link->config);
+    }
+    if (r == 0 && zmq_connect(link->out.config.socket, link->endpoint) != 0) {
+        return err_origin(-zmq_errno());
+    }
+    return err_trace(r);
+}
+
+/* The second half of a reset, when the old sockets are closed. */
+static void link_reopen(struct peer_link *link)
+{
+    const bool again = link->stranded;
+    const int r = link_connect(link);
+    link->stranded = r < 0;
+    if (r < 0) {
+        link->config.ops.on_stranded(link, r, again);
+    }
+}
+
+static bool is_live(const struct zsock *zsock)
+{
+    return zsock->config.socket != NULL && !zsock->closing;
+}
+
+static void link_close_sockets(struct peer_link *link)
+{
+    peer_probe_deinit(&link->probe);
+    if (is_live(&link->out)) {
+        zmq_socket_monitor(link->out.config.socket, NULL, 0);
+        zsock_close(&link->out);
+    }
+    if (is_live(&link->monitor)) {
+        zsock_close(&link->monitor);
+    }
+}
+
+int peer_link_open(struct peer_link *link, const struct peer_link_config *config,
+                   const char *endpoint)
 {
     memset(link, 0, sizeof(*link));
-    link->ops = config->ops;
+    link->config = *config;
+    snprintf(link->endpoint, sizeof(link->endpoint), "%s", endpoint);
     peer_probe_init(&link->probe);
-    int r = link_open_out(link, config);
-    if (r == 0) {
-        r = link_open_monitor(link, config);
-    }
-    link->stranded = config->endpoint[0] == '\0';
-    if (r == 0 && !link->stranded) {
-        r = link_connect(link, config->endpoint);
-    }
+    link->stranded = endpoint[0] == '\0';
+    const int r = link->stranded ? 0 : link_connect(link);
     if (r < 0) {
         peer_link_close(link);
         return err_trace(r);
@@ -278,36 +313,37 @@ int peer_link_send(struct peer_link *link, const struct zsock_part *part)
     return zsock_send(&link->out, part, 1);
 }
 
-int peer_link_reset(struct peer_link *link, const char *endpoint)
+void peer_link_reset(struct peer_link *link, const char *endpoint)
 {
-    link->connected = false;
-    zsock_discard(&link->out);
-    if (!link->stranded) {
-        zmq_disconnect(link->out.config.socket, link->endpoint);
+    if (link->closing) {
+        return;
     }
-    const int r = link_connect(link, endpoint);
-    link->stranded = r < 0;
+    link->connected = false;
     link->resting = false;
-    return err_trace(r);
+    snprintf(link->endpoint, sizeof(link->endpoint), "%s", endpoint);
+    if (link->open == 0) {
+        link_reopen(link);
+    } else {
+        link_close_sockets(link);
+    }
+}
+
+uint64_t peer_link_rescues(const struct peer_link *link)
+{
+    return link->rescues + link->out.rescues + link->monitor.rescues;
 }
 
 void peer_link_close(struct peer_link *link)
 {
     assert(!link->closing);
     link->closing = true;
-    peer_probe_deinit(&link->probe);
-    uint32_t open = link->open;
-    if (open == 0) {
-        link->ops.on_closed(link);
+    if (link->open == 0) {
+        link->config.ops.on_closed(link);
         return;
     }
     if (link->connected) {
         const struct option options[] = {{ZMQ_LINGER, LAST_WORDS_MS}};
         (void)set_options(link->out.config.socket, options, 1);
     }
-    zmq_socket_monitor(link->out.config.socket, NULL, 0);
-    if (open == 2) {
-        zsock_close(&link->monitor);
-    }
-    zsock_close(&link->out);
+    link_close_sockets(link);
 }

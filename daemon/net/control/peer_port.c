@@ -158,7 +158,7 @@ void peer_port_close(struct peer_port *port)
         struct peer_link *link = &port->peers[i].link;
         lookup_drop(port->peers[i].lookup);
         /* Not opened: ours, and those behind one that failed to. */
-        if (link->ops.on_closed != NULL && !link->closing) {
+        if (link->config.ops.on_closed != NULL && !link->closing) {
             peer_link_close(link);
         }
     }
@@ -260,7 +260,7 @@ void peer_port_counters(const struct peer_port *port, struct peer_port_counters 
     *ret = port->counters;
     ret->rescues = port->router.rescues;
     for (uint32_t i = 0; i < port->config.node_count; i++) {
-        ret->rescues += port->peers[i].link.out.rescues + port->peers[i].link.monitor.rescues;
+        ret->rescues += peer_link_rescues(&port->peers[i].link);
     }
 }
 

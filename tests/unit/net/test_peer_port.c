@@ -261,23 +261,134 @@ static void a_node_comes_back_while_a_second_daemon_uses_its_name(void **state)
     fixture_until_count(f, &f->nodes[0].peers[1].messages, 1);
 }
 
-/* zmq_connect() itself may fail, for lack of memory, say. Here it has no thread that it may use. */
+/* Counts down the calls of zmq_socket() and zmq_connect(); the one that makes it 0 fails. */
+static uint32_t calls_to_failure;
+
+static bool call_fails(void)
+{
+    if (calls_to_failure == 0 || --calls_to_failure > 0) {
+        return false;
+    }
+    errno = EMFILE;
+    return true;
+}
+
+void *__real_zmq_socket(void *zmq, int type);
+void *__wrap_zmq_socket(void *zmq, int type);
+int __real_zmq_connect(void *socket, const char *endpoint);
+int __wrap_zmq_connect(void *socket, const char *endpoint);
+
+void *__wrap_zmq_socket(void *zmq, int type)
+{
+    return call_fails() ? NULL : __real_zmq_socket(zmq, type);
+}
+
+int __wrap_zmq_connect(void *socket, const char *endpoint)
+{
+    return call_fails() ? -1 : __real_zmq_connect(socket, endpoint);
+}
+
+/* A reset makes and connects two sockets. Each of these four calls fails once. */
 static void a_link_that_cannot_connect_tries_again(void **state)
 {
     struct fixture *f = *state;
-    const uint64_t nobody = UINT64_C(1) << 63, first = 1;
     fixture_open(f, 0, 2);
     fixture_open(f, 1, 2);
     fixture_until_up(f, 0, 1);
-    struct peer *peer = &f->nodes[0].port->peers[1];
-    void *socket = peer->link.out.config.socket;
-    assert_int_equal(zmq_setsockopt(socket, ZMQ_AFFINITY, &nobody, sizeof(nobody)), 0);
-    peer_port_reset(f->nodes[0].port, 1);
-    assert_true(peer->link.stranded);
-    fixture_until_count(f, &f->nodes[0].peers[1].lost, 1);
-    assert_int_equal(zmq_setsockopt(socket, ZMQ_AFFINITY, &first, sizeof(first)), 0);
+    fixture_until_up(f, 1, 0);
+    for (uint32_t call = 1; call <= 4; call++) {
+        calls_to_failure = call;
+        peer_port_reset(f->nodes[0].port, 1);
+        fixture_turns(f, 1);
+        assert_int_equal(calls_to_failure, 0);
+        assert_true(f->nodes[0].port->peers[1].link.stranded);
+        fixture_until_count(f, &f->nodes[0].peers[1].up, call + 1);
+        fixture_until_count(f, &f->nodes[1].peers[0].up, call + 1);
+        assert_false(f->nodes[0].port->peers[1].link.stranded);
+    }
+}
+
+/* The port closes while its link waits for the old sockets to close, or has no socket at all. */
+static void a_port_may_close_in_the_midst_of_a_reset(void **state)
+{
+    struct fixture *f = *state;
+    fixture_open(f, 0, 2);
+    fixture_open(f, 1, 2);
     fixture_until_up(f, 0, 1);
-    assert_false(peer->link.stranded);
+    fixture_until_up(f, 1, 0);
+    calls_to_failure = 1;
+    peer_port_reset(f->nodes[0].port, 1);
+    fixture_turns(f, 1);
+    assert_int_equal(f->nodes[0].port->peers[1].link.open, 0);
+    peer_port_reset(f->nodes[1].port, 0);
+    fixture_close(f, 0);
+    fixture_close(f, 1); /* the teardown checks that nothing is left */
+}
+
+/* An event of a monitor that a test waits for. */
+struct awaited {
+    void *monitor;
+    uint16_t event;
+    int32_t fd; /* of the connection; -1 = any, and it is set when the event comes */
+};
+
+static bool has_come(struct fixture *f, void *ctx)
+{
+    struct awaited *awaited = ctx;
+    char part[ENDPOINT_MAX];
+    uint16_t event;
+    int32_t fd;
+    (void)f;
+    if (zmq_recv(awaited->monitor, part, sizeof(part), ZMQ_DONTWAIT) < 0) {
+        return false;
+    }
+    memcpy(&event, part, sizeof(event));
+    memcpy(&fd, part + sizeof(event), sizeof(fd));
+    assert_true(zmq_recv(awaited->monitor, part, sizeof(part), ZMQ_DONTWAIT) >= 0);
+    if (event != awaited->event || (awaited->fd >= 0 && fd != awaited->fd)) {
+        return false;
+    }
+    awaited->fd = fd;
+    return true;
+}
+
+/* Waits for @event without a turn of the loop, and returns its descriptor. */
+static int32_t await_while_busy(struct fixture *f, void *monitor, uint16_t event)
+{
+    struct awaited awaited = {.monitor = monitor, .event = event, .fd = -1};
+    zmq_pollitem_t item = {.socket = monitor, .events = ZMQ_POLLIN};
+    assert_int_equal(zmq_poll(&item, 1, PATIENCE_MS), 1);
+    assert_true(has_come(f, &awaited));
+    return awaited.fd;
+}
+
+/*
+ * The connection breaks just after a reset, and libzmq makes it again while the loop is busy. After
+ * zmq_disconnect() it would stay for good, and take every second message.
+ */
+static void a_reset_leaves_no_connection_behind(void **state)
+{
+    struct fixture *f = *state;
+    const int events = ZMQ_EVENT_ACCEPTED | ZMQ_EVENT_HANDSHAKE_SUCCEEDED | ZMQ_EVENT_DISCONNECTED;
+    struct fake fake;
+    fake_open(&fake, f, 1, NULL);
+    struct peer *peer = &fixture_open(f, 0, 2)->port->peers[1];
+    fake_receive(&fake);
+    /* The next connection goes elsewhere, so that the old one is the only one to be seen. */
+    snprintf(peer->address, sizeof(peer->address), "%.100s", f->endpoints[2]);
+    peer_port_reset(f->nodes[0].port, 1);
+    fake_close(&fake);
+
+    void *router = fixture_socket(f, ZMQ_ROUTER);
+    void *monitor = fixture_socket(f, ZMQ_PAIR);
+    assert_int_equal(zmq_socket_monitor(router, "inproc://events", events), 0);
+    assert_int_equal(zmq_connect(monitor, "inproc://events"), 0);
+    assert_int_equal(zmq_bind(router, f->endpoints[1]), 0);
+    struct awaited end = {.monitor = monitor, .event = ZMQ_EVENT_DISCONNECTED};
+    end.fd = await_while_busy(f, monitor, ZMQ_EVENT_ACCEPTED);
+    await_while_busy(f, monitor, ZMQ_EVENT_HANDSHAKE_SUCCEEDED);
+    fixture_until(f, has_come, &end);
+    zmq_socket_monitor(router, NULL, 0);
 }
 
 static uint16_t free_port(void)
@@ -446,6 +557,8 @@ int main(int argc, char **argv)
         TEST(a_goodbye_is_heard_before_the_loss),
         TEST(a_message_that_cannot_be_sent_ends_the_connection),
         TEST(a_link_that_cannot_connect_tries_again),
+        TEST(a_port_may_close_in_the_midst_of_a_reset),
+        TEST(a_reset_leaves_no_connection_behind),
         TEST(nodes_talk_over_tcp_and_names),
         TEST(case_d22_an_address_where_nobody_is_gets_a_reason),
         TEST(without_keys_nobody_beyond_this_machine_is_listened_to),

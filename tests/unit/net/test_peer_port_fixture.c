@@ -1,8 +1,11 @@
 #include "test_peer_port_fixture.h"
 
 #include "daemon/net/control/peer_seal.h"
+#include "tests/support/tmp.h"
 
-#define PATIENCE_MS 30000
+#include <signal.h>
+
+#define CASE_PATIENCE_MS 120000 /* for a whole case */
 
 static const char *const names[NODES_MAX] = {"node-a", "node-b", "node-c", "node-d"};
 
@@ -76,8 +79,45 @@ int fixture_setup(void **state)
         f->names[i] = names[i];
     }
     f->incarnations = 100;
+    f->begun_ns = loop_now_ns();
     *state = f;
     return 0;
+}
+
+/* Runs the loop until all handles are closed. Not 0 if some stay open. */
+static int close_loop(struct fixture *f)
+{
+    f->timed_out = false;
+    uv_timer_start(&f->deadline, on_deadline, PATIENCE_MS, 0);
+    uv_unref((uv_handle_t *)&f->deadline);
+    while (uv_loop_alive(&f->loop) && !f->timed_out) {
+        uv_run(&f->loop, UV_RUN_ONCE);
+    }
+    uv_close((uv_handle_t *)&f->deadline, NULL);
+    uv_run(&f->loop, UV_RUN_NOWAIT);
+    const uint32_t left = loop_leftovers(&f->loop, NULL, NULL);
+    if (left > 0) {
+        print_error("%u handles of the loop were not closed\n", (unsigned)left);
+        return -1;
+    }
+    return uv_loop_close(&f->loop);
+}
+
+static void on_alarm(int number)
+{
+    (void)number; /* it interrupts zmq_ctx_term(), which has no timeout */
+}
+
+static int close_context(struct fixture *f)
+{
+    sigaction(SIGALRM, &(struct sigaction){.sa_handler = on_alarm}, NULL);
+    alarm(PATIENCE_MS / 1000);
+    const int r = zmq_ctx_term(f->zmq);
+    alarm(0);
+    if (r != 0) {
+        print_error("zmq_ctx_term() did not end in %d ms: is a socket still open?\n", PATIENCE_MS);
+    }
+    return r;
 }
 
 int fixture_teardown(void **state)
@@ -86,17 +126,14 @@ int fixture_teardown(void **state)
     for (uint32_t i = 0; i < NODES_MAX; i++) {
         fixture_close(f, i);
     }
-    uv_close((uv_handle_t *)&f->deadline, NULL);
-    uv_run(&f->loop, UV_RUN_DEFAULT);
-    int r = (int)loop_leftovers(&f->loop, NULL, NULL);
-    r |= uv_loop_close(&f->loop);
+    int r = close_loop(f);
     for (uint32_t i = 0; i < SOCKETS_MAX; i++) {
         if (f->sockets[i] != NULL) {
             zmq_close(f->sockets[i]);
         }
     }
     curve_close(f->curve);
-    r |= zmq_ctx_term(f->zmq);
+    r |= close_context(f);
     r |= f->called_inside;
     r |= f->rescues > 0;
     /* Of a port that is closed neither socket nor lock may be left. */
@@ -106,9 +143,7 @@ int fixture_teardown(void **state)
         bool was_ours = f->nodes[i].f != NULL && strncmp(f->endpoints[i], "ipc://", 6) == 0;
         r |= was_ours && (access(f->endpoints[i] + 6, F_OK) == 0 || access(lock, F_OK) == 0);
     }
-    char command[400];
-    snprintf(command, sizeof(command), "rm -rf '%s'", f->dir);
-    r |= system(command);
+    tmp_remove_tree(f->dir);
     free(f);
     return r;
 }
@@ -158,15 +193,25 @@ void fixture_close(struct fixture *f, uint32_t i)
     f->nodes[i].port = NULL;
 }
 
+void fixture_check_deadline(const struct fixture *f)
+{
+    if (loop_now_ns() - f->begun_ns > CASE_PATIENCE_MS * LOOP_NS_PER_MS) {
+        fail_msg("the case did not end in %d ms", CASE_PATIENCE_MS);
+    }
+}
+
 void fixture_until(struct fixture *f, bool (*done)(struct fixture *f, void *ctx), void *ctx)
 {
+    fixture_check_deadline(f);
     f->timed_out = false;
     uv_timer_start(&f->deadline, on_deadline, PATIENCE_MS, 0);
     while (!done(f, ctx) && !f->timed_out) {
         uv_run(&f->loop, UV_RUN_ONCE);
     }
     uv_timer_stop(&f->deadline);
-    assert_false(f->timed_out);
+    if (f->timed_out) {
+        fail_msg("the awaited event did not come in %d ms", PATIENCE_MS);
+    }
 }
 
 struct pair {
@@ -223,6 +268,13 @@ void fixture_turns(struct fixture *f, int count)
     for (int i = 0; i < count; i++) {
         uv_run(&f->loop, UV_RUN_NOWAIT);
     }
+}
+
+/* The timers of an open port wake the loop. */
+void fixture_blocking_turn(struct fixture *f)
+{
+    fixture_check_deadline(f);
+    uv_run(&f->loop, UV_RUN_ONCE);
 }
 
 static void fill_join(Seqsync__Peer__PeerMessage *message, Seqsync__Peer__Join *join,
@@ -435,6 +487,11 @@ struct arrival {
     zmq_msg_t payload;
 };
 
+static bool is_id(zmq_msg_t *id, const uint8_t *bytes, size_t length)
+{
+    return zmq_msg_size(id) == length && memcmp(zmq_msg_data(id), bytes, length) == 0;
+}
+
 static bool has_arrived(struct fixture *f, void *ctx)
 {
     struct arrival *arrival = ctx;
@@ -465,15 +522,19 @@ Seqsync__Peer__PeerMessage *fake_receive(struct fake *fake)
     Seqsync__Peer__PeerMessage *message = NULL;
     zmq_msg_init(&arrival.id);
     zmq_msg_init(&arrival.payload);
-    fixture_until(fake->f, has_arrived, &arrival);
+    do {
+        fixture_until(fake->f, has_arrived, &arrival);
+    } while (is_id(&arrival.id, fake->id_before, fake->id_before_bytes));
     assert_true(peer_seal_holds(zmq_msg_data(&arrival.payload), zmq_msg_size(&arrival.payload)));
     assert_null(frame_decode_peer(fake->memory, zmq_msg_data(&arrival.payload),
                                   zmq_msg_size(&arrival.payload), &message));
-    size_t id_bytes = zmq_msg_size(&arrival.id);
-    fake->fresh =
-        id_bytes != fake->id_bytes || memcmp(fake->id, zmq_msg_data(&arrival.id), id_bytes) != 0;
-    fake->id_bytes = id_bytes;
-    memcpy(fake->id, zmq_msg_data(&arrival.id), id_bytes);
+    fake->fresh = !is_id(&arrival.id, fake->id, fake->id_bytes);
+    if (fake->fresh) {
+        fake->id_before_bytes = fake->id_bytes;
+        memcpy(fake->id_before, fake->id, fake->id_bytes);
+        fake->id_bytes = zmq_msg_size(&arrival.id);
+        memcpy(fake->id, zmq_msg_data(&arrival.id), fake->id_bytes);
+    }
     zmq_msg_close(&arrival.id);
     zmq_msg_close(&arrival.payload);
     fake_note(fake, message);

@@ -20,6 +20,7 @@
 
 #define NODES_MAX 4
 #define SOCKETS_MAX 16
+#define PATIENCE_MS 30000 /* for one wait */
 
 struct fixture;
 
@@ -48,6 +49,7 @@ struct fixture {
     void *zmq;
     uv_timer_t deadline;
     bool timed_out;
+    uint64_t begun_ns; /* of the case */
     uint32_t count;
     char dir[256];
     char endpoints[NODES_MAX][300];
@@ -78,6 +80,11 @@ void fixture_until_up(struct fixture *f, uint32_t i, uint32_t peer);
 void fixture_until_count(struct fixture *f, const uint32_t *counter, uint32_t count);
 void fixture_until_reason(struct fixture *f, uint32_t i, uint32_t peer, const char *part);
 void fixture_turns(struct fixture *f, int count);
+void fixture_blocking_turn(struct fixture *f);
+
+/* Fails if the case has run far too long. fixture_until*() and fixture_blocking_turn() call it, so
+ * that loops around them end. */
+void fixture_check_deadline(const struct fixture *f);
 
 /* A bare socket without linger; closed at the end of the test, if it was not before. */
 void *fixture_socket(struct fixture *f, int type);
@@ -108,6 +115,8 @@ struct fake {
     struct frame_memory *memory;
     uint8_t id[256]; /* of the connection that the last message came on */
     size_t id_bytes;
+    uint8_t id_before[256]; /* of the connection before that */
+    size_t id_before_bytes;
     bool fresh; /* the last message is the first of its connection */
 };
 /* With @keys (secret key file of node @index), if it is not NULL. */
@@ -120,7 +129,8 @@ void fake_ping(struct fake *fake);
 void fake_join(struct fake *fake, uint32_t number);
 void fake_send_bytes(struct fake *fake, const void *bytes, size_t length);
 void fake_send_sealed(struct fake *fake, const void *bytes, size_t length); /* with a checksum */
-/* The next message on its router, running the loop until it comes. Valid until the next one. */
+/* The next message on its router, running the loop until it comes. Valid until the next one. Like
+ * a node, it drops what still comes on a connection after the next one was heard. */
 Seqsync__Peer__PeerMessage *fake_receive(struct fake *fake);
 
 #endif

@@ -197,7 +197,7 @@ static void a_late_hello_of_an_older_connection_changes_nothing(void **state)
     fake_hello(&late);
     fake_join(&late, 1);
     do {
-        uv_run(&f->loop, UV_RUN_ONCE);
+        fixture_blocking_turn(f);
         peer_port_counters(f->nodes[0].port, &counters);
     } while (counters.stale < 2);
     fake_join(&fake, 2);
@@ -278,7 +278,7 @@ static void a_new_incarnation_is_a_restart_and_the_old_one_is_not_believed_again
     fake.incarnation--;
     fake_hello(&fake);
     do {
-        uv_run(&f->loop, UV_RUN_ONCE);
+        fixture_blocking_turn(f);
         peer_port_counters(f->nodes[0].port, &counters);
     } while (counters.stale == 0);
     assert_int_equal(f->nodes[0].peers[1].lost, 1);
@@ -579,7 +579,7 @@ static void a_hello_that_says_nothing_new_is_not_answered(void **state)
         fake_hello(&fake);
     }
     do {
-        uv_run(&f->loop, UV_RUN_ONCE);
+        fixture_blocking_turn(f);
         peer_port_counters(f->nodes[0].port, &counters);
     } while (counters.received < 1000);
     assert_true(counters.sent < 50); /* some by the clock */
@@ -618,7 +618,7 @@ static void garbage_from_elsewhere_ends_nothing(void **state)
     zmq_send(stranger.dealer, "b", 1, 0);
     zmq_send(stranger.dealer, "", 0, 0);
     while (node_rejected(&f->nodes[0]) < sizeof(garbage) / sizeof(garbage[0]) + 4) {
-        uv_run(&f->loop, UV_RUN_ONCE);
+        fixture_blocking_turn(f);
     }
     assert_int_equal(node_damaged(&f->nodes[0]), 0);
     assert_true(peer_port_is_up(f->nodes[0].port, 1));
@@ -662,6 +662,7 @@ static void case_d51_a_stranger_on_a_reused_address_gets_and_gives_nothing(void 
     stranger.router = fixture_socket(f, ZMQ_ROUTER); /* ... and somebody else gets its address */
     while (zmq_bind(stranger.router, f->endpoints[1]) != 0) {
         assert_int_equal(zmq_errno(), EADDRINUSE);
+        fixture_check_deadline(f);
     }
     assert_int_equal(fake_receive(&stranger)->body_case, SEQSYNC__PEER__PEER_MESSAGE__BODY_HELLO);
     /* What it says comes on no connection with a Hello. */
@@ -739,7 +740,7 @@ static void bytes_that_wait_for_a_peer_are_bounded(void **state)
     message.agreed = &agreed;
     fake_up(&fake, f);
     while (peer_port_pending(f->nodes[0].port) > 0) { /* a last Hello */
-        uv_run(&f->loop, UV_RUN_ONCE);
+        fixture_blocking_turn(f);
     }
     f->inside_call = true; /* no turn of the loop, so nothing leaves the queue */
     while (peer_port_send(f->nodes[0].port, 1, &message) == 0) {
@@ -936,7 +937,7 @@ static void case_d50_with_a_dead_key_check_a_stranger_is_not_believed(void **sta
     fake_hello(&stranger);
     fake_join(&stranger, 1);
     while (node_rejected(&f->nodes[0]) < 2) {
-        uv_run(&f->loop, UV_RUN_ONCE);
+        fixture_blocking_turn(f);
     }
     assert_int_equal(f->nodes[0].peers[1].lost, 0);
     fake_join(&fake, 1); /* the connection that was let in by name goes on */
