@@ -1,0 +1,175 @@
+"""Logits that the owner of a batch never holds at once, although its script computes the loss.
+
+    logits = defer(steps, (hidden, weight))  # computes nothing
+    logits = logits[:, :-1].float()          # nor do the operators of `logits_rules.py`
+    loss = F.cross_entropy(logits.mT, y)     # those of `logits_reductions.py` run on blocks of rows
+
+Any other use computes them whole, once. Nothing here communicates.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.autograd.graph import get_gradient_edge
+
+from seqsync.torch._internals import compat
+from seqsync.torch._models.turns import logits_reductions, logits_rules
+from seqsync.torch._models.turns.logits_tensor import TermTensor, as_plain
+from seqsync.torch._models.turns.logits_terms import Linear
+from seqsync.torch._sharded.logits import head_chunks
+from seqsync.torch._sharded.logits.head_chunks import Transform
+
+# The methods and properties that reach a tensor's memory without an operator.
+_READ_MEMORY = """__repr__ __format__ __reduce_ex__ __deepcopy__ __array__ __dlpack__ tolist numpy
+    __cuda_array_interface__ data_ptr const_data_ptr untyped_storage storage is_shared
+    share_memory_ apply_ map_ as_subclass""".split()
+_CHANGE_HISTORY = "requires_grad_ detach_ requires_grad=".split()
+_RUN_BACKWARD = Tensor.backward, torch.autograd.backward, torch.autograd.grad
+# Fabric's hook only checks who has started the backward pass, and does not read the gradient.
+_FABRIC = "lightning.fabric.wrappers", "lightning_fabric.wrappers"
+
+
+def defer(steps: Sequence[Transform], operands: Sequence[Tensor]) -> Tensor:
+    """Returns `own_logits.compute(steps, operands)` without computing it.
+
+    Nothing may write to `operands` later. Inside a custom autograd function or a backward pass,
+    `steps` compute the logits.
+    """
+    stand_in = head_chunks.stand_in((), operands)
+    if stand_in.grad_fn is not None:
+        stand_in.grad_fn.register_hook(_release_operands)
+    return head_chunks.apply_steps(steps, _wrap(stand_in, Linear(*operands)))
+
+
+def computed(x: Tensor) -> Tensor:
+    """Returns deferred logits as a plain tensor that shares later writes, and any other as it is."""
+    return as_plain(x, "a use as a plain tensor")
+
+
+def _release_operands(*_: object) -> None:
+    """Keeps a loss that outlives its backward pass from holding the operands of the head."""
+    if not compat.may_retain_graph():
+        compat.running_node().kept = None
+
+
+class _Wrap(torch.autograd.Function):
+    """Gives deferred logits the gradient of their stand-in."""
+
+    @staticmethod
+    def forward(ctx: Any, stand_in: Tensor, head: Linear) -> Tensor:
+        ctx.set_materialize_grads(False)
+        geometry = torch.empty(stand_in.shape, dtype=stand_in.dtype, device="meta")
+        return OwnLogits.of(head, geometry, stand_in.device)
+
+    @staticmethod
+    def backward(ctx: Any, grad: Tensor | None) -> tuple[Tensor | None, None]:
+        return None if grad is None else computed(grad), None
+
+
+_wrap: Callable[..., Tensor] = compat.raw_apply(_Wrap)
+
+
+class OwnLogits(TermTensor):
+    """Deferred logits, or a deferred result of an operator on them."""
+
+    @classmethod
+    @compat.uncompiled
+    def __torch_function__(
+        cls, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        kwargs = kwargs or {}
+        result = logits_reductions.apply(func, args, kwargs)
+        if result is not NotImplemented:
+            return result
+        if func in _RUN_BACKWARD:
+            return _run_backward(func, args, kwargs)
+        name = _name_of(func)
+        if args and isinstance(args[0], OwnLogits):
+            result = _run_method(name, func, args[0], args[1:], kwargs)
+            if result is not NotImplemented:
+                return result
+        with compat.without_subclasses():
+            result = func(*args, **kwargs)
+        # In a custom function, `x.contiguous()` usually precedes a kernel that needs the memory.
+        if name == "contiguous" and compat.in_custom_function(None):
+            return as_plain(result, "a custom autograd function")
+        return result
+
+    @classmethod
+    @compat.uncompiled
+    def __torch_dispatch__(  # type: ignore[override]
+        cls, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        kwargs = kwargs or {}
+        with compat.without_subclasses():
+            result = logits_rules.apply(func, args, kwargs)
+            if result is NotImplemented and torch.is_inference_mode_enabled():
+                result = func.decompose(*args, **kwargs)  # which autograd does otherwise
+            return _run_whole(func, args, kwargs) if result is NotImplemented else result
+
+
+def _name_of(func: Any) -> str:
+    """Returns the name of a function or a property. That of an assignment ends with "="."""
+    name = getattr(func, "__name__", "")
+    if name not in ("__get__", "__set__"):
+        return name
+    descriptor = getattr(func.__self__, "fget", func.__self__)
+    return f"{descriptor.__name__}{'=' if name == '__set__' else ''}"
+
+
+def _run_method(
+    name: str, func: Any, x: OwnLogits, rest: Sequence[Any], kwargs: dict[str, Any]
+) -> Any:
+    """Handles the methods that are no operators. `NotImplemented` lets PyTorch run them on `x`."""
+    if name in _READ_MEMORY:
+        plain = x.plain(name)
+        if x.is_leaf:  # only a leaf can be copied
+            plain = plain.detach().requires_grad_(x.requires_grad)
+        return func(plain, *rest, **kwargs)
+    if name == "data=":
+        x.stored("an assignment to .data")
+        return x.become(computed(rest[0]).detach())
+    if name in _CHANGE_HISTORY:
+        x.stored(name.rstrip("="))
+    if name == "retain_grad" or (name == "register_hook" and not _is_of_fabric(*rest, **kwargs)):
+        x.observe(name)
+    return NotImplemented
+
+
+def _is_of_fabric(hook: object) -> bool:
+    return getattr(getattr(hook, "func", None), "__module__", None) in _FABRIC
+
+
+def _run_backward(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+    """Replaces the logits among the arguments, since other subclasses must work in the pass."""
+
+    def edge(x: OwnLogits) -> object:
+        x.observe(f"torch.autograd.{func.__name__}")
+        if func is not torch.autograd.grad:
+            x.retain_grad()
+        with torch.enable_grad():
+            return get_gradient_edge(x)
+
+    if func is torch.autograd.grad:
+        args = args[0], compat.tree_map_only(OwnLogits, edge, args[1]), *args[2:]
+    elif kwargs.get("inputs") is not None:
+        inputs = kwargs["inputs"]
+        inputs = [inputs] if isinstance(inputs, Tensor) else inputs
+        kwargs = kwargs | {"inputs": compat.tree_map_only(OwnLogits, edge, inputs)}
+    args, kwargs = compat.tree_map_only(OwnLogits, computed, (args, kwargs))
+    return func(*args, **kwargs)
+
+
+def _run_whole(operator: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+    name = compat.schema_of(operator).name
+    values, options = compat.tree_map_only(OwnLogits, lambda x: x.stored(name), (args, kwargs))
+    result = operator(*values, **options)
+    written = compat.written_arguments(operator, args, kwargs)
+    for x, value in zip(written, compat.written_arguments(operator, values, options), strict=True):
+        if isinstance(x, OwnLogits) and not value.is_set_to(x.stored(name)):  # as by `squeeze_`
+            x.become(value)
+    return result

@@ -1,0 +1,234 @@
+"""Describes logits, and what follows from them row by row, so that any rows can be computed alone.
+
+    logits = Linear(hidden, weight)
+    scaled = RowWise(lambda rows: rows / 2, [logits], axis=2)
+    Block().rows(scaled, torch.tensor([0, 7]))  # has the shape (2, classes)
+
+A row has all classes of one token. The rows are numbered in the order of the other axes. A term
+never changes its value, whatever the script writes to the tensor that it described.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+
+import torch
+from torch import Tensor
+
+from seqsync.errors import UnsupportedError
+from seqsync.torch._internals import compat
+from seqsync.torch._sharded.logits import head_chunks
+
+
+class Operand:
+    """A plain tensor that a term reads."""
+
+    def __init__(self, tensor: Tensor, copy: bool = False) -> None:
+        needs_grad = tensor.requires_grad and torch.is_grad_enabled()
+        self.original = tensor if needs_grad else None
+        self._original_writes = compat.write_count(tensor)
+        self._value = tensor.detach().clone() if copy else tensor
+        self._value_writes = compat.write_count(self._value)
+
+    def read(self) -> Tensor:
+        if compat.write_count(self._value) != self._value_writes:
+            raise UnsupportedError(
+                f"a tensor of shape {tuple(self._value.shape)} was changed in place after it was "
+                "combined with the logits, and the result is still needed. seqsync computes that "
+                "result late to save memory. Change a clone of the tensor instead"
+            )
+        return self._value.detach()
+
+    def has_new_history(self) -> bool:
+        """Whether a gradient for `original` would no longer reach the node that the term read."""
+        if self.original is None:
+            return False
+        is_written = compat.write_count(self.original) != self._original_writes
+        return is_written or not self.original.requires_grad
+
+
+class Gradients(dict[Operand, Tensor]):
+    """The sum over all blocks for each operand, in at least float32."""
+
+    def __missing__(self, operand: Operand) -> Tensor:
+        value = operand.read()
+        dtype = torch.promote_types(value.dtype, torch.float32)
+        self[operand] = value.new_zeros(value.shape, dtype=dtype)
+        return self[operand]
+
+
+class Term:
+    """The value of a tensor that has its classes on `axis`."""
+
+    def __init__(
+        self, axis: int, parents: Sequence[Term] = (), operands: Sequence[Operand] = ()
+    ) -> None:
+        self.axis = axis
+        self.parents = parents
+        self.operands = operands
+        self.depth: int = 1 + max((parent.depth for parent in parents), default=0)
+        self.passes_gradient = torch.is_grad_enabled()
+        self.is_observed = False  # the script waits for the whole gradient of the tensor
+
+    def rows(self, index: Tensor, block: Block) -> Tensor:
+        """Computes the rows with the numbers `index`."""
+        raise NotImplementedError
+
+    def add_gradient(self, index: Tensor, grad: Tensor, sums: Gradients) -> None:
+        """Passes the gradient of those rows on to `operands`."""
+        raise NotImplementedError
+
+
+class Plain(Term):
+    """A plain tensor that broadcasts to `shape`, except that it keeps its size on `axis`."""
+
+    def __init__(self, operand: Operand, shape: Sequence[int], axis: int) -> None:
+        super().__init__(axis, operands=[operand])
+        self._shape = shape
+
+    def rows(self, index: Tensor, block: Block) -> Tensor:
+        value = self.operands[0].read()
+        if value.ndim == 0:  # with an axis, it would promote types differently
+            return value
+        table, coordinates = locate(value, self._shape, self.axis, index)
+        return table[coordinates]
+
+    def add_gradient(self, index: Tensor, grad: Tensor, sums: Gradients) -> None:
+        total = sums[self.operands[0]]
+        if total.ndim == 0:
+            total += grad
+            return
+        table, coordinates = locate(total, self._shape, self.axis, index)
+        table.index_put_(coordinates, grad.to(total.dtype), accumulate=True)
+
+
+class Linear(Term):
+    """The model's head: its input, its weight and any bias."""
+
+    def __init__(self, hidden: Tensor, *weights: Tensor) -> None:
+        super().__init__(hidden.ndim - 1, operands=[Operand(x) for x in (hidden, *weights)])
+        self.classes, self.width = weights[0].shape
+        self.has_warned = False
+        self._input = Plain(self.operands[0], hidden.shape, self.axis)
+
+    def rows(self, index: Tensor, block: Block) -> Tensor:
+        weights = (operand.read() for operand in self.operands[1:])
+        return head_chunks.linear(self._input.rows(index, block), *weights)
+
+    def add_gradient(self, index: Tensor, grad: Tensor, sums: Gradients) -> None:
+        hidden, weight, *biases = self.operands
+        if hidden.original is not None:
+            self._input.add_gradient(index, grad @ weight.read(), sums)
+        if weight.original is not None:
+            rows = self._input.rows(index, Block())
+            if grad.dtype == sums[weight].dtype:
+                sums[weight].addmm_(grad.T, rows)
+            else:
+                sums[weight] += grad.T @ rows
+        for bias in biases:
+            if bias.original is not None:
+                sums[bias] += grad.sum(0, dtype=sums[bias].dtype)
+
+
+class RowWise(Term):
+    """A `function` of the same rows of each of `parents`."""
+
+    def __init__(self, function: Callable[..., Tensor], parents: Sequence[Term], axis: int) -> None:
+        super().__init__(axis, parents)
+        self._function = function
+
+    def rows(self, index: Tensor, block: Block) -> Tensor:
+        return self._function(*(block.rows(parent, index) for parent in self.parents))
+
+
+class Selection(Term):
+    """The rows of `parent` with the given `numbers`."""
+
+    def __init__(self, parent: Term, numbers: Tensor, axis: int) -> None:
+        super().__init__(axis, [parent])
+        self._numbers = numbers.flatten()
+
+    def rows(self, index: Tensor, block: Block) -> Tensor:
+        return block.rows(self.parents[0], self._numbers[index])
+
+
+class Block:
+    """Computes some rows of terms, each once. With gradients enabled, it keeps their graph."""
+
+    def __init__(self) -> None:
+        self._known: dict[tuple[Term, int], tuple[Tensor, Tensor]] = {}
+        self._leaves: list[tuple[Term, Tensor, Tensor]] = []
+
+    def rows(self, term: Term, index: Tensor) -> Tensor:
+        key = term, id(index)
+        if key not in self._known:
+            # Autocast's conversions are terms of their own.
+            with torch.autocast(index.device.type, enabled=False):
+                rows = term.rows(index, self)
+            if not term.passes_gradient:
+                rows = rows.detach()
+            elif torch.is_grad_enabled() and any(x.original is not None for x in term.operands):
+                self._leaves.append((term, index, rows.requires_grad_()))
+            self._known[key] = index, rows  # which keeps the id of `index` in use
+        return self._known[key][1]
+
+    def add_gradients(self, result: Tensor, grad: Tensor, sums: Gradients) -> None:
+        """Passes `grad`, which is that of a function of this block's rows, on to the operands."""
+        self._known.clear()
+        if not result.requires_grad:
+            return
+        leaves = [rows for _, _, rows in self._leaves]
+        with torch.autocast(result.device.type, enabled=False):
+            grads = torch.autograd.grad(result, leaves, grad, allow_unused=True)
+            for (term, index, _), found in zip(self._leaves, grads, strict=True):
+                if found is not None:
+                    term.add_gradient(index, found, sums)
+
+
+def locate(
+    x: Tensor, shape: Sequence[int], axis: int, index: Tensor
+) -> tuple[Tensor, tuple[Tensor, ...]]:
+    """Returns a view of `x` and the coordinates in it of the rows `index` of a broadcast to `shape`.
+
+    Flattening `x` instead could copy it.
+    """
+    table = x[(None,) * (1 + len(shape) - x.ndim)].movedim(1 + axis, -1)
+    sizes = 1, *row_shape(shape, axis)
+    coordinates = []
+    for size, own_size in zip(sizes[::-1], table.shape[:-1][::-1], strict=True):
+        coordinates.append(index % size if own_size > 1 else torch.zeros_like(index))
+        index = index // max(size, 1)
+    return table, tuple(coordinates[::-1])
+
+
+def row_shape(shape: Sequence[int], axis: int) -> torch.Size:
+    return torch.Size((*shape[:axis], *shape[axis + 1 :]))
+
+
+def ancestry(terms: Iterable[Term], by_gradient: bool = False) -> list[Term]:
+    """Returns `terms` and all that they read, or only those that their gradient reaches."""
+    found: dict[Term, None] = {}
+    pending = list(terms)
+    while pending:
+        term = pending.pop()
+        if term not in found and (term.passes_gradient or not by_gradient):
+            found[term] = None
+            pending += term.parents
+    return list(found)
+
+
+def heads_of(terms: Iterable[Term]) -> list[Linear]:
+    return [term for term in ancestry(terms) if isinstance(term, Linear)]
+
+
+def blocks(terms: Iterable[Term], count: int, device: torch.device) -> Iterator[Tensor]:
+    """Yields the numbers of the rows of each block, which is as large as a chunk of `head_chunks`.
+
+    Without rows, there is one empty block.
+    """
+    size = max(count // 4, 1)
+    for head in heads_of(terms):
+        fitting = head_chunks.CHUNK_ELEMENTS[device.type] // head.classes
+        size = min(size, max(head.width // 4, fitting, 1))
+    for first in range(0, max(count, 1), size):
+        yield torch.arange(first, min(first + size, count), device=device)
