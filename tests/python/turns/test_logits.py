@@ -23,6 +23,8 @@ from seqsync.torch._models.separate import own_logits
 from seqsync.torch._models.turns import logits_tensor
 from seqsync.torch._models.turns.logits import computed, defer
 
+pytestmark = pytest.mark.oldest
+
 BATCH, TOKENS, WIDTH, CLASSES = 2, 6, 4, 10
 SOFT_CAP = (lambda x: x / 3, torch.tanh, lambda x: x * 3)
 
@@ -92,11 +94,11 @@ def smoothed_as_in_cosyvoice(x):
 
 
 def with_later_writes_to_operands(x):
-    scale, shift, labels = WEIGHT.clone(), TEACHER.clone(), LABELS.clone()
+    scale, shift = WEIGHT.clone(), TEACHER.clone()
     y = x * x.new_ones(()) / 2 + scale - shift
     scale.zero_()
     shift.zero_()
-    return F.cross_entropy(y.mT, labels)
+    return F.cross_entropy(y.mT, LABELS)
 
 
 def under(context, use):
@@ -163,6 +165,7 @@ IN_BLOCKS = {
     "no_grad": under(torch.no_grad, loss_of),
     "inference_mode": under(torch.inference_mode, lambda x: loss_of(x[:, :].float() / 2)),
     "partly no_grad": partly_without_gradient,
+    "save_on_cpu": under(torch.autograd.graph.save_on_cpu, loss_of),
     "two passes": with_two_passes,
     "after backward": read_after_the_backward_pass,
 }
@@ -316,6 +319,7 @@ def test_the_warning_names_the_operator_and_the_line_and_spares_small_logits(mon
     assert compare(lambda x: x.cumsum(0)) == []
 
 
+@pytest.mark.thorough
 def test_a_compiled_loss_is_exact():
     compare(torch.compile(lambda x: loss_of(x * 2) + x.cumsum(1).mean(), backend="aot_eager"))
 
@@ -334,13 +338,22 @@ def test_a_collective_gets_the_values():
         dist.destroy_process_group()
 
 
+@pytest.mark.thorough
 def test_fabric_passes_the_logits_on():
     wrappers = pytest.importorskip("lightning_fabric.wrappers")
     fabric = pytest.importorskip("lightning_fabric").Fabric(
         accelerator="cpu", precision="bf16-mixed"
     )
     module = wrappers._FabricModule(nn.Identity(), fabric.strategy)
-    assert compare(lambda x: loss_of(module(x)), dtype=torch.bfloat16, rtol=2**-6, atol=2**-7) == []
+
+    def step(x):
+        with pytest.raises(RuntimeError, match="fabric.backward"):  # so its hook has run
+            loss_of(module(x * 1)).backward()
+        loss = loss_of(module(x))
+        fabric.backward(loss)
+        return loss.detach()
+
+    assert compare(step, dtype=torch.bfloat16, rtol=2**-6, atol=2**-7) == []
 
 
 def test_accelerate_passes_the_logits_on():
@@ -355,6 +368,13 @@ def test_a_write_to_a_large_factor_is_an_error_as_in_autograd():
     factor.zero_()
     with pytest.raises(UnsupportedError, match="changed in place"):
         product.sum()
+
+
+def test_a_second_backward_pass_needs_retain_graph():
+    loss = defer((), new_operands()).logsumexp(-1).sum()
+    loss.backward()
+    with pytest.raises(RuntimeError, match="a second time"):
+        loss.backward()
 
 
 def test_an_extension_that_reads_the_memory_gets_an_error():
@@ -389,9 +409,10 @@ def times_plain(x, axis, draw):
 
 def written(x, axis, draw):
     x = x + 1
-    earlier = x.sin()
-    sliced(x, axis, draw)[0].mul_(2) if draw.random() < 0.5 else x.add_(1)
-    return earlier + (x + 1), axis
+    earlier = x * 3
+    part, _ = sliced(x, axis, draw)
+    part.mul_(2)
+    return earlier + x, axis
 
 
 LINKS = [
@@ -407,7 +428,7 @@ LINKS = [
     along_classes(lambda x, axis: x.tanh() * x.detach()),
     along_classes(lambda x, axis: x - x.mean(axis, keepdim=True)),
 ]
-WHOLE_LINKS = [along_classes(torch.cumsum), lambda x, axis, draw: (x.clone().mul_(2), axis)]
+WHOLE_LINKS = [along_classes(torch.cumsum), written]
 ENDS = [torch.logsumexp, torch.sum, torch.amax, lambda x, axis: x.mean()]
 
 

@@ -14,11 +14,11 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.autograd.graph import get_gradient_edge
+from torch.autograd.graph import get_gradient_edge, saved_tensors_hooks
 
 from seqsync.torch._internals import compat
 from seqsync.torch._models.turns import logits_reductions, logits_rules
-from seqsync.torch._models.turns.logits_tensor import TermTensor, as_plain
+from seqsync.torch._models.turns.logits_tensor import TermTensor, as_plain, gradients_of
 from seqsync.torch._models.turns.logits_terms import Linear
 from seqsync.torch._sharded.logits import head_chunks
 from seqsync.torch._sharded.logits.head_chunks import Transform
@@ -39,38 +39,37 @@ def defer(steps: Sequence[Transform], operands: Sequence[Tensor]) -> Tensor:
     Nothing may write to `operands` later. Inside a custom autograd function or a backward pass,
     `steps` compute the logits.
     """
-    stand_in = head_chunks.stand_in((), operands)
-    if stand_in.grad_fn is not None:
-        stand_in.grad_fn.register_hook(_release_operands)
-    return head_chunks.apply_steps(steps, _wrap(stand_in, Linear(*operands)))
+    with saved_tensors_hooks(Tensor.detach, lambda x: x):  # `save_on_cpu` would copy the operands
+        logits = _head(Linear(*operands), *operands)
+    return head_chunks.apply_steps(steps, logits)
 
 
 def computed(x: Tensor) -> Tensor:
-    """Returns deferred logits as a plain tensor that shares later writes, and any other as it is."""
+    """Returns deferred logits as a plain tensor that shares their memory, and any other as is."""
     return as_plain(x, "a use as a plain tensor")
 
 
-def _release_operands(*_: object) -> None:
-    """Keeps a loss that outlives its backward pass from holding the operands of the head."""
-    if not compat.may_retain_graph():
-        compat.running_node().kept = None
-
-
-class _Wrap(torch.autograd.Function):
-    """Gives deferred logits the gradient of their stand-in."""
+class _Head(torch.autograd.Function):
+    """The linear layer. Its backward method only has work if the whole gradient is computed."""
 
     @staticmethod
-    def forward(ctx: Any, stand_in: Tensor, head: Linear) -> Tensor:
+    def forward(ctx: Any, term: Linear, hidden: Tensor, *weights: Tensor) -> Tensor:
         ctx.set_materialize_grads(False)
-        geometry = torch.empty(stand_in.shape, dtype=stand_in.dtype, device="meta")
-        return OwnLogits.of(head, geometry, stand_in.device)
+        ctx.save_for_backward(hidden, *weights)
+        geometry = hidden.new_empty((*hidden.shape[:-1], term.classes), device="meta")
+        return OwnLogits.of(term, geometry, hidden.device)
 
     @staticmethod
-    def backward(ctx: Any, grad: Tensor | None) -> tuple[Tensor | None, None]:
-        return None if grad is None else computed(grad), None
+    def backward(ctx: Any, grad: Tensor | None) -> tuple[Tensor | None, ...]:
+        if grad is None:
+            return (None,) * len(ctx.needs_input_grad)
+        with torch.enable_grad():
+            operands = [x.view_as(x) for x in ctx.saved_tensors]  # without the hooks of `x`
+            stand_in = head_chunks.stand_in((), operands)
+        return None, *gradients_of(stand_in, operands, computed(grad))
 
 
-_wrap: Callable[..., Tensor] = compat.raw_apply(_Wrap)
+_head: Callable[..., Tensor] = compat.raw_apply(_Head)
 
 
 class OwnLogits(TermTensor):

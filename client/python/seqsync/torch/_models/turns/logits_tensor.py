@@ -11,11 +11,13 @@ the head. It takes the graph, whole, only if the script waits for a gradient on 
 from __future__ import annotations
 
 import dataclasses
+import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
+from torch.autograd.graph import saved_tensors_hooks
 
 from seqsync.errors import warn
 from seqsync.torch._internals import compat
@@ -67,6 +69,7 @@ class TermTensor(Tensor):
                 device=device,
             )
         compat.forbid_storage(x, _NO_MEMORY)
+        term.tensor = term.tensor or weakref.ref(x)
         x.term = term
         x.geometry = geometry
         x.memory = _Memory(term, geometry) if base is None else base.memory
@@ -147,7 +150,9 @@ def reduce(function: Reduction, x: TermTensor, *others: Tensor) -> list[Tensor]:
     ]
     job = _Job(function, inputs, x.term.axis)
     originals = [operand.original for operand in job.operands]
-    results = _apply(job, *inputs, *originals)
+    # Saved in place of a tensor, the job lives as long as the graph's buffers, not as the loss.
+    with saved_tensors_hooks(lambda _: job, lambda _: torch.empty(0)):
+        results = _apply(job, *inputs, *originals)
     shape = terms.row_shape(x.shape, job.axis)
     return [y.view(*shape, y.shape[1]).movedim(-1, job.axis).contiguous() for y in results]
 
@@ -185,7 +190,7 @@ class _Job:
 
     def backward(self, grad: Tensor) -> list[Tensor | None]:
         """Returns the gradients of `inputs` and of `operands`. Only one of the two gets any."""
-        is_observed = any(term.is_observed for term in self._reached)
+        is_observed = any(term.needs_whole_gradient() for term in self._reached)
         if is_observed or torch.is_grad_enabled() or not self._has_shortcut:
             return [*self._gradients_of_inputs(grad), *[None] * len(self.operands)]
         sums = Gradients()
@@ -197,8 +202,7 @@ class _Job:
         return [*[None] * len(self.inputs), *map(sums.get, self.operands)]
 
     def _gradients_of_inputs(self, grad: Tensor) -> list[Tensor | None]:
-        """Differentiates all rows at once, with a graph if a second derivative may follow."""
-        create_graph = torch.is_grad_enabled()
+        """Differentiates all rows at once."""
         for term in self._terms:
             for operand in term.operands:
                 operand.read()  # which raises if the script has changed it
@@ -206,30 +210,31 @@ class _Job:
             inputs = [as_plain(x, "the gradient of the logits") for x in self.inputs]
             rows = [x.movedim(self.axis, -1) for x in inputs]
             result = self._function(*(x.reshape(self._count, x.shape[-1]) for x in rows))[0]
-        wanted = [x for x in rows if x.requires_grad]
-        grads = iter(torch.autograd.grad(result, wanted, grad, create_graph=create_graph))
-        return [next(grads).movedim(-1, self.axis) if x.requires_grad else None for x in rows]
+        grads = gradients_of(result, rows, grad)
+        return [None if x is None else x.movedim(-1, self.axis) for x in grads]
+
+
+def gradients_of(result: Tensor, inputs: Sequence[Tensor], grad: Tensor) -> list[Tensor | None]:
+    """Differentiates within a backward pass, with a graph if that pass builds one."""
+    wanted = [x for x in inputs if x.requires_grad]
+    grads = iter(torch.autograd.grad(result, wanted, grad, create_graph=torch.is_grad_enabled()))
+    return [next(grads) if x.requires_grad else None for x in inputs]
 
 
 class _Reduce(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, job: _Job, *tensors: Tensor) -> tuple[Tensor, ...]:
         ctx.set_materialize_grads(False)
-        ctx.job = job
+        ctx.save_for_backward(torch.empty(0))
+        ctx.job = weakref.ref(job)
         return job.forward()
 
     @staticmethod
     def backward(ctx: Any, grad: Tensor | None, *_: object) -> tuple[Tensor | None, ...]:
-        job = ctx.job
-        if not compat.may_retain_graph():
-            ctx.job = None  # or a loss that the script keeps would keep the operands
         if grad is None:
             return (None,) * len(ctx.needs_input_grad)
-        if job is None:
-            raise RuntimeError(
-                "Trying to backward through the graph a second time. Specify retain_graph=True"
-            )
-        return None, *job.backward(grad)
+        ctx.saved_tensors  # noqa: B018 (it raises if an earlier pass has freed the job)
+        return None, *ctx.job().backward(grad)
 
 
 _apply: Callable[..., tuple[Tensor, ...]] = compat.raw_apply(_Reduce)

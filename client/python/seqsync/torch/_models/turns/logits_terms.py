@@ -10,6 +10,7 @@ never changes its value, whatever the script writes to the tensor that it descri
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import torch
@@ -68,7 +69,14 @@ class Term:
         self.operands = operands
         self.depth: int = 1 + max((parent.depth for parent in parents), default=0)
         self.passes_gradient = torch.is_grad_enabled()
-        self.is_observed = False  # the script waits for the whole gradient of the tensor
+        self.is_observed = False  # by a hook or `torch.autograd.grad`
+        self.tensor: weakref.ref[Tensor] | None = None
+
+    def needs_whole_gradient(self) -> bool:
+        """Whether the script waits for the gradient of the tensor that this term describes."""
+        # In PyTorch 2.4, `backward(inputs=...)` sets `retains_grad` without `__torch_function__`.
+        tensor = self.tensor() if self.tensor else None
+        return self.is_observed or (tensor is not None and tensor.retains_grad)
 
     def rows(self, index: Tensor, block: Block) -> Tensor:
         """Computes the rows with the numbers `index`."""
@@ -188,7 +196,7 @@ class Block:
 def locate(
     x: Tensor, shape: Sequence[int], axis: int, index: Tensor
 ) -> tuple[Tensor, tuple[Tensor, ...]]:
-    """Returns a view of `x` and the coordinates in it of the rows `index` of a broadcast to `shape`.
+    """Returns a view of `x`, and where it has the rows `index` of its broadcast to `shape`.
 
     Flattening `x` instead could copy it.
     """
