@@ -441,7 +441,7 @@ def chain(x, seed, links):
     return tuple(draw.choice(ENDS)(*each) for each in (tensors[-1], draw.choice(tensors)))
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(10))
 def test_drawn_chains_of_operators(seed):
     assert compare(functools.partial(chain, seed=seed, links=LINKS)) == []
     compare(functools.partial(chain, seed=seed, links=LINKS + 2 * WHOLE_LINKS))

@@ -15,11 +15,11 @@ from torch import Tensor
 from seqsync.torch._internals import compat
 from seqsync.torch._models.turns.logits_tensor import TermTensor, is_deferred
 from seqsync.torch._models.turns.logits_terms import (
-    Operand,
     Plain,
     RowWise,
     Selection,
     Term,
+    TermOperand,
     row_shape,
 )
 
@@ -176,4 +176,4 @@ def term_of(other: Tensor, x: TermTensor, is_saved: bool) -> Term:
     if isinstance(other, TermTensor):
         return other.term
     copy = not is_saved or other.shape != x.shape or other.is_inference()
-    return Plain(Operand(other, copy), x.shape, x.term.axis)
+    return Plain(TermOperand(other, copy), x.shape, x.term.axis)

@@ -22,7 +22,13 @@ from torch.autograd.graph import saved_tensors_hooks
 from seqsync.errors import warn
 from seqsync.torch._internals import compat
 from seqsync.torch._models.turns import logits_terms as terms
-from seqsync.torch._models.turns.logits_terms import Block, Gradients, Operand, Plain, Term
+from seqsync.torch._models.turns.logits_terms import (
+    GradientSums,
+    Plain,
+    RowBlock,
+    Term,
+    TermOperand,
+)
 from seqsync.torch._sharded.call import source_line
 from seqsync.torch._sharded.logits.head_chunks import Autocast
 
@@ -129,7 +135,7 @@ def _whole(term: Term, geometry: Tensor, device: torch.device) -> Tensor:
     whole = torch.empty_strided(shape, geometry.stride(), dtype=geometry.dtype, device=device)
     for index in terms.blocks([term], terms.row_shape(shape, term.axis).numel(), device):
         table, coordinates = terms.locate(whole, shape, term.axis, index)
-        table[coordinates] = Block().rows(term, index)
+        table[coordinates] = RowBlock().rows(term, index)
     return whole
 
 
@@ -168,7 +174,7 @@ class _Job:
         self._autocast = Autocast.current(first.device)
         self._count = terms.row_shape(first.shape, axis).numel()
         self._terms = [
-            x.term if isinstance(x, TermTensor) else Plain(Operand(x), first.shape, axis)
+            x.term if isinstance(x, TermTensor) else Plain(TermOperand(x), first.shape, axis)
             for x in inputs
         ]
         self._reached = terms.ancestry(self._terms, by_gradient=True)
@@ -176,7 +182,7 @@ class _Job:
         self._has_shortcut = not any(x.has_new_history() for x in operands)
         self.operands = operands if self._has_shortcut else []
 
-    def _results(self, block: Block, index: Tensor) -> Sequence[Tensor]:
+    def _results(self, block: RowBlock, index: Tensor) -> Sequence[Tensor]:
         rows = [block.rows(term, index) for term in self._terms]
         with self._autocast.restored():
             return self._function(*rows)
@@ -185,7 +191,7 @@ class _Job:
         return list(terms.blocks(self._terms, self._count, self.inputs[0].device))
 
     def forward(self) -> tuple[Tensor, ...]:
-        results = [self._results(Block(), index) for index in self._blocks()]
+        results = [self._results(RowBlock(), index) for index in self._blocks()]
         return tuple(torch.cat(parts) for parts in zip(*results, strict=True))
 
     def backward(self, grad: Tensor) -> list[Tensor | None]:
@@ -193,9 +199,9 @@ class _Job:
         is_observed = any(term.needs_whole_gradient() for term in self._reached)
         if is_observed or torch.is_grad_enabled() or not self._has_shortcut:
             return [*self._gradients_of_inputs(grad), *[None] * len(self.operands)]
-        sums = Gradients()
+        sums = GradientSums()
         for index in self._blocks():
-            block = Block()
+            block = RowBlock()
             with torch.enable_grad():
                 result = self._results(block, index)[0]
             block.add_gradients(result, grad[index], sums)

@@ -2,7 +2,7 @@
 
     logits = Linear(hidden, weight)
     scaled = RowWise(lambda rows: rows / 2, [logits], axis=2)
-    Block().rows(scaled, torch.tensor([0, 7]))  # has the shape (2, classes)
+    RowBlock().rows(scaled, torch.tensor([0, 7]))  # has the shape (2, classes)
 
 A row has all classes of one token. The rows are numbered in the order of the other axes. A term
 never changes its value, whatever the script writes to the tensor that it described.
@@ -21,7 +21,7 @@ from seqsync.torch._internals import compat
 from seqsync.torch._sharded.logits import head_chunks
 
 
-class Operand:
+class TermOperand:
     """A plain tensor that a term reads."""
 
     def __init__(self, tensor: Tensor, copy: bool = False) -> None:
@@ -48,10 +48,10 @@ class Operand:
         return is_written or not self.original.requires_grad
 
 
-class Gradients(dict[Operand, Tensor]):
+class GradientSums(dict[TermOperand, Tensor]):
     """The sum over all blocks for each operand, in at least float32."""
 
-    def __missing__(self, operand: Operand) -> Tensor:
+    def __missing__(self, operand: TermOperand) -> Tensor:
         value = operand.read()
         dtype = torch.promote_types(value.dtype, torch.float32)
         self[operand] = value.new_zeros(value.shape, dtype=dtype)
@@ -62,7 +62,7 @@ class Term:
     """The value of a tensor that has its classes on `axis`."""
 
     def __init__(
-        self, axis: int, parents: Sequence[Term] = (), operands: Sequence[Operand] = ()
+        self, axis: int, parents: Sequence[Term] = (), operands: Sequence[TermOperand] = ()
     ) -> None:
         self.axis = axis
         self.parents = parents
@@ -78,11 +78,11 @@ class Term:
         tensor = self.tensor() if self.tensor else None
         return self.is_observed or (tensor is not None and tensor.retains_grad)
 
-    def rows(self, index: Tensor, block: Block) -> Tensor:
+    def rows(self, index: Tensor, block: RowBlock) -> Tensor:
         """Computes the rows with the numbers `index`."""
         raise NotImplementedError
 
-    def add_gradient(self, index: Tensor, grad: Tensor, sums: Gradients) -> None:
+    def add_gradient(self, index: Tensor, grad: Tensor, sums: GradientSums) -> None:
         """Passes the gradient of those rows on to `operands`."""
         raise NotImplementedError
 
@@ -90,18 +90,18 @@ class Term:
 class Plain(Term):
     """A plain tensor that broadcasts to `shape`, except that it keeps its size on `axis`."""
 
-    def __init__(self, operand: Operand, shape: Sequence[int], axis: int) -> None:
+    def __init__(self, operand: TermOperand, shape: Sequence[int], axis: int) -> None:
         super().__init__(axis, operands=[operand])
         self._shape = shape
 
-    def rows(self, index: Tensor, block: Block) -> Tensor:
+    def rows(self, index: Tensor, block: RowBlock) -> Tensor:
         value = self.operands[0].read()
         if value.ndim == 0:  # with an axis, it would promote types differently
             return value
         table, coordinates = locate(value, self._shape, self.axis, index)
         return table[coordinates]
 
-    def add_gradient(self, index: Tensor, grad: Tensor, sums: Gradients) -> None:
+    def add_gradient(self, index: Tensor, grad: Tensor, sums: GradientSums) -> None:
         total = sums[self.operands[0]]
         if total.ndim == 0:
             total += grad
@@ -114,21 +114,21 @@ class Linear(Term):
     """The model's head: its input, its weight and any bias."""
 
     def __init__(self, hidden: Tensor, *weights: Tensor) -> None:
-        super().__init__(hidden.ndim - 1, operands=[Operand(x) for x in (hidden, *weights)])
+        super().__init__(hidden.ndim - 1, operands=[TermOperand(x) for x in (hidden, *weights)])
         self.classes, self.width = weights[0].shape
         self.has_warned = False
         self._input = Plain(self.operands[0], hidden.shape, self.axis)
 
-    def rows(self, index: Tensor, block: Block) -> Tensor:
+    def rows(self, index: Tensor, block: RowBlock) -> Tensor:
         weights = (operand.read() for operand in self.operands[1:])
         return head_chunks.linear(self._input.rows(index, block), *weights)
 
-    def add_gradient(self, index: Tensor, grad: Tensor, sums: Gradients) -> None:
+    def add_gradient(self, index: Tensor, grad: Tensor, sums: GradientSums) -> None:
         hidden, weight, *biases = self.operands
         if hidden.original is not None:
             self._input.add_gradient(index, grad @ weight.read(), sums)
         if weight.original is not None:
-            rows = self._input.rows(index, Block())
+            rows = self._input.rows(index, RowBlock())
             if grad.dtype == sums[weight].dtype:
                 sums[weight].addmm_(grad.T, rows)
             else:
@@ -145,7 +145,7 @@ class RowWise(Term):
         super().__init__(axis, parents)
         self._function = function
 
-    def rows(self, index: Tensor, block: Block) -> Tensor:
+    def rows(self, index: Tensor, block: RowBlock) -> Tensor:
         return self._function(*(block.rows(parent, index) for parent in self.parents))
 
 
@@ -156,11 +156,11 @@ class Selection(Term):
         super().__init__(axis, [parent])
         self._numbers = numbers.flatten()
 
-    def rows(self, index: Tensor, block: Block) -> Tensor:
+    def rows(self, index: Tensor, block: RowBlock) -> Tensor:
         return block.rows(self.parents[0], self._numbers[index])
 
 
-class Block:
+class RowBlock:
     """Computes some rows of terms, each once. With gradients enabled, it keeps their graph."""
 
     def __init__(self) -> None:
@@ -180,7 +180,7 @@ class Block:
             self._known[key] = index, rows  # which keeps the id of `index` in use
         return self._known[key][1]
 
-    def add_gradients(self, result: Tensor, grad: Tensor, sums: Gradients) -> None:
+    def add_gradients(self, result: Tensor, grad: Tensor, sums: GradientSums) -> None:
         """Passes `grad`, which is that of a function of this block's rows, on to the operands."""
         self._known.clear()
         if not result.requires_grad:
