@@ -111,7 +111,8 @@ def _topk(
 ) -> Any:
     if _axes(x, dim) != [x.term.axis]:
         return NotImplemented
-    return torch.return_types.topk(reduce(lambda rows: rows.topk(k, 1, largest, sorted), x))
+    values, indices = reduce(lambda rows: rows.topk(k, 1, largest, sorted), x)
+    return torch.return_types.topk((values, indices))
 
 
 def _gather(function: Function, x: TermTensor, dim: int, index: Tensor) -> Any:
