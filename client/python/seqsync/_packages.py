@@ -32,6 +32,7 @@ tokenizers          -       -            -      -          x        x
 wandb               -       -            -      -          x        x
 tqdm                x       -            -      -          x        x
 contextlib          x       -            -      -          -        -
+threading           x       -            -      -          -        -
 einops              x       -            -      -          -        -
 """
 

@@ -392,6 +392,71 @@ def autograd_engine(run: Function) -> Patch:
     return patched(autograd, "_engine_run_backward", _around(autograd._engine_run_backward, run))
 
 
+def script_backward(run: Function) -> None:
+    """Like `autograd_engine`, for the rest of the process."""
+    autograd = sys.modules["torch.autograd"]
+    vars(autograd)["_engine_run_backward"] = _around(autograd._engine_run_backward, run)
+
+
+def before_optimizer_step(notice: Callable[[object], None]) -> None:
+    """Calls `notice` with each optimizer that steps, since the script passes none to seqsync."""
+    register = sys.modules["torch.optim.optimizer"].register_optimizer_step_pre_hook
+    register(lambda optimizer, *_: notice(optimizer))
+
+
+def collective_operators(operators: Iterable[Any], notice: Callable[[], None]) -> object:
+    """Calls `notice` before each of these operators of c10d, while the returned library lives.
+
+    DDP calls them from C++. A dispatch mode would be on a stack that the script may pop.
+    """
+    import torch
+
+    library = torch.library.Library("c10d", "IMPL")
+    key = torch.DispatchKey.BackendSelect
+
+    def kernel(operator: Any, keys: Any, *args: Any, **kwargs: Any) -> Any:
+        notice()
+        return operator.redispatch(keys.remove(key), *args, **kwargs)
+
+    for operator in operators:
+        watching = functools.partial(torch.compiler.disable(kernel), operator)
+        library.impl(operator, watching, key.name, with_keyset=True)
+    return library
+
+
+def group_functions(notice: Callable[[], None]) -> None:
+    """Calls `notice` before a process group is made or ended, which waits without an operator."""
+
+    def noticing(original: Function, *args: Any, **kwargs: Any) -> Any:
+        notice()
+        return original(*args, **kwargs)
+
+    c10d = sys.modules["torch.distributed.distributed_c10d"]
+    for owner, name in (c10d, "_new_process_group_helper"), (c10d.ProcessGroup, "shutdown"):
+        if hasattr(owner, name):
+            setattr(owner, name, _around(getattr(owner, name), noticing))
+
+
+@contextlib.contextmanager
+def ddp_forward(ddp: Any, join: Any, end_forward: Function, notify: Function) -> Iterator[None]:
+    """Wraps the method that arms DDP's reducer, and that by which `Join` counts the ranks."""
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(patched(ddp, "_post_forward", _around(ddp._post_forward, end_forward)))
+        if ddp._join_config.enable:
+            counting = staticmethod(_around(join.notify_join_context, notify))
+            stack.enter_context(patched(join, "notify_join_context", counting))
+        yield
+
+
+def framework_methods(cls: type, wrappers: Mapping[str, Function]) -> None:
+    """Wraps methods of DDP, FSDP2, accelerate and the like, since the script has no line for that.
+
+    Each wrapper gets the original method and its arguments.
+    """
+    for name, wrapper in wrappers.items():
+        setattr(cls, name, _around(getattr(cls, name), wrapper))
+
+
 def collectives_and_save(modules: Iterable[ModuleType], wrappers: Mapping[int, Function]) -> None:
     """Replaces functions, given by their `id`, wherever `modules` have imported them.
 
@@ -486,6 +551,12 @@ def deepspeed_accumulation(optimizer: Any) -> Patch:
     return patched(optimizer, "gradient_accumulation_steps", steps)
 
 
+def deepspeed_timers(engine: Any) -> None:
+    """Turns off an engine's timers of the backward pass, which cannot be nested."""
+    for name in ("backward_timers", "backward_inner_timers", "backward_reduce_timers"):
+        setattr(engine.engine_timers, name, [])
+
+
 def deepspeed_runners(module: ModuleType, export: Callable[[Any], None]) -> None:
     """Calls `export` with each multi-node runner, which passes on only the variables it knows."""
     initialize = module.MultiNodeRunner.__init__
@@ -533,26 +604,6 @@ def kernel_function(function: FunctionType, wrap: Callable[[Function], Function]
 
 
 # accelerate and TRL
-
-
-def accelerate_methods(cls: type, wrappers: Mapping[str, Function]) -> None:
-    """Wraps methods of accelerate and of data loaders, since the script has no line to do that.
-
-    Each wrapper gets the original method and its arguments.
-    """
-    for name, wrapper in wrappers.items():
-        setattr(cls, name, _around(getattr(cls, name), wrapper))
-
-
-def sync_gradients(accelerator_class: Any, notice: Callable[[], None]) -> None:
-    """Calls `notice` at each read of this property, which shows that a script counts steps."""
-    original = accelerator_class.sync_gradients
-
-    def read(accelerator: object) -> object:
-        notice()
-        return original.fget(accelerator)
-
-    accelerator_class.sync_gradients = original.getter(read)
 
 
 def accelerator_class(accelerator: object, mixin: type) -> None:

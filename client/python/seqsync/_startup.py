@@ -12,23 +12,18 @@ import functools
 import os
 import sys
 from collections.abc import Callable
-from types import ModuleType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from seqsync import _option_variables, _patches
 from seqsync._process_tree import Flag, ProcessTree
 from seqsync.errors import Error, warn
 
-if TYPE_CHECKING:
-    from seqsync.integrations.split.session import SplitRun
-
 _SPLIT = "SEQSYNC_SPLIT"
 _CP_SIZE = "SEQSYNC_CP_SIZE"
 _WHY_UNUSED = {
-    _SPLIT: "no accelerate script and no Trainer trained in this process or its children; other "
-    "training loops need seqsync.torch.turns(model, batch)",
-    _CP_SIZE: "no Trainer of transformers or TRL ran in this process or its children; accelerate "
-    f"scripts need {_SPLIT}, and other training loops seqsync.torch.parallelize(model)",
+    _SPLIT: "no model was trained in this process or its children",
+    _CP_SIZE: "no Trainer of transformers or TRL ran in this process or its children; other "
+    f"data-parallel scripts need {_SPLIT}",
 }
 _NEEDS_VARIABLE = (
     f"neither {_SPLIT} nor {_CP_SIZE} is set; a script that calls parallelize or turns passes "
@@ -73,7 +68,7 @@ def install() -> None:
             if text:
                 runner.add_export(variable, text)
 
-    before_use = _in_turns(value, on_use) if name == _SPLIT else _in_groups(value, on_use, tree)
+    before_use = (_in_turns if name == _SPLIT else _in_groups)(value, on_use, tree)
     _patches.after_import(
         "transformers.trainer", lambda module: _patches.trainer_methods(module, before_use)
     )
@@ -97,28 +92,26 @@ def _in_groups(value: str, on_use: Callable[[], None], tree: ProcessTree) -> Cal
     return before_use
 
 
-def _in_turns(value: str, on_use: Callable[[], None]) -> Callable[[Any], None]:
-    """Likewise under SEQSYNC_SPLIT, which also patches accelerate."""
+def _in_turns(value: str, on_use: Callable[[], None], tree: ProcessTree) -> Callable[[Any], None]:
+    """Likewise under SEQSYNC_SPLIT, which also watches the frameworks for other scripts."""
+    from seqsync.integrations.split.session import SplitRun
+    from seqsync.integrations.split.wrappers import Wrappers
 
-    @functools.cache
-    def session() -> SplitRun:
-        from seqsync.integrations.split.session import SplitRun
+    session = SplitRun(value, on_use)
 
-        created = SplitRun(value, on_use)
-        atexit.register(created.fail_if_pending)
-        return created
-
-    def patch_accelerate(module: ModuleType) -> None:
-        from seqsync.integrations.split import accelerator
-
-        accelerator.install(session(), module)
+    def before_step(_: object) -> None:
+        tree.set(Flag.USED)  # or else the session says why not
+        session.before_step()
 
     def before_use(trainer: Any) -> None:
         from seqsync.integrations.split.trainer import attach
 
-        attach(session(), trainer)
+        attach(session, trainer)
 
-    _patches.after_import("accelerate.accelerator", patch_accelerate)
+    Wrappers(session).install()
+    _patches.after_import(
+        "torch.optim.optimizer", lambda _: _patches.before_optimizer_step(before_step)
+    )
     return before_use
 
 

@@ -6,7 +6,6 @@ one process of plain data parallelism.
 """
 
 import functools
-import importlib.metadata
 import re
 from collections.abc import Callable
 from typing import Any
@@ -22,6 +21,8 @@ def _major_and_minor(version: str) -> list[int]:
 
 def require(library: str, oldest: str | None = None) -> None:
     """Refuses a version that is older than the oldest tested one."""
+    import importlib.metadata  # only now, since every process loads this file under SEQSYNC_SPLIT
+
     installed = importlib.metadata.version(library)
     oldest = oldest or OLDEST[library]
     if _major_and_minor(installed) < _major_and_minor(oldest):
@@ -42,7 +43,7 @@ def group_size(variable: str, value: str, processes: int) -> int:
     size = int(value)
     if processes == 1 and size > 1:
         raise Error(
-            f"{variable} is {size}, but accelerate sees only one process; launch with "
+            f"{variable} is {size}, but the script sees only one process; launch with "
             f"torchrun --nproc-per-node {size}, and on CPUs set use_cpu=True or "
             "ACCELERATE_USE_CPU=true",
             "CONFIG",

@@ -1,10 +1,10 @@
-"""SEQSYNC_SPLIT: accelerate scripts and Trainers train in turns, with no changed line.
+"""SEQSYNC_SPLIT: data-parallel scripts and Trainers train in turns, with no changed line.
 
-`_startup.py` installs these patches when the libraries are imported. Until the first turn, they
+`_startup.py` installs these patches when the libraries are imported. Until a model is wrapped, they
 import nothing of `seqsync.torch`, since launchers and data workers load them too.
 
-    session.py       the variable, the prepared objects and the running turns of this process
-    accelerator.py   has `Accelerator` accumulate over the turns
-    loaders.py       has a training loader yield the batches of the whole group
+    session.py       the variable, and what this process has made of it
+    wrappers.py      finds the models of a script, whose turns run inside their calls
     trainer.py       repeats the steps of Trainer instead
+    accelerator.py   has Trainer's accelerator accumulate over those turns
 """

@@ -7,11 +7,12 @@ import functools
 import logging
 import os
 import sys
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from seqsync import _option_variables
-from seqsync.errors import Error, UnsupportedError, has_warned, warn
+from seqsync.errors import UnsupportedError, has_warned, warn
 from seqsync.integrations import group_size, require
 
 if TYPE_CHECKING:
@@ -21,6 +22,11 @@ if TYPE_CHECKING:
 
 VARIABLE = "SEQSYNC_SPLIT"
 _OLDEST_ACCELERATE = "1.6"
+_NO_MODEL = (
+    "no model that is in DDP, FSDP2 or DeepSpeed, or that accelerate or Fabric has prepared, has "
+    "had a call with gradients. FSDP1 and calls of single layers are not split. Wrap or prepare "
+    "the model that has the layers, also if only a LoRA beside it is trained, and call that model"
+)
 
 _log = logging.getLogger("seqsync")
 
@@ -31,64 +37,98 @@ class SplitRun:
     def __init__(self, value: str, on_use: Callable[[], None]) -> None:
         self._value = value
         self._on_use = on_use
-        self.rotation: Rotation | None = None  # until the last backward pass of its turns
-        self.error: Error | None = None  # found where it could not be raised
+        self.rotation: Rotation | None = None  # of a Trainer's step
         self.gathers_for_logs = False  # the running trainer's collectives do not change its loss
         self._reported: set[str] = set()
+        self._is_explained = False  # the log says what is split, or why nothing is
+        self._why_whole: str | None = None  # the first training call that was not split
+        self._accelerator: weakref.ref[Any] | None = None  # that has prepared a model last
+
+    def is_off(self) -> bool:
+        if self._value.strip() != "1":
+            return False
+        _option_variables.warn_if_set(f"with {VARIABLE}=1, seqsync leaves the script alone")
+        return True
+
+    def size(self) -> int:
+        """Returns the number of ranks in a group."""
+        dist = _distributed()
+        return group_size(VARIABLE, self._value, dist.get_world_size() if dist else 1)
+
+    # The turns inside a model's call
+
+    def note_accelerator(self, accelerator: Any) -> None:
+        self._accelerator = weakref.ref(accelerator)
+
+    def start(self) -> dict[str, Any]:
+        """Returns the options for memory, before a model's first turn. Collective."""
+        self._on_use()
+        if accelerator := self._accelerator and self._accelerator():
+            _check_no_other_parallelism(accelerator)
+        return _option_variables.memory_options()
+
+    def note_split(self, names: str, size: int) -> None:
+        self._is_explained = True
+        self.report(f"splits {names} over groups of {size} ranks")
+
+    def note_whole(self, reason: str) -> None:
+        self._why_whole = self._why_whole or reason
+
+    def before_step(self) -> None:
+        """Says at the first optimizer step why nothing has been split."""
+        if self._is_explained or self.is_off() or not _is_rank_0():
+            return
+        self._is_explained = True
+        adapters = sys.modules.get("seqsync.torch._models.turns.adapter")
+        if not (adapters and adapters.process.has_loop):
+            text = f"{VARIABLE}={self._value} has split nothing before the first optimizer step"
+            warn(f"{text}: {self._why_whole or _NO_MODEL}")
+
+    def report(self, text: str) -> None:
+        if text not in self._reported and _is_rank_0():
+            self._reported.add(text)
+            # Python hides lower levels by default.
+            _log.warning("seqsync: %s=%s %s", VARIABLE, self._value, text)
+
+    def report_overruled(self) -> None:
+        self._is_explained = True
+        self.report("is ignored, since the script calls parallelize")
+        _option_variables.warn_if_overruled()
+
+    # The turns of a Trainer
 
     def group_size(self, accelerator: Any) -> int:
         """Returns the number of ranks in a group. Collective the first time."""
         self._on_use()
+        self._is_explained = True
         _check_accelerate()
-        if (
-            getattr(getattr(accelerator, "parallelism_config", None), "non_data_parallel_size", 1)
-            > 1
-        ):
-            raise UnsupportedError(
-                f"with {VARIABLE}, remove tp_size, cp_size and sp_size from the "
-                "parallelism_config, and tp_size from the model's DistributedConfig; shard the "
-                f"weights with FSDP2, since {VARIABLE} splits the tokens"
-            )
-        size = group_size(VARIABLE, self._value, accelerator.state.num_processes)
-        if size == 1:
-            _option_variables.warn_if_set(f"with {VARIABLE}=1, seqsync leaves the script alone")
-        return size
+        _check_no_other_parallelism(accelerator)
+        if self.is_off():
+            return 1
+        return group_size(VARIABLE, self._value, accelerator.state.num_processes)
 
-    def is_overruled(self, accelerator: Any, models: Sequence[nn.Module]) -> bool:
+    def is_overruled(self, models: Sequence[nn.Module]) -> bool:
         """Returns whether the script has parallelized one of `models` in its own way."""
-        if "seqsync.torch" not in sys.modules:
-            return False
         from seqsync.torch._models.turns.adapter import is_parallelized_by_script
 
         if not any(map(is_parallelized_by_script, models)):
             return False
-        self.report(accelerator, "is ignored, since the script calls parallelize")
-        _option_variables.warn_if_overruled()
+        self.report_overruled()
         return True
 
-    def begin(
-        self,
-        accelerator: Any,
-        models: Sequence[nn.Module],
-        remedy: str,
-        repeated: str,
-        optimizers: Sequence[Any] = (),
-    ) -> Rotation:
-        """Returns the turns for the next batch. `repeated` names the code that runs in each."""
+    def begin(self, accelerator: Any, models: Sequence[nn.Module], remedy: str) -> Rotation:
+        """Returns the turns for the next step."""
         from seqsync.integrations import collectives
         from seqsync.torch._models.turns.rotation import Rotation
 
-        self.raise_pending()
         size = self.group_size(accelerator)
         collectives.watch(self.note_collective)
         collectives.watch_differentiable(self.check_differentiable)
-        options = _option_variables.memory_options()
-        rotation = Rotation(models, size, remedy, optimizers, **options)
+        rotation = Rotation(models, size, remedy, **_option_variables.memory_options())
         names = " and ".join(type(x.context.module).__name__ for x in rotation.adapters)
         self.report(
-            accelerator,
-            f"splits {names} over groups of {size} ranks; {repeated} now runs {size} times for "
-            "each batch of a rank, once on each batch of its group",
+            f"splits {names} over groups of {size} ranks; each step of Trainer now runs {size} "
+            "times for each batch of a rank, once on each batch of its group"
         )
         return rotation
 
@@ -100,12 +140,6 @@ class SplitRun:
         finally:
             if self.rotation is rotation:
                 self.rotation = None
-
-    def report(self, accelerator: Any, text: str) -> None:
-        if text not in self._reported and accelerator.is_main_process:
-            self._reported.add(text)
-            # Python hides lower levels by default.
-            _log.warning("seqsync: %s=%s %s", VARIABLE, self._value, text)
 
     @property
     def is_before_backward(self) -> bool:
@@ -146,17 +180,25 @@ class SplitRun:
             scope=self,
         )
 
-    def raise_pending(self) -> None:
-        error, self.error = self.error, None
-        if error:
-            raise error
 
-    def fail_if_pending(self) -> None:
-        """Runs at exit, where an exception would not change the exit status."""
-        if self.error and not hasattr(sys, "last_value"):
-            print(f"seqsync.{type(self.error).__name__}: {self.error}", file=sys.stderr, flush=True)
-            sys.stdout.flush()
-            os._exit(1)
+def _distributed() -> Any:
+    dist = sys.modules.get("torch.distributed")
+    return dist if dist and dist.is_available() and dist.is_initialized() else None
+
+
+def _is_rank_0() -> bool:
+    dist = _distributed()
+    return bool(dist.get_rank() == 0) if dist else os.environ.get("RANK", "0") == "0"
+
+
+def _check_no_other_parallelism(accelerator: Any) -> None:
+    config = getattr(accelerator, "parallelism_config", None)
+    if getattr(config, "non_data_parallel_size", 1) > 1:
+        raise UnsupportedError(
+            f"with {VARIABLE}, remove tp_size, cp_size and sp_size from the "
+            "parallelism_config, and tp_size from the model's DistributedConfig; shard the "
+            f"weights with FSDP2, since {VARIABLE} splits the tokens"
+        )
 
 
 @functools.cache

@@ -17,6 +17,7 @@ from seqsync import _patches
 from seqsync.errors import UnsupportedError
 from seqsync.integrations import axolotl, trl, wrap_method
 from seqsync.integrations.generation import Predictions
+from seqsync.integrations.split import accelerator as accumulating
 from seqsync.integrations.split.session import VARIABLE, SplitRun
 from seqsync.torch._core.structure import map_tensors
 
@@ -34,6 +35,7 @@ def attach(session: SplitRun, trainer: Any) -> None:
     if hasattr(trainer, "_seqsync_in_turns"):
         return
     trainer._seqsync_in_turns = True
+    accumulating.install(session)
     steps = _Steps(session, trainer)
     wrap_method(trainer, "training_step", steps.train)
     wrap_method(trainer, "prediction_step", steps.predict)
@@ -53,7 +55,7 @@ class _Steps:
     def _is_wanted(self, model: nn.Module) -> bool:
         accelerator = self._trainer.accelerator
         is_nested = self._session.rotation is not None
-        if is_nested or self._session.is_overruled(accelerator, self._models(model)):
+        if is_nested or self._session.is_overruled(self._models(model)):
             return False
         if self._session.group_size(accelerator) == 1:
             return False
@@ -127,7 +129,7 @@ class _Steps:
     ) -> Any:
         session = self._session
         accelerator = self._trainer.accelerator
-        rotation = session.begin(accelerator, self._models(model), _REMEDY, "each step of Trainer")
+        rotation = session.begin(accelerator, self._models(model), _REMEDY)
         is_axolotl = axolotl.is_trainer(self._trainer)
         session.gathers_for_logs = is_axolotl or bool(self._kinds & _GATHER_FOR_LOGS)
         syncs = accelerator.sync_gradients

@@ -150,10 +150,13 @@ class Context(Settings):
             _, launched_size = launched_ranks()
             jobs.check_cp_size(cp_size, launched_size)
         runtime = self.runtime
-        runtime.equalize()
+        self._make_ranks_equal()
         if same_rng:
             replicas.equalize_rng(runtime.group, runtime.device)
         runtime.jobs.compare_gpus()
+
+    def _make_ranks_equal(self) -> None:
+        self.runtime.equalize()
 
     def _check_elastic_options(self, same_rng: bool) -> None:
         if not same_rng:

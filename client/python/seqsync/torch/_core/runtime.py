@@ -119,12 +119,16 @@ class Runtime:
     def _weights(self, parameters: dict[str, nn.Parameter]) -> dict[str, Tensor]:
         return weights.of_module(self.settings.module, parameters)
 
-    def equalize(self) -> None:
-        """Gives all ranks the parameters and buffers of rank 0. Collective."""
+    def equalize(self, overwrites: bool = True) -> None:
+        """Gives all ranks the parameters and buffers of rank 0. Collective.
+
+        Without `overwrites`, they keep their own, and the first step compares them.
+        """
         module = self.settings.module
         named = self._weights(self.parameters.by_name())
         weights.check_not_distributed(self.everyone, module, named)
-        replicas.equalize(self.everyone, [*named.values(), *module.buffers()])
+        if overwrites:
+            replicas.equalize(self.everyone, [*named.values(), *module.buffers()])
         self.weights.remember(named)
 
     def prepare(

@@ -56,6 +56,13 @@ def gpu_in_use(device: torch.device) -> torch.device:
     return device if device.type == "cuda" else torch.device("cuda")
 
 
+def device_of(device: torch.device) -> torch.device:
+    """Returns the device on which a model on `device` draws, also if its weights are offloaded."""
+    if device.type == "cpu" and torch.cuda.is_initialized():
+        return torch.device("cuda", torch.cuda.current_device())
+    return device
+
+
 def load_numpy() -> None:
     """Makes NumPy's stream count from now on. NumPy creates it only when it is first used."""
     importlib.import_module("numpy.random")

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, TypeVar, cast
 import torch
 from torch import Tensor, nn
 
+from seqsync._patches import patched
 from seqsync.torch._internals import private_names, versions
 from seqsync.torch._internals.versions import check_version as check_version
 from seqsync.torch._internals.versions import has_version as has_version
@@ -250,7 +251,38 @@ def is_returned_by_grad(leaf: Tensor) -> bool:
     return False
 
 
+def saved_tensors_hooks() -> tuple[Any, Any] | None:
+    """The innermost pair of `saved_tensors_hooks`, if there is one and PyTorch can tell."""
+    top = getattr(torch._C._autograd, "_top_saved_tensors_default_hooks", None)
+    return cast("tuple[Any, Any] | None", top(True)) if top else None
+
+
 # torch.compile and dispatch
+
+
+class ActiveModes(NamedTuple):
+    """Those of one thread, the outermost first."""
+
+    of_functions: list[Any]
+    of_operators: list[Any]
+
+
+def active_modes() -> ActiveModes:
+    return ActiveModes(
+        torch.overrides._get_current_function_mode_stack(),  # type: ignore[no-untyped-call]
+        torch.utils._python_dispatch._get_current_dispatch_mode_stack(),
+    )
+
+
+@contextlib.contextmanager
+def with_modes(modes: ActiveModes) -> Iterator[None]:
+    """Activates them on this thread. Entering them again would reset such as a FLOP counter."""
+    with contextlib.ExitStack() as stack:
+        for source, own in zip((torch.overrides, torch.utils._python_dispatch), modes, strict=True):
+            for mode in own:
+                source._push_mode(mode)
+                stack.callback(source._pop_mode)
+        yield
 
 
 def uncompiled(function: F, recursive: bool = True) -> F:
@@ -545,16 +577,35 @@ class FsdpParameter(NamedTuple):
     ids: set[int]  # of the tensors that stand for it at different times
 
 
-def fsdp_parameters(root: nn.Module) -> Iterator[FsdpParameter]:
+def is_fsdp(module: nn.Module) -> bool:
+    """Whether `fully_shard` was given `module`."""
+    return isinstance(module, _fsdp_classes())
+
+
+def _fsdp_classes() -> tuple[type, ...]:
     sources = "torch.distributed.fsdp", "torch.distributed._composable.fsdp"  # before PyTorch 2.6
-    fsdp = tuple(filter(None, (getattr(sys.modules.get(x), "FSDPModule", None) for x in sources)))
+    return tuple(filter(None, (getattr(sys.modules.get(x), "FSDPModule", None) for x in sources)))
+
+
+def _fsdp_groups(root: nn.Module) -> Iterator[tuple[nn.Module, Any]]:
+    fsdp = _fsdp_classes()
     for module in root.modules() if fsdp else ():
         if isinstance(module, fsdp):
             with private_names.FSDP.reading():
-                state = module._get_fsdp_state()
+                state = module._get_fsdp_state()  # type: ignore[operator]
                 groups = getattr(state, "_fsdp_param_groups", None) or [state._fsdp_param_group]
-                for group in filter(None, groups):
-                    yield from (_fsdp_parameter(module, group, x) for x in group.fsdp_params)
+            yield from ((module, group) for group in groups if group)
+
+
+def fsdp_groups(root: nn.Module) -> list[Any]:
+    """The objects that gather and reduce the parameters of the FSDP2 modules in `root`."""
+    return [group for _, group in _fsdp_groups(root)]
+
+
+def fsdp_parameters(root: nn.Module) -> Iterator[FsdpParameter]:
+    for module, group in _fsdp_groups(root):
+        with private_names.FSDP.reading():
+            yield from (_fsdp_parameter(module, group, x) for x in group.fsdp_params)
 
 
 def _fsdp_parameter(module: nn.Module, group: Any, entry: Any) -> FsdpParameter:
@@ -593,6 +644,32 @@ def ignored_by_ddp(root: nn.Module) -> set[str]:
 def running_ddp() -> Any:
     """The DistributedDataParallel module whose forward pass is running, or None."""
     return nn.parallel.DistributedDataParallel._get_active_ddp_module()
+
+
+def outside_ddp() -> contextlib.AbstractContextManager[None]:
+    """Has `running_ddp` and torch.compile see no DDP, as on a rank whose call has returned."""
+    return patched(nn.parallel.DistributedDataParallel, "_active_ddp_module", None)
+
+
+def arm_ddp(ddp: Any, loss: Tensor) -> Tensor:
+    """Returns `loss` as an output of `ddp`, whose backward pass averages the gradients."""
+    return cast(Tensor, ddp._post_forward(loss))
+
+
+def experimental_option_of_ddp(ddp: Any) -> str | None:
+    """Names an option with which DDP averages in hooks of its own, or steps the optimizer."""
+    if getattr(ddp, "_use_python_reducer", False):
+        return "the Python reducer"
+    if getattr(ddp, "_delay_all_reduce_params", None):
+        return "delay_all_reduce_named_params"
+    return "mixed_precision" if getattr(ddp, "mixed_precision", None) else None
+
+
+def collective_operators() -> list[Any]:
+    """The operators through which all collectives of process groups pass."""
+    names = torch._C._dispatch_get_all_op_names()
+    own = sorted(name.removeprefix("c10d::") for name in names if name.startswith("c10d::"))
+    return [getattr(torch.ops.c10d, name).default for name in own if "." not in name]
 
 
 def collectives_begun() -> dict[str, int]:

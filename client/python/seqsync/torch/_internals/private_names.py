@@ -214,9 +214,15 @@ NCCL = Feature(
 TURNS = Feature(
     "training in turns",
     {
+        "torch._C": "_dispatch_get_all_op_names",
         "torch.autograd": "_engine_run_backward",
+        "torch.distributed.distributed_c10d": "_new_process_group_helper",
         "torch.nn.Module()": "_modules _non_persistent_buffers_set",
+        "torch.nn.parallel.DistributedDataParallel": "_active_ddp_module _post_forward",
+        "torch.overrides": "_get_current_function_mode_stack _pop_mode _push_mode",
+        "torch.utils._python_dispatch": "_get_current_dispatch_mode_stack _pop_mode _push_mode",
     },
+    attributes={"torch.distributed.algorithms.join": "_join_config"},
 )
 
 PROFILER = Feature(
@@ -316,6 +322,7 @@ COMPILE = Feature(
 # Names that are only compared with text, asked for with a default, or set for PyTorch to read, by a
 # module or class that has them. Nothing raises if one is renamed, so only the tests notice that.
 MATCHED = {
+    "torch._C._autograd": "_top_saved_tensors_default_hooks",
     "torch._compile": "__dynamo_disable",
     "torch._dynamo.decorators": "_dynamo_dynamic_indices",
     "torch._dynamo.eval_frame": """
@@ -342,6 +349,7 @@ MATCHED = {
     "torch.nn.attention.flex_attention": "_flex_attention_hop_wrapper",
     "torch.nn.modules._functions": "BackwardHookFunction",
     "torch.nn.modules.module": "_has_any_global_hook",
-    "torch.nn.parallel.distributed": "_DDPSink _ddp_params_and_buffers_to_ignore",
+    "torch.nn.parallel.distributed": """
+        _DDPSink _ddp_params_and_buffers_to_ignore _delay_all_reduce_params _use_python_reducer""",
     "torch.utils.checkpoint": "recompute_fn",
 }

@@ -49,6 +49,8 @@ Wrapper = Callable[[nn.Module, Args, Kwargs], Wrapping]
 Method = Callable[..., object]
 Traceable = Callable[[nn.Module, Method, Args, Kwargs], object]
 
+_METHOD: Arguments = (), {}  # a wrapper yields this very object to get its method
+
 
 def wrap(module: nn.Module, wrapper: Wrapper, method: str = "forward") -> None:
     """Wraps `method` once. The module's class, attributes and signature stay as they are."""
@@ -58,7 +60,7 @@ def wrap(module: nn.Module, wrapper: Wrapper, method: str = "forward") -> None:
     wrappers.append((wrapper, method))
     if method == "forward":
         follow_class(module)
-    setattr(module, method, wrapped(module, wrapper, method))
+    vars(module)[method] = wrapped(module, wrapper, method)  # `setattr` might pass it on
 
 
 def wrapped(module: nn.Module, wrapper: Wrapper, method: str = "forward") -> Method:
@@ -73,7 +75,8 @@ def follow_class(module: nn.Module) -> None:
     """Precedes the wrapping of `forward`, which would otherwise hide later patches of the class."""
     if "forward" not in vars(module) and inspect.ismethod(module.forward):
         forward = functools.partial(class_forward, module)
-        module.forward = functools.update_wrapper(forward, module.forward, _COPIED, updated=())
+        functools.update_wrapper(forward, module.forward, _COPIED, updated=())
+        vars(module)["forward"] = forward
 
 
 @compat.never_begins_graph
@@ -125,7 +128,10 @@ def run(
         is_done, value = _resume(wrapping.send, [None])
         while not is_done:
             try:
-                result = [_call(compiler, module, inner, *value)]
+                if value is _METHOD:
+                    result = [functools.partial(_call_later, compiler, module, inner)]
+                else:
+                    result = [_call(compiler, module, inner, *value)]
             except BaseException as error:
                 is_done, value = _resume(wrapping.throw, [error])
             else:
@@ -136,6 +142,23 @@ def run(
     finally:
         compat.set_compiler(compiler)
     return value
+
+
+def wrapped_method() -> Generator[Arguments, Any, Method]:
+    """A wrapper yields from this to get its method, which it may then call at any time."""
+    inner: Method = yield _METHOD
+    return inner
+
+
+@compat.never_begins_graph
+def _call_later(
+    compiler: object, module: nn.Module, inner: Method, /, *args: object, **kwargs: object
+) -> object:
+    present = compat.set_compiler(None)
+    try:
+        return _call(compiler, module, inner, args, kwargs)
+    finally:
+        compat.set_compiler(present)
 
 
 class _CallMethod(functools.partial):  # type: ignore[type-arg]

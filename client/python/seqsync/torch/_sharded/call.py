@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 
 from seqsync import _packages
-from seqsync.errors import Error
+from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._core.call import Call
 from seqsync.torch._core.context import Context
 from seqsync.torch._internals import compat
@@ -84,6 +84,7 @@ class SplitCall(Call):
 
     reads: Reads  # of its model
     is_part = False  # of a forward pass that the script's code continues on sharded outputs
+    is_differentiable: Callable[[], bool] | None = None  # at present; None stands for always
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -139,6 +140,19 @@ class SplitCall(Call):
         if running.is_agreed:
             return False
         return running.script_hook is not None or not (running.call or self.in_forward)
+
+    def check_differentiable(self, operands: Sequence[Tensor]) -> None:
+        """Raises if the script builds on a turn's graph, which its own backward pass cannot run."""
+        if self.is_differentiable is None or self.is_differentiable():
+            return
+        with compat.without_subclasses():
+            needs_gradient = torch.is_grad_enabled() and any(x.requires_grad for x in operands)
+        if needs_gradient:
+            raise UnsupportedError(
+                f"{source_line()} uses a tensor that has left the model's call in a way that "
+                "seqsync cannot follow; return it from forward, or assign it to an attribute of "
+                "a module on all ranks"
+            )
 
     def is_short_context(self, x: Tensor) -> bool:
         """Returns whether the whole `x` should stay whole, as the prompt of a video.

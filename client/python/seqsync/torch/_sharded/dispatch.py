@@ -33,7 +33,7 @@ from torch import Tensor
 from seqsync import _patches
 from seqsync.errors import warn
 from seqsync.torch._internals import compat
-from seqsync.torch._sharded import decisions
+from seqsync.torch._sharded import decisions, operand_log
 from seqsync.torch._sharded import rules as rules  # importing them fills the tables
 from seqsync.torch._sharded.call import is_bypassed, may_split, running, source_line
 from seqsync.torch._sharded.interop import bypass, unpatched
@@ -136,6 +136,10 @@ def dispatch(
     query: Handler | None = None,
 ) -> Any:
     """Returns `func(*args, **kwargs)`, computed by `rule` if possible."""
+    if log := operand_log.current():
+        # A target may have no values yet.
+        read = *args[writes:], *(x for key, x in kwargs.items() if key not in ("out", "device"))
+        return log.run(name, read, lambda: dispatch(func, args, kwargs, name, rule, writes, query))
     if views.rewinding.period:  # a checkpoint is recomputing
         args, kwargs = each_tensor((args, kwargs), views.as_before)
     signature = None
@@ -235,6 +239,7 @@ def _dispatch_if_ranks_agree(
 
     Returns `_NOTHING_IS_SPLIT` without running it if it needs no other rank.
     """
+    op.call.check_differentiable(sharded)
     if any(gathered_copy(x) is not x for x in sharded):
         args, kwargs = each_tensor((op.args, op.kwargs), gathered_copy)
         return dispatch(op.func, args, kwargs, op.name, rule, writes)
@@ -280,7 +285,8 @@ def _guard_plain_operands(op: Op, operands: list[Tensor], targets: list[Tensor])
 
 
 def _warn_of_collective(op: Op) -> None:
-    if running.call and op.name.startswith(("all_", "reduce")):
+    is_watched = operand_log.active.log is not None  # such a call is repeated whole
+    if running.call and op.name.startswith(("all_", "reduce")) and not is_watched:
         warn(
             f"{op.name} at {source_line()} gets the whole batch on every rank, so a sum or a "
             "gather counts it once for each; switch off the model's own synchronization"

@@ -187,6 +187,14 @@ else:
     SplitTensor = Sharded
 
 
+class Uncomputed(Tensor):
+    """A tensor of one rank that has no memory until it is read, as the logits after a turn."""
+
+    def computed(self) -> Tensor:
+        """Returns a plain tensor with its values and its gradient."""
+        raise NotImplementedError
+
+
 def split_of(x: SplitTensor) -> Split:
     return Split(x.axes, x.placement)
 

@@ -82,6 +82,10 @@ class Download:
     def has_arrived(self) -> bool:
         return bool(self._end.query())
 
+    def wait(self) -> torch.Tensor:
+        self._end.synchronize()
+        return self.host
+
 
 def checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
     """A checksum of the bits of each tensor, of any dtype, layout or class. A meta tensor has 0.

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import io
 import pickle
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -35,8 +35,9 @@ class Packed(NamedTuple):
 
 
 class _Pickler(pickle.Pickler):
-    def __init__(self, file: io.BytesIO, to_send: bool) -> None:
+    def __init__(self, file: io.BytesIO, to_send: bool, keeps: Callable[[Any], bool]) -> None:
         super().__init__(file)
+        self._keeps = keeps
         self._to_send = to_send
         self._positions: dict[int, tuple[bool, int]] = {}  # by id
         self.tensors: list[Tensor] = []
@@ -47,7 +48,7 @@ class _Pickler(pickle.Pickler):
         if self._to_send:
             if isinstance(value, nn.Module | torch.Generator) or is_tensor and not is_dense(value):
                 raise TypeError(f"a {type(value).__name__} belongs to one rank")
-        is_reference = isinstance(value, torch.device) or (callable(value) and not self._to_send)
+        is_reference = isinstance(value, torch.device) or (not self._to_send and self._keeps(value))
         if not (is_tensor or is_reference):
             return None
         if id(value) not in self._positions:
@@ -75,10 +76,15 @@ def is_dense(x: Any) -> bool:
     return not (x.is_nested or x.is_meta or x.is_quantized)
 
 
-def pack(value: object, what: str, to_send: bool = False) -> Packed:
-    """Packs `value`, or raises an `UnsupportedError` that calls it `what`."""
+def pack(
+    value: object, what: str, to_send: bool = False, keeps: Callable[[Any], bool] = callable
+) -> Packed:
+    """Packs `value`, or raises an `UnsupportedError` that calls it `what`.
+
+    Without `to_send`, the objects that `keeps` selects are referred to and not copied.
+    """
     file = io.BytesIO()
-    pickler = _Pickler(file, to_send)
+    pickler = _Pickler(file, to_send, keeps)
     try:
         pickler.dump(value)
     except Exception as error:  # a class may raise anything to refuse pickling
@@ -131,15 +137,17 @@ class _Header(NamedTuple):
 def broadcast(group: Group, source: int, packed: Packed | None, device: torch.device) -> Packed:
     """Returns a copy of what the rank `source` passes. The others pass None. Collective.
 
-    Its tensors are new leaves. This rank's `device` takes the place of the source's accelerator.
+    Its tensors are new leaves. This rank's `device` takes the place of the source's accelerator,
+    and None that of any other reference.
     """
 
-    def local(remote: torch.device) -> torch.device:
-        return device if remote.type == device.type else remote
+    def local(remote: torch.device | None) -> torch.device | None:
+        return device if remote and remote.type == device.type else remote
 
     message = None
     if packed:
-        message = packed.data, list(map(_Header.of, packed.tensors)), packed.references
+        devices = [x if isinstance(x, torch.device) else None for x in packed.references]
+        message = packed.data, list(map(_Header.of, packed.tensors)), devices
     data, headers, devices = group.objects(message)[source]
     tensors = []
     for i, header in enumerate(headers):

@@ -153,7 +153,7 @@ def _version(value: Any) -> object:
     if type(value) is Tensor:
         return id(value), compat.write_count(value)
     if isinstance(value, np.ndarray) and value.size <= _ITEMS_MAX:
-        return value.tobytes()
+        return np.asarray(value).tobytes()  # that of `numpy.ma.masked` would raise
     if isinstance(value, Tensor | np.ndarray):
         return id(value)
     return value if isinstance(value, int | str | bytes) else repr(value)  # a NaN equals no NaN

@@ -1,6 +1,6 @@
 """Splits the calls of a model inside a turn. Outside, each rank may call it as it likes.
 
-Pickled models contain the name `TurnAdapter`.
+Pickled models contain the names `TurnAdapter` and `PlainRunContext`.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from seqsync.torch._models.module_tree import has_stack
 from seqsync.torch._models.parallelize import install_adapter
 from seqsync.torch._models.turns import wrappers
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
+from seqsync.torch._sharded import operand_log
 
 
 @dataclasses.dataclass
@@ -42,6 +43,7 @@ class _Process:
 
     turn: Turn | None = None
     is_verifying: bool = False
+    has_loop: bool = False  # some model has had turns around its calls
 
 
 process = _Process()
@@ -51,6 +53,8 @@ class TurnAdapter(Adapter):
     """Routes the calls of a model that trains in turns."""
 
     is_in_zero = False  # the model is in a wrapper of DeepSpeed or ColossalAI
+    is_watched = False  # its turns run inside its calls; see entry.py
+    has_loop = False  # they run around them
     why_suspended = "it is outside a turn, needs no gradient, or is inside unsplit() or generate()"
     remedy_for_inputs = (
         "in a turn, all ranks of a group run the script's code on one rank's batch and global "
@@ -66,8 +70,13 @@ class TurnAdapter(Adapter):
         turn = process.turn
         return turn is None or not (turn.splits_inference or torch.is_grad_enabled())
 
+    def run(self, module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
+        if self.is_watched and not (process.turn or process.is_verifying):
+            return (yield args, kwargs)  # a call inside this one may still take turns
+        return (yield from super().run(module, args, kwargs))
+
     def verify(self, model: nn.Module, step: Callable[[], Tensor]) -> str:
-        with patched(process, "is_verifying", True):
+        with patched(process, "is_verifying", True), patched(operand_log.active, "log", None):
             return super().verify(model, step)
 
     def _comparison(self, model: nn.Module, step: Callable[[], Tensor]) -> Comparison:
@@ -94,6 +103,8 @@ class TurnAdapter(Adapter):
             ) from None
         if turn:
             self._warn_of_other_masks()
+        if turn and self.is_watched and self.latest:
+            self.latest.is_differentiable = _is_in_turn
         return result
 
     def _warn_of_other_masks(self) -> None:
@@ -106,6 +117,17 @@ class TurnAdapter(Adapter):
                 key="other masks",
                 scope=self,
             )
+
+
+def _is_in_turn() -> bool:
+    return process.turn is not None
+
+
+class PlainRunContext(Context):
+    """Leaves each rank its weights and buffers, as the run without seqsync does."""
+
+    def _make_ranks_equal(self) -> None:
+        self.runtime.equalize(overwrites=False)
 
 
 def _check_no_sync_batch_norm(module: nn.Module) -> None:
@@ -126,37 +148,41 @@ def adapters_for(
     cp_size: int | None,
     keep_attention: bool = False,
     tile_tokens: int | None = None,
+    keeps_weights: bool = False,
     **options: Any,
-) -> list[Adapter]:
+) -> list[TurnAdapter]:
     """Returns the adapters of those `models` that can be called. Collective for a new model."""
     TURNS.check()
     memory_options = MemoryOptions(keep_attention, tile_tokens)
-    adapters: list[Adapter] = []
+    kind = PlainRunContext if keeps_weights else Context
+    adapters: list[TurnAdapter] = []
     # The largest come first, since one model may contain another.
     for model in sorted(models, key=lambda x: -len(list(wrappers.unwrap(x).modules()))):
         module = wrappers.unwrap(model)
-        if _can_be_called(module):
-            adapter = _adapter_for(module, cp_size, memory_options, options)
+        if can_be_called(module):
+            adapter = _adapter_for(module, kind, cp_size, memory_options, options)
             adapter.is_in_zero |= wrappers.has_zero(model)
             adapters.append(adapter)
     return list(dict.fromkeys(adapters))
 
 
-def _can_be_called(module: nn.Module) -> bool:
+def can_be_called(module: nn.Module) -> bool:
     """A module that only holds LoRA weights has neither `forward` nor layers to call one by one."""
     has_forward = type(module).forward is not nn.Module.forward or "forward" in vars(module)
     return has_forward or has_stack(module)
 
 
 def _adapter_for(
-    module: nn.Module, cp_size: int | None, memory_options: MemoryOptions, options: dict[str, Any]
+    module: nn.Module,
+    kind: type[Context],
+    cp_size: int | None,
+    memory_options: MemoryOptions,
+    options: dict[str, Any],
 ) -> TurnAdapter:
     adapter = Adapter.of(module) or next(iter(Adapter.containing([module])), None)
     if adapter is None:
         # Whatever averages the gradients without turns also does so with them.
-        context = Context(
-            module, same_rng=False, average_gradients=False, cp_size=cp_size, **options
-        )
+        context = kind(module, same_rng=False, average_gradients=False, cp_size=cp_size, **options)
         memory_options.apply(context)
         adapter = TurnAdapter(context, per_rank=False)
         install_adapter(adapter, is_elastic=False)

@@ -9,7 +9,6 @@ import contextlib
 from collections.abc import Callable, Iterator, Sequence
 
 from torch import Tensor, nn
-from torch.optim import Optimizer
 
 from seqsync import _patches
 from seqsync.errors import UnsupportedError
@@ -38,27 +37,17 @@ def refusing_steps(may_step: Callable[[], bool], remedy: str) -> Iterator[None]:
 
 
 class Accumulated:
-    """The gradients and learning rates after a turn, which the next one must find unchanged."""
+    """The gradients after a turn, which the next one must find unchanged."""
 
-    def __init__(self, models: Sequence[nn.Module], optimizers: Sequence[Optimizer]) -> None:
-        self._optimizers = optimizers
-        self._rates = self._read_rates()
+    def __init__(self, models: Sequence[nn.Module]) -> None:
         self._gradients: list[tuple[str, Tensor, Tensor, int]] = []
         for model in models:
             for name, p in model.named_parameters():
                 if p.requires_grad and p.grad is not None:
                     self._gradients.append((name, p, p.grad, compat.write_count(p.grad)))
 
-    def _read_rates(self) -> list[float]:
-        groups = (group for optimizer in self._optimizers for group in optimizer.param_groups)
-        return [float(group.get("lr") or 0) for group in groups]
-
     def check(self, remedy: str) -> None:
         """Precedes the backward pass of the next turn."""
-        if self._read_rates() != self._rates:
-            raise between_turns(
-                "the learning rate has changed since the last backward pass", remedy
-            )
         for name, p, gradient, writes in self._gradients:
             if p.grad is not gradient or compat.write_count(gradient) != writes:
                 raise between_turns(

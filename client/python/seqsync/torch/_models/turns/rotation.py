@@ -19,9 +19,7 @@ import contextlib
 from collections.abc import Generator, Iterator, Sequence
 from typing import Any
 
-import torch
 from torch import Tensor, nn
-from torch.optim import Optimizer
 
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core import streams
@@ -44,7 +42,6 @@ class Rotation:
         models: The script's models, in their wrappers.
         cp_size: The number of ranks in a group, or None for all.
         remedy: Says where the script must step its optimizer, for error messages.
-        optimizers: Those whose learning rates must not change between turns.
         options: Those of `Context`, and `keep_attention` and `tile_tokens`.
     """
 
@@ -53,7 +50,6 @@ class Rotation:
         models: Sequence[nn.Module],
         cp_size: int | None,
         remedy: str,
-        optimizers: Sequence[Optimizer] = (),
         **options: Any,
     ) -> None:
         if process.turn:
@@ -62,8 +58,11 @@ class Rotation:
         if not self.adapters:
             names = ", ".join(type(wrappers.unwrap(model)).__name__ for model in models)
             raise UnsupportedError(f"{names} has no forward method and no stack of layers to split")
+        process.has_loop = True
+        for adapter in self.adapters:
+            adapter.has_loop = True
+            adapter.is_watched = False
         self._models = list(models)
-        self._optimizers = optimizers
         self._remedy = remedy
         self._runtime = self.adapters[0].context.runtime
         self.size = self._runtime.group.size
@@ -71,9 +70,8 @@ class Rotation:
         self.passes = 0  # backward passes that the running turn has begun
         self._passes_per_turn = 0  # as in the first
         self._has_split = False  # in the running turn
-        self._is_marked = False  # `mark_end` has been called in it
         self._accumulated: checks.Accumulated | None = None
-        self._device = _device_of_streams(self._runtime.device)
+        self._device = streams.device_of(self._runtime.device)
         self._own_streams = streams.get_states(self._device)
         self._buffers = Buffers()
         self._changes = contextlib.ExitStack()  # undoes what the turns have set up
@@ -131,11 +129,9 @@ class Rotation:
         self._has_split = False
         _repeated_work.begin_turn()
         process.turn = Turn(splits_inference, self._around_call)
-        self._is_marked = False
         with contextlib.nullcontext() if self.is_last else wrappers.accumulating(self._models):
             yield
-        if not self._is_marked:
-            self._note_results()
+        self._note_results()
         self._buffers.undo_turn(self.is_own)
 
     def _around_call(self, module: nn.Module) -> contextlib.AbstractContextManager[None]:
@@ -154,42 +150,23 @@ class Rotation:
         if not self._has_split:
             warn(
                 "a training step has split no call, so every rank repeats the work of its group; "
-                "seqsync splits the calls of the models that it was given, or that accelerate has "
-                "prepared"
+                "seqsync splits the calls of the models that it was given"
             )
         yield
         if self.passes == 1 and self._has_split:
             _repeated_work.end_backward(self.size)
 
-    def mark_end(self) -> None:
-        """Says that the owner's computation ends here, unless another backward pass follows.
-
-        The rest of the turn is the script's bookkeeping, which happens once without turns. So its
-        random numbers are dropped, except in the last turn, where each rank has its own streams.
-        """
-        self._note_results()
-        if self.is_complete:
-            self._changes.close()
-
     def _note_results(self) -> None:
-        self._is_marked = True
         if self.is_own:
             self._own_streams = streams.get_states(self._device)
         if self.passes and not self.is_last:
-            self._accumulated = checks.Accumulated(self._models, self._optimizers)
+            self._accumulated = checks.Accumulated(self._models)
 
     def _give_back(self) -> None:
         process.turn = None
         streams.set_states(self._device, self._own_streams)
         self._buffers.undo_turn(self.is_own)
         self._buffers.redo_own_turn()
-
-
-def _device_of_streams(device: torch.device) -> torch.device:
-    """A model whose weights are offloaded still draws its noise on the GPU."""
-    if device.type == "cpu" and torch.cuda.is_initialized():
-        return torch.device("cuda", torch.cuda.current_device())
-    return device
 
 
 def _check_no_graph(batch: object) -> None:

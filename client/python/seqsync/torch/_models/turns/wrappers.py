@@ -12,6 +12,7 @@ from seqsync import _patches
 from seqsync.torch._internals import compat
 
 _ENGINE = "DeepSpeedEngine"
+_FABRIC = "_FabricModule"
 _ZERO_WRAPPERS = {_ENGINE, "ModelWrapper"}  # the latter is ColossalAI's
 _WRAPPERS = {"DistributedDataParallel", *_ZERO_WRAPPERS}
 
@@ -20,34 +21,40 @@ def _class_names(module: nn.Module) -> set[str]:
     return {base.__name__ for base in type(module).__mro__}
 
 
-def _layers(model: nn.Module) -> Iterator[nn.Module]:
+def layers_of(model: nn.Module) -> Iterator[nn.Module]:
     """Yields `model`, and each module that it wraps, down to the script's own."""
     while True:
         yield model
         if inner := compat.compiled_original(model):
             model = inner
-        elif _class_names(model) & _WRAPPERS:
+        elif _FABRIC in _class_names(model):
+            model = model.get_submodule("_forward_module")
+        elif _class_names(model) & _WRAPPERS and hasattr(model, "module"):
             model = model.get_submodule("module")
         else:
             return
 
 
 def unwrap(model: nn.Module) -> nn.Module:
-    *_, module = _layers(model)
+    *_, module = layers_of(model)
     return module
+
+
+def is_engine(module: nn.Module) -> bool:
+    return _ENGINE in _class_names(module)
 
 
 def has_zero(model: nn.Module) -> bool:
     """Returns whether an optimizer takes the gradients away during the backward pass."""
-    return any(_class_names(layer) & _ZERO_WRAPPERS for layer in _layers(model))
+    return any(_class_names(layer) & _ZERO_WRAPPERS for layer in layers_of(model))
 
 
 @contextlib.contextmanager
 def with_several_passes(models: list[nn.Module]) -> Iterator[None]:
     """Surrounds all turns."""
     with contextlib.ExitStack() as stack:
-        for wrapper in {layer for model in models for layer in _layers(model)}:
-            optimizer = wrapper.optimizer if _ENGINE in _class_names(wrapper) else None
+        for wrapper in {layer for model in models for layer in layers_of(model)}:
+            optimizer = wrapper.optimizer if is_engine(wrapper) else None
             if hasattr(optimizer, "gradient_accumulation_steps"):
                 stack.enter_context(_patches.deepspeed_accumulation(optimizer))
         yield
@@ -60,10 +67,10 @@ def accumulating(models: list[nn.Module]) -> Iterator[None]:
     FSDP2 still reduces in each turn, since it would otherwise keep whole gradients on every rank.
     """
     with contextlib.ExitStack() as stack:
-        for wrapper in {layer for model in models for layer in _layers(model)}:
+        for wrapper in {layer for model in models for layer in layers_of(model)}:
             if isinstance(wrapper, DistributedDataParallel):
                 if not wrapper.static_graph:  # whose first backward pass must average
                     stack.enter_context(wrapper.no_sync())
-            elif _ENGINE in _class_names(wrapper):
+            elif is_engine(wrapper):
                 stack.enter_context(_patches.deepspeed_boundary(wrapper))
         yield

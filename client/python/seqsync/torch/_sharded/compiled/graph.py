@@ -8,6 +8,7 @@ from typing import Any
 
 from torch import fx, nn
 
+from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
 from seqsync.torch._sharded.compiled import keys, tiled_stretch
 from seqsync.torch._sharded.compiled.functions import Compiler
@@ -54,6 +55,9 @@ class SplitGraph:
         self._results = filler(self._output.args[0], fx.Node)
 
     def __call__(self, *args: object) -> Any:
+        if log := operand_log.current():  # its operators run only where a rank has no stretch yet
+            log.add("a compiled function", args)
+            return operand_log.paused(lambda: self(*args))
         if views.rewinding.period:  # a checkpoint is recomputing
             args = each_tensor(args, views.as_before)
         values = dict(zip(self._arguments, args, strict=True))

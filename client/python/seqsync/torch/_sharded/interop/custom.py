@@ -42,7 +42,7 @@ from seqsync.torch._sharded.rules.labels import (
     run_with_choice,
     start_split,
 )
-from seqsync.torch._sharded.tensor import Sharded, filled, full_tensor, is_split
+from seqsync.torch._sharded.tensor import Sharded, Uncomputed, filled, full_tensor, is_split
 
 T = TypeVar("T", bound=Callable[..., Any])
 
@@ -92,6 +92,8 @@ def whole(x: Tensor) -> Tensor:
         if seqsync.torch.rank() == 0:
             print(logits.argmax(-1))
     """
+    if isinstance(x, Uncomputed):
+        return x.computed()
     if type(x) is stored.Stored:
         return x.view_as(x)  # which gathers it
     if type(x) is not Sharded:

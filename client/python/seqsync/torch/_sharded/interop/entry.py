@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from seqsync import _patches
 from seqsync.torch._core import owners
 from seqsync.torch._internals import compat
+from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import Scope, SplitCall, is_bypassed, running
 from seqsync.torch._sharded.interop import traced
 from seqsync.torch._sharded.semantics import foreign
@@ -90,7 +91,11 @@ def _wrap_plain_input(module: nn.Module, args: tuple[Any, ...]) -> Any:
 @traced.node(example=lambda x: x)
 def _join_call(x: Tensor) -> Any:
     call = running.call
-    return x if call is None or is_bypassed() else wrap_whole(call, x)
+    if call is None or is_bypassed():
+        return x
+    if log := operand_log.current():
+        log.add("the input of a layer", [x])
+    return wrap_whole(call, x)
 
 
 def _is_worth_splitting(module: nn.Module, args: tuple[Any, ...]) -> bool:

@@ -21,6 +21,7 @@ from torch.autograd import Function
 
 from seqsync import _patches
 from seqsync.torch._internals import compat
+from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import is_bypassed, running
 from seqsync.torch._sharded.dispatch import dispatch
 from seqsync.torch._sharded.interop import block, checkpoints
@@ -34,6 +35,7 @@ from seqsync.torch._sharded.reporting import observer
 from seqsync.torch._sharded.semantics import foreign, views
 from seqsync.torch._sharded.tensor import (
     Sharded,
+    Uncomputed,
     check_data_assignment,
     current,
     full_tensor,
@@ -70,6 +72,8 @@ def follow_checkpoints(model: nn.Module) -> None:
 def apply(cls: type[Function], *args: object, **kwargs: object) -> object:
     """Replaces `torch.autograd.Function.apply`."""
     is_own = str(cls.__module__).startswith("seqsync.")
+    if not is_own and any(isinstance(x, Uncomputed) for x in args):  # a kernel needs their memory
+        args = tuple(x.computed() if isinstance(x, Uncomputed) else x for x in args)
     is_followed = running.call or (block.current() and known.is_checkpoint(cls))
     if (is_own or not is_followed) and Sharded not in map(type, args):
         return compat.raw_apply(cls)(*args, **kwargs)
@@ -109,6 +113,8 @@ def _apply_by_rule(
     cls: type[Function], args: tuple[Any, ...], kwargs: dict[str, object], operands: list[Sharded]
 ) -> object:
     rule = BY_TARGET.get(cls) or table.rule_of(cls)
+    if log := operand_log.current():
+        log.add(cls.__name__, args)
     if running.call and args and _is_body(args[0], f"{cls.__module__}.{cls.__qualname__}"):
         # Only the route below notices a write to the gathered view of a split tensor.
         has_gathered_view = any(is_tracked(x) and not is_split(x) for x in operands)

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from seqsync import _patches
 from seqsync.torch._internals import compat
+from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.semantics import foreign
 from seqsync.torch._sharded.tensor import (
     full_tensor,
@@ -41,6 +42,8 @@ def watching_plain_tensors() -> _patches.Patch:
 
 @compat.uncompiled
 def register_hook(x: Tensor, hook: Callable[[Tensor], Tensor | None]) -> object:
+    if log := operand_log.active.log:
+        log.has_tensor_hooks = True
     foreign.before_hook(x)
     return group.register_hook(x, hook)
 

@@ -124,11 +124,15 @@ class Reads(Handshakes):
     def serve(self, intent: Intent) -> None:
         if running.call:  # the ranks have met at its start
             return
+        if not self.have_all_come(intent) and intent == Intent.CALL:
+            raise Error("INVALID: other ranks have gone on to a collective without this call")
+
+    def have_all_come(self, intent: Intent = Intent.CALL) -> bool:
+        """Like `serve`, but returns False if the script of another rank has gone on."""
         intents = {message.intent for message in self._serve_all(intent)}
         if Intent.EXIT in intents:
             self.is_needed = False
-        if intent == Intent.CALL and Intent.AWAY in intents:
-            raise Error("INVALID: other ranks have gone on to a collective without this call")
+        return Intent.AWAY not in intents
 
     def serve_in_background(self) -> None:
         if any(message.intent == Intent.EXIT for message in self._handshake(Intent.AWAY)):

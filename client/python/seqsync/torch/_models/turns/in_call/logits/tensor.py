@@ -21,8 +21,8 @@ from torch.autograd.graph import saved_tensors_hooks
 
 from seqsync.errors import warn
 from seqsync.torch._internals import compat
-from seqsync.torch._models.turns import logits_terms as terms
-from seqsync.torch._models.turns.logits_terms import (
+from seqsync.torch._models.turns.in_call.logits import terms
+from seqsync.torch._models.turns.in_call.logits.terms import (
     GradientSums,
     Plain,
     RowBlock,

@@ -13,8 +13,8 @@ import torch
 from torch import Tensor
 
 from seqsync.torch._internals import compat
-from seqsync.torch._models.turns.logits_tensor import TermTensor, is_deferred
-from seqsync.torch._models.turns.logits_terms import (
+from seqsync.torch._models.turns.in_call.logits.tensor import TermTensor, is_deferred
+from seqsync.torch._models.turns.in_call.logits.terms import (
     Plain,
     RowWise,
     Selection,

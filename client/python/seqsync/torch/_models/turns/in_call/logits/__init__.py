@@ -1,8 +1,8 @@
 """Logits that the owner of a batch never holds at once, although its script computes the loss.
 
     logits = defer(steps, (hidden, weight))  # computes nothing
-    logits = logits[:, :-1].float()          # nor do the operators of `logits_rules.py`
-    loss = F.cross_entropy(logits.mT, y)     # those of `logits_reductions.py` run on blocks of rows
+    logits = logits[:, :-1].float()          # nor do the operators of `rules.py`
+    loss = F.cross_entropy(logits.mT, y)     # those of `reductions.py` run on blocks of rows
 
 Any other use computes them whole, once. Nothing here communicates.
 """
@@ -17,11 +17,12 @@ from torch import Tensor
 from torch.autograd.graph import get_gradient_edge, saved_tensors_hooks
 
 from seqsync.torch._internals import compat
-from seqsync.torch._models.turns import logits_reductions, logits_rules
-from seqsync.torch._models.turns.logits_tensor import TermTensor, as_plain, gradients_of
-from seqsync.torch._models.turns.logits_terms import Linear
+from seqsync.torch._models.turns.in_call.logits import reductions, rules
+from seqsync.torch._models.turns.in_call.logits.tensor import TermTensor, as_plain, gradients_of
+from seqsync.torch._models.turns.in_call.logits.terms import Linear
 from seqsync.torch._sharded.logits import head_chunks
 from seqsync.torch._sharded.logits.head_chunks import Transform
+from seqsync.torch._sharded.tensor import Uncomputed
 
 # The methods and properties that reach a tensor's memory without an operator.
 _READ_MEMORY = """__repr__ __format__ __reduce_ex__ __deepcopy__ __array__ __dlpack__ tolist numpy
@@ -72,8 +73,11 @@ class _Head(torch.autograd.Function):
 _head: Callable[..., Tensor] = compat.raw_apply(_Head)
 
 
-class OwnLogits(TermTensor):
+class OwnLogits(TermTensor, Uncomputed):
     """Deferred logits, or a deferred result of an operator on them."""
+
+    def computed(self) -> Tensor:
+        return computed(self)
 
     @classmethod
     @compat.uncompiled
@@ -81,7 +85,7 @@ class OwnLogits(TermTensor):
         cls, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         kwargs = kwargs or {}
-        result = logits_reductions.apply(func, args, kwargs)
+        result = reductions.apply(func, args, kwargs)
         if result is not NotImplemented:
             return result
         if func in _RUN_BACKWARD:
@@ -105,7 +109,7 @@ class OwnLogits(TermTensor):
     ) -> Any:
         kwargs = kwargs or {}
         with compat.without_subclasses():
-            result = logits_rules.apply(func, args, kwargs)
+            result = rules.apply(func, args, kwargs)
             if result is NotImplemented and torch.is_inference_mode_enabled():
                 result = func.decompose(*args, **kwargs)  # which autograd does otherwise
             return _run_whole(func, args, kwargs) if result is NotImplemented else result

@@ -20,8 +20,8 @@ from torch.utils.checkpoint import checkpoint
 from seqsync import SeqsyncWarning
 from seqsync.errors import UnsupportedError
 from seqsync.torch._models.separate import own_logits
-from seqsync.torch._models.turns import logits_tensor
-from seqsync.torch._models.turns.logits import computed, defer
+from seqsync.torch._models.turns.in_call.logits import computed, defer
+from seqsync.torch._models.turns.in_call.logits import tensor as logits_tensor
 
 pytestmark = pytest.mark.oldest
 

@@ -18,9 +18,9 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from seqsync.torch._internals import compat
-from seqsync.torch._models.turns.logits_rules import fits, may_defer, term_of
-from seqsync.torch._models.turns.logits_tensor import TermTensor, is_deferred, reduce
-from seqsync.torch._models.turns.logits_terms import row_shape
+from seqsync.torch._models.turns.in_call.logits.rules import fits, may_defer, term_of
+from seqsync.torch._models.turns.in_call.logits.tensor import TermTensor, is_deferred, reduce
+from seqsync.torch._models.turns.in_call.logits.terms import row_shape
 
 Function = Callable[..., Any]
 Dims = int | Sequence[int] | None

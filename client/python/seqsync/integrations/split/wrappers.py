@@ -1,0 +1,116 @@
+"""Finds the models that a script trains, where it gives them to a data-parallel framework."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from types import ModuleType
+from typing import Any
+
+from seqsync import _patches
+from seqsync.integrations.split.session import SplitRun
+
+Method = Callable[..., Any]
+
+
+class _Thread(threading.local):
+    is_preparing = False  # accelerate or Fabric is, and may still wrap or copy the model
+    is_for_trainer = False
+
+
+class Wrappers:
+    """Each public method gets the original one of a framework, and takes its place."""
+
+    def __init__(self, session: SplitRun) -> None:
+        self._session = session
+        self._thread = _Thread()
+
+    def install(self) -> None:
+        """Patches each framework once it is imported."""
+        fsdp = "FSDPState", {"init": self.fully_shard}
+        accelerate = dict.fromkeys(("prepare", "prepare_model"), self.accelerate)
+        fabric = "Fabric", dict.fromkeys(("setup", "setup_module"), self.fabric)
+        patches: dict[str, tuple[str, dict[str, Any]]] = {
+            "torch.nn.parallel.distributed": ("DistributedDataParallel", {"__init__": self.ddp}),
+            "torch.distributed.fsdp._fully_shard._fsdp_state": fsdp,
+            "torch.distributed._composable.fsdp._fsdp_state": fsdp,  # before PyTorch 2.6
+            "deepspeed.runtime.engine": ("DeepSpeedEngine", {"__init__": self.deepspeed}),
+            "colossalai.booster.booster": ("Booster", {"boost": self.colossalai}),
+            "accelerate.accelerator": ("Accelerator", accelerate),
+            "lightning.fabric.fabric": fabric,
+            "lightning_fabric.fabric": fabric,
+        }
+        for module_name, (name, methods) in patches.items():
+            _patches.after_import(module_name, functools.partial(_patch, name, methods))
+
+    def _watch(self, model: object, optimizer: object = None) -> None:
+        nn = sys.modules["torch.nn"]
+        if isinstance(model, nn.Module) and self._is_wanted():
+            from seqsync.torch._models.turns.in_call import entry
+
+            entry.watch(model, self._session, optimizer)
+
+    def _is_wanted(self) -> bool:
+        return not self._thread.is_preparing and not self._session.is_off()
+
+    @contextlib.contextmanager
+    def _preparing(self, is_for_trainer: bool = False) -> Iterator[None]:
+        with (
+            _patches.patched(self._thread, "is_preparing", True),
+            _patches.patched(self._thread, "is_for_trainer", is_for_trainer),
+        ):
+            yield
+
+    def ddp(self, original: Method, ddp: Any, *args: Any, **kwargs: Any) -> None:
+        # A static graph would count the passes of all turns in the first step, and then expect as
+        # many gradients while it averages. The dynamic one has the same results.
+        if kwargs.get("static_graph") and not self._thread.is_for_trainer:
+            if not self._session.is_off():
+                kwargs |= {"static_graph": False, "find_unused_parameters": True}
+        original(ddp, *args, **kwargs)
+        self._watch(ddp)
+
+    def fully_shard(
+        self, original: Method, state: object, modules: Any, *args: Any, **kwargs: Any
+    ) -> None:
+        original(state, modules, *args, **kwargs)
+        if self._is_wanted():
+            from seqsync.torch._models.turns.in_call import entry
+
+            for module in modules if isinstance(modules, tuple) else [modules]:
+                entry.watch_sharded(module, self._session)
+
+    def deepspeed(self, original: Method, engine: Any, *args: Any, **kwargs: Any) -> None:
+        original(engine, *args, **kwargs)
+        if type(engine).__name__ != "PipelineEngine":  # which calls the stages itself
+            self._watch(engine)
+
+    def colossalai(self, original: Method, booster: Any, *args: Any, **kwargs: Any) -> Any:
+        """Its plugins for DDP and FSDP use those wrappers. Of the others, only ZeRO is known."""
+        model, optimizer, *_ = boosted = original(booster, *args, **kwargs)
+        if type(booster.plugin).__name__ == "LowLevelZeroPlugin":
+            self._watch(model, optimizer)
+        return boosted
+
+    def accelerate(self, original: Method, accelerator: Any, *args: Any, **kwargs: Any) -> Any:
+        is_for_trainer = hasattr(accelerator, "_seqsync_of_trainer")  # which repeats its steps
+        with self._preparing(is_for_trainer):
+            prepared = original(accelerator, *args, **kwargs)
+        if not is_for_trainer:
+            self._session.note_accelerator(accelerator)
+            for each in prepared if isinstance(prepared, tuple) else [prepared]:
+                self._watch(each)
+        return prepared
+
+    def fabric(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        with self._preparing():
+            prepared = original(*args, **kwargs)
+        self._watch(prepared[0] if isinstance(prepared, tuple) else prepared)
+        return prepared
+
+
+def _patch(name: str, methods: dict[str, Method], module: ModuleType) -> None:
+    _patches.framework_methods(getattr(module, name), methods)

@@ -1,0 +1,160 @@
+"""Reads and rewrites what a mutable object holds, and keeps the object itself.
+
+    before = read(losses)
+    losses.append(loss)
+    write(losses, before)       # all names for that list see it as it was
+
+The contents of a container are shallow. Those of a tensor, an array or a random generator are a
+copy of its values, and are called *opaque*, since nothing tells whether they have changed.
+"""
+
+from __future__ import annotations
+
+import enum
+import operator
+import random
+import types
+from collections import OrderedDict, deque
+from collections.abc import Collection
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+GENERATORS = torch.Generator, random.Random, np.random.Generator, np.random.RandomState
+OPAQUE = Tensor, np.ndarray, *GENERATORS
+SEQUENCES = list, deque, set
+
+
+class Names:
+    """Some attributes of an object, a class or a Python module. With None, all of them."""
+
+    def __init__(self, owner: object, names: Collection[str] | None) -> None:
+        self.owner = owner
+        self.names = names
+
+    def read(self) -> dict[str, Any]:
+        attributes = vars(self.owner)  # those of a `threading.local` depend on the thread
+        if self.names is None:
+            return dict(attributes)
+        return {name: attributes[name] for name in self.names if name in attributes}
+
+
+class Key(enum.Enum):
+    ABSENT = 0
+
+
+class Items(NamedTuple):
+    """The change of a sequence."""
+
+    are_appended: bool  # or else they replace all
+    items: list[Any]
+
+
+Edit = dict[Any, Any] | Items  # the former has the new value of each changed key
+
+
+def read(x: Any) -> Any:
+    """Returns the contents of `x`: a dict, a list, or something opaque."""
+    if isinstance(x, dict):
+        return dict(x.items() if isinstance(x, OrderedDict) else dict.items(x))
+    if isinstance(x, Names):
+        return x.read()
+    if isinstance(x, SEQUENCES):
+        return list(x)
+    if isinstance(x, types.CellType):
+        try:
+            return {"value": x.cell_contents}
+        except ValueError:  # the variable has no value yet
+            return {}
+    return _read_opaque(x)
+
+
+def _read_opaque(x: Any) -> Any:
+    if isinstance(x, Tensor):
+        return x.detach().clone()
+    if isinstance(x, np.ndarray):
+        return x.copy()
+    if isinstance(x, np.random.Generator):
+        return x.bit_generator.state
+    return x.getstate() if isinstance(x, random.Random) else x.get_state()
+
+
+def holds(x: Any, contents: Any) -> bool:
+    """Returns whether the container `x` has the very objects of `contents`, in their order."""
+    now = x if type(x) in (dict, list, OrderedDict) else read(x)
+    if len(now) != len(contents):
+        return False
+    if isinstance(now, dict):
+        return now.keys() == contents.keys() and all(
+            map(operator.is_, now.values(), contents.values())
+        )
+    return all(map(operator.is_, now, contents))
+
+
+def write(x: Any, contents: Any) -> None:
+    """Gives `x` the `contents` that `read` has returned for it or for one of its kind."""
+    if isinstance(x, OPAQUE):
+        _write_opaque(x, contents)
+    elif isinstance(x, SEQUENCES):
+        apply(x, Items(False, contents))
+    else:
+        apply(x, edit_between(read(x), contents))
+        if isinstance(x, OrderedDict):  # as a table of hooks, whose order matters
+            for key in contents:
+                x.move_to_end(key)
+
+
+def _write_opaque(x: Any, contents: Any) -> None:
+    if isinstance(x, Tensor):
+        x.data.copy_(contents)  # a graph may have saved `x`, and must not see a write
+    elif isinstance(x, np.ndarray):
+        x[...] = contents
+    elif isinstance(x, np.random.Generator):
+        x.bit_generator.state = contents
+    elif isinstance(x, random.Random):
+        x.setstate(contents)
+    else:
+        x.set_state(contents)
+
+
+def edit_between(old: Any, new: Any) -> Edit:
+    """Returns what turns the contents `old` of a container into `new`."""
+    if isinstance(new, dict):
+        edit = {key: x for key, x in new.items() if old.get(key, Key.ABSENT) is not x}
+        return edit | {key: Key.ABSENT for key in old if key not in new}
+    is_longer = len(new) >= len(old) and all(map(operator.is_, old, new))
+    return Items(is_longer, new[len(old) :] if is_longer else new)
+
+
+def values_of(edit: Edit) -> list[Any]:
+    return edit.items if isinstance(edit, Items) else list(edit.values())
+
+
+def apply(x: Any, edit: Edit) -> None:
+    """Changes the container `x`, which may have changed in other ways meanwhile."""
+    if isinstance(edit, Items):
+        if not edit.are_appended:
+            x.clear()
+        (x.update if isinstance(x, set) else x.extend)(edit.items)
+        return
+    for key, value in edit.items():
+        _assign(x, key, value)
+
+
+def _assign(x: Any, key: Any, value: object) -> None:
+    is_removed = value is Key.ABSENT
+    if isinstance(x, types.CellType):
+        x, key = Names(x, ()), "cell_contents"
+    if not isinstance(x, Names):
+        table = x
+    elif isinstance(x.owner, type | types.CellType):  # which have no dict to write to
+        delattr(x.owner, key) if is_removed else setattr(x.owner, key, value)
+        return
+    else:
+        table = vars(x.owner)  # a `__setattr__` might pass the value on, or refuse it
+    if not is_removed:
+        table[key] = value
+    elif key in table:
+        del table[key]

@@ -1,0 +1,350 @@
+"""Decides at each call of a watched model whether it takes turns.
+
+    model(batch)                    # in turns, if it trains
+    with torch.no_grad(): ...       # whole, as in the plain run; so one rank may validate alone
+
+If the model's own call cannot take turns, as when it gathers its loss over the ranks, it runs as
+the script's code. The calls of its backbones, which have the stacks of layers, then take them.
+
+Pickled models contain the names `enter_call`, `enter_forward` and `enter_ddp`.
+"""
+
+from __future__ import annotations
+
+import functools
+import threading
+import zlib
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from seqsync._patches import patched
+from seqsync.errors import UnsupportedError, warn
+from seqsync.torch._core import streams
+from seqsync.torch._core.structure import tensors_of
+from seqsync.torch._internals import compat
+from seqsync.torch._models import adapter, wrap
+from seqsync.torch._models.arguments import Inputs, as_arguments, by_name
+from seqsync.torch._models.module_tree import has_stack, is_stack, is_trainable
+from seqsync.torch._models.turns import wrappers
+from seqsync.torch._models.turns.adapter import can_be_called, process
+from seqsync.torch._models.turns.in_call import holding, reducers, request, script_backward
+from seqsync.torch._models.turns.in_call.reach import Reach
+from seqsync.torch._models.turns.in_call.relay import CallInTurns, NeedsAllBatches
+from seqsync.torch._models.turns.in_call.watched import Meeting, VariableState, WatchedModel
+from seqsync.torch._models.unsplit_call import has_long_input
+from seqsync.torch._models.wrap import Args, Kwargs, Method, Wrapping
+from seqsync.torch._sharded.call import running, source_line
+
+_MARK = "_seqsync_watched"
+_LIGHTNING = "lightning.pytorch", "pytorch_lightning"
+
+
+class _Thread(threading.local):
+    is_whole = False  # it is inside a call that runs whole, with all its modules
+    wrapped: WatchedModel | None = None  # whose wrapper it is in
+    obstacle: str | None = None  # of the call that it is in
+
+
+_thread = _Thread()
+
+
+class _ObstacleError(Exception):
+    """The call cannot take turns, on any rank."""
+
+
+def watch(wrapped: nn.Module, run: VariableState, optimizer: Any = None) -> None:
+    """Has the training calls of a model take turns from now on. It does not communicate.
+
+    Args:
+        wrapped: The model, in its wrappers.
+        run: The state of the variable.
+        optimizer: That of ColossalAI, whose wrapper does not know it.
+    """
+    *outer, module = wrappers.layers_of(wrapped)
+    if not can_be_called(module):
+        return
+    model = vars(module).get(_MARK)
+    if model is None or model.module is not module:
+        model = WatchedModel(module, run)
+    script_backward.install()
+    _add_entry(module, model)
+    wrap.wrap(module, enter_forward)
+    for backbone in _backbones(module):
+        inner = vars(backbone).get(_MARK)
+        if inner is None or not inner.reducer.must_be_called:  # or it has a wrapper of its own
+            _add_entry(backbone, model)
+    for layer in outer:
+        if vars(layer).get(_MARK) is not model:
+            _watch_wrapper(layer, model)
+    if optimizer is not None:
+        model.reducer = reducers.ColossalReducer(optimizer)
+
+
+def watch_sharded(module: nn.Module, run: VariableState) -> None:
+    """For each module that FSDP2 gets. The outermost comes last, and takes over from the others."""
+    if has_stack(module):
+        watch(module, run)
+
+
+def _watch_wrapper(layer: nn.Module, model: WatchedModel) -> None:
+    if isinstance(layer, DistributedDataParallel):
+        model.reducer = reducers.DdpReducer(layer)
+        vars(layer)[_MARK] = model
+        wrap.wrap(layer, enter_ddp)
+    elif wrappers.is_engine(layer):  # its own `forward` prepares ZeRO for each pass
+        if is_trainable(layer):
+            model.reducer = reducers.DeepSpeedReducer(layer)
+        _add_entry(layer, model)
+        wrap.wrap(layer, enter_forward)
+
+
+def _add_entry(module: nn.Module, model: WatchedModel) -> None:
+    vars(module)[_MARK] = model
+    wrap.wrap(module, enter_call, compat.CALL_METHOD)
+
+
+def _backbones(module: nn.Module) -> Iterator[nn.Module]:
+    """Yields the modules in `module` that have a stack of layers, other than those layers."""
+    for child in module.children():
+        if has_stack(child) and not isinstance(child, torch.jit.ScriptModule):
+            if type(child).forward is not nn.Module.forward and not compat.compiled_original(child):
+                yield child
+            if not is_stack(child):
+                yield from _backbones(child)
+
+
+# The wrappers
+
+
+def enter_ddp(ddp: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
+    """Wraps `forward` of DDP, which runs once. The turns begin at the module inside it."""
+    model: WatchedModel | None = vars(ddp).get(_MARK)
+    has_loop = process.turn and not holding.calls.is_busy
+    if model is None or has_loop or compat.in_backward() or not torch.is_grad_enabled():
+        return (yield args, kwargs)
+    reducer = model.reducer
+    if not (isinstance(reducer, reducers.DdpReducer) and model.is_on()) or reducer.why_unknown():
+        return (yield args, kwargs)
+    if holding.calls.held:  # DDP's own collectives would come with its lock taken
+        holding.release("another call")
+    with reducer.unarmed(), patched(_thread, "wrapped", model):
+        return (yield args, kwargs)
+
+
+def enter_call(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
+    """Wraps the call of a module, with its hooks."""
+    if _is_decided(module):
+        return (yield args, kwargs)
+    method = yield from wrap.wrapped_method()
+    return (yield from _route(module, method, args, kwargs))
+
+
+def enter_forward(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
+    """Wraps `forward`, which a script may call directly."""
+    if _is_decided(module) or _thread.obstacle:
+        return (yield args, kwargs)
+    method = yield from wrap.wrapped_method()
+    # The adapter comes later, and so its wrapper is outside this one.
+    split = functools.partial(wrap.run, adapter.enter, module, method)
+    return (yield from _route(module, split, args, kwargs))
+
+
+@wrap.in_graphs(enter_call)
+@wrap.in_graphs(enter_forward)
+def _enter_in_graph(module: nn.Module, method: Method, args: Args, kwargs: Kwargs) -> object:
+    if running.call is None and torch.is_grad_enabled():
+        return NotImplemented
+    return method(*args, **kwargs)
+
+
+def _is_decided(module: nn.Module) -> bool:
+    """Returns whether the call is a part of another, or is none of the variable's business."""
+    if process.turn or process.is_verifying or running.call or _thread.is_whole:
+        return True
+    return vars(module).get(_MARK) is None or holding.calls.is_busy or compat.in_backward()
+
+
+def _route(called: nn.Module, method: Method, args: Args, kwargs: Kwargs) -> Wrapping:
+    model: WatchedModel = vars(called)[_MARK]
+    module = wrappers.unwrap(called)
+    if holding.calls.waiting and model.communicates:  # a release amid its collectives is too late
+        holding.release("another call")
+    if not _may_train(model, args, kwargs):
+        return (yield from _run_whole(args, kwargs))
+
+    is_wrapped = _thread.wrapped is model or called is not module
+    kind, doubt = _doubt(model, module, is_wrapped, args, kwargs)
+    if doubt and kind not in model.trained_anyway:
+        result = yield from _run_whole(args, kwargs)
+        _watch_for_training(model, kind, doubt, result)
+        return result
+
+    try:
+        call = _begin(model, module, method, args, kwargs)
+        if call is None:
+            return (yield from _run_whole(args, kwargs))
+        result = call.run()
+    except NeedsAllBatches as found:
+        obstacle = model.obstacles[module] = str(found)
+    except _ObstacleError as found:
+        obstacle = str(found)
+    else:
+        model.calls_in_turns += 1
+        model.run.note_split(type(module).__name__, model.runtime.group.size)
+        return result
+    return (yield from _run_as_script(model, module, obstacle, args, kwargs))
+
+
+def _run_whole(args: Args, kwargs: Kwargs) -> Wrapping:
+    with patched(_thread, "is_whole", True):
+        return (yield args, kwargs)
+
+
+def _run_as_script(
+    model: WatchedModel, module: nn.Module, obstacle: str, args: Args, kwargs: Kwargs
+) -> Wrapping:
+    """Runs a call that cannot take turns, and lets those of its backbones try."""
+    count = model.calls_in_turns
+    is_outermost = _thread.obstacle is None
+    # A turn inside a module that gathers its weights would have to gather them again.
+    is_closed = isinstance(model.reducer, reducers.DeepSpeedReducer) or compat.is_fsdp(module)
+    with patched(_thread, "obstacle", obstacle), patched(_thread, "is_whole", is_closed):
+        result = yield args, kwargs
+    if is_outermost and model.calls_in_turns == count:
+        _warn_of_whole(model, f"{type(module).__name__} runs unsplit, since {obstacle}")
+    return result
+
+
+def _warn_of_whole(model: WatchedModel, reason: str) -> None:
+    model.run.note_whole(reason)
+    warn(f"a training call saves no memory: {reason}", key="whole call", scope=model)
+
+
+# Which calls train
+
+
+def _may_train(model: WatchedModel, args: Args, kwargs: Kwargs) -> bool:
+    if not torch.is_grad_enabled() or not model.is_on():
+        return False
+    if model.adapter and vars(model.adapter).get("suspended"):  # inside `unsplit` or `generate`
+        return False
+    is_traced = torch.jit.is_tracing() or torch.compiler.is_compiling()  # type: ignore[attr-defined,no-untyped-call]
+    return not (is_traced or compat.in_transform() or compat.in_forward_ad())
+
+
+def _doubt(
+    model: WatchedModel, module: nn.Module, is_wrapped: bool, args: Args, kwargs: Kwargs
+) -> tuple[object, str | None]:
+    """Returns the kind of a call, and why other ranks may not make it or no backward pass follow.
+
+    Such a call runs whole, until one of its kind has been trained.
+    """
+    if model.reducer.must_be_called and not is_wrapped:
+        doubt = "it does not go through DDP or DeepSpeed's engine"
+    elif is_trainable(module):
+        doubt = None if any(x.training for x in module.modules()) else "it is in eval mode"
+    elif any(x.requires_grad for x in tensors_of((args, kwargs)).values()):
+        doubt = None
+    elif beside := [x for x in Reach(module).modules if is_trainable(x)]:  # such as a LoRA
+        is_training = any(x.training for x in (*beside, *module.modules()))
+        doubt = None if is_training else "it is in eval mode"
+    else:
+        doubt = "it has no trainable weight"
+    return (module, doubt), doubt
+
+
+def _watch_for_training(model: WatchedModel, kind: object, doubt: str, result: object) -> None:
+    def notice(_: object) -> None:
+        if kind not in model.trained_anyway:
+            model.trained_anyway.add(kind)
+            name = type(model.module).__name__
+            text = f"the first call of {name} has run unsplit, since {doubt}; later ones are split"
+            _warn_of_whole(model, text)
+
+    for x in tensors_of([result]).values():
+        if x.grad_fn is not None:
+            x.register_hook(torch.utils.hooks.unserializable_hook(notice))  # type: ignore[no-untyped-call]
+
+
+def _obstacle(model: WatchedModel, module: nn.Module) -> str | None:
+    """Returns a reason that is known in advance, and equal on all ranks."""
+    if str(getattr(vars(module).get("forward"), "__module__", "")).startswith(_LIGHTNING):
+        return "its training_step calls no module with a stack of layers"
+    if compat.in_checkpoint():
+        return "it is checkpointed as a whole; checkpoint its layers"
+    if any(isinstance(x, nn.SyncBatchNorm) and x.training for x in module.modules()):
+        return "its SyncBatchNorm needs the batches of all ranks at once"
+    if any(map(nn.parameter.is_lazy, (*module.parameters(), *module.buffers()))):
+        return "a lazy layer has not had its first call"
+    return model.obstacles.get(module) or model.reducer.why_unknown()
+
+
+# The beginning of the turns
+
+
+def _begin(
+    model: WatchedModel, module: nn.Module, method: Method, args: Args, kwargs: Kwargs
+) -> CallInTurns | None:
+    """Agrees on the turns. Returns None if the call is to run whole. Collective."""
+    if obstacle := _obstacle(model, module):
+        raise _ObstacleError(obstacle)
+    if model.reducer.has_joined_ranks:
+        _warn_of_whole(model, "some ranks have run out of batches, and wait in DDP's join")
+        return None
+    holding.release("another call")
+    model.line = source_line()
+    with patched(holding.calls, "is_busy", True):
+        if model.adapter is None:
+            model.start()
+            holding.install()
+        if not model.have_all_come():
+            _warn_of_whole(model, f"other ranks do not make the call at {model.line}")
+            return None
+        inputs = by_name(module.forward, args, kwargs)
+        return _agree(model, module, _taking_inputs(method, len(args)), inputs)
+
+
+def _taking_inputs(method: Method, positional: int) -> Callable[[Inputs], Any]:
+    def call(inputs: Inputs) -> Any:
+        args, kwargs = as_arguments(inputs, positional)
+        return method(*args, **kwargs)
+
+    return call
+
+
+def _agree(
+    model: WatchedModel, module: nn.Module, method: request.Method, inputs: Inputs
+) -> CallInTurns | None:
+    runtime = model.runtime
+    device = streams.device_of(runtime.device)
+    try:
+        arguments = request.pack_arguments(inputs, device)
+    except UnsupportedError as error:
+        model.meet(Meeting.CALL, 0, -1)
+        raise _ObstacleError(str(error)) from None
+    size = len(arguments.data) + sum(x.nbytes for x in arguments.tensors)
+    if not (has_stack(module) or has_long_input(inputs)):  # such as a small head
+        size = 0
+    kept = [type(x).__name__ for x in request.kept_on_rank(arguments)]
+    autocast = torch.is_autocast_enabled(device.type) and torch.get_autocast_dtype(device.type)
+    kind = zlib.crc32(repr((type(module).__name__, kept, autocast)).encode())
+    rows = model.meet(Meeting.CALL, 0, size, kind, model.expects_wait())
+    sizes, kinds, waits, _ = zip(*rows, strict=True)
+    if min(sizes) < 0:
+        raise _ObstacleError("an argument of another rank cannot be copied between ranks")
+    if not any(sizes):
+        return None
+    if len(set(kinds)) > 1:
+        raise _ObstacleError("the ranks call different modules, or differ in autocast")
+
+    # The longest comes first: it runs while there are no gradients yet, and is never replayed.
+    sizes = [row[0] for row in model.own_group(rows)]
+    owners = sorted(range(len(sizes)), key=lambda rank: -sizes[rank])
+    saved = request.Request(runtime, module, method, inputs, arguments, model.changing.get(module))
+    for p in saved.trainable():
+        model.add_weight(p)
+    return CallInTurns(model, saved, owners, model.next_number(), is_relayed=not any(waits))

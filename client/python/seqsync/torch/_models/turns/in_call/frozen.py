@@ -1,0 +1,85 @@
+"""Lends the frozen weights of a turn's owner to the other ranks, if theirs differ.
+
+    model.load_state_dict(high_noise if timestep > boundary else low_noise, assign=True)
+
+Wan 2.2 has two such experts. A rank parks its own weights in host memory, and receives the owner's
+in their place. So the memory of its GPU does not grow.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import torch
+from torch import Tensor, nn
+
+from seqsync.torch._core import differences, weights
+from seqsync.torch._core.runtime import Runtime
+from seqsync.torch._transport.parts import parts_of
+
+
+class FrozenWeights:
+    """Those of one call. Creating it is collective.
+
+    `wait_for_threads` lets a block swapper finish, whose memory holds another block until then.
+    """
+
+    def __init__(self, runtime: Runtime, wait_for_threads: Callable[[], None]) -> None:
+        self._group = runtime.group
+        self._device = runtime.device
+        self._wait_for_threads = wait_for_threads
+        self._weights: list[Tensor] = []  # that differ
+        self._versions: list[int] = []  # for each rank, the first one that has its weights
+        self._parked: list[Tensor] = []
+        self._borrowed: int | None = None  # the version that is in place of this rank's
+        named = weights.of_module(runtime.settings.module, runtime.parameters.by_name())
+        frozen = {
+            k: x for k, x in named.items() if isinstance(x, nn.Parameter) and not x.requires_grad
+        }
+        if self._group.compare(frozen=differences.digests(differences.parts_by_name(frozen), ())):
+            self._find_differing(frozen)
+
+    def _find_differing(self, frozen: dict[str, nn.Parameter]) -> None:
+        self._settle()
+        tables = self._group.objects(differences.digests(differences.parts_by_name(frozen), frozen))
+        names = differences.differing_names(tables)
+        self._weights = list({id(frozen[name]): frozen[name] for name in names}.values())
+        versions = [[table[name] for name in names] for table in tables]
+        self._versions = list(map(versions.index, versions))
+
+    def borrow(self, owner: int) -> None:
+        """Gives all ranks the weights of `owner`. Collective."""
+        if not self._weights:
+            return
+        wanted = self._versions[owner]
+        is_own = wanted == self._versions[self._group.rank]
+        if is_own:
+            self.give_back()
+        is_missing = not is_own and self._borrowed != wanted
+        if not any(flag for (flag,) in self._group.numbers(is_missing)):
+            return
+        self._settle()
+        if is_missing:
+            self._parked = self._parked or [x.to("cpu", copy=True) for x in self._parts()]
+            self._borrowed = wanted
+        for x in self._parts():
+            self._group.transport.broadcast(x, owner)
+
+    def give_back(self) -> None:
+        """Puts this rank's own weights in place, before its script goes on."""
+        if self._borrowed is None:
+            return
+        self._settle()
+        for x, own in zip(self._parts(), self._parked, strict=True):
+            x.copy_(own)
+        self._parked = []
+        self._borrowed = None
+
+    def _parts(self) -> list[Tensor]:
+        """`data` is wherever a block swapper has put it, and a write to it voids no graph."""
+        return [part.data for x in self._weights for part in parts_of(x)]
+
+    def _settle(self) -> None:
+        self._wait_for_threads()
+        if self._device.type == "cuda":
+            torch.cuda.synchronize(self._device)

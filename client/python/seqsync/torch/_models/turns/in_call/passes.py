@@ -1,0 +1,316 @@
+"""Runs the forward and the backward pass of one turn inside a model's call.
+
+    forward     the owner sends its arguments, state and random streams, and gets the results
+    backward    it sends the gradients of those, and gets the gradients of its arguments
+
+In between, this is an ordinary split call, whose graph is apart from that of any script.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from seqsync._patches import patched
+from seqsync.errors import UnsupportedError
+from seqsync.torch._core import streams
+from seqsync.torch._core.runtime import History
+from seqsync.torch._internals import compat
+from seqsync.torch._models.arguments import Inputs
+from seqsync.torch._models.separate.packing import Packed, broadcast, pack
+from seqsync.torch._models.turns.adapter import Turn, process
+from seqsync.torch._models.turns.in_call import contents, gradients, own_device
+from seqsync.torch._models.turns.in_call.gradients import Grads, Outputs
+from seqsync.torch._models.turns.in_call.operands import Operands
+from seqsync.torch._models.turns.in_call.request import Derivative, Request, containers_in
+from seqsync.torch._models.turns.in_call.results import Results
+from seqsync.torch._models.turns.in_call.state import Edits, View
+from seqsync.torch._models.turns.in_call.watched import WatchedModel
+from seqsync.torch._sharded import operand_log
+from seqsync.torch._sharded.operand_log import OperandLog
+
+_TURN = Turn(splits_inference=True, around_call=lambda _: contextlib.nullcontext())
+
+
+class _Graph(NamedTuple):
+    """What the backward pass needs of the forward pass."""
+
+    leaves: list[Tensor]  # the arguments and attributes that need a gradient
+    outputs: Outputs
+    state: View
+
+
+class ForwardResult(NamedTuple):
+    """What the owner's script gets of its forward pass."""
+
+    results: Results
+    tensors: list[Tensor]  # those of the results, as leaves
+    state: View
+    streams: list[Any]
+
+
+class Passes:
+    """The turn of `owner`. All methods are collective."""
+
+    def __init__(self, model: WatchedModel, request: Request, owner: int) -> None:
+        self._model = model
+        self._request = request
+        self._runtime = request.runtime
+        self._group = request.runtime.group
+        self.owner = owner
+        self.is_own = owner == self._group.rank
+        self._graph: _Graph | None = None
+        self._history: History | None = None  # before the first forward pass
+        self._first: Operands | None = None  # of that pass
+        self._unchecked: Operands | None = None
+        self._has_tensor_hooks = False
+
+    @contextlib.contextmanager
+    def _running(self) -> Iterator[None]:
+        request = self._request
+        request.frozen.borrow(self.owner)
+        with patched(process, "turn", _TURN), request.trainable_as_at_call(), compat.outside_ddp():
+            yield
+
+    # The forward pass
+
+    def forward(
+        self, surroundings: Callable[[Callable[[], Any]], Any] | None = None
+    ) -> ForwardResult:
+        """Runs or repeats it. Only the owner needs the result."""
+        run = surroundings or self._request.surroundings.run
+        with self._as_at_first(), self._running():
+            outcome: ForwardResult = run(self._forward)
+        return outcome
+
+    @contextlib.contextmanager
+    def _as_at_first(self) -> Iterator[None]:
+        """The placement of the tokens, and so the masks of dropout, depend on earlier steps."""
+        present = self._runtime.history
+        if self._history is None:
+            self._history = present
+            yield
+            return
+        self._model.has_repeated = True
+        self._runtime.history = self._history._replace(layers=self._history.layers.copy())
+        try:
+            yield
+        finally:
+            self._runtime.history = present
+
+    def _forward(self) -> ForwardResult:
+        request = self._request
+        device = request.stream_device
+        parts = request.receive(self.owner)
+        leaves = [x for part in parts for x in part.tensors if x.requires_grad]
+        # A split call marks the autograd node of each input, and a model may write to an input.
+        arguments, state, *derivatives = map(_with_own_nodes, parts)
+        inputs = {k: own_device.restored(x, device) for k, x in arguments.unpack().items()}
+        random_states, lent = state.unpack()
+        view, copies = request.state.view_of(lent, self.is_own, device)
+        watch = _Copies(copies | containers_in(inputs), arguments.tensors)
+
+        log = OperandLog()
+        with request.state.installed(view) as (end, edits), patched(operand_log.active, "log", log):
+            streams.set_states(device, random_states)
+            value = request.method(inputs)
+            random_states = streams.get_states(device)
+        drops_cache = hasattr(request.module, "config") and not _asks_for_cache(inputs)
+        results = Results(self._group, value, edits | watch.edits(), watch.written(), drops_cache)
+        del value
+        for derivative in derivatives:
+            with request.state.installed(end):
+                results = self._differentiate(results.tensors, leaves, derivative.unpack())
+
+        tensors, results.tensors = results.tensors, []
+        log.add_outputs(type(request.module).__name__, tensors, self._model.line)
+        self._has_tensor_hooks = log.has_tensor_hooks
+        self._unchecked = Operands(log, device)
+        self._graph = _Graph(leaves, Outputs([x for x in tensors if x.requires_grad]), end)
+        if self.is_own and self._first is None:
+            self._unlink_unused(leaves)
+        tensors = [x.detach().requires_grad_(x.requires_grad) for x in tensors if self.is_own]
+        return ForwardResult(results, tensors, end, random_states)
+
+    def _differentiate(
+        self, tensors: list[Tensor], leaves: list[Tensor], derivative: Derivative
+    ) -> Results:
+        outputs = [x for x in tensors if x.requires_grad]
+        used = [pair for pair in zip(outputs, derivative.grads, strict=True) if pair[1] is not None]
+        weights = self._model.weights()
+        wanted = [*leaves[: derivative.inputs], *(weights[i] for i in derivative.weights)]
+        with torch.autocast(self._request.stream_device.type, enabled=False):
+            found = torch.autograd.grad(
+                [x for x, _ in used],
+                wanted,
+                [grad for _, grad in used],  # type: ignore[misc]
+                create_graph=derivative.create_graph,
+                allow_unused=True,
+            )
+        means = [None if x is None else self._group.mean(x) for x in found]
+        return Results(self._group, means, {}, {})
+
+    def _unlink_unused(self, leaves: list[Tensor]) -> None:
+        """An attribute is usually left from an earlier step, whose graph has been freed."""
+        request = self._request
+        if request.is_derivative or len(leaves) == request.differentiable_arguments:
+            return
+        assert self._graph
+        nodes = gradients.nodes_of(self._graph.outputs.handles)
+        used = set(map(id, gradients.leaves_of(nodes).values()))
+        for i in range(request.differentiable_arguments, len(leaves)):
+            if id(leaves[i]) not in used:
+                request.differentiable[i] = None
+
+    def _check(self) -> None:
+        """It follows the launches of the backward pass, so that no GPU runs out of work."""
+        operands, self._unchecked = self._unchecked, None
+        if operands:
+            operands.check(self._group, self._first)
+            self._first = self._first or operands
+
+    def drop_graph(self, runs_backward: bool = False, is_checked: bool = True) -> None:
+        """Frees the activations. A model that swaps its blocks needs a backward pass for that."""
+        graph, self._graph = self._graph, None
+        if graph is None:
+            return
+        has_hooks = self._has_tensor_hooks or any(map(_has_backward_hooks, self._request.modules))
+        runs_backward |= any(flag for (flag,) in self._group.numbers(has_hooks))
+        if runs_backward and graph.outputs.handles and not self._model.communicates:
+            with self._in_backward(), self._request.state.installed(graph.state):
+                with gradients.at_leaves(lambda leaf, grad: None):
+                    graph.outputs.loss(graph.outputs.zeros()).backward()
+        if is_checked:
+            self._check()
+
+    # The backward pass
+
+    @contextlib.contextmanager
+    def _in_backward(self) -> Iterator[None]:
+        with self._running(), self._request.surroundings.kernels():
+            yield
+
+    def backward(
+        self, grads: Grads, only: list[int] | None, random_states: list[Any], is_last: bool
+    ) -> tuple[Grads, list[Any]]:
+        """Returns the gradients of the leaves, and the owner's random streams afterwards.
+
+        The owner's arguments count, except for `is_last`. `only` has the positions of the weights
+        that get a gradient, if the script has named them.
+        """
+        if self._graph is None:
+            self.forward()
+        graph, self._graph = self._graph, None
+        assert graph
+        request = self._request
+        device = request.stream_device
+        sent = (
+            pack((grads, only, random_states), "a gradient", to_send=True) if self.is_own else None
+        )
+        grads, only, random_states = broadcast(self._group, self.owner, sent, device).unpack()
+        loss = graph.outputs.loss(self._scaled(grads, graph))
+        del grads, sent
+
+        # The owner's backward pass changes its buffers and attributes as in the plain run.
+        installed = request.state.installed(graph.state, with_opaque=not self.is_own)
+        with self._in_backward():
+            with installed as (_, edits), gradients.at_leaves(self._divider(graph.leaves)):
+                streams.set_states(device, random_states)
+                self._run_backward(loss, graph.leaves, only, is_last)
+                random_states = streams.get_states(device)
+            results = Results(self._group, None, edits, {})
+        if self.is_own:
+            self.apply(results.unpack(results.tensors)[1])
+        self._check()
+        return self._sum_of_gradients(graph.leaves), random_states
+
+    def _scaled(self, grads: Grads, graph: _Graph) -> Grads:
+        """A shard has several times its gradient, which must not overflow float16."""
+        if all(grad is None for grad in grads):
+            grads = graph.outputs.zeros()
+        if not self._request.has_float16:
+            return grads
+        return [None if grad is None else grad / self._group.size for grad in grads]
+
+    def _divider(self, leaves: list[Tensor]) -> Callable[[Tensor, Tensor], Tensor]:
+        is_divided = self._request.has_float16
+        own = set(map(id, leaves))
+
+        def divide(leaf: Tensor, grad: Tensor) -> Tensor:
+            if id(leaf) not in own:
+                self._model.add_weight(leaf)
+            return grad if is_divided else grad / self._group.size
+
+        return divide
+
+    def _run_backward(
+        self, loss: Tensor, leaves: list[Tensor], only: list[int] | None, is_last: bool
+    ) -> None:
+        if only is None:
+            self._model.reducer.backward(loss, is_last)
+            return
+        weights = self._model.weights()
+        torch.autograd.backward(loss, inputs=[*leaves, *(weights[i] for i in only)])
+
+    def _sum_of_gradients(self, leaves: list[Tensor]) -> Grads:
+        if not leaves:
+            return []
+        group = self._group
+        by_rank = group.numbers(*(x.grad is not None for x in leaves))
+        sums: list[Tensor | None] = []
+        for x, *has_grad in zip(leaves, *by_rank, strict=True):
+            own = x.grad if x.grad is not None else x.new_zeros(()).expand(x.shape)
+            sums.append(group.mean(own.detach()) * group.size if any(has_grad) else None)
+        pairs = zip(sums, self._request.differentiable, strict=True) if self.is_own else ()
+        if any(grad is not None and x is None for grad, x in pairs):
+            raise UnsupportedError(
+                "inside a reentrant checkpoint, the model uses a tensor that needs a gradient and "
+                "that the script has put into an attribute or a variable; pass it as an argument"
+            )
+        return sums
+
+    def apply(self, edits: Edits) -> None:
+        """Makes the changes of the owner's pass to the objects of its script."""
+        request = self._request
+        for path, edit in edits.items():
+            target = request.argument_containers.get(path, request.state.objects.get(path))
+            if target is not None:
+                contents.apply(target, edit)
+
+
+class _Copies:
+    """Tells what a pass has done to the containers and tensors that it has received."""
+
+    def __init__(self, containers: dict[str, Any], tensors: Sequence[Tensor]) -> None:
+        self._containers = containers
+        self._contents = {path: contents.read(x) for path, x in containers.items()}
+        self._tensors = tensors
+        self._writes = list(map(compat.write_count, tensors))
+
+    def edits(self) -> Edits:
+        return {
+            path: contents.edit_between(self._contents[path], contents.read(x))
+            for path, x in self._containers.items()
+            if not contents.holds(x, self._contents[path])
+        }
+
+    def written(self) -> dict[int, Tensor]:
+        tensors = enumerate(self._tensors)
+        return {i: x for i, x in tensors if compat.write_count(x) != self._writes[i]}
+
+
+def _with_own_nodes(part: Packed) -> Packed:
+    return part._replace(tensors=[x.clone() if x.requires_grad else x for x in part.tensors])
+
+
+def _asks_for_cache(inputs: Inputs) -> bool:
+    return bool(inputs.get("use_cache")) or inputs.get("past_key_values") is not None
+
+
+def _has_backward_hooks(module: torch.nn.Module) -> bool:
+    tables = compat.hook_tables(module)
+    return bool(tables["backward"] or tables["backward_pre"])

@@ -1,0 +1,116 @@
+"""Takes what a turn has produced out of its graph, and gives it to the owner's script.
+
+That is the return value, and whatever the call has left in attributes, variables and arguments.
+All of it becomes whole, since the owner's script runs alone. Logits are too large for that, so
+their owner gets the operands of the head, and computes what it reads (logits.py).
+"""
+
+from __future__ import annotations
+
+import itertools
+import sys
+from collections.abc import Sequence
+from typing import Any, NoReturn
+
+from torch import Tensor
+
+from seqsync.errors import UnsupportedError
+from seqsync.torch._models.separate import own_logits
+from seqsync.torch._models.separate.packing import pack
+from seqsync.torch._models.turns.in_call import contents, logits
+from seqsync.torch._models.turns.in_call.state import Edits
+from seqsync.torch._sharded.call import agreed
+from seqsync.torch._sharded.logits.head_chunks import Transform
+from seqsync.torch._sharded.tensor import Sharded, full_tensor
+from seqsync.torch._transport.group import Group
+
+
+class _NoCacheError(UnsupportedError, AttributeError):
+    """`hasattr` must still work."""
+
+
+class _UnaskedCache:
+    """transformers returns the K/V of all layers by default, which a training step never reads."""
+
+    def _refuse(self, *_: object) -> NoReturn:
+        raise _NoCacheError(
+            "a split training call keeps its past_key_values only if it gets use_cache=True"
+        )
+
+    __getattr__ = __getitem__ = __iter__ = _refuse
+
+
+def _is_cache(value: object) -> bool:
+    cache = getattr(sys.modules.get("transformers.cache_utils"), "Cache", None)
+    return cache is not None and isinstance(value, cache)
+
+
+class Results:
+    """Those of one forward pass. Creating it is collective.
+
+    Args:
+        group: The ranks of the turn.
+        value: What the model has returned.
+        edits: What it has changed in containers.
+        written: The tensors among its arguments that it has changed in place, by position.
+        drops_cache: Whether the script has not asked for a KV cache.
+    """
+
+    def __init__(
+        self,
+        group: Group,
+        value: object,
+        edits: Edits,
+        written: dict[int, Tensor],
+        drops_cache: bool = False,
+    ) -> None:
+        common = _common_paths(group, edits)
+        self._other_edits = {path: x for path, x in edits.items() if path not in common}
+        packed = pack(
+            (value, {path: edits[path] for path in common}, written),
+            "an output of the model",
+            keeps=lambda x: callable(x) or (drops_cache and _is_cache(x)),
+        )
+        references = [_UnaskedCache() if _is_cache(x) else x for x in packed.references]
+        self._packed = packed._replace(tensors=[], references=references)
+        # For each tensor, the steps and the number of operands of its head, if it has one.
+        self._heads: list[tuple[Sequence[Transform], int] | None] = []
+        self.tensors: list[Tensor] = []
+        with agreed():
+            for x in packed.tensors:
+                head = own_logits.head_of(x)
+                self._heads.append((head.steps, 1 + len(head.weights)) if head else None)
+                self.tensors += map(full_tensor, (head.hidden, *head.weights) if head else [x])
+
+    def unpack(self, tensors: Sequence[Tensor]) -> tuple[Any, Edits, dict[int, Tensor]]:
+        """Returns the arguments of the constructor, with `tensors` in the place of its own."""
+        remaining = iter(tensors)
+        restored = []
+        for head in self._heads:
+            if head:
+                steps, count = head
+                restored.append(logits.defer(steps, list(itertools.islice(remaining, count))))
+            else:
+                restored.append(next(remaining))
+        value, edits, written = self._packed.unpack(restored)
+        return value, self._other_edits | edits, written
+
+
+def _common_paths(group: Group, edits: Edits) -> list[str]:
+    """Returns where all ranks have left tensors of the call. One may have a hook of its own."""
+    found = []
+    for path, edit in sorted(edits.items()):
+        if shapes := _shapes_of_call(edit):
+            found.append((path, shapes))
+    if group.compare(edits=found):
+        by_rank = group.objects(found)
+        found = [each for each in found if all(each in theirs for theirs in by_rank)]
+    return [path for path, _ in found]
+
+
+def _shapes_of_call(edit: contents.Edit) -> list[tuple[int, ...]]:
+    try:
+        tensors = pack(contents.values_of(edit), "a value").tensors
+    except UnsupportedError:  # the model has put an object of its own into an argument
+        return []
+    return [tuple(x.shape) for x in tensors if type(x) is Sharded or x.requires_grad]

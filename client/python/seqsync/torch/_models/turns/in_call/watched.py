@@ -1,0 +1,239 @@
+"""What this process knows of a model whose calls take turns under SEQSYNC_SPLIT."""
+
+from __future__ import annotations
+
+import enum
+import itertools
+import weakref
+from typing import Any, Protocol
+
+from torch import Tensor, nn
+from torch.utils.weak import WeakIdKeyDictionary
+
+from seqsync.errors import Error, UnsupportedError
+from seqsync.torch._core import experts, owners, replicas
+from seqsync.torch._core.runtime import Runtime
+from seqsync.torch._internals import compat
+from seqsync.torch._models.adapter import Adapter
+from seqsync.torch._models.turns.adapter import TurnAdapter, adapters_for
+from seqsync.torch._models.turns.in_call.hold_times import HoldTimes
+from seqsync.torch._models.turns.in_call.reducers import Reducer
+
+_MEETING_VALUES = 4  # all meetings have as many, so that ranks at different ones can tell
+_ABSENCES = "TIMEOUT", "WORKER_LOST", "INVALID"
+
+_models: weakref.WeakValueDictionary[int, WatchedModel] = weakref.WeakValueDictionary()
+_serial_numbers = itertools.count()
+
+
+class VariableState(Protocol):
+    """What a model needs of the variable."""
+
+    def size(self) -> int:
+        """Returns the number of ranks in a group."""
+
+    def start(self) -> dict[str, Any]:
+        """Compares the ranks' variables, and returns the options for memory. Collective."""
+
+    def report(self, text: str) -> None:
+        """Logs `text` once, on rank 0."""
+
+    def report_overruled(self) -> None: ...
+
+    def note_split(self, names: str, size: int) -> None: ...
+
+    def note_whole(self, reason: str) -> None:
+        """Keeps the reason for a training call that is not split, in case that none is."""
+
+
+class Meeting(enum.IntEnum):
+    """Why the ranks wait for each other."""
+
+    CALL = 1
+    HOLDER = 2  # until the owner of the running turn brings its gradients, or lets the others go
+    BACKWARD = 3
+    DERIVATIVE = 4
+
+
+def models() -> list[WatchedModel]:
+    """Returns those that are alive, in an order that is equal on all ranks."""
+    return list(_models.values())
+
+
+class WatchedModel:
+    """A model, without its wrappers. Until `start`, nothing here communicates."""
+
+    holds: HoldTimes
+
+    def __init__(self, module: nn.Module, run: VariableState) -> None:
+        self.module = module
+        self.run = run
+        self.reducer = Reducer()
+        self.adapter: TurnAdapter | None = None
+        self.line = ""  # of the latest call in the script
+        self.calls_in_turns = 0
+        self.has_repeated = False  # a forward pass
+        self.obstacles: dict[nn.Module, str] = {}  # that a call of the module has shown
+        self.trained_anyway: set[object] = set()  # kinds of calls that did not look like training
+        self.changing: dict[nn.Module, set[str]] = {}  # see `SavedState`
+        self._other_weights = WeakIdKeyDictionary()  # that its turns have trained
+        self._calls = 0
+        self._has_waited = False  # the script has needed the other ranks, in this step
+        self._had_waited = False  # in the previous one
+        self._is_overruled = False
+        self._in_step = False  # all groups make the same passes
+        self._has_reported_replay = False
+        self._alone_since: dict[str, int] | None = None  # the collectives begun by then
+        _models[next(_serial_numbers)] = self
+
+    def __reduce__(self) -> tuple[type[None], tuple[()]]:
+        """A copy of the module, as for an average of its weights, is not watched."""
+        return type(None), ()
+
+    @property
+    def runtime(self) -> Runtime:
+        assert self.adapter
+        return self.adapter.context.runtime
+
+    @property
+    def communicates(self) -> bool:
+        """Whether its passes have collectives of all ranks, which all must then run in step."""
+        if self.reducer.communicates or experts.layers_of(self.module):
+            return True
+        return owners.has_sharded_weights(self.module)
+
+    def is_on(self) -> bool:
+        """Returns False if the script splits the model in its own way, or wants no split."""
+        if self.adapter:
+            return self.adapter.is_watched
+        if not self._is_overruled and any(x._is_parallelized() for x in models()):
+            self._is_overruled = True
+            self.run.report_overruled()
+        has_loop = getattr(Adapter.of(self.module), "has_loop", False)
+        return not (self._is_overruled or has_loop) and self.run.size() > 1
+
+    def _is_parallelized(self) -> bool:
+        adapter = Adapter.of(self.module) or next(iter(Adapter.containing([self.module])), None)
+        if adapter is None:  # a `Context` marks the weights of its module
+            return any(map(replicas.is_marked_equal, self.module.parameters()))
+        return not isinstance(adapter, TurnAdapter)
+
+    def start(self) -> None:
+        """Precedes the first call that takes turns. Collective."""
+        options = self.run.start()
+        (adapter,) = adapters_for([self.module], self.run.size(), keeps_weights=True, **options)
+        self.reducer.check_ranks(adapter.context.runtime.everyone.size)
+        adapter.is_in_zero |= self.reducer.communicates
+        adapter.is_watched = True
+        self.adapter = adapter
+        self.holds = HoldTimes(self.runtime.device)
+        self._in_step = self.communicates
+        # Whatever first needs the other ranks must not interrupt a layer that gathers its weights.
+        self._had_waited = self._in_step
+
+    # Weights
+
+    def add_weight(self, leaf: Tensor) -> None:
+        self._other_weights[leaf] = None
+
+    def weights(self) -> list[Tensor]:
+        """Returns the tensors in which its gradients accumulate, such as a LoRA's beside it."""
+        sharded = list(compat.fsdp_parameters(self.module))
+        gathered = {key for entry in sharded for key in entry.ids}
+        found = itertools.chain(self.module.parameters(), list(self._other_weights))
+        others = {id(p): p for p in found if id(p) not in gathered and p.is_leaf}
+        return [*(entry.sharded for entry in sharded), *others.values()]
+
+    def weight_ids(self) -> set[int]:
+        """Returns the ids of all tensors that stand for these."""
+        gathered = {key for entry in compat.fsdp_parameters(self.module) for key in entry.ids}
+        return gathered.union(map(id, self.weights()))
+
+    # Relay or replay
+
+    def expects_wait(self) -> bool:
+        """Returns whether the next call is likely to end in a replay, or would be faster in one."""
+        if self.holds.are_slow():
+            self._report_replay(f"the code after the call at {self.line} outlasts a forward pass")
+            return True
+        return self._has_waited or self._had_waited
+
+    def note_wait(self, cause: str) -> None:
+        self._has_waited = True
+        self._report_replay(f"{cause} comes between its call and the end of backward()")
+
+    def end_step(self) -> None:
+        self._had_waited = self._has_waited
+        self._has_waited = False
+
+    def _report_replay(self, reason: str) -> None:
+        if self._has_reported_replay:
+            return
+        self._has_reported_replay = True
+        size = self.runtime.group.size
+        repeated = (
+            size - 1
+        ) / size  # of a forward pass; a step has three, or with checkpoints four
+        self.run.report(
+            f"repeats {size - 1} of {size} forward passes of {type(self.module).__name__}, which "
+            f"adds {repeated / 4:.0%} to {repeated / 3:.0%} to its FLOPs, since {reason}"
+        )
+
+    # Meetings
+
+    def have_all_come(self) -> bool:
+        """Returns False if the others have gone on to a collective, so that this rank is alone."""
+        assert self.adapter
+        if self._in_step:  # it cannot be alone
+            return True
+        begun = compat.collectives_begun()
+        if self._alone_since != begun:
+            self._alone_since = None
+            try:
+                self.runtime.jobs.reopen_if_closed()
+                if self.adapter.reads.have_all_come():
+                    return True
+            except Error as error:
+                raise self._explained(error) from None
+            self._alone_since = begun
+        return False
+
+    def meet(self, reason: Meeting, number: int, *values: int) -> list[list[int]]:
+        """Returns the `values` of the ranks that run in step with this one. Collective."""
+        runtime = self.runtime
+        padded = *values, *[0] * (_MEETING_VALUES - len(values))
+        try:
+            runtime.revive()
+            ranks = runtime.everyone if self._in_step else runtime.group
+            rows = ranks.numbers(reason, number, self._calls, *padded)
+        except Error as error:
+            raise self._explained(error) from None
+        if len({tuple(row[:2]) for row in rows}) > 1:
+            raise self._explained(UnsupportedError("the ranks are at different lines", "INVALID"))
+        self._calls = max(row[2] for row in rows)  # they may differ after an error
+        return [row[3:] for row in rows]
+
+    def next_number(self, reason: Meeting | None = None, number: int = 0) -> int:
+        """Returns the number of a new call, after a meeting or with one for `reason`."""
+        if reason:
+            self.meet(reason, number)
+        self._calls += 1
+        return self._calls
+
+    def own_group(self, rows: list[list[int]]) -> list[list[int]]:
+        """Returns those of the `rows` of a meeting that this rank's group has sent."""
+        size = self.runtime.group.size
+        first = self.runtime.everyone.rank // size * size if self._in_step else 0
+        return rows[first : first + size]
+
+    def _explained(self, error: Error) -> Error:
+        if error.code not in _ABSENCES:
+            return error
+        return type(error)(
+            f"{error}; all ranks must make the same training calls of "
+            f"{type(self.module).__name__}, as at {self.line}, and the same backward passes. A "
+            "rank that calls it alone needs torch.no_grad() or eval(). Between a call and "
+            "backward(), a rank may wait for another only in a collective, and not in a store or "
+            "for a file",
+            error.code,
+        )
