@@ -69,6 +69,17 @@ def _around(original: Function, wrapper: Function) -> Function:
     return function
 
 
+def _after(notice: Callable[[], None], original: Function) -> Function:
+    """Returns a function that calls `notice`, and then `original`."""
+
+    @functools.wraps(original)
+    def function(*args: Any, **kwargs: Any) -> Any:
+        notice()
+        return original(*args, **kwargs)
+
+    return function
+
+
 # Python
 
 
@@ -426,15 +437,10 @@ def collective_operators(operators: Iterable[Any], notice: Callable[[], None]) -
 
 def group_functions(notice: Callable[[], None]) -> None:
     """Calls `notice` before a process group is made or ended, which waits without an operator."""
-
-    def noticing(original: Function, *args: Any, **kwargs: Any) -> Any:
-        notice()
-        return original(*args, **kwargs)
-
     c10d = sys.modules["torch.distributed.distributed_c10d"]
     for owner, name in (c10d, "_new_process_group_helper"), (c10d.ProcessGroup, "shutdown"):
         if hasattr(owner, name):
-            setattr(owner, name, _around(getattr(owner, name), noticing))
+            setattr(owner, name, _after(notice, getattr(owner, name)))
 
 
 @contextlib.contextmanager
@@ -549,6 +555,11 @@ def deepspeed_accumulation(optimizer: Any) -> Patch:
     """
     steps = max(optimizer.gradient_accumulation_steps, 2)
     return patched(optimizer, "gradient_accumulation_steps", steps)
+
+
+def zero_grad(optimizer: Any, notice: Callable[[], None]) -> None:
+    """Calls `notice` before a ZeRO optimizer clears the gradients, for which it has no hook."""
+    vars(optimizer)["zero_grad"] = _after(notice, optimizer.zero_grad)
 
 
 def deepspeed_timers(engine: Any) -> None:

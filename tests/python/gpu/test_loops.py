@@ -106,8 +106,7 @@ def with_the_variable(wrapper, folder):
         losses, change, model = accelerate_script(wrapper, precision)
         assert seqsync.torch.explain(model).split_share > 0.9
         assert_close(change, expected_change, TOLERANCES[precision])
-        own_turns = losses[1 - int(os.environ["RANK"]) :: 2]  # rank 0 has the last turn
-        assert_close(own_turns, expected_losses, TOLERANCES[precision])
+        assert_close(losses, expected_losses, TOLERANCES[precision])
 
 
 @pytest.mark.parametrize("wrapper", ["DDP", "FSDP2"])

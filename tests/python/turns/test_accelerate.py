@@ -169,7 +169,8 @@ def train(setup, folder=None, resumes=False):
     for epoch in range(int(resumes), 2):
         for clip in loader:
             with accelerator.accumulate(model):
-                accelerator.backward(denoising_loss(model, clip))
+                loss = denoising_loss(model, clip)
+                accelerator.backward(loss)
                 if accelerator.sync_gradients:
                     for p in trained.parameters() if setup.wrapper == "LoRA by hand" else ():
                         p.grad = accelerator.reduce(p.grad, "mean")
@@ -177,7 +178,7 @@ def train(setup, folder=None, resumes=False):
                 optimizer.step()
                 scheduler.step()
                 optimizer.zero_grad()
-            torch.rand(1)  # as for a log
+            log += [loss.item(), torch.rand(()).item()]
             if accelerator.sync_gradients:
                 log += [scheduler.get_last_lr()[0], accelerator.step]
                 if accelerator.is_main_process:  # as F5-TTS samples from its latest batch
@@ -238,8 +239,7 @@ def drawn_setups(seed, count, wrappers):
 def test_drawn_scripts(launch, workers, size):
     setups = drawn_setups(10 * workers + size, 5 if workers == 2 else 3, WRAPPERS)
     line, *_ = launch(_compare, size, setups, workers=workers)[0]
-    assert f"Denoiser over groups of {size} ranks" in line
-    assert f"the body of the training loop now runs {size} times" in line
+    assert line.endswith(f"Denoiser over groups of {size} ranks")
 
 
 @pytest.mark.thorough

@@ -1,6 +1,7 @@
 """What training loops do around a model's call. Each function takes a `Job`."""
 
 import copy
+import os
 
 import torch
 import torch.distributed as dist
@@ -10,6 +11,7 @@ from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.utils._python_dispatch import TorchDispatchMode
 
+import seqsync.torch
 from turns.in_call.support import WIDTH, Net, error, expecting
 
 
@@ -231,9 +233,9 @@ def validation_on_rank_0(job):
 @expecting(whole=True, warning="other ranks do not make the call at")
 def training_call_on_rank_0(job):
     model = job.wrap()
-    for _ in range(2):
-        job.train(model, lambda x, _: error(model(x), x), steps=1)
-        for _ in range(2 * (job.rank == 0 and len(job.log) == 1)):
+    for round_ in range(2):
+        job.train(model, lambda x, _: error(model(x), x), steps=2)
+        for _ in range(2 if job.rank == round_ == 0 else 0):
             with model.no_sync():
                 job.log.append(model(job.batch()).mean().item())
         dist.barrier()
@@ -471,6 +473,42 @@ def language_model(job):
     job.train(model, loss_of)
 
 
+def compiled(job, compile_model):
+    model = compile_model(job)
+    job.train(model, lambda x, step: job.gathered(error(model(x), x), step == 2))
+    assert not os.environ.get("SEQSYNC_SPLIT") or seqsync.torch.explain(job.nets[0]).compiled
+
+
+class Compilable(Net):
+    def __init__(self):
+        super().__init__(reentrant=False)
+        self.blocks = nn.ModuleList(
+            nn.TransformerEncoderLayer(WIDTH, 2, 32, dropout=0.0, batch_first=True)
+            for _ in range(2)
+        )
+
+
+def compiled_around_the_wrapper(job):
+    def make(job):
+        model = job.wrap(Compilable)
+        outer = torch.compile(model, backend="aot_eager")
+        job.optimizers[outer] = job.optimizers[model]
+        return outer
+
+    compiled(job, make)
+
+
+def compiled_inside_the_wrapper(job):
+    compiled(job, lambda job: job.wrap(lambda: torch.compile(Compilable(), backend="aot_eager")))
+
+
+def with_tiles(job):
+    model = job.wrap(Compilable)
+    job.train(model, lambda x, step: job.gathered(error(model(x), x), step == 2))
+    assert not os.environ.get("SEQSYNC_SPLIT") or seqsync.torch.explain(job.nets[0]).tiled
+
+
+COMPILED = compiled_around_the_wrapper, compiled_inside_the_wrapper
 FOR_ALL_WRAPPERS = (
     *(denoising, checkpoints, accumulation, several_calls, models_before_and_after),
     *(skipping_a_nan, all_skip_a_batch, gather_in_some_steps, only_one_rank_waits),
@@ -492,3 +530,4 @@ FOR_FSDP = (
     collective_between_the_layers,
 )
 FOR_ZERO_2 = weights_outside_the_call, head_in_the_loss, backward_without_the_engine
+FOR_ZERO_3 = checkpoints, several_calls, zero_grad_and_accumulation, skipping_a_nan, language_model

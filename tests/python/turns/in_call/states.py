@@ -65,7 +65,7 @@ def attribute_with_a_graph(job):
     encoder = job.wrap(lambda: nn.Linear(WIDTH, WIDTH), wrapper="DDP")
 
     def loss_of(x, _):
-        job.nets[0].blocks[0].context = {"condition": encoder(x[:, :1])}
+        job.nets[0].blocks[0].context = {"condition": encoder(x[:, 0])}
         return error(model(x), x)
 
     job.train(model, loss_of, (encoder,))

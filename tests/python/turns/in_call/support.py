@@ -20,7 +20,7 @@ import seqsync.torch
 from turns.support import set_variable
 
 WIDTH = 16
-PROBES = {}  # by a function that seqsync cannot follow, so that no turn undoes them
+PROBES = {}  # `count` reaches them in a way that seqsync cannot follow, so no turn undoes them
 
 
 def count(name, amount=1):
@@ -124,7 +124,9 @@ class Job:
     def _fabric(self):
         from lightning.fabric import Fabric
 
-        self._framework = Fabric(self.device.type, "ddp", dist.get_world_size())
+        self._framework = Fabric(
+            accelerator=self.device.type, strategy="ddp", devices=dist.get_world_size()
+        )
         self._framework.launch()
         return self._framework
 

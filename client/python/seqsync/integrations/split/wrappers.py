@@ -91,7 +91,7 @@ class Wrappers:
     def colossalai(self, original: Method, booster: Any, *args: Any, **kwargs: Any) -> Any:
         """Its plugins for DDP and FSDP use those wrappers. Of the others, only ZeRO is known."""
         model, optimizer, *_ = boosted = original(booster, *args, **kwargs)
-        if type(booster.plugin).__name__ == "LowLevelZeroPlugin":
+        if type(booster.plugin).__module__.endswith(".low_level_zero_plugin"):  # it renames itself
             self._watch(model, optimizer)
         return boosted
 

@@ -73,6 +73,7 @@ class _Running(threading.local):
     node: object = None  # of autograd, whose backward method `trusted` has entered
     script_hook: ScriptHook | None = None
     is_agreed = False  # all ranks are known to run the present operator
+    call_line = ""  # of the script, on a thread that computes for it
     in_marked_module = False  # which may exchange its tokens; see _models/rows.py
 
 
@@ -286,6 +287,8 @@ def source_line() -> str:
     frame = sys._getframe()
     while frame.f_back and _in_library(frame):
         frame = frame.f_back
+    if running.call_line and _in_library(frame):
+        return running.call_line
     return f"{frame.f_code.co_filename}:{frame.f_lineno}"
 
 

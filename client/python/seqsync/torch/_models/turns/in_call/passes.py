@@ -31,6 +31,7 @@ from seqsync.torch._models.turns.in_call.results import Results
 from seqsync.torch._models.turns.in_call.state import Edits, View
 from seqsync.torch._models.turns.in_call.watched import WatchedModel
 from seqsync.torch._sharded import operand_log
+from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.operand_log import OperandLog
 
 _TURN = Turn(splits_inference=True, around_call=lambda _: contextlib.nullcontext())
@@ -73,6 +74,7 @@ class Passes:
     def _running(self) -> Iterator[None]:
         request = self._request
         request.frozen.borrow(self.owner)
+        running.call_line = self._model.line
         with patched(process, "turn", _TURN), request.trainable_as_at_call(), compat.outside_ddp():
             yield
 

@@ -24,6 +24,7 @@ from seqsync._patches import patched
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
 from seqsync.torch._models.turns import wrappers
+from seqsync.torch._models.turns.in_call import holding
 from seqsync.torch._models.turns.in_call.gradients import Outputs, leaves_of, nodes_of, stamps_of
 
 
@@ -137,7 +138,10 @@ class DdpReducer(Reducer):
 
     def _average(self, ddp: Any, loss: Tensor) -> None:
         self.is_due = False
-        with patched(ddp, "require_backward_grad_sync", True):
+        with (
+            patched(ddp, "require_backward_grad_sync", True),
+            patched(ddp, "require_forward_param_sync", False),  # the script's calls decide that
+        ):
             compat.arm_ddp(ddp, loss).backward()
 
     def weights(self) -> list[Tensor]:
@@ -158,6 +162,8 @@ class DeepSpeedReducer(Reducer):
         self._ends_itself = False  # the script has called `loss.backward()` and not the engine
         self._micro_step: int | None = None
         self._hooks = contextlib.ExitStack()
+        if engine.zero_optimization_stage() != 2:  # which clears only `.grad`
+            _release_before_clearing(engine.optimizer)
 
     def check_ranks(self, world_size: int) -> None:
         engine: Any = self._engine()
@@ -181,8 +187,9 @@ class DeepSpeedReducer(Reducer):
 
     def _notice(self, node: Node) -> Callable[[object], None]:
         def hook(_: object) -> None:
-            self._outside.discard(node)
-            self._has_bucket = True
+            if not holding.calls.is_busy:  # a turn's pass runs the same node
+                self._outside.discard(node)
+                self._has_bucket = True
 
         return hook
 
@@ -212,12 +219,19 @@ class ColossalReducer(Reducer):
 
     def __init__(self, optimizer: Any) -> None:
         self._optimizer = weakref.ref(optimizer)
+        _release_before_clearing(optimizer)
 
     def backward(self, loss: Tensor, is_last: bool) -> None:
         optimizer: Any = self._optimizer()
         # The ranks that are still in their call have not entered the script's `no_sync`.
         with patched(optimizer, "require_grad_sync", True):
             optimizer.backward_by_grad(loss, torch.ones_like(loss))
+
+
+def _release_before_clearing(optimizer: object) -> None:
+    """Such an optimizer keeps the gradients of the earlier turns where they cannot be hidden."""
+    if optimizer is not None:
+        _patches.zero_grad(optimizer, lambda: holding.release("optimizer.zero_grad()"))
 
 
 def _check_ranks(wrapper: str, ranks: int, world_size: int) -> None:

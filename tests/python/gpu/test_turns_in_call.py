@@ -1,0 +1,122 @@
+"""The loops of turns/in_call with NCCL, CUDA's streams and its allocator, and what they keep."""
+
+import os
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from turns.in_call import loops, states, test_drawn
+from turns.in_call.support import Job, compare, error
+from turns.support import set_variable
+from versions import needs
+
+from gpu.support import process_group
+
+pytestmark = [pytest.mark.slow, pytest.mark.thorough]
+
+
+def join(folder):
+    size = os.environ["WORLD_SIZE"]
+    os.environ.update(LOCAL_WORLD_SIZE=size, MASTER_ADDR="127.0.0.1", MASTER_PORT="1")  # never used
+    process_group("nccl", folder)
+
+
+def compare_on_gpus(folder, size, cases):
+    join(folder)
+    compare(size, cases, "cuda")
+
+
+GROUPS = {
+    "common": [("DDP", x) for x in (*loops.FOR_ALL_WRAPPERS, *loops.WITHOUT_ZERO)],
+    "loops": [("DDP", x) for x in loops.FOR_DDP],
+    "states": [("DDP", x) for x in (*states.FOR_ALL_WRAPPERS, *states.FOR_DDP)],
+    "FSDP2": [
+        ("FSDP2", x) for x in (*loops.FOR_ZERO_3, loops.no_sync, loops.gan, states.attributes)
+    ],
+}
+
+
+@pytest.mark.parametrize("name", GROUPS)
+def test_loops(gpus, tmp_path, name):
+    gpus(compare_on_gpus, tmp_path, 2, GROUPS[name], imports=["accelerate.accelerator"])
+
+
+@pytest.mark.oldest
+def test_a_relay_and_a_replay(gpus, tmp_path):
+    functions = loops.zero_grad_and_accumulation, loops.gather_in_some_steps
+    gpus(compare_on_gpus, tmp_path, 2, [(x, y) for x in ("DDP", "FSDP2") for y in functions])
+
+
+def test_drawn_loops_in_two_groups(gpus, tmp_path):
+    cases = test_drawn.drawn(test_drawn.seeds_from(0, 4), ("DDP", "FSDP2"))
+    gpus(compare_on_gpus, tmp_path, 2, cases, nodes=2, workers=2)
+
+
+def with_memory_options(folder):
+    os.environ.update(SEQSYNC_KEEP_ATTENTION="1", SEQSYNC_TILE_TOKENS="8")
+    compare_on_gpus(folder, 2, [("DDP", loops.with_tiles)])
+
+
+@needs("torch", "2.12", "compiling a split model")
+def test_compiled_and_tiled_models(gpus, tmp_path):
+    gpus(compare_on_gpus, tmp_path, 2, [("DDP", loops.compiled_around_the_wrapper)])
+    (tmp_path / "nccl").unlink(missing_ok=True)
+    gpus(with_memory_options, tmp_path)
+
+
+def with_zero(folder):
+    functions = loops.accumulation, loops.skipping_a_nan, loops.language_model
+    compare_on_gpus(folder, 2, [(x, y) for x in ("ZeRO-2", "ZeRO-3") for y in functions])
+
+
+def test_zero(gpus, tmp_path):
+    gpus(with_zero, tmp_path, env={"DS_ACCELERATOR": "cuda"})
+
+
+def language_model():
+    from transformers import LlamaConfig, LlamaForCausalLM
+
+    sizes = {"hidden_size": 128, "intermediate_size": 512, "num_attention_heads": 4}
+    return LlamaForCausalLM(LlamaConfig(vocab_size=8192, num_hidden_layers=4, **sizes))
+
+
+def denoiser():
+    layers = (nn.TransformerEncoderLayer(128, 4, 512, 0.0, batch_first=True) for _ in range(4))
+    return nn.Sequential(nn.Linear(16, 128), nn.Sequential(*layers), nn.Linear(128, 16))
+
+
+def from_logits(model, x):
+    ids = torch.randint(8192, x.shape[:2], device="cuda")
+    return nn.functional.cross_entropy(model(ids).logits[:, :-1].mT, ids[:, 1:])
+
+
+def peak(make, loss_of, replays):
+    """Returns that of an accumulating step, without the weights and their gradients."""
+    job = Job("DDP", "cuda")
+    model = job.wrap(make)
+    for step in range(3):
+        if step == 2:
+            before = torch.cuda.memory_allocated()
+            torch.cuda.reset_peak_memory_stats()
+        job.gathered(loss := loss_of(model, job.batch(4096)), replays)
+        loss.backward()
+    own = torch.tensor(torch.cuda.max_memory_allocated() - before, device="cuda")
+    dist.all_reduce(own, dist.ReduceOp.MAX)
+    return own.item()
+
+
+def shares_of_memory(folder):
+    join(folder)
+    denoising = denoiser, lambda model, x: error(model(x), x)
+    cases = [(*denoising, False), (*denoising, True), (language_model, from_logits, False)]
+    plain = [peak(*case) for case in cases]
+    set_variable(dist.get_world_size())
+    return [peak(*case) / expected for case, expected in zip(cases, plain, strict=True)]
+
+
+@pytest.mark.parametrize("workers, target", [(2, 0.6), (4, 0.35)])
+def test_the_peak_of_the_fullest_rank(gpus, tmp_path, workers, target):
+    shares, *_ = gpus(shares_of_memory, tmp_path, workers=workers)
+    print("relay, replay, loss from the logits:", *(f"{share:.2f}" for share in shares))
+    assert max(shares) <= target
