@@ -2,6 +2,7 @@
 
 import os
 
+import mock_gpu
 import pytest
 import torch
 import torch.distributed as dist
@@ -14,6 +15,8 @@ from versions import needs
 from gpu.support import process_group
 
 pytestmark = [pytest.mark.slow, pytest.mark.thorough]
+
+WITHOUT_VALUES = mock_gpu.settings(without_values=1)
 
 
 def join(folder):
@@ -77,17 +80,17 @@ def test_zero(gpus, tmp_path):
 def language_model():
     from transformers import LlamaConfig, LlamaForCausalLM
 
-    sizes = {"hidden_size": 128, "intermediate_size": 512, "num_attention_heads": 4}
-    return LlamaForCausalLM(LlamaConfig(vocab_size=8192, num_hidden_layers=4, **sizes))
+    sizes = {"hidden_size": 512, "intermediate_size": 2048, "num_attention_heads": 4}
+    return LlamaForCausalLM(LlamaConfig(vocab_size=32768, num_hidden_layers=4, **sizes))
 
 
 def denoiser():
-    layers = (nn.TransformerEncoderLayer(128, 4, 512, 0.0, batch_first=True) for _ in range(4))
-    return nn.Sequential(nn.Linear(16, 128), nn.Sequential(*layers), nn.Linear(128, 16))
+    layers = (nn.TransformerEncoderLayer(512, 4, 2048, 0.0, batch_first=True) for _ in range(4))
+    return nn.Sequential(nn.Linear(16, 512), nn.Sequential(*layers), nn.Linear(512, 16))
 
 
 def from_logits(model, x):
-    ids = torch.randint(8192, x.shape[:2], device="cuda")
+    ids = torch.randint(32768, x.shape[:2], device="cuda")
     return nn.functional.cross_entropy(model(ids).logits[:, :-1].mT, ids[:, 1:])
 
 
@@ -99,7 +102,7 @@ def peak(make, loss_of, replays):
         if step == 2:
             before = torch.cuda.memory_allocated()
             torch.cuda.reset_peak_memory_stats()
-        job.gathered(loss := loss_of(model, job.batch(4096)), replays)
+        job.gathered(loss := loss_of(model, job.batch(32768)), replays)
         loss.backward()
     own = torch.tensor(torch.cuda.max_memory_allocated() - before, device="cuda")
     dist.all_reduce(own, dist.ReduceOp.MAX)
@@ -117,6 +120,6 @@ def shares_of_memory(folder):
 
 @pytest.mark.parametrize("workers, target", [(2, 0.6), (4, 0.35)])
 def test_the_peak_of_the_fullest_rank(gpus, tmp_path, workers, target):
-    shares, *_ = gpus(shares_of_memory, tmp_path, workers=workers)
+    shares, *_ = gpus(shares_of_memory, tmp_path, workers=workers, env=WITHOUT_VALUES)
     print("relay, replay, loss from the logits:", *(f"{share:.2f}" for share in shares))
     assert max(shares) <= target

@@ -119,6 +119,12 @@ def _check_groups(a, b, sizes):
     assert is_aligned or not divides_dense_axis, "a group is not aligned to 16 bytes"
 
 
+def log_sigmoid_backward(grad_output, self, results, has_values, **_):
+    """The CPU's kernel reads a buffer, which CUDA's forward pass leaves empty."""
+    if has_values:
+        results[0].copy_(grad_output * torch.sigmoid(-self.float()))
+
+
 def histc(self, bins, min, max, results, has_values, **_):
     """Unlike the CPU's kernel, it takes integers."""
     if has_values:
@@ -185,7 +191,8 @@ def install():
     aten = torch.library.Library("aten", "IMPL")
     _libraries.extend([own, aten])
     norms = _fused_rms_norm, _fused_rms_norm_backward, cudnn_batch_norm, cudnn_batch_norm_backward
-    for function in (native_dropout, *norms, _grouped_mm, histc, *attention.OPERATORS):
+    others = native_dropout, _grouped_mm, log_sigmoid_backward, histc
+    for function in (*others, *norms, *attention.OPERATORS):
         _register(own, function)
     _register_mixed_products(aten)
     aten.impl("histc", _histc_with_range, "BackendSelect", with_keyset=True)

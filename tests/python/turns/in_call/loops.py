@@ -396,7 +396,7 @@ def offloaded_activations(job):
     model = job.wrap()
 
     def loss_of(x, step):
-        with torch.autograd.graph.save_on_cpu(pin_memory=x.is_cuda):
+        with torch.autograd.graph.save_on_cpu():
             return job.gathered(error(model(x), x), step == 1)
 
     job.train(model, loss_of)

@@ -85,6 +85,10 @@ class AdapterState:
         _, group_count = self.context.runtime.groups
         return group_count > 1
 
+    def comparable(self, inputs: Inputs) -> Inputs:
+        """Returns the `inputs` of a call in the form in which the ranks must have equal ones."""
+        return inputs
+
     @contextlib.contextmanager
     def unsplit(self) -> Iterator[None]:
         with patched(self, "suspended", True), patched(self, "search", None), entered(None):

@@ -62,6 +62,7 @@ class Start(NamedTuple):
 def begin_call(adapter: AdapterState, module: nn.Module, inputs: Inputs) -> Start:
     """Begins a call on all ranks. Collective."""
     runtime = adapter.context.runtime
+    inputs = adapter.comparable(inputs)
     # The script may have meant a direct call of a submodule for one rank alone.
     may_be_alone = module not in adapter.roots and not runtime.min_ranks
     try:

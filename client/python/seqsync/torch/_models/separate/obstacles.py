@@ -40,8 +40,8 @@ def check_not_sharded(model: nn.Module) -> None:
         return
     raise UnsupportedError(
         f'with per_rank_batches="separate", ranks compute different numbers of calls, but {reason}'
-        "; in place of parallelize, set SEQSYNC_SPLIT under accelerate or Trainer, or else loop "
-        "over seqsync.torch.turns(model, batch)"
+        "; in place of parallelize, set SEQSYNC_SPLIT, or loop over "
+        "seqsync.torch.turns(model, batch)"
     )
 
 

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from seqsync._patches import patched
 from seqsync.errors import Error, UnsupportedError, warn
+from seqsync.torch._core import streams
 from seqsync.torch._core.context import Context
 from seqsync.torch._internals.private_names import TURNS
 from seqsync.torch._models.adapter import Adapter
@@ -25,6 +26,7 @@ from seqsync.torch._models.memory_options import MemoryOptions
 from seqsync.torch._models.module_tree import has_stack
 from seqsync.torch._models.parallelize import install_adapter
 from seqsync.torch._models.turns import wrappers
+from seqsync.torch._models.turns.in_call import own_device
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
 from seqsync.torch._sharded import operand_log
 
@@ -69,6 +71,9 @@ class TurnAdapter(Adapter):
             return False
         turn = process.turn
         return turn is None or not (turn.splits_inference or torch.is_grad_enabled())
+
+    def comparable(self, inputs: Inputs) -> Inputs:
+        return own_device.hidden_in(inputs, streams.device_of(self.context.runtime.device))
 
     def run(self, module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
         if self.is_watched and not (process.turn or process.is_verifying):
